@@ -192,6 +192,8 @@ pub(crate) enum ShimRequest {
         /// Whether the client may change its data.
         may_write: bool,
     },
+    /// May a client begin to open files in this share, where deletions may be due?
+    FirstOpen(ShareName),
     /// Which file is to be deleted next?
     NextDeletion,
     /// Reports the result of a deletion.
@@ -282,6 +284,9 @@ impl ShimRequest {
             Request::Reclaiming { open } => Some(Self::Reclaiming(open_of(open))),
             Request::ReclaimRefused { open, tree_id, refusal } => {
                 Some(Self::ReclaimRefused { open: open_of(open), tree_id, refusal })
+            }
+            Request::Opening { file: frame::ANY_FILE, path, .. } => {
+                Some(Self::FirstOpen(ShareName::new(&String::from_utf8_lossy(&path))))
             }
             Request::Opening { file, path, may_write } => {
                 file_of_key(&file).map(|file| Self::Opening { file, path, may_write })

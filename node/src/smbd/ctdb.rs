@@ -158,7 +158,14 @@ impl Ctdb {
         self.0.as_ref().is_some_and(|member| member.clusterd.is_none())
     }
 
-    /// Holds a tree connect until the pending deletions of dead nodes are done.
+    /// Holds a tree connect while it is unknown whether a node with a delete-on-close open is alive.
+    pub(crate) async fn wait_for_verdict(&self) {
+        if let Some(member) = &self.0 {
+            member.open_lookup.wait_for_verdict().await;
+        }
+    }
+
+    /// Holds a client's first open until the pending deletions of dead nodes are done.
     pub(crate) async fn wait_for_deletions(&self) {
         if let Some(member) = &self.0 {
             member.open_lookup.wait_for_deletions().await;

@@ -120,6 +120,9 @@ impl Incarnation {
                     return Ok(Reply::Refuse { tdb_error: TdbError::Exists });
                 }
             }
+            ShimRequest::FirstOpen(share) => {
+                tokio::join!(self.ctdb.wait_for_deletions(), self.deletions.finish_in(&share));
+            }
             ShimRequest::NextDeletion => return Ok(self.deletions.next(process).await),
             ShimRequest::Deleted { file, result, status } => {
                 self.deletions.ended(file, result, status).await?

@@ -48,6 +48,9 @@ pub const PROTOCOL: u16 = 9;
 /// The request id of frames that get no reply.
 pub const NOTICE_ID: u32 = u32::MAX;
 
+/// A key that no file has. It counts as due for deletion while any file does.
+pub const ANY_FILE: [u8; 24] = [0; 24];
+
 /// Bytes before the payload.
 pub const HEADER_LEN: usize = 12;
 
@@ -261,9 +264,9 @@ pub enum Request {
     /// Asks whether a client may open a file that is possibly due for deletion
     /// ([`crate::PageReader::may_delete_file`]). After [`Reply::Refuse`], the client gets DELETE_PENDING.
     Opening {
-        /// The key of the file in `locking.tdb`.
+        /// The key of the file in `locking.tdb`. With [`ANY_FILE`], the reply waits for a share's deletions.
         file: [u8; 24],
-        /// The path by which the client opens it.
+        /// The path by which the client opens it. With [`ANY_FILE`], the name of the share.
         path: Vec<u8>,
         /// Whether the client may change its data.
         may_write: bool,

@@ -19,6 +19,7 @@
 //! | `stamp` | the state of a file, and its comparison |
 //! | `storage_clock` | the clock that gives files their times |
 //! | `dead_mount` | errors that wait for a failover |
+//! | `other_mounts` | file ids that do not wait for the mounts of other shares |
 //!
 //! Samba handles all requests of a process in one thread, so the state here is local to that thread.
 
@@ -32,6 +33,7 @@ mod deletion;
 mod durability;
 mod files;
 mod moved_file;
+mod other_mounts;
 mod persistent_locks;
 mod reclaim;
 mod response;
@@ -132,6 +134,7 @@ fn table() -> Option<Table> {
     table.set("durable_reconnect", &[reclaim::durable_reconnect as _])?;
     table.set("fstat", &[reclaim::fstat as _])?;
     table.set("fget_dos_attributes", &[reclaim::fget_dos_attributes as _])?;
+    table.set("file_id_create", &[other_mounts::file_id_create as _])?;
     changes::add_to(&mut table)?;
     persistent_locks::add_to(&mut table)?;
     Some(table)

@@ -343,7 +343,8 @@ async fn files_that_the_node_should_have_deleted_are_gone_when_a_client_comes(
         open.set_delete_pending(true).await.unwrap();
     }
     async move |cluster: &Cluster| {
-        let _newcomer = ConnectedClient::connect(cluster, 2).await;
+        let newcomer = ConnectedClient::connect(cluster, 2).await;
+        newcomer.share.create(CreateRequest::new("first open")).await.unwrap();
 
         let directory = cluster.site().share_dir();
         for path in ["marked", "marked too"] {

@@ -232,10 +232,15 @@ async fn a_deletion_that_hangs_delays_no_other_handle() {
         })
         .await;
         let deleting = scene.client().await;
-        mark(&deleting, "hanging").await;
+        // So many that a wait for them would time out.
+        let paths: Vec<_> = (0..12).map(|number| format!("hanging {number}")).collect();
+        for path in &paths {
+            mark(&deleting, path).await;
+        }
         let clients = [scene.client_of(SHARE).await, scene.client_of("other").await];
         let opens = [clients[0].open("in the same share").await, clients[1].open("in another share").await];
-        let _hanging = HangingFile::cover(&scene.path("hanging")).unwrap();
+        let _hanging: Vec<_> =
+            paths.iter().map(|path| HangingFile::cover(&scene.path(path)).unwrap()).collect();
 
         scene.fail(&clients).await;
         deleting.tree.session().drop_connection().await;
@@ -249,5 +254,7 @@ async fn a_deletion_that_hangs_delays_no_other_handle() {
         });
         let delayed: Vec<_> = join_all(reclaims).await.into_iter().flatten().collect();
         assert_none(&format!("{mode:?}: not back in time"), &delayed);
+        let has_waited = || scene.cluster.sidecar_log(scene.node).contains("delete-on-close still pending");
+        assert!(mode == Mode::Plain || !has_waited());
     }
 }

@@ -316,6 +316,7 @@ async fn assert_only_others_deletions_are_survived(share: &Tree, opens: [Opened;
         assert!(!directory.join(open.path()).exists(), "{}", open.path());
     }
     assert_refused(share, &own).await;
+    share.create(CreateRequest::new("first open")).await.unwrap();
     assert!(!directory.join("own").exists());
 }
 

@@ -342,7 +342,6 @@ async fn files_left_after_loss(
         Loss::Crash => cluster.kill(node).unwrap(),
     }
     disconnected(cluster, survivor, &kept).await;
-    // The files are deleted before any client can connect.
     let back = if loss == Loss::Clean { node } else { survivor };
     let (session, share) = cluster.connect(&owner, back).await.unwrap();
     for gone in [&marked, &delete_on_close, &renamed] {
@@ -350,6 +349,7 @@ async fn files_left_after_loss(
     }
     reclaim(&share, &forgiven).await.unwrap();
     reclaim(&share, &kept).await.unwrap();
+    share.create(CreateRequest::new("first open")).await.unwrap();
     let directory = fs::read_dir(cluster.site().share_dir()).unwrap();
     let names = directory.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let suffix = format!(" after {loss:?}");
@@ -359,7 +359,7 @@ async fn files_left_after_loss(
     left
 }
 
-/// A file that the dead node should have deleted is deleted before any client connects to its share. `smbd`
+/// A file that the dead node should have deleted is deleted before a client's first open in its share. `smbd`
 /// itself deletes such a file when it loses the client.
 #[test(Samba, Long)]
 async fn a_crash_deletes_the_same_files_as_a_clean_loss() {
@@ -389,6 +389,7 @@ async fn a_file_that_has_replaced_one_to_be_deleted_stays() {
 
     let (_session, share) = cluster.connect(&owner, 1).await.unwrap();
     assert_gone(&share, &marked, "closed with its node").await;
+    share.create(CreateRequest::new("first open")).await.unwrap();
     assert_eq!(fs::read(directory.join("marked")).unwrap(), b"precious");
     assert!(!directory.join("marked too").exists(), "the other one is not deleted");
 }

@@ -229,6 +229,7 @@ async fn an_open_survives_the_loss_of_its_connection_while_a_new_leader_is_elect
     }
     let refusal = share.create(going.reconnect_request()).await.unwrap_err();
     assert_eq!(refusal.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{refusal}");
+    share.create(CreateRequest::new("first open")).await.unwrap();
     assert!(!cluster.site().share_dir().join("going").exists());
 }
 

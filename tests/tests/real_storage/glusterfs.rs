@@ -32,14 +32,24 @@ fn a_node_dies_together_with_its_brick() {
     });
 }
 
-/// The second volume fails on all nodes, and cannot be mounted again. A frozen one would block each tree
-/// connect in Samba's module `glusterfs_fuse`, which examines all mounts of the machine.
 #[test(Samba, Gluster, Manual)]
 fn a_failed_volume_stops_no_share_on_another_one() {
+    a_second_volume_fails("gluster --mode=script volume stop other", "gluster volume start other");
+}
+
+#[test(Samba, Gluster, Manual)]
+fn nor_does_a_frozen_one() {
+    let brick = "$(cat /run/gluster/vols/other/*brick.pid)";
+    a_second_volume_fails(&format!("kill -STOP {brick}"), &format!("kill -CONT {brick}"));
+}
+
+/// It fails on all nodes, and cannot be mounted again.
+fn a_second_volume_fails(fail: &str, repair: &str) {
     on(distributed(), separate(), async |cluster| {
         let server = cluster.fs().server.address();
         cluster.fs().server.sh(&format!(
             "gluster volume create other {server}:/run/brick force; gluster volume start other
+             gluster volume set other network.ping-timeout 1000
              echo {server}:/other /run/other glusterfs defaults >>/etc/fstab"
         ));
         for node in 0..3 {
@@ -53,14 +63,14 @@ fn a_failed_volume_stops_no_share_on_another_one() {
         }
         until_green(cluster).await;
         let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
-        cluster.fs().server.sh("gluster --mode=script volume stop other");
+        cluster.fs().server.sh(fail);
         until_warned(cluster, &["node 1: it cannot use the storage at /run/other"]).await;
         cluster.kill_smbd(0).unwrap();
         cluster.start_smbd(0).await.unwrap();
         fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
         cluster.kill(1).unwrap();
         fail_over(cluster, &mut files, 0, Step::StorageFenced).await;
-        cluster.fs().server.sh("gluster volume start other");
+        cluster.fs().server.sh(repair);
         cluster.fs().machines[0].sh("until mountpoint /run/other; do sleep 1; done");
         files.opens[0].write(5, NEWER).await.unwrap();
     });

@@ -9,7 +9,7 @@
 //! proves that it is alive. For an orphan, the node that places the orphans is responsible
 //! (`keeper_of_orphans`).
 //!
-//! A file that the dead node should have deleted is treated alike: a client that connects to a share waits
+//! A file that the dead node should have deleted is treated alike: a client's first open in a share waits
 //! until the file is gone ([`OpenLookup::wait_for_deletions`]).
 //!
 //! # What must stay true
@@ -169,15 +169,19 @@ impl OpenLookup {
         Ok(())
     }
 
-    /// Waits until the pending deletions of dead nodes are done, because a returning client must not find
-    /// these files. After a timeout the client is admitted anyway.
-    pub(crate) async fn wait_for_deletions(&self) {
+    /// Waits until each node with a delete-on-close open has responded or is declared down.
+    pub(crate) async fn wait_for_verdict(&self) {
         let waits_for_verdict = self.replica.timeouts().now().verdict_within().min(HELD_MAX);
         if timeout(waits_for_verdict, self.wait_for_living_deleters()).await.is_err() {
             warn!(
                 "admitting a client before all pending deletions are confirmed; it may still see deleted files"
             );
         }
+    }
+
+    /// Waits until the pending deletions of dead nodes are done, because a returning client must not find
+    /// these files. After a timeout the client is admitted anyway.
+    pub(crate) async fn wait_for_deletions(&self) {
         let due = self.replica.read(|state| self.due(state));
         if due.is_empty() {
             return;

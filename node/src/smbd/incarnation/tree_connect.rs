@@ -53,7 +53,7 @@ impl Incarnation {
         if !self.gate.wait_for_storage().await {
             return Ok(GateDecision::Undecided);
         }
-        self.ctdb.wait_for_deletions().await;
+        self.ctdb.wait_for_verdict().await;
         Ok(match self.gate.take_over(share).await? {
             GateDecision::Enter => self.gate.admit(connect, share),
             refusal => refusal,
@@ -77,7 +77,7 @@ impl Incarnation {
         self.gate.note_entry(&share);
         // An unknown Samba has no deleter. The deletions stay pending for a node with a known one.
         if self.opens.smbd.layout().is_ok() {
-            self.deletions.finish_in(&share).await;
+            self.deletions.note_entry(&share);
         }
         self.history.failovers.admitted();
         Ok(Reply::Proceed)

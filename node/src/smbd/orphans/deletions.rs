@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use frame::{Deleted, Deletion, Reply};
 use samba::OpenImage;
-use samba::records::file_key;
+use samba::records::{file_key, file_of_key};
 use statedb::{DeletePending, DeleteState, FileKey, Outcome, Request, ShareName};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, sleep, timeout};
@@ -42,9 +42,9 @@ const DELETER_TIMEOUT: Duration = Duration::from_millis(500);
 /// How many deleters may hang. Each is a process of `smbd`.
 const HANGING_MAX: usize = 32;
 
-/// How long a tree connect waits for the deletions of its share. After that, the files cannot be opened until
+/// How long the first open waits for the deletions of its share. After that, the files cannot be opened until
 /// they are gone.
-const TREE_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const FIRST_OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The pause before a deleter is requested again, and before a file that is in use is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -161,7 +161,8 @@ impl Deletions {
                 .map(|(file, pending)| (file, (pending.state == due_here).then(|| pending.share.clone())))
                 .collect()
         });
-        self.opens.key_filter.set_deleted_files(pending.keys().copied().collect());
+        let any = file_of_key(&frame::ANY_FILE).filter(|_| !pending.is_empty());
+        self.opens.key_filter.set_deleted_files(pending.keys().copied().chain(any).collect());
         work.jobs.retain(|file, _| pending.get(file).is_some_and(Option::is_some));
         let is_last_attempt = !self.opens.smbd.topology.has_serving_nodes();
         for (file, share) in pending.into_iter().filter_map(|(file, share)| Some((file, share?))) {
@@ -169,28 +170,30 @@ impl Deletions {
         }
     }
 
-    /// Waits until the pending deletions in a share are done, except for those that hang or whose file is in
-    /// use. Must be called after the share's storage is mounted.
-    pub(crate) async fn finish_in(&self, share: &ShareName) {
+    /// Notes that a client has entered a share, so that its storage is mounted.
+    pub(crate) fn note_entry(&self, share: &ShareName) {
         self.follow_state();
-        let is_busy = || {
-            let mut is_busy = false;
-            for job in self.work().jobs.values_mut().filter(|job| job.share == *share) {
-                job.is_last_attempt = true;
-                if job.step == Step::NotMounted {
-                    job.step = Step::Queued;
-                }
-                is_busy |= !job.hangs() && !matches!(job.step, Step::InUse { .. });
+        for job in self.work().jobs.values_mut().filter(|job| job.share == *share) {
+            job.is_last_attempt = true;
+            if job.step == Step::NotMounted {
+                job.step = Step::Queued;
             }
-            is_busy
-        };
+        }
+    }
+
+    /// Waits until the pending deletions in an entered share are done, except for those that hang or whose
+    /// file is in use.
+    pub(crate) async fn finish_in(&self, share: &ShareName) {
+        self.note_entry(share);
+        let is_in_progress = |job: &Job| !job.hangs() && !matches!(job.step, Step::InUse { .. });
+        let is_busy = || self.work().jobs.values().any(|job| job.share == *share && is_in_progress(job));
         let finished = async {
             while is_busy() {
                 sleep(CLIENT_POLL_INTERVAL).await;
             }
         };
-        if timeout(TREE_CONNECT_TIMEOUT, finished).await.is_err() {
-            warn!(%share, "admitting a tree connect with delete-on-close still pending in the share; those files give STATUS_DELETE_PENDING");
+        if timeout(FIRST_OPEN_TIMEOUT, finished).await.is_err() {
+            warn!(%share, "admitting an open with delete-on-close still pending in the share; those files give STATUS_DELETE_PENDING");
         }
     }
 

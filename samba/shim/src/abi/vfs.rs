@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::ptr::{self, NonNull};
 
-use super::smbd::{Conn, FileTimes, Fsp, Name, Stat};
+use super::smbd::{Conn, FileId, FileTimes, Fsp, Name, Stat};
 use super::status::{INTERNAL_ERROR, SUCCESS, Status};
 use super::tevent::{Events, Frame, Request};
 use super::{Opaque, real};
@@ -113,6 +113,11 @@ extern "C" fn probe<const HITS: bool>() -> Option<Request> {
     Request::new(PARENT.get(), 0_u8)
 }
 
+extern "C" fn file_id_probe<const HITS: bool>() -> FileId {
+    IS_HIT.set(HITS);
+    FileId::default()
+}
+
 impl Table {
     pub(crate) const EMPTY: Self = Self([ptr::null(); SLOTS]);
 
@@ -162,16 +167,25 @@ fn place_of(operation: &str) -> Option<usize> {
     let dispatcher = NonNull::new(unsafe { libc::dlsym(libc::RTLD_NEXT, name.as_ptr()) })?;
     let frame = Frame::new();
     PARENT.set(frame.as_parent());
+    // This operation returns a structure, which changes the calling convention.
+    let returns_file_id = operation == "file_id_create";
+    let probes: [*const c_void; 2] = match returns_file_id {
+        true => [file_id_probe::<false> as _, file_id_probe::<true> as _],
+        false => [probe::<false> as _, probe::<true> as _],
+    };
     let is_below = |end: usize| {
-        let function = |place| if place < end { probe::<true> as _ } else { probe::<false> as _ };
-        let table = Table(std::array::from_fn(function));
+        let table = Table(std::array::from_fn(|place| probes[usize::from(place < end)]));
         // SAFETY: all-zero bytes are a valid handle. A dispatcher only passes its arguments on. For an
         // asynchronous operation, it also uses the first argument as a talloc parent.
         unsafe {
             let mut handle = HandleStruct { table: &table, ..std::mem::zeroed() };
             let dispatch = std::mem::transmute::<NonNull<c_void>, Dispatcher>(dispatcher);
             IS_HIT.set(false);
-            dispatch(&mut handle, frame.as_parent(), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0);
+            if returns_file_id {
+                smb_vfs_call_file_id_create(Handle(NonNull::from(&mut handle)), ptr::null());
+            } else {
+                dispatch(&mut handle, frame.as_parent(), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0);
+            }
         }
         IS_HIT.get()
     };
@@ -184,6 +198,7 @@ real! {
     fn smb_vfs_call_connect(handle: Handle, share: Word, user: Word) -> c_int, else -1;
     fn smb_vfs_call_realpath(handle: Handle, parent: Opaque, name: Name) -> Option<Name>, else None;
     fn smb_vfs_call_stat(handle: Handle, name: Name) -> c_int, else -1;
+    fn smb_vfs_call_file_id_create(handle: Handle, stat: *const Stat) -> FileId, else FileId::default();
     fn smb_vfs_call_fdopendir(handle: Handle, fsp: Fsp, mask: Word, attributes: Word) -> Opaque,
         else std::ptr::null_mut();
     fn smb_vfs_call_readdir(handle: Handle, fsp: Fsp, dir: Opaque, stat: Word) -> *const libc::dirent,

@@ -72,6 +72,7 @@ pub(super) fn open_in_progress() -> u32 {
 /// Notes the tree connect of a CREATE. The VFS operations would be too late for this, because a reclaim
 /// stores its open before it calls any of them.
 pub(super) fn begin_create(conn: Option<Conn>, is_reclaim: bool) {
+    conn.filter(|_| !is_reclaim).into_iter().for_each(deletion::before_open);
     IS_CLAIMING.set(is_reclaim);
     let tree_id = conn.filter(|conn| tree_connect::serves_files(*conn)).map_or(0, Conn::tree_id);
     NEW_OPEN.set(Some((NewOpen { tree_id, ..NewOpen::default() }, None)));

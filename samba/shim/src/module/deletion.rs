@@ -14,7 +14,7 @@ use std::ffi::{CStr, CString};
 use std::ptr;
 use std::time::Duration;
 
-use frame::{Deleted, Deletion, Refusal, Reply, Request};
+use frame::{ANY_FILE, Deleted, Deletion, Refusal, Reply, Request};
 
 use super::stamp::Found;
 use super::{sync, tree_connect};
@@ -49,6 +49,16 @@ mod create {
 thread_local! {
     /// The value of the page's `deleters_wanted` counter when the last deleter was forked.
     static FORKED_FOR: Cell<u32> = const { Cell::new(0) };
+}
+
+/// Holds the first open of a tree connect while deletions are due, so that a returning client does not find
+/// those files. Must be called before Samba looks up the path.
+pub(super) fn before_open(conn: Conn) {
+    if let Some(share) = tree_connect::note_open(conn)
+        && fence::page().is_some_and(|page| page.may_delete_file(&ANY_FILE))
+    {
+        connection::ask(&Request::Opening { file: ANY_FILE, path: share, may_write: false }, Vec::new());
+    }
 }
 
 /// If the file may be due for deletion, asks the sidecar whether a client may open it. With `may_write`, the

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use frame::{Reply, Request};
 
+use super::other_mounts;
 use crate::abi::smbd::{Conn, Name};
 use crate::abi::status::{SHARE_UNAVAILABLE, Status};
 use crate::abi::tevent::{Events, Frame};
@@ -66,13 +67,21 @@ struct TreeConnect {
     /// The incarnation under which the sidecar learned of this tree connect. `None` if this process was
     /// passive.
     known_to: Cell<Option<u64>>,
+    /// Whether the client has sent a CREATE that is no reclaim.
+    has_opened: Cell<bool>,
 }
 
 impl TreeConnect {
     fn new(conn: Conn, share: &CStr) -> Self {
         let (tree_id, share) = (conn.tree_id(), share.to_bytes().into());
         TREE_CONNECTS.with(|all| all.borrow_mut().insert(tree_id, conn));
-        Self { tree_id, share, gate: Cell::new(Gate::Unprotected), known_to: Cell::default() }
+        Self {
+            tree_id,
+            share,
+            gate: Cell::new(Gate::Unprotected),
+            known_to: Cell::default(),
+            has_opened: Cell::default(),
+        }
     }
 
     /// Tells the sidecar of the tree connect, and waits for the storage.
@@ -205,6 +214,12 @@ pub(super) fn serves_files(conn: Conn) -> bool {
     gate_of(conn).is_some()
 }
 
+/// Notes a CREATE that is no reclaim. Returns the name of a protected share if that is its first one.
+pub(super) fn note_open(conn: Conn) -> Option<Vec<u8>> {
+    let connect = tree_connect_of(conn).filter(|connect| !connect.has_opened.replace(true))?;
+    matches!(connect.gate.get(), Gate::Entered(_)).then(|| connect.share.clone())
+}
+
 /// The share of a connection, if it is protected. The gate normally acts in Samba's second `realpath` call.
 /// If that call did not happen, this function enforces the gate, because every CREATE calls it.
 pub(super) fn entered(conn: Conn) -> Result<Option<Protected>, Status> {
@@ -255,7 +270,10 @@ pub(super) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, us
         connect = Some(new);
     }
     // SAFETY: passed through.
-    let result = unsafe { vfs::smb_vfs_call_connect(handle.next(), share as Word, user) };
+    let next = || unsafe { vfs::smb_vfs_call_connect(handle.next(), share as Word, user) };
+    // This module begins its search here. Others may have another use for the mount table.
+    let searches = handle.conn().is_some_and(|conn| conn.has_module(c"glusterfs_fuse"));
+    let result = if searches { other_mounts::hidden_from(next) } else { next() };
     if let Some(connect) = connect.filter(|_| result == 0) {
         handle.set_data(connect);
     }

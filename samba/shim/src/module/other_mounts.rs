@@ -1,0 +1,105 @@
+//! Keeps one frozen mount from blocking the shares on all others.
+//!
+//! Samba's modules `fileid` and `glusterfs_fuse` find the mount of a device with a `stat` of every mount of
+//! the machine, and search again whenever a device is new to them. So they get the same file ids from a mount
+//! table without those cluster file systems on which this process has seen no file.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::ffi::CStr;
+use std::mem::ManuallyDrop;
+
+use crate::abi::smbd::{FileId, Stat};
+use crate::abi::vfs::{self, Handle};
+use crate::abi::{keeping_errno, real};
+
+/// Prefixes of the types that can freeze. Their mount points have the device that `mountinfo` names, which
+/// is not so on Btrfs, for example.
+const CAN_FREEZE: [&str; 7] = ["fuse", "ceph", "nfs", "ocfs2", "gfs2", "cifs", "smb3"];
+
+thread_local! {
+    /// Whether a module may be searching for a device.
+    static IS_SEARCHING: Cell<bool> = const { Cell::new(false) };
+    /// The devices of all files that got a file id. Never dropped: Samba closes files while it exits.
+    static DEVICES: ManuallyDrop<RefCell<BTreeSet<libc::dev_t>>> =
+        const { ManuallyDrop::new(RefCell::new(BTreeSet::new())) };
+}
+
+real! {
+    fn getmntent(table: *mut libc::FILE) -> *mut libc::mntent, else std::ptr::null_mut();
+}
+
+/// Runs `search` with the shorter mount table.
+pub(super) fn hidden_from<R>(search: impl FnOnce() -> R) -> R {
+    let outer = IS_SEARCHING.replace(true);
+    let result = search();
+    IS_SEARCHING.set(outer);
+    result
+}
+
+pub(super) unsafe extern "C" fn file_id_create(handle: Handle, stat: *const Stat) -> FileId {
+    // SAFETY: Samba passes the metadata of a file.
+    DEVICES.with(|devices| devices.borrow_mut().insert(unsafe { (*stat).device }));
+    // SAFETY: passed through.
+    hidden_from(|| unsafe { vfs::smb_vfs_call_file_id_create(handle.next(), stat) })
+}
+
+/// # Safety
+///
+/// As for `getmntent(3)`.
+#[unsafe(export_name = "getmntent")]
+unsafe extern "C" fn next_mount(table: *mut libc::FILE) -> *mut libc::mntent {
+    loop {
+        // SAFETY: passed through.
+        let mount = unsafe { getmntent(table) };
+        if mount.is_null() || !IS_SEARCHING.get() {
+            return mount;
+        }
+        // SAFETY: the members of an entry are C strings.
+        let [point, kind] = unsafe { [(*mount).mnt_dir, (*mount).mnt_type].map(|it| CStr::from_ptr(it)) };
+        let is_hidden = || {
+            let mounts = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
+            let (mounts, point) = (String::from_utf8_lossy(&mounts), point.to_string_lossy());
+            DEVICES.with(|devices| is_unused(&mounts, &point, &devices.borrow()))
+        };
+        // An automounter's own entry leads to the mount on top of it.
+        if !((kind == c"autofs" || can_freeze(&kind.to_string_lossy())) && keeping_errno(is_hidden)) {
+            return mount;
+        }
+    }
+}
+
+fn can_freeze(kind: &str) -> bool {
+    CAN_FREEZE.iter().any(|prefix| kind.starts_with(prefix))
+}
+
+/// Whether a `stat` of this mount point could hang, and would give none of `devices`. `mounts` has the format
+/// of `proc_pid_mountinfo(5)`. False if in doubt.
+fn is_unused(mounts: &str, point: &str, devices: &BTreeSet<libc::dev_t>) -> bool {
+    let point = point.replace(' ', r"\040");
+    let parse = |line: &str| {
+        let (major, minor) = line.split(' ').nth(2)?.split_once(':')?;
+        let device = libc::makedev(major.parse().ok()?, minor.parse().ok()?);
+        Some(can_freeze(line.split_once(" - ")?.1) && !devices.contains(&device))
+    };
+    let at_point = mounts.lines().filter(|line| line.split(' ').nth(4) == Some(&point));
+    let mut found = at_point.filter(|line| !line.contains(" - autofs ")).map(parse).peekable();
+    found.peek().is_some() && found.all(|is_unused| is_unused == Some(true))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_a_mount_that_cannot_have_a_wanted_device_is_hidden() {
+        let mounts = r"1 0 0:41 / /used rw - fuse.glusterfs a:/one rw
+2 0 0:42 / /an\040other rw shared:1 - autofs systemd-1 rw
+3 2 0:43 / /an\040other rw shared:2 - ceph :/ rw
+4 0 0:44 / /covered rw - nfs4 a:/ rw
+5 4 0:45 / /covered rw - btrfs /dev/sda rw
+6 0 0:46 / /later rw - autofs systemd-1 rw";
+        for point in ["/used", "/an other", "/covered", "/later", "/unknown"] {
+            let is_hidden = super::is_unused(mounts, point, &[libc::makedev(0, 41)].into());
+            assert_eq!(is_hidden, point == "/an other", "{point}");
+        }
+    }
+}
