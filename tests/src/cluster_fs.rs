@@ -164,7 +164,7 @@ impl ClusterFs {
             fs::set_permissions(point.join(name), fs::Permissions::from_mode(0o777))?;
             symlink(point.join(name), site.dir().join(name))?;
         }
-        let ceph_module = if site.tools().release() < (4, 21) { "ceph" } else { "ceph_new" };
+        let ceph_module = if site.tools().release() < (21, 0) { "ceph" } else { "ceph_new" };
         let this = Self { options, ceph_module, _own_client, machines, server, point };
         (0..nodes).for_each(|node| this.boot(node));
         Ok(this)
