@@ -10,7 +10,6 @@ use futures::future::try_join_all;
 use proto::pb::ops::v1::{Cost, Finding};
 use serde_json::Value;
 use tokio::sync::watch;
-use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::config::Recognised;
@@ -18,8 +17,8 @@ use super::{PROGRAM_TIMEOUT, host_name, until_closed};
 use crate::smbd::processes::is_ending;
 use crate::support::health_warning::finding;
 use crate::support::mounts::Mounts;
-use crate::support::os;
 use crate::support::program::stdout_of;
+use crate::support::{os, tasks};
 
 /// A mount delivers its old writes whenever its entry expires, so the entry lasts for five years.
 const FENCED_FOR_S: &str = "157680000";
@@ -72,20 +71,31 @@ impl Ceph {
         }
     }
 
-    /// In doubt, an entry stays. A new mount has another nonce, and is not affected.
+    /// In doubt, an entry stays. A new mount has another nonce, so it does not wait for this.
     pub(super) async fn lift(receipt: &str) -> Result<()> {
-        for address in receipt.split_whitespace() {
-            let lifted = async {
-                let mounts = os::run_blocking(Mounts::read).await?;
-                let is_mounted = mounts.with_files_of("/".as_ref()).any(|it| it.file_system.contains("ceph"));
-                ensure!(!is_mounted, "a mount of CephFS is not in [storage] mounts");
-                timeout(PROGRAM_TIMEOUT, until_closed())
-                    .await
-                    .context("closed sockets still have data")??;
-                ceph(&["osd", "blocklist", "rm", address]).await
-            };
-            if let Err(error) = lifted.await {
-                warn!(address, %error, "an old mount stays on Ceph's blocklist");
+        let is_mounted = is_any_mounted().await?;
+        for address in receipt.split_whitespace().map(str::to_owned) {
+            tasks::spawn("blocklist entry", async move {
+                let lifted = async {
+                    ensure!(!is_mounted, "a mount of CephFS is not in [storage] mounts");
+                    until_closed().await?;
+                    ceph(&["osd", "blocklist", "rm", &address]).await
+                };
+                if let Err(error) = lifted.await {
+                    warn!(address, %error, "an old mount stays on Ceph's blocklist");
+                }
+            });
+        }
+        Ok(())
+    }
+
+    /// A mount that was ended by force keeps its capabilities for a minute, unless a fence has covered it. One
+    /// from the boot of a fenced machine is newer than the fence.
+    pub(super) async fn evict_ended_mounts() -> Result<()> {
+        let sessions = sessions(&servers().await?, &host_name()).await?;
+        if !is_any_mounted().await? {
+            for mount in sessions.iter().filter(|session| session.process.is_none()) {
+                evict(&mount.mds, format!("id={}", mount.id)).await?;
             }
         }
         Ok(())
@@ -144,6 +154,11 @@ impl Ceph {
         }
         Ok(texts.into_iter().map(|text| finding(Cost::Protection, text)).collect())
     }
+}
+
+async fn is_any_mounted() -> Result<bool> {
+    let mounts = os::run_blocking(Mounts::read).await?;
+    Ok(mounts.with_files_of("/".as_ref()).any(|it| it.file_system.contains("ceph")))
 }
 
 /// The MDS of each rank of each file system, named by its global id: a successor that has not loaded the

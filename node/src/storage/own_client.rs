@@ -10,6 +10,7 @@ use statedb::{ClusterVersion, NodeId, Owner, State, StorageChange, StorageClient
 use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
+use super::ceph::Ceph;
 use super::driver::Driver;
 use super::fencer::LAST_TIMEOUT;
 use super::{POLL_INTERVAL, RELEASE_TIMEOUT, RETRY_INTERVAL, Storage, host_name};
@@ -118,7 +119,7 @@ impl Storage {
                 StorageChange::AbandonFence
             }
             StorageState::Fenced | StorageState::Unfenced => {
-                self.mounts.unmount(points).await?;
+                self.end_mounts(driver, points).await?;
                 timeout(RELEASE_TIMEOUT, until_no_smbd_is_dying())
                     .await
                     .context("a killed smbd hangs: reboot")?;
@@ -161,13 +162,25 @@ impl Storage {
             if timeout(LEAVES_AFTER, is_mended).await.is_ok() || !replica.read(is_wanted) {
                 continue;
             }
-            self.mounts.unmount(&self.mounts.replaceable()).await?;
+            self.end_mounts(driver, &self.mounts.replaceable()).await?;
             if self.mounts.does_any_work() && !self.is_another_better(able) {
                 break;
             }
             self.mounts.mount_missing().await?;
         }
         Ok(Some(StorageChange::Attach { host: host_name().into() }))
+    }
+
+    /// Ends mounts that are to be replaced, here and at the storage.
+    async fn end_mounts(&self, driver: &Driver, points: &[String]) -> Result<()> {
+        self.mounts.unmount(points).await?;
+        if matches!(driver, Driver::Ceph(_))
+            && !points.is_empty()
+            && let Err(error) = Ceph::evict_ended_mounts().await
+        {
+            warn!(%error, "an old mount may block files until its session times out");
+        }
+        Ok(())
     }
 
     /// Whether another node serves without any fault.

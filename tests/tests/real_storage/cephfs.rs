@@ -14,7 +14,8 @@ fn a_node_that_is_cut_off_is_fenced_and_comes_back_by_itself() {
         a_node_is_cut_off_and_returns(cluster).await;
         // The entry of the dead node must outlast any outage. That of the other one is lifted.
         let lasting = r#"ceph osd blocklist ls | awk "\$2 > \"$(date -Id -d 'next year')\"" | cut -d: -f1"#;
-        assert_eq!(cluster.fs().server.sh(lasting), cluster.fs().machines[1].address().to_string());
+        let dead = cluster.fs().machines[1].address().to_string();
+        wait::until!(wait::is(cluster.fs().server.sh(lasting), |listed| *listed == dead), "one entry");
     });
 }
 
@@ -97,6 +98,21 @@ fn the_sessions_of_killed_processes_are_evicted() {
         assert_eq!(files.move_to(cluster, 0).await.unwrap().0, 10);
         bystander.opens[0].write(0, b"alive").await.unwrap();
         smbds_end(cluster).await;
+    });
+}
+
+/// A new MDS would wait for a session without a client, and so would whoever needs its capabilities.
+#[test(Samba, Ceph, Manual)]
+fn a_node_that_boots_after_its_fence_leaves_no_session_behind() {
+    on(Cephfs, separate(), async |cluster| {
+        cluster.fs().server.sh("ceph fs set cephfs session_timeout 300");
+        let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+        cluster.kill(0).unwrap();
+        fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
+        cluster.start_node(0).await.unwrap();
+        until_green(cluster).await;
+        let host = cluster.fs().machines[0].sh("hostname");
+        assert_eq!(cluster.fs().server.sh("ceph tell mds.0 session ls").matches(&host).count(), 1);
     });
 }
 
