@@ -34,7 +34,7 @@
 //!   chain lock of a record. A reply that waits for another process or for that lock may deadlock. The
 //!   records for a [`Reply::Need`] may be delayed until another process has got its reply. Only
 //!   [`Request::Look`], [`Request::ReclaimRefused`] and the requests about tree connects are always sent
-//!   without a lock, so only their replies may wait for a lock.
+//!   without a lock, so only their replies may wait for a lock. The wait for [`ANY_FILE`] has a timeout.
 //! - It replies `Proceed` only after the page names the instance of the process
 //!   ([`crate::LeaseWriter::bind`]) and the page tracks all keys that the reply grants.
 //! - It treats a reset connection like a closed one: a process may exit without reading a reply.

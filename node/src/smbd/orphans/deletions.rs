@@ -185,7 +185,8 @@ impl Deletions {
     /// file is in use.
     pub(crate) async fn finish_in(&self, share: &ShareName) {
         self.note_entry(share);
-        let is_in_progress = |job: &Job| !job.hangs() && !matches!(job.step, Step::InUse { .. });
+        let is_in_progress =
+            |job: &Job| !job.hangs() && !matches!(job.step, Step::InUse { .. } | Step::NotMounted);
         let is_busy = || self.work().jobs.values().any(|job| job.share == *share && is_in_progress(job));
         let finished = async {
             while is_busy() {

@@ -134,6 +134,7 @@ unsafe extern "C" fn renameat(
     to: Word,
     how: Word,
 ) -> c_int {
+    super::deletion::before_open(from_in.conn());
     // SAFETY: passed through.
     change_entry(from_in, from, || unsafe {
         vfs::smb_vfs_call_renameat(handle.next(), from_in, from, to_in, to, how)

@@ -52,7 +52,8 @@ thread_local! {
 }
 
 /// Holds the first open of a tree connect while deletions are due, so that a returning client does not find
-/// those files. Must be called before Samba looks up the path.
+/// those files. Must be called before Samba looks up the path. A rename waits too, because a deleter unlinks
+/// by name.
 pub(super) fn before_open(conn: Conn) {
     if let Some(share) = tree_connect::note_open(conn)
         && fence::page().is_some_and(|page| page.may_delete_file(&ANY_FILE))

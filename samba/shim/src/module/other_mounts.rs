@@ -2,14 +2,16 @@
 //!
 //! Samba's modules `fileid` and `glusterfs_fuse` find the mount of a device with a `stat` of every mount of
 //! the machine, and search again whenever a device is new to them. So they get the same file ids from a mount
-//! table without those cluster file systems on which this process has seen no file.
+//! table without those cluster file systems on which this process has seen no file since its last tree
+//! connect.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::ffi::CStr;
+use std::fs;
 use std::mem::ManuallyDrop;
 
-use crate::abi::smbd::{FileId, Stat};
+use crate::abi::smbd::{Conn, FileId, Stat};
 use crate::abi::vfs::{self, Handle};
 use crate::abi::{keeping_errno, real};
 
@@ -20,7 +22,9 @@ const CAN_FREEZE: [&str; 7] = ["fuse", "ceph", "nfs", "ocfs2", "gfs2", "cifs", "
 thread_local! {
     /// Whether a module may be searching for a device.
     static IS_SEARCHING: Cell<bool> = const { Cell::new(false) };
-    /// The devices of all files that got a file id. Never dropped: Samba closes files while it exits.
+    /// `mountinfo`, once the current search has needed it.
+    static MOUNTS: ManuallyDrop<RefCell<Option<String>>> = const { ManuallyDrop::new(RefCell::new(None)) };
+    /// The devices of the files that got a file id. Never dropped: Samba closes files while it exits.
     static DEVICES: ManuallyDrop<RefCell<BTreeSet<libc::dev_t>>> =
         const { ManuallyDrop::new(RefCell::new(BTreeSet::new())) };
 }
@@ -29,11 +33,19 @@ real! {
     fn getmntent(table: *mut libc::FILE) -> *mut libc::mntent, else std::ptr::null_mut();
 }
 
+/// Runs the `connect` of a share's modules. `glusterfs_fuse` begins its search there. Other modules may have
+/// another use for the mount table.
+pub(super) fn connect<R>(conn: Option<Conn>, connect: impl FnOnce() -> R) -> R {
+    DEVICES.with(|devices| devices.take());
+    if conn.is_some_and(|conn| conn.has_module(c"glusterfs_fuse")) { hidden_from(connect) } else { connect() }
+}
+
 /// Runs `search` with the shorter mount table.
-pub(super) fn hidden_from<R>(search: impl FnOnce() -> R) -> R {
+fn hidden_from<R>(search: impl FnOnce() -> R) -> R {
     let outer = IS_SEARCHING.replace(true);
     let result = search();
     IS_SEARCHING.set(outer);
+    MOUNTS.with(|mounts| mounts.take());
     result
 }
 
@@ -58,9 +70,10 @@ unsafe extern "C" fn next_mount(table: *mut libc::FILE) -> *mut libc::mntent {
         // SAFETY: the members of an entry are C strings.
         let [point, kind] = unsafe { [(*mount).mnt_dir, (*mount).mnt_type].map(|it| CStr::from_ptr(it)) };
         let is_hidden = || {
-            let mounts = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
-            let (mounts, point) = (String::from_utf8_lossy(&mounts), point.to_string_lossy());
-            DEVICES.with(|devices| is_unused(&mounts, &point, &devices.borrow()))
+            let read =
+                || String::from_utf8_lossy(&fs::read("/proc/self/mountinfo").unwrap_or_default()).into();
+            let (point, devices) = (point.to_string_lossy(), DEVICES.with(|it| it.borrow().clone()));
+            MOUNTS.with(|mounts| is_unused(mounts.borrow_mut().get_or_insert_with(read), &point, &devices))
         };
         // An automounter's own entry leads to the mount on top of it.
         if !((kind == c"autofs" || can_freeze(&kind.to_string_lossy())) && keeping_errno(is_hidden)) {

@@ -67,7 +67,7 @@ struct TreeConnect {
     /// The incarnation under which the sidecar learned of this tree connect. `None` if this process was
     /// passive.
     known_to: Cell<Option<u64>>,
-    /// Whether the client has sent a CREATE that is no reclaim.
+    /// Whether the client has opened or renamed a file. A reclaim does not count.
     has_opened: Cell<bool>,
 }
 
@@ -214,10 +214,10 @@ pub(super) fn serves_files(conn: Conn) -> bool {
     gate_of(conn).is_some()
 }
 
-/// Notes a CREATE that is no reclaim. Returns the name of a protected share if that is its first one.
+/// Notes that the client opens or renames a file. Returns the name of a protected share the first time.
 pub(super) fn note_open(conn: Conn) -> Option<Vec<u8>> {
-    let connect = tree_connect_of(conn).filter(|connect| !connect.has_opened.replace(true))?;
-    matches!(connect.gate.get(), Gate::Entered(_)).then(|| connect.share.clone())
+    let connect = tree_connect_of(conn).filter(|connect| matches!(connect.gate.get(), Gate::Entered(_)))?;
+    (!connect.has_opened.replace(true)).then(|| connect.share.clone())
 }
 
 /// The share of a connection, if it is protected. The gate normally acts in Samba's second `realpath` call.
@@ -271,9 +271,7 @@ pub(super) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, us
     }
     // SAFETY: passed through.
     let next = || unsafe { vfs::smb_vfs_call_connect(handle.next(), share as Word, user) };
-    // This module begins its search here. Others may have another use for the mount table.
-    let searches = handle.conn().is_some_and(|conn| conn.has_module(c"glusterfs_fuse"));
-    let result = if searches { other_mounts::hidden_from(next) } else { next() };
+    let result = other_mounts::connect(handle.conn(), next);
     if let Some(connect) = connect.filter(|_| result == 0) {
         handle.set_data(connect);
     }
