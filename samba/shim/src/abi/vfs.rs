@@ -197,6 +197,7 @@ real! {
     fn smb_register_vfs(version: c_int, name: *const c_char, table: &Table) -> Status, else INTERNAL_ERROR;
     fn smb_vfs_call_connect(handle: Handle, share: Word, user: Word) -> c_int, else -1;
     fn smb_vfs_call_realpath(handle: Handle, parent: Opaque, name: Name) -> Option<Name>, else None;
+    fn smb_vfs_call_chdir(handle: Handle, name: Name) -> c_int, else -1;
     fn smb_vfs_call_stat(handle: Handle, name: Name) -> c_int, else -1;
     fn smb_vfs_call_file_id_create(handle: Handle, stat: *const Stat) -> FileId, else FileId::default();
     fn smb_vfs_call_fdopendir(handle: Handle, fsp: Fsp, mask: Word, attributes: Word) -> Opaque,

@@ -5,11 +5,12 @@
 //! sidecar ends it. If that does not happen, the client gets the error, as in plain Samba.
 
 use std::cell::Cell;
-use std::ffi::c_int;
+use std::ffi::{CStr, c_int};
 use std::time::{Duration, Instant};
 
 use super::tree_connect;
 use crate::abi::status::Status;
+use crate::abi::vfs::{self, Handle};
 use crate::abi::{errno, keeping_errno, smbd};
 
 /// The errors of FUSE without its process, of GlusterFS without its bricks, and of an evicted ceph-fuse.
@@ -29,13 +30,17 @@ thread_local! {
 
 /// Blocks while an `errno` may come from a dead mount, for at most [`HELD_FOR`].
 pub(super) fn hold_back(error: c_int) {
+    hold_back_in(c".", error);
+}
+
+fn hold_back_in(directory: &CStr, error: c_int) {
     if !DISCONNECTED.contains(&error) || GAVE_UP_AT.get().is_some_and(|at| at.elapsed() < PASSES_FOR) {
         return;
     }
     let began = Instant::now();
     keeping_errno(|| {
         // Sockets have these errors, too.
-        while tree_connect::any_protected() && is_current_share_dead() {
+        while tree_connect::any_protected() && is_dead(directory) {
             if began.elapsed() >= HELD_FOR {
                 return GAVE_UP_AT.set(Some(Instant::now()));
             }
@@ -45,8 +50,8 @@ pub(super) fn hold_back(error: c_int) {
 }
 
 /// Makes the same two calls as the sidecar's probes. The client's other shares could be frozen.
-fn is_current_share_dead() -> bool {
-    let (path, flags) = (c".".as_ptr(), libc::AT_STATX_FORCE_SYNC);
+fn is_dead(directory: &CStr) -> bool {
+    let (path, flags) = (directory.as_ptr(), libc::AT_STATX_FORCE_SYNC);
     // SAFETY: `path` is a C string, and all-zero bytes are valid for both results.
     let has_failed = unsafe {
         libc::statfs(path, &mut std::mem::zeroed()) != 0
@@ -61,4 +66,14 @@ extern "C" fn map_nt_error_from_unix(error: c_int) -> Status {
     hold_back(error);
     // SAFETY: the function accepts any error number.
     unsafe { smbd::map_nt_error_from_unix(error) }
+}
+
+/// If Samba cannot enter the share for a request, it responds with ACCESS_DENIED, whatever the error is.
+pub(super) unsafe extern "C" fn chdir(handle: Handle, directory: smbd::Name) -> c_int {
+    // SAFETY: passed through.
+    let result = unsafe { vfs::smb_vfs_call_chdir(handle.next(), directory) };
+    if result != 0 {
+        hold_back_in(directory.path(), errno());
+    }
+    result
 }
