@@ -923,6 +923,8 @@ impl Cluster {
                 && !*is_paused
                 && clusterd.as_ref().is_none_or(Clusterd::serves)
                 && sidecar.as_mut().is_some_and(ProcessGroup::is_running)
+                // Its children may hang in the storage until the caller ends the fault.
+                && (self.fs.is_none() || smbd.try_kill())
             {
                 // If it fails, `smbd` was fenced again while it started. The next call tries again.
                 let _ = smbd.start().await;

@@ -215,6 +215,12 @@ impl ProcessGroup {
         Ok(())
     }
 
+    /// Sends SIGKILL, and returns at once whether the whole group has ended.
+    pub fn try_kill(&mut self) -> bool {
+        self.send_kill();
+        self.gone || !self.reap(self.whole_group())
+    }
+
     /// Stops the whole group where it is (SIGSTOP).
     pub fn pause(&self) {
         self.is_paused.store(true, Ordering::Relaxed);

@@ -225,7 +225,7 @@ impl Incarnation {
         self.processes.kill_all();
         if tokio::time::timeout(fence_timeout, self.processes.all_ended()).await.is_err() {
             let stuck = self.processes.ids();
-            error!(incarnation = %self.owner().incarnation, ?stuck, "these processes of smbd were killed but are stuck in the kernel (state D in ps); other nodes take over their handles, and data that they were writing may still reach the disk");
+            error!(incarnation = %self.owner().incarnation, ?stuck, "these processes of smbd were killed but are stuck in the kernel (state D in ps); other nodes take over their handles, and without a storage fence, data that they were writing may still reach the disk");
         }
     }
 }

@@ -68,6 +68,8 @@ impl Watch {
         let own = running::pid_in(&config.pid_directory);
         // The smbd in the PID file is left to `unprotected`, unless it runs under an unusual name.
         strangers.retain(|it| Some(it.pid) != own || matches!(running::RunningSmbd::of(it.pid), Ok(None)));
+        // A fenced process that hangs in the storage has lost its shim thread. Its directory would hang, too.
+        strangers.retain(|it| !it.processes.iter().copied().all(super::processes::is_ending_or_killed));
         if strangers.is_empty() {
             return Vec::new();
         }

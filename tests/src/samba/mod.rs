@@ -495,6 +495,11 @@ impl Smbd {
         }
     }
 
+    /// See [`ProcessGroup::try_kill`].
+    pub fn try_kill(&mut self) -> bool {
+        self.process.as_mut().is_none_or(ProcessGroup::try_kill)
+    }
+
     /// Sends SIGKILL to the parent and all children without waiting. Call [`Smbd::kill`] afterwards.
     pub fn send_kill(&self) {
         self.process.iter().for_each(ProcessGroup::send_kill);
