@@ -528,6 +528,9 @@ impl Chaos {
             account.injected = Some(InjectedFault { fault: round.fault, at, victims: victims.to_vec() });
             account.tallies.entry(Some(round.fault)).or_default().rounds += 1;
         });
+        if round.fault.may_kill_smbd() && self.options.cluster.fs.is_some_and(|fs| fs.kind.is_ceph()) {
+            self.shared.storage.iter().for_each(|storage| storage.may_lose_its_client());
+        }
         match round.fault {
             Fault::Smbd => self.cluster.kill_smbd(victims[0])?,
             Fault::Child => {
@@ -734,9 +737,12 @@ fn has_come_back(states: &[ClientState], at: Instant, evicted: &[usize]) -> bool
 
 /// Puts all changes so far on stable storage, if a power cut may come. No client may be at work.
 fn sync(cluster: &Cluster, shares: &[String], shared: &SharedState) -> Result<(), ChaosError> {
-    for (share, storage) in shares.iter().zip(&shared.storage).filter(|(_, storage)| storage.loses_power) {
-        let volume = cluster.volume(share);
-        volume.sync().map_err(failed(volume.dir()))?;
+    for (share, storage) in shares.iter().zip(&shared.storage) {
+        // The clients of CephFS have written everything back when the harness read the files.
+        if storage.loses_power {
+            let volume = cluster.volume(share);
+            volume.sync().map_err(failed(volume.dir()))?;
+        }
         storage.synced();
     }
     Ok(())

@@ -50,6 +50,11 @@ impl Storage {
         self.take_cached().store(true, Ordering::SeqCst);
     }
 
+    /// Notes that a client of CephFS may die with its buffers, at any moment until the next sync.
+    pub(super) fn may_lose_its_client(&self) {
+        self.cached.lock().expect("no thread panics while holding it").store(true, Ordering::SeqCst);
+    }
+
     fn take_cached(&self) -> Arc<AtomicBool> {
         mem::take(&mut self.cached.lock().expect("no thread panics while holding it"))
     }
