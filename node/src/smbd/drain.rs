@@ -341,9 +341,9 @@ pub(super) async fn all_exit(incarnation: &Incarnation, mut clients: Vec<u32>, r
             return true;
         }
         clients.retain(|process| processes.has(*process));
-        if began_at.elapsed() < SYNC_TIMEOUT
-            && clients.iter().any(|process| incarnation.opens.has_dirty_opens(*process))
-        {
+        let is_dirty = clients.iter().any(|process| incarnation.opens.has_dirty_opens(*process));
+        let write_back = incarnation.opens.smbd.shares.write_back_timeout();
+        if began_at.elapsed() < if is_dirty { SYNC_TIMEOUT } else { write_back } {
             synced_at = Instant::now();
             continue;
         }

@@ -536,6 +536,7 @@ impl Registrar {
     /// Waits for the end of an incarnation. Then ends its lease and its processes, and declares it down.
     async fn watch_until_end(self: Arc<Self>, incarnation: Arc<Incarnation>) {
         let owner = incarnation.owner();
+        let write_back = self.smbd.shares.write_back_timeout();
         tokio::select! {
             () = incarnation.processes.all_ended_after_first() => {
                 let why = self.why_ended();
@@ -544,7 +545,7 @@ impl Registrar {
                 // No process is left that could serve clients, so there is no lease to wait for.
                 self.context.replica.declare_down(owner).await;
             }
-            () = incarnation.processes.children_hang(NEXT_CHILD_EXIT_TIMEOUT) => {
+            () = incarnation.processes.children_hang(NEXT_CHILD_EXIT_TIMEOUT.max(write_back)) => {
                 let left = incarnation.processes.ids();
                 warn!(incarnation = %owner.incarnation, ?left, "the main process of smbd has exited, but these children have not; killing them");
                 self.mark_ended(&incarnation);

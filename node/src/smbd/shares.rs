@@ -105,6 +105,14 @@ impl Shares {
         self.unprotected.contains(share)
     }
 
+    /// How long an exiting process may need to write back its buffers. libcephfs keeps acknowledged writes in
+    /// the process, even after the CLOSE. Zero if a SIGKILL loses nothing.
+    pub(crate) fn write_back_timeout(&self) -> Duration {
+        let buffers =
+            self.config().shares.iter().any(|it| it.has_module("ceph") || it.has_module("ceph_new"));
+        Duration::from_secs(if buffers { 20 } else { 0 })
+    }
+
     /// Whether the administrator has excluded a share from protection, by its name or that of its section.
     /// `is_home` must come from `smbd`: the share may have its own section, which the sidecar has not read
     /// yet.

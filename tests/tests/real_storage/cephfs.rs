@@ -101,6 +101,27 @@ fn the_sessions_of_killed_processes_are_evicted() {
     });
 }
 
+#[test(Samba, Ceph, Manual)]
+fn a_drain_or_a_restart_lets_sambas_module_write_back_its_buffers() {
+    on(CephfsModule, separate(), async |cluster| {
+        let osd = cluster.fs().server.processes(|name| name == "ceph-osd")[0];
+        for (node, name) in ["drain", "restart"].into_iter().enumerate() {
+            let client = Client::new(cluster.credentials());
+            let (_session, share) = wait::until!(cluster.connect(&client, node).await, "the share");
+            let open = share.create(CreateRequest::new(name)).await.unwrap();
+            open.write(0, NEWER).await.unwrap();
+            cluster.fs().server.sh(&format!("kill -STOP {osd}; (sleep 4; kill -CONT {osd}) >&- 2>&- &"));
+            match name {
+                "drain" => cluster.drain(node).await.unwrap(),
+                _ => cluster.restart_smbd(node).await.unwrap(),
+            }
+            wait::until!(cluster.connect(&client, node + 1).await, "the end of the {name}");
+            assert_eq!(fs::read(cluster.site().share_dir().join(name)).unwrap(), NEWER);
+            assert!(!cluster.sidecar_log(node).contains("killing"), "{name}");
+        }
+    });
+}
+
 /// A new MDS would wait for a session without a client, and so would whoever needs its capabilities.
 #[test(Samba, Ceph, Manual)]
 fn a_node_that_boots_after_its_fence_leaves_no_session_behind() {
