@@ -22,6 +22,9 @@ int gettimeofday(struct timespec *time, void *zone) {
     return 0;
 }
 
+// GlusterFS takes the times of files from this one.
+int timespec_get(struct timespec *time, int base) { return clock_gettime(0, time) == 0 ? base : 0; }
+
 long time(long *seconds) {
     struct timespec now;
     clock_gettime(0, &now);

@@ -1,5 +1,7 @@
 //! Clocks that are five minutes apart cost no handle.
 
+use std::{os::unix::fs::MetadataExt, time::UNIX_EPOCH};
+
 use harness::{cluster_fs::FsKind, preload::Preload};
 
 use super::*;
@@ -44,8 +46,10 @@ async fn nodes_differ(cluster: &mut Cluster) {
     }
     until_warned(cluster, &["the clock of node 1 is"]).await;
     let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
-    let written = cluster.site().share_dir().join("file0").metadata().unwrap().modified().unwrap();
-    written.elapsed().expect_err("the file has the time of its node");
+    let written = cluster.site().share_dir().join("file0").metadata().unwrap().ctime();
+    (UNIX_EPOCH + Duration::from_secs(written.cast_unsigned()))
+        .elapsed()
+        .expect_err("the file has the time of its node");
     for node in 0..3 {
         // A rename sets the change time in another way than a write. Two files come to rest, and two do not.
         for (first, pause) in [(0, Duration::from_secs(4)), (2, Duration::ZERO)] {
@@ -70,4 +74,24 @@ fn on_cephfs() {
 #[test(Samba, Gluster, Manual)]
 fn on_glusterfs() {
     on(FsKind::Glusterfs, separate(), nodes_differ);
+}
+
+/// The truncation lowers the change time, and the eviction raises it to the time of the last write.
+#[test(Samba, Ceph, Manual)]
+fn nor_does_an_eviction_after_a_truncation() {
+    on(FsKind::CephfsModule, separate(), async |cluster| {
+        cluster.fs().set_clock(0, 300);
+        cluster.restart_smbd(0).await.unwrap();
+        let client = Client::new(cluster.credentials());
+        let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+        let mut open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
+        open.write(0, NEWER).await.unwrap();
+        for (node, len) in [(0, 3), (1, 2)] {
+            wait::let_pass("the report of the change", Duration::from_secs(4)).await;
+            cluster.kill_smbd(node).unwrap();
+            let (_session, share) = wait::until!(cluster.connect(&client, node + 1).await, "the share");
+            open = reclaim(&share, &open).await.unwrap();
+            open.set_end_of_file(len).await.unwrap();
+        }
+    });
 }

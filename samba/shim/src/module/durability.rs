@@ -576,8 +576,9 @@ fn report(file: FileId, changes: u64, mut synced: FileStamp) {
     read_clock_after_change(file);
     // Then CephFS may have either machine's change time, whichever its client here shows. So both stay
     // valid: the higher one as the file's state, and the lower one as an announcement.
-    let has_two_times = files::with(file, |known| known.is_behind) == Some(true)
-        && any_open(file).is_some_and(Fsp::may_be_on_cephfs);
+    // A handle that is being closed counts, because Samba sets the write time when it disconnects one.
+    let behind = files::with(file, |known| Some(known.opens.first().filter(|_| known.is_behind)?.fsp));
+    let has_two_times = behind.flatten().is_some_and(Fsp::may_be_on_cephfs);
     let request = files::with(file, |known| {
         known.note_stamp(synced);
         if has_two_times {

@@ -19,6 +19,9 @@ const CLOCK_TICK_MAX_NS: u64 = 10_000_000;
 /// How long after its change time a write may reach the OSDs of CephFS.
 const WRITE_BACK_MAX_NS: i64 = 2_000_000_000;
 
+/// How long after a write Samba may update the file's times.
+const TIMES_UPDATED_WITHIN_NS: i64 = 3_000_000_000;
+
 /// The current metadata of a file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Found {
@@ -76,9 +79,13 @@ impl Found {
     pub(super) fn compare(&self, known: &FileState) -> Result<(), Refusal> {
         let (found, synced, until_ns) = (self.stamp, known.synced, known.changing_until_ns);
         let has_same_data = (found.size, found.write_time_ns) == (synced.size, synced.write_time_ns);
-        // GlusterFS never lowers a change time, and CephFS does so only for some changes.
+        // GlusterFS never lowers a change time, and CephFS does so only for some changes. An eviction then
+        // raises both times to that of the last write.
+        let earlier_by_ns = synced.change_time_ns.saturating_sub(found.change_time_ns);
+        let is_of_last_write = (found.size, found.write_time_ns) == (synced.size, found.change_time_ns)
+            && (0..=TIMES_UPDATED_WITHIN_NS).contains(&earlier_by_ns);
         if is_announced_behind(known)
-            && (found.change_time_ns <= until_ns || found.change_time_ns == synced.change_time_ns)
+            && (found.change_time_ns <= until_ns || earlier_by_ns == 0 || is_of_last_write)
         {
             return Ok(());
         }
@@ -137,7 +144,8 @@ mod tests {
             ("older than the own writes", 30, (7, 10, 19), 1, rolled_back),
             ("own writes by a clock that is behind", 5, (9, 4, 4), 1, Ok(())),
             ("the same, and the storage keeps the later time", 5, (9, 10, 20), 1, Ok(())),
-            ("written afterwards by that clock", 5, (9, 6, 6), 1, rolled_back),
+            ("the same, and an eviction brings back the last write's", 5, (7, 18, 18), 1, Ok(())),
+            ("written afterwards by that clock", 5, (7, 6, 6), 1, rolled_back),
             ("or by the other one", 5, (9, 21, 21), 1, changed),
         ] {
             let known = FileState {
