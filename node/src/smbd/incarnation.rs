@@ -31,6 +31,9 @@ use crate::history::{self, History};
 /// within microseconds, and the last one exits within milliseconds.
 const SERVICE_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long the end of an incarnation waits for changes that are blocked in the storage.
+const LAST_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// One registered start of the SMB service.
 #[derive(Debug)]
 pub(super) struct Incarnation {
@@ -166,6 +169,20 @@ impl Incarnation {
         reply
     }
 
+    /// Kills the remaining processes, and covers their last changes. On a cluster file system, a change can
+    /// wait for other clients long after its announcement, and its killed process exits only when it is done.
+    pub(super) async fn cover_last_changes(&self) {
+        if self.crashes.is_some() {
+            self.processes.kill_all();
+            let covered = async {
+                self.processes.all_ended().await;
+                self.opens.renew_announcements(None).await;
+            };
+            let _ =
+                tokio::time::timeout(LAST_CHANGE_TIMEOUT, self.ended().run_until_cancelled(covered)).await;
+        }
+    }
+
     /// Disconnects the opens and tree connects of a process that has exited. Idempotent.
     pub(super) async fn process_has_ended(&self, pid: u32) {
         if is_ending_or_killed(self.processes.main_process) {
@@ -182,6 +199,7 @@ impl Incarnation {
         }
         // Its opens and shares must not move while its last write may still arrive.
         if let Some(crashes) = self.crashes.as_ref().filter(|_| !self.gate.entered(pid).is_empty()) {
+            self.opens.renew_announcements(Some(pid)).await;
             crashes.send_modify(|crashes| crashes.reported += 1);
             let number = crashes.borrow().reported;
             let _ = crashes.subscribe().wait_for(|crashes| crashes.released >= number).await;

@@ -541,6 +541,7 @@ impl Registrar {
             () = incarnation.processes.all_ended_after_first() => {
                 let why = self.why_ended();
                 warn!(incarnation = %owner.incarnation, "{why}; declaring this node down");
+                incarnation.cover_last_changes().await;
                 self.mark_ended(&incarnation);
                 // No process is left that could serve clients, so there is no lease to wait for.
                 self.context.replica.declare_down(owner).await;
@@ -548,6 +549,7 @@ impl Registrar {
             () = incarnation.processes.children_hang(NEXT_CHILD_EXIT_TIMEOUT.max(write_back)) => {
                 let left = incarnation.processes.ids();
                 warn!(incarnation = %owner.incarnation, ?left, "the main process of smbd has exited, but these children have not; killing them");
+                incarnation.cover_last_changes().await;
                 self.mark_ended(&incarnation);
                 incarnation.end_processes(self.context.replica.timeouts().now().node_down_after()).await;
                 self.context.replica.declare_down(owner).await;

@@ -122,6 +122,28 @@ fn a_drain_or_a_restart_lets_sambas_module_write_back_its_buffers() {
     });
 }
 
+/// A paused `smbd` stands for one that is blocked in the storage, and the harness makes its late write.
+#[test(Samba, Ceph, Manual)]
+fn a_write_may_arrive_until_its_killed_process_has_exited() {
+    on(Cephfs, separate(), async |cluster| {
+        let (mut files, dir) =
+            (TenFiles::open(cluster, 0, "file").await.unwrap(), cluster.site().share_dir());
+        let child = cluster.smbd(0).child_of(files.share().session().client_address()).unwrap();
+        wait::let_pass("the announcements of the creations", Duration::from_secs(1)).await;
+        for open in &files.opens[..2] {
+            open.write(5, LATE).await.unwrap();
+        }
+        nix::sys::signal::kill(nix::unistd::Pid::from_raw(child), Signal::SIGSTOP).unwrap();
+        wait::let_pass("those of the writes", Duration::from_secs(1)).await;
+        fs::write(dir.join("file0"), "file0").unwrap();
+        cluster.kill_smbd(0).unwrap();
+        wait::let_pass("their renewal", Duration::from_secs(2)).await;
+        fs::write(dir.join("file1"), "file1").unwrap();
+        assert_eq!(files.move_to(cluster, 1).await.unwrap().0, 9);
+        assert!(cluster.sidecar_log(1).contains("path=file1 reason=file-changed"));
+    });
+}
+
 /// A new MDS would wait for a session without a client, and so would whoever needs its capabilities.
 #[test(Samba, Ceph, Manual)]
 fn a_node_that_boots_after_its_fence_leaves_no_session_behind() {

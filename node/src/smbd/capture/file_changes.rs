@@ -1,6 +1,9 @@
 //! Changes of files, which `smbd` announces and reports ([`statedb::FileState`]). The sidecar passes them on,
 //! and never looks at a file itself.
 
+use std::time::Instant;
+
+use futures::future::join_all;
 use statedb::{FileChanging, FileSynced, Outcome, Request};
 
 use super::super::local_opens::LocalOpens;
@@ -14,12 +17,26 @@ impl LocalOpens {
         if !self.key_filter.has_file(report.file) {
             return Ok(true);
         }
+        for id in &report.opens {
+            self.index().set_announced(*id, Some((report.until_ns, Instant::now())));
+        }
         let (_, outcome) = self.proposer.propose(Request::FileChanging(report)).await?;
         Ok(outcome == Outcome::Updated)
     }
 
+    /// Renews the announcements of one process, or of all, that no report has followed.
+    pub(crate) async fn renew_announcements(&self, process: Option<u32>) {
+        let renewed = self.index().take_announced(process).into_iter().map(|(file, until_ns, since)| {
+            let until_ns = until_ns.saturating_add(since.elapsed().as_nanos().try_into().unwrap_or_default());
+            FileChanging { file, opens: Vec::new(), until_ns, changes_data: false, is_dirty: false }
+        });
+        // Without a renewal, a reclaim may be refused, which is safe.
+        join_all(Vec::from_iter(renewed.map(|it| self.proposer.propose(Request::FileChanging(it))))).await;
+    }
+
     /// Reports that the changes of a process are on stable storage.
     pub(crate) async fn file_synced(&self, report: FileSynced) -> Result<(), Refused> {
+        report.opens.iter().for_each(|id| self.index().set_announced(*id, None));
         self.proposer.propose(Request::FileSynced(report)).await?;
         Ok(())
     }

@@ -5,6 +5,7 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::Instant;
 
 use samba::Layout;
 use samba::OpenImage;
@@ -40,6 +41,8 @@ impl LocalOpen {
 #[derive(Debug, Default)]
 pub(crate) struct OpenIndex {
     by_id: BTreeMap<DurableFileId, LocalOpen>,
+    /// The end of each open's last announcement, and when that arrived, until the changes are reported.
+    announced: BTreeMap<DurableFileId, (i64, Instant)>,
     by_file: HashMap<FileKey, BTreeSet<DurableFileId>>,
     by_lease: HashMap<LeaseId, BTreeSet<DurableFileId>>,
     by_process: HashMap<u32, BTreeSet<DurableFileId>>,
@@ -142,6 +145,26 @@ impl OpenIndex {
         if let Some(open) = self.by_id.get_mut(&id) {
             open.is_closing = true;
         }
+    }
+
+    pub(crate) fn set_announced(&mut self, id: DurableFileId, announced: Option<(i64, Instant)>) {
+        self.announced.remove(&id);
+        self.announced.extend(announced.map(|announced| (id, announced)));
+        // Those of closed opens are dropped here, because `remove` also serves to replace an open.
+        if self.announced.len() > 2 * self.by_id.len() {
+            self.announced.retain(|id, _| self.by_id.contains_key(id));
+        }
+    }
+
+    /// Takes the announcements of one process, or of all.
+    pub(crate) fn take_announced(&mut self, process: Option<u32>) -> Vec<(FileKey, i64, Instant)> {
+        let ids = process.map_or_else(|| self.announced.keys().copied().collect(), |it| self.of_process(it));
+        let take = |id| {
+            let (until_ns, since) = self.announced.remove(&id)?;
+            let open = self.by_id.get(&id).filter(|open| open.process.is_some())?;
+            Some((open.description.file, until_ns, since))
+        };
+        ids.into_iter().filter_map(take).collect()
     }
 
     /// Forgets an open.
