@@ -32,7 +32,7 @@ use crate::history::{self, History};
 const SERVICE_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long the end of an incarnation waits for changes that are blocked in the storage.
-const LAST_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+const LAST_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// One registered start of the SMB service.
 #[derive(Debug)]
@@ -175,16 +175,16 @@ impl Incarnation {
         if self.crashes.is_some() {
             self.processes.kill_all();
             let covered = async {
-                self.processes.all_ended().await;
-                self.opens.renew_announcements(None).await;
+                let _ = tokio::time::timeout(LAST_CHANGE_TIMEOUT, self.processes.all_ended()).await;
+                tokio::time::timeout(SERVICE_EXIT_TIMEOUT, self.opens.renew_announcements(None)).await
             };
-            let _ =
-                tokio::time::timeout(LAST_CHANGE_TIMEOUT, self.ended().run_until_cancelled(covered)).await;
+            self.ended().run_until_cancelled(covered).await;
         }
     }
 
     /// Disconnects the opens and tree connects of a process that has exited. Idempotent.
     pub(super) async fn process_has_ended(&self, pid: u32) {
+        self.opens.index().extend_announced(pid);
         if is_ending_or_killed(self.processes.main_process) {
             // If the whole service is dying, all its opens become orphans and there is nothing to do here.
             // The wait tells the two cases apart: if only this process has died, the main process is still

@@ -376,6 +376,7 @@ impl Registrar {
         let fence_timeout = self.context.replica.timeouts().now().node_down_after();
         match self.phase.send_replace(Phase::Registering) {
             Phase::Registered(before) => {
+                before.cover_last_changes().await;
                 self.mark_ended(&before);
                 before.end_processes(fence_timeout).await;
             }
@@ -536,7 +537,11 @@ impl Registrar {
     /// Waits for the end of an incarnation. Then ends its lease and its processes, and declares it down.
     async fn watch_until_end(self: Arc<Self>, incarnation: Arc<Incarnation>) {
         let owner = incarnation.owner();
-        let write_back = self.smbd.shares.write_back_timeout();
+        let children_hang = async {
+            incarnation.processes.without(incarnation.processes.main_process).await;
+            let timeout = NEXT_CHILD_EXIT_TIMEOUT.max(self.smbd.shares.write_back_timeout());
+            incarnation.processes.children_hang(timeout).await;
+        };
         tokio::select! {
             () = incarnation.processes.all_ended_after_first() => {
                 let why = self.why_ended();
@@ -546,7 +551,7 @@ impl Registrar {
                 // No process is left that could serve clients, so there is no lease to wait for.
                 self.context.replica.declare_down(owner).await;
             }
-            () = incarnation.processes.children_hang(NEXT_CHILD_EXIT_TIMEOUT.max(write_back)) => {
+            () = children_hang => {
                 let left = incarnation.processes.ids();
                 warn!(incarnation = %owner.incarnation, ?left, "the main process of smbd has exited, but these children have not; killing them");
                 incarnation.cover_last_changes().await;

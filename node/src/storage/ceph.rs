@@ -4,6 +4,7 @@
 //! but would also cut off the machine's OSDs and the disks of its virtual machines.
 
 use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use futures::future::try_join_all;
@@ -14,7 +15,7 @@ use tracing::{info, warn};
 
 use super::config::Recognised;
 use super::{PROGRAM_TIMEOUT, host_name, until_closed};
-use crate::smbd::processes::is_ending;
+use crate::smbd::processes::{is_ending, is_ending_or_killed};
 use crate::support::health_warning::finding;
 use crate::support::mounts::Mounts;
 use crate::support::program::stdout_of;
@@ -49,6 +50,8 @@ struct Session {
     address: String,
     /// The process that uses libcephfs. `None` for a mount.
     process: Option<u32>,
+    /// The mount point and the process of ceph-fuse.
+    fuse: Option<(PathBuf, u32)>,
 }
 
 impl Ceph {
@@ -73,7 +76,8 @@ impl Ceph {
 
     /// In doubt, an entry stays. A new mount has another nonce, so it does not wait for this.
     pub(super) async fn lift(receipt: &str) -> Result<()> {
-        let is_mounted = is_any_mounted().await?;
+        let mounts = os::run_blocking(Mounts::read).await?;
+        let is_mounted = mounts.with_files_of("/".as_ref()).any(|it| it.file_system.contains("ceph"));
         for address in receipt.split_whitespace().map(str::to_owned) {
             tasks::spawn("blocklist entry", async move {
                 let lifted = async {
@@ -89,13 +93,15 @@ impl Ceph {
         Ok(())
     }
 
-    /// A mount that was ended by force keeps its capabilities for a minute, unless a fence has covered it. One
+    /// A ceph-fuse that was killed keeps its capabilities for a minute, unless a fence has covered it. One
     /// from the boot of a fenced machine is newer than the fence.
-    pub(super) async fn evict_ended_mounts() -> Result<()> {
-        let sessions = sessions(&servers().await?, &host_name()).await?;
-        if !is_any_mounted().await? {
-            for mount in sessions.iter().filter(|session| session.process.is_none()) {
-                evict(&mount.mds, format!("id={}", mount.id)).await?;
+    pub(super) async fn evict_ended_mounts(points: &[String]) -> Result<()> {
+        let is_ended = |(point, pid): &(PathBuf, u32)| {
+            points.iter().any(|it| point == Path::new(it)) && is_ending_or_killed(*pid)
+        };
+        for session in sessions(&servers().await?, &host_name()).await? {
+            if session.fuse.as_ref().is_some_and(is_ended) {
+                evict(&session.mds, format!("id={}", session.id)).await?;
             }
         }
         Ok(())
@@ -156,11 +162,6 @@ impl Ceph {
     }
 }
 
-async fn is_any_mounted() -> Result<bool> {
-    let mounts = os::run_blocking(Mounts::read).await?;
-    Ok(mounts.with_files_of("/".as_ref()).any(|it| it.file_system.contains("ceph")))
-}
-
 /// The MDS of each rank of each file system, named by its global id: a successor that has not loaded the
 /// sessions yet must not answer in its place.
 async fn servers() -> Result<Vec<String>> {
@@ -192,13 +193,14 @@ async fn sessions(servers: &[String], host: &str) -> Result<Vec<Session>> {
             let address = session["inst"].as_str().and_then(|instance| instance.split_once(' '));
             let (id, (_, address)) = session["id"].as_u64().zip(address).context(UNKNOWN_FORMAT)?;
             // The kernel's client reports no pid, and libcephfs no mount point.
-            let pid = client["pid"].as_str().filter(|_| client["mount_point"].is_null());
-            let process = pid.and_then(|pid| pid.parse().ok());
+            let pid = client["pid"].as_str().and_then(|pid| pid.parse().ok());
+            let fuse = client["mount_point"].as_str().map(PathBuf::from).zip(pid);
+            let process = pid.filter(|_| fuse.is_none());
             // `ceph` rejects some addresses with their type.
             let address =
                 ["v1:", "v2:", "any:"].into_iter().fold(address, str::trim_start_matches).to_owned();
             let user = client["entity_id"].as_str().unwrap_or_default().to_owned();
-            sessions.push(Session { mds: mds.clone(), id, user, address, process });
+            sessions.push(Session { mds: mds.clone(), id, user, address, process, fuse });
         }
     }
     Ok(sessions)

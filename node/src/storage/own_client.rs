@@ -176,7 +176,7 @@ impl Storage {
         self.mounts.unmount(points).await?;
         if matches!(driver, Driver::Ceph(_))
             && !points.is_empty()
-            && let Err(error) = Ceph::evict_ended_mounts().await
+            && let Err(error) = Ceph::evict_ended_mounts(points).await
         {
             warn!(%error, "an old mount may block files until its session times out");
         }

@@ -528,7 +528,12 @@ impl Chaos {
             account.injected = Some(InjectedFault { fault: round.fault, at, victims: victims.to_vec() });
             account.tallies.entry(Some(round.fault)).or_default().rounds += 1;
         });
-        if round.fault.may_kill_smbd() && self.options.cluster.fs.is_some_and(|fs| fs.kind.is_ceph()) {
+        let is_of_process = matches!(round.fault, Fault::Smbd | Fault::Child);
+        let kills_client = |kind: FsKind| kind.is_ceph() && !(kind.is_mounted() && is_of_process);
+        if round.fault.may_kill_smbd()
+            && round.fault != Fault::Restart
+            && self.options.cluster.fs.is_some_and(|fs| kills_client(fs.kind))
+        {
             self.shared.storage.iter().for_each(|storage| storage.may_lose_its_client());
         }
         match round.fault {

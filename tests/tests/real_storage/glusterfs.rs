@@ -102,12 +102,22 @@ fn no_client_enters_the_directory_below_a_missing_mount() {
     });
 }
 
+/// A sidecar that runs would kill its client of the storage.
+#[test(Samba, Gluster, Manual)]
+fn the_fence_alone_stops_a_late_write() {
+    on(distributed(), separate(), async |cluster| {
+        let (_files, reclaimed) = cut_off_during_a_write(cluster, |cluster| cluster.pause_sidecar(0)).await;
+        wait::until!(cluster.smbd_mut(0).try_kill(), "the end of the late write");
+        assert_eq!((reclaimed, &*written_last(cluster)), (10, NEWER));
+    });
+}
+
 /// The control for the fence.
 #[test(Samba, Gluster, Manual)]
 fn without_a_fence_the_late_write_overwrites_newer_data_and_the_status_says_so() {
     on(FsOptions { is_declared: false, ..distributed() }, separate(), async |cluster| {
         until_warned(cluster, &["late write can overwrite newer data", "kind = \"glusterfs\""]).await;
-        let (_files, reclaimed) = cut_off_during_a_write(cluster).await;
+        let (_files, reclaimed) = cut_off_during_a_write(cluster, |_| ()).await;
         assert_eq!(reclaimed, 10);
         wait::until!(written_last(cluster) == LATE, "the late write");
     });

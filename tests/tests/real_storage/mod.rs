@@ -100,7 +100,7 @@ const NEWER: &[u8] = b"next";
 
 /// Node 0 loses its link to the storage during a WRITE, and then all links. Its client writes newer data
 /// through node 1, and node 0 is connected again. Returns the files, and how many handles were reclaimed.
-async fn cut_off_during_a_write(cluster: &mut Cluster) -> (TenFiles, usize) {
+async fn cut_off_during_a_write(cluster: &mut Cluster, meanwhile: fn(&mut Cluster)) -> (TenFiles, usize) {
     let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
     wait::let_pass("Samba's update of the write times, which would block the WRITE", Duration::from_secs(4))
         .await;
@@ -109,6 +109,7 @@ async fn cut_off_during_a_write(cluster: &mut Cluster) -> (TenFiles, usize) {
     let write = tokio::time::timeout(Duration::from_millis(500), files.opens[0].write(5, LATE));
     write.await.expect_err("the WRITE waits for the storage");
     cluster.fs().cut_off(0, true);
+    meanwhile(cluster);
     let (reclaimed, _) = files.move_to(cluster, 1).await.unwrap();
     files.opens[0].write(5, NEWER).await.unwrap();
     files.opens[0].flush().await.unwrap();
@@ -122,7 +123,7 @@ fn written_last(cluster: &Cluster) -> Vec<u8> {
 
 /// The late write is lost, and node 0 comes back by itself: it takes the handles when node 1 dies.
 async fn a_node_is_cut_off_and_returns(cluster: &mut Cluster) {
-    let (mut files, reclaimed) = cut_off_during_a_write(cluster).await;
+    let (mut files, reclaimed) = cut_off_during_a_write(cluster, |_| ()).await;
     assert_eq!(reclaimed, 10);
     until_green(cluster).await;
     cluster.kill(1).unwrap();

@@ -3,7 +3,6 @@
 
 use std::time::Instant;
 
-use futures::future::join_all;
 use statedb::{FileChanging, FileSynced, Outcome, Request};
 
 use super::super::local_opens::LocalOpens;
@@ -18,7 +17,7 @@ impl LocalOpens {
             return Ok(true);
         }
         for id in &report.opens {
-            self.index().set_announced(*id, Some((report.until_ns, Instant::now())));
+            self.index().set_announced(*id, Some((report.until_ns, Some(Instant::now()))));
         }
         let (_, outcome) = self.proposer.propose(Request::FileChanging(report)).await?;
         Ok(outcome == Outcome::Updated)
@@ -26,12 +25,17 @@ impl LocalOpens {
 
     /// Renews the announcements of one process, or of all, that no report has followed.
     pub(crate) async fn renew_announcements(&self, process: Option<u32>) {
-        let renewed = self.index().take_announced(process).into_iter().map(|(file, until_ns, since)| {
-            let until_ns = until_ns.saturating_add(since.elapsed().as_nanos().try_into().unwrap_or_default());
-            FileChanging { file, opens: Vec::new(), until_ns, changes_data: false, is_dirty: false }
+        let renewed = self.index().last_announced(process).into_iter().map(|(id, file, until_ns)| {
+            Request::FileChanging(FileChanging {
+                file,
+                opens: vec![id],
+                until_ns,
+                changes_data: false,
+                is_dirty: false,
+            })
         });
         // Without a renewal, a reclaim may be refused, which is safe.
-        join_all(Vec::from_iter(renewed.map(|it| self.proposer.propose(Request::FileChanging(it))))).await;
+        let _ = self.proposer.propose_all(renewed.collect()).await;
     }
 
     /// Reports that the changes of a process are on stable storage.

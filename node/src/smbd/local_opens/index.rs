@@ -5,7 +5,7 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use samba::Layout;
 use samba::OpenImage;
@@ -41,8 +41,9 @@ impl LocalOpen {
 #[derive(Debug, Default)]
 pub(crate) struct OpenIndex {
     by_id: BTreeMap<DurableFileId, LocalOpen>,
-    /// The end of each open's last announcement, and when that arrived, until the changes are reported.
-    announced: BTreeMap<DurableFileId, (i64, Instant)>,
+    /// The end of each open's last announcement, until the changes are reported. While its process lives, also
+    /// when it arrived.
+    announced: BTreeMap<DurableFileId, (i64, Option<Instant>)>,
     by_file: HashMap<FileKey, BTreeSet<DurableFileId>>,
     by_lease: HashMap<LeaseId, BTreeSet<DurableFileId>>,
     by_process: HashMap<u32, BTreeSet<DurableFileId>>,
@@ -53,6 +54,16 @@ pub(crate) struct OpenIndex {
     /// A cache of the share modes decoded from the images. A file may have thousands of opens, and each
     /// CREATE and each CLOSE is compared with all of them.
     share_modes: HashMap<DurableFileId, (ShareModeEntry, ShareModeData)>,
+}
+
+/// How long a change may wait in the storage. A change by another program goes unnoticed meanwhile.
+const CHANGE_DELAY_MAX: Duration = Duration::from_secs(5);
+
+fn extend((until_ns, since): &mut (i64, Option<Instant>)) {
+    // The announcement itself has covered this long.
+    const COVERED: Duration = Duration::from_millis(200);
+    let delay = since.take().map(|it| it.elapsed().saturating_sub(COVERED).min(CHANGE_DELAY_MAX));
+    *until_ns = until_ns.saturating_add(delay.unwrap_or_default().as_nanos().try_into().unwrap_or_default());
 }
 
 impl OpenIndex {
@@ -147,7 +158,7 @@ impl OpenIndex {
         }
     }
 
-    pub(crate) fn set_announced(&mut self, id: DurableFileId, announced: Option<(i64, Instant)>) {
+    pub(crate) fn set_announced(&mut self, id: DurableFileId, announced: Option<(i64, Option<Instant>)>) {
         self.announced.remove(&id);
         self.announced.extend(announced.map(|announced| (id, announced)));
         // Those of closed opens are dropped here, because `remove` also serves to replace an open.
@@ -156,13 +167,21 @@ impl OpenIndex {
         }
     }
 
-    /// Takes the announcements of one process, or of all.
-    pub(crate) fn take_announced(&mut self, process: Option<u32>) -> Vec<(FileKey, i64, Instant)> {
+    /// Extends the announcements of a process to its exit, which is now.
+    pub(crate) fn extend_announced(&mut self, process: u32) {
+        for id in self.of_process(process) {
+            self.announced.entry(id).and_modify(extend);
+        }
+    }
+
+    /// The extended announcements of one process, or of all.
+    pub(crate) fn last_announced(&mut self, process: Option<u32>) -> Vec<(DurableFileId, FileKey, i64)> {
         let ids = process.map_or_else(|| self.announced.keys().copied().collect(), |it| self.of_process(it));
         let take = |id| {
-            let (until_ns, since) = self.announced.remove(&id)?;
+            let announced = self.announced.get_mut(&id)?;
+            extend(announced);
             let open = self.by_id.get(&id).filter(|open| open.process.is_some())?;
-            Some((open.description.file, until_ns, since))
+            Some((id, open.description.file, announced.0))
         };
         ids.into_iter().filter_map(take).collect()
     }

@@ -19,9 +19,6 @@ const CLOCK_TICK_MAX_NS: u64 = 10_000_000;
 /// How long after its change time a write may reach the OSDs of CephFS.
 const WRITE_BACK_MAX_NS: i64 = 2_000_000_000;
 
-/// How long after a write Samba may update the file's times.
-const TIMES_UPDATED_WITHIN_NS: i64 = 3_000_000_000;
-
 /// The current metadata of a file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Found {
@@ -80,13 +77,13 @@ impl Found {
         let (found, synced, until_ns) = (self.stamp, known.synced, known.changing_until_ns);
         let has_same_data = (found.size, found.write_time_ns) == (synced.size, synced.write_time_ns);
         // GlusterFS never lowers a change time, and CephFS does so only for some changes. An eviction then
-        // raises both times to that of the last write.
-        let earlier_by_ns = synced.change_time_ns.saturating_sub(found.change_time_ns);
-        let is_of_last_write = (found.size, found.write_time_ns) == (synced.size, found.change_time_ns)
-            && (0..=TIMES_UPDATED_WITHIN_NS).contains(&earlier_by_ns);
-        if is_announced_behind(known)
-            && (found.change_time_ns <= until_ns || earlier_by_ns == 0 || is_of_last_write)
-        {
+        // raises both times to that of the last write by the other clock. A new write by this clock is
+        // nearer to its announcement.
+        let is_of_other_clock = found.change_time_ns == synced.change_time_ns
+            || (found.write_time_ns == found.change_time_ns
+                && (until_ns.midpoint(synced.change_time_ns)..synced.change_time_ns)
+                    .contains(&found.change_time_ns));
+        if is_announced_behind(known) && (found.change_time_ns <= until_ns || is_of_other_clock) {
             return Ok(());
         }
         if found.change_time_ns < synced.change_time_ns {
