@@ -77,12 +77,9 @@ impl Found {
         let (found, synced, until_ns) = (self.stamp, known.synced, known.changing_until_ns);
         let has_same_data = (found.size, found.write_time_ns) == (synced.size, synced.write_time_ns);
         // GlusterFS never lowers a change time, and CephFS does so only for some changes. An eviction then
-        // raises both times to that of the last write by the other clock. A new write by this clock is
-        // nearer to its announcement.
-        let is_of_other_clock = found.change_time_ns == synced.change_time_ns
-            || (found.write_time_ns == found.change_time_ns
-                && (until_ns.midpoint(synced.change_time_ns)..synced.change_time_ns)
-                    .contains(&found.change_time_ns));
+        // brings back a time of the other clock. A new change by this clock is nearer to its announcement.
+        let of_other_clock = until_ns.midpoint(synced.change_time_ns)..=synced.change_time_ns;
+        let is_of_other_clock = of_other_clock.contains(&found.change_time_ns);
         if is_announced_behind(known) && (found.change_time_ns <= until_ns || is_of_other_clock) {
             return Ok(());
         }
