@@ -78,6 +78,7 @@ pub(crate) fn start() {
     START.call_once(|| {
         if instance::current().is_some() && version::known().is_some() {
             unsynced::start();
+            storage_clock::start();
             deletion::start();
         }
     });

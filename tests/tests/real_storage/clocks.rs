@@ -95,3 +95,28 @@ fn nor_does_an_eviction_after_a_truncation() {
         }
     });
 }
+
+/// The handle never sees the later change time, which only the MDS still has.
+#[test(Samba, Ceph, Manual)]
+fn nor_one_after_the_write_of_an_earlier_open() {
+    on(FsKind::Cephfs, separate(), async |cluster| {
+        cluster.kill(2).unwrap();
+        cluster.fs().set_clock(2, 300);
+        cluster.start_node(2).await.unwrap();
+        let client = Client::new(cluster.credentials());
+        let mut last = None;
+        for node in [2, 0] {
+            let (session, share) = wait::until!(cluster.connect(&client, node).await, "the share");
+            let open = share.create(CreateRequest::new("file")).await.unwrap();
+            open.write(0, NEWER).await.unwrap();
+            open.close().await.unwrap();
+            match node {
+                2 => session.logoff().await.unwrap(),
+                _ => last = share.create(CreateRequest::durable_v2_with_lease("file")).await.ok(),
+            }
+        }
+        cluster.kill(0).unwrap();
+        let (_session, share) = wait::until!(cluster.connect(&client, 1).await, "the share");
+        reclaim(&share, &last.unwrap()).await.unwrap();
+    });
+}

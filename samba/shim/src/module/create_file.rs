@@ -16,7 +16,7 @@ use std::ffi::c_int;
 use frame::FileState;
 
 use super::unsynced::{self, Part};
-use super::{deletion, durability, files, sticky_time, tree_connect};
+use super::{deletion, durability, files, stamp, sticky_time, storage_clock, tree_connect};
 use crate::abi::cookie::DurableFlag;
 use crate::abi::smbd::{Conn, FileId, Flag, Fsp, Name};
 use crate::abi::status::{SUCCESS, Status, UNEXPECTED_IO_ERROR};
@@ -154,6 +154,7 @@ pub(super) unsafe extern "C" fn create_file(
     // Samba calls this function again for the streams of a file.
     let outer = IS_OPENING.replace(of_client.is_some());
     let began_ns = frame::time_of_day_ns();
+    let before = name.stat();
     // SAFETY: passed through.
     let status = unsafe {
         vfs::smb_vfs_call_create_file(
@@ -185,6 +186,12 @@ pub(super) unsafe extern "C" fn create_file(
     let action = (opened.is_some() && !action.is_null()).then(|| unsafe { action.read() });
     if let Some(fsp) = opened.filter(|_| action == Some(CREATED)) {
         [Part::Inode, Part::Entry].into_iter().for_each(|part| unsynced::note(fsp.file_id(), part));
+    }
+    if let Some(fsp) = opened.filter(|_| before.nlink != 0) {
+        storage_clock::note_if_future(
+            fsp.file_id(),
+            stamp::nanoseconds(before.ctime.tv_sec, before.ctime.tv_nsec),
+        );
     }
     ACTION.set(opened.zip(action));
     BEGAN_NS.set(began_ns);

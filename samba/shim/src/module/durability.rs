@@ -122,13 +122,26 @@ pub(super) fn protect(
     if is_dirty || until_ns != 0 {
         poll_later();
     }
-    Ok(FileState { synced, changing_until_ns: until_ns, is_dirty, root_device: share.root_device })
+    let mut state =
+        FileState { synced, changing_until_ns: until_ns, is_dirty, root_device: share.root_device };
+    // The file may have two times already: see `report`.
+    if let Some(time_ns) = storage_clock::future_time(file)
+        && time_ns > until_ns.max(synced.change_time_ns)
+        && created_after_ns.is_none()
+        && fsp.may_be_on_cephfs()
+    {
+        (state.synced.change_time_ns, state.changing_until_ns) =
+            (time_ns, until_ns.max(synced.change_time_ns));
+        files::with(file, |known| known.note_stamp(state.synced));
+    }
+    Ok(state)
 }
 
 /// Like [`protect`], for a reclaimed open. The cluster has `known`, and the file is in state `found`.
 pub(super) fn protect_reclaimed(fsp: Fsp, id: u32, share: Protected, known: &FileState, found: FileStamp) {
     let file = fsp.file_id();
     add(fsp, id, share, found);
+    storage_clock::note_if_future(file, found.change_time_ns.max(known.synced.change_time_ns));
     let is_unsynced = files::with(file, |known| {
         // Force a new announcement: the cluster has not marked the reclaimed open as dirty yet.
         known.announced.is_dirty = false;

@@ -7,6 +7,8 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::mem::ManuallyDrop;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use frame::{page, time_of_day_ns};
 
@@ -32,6 +34,41 @@ thread_local! {
     /// By device.
     static READINGS: ManuallyDrop<RefCell<BTreeMap<u64, Reading>>> =
         const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
+}
+
+/// For all processes of this `smbd`: pairs of a change time, and its XOR with the hash of its file.
+static FUTURE_TIMES: OnceLock<&[AtomicU64]> = OnceLock::new();
+const FUTURE_TIMES_MAX: usize = 1 << 16;
+
+/// Must be called before the first fork.
+pub(super) fn start() {
+    super::unsynced::shared_table(2 * FUTURE_TIMES_MAX)
+        .into_iter()
+        .for_each(|table| _ = FUTURE_TIMES.set(table));
+}
+
+fn slot_of(file: FileId) -> Option<(&'static [AtomicU64], u64)> {
+    let hash = page::key_hash(&file.key());
+    Some((FUTURE_TIMES.get()?.chunks(2).nth((hash ^ (hash >> 32)) as usize % FUTURE_TIMES_MAX)?, hash))
+}
+
+/// Remembers a change time that a clock which is ahead has given to a file. After a write, this machine's
+/// client of CephFS no longer shows it, but an eviction brings it back.
+pub(super) fn note_if_future(file: FileId, change_time_ns: i64) {
+    if change_time_ns > now_ns(file)
+        && future_time(file) < Some(change_time_ns)
+        && let Some((slot, hash)) = slot_of(file)
+    {
+        slot[0].store(change_time_ns.cast_unsigned(), Relaxed);
+        slot[1].store(change_time_ns.cast_unsigned() ^ hash, Relaxed);
+    }
+}
+
+/// The latest such time of a file, unless another file has taken its slot.
+pub(super) fn future_time(file: FileId) -> Option<i64> {
+    let (slot, hash) = slot_of(file)?;
+    let time_ns = slot[0].load(Relaxed);
+    (slot[1].load(Relaxed) == time_ns ^ hash).then_some(time_ns.cast_signed())
 }
 
 fn reading(file: FileId) -> Reading {
