@@ -190,11 +190,12 @@ fn read_clock(file: FileId, began_ns: i64, changed: FileStamp) {
     }
 }
 
-/// Does that if [`before_change`] has prepared for it, and the file has a new change time by now.
+/// Does that if [`before_change`] has prepared for it, and the file has a later change time than ever before.
+/// On CephFS, an earlier one may come from another machine.
 fn read_clock_after_change(file: FileId) {
     let before = files::with(file, |known| Some((known.before_change_ns?, known.highest_change_time_ns)));
     if let Some(((began_ns, before_ns), highest_ns)) = before.flatten()
-        && let Some(stamp) = stamp_of(file).filter(|it| ![before_ns, highest_ns].contains(&it.change_time_ns))
+        && let Some(stamp) = stamp_of(file).filter(|it| it.change_time_ns > before_ns.max(highest_ns))
     {
         files::with(file, |known| known.before_change_ns = None);
         read_clock(file, began_ns, stamp);
