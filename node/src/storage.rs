@@ -93,8 +93,9 @@ impl Storage {
     /// would get it fenced.
     pub(crate) async fn settle(&self) {
         let Context { replica, lease, .. } = &self.context;
+        let has_ended = || self.service.get().is_some_and(|service| service.is_ending()) || !lease.runs();
         let is_unsettled = |client: StorageClient| {
-            client.state == StorageState::Due || (client.state == StorageState::Attached && !lease.runs())
+            client.state == StorageState::Due || (client.state == StorageState::Attached && has_ended())
         };
         let settled = async {
             while replica.has_quorum() && self.client(replica.id()).is_some_and(is_unsettled) {

@@ -285,6 +285,11 @@ impl SmbService {
         }
     }
 
+    /// Whether the main process of `smbd` has exited, and its incarnation has not ended yet.
+    pub(crate) fn is_ending(&self) -> bool {
+        self.registrar.running().is_some_and(|it| super::processes::is_ending(it.processes.main_process))
+    }
+
     /// Ends an incarnation that the cluster has declared down.
     pub(crate) fn fence(&self, owner: Owner) {
         error!(incarnation = %owner.incarnation, "this node was declared down; ending its smbd processes");
