@@ -144,7 +144,7 @@ fn a_write_may_arrive_until_its_killed_process_has_exited() {
     });
 }
 
-/// A new MDS would wait for a session without a client, and so would whoever needs its capabilities.
+/// A new MDS would wait for a session without a client, and so would clients that need its capabilities.
 #[test(Samba, Ceph, Manual)]
 fn a_node_that_boots_after_its_fence_leaves_no_session_behind() {
     on(Cephfs, separate(), async |cluster| {

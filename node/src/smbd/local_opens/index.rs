@@ -41,8 +41,8 @@ impl LocalOpen {
 #[derive(Debug, Default)]
 pub(crate) struct OpenIndex {
     by_id: BTreeMap<DurableFileId, LocalOpen>,
-    /// The end of each open's last announcement, until the changes are reported. While its process lives, also
-    /// when it arrived.
+    /// The end of each open's last announcement, until the changes are reported. While its process lives,
+    /// also when it arrived.
     announced: BTreeMap<DurableFileId, (i64, Option<Instant>)>,
     by_file: HashMap<FileKey, BTreeSet<DurableFileId>>,
     by_lease: HashMap<LeaseId, BTreeSet<DurableFileId>>,
