@@ -86,7 +86,7 @@ impl Ceph {
                     ceph(&["osd", "blocklist", "rm", &address]).await
                 };
                 if let Err(error) = lifted.await {
-                    warn!(address, %error, "an old mount stays on Ceph's blocklist");
+                    warn!(address, %error, "cannot remove this node's former CephFS client from the OSD blocklist; new mounts are not affected; after this node's next reboot, run `ceph osd blocklist rm {address}`");
                 }
             });
         }

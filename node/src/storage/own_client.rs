@@ -178,7 +178,7 @@ impl Storage {
             && !points.is_empty()
             && let Err(error) = Ceph::evict_ended_mounts(points).await
         {
-            warn!(%error, "an old mount may block files until its session times out");
+            warn!(?points, %error, "cannot evict the MDS sessions of these former CephFS mounts; their capabilities may block other clients until session_timeout; run `holdfast doctor`");
         }
         Ok(())
     }
