@@ -376,6 +376,10 @@ impl Registrar {
         let fence_timeout = self.context.replica.timeouts().now().node_down_after();
         match self.phase.send_replace(Phase::Registering) {
             Phase::Registered(before) => {
+                if super::processes::is_ending(before.processes.main_process) {
+                    let write_back = self.smbd.shares.write_back_timeout();
+                    let _ = tokio::time::timeout(write_back, before.processes.all_ended()).await;
+                }
                 before.cover_last_changes().await;
                 self.mark_ended(&before);
                 before.end_processes(fence_timeout).await;
