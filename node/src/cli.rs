@@ -10,6 +10,7 @@ pub mod connect;
 mod databases;
 mod dfs;
 mod doctor;
+mod drill;
 mod events;
 mod failovers;
 mod findings;
@@ -40,7 +41,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use statedb::ClusterVersion;
 
-use self::findings::NeedsAttention;
+use self::findings::{NeedsAttention, Severity};
 use crate::support::error_chain::chain;
 use crate::support::log_queue::LOG;
 use crate::{daemon, telemetry};
@@ -83,7 +84,9 @@ enum Verb {
     },
     /// Says whether every durable handle is protected, and how many more nodes may fail. Then shows the
     /// nodes, the shares and warnings.
-    Status(query::Query),
+    Status(status::Status),
+    /// Proves a failover: moves the clients of a node away and back, and reports each handle.
+    Drill(nodes::OneNode),
     /// Lists the nodes, the health of their sidecars and SMB services, and their lag. Adds, drains and
     /// removes a node.
     #[command(visible_alias = "node")]
@@ -171,7 +174,8 @@ pub fn main(newest_version: ClusterVersion) -> ExitCode {
         Verb::Clusterd { config } => return run(&config, |config| daemon::run_clusterd(&config)),
         Verb::Addresses(addresses) => addresses::run(&addresses),
         Verb::Databases(databases) => databases::run(&databases),
-        Verb::Status(query) => status::status(&query),
+        Verb::Status(status) => return as_check(status::status(&status)),
+        Verb::Drill(node) => drill::run(&node),
         Verb::Nodes(nodes) => nodes::run(&nodes),
         Verb::Shares(query) => status::shares(&query),
         Verb::Handles(handles) => handles::run(*handles),
@@ -186,8 +190,8 @@ pub fn main(newest_version: ClusterVersion) -> ExitCode {
         Verb::Quorum(quorum) => quorum::run(&quorum),
         Verb::Samba(command) => samba_check::run(&command),
         Verb::Pki(pki) => pki::run(&pki),
-        Verb::Doctor(doctor) => doctor::run(&doctor),
-        Verb::Ready(ready) => ready::run(&ready),
+        Verb::Doctor(doctor) => return as_check(doctor::run(&doctor)),
+        Verb::Ready(ready) => return as_check(ready::run(&ready)),
         Verb::Completions { shell } => {
             clap_complete::generate(shell, &mut command(), "holdfast", &mut io::stdout());
             Ok(())
@@ -206,6 +210,11 @@ pub fn main(newest_version: ClusterVersion) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn as_check(result: anyhow::Result<Severity>) -> ExitCode {
+    let result = result.inspect_err(|error| eprintln!("holdfast: {}", chain(error.as_ref())));
+    ExitCode::from(result.unwrap_or(Severity::Unknown) as u8)
 }
 
 /// Runs a daemon. A fatal error is written through the log queue, because standard error may be blocked.

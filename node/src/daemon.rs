@@ -44,10 +44,12 @@ use crate::smbd::hooks::Hooks;
 use crate::smbd::mode::{ModeFiles, Switch};
 use crate::smbd::observed::Observed;
 use crate::smbd::processes::Processes;
+use crate::smbd::rehearsal::Site;
 use crate::smbd::service::{self, SmbService};
 use crate::steering::dfs;
 use crate::steering::public_addresses::{self, OwnAddresses};
 use crate::storage::Storage;
+use crate::storage::config::StorageKind;
 use crate::support::config::is_loopback;
 use crate::support::health_warning::HealthWarning;
 use crate::support::log_queue::LOG;
@@ -275,7 +277,7 @@ async fn start_parts(
     let hooks = Arc::new(Hooks::new(config.node.hooks_dir.clone(), &config.node.data_dir, replica.clone()));
     let observed = Arc::new(Observed::load(&config.node.data_dir));
     let (problems, waits, requests) = (Arc::default(), metrics::latencies(), Pending::default());
-    let (survey, entered_devices) = Default::default();
+    let (survey, rehearsals) = Default::default();
     let degraded = Arc::new(service::Degraded::new(Arc::clone(&history)));
     let smbd = service::Context {
         replica,
@@ -285,7 +287,7 @@ async fn start_parts(
         observed,
         problems,
         survey,
-        entered_devices,
+        rehearsals,
         waits,
         requests,
         degraded,
@@ -404,6 +406,8 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     spawn_lasting("reports", stop.clone().run_until_cancelled_owned(exchange::run(Arc::clone(parts))));
     let renew = renewal::run(parts.transport.clone(), raft());
     spawn_lasting("certificate-renewal", stop.clone().run_until_cancelled_owned(renew));
+    let monitor = Arc::clone(&hooks).monitor(Arc::clone(&parts.smbd.survey));
+    spawn_lasting("monitor-hooks", stop.clone().run_until_cancelled_owned(monitor));
     spawn_lasting("node-hooks", hooks.follow_nodes(stop.clone()));
     let judge = Arc::clone(parts);
     let addresses = Arc::clone(&parts.own_addresses).run(move || judge.able_to_take_over(), stop.clone());
@@ -466,8 +470,15 @@ async fn serve_smb(
         let serve = async move { clusterd.run(&lease, &survey).await };
         spawn_lasting("clusterd", stop.clone().run_until_cancelled_owned(serve));
     }
-    let (data_dir, addresses) = (&parts.config.node.data_dir, Arc::clone(&parts.own_addresses));
-    let (service, listener) = match SmbService::start(samba, data_dir, &parts.smbd, addresses, stop).await {
+    let Config { cluster, node, storage, .. } = &*parts.config;
+    let is_shared = |kind| matches!(kind, StorageKind::Cephfs | StorageKind::Glusterfs);
+    let site = Site {
+        public_addresses: cluster.public_addresses.iter().map(|it| it.address).collect(),
+        has_dfs: samba.dfs.is_some(),
+        shares_storage: storage.as_ref().is_some_and(|it| is_shared(it.kind) || !it.mounts.is_empty()),
+        roots: node.data_dir.join("shares.json"),
+    };
+    let (service, listener) = match SmbService::start(samba, site, &parts.smbd, stop).await {
         Ok(prepared) => prepared,
         Err(error) => return error.into(),
     };

@@ -5,7 +5,8 @@
 //! | module | what |
 //! |---|---|
 //! | `service` | prepares the run directory, starts the tasks, and accepts the processes of `smbd` |
-//! | `startup`, `probes` | wait until Samba can be served; check the preconditions of a failover |
+//! | `startup`, `probes` | wait until Samba can be served; check what cannot be rehearsed |
+//! | `rehearsal` | does the steps of a takeover all the time |
 //! | `departed_addresses` | disconnects the clients whose address has left this machine |
 //! | `mode`, `observer` | switch between observing and protecting; replicate the opens while observing |
 //! | `drain`, `storage` | empty a drained node; run the hooks that release the storage of a dead `smbd` |
@@ -48,11 +49,12 @@ pub(crate) mod mode;
 pub(crate) mod observed;
 mod observer;
 mod orphans;
-pub(crate) mod probes;
+mod probes;
 mod problems;
 pub(crate) mod processes;
 mod refused;
 mod registrar;
+pub(crate) mod rehearsal;
 pub(crate) mod service;
 mod shares;
 mod startup;

@@ -15,8 +15,9 @@ use thiserror::Error;
 
 use crate::process::{self, CommandError};
 
-/// The timeout for testparm, which takes about 20 ms.
-const TESTPARM_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for testparm, which takes about 20 ms, and for testparm with thousands of registry shares.
+const QUICK_TIMEOUT: Duration = Duration::from_secs(10);
+const TESTPARM_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The options that a share needs for durable handles.
 const NEEDED: [(&str, bool); 4] = [
@@ -30,29 +31,25 @@ const NEEDED: [(&str, bool); 4] = [
 /// a lease.
 const NEEDED_FOR_OPLOCKS: [(&str, bool); 2] = [("oplocks", true), ("fake oplocks", false)];
 
-/// The global options that must be equal on all file servers. Samba derives its ServerGuid from `netbios
-/// name`, and a client gives up on a server whose ServerGuid, dialect, security mode or capabilities change
-/// (MS-SMB2 3.2.5.2).
-const OF_SERVER: [&str; 12] = [
+/// The global options that can explain different responses to a NEGOTIATE. Samba derives its ServerGuid from
+/// `netbios name`.
+const OF_SERVER: [&str; 6] = [
     "netbios name",
-    "workgroup",
-    "server role",
-    "security",
-    "clustering",
     MAX_PROTOCOL,
     "smb2 leases",
-    "realm",
-    "kerberos method",
     "server signing",
     ENCRYPTION,
     "server multi channel support",
 ];
 
-/// The share options that must be equal on all file servers. They determine the ids and names of the share's
+/// The global options that decide a logon, on every server and on a member of a domain.
+const OF_LOGON: [&str; 3] = ["ntlm auth", "map to guest", "obey pam restrictions"];
+const OF_DOMAIN: [&str; 3] = ["workgroup", "realm", "kerberos method"];
+
+/// The share options that can explain a failed step. They determine the ids and names of the share's
 /// files, and who may reclaim a handle.
-const OF_SHARE: [&str; 15] = [
+const OF_SHARE: [&str; 14] = [
     "path",
-    "available",
     "vfs objects",
     "fileid:algorithm",
     "case sensitive",
@@ -117,8 +114,10 @@ pub struct SambaConfig {
     pub domain: Option<Domain>,
     /// Whether the server's local users are in `passdb.tdb`.
     pub has_own_passdb: bool,
-    /// The global options that must be equal on all file servers, with their values in upper case.
+    /// The global options that shape the response to a NEGOTIATE, with their values in upper case.
     pub server_options: Vec<(&'static str, String)>,
+    /// The same for the options that decide a logon.
+    pub logon_options: Vec<(&'static str, String)>,
     /// Set if this smbd belongs to a CTDB cluster.
     pub clustering: Option<Clustering>,
     /// The option, if any, that keeps clients from connecting to an address added after smbd's start.
@@ -157,7 +156,7 @@ struct Usershares {
 /// How an smbd connects to its CTDB cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Clustering {
-    /// The socket of this node's ctdbd.
+    /// The socket of this node's ctdbd. Empty for the default, until [`SambaConfig::with_defaults_of`].
     pub ctdbd_socket: PathBuf,
     /// Whether the [`DATABASES_OF_OPENS`] are clustered.
     pub shares_opens: bool,
@@ -182,6 +181,10 @@ pub struct ShareSection {
     /// Whether a module of Samba generates the file ids. Then the kernel's device numbers
     /// may differ between nodes.
     pub maps_file_ids: bool,
+    /// Whether it has `available = yes`.
+    pub is_available: bool,
+    /// Whether a `root preexec` may create or mount its root when a client connects.
+    pub has_preexec: bool,
     /// Its `vfs objects`.
     modules: Vec<String>,
     /// `SERVERS:VOLUME` for the module `glusterfs`. Without servers, that asks `localhost`.
@@ -259,14 +262,41 @@ impl fmt::Display for Overlap<'_> {
 }
 
 impl SambaConfig {
-    /// Reads `smb_conf` through `testparm`. Blocks for at most ten seconds.
+    /// Reads `smb_conf` through `testparm`. Blocks for at most five minutes.
     ///
     /// # Errors
     ///
     /// [`ConfigError::Testparm`] if `testparm` fails, [`ConfigError::Wrong`] if a global option prevents
     /// durable handles.
     pub fn read(testparm: &Path, smb_conf: &Path) -> Result<Self, ConfigError> {
-        let dump = TestparmOutput::of(testparm, smb_conf)?;
+        Self::of(&TestparmOutput::of(testparm, smb_conf, &[], TESTPARM_TIMEOUT)?, smb_conf)
+    }
+
+    /// Like [`Self::read`], but quick, because it leaves out the shares of the registry.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::read`].
+    pub fn read_quickly(testparm: &Path, smb_conf: &Path) -> Result<Self, ConfigError> {
+        let option = OsStr::new("--option=registry shares=no");
+        Self::of(&TestparmOutput::of(testparm, smb_conf, &[option], QUICK_TIMEOUT)?, smb_conf)
+    }
+
+    /// Fills in the defaults that only the build of `smbd` knows.
+    ///
+    /// # Errors
+    ///
+    /// If one is needed, and `smbd -b` fails.
+    pub fn with_defaults_of(mut self, smbd: &Path) -> Result<Self, ConfigError> {
+        if let Some(clustering) = self.clustering.as_mut().filter(|it| it.ctdbd_socket == Path::new("")) {
+            let build = process::output(smbd.as_os_str(), &[OsStr::new("-b")], QUICK_TIMEOUT)?;
+            let socket = build.lines().find_map(|line| line.trim().strip_prefix("CTDB_SOCKET: "));
+            clustering.ctdbd_socket = socket.unwrap_or_default().into();
+        }
+        Ok(self)
+    }
+
+    fn of(dump: &TestparmOutput, smb_conf: &Path) -> Result<Self, ConfigError> {
         let is_clustered = dump.is_set(GLOBAL, "clustering");
         let is_shared = |name: &&str| {
             let value = dump.parameter(GLOBAL, &format!("ctdb:{}", name.to_lowercase())).to_lowercase();
@@ -297,6 +327,9 @@ impl SambaConfig {
             domain: dump.domain(),
             has_own_passdb: global("passdb backend") == "tdbsam",
             server_options: OF_SERVER.map(|option| (option, global(option).to_uppercase())).into(),
+            logon_options: (OF_LOGON.map(|option| (option, global(option).to_uppercase())).into_iter())
+                .chain(OF_DOMAIN.map(|it| (it, dump.domain().map_or("", |_| global(it)).to_uppercase())))
+                .collect(),
             clustering: is_clustered.then(clustering),
             address_problem: dump.wrong_among(GLOBAL, &[(BIND_INTERFACES_ONLY, false)]).next(),
             shares: dump.shares().map(|section| dump.share(section)).collect(),
@@ -361,11 +394,16 @@ struct TestparmOutput {
 }
 
 impl TestparmOutput {
-    fn of(testparm: &Path, smb_conf: &Path) -> Result<Self, CommandError> {
+    fn of(
+        testparm: &Path,
+        smb_conf: &Path,
+        more: &[&OsStr],
+        timeout: Duration,
+    ) -> Result<Self, CommandError> {
         // Without `--skip-logic-checks`, testparm fails on some combinations of options that smbd accepts.
         let options = ["--suppress-prompt", "--verbose", "--skip-logic-checks"].map(OsStr::new);
-        let arguments = [&options[..], &[smb_conf.as_os_str()]].concat();
-        Ok(Self::parse(&process::output(testparm.as_os_str(), &arguments, TESTPARM_TIMEOUT)?))
+        let arguments = [&options[..], more, &[smb_conf.as_os_str()]].concat();
+        Ok(Self::parse(&process::output(testparm.as_os_str(), &arguments, timeout)?))
     }
 
     fn parse(printed: &str) -> Self {
@@ -420,7 +458,7 @@ impl TestparmOutput {
 
     fn share(&self, section: &str) -> ShareSection {
         let modules =
-            Vec::from_iter(self.parameter(section, "vfs objects").split_whitespace().map(str::to_owned));
+            Vec::from_iter(self.parameter(section, "vfs objects").split([' ', ',']).map(str::to_owned));
         let volume = Some(self.parameter(section, "glusterfs:volume")).filter(|name| !name.is_empty());
         let users = ["ceph_new:user_id", "ceph:user_id"].map(|option| self.parameter(section, option));
         let servers = self.parameter(section, "glusterfs:volfile_server");
@@ -428,6 +466,8 @@ impl TestparmOutput {
             name: ShareName::new(section),
             path: self.parameter(section, "path").into(),
             maps_file_ids: modules.iter().any(|name| FILE_ID_MODULES.contains(&name.as_str())),
+            is_available: self.parameter(section, "available") != yes_or_no(false),
+            has_preexec: !self.parameter(section, "root preexec").is_empty(),
             modules,
             ceph_user: users.into_iter().find(|user| !user.is_empty()).unwrap_or("admin").to_owned(),
             has_ceph_proxy: !["", "no"].contains(&&*self.parameter(section, "ceph_new:proxy").to_lowercase()),
@@ -515,10 +555,10 @@ impl TestparmOutput {
     /// Whether a share is for Apple's Time Machine. Then the module `fruit` sets the options that durable
     /// handles need when a client connects.
     fn is_for_time_machine(&self, section: &str) -> bool {
-        let mut modules = self.parameter(section, "vfs objects").split_whitespace();
+        let mut modules = self.parameter(section, "vfs objects").split([' ', ',']);
         // testparm prints the options of modules as they are written.
         let value = self.parameter(section, "fruit:time machine").to_lowercase();
-        modules.any(|name| name == "fruit") && ["yes", "true", "1"].contains(&value.as_str())
+        modules.any(|name| name == "fruit") && ["yes", "true", "on", "1"].contains(&value.as_str())
     }
 
     fn wrong_options(&self, section: &str) -> impl Iterator<Item = Problem> {

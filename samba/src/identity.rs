@@ -71,6 +71,29 @@ impl Tools {
         self.ask("pdbedit", &["--list", "--verbose"]).map(|printed| users_in(&printed))
     }
 
+    /// The name and the uid of each of these users, and as lines what decides their logon. The lines have one
+    /// byte of the password's hash. That tells nearly all passwords apart, and cannot confirm a guess.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::users`].
+    pub fn accounts(&self) -> Result<Vec<(String, Option<u32>, String)>, CommandError> {
+        let sids = self.users()?;
+        let account = |line: &str| {
+            let [name, uid, _, hash, flags, ..] = Vec::from_iter(line.split(':'))[..] else { return None };
+            let uid = uid.parse().ok().filter(|uid| *uid < u32::MAX);
+            let (sid, check) = (sids.get(name)?, hash.get(..2)?);
+            let logon = if flags.contains('D') { "disabled" } else { "enabled" };
+            let unix = if uid.is_some() { "a" } else { "no" };
+            Some((
+                name.to_owned(),
+                uid,
+                format!("{sid}\n{logon}\n{unix} Unix account\npassword checksum {check}"),
+            ))
+        };
+        Ok(self.ask("pdbedit", &["--list", "--smbpasswd-style"])?.lines().filter_map(account).collect())
+    }
+
     /// Checks whether winbindd responds, and whether it reaches a domain controller.
     #[must_use]
     pub fn logon(&self) -> Logon {

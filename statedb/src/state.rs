@@ -259,6 +259,7 @@ impl State {
                 Ok(Outcome::Updated)
             }
             Command::DrainNode { node } => self.drain_node(*node),
+            Command::SetSick { node, is_sick } => self.set_sick(*node, *is_sick),
             Command::UndrainNode { node } => self.undrain_node(*node),
             Command::ReportHook(report) => {
                 self.emit(None, EventKind::HookEnded(report.clone()));

@@ -8,15 +8,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use proto::pb::ops::v1 as pb;
-use statedb::{Millis, Node, NodeId, NodeState, Owner, State};
-use tokio::time::sleep;
+use statedb::{ClusterVersion, Command, Millis, Node, NodeId, NodeState, Owner, State};
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
 
 use super::parts::Parts;
 use super::reports::Received;
+use crate::cluster::history::opens_of;
 use crate::cluster::liveness::PeerStatus;
 use crate::cluster::members::{Member, Standing};
 use crate::steering::public_addresses::are_all_active;
 use crate::steering::public_addresses::config::key;
+use crate::support::health_warning::Topic;
+use crate::support::os;
+use crate::verdict::sickness::{Health, Sickness};
 use crate::verdict::{Evidence, Verdict};
 
 /// The pause between two exchanges.
@@ -25,10 +30,12 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum pause between two exchanges, so that frequent status requests cannot overload the nodes.
 const INTERVAL_MIN: Duration = Duration::from_millis(200);
 
-/// Keeps the reports current. Never returns.
+/// Keeps the reports current, and drains this node while it is sick. Never returns.
 pub(crate) async fn run(parts: Arc<Parts>) {
+    let mut sickness = Sickness::default();
     loop {
         parts.exchange_reports().await;
+        parts.follow_health(&mut sickness).await;
         sleep(INTERVAL).await;
     }
 }
@@ -47,9 +54,42 @@ impl Parts {
         *exchanged_at = Some(Instant::now());
     }
 
-    /// The nodes that could take over clients with their handles.
+    async fn follow_health(&self, sickness: &mut Sickness) {
+        let (verdict, node, replica) = (self.verdict(), self.raft.id(), &self.smbd.replica);
+        let Some(own) = verdict.nodes.iter().find(|it| it.node_id == node.0) else { return };
+        self.own_addresses.set_last_resort(self.config.samba.is_some() && verdict.is_last_resort(own));
+        let has_left = replica.read(|state| state.node(node).is_some_and(|it| it.is_sick));
+        let health = match verdict.health(own) {
+            _ if !verdict.has_quorum || replica.timeouts().version() < ClusterVersion::STORAGE_FENCE => {
+                return;
+            }
+            _ if self.storage.has_fault() || (own.drain.is_some() && !has_left) => Health::Good,
+            health => health,
+        };
+        let is_needed = verdict.condition == pb::Condition::NotServing;
+        let Some(is_sick) = sickness.next(Instant::now(), health, has_left, is_needed) else { return };
+        match is_sick {
+            true => warn!(reason = own.obstacles.join("; "), "this node is sick; handing its clients over"),
+            false => info!("no other node serves better any more; accepting clients again"),
+        }
+        // A drain waits for writes that may never end. The end of smbd leads to the storage fence instead.
+        let lacks_storage = self.smbd.survey.proof(Topic::Share).is_some_and(|it| it.faults > 0);
+        let (owner, has_clients) = (*self.smbd.lease.owner().borrow(), own.opens > 0);
+        if let Some((service, owner)) = self.smb_service.get().zip(owner)
+            && is_sick
+            && lacks_storage
+            && has_clients
+            && self.smbd.fences_storage
+        {
+            service.end(owner);
+        }
+        // After an error, a later round decides the same.
+        let _ = timeout(INTERVAL, replica.propose(Command::SetSick { node, is_sick })).await;
+    }
+
+    /// The nodes that could take over clients now.
     pub(crate) fn able_to_take_over(&self) -> Vec<NodeId> {
-        self.verdict().nodes.iter().filter(|it| it.can_take_over).map(|it| NodeId(it.node_id)).collect()
+        self.verdict().able().map(NodeId).collect()
     }
 
     /// Computes the verdict from the newest reports, without waiting for any node.
@@ -73,6 +113,13 @@ impl Parts {
         if let Some(own) = nodes.iter_mut().find(|node| node.node_id == self.config.node.id) {
             own.report = Some(self.report(None));
         }
+        for failover in self.raft.history().failovers().filter(|it| it.reclaimed == opens_of(it)) {
+            let from = failover.died.unwrap_or_default().node_id;
+            for step in failover.steps.iter().filter(|it| it.kind() == pb::FailoverStepKind::LastReclaimed) {
+                let to = nodes.iter_mut().filter(|it| Some(it.node_id) == step.node_id && it.node_id != from);
+                to.for_each(|to| to.took_over_unix_ms = to.took_over_unix_ms.max(Some(step.unix_ms)));
+            }
+        }
         Verdict::of(Evidence {
             nodes,
             has_quorum: liveness.has_quorum(),
@@ -81,6 +128,7 @@ impl Parts {
             disk_sync_max: self.raft.timeouts().now().disk_sync_max(),
             differences: &differences,
             free_addresses,
+            unix_ms: os::unix_ms(),
         })
     }
 
@@ -118,6 +166,7 @@ impl Parts {
             report: received.filter(|_| is_reachable).map(|received| received.report),
             reclaimed: self.smbd.history.reclaims.reclaimed_through(id),
             drain: node.and_then(|node| node.drained_at),
+            is_sick: node.is_some_and(|node| node.is_sick),
             public_addresses: self.addresses_at(state, Some(id)),
             ..pb::NodeStatus::default()
         }

@@ -11,6 +11,7 @@ use prometheus_client::encoding::prometheus_text;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
+use proto::pb::ops::v1::Condition;
 use statedb::{CopiedOpens, Durability, OpenState, State};
 
 use super::reports::Reports;
@@ -21,10 +22,11 @@ use crate::smbd::service::{self, SmbService};
 use crate::steering::idle_clients::IdleClients;
 use crate::steering::public_addresses::OwnAddresses;
 use crate::storage::Storage;
-use crate::support::health_warning::HealthWarning;
+use crate::support::health_warning::{HealthWarning, Topic};
 use crate::support::log_queue::LOG;
 use crate::support::metrics::{self, gauge, gauges};
 use crate::support::os;
+use crate::verdict::condition_name;
 
 /// The components of the sidecar whose state the API reports.
 #[derive(Debug)]
@@ -84,7 +86,24 @@ impl Parts {
             "How many more nodes may fail without the loss of a handle, except dirty ones in relaxed shares";
         registry.register("failure_tolerance", help, gauge(verdict.failure_tolerance));
         let help = "The number of warnings in `holdfast status`";
-        registry.register("warnings", help, gauge(verdict.warnings.len()));
+        registry.register("warnings", help, gauge(verdict.warnings().count()));
+        let has = |topic: &Topic| (topic.id(), verdict.warnings().any(|it| topic.is_of(it)));
+        registry.register(
+            "finding",
+            "Whether a warning has this id",
+            gauges("id", Topic::ALL.iter().map(has)),
+        );
+        let conditions = (1..).map_while(|number| Condition::try_from(number).ok());
+        let conditions = conditions.map(|it| (condition_name(it), it == verdict.condition));
+        registry.register("condition", "1 for the verdict on the cluster", gauges("condition", conditions));
+        let (help, nodes) =
+            ("Whether a node gives up its clients, because it cannot serve", verdict.nodes.iter());
+        registry.register("sick", help, gauges("node", nodes.map(|node| (node.node_id, node.is_sick))));
+        let names = Family::<[(&str, String); 2], Gauge>::default();
+        for node in &verdict.nodes {
+            names.get_or_create(&[("node", node.node_id.to_string()), ("name", node.name.clone())]).set(1);
+        }
+        registry.register("node_info", "The name of each node", names);
         let is_ready = verdict.not_ready_because(self.config.node.id).is_none();
         registry.register("ready", "Whether this node can serve clients, as /readyz says", gauge(is_ready));
         let own = verdict.nodes.iter().find(|node| node.node_id == self.config.node.id);

@@ -89,9 +89,10 @@ mod tests {
     use proto::pb::ops::v1::Cost;
 
     use super::*;
-    use crate::support::health_warning::Kind;
+    use crate::support::health_warning::{Kind, Topic};
 
-    const NAME: Kind = Kind { what: "the name", advice: "", cost: Cost::Protection, is_complete: true };
+    const NAME: Kind =
+        Kind { topic: Topic::Share, what: "the name", advice: "", cost: Cost::Protection, is_complete: true };
 
     fn report(facts_version: u64, name: Option<&str>) -> NodeReport {
         let facts = Vec::from_iter(name.map(|name| NAME.facts([("", name)])));

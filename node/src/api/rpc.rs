@@ -15,6 +15,7 @@ mod share_listing;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use self::drain::NO_RUNNING_TARGET;
 use tonic_reflection::server::Builder;
 use tonic_reflection::server::v1::{ServerReflection, ServerReflectionServer};
 

@@ -68,6 +68,15 @@ pub(super) fn text(findings: &[Finding]) -> String {
     findings.iter().map(lines).collect()
 }
 
+/// The exit code of `status`, `doctor` and `ready`, as for a plugin of Nagios.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Severity {
+    Ok = 0,
+    Warning = 1,
+    Critical = 2,
+    Unknown = 3,
+}
+
 /// A command succeeded but found a problem. Its exit code is 3, so that scripts can tell it from a failure.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]

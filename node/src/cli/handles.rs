@@ -215,9 +215,9 @@ fn row(open: &Open, clock: Clock, names: &UserNames) -> [String; HEADER.len()] {
         cache(open),
         match open.state {
             OpenState::Connected { owner, .. } if description.is_dirty() => {
-                format!("{}, dirty", names::of(owner.node.0))
+                format!("open at {}, dirty", names::of(owner.node.0))
             }
-            OpenState::Connected { owner, .. } => names::of(owner.node.0),
+            OpenState::Connected { owner, .. } => format!("open at {}", names::of(owner.node.0)),
             OpenState::Disconnected { durable_open_scavenger_timeout: until, .. } => {
                 format!("{} left", length(until.since(clock.now).0))
             }

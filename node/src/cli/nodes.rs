@@ -19,7 +19,7 @@ use super::{membership, names, status};
 use crate::cli::connect::{Connection, Target};
 
 /// How often the progress of a drain is polled.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How often non-durable handles are counted. Each count scans all records of the node's `smbd`.
 const WAIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -30,7 +30,7 @@ const WAIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const QUIET_FOR: Duration = Duration::from_secs(5);
 
 /// How long the hooks may take on a node without clients: one minute for `draining`, and 12 s for `released`.
-const HOOKS_TIMEOUT: Duration = Duration::from_secs(90);
+pub(super) const HOOKS_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The message for an aborted drain.
 const NO_LONGER_DRAINED: &str = "is not drained any more: a hook has failed, no node could take its clients, or an operator has undrained it; see `holdfast events`";
@@ -81,11 +81,11 @@ struct Drain {
 }
 
 #[derive(Debug, Args)]
-struct OneNode {
+pub(super) struct OneNode {
     #[command(flatten)]
-    query: Query,
+    pub(super) query: Query,
     /// The name or the id of the node.
-    node: String,
+    pub(super) node: String,
 }
 
 pub(super) fn run(nodes: &Nodes) -> anyhow::Result<()> {
@@ -123,7 +123,7 @@ fn drain(Drain { query, dry_run, force, wait, node: id }: &Drain) -> anyhow::Res
             (checked.drain, checked.warnings) = (drain, warnings);
         }
         let moved = match checked.drain.filter(|_| !dry_run) {
-            Some(drain) => Some(follow(node, id, drain, output).await?),
+            Some(drain) => Some(follow(node, id, drain, output, QUIET_FOR).await?),
             None => None,
         };
         Ok((id, checked, moved))
@@ -143,7 +143,10 @@ fn drain(Drain { query, dry_run, force, wait, node: id }: &Drain) -> anyhow::Res
     }
 }
 
-async fn request_drain(node: &Connection, request: DrainNodeRequest) -> anyhow::Result<DrainNodeResponse> {
+pub(super) async fn request_drain(
+    node: &Connection,
+    request: DrainNodeRequest,
+) -> anyhow::Result<DrainNodeResponse> {
     let answer = node.ops().drain_node(request).await;
     Ok(answer.map_err(|status| node.refusal(&status))?.into_inner())
 }
@@ -173,11 +176,12 @@ async fn all_handles_are_durable(node: &Connection, id: u64, output: Output) -> 
 fn plan(id: u64, checked: &DrainNodeResponse, target: &Target) -> String {
     let DrainNodeResponse { warnings, opens, shares, targets, .. } = checked;
     let handles = number_of_handles(*opens);
-    let shares = if shares.is_empty() { "no share".to_owned() } else { printable(&shares.join(", ")) };
+    let shares =
+        if shares.is_empty() { String::new() } else { format!(" in {}", printable(&shares.join(", "))) };
     let targets: Vec<_> = targets.iter().map(ToString::to_string).collect();
     let targets =
         if targets.is_empty() { "no node".to_owned() } else { format!("node {}", targets.join(" or ")) };
-    let mut text = format!("Node {id} serves {shares}, with {handles}. Its clients can go to {targets}.\n");
+    let mut text = format!("Node {id} has {handles}{shares}. Its clients can go to {targets}.\n");
     text += &warning_lines(warnings);
     let not_durable = checked.non_durable_opens.clone().unwrap_or_default();
     if !not_durable.some.is_empty() {
@@ -194,7 +198,13 @@ fn warning_lines(warnings: &[String]) -> String {
 }
 
 /// Waits until the node has no clients and their handles are reclaimed, and shows the progress.
-async fn follow(node: &Connection, id: u64, drain: u64, output: Output) -> anyhow::Result<Failover> {
+pub(super) async fn follow(
+    node: &Connection,
+    id: u64,
+    drain: u64,
+    output: Output,
+    quiet_for: Duration,
+) -> anyhow::Result<Failover> {
     let (mut shown, mut changed_at, mut emptied_at) = (String::new(), Instant::now(), Instant::now());
     loop {
         let read = async {
@@ -231,7 +241,7 @@ async fn follow(node: &Connection, id: u64, drain: u64, output: Output) -> anyho
                 "node {id} has no clients any more, but a hook fails and is being retried; see `holdfast events`"
             );
         }
-        let is_over = moved.waiting == 0 || changed_at.elapsed() >= QUIET_FOR;
+        let is_over = moved.waiting == 0 || changed_at.elapsed() >= quiet_for;
         if is_empty && hooks_have_run && is_over {
             return Ok(moved);
         }

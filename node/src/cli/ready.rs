@@ -10,7 +10,7 @@ use clap::Args;
 use proto::pb::ops::v1::{NodeStatus, StatusResponse};
 
 use super::connect::{ask, connect_to_socket};
-use super::findings::NeedsAttention;
+use super::findings::Severity;
 use super::output::{print, printable};
 use super::status;
 
@@ -40,14 +40,16 @@ enum Answer {
     NotReady(String),
 }
 
-pub(super) fn run(ready: &Ready) -> anyhow::Result<()> {
+pub(super) fn run(ready: &Ready) -> anyhow::Result<Severity> {
     let started_at = Instant::now();
     let (is_ready, text) = loop {
         match ready.answer() {
             Answer::Ready => break (true, "ready".to_owned()),
             Answer::Observing => break (true, "ready: Holdfast only observes".to_owned()),
             Answer::LastServer => break (true, "impaired, but no other file server is ready".to_owned()),
-            Answer::Drained => break (false, "not ready: this node is drained".to_owned()),
+            Answer::Drained => {
+                break (false, "not ready: this node is drained; see `holdfast status`".to_owned());
+            }
             Answer::NotReady(why) if started_at.elapsed().as_secs() >= ready.wait => {
                 break (false, format!("not ready: {}", printable(&why)));
             }
@@ -55,7 +57,7 @@ pub(super) fn run(ready: &Ready) -> anyhow::Result<()> {
         }
     };
     print(&text)?;
-    if is_ready { Ok(()) } else { Err(NeedsAttention::as_printed().into()) }
+    Ok(if is_ready { Severity::Ok } else { Severity::Critical })
 }
 
 impl Ready {

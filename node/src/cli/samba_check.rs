@@ -172,7 +172,10 @@ impl Findings {
             );
         }
         let unprotected = samba.unprotected();
-        let conf = match samba::config::SambaConfig::read(&samba.testparm, &samba.smb_conf) {
+        // The quick reading does not wait for minutes if the file is on storage that hangs.
+        let read = samba::config::SambaConfig::read_quickly(&samba.testparm, &samba.smb_conf)
+            .and_then(|_| samba::config::SambaConfig::read(&samba.testparm, &samba.smb_conf));
+        let conf = match read.and_then(|conf| conf.with_defaults_of(&samba.smbd)) {
             Ok(conf) => conf,
             Err(error) => {
                 return self.problem("smb.conf", chain(&error), "check [samba] smb_conf and testparm");
@@ -221,16 +224,6 @@ impl Findings {
             Some((clusterd, clustering)) => self.clusterd(&clusterd.key, clustering),
             None => self.topology(&conf),
         };
-        for share in &conf.shares {
-            let is_mounted = !["ceph", "ceph_new", "glusterfs"].iter().any(|it| share.has_module(it));
-            if is_mounted && share.has_fixed_path() && !share.path.is_dir() {
-                self.warning(
-                    "share",
-                    format!("{}: the directory {} does not exist now", share.name, share.path.display()),
-                    "expected if this node does not have the storage at the moment; otherwise correct the path",
-                );
-            }
-        }
         if !is_reachable {
             return self.warning(
                 "identity",

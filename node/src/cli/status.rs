@@ -1,27 +1,84 @@
 //! `holdfast status` and `shares`, and the list of `holdfast nodes`: the cluster as one node sees it.
 
-use proto::pb::ops::v1::{NodeStatus, ShareStatus, StatusRequest, StatusResponse};
+use proto::pb::ops::v1::{
+    Condition, Cost, Finding, NodeStatus, Proof, ShareStatus, StatusRequest, StatusResponse, TakeoverStep,
+};
 use serde_json::{Value, json};
 
-use super::findings::NeedsAttention;
+use super::findings::Severity;
 use super::names;
 use super::output::{Rows, bytes, length, number_of_handles, printable};
 use super::query::Query;
 use crate::cli::connect::Connection;
+use crate::verdict::condition_name;
 
 /// Maximum number of shares in `holdfast status`; each user may have a share. `holdfast shares` lists all.
 const SHARES_MAX: usize = 20;
 
-/// Prints whether handles are protected, how many nodes may fail, and any warnings.
-pub(super) fn status(query: &Query) -> anyhow::Result<()> {
-    let status = fetch(query)?;
-    query.print([status_json(&status)], &status_text(&status))?;
-    if needs_attention(&status) { Err(NeedsAttention::as_printed().into()) } else { Ok(()) }
+#[derive(Debug, clap::Args)]
+pub(super) struct Status {
+    #[command(flatten)]
+    query: Query,
+    /// Also shows the steps of a takeover on each node, and when each has last worked.
+    #[arg(long, short)]
+    verbose: bool,
 }
 
-/// Whether an operator has to act. A relaxed share does not count, because the operator has chosen it.
-pub(super) fn needs_attention(status: &StatusResponse) -> bool {
-    status.failure_tolerance == 0 || !status.warnings.is_empty()
+/// Prints whether handles are protected, how many nodes may fail, and any warnings.
+pub(super) fn status(Status { query, verbose }: &Status) -> anyhow::Result<Severity> {
+    let status = fetch(query)?;
+    query.print([status_json(&status)], &status_text(&status, *verbose))?;
+    Ok(severity(&status))
+}
+
+/// Whether an operator has to act. What the operator has chosen does not count: a drain, or a relaxed share.
+pub(super) fn severity(status: &StatusResponse) -> Severity {
+    let is_planned = status.nodes.iter().any(|node| node.drain.is_some() && !node.is_sick);
+    match status.condition() {
+        Condition::WouldFail | Condition::NotServing => Severity::Critical,
+        _ if status.warnings.is_empty() && (status.failure_tolerance > 0 || is_planned) => Severity::Ok,
+        _ => Severity::Warning,
+    }
+}
+
+pub(super) fn step_name(step: TakeoverStep) -> String {
+    step.as_str_name().trim_start_matches("TAKEOVER_STEP_").to_lowercase()
+}
+
+pub(super) fn last_success(step: &Proof) -> String {
+    step.worked_ms_ago.map_or(String::new(), |ms| format!("worked {} ago", length(ms)))
+}
+
+fn steps_table(status: &StatusResponse) -> String {
+    let header =
+        ["NODE", "REACH", "LOGON", "SHARE", "DURABLE", "RECLAIM", "COMMIT", "FENCE", "MONITOR", "TOOK OVER"];
+    let cell = |node: &NodeStatus, column| match node.steps.iter().find(|it| it.step as usize == column) {
+        _ if column == 0 => names::of(node.node_id),
+        _ if column == header.len() - 1 => {
+            took_over(node).map_or("-".to_owned(), |time| time[..10].to_owned())
+        }
+        // A step also fails if its result differs from the other nodes', and then its own age says nothing.
+        Some(Proof { result, worked_ms_ago: Some(ms), tried_ms_ago, .. })
+            if result == "ok" || ms != tried_ms_ago =>
+        {
+            format!("{} ({})", printable(result), length(*ms))
+        }
+        step => step.map_or("-".to_owned(), |step| printable(&step.result)),
+    };
+    let rows = status.nodes.iter().map(|node| std::array::from_fn(|column| cell(node, column)));
+    format!(
+        "\nThe steps of a takeover, with the age of the last success:\n{}",
+        Rows::new(header, 0).page(rows)
+    )
+}
+
+fn took_over(node: &NodeStatus) -> Option<String> {
+    let time = chrono::DateTime::from_timestamp_millis(node.took_over_unix_ms?.cast_signed())?;
+    Some(time.to_rfc3339_opts(chrono::SecondsFormat::Millis, true))
+}
+
+fn level(found: &Finding) -> &'static str {
+    if found.cost() == Cost::Nothing { "note" } else { "warning" }
 }
 
 /// Lists the nodes.
@@ -53,7 +110,12 @@ pub(super) fn fetch(query: &Query) -> anyhow::Result<StatusResponse> {
 }
 
 pub(super) fn status_json(status: &StatusResponse) -> Value {
+    let finding =
+        |it: &Finding| json!({ "id": it.id, "level": level(it), "node_ids": it.node_ids, "text": it.text });
     json!({
+        "condition": condition_name(status.condition()),
+        "severity": severity(status) as u8,
+        "findings": Vec::from_iter(status.findings.iter().map(finding)),
         "protected": status.is_protected,
         "summary": status.summary,
         "relaxed_shares": status.relaxed_shares,
@@ -85,6 +147,7 @@ pub(super) fn status_json(status: &StatusResponse) -> Value {
 
 fn node_json(status: &StatusResponse, node: &NodeStatus) -> Value {
     let report = node.report.as_ref();
+    let step = |it: &Proof| json!({ "step": step_name(it.step()), "result": it.result, "worked_ago_ms": it.worked_ms_ago });
     json!({
         "node_id": node.node_id,
         "name": Some(&node.name).filter(|name| !name.is_empty()),
@@ -98,6 +161,9 @@ fn node_json(status: &StatusResponse, node: &NodeStatus) -> Value {
         "ready": node.is_ready,
         "can_take_over": node.can_take_over,
         "obstacles": node.obstacles,
+        "sick": node.is_sick,
+        "steps": Vec::from_iter(node.steps.iter().map(step)),
+        "took_over_at": took_over(node),
         "drained": node.drain.is_some(),
         "incarnation": node.incarnation,
         "down_since_ms": node.down_since_ms,
@@ -155,7 +221,13 @@ fn smb_service(status: &StatusResponse, node: &NodeStatus) -> &'static str {
 
 /// The state of the SMB service for a table, with a mark if the node is drained.
 pub(super) fn smb_service_in_table(status: &StatusResponse, node: &NodeStatus) -> String {
-    let drained = if node.drain.is_some() { ", drained" } else { "" };
+    let drained = if node.is_sick {
+        ", sick"
+    } else if node.drain.is_some() {
+        ", drained"
+    } else {
+        ""
+    };
     format!("{}{drained}", smb_service(status, node))
 }
 
@@ -179,8 +251,13 @@ pub(super) fn headline(status: &StatusResponse) -> String {
     )
 }
 
-fn status_text(status: &StatusResponse) -> String {
+fn status_text(status: &StatusResponse, is_verbose: bool) -> String {
     let mut text = format!("{}\n{}", headline(status), nodes_table(status));
+    text.extend(is_verbose.then(|| steps_table(status)));
+    let last = status.nodes.iter().filter_map(took_over).max();
+    text.extend(
+        last.map(|time| format!("\nThe last drill or failover without a loss was on {}.\n", &time[..10])),
+    );
     let members: Vec<_> =
         status.nodes.iter().filter(|it| it.shares_databases).map(|it| names::of(it.node_id)).collect();
     if !members.is_empty() {
@@ -193,11 +270,15 @@ fn status_text(status: &StatusResponse) -> String {
             text += &format!("and {more} more: holdfast shares\n");
         }
     }
-    if status.nodes.iter().any(|node| !node.public_addresses.is_empty()) {
+    // Without a quorum, every node has removed its addresses.
+    if status.has_quorum && status.nodes.iter().any(|node| !node.public_addresses.is_empty()) {
         text += &format!("\n{}", addresses_table(&status.nodes));
     }
     let lines = |kind, lines: &[String]| -> String {
-        lines.iter().map(|line| format!("\n{kind}: {}\n", names::added_to(&printable(line)))).collect()
+        // A sidecar of an older release sends no ids.
+        let id = |line| status.findings.iter().find(|it| &it.text == line).map(|it| format!(" [{}]", it.id));
+        let lines = lines.iter().map(|line| printable(&(line.clone() + &id(line).unwrap_or_default())));
+        lines.map(|line| format!("\n{kind}: {}\n", names::added_to(&line))).collect()
     };
     text + &lines("note", &status.notes) + &lines("warning", &status.warnings)
 }

@@ -181,7 +181,7 @@ impl ReplicatedHistory {
             let (cause, silence) = match input.command {
                 Command::NodeDown { silence: Some(silence), .. } => (Cause::Silent, Some(*silence)),
                 Command::NodeDown { silence: None, .. } => (Cause::Ended, None),
-                Command::DrainNode { .. } => (Cause::Drained, None),
+                Command::DrainNode { .. } | Command::SetSick { .. } => (Cause::Drained, None),
                 _ => (Cause::Replaced, None),
             };
             self.begin(input.index, died, cause, silence);

@@ -31,7 +31,7 @@ use super::key_filter::KeyFilter;
 use crate::cluster::raft::ProposeError;
 use crate::cluster::replica::Replica;
 use crate::cluster::service_lease::ServiceLease;
-use crate::support::health_warning::finding;
+use crate::support::health_warning::{Topic, finding};
 use crate::support::metrics::gauge;
 use crate::support::survey::Survey;
 
@@ -120,7 +120,7 @@ impl Clusterd {
         let watch = async {
             loop {
                 let finding = self.replica.read(|state| self.finding(state));
-                survey.set("its clusterd", finding.into());
+                survey.set(Topic::Clusterd, finding.into());
                 self.replica.read(|state| self.show_deaths(state));
                 let owner = *lease.owner().borrow();
                 owner.filter(|_| !self.is_member()).into_iter().for_each(|owner| lease.fence(owner));

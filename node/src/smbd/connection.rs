@@ -194,6 +194,10 @@ pub(crate) enum ShimRequest {
     },
     /// May a client begin to open files in this share, where deletions may be due?
     FirstOpen(ShareName),
+    /// See [`Request::Rehearse`].
+    Rehearse(u16, Option<frame::Rehearsed>),
+    /// Reports that Samba has granted no durable handle in the tree connect with this TreeId.
+    NotGranted(u32),
     /// Which file is to be deleted next?
     NextDeletion,
     /// Reports the result of a deletion.
@@ -291,6 +295,8 @@ impl ShimRequest {
             Request::Opening { file, path, may_write } => {
                 file_of_key(&file).map(|file| Self::Opening { file, path, may_write })
             }
+            Request::Rehearse { port, result } => Some(Self::Rehearse(port, result)),
+            Request::NotGranted { tree_id } => Some(Self::NotGranted(tree_id)),
             Request::NextDeletion => Some(Self::NextDeletion),
             Request::Deleted { file, result, status } => {
                 file_of_key(&file).map(|file| Self::Deleted { file, result, status })
@@ -429,6 +435,7 @@ fn name_of(request: &Request) -> &'static str {
         Request::Changing { .. } | Request::Synced { .. } => "a change of a file",
         Request::Reclaiming { .. } | Request::ReclaimRefused { .. } => "a reclaim",
         Request::Opening { .. } | Request::NextDeletion | Request::Deleted { .. } => "a deletion",
+        Request::Rehearse { .. } | Request::NotGranted { .. } => "the result of a step",
         Request::Records { .. } => "records",
         Request::Abandon { .. } => "a refusal",
     }

@@ -1,14 +1,16 @@
 //! What the SMB service gets from the rest of the sidecar.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use frame::{Rehearsed, Reply};
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
-use statedb::{ClusterVersion, Command, Owner, ShareName};
-use tokio::sync::watch;
+use statedb::{ClusterVersion, Command, Owner};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::clusterd::Clusterd;
 use super::degraded::Degraded;
@@ -42,8 +44,8 @@ pub(crate) struct Context {
     pub problems: Arc<Problems>,
     /// The results of the probes.
     pub survey: Arc<Survey>,
-    /// The devices that `smbd` has reported for the roots of shares.
-    pub entered_devices: Arc<EnteredDevices>,
+    /// Connects the rehearsal with its processes of `smbd`.
+    pub rehearsals: Arc<Rehearsals>,
     /// What this node would have done, in observe mode.
     pub observed: Arc<Observed>,
     /// Counts the opens that are not protected.
@@ -115,16 +117,47 @@ pub(crate) struct Crashes {
     pub released: u64,
 }
 
-/// The device of each share's root, as reported at tree connects. The storage probe consumes the entries.
-#[derive(Debug, Default)]
-pub(crate) struct EnteredDevices(Mutex<BTreeMap<ShareName, u64>>);
+/// The result in a [`frame::Request::Rehearse`], and where its reply goes. Without one, it is `Proceed`.
+pub(super) type RehearsalRequest = (Option<Rehearsed>, oneshot::Sender<Reply>);
 
-impl EnteredDevices {
-    pub(super) fn note(&self, share: &ShareName, device: Option<u64>) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).extend(device.map(|it| (share.clone(), it)));
+/// Passes on the requests of the processes that serve the sidecar's own connections.
+#[derive(Debug, Default)]
+pub(crate) struct Rehearsals {
+    /// By the port of the connection, with whether it has negotiated.
+    processes: watch::Sender<BTreeMap<u16, (mpsc::Sender<RehearsalRequest>, bool)>>,
+    storage_moves: AtomicBool,
+}
+
+impl Rehearsals {
+    pub(super) fn expect(&self, port: u16) -> mpsc::Receiver<RehearsalRequest> {
+        let (sender, requests) = mpsc::channel(1);
+        self.processes.send_modify(|all| {
+            all.retain(|_, (sender, _)| !sender.is_closed());
+            all.insert(port, (sender, false));
+        });
+        requests
     }
 
-    pub(super) fn take(&self) -> BTreeMap<ShareName, u64> {
-        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    pub(super) fn admit(&self, port: u16) {
+        self.processes.send_modify(|all| all.get_mut(&port).into_iter().for_each(|it| it.1 = true));
+    }
+
+    pub(super) async fn reply(&self, port: u16, result: Option<Rehearsed>) -> Reply {
+        let ((reply, replied), known) = (oneshot::channel(), self.processes.borrow().get(&port).cloned());
+        match known.filter(|(sender, _)| !sender.is_closed()) {
+            Some((_, false)) => return Reply::Retry,
+            Some((sender, true)) => drop(sender.try_send((result, reply))),
+            None => drop(reply),
+        }
+        replied.await.unwrap_or(Reply::Proceed)
+    }
+
+    pub(super) fn set_storage_moves(&self, moves: bool) {
+        self.storage_moves.store(moves, Ordering::Relaxed);
+    }
+
+    /// See `NodeReport.storage_moves`.
+    pub(crate) fn storage_moves(&self) -> bool {
+        self.storage_moves.load(Ordering::Relaxed)
     }
 }

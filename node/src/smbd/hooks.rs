@@ -13,16 +13,20 @@ use std::process::Output;
 use std::sync::Arc;
 use std::time::Duration;
 
+use proto::pb::ops::v1::Cost;
 use rustix::process::geteuid;
 use statedb::{Command, EventKind, HookReport, Incarnation, NodeId, ShareName};
 use tokio::process;
-use tokio::sync::{Mutex, Notify, watch};
+use tokio::sync::{Mutex, MutexGuard, Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::cluster::replica::Replica;
+use crate::support::health_warning::{Topic, finding};
+use crate::support::os;
 use crate::support::program::{self, end_of};
+use crate::support::survey::{Found, Survey};
 
 /// The timeout for all hooks of one event together, while no disconnected client waits for them.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -31,6 +35,13 @@ const HOOK_TIMEOUT: Duration = Duration::from_secs(60);
 /// to reclaim their opens. That must cover the exit of their old processes (about 1 s), the hooks for
 /// [`HookEvent::Released`], and two attempts of the hooks for [`HookEvent::TakeOver`].
 const FAILOVER_HOOK_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// The pause between two runs of the `monitor` hooks, and their timeout together, which is that of CTDB.
+const MONITOR_INTERVAL: Duration = Duration::from_secs(5);
+const MONITOR_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long the `released` hooks wait for a rehearsal to leave the storage.
+const IN_USE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Pause before a failed hook is retried while no client waits. Each attempt is an event of the cluster.
 pub(super) const HOOK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -99,6 +110,7 @@ pub(crate) struct Hooks {
     /// while `released` or `takeover` hooks run.
     storage: Mutex<Option<Incarnation>>,
     taken_over: Notify,
+    in_use: Mutex<()>,
     /// The file that persists the incarnation in `storage`.
     has_storage: PathBuf,
     /// This file names the drain from [`HookEvent::Draining`] until [`HookEvent::Undrained`].
@@ -118,6 +130,7 @@ impl Hooks {
             replica,
             storage,
             taken_over: Notify::new(),
+            in_use: Mutex::default(),
             has_storage,
             drained: data_dir.join("drained"),
             failures: watch::Sender::default(),
@@ -128,6 +141,35 @@ impl Hooks {
     pub(crate) fn warnings(&self) -> Vec<String> {
         let failures = self.failures.borrow();
         failures.values().filter(|(at, _)| at.elapsed() < WARNS_FOR).map(|(_, text)| text.clone()).collect()
+    }
+
+    /// Delays the `released` hooks, which unmount the storage. `None` while they run.
+    pub(super) fn use_storage(&self) -> Option<MutexGuard<'_, ()>> {
+        self.in_use.try_lock().ok()
+    }
+
+    /// Runs the `monitor` hooks again and again. Their results are no events, because there are so many.
+    pub(crate) async fn monitor(self: Arc<Self>, survey: Arc<Survey>) {
+        loop {
+            let (began_at, dir, mut failure) = (Instant::now(), self.dir.clone(), None);
+            let programs = os::run_blocking(move || programs(&dir)).await;
+            for program in programs.iter().filter(|_| self.replica.read(statedb::State::protects)) {
+                let ran = async {
+                    check_mode(program).map_err(|why| (why, String::new()))?;
+                    run(program, &["monitor".to_owned()], began_at + MONITOR_TIMEOUT, self.replica.id()).await
+                };
+                if let Err((why, output)) = ran.await {
+                    let text = format!("`{} monitor` has failed ({why}): {output}", program.display());
+                    failure = Some(finding(Cost::Protection, text));
+                    break;
+                }
+            }
+            if !programs.is_empty() || survey.has(Topic::Monitor) {
+                let found = Found { faults: failure.is_some().into(), ..failure.into() };
+                survey.prove(Topic::Monitor, began_at.into(), found);
+            }
+            sleep(MONITOR_INTERVAL).await;
+        }
     }
 
     /// Whether any hook is installed.
@@ -173,6 +215,8 @@ impl Hooks {
     }
 
     async fn release(&self, storage: &mut Option<Incarnation>) -> bool {
+        let _unused =
+            timeout(if self.exist() { IN_USE_TIMEOUT } else { Duration::ZERO }, self.in_use.lock()).await;
         let is_released = self.run_all(&HookEvent::Released).await;
         if is_released && storage.take().is_some() {
             note(&self.has_storage, None);

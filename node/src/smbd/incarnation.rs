@@ -15,7 +15,7 @@ use tracing::{debug, error};
 use super::CLIENT_POLL_INTERVAL;
 use super::capture::Capture;
 use super::connection::{ConnectionError, Decision, ShimRequest, SmbdConnection};
-use super::context::{Crashes, EnteredDevices};
+use super::context::{Crashes, Rehearsals};
 use super::ctdb::Ctdb;
 use super::local_opens::LocalOpens;
 use super::orphans::deletions::Deletions;
@@ -47,7 +47,7 @@ pub(super) struct Incarnation {
     pub(super) reconciled: Reconciled,
     pub(super) ctdb: Ctdb,
     pub(super) history: Arc<History>,
-    pub(super) entered_devices: Arc<EnteredDevices>,
+    pub(super) rehearsals: Arc<Rehearsals>,
     /// `None` if the storage needs no fence.
     pub(super) crashes: Option<watch::Sender<Crashes>>,
     /// Whether the process of every open is known. After a restart of this sidecar, the processes must first
@@ -126,6 +126,8 @@ impl Incarnation {
             ShimRequest::FirstOpen(share) => {
                 tokio::join!(self.ctdb.wait_for_deletions(), self.deletions.finish_in(&share));
             }
+            ShimRequest::Rehearse(port, result) => return Ok(self.rehearsals.reply(port, result).await),
+            ShimRequest::NotGranted(tree_id) => self.gate.note_not_granted(&TreeConnect { process, tree_id }),
             ShimRequest::NextDeletion => return Ok(self.deletions.next(process).await),
             ShimRequest::Deleted { file, result, status } => {
                 self.deletions.ended(file, result, status).await?

@@ -123,6 +123,11 @@ impl KeyFilter {
         inner.deleted = files;
     }
 
+    /// See [`PageWriter::set_rehearsal_port`].
+    pub(crate) fn set_rehearsal_port(&self, port: u16) {
+        self.inner().page.set_rehearsal_port(port);
+    }
+
     /// Makes `smbd` fork a deleter; see [`PageWriter::want_deleter`].
     pub(crate) fn want_deleter(&self) {
         self.inner().page.want_deleter();

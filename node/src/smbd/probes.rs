@@ -1,10 +1,8 @@
-//! Probes that continuously examine this node's Samba, to find out whether a failover would work.
+//! Probes of what no rehearsal can try: a logon needs a password, and an installed `smbd` does not run yet.
 //!
-//! To compare a new fact between nodes, add a [`Kind`] and report its values from one of these probes. To
-//! compare a new option of `smb.conf`, add its name to one of the lists in `samba::config`.
+//! The other settings are compared only to explain a failed step.
 
 mod domain;
-mod storage;
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -21,29 +19,35 @@ use statedb::State;
 use tokio_util::sync::CancellationToken;
 
 use self::domain::Member;
-use self::storage::Storage;
 use super::config::SambaConfig;
 use super::context::Context;
 use super::installation::{SHIM, VERSION_ADVICE};
 use super::shares::Shares;
-use crate::steering::public_addresses::{Fitness, OwnAddresses};
 use crate::support::error_chain::chain;
-use crate::support::health_warning::{Kind, finding};
+use crate::support::health_warning::{Kind, Topic, finding};
 use crate::support::survey::Found;
 
 const SERVER_OPTION: Kind = Kind {
+    topic: Topic::Settings,
     what: "the option",
-    advice: "clients must see one server, so set the same value in [global] of smb.conf",
-    cost: Cost::Protection,
+    advice: "set the same value in [global] of smb.conf",
+    cost: Cost::Nothing,
     is_complete: false,
 };
+const SHARE_OPTIONS: Kind =
+    Kind { what: "the section of share", advice: "make it the same", ..SERVER_OPTION };
+const UID: Kind = Kind { what: "the uid of user", advice: "change one with `usermod`", ..SERVER_OPTION };
+const LOGON_OPTION: Kind =
+    Kind { topic: Topic::Identity, what: "the logon option", cost: Cost::Protection, ..SERVER_OPTION };
 const TOPOLOGY: Kind = Kind {
+    topic: Topic::SmbConf,
     what: "the clustering of Samba",
     advice: "give all file servers the same \"ctdb:\" options and \"persistent handles\", and [samba.clusterd] to all or to none",
-    ..SERVER_OPTION
+    ..LOGON_OPTION
 };
 const SHARE: Kind = Kind {
-    what: "the share",
+    topic: Topic::Share,
+    what: "the available share",
     advice: "give it the same section of smb.conf on all file servers, or name it in [samba] unprotected_shares",
     cost: Cost::Protection,
     is_complete: true,
@@ -51,20 +55,16 @@ const SHARE: Kind = Kind {
 const MACHINE_SID: Kind = Kind {
     what: "the SID of the machine",
     advice: "set one SID on all file servers with `net setlocalsid`",
-    cost: Cost::Protection,
-    is_complete: false,
+    ..LOGON_OPTION
 };
 const DOMAIN_SID: Kind =
     Kind { what: "the SID of the domain", advice: "join all file servers to one domain", ..MACHINE_SID };
 const USER: Kind = Kind {
-    what: "the SID of user",
-    advice: "give all file servers one user database: copy passdb.tdb and secrets.tdb",
-    cost: Cost::Protection,
-    is_complete: true,
+    topic: Topic::Users,
+    what: "the account of user",
+    advice: "give all file servers the same Unix users, and copy passdb.tdb and secrets.tdb",
+    ..SHARE
 };
-
-/// The name of the probe of `smb.conf`. Startup errors are reported under the same name until the probe runs.
-pub(crate) const CONFIGURATION: &str = "the configuration of its Samba";
 
 /// The pause between two runs of a probe.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -82,49 +82,32 @@ const SPACE_PER_OPEN: u64 = 2 * 1024;
 /// Starts the probe of the installed version. Unlike the others, it needs no `smb.conf`.
 pub(super) fn start_for_version(samba: &SambaConfig, context: &Context, stop: &CancellationToken) {
     let mut installed = Installed { smbd: samba.smbd.clone(), known_at: None };
-    context.survey.start("the version of its Samba", INTERVAL, stop, move || installed.probe().into());
+    context.survey.start(Topic::InstalledSamba, INTERVAL, stop, move || installed.probe().into());
 }
 
 /// Starts all other probes.
-pub(super) fn start(
-    samba: &SambaConfig,
-    data_dir: &Path,
-    shares: &Arc<Shares>,
-    context: &Context,
-    addresses: Arc<OwnAddresses>,
-    stop: &CancellationToken,
-) {
+pub(super) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context, stop: &CancellationToken) {
     let (survey, tools) = (&context.survey, Tools::beside(&samba.testparm, &samba.smb_conf));
     let (of_options, has_dfs) = (Arc::clone(shares), samba.dfs.is_some());
     let daemon = if samba.clusterd.is_some() { "clusterd" } else { "ctdbd" };
     let at_start = shares.config().clustering.clone();
-    survey.start(CONFIGURATION, INTERVAL, stop, move || {
+    survey.start(Topic::SmbConf, INTERVAL, stop, move || {
         options(&of_options, has_dfs, daemon, at_start.as_ref())
     });
 
     let mut sids = Sids { tools: tools.clone(), smb_conf: samba.smb_conf.clone(), read: None };
     let of_sids = Arc::clone(shares);
-    survey.start("the SIDs of its Samba", INTERVAL, stop, move || sids.probe(&of_sids.config()));
-
-    let mut storage = Storage::new(data_dir, Arc::clone(shares), context.clone());
-    survey.start("the directories of its shares", INTERVAL, stop, move || storage.probe());
+    survey.start(Topic::Identity, INTERVAL, stop, move || sids.probe(&of_sids.config()));
 
     let (replica, directories) =
         (context.replica.clone(), [&samba.run_dir, &shares.config().lock_directory].map(PathBuf::clone));
-    survey.start("the directory of Samba's databases", INTERVAL, stop, move || {
+    survey.start(Topic::Space, INTERVAL, stop, move || {
         let needed = SPACE_MIN + SPACE_PER_OPEN * replica.read(State::opens_len) as u64;
         directories.iter().find_map(|directory| lack_of_space(directory, needed)).into()
     });
 
-    if shares.config().domain.is_some() {
-        addresses.set_fitness(Fitness::Unknown);
-    }
     let (shares, mut member) = (Arc::clone(shares), Member::new(tools, has_dfs));
-    survey.start("winbindd", LOGON_INTERVAL, stop, move || {
-        let (fitness, found) = member.probe(&shares.config());
-        addresses.set_fitness(fitness);
-        found
-    });
+    survey.start(Topic::Winbindd, LOGON_INTERVAL, stop, move || member.probe(&shares.config()));
 }
 
 fn options(
@@ -138,8 +121,10 @@ fn options(
     let of_server =
         config.server_options.iter().filter(|(option, _)| !(has_dfs && *option == "netbios name"));
     let of_server = of_server.map(|(option, value)| (format!("\"{option}\""), value));
-    let protected = config.shares.iter().filter(|share| !shares.is_named_unprotected(&share.name));
-    let of_shares = protected.map(|share| (&share.name, &share.options));
+    let protected = config.shares.iter().filter(|share| shares.is_offered(share));
+    let of_logon = config.logon_options.iter().map(|(option, value)| (format!("\"{option}\""), value));
+    let of_shares = protected.clone().map(|share| (&share.name, &share.options));
+    let names = shares.is_complete().then(|| SHARE.facts(protected.map(|share| (&share.name, "\n"))));
     let opens = config.clustering.as_ref().map(|it| match (it.shares_opens, it.has_persistent_handles) {
         (false, _) => "separate",
         (true, false) => "shared",
@@ -155,7 +140,16 @@ fn options(
         overlaps.map(|overlap| finding(Cost::Attention, format!("{overlap}: {}", Overlap::ADVICE)));
     Found {
         findings: findings.chain(changed).chain(unusable).collect(),
-        facts: vec![SERVER_OPTION.facts(of_server), SHARE.facts(of_shares), TOPOLOGY.facts([("", topology)])],
+        facts: [
+            SERVER_OPTION.facts(of_server),
+            LOGON_OPTION.facts(of_logon),
+            SHARE_OPTIONS.facts(of_shares),
+            TOPOLOGY.facts([("", topology)]),
+        ]
+        .into_iter()
+        .chain(names)
+        .collect(),
+        faults: 0,
     }
 }
 
@@ -201,7 +195,7 @@ impl Installed {
 struct Sids {
     tools: Tools,
     smb_conf: PathBuf,
-    read: Option<(Instant, [Option<SystemTime>; 3], Found)>,
+    read: Option<(Instant, [Option<SystemTime>; 4], Found)>,
 }
 
 impl Sids {
@@ -210,9 +204,10 @@ impl Sids {
             self.smb_conf.clone(),
             config.private_dir.join("secrets.tdb"),
             config.private_dir.join("passdb.tdb"),
+            "/etc/passwd".into(),
         ];
         let changed_at = || files.each_ref().map(|file| fs::metadata(file).and_then(|it| it.modified()).ok());
-        let now @ [smb_conf, secrets, _] = changed_at();
+        let now @ [smb_conf, secrets, ..] = changed_at();
         // The SIDs are not read under CTDB, where all nodes share one database. Nor are they read if a file
         // is missing: its storage may be on another node, and Samba's tools would create the file with a new
         // SID.
@@ -224,7 +219,7 @@ impl Sids {
             self.read = None;
         } else if !self.read.as_ref().is_some_and(is_current) {
             let found = match self.facts(config) {
-                Ok(facts) => Found { findings: Vec::new(), facts },
+                Ok(facts) => Found { facts, ..Found::default() },
                 Err(error) => {
                     let text =
                         format!("its SIDs cannot be compared with those of other nodes: {}", chain(&error));
@@ -243,7 +238,9 @@ impl Sids {
             false => MACHINE_SID.facts([("", self.tools.machine_sid()?)]),
         }];
         if config.has_own_passdb {
-            facts.push(USER.facts(self.tools.users()?));
+            let accounts = self.tools.accounts()?;
+            facts.push(UID.facts(accounts.iter().filter_map(|(name, uid, _)| Some((name, (*uid)?)))));
+            facts.push(USER.facts(accounts.iter().map(|(name, _, account)| (name, account))));
         }
         Ok(facts)
     }

@@ -29,6 +29,8 @@ pub(crate) struct Problems {
     in_shares: Mutex<ShareProblems>,
     /// The newest refused tree connect of each cost.
     refusals: Mutex<BTreeMap<Cost, Refusal>>,
+    /// The share in which Samba has last refused durability, and when.
+    not_granted: Mutex<Option<(ShareName, Instant)>>,
 }
 
 #[derive(Debug)]
@@ -92,6 +94,19 @@ impl Problems {
         let recent = refusals.iter().filter(|(_, refusal)| refusal.at.elapsed() < SHOWN_FOR);
         let text = |refusal: &Refusal| format!("it has refused a client because {}", refusal.why);
         recent.map(|(cost, refusal)| finding(*cost, text(refusal))).collect()
+    }
+
+    pub(crate) fn note_not_granted(&self, share: ShareName) {
+        *self.not_granted.lock().expect("no holder of this lock can panic") = Some((share, Instant::now()));
+    }
+
+    /// A sentence if a client has lately got no durable handle, unless `has_any` is true of its share now.
+    pub(crate) fn not_granted(&self, has_any: impl Fn(&ShareName) -> bool) -> Option<String> {
+        let mut last = self.not_granted.lock().expect("no holder of this lock can panic");
+        last.take_if(|(share, at)| at.elapsed() >= SHOWN_FOR || has_any(share));
+        last.as_ref().map(|(share, _)| format!(
+            "a client of share {share} has asked for a durable handle, and got none: check the options for oplocks and leases, and each \"include\", with `testparm -sv`"
+        ))
     }
 
     fn refusals(&self) -> MutexGuard<'_, BTreeMap<Cost, Refusal>> {

@@ -39,7 +39,7 @@ use crate::cluster::proposer::Proposer;
 use crate::cluster::registration::Registered;
 use crate::cluster::service_lease::LeaseInstant;
 use crate::support::error_chain::chain;
-use crate::support::health_warning::finding;
+use crate::support::health_warning::{Topic, finding};
 use crate::support::mounts::MountTable;
 use crate::support::{os, tasks};
 
@@ -61,9 +61,6 @@ const HOLD_RENEW_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The minimum time for which each renewal makes `smbd` hold its clients. Longer than an election.
 const HOLD_MIN: Duration = Duration::from_secs(1);
-
-/// The name under which an unknown version of the running `smbd` is reported.
-const RUNNING_VERSION: &str = "the version of its running smbd";
 
 /// Whether an `smbd` is registered with this run of the sidecar.
 #[derive(Clone, Debug)]
@@ -344,7 +341,7 @@ impl Registrar {
             let text = format!("it protects no handle, and serves only while no other node does: {error}");
             finding(Cost::Protection, format!("{text}; {VERSION_ADVICE}"))
         };
-        self.context.survey.set(RUNNING_VERSION, release.as_ref().err().map(problem).into());
+        self.context.survey.set(Topic::RunningSamba, release.as_ref().err().map(problem).into());
         let layout = release.ok().map(|release| release.layout);
         if self.smbd.set_records(layout.map_or(Records::Unknown, Records::Known))
             && let Some(layout) = layout
@@ -418,7 +415,7 @@ impl Registrar {
         tree_connects: TreeConnects,
     ) -> Option<Arc<Incarnation>> {
         let (instance, main_process) = (Instance(hello.instance), hello.main_process);
-        self.context.survey.set("the hooks of its smbd", without_hooks(&hello.unbound_hooks).into());
+        self.context.survey.set(Topic::Library, without_hooks(&hello.unbound_hooks).into());
         let Some(registered) = self.context.replica.register(instance, self.smbd.topology.arbiter()).await
         else {
             self.remember_ended(instance);
@@ -497,7 +494,7 @@ impl Registrar {
             reconciled: self.reconciled.clone(),
             ctdb: self.ctdb.clone(),
             history: Arc::clone(&self.context.history),
-            entered_devices: Arc::clone(&self.context.entered_devices),
+            rehearsals: Arc::clone(&self.context.rehearsals),
             crashes: self.context.fences_storage.then(|| self.context.crashes.clone()),
             is_known: watch::Sender::new(false),
         }
@@ -596,7 +593,7 @@ impl Registrar {
         // From now on, the installed version decides whether this node could take over handles.
         if matches!(&*self.phase.borrow(), Phase::Registered(current) if current.owner() == incarnation.owner())
         {
-            self.context.survey.set(RUNNING_VERSION, None.into());
+            self.context.survey.set(Topic::RunningSamba, None.into());
         }
         self.remember_ended(incarnation.instance);
         self.context.lease.end(incarnation.owner());

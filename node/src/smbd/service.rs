@@ -31,7 +31,7 @@ use super::orphans::databases::with_databases;
 use super::processes::is_ending;
 use super::registrar::Registrar;
 use super::tree_connects::Journal;
-use super::{admission, departed_addresses, probes, startup, storage, strangers, unprotected};
+use super::{admission, departed_addresses, probes, rehearsal, startup, storage, strangers, unprotected};
 use crate::steering::public_addresses::OwnAddresses;
 use crate::support::error_chain::chain;
 use crate::support::health_warning::HealthWarning;
@@ -81,15 +81,16 @@ impl SmbService {
     /// If the failure is permanent. The error says what to change.
     pub(crate) async fn start(
         samba: &SambaConfig,
-        data_dir: &Path,
+        site: rehearsal::Site,
         context: &Context,
-        addresses: Arc<OwnAddresses>,
         stop: &CancellationToken,
     ) -> Result<(Arc<Self>, UnixListener), SmbServiceError> {
         probes::start_for_version(samba, context, stop);
         let prepare = || Self::prepare(samba, context.clone(), stop);
         let (service, listener) = startup::retry(samba, context, prepare).await?;
-        probes::start(samba, data_dir, &service.registrar.smbd.shares, context, addresses, stop);
+        probes::start(samba, &service.registrar.smbd.shares, context, stop);
+        let rehearsal = rehearsal::run(Arc::clone(&service.registrar), site);
+        tasks::spawn_lasting("rehearsal", stop.clone().run_until_cancelled_owned(rehearsal));
         Ok((service, listener))
     }
 
@@ -191,23 +192,21 @@ impl SmbService {
         let search =
             strangers::watch(self.config.clone(), Arc::clone(&smbd.shares), Arc::clone(&self.strangers));
         tasks::spawn_lasting("other-smbds", stop.clone().run_until_cancelled_owned(search));
-        if smbd.shares.protect_any() {
-            let (registrar, replica) = (registrar(), context.replica.clone());
-            let watch = unprotected::Watch {
-                pid_directory: smbd.shares.config().pid_directory.clone(),
-                run_dir: smbd.run_dir.clone(),
-                may_end: self.config.end_unprotected_smbd,
-                is_registered: move |pid| registrar.may_know(pid),
-            };
-            let standing = move || {
-                replica.read(|state| unprotected::Standing {
-                    protects: state.protects(),
-                    was_protected: state.node(replica.id()).is_some(),
-                })
-            };
-            let problems = Arc::clone(&context.problems);
-            tasks::spawn_lasting("unprotected-smbd", watch.run(standing, problems, stop.clone()));
-        }
+        let (registrar, replica) = (registrar(), context.replica.clone());
+        let watch = unprotected::Watch {
+            pid_directory: smbd.shares.config().pid_directory.clone(),
+            run_dir: smbd.run_dir.clone(),
+            may_end: self.config.end_unprotected_smbd,
+            is_registered: move |pid| registrar.may_know(pid) || !registrar.smbd.shares.protect_any(),
+        };
+        let standing = move || {
+            replica.read(|state| unprotected::Standing {
+                protects: state.protects(),
+                was_protected: state.node(replica.id()).is_some(),
+            })
+        };
+        let problems = Arc::clone(&context.problems);
+        tasks::spawn_lasting("unprotected-smbd", watch.run(standing, problems, stop.clone()));
     }
 
     /// The opens of `smbd` that are not durable. `None` if its databases cannot be read. A durable open looks
@@ -422,6 +421,7 @@ async fn serve_requests(
         let mut set_waiting = |waits: bool| waiting = waits.then(|| context.waiting_clients.begin());
         set_waiting(matches!(request, ShimRequest::BeforeOpenLookup(_)));
         let is_tree_connect = matches!(request, ShimRequest::TreeConnect(_));
+        let has_client = !matches!(request, ShimRequest::Rehearse(..));
         let decision = incarnation.decide(request, connection).await?;
         // After these replies, `smbd` goes to the storage, and asks again before its client gets a response.
         set_waiting(match decision {
@@ -429,7 +429,9 @@ async fn serve_requests(
             Decision::Reply(Reply::Compare { .. }) => true,
             _ => false,
         });
-        context.waits.observe(started_at.elapsed().as_secs_f64());
+        if has_client {
+            context.waits.observe(started_at.elapsed().as_secs_f64());
+        }
         connection.respond(decision).await?;
     }
     Ok(())

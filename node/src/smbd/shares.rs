@@ -26,6 +26,9 @@ const READ_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after each run of `testparm`, as a multiple of its run time. A run usually takes 30 ms.
 const PAUSE_FACTOR: u32 = 10;
 
+/// See [`Shares::write_back_timeout`]. It leaves the clients most of their 60 s.
+const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// The share for named pipes. It has no files.
 const IPC: &str = "ipc$";
 
@@ -33,6 +36,7 @@ const IPC: &str = "ipc$";
 #[derive(Debug)]
 pub(crate) struct Shares {
     testparm: PathBuf,
+    smbd: PathBuf,
     smb_conf: PathBuf,
     /// Shares that are not protected, including `IPC$`.
     unprotected: BTreeSet<ShareName>,
@@ -49,6 +53,8 @@ struct Known {
     error: Option<Arc<ConfigError>>,
     /// Whether the file was missing then.
     is_missing: bool,
+    /// Whether the shares of the registry have been read, too.
+    is_complete: bool,
     /// The shares that clients have used.
     used: BTreeSet<ShareName>,
     /// The sections of `used` shares that have had problems, each with the name of one of its shares.
@@ -58,12 +64,12 @@ struct Known {
 impl Known {
     fn new(config: SambaConfig) -> Self {
         let (error, is_missing, used, troubled) = Default::default();
-        Self { config: Arc::new(config), error, is_missing, used, troubled }
+        Self { config: Arc::new(config), error, is_missing, is_complete: false, used, troubled }
     }
 }
 
 impl Shares {
-    /// Runs `testparm` for the first time. Blocks for at most ten seconds.
+    /// Runs `testparm` for the first time, without the shares of the registry. Blocks for at most ten seconds.
     ///
     /// # Errors
     ///
@@ -72,8 +78,10 @@ impl Shares {
         config: &crate::smbd::config::SambaConfig,
         problems: Arc<Problems>,
     ) -> Result<Self, ConfigError> {
-        let known = Known::new(SambaConfig::read(&config.testparm, &config.smb_conf)?);
+        let first = SambaConfig::read_quickly(&config.testparm, &config.smb_conf)?;
+        let known = Known::new(first.with_defaults_of(&config.smbd)?);
         Ok(Self {
+            smbd: config.smbd.clone(),
             testparm: config.testparm.clone(),
             smb_conf: config.smb_conf.clone(),
             unprotected: config.unprotected(),
@@ -110,7 +118,7 @@ impl Shares {
     pub(crate) fn write_back_timeout(&self) -> Duration {
         let buffers =
             self.config().shares.iter().any(|it| it.has_module("ceph") || it.has_module("ceph_new"));
-        Duration::from_secs(if buffers { 20 } else { 0 })
+        if buffers { WRITE_BACK_TIMEOUT } else { Duration::ZERO }
     }
 
     /// Whether the administrator has excluded a share from protection, by its name or that of its section.
@@ -133,7 +141,18 @@ impl Shares {
 
     /// Whether any share is protected.
     pub(crate) fn protect_any(&self) -> bool {
-        self.config().shares.iter().any(|share| !self.unprotected.contains(&share.name))
+        !self.is_complete()
+            || self.config().shares.iter().any(|share| !self.unprotected.contains(&share.name))
+    }
+
+    /// Whether [`Self::config`] has all shares.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.known().is_complete
+    }
+
+    /// Whether clients may enter a share, and it is protected.
+    pub(crate) fn is_offered(&self, share: &ShareSection) -> bool {
+        share.is_available && !self.is_named_unprotected(&share.name)
     }
 
     /// Whether the cluster knows all durable opens of the share with this path. False if an unprotected share
@@ -141,8 +160,8 @@ impl Shares {
     pub(crate) fn protect_path(&self, service_path: &str) -> bool {
         let config = self.config();
         let mut unprotected = self.unprotected.iter().filter(|name| name.as_str() != IPC);
-        !unprotected
-            .any(|name| config.section_of(name).is_some_and(|section| section.may_be_at(service_path)))
+        let may_be_there = |section: &ShareSection| section.may_be_at(service_path);
+        !unprotected.any(|name| config.section_of(name).map_or(!self.is_complete(), may_be_there))
     }
 
     /// Notes that a client enters a share. Problems of the share are in the node's status until they are
@@ -192,9 +211,10 @@ impl Shares {
     /// Rereads `smb.conf` periodically, until `stop` is cancelled.
     pub(crate) async fn watch(self: Arc<Self>, stop: CancellationToken) {
         self.report(&self.known());
+        self.new_share.notify_one();
         while stop.run_until_cancelled(timeout(READ_INTERVAL, self.new_share.notified())).await.is_some() {
             let began_at = Instant::now();
-            self.refresh().await;
+            stop.run_until_cancelled(self.refresh()).await;
             stop.run_until_cancelled(sleep(began_at.elapsed() * PAUSE_FACTOR)).await;
         }
     }
@@ -221,12 +241,13 @@ impl Shares {
 
     /// Runs `testparm`, and reports the problems of the shares that clients have used. Blocks.
     fn read_again(&self) -> Result<(), ConfigError> {
-        let config = Arc::new(SambaConfig::read(&self.testparm, &self.smb_conf)?);
+        let config =
+            Arc::new(SambaConfig::read(&self.testparm, &self.smb_conf)?.with_defaults_of(&self.smbd)?);
         // The used shares are checked outside the lock, because there may be thousands of them.
         let used = self.known().used.clone();
         let troubled: Vec<_> = used.iter().filter_map(|share| with_problems(&config, share)).collect();
         let mut known = self.known();
-        known.config = config;
+        (known.config, known.is_complete) = (config, true);
         known.troubled.extend(troubled);
         self.report(&known);
         Ok(())
@@ -279,11 +300,12 @@ mod tests {
         crate::support::write_script(&testparm, &format!("echo '[global]\n{usershares}{shares}'"));
         let known = Known::new(SambaConfig::read(&testparm, dir.path()).expect("a configuration"));
         let shares = Shares {
+            smbd: PathBuf::new(),
             testparm,
             smb_conf: dir.path().to_owned(),
             unprotected: [ShareName::new("IPC$"), ShareName::new("scratch")].into(),
             problems: Arc::default(),
-            known: Mutex::new(known),
+            known: Mutex::new(Known { is_complete: true, ..known }),
             new_share: Notify::new(),
         };
         assert!(shares.protect_path("/srv/data") && !shares.protect_path("/srv/scratch"));

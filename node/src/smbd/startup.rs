@@ -19,9 +19,8 @@ use tracing::warn;
 use super::config::SambaConfig;
 use super::context::Context;
 use super::installation::SmbServiceError;
-use super::probes::CONFIGURATION;
 use crate::support::error_chain::chain;
-use crate::support::health_warning::finding;
+use crate::support::health_warning::{Topic, finding};
 use crate::support::os;
 
 /// How often to check whether a missing `smb.conf` has appeared. In a failover, clients wait meanwhile.
@@ -62,14 +61,16 @@ pub(super) async fn retry<T, F: Future<Output = Result<T, SmbServiceError>>>(
             let (smb_conf, run_dir) = (samba.smb_conf.clone(), samba.run_dir.clone());
             let missing = os::run_blocking(move || why_missing(&smb_conf, &run_dir)).await;
             match missing.filter(|_| is_of_smb_conf(&error)) {
-                Some(missing) => context.survey.set(CONFIGURATION, Some(missing).into()),
+                Some(missing) => context.survey.set(Topic::SmbConf, Some(missing).into()),
                 None => break,
             }
             was_missing = true;
             sleep(MISSING_INTERVAL).await;
         }
         if !was_missing {
-            context.survey.set(CONFIGURATION, Some(finding(Cost::Service, chain(&error).to_string())).into());
+            context
+                .survey
+                .set(Topic::SmbConf, Some(finding(Cost::Service, chain(&error).to_string())).into());
             sleep(RETRY_INTERVAL).await;
         }
     }

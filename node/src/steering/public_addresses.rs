@@ -6,7 +6,7 @@
 //! Each node acquires free addresses itself, because only it knows whether it can use them. All nodes compute
 //! the same ranking. The first node tries at once, and the others after increasing delays.
 //!
-//! Once clients have used an address, a live node keeps it, even if the address becomes unusable there.
+//! Once clients have used an address, a live node keeps it until it is drained, by an operator or by itself.
 //! Moving it would not help: the old `smbd` would not notice that its clients have left, and would keep the
 //! storage. So the new node would have to refuse the clients. Only a drain (`smbd::drain`) disconnects the
 //! clients and releases shares and storage. An address is removed from the interface before it moves.
@@ -24,7 +24,7 @@
 
 mod announce;
 pub(crate) mod config;
-mod interface;
+pub(crate) mod interface;
 mod other_machines;
 
 use std::cmp::Reverse;
@@ -80,7 +80,7 @@ const ADD_TIMEOUT: Duration = Duration::from_secs(5);
 /// If a node could not add an address, it waits this long before it acquires the address again.
 const TRIES_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
-/// The extra delay before a node with [`Fitness::LastResort`] acquires a free address.
+/// The extra delay before the node of last resort acquires a free address.
 const LAST_RESORT_AFTER: Duration = Duration::from_secs(5);
 
 /// How often this node probes for duplicates of its addresses.
@@ -103,21 +103,7 @@ pub struct OwnAddresses {
     lease: Arc<ServiceLease>,
     warning: HealthWarning,
     machine: Mutex<Machine>,
-    fitness: watch::Sender<Fitness>,
-}
-
-/// Whether clients can log on at this node.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Fitness {
-    #[default]
-    Fit,
-    /// Only some clients can log on. The node acquires an address only if no other node does.
-    LastResort,
-    /// It is not known yet whether clients can log on. The node keeps its addresses, and acquires none.
-    Unknown,
-    /// No client can log on. The node acquires no address, and releases each address through which it serves
-    /// no share.
-    Unfit,
+    is_last_resort: watch::Sender<bool>,
 }
 
 /// The local state of the public addresses.
@@ -162,13 +148,14 @@ impl OwnAddresses {
         replica: Replica,
         lease: Arc<ServiceLease>,
     ) -> Self {
-        let (warning, machine, fitness) = Default::default();
-        Self { configured, has_samba, replica, lease, warning, machine, fitness }
+        let (warning, machine) = Default::default();
+        let is_last_resort = watch::Sender::new(has_samba);
+        Self { configured, has_samba, replica, lease, warning, machine, is_last_resort }
     }
 
-    /// Sets whether clients can log on at this node. Takes effect within [`EXTEND_INTERVAL`].
-    pub(crate) fn set_fitness(&self, fitness: Fitness) {
-        self.fitness.send_replace(fitness);
+    /// Sets whether this node acquires an address only if no other node does.
+    pub(crate) fn set_last_resort(&self, is_last_resort: bool) {
+        self.is_last_resort.send_replace(is_last_resort);
     }
 
     /// Why an address cannot be used here.
@@ -465,7 +452,7 @@ impl OwnAddresses {
             machine.free.clear();
             return None;
         };
-        let fitness = *self.fitness.borrow();
+        let later = if *self.is_last_resort.borrow() { LAST_RESORT_AFTER } else { Duration::ZERO };
         self.replica.read(|state| {
             if !state.protects() {
                 let address = machine.foreign.keys().find(|address| owner_of(state, address).is_none())?;
@@ -479,8 +466,7 @@ impl OwnAddresses {
             let is_drained = state.is_drained(own.node);
             let groups = groups(state, &self.configured);
             let has_failed = |group: &AddressGroup| {
-                fitness == Fitness::Unfit
-                    || group.addresses.iter().any(|address| machine.failed.contains_key(address))
+                group.addresses.iter().any(|address| machine.failed.contains_key(address))
             };
             let unusable = groups.iter().filter(|group| {
                 (is_drained && !self.has_samba) || (has_failed(group) && shares_of(state, own, group) == 0)
@@ -505,11 +491,6 @@ impl OwnAddresses {
                 let (address, since) =
                     group.addresses.iter().find_map(|address| machine.free.get_key_value(address))?;
                 let is_first = group.addresses.is_disjoint(&machine.seen);
-                let later = match fitness {
-                    Fitness::Fit => Duration::ZERO,
-                    Fitness::LastResort => LAST_RESORT_AFTER,
-                    Fitness::Unknown | Fitness::Unfit => return None,
-                };
                 let is_next = since.elapsed() >= later + taken_after(state, group, own, is_first)?;
                 is_next.then(|| Command::MoveAddress { address: key(address), from: None, to: Some(own) })
             })

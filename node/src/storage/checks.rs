@@ -12,21 +12,19 @@ use super::config::{Recognised, StorageConfig, StorageKind, decisive, recognise,
 use super::mounts::{FuseClient, fuse_clients};
 use super::own_client::is_active;
 use super::{PROGRAM_TIMEOUT, Storage, host_name};
-use crate::support::health_warning::{Kind, finding};
+use crate::support::health_warning::{Kind, Topic, finding};
 use crate::support::mounts::Mounts;
 use crate::support::os;
 use crate::support::program::stdout_of;
 use crate::support::survey::Found;
 
 const KIND: Kind = Kind {
+    topic: Topic::Fence,
     what: "the kind of storage",
     advice: "set the same kind in [storage] on all file servers, and restart the sidecars",
     cost: Cost::Protection,
     is_complete: true,
 };
-
-/// The name under which the checks are reported.
-const SETTINGS: &str = "the settings of its storage";
 
 /// The pause after a check. It is long if the fence works, because its programs take a second of CPU time.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -38,9 +36,10 @@ impl Storage {
         let (replica, here) = (&self.context.replica, self.context.replica.id());
         let members = replica.members();
         let is_leader = replica.is_leader();
-        let is_unchecked = self.config.is_some() && !self.context.survey.has(SETTINGS);
+        let is_unchecked = self.config.is_some() && !self.context.survey.has(Topic::Fence);
         let mut findings = Vec::from_iter(
-            is_unchecked.then(|| finding(Cost::Protection, format!("it is still examining {SETTINGS}"))),
+            is_unchecked
+                .then(|| Topic::Unverified.finding(Cost::Protection, "its storage is not checked yet")),
         );
         replica.read(|state| {
             let others = state.nodes().filter(|(id, _)| is_leader && members.get(id.0).is_some());
@@ -48,14 +47,18 @@ impl Storage {
             if self.driver.is_none() || !state.protects() || state.is_drained(here) {
                 return;
             }
-            findings.extend(self.mounts.fault().map(|fault| finding(Cost::Protection, fault.text)));
+            findings
+                .extend(self.mounts.fault().map(|fault| Topic::Mount.finding(Cost::Protection, fault.text)));
             findings.extend(match state.storage(here).map_or(StorageState::Released, |own| own.state) {
                 _ if !is_active(state) => {
                     Some(finding(Cost::Protection, "no storage is fenced until all nodes are upgraded"))
                 }
                 StorageState::Attached => None,
                 StorageState::Released if !state.is_service_up(here) => None,
-                _ => Some(finding(Cost::Service, "it admits no client until it has its storage back")),
+                _ => Some(
+                    Topic::StorageClient
+                        .finding(Cost::Service, "it admits no client until it has its storage back"),
+                ),
             });
         });
         findings
@@ -79,7 +82,9 @@ impl Storage {
                 let works = self.driver.is_some() && findings.is_empty();
                 due_at = Instant::now() + if works { INTERVAL_OF_WORKING_FENCE } else { INTERVAL };
                 let kind = self.config.as_ref().map_or("none".to_owned(), |config| config.kind.to_string());
-                self.context.survey.set(SETTINGS, Found { findings, facts: vec![KIND.facts([("", kind)])] });
+                self.context
+                    .survey
+                    .set(Topic::Fence, Found { findings, facts: vec![KIND.facts([("", kind)])], faults: 0 });
                 checked = Some(others);
             }
             sleep(INTERVAL / 10).await;

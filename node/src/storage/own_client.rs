@@ -15,7 +15,7 @@ use super::driver::Driver;
 use super::fencer::LAST_TIMEOUT;
 use super::{POLL_INTERVAL, RELEASE_TIMEOUT, RETRY_INTERVAL, Storage, host_name};
 use crate::smbd::processes;
-use crate::support::health_warning::finding;
+use crate::support::health_warning::{Topic, finding};
 use crate::support::os;
 
 /// For how long a mount must fail, while another node reports no fault, before the clients fail over. A fault
@@ -24,9 +24,6 @@ const LEAVES_AFTER: Duration = Duration::from_secs(5);
 
 /// How long a fenced `smbd` may wait for GlusterFS. The fence has a second to spare for this.
 const LAST_WRITE_TIMEOUT: Duration = Duration::from_millis(800);
-
-/// The name under which the error of a step is reported.
-const OWN_CLIENT: &str = "its client of the storage";
 
 /// Whether the cluster fences.
 pub(super) fn is_active(state: &State) -> bool {
@@ -54,7 +51,7 @@ impl Storage {
             };
             let failure =
                 result.as_ref().err().map(|error| format!("it cannot get its storage back: {error:#}"));
-            survey.set(OWN_CLIENT, failure.map(|text| finding(Cost::Service, text)).into());
+            survey.set(Topic::StorageClient, failure.map(|text| finding(Cost::Service, text)).into());
             match result {
                 Ok(Some(change)) => {
                     info!(%change, "reporting the state of this node's storage");
@@ -144,7 +141,7 @@ impl Storage {
         let (replica, id) = (&self.context.replica, self.context.replica.id());
         let is_wanted = |state: &State| may_have_clients(state, id);
         if !replica.read(is_wanted) {
-            self.context.survey.set(OWN_CLIENT, None.into());
+            self.context.survey.set(Topic::StorageClient, None.into());
         }
         loop {
             replica.changed(&false, is_wanted).await;

@@ -3,16 +3,99 @@
 use std::fmt::Display;
 use std::sync::{Mutex, PoisonError};
 
-use proto::pb::ops::v1::{Cost, Facts, Finding};
+use proto::pb::ops::v1::{Cost, Facts, Finding, TakeoverStep};
 use tracing::warn;
 
-/// Builds a finding. `text` is one sentence that names the remedy.
+/// Builds a finding that gets its [`Topic`] later. `text` is one sentence that names the remedy.
 pub(crate) fn finding(cost: Cost, text: impl Into<String>) -> Finding {
-    Finding { cost: cost.into(), text: text.into() }
+    // The output of a program may be part of it.
+    let text = Vec::from_iter(text.into().lines().map(str::trim)).join(" ");
+    Finding { cost: cost.into(), text, ..Finding::default() }
+}
+
+macro_rules! topics {
+    ($($name:ident $id:literal $step:ident;)*) => {
+        /// The kinds of findings. Within the steps that depend on each other, a cause comes before its
+        /// consequences. Alerts use the ids, so an id never changes. The runbook explains each.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub(crate) enum Topic { $($name),* }
+
+        impl Topic {
+            pub(crate) const ALL: &[Self] = &[$(Self::$name),*];
+
+            pub(crate) fn id(self) -> &'static str {
+                match self { $(Self::$name => $id),* }
+            }
+
+            pub(crate) fn step(self) -> TakeoverStep {
+                match self { $(Self::$name => TakeoverStep::$step),* }
+            }
+        }
+    };
+}
+
+topics! {
+    SmbConf "smb-conf" Reach;
+    Clusterd "clusterd" Reach;
+    Smbd "smbd" Reach;
+    Reach "reach" Reach;
+    Winbindd "winbindd" Logon;
+    Mount "mount" Share;
+    StorageClient "storage-client" Share;
+    Share "share" Share;
+    Negotiate "negotiate" Reach;
+    Identity "identity" Logon;
+    Users "users" Logon;
+    RunningSamba "running-samba" Durable;
+    Library "library" Durable;
+    ShareOptions "share-options" Durable;
+    NotDurable "not-durable" Durable;
+    Space "samba-space" Reclaim;
+    Reclaim "reclaim" Reclaim;
+    Commit "commit" Commit;
+    Fence "fence" Fence;
+    Monitor "monitor" Monitor;
+    Unverified "unverified" Unspecified;
+    Standby "standby" Unspecified;
+    Stopped "smbd-stopped" Unspecified;
+    InstalledSamba "installed-samba" Unspecified;
+    OtherSmbd "other-smbd" Unspecified;
+    Clients "clients" Unspecified;
+    Quorum "quorum" Unspecified;
+    Sidecar "sidecar" Unspecified;
+    Spare "spare" Unspecified;
+    Drained "drained" Unspecified;
+    Observing "observing" Unspecified;
+    Addresses "addresses" Unspecified;
+    Hook "hook" Unspecified;
+    Disk "disk" Unspecified;
+    Clock "clock" Unspecified;
+    Certificate "certificate" Unspecified;
+    Settings "settings" Unspecified;
+}
+
+impl Topic {
+    pub(crate) fn finding(self, cost: Cost, text: impl Into<String>) -> Finding {
+        self.mark(finding(cost, text))
+    }
+
+    /// Gives this topic to a finding that has none.
+    pub(crate) fn mark(self, found: Finding) -> Finding {
+        if found.id.is_empty() {
+            Finding { id: self.id().into(), step: self.step().into(), ..found }
+        } else {
+            found
+        }
+    }
+
+    pub(crate) fn is_of(self, found: &Finding) -> bool {
+        found.id == self.id()
+    }
 }
 
 /// A kind of fact, which is a value that must be equal on all nodes. [`Facts`] describes the fields.
 pub(crate) struct Kind {
+    pub(crate) topic: Topic,
     pub(crate) what: &'static str,
     pub(crate) advice: &'static str,
     pub(crate) cost: Cost,
@@ -31,6 +114,9 @@ impl Kind {
             is_complete: self.is_complete,
             cost: self.cost.into(),
             advice: self.advice.to_owned(),
+            id: self.topic.id().into(),
+            step: self.topic.step().into(),
+            empty: Vec::new(),
         }
     }
 }
@@ -52,4 +138,10 @@ impl HealthWarning {
     pub(crate) fn get(&self) -> Vec<String> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
+}
+
+#[test]
+fn the_runbook_explains_each_finding() {
+    let runbook = std::fs::read_to_string("../docs/operating/runbook.md").expect("the runbook");
+    Topic::ALL.iter().for_each(|it| assert!(runbook.contains(&format!("`{}`", it.id())), "{it:?}"));
 }

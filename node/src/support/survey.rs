@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use proto::pb::ops::v1::{Cost, Facts, Finding};
+use proto::pb::ops::v1::{Cost, Facts, Finding, Proof};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use super::health_warning::finding;
+use super::health_warning::Topic;
 use super::{os, tasks};
 
 /// A probe that has run for this long is reported as hung.
@@ -27,11 +27,13 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 pub(crate) struct Found {
     pub(crate) findings: Vec<Finding>,
     pub(crate) facts: Vec<Facts>,
+    /// See `Proof.faults`.
+    pub(crate) faults: u32,
 }
 
 impl From<Option<Finding>> for Found {
     fn from(finding: Option<Finding>) -> Self {
-        Self { findings: Vec::from_iter(finding), facts: Vec::new() }
+        Self { findings: Vec::from_iter(finding), ..Self::default() }
     }
 }
 
@@ -41,8 +43,7 @@ pub(crate) struct Survey(Mutex<Results>);
 
 #[derive(Debug, Default)]
 struct Results {
-    /// The state of each probe, keyed by the name of what it examines.
-    probes: BTreeMap<&'static str, Probed>,
+    probes: BTreeMap<Topic, Probed>,
     /// See `NodeReport.facts_version`.
     facts_version: u64,
 }
@@ -51,14 +52,16 @@ struct Results {
 struct Probed {
     found: Option<Arc<Found>>,
     running_since: Option<Instant>,
+    /// When the attempt with this result began, and the last one that worked.
+    tried_at: Option<Instant>,
+    worked_at: Option<Instant>,
 }
 
 impl Survey {
-    /// Runs `probe` now and after each pause, until `stop` is cancelled. `what` names what the probe
-    /// examines, and is inserted into messages after "examines".
+    /// Runs `probe` now and after each pause, until `stop` is cancelled.
     pub(crate) fn start(
         self: &Arc<Self>,
-        what: &'static str,
+        what: Topic,
         pause: Duration,
         stop: &CancellationToken,
         mut probe: impl FnMut() -> Found + Send + 'static,
@@ -74,7 +77,7 @@ impl Survey {
                     let found = probe();
                     // A cluster manager moves the clients if such a finding lasts.
                     let is_urgent = found.findings.iter().any(|finding| finding.cost() == Cost::Service);
-                    survey.set(what, found);
+                    survey.prove(what, started_at, found);
                     (probe, is_urgent)
                 })
                 .await;
@@ -86,14 +89,46 @@ impl Survey {
     }
 
     /// Replaces one result, and logs its new findings.
-    pub(crate) fn set(&self, what: &'static str, found: Found) {
+    pub(crate) fn set(&self, what: Topic, found: Found) {
+        self.prove(what, Instant::now(), found);
+    }
+
+    /// Drops a result that has ceased to hold.
+    pub(crate) fn forget(&self, what: Topic) {
+        self.replace(what, None, Found::default());
+    }
+
+    /// Like [`Self::set`], for an attempt that began earlier.
+    pub(crate) fn prove(&self, what: Topic, began_at: Instant, found: Found) {
+        self.replace(what, Some(began_at), found);
+    }
+
+    /// The last attempt at a topic, as the proof of its step.
+    pub(crate) fn proof(&self, what: Topic) -> Option<Proof> {
+        let (results, ago) = (self.results(), |at: Instant| statedb::Millis::from(at.elapsed()).0);
+        let Probed { found, tried_at, worked_at, .. } = results.probes.get(&what)?;
+        Some(Proof {
+            step: what.step().into(),
+            tried_ms_ago: tried_at.map_or(u64::MAX, ago),
+            worked_ms_ago: worked_at.map(ago),
+            faults: found.as_ref()?.faults,
+            result: String::new(),
+        })
+    }
+
+    fn replace(&self, what: Topic, tried_at: Option<Instant>, found: Found) {
         let before =
-            self.results().probes.get(what).and_then(|probed| probed.found.clone()).unwrap_or_default();
+            self.results().probes.get(&what).and_then(|probed| probed.found.clone()).unwrap_or_default();
         let new = found.findings.iter().filter(|finding| !before.findings.contains(finding));
         new.filter(|finding| finding.cost() != Cost::Nothing).for_each(|finding| warn!("{}", finding.text));
         let has_new_facts = before.facts != found.facts;
         let mut results = self.results();
-        results.probes.insert(what, Probed { found: Some(Arc::new(found)), running_since: None });
+        let works =
+            !found.findings.iter().any(|it| it.cost() >= Cost::Protection || Topic::Standby.is_of(it));
+        let worked_at = tried_at.filter(|_| works).or(results.probes.get(&what).and_then(|it| it.worked_at));
+        results
+            .probes
+            .insert(what, Probed { found: Some(Arc::new(found)), running_since: None, tried_at, worked_at });
         if has_new_facts {
             // The version is random, so that a restarted sidecar does not reuse an earlier version.
             results.facts_version = rand::random_range(1..u64::MAX);
@@ -101,22 +136,23 @@ impl Survey {
     }
 
     /// Whether this probe was started, or has a result.
-    pub(crate) fn has(&self, what: &str) -> bool {
-        self.results().probes.contains_key(what)
+    pub(crate) fn has(&self, what: Topic) -> bool {
+        self.results().probes.contains_key(&what)
     }
 
     /// The findings of all probes.
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let results = self.results();
-        let of_probe = |(what, Probed { found, running_since }): (&&str, &Probed)| {
+        let of_probe = |(what, Probed { found, running_since, .. }): (&Topic, &Probed)| {
             let unanswered = match running_since.filter(|since| since.elapsed() >= ANSWER_TIMEOUT) {
-                Some(_) => Some(format!(
-                    "it gets no answer when it examines {what}: look for a file system that hangs"
-                )),
-                None => found.is_none().then(|| format!("it is still examining {what}")),
+                Some(_) => Some((*what, "gets no answer: look for a file system that hangs")),
+                None => found.is_none().then_some((Topic::Unverified, "has no result yet")),
             };
+            let unanswered = unanswered.map(|(topic, text)| {
+                topic.finding(Cost::Protection, format!("its check {:?} {text}", what.id()))
+            });
             let findings = found.iter().flat_map(|found| found.findings.clone());
-            findings.chain(unanswered.map(|text| finding(Cost::Protection, text))).collect::<Vec<_>>()
+            findings.map(|it| what.mark(it)).chain(unanswered).collect::<Vec<_>>()
         };
         results.probes.iter().flat_map(of_probe).collect()
     }
@@ -145,15 +181,15 @@ mod tests {
         let (survey, now) = (Survey::default(), Instant::now());
         let answered = || Some(Arc::default());
         for (found, running_since, expected) in [
-            (None, Some(now), "it is still examining this"),
+            (None, Some(now), "has no result yet"),
             (answered(), None, ""),
             (answered(), Some(now), ""),
-            (answered(), Some(now - ANSWER_TIMEOUT), "it gets no answer when it examines this"),
+            (answered(), Some(now - ANSWER_TIMEOUT), "gets no answer"),
         ] {
-            survey.results().probes.insert("this", Probed { found, running_since });
+            survey.results().probes.insert(Topic::Disk, Probed { found, running_since, ..Probed::default() });
             let findings = survey.findings();
             assert_eq!(findings.len(), usize::from(!expected.is_empty()), "{findings:?}");
-            assert!(findings.iter().all(|it| it.cost() == Cost::Protection && it.text.starts_with(expected)));
+            assert!(findings.iter().all(|it| it.cost() == Cost::Protection && it.text.contains(expected)));
         }
     }
 }

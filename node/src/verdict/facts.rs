@@ -10,16 +10,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proto::pb::ops::v1::{Facts, Finding};
 
-/// Maximum number of differences listed for one kind. A different machine SID alone changes every user's SID.
-const NAMED_MAX: usize = 3;
-
 /// A fact that is not equal on the nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Difference {
-    /// The nodes that cannot take over from each other because of this difference.
+    /// The nodes that were compared.
     pub(crate) nodes: BTreeSet<u64>,
-    /// Names the fact, two nodes, their values, and the remedy.
+    /// Names the fact, two nodes, their values, and the remedy. It concerns the minority, or else all nodes.
     pub(crate) finding: Finding,
+    /// The subject, if it is an empty directory on all nodes that the finding concerns.
+    pub(crate) absent: Option<String>,
 }
 
 /// The differences between the facts of these nodes.
@@ -34,31 +33,56 @@ pub(crate) fn compare<'a>(nodes: impl IntoIterator<Item = (u64, &'a [Facts])>) -
 }
 
 fn compare_kind(of_nodes: &BTreeMap<u64, &Facts>) -> Vec<Difference> {
-    let Some(Facts { what, advice, cost, is_complete, .. }) = of_nodes.values().next() else {
-        return Vec::new();
-    };
+    // An older release sends no id, and does not know which differences are harmless.
+    let Some(kind) = of_nodes.values().max_by_key(|facts| &facts.id) else { return Vec::new() };
     let subjects: BTreeSet<_> = of_nodes.values().flat_map(|facts| facts.values.keys()).collect();
-    let mut differing = subjects.into_iter().filter_map(|subject| {
-        let values = of_nodes.iter().map(|(node, facts)| (node, facts.values.get(subject)));
-        let mut values = values.filter(|(_, value)| *is_complete || value.is_some());
-        let (one, first) = values.next()?;
-        let (other, second) = values.find(|(_, value)| *value != first)?;
-        Some(format!(
-            "{} differs: node {one} has {}, and node {other} has {}; {advice}",
-            format!("{what} {subject}").trim_end(),
-            shown(first, second),
-            shown(second, first)
-        ))
-    });
-    let mut texts: Vec<_> = differing.by_ref().take(NAMED_MAX).collect();
-    if let (more @ 1.., Some(last)) = (differing.count(), texts.last_mut()) {
-        *last += &format!(" ({more} more differ in this way)");
+    let (mut absences, mut others) = (Vec::new(), Vec::new());
+    for subject in subjects {
+        let mut groups = BTreeMap::<_, Vec<u64>>::new();
+        let values = of_nodes.iter().map(|(node, facts)| (*node, facts.values.get(subject)));
+        for (node, value) in values.filter(|(_, value)| kind.is_complete || value.is_some()) {
+            groups.entry(value).or_default().push(node);
+        }
+        if groups.len() < 2 {
+            continue;
+        }
+        let is_empty = |nodes: &[u64]| nodes.iter().all(|node| of_nodes[node].empty.contains(subject));
+        let weight = |nodes: &[u64]| (!is_empty(nodes), nodes.len());
+        let mut groups = Vec::from_iter(groups);
+        groups.sort_by_key(|(_, nodes)| (std::cmp::Reverse(weight(nodes)), nodes[0]));
+        let blamed = &groups[usize::from(weight(&groups[0].1) != weight(&groups[1].1))..];
+        for (are_empty, found) in [(true, &mut absences), (false, &mut others)] {
+            let blamed = || blamed.iter().filter(|(_, nodes)| is_empty(nodes) == are_empty);
+            let Some((second, other)) = blamed().find(|group| **group != groups[0]) else { continue };
+            let text = format!(
+                "{} differs: node {} has {}, and node {} has {}{}; {}",
+                format!("{} {subject}", kind.what).trim_end(),
+                groups[0].1[0],
+                shown(groups[0].0, *second),
+                other[0],
+                if are_empty { "an empty directory with " } else { "" },
+                shown(*second, groups[0].0),
+                kind.advice,
+            );
+            let node_ids = blamed().flat_map(|(_, nodes)| nodes.clone()).collect();
+            let finding = Finding { cost: kind.cost, text, id: kind.id.clone(), step: kind.step, node_ids };
+            let (nodes, absent) = (of_nodes.keys().copied().collect(), are_empty.then(|| subject.clone()));
+            found.push(Difference { nodes, finding, absent });
+        }
     }
-    let nodes = || of_nodes.keys().copied().collect();
-    texts
-        .into_iter()
-        .map(|text| Difference { nodes: nodes(), finding: Finding { cost: *cost, text } })
-        .collect()
+    [absences, others].into_iter().flat_map(first_for_each_node).collect()
+}
+
+/// One cause makes many values differ, so only the first is named for the same nodes.
+fn first_for_each_node(all: Vec<Difference>) -> impl Iterator<Item = Difference> {
+    let mut firsts = BTreeMap::new();
+    for difference in all {
+        firsts.entry(difference.finding.node_ids.clone()).or_insert((difference, 0)).1 += 1;
+    }
+    firsts.into_values().map(|(mut first, count): (_, usize)| {
+        first.finding.text.extend((count > 1).then(|| format!(" ({} more differ in this way)", count - 1)));
+        first
+    })
 }
 
 /// Formats `value` for a message, showing only the lines that `other` lacks.
@@ -78,9 +102,15 @@ mod tests {
     use proto::pb::ops::v1::Cost;
 
     use super::*;
-    use crate::support::health_warning::Kind;
+    use crate::support::health_warning::{Kind, Topic};
 
-    const SHARE: Kind = Kind { what: "share", advice: "copy it", cost: Cost::Protection, is_complete: true };
+    const SHARE: Kind = Kind {
+        topic: Topic::Share,
+        what: "share",
+        advice: "copy it",
+        cost: Cost::Protection,
+        is_complete: true,
+    };
     const DEVICE: Kind = Kind { what: "the device of", is_complete: false, ..SHARE };
 
     /// The values of one kind on a node. `None` if the node does not know the kind.
@@ -129,10 +159,10 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_differences_of_a_kind_are_named() {
+    fn only_the_first_difference_of_a_kind_is_named() {
         let shares = ["a", "b", "c", "d", "e"].map(|share| (share, "x"));
         let found = differences(&SHARE, &[Some(&shares), Some(&[])]);
-        assert_eq!(found.len(), NAMED_MAX);
-        assert!(found[NAMED_MAX - 1].ends_with("(2 more differ in this way)"), "{found:?}");
+        assert_eq!(found.len(), 1);
+        assert!(found[0].ends_with("(4 more differ in this way)"), "{found:?}");
     }
 }

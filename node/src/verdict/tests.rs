@@ -1,16 +1,26 @@
 //! Tables of clusters and their verdicts.
 
-use proto::pb::ops::v1::NodeReport;
+use proto::pb::ops::v1::{NodeReport, Proof};
 
 use super::*;
+use crate::support::health_warning::finding;
 
 /// A healthy node with a Samba.
-fn node(node_id: u64) -> NodeStatus {
-    let report = Some(NodeReport { has_samba: true, ..NodeReport::default() });
+pub(crate) fn node(node_id: u64) -> NodeStatus {
+    let report = Some(NodeReport { has_samba: true, proofs: proofs(), ..NodeReport::default() });
     NodeStatus { node_id, is_reachable: true, incarnation: 1, up: true, report, ..Default::default() }
 }
 
-fn voter(node_id: u64) -> NodeStatus {
+fn proofs() -> Vec<Proof> {
+    let steps = [TakeoverStep::Reach, TakeoverStep::Share, TakeoverStep::Reclaim];
+    steps.map(|step| Proof { step: step.into(), ..Proof::default() }).into()
+}
+
+fn texts(verdict: &Verdict) -> Vec<&str> {
+    verdict.findings.iter().map(|found| &*found.text).collect()
+}
+
+pub(crate) fn voter(node_id: u64) -> NodeStatus {
     NodeStatus { incarnation: 0, up: false, report: Some(NodeReport::default()), ..node(node_id) }
 }
 
@@ -23,7 +33,7 @@ fn dead(node_id: u64) -> NodeStatus {
 }
 
 fn reporting(node_id: u64, report: NodeReport) -> NodeStatus {
-    NodeStatus { report: Some(NodeReport { has_samba: true, ..report }), ..node(node_id) }
+    NodeStatus { report: Some(NodeReport { has_samba: true, proofs: proofs(), ..report }), ..node(node_id) }
 }
 
 fn with_finding(node_id: u64, cost: Cost) -> NodeStatus {
@@ -46,11 +56,9 @@ fn a_healthy_cluster_survives_the_failure_of_a_minority() {
         ([1, 2, 3, 4, 5].map(node).to_vec(), 2),
         (vec![node(1), node(2), voter(3), voter(4), voter(5)], 1),
         (vec![node(1), node(2), voter(3)], 1),
-        (vec![node(1), standby(2), voter(3)], 1),
-        ([1, 2, 3].map(voter).to_vec(), 1),
     ] {
         let verdict = judge(&nodes);
-        assert_eq!((verdict.failure_tolerance, verdict.warnings.len()), (tolerance, 0), "{verdict:#?}");
+        assert_eq!((verdict.failure_tolerance, texts(&verdict).len()), (tolerance, 0), "{verdict:#?}");
         assert!(verdict.is_protected() && verdict.nodes.iter().all(|node| node.is_ready), "{verdict:#?}");
     }
     assert_eq!(
@@ -82,7 +90,7 @@ fn each_cost_takes_what_it_names() {
         );
         assert_eq!(verdict.not_ready_because(2).is_none(), is_ready, "{cost:?}");
         assert_eq!(verdict.not_ready_because(1), None, "a missing spare makes no other node unready");
-        assert_eq!(if cost == Cost::Nothing { verdict.notes } else { verdict.warnings }, ["node 2: it"]);
+        assert_eq!(texts(&verdict), ["node 2: it"]);
     }
 }
 
@@ -107,7 +115,7 @@ fn what_is_not_established_is_not_green() {
         (reporting(2, ahead), false, "node 1 is still catching up"),
         (
             NodeStatus { clock_ahead_ms: -3_000, ..node(2) },
-            false,
+            true,
             "the clock of node 3 is 3 s ahead of that of node 2",
         ),
         (reporting(2, full), true, "node 2 has only 1 MiB left"),
@@ -123,7 +131,7 @@ fn what_is_not_established_is_not_green() {
             (is_protected, is_protected),
             "{warning}"
         );
-        assert!(verdict.warnings[0].starts_with(warning), "{:?}", verdict.warnings);
+        assert!(texts(&verdict)[0].starts_with(warning), "{:?}", texts(&verdict));
     }
     assert!(judge(&[node(1), node(2), NodeStatus { clock_ahead_ms: 60_000, ..voter(3) }]).is_protected());
 }
@@ -146,7 +154,7 @@ fn votes_alone_protect_nothing_if_no_other_node_can_serve() {
     ] {
         let verdict = judge(&nodes);
         assert_eq!(verdict.failure_tolerance, 0, "{verdict:#?}");
-        assert!(verdict.warnings.concat().contains("take over from node 1"), "{verdict:#?}");
+        assert!(texts(&verdict).concat().contains("take over from node 1"), "{verdict:#?}");
         assert_eq!(verdict.not_ready_because(1), None);
     }
 }
@@ -167,10 +175,11 @@ fn a_learner_serves_but_is_no_spare() {
 
 #[test]
 fn a_difference_costs_protection_but_not_readiness() {
-    let differences = [Difference { nodes: [1, 2].into(), finding: finding(Cost::Protection, "it differs") }];
+    let finding = Finding { node_ids: vec![1, 2], ..finding(Cost::Protection, "it differs") };
+    let differences = [Difference { nodes: [1, 2].into(), finding, absent: None }];
     let verdict =
         Verdict::of(Evidence { differences: &differences, ..evidence(&[node(1), node(2), voter(3)]) });
-    assert_eq!((verdict.failure_tolerance, &verdict.warnings[..]), (0, &["it differs".to_owned()][..]));
+    assert_eq!((verdict.failure_tolerance, &texts(&verdict)[..]), (0, &["it differs"][..]));
     assert!(verdict.nodes.iter().all(|node| node.is_ready && !node.can_take_over), "{verdict:#?}");
 }
 
@@ -192,7 +201,47 @@ fn without_a_quorum_nothing_is_protected_and_no_node_is_ready() {
     for nodes in [[node(1), dead(2), dead(3)], [1, 2, 3].map(node)] {
         let verdict = Verdict::of(Evidence { has_quorum: false, ..evidence(&nodes) });
         assert_eq!((verdict.is_protected(), verdict.failure_tolerance), (false, 0));
-        assert!(verdict.warnings[0].contains("of 2 other nodes are unreachable"), "{:?}", verdict.warnings);
+        assert!(texts(&verdict)[0].contains("of 2 other nodes are unreachable"), "{:?}", texts(&verdict));
         assert_eq!(verdict.not_ready_because(1), Some("no leader with a quorum is reachable"));
+    }
+}
+
+/// A node on which so many parts of these steps fail.
+fn failing(node_id: u64, faults: &[(Topic, u32)]) -> NodeStatus {
+    let mut report = node(node_id).report.expect("it has one");
+    for (topic, faults) in faults {
+        report.findings.push(topic.finding(Cost::Protection, topic.id()));
+        report.proofs.iter_mut().filter(|it| it.step() == topic.step()).for_each(|it| it.faults = *faults);
+    }
+    NodeStatus { report: Some(report), ..node(node_id) }
+}
+
+#[test]
+fn the_condition_follows_from_the_proofs_and_each_cause_has_one_finding() {
+    use Condition::*;
+    let unproved = NodeStatus { report: Some(NodeReport { has_samba: true, ..<_>::default() }), ..node(2) };
+    let drilled = NodeStatus { took_over_unix_ms: Some(0), ..standby(2) };
+    let share = |id, faults| failing(id, &[(Topic::Reclaim, 0), (Topic::Share, faults)]);
+    let with_address = NodeStatus { public_addresses: vec!["192.0.2.10".to_owned()], ..node(1) };
+    let left = || NodeStatus { drain: Some(1), is_sick: true, ..share(2, 1) };
+    for (nodes, condition, ids, sick) in [
+        ([node(1), unproved, node(3)], Unverified, "unverified", 0),
+        ([node(1), standby(2), voter(3)], Unverified, "standby", 0),
+        ([node(1), drilled, voter(3)], Unverified, "", 0),
+        ([node(1), dead(2), node(3)], NoSpare, "sidecar", 0),
+        ([node(1), NodeStatus { drain: Some(1), ..dead(2) }, node(3)], NoSpare, "", 0),
+        ([1, 2, 3].map(standby), NotServing, "smbd-stopped", 0),
+        ([node(1), share(2, 1), node(3)], WouldFail, "share", 2),
+        ([1, 2, 3].map(|id| share(id, 1)), WouldFail, "share", 0),
+        ([share(1, 1), share(2, 2), voter(3)], WouldFail, "share", 2),
+        ([failing(1, &[(Topic::Reach, 1)]), share(2, 9), voter(3)], WouldFail, "reach share", 1),
+        ([node(1), failing(2, &[(Topic::Reclaim, 0)]), node(3)], WouldFail, "reclaim", 0),
+        ([with_address, left(), node(3)], Protected, "share", 2),
+        ([node(1), left(), node(3)], WouldFail, "share", 2),
+    ] {
+        let verdict = judge(&nodes);
+        let found = Vec::from_iter(verdict.warnings().map(|it| &*it.id)).join(" ");
+        let unready = verdict.nodes.iter().filter(|it| it.is_sick && !it.is_ready).map(|it| it.node_id).sum();
+        assert_eq!((verdict.condition, &*found, unready), (condition, ids, sick), "{verdict:#?}");
     }
 }

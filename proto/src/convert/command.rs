@@ -72,6 +72,7 @@ oneofs! {
             FromSmbServer = pb::FromSmbServer { origin, request }
             ChangeStorage = pb::ChangeStorage { after, change; node = node_id }
             ClientsWait = pb::ClientsWait { owner, wait }
+            SetSick = pb::SetSick { is_sick; node = node_id }
     }
     StorageChange = pb::change_storage::Change {
         empty: Release RequestFence AbandonFence Forget;

@@ -91,7 +91,7 @@ oneof_messages! { Record = pb::Record { record } }
 messages! {
     Node = pb::NodeRecord {
         incarnation, instance, state, first_outstanding, superseded, responses, arbiter, registered_at,
-        dead_incarnations, drained_at, storage, clients_wait
+        dead_incarnations, drained_at, is_sick, storage, clients_wait
     } + { encode(_) { node_id: 0 } }
     StorageClient = pb::StorageClient { host, state, incarnation, fencer, receipt, changed_at }
     ServingNode = pb::ShareRecord { owner } + { encode(_) { share: String::new() } }

@@ -118,6 +118,42 @@ impl Deleted {
         [Self::Done, Self::Missing, Self::Changed, Self::NotMounted, Self::InUse, Self::Failed];
 }
 
+/// A share to enter, and perhaps a handle whose reclaim is tried there, without any change.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rehearsal {
+    /// The name of the share.
+    pub share: Vec<u8>,
+    /// Whether the share has the same path for all clients. If not, `directory` is entered.
+    pub has_fixed_path: bool,
+    /// The user of the handle, as a SID in string form. Empty without a handle, and so are the next fields.
+    pub owner: Vec<u8>,
+    /// The address of the client, in string form.
+    pub client: Vec<u8>,
+    /// The absolute path of the share's root, as resolved for the client.
+    pub directory: Vec<u8>,
+    /// The path of the file, relative to `directory`.
+    pub path: Vec<u8>,
+    /// Samba's id of the file.
+    pub file: [u8; 24],
+    /// The states that the file may have.
+    pub state: FileState,
+    /// The granted access (MS-SMB2 2.2.13.1.1).
+    pub access: u32,
+}
+
+/// The result of a [`Rehearsal`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rehearsed {
+    /// What has failed and what to check, for operators. Empty after a success.
+    pub failure: Vec<u8>,
+    /// What must be equal about the share's root on all nodes, as lines for operators. Empty if it is unknown.
+    pub root: Vec<u8>,
+    /// Whether the root is missing or has no entries, as if its storage were not mounted.
+    pub is_empty: bool,
+    /// The processor time that the rehearsal has taken, in ns.
+    pub cpu_ns: u64,
+}
+
 /// The time of day, in nanoseconds since 1970.
 #[must_use]
 pub fn time_of_day_ns() -> i64 {

@@ -39,7 +39,7 @@
 //!   ([`crate::LeaseWriter::bind`]) and the page tracks all keys that the reply grants.
 //! - It treats a reset connection like a closed one: a process may exit without reading a reply.
 
-use crate::file::{Deleted, Deletion, FileStamp, FileState, HandleState, Refusal};
+use crate::file::{Deleted, Deletion, FileStamp, FileState, HandleState, Refusal, Rehearsal, Rehearsed};
 use crate::tdb::{Database, TdbError};
 
 /// The version of this protocol, checked in [`Request::Hello`].
@@ -283,6 +283,19 @@ pub enum Request {
         /// The NTSTATUS with which Samba has refused, or 0.
         status: u32,
     },
+    /// Reports the result of a rehearsal, or asks for the next one: [`Reply::Rehearse`], [`Reply::Retry`], or
+    /// [`Reply::Proceed`] if there is none.
+    Rehearse {
+        /// The port of the process's client: see [`crate::PageWriter::set_rehearsal_port`].
+        port: u16,
+        /// `None` asks for the next rehearsal.
+        result: Option<Rehearsed>,
+    },
+    /// Reports that Samba has not made an open durable, although its client has asked and its file is new.
+    NotGranted {
+        /// The TreeId.
+        tree_id: u32,
+    },
     /// Reports a change of this record that is too large for a frame or for the available memory. The opens
     /// in the record lose their protection. Then the sidecar replies, and `smbd` makes the change.
     Unreported {
@@ -356,6 +369,8 @@ pub enum Reply {
     },
     /// Delete this file, and report the result.
     Delete(Box<Deletion>),
+    /// Try this, and report the result.
+    Rehearse(Box<Rehearsal>),
     /// The cluster does not protect the open of this record. A new open is granted without durability. For an
     /// existing open, the store proceeds.
     NotDurable,
@@ -487,6 +502,8 @@ messages!(Request {
     0x13 => Opening { file, path, may_write },
     0x14 => NextDeletion,
     0x15 => Deleted { file, result, status },
+    0x16 => Rehearse { port, result },
+    0x17 => NotGranted { tree_id },
     0x20 => Unreported { database, key },
     0x21 => WriteThrough { database, key, stored },
     0x30 => TreeConnect { tree_id, share, is_home, is_smb1 },
@@ -507,6 +524,7 @@ messages!(Reply {
     0xB0 => Unavailable { is_served_elsewhere },
     0x88 => Compare { known },
     0x89 => Delete(deletion),
+    0x8A => Rehearse(rehearsal),
     0xA0 => NotDurable,
 });
 
@@ -641,6 +659,8 @@ fields!(structures:
     FileState { synced, changing_until_ns, is_dirty, root_device }
     HandleState { position, allocation_size, is_write_time_sticky, has_marked_file }
     Deletion { share, directory, path, file, state, owner, uid }
+    Rehearsal { share, has_fixed_path, owner, client, directory, path, file, state, access }
+    Rehearsed { failure, root, is_empty, cpu_ns }
 );
 
 /// Encodes a length or count. It fits into 32 bits if the whole frame does.

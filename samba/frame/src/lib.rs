@@ -35,7 +35,9 @@ mod run_dir;
 mod tdb;
 mod version;
 
-pub use file::{Deleted, Deletion, FileStamp, FileState, HandleState, Refusal, time_of_day_ns};
+pub use file::{
+    Deleted, Deletion, FileStamp, FileState, HandleState, Refusal, Rehearsal, Rehearsed, time_of_day_ns,
+};
 pub use frame::{ANY_FILE, FrameBuffer, FrameError, Record, RecordKey, Reply, Request};
 pub use page::{
     BoundService, LeaseWriter, Limits, Mode, NodeSlot, PageError, PageLease, PageReader, PageWriter, Prelude,

@@ -25,6 +25,7 @@
 //!    1112        4  lock_len                     bytes of one lock in brlock.tdb; 0 until it is known
 //!    1116        4  deleters_wanted              grows by one for each process that smbd is to fork
 //!    1120        8  expected_until_ns            until when an smbd without a lease holds its clients
+//!    1128        4  rehearsal_port               the source port of the sidecar's last SMB connection
 //!    2048        4  mode                         see Mode; 0 until it is known
 //!    4088        8  times_fenced                 how often an instance was fenced, for restarted sidecars
 //!    4096   131072  ids                          2^20 bits; bit (id xor id / 2^20) mod 2^20 per tracked id
@@ -114,7 +115,8 @@ struct PageLayout {
     lock_len: AtomicU32,
     deleters_wanted: AtomicU32,
     expected_until_ns: AtomicU64,
-    zero_to_mode: [u8; 920],
+    rehearsal_port: AtomicU32,
+    zero_to_mode: [u8; 916],
     mode: AtomicU32,
     zero_to_page_end: [u8; 2036],
     times_fenced: AtomicU64,
@@ -434,6 +436,11 @@ impl PageWriter {
     /// Makes the main process of `smbd` fork a process that asks for files to delete.
     pub fn want_deleter(&mut self) {
         self.mapping.layout().deleters_wanted.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Makes the process that accepts a local connection from this port ask for rehearsals.
+    pub fn set_rehearsal_port(&mut self, port: u16) {
+        self.mapping.layout().rehearsal_port.store(port.into(), Ordering::SeqCst);
     }
 
     /// Sets the deadline, on [`CLOCK`], for an `smbd` that is waiting for a service lease. Until the
@@ -826,6 +833,11 @@ impl PageReader {
     /// Whether this file may have to be deleted for a dead process. Never a false negative.
     pub fn may_delete_file(&self, file_id: &[u8]) -> bool {
         self.may_track_file(file_id) && self.may_track_file(&deleted(file_id))
+    }
+
+    /// See [`PageWriter::set_rehearsal_port`]. 0 if the sidecar is of a release without rehearsals.
+    pub fn rehearsal_port(&self) -> u32 {
+        self.mapping.layout().rehearsal_port.load(Ordering::SeqCst)
     }
 
     /// How often [`PageWriter::want_deleter`] was called. It wraps around.

@@ -12,6 +12,8 @@
 //! | `response` | what has to happen before a client gets a response |
 //! | `reclaim`, `moved_file`, `create_contexts` | a reclaim, and the comparison of its file |
 //! | `deletion` | files that a dead process should have deleted |
+//! | `rehearsal` | dry runs of a tree connect and of a reclaim |
+//! | `impersonation` | connections to shares without a client, for those two |
 //! | `durability` | `strict` and `relaxed`: when a change is announced, synced and reported |
 //! | `files` | the files with durable opens in this process |
 //! | `sync` | syncs of files and directories |
@@ -32,10 +34,12 @@ mod dead_mount;
 mod deletion;
 mod durability;
 mod files;
+mod impersonation;
 mod moved_file;
 mod other_mounts;
 mod persistent_locks;
 mod reclaim;
+mod rehearsal;
 mod response;
 mod stamp;
 mod sticky_time;

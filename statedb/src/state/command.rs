@@ -101,6 +101,14 @@ pub enum Command {
         /// The step.
         change: StorageChange,
     },
+    /// Drains a node because it cannot serve, or ends that drain. Never changes an operator's drain, and
+    /// never drains the last node that serves. Needs [`ClusterVersion::STORAGE_FENCE`].
+    SetSick {
+        /// The node, which proposes this itself.
+        node: NodeId,
+        /// The new value of [`Node::is_sick`](super::Node::is_sick).
+        is_sick: bool,
+    },
     /// Sets [`Node::clients_wait`](super::Node::clients_wait). Needs [`ClusterVersion::STORAGE_FENCE`].
     ClientsWait {
         /// The SMB service. No effect unless it is up.
@@ -355,6 +363,7 @@ impl fmt::Display for Command {
             Self::ChangeDatabases(change) => write!(f, "{change}"),
             Self::ChangeStorage { node, after, change } => write!(f, "storage {node} {change} after={after}"),
             Self::ClientsWait { owner, wait } => write!(f, "clients-wait {owner} wait={wait}"),
+            Self::SetSick { node, is_sick } => write!(f, "set-sick {node} sick={is_sick}"),
             Self::Barrier => f.write_str("barrier"),
             Self::Canary => f.write_str("canary"),
             Self::DrainNode { node } => write!(f, "drain-node {node}"),

@@ -19,8 +19,8 @@ impl State {
         self.nodes.values().any(|node| node.can_serve() && node.drained_at.is_none())
     }
 
-    /// Drains a node. No effect if it is already drained. Refused if all other nodes are drained, because its
-    /// clients would have nowhere to go.
+    /// Drains a node, or makes a sick node's drain an operator's. Refused if all other nodes are drained,
+    /// because its clients would have nowhere to go.
     pub(super) fn drain_node(&mut self, id: NodeId) -> Result<Outcome, Rejection> {
         let drained_at = self.applied().map(|log_id| log_id.index);
         if !self.is_drained(id) {
@@ -33,6 +33,7 @@ impl State {
             let owner = self.set_drained(id, drained_at)?;
             self.emit(Some(owner).filter(|owner| self.is_up(*owner)), EventKind::NodeDrained { owner });
         }
+        self.mark_sick(id, false);
         Ok(Outcome::Updated)
     }
 
@@ -45,12 +46,31 @@ impl State {
         Ok(Outcome::Updated)
     }
 
+    pub(super) fn set_sick(&mut self, id: NodeId, is_sick: bool) -> Result<Outcome, Rejection> {
+        let has_other =
+            self.nodes().any(|(other, it)| other != id && it.can_serve() && it.drained_at.is_none());
+        if is_sick && has_other && !self.is_drained(id) {
+            self.drain_node(id)?;
+            self.mark_sick(id, true);
+        } else if !is_sick && self.node(id).is_some_and(|node| node.is_sick) {
+            self.undrain_node(id)?;
+        }
+        Ok(Outcome::Updated)
+    }
+
+    fn mark_sick(&mut self, id: NodeId, is_sick: bool) {
+        if let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_sick != is_sick) {
+            node.is_sick = is_sick;
+            self.changes.nodes.insert(id);
+        }
+    }
+
     /// Sets or clears the drain of a node. Returns the node's newest incarnation.
     fn set_drained(&mut self, id: NodeId, drained_at: Option<u64>) -> Result<Owner, Rejection> {
         // A release of the storage is valid only for the drain that has emptied the node.
         self.restate_attached(id, StorageState::Attached);
         let node = self.nodes.get_mut(&id).ok_or(Rejection::NodeNotFound(id))?;
-        node.drained_at = drained_at;
+        (node.drained_at, node.is_sick) = (drained_at, false);
         self.changes.nodes.insert(id);
         Ok(Owner { node: id, incarnation: node.incarnation })
     }

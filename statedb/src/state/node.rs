@@ -59,6 +59,8 @@ pub struct Node {
     pub responses: BTreeMap<u64, Outcome>,
     /// The log index of the `DrainNode` command. `None` if the node is not drained.
     pub drained_at: Option<u64>,
+    /// Whether the node has begun that drain itself, and may end it.
+    pub is_sick: bool,
     /// Its client of the storage. `None` if the storage needs no fence.
     pub storage: Option<StorageClient>,
     /// Whether clients of its SMB service wait for the sidecar, for CTDB or for the storage.
@@ -78,6 +80,7 @@ impl Node {
             first_outstanding: 0,
             responses: BTreeMap::new(),
             drained_at: None,
+            is_sick: false,
             storage: None,
             clients_wait: false,
         }
@@ -181,11 +184,12 @@ impl State {
         }
         let incarnation = registered.incarnation;
         // The dead incarnations, the drain and the storage carry over to the new incarnation.
+        let is_sick = self.node(id).is_some_and(|before| before.is_sick);
         let (dead_incarnations, drained_at, storage) = match self.nodes.remove(&id) {
             Some(before) => (before.dead_incarnations, before.drained_at, before.storage),
             None => Default::default(),
         };
-        self.nodes.insert(id, Node { dead_incarnations, drained_at, storage, ..registered });
+        self.nodes.insert(id, Node { dead_incarnations, drained_at, is_sick, storage, ..registered });
         self.changes.nodes.insert(id);
         self.assign_unassigned_deletes();
         self.emit(None, EventKind::NodeUp { owner: Owner { node: id, incarnation } });

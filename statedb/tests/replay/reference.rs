@@ -73,6 +73,7 @@ impl Reference {
             Command::UndrainNode { .. }
             | Command::ChangeStorage { .. }
             | Command::ClientsWait { .. }
+            | Command::SetSick { .. }
             | Command::ReportHook(_)
             | Command::MoveAddress { .. } => {
                 assert_eq!(*outcome, Outcome::Updated)

@@ -232,6 +232,8 @@ impl Runner {
             }
             "expire-opens" => Command::ExpireOpens,
             "drain-node" => Command::DrainNode { node: node_id(args.next_word("the node")?)? },
+            "sick" => Command::SetSick { node: node_id(args.next_word("the node")?)?, is_sick: true },
+            "healthy" => Command::SetSick { node: node_id(args.next_word("the node")?)?, is_sick: false },
             "undrain-node" => Command::UndrainNode { node: node_id(args.next_word("the node")?)? },
             "close-open" => Command::CloseOpen { open: args.required("open", open_id)? },
             "orphan-opens" => {

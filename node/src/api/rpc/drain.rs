@@ -4,6 +4,10 @@ use proto::pb::ops::v1 as pb;
 
 use crate::verdict::majority;
 
+/// The warning before a drain towards standbys without `smbd`.
+pub(crate) const NO_RUNNING_TARGET: &str =
+    "no other node has a running SMB service: the clients wait until one is started";
+
 /// The result of the checks before a drain.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Checks {
@@ -37,7 +41,7 @@ impl Checks {
             }
             Some(_) => {}
         }
-        for obstacle in others.iter().flat_map(|node| &node.obstacles) {
+        for obstacle in others.iter().filter(|node| node.drain.is_none()).flat_map(|node| &node.obstacles) {
             if !warnings.contains(obstacle) {
                 warnings.push(obstacle.clone());
             }
@@ -46,9 +50,7 @@ impl Checks {
         if sound.is_empty() {
             warnings.push("no other node can serve its clients, which would lose their handles".to_owned());
         } else if !sound.iter().any(|node| node.up) {
-            warnings.push(
-                "no other node has a running SMB service: the clients wait until one is started".to_owned(),
-            );
+            warnings.push(NO_RUNNING_TARGET.to_owned());
         }
         Self { warnings, targets: sound.iter().map(|node| node.node_id).collect() }
     }
@@ -58,16 +60,8 @@ impl Checks {
 mod tests {
     use super::*;
     use crate::support::health_warning::finding;
+    use crate::verdict::tests::{node, voter};
     use crate::verdict::{Evidence, Verdict};
-
-    fn node(node_id: u64) -> pb::NodeStatus {
-        let report = Some(pb::NodeReport { has_samba: true, ..pb::NodeReport::default() });
-        pb::NodeStatus { node_id, is_reachable: true, incarnation: 1, up: true, report, ..Default::default() }
-    }
-
-    fn voter(node_id: u64) -> pb::NodeStatus {
-        pb::NodeStatus { incarnation: 0, up: false, report: Some(pb::NodeReport::default()), ..node(node_id) }
-    }
 
     fn judged(nodes: [pb::NodeStatus; 3]) -> Vec<pb::NodeStatus> {
         Verdict::of(Evidence { nodes: nodes.to_vec(), has_quorum: true, ..Evidence::default() }).nodes

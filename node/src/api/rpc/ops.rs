@@ -28,6 +28,7 @@ use crate::cluster::settings::Values;
 use crate::config::Config;
 use crate::steering::public_addresses;
 use crate::support::config::is_loopback;
+use crate::support::health_warning::Topic;
 use crate::support::os::unix_ms;
 
 /// Maximum number of events and of reclaim attempts that `holdfast handles explain` gets. The limit is needed
@@ -87,11 +88,7 @@ impl OpsService {
             "the timeouts were changed: the safer of the earlier and the new ones apply until the longer node_down_after_ms has passed"
                 .to_owned()
         });
-        let members = self.raft.members();
-        let drained = members.active().filter(|(id, _)| state.is_drained(NodeId(*id))).map(|(id, _)| {
-            format!("node {id} is drained: it gets no clients until `holdfast nodes undrain {id}`")
-        });
-        difference.into_iter().chain(earlier).chain(drained).collect()
+        difference.into_iter().chain(earlier).collect()
     }
 
     /// A note on the nodes that still need the upgrade. `None` if no upgrade is in progress.
@@ -192,6 +189,10 @@ impl Ops for OpsService {
         let (is_protected, summary, has_quorum) =
             (verdict.is_protected(), verdict.summary(), verdict.has_quorum);
         let upgrade = self.upgrade_in_progress(&verdict.nodes);
+        let warnings = verdict.warnings().map(|found| found.text.clone()).collect();
+        let notes = self.raft.read(|state| self.notes(state)).into_iter().chain(upgrade);
+        let notes = notes.map(|text| Topic::Settings.finding(pb::Cost::Nothing, text));
+        let findings = Vec::from_iter(notes.chain(verdict.findings));
         let raft = self.raft.status();
         let quorum_age_ms = self.raft.last_quorum_acked().map(|acked| Millis::from(acked.elapsed()).0);
         let troubles = self.raft.events().troubles();
@@ -217,7 +218,8 @@ impl Ops for OpsService {
                     opens: state.opens_in_share(share) as u64,
                 })
                 .collect(),
-            warnings: verdict.warnings,
+            warnings,
+            condition: verdict.condition.into(),
             is_protected,
             failure_tolerance: verdict.failure_tolerance,
             summary,
@@ -228,7 +230,12 @@ impl Ops for OpsService {
             conflicts_refused: troubles.conflicts_refused,
             next_event: state.next_event(),
             has_quorum,
-            notes: self.notes(state).into_iter().chain(upgrade).chain(verdict.notes).collect(),
+            notes: findings
+                .iter()
+                .filter(|it| it.cost() == pb::Cost::Nothing)
+                .map(|it| it.text.clone())
+                .collect(),
+            findings,
             cluster_id: self.raft.members().cluster_id,
             cluster_version: self.raft.timeouts().version().0,
         });
@@ -332,7 +339,7 @@ impl Ops for OpsService {
             let shares = state.shares().filter(|(_, serving)| serving.owner.node == id);
             Ok::<_, Status>(pb::DrainNodeResponse {
                 warnings,
-                drain: node.drained_at,
+                drain: node.drained_at.filter(|_| !node.is_sick),
                 opens,
                 shares: shares.map(|(share, _)| share.to_string()).collect(),
                 targets,

@@ -16,9 +16,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::parts::{Parts, text_of};
 use crate::cluster::net::transport::Transport;
-use crate::smbd::probes::CONFIGURATION;
 use crate::steering::public_addresses;
-use crate::support::health_warning::{Kind, finding};
+use crate::support::health_warning::{Kind, Topic};
 use crate::support::survey::Found;
 use crate::support::{os, tasks};
 
@@ -28,13 +27,14 @@ const UPGRADE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum number of non-durable opens that a report lists by name.
 const NON_DURABLE_OPENS_MAX: usize = 100;
 
-/// Maximum number of findings for each `Cost` in a report. Thousands of shares could each cause a finding.
+/// Maximum number of findings of one kind in a report. Thousands of shares could each cause a finding.
 const FINDINGS_MAX: usize = 16;
 
 /// How often the free space of the data directory is measured.
 const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(1);
 
 const PUBLIC_ADDRESSES: Kind = Kind {
+    topic: Topic::Addresses,
     what: "the list of public addresses",
     advice: "make [cluster] public_addresses the same everywhere, and restart the sidecars",
     cost: Cost::Attention,
@@ -50,9 +50,9 @@ impl Parts {
     pub(crate) fn start_survey(&self, stop: &CancellationToken) {
         let addresses = public_addresses::config::text(&self.config.cluster.public_addresses);
         let facts = vec![PUBLIC_ADDRESSES.facts([("", addresses)])];
-        self.smbd.survey.set("holdfast.toml", Found { findings: Vec::new(), facts });
+        self.smbd.survey.set(Topic::Addresses, Found { facts, ..Found::default() });
         let (data_dir, space) = (self.config.node.data_dir.clone(), Arc::clone(&self.disk_space));
-        self.smbd.survey.start("its data directory", DISK_SPACE_INTERVAL, stop, move || {
+        self.smbd.survey.start(Topic::Disk, DISK_SPACE_INTERVAL, stop, move || {
             let measured = disk_space(&data_dir).unwrap_or_default();
             *space.lock().unwrap_or_else(PoisonError::into_inner) = measured;
             Found::default()
@@ -87,33 +87,64 @@ impl Parts {
             canary_age_ms: self.raft.canary_age().map(|age| Millis::from(age).0),
             is_learner: self.raft.is_learner(),
             emptied_for: self.smb_service.get().map(|service| service.emptied_for()),
+            proofs: self.proofs(),
+            storage_moves: self.smbd.rehearsals.storage_moves(),
         }
+    }
+
+    fn proofs(&self) -> Vec<ops::Proof> {
+        let topics = [Topic::Reach, Topic::Winbindd, Topic::Share, Topic::Reclaim, Topic::Monitor];
+        let topics = topics.into_iter().chain(self.config.storage.as_ref().map(|_| Topic::Fence));
+        let canary = self.raft.canary_age().map(|age| Millis::from(age).0).map(|ms| ops::Proof {
+            step: Topic::Commit.step().into(),
+            tried_ms_ago: ms,
+            worked_ms_ago: Some(ms),
+            ..ops::Proof::default()
+        });
+        topics.filter_map(|topic| self.smbd.survey.proof(topic)).chain(canary).collect()
     }
 
     /// The findings of all components, each with its cost. [`crate::verdict`] evaluates them.
     fn findings(&self) -> Vec<Finding> {
-        let mut findings = self.raft.findings();
-        let mut add =
-            |cost, texts: Vec<String>| findings.extend(texts.into_iter().map(|text| finding(cost, text)));
-        if self.config.samba.is_some() && !self.smbd.survey.has(CONFIGURATION) {
-            add(Cost::Service, vec!["it is still starting".to_owned()]);
-        }
-        add(Cost::Service, self.smbd.problems.of_smbd());
-        add(Cost::Protection, self.smbd.problems.of_shares());
-        add(Cost::Protection, Vec::from_iter(self.smbd.hanging_request()));
-        add(Cost::Protection, Vec::from_iter(self.observation()));
-        add(Cost::Protection, self.smb_service.get().map(|service| service.strangers()).unwrap_or_default());
-        add(Cost::Protection, self.smbd.degraded.problems());
-        add(Cost::Protection, Vec::from_iter(self.raft.space_problem()));
-        add(Cost::Attention, self.smbd.degraded.warnings());
-        add(Cost::Attention, self.warnings());
-        if let Transport::Tls(tls) = &self.transport {
-            findings.extend(tls.findings());
-        }
-        findings.extend(self.storage.findings());
-        findings.extend(self.smbd.survey.findings());
-        findings.extend(self.smbd.problems.recent_refusals());
-        findings
+        use Cost::{Attention, Protection, Service};
+
+        let (smbd, of) = (&self.smbd, Vec::from_iter::<Option<String>>);
+        let is_starting = self.config.samba.is_some() && !smbd.survey.has(Topic::SmbConf);
+        let has_opens = |share: &_| self.raft.read(|state| state.opens_in_share(share) > 0);
+        let texts = [
+            (Topic::Unverified, Service, of(is_starting.then(|| "it is still starting".to_owned()))),
+            (Topic::Smbd, Service, smbd.problems.of_smbd()),
+            (Topic::ShareOptions, Protection, smbd.problems.of_shares()),
+            (Topic::Clients, Protection, of(smbd.hanging_request())),
+            (Topic::Observing, Protection, of(self.observation())),
+            (
+                Topic::OtherSmbd,
+                Protection,
+                self.smb_service.get().map(|it| it.strangers()).unwrap_or_default(),
+            ),
+            (Topic::NotDurable, Protection, smbd.degraded.problems()),
+            (Topic::NotDurable, Protection, of(smbd.problems.not_granted(has_opens))),
+            (Topic::NotDurable, Attention, smbd.degraded.warnings()),
+            (Topic::Disk, Protection, of(self.raft.space_problem())),
+            (Topic::Addresses, Attention, self.idle_clients.warnings()),
+            (Topic::Addresses, Attention, self.dfs_warning.get()),
+            (Topic::Addresses, Attention, self.own_addresses.warnings()),
+            (Topic::Hook, Attention, smbd.hooks.warnings()),
+            (Topic::Settings, Attention, self.warnings()),
+        ];
+        let of_tls = if let Transport::Tls(tls) = &self.transport { tls.findings() } else { Vec::new() };
+        let others = [
+            (Topic::Commit, self.raft.findings()),
+            (Topic::Certificate, of_tls),
+            (Topic::Fence, self.storage.findings()),
+            (Topic::Clients, smbd.problems.recent_refusals()),
+        ];
+        let texts = texts
+            .into_iter()
+            .flat_map(|(topic, cost, all)| all.into_iter().map(move |it| topic.finding(cost, it)));
+        let others =
+            others.into_iter().flat_map(|(topic, all)| all.into_iter().map(move |it| topic.mark(it)));
+        others.chain(texts).chain(smbd.survey.findings()).collect()
     }
 
     /// The finding that summarizes observe mode. `None` if the cluster is not in observe mode.
@@ -142,11 +173,7 @@ impl Parts {
     }
 
     fn warnings(&self) -> Vec<String> {
-        let mut warnings = self.idle_clients.warnings();
-        warnings.extend(self.smbd.hooks.warnings());
-        warnings.extend(self.dfs_warning.get());
-        warnings.extend(self.wrong_list_of_nodes());
-        warnings.extend(self.own_addresses.warnings());
+        let mut warnings = Vec::from_iter(self.wrong_list_of_nodes());
         let old = self.raft.nodes_to_upgrade();
         let is_new = !old.is_empty() && !old.contains(&NodeId(self.config.node.id));
         if is_new && self.started_at.elapsed() >= UPGRADE_TIMEOUT {
@@ -173,19 +200,17 @@ impl Parts {
     }
 }
 
-/// The first [`FINDINGS_MAX`] findings of each cost.
+/// The first [`FINDINGS_MAX`] findings of each kind and cost.
 fn bounded(mut findings: Vec<Finding>) -> Vec<Finding> {
     let mut counts = BTreeMap::<_, usize>::new();
-    findings.retain(|finding| {
-        let count = counts.entry(finding.cost).or_default();
+    findings.retain_mut(|finding| {
+        let count = counts.entry((finding.id.clone(), finding.cost)).or_default();
         *count += 1;
-        *count <= FINDINGS_MAX
+        if *count > FINDINGS_MAX {
+            finding.text = "more findings are in its log".to_owned();
+        }
+        *count <= FINDINGS_MAX + 1
     });
-    let surplus = counts.into_iter().filter(|(_, count)| *count > FINDINGS_MAX);
-    findings.extend(surplus.map(|(cost, count)| Finding {
-        cost,
-        text: format!("{} more findings are in its log", count - FINDINGS_MAX),
-    }));
     findings
 }
 

@@ -142,7 +142,7 @@ impl RaftNode {
             peers.filter(|peer| stalled.contains(&peer.node.0) && !peer.is_recovering && runs(peer.node));
         let sentence = |peer: NodeId| {
             format!(
-                "its full-size packets do not reach node {peer}, so these two cannot go on without the others: check the network between them, and its MTU"
+                "its full-size packets do not reach node {peer}, so these two cannot go on without the others: check that the firewall admits the sidecar's port, then the MTU"
             )
         };
         broken.map(|peer| sentence(peer.node)).collect()

@@ -63,7 +63,6 @@ impl Incarnation {
     /// Holds a tree connect until this node serves its directory, and has placed the orphans.
     pub(super) async fn enter_share(&self, connect: TreeConnect, root: &Root) -> Result<Reply, RequestError> {
         let Some(share) = self.gate.share_of(&connect) else { return Ok(reply_to(&GateDecision::Undecided)) };
-        self.entered_devices.note(&share, root.device);
         let started_at = Instant::now();
         // The gate comes first, because only the serving node may close an orphan that it cannot place.
         let decision = self.gate.enter(&share, root).await?;

@@ -8,14 +8,14 @@ use samba::CommandError;
 use samba::config::{Domain, SambaConfig};
 use samba::identity::{self, Logon, PasswordOrigin, Tools};
 
-use crate::steering::public_addresses::Fitness;
 use crate::support::error_chain::chain;
-use crate::support::health_warning::{Kind, finding};
+use crate::support::health_warning::{Kind, Topic, finding};
 use crate::support::survey::Found;
 
 /// The value says when and where the password was set. Unlike a hash, it allows no guessing of the password,
 /// and shows which node has the newer one.
 const MACHINE_PASSWORD: Kind = Kind {
+    topic: Topic::Winbindd,
     what: "the machine password of",
     advice: "copy secrets.tdb from the node with the newer one, as docs/operating/active-directory.md says",
     cost: Cost::Protection,
@@ -46,20 +46,21 @@ impl Member {
         Self { tools, has_dfs, domain_sid: None }
     }
 
-    pub(super) fn probe(&mut self, config: &SambaConfig) -> (Fitness, Found) {
-        let Some(domain) = &config.domain else { return (Fitness::Fit, Found::default()) };
-        let (mut fitness, failure) = logon(&self.tools);
+    pub(super) fn probe(&mut self, config: &SambaConfig) -> Found {
+        let Some(domain) = &config.domain else { return Found::default() };
+        let failure = logon(&self.tools);
         let known_sid = self.domain_sid.take();
         if failure.is_none() {
             self.domain_sid = known_sid.or_else(|| self.tools.domain_sid().ok());
         }
-        let mut found = Found::from(failure);
+        let faults = failure.as_ref().is_some_and(|it| it.cost() == Cost::Service).into();
+        let mut found = Found { faults, ..failure.into() };
         // Equal options can still give different ids: `autorid` allocates ranges, and old ids stay cached.
         let gid = self.domain_sid.as_ref().and_then(|sid| self.tools.gid(&format!("{sid}-{DOMAIN_USERS}")));
         let uid = self.domain_sid.as_ref().and_then(|sid| self.tools.uid(&format!("{sid}-{ADMINISTRATOR}")));
-        if let Some((degraded, text)) = nss_problem(uid, gid) {
+        if let Some((faults, text)) = nss_problem(uid, gid) {
             found.findings.push(finding(Cost::Protection, text));
-            fitness = degraded;
+            found.faults = faults;
         }
         let gid = gid.map(|gid| ("of the group Domain Users", gid.to_string()));
         found.facts.push(ID_MAPPING.facts([("in smb.conf", domain.idmap.clone())].into_iter().chain(gid)));
@@ -67,7 +68,7 @@ impl Member {
         if config.clustering.is_none() {
             self.own_databases(config, domain, &mut found);
         }
-        (fitness, found)
+        found
     }
 
     fn own_databases(&self, config: &SambaConfig, domain: &Domain, found: &mut Found) {
@@ -102,32 +103,29 @@ impl Member {
 }
 
 /// Whether a member of a domain can log users on.
-fn logon(tools: &Tools) -> (Fitness, Option<Finding>) {
-    let (fitness, cost, text) = match tools.logon() {
-        Logon::Works => return (Fitness::Fit, None),
+fn logon(tools: &Tools) -> Option<Finding> {
+    let (cost, text) = match tools.logon() {
+        Logon::Works => return None,
         Logon::NoWinbindd => (
-            Fitness::Unfit,
             Cost::Service,
-            "winbindd does not answer, so no user of the domain can log on, and the node takes no public address: start winbindd".to_owned(),
+            "winbindd does not answer, so no user of the domain can log on: start winbindd".to_owned(),
         ),
         // All nodes may be in this state, and clients with a Kerberos ticket can still log on.
         Logon::NoDomainController => (
-            Fitness::LastResort,
             Cost::Protection,
             "winbindd reaches no domain controller, so logons fail, and the node takes a public address only if no other node does: see `wbinfo --ping-dc`".to_owned(),
         ),
         Logon::Unknown(error) => (
-            Fitness::Fit,
             Cost::Protection,
             format!("it is unknown whether users of the domain can log on ({}): install wbinfo", chain(&error)),
         ),
     };
-    (fitness, Some(finding(cost, text)))
+    Some(finding(cost, text))
 }
 
 /// Why NSS does not have winbindd's accounts. `uid` and `gid` are those of accounts that winbindd has, so
-/// there is no problem to report while winbindd fails.
-fn nss_problem(uid: Option<u32>, gid: Option<u32>) -> Option<(Fitness, String)> {
+/// there is no problem to report while winbindd fails. The number is that of `Proof.faults`.
+fn nss_problem(uid: Option<u32>, gid: Option<u32>) -> Option<(u32, String)> {
     let (database, id) = uid.map(|uid| ("passwd", uid)).or(gid.map(|gid| ("group", gid)))?;
     let nsswitch = || fs::read_to_string("/etc/nsswitch.conf").unwrap_or_default();
     let cause = match identity::look_up(database, id) {
@@ -144,13 +142,13 @@ fn nss_problem(uid: Option<u32>, gid: Option<u32>) -> Option<(Fitness, String)> 
                 "it is unknown whether users of the domain can log on ({}): try `getent {database} {id}`",
                 chain(&error)
             );
-            return Some((Fitness::Fit, text));
+            return Some((0, text));
         }
     };
     let text = format!(
         "{cause}, so users of the domain cannot log on: install libnss-winbind, and add winbind to passwd and group in /etc/nsswitch.conf"
     );
-    Some((Fitness::LastResort, text))
+    Some((1, text))
 }
 
 /// Whether an nsswitch.conf(5) takes groups from winbindd, but users only from this machine.

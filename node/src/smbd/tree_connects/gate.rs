@@ -524,6 +524,13 @@ impl Gate {
         self.problems.note_refusal(Cost::Protection, shares.clone(), why.to_owned());
     }
 
+    /// Reports that Samba has not granted a durable handle.
+    pub(crate) fn note_not_granted(&self, connect: &TreeConnect) {
+        // Otherwise only some files are excepted, which is the administrator's choice.
+        let has_none = |share: &ShareName| self.replica.read(|state| state.opens_in_share(share) == 0);
+        self.share_of(connect).filter(has_none).into_iter().for_each(|it| self.problems.note_not_granted(it));
+    }
+
     /// Reports that a tree connect has passed all checks.
     pub(crate) fn note_entry(&self, share: &ShareName) {
         self.problems.note_entry(share);

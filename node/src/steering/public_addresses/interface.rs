@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
+use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::LinkAddr;
 use tokio::process;
 use tokio::runtime::Builder;
@@ -22,7 +23,9 @@ static ONE_AT_A_TIME: Semaphore = Semaphore::const_new(1);
 
 /// A network interface of this machine.
 #[derive(Clone, Debug)]
-pub(super) struct Interface {
+pub(crate) struct Interface {
+    /// The address by which it was found.
+    pub(crate) fixed_address: IpAddr,
     pub(super) name: String,
     /// Its hardware address. `None` if it has none.
     pub(super) link: Option<LinkAddr>,
@@ -30,7 +33,7 @@ pub(super) struct Interface {
 
 impl Interface {
     /// Finds the interface that has a different address in the subnet of `address`.
-    pub(super) fn in_network_of(address: IpAddr) -> io::Result<Self> {
+    pub(crate) fn in_network_of(address: IpAddr) -> io::Result<Self> {
         let all: Vec<_> = getifaddrs()?.collect();
         let leads_there = |entry: &&InterfaceAddress| {
             let own = entry.address.as_ref().and_then(ip_of).zip(entry.netmask.as_ref().and_then(ip_of));
@@ -44,7 +47,7 @@ impl Interface {
         let name = found.interface_name.split(':').next().unwrap_or_default().to_owned();
         let same = all.iter().filter(|entry| entry.interface_name == name);
         let link = same.filter_map(|entry| entry.address?.as_link_addr().copied()).next();
-        Ok(Self { name, link })
+        Ok(Self { fixed_address: found.address.as_ref().and_then(ip_of).unwrap_or(address), name, link })
     }
 
     /// Adds an address, or renews it, with a lifetime of `lifetime` seconds.
@@ -95,6 +98,16 @@ impl Interface {
         };
         Err(io::Error::other(format!("{command}: {failure}")))
     }
+}
+
+/// Checks that this machine has an address, on an interface with a carrier.
+pub(crate) fn check_link(address: IpAddr) -> anyhow::Result<()> {
+    let Some(found) = getifaddrs()?.find(|it| it.address.as_ref().and_then(ip_of) == Some(address)) else {
+        anyhow::bail!("it has lost its address {address}: see `ip address`");
+    };
+    let (name, is_up) = (found.interface_name, found.flags.contains(InterfaceFlags::IFF_RUNNING));
+    anyhow::ensure!(is_up, "the link of {name} is down: check its cable, and `ip link show {name}`");
+    Ok(())
 }
 
 #[cfg(test)]

@@ -249,6 +249,7 @@ fn commands() -> Named<Command> {
         ),
         ("initialize-databases", Command::ChangeDatabases(DatabaseChange::Initialize { member: MEMBER })),
         ("drain-node", Command::DrainNode { node: NodeId(2) }),
+        ("set-sick", Command::SetSick { node: NodeId(2), is_sick: true }),
         ("clients-wait", Command::ClientsWait { owner: OWNER, wait: true }),
         ("storage-attach", change_storage(StorageChange::Attach { host: "files2".into() })),
         ("storage-release", change_storage(StorageChange::Release)),
@@ -333,6 +334,7 @@ fn records() -> Named<Record> {
         first_outstanding: 38,
         responses: [(38, Outcome::Granted), (39, Outcome::Rejected(fenced()))].into(),
         drained_at: None,
+        is_sick: false,
         storage: None,
         clients_wait: false,
     };
@@ -376,6 +378,7 @@ fn records() -> Named<Record> {
     vec![
         ("meta", meta(0)),
         ("node-up", Record::Node(NodeId(1), node)),
+        ("node-sick", Record::Node(NodeId(2), Node { is_sick: true, ..drained.clone() })),
         ("node-down", Record::Node(NodeId(2), down)),
         ("share", Record::Share(share(), ServingNode { owner: OWNER })),
         ("directories", Record::Directories(share(), ["/srv/a", "/srv/b"].map(Directory::new).into())),

@@ -433,6 +433,7 @@ prop_compose! {
             first_outstanding,
             responses,
             drained_at,
+            is_sick: drained_at.is_some_and(|at| at % 2 == 0),
             storage: None,
             clients_wait,
         }

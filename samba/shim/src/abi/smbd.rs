@@ -230,7 +230,7 @@ impl Conn {
         global.is_some_and(|global| global.global_id != global.wire_id)
     }
 
-    fn share_number(self) -> c_int {
+    pub(crate) fn share_number(self) -> c_int {
         // SAFETY: Samba sets this member before it loads the modules.
         unsafe { self.get(|conn| conn.share_number).read() }
     }
@@ -281,6 +281,14 @@ impl Conn {
     /// The `struct auth_session_info` of the share's `force user`, if that option is set.
     pub(crate) fn forced_session(self) -> Option<Opaque> {
         self.get(|conn| conn.force_user.then_some(conn.session_info))
+    }
+
+    /// Gives a connection without a user the session of the system, because some modules need one.
+    pub(crate) fn ensure_session(self) {
+        if self.get(|conn| conn.session_info.is_null()) {
+            // SAFETY: the connection exists. That session is never freed.
+            unsafe { (*self.0.as_ptr()).session_info = get_session_info_system() };
+        }
     }
 
     /// Whether the share's `vfs objects` includes `module`.
@@ -616,6 +624,21 @@ real! {
     fn become_user_without_service_by_session(conn: Conn, session: Opaque) -> bool, else false;
     fn smbd_become_authenticated_pipe_user(session: Opaque) -> bool, else false;
     fn smbd_unbecome_authenticated_pipe_user() -> bool, else false;
+    fn get_session_info_system() -> Opaque, else ptr::null_mut();
+    fn loadparm_s3_global_substitution() -> Opaque, else ptr::null_mut();
+    fn lp_path(parent: Opaque, substitution: Opaque, share: c_int) -> *const c_char, else c"".as_ptr();
+    fn lp_snum_ok(share: c_int) -> bool, else true;
+    fn lp_hostname_lookups() -> bool, else false;
+    fn lp_hosts_allow(share: c_int) -> Opaque, else ptr::null_mut();
+    fn lp_hosts_deny(share: c_int) -> Opaque, else ptr::null_mut();
+    fn allow_access_nolog(
+        deny: Opaque, allow: Opaque, name: *const c_char, address: *const c_char
+    ) -> bool, else true;
+    fn check_user_share_access(
+        conn: Conn, session: Opaque, access: &mut u32, is_read_only: &mut bool
+    ) -> Status, else INTERNAL_ERROR;
+    fn smb2_create_blob_find(blobs: usize, tag: *const c_char) -> Opaque, else ptr::null_mut();
+    fn _tevent_loop_wait(events: Events, location: *const c_char) -> c_int, else -1;
     fn unbecome_user_without_service() -> bool, else false;
 }
 

@@ -19,6 +19,14 @@ const DESCRIPTORS_MAX: c_int = 500;
 /// The local port of the client's connection, in network order. 0 if this process has no client.
 static PORT: AtomicU16 = AtomicU16::new(0);
 
+/// The client's port if the client is on this machine. Otherwise 0.
+static LOCAL_CLIENT: AtomicU16 = AtomicU16::new(0);
+
+/// The port of a client on this machine, which may be the sidecar.
+pub(crate) fn local_port() -> Option<u16> {
+    Some(LOCAL_CLIENT.load(Ordering::Relaxed)).filter(|port| *port != 0)
+}
+
 /// The ports on which the main process listens, in network order. A child has closed the listening sockets
 /// before it is adopted.
 static LISTENING: Exclusive<Vec<u16>> = Exclusive::new(Vec::new());
@@ -49,6 +57,11 @@ pub(crate) fn begin() -> Vec<u8> {
     let with_peer = |fd| Some((fd, end_of(fd, libc::getpeername)?));
     let client = (0..DESCRIPTORS_MAX).filter(is_accepted).find_map(with_peer);
     PORT.store(client.as_ref().and_then(|(fd, _)| port_of(*fd)).unwrap_or_default(), Ordering::Relaxed);
+    let local = client.as_ref().filter(|(fd, peer)| {
+        peer.address.is_loopback()
+            || end_of(*fd, libc::getsockname).is_some_and(|it| it.address == peer.address)
+    });
+    LOCAL_CLIENT.store(local.map_or(0, |(_, peer)| u16::from_be(peer.port)), Ordering::Relaxed);
     let Some((fd, peer)) = client else { return Vec::new() };
     // Lets the kernel send the FIN or RST even if the server's address has left this machine by then.
     // Otherwise a client that waits for a response would wait until its own timeout. Needs root.

@@ -11,18 +11,18 @@
 //! Samba builds its response afterwards, so the client gets an open without a durable context.
 
 use std::cell::Cell;
-use std::ffi::c_int;
+use std::ffi::{CStr, c_int};
 
 use frame::FileState;
 
 use super::unsynced::{self, Part};
 use super::{deletion, durability, files, stamp, sticky_time, storage_clock, tree_connect};
 use crate::abi::cookie::DurableFlag;
-use crate::abi::smbd::{Conn, FileId, Flag, Fsp, Name};
+use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Name};
 use crate::abi::status::{SUCCESS, Status, UNEXPECTED_IO_ERROR};
 use crate::abi::vfs::{self, Handle, OpenHow, Word};
 use crate::abi::{Opaque, set_errno};
-use crate::fence;
+use crate::{connection, fence};
 
 /// FILE_OPENED and FILE_CREATED, two CreateActions (MS-SMB2 2.2.14).
 const OPENED: c_int = 1;
@@ -193,9 +193,46 @@ pub(super) unsafe extern "C" fn create_file(
             stamp::nanoseconds(before.ctime.tv_sec, before.ctime.tv_nsec),
         );
     }
+    // SAFETY: both are null or Samba's structures.
+    if let Some(fsp) = opened.filter(|_| action == Some(CREATED))
+        && unsafe { is_denied_handle_caching(fsp, oplock, lease, contexts_in) }
+    {
+        report_not_granted(fsp);
+    }
     ACTION.set(opened.zip(action));
     BEGAN_NS.set(began_ns);
     status
+}
+
+/// Whether a client has asked for a durable handle and for the caching that it needs, without getting that.
+///
+/// # Safety
+///
+/// `lease` is null or a `struct smb2_lease`, and `contexts` is null or a `struct smb2_create_blobs`.
+unsafe fn is_denied_handle_caching(fsp: Fsp, oplock: u32, lease: Word, contexts: Word) -> bool {
+    /// Samba's BATCH_OPLOCK.
+    const BATCH: u32 = 2;
+    /// SMB2_LEASE_READ_CACHING and SMB2_LEASE_HANDLE_CACHING (MS-SMB2 2.2.13.2.8).
+    const NEEDED: u32 = 0x1 | 0x2;
+    // SAFETY: the state of a lease follows its key of 16 bytes.
+    unsafe {
+        let has =
+            |tag: &CStr| contexts != 0 && !smbd::smb2_create_blob_find(contexts, tag.as_ptr()).is_null();
+        let asks =
+            oplock & BATCH != 0 || (lease != 0 && (lease as *const u32).add(4).read() & NEEDED == NEEDED);
+        asks && (has(c"DH2Q") || has(c"DHnQ")) && smbd::fsp_lease_type(fsp) & NEEDED != NEEDED
+    }
+}
+
+/// Tells the sidecar, if it is of a release that wants to know. Only regular files can have durable handles.
+fn report_not_granted(fsp: Fsp) {
+    let is_regular = fsp.base().is_none() && fsp.name().stat().mode & libc::S_IFMT == libc::S_IFREG;
+    if is_regular
+        && matches!(tree_connect::entered(fsp.conn()), Ok(Some(_)))
+        && fence::page().is_some_and(|page| page.rehearsal_port() != 0)
+    {
+        connection::ask(&frame::Request::NotGranted { tree_id: fsp.conn().tree_id() }, Vec::new());
+    }
 }
 
 /// Cancels the pending deletion of a file that a client has opened for writing, or for truncation. That has
@@ -226,6 +263,9 @@ pub(super) unsafe extern "C" fn durable_cookie(
     // SAFETY: passed through.
     let status = unsafe { vfs::smb_vfs_call_durable_cookie(handle.next(), fsp, parent, cookie) };
     if status != SUCCESS {
+        if ACTION.get() == Some((fsp, CREATED)) {
+            report_not_granted(fsp);
+        }
         return status;
     }
     let (tree_id, deletes_file) = (fsp.conn().tree_id(), fsp.has(Flag::InitialDeleteOnClose));

@@ -10,19 +10,19 @@
 //! because Samba may have truncated the file. Instead, the deleter does not share write access.
 
 use std::cell::Cell;
-use std::ffi::{CStr, CString};
+use std::ffi::CStr;
 use std::ptr;
 use std::time::Duration;
 
 use frame::{ANY_FILE, Deleted, Deletion, Refusal, Reply, Request};
 
+use super::impersonation::{as_user, c_string, connect, session_of, share_named};
 use super::stamp::Found;
 use super::{sync, tree_connect};
-use crate::abi::smbd::{self, Close, Conn, FileId, Fsp, Name, Sid};
+use crate::abi::smbd::{self, Close, Conn, FileId, Fsp, Name};
 use crate::abi::status::{self, Status, checked};
 use crate::abi::tevent::{Events, Frame};
-use crate::abi::version;
-use crate::abi::{Opaque, vfs};
+use crate::abi::vfs;
 use crate::fence::instance;
 use crate::{connection, fence};
 
@@ -117,7 +117,7 @@ fn run_deleter() {
         // Dropping this talloc frame closes the connection to the share. With libgfapi that takes seconds, so
         // the result is reported first.
         let frame = Frame::new();
-        let (result, status) = match as_user_in_share(&frame, &deletion, |conn| delete(conn, &deletion)) {
+        let (result, status) = match delete_as_user(&frame, &deletion) {
             Ok(result) => (result, status::SUCCESS),
             Err(status @ status::SHARING_VIOLATION) => (Deleted::InUse, status),
             Err(status) => (Deleted::Failed, status),
@@ -126,82 +126,14 @@ fn run_deleter() {
     }
 }
 
-fn c_string(bytes: &[u8]) -> Result<CString, Status> {
-    CString::new(bytes).map_err(|_| status::INVALID_PARAMETER)
-}
-
-/// Connects to the share of a deletion, and runs `action` as the user who requested the deletion.
-fn as_user_in_share(
-    frame: &Frame,
-    deletion: &Deletion,
-    action: impl FnOnce(Conn) -> Result<Deleted, Status>,
-) -> Result<Deleted, Status> {
-    let (session, share, directory) =
-        (session_of(frame, deletion)?, c_string(&deletion.share)?, c_string(&deletion.directory)?);
-    // SAFETY: all strings are C strings, and there is room for each result.
-    unsafe {
-        let share = smbd::find_service(frame.as_parent(), share.as_ptr(), &mut ptr::null_mut());
-        if share < 0 {
-            return Err(status::BAD_NETWORK_NAME);
-        }
-        let (messaging, path) = (smbd::global_messaging_context(), directory.as_ptr());
-        let conn = if version::current().wraps_connections {
-            let mut wrapped = ptr::null_mut();
-            let status = smbd::create_conn_struct_chdir(
-                frame.as_parent(),
-                messaging,
-                share,
-                path,
-                session,
-                &mut wrapped,
-            );
-            checked(status).ok().and_then(|()| smbd::conn_wrap_connection(wrapped))
-        } else {
-            let mut conn = ptr::null();
-            let status = smbd::create_conn_struct_tos_cwd(messaging, share, path, session, &mut conn);
-            checked(status).ok().map(|()| conn.read())
-        };
-        let Some(conn) = conn else { return Ok(Deleted::NotMounted) };
-        checked(smbd::set_conn_force_user_group(conn, share))?;
-        // With `force user`, act as the forced user even if the share's user lists do not admit that user.
-        let forced = conn.forced_session();
-        let is_user = match forced {
-            Some(session) => smbd::smbd_become_authenticated_pipe_user(session),
-            None => smbd::become_user_without_service_by_session(conn, session),
-        };
-        if !is_user {
-            return Err(status::ACCESS_DENIED);
-        }
-        let result = action(conn);
-        match forced {
-            Some(_) => smbd::smbd_unbecome_authenticated_pipe_user(),
-            None => smbd::unbecome_user_without_service(),
-        };
-        result
+/// Connects to the share of a deletion, and deletes as the user who requested it.
+fn delete_as_user(frame: &Frame, deletion: &Deletion) -> Result<Deleted, Status> {
+    let session = session_of(frame, &deletion.owner, deletion.uid)?;
+    let share = share_named(frame, &deletion.share).ok_or(status::BAD_NETWORK_NAME)?;
+    match connect(frame, share, &c_string(&deletion.directory)?, session) {
+        Ok(conn) => as_user(conn, session, || delete(conn, deletion))?,
+        Err(_) => Ok(Deleted::NotMounted),
     }
-}
-
-/// A `struct auth_session_info` for the owner of the open, before `admin users` and `force group` apply.
-fn session_of(frame: &Frame, deletion: &Deletion) -> Result<Opaque, Status> {
-    let (owner, mut sid, mut uid) = (c_string(&deletion.owner)?, Sid::default(), deletion.uid);
-    let mut session = ptr::null_mut();
-    // SAFETY: the strings are C strings, and there is room for each result. This process has no other thread
-    // that looks up users.
-    unsafe {
-        // If this node cannot map the SID, fall back to the uid from the dead node, but never to root.
-        if !(smbd::dom_sid_parse(owner.as_ptr(), &mut sid) && smbd::sid_to_uid(&sid, &mut uid)) {
-            uid = Some(deletion.uid).filter(|uid| *uid != 0).ok_or(status::NO_SUCH_USER)?;
-        }
-        let name =
-            CStr::from_ptr(libc::getpwuid(uid).as_ref().ok_or(status::NO_SUCH_USER)?.pw_name).to_owned();
-        checked(smbd::make_session_info_from_username(
-            frame.as_parent(),
-            name.as_ptr(),
-            false,
-            &mut session,
-        ))?;
-    }
-    Ok(session)
 }
 
 fn delete(conn: Conn, deletion: &Deletion) -> Result<Deleted, Status> {

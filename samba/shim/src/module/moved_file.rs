@@ -24,16 +24,15 @@ type Entry = (PathBuf, u64, bool);
 /// Searches for the path of this inode, which was `known_as`.
 pub(super) fn new_name_of(conn: Conn, inode: u64, known_as: &CStr) -> Option<CString> {
     let first = Path::new(OsStr::from_bytes(known_as.to_bytes())).parent().unwrap_or(Path::new(""));
-    let found = find(|folder| entries(conn, folder).unwrap_or_default(), inode, first)?;
+    let found = find(|folder| entries(conn, folder, NAMES_MAX).unwrap_or_default(), inode, first)?;
     CString::new(found.into_os_string().into_vec()).ok()
 }
 
-/// At most [`NAMES_MAX`] entries of a folder. `None` if it cannot be read.
-fn entries(conn: Conn, folder: &Path) -> Option<Vec<Entry>> {
-    let folder = CString::new(folder.as_os_str().as_bytes()).ok()?;
+/// At most `count` entries of a folder, or the `errno` of its opening.
+pub(super) fn entries(conn: Conn, folder: &Path, count: usize) -> Result<Vec<Entry>, libc::c_int> {
+    let folder = CString::new(folder.as_os_str().as_bytes()).map_err(|_| libc::EINVAL)?;
     let fsp =
-        sync::open_as_user(conn, if folder.is_empty() { sync::CURRENT } else { &folder }, sync::CURRENT)
-            .ok()?;
+        sync::open_as_user(conn, if folder.is_empty() { sync::CURRENT } else { &folder }, sync::CURRENT)?;
     let (next, mut entries) = (conn.top().next(), Vec::new());
     // SAFETY: Samba lists a directory with the same calls. An entry may be shorter than its type, and is
     // valid until the next call. `closedir` closes the descriptor.
@@ -41,7 +40,7 @@ fn entries(conn: Conn, folder: &Path) -> Option<Vec<Entry>> {
         let dir = vfs::smb_vfs_call_fdopendir(next, fsp, 0, 0);
         if !dir.is_null() {
             let all = std::iter::repeat_with(|| vfs::smb_vfs_call_readdir(next, fsp, dir, 0));
-            for entry in all.take_while(|entry| !entry.is_null()).take(NAMES_MAX) {
+            for entry in all.take_while(|entry| !entry.is_null()).take(count) {
                 let name = OsStr::from_bytes(CStr::from_ptr((&raw const (*entry).d_name).cast()).to_bytes());
                 let is_folder = [libc::DT_DIR, libc::DT_UNKNOWN].contains(&(*entry).d_type);
                 entries
@@ -52,7 +51,7 @@ fn entries(conn: Conn, folder: &Path) -> Option<Vec<Entry>> {
         }
     }
     sync::close(fsp);
-    Some(entries)
+    Ok(entries)
 }
 
 /// The path of an inode below a share. The search begins in the folder `first`.

@@ -16,7 +16,7 @@
 //! If the file is not found, the node may have died during a rename (see [`super::moved_file`]).
 
 use std::cell::Cell;
-use std::ffi::{CString, c_int};
+use std::ffi::{CStr, CString, c_int};
 
 use frame::{FileState, Refusal, Reply, Request, time_of_day_ns};
 
@@ -138,27 +138,41 @@ impl Reclaim {
     /// Finds the file that a cookie names, and compares it with the known file state.
     fn accept(&self, cookie: Cookie) -> Result<(), Refusal> {
         let Some(known) = &self.known else { return Ok(()) };
-        let compare = |fsp| Found::on_storage(fsp).ok_or(Refusal::NotOpened)?.compare(known);
-        if cookie.share_path() != self.conn.directory() {
-            return Err(Refusal::OtherSharePath);
+        let ids = (cookie.file(), cookie.inode());
+        if let Some(moved) = locate(self.conn, cookie.share_path(), cookie.path(), ids, known)? {
+            // SAFETY: the name is kept until the reclaim has ended.
+            unsafe { cookie.set_path(&moved) };
+            NEW_NAME.set(Some(moved));
         }
-        let (frame, file) = (Frame::new(), cookie.file());
-        let find = |path| match self.conn.find(&frame, path).map(|(_, fsp)| (fsp, fsp.file_id())) {
-            Ok((fsp, found)) if found == file => Ok(fsp),
-            Ok((_, found)) if found == (FileId { device: found.device, ..file }) => Err(Refusal::OtherDevice),
-            _ => Err(Refusal::FileMissing),
-        };
-        let moved = match find(cookie.path()) {
-            Err(Refusal::FileMissing) => moved_file::new_name_of(self.conn, cookie.inode(), cookie.path()),
-            found => return compare(found?),
-        };
-        let moved = moved.ok_or(Refusal::FileMissing)?;
-        compare(find(&moved)?)?;
-        // SAFETY: the name is kept until the reclaim has ended.
-        unsafe { cookie.set_path(&moved) };
-        NEW_NAME.set(Some(moved));
         Ok(())
     }
+}
+
+/// Finds the file of a handle, and compares it with its known state. Returns its path if it was renamed.
+pub(super) fn locate(
+    conn: Conn,
+    root: &CStr,
+    path: &CStr,
+    (file, inode): (FileId, u64),
+    known: &FileState,
+) -> Result<Option<CString>, Refusal> {
+    let compare = |fsp| Found::on_storage(fsp).ok_or(Refusal::NotOpened)?.compare(known);
+    if root != conn.directory() {
+        return Err(Refusal::OtherSharePath);
+    }
+    let frame = Frame::new();
+    let find = |path| match conn.find(&frame, path).map(|(_, fsp)| (fsp, fsp.file_id())) {
+        Ok((fsp, found)) if found == file => Ok(fsp),
+        Ok((_, found)) if found == (FileId { device: found.device, ..file }) => Err(Refusal::OtherDevice),
+        _ => Err(Refusal::FileMissing),
+    };
+    let moved = match find(path) {
+        Err(Refusal::FileMissing) => moved_file::new_name_of(conn, inode, path),
+        found => return compare(found?).map(|()| None),
+    };
+    let moved = moved.ok_or(Refusal::FileMissing)?;
+    compare(find(&moved)?)?;
+    Ok(Some(moved))
 }
 
 /// Decodes the cookie. In a reclaim, also verifies the file before Samba has changed anything.

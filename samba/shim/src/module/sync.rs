@@ -326,6 +326,11 @@ pub(super) fn open(conn: Conn, directory: &CStr, name: &CStr) -> Result<Fsp, c_i
 }
 
 pub(super) fn open_as_user(conn: Conn, directory: &CStr, name: &CStr) -> Result<Fsp, c_int> {
+    open_with(conn, directory, name, libc::O_RDONLY)
+}
+
+/// Opens with this access mode of open(2).
+pub(super) fn open_with(conn: Conn, directory: &CStr, name: &CStr, access: c_int) -> Result<Fsp, c_int> {
     let errno_of = |status: Status| match status {
         status::OBJECT_NAME_NOT_FOUND | status::OBJECT_PATH_NOT_FOUND => libc::ENOENT,
         status::ACCESS_DENIED => libc::EACCES,
@@ -342,8 +347,7 @@ pub(super) fn open_as_user(conn: Conn, directory: &CStr, name: &CStr) -> Result<
         }
     };
     let (path, name) = path.zip(Name::new(&frame, name)).ok_or(libc::ENOMEM)?;
-    let (how, mut fsp) =
-        (OpenHow { flags: libc::O_RDONLY | libc::O_CLOEXEC | kind, mode: 0, resolve: 0 }, None);
+    let (how, mut fsp) = (OpenHow { flags: access | libc::O_CLOEXEC | kind, mode: 0, resolve: 0 }, None);
     // SAFETY: all arguments are valid. The new handle is freed here unless it is returned.
     unsafe {
         status::checked(smbd::create_internal_fsp(conn, path, &mut fsp)).map_err(errno_of)?;

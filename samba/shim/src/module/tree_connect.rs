@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use frame::{Reply, Request};
 
-use super::other_mounts;
+use super::{other_mounts, rehearsal};
 use crate::abi::smbd::{Conn, Name};
 use crate::abi::status::{SHARE_UNAVAILABLE, Status};
 use crate::abi::tevent::{Events, Frame};
@@ -255,6 +255,7 @@ pub(super) fn entered_for_durable_open(conn: Conn) -> Result<Option<Protected>, 
 
 pub(super) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, user: Word) -> c_int {
     fence::before_tree_connect();
+    handle.conn().filter(|_| rehearsal::is_in_progress()).into_iter().for_each(Conn::ensure_session);
     let mut connect = None;
     if let Some(conn) = handle.conn().filter(|conn| conn.serves_files()) {
         // SAFETY: Samba passes the name of the share.
@@ -281,6 +282,9 @@ pub(super) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, us
 pub(super) unsafe extern "C" fn realpath(handle: Handle, parent: Opaque, name: Name) -> Option<Name> {
     // SAFETY: passed through.
     let resolved = unsafe { vfs::smb_vfs_call_realpath(handle.next(), parent, name) };
+    if resolved.is_none() {
+        rehearsal::note_errno();
+    }
     let of_root = handle.conn().filter(|conn| name.path().as_ptr() == conn.directory().as_ptr());
     let Some((conn, gate)) = of_root.and_then(|conn| Some((conn, gate_of(conn)?))) else { return resolved };
     match (gate.get(), resolved) {

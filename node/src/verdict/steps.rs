@@ -1,0 +1,140 @@
+//! What the steps of a takeover say about each node.
+
+use std::time::Duration;
+
+use proto::pb::ops::v1::{Cost, Finding, NodeStatus, Proof, TakeoverStep as Step};
+
+use super::facts::Difference;
+use super::{concerns, cost};
+use crate::support::health_warning::Topic;
+
+/// A success counts for this long. With thousands of shares, each is entered only every few minutes.
+fn counts_for_ms(step: Step) -> u64 {
+    if matches!(step, Step::Share | Step::Durable | Step::Reclaim) { 3_600_000 } else { 180_000 }
+}
+
+fn proof(node: &NodeStatus, step: Step) -> Option<&Proof> {
+    node.report.as_ref()?.proofs.iter().find(|proof| proof.step() == step)
+}
+
+/// The steps that apply to a node, with their results. Without a recent attempt, a step is unverified.
+pub(super) fn results(node: &NodeStatus, findings: &[Finding]) -> Vec<Proof> {
+    let has_samba = node.report.as_ref().is_some_and(|report| report.has_samba);
+    let own = || findings.iter().filter(|found| concerns(found, node));
+    let is_standby = own().any(|found| Topic::Standby.is_of(found));
+    let mut is_blocked = !node.up;
+    let result = |step: Step| {
+        let is_rehearsed = has_samba && step != Step::Logon && step <= Step::Reclaim;
+        let has_failed = own().any(|found| found.step() == step && cost(found) >= Cost::Protection);
+        // The share's options are checked when it is entered.
+        let tried = proof(node, if step == Step::Durable { Step::Share } else { step });
+        let is_recent = tried.is_some_and(|it| it.tried_ms_ago < counts_for_ms(step));
+        is_blocked |= is_standby && step >= Step::Share;
+        let works = is_recent && !(is_rehearsed && is_blocked);
+        is_blocked |= has_failed && is_rehearsed && tried.is_some_and(|it| it.faults > 0);
+        let result = if has_failed {
+            "failed"
+        } else if works {
+            "ok"
+        } else {
+            "unverified"
+        };
+        (is_rehearsed || has_failed || tried.is_some()).then(|| Proof {
+            step: step.into(),
+            result: result.into(),
+            ..tried.cloned().unwrap_or_default()
+        })
+    };
+    (1..).map_while(|number| Step::try_from(number).ok()).filter_map(result).collect()
+}
+
+/// The steps whose faults make a node sick, the gravest first.
+const OF_SERVICE: [Step; 4] = [Step::Reach, Step::Logon, Step::Monitor, Step::Share];
+
+/// If `other` has fewer faults than `node`: the age of the older of the two attempts that show it.
+pub(super) fn better_since(node: &NodeStatus, other: &NodeStatus) -> Option<Duration> {
+    // The shares of a node without `smbd` are not known to be better.
+    let steps = OF_SERVICE.into_iter().filter(|step| other.up || *step != Step::Share);
+    let of =
+        |node, step| proof(node, step).filter(|it| it.tried_ms_ago != u64::MAX).cloned().unwrap_or_default();
+    let (own, theirs) = steps.map(|it| (of(node, it), of(other, it))).find(|(a, b)| a.faults != b.faults)?;
+    (theirs.faults < own.faults).then(|| Duration::from_millis(own.tried_ms_ago.max(theirs.tried_ms_ago)))
+}
+
+/// Turns differences into findings. A node with an empty directory in the place of the others' storage is a
+/// standby, or has a fault.
+pub(super) fn add_differences(nodes: &mut [NodeStatus], differences: &[Difference], all: &mut Vec<Finding>) {
+    for Difference { finding, absent, .. } in
+        differences.iter().filter(|it| cost(&it.finding) != Cost::Nothing)
+    {
+        let mut left = finding.clone();
+        for node in nodes.iter_mut().filter(|node| concerns(finding, node)) {
+            let (id, Some((share, report))) = (node.node_id, absent.as_ref().zip(node.report.as_mut()))
+            else {
+                continue;
+            };
+            if report.storage_moves && node.opens == 0 {
+                let text = format!("node {id}: it lacks the storage of share {share}");
+                all.push(Finding { node_ids: vec![id], ..Topic::Standby.finding(Cost::Attention, text) });
+                left.node_ids.retain(|other| *other != id);
+            } else {
+                report.proofs.iter_mut().filter(|it| it.step() == Step::Share).for_each(|it| it.faults += 1);
+            }
+        }
+        all.extend((!left.node_ids.is_empty()).then_some(left));
+    }
+}
+
+fn is_in_chain(found: &Finding) -> bool {
+    (Step::Reach..=Step::Reclaim).contains(&found.step()) && cost(found) >= Cost::Protection
+}
+
+/// Keeps, for each node, only the first kind of failure among the steps that depend on each other.
+pub(super) fn drop_consequences(all: &mut Vec<Finding>) {
+    let causes = all.clone();
+    let cause = |node: &u64| {
+        let own = causes.iter().filter(|found| is_in_chain(found) && found.node_ids.contains(node));
+        own.min_by_key(|found| Topic::ALL.iter().position(|topic| topic.is_of(found)))
+    };
+    all.retain(|found| {
+        let is_cause = |node| cause(node).is_none_or(|cause| cause.id == found.id);
+        !(is_in_chain(found) || Topic::Unverified.is_of(found) || Topic::Stopped.is_of(found))
+            || found.node_ids.iter().any(is_cause)
+    });
+}
+
+/// Adds each difference of settings to a failure that it may explain. Otherwise it is a note, unless a
+/// standby has nothing else to go by.
+pub(super) fn explain(differences: &[Difference], all: &mut Vec<Finding>) {
+    for Difference { finding, nodes, .. } in
+        differences.iter().filter(|it| cost(&it.finding) == Cost::Nothing)
+    {
+        let is_near = |found: &Finding| found.node_ids.iter().any(|node| nodes.contains(node));
+        let has_standby = all.iter().any(|found| is_near(found) && Topic::Standby.is_of(found));
+        let cost = if has_standby { Cost::Protection } else { Cost::Nothing };
+        match all.iter_mut().find(|found| is_in_chain(found) && is_near(found)) {
+            Some(failure) => failure.text += &format!(". A possible cause: {}", finding.text),
+            None => all.push(Finding { cost: cost.into(), ..finding.clone() }),
+        }
+    }
+}
+
+/// Makes one finding of those that several nodes report in the same words.
+pub(super) fn merged(all: Vec<Finding>) -> Vec<Finding> {
+    let words = |found: &Finding| {
+        Some((found.cost, found.text.split_once(&format!("node {}: ", found.node_ids.last()?))?.1.to_owned()))
+    };
+    let mut merged = Vec::<Finding>::new();
+    for found in all {
+        match words(&found).and_then(|own| merged.iter_mut().find(|it| words(it).as_ref() == Some(&own))) {
+            Some(known) if known.node_ids.ends_with(&found.node_ids) => {}
+            Some(known) => {
+                let earlier: String = known.node_ids.iter().map(|id| format!("node {id}, ")).collect();
+                known.text = earlier + &found.text;
+                known.node_ids.extend(found.node_ids);
+            }
+            None => merged.push(found),
+        }
+    }
+    merged
+}

@@ -1,0 +1,78 @@
+//! Connects to a share without a client, and acts there as a user without a logon.
+
+use std::ffi::{CStr, CString, c_int};
+use std::ptr;
+
+use crate::abi::smbd::{self, Conn, Sid};
+use crate::abi::status::{self, Status, checked};
+use crate::abi::tevent::Frame;
+use crate::abi::{Opaque, version};
+
+pub(super) fn c_string(bytes: &[u8]) -> Result<CString, Status> {
+    CString::new(bytes).map_err(|_| status::INVALID_PARAMETER)
+}
+
+/// Samba's number of a share.
+pub(super) fn share_named(frame: &Frame, name: &[u8]) -> Option<c_int> {
+    let name = c_string(name).ok()?;
+    // SAFETY: the name is a C string, and there is room for the result.
+    let share = unsafe { smbd::find_service(frame.as_parent(), name.as_ptr(), &mut ptr::null_mut()) };
+    (share >= 0).then_some(share)
+}
+
+/// Enters a directory through the modules of a share, until `frame` is dropped. `session` may be null.
+pub(super) fn connect(frame: &Frame, share: c_int, root: &CStr, session: Opaque) -> Result<Conn, Status> {
+    // SAFETY: the path is a C string, and there is room for each result.
+    unsafe {
+        let (messaging, path, parent) = (smbd::global_messaging_context(), root.as_ptr(), frame.as_parent());
+        if version::current().wraps_connections {
+            let mut wrapped = ptr::null_mut();
+            checked(smbd::create_conn_struct_chdir(parent, messaging, share, path, session, &mut wrapped))?;
+            return smbd::conn_wrap_connection(wrapped).ok_or(status::INTERNAL_ERROR);
+        }
+        let mut conn = ptr::null();
+        checked(smbd::create_conn_struct_tos_cwd(messaging, share, path, session, &mut conn))?;
+        Ok(conn.read())
+    }
+}
+
+/// Runs `action` as the user with whose session the connection was made.
+pub(super) fn as_user<R>(conn: Conn, session: Opaque, action: impl FnOnce() -> R) -> Result<R, Status> {
+    // SAFETY: the connection and the session exist.
+    unsafe {
+        checked(smbd::set_conn_force_user_group(conn, conn.share_number()))?;
+        // With `force user`, act as the forced user even if the share's user lists do not admit that user.
+        let forced = conn.forced_session();
+        let is_user = match forced {
+            Some(session) => smbd::smbd_become_authenticated_pipe_user(session),
+            None => smbd::become_user_without_service_by_session(conn, session),
+        };
+        if !is_user {
+            return Err(status::ACCESS_DENIED);
+        }
+        let result = action();
+        match forced {
+            Some(_) => smbd::smbd_unbecome_authenticated_pipe_user(),
+            None => smbd::unbecome_user_without_service(),
+        };
+        Ok(result)
+    }
+}
+
+/// A `struct auth_session_info` for a SID, before `admin users` and `force group` apply. If this node cannot
+/// map the SID, it takes `known_uid`, unless that is 0.
+pub(super) fn session_of(frame: &Frame, owner: &[u8], known_uid: u32) -> Result<Opaque, Status> {
+    let (owner, mut sid, mut uid) = (c_string(owner)?, Sid::default(), known_uid);
+    let (parent, mut session) = (frame.as_parent(), ptr::null_mut());
+    // SAFETY: the strings are C strings, and there is room for each result. This process has no other thread
+    // that looks up users.
+    unsafe {
+        if !(smbd::dom_sid_parse(owner.as_ptr(), &mut sid) && smbd::sid_to_uid(&sid, &mut uid)) {
+            uid = Some(known_uid).filter(|uid| *uid != 0).ok_or(status::NO_SUCH_USER)?;
+        }
+        let name =
+            CStr::from_ptr(libc::getpwuid(uid).as_ref().ok_or(status::NO_SUCH_USER)?.pw_name).to_owned();
+        checked(smbd::make_session_info_from_username(parent, name.as_ptr(), false, &mut session))?;
+    }
+    Ok(session)
+}
