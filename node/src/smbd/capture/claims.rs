@@ -142,17 +142,17 @@ impl Capture {
     ) -> Result<Option<CloseReason>, Refused> {
         let open = &local.description;
         let writes = open.granted_access.0 & (AccessMask::WRITE_DATA | AccessMask::APPEND_DATA) != 0;
+        let share = self.gate.share_of(&TreeConnect { process: connection.pid(), tree_id });
         Ok(Some(match refusal {
             Refusal::FileChanged => CloseReason::FileChanged,
             Refusal::FileRolledBack => CloseReason::FileRolledBack,
+            // The other refusals depend on the options of the share.
+            _ if share.as_ref() != Some(&open.share) => return Ok(None),
             Refusal::FileMissing => CloseReason::FileMissing,
             Refusal::OtherDevice => CloseReason::OtherDevice,
             Refusal::NotOpened => CloseReason::SambaRefused,
             Refusal::NotTriedReadOnly if writes => CloseReason::SambaRefused,
-            Refusal::OtherSharePath => {
-                let share = self.gate.share_of(&TreeConnect { process: connection.pid(), tree_id });
-                return Ok((share.as_ref() == Some(&open.share)).then_some(CloseReason::OtherSharePath));
-            }
+            Refusal::OtherSharePath => CloseReason::OtherSharePath,
             Refusal::NotTried | Refusal::NotTriedReadOnly => {
                 let record = self.opens.share_modes_of(open.file, connection).await?;
                 let opens = record.share_modes().map_or(0, |modes| modes.entries.len());
