@@ -204,3 +204,18 @@ async fn a_drain_loses_no_handle_and_no_change_in_either_mode() {
         scene.again(&client).await.reclaim(&open).await.unwrap_or_else(|status| panic!("{mode:?}: {status}"));
     }
 }
+
+/// Samba updates the write time 2 s after a WRITE, and needs a second attempt as root for this file.
+#[test(Samba, Root, Long)]
+async fn the_update_of_the_write_time_leaves_the_open_of_another_users_file_clean() {
+    let scene = Scene::start(Mode::Relaxed, &samba()).await;
+    fs::write(scene.path("file"), OLD).unwrap();
+    super::scene::set_mode(&scene.path("file"), 0o777);
+    let open = scene.client().await.open("file").await;
+    open.write(0, NEW).await.unwrap();
+    open.flush().await.unwrap();
+    for _ in 0..20 {
+        wait::let_pass("a part of that time", Duration::from_millis(150)).await;
+        assert!(!is_dirty(&scene, &open));
+    }
+}

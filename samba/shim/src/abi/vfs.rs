@@ -240,7 +240,7 @@ real! {
     fn smb_vfs_call_fsync_recv or SMB_VFS_FSYNC_RECV(
         request: Request, state: &mut AioState
     ) -> c_int, else -1;
-    fn smb_vfs_call_fntimes(handle: Handle, fsp: Fsp, times: &FileTimes) -> c_int, else -1;
+    fn smb_vfs_call_fntimes(handle: Handle, fsp: Fsp, times: *const FileTimes) -> c_int, else -1;
     fn smb_vfs_call_renameat(
         handle: Handle, from_directory: Fsp, from: Name, to_directory: Word, to: Word, how_since_4_22: Word
     ) -> c_int, else -1;
