@@ -223,3 +223,23 @@ async fn without_holdfast_such_opens_survive_the_loss_of_their_connection() {
     let session = client.connect(smbd.address()).await.unwrap();
     reclaim_all(&session, &smbd, &opens).await;
 }
+
+#[test(Samba, Long)]
+async fn locks_that_a_module_takes_within_a_create_come_back() {
+    let options =
+        ClusterOptions::with_samba(PROGRAM, samba()).with_share_option("vfs objects", "fruit streams_xattr");
+    let mut cluster = Cluster::start(options.with_share_option("fruit:locking", "netatalk")).await.unwrap();
+    let locks = |cluster: &Cluster, node| {
+        let mut list = std::process::Command::new(samba().program("smbstatus").unwrap());
+        let listed = list.args(["--byterange", "-s"]).arg(cluster.smbd(node).config_file()).output().unwrap();
+        String::from_utf8_lossy(&listed.stdout).matches(" 92233720368547").count()
+    };
+    let client = Client::new(cluster.credentials());
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
+    let before = locks(&cluster, 0);
+    cluster.kill_smbd(0).unwrap();
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    reclaim(&share, &open).await.unwrap();
+    assert!(before > 0 && locks(&cluster, 1) == before, "{before}");
+}

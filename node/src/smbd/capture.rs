@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use frame::{Database, RecordKey, Reply};
 use futures::{StreamExt, TryStreamExt, stream};
-use samba::records::{OpenGlobal, open_global_key};
+use samba::records::{BrlockEntry, OpenGlobal, open_global_key};
 use samba::{CaptureResult, OpenImage};
 use statedb::{
     CreateOptions, DurableFileId, OpenDescription, Outcome, Rejection, Request, ShareName, Subject,
@@ -422,7 +422,10 @@ impl Capture {
                     image.restore_name(&opened_as, |share, path| {
                         self.opens.smbd.libtdb.name_hash(share, path)
                     });
-                    return Ok(*image);
+                    let locks = connection.sent_ahead(Database::Brlock).unwrap_or_default();
+                    let locks = BrlockEntry::decode_all(self.opens.smbd.layout()?, locks)?;
+                    let own = BrlockEntry::ranges_of(image.open_global().open_persistent_id, &locks);
+                    return Ok(image.with_byte_range_locks(own));
                 }
                 CaptureResult::Need(keys) => {
                     let fetched = connection.fetch(keys).await?;

@@ -635,6 +635,11 @@ impl SmbdConnection {
         }
     }
 
+    /// The value of the record of this database that the process has sent ahead of its request, if any.
+    pub(crate) fn sent_ahead(&self, database: Database) -> Option<&[u8]> {
+        self.expected.iter().find(|record| record.database == database)?.value.as_deref()
+    }
+
     /// Sends the decision about the last request.
     pub(crate) async fn respond(&mut self, decision: Decision) -> Result<(), ConnectionError> {
         match decision {

@@ -507,6 +507,8 @@ fn expected_records(database: Database, key: &[u8], change: TdbWrite) -> Vec<Rec
     let mut keys = recent::keys();
     if module::create_is_in_progress() {
         keys.push(RecordKey { database, key: key.to_vec() });
+        // A module such as `fruit` takes locks before the open becomes durable.
+        keys.extend(recent::take_locks());
     }
     connection::records_of(keys).unwrap_or_default()
 }

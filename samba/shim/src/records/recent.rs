@@ -23,13 +23,14 @@ struct Key {
 struct Recent {
     file: Key,
     lease: Key,
+    locked_file: Key,
 }
 
 const NONE: Key = Key { bytes: [0; KEY_MAX], len: 0 };
 
 thread_local! {
     // All database calls of a process are made in one thread. The fence thread makes none.
-    static RECENT: RefCell<Recent> = const { RefCell::new(Recent { file: NONE, lease: NONE }) };
+    static RECENT: RefCell<Recent> = const { RefCell::new(Recent { file: NONE, lease: NONE, locked_file: NONE }) };
 }
 
 /// Remembers the key of a record that is about to be stored, or that a new open uses.
@@ -41,7 +42,8 @@ pub(crate) fn note(database: Database, key: &[u8]) {
     RECENT.with_borrow_mut(|recent| match database {
         Database::Locking => recent.file = key,
         Database::Leases => recent.lease = key,
-        Database::Brlock | Database::OpenGlobal | Database::TconGlobal => {}
+        Database::Brlock => recent.locked_file = key,
+        Database::OpenGlobal | Database::TconGlobal => {}
     });
 }
 
@@ -53,7 +55,7 @@ pub(crate) fn is_of_last_file(condition: impl FnOnce(&[u8]) -> bool) -> bool {
 
 /// The keys of the records to send along with the store of a durable open.
 pub(crate) fn keys() -> Vec<RecordKey> {
-    let Recent { file, lease } = RECENT.with_borrow(|recent| *recent);
+    let Recent { file, lease, .. } = RECENT.with_borrow(|recent| *recent);
     let keys = [(Database::Locking, file), (Database::Leases, lease)];
     let known = keys.into_iter().filter(|(_, key)| key.len > 0);
     known
@@ -62,4 +64,12 @@ pub(crate) fn keys() -> Vec<RecordKey> {
             key: bytes.get(..len).unwrap_or_default().to_vec(),
         })
         .collect()
+}
+
+/// The key of the last file's byte-range locks, if this process has changed them since the last call.
+pub(crate) fn take_locks() -> Option<RecordKey> {
+    let Key { bytes, len } =
+        RECENT.with_borrow_mut(|recent| std::mem::replace(&mut recent.locked_file, NONE));
+    let key = bytes.get(..len).filter(|key| is_of_last_file(|file| file == *key))?;
+    Some(RecordKey { database: Database::Brlock, key: key.to_vec() })
 }
