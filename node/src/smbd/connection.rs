@@ -248,16 +248,10 @@ impl ShimRequest {
                 let share = ShareName::new(&String::from_utf8_lossy(&share));
                 Some(Self::TreeConnect(Admitted { tree_id, share, is_home, is_smb1 }))
             }
-            Request::EnterShare {
-                tree_id,
-                directory,
-                device,
-                grants_durable_handles,
-                follows_wide_links,
-            } => {
+            Request::EnterShare { tree_id, directory, device, follows_wide_links, .. } => {
                 let directory = Directory::new(&String::from_utf8_lossy(&directory));
                 let device = Some(device).filter(|device| *device != 0);
-                let root = Root { directory, device, grants_durable_handles, follows_wide_links };
+                let root = Root { directory, device, follows_wide_links };
                 Some(Self::EnterShare { tree_id, root })
             }
             Request::Relaxed { tree_id } => Some(Self::Relaxed(tree_id)),
@@ -399,8 +393,6 @@ pub(crate) struct Root {
     pub directory: Directory,
     /// The directory's device number, as in Samba's file ids. `None` if it is unknown.
     pub device: Option<u64>,
-    /// Whether the options allow durable handles.
-    pub grants_durable_handles: bool,
     /// Whether clients can follow links out of the directory.
     pub follows_wide_links: bool,
 }

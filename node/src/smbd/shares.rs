@@ -11,7 +11,7 @@ use std::thread;
 use std::time::Duration;
 
 use samba::config::{ConfigError, HOMES, Problem, SambaConfig, ShareSection};
-use statedb::{Directory, ShareName};
+use statedb::ShareName;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -191,21 +191,6 @@ impl Shares {
         let is_configured = |share: &ShareName| config.section_of(share).is_some_and(|it| is_wanted(&it));
         let others = in_use.iter().filter(|share| !is_configured(share)).take(IN_USE_MAX);
         configured.chain(others).map(ToString::to_string).collect()
-    }
-
-    /// Whether another protected share may lead to files in these directories, judged by its path. Ignores a
-    /// share whose path begins with a variable, because that path is known only when a client enters the
-    /// share.
-    pub(crate) fn others_may_lead_to(&self, directories: &BTreeSet<Directory>, share: &ShareName) -> bool {
-        let config = self.config();
-        let own = config.section_of(share).map(|section| &section.name);
-        let is_other = |name: &ShareName| Some(name) != own && !self.unprotected.contains(name);
-        let mut others = config.shares.iter().filter(|section| is_other(&section.name));
-        others.any(|other| {
-            let meets =
-                |above: Directory| directories.iter().any(|one| one.contains(&above) || above.contains(one));
-            other.follows_wide_links || other.fixed_directory().is_some_and(meets)
-        })
     }
 
     /// Rereads `smb.conf` periodically, until `stop` is cancelled.

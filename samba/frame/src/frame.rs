@@ -146,7 +146,7 @@ pub enum Request {
     },
     /// May a client enter the share of this tree connect? `smbd` has found the directory of the share. The
     /// client gets its response after [`Reply::Proceed`]. After [`Reply::Retry`], the process checks the
-    /// directory and retries. The request is repeated if the share begins to grant durable handles.
+    /// directory and retries. The request is repeated for each directory that a wide link leads to.
     EnterShare {
         /// The TreeId.
         tree_id: u32,
@@ -154,9 +154,9 @@ pub enum Request {
         directory: Vec<u8>,
         /// The device of the directory, as in Samba's file ids; zero if it is unknown.
         device: u64,
-        /// Whether the options of the share allow durable handles.
+        /// Always true. With false, the first release let a client in without a serving node.
         grants_durable_handles: bool,
-        /// Whether clients can follow links out of the directory (`wide links`).
+        /// Whether clients can follow links out of the directory without a further request.
         follows_wide_links: bool,
     },
     /// Reports that a tree connect has `holdfast:durability = relaxed`. It keeps that mode, whatever

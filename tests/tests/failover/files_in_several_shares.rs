@@ -113,8 +113,15 @@ async fn shares_with_the_same_files_have_one_serving_node() {
     enter(&cluster, &first, 0, "IPC$").await.unwrap();
     let data = enter(&cluster, &first, 0, "data").await.unwrap();
     enter(&cluster, &second, 1, "apart").await.unwrap();
-    let refused = WAYS.map(async |(share, _)| {
-        let refusal = enter(&cluster, &second, 1, share).await.expect_err(share);
+    enter(&cluster, &second, 1, "wide").await.unwrap();
+    let refused = WAYS.map(async |(share, way)| {
+        let refusal = match enter(&cluster, &second, 1, share).await {
+            Ok(tree) if share == "wide" => {
+                tree.create(CreateRequest::new("own")).await.unwrap();
+                tree.create(CreateRequest::new(format!("{way}file"))).await.unwrap_err()
+            }
+            entered => entered.expect_err(share),
+        };
         assert_eq!(refusal.status(), Some(NtStatus::SHARE_UNAVAILABLE), "{share}: {refusal}");
     });
     join_all(refused).await;

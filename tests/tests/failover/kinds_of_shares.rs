@@ -234,9 +234,9 @@ async fn a_share_without_durable_handles_is_served_and_reported() {
     let user = cluster.credentials().user;
     let home = enter(&session, cluster.smbd(0), &user).await;
     opens.push((&user, open_at_home(&home, &user).await));
-    // Other nodes may serve it at the same time.
+    // A link may lead from a protected share to its files, so it has one serving node, too.
     let elsewhere = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
-    enter(&elsewhere, cluster.smbd(1), "wrong").await.disconnect().await.unwrap();
+    elsewhere.tree_connect(&cluster.smbd(1).share_called("wrong")).await.unwrap_err();
     let problems = [
         r#"[wrong] has "durable handles = No"; set "durable handles = yes""#,
         r#"[removed] has "posix locking = Yes"; set "posix locking = no""#,

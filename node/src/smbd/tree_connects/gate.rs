@@ -315,7 +315,7 @@ impl Gate {
 
     /// Holds an admitted tree connect until the cluster has decided whether this node serves the share.
     ///
-    /// A share without durable handles needs no serving node, unless another share may lead to its files.
+    /// That also holds without durable handles: no configuration shows whether another share leads to its files.
     pub(crate) async fn enter(&self, share: &ShareName, root: &Root) -> Result<GateDecision, RequestError> {
         let path = Path::new(root.directory.as_str());
         // With Samba's modules, `/` is the root of the storage, and not that of this machine.
@@ -336,12 +336,6 @@ impl Gate {
             return Ok(GateDecision::Enter);
         }
         let (directories, are_current) = self.mounts.ways_to(&top).await;
-        if !root.grants_durable_handles
-            && !self.smbd.shares.others_may_lead_to(&directories, share)
-            && self.replica.read(|state| state.shares_at(&directories).is_empty())
-        {
-            return Ok(GateDecision::Enter);
-        }
         self.enter_served(share, root, &directories, are_current.then_some(top)).await
     }
 

@@ -147,7 +147,8 @@ pub(super) unsafe extern "C" fn create_file(
 ) -> Status {
     let of_client = handle.conn().filter(|conn| tree_connect::serves_files(*conn));
     if let Some(conn) = of_client
-        && let Err(status) = tree_connect::entered(conn).and_then(|_| deletion::check_open(conn, name, false))
+        && let Err(status) =
+            tree_connect::enter_for(conn, name.path()).and_then(|()| deletion::check_open(conn, name, false))
     {
         return status;
     }
@@ -270,7 +271,7 @@ pub(super) unsafe extern "C" fn durable_cookie(
     }
     let (tree_id, deletes_file) = (fsp.conn().tree_id(), fsp.has(Flag::InitialDeleteOnClose));
     DEFERRABLE.set(None);
-    let file_state = match tree_connect::entered_for_durable_open(fsp.conn()) {
+    let file_state = match tree_connect::entered(fsp.conn()) {
         Ok(Some(mut share)) => {
             // Samba gives a persistent handle back even if it was dirty.
             // SAFETY: the open is being made.

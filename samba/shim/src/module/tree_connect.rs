@@ -15,8 +15,10 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::ffi::{CStr, c_char, c_int};
+use std::ffi::{CStr, OsStr, c_char, c_int};
 use std::mem::ManuallyDrop;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::time::Duration;
 
 use frame::{Reply, Request};
@@ -45,9 +47,6 @@ pub(super) struct Protected {
     pub(super) is_persistent: bool,
     /// The device of its root, as in Samba's file ids. 0 if it is unknown.
     pub(super) root_device: u64,
-    /// Whether the sidecar knows that this share grants durable handles. A share without durable handles
-    /// needs no serving node.
-    grants_durable_handles: bool,
 }
 
 /// The progress of a tree connect.
@@ -242,15 +241,36 @@ pub(super) fn entered(conn: Conn) -> Result<Option<Protected>, Status> {
     }
 }
 
-/// Like [`entered`], for an open that is about to become durable. If the share allowed no durable handles
-/// when the client entered, this node has to become its serving node now.
-pub(super) fn entered_for_durable_open(conn: Conn) -> Result<Option<Protected>, Status> {
-    match entered(conn)?.zip(gate_of(conn)) {
-        Some((share, gate)) if !share.grants_durable_handles && conn.grants_durable_handles() => {
-            enter(conn, gate, conn.directory()).map(Some).map_err(|_| SHARE_UNAVAILABLE)
-        }
-        entered => Ok(entered.map(|(share, _)| share)),
+/// Passes the gate for a file. If a wide link leads out of the share, this node must serve that directory, too.
+pub(super) fn enter_for(conn: Conn, path: &CStr) -> Result<(), Status> {
+    if entered(conn)?.is_none() || !conn.follows_wide_links() || bypasses_kernel(conn) {
+        return Ok(());
     }
+    let [root, path] = [conn.directory(), path].map(|path| Path::new(OsStr::from_bytes(path.to_bytes())));
+    // The file may not exist yet. To list a directory is no use of the files below it.
+    let path = root.join(path);
+    let directory = match path.canonicalize() {
+        Ok(found) => found.parent().filter(|_| !found.is_dir()).map(Path::to_owned),
+        Err(_) => path.parent().and_then(|parent| parent.canonicalize().ok()),
+    };
+    let Some(directory) = directory.filter(|directory| !directory.starts_with(root)) else { return Ok(()) };
+    let is_served = ask_for(conn, directory.as_os_str().as_bytes(), 0) == Some(Reply::Proceed);
+    if is_served { Ok(()) } else { Err(SHARE_UNAVAILABLE) }
+}
+
+fn bypasses_kernel(conn: Conn) -> bool {
+    [c"ceph", c"ceph_new", c"glusterfs"].into_iter().any(|module| conn.has_module(module))
+}
+
+fn ask_for(conn: Conn, directory: &[u8], device: u64) -> Option<Reply> {
+    let request = Request::EnterShare {
+        tree_id: conn.tree_id(),
+        directory: directory.into(),
+        device,
+        grants_durable_handles: true,
+        follows_wide_links: conn.follows_wide_links() && bypasses_kernel(conn),
+    };
+    connection::ask(&request, Vec::new())
 }
 
 pub(super) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, user: Word) -> c_int {
@@ -304,17 +324,9 @@ pub(super) unsafe extern "C" fn realpath(handle: Handle, parent: Opaque, name: N
 /// Asks the sidecar to let the client into the share. The share's options are read here, and not in
 /// `connect`, because a module such as `fruit` may change them during `connect`.
 fn enter(conn: Conn, gate: &Cell<Gate>, directory: &CStr) -> Result<Protected, Unavailable> {
-    let grants_durable_handles = conn.grants_durable_handles();
     let root_device = loop {
         let device = device_of(conn, directory).unwrap_or_default();
-        let request = Request::EnterShare {
-            tree_id: conn.tree_id(),
-            directory: directory.to_bytes().into(),
-            device,
-            grants_durable_handles,
-            follows_wide_links: conn.follows_wide_links(),
-        };
-        match connection::ask(&request, Vec::new()) {
+        match ask_for(conn, directory.to_bytes(), device) {
             Some(Reply::Proceed) => break device,
             Some(Reply::Retry) => std::thread::sleep(RETRY_INTERVAL),
             refusal => return Err(Unavailable::of(refusal.as_ref())),
@@ -323,7 +335,7 @@ fn enter(conn: Conn, gate: &Cell<Gate>, directory: &CStr) -> Result<Protected, U
     // An unknown value counts as `strict`, which is safe. `holdfast status` reports such a value.
     let is_relaxed = conn.option(c"durability").to_bytes().eq_ignore_ascii_case(b"relaxed")
         && connection::ask(&Request::Relaxed { tree_id: conn.tree_id() }, Vec::new()) == Some(Reply::Proceed);
-    let share = Protected { is_relaxed, is_persistent: false, root_device, grants_durable_handles };
+    let share = Protected { is_relaxed, is_persistent: false, root_device };
     gate.set(Gate::Entered(share));
     Ok(share)
 }
