@@ -189,11 +189,17 @@ impl SmbService {
         tasks::spawn_lasting("waiting-clients", stop.clone().run_until_cancelled_owned(waiting));
         let ending = registrar();
         ctdb.start(context, crashed_processes, move |owner| ending.end_incarnation(owner), stop);
-        let search =
-            strangers::watch(self.config.clone(), Arc::clone(&smbd.shares), Arc::clone(&self.strangers));
+        let found = Arc::default();
+        let search = strangers::watch(
+            self.config.clone(),
+            Arc::clone(&smbd.shares),
+            Arc::clone(&self.strangers),
+            Arc::clone(&found),
+        );
         tasks::spawn_lasting("other-smbds", stop.clone().run_until_cancelled_owned(search));
         let (registrar, replica) = (registrar(), context.replica.clone());
         let watch = unprotected::Watch {
+            found,
             pid_directory: smbd.shares.config().pid_directory.clone(),
             run_dir: smbd.run_dir.clone(),
             may_end: self.config.end_unprotected_smbd,

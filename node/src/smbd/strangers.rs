@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use samba::config::ShareSection;
@@ -34,10 +35,15 @@ const STRANGERS_MAX: usize = 8;
 const DEFAULT_SMB_CONF: &str = "/etc/samba/smb.conf";
 
 /// Keeps `found` up to date, with one message for each other `smbd` that serves protected files. Never
-/// returns.
-pub(super) async fn watch(config: SambaConfig, shares: Arc<Shares>, found: Arc<HealthWarning>) {
+/// returns. `own` gets the id of one that was started for this sidecar, and has not loaded the library.
+pub(super) async fn watch(
+    config: SambaConfig,
+    shares: Arc<Shares>,
+    found: Arc<HealthWarning>,
+    own: Arc<AtomicU32>,
+) {
     let (search, directories) = Default::default();
-    let mut watch = Watch { config, shares, search, directories, since: Instant::now() };
+    let mut watch = Watch { config, shares, own, search, directories, since: Instant::now() };
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         // On a blocking thread, because the storage may hang.
@@ -51,6 +57,7 @@ struct Watch {
     config: SambaConfig,
     shares: Arc<Shares>,
     search: Search,
+    own: Arc<AtomicU32>,
     /// By a stranger's pid and the write time of its `smb.conf`: when that was read, and the directories of
     /// its shares.
     directories: BTreeMap<(u32, Option<SystemTime>), (Instant, Vec<PathBuf>)>,
@@ -71,11 +78,13 @@ impl Watch {
         // A fenced process that hangs in the storage has lost its shim thread. Its directory would hang, too.
         strangers.retain(|it| !it.processes.iter().copied().all(super::processes::is_ending_or_killed));
         if strangers.is_empty() {
+            self.own.store(0, Ordering::Relaxed);
             return Vec::new();
         }
         let protected = config.shares.iter().filter(|share| !self.shares.is_named_unprotected(&share.name));
         let protected: Vec<_> =
             protected.filter_map(|share| Some((&share.name, Lineage::of(&directory_of(share))?))).collect();
+        let mut own_smbd = 0;
         let sentence = |stranger: &Stranger| {
             let smb_conf = stranger.smb_conf().unwrap_or_else(|| stranger.path(Path::new(DEFAULT_SMB_CONF)));
             let key = (stranger.pid, smb_conf.metadata().and_then(|file| file.modified()).ok());
@@ -89,12 +98,24 @@ impl Watch {
                 configured.iter().any(|other| other.contains(own) || own.contains(other))
                     || used.iter().any(|other| own.contains(other))
             })?;
+            // In a container, its PID file has another id, and the run directory may have another path.
+            let started = running::RunningSmbd::of(stranger.pid).ok().flatten().filter(|it| !it.has_shim);
+            let run_dir = started.and_then(|it| Lineage::of(&stranger.path(&it.run_dir?)));
+            if run_dir
+                .zip(Lineage::of(&self.config.run_dir))
+                .is_some_and(|(theirs, ours)| ours.contains(&theirs))
+            {
+                own_smbd = stranger.pid;
+                return None;
+            }
             Some(format!(
                 "another smbd (process {}) serves the files of the share {share} without Holdfast, and may grant conflicting leases: stop that smbd, or remove its share",
                 stranger.pid
             ))
         };
-        strangers.iter().take(STRANGERS_MAX).filter_map(sentence).collect()
+        let sentences = strangers.iter().take(STRANGERS_MAX).filter_map(sentence).collect();
+        self.own.store(own_smbd, Ordering::Relaxed);
+        sentences
     }
 }
 

@@ -11,6 +11,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -106,6 +107,8 @@ pub(super) struct Standing {
 pub(super) struct Watch<F> {
     /// The directory where `smbd` writes its process id.
     pub(super) pid_directory: PathBuf,
+    /// The id of the `smbd` if [`super::strangers`] has found it. Otherwise 0.
+    pub(super) found: Arc<AtomicU32>,
     /// The sidecar's run directory.
     pub(super) run_dir: PathBuf,
     /// Whether the administrator allows the sidecar to end an unprotected `smbd`.
@@ -165,7 +168,10 @@ impl<F: Fn(u32) -> bool> Watch<F> {
 
     /// The `smbd` that runs, unless it is registered.
     fn unregistered(&self) -> Option<RunningSmbd> {
-        let pid = running::pid_in(&self.pid_directory).filter(|pid| !(self.is_registered)(*pid))?;
+        let found = Some(self.found.load(Ordering::Relaxed)).filter(|pid| *pid != 0);
+        let pid = found
+            .or_else(|| running::pid_in(&self.pid_directory))
+            .filter(|pid| !(self.is_registered)(*pid))?;
         RunningSmbd::of(pid).unwrap_or_else(|error| {
             debug!(pid, %error, "cannot determine how smbd was started");
             None

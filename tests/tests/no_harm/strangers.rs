@@ -196,3 +196,20 @@ async fn flood(connections: usize, calls_each: usize) {
     other.ops().status(StatusRequest::default()).await.unwrap();
     assert_undisturbed(&cluster, &share).await;
 }
+
+#[test(Samba, Root, Long)]
+async fn an_smbd_in_a_container_whose_loader_has_dropped_the_library_is_ended() {
+    let mut cluster = Cluster::start(options()).await.unwrap();
+    cluster.kill_smbd(0).unwrap();
+    let mut command = Command::new("unshare");
+    command.args(["--pid", "--fork"]).arg(samba().program("smbd").unwrap()).args([
+        "-F",
+        "--no-process-group",
+        "-s",
+    ]);
+    command.arg(cluster.smbd(0).config_file()).envs(environment(&mut cluster)).stderr(Stdio::null());
+    command.env("LD_PRELOAD", "/missing/libholdfast_tdb.so");
+    let mut container = ProcessGroup::spawn(command).unwrap();
+    cluster.wait_for_log(0, "ending an smbd that is not protected").await.unwrap();
+    wait::until!(!container.is_running(), "its end");
+}
