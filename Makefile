@@ -2,7 +2,7 @@
 # The tests need cargo-nextest: cargo install --locked cargo-nextest
 
 .PHONY: quick check lint test test-readme test-long test-production fix fuzz planted-bugs evidence docs demo
-.PHONY: test-storage deb release test-packages
+.PHONY: test-status test-storage deb release test-packages
 
 # Always with `--workspace`: other features would compile the dependencies again.
 NEXTEST = cargo nextest run --workspace
@@ -51,6 +51,11 @@ test-storage:
 	tests/roots/make 4.22
 	cargo build --release --bin holdfast
 	HOLDFAST_REQUIRE_SAMBA=1 $(NEXTEST) --profile storage --run-ignored all
+
+# Whether the status is right about a damaged node, and a sick node beside CTDB's event scripts. Needs root.
+test-status:
+	.ci/run install-storage
+	HOLDFAST_REQUIRE_SAMBA=1 $(NEXTEST) --profile status --run-ignored all
 
 # How long each fuzz target runs.
 FUZZ_SECONDS ?= 60

@@ -34,7 +34,7 @@ groups:
           runbook: docs/operating/runbook.md#holdfastnodeunreachable
 
       - alert: HoldfastUnprotected
-        expr: min by (cluster) (holdfast_failure_tolerance) == 0 unless max by (cluster) (holdfast_observing) == 1
+        expr: max by (cluster) (holdfast_condition{condition="would-fail"}) == 1
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -58,11 +58,11 @@ groups:
           runbook: docs/operating/runbook.md#holdfastnonodeserves
 
       - alert: HoldfastNeedsAttention
-        expr: max by (cluster) (holdfast_warnings) > 0
+        expr: max by (cluster, id) (holdfast_finding) > 0
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "`holdfast status` has {{ $value }} warnings."
+          summary: "`holdfast status` has the warning {{ $labels.id }}."
           runbook: docs/operating/runbook.md#holdfastneedsattention
 
       - alert: HoldfastFailover

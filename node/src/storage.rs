@@ -105,11 +105,6 @@ impl Storage {
         let _ = timeout(RELEASE_TIMEOUT, settled).await;
     }
 
-    /// Whether a declared mount fails. Then this module keeps the clients away, and mounts it again.
-    pub(crate) fn has_fault(&self) -> bool {
-        self.driver.is_some() && self.mounts.fault().is_some()
-    }
-
     fn client(&self, node: NodeId) -> Option<StorageClient> {
         self.context.replica.read(|state| state.storage(node).cloned())
     }

@@ -3,9 +3,10 @@
 //! Only this module computes the verdict, as a pure function of the nodes' reports. `status`, `doctor`, the
 //! check before a drain, `/readyz`, gRPC health, the metrics and `holdfast ui` all show its result.
 //!
-//! A file server counts only while each step of a takeover has a recent success there ([`steps`]). A *finding*
-//! says why a step has failed, or names another problem, with a `Cost` that says what it impairs. *Facts* are
-//! values that must be equal on the nodes ([`facts`]). A node without a current report proves nothing.
+//! A file server counts only while each step of a takeover has a recent success there ([`steps`]). A
+//! *finding* says why a step has failed, or names another problem, with a `Cost` that says what it impairs.
+//! *Facts* are values that must be equal on the nodes ([`facts`]). A node without a current report proves
+//! nothing.
 
 pub(crate) mod facts;
 pub(crate) mod sickness;
@@ -132,7 +133,7 @@ impl Verdict {
         let mut verdict =
             Self { has_quorum, condition, failure_tolerance, relaxed_shares, findings, servers, nodes };
         for index in 0..verdict.nodes.len() {
-            let is_worse = verdict.better_than(&verdict.nodes[index]).next().is_some();
+            let is_worse = verdict.better_than(&verdict.nodes[index]).any(|(_, age)| age.is_some());
             let node = &mut verdict.nodes[index];
             let own = verdict.findings.iter().filter(|it| concerns(it, node) && cost(it) >= Cost::Protection);
             node.obstacles = own.map(|found| found.text.clone()).collect();
@@ -143,33 +144,42 @@ impl Verdict {
         verdict
     }
 
-    /// The nodes that serve better than this one, each with the age of the attempts that show it.
-    fn better_than(&self, node: &NodeStatus) -> impl Iterator<Item = (&NodeStatus, Duration)> {
+    /// The nodes that do better than this one in some step. Each has the age of the attempts that show it,
+    /// unless it does worse in another step, and this node can still serve.
+    fn better_than(&self, node: &NodeStatus) -> impl Iterator<Item = (&NodeStatus, Option<Duration>)> {
+        let is_useless = self.findings.iter().any(|it| concerns(it, node) && cost(it) == Cost::Service);
         let is_server =
             |it: &&NodeStatus| self.servers.contains(&it.node_id) && self.condition != Condition::Observing;
-        self.nodes
-            .iter()
-            .filter(is_server)
-            .filter_map(|other| Some((other, steps::better_since(node, other)?)))
+        self.nodes.iter().filter(is_server).filter_map(move |other| {
+            // A share may fail on a standby as well. The storage's own rules handle a declared mount.
+            let is_known = other.up
+                && (is_useless || !self.has(other, Topic::Standby) || self.has(node, Topic::Standby));
+            let (ages, is_worse) = steps::compare(node, other, is_known && !self.has(node, Topic::Mount));
+            // Handles that work here must not be lost there.
+            let is_worse = is_worse
+                || (has_failed(other, TakeoverStep::Reclaim) && !has_failed(node, TakeoverStep::Share));
+            Some((other, Some(ages.into_iter().min()?).filter(|_| is_useless || !is_worse)))
+        })
     }
 
     /// Whether a node should hand its clients over. Only a cluster manager can start a standby's `smbd`.
     pub(crate) fn health(&self, node: &NodeStatus) -> Health {
-        match self.better_than(node).filter(|(other, _)| other.up).map(|(_, age)| age).min() {
-            Some(age) => Health::Worse(age),
-            None if self.is_unverified(node) => Health::Unknown,
+        let better = Vec::from_iter(self.better_than(node).filter(|(other, _)| other.up).map(|(_, age)| age));
+        match better.iter().flatten().min() {
+            Some(age) => Health::Worse(*age, node.steps.iter().map(|step| step.faults).sum()),
+            None if !better.is_empty() || self.has(node, Topic::Unverified) => Health::Unknown,
             None => Health::Good,
         }
     }
 
-    fn is_unverified(&self, node: &NodeStatus) -> bool {
-        self.findings.iter().any(|found| concerns(found, node) && Topic::Unverified.is_of(found))
+    fn has(&self, node: &NodeStatus, topic: Topic) -> bool {
+        self.findings.iter().any(|found| concerns(found, node) && topic.is_of(found))
     }
 
     /// Whether a node should leave a free address to the others.
     pub(crate) fn is_last_resort(&self, node: &NodeStatus) -> bool {
         let is_worse = !node.can_take_over && self.nodes.iter().any(|other| other.up && other.can_take_over);
-        !node.up || node.is_sick || is_worse || self.is_unverified(node)
+        !node.up || node.is_sick || is_worse || self.has(node, Topic::Unverified)
     }
 
     /// The nodes that can have clients, and can fence the node that has them now.
@@ -246,7 +256,10 @@ fn gather(nodes: &mut [NodeStatus], evidence: &Evidence<'_>, needs_smbd: bool) -
     let about = |node: &NodeStatus, found| Finding { node_ids: vec![node.node_id], ..found };
     for node in &*nodes {
         all.extend(
-            findings_about(node, newest, evidence.disk_sync_max).into_iter().map(|it| about(node, it)),
+            findings_about(node, newest, evidence.disk_sync_max)
+                .into_iter()
+                .chain(steps::unreached(node, nodes))
+                .map(|it| about(node, it)),
         );
     }
     steps::add_differences(nodes, evidence.differences, &mut all);
@@ -256,6 +269,11 @@ fn gather(nodes: &mut [NodeStatus], evidence: &Evidence<'_>, needs_smbd: bool) -
         let standby = all.extract_if(.., |found| is_own(found)).last().map(|found| found.text);
         let found = why_unproved(node, standby, needs_smbd, evidence.unix_ms);
         all.extend(found.into_iter().chain(why_drained(node)).map(|it| about(node, it)));
+    }
+    // No drill excuses a share that no node may have.
+    let standbys = Vec::from_iter(all.iter_mut().filter(|found| Topic::Standby.is_of(found)));
+    if standbys.len() == nodes.iter().filter(|node| is_file_server(node)).count() {
+        standbys.into_iter().for_each(|found| found.set_cost(Cost::Attention));
     }
     all.extend(clocks_apart(nodes));
     if !evidence.free_addresses.is_empty() && nodes.iter().any(|node| node.up && node.drain.is_none()) {
@@ -350,9 +368,15 @@ fn why_unproved(
         return None;
     }
     let standby = match standby {
+        None if node.up && node.report.as_ref()?.proofs.is_empty() => {
+            format!("node {id}: its release does not rehearse")
+        }
+        None if node.up && node.steps.iter().any(|it| it.faults > 0 && it.step() <= TakeoverStep::Share) => {
+            return None;
+        }
         None if node.up => {
             let text = format!(
-                "node {id}: it has not rehearsed a takeover yet: if that lasts, finish its upgrade, and restart its Samba"
+                "node {id}: it has not rehearsed a takeover yet: if that lasts, see `journalctl -u holdfast`"
             );
             return Some(Topic::Unverified.finding(Cost::Protection, text));
         }

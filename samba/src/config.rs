@@ -43,7 +43,8 @@ const OF_SERVER: [&str; 6] = [
 ];
 
 /// The global options that decide a logon, on every server and on a member of a domain.
-const OF_LOGON: [&str; 3] = ["ntlm auth", "map to guest", "obey pam restrictions"];
+const OF_LOGON: [&str; 5] =
+    ["username map", "username map script", "ntlm auth", "map to guest", "obey pam restrictions"];
 const OF_DOMAIN: [&str; 3] = ["workgroup", "realm", "kerberos method"];
 
 /// The share options that can explain a failed step. They determine the ids and names of the share's
@@ -185,6 +186,8 @@ pub struct ShareSection {
     pub is_available: bool,
     /// Whether a `root preexec` may create or mount its root when a client connects.
     pub has_preexec: bool,
+    /// The scripts that can refuse a client, as lines. No rehearsal may run them.
+    pub refusing_scripts: String,
     /// Its `vfs objects`.
     modules: Vec<String>,
     /// `SERVERS:VOLUME` for the module `glusterfs`. Without servers, that asks `localhost`.
@@ -467,6 +470,11 @@ impl TestparmOutput {
             path: self.parameter(section, "path").into(),
             maps_file_ids: modules.iter().any(|name| FILE_ID_MODULES.contains(&name.as_str())),
             is_available: self.parameter(section, "available") != yes_or_no(false),
+            refusing_scripts: ["preexec", "root preexec"]
+                .iter()
+                .filter(|it| self.is_set(section, &format!("{it} close")))
+                .map(|it| format!("{it} = {}\n", self.parameter(section, it)))
+                .collect(),
             has_preexec: !self.parameter(section, "root preexec").is_empty(),
             modules,
             ceph_user: users.into_iter().find(|user| !user.is_empty()).unwrap_or("admin").to_owned(),

@@ -1276,7 +1276,10 @@ impl Cluster {
 
     /// Waits until a node says that every durable handle is protected.
     pub async fn wait_for_protection(&mut self, node: usize) -> Result<StatusResponse, ClusterError> {
-        self.wait_until("every handle protected", node, |status| status.is_protected).await
+        // Sidecars without any SMB service have a spare at best.
+        let has_samba = self.site.is_some();
+        let is_green = |it: &StatusResponse| it.is_protected || (!has_samba && it.failure_tolerance > 0);
+        self.wait_until("every handle protected", node, is_green).await
     }
 
     /// Waits until the cluster has a version.

@@ -6,6 +6,7 @@ use std::{
     ffi::OsStr,
     fs,
     io::{self, Write},
+    os::unix::fs::OpenOptionsExt,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     process::Command,
@@ -84,7 +85,11 @@ impl Storage {
             let second = run("losetup", options.into_iter().chain([OsStr::new(&first)]))?;
             self.devices = vec![first.into(), second.into()];
         }
-        run("umount", [at])?;
+        run("umount", [OsStr::new("--lazy"), at])?;
+        // This removes the copies of the mount in the namespaces of other tests.
+        fs::remove_dir(at).and_then(|()| fs::create_dir(at))?;
+        let open = || fs::File::options().read(true).custom_flags(nix::libc::O_EXCL).open(&self.devices[0]);
+        wait::try_blocking_until!(open().map(drop), "the release of {at:?}").map_err(io::Error::other)?;
         self.devices.reverse();
         run("mount", [self.devices[0].as_os_str(), at]).map(drop)
     }

@@ -108,26 +108,26 @@ impl Machine {
     /// Waits until `holdfast status` reports no problem.
     #[track_caller]
     pub(crate) fn until_healthy(&self) {
-        self.until_status_is(0, &[]);
+        self.until_status_is(&[0], &[]);
     }
 
     /// Waits until `holdfast status` reports a problem, and prints all these texts. Returns its output.
     #[track_caller]
     pub(crate) fn until_status_warns(&self, texts: &[&str]) -> String {
-        self.until_status_is(3, texts)
+        self.until_status_is(&[1, 2], texts)
     }
 
     #[track_caller]
-    fn until_status_is(&self, code: i32, texts: &[&str]) -> String {
+    fn until_status_is(&self, codes: &[i32], texts: &[&str]) -> String {
         wait::blocking_until!(
             {
                 let ended = self.output("holdfast status 2>&1");
                 let printed = String::from_utf8_lossy(&ended.stdout).into_owned();
-                let is_so =
-                    ended.status.code() == Some(code) && texts.iter().all(|text| printed.contains(text));
+                let is_so = ended.status.code().is_some_and(|it| codes.contains(&it))
+                    && texts.iter().all(|text| printed.contains(text));
                 if is_so { Ok(printed) } else { Err(printed) }
             },
-            "the status {code} with {texts:?} on {}",
+            "the status {codes:?} with {texts:?} on {}",
             self.name
         )
     }

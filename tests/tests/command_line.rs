@@ -256,7 +256,10 @@ async fn every_command_answers_its_question() {
         let socket = node::config::Config::load(cluster.config_file(node)).unwrap().node.operator_socket;
         printed(&operator.run("ready", &["--socket", socket.to_str().expect("UTF-8")]), code)
     };
-    assert_eq!([ready(0, 0), ready(2, 3)], ["ready\n", "not ready: this node is drained\n"]);
+    assert_eq!(
+        [ready(0, 0), ready(2, 2)],
+        ["ready\n", "not ready: this node is drained; see `holdfast status`\n"]
+    );
     let undrained = operator.ask(&cluster, 0, "nodes undrain", &drain);
     assert_eq!(documents(&fields, "nodes undrain", &undrained)[0]["drained"], false);
     let unknown = operator.ask(&cluster, 0, "nodes drain", &["9"]);
@@ -308,13 +311,13 @@ async fn every_command_answers_its_question() {
         status.leader.is_some_and(|leader| leader != 3) && !dead.is_reachable && !dead.up
     };
     cluster.wait_until("node 3 is silent, and another node leads", 0, is_replaced).await.unwrap();
-    let status = printed(&operator.ask(&cluster, 0, "status", &[]), 3);
+    let status = printed(&operator.ask(&cluster, 0, "status", &[]), 1);
     assert_says(
         &status,
-        &["NOT EVERY DURABLE HANDLE IS PROTECTED: no more node may fail", "unreachable", "warning: "],
+        &["Serving, but without a spare: no more node may fail", "unreachable", "warning: "],
     );
     let doctor = operator.run("doctor", &["--config", &config]);
-    assert_says(&printed(&doctor, 3), &["PROBLEM", "Next: holdfast status"]);
+    assert_says(&printed(&doctor, 1), &["PROBLEM", "without a spare"]);
     client.reclaim(&servers[0], &open).await.unwrap();
     cluster.wait_for_failover(0, |failover| failover.reclaimed == 1).await.unwrap();
     let failovers = operator.ask(&cluster, 0, "failovers list", &json);
@@ -349,7 +352,10 @@ async fn every_command_answers_its_question() {
     let wrong_key = net::http(page.address, "GET", "/0/status.json", "localhost").await.unwrap();
     assert_eq!((without_key.0, wrong_key.0), (404, 404));
     let view = printed(&operator.ask(&cluster, 0, "top", &["--every", "1", "--count", "1"]), 0);
-    assert_says(&view, &["NOT EVERY DURABLE HANDLE", "REQUESTS/S", "last failover: "]);
+    assert_says(&view, &["without a spare", "REQUESTS/S", "last failover: "]);
+
+    let drill = operator.ask(&cluster, 0, "drill", &["2", "--output", "json"]);
+    assert_eq!(documents(&fields, "drill", &drill)[0]["passed"], false, "there is no spare");
 
     // Two of three nodes are a quorum. quorum.rs tests these commands without one.
     for (verb, arguments, refusal) in [

@@ -12,7 +12,8 @@ use harness::{
     cluster::{Cluster, ClusterOptions},
     samba::{SambaSite, Smbd, SmbdOptions},
     smb_client::{
-        Client, ClientSystem, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened, Session,
+        AccessMask, Client, ClientSystem, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened,
+        Session,
     },
     workload::reclaim,
 };
@@ -236,7 +237,10 @@ async fn locks_that_a_module_takes_within_a_create_come_back() {
     };
     let client = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
-    let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
+    // The module does not map generic rights to FILE_READ_DATA and FILE_WRITE_DATA.
+    let request =
+        CreateRequest { desired_access: AccessMask(0x3), ..CreateRequest::durable_v2_with_lease("file") };
+    let open = share.create(request).await.unwrap();
     let before = locks(&cluster, 0);
     cluster.kill_smbd(0).unwrap();
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();

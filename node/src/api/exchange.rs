@@ -4,11 +4,13 @@
 //! no report, and does not count as healthy.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use proto::pb::ops::v1 as pb;
 use statedb::{ClusterVersion, Command, Millis, Node, NodeId, NodeState, Owner, State};
+use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
@@ -19,7 +21,6 @@ use crate::cluster::liveness::PeerStatus;
 use crate::cluster::members::{Member, Standing};
 use crate::steering::public_addresses::are_all_active;
 use crate::steering::public_addresses::config::key;
-use crate::support::health_warning::Topic;
 use crate::support::os;
 use crate::verdict::sickness::{Health, Sickness};
 use crate::verdict::{Evidence, Verdict};
@@ -30,14 +31,20 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum pause between two exchanges, so that frequent status requests cannot overload the nodes.
 const INTERVAL_MIN: Duration = Duration::from_millis(200);
 
+/// The pause before this node connects to the next peer's `smbd`, and the timeout for that.
+const REACH_INTERVAL: Duration = Duration::from_secs(4);
+
 /// Keeps the reports current, and drains this node while it is sick. Never returns.
 pub(crate) async fn run(parts: Arc<Parts>) {
     let mut sickness = Sickness::default();
-    loop {
-        parts.exchange_reports().await;
-        parts.follow_health(&mut sickness).await;
-        sleep(INTERVAL).await;
-    }
+    let exchange = async {
+        loop {
+            parts.exchange_reports().await;
+            parts.follow_health(&mut sickness).await;
+            sleep(INTERVAL).await;
+        }
+    };
+    tokio::join!(exchange, parts.reach_peers());
 }
 
 impl Parts {
@@ -54,16 +61,48 @@ impl Parts {
         *exchanged_at = Some(Instant::now());
     }
 
+    /// Connects to the peers through the network of the clients, which no node can try for itself. A firewall
+    /// may keep servers apart, so only a way that has worked can fail.
+    async fn reach_peers(&self) {
+        let (shared, mut have_worked) = (&self.smbd.rehearsals.shared, BTreeSet::new());
+        let addresses = || {
+            let reports =
+                self.reports.current().0.into_iter().filter(|_| shared.borrow().smb_address.is_some());
+            let peers = reports.filter(|(node, _)| *node != self.raft.id());
+            Vec::from_iter(peers.filter_map(|(node, it)| Some((node.0, it.report.smb_address.parse().ok()?))))
+        };
+        for turn in 0_usize.. {
+            let peers: Vec<(u64, SocketAddr)> = addresses();
+            shared.send_modify(|it| it.reaches.retain(|node, _| peers.iter().any(|(peer, _)| peer == node)));
+            for (index, (node, address)) in peers.iter().enumerate() {
+                if index == turn % peers.len() || shared.borrow().reaches.get(node) != Some(&true) {
+                    let works =
+                        matches!(timeout(REACH_INTERVAL, TcpStream::connect(address)).await, Ok(Ok(_)));
+                    have_worked.extend(works.then_some(*address));
+                    // By then, the peer has reported an smbd that has stopped.
+                    sleep(if works { Duration::ZERO } else { 2 * INTERVAL }).await;
+                    if have_worked.contains(address) && addresses().contains(&(*node, *address)) {
+                        shared.send_modify(|it| _ = it.reaches.insert(*node, works));
+                    }
+                }
+            }
+            sleep(if peers.is_empty() { INTERVAL } else { REACH_INTERVAL }).await;
+        }
+    }
+
     async fn follow_health(&self, sickness: &mut Sickness) {
         let (verdict, node, replica) = (self.verdict(), self.raft.id(), &self.smbd.replica);
         let Some(own) = verdict.nodes.iter().find(|it| it.node_id == node.0) else { return };
         self.own_addresses.set_last_resort(self.config.samba.is_some() && verdict.is_last_resort(own));
+        let reports = || verdict.nodes.iter().filter(|it| it.up).filter_map(|it| it.report.as_ref());
+        let suspects = reports().flat_map(|it| it.failed_shares.clone()).collect();
+        self.smbd.rehearsals.shared.send_modify(|it| it.suspects = suspects);
         let has_left = replica.read(|state| state.node(node).is_some_and(|it| it.is_sick));
         let health = match verdict.health(own) {
             _ if !verdict.has_quorum || replica.timeouts().version() < ClusterVersion::STORAGE_FENCE => {
                 return;
             }
-            _ if self.storage.has_fault() || (own.drain.is_some() && !has_left) => Health::Good,
+            _ if own.drain.is_some() && !has_left => Health::Good,
             health => health,
         };
         let is_needed = verdict.condition == pb::Condition::NotServing;
@@ -73,7 +112,8 @@ impl Parts {
             false => info!("no other node serves better any more; accepting clients again"),
         }
         // A drain waits for writes that may never end. The end of smbd leads to the storage fence instead.
-        let lacks_storage = self.smbd.survey.proof(Topic::Share).is_some_and(|it| it.faults > 0);
+        let failed = own.report.as_ref().map_or(0, |it| it.failed_shares.len());
+        let lacks_storage = reports().any(|it| it.has_samba && it.failed_shares.len() < failed);
         let (owner, has_clients) = (*self.smbd.lease.owner().borrow(), own.opens > 0);
         if let Some((service, owner)) = self.smb_service.get().zip(owner)
             && is_sick

@@ -45,6 +45,7 @@ pub(super) fn run(OneNode { query, node }: &OneNode) -> anyhow::Result<()> {
         Ok(false) if has_passed => {
             "The drill has passed. The clients stay away, or follow their addresses back: the other nodes have clients of their own."
         }
+        Err(_) if moves.is_empty() => "The drill was not completed.",
         _ => "The drill has failed.",
     };
     let text: String = moves.iter().map(|moved| format!("\n{}", timeline(moved, usize::MAX))).collect();

@@ -40,7 +40,8 @@ pub(super) fn added_to(sentence: &str) -> String {
         let name = id.parse().ok().filter(|_| index > 0).and_then(|id| names().get(&id).cloned());
         name.map_or(part.to_owned(), |name| format!("{id} ({name}){rest}"))
     };
-    sentence.split("node ").enumerate().map(with_name).collect::<Vec<_>>().join("node ")
+    let named = |text: &str| Vec::from_iter(text.split("node ").enumerate().map(with_name)).join("node ");
+    Vec::from_iter(sentence.split("inode ").map(named)).join("inode ")
 }
 
 #[cfg(test)]
@@ -50,7 +51,10 @@ mod tests {
     #[test]
     fn only_a_whole_id_after_the_word_node_gets_its_name() {
         names().insert(71, "files".to_owned());
-        assert_eq!(added_to("71: node 71, node 712, node x"), "71: node 71 (files), node 712, node x");
+        assert_eq!(
+            added_to("71: node 71, node 712, node x, inode 71"),
+            "71: node 71 (files), node 712, node x, inode 71"
+        );
         assert_eq!(["files", "9", "other"].map(|node| id(node).ok()), [Some(71), Some(9), None]);
     }
 }

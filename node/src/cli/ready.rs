@@ -82,6 +82,7 @@ fn answer_from(status: &StatusResponse) -> Answer {
     let has_alternative = status.nodes.iter().any(|node| could_serve(node) || is_unknown(node));
     match status.nodes.iter().find(|node| node.node_id == status.node_id) {
         None => Answer::NotReady("this node is not a member of the cluster".to_owned()),
+        Some(own) if own.is_sick => Answer::NotReady(format!("it is sick; {}", own.obstacles.join("; "))),
         Some(own) if own.drain.is_some() => Answer::Drained,
         Some(own) if own.is_ready => Answer::Ready,
         Some(_) if !status.has_quorum => Answer::NotReady("no leader with a quorum is reachable".to_owned()),

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use frame::{Rehearsed, Reply};
@@ -125,7 +124,18 @@ pub(super) type RehearsalRequest = (Option<Rehearsed>, oneshot::Sender<Reply>);
 pub(crate) struct Rehearsals {
     /// By the port of the connection, with whether it has negotiated.
     processes: watch::Sender<BTreeMap<u16, (mpsc::Sender<RehearsalRequest>, bool)>>,
-    storage_moves: AtomicBool,
+    pub(crate) shared: watch::Sender<Shared>,
+}
+
+/// What the rehearsals of the nodes tell each other. `NodeReport` describes the fields.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Shared {
+    pub(crate) storage_moves: bool,
+    pub(crate) failed_shares: Vec<String>,
+    /// The `failed_shares` of all nodes.
+    pub(crate) suspects: Vec<String>,
+    pub(crate) smb_address: Option<std::net::SocketAddr>,
+    pub(crate) reaches: BTreeMap<u64, bool>,
 }
 
 impl Rehearsals {
@@ -150,14 +160,5 @@ impl Rehearsals {
             None => drop(reply),
         }
         replied.await.unwrap_or(Reply::Proceed)
-    }
-
-    pub(super) fn set_storage_moves(&self, moves: bool) {
-        self.storage_moves.store(moves, Ordering::Relaxed);
-    }
-
-    /// See `NodeReport.storage_moves`.
-    pub(crate) fn storage_moves(&self) -> bool {
-        self.storage_moves.load(Ordering::Relaxed)
     }
 }

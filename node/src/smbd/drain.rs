@@ -48,6 +48,9 @@ const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// delay the reclaims.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long the processes of a node that has lost its storage may take to exit.
+const WITHOUT_STORAGE_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// How long killed processes may take to exit. One that is stuck in the kernel may still write to a file.
 const KILLED_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -256,7 +259,15 @@ impl Drainer {
         if entered.is_empty() {
             return gate.release_unused().await;
         }
-        let rules = self.registrar.smbd.topology.drain_rules();
+        let (mut rules, context) = (self.registrar.smbd.topology.drain_rules(), &self.registrar.context);
+        let is_sick = self.replica.read(|state| state.node(self.replica.id()).is_some_and(|it| it.is_sick));
+        // A process without its storage may hang. No client waits for it elsewhere before its address moves.
+        if is_sick
+            && context.clusterd.is_some()
+            && !context.rehearsals.shared.borrow().failed_shares.is_empty()
+        {
+            rules.exit_timeout = WITHOUT_STORAGE_EXIT_TIMEOUT;
+        }
         let clients = entered.into_iter().filter(|process| processes.has(*process));
         let clients: Vec<_> = clients.take(rules.batch_max).collect();
         if clients.is_empty() {

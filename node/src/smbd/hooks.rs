@@ -159,7 +159,8 @@ impl Hooks {
                     run(program, &["monitor".to_owned()], began_at + MONITOR_TIMEOUT, self.replica.id()).await
                 };
                 if let Err((why, output)) = ran.await {
-                    let text = format!("`{} monitor` has failed ({why}): {output}", program.display());
+                    let name = program.file_name().unwrap_or_default().display();
+                    let text = format!("the hook `{name} monitor` has failed ({why}): {output}");
                     failure = Some(finding(Cost::Protection, text));
                     break;
                 }

@@ -124,7 +124,9 @@ fn options(
     let protected = config.shares.iter().filter(|share| shares.is_offered(share));
     let of_logon = config.logon_options.iter().map(|(option, value)| (format!("\"{option}\""), value));
     let of_shares = protected.clone().map(|share| (&share.name, &share.options));
-    let names = shares.is_complete().then(|| SHARE.facts(protected.map(|share| (&share.name, "\n"))));
+    let names = shares
+        .is_complete()
+        .then(|| SHARE.facts(protected.map(|share| (&share.name, format!("\n{}", share.refusing_scripts)))));
     let opens = config.clustering.as_ref().map(|it| match (it.shares_opens, it.has_persistent_handles) {
         (false, _) => "separate",
         (true, false) => "shared",
@@ -135,11 +137,18 @@ fn options(
         finding(Cost::Service, "the clustering in its smb.conf has changed: stop Samba, and restart holdfast")
     });
     let unusable = shares.error().map(|error| finding(Cost::Protection, chain(&*error).to_string()));
+    let in_database = ["acl_tdb", "xattr_tdb"].into_iter().filter_map(|module| {
+        let share = &config.shares.iter().find(|it| shares.is_offered(it) && it.has_module(module))?.name;
+        let text = format!(
+            "[{share}] has the module {module}, whose database only CTDB can share: use extended attributes"
+        );
+        (config.clustering.is_none() || daemon == "clusterd").then(|| finding(Cost::Attention, text))
+    });
     let overlaps = config.unprotected_overlaps(shares.unprotected());
     let findings =
         overlaps.map(|overlap| finding(Cost::Attention, format!("{overlap}: {}", Overlap::ADVICE)));
     Found {
-        findings: findings.chain(changed).chain(unusable).collect(),
+        findings: findings.chain(in_database).chain(changed).chain(unusable).collect(),
         facts: [
             SERVER_OPTION.facts(of_server),
             LOGON_OPTION.facts(of_logon),

@@ -9,7 +9,7 @@
 mod jobs;
 mod reach;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -20,13 +20,13 @@ use anyhow::Context as _;
 use frame::{Rehearsal, Rehearsed, Reply};
 use futures::FutureExt;
 use proto::pb::ops::v1::Cost;
-use statedb::{State, StorageState};
+use statedb::{ShareName, State, StorageState};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use self::jobs::{Circumstances, Job, Key, Roots, SAMPLE_LEN};
+use self::jobs::{Circumstances, FAULTS_MAX, Job, Key, Roots, SAMPLE_LEN};
 use self::reach::Reach;
 use super::context::{Context, RehearsalRequest};
 use super::incarnation::Incarnation;
@@ -58,7 +58,7 @@ const HANGS_AFTER: Duration = Duration::from_secs(10);
 /// How many processes may hang.
 const HANGING_MAX: usize = 4;
 
-/// Jobs are delayed so that they take one part in this many of a core, but by no more than the maximum.
+/// Shares and handles each get one part in this many of a core, but wait no longer than the maximum.
 const PAUSE_FACTOR: u32 = 400;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
@@ -102,25 +102,25 @@ pub(super) async fn run(registrar: Arc<Registrar>, site: Site) {
         };
         let file = site.roots.clone();
         let roots = os::run_blocking(move || serde_json::from_slice(&fs::read(file).ok()?).ok()).await;
-        let (now, roots) = (Instant::now(), roots.unwrap_or_default());
-        let (reach, jobs, hanging, silent, has_databases) = Default::default();
-        let (site, jobs_due_at, sample_due_at) = (&site, now, now);
-        let smbd = &*smbd;
         let mut rehearser = Rehearser {
             context,
-            site,
-            smbd,
-            reach,
-            jobs,
-            roots,
-            hanging,
-            jobs_due_at,
-            sample_due_at,
-            silent,
-            has_databases,
+            site: &site,
+            smbd: &smbd,
+            roots: roots.unwrap_or_default(),
+            reach: Reach::default(),
+            jobs: BTreeMap::new(),
+            hanging: BTreeMap::new(),
+            retries: (0, Instant::now(), Vec::new()),
+            jobs_due_at: [Instant::now(); 2],
+            sample_due_at: Instant::now(),
+            silent: BTreeMap::new(),
+            has_databases: false,
+            unanswered: 0,
+            had_files: BTreeSet::new(),
         };
         smbd.ended().run_until_cancelled(rehearser.repeat()).await;
         [Topic::Reach, Topic::Share, Topic::Reclaim].into_iter().for_each(|it| context.survey.forget(it));
+        context.rehearsals.shared.send_modify(|it| (it.smb_address, it.failed_shares) = Default::default());
         smbd.ended().cancelled().await;
     }
 }
@@ -132,8 +132,15 @@ struct Rehearser<'a> {
     reach: Reach,
     jobs: BTreeMap<Key, Job>,
     roots: Roots,
+    /// The shares that had files before the current drain.
+    had_files: BTreeSet<ShareName>,
     hanging: BTreeMap<Key, Process>,
-    jobs_due_at: Instant,
+    /// How often and when jobs that hang were last retried, and the mounts of `smbd` then.
+    retries: (u32, Instant, Vec<u8>),
+    /// How many processes in a row have not asked for a job.
+    unanswered: u32,
+    /// For shares, and for handles.
+    jobs_due_at: [Instant; 2],
     sample_due_at: Instant,
     /// Since when each unreachable node has been so.
     silent: BTreeMap<statedb::NodeId, Instant>,
@@ -186,7 +193,9 @@ impl Rehearser<'_> {
             self.reach.has_failed();
             let counts = (std::mem::replace(&mut has_failed, true) || hangs) && Instant::now() >= counts_at;
             if counts {
-                let is_excused = hangs && (may_wait || self.may_wait());
+                self.context.rehearsals.shared.send_modify(|it| it.smb_address = None);
+                let has_counted = self.context.survey.proof(Topic::Reach).is_some_and(|it| it.faults > 0);
+                let is_excused = hangs && !has_counted && (may_wait || self.may_wait());
                 let cost = if is_excused { Cost::Protection } else { Cost::Service };
                 let found = Some(finding(cost, format!("clients cannot reach it: {why}"))).into();
                 self.context.survey.prove(
@@ -224,6 +233,10 @@ impl Rehearser<'_> {
             format!("a NEGOTIATE at {to} fails (check the log of smbd, its limits, \"hosts deny\" and the firewall)")
         })?;
         self.context.rehearsals.admit(port);
+        self.context
+            .rehearsals
+            .shared
+            .send_modify(|it| it.smb_address = Some(to).filter(|to| !to.ip().is_loopback()));
         lines.extend(public.first().map(|_| format!("port {}", to.port())));
         Ok((Process { stream, requests }, lines[usize::from(self.site.has_dfs)..].join("\n")))
     }
@@ -238,54 +251,113 @@ impl Rehearser<'_> {
             return false;
         }
         if !opens.smbd.shares.is_complete() {
-            return opens.smbd.shares.error().is_none() && self.jobs_due_at.elapsed() < INTERVAL;
+            return opens.smbd.shares.error().is_none() && self.sample_due_at.elapsed() < INTERVAL;
         }
         self.plan().await;
-        self.hanging.retain(|_, process| process.next().now_or_never().is_none());
+        self.retry_hanging();
+        let suspects = self.context.rehearsals.shared.borrow().suspects.clone();
         if let Some(_in_use) = hooks.use_storage() {
-            self.run_jobs(process).await;
+            self.run_jobs(process, &suspects).await;
         }
         if !self.has_databases {
             let opened = with_databases(&opens.smbd, replica, &opens.key_filter, |_| ());
             self.has_databases = matches!(timeout(HANGS_AFTER, opened).await, Ok(Some(())));
         }
         let (config, gate) = (opens.smbd.shares.config(), &self.smbd.gate);
+        let is_released = hooks.known_drain().is_some() && hooks.exist();
+        if !is_released {
+            let with_files = self
+                .jobs
+                .iter()
+                .filter(|(_, job)| job.result.as_ref().is_some_and(|it| !it.is_empty && !it.root.is_empty()));
+            self.had_files = with_files.map(|((share, _), _)| share.clone()).collect();
+        }
         let here = Circumstances {
             config: &config,
+            released: if is_released { self.had_files.clone() } else { BTreeSet::new() },
             storage_moves: self.site.storage_moves(self.context, config.shares_opens()),
             entered: gate.processes().into_iter().flat_map(|process| gate.entered(process)).collect(),
-            // The probes of declared mounts can tell whose fault it is.
-            may_wait: self.may_wait() || !self.context.storage_mounts.is_empty(),
+            offered: config.shares.iter().filter(|it| opens.smbd.shares.is_offered(it)).count(),
         };
-        self.context.rehearsals.set_storage_moves(here.storage_moves);
+        // The probes of declared mounts can tell whose fault a hang is.
+        let may_wait = self.may_wait() || !self.context.storage_mounts.is_empty();
+        self.jobs.values_mut().for_each(|job| job.is_excused &= may_wait);
         let before = self.roots.clone();
-        let [shares, mut handles] = jobs::judge(&self.jobs, &mut self.roots, &here);
-        let text = "it cannot open Samba's databases to place handles there: run `holdfast samba check`";
-        handles.findings.extend((!self.has_databases).then(|| finding(Cost::Protection, text)));
-        for (topic, found) in [(Topic::Share, shares), (Topic::Reclaim, handles)] {
-            let jobs =
-                || self.jobs.iter().filter(|((_, open), _)| open.is_some() == (topic == Topic::Reclaim));
-            if found.faults > 0 || topic == Topic::Reclaim || jobs().all(|(_, job)| job.result.is_some()) {
-                let tried_at = jobs().map(|(_, job)| job.tried_at).min();
-                survey.prove(topic, tried_at.unwrap_or_else(Instant::now), found);
-            }
+        let [mut shares, mut handles] = jobs::judge(&self.jobs, &mut self.roots, &here);
+        handles.findings.extend(self.other_failure().map(|text| finding(Cost::Protection, text)));
+        let jobs = |of_handles| self.jobs.iter().filter(move |((_, open), _)| open.is_some() == of_handles);
+        let failed = jobs(false).filter(|(_, job)| job.failure().is_some() && !job.is_excused);
+        let failed = Vec::from_iter(failed.take(FAULTS_MAX).map(|((share, _), _)| share.to_string()));
+        self.context
+            .rehearsals
+            .shared
+            .send_modify(|it| (it.storage_moves, it.failed_shares) = (here.storage_moves, failed));
+        if self.unanswered > 1 {
+            let text = "its smbd does not rehearse (after an upgrade, it needs a restart)";
+            shares.findings.push(Topic::Standby.finding(Cost::Attention, text));
         }
+        if !shares.findings.is_empty() || jobs(false).all(|(_, job)| job.result.is_some()) {
+            // If shares fail anywhere, these decide which node is better.
+            let oldest = jobs(false).map(|(key, job)| (!is_among(key, &suspects), job.tried_at)).min();
+            survey.prove(Topic::Share, oldest.map_or_else(Instant::now, |(_, at)| at), shares);
+        }
+        let oldest = jobs(true).map(|(_, job)| job.tried_at).min();
+        survey.prove(Topic::Reclaim, oldest.unwrap_or_else(Instant::now), handles);
         if self.roots != before {
             let (file, text) = (self.site.roots.clone(), serde_json::to_vec(&self.roots).unwrap_or_default());
             // Without the file, a standby has nothing to compare after its next start.
             let _ = timeout(RETRY_INTERVAL, os::run_blocking(move || fs::write(file, text))).await;
         }
-        self.hanging.len() < HANGING_MAX && self.jobs.values().any(Job::is_urgent)
+        self.hanging.len() < HANGING_MAX && self.unanswered < 2 && self.jobs.values().any(Job::is_urgent)
+    }
+
+    /// What a reclaim needs besides `smbd`.
+    fn other_failure(&mut self) -> Option<String> {
+        // The serving node has no sample, but needs the link of its clients, too.
+        let any = self
+            .context
+            .replica
+            .read(|state| state.opens().next().map(|it| it.description.client_address.clone()));
+        let sampled = self.jobs.values().filter_map(|job| str::from_utf8(&job.rehearsal.client).ok());
+        let clients =
+            sampled.chain(any.as_deref()).filter_map(|it| Some(it.parse::<IpAddr>().ok()?.to_canonical()));
+        let mut clients = clients.filter(|it| !matches!(it, IpAddr::V6(it) if it.is_unicast_link_local()));
+        Some(match clients.find(|client| self.reach.route_to(*client).is_err()) {
+            Some(client) => format!("it has no route to a client: see `ip route get {client}`"),
+            None if !self.has_databases => {
+                "it cannot open Samba's databases: run `holdfast samba check`".into()
+            }
+            None if self.hanging.len() >= HANGING_MAX => "its rehearsals hang: check the storage".into(),
+            None => return None,
+        })
+    }
+
+    /// Tries a job again when its process has answered, or, with a backoff, when its mount may be a new one.
+    fn retry_hanging(&mut self) {
+        self.hanging.retain(|_, process| process.next().now_or_never().is_none());
+        let (count, at, known) = &mut self.retries;
+        if !self.hanging.is_empty() && at.elapsed() > HANGS_AFTER * 2_u32.saturating_pow(*count) {
+            let mounts =
+                fs::read(format!("/proc/{}/mountinfo", self.smbd.processes.main_process)).unwrap_or_default();
+            if mounts != *known {
+                self.retries = (*count + 1, Instant::now(), mounts);
+                self.hanging.clear();
+            }
+        }
     }
 
     /// Makes the jobs follow `smb.conf` and the replicated state. A handle that fails stays in the sample.
     async fn plan(&mut self) {
         let (replica, shares) = (&self.context.replica, &self.smbd.opens.smbd.shares);
         let (config, here, mut known) = (shares.config(), replica.id(), std::mem::take(&mut self.jobs));
-        for share in config.shares.iter().filter(|it| it.has_fixed_path() && shares.is_offered(it)) {
-            let (key, share) = ((share.name.clone(), None), share.name.as_str().into());
-            let new = || Job::new(Rehearsal { share, has_fixed_path: true, ..Rehearsal::default() });
-            self.jobs.insert(key.clone(), known.remove(&key).unwrap_or_else(new));
+        for section in config.shares.iter().filter(|it| shares.is_offered(it)) {
+            // If the path has variables, the part before them is entered.
+            let Some(directory) = section.fixed_directory().map(|it| it.as_str().into()) else { continue };
+            let (key, share) = ((section.name.clone(), None), section.name.as_str().into());
+            let rehearsal =
+                Rehearsal { share, directory, has_fixed_path: section.has_fixed_path(), ..<_>::default() };
+            let job = Job::renewed(known.remove(&key), rehearsal);
+            self.jobs.insert(key, job);
         }
         known.retain(|(_, open), _| open.is_some());
         let mut drawn = Vec::new();
@@ -307,11 +379,11 @@ impl Rehearser<'_> {
             };
             // The client's own change explains a single failure.
             let job = job.filter(|job| !job.is_suspect || job.rehearsal == rehearsal);
-            self.jobs.insert(key, Job { rehearsal, ..job.unwrap_or_else(|| Job::new(Rehearsal::default())) });
+            self.jobs.insert(key, Job::renewed(job, rehearsal));
         }
     }
 
-    async fn run_jobs(&mut self, mut process: Process) {
+    async fn run_jobs(&mut self, mut process: Process, suspects: &[String]) {
         let (round_at, mut due) = (Instant::now(), Vec::new());
         for (key, job) in &mut self.jobs {
             if self.hanging.contains_key(key) || self.hanging.len() >= HANGING_MAX {
@@ -320,24 +392,35 @@ impl Rehearser<'_> {
                 due.push((key, job));
             }
         }
-        due.sort_by_key(|(_, job)| (!job.is_urgent(), job.tried_at));
-        for (index, (key, job)) in due.into_iter().enumerate() {
-            if round_at.elapsed() > INTERVAL || (!job.is_urgent() && self.jobs_due_at > round_at + INTERVAL) {
-                return;
+        // Suspects take turns with the other shares, of which there may be thousands.
+        let are_first: bool = rand::random();
+        let is_first = |key: &Key| is_among(key, suspects) && are_first;
+        due.sort_by_key(|(key, job)| (!job.is_urgent(), !is_first(key), job.tried_at));
+        let mut is_new = true;
+        for (key, job) in due.into_iter().take_while(|_| round_at.elapsed() < INTERVAL) {
+            let due_at = &mut self.jobs_due_at[usize::from(key.1.is_some())];
+            if !job.is_urgent() && *due_at > round_at + INTERVAL {
+                continue;
             }
             // The process may still be leaving the previous share.
-            let within = if index == 0 { HANGS_AFTER } else { RETRY_INTERVAL };
-            let Ok(Some((None, reply))) = timeout(within, process.next()).await else { return };
+            let within = if is_new { HANGS_AFTER } else { RETRY_INTERVAL };
+            let Ok(Some((None, reply))) = timeout(within, process.next()).await else {
+                self.unanswered += u32::from(is_new);
+                return;
+            };
+            (self.unanswered, is_new) = (0, false);
             let _ = reply.send(Reply::Rehearse(Box::new(job.rehearsal.clone())));
             let (began_at, failed) =
                 (Instant::now(), |why: &str| Rehearsed { failure: why.into(), ..<_>::default() });
             match timeout(HANGS_AFTER, process.next()).await {
                 Ok(Some((Some(result), _))) => {
                     let pause = Duration::from_nanos(result.cpu_ns).saturating_mul(PAUSE_FACTOR);
-                    self.jobs_due_at = (self.jobs_due_at.max(round_at) + pause).min(round_at + PAUSE_MAX);
+                    *due_at = (round_at.max(*due_at) + pause).min(round_at + PAUSE_MAX);
                     job.note(began_at, result, false);
                 }
                 Ok(_) => {
+                    // Each panic may write a core and send a mail.
+                    *due_at = job.failure().map_or(*due_at, |_| round_at + PAUSE_MAX);
                     return job.note(began_at, failed("the process of smbd has died: see its log"), false);
                 }
                 Err(_) => {
@@ -351,4 +434,8 @@ impl Rehearser<'_> {
             }
         }
     }
+}
+
+fn is_among((share, _): &Key, names: &[String]) -> bool {
+    names.iter().any(|name| name == share.as_str())
 }

@@ -161,7 +161,10 @@ impl SmbService {
                 Ok((stream, _)) => {
                     let (service, route) = (Arc::clone(&self), route.clone());
                     tasks::spawn("smbd-connection", async move {
-                        if let Err(error) = service.serve(stream, permit, route).await {
+                        // A process whose client has only connected may exit before its welcome.
+                        if let Err(error) = service.serve(stream, permit, route).await
+                            && !matches!(&error, ConnectionError::Io(it) if it.kind() == io::ErrorKind::BrokenPipe)
+                        {
                             warn!(error = %chain(&error), "closing a connection of smbd");
                         }
                     });

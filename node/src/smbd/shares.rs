@@ -69,7 +69,8 @@ impl Known {
 }
 
 impl Shares {
-    /// Runs `testparm` for the first time, without the shares of the registry. Blocks for at most ten seconds.
+    /// Runs `testparm` for the first time, without the shares of the registry. Blocks for at most ten
+    /// seconds.
     ///
     /// # Errors
     ///

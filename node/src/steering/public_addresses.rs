@@ -427,7 +427,9 @@ impl OwnAddresses {
                 format!("this machine has the public address {address}, which Holdfast has not added: remove it from the configuration of its network, or from [cluster] public_addresses")
             })
         };
-        let unreachable = machine.unreachable.iter().next();
+        // If none can be used, the rehearsal says so.
+        let is_partial = !self.has_samba || machine.unreachable.len() < self.configured.len();
+        let unreachable = machine.unreachable.iter().next().filter(|_| is_partial);
         let warning = is_clustered
             .then(|| {
                 "[cluster] public_addresses has no effect beside CTDB, which moves addresses itself: remove it"

@@ -39,6 +39,7 @@ topics! {
     Clusterd "clusterd" Reach;
     Smbd "smbd" Reach;
     Reach "reach" Reach;
+    Network "network" Reach;
     Winbindd "winbindd" Logon;
     Mount "mount" Share;
     StorageClient "storage-client" Share;

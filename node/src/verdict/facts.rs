@@ -55,12 +55,12 @@ fn compare_kind(of_nodes: &BTreeMap<u64, &Facts>) -> Vec<Difference> {
             let blamed = || blamed.iter().filter(|(_, nodes)| is_empty(nodes) == are_empty);
             let Some((second, other)) = blamed().find(|group| **group != groups[0]) else { continue };
             let text = format!(
-                "{} differs: node {} has {}, and node {} has {}{}; {}",
+                "{} differs: node {} has {}, and node {}{} has {}; {}",
                 format!("{} {subject}", kind.what).trim_end(),
                 groups[0].1[0],
                 shown(groups[0].0, *second),
                 other[0],
-                if are_empty { "an empty directory with " } else { "" },
+                if are_empty { ", which seems to lack its storage," } else { "" },
                 shown(*second, groups[0].0),
                 kind.advice,
             );

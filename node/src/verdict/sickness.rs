@@ -1,12 +1,15 @@
 //! When a sick node drains itself, and when it takes clients again.
 //!
 //! A fault of all nodes reaches their reports at different times. So a node leaves only after both it and a
-//! better node have tried the step again since it became sick.
+//! better node have tried the step again since its newest fault.
 
 use std::time::{Duration, Instant};
 
 /// The shortest sickness that moves clients. A daemon restarts within this time.
 const LEAVES_AFTER: Duration = Duration::from_millis(1500);
+
+/// How long another node takes to learn which share it has to try.
+const REPORTED_WITHIN: Duration = Duration::from_millis(700);
 
 /// How long a node must be healthy before it returns. The time doubles with each relapse, up to the maximum,
 /// and is reset when the node has not left for twice the maximum.
@@ -20,15 +23,15 @@ pub(crate) enum Health {
     Good,
     /// It is not known, or nothing can be done about it now.
     Unknown,
-    /// Another node serves better, by attempts that are this old.
-    Worse(Duration),
+    /// Another node serves better, by attempts that are this old. This one has so many faults.
+    Worse(Duration, u32),
 }
 
 /// The history of this node's health.
 #[derive(Debug, Default)]
 pub(crate) struct Sickness {
-    /// Since when its health speaks for leaving (true) or for returning.
-    since: Option<(bool, Instant)>,
+    /// Since when its health has spoken for a change, with this number of faults.
+    since: Option<(u32, Instant)>,
     left_at: Option<Instant>,
     delay: Duration,
 }
@@ -42,26 +45,26 @@ impl Sickness {
         has_left: bool,
         is_needed: bool,
     ) -> Option<bool> {
-        let (leaves, after) = match (health, has_left) {
+        let (faults, after) = match (health, has_left) {
             (_, true) if is_needed => return Some(false),
-            (Health::Good, true) => (false, self.delay.max(RETURNS_AFTER)),
-            (Health::Worse(age), false) => (true, age.max(LEAVES_AFTER)),
+            (Health::Good, true) => (0, self.delay.max(RETURNS_AFTER)),
+            (Health::Worse(age, faults), false) => (faults, (age + REPORTED_WITHIN).max(LEAVES_AFTER)),
             _ => {
                 self.since = None;
                 return None;
             }
         };
-        self.since.take_if(|(left, _)| *left != leaves);
+        self.since.take_if(|(known, _)| *known != faults);
         let since_left = self.left_at.map_or(Duration::MAX, |at| now - at);
         // A hook or an operator may have ended the last drain.
-        if now - self.since.get_or_insert((leaves, now)).1 <= after || since_left < self.delay {
+        if now - self.since.get_or_insert((faults, now)).1 <= after || since_left < self.delay {
             return None;
         }
-        if leaves {
+        if !has_left {
             let doubled = if since_left < 2 * RETURNS_AFTER_MAX { 2 * self.delay } else { RETURNS_AFTER };
             (self.left_at, self.delay) = (Some(now), doubled.min(RETURNS_AFTER_MAX));
         }
-        Some(leaves)
+        Some(!has_left)
     }
 }
 
@@ -85,10 +88,11 @@ mod tests {
     #[test]
     fn a_node_leaves_only_after_new_attempts_and_does_not_flap() {
         let worse_if =
-            |is_worse, age| if is_worse { Health::Worse(Duration::from_secs(age)) } else { Health::Good };
+            |is_worse, age| if is_worse { Health::Worse(Duration::from_secs(age), 1) } else { Health::Good };
         assert_eq!(changes(|second| worse_if(second < 30, 1), 0), [2, 41]);
         assert_eq!(changes(|second| worse_if(second < 30, 1), 32), [2, 32]);
         assert_eq!(changes(|second| worse_if(second < 30, second + 1), 0), [0; 0]);
+        assert_eq!(changes(|second| Health::Worse(Duration::ZERO, second.clamp(1, 9) as u32), 0), [11]);
         assert_eq!(changes(|second| worse_if(second % 30 < 5, 1), 0), [2, 16, 32, 56, 62]);
     }
 }

@@ -8,9 +8,9 @@ use super::facts::Difference;
 use super::{concerns, cost};
 use crate::support::health_warning::Topic;
 
-/// A success counts for this long. With thousands of shares, each is entered only every few minutes.
+/// A success counts for this long. With thousands of shares, it takes hours to enter each.
 fn counts_for_ms(step: Step) -> u64 {
-    if matches!(step, Step::Share | Step::Durable | Step::Reclaim) { 3_600_000 } else { 180_000 }
+    if matches!(step, Step::Share | Step::Durable | Step::Reclaim) { 86_400_000 } else { 180_000 }
 }
 
 fn proof(node: &NodeStatus, step: Step) -> Option<&Proof> {
@@ -48,17 +48,27 @@ pub(super) fn results(node: &NodeStatus, findings: &[Finding]) -> Vec<Proof> {
     (1..).map_while(|number| Step::try_from(number).ok()).filter_map(result).collect()
 }
 
-/// The steps whose faults make a node sick, the gravest first.
-const OF_SERVICE: [Step; 4] = [Step::Reach, Step::Logon, Step::Monitor, Step::Share];
-
-/// If `other` has fewer faults than `node`: the age of the older of the two attempts that show it.
-pub(super) fn better_since(node: &NodeStatus, other: &NodeStatus) -> Option<Duration> {
-    // The shares of a node without `smbd` are not known to be better.
-    let steps = OF_SERVICE.into_iter().filter(|step| other.up || *step != Step::Share);
+/// The steps in which `other` has fewer faults than `node`, each with the age of the older attempt. Also
+/// whether it has more in any step.
+pub(super) fn compare(node: &NodeStatus, other: &NodeStatus, with_shares: bool) -> (Vec<Duration>, bool) {
     let of =
         |node, step| proof(node, step).filter(|it| it.tried_ms_ago != u64::MAX).cloned().unwrap_or_default();
-    let (own, theirs) = steps.map(|it| (of(node, it), of(other, it))).find(|(a, b)| a.faults != b.faults)?;
-    (theirs.faults < own.faults).then(|| Duration::from_millis(own.tried_ms_ago.max(theirs.tried_ms_ago)))
+    let steps =
+        [Step::Reach, Step::Logon, Step::Monitor].into_iter().chain(with_shares.then_some(Step::Share));
+    let pairs = Vec::from_iter(steps.map(|step| (of(node, step), of(other, step))));
+    let better = pairs.iter().filter(|(own, theirs)| theirs.faults < own.faults);
+    let ages = better.map(|(own, theirs)| Duration::from_millis(own.tried_ms_ago.max(theirs.tried_ms_ago)));
+    (ages.collect(), pairs.iter().any(|(own, theirs)| theirs.faults > own.faults))
+}
+
+/// The finding for a node that none of the peers reaches any more.
+pub(super) fn unreached(node: &NodeStatus, nodes: &[NodeStatus]) -> Option<Finding> {
+    let (id, address) = (node.node_id, Some(&node.report.as_ref()?.smb_address).filter(|it| !it.is_empty())?);
+    let peers = nodes.iter().filter_map(|it| it.report.as_ref()).filter(|it| !it.smb_address.is_empty());
+    let is_reached = *peers.filter_map(|peer| peer.reaches.get(&id)).max()?;
+    let text =
+        format!("node {id}: no other node can connect to {address}: check its firewall, and the switch");
+    (!is_reached).then(|| Topic::Network.finding(Cost::Protection, text))
 }
 
 /// Turns differences into findings. A node with an empty directory in the place of the others' storage is a
@@ -97,8 +107,9 @@ pub(super) fn drop_consequences(all: &mut Vec<Finding>) {
         own.min_by_key(|found| Topic::ALL.iter().position(|topic| topic.is_of(found)))
     };
     all.retain(|found| {
-        let is_cause = |node| cause(node).is_none_or(|cause| cause.id == found.id);
-        !(is_in_chain(found) || Topic::Unverified.is_of(found) || Topic::Stopped.is_of(found))
+        let is_cause =
+            |node| cause(node).is_none_or(|it| it == found || (it.id == found.id && !Topic::Share.is_of(it)));
+        !(is_in_chain(found) || [Topic::Unverified, Topic::Stopped].iter().any(|it| it.is_of(found)))
             || found.node_ids.iter().any(is_cause)
     });
 }

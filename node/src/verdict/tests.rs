@@ -219,7 +219,10 @@ fn failing(node_id: u64, faults: &[(Topic, u32)]) -> NodeStatus {
 #[test]
 fn the_condition_follows_from_the_proofs_and_each_cause_has_one_finding() {
     use Condition::*;
-    let unproved = NodeStatus { report: Some(NodeReport { has_samba: true, ..<_>::default() }), ..node(2) };
+    let unproved = NodeStatus {
+        report: Some(NodeReport { has_samba: true, proofs: proofs()[..1].into(), ..<_>::default() }),
+        ..node(2)
+    };
     let drilled = NodeStatus { took_over_unix_ms: Some(0), ..standby(2) };
     let share = |id, faults| failing(id, &[(Topic::Reclaim, 0), (Topic::Share, faults)]);
     let with_address = NodeStatus { public_addresses: vec!["192.0.2.10".to_owned()], ..node(1) };
@@ -234,7 +237,7 @@ fn the_condition_follows_from_the_proofs_and_each_cause_has_one_finding() {
         ([node(1), share(2, 1), node(3)], WouldFail, "share", 2),
         ([1, 2, 3].map(|id| share(id, 1)), WouldFail, "share", 0),
         ([share(1, 1), share(2, 2), voter(3)], WouldFail, "share", 2),
-        ([failing(1, &[(Topic::Reach, 1)]), share(2, 9), voter(3)], WouldFail, "reach share", 1),
+        ([failing(1, &[(Topic::Reach, 1)]), share(2, 9), voter(3)], WouldFail, "reach share", 0),
         ([node(1), failing(2, &[(Topic::Reclaim, 0)]), node(3)], WouldFail, "reclaim", 0),
         ([with_address, left(), node(3)], Protected, "share", 2),
         ([node(1), left(), node(3)], WouldFail, "share", 2),

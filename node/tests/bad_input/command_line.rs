@@ -74,8 +74,8 @@ fn a_node_is_found_by_its_configuration() {
     };
     wait::blocking_until!(status().stdout.contains("leader node 1"), "{}", sidecar.log());
     let status = status();
-    assert_eq!(status.exit_code, Some(3), "one node protects nothing: {}{}", status.stdout, status.stderr);
-    assert_says(&status.stdout, &["no more node may fail", "only votes", &site.address().to_string()]);
+    assert_eq!(status.exit_code, Some(2), "there is no SMB service: {}{}", status.stdout, status.stderr);
+    assert_says(&status.stdout, &["NOT SERVING", "only votes", &site.address().to_string()]);
     sidecar.stop();
 }
 

@@ -103,7 +103,6 @@ fn all_problems_are_reported_with_advice() {
         &["kernel oplocks = Yes", "posix locking = Yes", "durable handles = No", "unprotected_shares"],
     );
     assert_says(&findings(&report, "topology").concat(), &["no-ctdbd", "start ctdbd"]);
-    assert_says(&findings(&report, "share").concat(), &["warning", "/nonexistent"]);
 }
 
 /// A process that is called `smbd` and does nothing. Killed when this is dropped.

@@ -187,9 +187,7 @@ impl Site {
             return Err(ended.stderr);
         }
         let status: serde_json::Value = serde_json::from_str(&ended.stdout).expect("what is printed is JSON");
-        let has_warnings = status["warnings"].as_array().is_some_and(|warnings| !warnings.is_empty());
-        let is_fine = status["failure_tolerance"] != 0 && !has_warnings;
-        assert_eq!(ended.exit_code, Some(if is_fine { 0 } else { 3 }), "{status:#}");
+        assert_eq!(ended.exit_code.map(i64::from), status["severity"].as_i64(), "{status:#}");
         Ok(status)
     }
 }

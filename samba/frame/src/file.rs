@@ -146,10 +146,13 @@ pub struct Rehearsal {
 pub struct Rehearsed {
     /// What has failed and what to check, for operators. Empty after a success.
     pub failure: Vec<u8>,
-    /// What must be equal about the share's root on all nodes, as lines for operators. Empty if it is unknown.
+    /// What must be equal about the share's root on all nodes, as lines for operators. Empty if it is
+    /// unknown.
     pub root: Vec<u8>,
     /// Whether the root is missing or has no entries, as if its storage were not mounted.
     pub is_empty: bool,
+    /// Whether the root is read-only or unreadable, which is a fault unless it is so on all nodes.
+    pub is_restricted: bool,
     /// The processor time that the rehearsal has taken, in ns.
     pub cpu_ns: u64,
 }

@@ -660,7 +660,7 @@ fields!(structures:
     HandleState { position, allocation_size, is_write_time_sticky, has_marked_file }
     Deletion { share, directory, path, file, state, owner, uid }
     Rehearsal { share, has_fixed_path, owner, client, directory, path, file, state, access }
-    Rehearsed { failure, root, is_empty, cpu_ns }
+    Rehearsed { failure, root, is_empty, is_restricted, cpu_ns }
 );
 
 /// Encodes a length or count. It fits into 32 bits if the whole frame does.

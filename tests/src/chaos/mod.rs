@@ -707,6 +707,16 @@ impl Chaos {
                 );
             }
         }
+        for node in 0..self.cluster.len() {
+            let log = self.cluster.sidecar_log(node);
+            log.lines().filter(|line| line.contains("support::survey")).for_each(|line| self.say(line));
+            // Only the faults of a cluster file system can make one node sick.
+            for line in
+                log.lines().filter(|it| it.contains("this node is sick") && self.options.cluster.fs.is_none())
+            {
+                self.shared.oracle.violation(ViolationKind::FalseAlarm, line.to_owned(), None);
+            }
+        }
         let account = self.shared.oracle.account();
         if !account.violations.is_empty() {
             self.keep_evidence(&account.violations)?;

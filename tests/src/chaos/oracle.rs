@@ -81,6 +81,8 @@ pub enum ViolationKind {
     Unavailable,
     /// `holdfast status` said that one more node may fail, and the failover did not work.
     FalseGreen,
+    /// A node has given up its clients without a fault of its own.
+    FalseAlarm,
 }
 
 impl fmt::Display for ViolationKind {
@@ -95,6 +97,7 @@ impl fmt::Display for ViolationKind {
             Self::OutlivedItsTime => "outlived its time",
             Self::Unavailable => "unavailable",
             Self::FalseGreen => "false green",
+            Self::FalseAlarm => "false alarm",
         })
     }
 }

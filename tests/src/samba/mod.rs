@@ -309,7 +309,7 @@ impl SambaSite {
                 config += &format!("\t{name} = {value}\n");
             }
         }
-        config + &options.more_lines
+        options.first_lines.clone() + &config + &options.more_lines
     }
 }
 
@@ -330,6 +330,8 @@ pub struct SmbdOptions {
     pub more_shares: Vec<String>,
     /// Names of further shares, each with its own directory.
     pub shares_apart: Vec<String>,
+    /// Lines before all others.
+    pub first_lines: String,
     /// Further lines at the end of the configuration. They may add options to a section that exists.
     pub more_lines: String,
     /// Samba's log level.

@@ -155,7 +155,8 @@ async fn a_sidecar_that_restarts_with_other_clustering_ends_its_smbd() {
     cluster.kill_sidecar(1).unwrap();
     cluster.start_sidecar(1).unwrap();
 
-    until_warning(&mut cluster, "started with other clustering options").await;
+    until_warning(&mut cluster, "the clustering of Samba differs").await;
+    cluster.wait_for_log(1, "started with other clustering options").await.unwrap();
     wait::until!(cluster.smbd_mut(1).has_ended(), "the exit of smbd");
 }
 
@@ -191,7 +192,7 @@ async fn an_smbd_with_share_modes_of_its_own_is_refused_and_a_stopped_one_is_no_
         cluster.kill_smbd(node).unwrap();
     }
     let are_named =
-        |it: &StatusResponse| it.warnings.concat().matches("cannot take clients over").count() == 2;
+        |it: &StatusResponse| it.findings.iter().any(|it| it.id == "smbd-stopped" && it.node_ids.len() == 2);
     assert!(!cluster.wait_until("two warnings", 0, are_named).await.unwrap().is_protected);
 
     restart_with_local(&mut cluster, 1, &["locking.tdb"]).await;
@@ -200,7 +201,8 @@ async fn an_smbd_with_share_modes_of_its_own_is_refused_and_a_stopped_one_is_no_
 
     cluster.kill_sidecar(2).unwrap();
     restart_with_local(&mut cluster, 2, &samba::config::DATABASES_OF_OPENS).await;
-    until_warning(&mut cluster, "one shares its opens with the cluster and one does not").await;
+    cluster.wait_for_log(2, "one shares its opens with the cluster and one does not").await.unwrap();
+    until_warning(&mut cluster, "the clustering of Samba differs").await;
 
     for node in [1, 2] {
         assert!(cluster.connect(&Client::new(cluster.credentials()), node).await.is_err(), "node {node}");

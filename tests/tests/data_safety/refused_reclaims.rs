@@ -228,8 +228,12 @@ async fn a_reclaim_that_another_share_refuses_leaves_the_handle() {
     let open = client.open("file").await;
     scene.fail([&client]).await;
     let client = scene.again(&client).await;
-    let view =
-        client.tree.session().tree_connect(&scene.cluster.smbd(scene.node).share_called("view")).await.unwrap();
+    let view = client
+        .tree
+        .session()
+        .tree_connect(&scene.cluster.smbd(scene.node).share_called("view"))
+        .await
+        .unwrap();
     view.create(open.reconnect_request()).await.unwrap_err();
     client.reclaim(&open).await.unwrap();
 }

@@ -91,7 +91,8 @@ fn install_hook(cluster: &Cluster, node: usize, fails_for: &str) {
 fn install_script(cluster: &Cluster, node: usize, script: &str) -> PathBuf {
     let hook = cluster.hooks_dir(node).join("record");
     fs::create_dir_all(cluster.hooks_dir(node)).unwrap();
-    fs::write(&hook, format!("#!/bin/sh -e\necho \"$*\" >>$0.log\n{script}\n")).unwrap();
+    fs::write(&hook, format!("#!/bin/sh -e\ntest $1 != monitor || exit 0\necho \"$*\" >>$0.log\n{script}\n"))
+        .unwrap();
     fs::set_permissions(&hook, fs::Permissions::from_mode(0o755)).unwrap();
     hook
 }

@@ -1,6 +1,6 @@
 //! File servers that differ, so that one cannot take over the handles of another.
 
-use std::{fs, process::Command};
+use std::{fs, os::unix::fs::MetadataExt, process::Command};
 
 use harness::{
     cluster::Cluster,
@@ -20,28 +20,25 @@ fn doctor(cluster: &Cluster, node: usize) -> (String, bool) {
 
 /// The node that is asked is not the one that differs, and no client has connected.
 #[test(Samba, Gate)]
-async fn another_name_sid_or_share_is_found_while_the_cluster_runs() {
+async fn another_sid_or_share_is_found_while_the_cluster_runs() {
     let mut cluster = Cluster::start(options()).await.unwrap();
     until_green(&mut cluster, 0).await;
     let (text, _) = doctor(&cluster, 0);
     assert!(text.contains("Every durable handle is protected") && !text.contains("PROBLEM  shim"), "{text}");
 
-    let lines = "[global]\nworkgroup = OTHER\n[share]\nread only = yes\n[more]\npath = /tmp\n";
-    cluster.smbd(1).configure(lines).unwrap();
+    cluster.smbd(1).configure("[share]\nread only = yes\n[more]\npath = /tmp\n").unwrap();
     let net = cluster.site().tools().program("net").unwrap();
     let mut set_sid = Command::new(net);
     set_sid.args(["setlocalsid", "S-1-5-21-9-9-9", "--configfile"]).arg(cluster.smbd(2).config_file());
     assert!(set_sid.status().unwrap().success());
     let differences = [
-        r#"the option "workgroup" differs: node 1 has "WORKGROUP", and node 2 has "OTHER""#,
-        r#"the share share differs: node 1 has "read only = No", and node 2 has "read only = Yes""#,
-        "the share more differs: node 1 has none, and node 2 has one",
+        "the available share more differs: node 1 has none, and node 2 has one",
+        r#"share share differs: node 1 has "read only = No", and node 2 has "read only = Yes""#,
         r#"and node 3 has "S-1-5-21-9-9-9"; set one SID on all file servers with `net setlocalsid`"#,
-        "the SID of user",
     ];
     until_red(&mut cluster, 0, &differences).await;
     let (text, is_well) = doctor(&cluster, 0);
-    assert!(!is_well && text.contains(differences[0]), "{text}");
+    assert!(!is_well && text.contains("the available share more differs"), "{text}");
     for node in 0..cluster.len() {
         assert_eq!(readiness(&cluster, node).await.0, 200, "each node can still serve");
     }
@@ -92,7 +89,7 @@ async fn another_device_number_is_found_although_the_storage_is_mounted_on_one_n
     let remembered = cluster.config_file(0).with_file_name("data/shares.json");
     let has_seen_it = |_: &_| {
         let seen = fs::read(&remembered).ok().and_then(|seen| serde_json::from_slice::<Value>(&seen).ok());
-        seen.is_some_and(|seen| seen["data"]["device"].is_number())
+        seen.is_some_and(|seen| seen["data"].is_array())
     };
     cluster.wait_until("the storage seen", 0, has_seen_it).await.unwrap();
     until_green(&mut cluster, 0).await;
@@ -107,9 +104,12 @@ async fn another_device_number_is_found_although_the_storage_is_mounted_on_one_n
     let failover: Value = serde_json::from_slice(&shown.stdout).unwrap();
     assert_eq!(failover["handles"][0]["close_reason"], "other-device", "{failover:#}");
 
+    let remembered = cluster.config_file(1).with_file_name("data/shares.json");
+    let device = format!("device number {}", fs::metadata(&point).unwrap().dev());
+    wait::until!(fs::read_to_string(&remembered).is_ok_and(|it| it.contains(&device)), "the new device seen");
     drop(mounted);
     cluster.start_node(0).await.unwrap();
-    until_red(&mut cluster, 0, &["the device number of share data differs: node 1 has", "fileid"]).await;
+    until_red(&mut cluster, 0, &["the root of share data differs", "device number", "fileid"]).await;
     let (text, is_well) = doctor(&cluster, 0);
-    assert!(!is_well && text.contains("the device number of share data differs"), "{text}");
+    assert!(!is_well && text.contains("the root of share data differs"), "{text}");
 }

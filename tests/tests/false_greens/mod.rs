@@ -1,8 +1,10 @@
 //! Situations in which a failover would not work, and what the cluster says about them beforehand.
 
 mod clocks;
+mod damages;
 mod differences;
 mod hooks;
+mod sick_nodes;
 mod standby;
 
 use harness::{
@@ -27,12 +29,12 @@ async fn until_green(cluster: &mut Cluster, node: usize) -> StatusResponse {
 async fn until_red(cluster: &mut Cluster, node: usize, texts: &[&str]) {
     let has_all = |status: &StatusResponse| texts.iter().all(|text| status.warnings.concat().contains(text));
     cluster.wait_until(&format!("the warnings {texts:#?}"), node, has_all).await.unwrap();
-    const RED: &str = "NOT EVERY DURABLE HANDLE IS PROTECTED: no more node may fail.";
+    const RED: &str = "Serving, but A FAILOVER WOULD FAIL.";
     let status = cluster.holdfast(node, &["status", "--output", "json"]).output().unwrap();
     let json: Value = serde_json::from_slice(&status.stdout).unwrap();
-    assert_eq!(status.status.code(), Some(3), "{json:#}");
+    assert_eq!(status.status.code(), Some(2), "{json:#}");
     assert!(
-        json["protected"] == false && json["failure_tolerance"] == 0 && json["summary"] == RED,
+        json["protected"] == false && json["failure_tolerance"] == 0 && json["condition"] == "would-fail",
         "{json:#}"
     );
     assert!(readiness(cluster, node).await.1.contains(RED));

@@ -8,7 +8,7 @@ use harness::{
     workload::reclaim,
 };
 
-use super::{options, readiness, until_green, until_red};
+use super::{options, readiness, until_red};
 
 #[test(Samba, Long)]
 async fn a_standby_without_its_smb_conf_votes_and_takes_over_when_the_file_appears() {
@@ -41,7 +41,22 @@ async fn restart_the_sidecar_and_end_smbd(cluster: &mut Cluster) {
     until_red(cluster, 0, &["node 2: smbd is running, but"]).await;
 
     cluster.kill_smbd(1).unwrap();
-    let status = until_green(cluster, 0).await;
+    let status = cluster.wait_until("a standby", 0, |status| status.failure_tolerance == 1).await.unwrap();
     assert!(status.notes.concat().contains("smb.conf does not exist now"), "{:?}", status.notes);
     assert_eq!(readiness(cluster, 1).await.0, 200);
+}
+
+#[test(Samba, Long)]
+async fn a_node_serves_but_is_unverified_while_testparm_reads_the_registry() {
+    let mut cluster = Cluster::start(options()).await.unwrap();
+    cluster.kill(0).unwrap();
+    let (config, testparm) = (cluster.config_file(0), crate::samba().testparm().display().to_string());
+    let slow = config.with_file_name("testparm");
+    let script = format!("case $* in *registry*) ;; *) sleep 200;; esac; exec {testparm} \"$@\"");
+    crate::moved_addresses::write_program(&slow, &script);
+    fs::write(config, fs::read_to_string(config).unwrap().replace(&testparm, slow.to_str().unwrap()))
+        .unwrap();
+    cluster.start_node(0).await.unwrap();
+    cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
+    assert!(cluster.status(0).await.unwrap().nodes[0].steps.iter().any(|it| it.result == "unverified"));
 }

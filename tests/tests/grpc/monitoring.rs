@@ -57,7 +57,7 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
     cluster.kill(dead).unwrap();
     let of_dead = format!(r#"holdfast_smb_service_up{{node="{}"}}"#, node_id(dead));
     wait_for_metric(&cluster, leader, &of_dead, 0.0).await;
-    let without_spare = ready("NOT EVERY DURABLE HANDLE IS PROTECTED: no more node may fail.");
+    let without_spare = ready("Serving, but without a spare: no more node may fail.");
     assert_eq!(get(&cluster, leader, "/readyz").await, without_spare);
     for open in &opens[..2] {
         assert_eq!(client.reclaim(&servers[leader], open).await.unwrap(), *open);
@@ -104,8 +104,7 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
 
     cluster.kill(survivor).unwrap();
     wait_for_metric(&cluster, leader, "holdfast_has_quorum", 0.0).await;
-    let unready =
-        "no leader with a quorum is reachable\nNO DURABLE HANDLE IS PROTECTED: the cluster has no quorum.\n";
+    let unready = "no leader with a quorum is reachable\nNOT SERVING: the cluster has no quorum.\n";
     assert_eq!(get(&cluster, leader, "/readyz").await, (503, unready.to_owned()));
     assert_eq!(get(&cluster, leader, "/livez").await.0, 200);
     wait::until!(grpc_health(&cluster, leader).await != ServingStatus::Serving, "the end of gRPC health");

@@ -1,6 +1,6 @@
 //! Members of a domain whose winbindd cannot log users on. Scripts stand in for the domain.
 
-use std::{fs, os::unix::fs::symlink, path::PathBuf, sync::Arc, time::Duration};
+use std::{fs, os::unix::fs::symlink, path::PathBuf, sync::Arc};
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
@@ -53,22 +53,23 @@ async fn lose_winbindd(samba: SambaTools, machines: &[Arc<Machine>]) {
     let working = fs::read(&wbinfo).unwrap();
     write_program(&wbinfo, "echo administrator:x:1900500:1900513");
     let is_named = |status: &StatusResponse| status.warnings.concat().contains("getent passwd 1900500");
-    assert!(!cluster.wait_until("a warning of NSS", serving, is_named).await.unwrap().is_protected);
+    assert!(
+        cluster.wait_until("a warning of NSS", serving, is_named).await.unwrap().nodes[others[0]].is_sick
+    );
     fs::write(&wbinfo, working).unwrap();
 
     others.iter().for_each(|node| fs::write(&is_down[*node], "").unwrap());
-    let is_named =
-        |status: &StatusResponse| status.warnings.concat().matches("winbindd does not answer").count() == 2;
-    assert!(!cluster.wait_until("two warnings", serving, is_named).await.unwrap().is_protected);
+    let is_named = |status: &StatusResponse| {
+        others.iter().all(|node| status.nodes[*node].is_sick && status.nodes[*node].drain.is_some())
+    };
+    assert!(!cluster.wait_until("two sick nodes", serving, is_named).await.unwrap().is_protected);
     for (node, expected) in [(serving, 200), (others[0], 503)] {
         let http = cluster.http_address(node);
         assert_eq!(net::http(http, "GET", "/readyz", &http.to_string()).await.unwrap().0, expected);
     }
 
-    cluster.kill_smbd(serving).unwrap();
-    cluster.wait_until("the service down", others[0], |status| !status.nodes[serving].up).await.unwrap();
-    wait::let_pass("the turn of the last node in the ranking", Duration::from_millis(1500)).await;
-    assert!(others.iter().all(|node| !machines[*node].has_address(address)));
     fs::remove_file(&is_down[others[1]]).unwrap();
+    cluster.wait_until("its return", serving, |status| status.nodes[others[1]].can_take_over).await.unwrap();
+    cluster.kill_smbd(serving).unwrap();
     assert_eq!(node_with_address(&mut cluster, others[0], address, |node| node != serving).await, others[1]);
 }

@@ -2,7 +2,7 @@
 
 mod domain_members;
 mod idle_clients;
-mod public_addresses;
+pub(crate) mod public_addresses;
 mod stranded_clients;
 
 use std::{
@@ -25,10 +25,10 @@ use tokio::{runtime, time::timeout};
 use crate::PROGRAM;
 
 /// The filter of the sidecars' logs that [`until_known`] needs.
-const LOG_CLIENTS: &str = "info,node::steering::idle_clients=trace";
+pub(crate) const LOG_CLIENTS: &str = "info,node::steering::idle_clients=trace";
 
 /// Waits until the node of a client has told all others of its connection.
-async fn until_known(cluster: &Cluster, session: &Session) {
+pub(crate) async fn until_known(cluster: &Cluster, session: &Session) {
     let client = format!("client: {} ", session.client_address());
     let knowing = || (0..cluster.len()).filter(|node| cluster.sidecar_log(*node).contains(&client)).count();
     wait::until!(knowing() >= cluster.len() - 1, "{client}in the logs");
@@ -42,7 +42,11 @@ pub(crate) fn on_machines(count: u8, test: impl AsyncFnOnce(&[Arc<Machine>])) {
 }
 
 /// Connects to the address of the service, which is none of a machine.
-async fn connect(client: &Client, address: IpAddr, share: &str) -> Result<(Session, Tree), SmbError> {
+pub(crate) async fn connect(
+    client: &Client,
+    address: IpAddr,
+    share: &str,
+) -> Result<(Session, Tree), SmbError> {
     let session = client.connect(SocketAddr::new(address, SMB_PORT)).await?;
     let share = session.tree_connect(&share_at(address, share)).await?;
     Ok((session, share))
@@ -53,16 +57,21 @@ fn share_at(address: IpAddr, share: &str) -> String {
 }
 
 /// A client that always uses the same address, and has a handle there.
-struct FaithfulClient {
-    client: Client,
+pub(crate) struct FaithfulClient {
+    pub(crate) client: Client,
     address: IpAddr,
     share: &'static str,
-    session: Session,
-    open: Opened,
+    pub(crate) session: Session,
+    pub(crate) open: Opened,
 }
 
 impl FaithfulClient {
-    async fn new(client: Client, address: IpAddr, share: &'static str, request: CreateRequest) -> Self {
+    pub(crate) async fn new(
+        client: Client,
+        address: IpAddr,
+        share: &'static str,
+        request: CreateRequest,
+    ) -> Self {
         let (session, tree) = connect(&client, address, share).await.unwrap();
         let open = tree.create(request).await.unwrap();
         assert!(open.is_durable(), "{open:?}");
@@ -71,7 +80,7 @@ impl FaithfulClient {
 
     /// Waits until the client, which sends nothing, notices that its server is gone. Then it reclaims its
     /// handle.
-    async fn follow(&mut self, cluster: &Cluster) {
+    pub(crate) async fn follow(&mut self, cluster: &Cluster) {
         let noticed = timeout(wait::LIMIT, self.session.ended()).await;
         assert!(noticed.is_ok(), "the client has noticed nothing:\n{}", cluster.sidecar_log(1));
         let session =
@@ -96,7 +105,7 @@ pub(crate) fn write_program(path: &Path, command: &str) {
 }
 
 /// `smbd` also listens at addresses that its machine gets later.
-fn at_all_addresses() -> SmbdOptions {
+pub(crate) fn at_all_addresses() -> SmbdOptions {
     let everywhere = ("bind interfaces only".to_owned(), "no".to_owned());
     SmbdOptions { global_options: vec![everywhere], ..SmbdOptions::default() }
 }

@@ -180,7 +180,7 @@ impl Domain {
     #[track_caller]
     fn assert_unprotected(&self, because: &[&str]) {
         let status = self.machines[0].until_status_warns(because);
-        assert!(status.contains("NOT EVERY DURABLE HANDLE IS PROTECTED"), "{status}");
+        assert!(status.contains("A FAILOVER WOULD FAIL"), "{status}");
     }
 
     fn a_join_under_another_name_is_named(&self) {

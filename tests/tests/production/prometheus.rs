@@ -20,12 +20,11 @@ const CASES: &str = r#"
 NoQuorum           | has_quorum;; 0x30; 1x30
 NotMeasured        | build_info;; 1x5; 1x30
 NodeUnreachable    | peer_up; node="2"; 0x30; 1x30
-Unprotected        | failure_tolerance;; 0x30; 1x30
-Unprotected        | failure_tolerance;; 0x30; 0x30 | observing;; 0x30; 1x30
+Unprotected        | condition; condition="would-fail"; 1x30; 0x30 | condition; condition="no-spare"; 0x30; 1x30
 NodeNotReady       | ready;; 0x30; 1x29 0
 NoNodeServes       | serving; instance="active"; 0x30; 1x30 | serving; instance="standby"; 0x30; 0x30
 NoNodeServes       | serving;; 0x30; 0x30 | observing;; 0x30; 1x30
-NeedsAttention     | warnings;; 1x30; 0x25 1x4
+NeedsAttention     | finding; id="share"; 1x30; 0x25 1x4
 Failover           | failovers_total; cause="silent"; 0x28 1 1; 1x30 | failovers_total; cause="drained"; 0x30; 0+1x30
 HandlesLost        | failover_opens_total; result="expired"; 0x28 1 1; 1x30
 Fenced             | fenced_total;; 0x28 1 1; 0x5 1x24

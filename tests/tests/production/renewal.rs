@@ -48,7 +48,7 @@ fn outlive_the_certificates() {
     files1.run("mv /etc/holdfast/pki/ca.key .");
     files1.until_status_warns(&["no reachable node has the key of the certificate authority"]);
     wait::blocking_until!(are_valid() == [false; 3], "all have expired");
-    files1.until_status_warns(&["NOT EVERY DURABLE HANDLE IS PROTECTED", "has expired"]);
+    files1.until_status_warns(&["A FAILOVER WOULD FAIL", "has expired"]);
 
     // The connections have outlived the certificates. The CA refuses one that it has revoked.
     files1.run("mv /etc/holdfast/pki . && mv ca.key pki && holdfast pki revoke --dir pki node-3");

@@ -44,7 +44,7 @@ async fn nodes_differ(cluster: &mut Cluster) {
         cluster.fs().set_clock(node, seconds);
         cluster.start_node(node).await.unwrap();
     }
-    until_warned(cluster, &["the clock of node 1 is"]).await;
+    cluster.wait_until("a warning", 1, |it| it.findings.iter().any(|it| it.id == "clock")).await.unwrap();
     let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
     let written = cluster.site().share_dir().join("file0").metadata().unwrap().ctime();
     (UNIX_EPOCH + Duration::from_secs(written.cast_unsigned()))

@@ -64,7 +64,7 @@ fn a_second_volume_fails(fail: &str, repair: &str) {
         until_green(cluster).await;
         let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
         cluster.fs().server.sh(fail);
-        until_warned(cluster, &["node 1: it cannot use the storage at /run/other"]).await;
+        until_warned(cluster, &["node 1, node 2, node 3: it cannot use the storage at /run/other"]).await;
         cluster.kill_smbd(0).unwrap();
         cluster.start_smbd(0).await.unwrap();
         fail_over(cluster, &mut files, 1, Step::StorageFenced).await;

@@ -36,7 +36,7 @@ fn with_ctdb() -> ClusterOptions {
 }
 
 /// Runs a test in a network of its own.
-fn in_network(test: impl Future<Output = ()>) {
+pub(crate) fn in_network(test: impl Future<Output = ()>) {
     machines::enter_network().unwrap();
     runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(test);
 }
@@ -54,7 +54,7 @@ fn on(fs: impl Into<FsOptions>, options: ClusterOptions, test: impl AsyncFnOnce(
 }
 
 /// Prints the logs of the sidecars if the test fails.
-struct Logged(Cluster);
+pub(crate) struct Logged(pub(crate) Cluster);
 
 impl Drop for Logged {
     fn drop(&mut self) {

@@ -65,6 +65,7 @@ impl Parts {
         let (facts_version, facts) =
             self.smbd.survey.facts(|now| known_facts.is_some_and(|known| known != now));
         let (disk_bytes, disk_free_bytes) = *self.disk_space.lock().unwrap_or_else(PoisonError::into_inner);
+        let shared = self.smbd.rehearsals.shared.borrow().clone();
         NodeReport {
             version: env!("HOLDFAST_VERSION").to_owned(),
             role: self.raft.status().role.to_owned(),
@@ -88,7 +89,10 @@ impl Parts {
             is_learner: self.raft.is_learner(),
             emptied_for: self.smb_service.get().map(|service| service.emptied_for()),
             proofs: self.proofs(),
-            storage_moves: self.smbd.rehearsals.storage_moves(),
+            storage_moves: shared.storage_moves,
+            failed_shares: shared.failed_shares,
+            smb_address: shared.smb_address.map(|it| it.to_string()).unwrap_or_default(),
+            reaches: shared.reaches.into_iter().collect(),
         }
     }
 

@@ -27,6 +27,9 @@ const ROOT: Kind = Kind {
 /// How many handles a sample has, each of another user, share or access.
 pub(super) const SAMPLE_LEN: usize = 4;
 
+/// More failed shares than these are not compared, because the nodes find them at different times.
+pub(super) const FAULTS_MAX: usize = 8;
+
 /// What is rehearsed: a share, or a handle in it.
 pub(super) type Key = (ShareName, Option<DurableFileId>);
 
@@ -39,11 +42,17 @@ pub(super) struct Job {
     /// Whether it has failed once. That may be a race with a client, so only the next failure counts.
     pub(super) is_suspect: bool,
     pub(super) hangs: bool,
+    /// Whether it may hang because of another node. Once a hang has counted, it is never excused.
+    pub(super) is_excused: bool,
 }
 
 impl Job {
-    pub(super) fn new(rehearsal: Rehearsal) -> Self {
-        Self { rehearsal, tried_at: Instant::now(), result: None, is_suspect: false, hangs: false }
+    pub(super) fn renewed(known: Option<Self>, rehearsal: Rehearsal) -> Self {
+        let (tried_at, (result, is_suspect, hangs, is_excused)) = (Instant::now(), Default::default());
+        match known {
+            Some(known) => Self { rehearsal, ..known },
+            None => Self { rehearsal, tried_at, result, is_suspect, hangs, is_excused },
+        }
     }
 
     pub(super) fn failure(&self) -> Option<String> {
@@ -60,6 +69,7 @@ impl Job {
         let has_failed = self.is_suspect || (self.failure().is_some() && !self.hangs);
         self.is_suspect = !result.failure.is_empty() && !hangs && !has_failed;
         if !self.is_suspect {
+            self.is_excused = hangs && (self.is_excused || self.failure().is_none());
             (self.tried_at, self.result, self.hangs) = (began_at, Some(result), hangs);
         }
     }
@@ -113,10 +123,12 @@ pub(super) struct Roots(BTreeMap<String, (u32, String)>);
 pub(super) struct Circumstances<'a> {
     pub(super) config: &'a SambaConfig,
     pub(super) storage_moves: bool,
+    /// The shares that the hooks of a drain may have unmounted.
+    pub(super) released: BTreeSet<ShareName>,
     /// The shares that have clients here.
     pub(super) entered: BTreeSet<ShareName>,
-    /// Whether a share that hangs may be waiting for another node.
-    pub(super) may_wait: bool,
+    /// How many protected shares clients may enter.
+    pub(super) offered: usize,
 }
 
 /// The results of the two steps: for the shares, and for the handles.
@@ -128,7 +140,8 @@ pub(super) fn judge(jobs: &BTreeMap<Key, Job>, roots: &mut Roots, here: &Circums
     let mut failed = BTreeMap::<_, Vec<_>>::new();
     for ((share, open), job) in jobs {
         let (Some(result), section) = (&job.result, sections.get(share)) else { continue };
-        let is_prepared = here.storage_moves || section.is_some_and(|it| it.has_preexec);
+        let is_prepared =
+            here.storage_moves || here.released.contains(share) || section.is_some_and(|it| it.has_preexec);
         let may_be_absent = result.is_empty && is_prepared && !here.entered.contains(share);
         if let Some(open) = open {
             match job.failure().filter(|_| !unusable.contains(share)) {
@@ -145,21 +158,24 @@ pub(super) fn judge(jobs: &BTreeMap<Key, Job>, roots: &mut Roots, here: &Circums
         let root = String::from_utf8_lossy(&result.root).into_owned();
         let known = roots.0.get(share.as_str()).filter(|it| it.0 == options).map(|it| it.1.clone());
         unusable.extend((result.is_empty || job.failure().is_some()).then_some(share));
-        if may_be_absent && (job.failure().is_some() || known.as_ref().is_some_and(|known| *known != root)) {
+        if may_be_absent
+            && (job.failure().is_some() || known.as_ref().map_or(!here.storage_moves, |known| *known != root))
+        {
             absent.insert(share.as_str());
             facts.values.extend(known.map(|known| (share.to_string(), known)));
         } else if let Some(why) = job.failure() {
-            shares.faults += u32::from(!(job.hangs && here.may_wait));
+            shares.faults += u32::from(!job.is_excused);
             failed.entry(why).or_default().push(share.as_str());
         } else if !root.is_empty() {
-            match result.is_empty {
+            match result.is_empty || result.is_restricted {
                 true => facts.empty.push(share.to_string()),
                 false => drop(roots.0.insert(share.to_string(), (options, root.clone()))),
             }
             facts.values.insert(share.to_string(), root);
         }
     }
-    let works = sections.len() > shares.faults as usize;
+    let works = here.offered > shares.faults as usize;
+    shares.faults = shares.faults.min(FAULTS_MAX as u32);
     if let Some((why, names)) = failed.first_key_value() {
         let names = listed(names[0], failed.values().map(Vec::len).sum());
         let text = format!("clients cannot enter share {names}: {why}");

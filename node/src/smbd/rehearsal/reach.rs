@@ -6,6 +6,7 @@ use anyhow::{Context, Result, ensure};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
+use crate::steering::idle_clients::own_addresses;
 use crate::steering::public_addresses::interface::{Interface, check_link};
 use crate::support::os;
 use crate::support::tcp_table::{TcpState, TcpTable, sockets_of};
@@ -28,6 +29,8 @@ pub(super) struct Reach {
     listeners: Vec<SocketAddr>,
     /// Whether to connect from the node's own address. `hosts allow` may admit only that, or only loopback.
     is_from_own_address: bool,
+    /// The address from which this machine would respond to the last client that it knew.
+    towards_clients: Option<IpAddr>,
 }
 
 impl Reach {
@@ -59,6 +62,8 @@ impl Reach {
             );
         } else if !to.ip().is_unspecified() && !to.ip().is_loopback() {
             fixed.push(to.ip());
+        } else if to.ip().is_unspecified() {
+            fixed.extend(self.towards_clients.filter(|it| own_addresses().is_ok_and(|own| own.contains(it))));
         }
         fixed.iter().try_for_each(|address| check_link(*address))?;
         let loopback = |ip: IpAddr| match ip {
@@ -66,7 +71,9 @@ impl Reach {
             IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
         };
         if to.ip().is_unspecified() {
-            to.set_ip(fixed.first().copied().unwrap_or(loopback(to.ip())));
+            let mut own = own_addresses()?.into_iter().filter(|_| self.is_from_own_address);
+            let any = own.find(|it| it.is_ipv4() && !it.is_loopback());
+            to.set_ip(fixed.first().copied().or(any).unwrap_or(loopback(to.ip())));
         }
         let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
         socket.bind((if self.is_from_own_address { to.ip() } else { loopback(to.ip()) }, 0).into())?;
@@ -75,7 +82,19 @@ impl Reach {
 
     /// Makes the next attempt take another way.
     pub(super) fn has_failed(&mut self) {
-        *self = Self { listeners: Vec::new(), is_from_own_address: !self.is_from_own_address };
+        self.listeners.clear();
+        self.is_from_own_address ^= true;
+    }
+
+    /// Looks up the route to a client, which shows the link that clients use. Sends nothing.
+    pub(super) fn route_to(&mut self, client: IpAddr) -> std::io::Result<()> {
+        let any =
+            if client.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
+        let socket = std::net::UdpSocket::bind((any, 0))?;
+        socket.connect((client, 445))?;
+        self.towards_clients =
+            Some(socket.local_addr()?.ip()).filter(|it| !it.is_loopback()).or(self.towards_clients);
+        Ok(())
     }
 }
 

@@ -315,7 +315,8 @@ impl Gate {
 
     /// Holds an admitted tree connect until the cluster has decided whether this node serves the share.
     ///
-    /// That also holds without durable handles: no configuration shows whether another share leads to its files.
+    /// That also holds without durable handles: no configuration shows whether another share leads to its
+    /// files.
     pub(crate) async fn enter(&self, share: &ShareName, root: &Root) -> Result<GateDecision, RequestError> {
         let path = Path::new(root.directory.as_str());
         // With Samba's modules, `/` is the root of the storage, and not that of this machine.

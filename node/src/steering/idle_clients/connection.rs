@@ -24,6 +24,7 @@ impl Connection {
     /// link-local addresses.
     pub(super) fn can_move(&self) -> bool {
         match self.server.ip() {
+            _ if self.client.ip().is_loopback() => false,
             IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local(),
             IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local(),
         }

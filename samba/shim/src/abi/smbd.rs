@@ -283,12 +283,10 @@ impl Conn {
         self.get(|conn| conn.force_user.then_some(conn.session_info))
     }
 
-    /// Gives a connection without a user the session of the system, because some modules need one.
-    pub(crate) fn ensure_session(self) {
-        if self.get(|conn| conn.session_info.is_null()) {
-            // SAFETY: the connection exists. That session is never freed.
-            unsafe { (*self.0.as_ptr()).session_info = get_session_info_system() };
-        }
+    /// Applies the option `read only`, as a tree connect does before it checks the user.
+    pub(crate) fn apply_read_only(self) {
+        // SAFETY: the connection exists.
+        unsafe { (*self.0.as_ptr()).read_only = lp_read_only(self.share_number()) };
     }
 
     /// Whether the share's `vfs objects` includes `module`.
@@ -624,9 +622,12 @@ real! {
     fn become_user_without_service_by_session(conn: Conn, session: Opaque) -> bool, else false;
     fn smbd_become_authenticated_pipe_user(session: Opaque) -> bool, else false;
     fn smbd_unbecome_authenticated_pipe_user() -> bool, else false;
+    fn share_access_check(token: Opaque, share: Opaque, desired: u32, granted: *mut u32) -> bool, else false;
     fn get_session_info_system() -> Opaque, else ptr::null_mut();
     fn loadparm_s3_global_substitution() -> Opaque, else ptr::null_mut();
     fn lp_path(parent: Opaque, substitution: Opaque, share: c_int) -> *const c_char, else c"".as_ptr();
+    fn lp_read_only(share: c_int) -> bool, else false;
+    fn smb_pam_accountcheck(user: *const c_char, host: *const c_char) -> Status, else 0;
     fn lp_snum_ok(share: c_int) -> bool, else true;
     fn lp_hostname_lookups() -> bool, else false;
     fn lp_hosts_allow(share: c_int) -> Opaque, else ptr::null_mut();

@@ -122,8 +122,8 @@ unsafe extern "C" fn fntimes(handle: Handle, fsp: Fsp, times: &FileTimes) -> c_i
     let is_of_samba = (!files::has_sticky_time(fsp) || files::is_disconnecting(fsp))
         && [times.atime, times.create_time].iter().all(|time| time.tv_nsec == TIME_OMITTED);
     let change = if is_of_samba { Change::WriteTime } else { Change::Metadata };
-    // Samba's module fills in omitted times, and Samba repeats a refused call as root with the same structure.
-    // That would look like a client's change, so the module gets a copy.
+    // Samba's module fills in omitted times, and Samba repeats a refused call as root with the same
+    // structure. That would look like a client's change, so the module gets a copy.
     let mut copy = FileTimes { ..*times };
     // SAFETY: passed through.
     change_handle(fsp, change, || unsafe { vfs::smb_vfs_call_fntimes(handle.next(), fsp, &raw mut copy) })

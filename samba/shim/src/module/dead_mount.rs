@@ -73,7 +73,7 @@ pub(super) unsafe extern "C" fn chdir(handle: Handle, directory: smbd::Name) -> 
     // SAFETY: passed through.
     let result = unsafe { vfs::smb_vfs_call_chdir(handle.next(), directory) };
     if result != 0 {
-        super::rehearsal::note_errno();
+        super::impersonation::note_errno();
         hold_back_in(directory.path(), errno());
     }
     result

@@ -128,7 +128,7 @@ fn run_deleter() {
 
 /// Connects to the share of a deletion, and deletes as the user who requested it.
 fn delete_as_user(frame: &Frame, deletion: &Deletion) -> Result<Deleted, Status> {
-    let session = session_of(frame, &deletion.owner, deletion.uid)?;
+    let (session, _) = session_of(frame, &deletion.owner, deletion.uid)?;
     let share = share_named(frame, &deletion.share).ok_or(status::BAD_NETWORK_NAME)?;
     match connect(frame, share, &c_string(&deletion.directory)?, session) {
         Ok(conn) => as_user(conn, session, || delete(conn, deletion))?,

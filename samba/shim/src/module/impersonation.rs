@@ -1,12 +1,15 @@
 //! Connects to a share without a client, and acts there as a user without a logon.
 
+use std::cell::Cell;
 use std::ffi::{CStr, CString, c_int};
 use std::ptr;
 
 use crate::abi::smbd::{self, Conn, Sid};
 use crate::abi::status::{self, Status, checked};
 use crate::abi::tevent::Frame;
-use crate::abi::{Opaque, version};
+use crate::abi::{Opaque, errno, version};
+
+const FILE_READ_DATA: u32 = 0x1;
 
 pub(super) fn c_string(bytes: &[u8]) -> Result<CString, Status> {
     CString::new(bytes).map_err(|_| status::INVALID_PARAMETER)
@@ -20,7 +23,7 @@ pub(super) fn share_named(frame: &Frame, name: &[u8]) -> Option<c_int> {
     (share >= 0).then_some(share)
 }
 
-/// Enters a directory through the modules of a share, until `frame` is dropped. `session` may be null.
+/// Enters a directory through the modules of a share, until `frame` is dropped.
 pub(super) fn connect(frame: &Frame, share: c_int, root: &CStr, session: Opaque) -> Result<Conn, Status> {
     // SAFETY: the path is a C string, and there is room for each result.
     unsafe {
@@ -34,6 +37,50 @@ pub(super) fn connect(frame: &Frame, share: c_int, root: &CStr, session: Opaque)
         checked(smbd::create_conn_struct_tos_cwd(messaging, share, path, session, &mut conn))?;
         Ok(conn.read())
     }
+}
+
+thread_local! {
+    /// Set while a rehearsal connects: why it could not enter the root, or 0. Samba's status does not tell.
+    static ERRNO: Cell<Option<c_int>> = const { Cell::new(None) };
+}
+
+/// Checks the ACL of a share, except while a rehearsal connects: the ACL need not admit the system, and a
+/// user is checked afterwards.
+///
+/// # Safety
+///
+/// As for Samba's function.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn share_access_check(
+    token: Opaque,
+    share: Opaque,
+    desired: u32,
+    granted: *mut u32,
+) -> bool {
+    // SAFETY: passed through. `granted` is null or writable.
+    unsafe {
+        if ERRNO.get().is_none() {
+            return smbd::share_access_check(token, share, desired, granted);
+        }
+        granted.as_mut().map(|granted| *granted = FILE_READ_DATA).is_some()
+    }
+}
+
+/// Notes that an operation on the root of a share has failed.
+pub(super) fn note_errno() {
+    ERRNO.set(ERRNO.get().map(|_| errno()));
+}
+
+/// Like [`connect`], whatever the share's ACL says. The error is an `errno`, or 0 if a module has failed.
+pub(super) fn connect_unchecked(
+    frame: &Frame,
+    share: c_int,
+    root: &CStr,
+    session: Opaque,
+) -> Result<Conn, c_int> {
+    ERRNO.set(Some(0));
+    let (entered, error) = (connect(frame, share, root, session), ERRNO.take().unwrap_or(0));
+    entered.map_err(|_| error)
 }
 
 /// Runs `action` as the user with whose session the connection was made.
@@ -60,8 +107,8 @@ pub(super) fn as_user<R>(conn: Conn, session: Opaque, action: impl FnOnce() -> R
 }
 
 /// A `struct auth_session_info` for a SID, before `admin users` and `force group` apply. If this node cannot
-/// map the SID, it takes `known_uid`, unless that is 0.
-pub(super) fn session_of(frame: &Frame, owner: &[u8], known_uid: u32) -> Result<Opaque, Status> {
+/// map the SID, it takes `known_uid`, unless that is 0. Also returns the user's name.
+pub(super) fn session_of(frame: &Frame, owner: &[u8], known_uid: u32) -> Result<(Opaque, CString), Status> {
     let (owner, mut sid, mut uid) = (c_string(owner)?, Sid::default(), known_uid);
     let (parent, mut session) = (frame.as_parent(), ptr::null_mut());
     // SAFETY: the strings are C strings, and there is room for each result. This process has no other thread
@@ -73,6 +120,6 @@ pub(super) fn session_of(frame: &Frame, owner: &[u8], known_uid: u32) -> Result<
         let name =
             CStr::from_ptr(libc::getpwuid(uid).as_ref().ok_or(status::NO_SUCH_USER)?.pw_name).to_owned();
         checked(smbd::make_session_info_from_username(parent, name.as_ptr(), false, &mut session))?;
+        Ok((session, name))
     }
-    Ok(session)
 }

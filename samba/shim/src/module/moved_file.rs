@@ -31,8 +31,11 @@ pub(super) fn new_name_of(conn: Conn, inode: u64, known_as: &CStr) -> Option<CSt
 /// At most `count` entries of a folder, or the `errno` of its opening.
 pub(super) fn entries(conn: Conn, folder: &Path, count: usize) -> Result<Vec<Entry>, libc::c_int> {
     let folder = CString::new(folder.as_os_str().as_bytes()).map_err(|_| libc::EINVAL)?;
-    let fsp =
-        sync::open_as_user(conn, if folder.is_empty() { sync::CURRENT } else { &folder }, sync::CURRENT)?;
+    let open = |flags| {
+        sync::open_with(conn, if folder.is_empty() { sync::CURRENT } else { &folder }, sync::CURRENT, flags)
+    };
+    // Only root and the owner may leave the access time as it is.
+    let fsp = open(libc::O_NOATIME).or_else(|_| open(libc::O_RDONLY))?;
     let (next, mut entries) = (conn.top().next(), Vec::new());
     // SAFETY: Samba lists a directory with the same calls. An entry may be shorter than its type, and is
     // valid until the next call. `closedir` closes the descriptor.

@@ -1,18 +1,17 @@
 //! Tries what a client would do after a failover: enters a share, and reclaims a handle up to the grant.
 //!
-//! The sidecar connects like a client, and the process that `smbd` forks for it does this after the NEGOTIATE.
-//! So it has the configuration, the mounts and the limits of a client's process. It touches no record of an
-//! open and no data, so it breaks no lease.
+//! The sidecar connects like a client, and the process that `smbd` forks for it does this after the
+//! NEGOTIATE. So it has the configuration, the mounts and the limits of a client's process. It touches no
+//! record of an open and no data, so it breaks no lease.
 
-use std::cell::Cell;
 use std::ffi::{CStr, c_char, c_int};
+use std::io;
 use std::time::Duration;
-use std::{io, ptr};
 
 use frame::{Refusal, Rehearsal, Rehearsed, Reply, Request};
 
-use super::impersonation::{as_user, c_string, connect, session_of, share_named};
-use super::{moved_file, reclaim, sync};
+use super::impersonation::{as_user, c_string, connect_unchecked, session_of, share_named};
+use super::{moved_file, reclaim, sync, tree_connect};
 use crate::abi::smbd::{self, Conn, FileId};
 use crate::abi::status::checked;
 use crate::abi::tevent::{Events, Frame};
@@ -29,20 +28,6 @@ const WRITES: u32 = 0x2 | 0x4;
 
 const NOT_ADMITTED: &str =
     "the share does not admit its user: check \"valid users\", \"invalid users\" and `sharesec --view-all`";
-
-thread_local! {
-    /// In a rehearsal: why the root of the share could not be entered, or 0. Samba's status does not tell.
-    static ERRNO: Cell<Option<c_int>> = const { Cell::new(None) };
-}
-
-pub(super) fn is_in_progress() -> bool {
-    ERRNO.get().is_some()
-}
-
-/// Notes that an operation on the root of a share has failed.
-pub(super) fn note_errno() {
-    ERRNO.set(ERRNO.get().map(|_| errno()));
-}
 
 /// A client's process enters its event loop when it has read `smb.conf` and admitted the client's address.
 ///
@@ -73,7 +58,6 @@ fn run() {
         };
         // The frame is dropped after the report, because libgfapi takes seconds to disconnect.
         let (frame, began_ns, mut result) = (Frame::new(), cpu_ns(), Rehearsed::default());
-        ERRNO.set(Some(0));
         result.failure = rehearse(&frame, &job, &mut result).err().unwrap_or_default().into();
         // A working directory in the share would block an unmount while the sidecar does not reply.
         let _ = std::env::set_current_dir("/");
@@ -98,27 +82,47 @@ fn rehearse(frame: &Frame, job: &Rehearsal, result: &mut Rehearsed) -> Result<()
         CStr::from_ptr(smbd::lp_path(frame.as_parent(), smbd::loadparm_s3_global_substitution(), share))
     };
     let root = if job.has_fixed_path { configured() } else { &directory };
-    let session = if job.owner.is_empty() { Ok(ptr::null_mut()) } else { session_of(frame, &job.owner, 0) };
-    let session =
-        session.map_err(|_| "its user has no account here: see `pdbedit -Lv` and `getent passwd`")?;
-    let entered = connect(frame, share, root, session).map_err(|status| (status, ERRNO.get().unwrap_or(0)));
-    let error = match entered {
-        Ok(conn) if !session.is_null() => return reclaim_as(conn, session, job, &directory),
-        Ok(conn) => match describe_root(conn, result) {
-            Ok(()) => return Ok(()),
-            Err(error) => error,
-        },
-        Err((crate::abi::status::ACCESS_DENIED, 0)) => return Err(NOT_ADMITTED.into()),
-        Err((_, 0)) => return Err("its \"vfs objects\" do not load or connect: see the log of smbd".into()),
-        Err((_, error)) => error,
-    };
-    // The storage answers, but gives root no privileges, as NFS does with root_squash.
-    if error == libc::EACCES {
-        return Ok(());
+    // SAFETY: takes nothing.
+    let system = unsafe { smbd::get_session_info_system() };
+    let session = if job.owner.is_empty() { system } else { log_on(frame, job)? };
+    let enter = || connect_unchecked(frame, share, root, session);
+    let mut entered = enter();
+    // Root has no privileges on some storage, such as NFS with root_squash.
+    // SAFETY: the session exists.
+    unsafe {
+        if entered == Err(libc::EACCES)
+            && session != system
+            && smbd::smbd_become_authenticated_pipe_user(session)
+        {
+            entered = enter();
+            smbd::smbd_unbecome_authenticated_pipe_user();
+        }
     }
+    if let Some(conn) = entered.ok().filter(|_| session != system) {
+        return reclaim_as(conn, session, job, &directory);
+    }
+    let error = match entered.and_then(|conn| describe_root(conn, result)) {
+        Ok(()) => return Ok(()),
+        Err(0) => return Err("its \"vfs objects\" do not load or connect: see the log of smbd".into()),
+        Err(libc::EACCES) if session == system => {
+            (result.root, result.is_restricted) = ("no permission to read it".into(), true);
+            return Ok(());
+        }
+        Err(error) => error,
+    };
     result.is_empty = error == libc::ENOENT;
     let (root, error) = (root.to_string_lossy(), io::Error::from_raw_os_error(error));
     Err(format!("{root}: {error}: check its path and its storage, with `findmnt --target {root}`"))
+}
+
+/// Does what a logon does besides the check of the password.
+fn log_on(frame: &Frame, job: &Rehearsal) -> Result<Opaque, &'static str> {
+    let (session, user) = session_of(frame, &job.owner, 0)
+        .map_err(|_| "its user has no account here: see `pdbedit -Lv` and `getent passwd`")?;
+    let client = c_string(&job.client).unwrap_or_default();
+    // SAFETY: both are C strings.
+    let status = unsafe { smbd::smb_pam_accountcheck(user.as_ptr(), client.as_ptr()) };
+    checked(status).map(|()| session).map_err(|_| "PAM refuses its user: see /etc/pam.d/samba and `chage -l`")
 }
 
 fn describe_root(conn: Conn, result: &mut Rehearsed) -> Result<(), c_int> {
@@ -134,6 +138,7 @@ fn describe_root(conn: Conn, result: &mut Rehearsed) -> Result<(), c_int> {
     let (FileId { device, inode, .. }, path) = (fsp.file_id(), conn.directory().to_string_lossy());
     let mode = if is_read_only { "read-only" } else { "writable" };
     result.root = format!("path {path}\ndevice number {device}\ninode {inode}\na {mode} file system").into();
+    result.is_restricted = is_read_only;
     // Two of the entries may be `.` and `..`.
     result.is_empty = moved_file::entries(conn, "".as_ref(), 3)?.is_empty();
     Ok(())
@@ -158,19 +163,20 @@ fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) ->
             "its client {client:?} is not admitted: check \"hosts allow\" and \"hosts deny\""
         ));
     }
+    conn.apply_read_only();
     // SAFETY: the connection and the session exist.
     checked(unsafe { smbd::check_user_share_access(conn, session, &mut 0, &mut is_read_only) })
         .map_err(|_| NOT_ADMITTED)?;
     if !conn.grants_durable_handles() {
         return Err("the share allows no durable handles: run `holdfast samba check`".into());
     }
-    let flags = match (job.access & READS != 0, job.access & WRITES != 0) {
-        (_, false) => libc::O_RDONLY,
+    let (flags, mode) = match (job.access & READS != 0, job.access & WRITES != 0) {
+        (_, false) => (libc::O_RDONLY, libc::R_OK),
         _ if is_read_only => {
             return Err("its user may not write: check \"read only\", \"read list\" and `sharesec`".into());
         }
-        (false, true) => libc::O_WRONLY,
-        (true, true) => libc::O_RDWR,
+        (false, true) => (libc::O_WRONLY, libc::W_OK),
+        (true, true) => (libc::O_RDWR, libc::R_OK | libc::W_OK),
     };
     let open = || {
         // SAFETY: takes nothing.
@@ -184,8 +190,16 @@ fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) ->
             Refusal::OtherSharePath => format!("the share is not at {directory:?} here: check its path"),
             _ => denied("does not find the file, or finds another one"),
         })?;
-        let (folder, name) = sync::split(moved.as_ref().unwrap_or(&path));
-        let opened = sync::open_with(conn, &folder, &name, flags).map(sync::close);
+        let path = moved.as_ref().unwrap_or(&path);
+        let (folder, name) = sync::split(path);
+        // An open in the kernel would cause inotify events, and break the leases of other programs.
+        // SAFETY: the path is a C string.
+        let is_granted =
+            || unsafe { libc::faccessat(libc::AT_FDCWD, path.as_ptr(), mode, libc::AT_EACCESS) == 0 };
+        let opened = match tree_connect::bypasses_kernel(conn) {
+            true => sync::open_with(conn, &folder, &name, flags).map(sync::close),
+            false => is_granted().then_some(()).ok_or_else(errno),
+        };
         opened.map_err(|error| {
             denied(&format!("cannot open the file: {}", io::Error::from_raw_os_error(error)))
         })

@@ -325,7 +325,7 @@ pub(super) fn open(conn: Conn, directory: &CStr, name: &CStr) -> Result<Fsp, c_i
     })
 }
 
-pub(super) fn open_as_user(conn: Conn, directory: &CStr, name: &CStr) -> Result<Fsp, c_int> {
+fn open_as_user(conn: Conn, directory: &CStr, name: &CStr) -> Result<Fsp, c_int> {
     open_with(conn, directory, name, libc::O_RDONLY)
 }
 

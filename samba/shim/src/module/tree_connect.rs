@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use frame::{Reply, Request};
 
-use super::{other_mounts, rehearsal};
+use super::{impersonation, other_mounts};
 use crate::abi::smbd::{Conn, Name};
 use crate::abi::status::{SHARE_UNAVAILABLE, Status};
 use crate::abi::tevent::{Events, Frame};
@@ -241,7 +241,8 @@ pub(super) fn entered(conn: Conn) -> Result<Option<Protected>, Status> {
     }
 }
 
-/// Passes the gate for a file. If a wide link leads out of the share, this node must serve that directory, too.
+/// Passes the gate for a file. If a wide link leads out of the share, this node must serve that directory,
+/// too.
 pub(super) fn enter_for(conn: Conn, path: &CStr) -> Result<(), Status> {
     if entered(conn)?.is_none() || !conn.follows_wide_links() || bypasses_kernel(conn) {
         return Ok(());
@@ -258,7 +259,7 @@ pub(super) fn enter_for(conn: Conn, path: &CStr) -> Result<(), Status> {
     if is_served { Ok(()) } else { Err(SHARE_UNAVAILABLE) }
 }
 
-fn bypasses_kernel(conn: Conn) -> bool {
+pub(super) fn bypasses_kernel(conn: Conn) -> bool {
     [c"ceph", c"ceph_new", c"glusterfs"].into_iter().any(|module| conn.has_module(module))
 }
 
@@ -275,7 +276,6 @@ fn ask_for(conn: Conn, directory: &[u8], device: u64) -> Option<Reply> {
 
 pub(super) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, user: Word) -> c_int {
     fence::before_tree_connect();
-    handle.conn().filter(|_| rehearsal::is_in_progress()).into_iter().for_each(Conn::ensure_session);
     let mut connect = None;
     if let Some(conn) = handle.conn().filter(|conn| conn.serves_files()) {
         // SAFETY: Samba passes the name of the share.
@@ -303,7 +303,7 @@ pub(super) unsafe extern "C" fn realpath(handle: Handle, parent: Opaque, name: N
     // SAFETY: passed through.
     let resolved = unsafe { vfs::smb_vfs_call_realpath(handle.next(), parent, name) };
     if resolved.is_none() {
-        rehearsal::note_errno();
+        impersonation::note_errno();
     }
     let of_root = handle.conn().filter(|conn| name.path().as_ptr() == conn.directory().as_ptr());
     let Some((conn, gate)) = of_root.and_then(|conn| Some((conn, gate_of(conn)?))) else { return resolved };

@@ -1,0 +1,180 @@
+//! Damages the only spare node in each way of `damages.txt`, reads the status, and then tries the failover.
+//! `DAMAGES="one another"` selects some ways.
+
+use std::{env, fs, net::IpAddr, sync::Arc, time::Duration};
+
+use harness::{
+    cluster::{Cluster, ClusterOptions, Clustering},
+    cluster_fs::FsKind,
+    machines::Machine,
+    samba::SHARE,
+    smb_client::{Client, CreateRequest},
+    workload::reclaim,
+};
+use proto::pb::ops::v1::StatusResponse;
+use tokio::time::timeout;
+
+use super::options;
+use crate::moved_addresses::{FaithfulClient, LOG_CLIENTS, at_all_addresses, connect, until_known};
+use crate::real_storage::{Logged, in_network};
+use crate::{PROGRAM, samba};
+
+/// The time for the status to turn red, and the time for which a harmless damage must leave it green.
+const NOTICED_WITHIN: Duration = Duration::from_secs(25);
+const WATCHED_FOR: Duration = Duration::from_secs(9);
+
+/// Three machines with the distribution's `smb.conf`, and with a second network for the clients.
+pub(super) struct Site {
+    pub(super) cluster: Logged,
+    pub(super) machines: Vec<Arc<Machine>>,
+    /// Where a client finds the first node, and the second one after a failover.
+    pub(super) addresses: [IpAddr; 2],
+}
+
+impl Site {
+    pub(super) async fn start(mut options: ClusterOptions) -> Self {
+        let has_ctdb = options.clustering == Clustering::Ctdb && !options.clusterd;
+        let addresses = if has_ctdb { [10, 11] } else { [100; 2] }.map(|it| IpAddr::from([198, 51, 100, it]));
+        if !has_ctdb {
+            options.public_addresses = format!("{{ address = \"{}\", preferred_node = 1 }}", addresses[0]);
+        }
+        (options.smbd, options.log) = (at_all_addresses(), LOG_CLIENTS.to_owned());
+        options.smbd.first_lines =
+            "[global]\nposix locking = no\ninclude = /usr/share/samba/smb.conf\n".into();
+        options.unprotected_shares.push("print$".to_owned());
+        let mut machines =
+            Vec::from_iter((0..3).filter(|_| options.fs.is_none()).map(|_| Arc::new(Machine::separate())));
+        let cluster = Logged(Cluster::start(options.on(&machines)).await.unwrap());
+        if machines.is_empty() {
+            machines.clone_from(&cluster.0.fs().machines);
+        }
+        let site = Self { cluster, machines, addresses };
+        site.sh(0, "switch link add clients up address 02:00:00:00:00:02 type bridge; switch address add 198.51.100.1/24 dev clients");
+        site.sh(0, "install -d -m 070 -g daemon $SHARE/team");
+        for node in 0..3 {
+            site.sh(node, &format!(
+                "ip link add eth1 type veth peer name client{node} netns $SWITCH; ip link set eth1 up
+                 switch link set client{node} master clients up; ip address add 198.51.100.1{node}/24 dev eth1"
+            ));
+        }
+        site
+    }
+
+    /// Runs a script on a node, with the words that `damages.txt` describes.
+    pub(super) fn sh(&self, node: usize, script: &str) -> String {
+        let (cluster, smbd) = (&self.cluster.0, self.cluster.0.smbd(node));
+        let (conf, share, hooks) = (smbd.config_file(), cluster.site().share_dir(), cluster.hooks_dir(node));
+        let (thread, pid) = (fs::canonicalize("/proc/thread-self").unwrap(), smbd.pid().unwrap_or(i32::MAX));
+        self.machines[node].sh(&format!(
+            r#"CONF={conf:?} SHARE={share:?} HOOKS={hooks:?} SWITCH={thread:?}/ns/net SMBD={pid} TMP=${{CONF%/*}}
+            switch() {{ nsenter --net=$SWITCH ip "$@"; }}
+            global() {{ printf '[global]\n%s\n' "$*" >>$CONF; kill -HUP $SMBD; }}
+            share() {{ printf '[share]\n%s\n' "$*" >>$CONF; kill -HUP $SMBD; }}
+            etc() {{ sed "$2" /etc/$1 >$TMP/$1; mount --bind $TMP/$1 /etc/$1; }}
+            hook() {{ printf '#!/bin/sh\n%s\n' "$1" >$TMP/hook; chmod 755 $TMP/hook; mkdir -p $HOOKS; mv $TMP/hook $HOOKS; }}
+            {script}"#
+        ))
+    }
+
+    /// A client with a handle at the first node.
+    pub(super) async fn client(&mut self) -> FaithfulClient {
+        let cluster = &mut self.cluster.0;
+        let is_green = |it: &StatusResponse| it.is_protected && it.nodes.iter().all(|it| it.can_take_over);
+        cluster.wait_until("a green status", 0, is_green).await.unwrap();
+        wait::until!(self.machines[0].has_address(self.addresses[0]), "the address at the first node");
+        let request = CreateRequest::durable_v2_with_lease(r"team\file");
+        let client =
+            FaithfulClient::new(Client::new(cluster.credentials()), self.addresses[0], SHARE, request).await;
+        client.open.write(0, b"data").await.unwrap();
+        until_known(cluster, &client.session).await;
+        client
+    }
+}
+
+/// Returns whether the status was right.
+async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4]) -> bool {
+    let mut site = Site::start(options).await;
+    let client = site.client().await;
+    site.cluster.0.drain(2).await.unwrap();
+    site.sh(1, script);
+    let cluster = &mut site.cluster.0;
+    if flags.contains("restart") {
+        cluster.kill_smbd(1).unwrap();
+        // It may not listen where the harness waits for it.
+        let _ = timeout(Duration::from_secs(3), cluster.smbd_mut(1).start()).await;
+    }
+    let is_named = |status: &StatusResponse| {
+        let mut own = status.findings.iter().filter(|it| it.node_ids.contains(&2) || it.node_ids.is_empty());
+        own.any(|it| status.warnings.contains(&it.text) && it.text.contains(named))
+    };
+    let within = if named == "-" { WATCHED_FOR } else { NOTICED_WITHIN };
+    let _ =
+        timeout(within, cluster.wait_until(name, 0, |it| !it.is_protected && (named == "-" || is_named(it))))
+            .await;
+    let status = cluster.status(0).await.unwrap();
+
+    // With the exit of smbd, no timeout has to pass, and CTDB need not recover.
+    cluster.kill_smbd(0).unwrap();
+    let failover = async {
+        let has_taken_over = |it: &StatusResponse| !it.nodes[0].up && it.nodes[1].drain.is_none();
+        cluster.wait_until("the takeover", 1, has_taken_over).await.ok()?;
+        wait::until!(site.machines[1].has_address(site.addresses[1]), "the address at the second node");
+        let (_session, share) = connect(&client.client, site.addresses[1], SHARE).await.ok()?;
+        reclaim(&share, &client.open).await.ok()?.write(4, b"more").await.ok()?;
+        share.create(CreateRequest::durable_v2_with_lease("new")).await.ok().filter(|it| it.is_durable())
+    };
+    let within = if status.is_protected { NOTICED_WITHIN } else { Duration::from_secs(4) };
+    let works = matches!(timeout(within, failover).await, Ok(Some(_))) && !flags.contains("strict");
+    let is_right = status.is_protected == works && (works || (named != "-" && is_named(&status)));
+    eprintln!(
+        "{} {name}: works={works} {} {:?}",
+        if is_right { "right" } else { "WRONG" },
+        status.summary,
+        status.warnings
+    );
+    is_right
+}
+
+fn try_all(options: &ClusterOptions, wanted: &str) {
+    let wanted = env::var("DAMAGES").unwrap_or(wanted.to_owned());
+    let ways = fs::read_to_string("tests/false_greens/damages.txt").unwrap();
+    let ways = ways.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let ways =
+        ways.map(|line| <[_; 4]>::try_from(Vec::from_iter(line.splitn(4, '|').map(str::trim))).unwrap());
+    let ways = Vec::from_iter(ways.filter(|[name, _, flags, _]| {
+        ((wanted.is_empty() && *flags != "missed") || wanted.split(' ').any(|it| it == *name))
+            && (options.clustering == Clustering::Separate || !flags.contains("separate"))
+    }));
+    // Each way has a thread, and so a network, of its own.
+    let is_wrong = |way: &&[&str; 4]| {
+        let run = || in_network(async { assert!(try_one(options.clone(), **way).await) });
+        std::thread::scope(|scope| scope.spawn(run).join().is_err())
+    };
+    let wrong = Vec::from_iter(ways.iter().filter(is_wrong).map(|[name, ..]| name));
+    assert!(wrong.is_empty() && !ways.is_empty(), "of {} ways: {wrong:?}", ways.len());
+}
+
+#[test(Samba, Networks, Gate)]
+fn the_status_is_right_about_an_account_and_a_mount() {
+    try_all(&options(), "other-uid unmounted");
+}
+
+#[test(Samba, Networks, Manual)]
+fn with_separate_servers() {
+    try_all(&options(), "");
+}
+
+#[test(Samba, Networks, Manual)]
+fn with_all_nodes_active() {
+    try_all(&ClusterOptions::all_active(PROGRAM, samba()), "");
+}
+
+#[test(Samba, Ctdb, Networks, Manual)]
+fn beside_ctdb() {
+    try_all(&ClusterOptions::with_ctdb(PROGRAM, samba()), "");
+}
+
+#[test(Samba, Ceph, Manual)]
+fn on_cephfs() {
+    try_all(&ClusterOptions { fs: Some(FsKind::Cephfs.into()), ..options() }, "");
+}

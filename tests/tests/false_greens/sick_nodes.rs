@@ -1,0 +1,162 @@
+//! A node that cannot serve hands its clients over, and a drill does the same on purpose.
+
+use std::time::{Duration, Instant};
+
+use harness::cluster::ClusterOptions;
+use proto::pb::ops::v1::StatusResponse;
+use serde_json::Value;
+
+use super::{damages::Site, options};
+use crate::moved_addresses::{public_addresses::node_with_address, until_known};
+use crate::real_storage::in_network;
+use crate::{PROGRAM, samba};
+
+const FAULTS: [&str; 3] = [
+    "mount -i -t fuse -o fd=9,rootmode=40000,user_id=0,group_id=0,allow_other none $SHARE 9<>/dev/fuse",
+    "switch link set client$NODE down",
+    "kill -9 $SMBD",
+];
+
+/// How long after a fault the public address is on another machine.
+async fn moves_after(site: &Site, fault: &str) -> Duration {
+    let holder = |but| {
+        (0..3).find(|node| *node != but && site.machines[*node].has_address([198, 51, 100, 100].into()))
+    };
+    let node = wait::until!(holder(3), "the address");
+    let began = Instant::now();
+    site.sh(node, &format!("NODE={node}; {fault}"));
+    wait::until!(holder(node), "the address at another node after `{fault}`");
+    began.elapsed()
+}
+
+async fn hand_over(options: ClusterOptions, fault: &str) -> Duration {
+    let mut site = Site::start(options).await;
+    let mut client = site.client().await;
+    let time = moves_after(&site, fault).await;
+    client.follow(&site.cluster.0).await;
+    assert_eq!(client.open.read(0, 4).await.unwrap(), b"data");
+    time
+}
+
+#[test(Samba, Networks, Gate)]
+fn a_node_whose_cable_is_pulled_hands_its_client_over_with_the_handle() {
+    in_network(async { _ = hand_over(options(), FAULTS[1]).await });
+}
+
+/// The script for Samba is enabled late, because at its start it would kill every smbd of this machine.
+async fn with_event_scripts(fault: &str) -> Duration {
+    let mut site = Site::start(ClusterOptions::with_ctdb(PROGRAM, samba()).unprotected()).await;
+    let on_all = |site: &Site, script: &str| {
+        for node in 0..3 {
+            let volatile = site.cluster.0.ctdbd(node).unwrap().volatile_dir();
+            site.sh(node, &format!("cd {volatile:?}/..; SCRIPTS=/usr/share/ctdb/events/legacy; {script}"));
+        }
+    };
+    site.cluster.0.kill_all().unwrap();
+    on_all(
+        &site,
+        "sed -i /disabled/d ctdb.conf; echo 198.51.100.100/24 eth1 >public_addresses
+        mount --bind $CONF /etc/samba/smb.conf; echo CTDB_SCRIPT_VARDIR=$PWD/var >rc.local; chmod +x rc.local
+        ln -s /etc/ctdb/functions .; ln -s $SCRIPTS/10.interface.script events/legacy",
+    );
+    site.cluster.0.start_all().await.unwrap();
+    on_all(&site, "ln -s $SCRIPTS/50.samba.script events/legacy");
+    on_all(&site, "hook 'touch $CTDB_BASE/$1'; mv $HOOKS/hook events/legacy/99.mark.script");
+    // CTDB monitors after 2, 4 and 8 s, and then every 15 s. A fault in the middle takes the average time.
+    wait::let_pass("its short intervals", Duration::from_secs(10)).await;
+    on_all(
+        &site,
+        "if ip address | grep -q 100.100/; then rm -f monitor; until test -e monitor; do sleep 0.1; done; fi",
+    );
+    wait::let_pass("half of an interval", Duration::from_millis(7500)).await;
+    moves_after(&site, fault).await
+}
+
+#[test(Samba, Ctdb, Networks, Manual)]
+fn an_address_leaves_a_sick_node_at_least_as_fast_as_with_ctdb() {
+    for fault in FAULTS {
+        let mut times = [Duration::ZERO; 2];
+        in_network(async { times[0] = hand_over(ClusterOptions::all_active(PROGRAM, samba()), fault).await });
+        in_network(async { times[1] = with_event_scripts(fault).await });
+        eprintln!("Holdfast and CTDB: {times:.1?} after `{fault}`");
+        assert!(times[0] <= times[1]);
+    }
+}
+
+#[test(Samba, Networks)]
+fn nothing_moves_while_all_nodes_are_equally_sick_and_a_healthy_node_returns() {
+    in_network(async {
+        let mut site = Site::start(options()).await;
+        let mut client = site.client().await;
+        (0..3).for_each(|node| drop(site.sh(node, "hook 'test $1 != monitor'")));
+        let on_all =
+            |it: &StatusResponse| it.findings.iter().any(|it| it.id == "monitor" && it.node_ids.len() == 3);
+        site.cluster.0.wait_until("one finding", 0, on_all).await.unwrap();
+        wait::let_pass("the next run of the hooks", Duration::from_secs(7)).await;
+        assert!((0..3).all(|node| !site.cluster.0.sidecar_log(node).contains("this node is sick")));
+
+        site.sh(2, "hook true");
+        client.follow(&site.cluster.0).await;
+        node_with_address(&mut site.cluster.0, 2, site.addresses[0], |node| node == 2).await;
+        site.cluster.0.run(2, &["nodes", "drain", "3"]).await.expect_err("the others are sick");
+        site.sh(0, "hook true");
+        site.cluster.0.wait_until("its return", 2, |it| it.nodes[0].can_take_over).await.unwrap();
+    });
+}
+
+#[test(Samba, Networks)]
+fn a_drill_proves_a_standby_without_the_storage() {
+    in_network(async {
+        let mut site = Site::start(options()).await;
+        let mut client = site.client().await;
+        site.cluster.0.drain(2).await.unwrap();
+        let hook = r#"hook "case \$1 in takeover) umount $SHARE || true;;
+            released) mountpoint -q $SHARE || mount -t tmpfs none $SHARE;; esac""#;
+        site.sh(0, hook);
+        site.sh(1, &format!("{hook}; $HOOKS/hook released"));
+        let cluster = &mut site.cluster.0;
+        for (text, code) in [("is not known to have worked", 1), ("last worked on", 0)] {
+            let says = |it: &StatusResponse| {
+                it.findings.iter().any(|it| it.node_ids == [2] && it.text.contains(text))
+                    && it.warnings.len() == code
+            };
+            assert!(!cluster.wait_until(text, 0, says).await.unwrap().is_protected);
+            let shown = cluster.holdfast(0, &["status", "--verbose"]).output().unwrap();
+            assert!(String::from_utf8_lossy(&shown.stdout).contains("  unverified"), "{shown:?}");
+            assert_eq!(shown.status.code(), code.try_into().ok());
+            let follow = async {
+                for _ in 0..2 {
+                    client.follow(cluster).await;
+                }
+                until_known(cluster, &client.session).await;
+            };
+            let (drill, ()) = tokio::join!(
+                async { cluster.run(0, &["drill", "1", "--output", "json"]).await.unwrap() },
+                follow
+            );
+            let drill: Value = serde_json::from_str(&drill).unwrap();
+            assert_eq!([0, 1].map(|way| drill["failovers"][way]["reclaimed"].clone()), [1, 1], "{drill:#}");
+            assert!(site.machines[0].has_address(site.addresses[0]));
+        }
+    });
+}
+
+/// The distribution's configuration names no socket.
+#[test(Samba, Ctdb, Networks)]
+fn the_socket_of_ctdbd_has_the_default_of_smbd() {
+    in_network(async {
+        let mut site = Site::start(ClusterOptions::with_ctdb(PROGRAM, samba())).await;
+        site.cluster.0.kill_all().unwrap();
+        for node in 0..3 {
+            let socket = site.cluster.0.ctdbd(node).unwrap().socket();
+            let link =
+                format!("mount -t tmpfs none /run; mkdir /run/ctdb; ln -s {socket:?} /run/ctdb/ctdbd.socket");
+            site.sh(node, &format!("{link}; sed -i '/ctdbd socket/d' $CONF"));
+        }
+        site.cluster.0.start_all().await.unwrap();
+        let client = site.client().await;
+        site.cluster.0.kill_smbd(0).unwrap();
+        let (_session, share) = site.cluster.0.connect(&client.client, 1).await.unwrap();
+        harness::workload::reclaim(&share, &client.open).await.unwrap();
+    });
+}
