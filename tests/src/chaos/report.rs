@@ -31,7 +31,7 @@ pub struct Report {
 }
 
 /// All promises, in the order of the table.
-const BREACHES: [ViolationKind; 9] = [
+const BREACHES: [ViolationKind; 10] = [
     ViolationKind::Lost,
     ViolationKind::SilentLoss,
     ViolationKind::OwnedTwice,
@@ -41,6 +41,7 @@ const BREACHES: [ViolationKind; 9] = [
     ViolationKind::OutlivedItsTime,
     ViolationKind::Unavailable,
     ViolationKind::FalseGreen,
+    ViolationKind::FalseAlarm,
 ];
 
 impl Report {
