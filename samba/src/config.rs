@@ -200,8 +200,6 @@ pub struct ShareSection {
     pub problems: Vec<Problem>,
     /// The reasons why the share cannot be a DFS root whose link targets are tried in the given order.
     pub dfs_problems: Vec<Problem>,
-    /// Whether smbd follows symbolic links that lead out of the share (`wide links`).
-    pub follows_wide_links: bool,
     /// Whether changes are acknowledged before they are on stable storage (`holdfast:durability = relaxed`).
     pub is_relaxed: bool,
 }
@@ -461,7 +459,7 @@ impl TestparmOutput {
 
     fn share(&self, section: &str) -> ShareSection {
         let modules =
-            Vec::from_iter(self.parameter(section, "vfs objects").split([' ', ',']).map(str::to_owned));
+            Vec::from_iter(self.parameter(section, "vfs objects").split([' ', '\t', ',']).map(str::to_owned));
         let volume = Some(self.parameter(section, "glusterfs:volume")).filter(|name| !name.is_empty());
         let users = ["ceph_new:user_id", "ceph:user_id"].map(|option| self.parameter(section, option));
         let servers = self.parameter(section, "glusterfs:volfile_server");
@@ -489,7 +487,6 @@ impl TestparmOutput {
                 .chain(self.unknown_durability(section))
                 .collect(),
             dfs_problems: self.wrong_dfs_options(section).collect(),
-            follows_wide_links: self.follows_wide_links(section),
             is_relaxed: self.durability(section) == RELAXED,
         }
     }
@@ -523,15 +520,6 @@ impl TestparmOutput {
         (!is_known).then(|| Problem::UnknownDurability { share: section.to_owned(), found })
     }
 
-    /// Whether `wide links` is in effect. Samba turns it off if clients could create symbolic links
-    /// themselves.
-    fn follows_wide_links(&self, section: &str) -> bool {
-        let clients_make_links = ["unix extensions", "smb1 unix extensions"];
-        self.is_set(section, "wide links")
-            && (self.is_set(GLOBAL, "allow insecure wide links")
-                || !clients_make_links.iter().any(|option| self.is_set(GLOBAL, option)))
-    }
-
     /// The configuration of usershares. testparm omits a template share that has `-valid = no`; the defaults
     /// are then used for the template.
     fn usershares(&self) -> Option<Usershares> {
@@ -563,7 +551,7 @@ impl TestparmOutput {
     /// Whether a share is for Apple's Time Machine. Then the module `fruit` sets the options that durable
     /// handles need when a client connects.
     fn is_for_time_machine(&self, section: &str) -> bool {
-        let mut modules = self.parameter(section, "vfs objects").split([' ', ',']);
+        let mut modules = self.parameter(section, "vfs objects").split([' ', '\t', ',']);
         // testparm prints the options of modules as they are written.
         let value = self.parameter(section, "fruit:time machine").to_lowercase();
         modules.any(|name| name == "fruit") && ["yes", "true", "on", "1"].contains(&value.as_str())

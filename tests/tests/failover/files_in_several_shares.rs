@@ -32,6 +32,7 @@ async fn cluster() -> Cluster {
     }
     symlink("x/data", files.join("link")).unwrap();
     symlink("../x/data", files.join("wide/link")).unwrap();
+    symlink("../x/data/missing", files.join("wide/dangling")).unwrap();
     let files = files.display();
     for node in 0..cluster.len() {
         let share = |name: &str, path: &str| format!("[{name}]\npath = {files}/{path}\nread only = no\n");
@@ -117,7 +118,10 @@ async fn shares_with_the_same_files_have_one_serving_node() {
     let refused = WAYS.map(async |(share, way)| {
         let refusal = match enter(&cluster, &second, 1, share).await {
             Ok(tree) if share == "wide" => {
-                tree.create(CreateRequest::new("own")).await.unwrap();
+                let own = tree.create(CreateRequest::new("own")).await.unwrap();
+                own.rename("still own", false).await.unwrap();
+                own.rename(&format!("{way}moved"), false).await.expect_err("the other node serves the target");
+                tree.create(CreateRequest::new("dangling")).await.expect_err("likewise");
                 tree.create(CreateRequest::new(format!("{way}file"))).await.unwrap_err()
             }
             entered => entered.expect_err(share),

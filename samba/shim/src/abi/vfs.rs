@@ -242,10 +242,10 @@ real! {
     ) -> c_int, else -1;
     fn smb_vfs_call_fntimes(handle: Handle, fsp: Fsp, times: *const FileTimes) -> c_int, else -1;
     fn smb_vfs_call_renameat(
-        handle: Handle, from_directory: Fsp, from: Name, to_directory: Word, to: Word, how_since_4_22: Word
+        handle: Handle, from_directory: Fsp, from: Name, to_directory: Fsp, to: Name, how_since_4_22: Word
     ) -> c_int, else -1;
     fn smb_vfs_call_linkat(
-        handle: Handle, from_directory: Word, from: Name, to_directory: Fsp, to: Word, flags: Word
+        handle: Handle, from_directory: Word, from: Name, to_directory: Fsp, to: Name, flags: Word
     ) -> c_int, else -1;
     fn smb_vfs_call_unlinkat(handle: Handle, directory: Fsp, name: Name, flags: Word) -> c_int, else -1;
 }

@@ -13,7 +13,7 @@ use crate::abi::smbd::{FileId, FileTimes, Flag, Fsp, Name, TIME_OMITTED};
 use crate::abi::status::{INTERNAL_ERROR, Status};
 use crate::abi::tevent::{Events, Request};
 use crate::abi::vfs::{self, AioState, Handle, Table, Word};
-use crate::abi::{Opaque, keeping_errno, real, version};
+use crate::abi::{Opaque, keeping_errno, real, set_errno, version};
 
 /// Defines the operations that need no special handling. `;` marks the place of the file argument.
 macro_rules! operations {
@@ -129,14 +129,23 @@ unsafe extern "C" fn fntimes(handle: Handle, fsp: Fsp, times: &FileTimes) -> c_i
     change_handle(fsp, change, || unsafe { vfs::smb_vfs_call_fntimes(handle.next(), fsp, &raw mut copy) })
 }
 
+/// Passes the gate for a name that no CREATE has opened. A refusal sets `errno`.
+fn may_create(directory: Fsp, name: Name) -> bool {
+    let entered = tree_connect::enter_for(directory.conn(), &[directory.name().path(), name.path()], true);
+    entered.inspect_err(|_| set_errno(libc::EACCES)).is_ok()
+}
+
 unsafe extern "C" fn renameat(
     handle: Handle,
     from_in: Fsp,
     from: Name,
-    to_in: Word,
-    to: Word,
+    to_in: Fsp,
+    to: Name,
     how: Word,
 ) -> c_int {
+    if !may_create(to_in, to) {
+        return -1;
+    }
     super::deletion::before_open(from_in.conn());
     // SAFETY: passed through.
     change_entry(from_in, from, || unsafe {
@@ -156,9 +165,12 @@ unsafe extern "C" fn linkat(
     from_in: Word,
     from: Name,
     to_in: Fsp,
-    to: Word,
+    to: Name,
     flags: Word,
 ) -> c_int {
+    if !may_create(to_in, to) {
+        return -1;
+    }
     // SAFETY: passed through.
     change_entry(to_in, from, || unsafe {
         vfs::smb_vfs_call_linkat(handle.next(), from_in, from, to_in, to, flags)

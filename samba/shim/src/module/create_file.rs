@@ -28,6 +28,9 @@ use crate::{connection, fence};
 const OPENED: c_int = 1;
 const CREATED: c_int = 2;
 
+/// DELETE, MAXIMUM_ALLOWED and GENERIC_ALL (MS-SMB2 2.2.13.1.2).
+const MAY_DELETE: u32 = 0x0001_0000 | 0x0200_0000 | 0x1000_0000;
+
 /// What the cluster needs to know about a new durable open, beyond Samba's records.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct NewOpen {
@@ -147,8 +150,8 @@ pub(super) unsafe extern "C" fn create_file(
 ) -> Status {
     let of_client = handle.conn().filter(|conn| tree_connect::serves_files(*conn));
     if let Some(conn) = of_client
-        && let Err(status) =
-            tree_connect::enter_for(conn, name.path()).and_then(|()| deletion::check_open(conn, name, false))
+        && let Err(status) = tree_connect::enter_for(conn, &[name.path()], access & MAY_DELETE != 0)
+            .and_then(|()| deletion::check_open(conn, name, false))
     {
         return status;
     }

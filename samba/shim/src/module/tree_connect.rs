@@ -241,19 +241,23 @@ pub(super) fn entered(conn: Conn) -> Result<Option<Protected>, Status> {
     }
 }
 
-/// Passes the gate for a file. If a wide link leads out of the share, this node must serve that directory,
-/// too.
-pub(super) fn enter_for(conn: Conn, path: &CStr) -> Result<(), Status> {
+/// Passes the gate for a name. If a wide link leads out of the share, this node must serve that directory,
+/// too. `may_move` says that the name may be renamed, replaced or deleted.
+pub(super) fn enter_for(conn: Conn, parts: &[&CStr], may_move: bool) -> Result<(), Status> {
+    /// MAXSYMLINKS of Linux.
+    const LINKS_MAX: usize = 40;
     if entered(conn)?.is_none() || !conn.follows_wide_links() || bypasses_kernel(conn) {
         return Ok(());
     }
-    let [root, path] = [conn.directory(), path].map(|path| Path::new(OsStr::from_bytes(path.to_bytes())));
-    // The file may not exist yet. To list a directory is no use of the files below it.
-    let path = root.join(path);
-    let directory = match path.canonicalize() {
-        Ok(found) => found.parent().filter(|_| !found.is_dir()).map(Path::to_owned),
-        Err(_) => path.parent().and_then(|parent| parent.canonicalize().ok()),
-    };
+    let root = Path::new(OsStr::from_bytes(conn.directory().to_bytes()));
+    let path = parts.iter().fold(root.to_owned(), |path, part| path.join(OsStr::from_bytes(part.to_bytes())));
+    // The file may not exist yet, so `canonicalize` cannot follow the last links.
+    let targets = std::iter::successors(Some(path), |link| Some(link.parent()?.join(link.read_link().ok()?)));
+    let directory = targets.take(LINKS_MAX).last().and_then(|path| match path.is_dir() {
+        // To list a directory is no use of the files below it.
+        true => path.canonicalize().ok().filter(|_| may_move),
+        false => path.parent()?.canonicalize().ok(),
+    });
     let Some(directory) = directory.filter(|directory| !directory.starts_with(root)) else { return Ok(()) };
     let is_served = ask_for(conn, directory.as_os_str().as_bytes(), 0) == Some(Reply::Proceed);
     if is_served { Ok(()) } else { Err(SHARE_UNAVAILABLE) }
