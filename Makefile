@@ -55,6 +55,7 @@ test-storage:
 # Whether the status is right about a damaged node, and a sick node beside CTDB's event scripts. Needs root.
 test-status:
 	.ci/run install-storage
+	tests/roots/make 4.22
 	HOLDFAST_REQUIRE_SAMBA=1 $(NEXTEST) --profile status --run-ignored all
 
 # How long each fuzz target runs.

@@ -101,8 +101,6 @@ impl Verdict {
         // A node without a report may serve, but its handles cannot be assumed to be protected.
         let is_silent = |node: &NodeStatus| node.up && !has_reported(node);
         let serves = nodes.iter().any(|it| it.up && it.drain.is_none() && (it.is_ready || is_silent(it)));
-        steps::drop_consequences(&mut all);
-        steps::explain(evidence.differences, &mut all);
         let reports = nodes.iter().filter_map(|node| node.report.as_ref());
         let relaxed_shares = reports.flat_map(|report| report.relaxed_shares.iter().cloned()).collect();
         // No client goes to an empty drained node. Without public addresses, only an operator sees to that.
@@ -117,6 +115,8 @@ impl Verdict {
                 && (is_of_service || Topic::Unverified.is_of(found));
             matches!(cost(found), Cost::Protection | Cost::Service) && !is_harmless
         };
+        steps::drop_consequences(&mut all, counts);
+        steps::explain(evidence.differences, &mut all);
         let would_fail = all.iter().filter(counts).any(|found| !Topic::Unverified.is_of(found));
         let is_sound =
             has_quorum && !observes && !all.iter().any(|it| counts(&it)) && !nodes.iter().any(is_silent);

@@ -108,8 +108,8 @@ impl Parts {
         let is_needed = verdict.condition == pb::Condition::NotServing;
         let Some(is_sick) = sickness.next(Instant::now(), health, has_left, is_needed) else { return };
         match is_sick {
-            true => warn!(reason = own.obstacles.join("; "), "this node is sick; handing its clients over"),
-            false => info!("no other node serves better any more; accepting clients again"),
+            true => warn!(reason = own.obstacles.join("; "), "this node is sick; draining it"),
+            false => info!("ending the automatic drain: no other node is healthier"),
         }
         // A drain waits for writes that may never end. The end of smbd leads to the storage fence instead.
         let failed = own.report.as_ref().map_or(0, |it| it.failed_shares.len());

@@ -74,6 +74,7 @@ impl Drill<'_> {
             names::of(id)
         );
         self.drain(id).await?;
+        ensure!(!self.moves.is_empty(), "the last handle was closed before the drain: repeat the drill");
         self.undrain().await?;
         let mut now = status::fetch_from(self.sidecar).await?;
         for _ in 0..POLLS_MAX {

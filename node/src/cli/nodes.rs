@@ -241,6 +241,9 @@ pub(super) async fn follow(
                 "node {id} has no clients any more, but a hook fails and is being retried; see `holdfast events`"
             );
         }
+        if !is_empty && changed_at.elapsed() >= HOOKS_TIMEOUT {
+            bail!("node {id} still has clients, and its drain makes no progress; see `holdfast status`");
+        }
         let is_over = moved.waiting == 0 || changed_at.elapsed() >= quiet_for;
         if is_empty && hooks_have_run && is_over {
             return Ok(moved);

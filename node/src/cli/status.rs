@@ -73,8 +73,7 @@ fn steps_table(status: &StatusResponse) -> String {
 }
 
 fn took_over(node: &NodeStatus) -> Option<String> {
-    let time = chrono::DateTime::from_timestamp_millis(node.took_over_unix_ms?.cast_signed())?;
-    Some(time.to_rfc3339_opts(chrono::SecondsFormat::Millis, true))
+    super::output::rfc3339(node.took_over_unix_ms?)
 }
 
 fn level(found: &Finding) -> &'static str {

@@ -395,7 +395,8 @@ impl Rehearser<'_> {
         // Suspects take turns with the other shares, of which there may be thousands.
         let are_first: bool = rand::random();
         let is_first = |key: &Key| is_among(key, suspects) && are_first;
-        due.sort_by_key(|(key, job)| (!job.is_urgent(), !is_first(key), job.tried_at));
+        // After a handle, the process has the configuration of that handle's client.
+        due.sort_by_key(|(key, job)| (key.1.is_some(), !job.is_urgent(), !is_first(key), job.tried_at));
         let mut is_new = true;
         for (key, job) in due.into_iter().take_while(|_| round_at.elapsed() < INTERVAL) {
             let due_at = &mut self.jobs_due_at[usize::from(key.1.is_some())];

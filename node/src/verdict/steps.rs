@@ -10,7 +10,11 @@ use crate::support::health_warning::Topic;
 
 /// A success counts for this long. With thousands of shares, it takes hours to enter each.
 fn counts_for_ms(step: Step) -> u64 {
-    if matches!(step, Step::Share | Step::Durable | Step::Reclaim) { 86_400_000 } else { 180_000 }
+    match step {
+        Step::Share | Step::Durable => 86_400_000,
+        Step::Reclaim => 600_000,
+        _ => 180_000,
+    }
 }
 
 fn proof(node: &NodeStatus, step: Step) -> Option<&Proof> {
@@ -99,12 +103,13 @@ fn is_in_chain(found: &Finding) -> bool {
     (Step::Reach..=Step::Reclaim).contains(&found.step()) && cost(found) >= Cost::Protection
 }
 
-/// Keeps, for each node, only the first kind of failure among the steps that depend on each other.
-pub(super) fn drop_consequences(all: &mut Vec<Finding>) {
+/// Keeps, for each node, only the first kind of failure among the steps that depend on each other. A
+/// failure that `counts` for the condition is never dropped for one that does not.
+pub(super) fn drop_consequences(all: &mut Vec<Finding>, counts: impl Fn(&&Finding) -> bool) {
     let causes = all.clone();
     let cause = |node: &u64| {
         let own = causes.iter().filter(|found| is_in_chain(found) && found.node_ids.contains(node));
-        own.min_by_key(|found| Topic::ALL.iter().position(|topic| topic.is_of(found)))
+        own.min_by_key(|found| (!counts(found), Topic::ALL.iter().position(|topic| topic.is_of(found))))
     };
     all.retain(|found| {
         let is_cause =

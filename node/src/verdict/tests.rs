@@ -12,7 +12,7 @@ pub(crate) fn node(node_id: u64) -> NodeStatus {
 }
 
 fn proofs() -> Vec<Proof> {
-    let steps = [TakeoverStep::Reach, TakeoverStep::Share, TakeoverStep::Reclaim];
+    let steps = [TakeoverStep::Reach, TakeoverStep::Share, TakeoverStep::Reclaim, TakeoverStep::Monitor];
     steps.map(|step| Proof { step: step.into(), ..Proof::default() }).into()
 }
 
@@ -227,6 +227,7 @@ fn the_condition_follows_from_the_proofs_and_each_cause_has_one_finding() {
     let share = |id, faults| failing(id, &[(Topic::Reclaim, 0), (Topic::Share, faults)]);
     let with_address = NodeStatus { public_addresses: vec!["192.0.2.10".to_owned()], ..node(1) };
     let left = || NodeStatus { drain: Some(1), is_sick: true, ..share(2, 1) };
+    let unprotected = NodeStatus { drain: Some(1), ..failing(2, &[(Topic::SmbConf, 0), (Topic::Smbd, 0)]) };
     for (nodes, condition, ids, sick) in [
         ([node(1), unproved, node(3)], Unverified, "unverified", 0),
         ([node(1), standby(2), voter(3)], Unverified, "standby", 0),
@@ -241,6 +242,22 @@ fn the_condition_follows_from_the_proofs_and_each_cause_has_one_finding() {
         ([node(1), failing(2, &[(Topic::Reclaim, 0)]), node(3)], WouldFail, "reclaim", 0),
         ([with_address, left(), node(3)], Protected, "share", 2),
         ([node(1), left(), node(3)], WouldFail, "share", 2),
+        ([node(1), unprotected, node(3)], WouldFail, "smbd", 0),
+        // A share that fails everywhere does not keep clients at a node that they cannot reach.
+        (
+            [failing(1, &[(Topic::Reach, 1), (Topic::Share, 1)]), share(2, 1), voter(3)],
+            WouldFail,
+            "reach share",
+            1,
+        ),
+        // No handle moves to a node that would lose it.
+        (
+            [failing(1, &[(Topic::Monitor, 1)]), failing(2, &[(Topic::Reclaim, 0)]), voter(3)],
+            WouldFail,
+            "monitor reclaim",
+            0,
+        ),
+        ([failing(1, &[(Topic::Monitor, 1)]), node(2), voter(3)], WouldFail, "monitor", 1),
     ] {
         let verdict = judge(&nodes);
         let found = Vec::from_iter(verdict.warnings().map(|it| &*it.id)).join(" ");

@@ -187,7 +187,12 @@ impl Site {
             return Err(ended.stderr);
         }
         let status: serde_json::Value = serde_json::from_str(&ended.stdout).expect("what is printed is JSON");
-        assert_eq!(ended.exit_code.map(i64::from), status["severity"].as_i64(), "{status:#}");
+        let exit_code = match status["condition"].as_str() {
+            Some("would-fail" | "not-serving") => 2,
+            Some("protected") if status["warnings"] == serde_json::json!([]) => 0,
+            _ => 1,
+        };
+        assert_eq!(ended.exit_code, Some(exit_code), "{status:#}");
         Ok(status)
     }
 }

@@ -7,7 +7,8 @@ use harness::{
     cluster::{Cluster, ClusterOptions, Clustering},
     cluster_fs::FsKind,
     machines::Machine,
-    samba::SHARE,
+    preload::Preload,
+    samba::{SHARE, SambaTools},
     smb_client::{Client, CreateRequest},
     workload::reclaim,
 };
@@ -98,6 +99,12 @@ async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4
     site.cluster.0.drain(2).await.unwrap();
     site.sh(1, script);
     let cluster = &mut site.cluster.0;
+    let clock = flags.contains("clock").then(|| Preload::clock(300).unwrap());
+    let env = cluster.smbd_mut(1).replace_env(Vec::new());
+    cluster.smbd_mut(1).replace_env(env.into_iter().chain(clock.as_ref().map(Preload::variable)).collect());
+    if flags.contains("4.22") {
+        cluster.smbd_mut(1).install(SambaTools::in_root("4.22").unwrap());
+    }
     if flags.contains("restart") {
         cluster.kill_smbd(1).unwrap();
         // It may not listen where the harness waits for it.
@@ -113,8 +120,10 @@ async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4
             .await;
     let status = cluster.status(0).await.unwrap();
 
-    // With the exit of smbd, no timeout has to pass, and CTDB need not recover.
-    cluster.kill_smbd(0).unwrap();
+    // A recovery of CTDB would outlast the time in which a failover has to fail.
+    if cluster.ctdbd(0).is_some() { cluster.kill_smbd(0) } else { cluster.kill(0) }.unwrap();
+    site.machines[0].sh("ip link set eth1 down");
+    cluster.wait_until("the death", 2, |it| !it.nodes[0].up).await.unwrap();
     let failover = async {
         let has_taken_over = |it: &StatusResponse| !it.nodes[0].up && it.nodes[1].drain.is_none();
         cluster.wait_until("the takeover", 1, has_taken_over).await.ok()?;
@@ -142,7 +151,7 @@ fn try_all(options: &ClusterOptions, wanted: &str) {
     let ways =
         ways.map(|line| <[_; 4]>::try_from(Vec::from_iter(line.splitn(4, '|').map(str::trim))).unwrap());
     let ways = Vec::from_iter(ways.filter(|[name, _, flags, _]| {
-        ((wanted.is_empty() && *flags != "missed") || wanted.split(' ').any(|it| it == *name))
+        (wanted.is_empty() || wanted.split(' ').any(|it| it == *name))
             && (options.clustering == Clustering::Separate || !flags.contains("separate"))
     }));
     // Each way has a thread, and so a network, of its own.

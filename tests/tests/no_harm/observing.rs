@@ -87,6 +87,22 @@ async fn an_observing_cluster_refuses_no_second_node_and_gives_no_handle_back() 
     reclaim(&share, &first).await.unwrap_err();
 }
 
+#[test(Samba, Long)]
+async fn the_status_is_not_green_while_two_nodes_still_have_a_writer_from_observe_mode() {
+    let (cluster, client) = cluster(true).await;
+    let mut writers = Vec::new();
+    for node in 0..2 {
+        let (session, share) = cluster.connect(&client, node).await.unwrap();
+        writers.push((session, share.create(CreateRequest::new("file")).await.unwrap()));
+    }
+    let both_are_served =
+        async || tokio::try_join!(writers[0].1.write(0, b"1"), writers[1].1.write(0, b"2")).is_ok();
+    assert!(both_are_served().await);
+    set(&cluster, 0, "observe=false");
+    wait::until!(cluster.status(2).await.unwrap().is_protected, "a green status");
+    assert!(!both_are_served().await);
+}
+
 #[test(EverySamba, Gate)]
 async fn protection_ends_and_begins_under_a_client_and_covers_only_later_opens() {
     let (mut cluster, client) = cluster(false).await;

@@ -14,6 +14,7 @@ const HOOKS: [(&CStr, &[&CStr]); 2] = [
     (
         c"smb_vfs_call_connect",
         &[
+            c"_tevent_loop_wait",
             c"_tevent_req_done",
             c"_tevent_req_nterror",
             c"lp_durable_handles",
@@ -21,6 +22,7 @@ const HOOKS: [(&CStr, &[&CStr]); 2] = [
             c"messaging_send",
             c"ndr_pull_vfs_default_durable_cookie",
             c"serverid_exists",
+            c"share_access_check",
             c"smb2_create_blob_parse",
         ],
     ),

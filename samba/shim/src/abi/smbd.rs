@@ -628,6 +628,13 @@ real! {
     fn lp_path(parent: Opaque, substitution: Opaque, share: c_int) -> *const c_char, else c"".as_ptr();
     fn lp_read_only(share: c_int) -> bool, else false;
     fn smb_pam_accountcheck(user: *const c_char, host: *const c_char) -> Status, else 0;
+    fn sub_set_socket_ids(client: *const c_char, name: *const c_char, server: *const c_char) -> (), else ();
+    fn set_current_user_info(smb_name: *const c_char, name: *const c_char, domain: *const c_char) -> (), else ();
+    fn reload_services(connection: Opaque, is_used: Opaque, only_if_changed: bool) -> bool, else true;
+    fn talloc_sub_basic(
+        parent: Opaque, user: *const c_char, domain: *const c_char, text: *const c_char
+    ) -> *const c_char, else std::ptr::null();
+    fn lp_oplocks(share: c_int) -> bool, else true;
     fn lp_snum_ok(share: c_int) -> bool, else true;
     fn lp_hostname_lookups() -> bool, else false;
     fn lp_hosts_allow(share: c_int) -> Opaque, else ptr::null_mut();

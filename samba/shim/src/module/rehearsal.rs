@@ -5,8 +5,8 @@
 //! record of an open and no data, so it breaks no lease.
 
 use std::ffi::{CStr, c_char, c_int};
-use std::io;
 use std::time::Duration;
+use std::{io, ptr};
 
 use frame::{Refusal, Rehearsal, Rehearsed, Reply, Request};
 
@@ -73,6 +73,9 @@ fn cpu_ns() -> u64 {
 }
 
 fn rehearse(frame: &Frame, job: &Rehearsal, result: &mut Rehearsed) -> Result<(), String> {
+    // SAFETY: takes nothing.
+    let system = unsafe { smbd::get_session_info_system() };
+    let session = if job.owner.is_empty() { system } else { log_on(frame, job)? };
     // SAFETY: the function accepts any share number.
     let share = share_named(frame, &job.share).filter(|share| unsafe { smbd::lp_snum_ok(*share) });
     let share = share.ok_or("smbd does not offer it: check its section and \"available\" with `testparm`")?;
@@ -82,9 +85,6 @@ fn rehearse(frame: &Frame, job: &Rehearsal, result: &mut Rehearsed) -> Result<()
         CStr::from_ptr(smbd::lp_path(frame.as_parent(), smbd::loadparm_s3_global_substitution(), share))
     };
     let root = if job.has_fixed_path { configured() } else { &directory };
-    // SAFETY: takes nothing.
-    let system = unsafe { smbd::get_session_info_system() };
-    let session = if job.owner.is_empty() { system } else { log_on(frame, job)? };
     let enter = || connect_unchecked(frame, share, root, session);
     let mut entered = enter();
     // Root has no privileges on some storage, such as NFS with root_squash.
@@ -120,8 +120,16 @@ fn log_on(frame: &Frame, job: &Rehearsal) -> Result<Opaque, &'static str> {
     let (session, user) = session_of(frame, &job.owner, 0)
         .map_err(|_| "its user has no account here: see `pdbedit -Lv` and `getent passwd`")?;
     let client = c_string(&job.client).unwrap_or_default();
-    // SAFETY: both are C strings.
-    let status = unsafe { smbd::smb_pam_accountcheck(user.as_ptr(), client.as_ptr()) };
+    let (user, client) = (user.as_ptr(), client.as_ptr());
+    // SAFETY: all are C strings, and this process is in no share.
+    let status = unsafe {
+        // An `include` may depend on the client or the user.
+        let server = smbd::talloc_sub_basic(frame.as_parent(), user, c"".as_ptr(), c"%i".as_ptr());
+        smbd::sub_set_socket_ids(client, client, if server.is_null() { client } else { server });
+        smbd::set_current_user_info(user, user, c"".as_ptr());
+        smbd::reload_services(ptr::null_mut(), ptr::null_mut(), true);
+        smbd::smb_pam_accountcheck(user, client)
+    };
     checked(status).map(|()| session).map_err(|_| "PAM refuses its user: see /etc/pam.d/samba and `chage -l`")
 }
 
@@ -138,6 +146,12 @@ fn describe_root(conn: Conn, result: &mut Rehearsed) -> Result<(), c_int> {
     let (FileId { device, inode, .. }, path) = (fsp.file_id(), conn.directory().to_string_lossy());
     let mode = if is_read_only { "read-only" } else { "writable" };
     result.root = format!("path {path}\ndevice number {device}\ninode {inode}\na {mode} file system").into();
+    let mut size = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
+    // SAFETY: `size` is writable.
+    if unsafe { libc::getrlimit(libc::RLIMIT_FSIZE, &mut size) } == 0 && size.rlim_cur != libc::RLIM_INFINITY
+    {
+        result.root.extend(format!("\na limit of {} bytes for a file (`ulimit -f`)", size.rlim_cur).bytes());
+    }
     result.is_restricted = is_read_only;
     // Two of the entries may be `.` and `..`.
     result.is_empty = moved_file::entries(conn, "".as_ref(), 3)?.is_empty();
@@ -167,8 +181,12 @@ fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) ->
     // SAFETY: the connection and the session exist.
     checked(unsafe { smbd::check_user_share_access(conn, session, &mut 0, &mut is_read_only) })
         .map_err(|_| NOT_ADMITTED)?;
-    if !conn.grants_durable_handles() {
-        return Err("the share allows no durable handles: run `holdfast samba check`".into());
+    // SAFETY: the function accepts any share number.
+    if !(conn.grants_durable_handles() && unsafe { smbd::lp_oplocks(conn.share_number()) }) {
+        return Err(
+            "its client gets no durable handles: run `holdfast samba check`, and read each \"include\""
+                .into(),
+        );
     }
     let (flags, mode) = match (job.access & READS != 0, job.access & WRITES != 0) {
         (_, false) => (libc::O_RDONLY, libc::R_OK),
