@@ -237,7 +237,7 @@ impl Rehearser<'_> {
             .rehearsals
             .shared
             .send_modify(|it| it.smb_address = Some(to).filter(|to| !to.ip().is_loopback()));
-        lines.extend(public.first().map(|_| format!("port {}", to.port())));
+        lines.extend(self.reach.port());
         Ok((Process { stream, requests }, lines[usize::from(self.site.has_dfs)..].join("\n")))
     }
 

@@ -25,15 +25,15 @@ const NOTICED_WITHIN: Duration = Duration::from_secs(25);
 const WATCHED_FOR: Duration = Duration::from_secs(9);
 
 /// Three machines with the distribution's `smb.conf`, and with a second network for the clients.
-pub(super) struct Site {
-    pub(super) cluster: Logged,
-    pub(super) machines: Vec<Arc<Machine>>,
+pub(crate) struct Site {
+    pub(crate) cluster: Logged,
+    pub(crate) machines: Vec<Arc<Machine>>,
     /// Where a client finds the first node, and the second one after a failover.
-    pub(super) addresses: [IpAddr; 2],
+    pub(crate) addresses: [IpAddr; 2],
 }
 
 impl Site {
-    pub(super) async fn start(mut options: ClusterOptions) -> Self {
+    pub(crate) async fn start(mut options: ClusterOptions) -> Self {
         let has_ctdb = options.clustering == Clustering::Ctdb && !options.clusterd;
         let addresses = if has_ctdb { [10, 11] } else { [100; 2] }.map(|it| IpAddr::from([198, 51, 100, it]));
         if !has_ctdb {
@@ -62,7 +62,7 @@ impl Site {
     }
 
     /// Runs a script on a node, with the words that `damages.txt` describes.
-    pub(super) fn sh(&self, node: usize, script: &str) -> String {
+    pub(crate) fn sh(&self, node: usize, script: &str) -> String {
         let (cluster, smbd) = (&self.cluster.0, self.cluster.0.smbd(node));
         let (conf, share, hooks) = (smbd.config_file(), cluster.site().share_dir(), cluster.hooks_dir(node));
         let (thread, pid) = (fs::canonicalize("/proc/thread-self").unwrap(), smbd.pid().unwrap_or(i32::MAX));
@@ -78,7 +78,7 @@ impl Site {
     }
 
     /// A client with a handle at the first node.
-    pub(super) async fn client(&mut self) -> FaithfulClient {
+    pub(crate) async fn client(&mut self) -> FaithfulClient {
         let cluster = &mut self.cluster.0;
         let is_green = |it: &StatusResponse| it.is_protected && it.nodes.iter().all(|it| it.can_take_over);
         cluster.wait_until("a green status", 0, is_green).await.unwrap();
@@ -97,6 +97,10 @@ async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4
     let mut site = Site::start(options).await;
     let client = site.client().await;
     site.cluster.0.drain(2).await.unwrap();
+    // Without public addresses, only the first client shows which network matters.
+    if site.cluster.0.ctdbd(0).is_some() && script.contains("ip ") {
+        wait::let_pass("a rehearsal", Duration::from_secs(3)).await;
+    }
     site.sh(1, script);
     let cluster = &mut site.cluster.0;
     let clock = flags.contains("clock").then(|| Preload::clock(300).unwrap());
@@ -109,6 +113,8 @@ async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4
         cluster.kill_smbd(1).unwrap();
         // It may not listen where the harness waits for it.
         let _ = timeout(Duration::from_secs(3), cluster.smbd_mut(1).start()).await;
+        let is_back = |it: &StatusResponse| named != "-" || (it.nodes[1].incarnation > 1 && it.is_protected);
+        cluster.wait_until("the first rehearsal after a harmless restart", 0, is_back).await.unwrap();
     }
     let is_named = |status: &StatusResponse| {
         let mut own = status.findings.iter().filter(|it| it.node_ids.contains(&2) || it.node_ids.is_empty());
@@ -129,7 +135,7 @@ async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4
         cluster.wait_until("the takeover", 1, has_taken_over).await.ok()?;
         wait::until!(site.machines[1].has_address(site.addresses[1]), "the address at the second node");
         let (_session, share) = connect(&client.client, site.addresses[1], SHARE).await.ok()?;
-        reclaim(&share, &client.open).await.ok()?.write(4, b"more").await.ok()?;
+        reclaim(&share, &client.open).await.ok()?.write(1 << 20, b"more").await.ok()?;
         share.create(CreateRequest::durable_v2_with_lease("new")).await.ok().filter(|it| it.is_durable())
     };
     let within = if status.is_protected { NOTICED_WITHIN } else { Duration::from_secs(4) };
@@ -153,6 +159,8 @@ fn try_all(options: &ClusterOptions, wanted: &str) {
     let ways = Vec::from_iter(ways.filter(|[name, _, flags, _]| {
         (wanted.is_empty() || wanted.split(' ').any(|it| it == *name))
             && (options.clustering == Clustering::Separate || !flags.contains("separate"))
+// In its root directory, that Samba does not see the mounts from which `fileid` makes its ids.
+&& (options.fs.is_none() || !flags.contains("4.22"))
     }));
     // Each way has a thread, and so a network, of its own.
     let is_wrong = |way: &&[&str; 4]| {

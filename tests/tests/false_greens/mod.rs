@@ -1,7 +1,7 @@
 //! Situations in which a failover would not work, and what the cluster says about them beforehand.
 
 mod clocks;
-mod damages;
+pub(crate) mod damages;
 mod differences;
 mod hooks;
 mod sick_nodes;

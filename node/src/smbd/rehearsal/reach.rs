@@ -80,6 +80,14 @@ impl Reach {
         Ok((socket, to))
     }
 
+    /// Where a client that follows its address finds `smbd`, in words.
+    pub(super) fn port(&self) -> Option<String> {
+        Some(match self.listeners.first()? {
+            first if first.ip().is_loopback() => "only loopback among its interfaces".to_owned(),
+            first => format!("port {}", first.port()),
+        })
+    }
+
     /// Makes the next attempt take another way.
     pub(super) fn has_failed(&mut self) {
         self.listeners.clear();
