@@ -14,6 +14,7 @@ mod drill;
 mod events;
 mod failovers;
 mod findings;
+mod from_ctdb;
 mod handles;
 mod init;
 mod leader;

@@ -109,7 +109,7 @@ pub fn run(config: Config, newest_version: ClusterVersion) -> anyhow::Result<()>
 /// If it cannot start, cannot continue, or is evicted.
 pub fn run_clusterd(config: &Config) -> anyhow::Result<()> {
     let (paths, key) = config.clusterd()?;
-    let (key, transport, socket) = (clusterd::Key::load(&key)?, transport(config)?, paths.peers_socket());
+    let (transport, socket) = (transport(config)?, paths.peers_socket());
     allow_all_descriptors();
     raise_priority();
     // All members would wait for one that has lost a task.

@@ -424,6 +424,10 @@ fn findings_about(node: &NodeStatus, newest: u64, disk_sync_max: Duration) -> Ve
         Topic::Sidecar.mark(Finding { text: format!("node {id}: {}", found.text), ..found.clone() })
     };
     let mut findings: Vec<_> = report.findings.iter().map(named).collect();
+    // A drain has stopped its Samba, so winbindd and the registry do not answer.
+    if !node.up && findings.iter().any(|it| Topic::Clusterd.is_of(it) && cost(it) == Cost::Nothing) {
+        findings.retain(|it| ![Topic::SmbConf, Topic::Winbindd].iter().any(|topic| topic.is_of(it)));
+    }
     if !report.is_recovering && newest - report.applied_index.unwrap_or_default() > BEHIND_MAX {
         let text = format!("node {id} is still catching up: wait before you stop another node");
         findings.push(Topic::Commit.finding(Cost::Vote, text));

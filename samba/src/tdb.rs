@@ -463,6 +463,12 @@ impl TdbFile {
         }
     }
 
+    /// Unlocks a chain whose [`ChainLock`] was [forgotten](std::mem::forget), on the thread that has locked
+    /// it.
+    pub fn unlock_chain(&mut self, key: &[u8]) {
+        drop(ChainLock { file: self, key });
+    }
+
     fn last_error(&self) -> Option<TdbError> {
         // SAFETY: the context is open.
         let number = unsafe { (self.libtdb.0.error)(self.context.as_ptr()) };

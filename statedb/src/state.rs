@@ -42,6 +42,7 @@ mod settings;
 mod share;
 pub mod share_mode;
 mod snapshot;
+mod staging;
 mod storage;
 mod storage_client;
 mod time;
@@ -56,7 +57,7 @@ pub use command::{
 };
 pub use databases::{
     DATABASE_BYTES_MAX, DatabaseChange, DatabaseCluster, DatabaseMember, Databases, RowKey, SealedRow,
-    Transaction,
+    Staged, Transaction,
 };
 pub use delete_on_close::{DeletePending, DeleteState};
 pub use event::{Event, EventKind, Subject};
@@ -81,6 +82,7 @@ pub use rejection::Rejection;
 pub use settings::{ChangeSettings, Mode, Settings, SettingsChange, Timing};
 pub use share::ServingNode;
 pub use snapshot::{Record, Snapshot, SnapshotError};
+pub use staging::first_part;
 pub use storage_client::{StorageChange, StorageClient, StorageState};
 pub use time::{Millis, Timestamp};
 pub use transition::{Loss, Transition, TransitionKind};
@@ -270,6 +272,7 @@ impl State {
         };
         self.orphan_opens_of_touched_files();
         self.forget_dead_incarnations();
+        self.clear_staged_rows();
         decided.unwrap_or_else(Outcome::Rejected)
     }
 
@@ -408,6 +411,14 @@ impl State {
     #[must_use]
     pub fn disconnected_len(&self) -> usize {
         self.opens.disconnected_len()
+    }
+
+    /// Whether any open is an orphan, or is about to become one.
+    #[must_use]
+    pub fn has_opens_of_dead(&self) -> bool {
+        let owners = self.nodes().map(|(node, it)| Owner { node, incarnation: it.incarnation });
+        let held: usize = owners.filter(|it| self.is_up(*it)).map(|it| self.open_counts(it).len()).sum();
+        held < self.opens_len()
     }
 
     /// How many opens an SMB server has.

@@ -888,7 +888,9 @@ impl Cluster {
     /// Returns false if the `smbd` ends before it counts as up.
     async fn start_smbd_once(&mut self, node: usize) -> Result<bool, ClusterError> {
         let newest = if self.protected { self.incarnation(node).await } else { 0 };
-        self.join_databases(node).await?;
+        if !self.join_databases(node).await? {
+            return Ok(true);
+        }
         let Node { smbd: Some(smbd), clusterd, .. } = &mut self.nodes[node] else { return Ok(true) };
         // The cluster may not know yet that the previous `smbd` has ended.
         let wanted = if smbd.is_running() { newest } else { newest + 1 };
@@ -1081,12 +1083,22 @@ impl Cluster {
     /// # Panics
     /// In a cluster without [wires](ClusterOptions::wires).
     pub fn cut_link(&self, one: usize, other: usize) {
-        self.wires.as_ref().expect(WITHOUT_WIRES).cut_link(one, other);
+        self.drop_packets(one, other, true);
+        self.drop_packets(other, one, true);
     }
 
     /// Ends a [`Cluster::cut_link`], and panics as it does.
     pub fn mend_link(&self, one: usize, other: usize) {
-        self.wires.as_ref().expect(WITHOUT_WIRES).mend_link(one, other);
+        self.drop_packets(one, other, false);
+        self.drop_packets(other, one, false);
+    }
+
+    /// Cuts or mends a link in one direction, and panics as [`Cluster::cut_link`] does.
+    pub fn drop_packets(&self, from: usize, to: usize, drops: bool) {
+        match &self.fs {
+            Some(fs) => fs.machines[from].drop_packets_to(&fs.machines[to], drops),
+            None => self.wires.as_ref().expect(WITHOUT_WIRES).drop_packets(from, to, drops),
+        }
     }
 
     /// Lets the links between a node and the others drop large packets, as with a wrong MTU, or carry them

@@ -137,12 +137,16 @@ impl Machine {
 
     /// Drops the packets between two machines without any error, or delivers them again.
     pub(crate) fn cut_from(&self, other: &Self, is_cut: bool) {
-        for (from, to) in [(self, other.address()), (other, self.address())] {
-            from.ip(&match is_cut {
-                true => format!("neighbour replace {to} lladdr 02:00:00:00:00:00 dev eth0"),
-                false => format!("neighbour flush to {to} nud permanent"),
-            });
-        }
+        self.drop_packets_to(other, is_cut);
+        other.drop_packets_to(self, is_cut);
+    }
+
+    /// The same in one direction.
+    pub(crate) fn drop_packets_to(&self, other: &Self, drops: bool) {
+        self.ip(&match drops {
+            true => format!("neighbour replace {} lladdr 02:00:00:00:00:00 dev eth0", other.address()),
+            false => format!("neighbour flush to {} nud permanent", other.address()),
+        });
     }
 
     fn connect(number: u8) -> Self {

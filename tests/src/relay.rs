@@ -71,7 +71,7 @@ pub struct RelayNetwork {
 struct Cuts {
     /// Nodes that are cut off from all others.
     nodes: BTreeSet<usize>,
-    /// Pairs of nodes that are cut off from each other, the smaller index first.
+    /// Pairs of a sender, and a receiver that it does not reach.
     links: BTreeSet<(usize, usize)>,
     /// Nodes that are cut off only for large packets.
     small_only: BTreeSet<usize>,
@@ -90,13 +90,8 @@ impl Cuts {
     /// Whether `len` bytes do not get from one node to the other.
     fn separate(&self, one: usize, other: usize, len: usize) -> bool {
         let is_cut_off = [one, other].iter().any(|node| self.nodes.contains(node) || self.drops(*node, len));
-        one != other && (is_cut_off || self.links.contains(&link(one, other)))
+        one != other && (is_cut_off || self.links.contains(&(one, other)))
     }
-}
-
-/// The pair of two nodes, in either order.
-fn link(one: usize, other: usize) -> (usize, usize) {
-    (one.min(other), one.max(other))
 }
 
 /// How a relay recognises the node that connects.
@@ -169,7 +164,7 @@ impl RelayNetwork {
         });
     }
 
-    /// Restores them, except those that [`RelayNetwork::cut_link`] has cut.
+    /// Restores them, except those that [`RelayNetwork::drop_packets`] has cut.
     pub fn rejoin(&self, node: usize) {
         self.cuts.send_modify(|cuts| {
             cuts.nodes.remove(&node);
@@ -183,17 +178,10 @@ impl RelayNetwork {
         });
     }
 
-    /// Cuts the connections between two nodes.
-    pub fn cut_link(&self, one: usize, other: usize) {
+    /// Stops the data from one node to another, or carries it again.
+    pub fn drop_packets(&self, from: usize, to: usize, drops: bool) {
         self.cuts.send_modify(|cuts| {
-            cuts.links.insert(link(one, other));
-        });
-    }
-
-    /// Restores them.
-    pub fn mend_link(&self, one: usize, other: usize) {
-        self.cuts.send_modify(|cuts| {
-            cuts.links.remove(&link(one, other));
+            _ = if drops { cuts.links.insert((from, to)) } else { cuts.links.remove(&(from, to)) };
         });
     }
 }
@@ -248,8 +236,13 @@ impl Relay {
                 (future::ready(Origin::Node(caller.node)).boxed(), Some(caller.shown_as))
             }
         };
-        let mut wire =
-            Wire { from: from.shared(), to: self.node, cuts: self.cuts.clone(), delay: self.delay };
+        let mut wire = Wire {
+            from: from.shared(),
+            to: self.node,
+            cuts: self.cuts.clone(),
+            delay: self.delay,
+            is_back: false,
+        };
         wire.mended(0).await;
         let Ok(target) = self.call(shown_as).await else {
             // As if the port were closed: a reset, not an orderly close.
@@ -270,8 +263,10 @@ impl Relay {
             from.await;
             std::future::pending().await
         };
-        let carry =
-            future::join(wire.clone().carry(from_caller, to_target), wire.carry(from_target, to_caller));
+        let carry = future::join(
+            wire.clone().carry(from_caller, to_target),
+            Wire { is_back: true, ..wire }.carry(from_target, to_caller),
+        );
         tokio::select! {
             _ = carry => {}
             () = look_up => {}
@@ -314,6 +309,8 @@ struct Wire {
     from: Shared<BoxFuture<'static, Origin>>,
     to: usize,
     cuts: watch::Receiver<Cuts>,
+    /// Whether it carries the data of `to`.
+    is_back: bool,
     delay: Duration,
 }
 
@@ -325,8 +322,9 @@ impl Wire {
         if is_unaffected(&self.cuts.borrow()) {
             return;
         }
-        let (from, to) = (self.from.clone().await, self.to);
+        let (from, to, is_back) = (self.from.clone().await, self.to, self.is_back);
         let is_whole = |cuts: &Cuts| match from {
+            Origin::Node(from) if is_back => !cuts.separate(to, from, len),
             Origin::Node(from) => !cuts.separate(from, to, len),
             Origin::Stranger => true,
             Origin::Gone => cuts.is_empty() && !cuts.drops(to, len),
@@ -454,12 +452,13 @@ mod tests {
                 (|wires: &RelayNetwork| wires.cut_off(node), |wires: &RelayNetwork| wires.rejoin(node));
             assert_silent_until_mended(&wires, cut, mend, &mut near, &mut far).await;
         }
-        let (cut, mend) =
-            (|wires: &RelayNetwork| wires.cut_link(1, 0), |wires: &RelayNetwork| wires.mend_link(0, 1));
-        assert_silent_until_mended(&wires, cut, mend, &mut near, &mut far).await;
-        // Cuts between other nodes have no effect here.
+        let both_ways =
+            |drops| move |wires: &RelayNetwork| (0..2).for_each(|it| wires.drop_packets(it, 1 - it, drops));
+        assert_silent_until_mended(&wires, both_ways(true), both_ways(false), &mut near, &mut far).await;
+        wires.drop_packets(1, 0, true);
+        // The other direction, and cuts between other nodes, have no effect here.
         wires.cut_off(2);
-        wires.cut_link(0, 3);
+        wires.drop_packets(0, 3, true);
         near.write_u8(3).await.unwrap();
         assert_eq!(receive(&mut far).await, 3);
     }

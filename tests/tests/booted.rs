@@ -246,7 +246,7 @@ pub(crate) fn follow_on(machine: &Machine, step: &Step, machines: &[Machine]) {
                 );
             }
             // The cluster needs a moment to form, and a sidecar to write the links.
-            ["holdfast", "status"] | ["holdfast", "dfs", "show"] => {
+            ["holdfast", "status"] | ["holdfast", "dfs" | "settings", "show"] => {
                 wait::blocking_until!(
                     machine.output(command).status.success(),
                     "`{command}` reports no problem"

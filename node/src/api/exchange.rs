@@ -21,6 +21,7 @@ use crate::cluster::liveness::PeerStatus;
 use crate::cluster::members::{Member, Standing};
 use crate::steering::public_addresses::are_all_active;
 use crate::steering::public_addresses::config::key;
+use crate::support::health_warning::Topic;
 use crate::support::os;
 use crate::verdict::sickness::{Health, Sickness};
 use crate::verdict::{Evidence, Verdict};
@@ -62,7 +63,7 @@ impl Parts {
     }
 
     /// Connects to the peers through the network of the clients, which no node can try for itself. A firewall
-    /// may keep servers apart, so only a way that has worked can fail.
+    /// may keep servers apart, so a way can fail only if it has worked, or another one works within one site.
     async fn reach_peers(&self) {
         let (shared, mut have_worked) = (&self.smbd.rehearsals.shared, BTreeSet::new());
         let addresses = || {
@@ -81,7 +82,16 @@ impl Parts {
                     have_worked.extend(works.then_some(*address));
                     // By then, the peer has reported an smbd that has stopped.
                     sleep(if works { Duration::ZERO } else { 2 * INTERVAL }).await;
-                    if have_worked.contains(address) && addresses().contains(&(*node, *address)) {
+                    let are_connected = self.config.samba.as_ref().is_some_and(|it| it.dfs.is_none())
+                        && self
+                            .reports
+                            .current()
+                            .0
+                            .values()
+                            .any(|it| it.report.reaches.values().any(|it| *it));
+                    if (are_connected || have_worked.contains(address))
+                        && addresses().contains(&(*node, *address))
+                    {
                         shared.send_modify(|it| _ = it.reaches.insert(*node, works));
                     }
                 }
@@ -97,6 +107,10 @@ impl Parts {
         let reports = || verdict.nodes.iter().filter(|it| it.up).filter_map(|it| it.report.as_ref());
         let suspects = reports().flat_map(|it| it.failed_shares.clone()).collect();
         self.smbd.rehearsals.shared.send_modify(|it| it.suspects = suspects);
+        if let Some(clusterd) = &self.smbd.clusterd {
+            let failed = verdict.nodes.iter().filter(|it| it.steps.iter().any(|step| step.faults > 0));
+            clusterd.unhealthy.send_replace(failed.map(|it| it.node_id).collect());
+        }
         let has_left = replica.read(|state| state.node(node).is_some_and(|it| it.is_sick));
         let health = match verdict.health(own) {
             _ if !verdict.has_quorum || replica.timeouts().version() < ClusterVersion::STORAGE_FENCE => {
@@ -125,6 +139,18 @@ impl Parts {
         }
         // After an error, a later round decides the same.
         let _ = timeout(INTERVAL, replica.propose(Command::SetSick { node, is_sick })).await;
+    }
+
+    /// Whether a node has a `clusterd`, running or not, or may still have one.
+    pub(super) fn has_clusterd(&self) -> bool {
+        let (verdict, was_used) =
+            (self.verdict(), self.raft.read(|state| state.databases().cluster().view > 0));
+        let reports_it = |report: &pb::NodeReport| report.findings.iter().any(|it| Topic::Clusterd.is_of(it));
+        self.smbd.clusterd.is_some()
+            || verdict
+                .nodes
+                .iter()
+                .any(|it| it.shares_databases || it.report.as_ref().map_or(was_used, reports_it))
     }
 
     /// The nodes that could take over clients now.

@@ -30,9 +30,14 @@ pub(super) enum Databases {
         /// Writes files for the CTDB node with this number instead.
         #[arg(long, value_name = "PNN")]
         ctdb_node: Option<u32>,
+        /// Replaces the directory of a stopped ctdbd's persistent databases instead, and keeps the old one.
+        #[arg(long, conflicts_with = "ctdb_node")]
+        to_ctdb: bool,
         /// A directory that does not exist yet.
         directory: PathBuf,
     },
+    /// Encrypts the databases with the key that was last appended to the key file of all file servers.
+    Rekey(Common),
 }
 
 #[derive(Debug, Args)]
@@ -46,15 +51,20 @@ pub(super) struct Common {
 }
 
 pub(super) fn run(command: &Databases) -> anyhow::Result<()> {
-    let (Databases::Import { common, .. } | Databases::Export { common, .. }) = command;
-    let (paths, _) = Config::load(&common.config)?.clusterd()?;
+    let (Databases::Import { common, .. } | Databases::Export { common, .. } | Databases::Rekey(common)) =
+        command;
+    let (paths, key) = Config::load(&common.config)?.clusterd()?;
     let databases = match command {
         Databases::Import { replace, sources, .. } => transfer::import(&paths, sources, *replace)?,
-        Databases::Export { ctdb_node, directory, .. } => {
+        Databases::Rekey(_) => clusterd::Key::load(&key).and_then(|key| transfer::rekey(&paths, &key))?,
+        Databases::Export { ctdb_node, to_ctdb, directory, .. } => {
             if !transfer::has_joined(&paths) {
                 eprintln!("warning: clusterd does not serve here, so other nodes may have newer databases");
             }
-            transfer::export(&paths, directory, *ctdb_node)?
+            match to_ctdb {
+                true => transfer::export_to_ctdb(&paths, directory)?,
+                false => transfer::export(&paths, directory, *ctdb_node)?,
+            }
         }
     };
     let databases = databases.into_iter();

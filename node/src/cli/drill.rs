@@ -75,15 +75,7 @@ impl Drill<'_> {
         );
         self.drain(id).await?;
         ensure!(!self.moves.is_empty(), "the last handle was closed before the drain: repeat the drill");
-        self.undrain().await?;
-        let mut now = status::fetch_from(self.sidecar).await?;
-        for _ in 0..POLLS_MAX {
-            if now.nodes.iter().any(|it| it.node_id == id && it.can_take_over) {
-                break;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-            now = status::fetch_from(self.sidecar).await?;
-        }
+        let now = self.bring_back(&before).await?;
         if !self.moves.iter().all(is_clean) {
             return Ok(false);
         }
@@ -98,7 +90,24 @@ impl Drill<'_> {
         for (_, other) in others {
             self.drain(other).await?;
         }
-        Ok(true)
+        self.bring_back(&before).await.map(|_| true)
+    }
+
+    /// Ends the drains, and waits for their nodes. With `clusterd`, Samba has to start there again.
+    async fn bring_back(&mut self, before: &StatusResponse) -> anyhow::Result<StatusResponse> {
+        let were_able =
+            before.nodes.iter().filter(|it| it.can_take_over && self.drained.contains(&it.node_id));
+        let mut missing = Vec::from_iter(were_able.map(|it| it.node_id));
+        self.undrain().await?;
+        for _ in 0..POLLS_MAX {
+            let now = status::fetch_from(self.sidecar).await?;
+            missing.retain(|id| !now.nodes.iter().any(|it| it.node_id == *id && it.can_take_over));
+            if missing.is_empty() {
+                return Ok(now);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        bail!("{} has not returned from its drain: see `holdfast status`", names::of(missing[0]))
     }
 
     async fn drain(&mut self, id: u64) -> anyhow::Result<()> {

@@ -15,6 +15,7 @@ use anyhow::{Context, ensure};
 use clap::{Args, ValueEnum};
 
 use super::findings::{Findings, Verdict, text};
+use super::from_ctdb;
 use super::output::print;
 use super::pki::VALID_FOR;
 use super::samba_check::RUNNING_SMBD;
@@ -52,8 +53,13 @@ Example, with two file servers and a machine that only votes:
 pub(super) struct Init {
     /// A machine that serves files with Samba: its name and its address, HOST or HOST:PORT.
     #[arg(long = "node", value_name = "NAME=ADDRESS", value_parser = machine)]
-    #[arg(required_unless_present = "voters")]
+    #[arg(required_unless_present_any = ["voters", "from_ctdb"])]
     nodes: Vec<Machine>,
+    /// Prepares the change from the running CTDB: takes its nodes and public addresses, and checks this node.
+    #[arg(long, conflicts_with_all = ["nodes", "storage", "observe"])]
+    from_ctdb: bool,
+    #[arg(skip)]
+    public_addresses: Vec<std::net::IpAddr>,
     /// A machine without Samba. It only votes, or serves an SMB server that uses gRPC.
     #[arg(long = "voter", value_name = "NAME=ADDRESS", value_parser = machine)]
     voters: Vec<Machine>,
@@ -179,6 +185,10 @@ impl Init {
             let example = "# [storage]\n# kind = \"cephfs\"\n# mounts = [\"/srv/data\"]";
             text = text.replace(example, &section(kind, &self.shares).join("\n"));
         }
+        if !self.public_addresses.is_empty() {
+            let lines = self.public_addresses.iter().map(|it| format!("    {{ address = \"{it}\" }},\n"));
+            set(&mut text, "public_addresses", &format!("[\n{}]", String::from_iter(lines)));
+        }
         if self.observe {
             set(&mut text, "observe", "true");
         }
@@ -208,6 +218,13 @@ fn set(text: &mut String, name: &str, value: &str) {
 }
 
 pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
+    if init.from_ctdb {
+        let nodes: Result<_, _> = from_ctdb::nodes()?.iter().map(|it| machine(it)).collect();
+        (init.nodes, init.public_addresses) =
+            (nodes.map_err(anyhow::Error::msg)?, from_ctdb::public_addresses()?);
+        init.storage = Some(Storage::AllActive);
+        ensure!(init.machines().count() > 2, "a quorum needs a third machine: add --voter NAME=ADDRESS");
+    }
     init.shares = local_shares().unwrap_or_default();
     init.storage_kind = init.storage_kind.or(decisive(&init.shares).map(|share| share.kind));
     if !init.observe && !init.nodes.is_empty() && io::stdin().is_terminal() && io::stderr().is_terminal() {
@@ -302,10 +319,10 @@ fn next_steps(init: &Init, here: Option<u64>) -> String {
             format!("None of the addresses belongs to this machine, so {dir} has no configuration for it.\n")
         }
     };
-    if let Some(problems) = here.filter(|id| init.has_samba(*id)).and_then(|_| samba_problems(&init.dir)) {
+    if let Some(problems) = here.filter(|id| init.has_samba(*id)).and_then(|_| samba_problems(init)) {
         text += &format!("\nSamba on this machine:\n\n{problems}");
         steps.push(
-            "Fix the problems above. Then run `holdfast samba check` on each machine with Samba.".to_owned(),
+            "Fix each PROBLEM above, and read the warnings. Then run `holdfast samba check` on each machine with Samba.".to_owned(),
         );
     }
     let copies: String = init
@@ -325,13 +342,26 @@ fn next_steps(init: &Init, here: Option<u64>) -> String {
         let guide = if kind == StorageKind::FenceAgent { "storage".to_owned() } else { kind.to_string() };
         format!("The kind of storage is {kind}. Prepare its fence: /usr/share/doc/holdfast/docs/operating/{guide}.md")
     }));
+    steps.extend(start_steps(init));
+    text += "\nNext:\n";
+    for (number, step) in (1..).zip(steps) {
+        text += &format!("\n{number}. {step}\n");
+    }
+    text + &format!("\nKeep a copy of {dir}/{PKI_DIR} in a safe place. It issues all further certificates.\n")
+}
+
+fn start_steps(init: &Init) -> Vec<String> {
+    if init.from_ctdb {
+        return vec![format!("CTDB still serves. Go on with step 4 of {}", from_ctdb::GUIDE)];
+    }
+    let mut steps = Vec::new();
     steps.extend(init.has_clusterd().then(|| clustering_step(init)));
     steps.push(
         "Start the sidecars on all machines. The first start needs all of them:\n\n       systemctl enable --now holdfast\n       holdfast status"
             .to_owned(),
     );
     steps.extend(init.has_clusterd().then(|| {
-        "If Samba has users or is in a domain, import its databases on one file server:\n\n       holdfast databases import /var/lib/samba /var/lib/samba/private".to_owned()
+        "If Samba has users or is in a domain, import its databases on one file server:\n\n       holdfast databases import --replace /var/lib/samba /var/lib/samba/private".to_owned()
     }));
     steps.push(
         "Restart Samba on one machine after the other. On RHEL, Fedora and SUSE, the unit is smb:\n\n       systemctl restart smbd\n\n   If Pacemaker manages Samba, run `pcs resource restart smbd` once instead."
@@ -340,11 +370,7 @@ fn next_steps(init: &Init, here: Option<u64>) -> String {
     steps.extend(init.observe.then(|| {
         "Let it observe for some days. Then follow what `holdfast status` says, and switch to protection:\n\n       holdfast settings set observe=false".to_owned()
     }));
-    text += "\nNext:\n";
-    for (number, step) in (1..).zip(steps) {
-        text += &format!("\n{number}. {step}\n");
-    }
-    text + &format!("\nKeep a copy of {dir}/{PKI_DIR} in a safe place. It issues all further certificates.\n")
+    steps
 }
 
 fn clustering_step(init: &Init) -> String {
@@ -357,12 +383,15 @@ fn clustering_step(init: &Init) -> String {
 }
 
 /// The problems of the local Samba, if any.
-fn samba_problems(dir: &Path) -> Option<String> {
-    let config = Config::load(&dir.join(CONFIG_FILE)).ok()?;
+fn samba_problems(init: &Init) -> Option<String> {
+    let config = Config::load(&init.dir.join(CONFIG_FILE)).ok()?;
     let mut findings = Findings::default();
     findings.samba(&config.cluster, config.samba.as_ref()?, Path::new(SHIM));
     // Omit the finding about a running smbd: the printed steps restart smbd, which then loads the shim.
-    findings.0.retain(|finding| finding.verdict != Verdict::Ok && finding.what != RUNNING_SMBD);
+    findings.0.retain(|finding| {
+        (init.from_ctdb || finding.verdict != Verdict::Ok)
+            && ![RUNNING_SMBD, from_ctdb::STILL_SERVES].contains(&&*finding.what)
+    });
     // The steps also set up `clusterd`.
     findings.0.retain(|finding| config.clusterd().is_err() || finding.what != "topology");
     (!findings.0.is_empty()).then(|| text(&findings.0))

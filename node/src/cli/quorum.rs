@@ -29,6 +29,8 @@ Before this node serves alone, make sure of this. Otherwise two nodes may write 
 This is lost, because this node may have missed changes:
   - Every handle of the cluster. Clients get errors for their open files, and must open them again.
   - Pending deletions of files, drains, and the history of failovers and events.
+  - With clusterd: all changes of users, passwords, id mappings and registry shares while this node was
+    off or drained. Deleted users and old passwords work again. Force the node that has served last.
 Until `holdfast quorum restore`, no other node serves, and none can take over from this one.";
 
 #[derive(Debug, Subcommand)]

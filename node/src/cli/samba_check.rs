@@ -216,12 +216,22 @@ impl Findings {
                 }),
             }
         }
+        if let Some(Err(error)) = samba.clusterd.as_ref().map(|it| clusterd::Key::load(&it.key)) {
+            self.problem("clusterd", format!("{error:#}"), "then restart holdfast-clusterd");
+        }
+        let problem = samba.clustering_problem(&conf);
+        if let Some(other) =
+            conf.clustering.as_ref().filter(|_| problem.is_some() && samba.clusterd.is_some())
+            && other.ctdbd_socket.exists()
+        {
+            return self.change_from_ctdb(cluster, &other.ctdbd_socket);
+        }
         self.running(&conf.pid_directory, &samba.run_dir);
-        if let Some(problem) = samba.clustering_problem(&conf) {
+        if let Some(problem) = problem {
             return self.problem("topology", problem, "see docs/operating/all-active.md");
         }
         let is_reachable = match samba.clusterd.as_ref().zip(conf.clustering.as_ref()) {
-            Some((clusterd, clustering)) => self.clusterd(&clusterd.key, clustering),
+            Some((_, clustering)) => self.clusterd(clustering),
             None => self.topology(&conf),
         };
         if !is_reachable {
@@ -249,10 +259,7 @@ impl Findings {
     }
 
     /// Checks `clusterd`. Returns whether Samba's databases can be reached.
-    fn clusterd(&mut self, key: &Path, clustering: &samba::config::Clustering) -> bool {
-        if let Err(error) = clusterd::Key::load(key) {
-            self.problem("clusterd", format!("{error:#}"), "then restart holdfast-clusterd");
-        }
+    fn clusterd(&mut self, clustering: &samba::config::Clustering) -> bool {
         if clustering.has_persistent_handles {
             self.warning(
                 "smb.conf",

@@ -177,7 +177,10 @@ impl ReplicatedHistory {
         let mut progress = Vec::new();
         self.note_time(input.unix_ms, state.now().0);
         self.position.clients_wait = state.clients_wait();
-        if let Some(died) = input.lost_clients {
+        // The end of such an `smbd` is a part of its drain.
+        let is_planned = matches!(input.command, Command::NodeDown { node, silence: None, .. } if state.is_drained_from_databases(*node));
+        let lost_clients = input.lost_clients.filter(|_| !is_planned);
+        if let Some(died) = lost_clients {
             let (cause, silence) = match input.command {
                 Command::NodeDown { silence: Some(silence), .. } => (Cause::Silent, Some(*silence)),
                 Command::NodeDown { silence: None, .. } => (Cause::Ended, None),
@@ -187,7 +190,7 @@ impl ReplicatedHistory {
             self.begin(input.index, died, cause, silence);
             progress.push(FailoverProgress::Began(cause));
         }
-        self.note_service(input.lost_clients.map(|_| input.index), state.has_service());
+        self.note_service(lost_clients.map(|_| input.index), state.has_service());
         self.note_sample(input.command, state);
         let mut advanced = BTreeSet::new();
         for (index, transition) in input.transitions.iter().enumerate() {

@@ -1,10 +1,11 @@
 //! The sidecar's side of `clusterd`: sends it the replicated state, commits its proposals, and evicts members
 //! that the others would wait for. See `docs/internals/clusterd.md`.
 
-use std::collections::BTreeMap;
+mod proposals;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -20,15 +21,15 @@ use proto::pb::clusterd::v1::from_sidecar::Message as FromSidecar;
 use proto::pb::clusterd::v1::to_sidecar::Message as ToSidecar;
 use proto::pb::ops::v1::{Cost, Finding};
 use rustix::process::{Pid, Signal, kill_process};
-use statedb::{Command, DATABASE_BYTES_MAX, DatabaseChange, NodeId, NodeState, State, Transaction};
-use tokio::net::UnixStream;
+use statedb::{Command, DATABASE_BYTES_MAX, DatabaseChange, NodeId, State, Transaction};
+use tokio::net::{UnixStream, lookup_host};
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::codec::Framed;
-use tracing::{error, warn};
+use tracing::{error, info, warn};
 
 use super::key_filter::KeyFilter;
-use crate::cluster::raft::ProposeError;
+use crate::cluster::config::Peer;
 use crate::cluster::replica::Replica;
 use crate::cluster::service_lease::ServiceLease;
 use crate::support::health_warning::{Topic, finding};
@@ -49,9 +50,8 @@ const BEHIND_GRACE: Duration = Duration::from_secs(10);
 /// A member that is silent or behind for this many ms is named in the status.
 const REPORTED_AFTER_MS: u64 = 1000;
 
-/// For this many ms after a death, a file's share modes wait for its orphans. Orphans that take longer to
-/// place are still closed if an open contradicts them.
-const ORPHANS_FIRST_FOR_MS: u64 = 10_000;
+/// How often the names of new nodes are resolved.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
 
 type Request = (pb::WriteThrough, oneshot::Sender<()>);
 
@@ -64,15 +64,17 @@ pub(crate) struct Clusterd {
     condition: watch::Sender<Condition>,
     requests: (mpsc::UnboundedSender<Request>, Mutex<mpsc::UnboundedReceiver<Request>>),
     key_filter: watch::Sender<Option<Arc<KeyFilter>>>,
-    /// In cluster time.
-    orphans_first_until: AtomicU64,
+    /// The nodes on which a step that clients need has failed.
+    pub(crate) unhealthy: watch::Sender<BTreeSet<u64>>,
+    /// The IP address for the `host:port` of each node.
+    ips: watch::Sender<BTreeMap<String, String>>,
 }
 
 #[derive(Clone, Debug)]
 enum Condition {
     Unknown,
     Dead,
-    Running(pb::Status),
+    Running(Box<pb::Status>),
 }
 
 impl Clusterd {
@@ -87,7 +89,8 @@ impl Clusterd {
             condition,
             requests,
             key_filter,
-            orphans_first_until: 0.into(),
+            unhealthy: <_>::default(),
+            ips: <_>::default(),
         }
     }
 
@@ -123,11 +126,64 @@ impl Clusterd {
                 survey.set(Topic::Clusterd, finding.into());
                 self.replica.read(|state| self.show_deaths(state));
                 let owner = *lease.owner().borrow();
-                owner.filter(|_| !self.is_member()).into_iter().for_each(|owner| lease.fence(owner));
+                match owner.filter(|_| !self.is_member()) {
+                    Some(owner) if self.replica.read(|state| state.is_drained(owner.node)) => {
+                        _ = lease.end(owner)
+                    }
+                    Some(owner) => lease.fence(owner),
+                    None => {}
+                }
                 sleep(INTERVAL).await;
             }
         };
-        tokio::join!(self.stay_connected(), self.evict_members(), watch);
+        tokio::join!(self.stay_connected(), self.evict_members(), self.resolve_names(), watch);
+    }
+
+    /// Evicts this node's member if an operator has drained the node. Returns whether it has done so.
+    pub(super) async fn leave(&self) -> bool {
+        let node = self.replica.id();
+        if !self.is_member() || !self.replica.read(|state| state.is_drained_from_databases(node)) {
+            return false;
+        }
+        info!("this drained node leaves the cluster databases; Samba stops here until the drain ends");
+        proposals::decide(&self.replica, DatabaseChange::Leave { node }).await.is_ok() && !self.is_member()
+    }
+
+    async fn resolve_names(&self) {
+        loop {
+            for address in Vec::from_iter(self.replica.members().entries().map(|peer| peer.address)) {
+                if !self.ips.borrow().contains_key(&address)
+                    && let Ok(Some(found)) = lookup_host(address.clone()).await.map(|mut all| all.next())
+                {
+                    self.ips.send_modify(|ips| _ = ips.insert(address, found.ip().to_string()));
+                }
+            }
+            sleep(RESOLVE_INTERVAL).await;
+        }
+    }
+
+    fn overview(&self) -> pb::Overview {
+        let (replica, has_quorum) = (&self.replica, self.replica.has_quorum());
+        let describe = |peer: Peer| {
+            let (id, ip) =
+                (NodeId(peer.id), self.ips.borrow().get(&peer.address).cloned().unwrap_or_default());
+            let (is_reachable, has_failed) =
+                (replica.is_reachable(id), self.unhealthy.borrow().contains(&id.0));
+            replica.read(|state| {
+                let (node, is_member) = (state.node(id), state.databases().cluster().member(id).is_some());
+                let is_drained = node.is_some_and(|it| it.drained_at.is_some() && !it.is_sick);
+                let is_healthy = node.is_some_and(|it| it.can_serve() && !it.is_sick) && !has_failed;
+                let overview = pb::NodeOverview { ip, is_reachable, is_member, is_drained, is_healthy };
+                (node.is_some() || is_member).then_some((id.0, overview))
+            })
+        };
+        let nodes = replica.members().entries().filter_map(describe).collect();
+        replica.read(|state| {
+            let oldest = state.databases().cluster().members.iter().find(|it| !it.is_evicted);
+            let holders =
+                state.public_addresses().map(|(it, owner)| (it.to_string(), owner.node.0)).collect();
+            pb::Overview { nodes, holders, leader: oldest.filter(|_| has_quorum).map(|it| it.node.0) }
+        })
     }
 
     async fn stay_connected(&self) {
@@ -175,8 +231,14 @@ impl Clusterd {
                     silent = Duration::ZERO;
                     match pb::ToSidecar::decode(frame)?.message.context("it is too new for this sidecar")? {
                         ToSidecar::Status(status) => {
-                            sent.get_or_insert_with(|| Sent { status: status.clone(), ..Sent::default() });
-                            self.condition.send_replace(Condition::Running(status));
+                            let sent = sent.get_or_insert_with(|| Sent { status: status.clone(), ..Sent::default() });
+                            (sent.status.key_id, sent.status.key_ids) = (status.key_id.clone(), status.key_ids.clone());
+                            let overview = status.resources.as_ref().map(|_| self.overview());
+                            if sent.overview != overview {
+                                sent.overview.clone_from(&overview);
+                                message = overview.map(FromSidecar::Overview);
+                            }
+                            self.condition.send_replace(Condition::Running(Box::new(status)));
                         }
                         ToSidecar::Proposal(pb::Proposal { id, change }) => {
                             proposals.push(self.decide(id, change.unwrap_or_default().try_into()?));
@@ -220,7 +282,7 @@ impl Clusterd {
         if is_current
             || (sent.status.view == 0
                 && sent.revision.is_none()
-                && why_kept_out(state, &sent.status).is_some())
+                && (why_kept_out(state, &sent.status).is_some() || self.is_drained(state)))
         {
             return None;
         }
@@ -233,7 +295,9 @@ impl Clusterd {
         for (name, newest) in databases.newest().iter().filter(|_| cluster.origin.is_some()) {
             match sent.status.sequences.insert(name.to_string(), newest.sequence).unwrap_or(0) {
                 known if known == newest.sequence => {}
-                known if known + 1 == newest.sequence => update.transactions.push(newest.into()),
+                known if known + 1 == newest.sequence && !newest.rows.is_empty() => {
+                    update.transactions.push(newest.into())
+                }
                 _ => update
                     .snapshots
                     .push(Transaction { rows: databases.rows_of(name), ..newest.clone() }.into()),
@@ -244,50 +308,35 @@ impl Clusterd {
 
     fn show_deaths(&self, state: &State) {
         let Some(key_filter) = &*self.key_filter.borrow() else { return };
-        // The time is remembered, because the node may be up again before its orphans are placed.
-        for (_, node) in state.nodes() {
-            if let NodeState::Down { since } = node.state {
-                self.orphans_first_until.fetch_max(since.0 + ORPHANS_FIRST_FOR_MS, Ordering::Relaxed);
-            }
-        }
-        if state.awaiting_fence().next().is_some() {
-            self.orphans_first_until.fetch_max(state.now().0 + ORPHANS_FIRST_FOR_MS, Ordering::Relaxed);
-        }
-        key_filter
-            .set_ask_before_share_modes(state.now().0 < self.orphans_first_until.load(Ordering::Relaxed));
+        key_filter.set_ask_before_share_modes(state.has_opens_of_dead());
+    }
+
+    /// Whether this node has no member because of a drain.
+    fn is_drained(&self, state: &State) -> bool {
+        let node = self.replica.id();
+        state.is_drained_from_databases(node) && state.databases().cluster().member(node).is_none()
     }
 
     async fn decide(&self, id: u64, change: DatabaseChange) -> pb::Decision {
-        let log_id = loop {
-            match self.replica.propose(Command::ChangeDatabases(change.clone())).await {
-                Ok((log_id, _)) => break log_id,
-                Err(ProposeError::Refused { reason }) => {
-                    return pb::Decision {
-                        id,
-                        refusal: Some(format!("its transaction is refused: {reason}")),
-                    };
-                }
-                Err(_) => sleep(INTERVAL).await,
-            }
-        };
-        self.replica.applied_through(log_id.index).await;
-        let DatabaseChange::Commit { transaction: own, .. } = change else {
-            return pb::Decision { id, refusal: None };
-        };
-        let refusal = self.replica.read(|state| match state.databases().newest().get(&own.database) {
-            Some(newest) if newest.id == own.id => None,
-            Some(newest) if newest.sequence >= own.sequence => Some("conflicts with another one; repeat it"),
-            _ => Some("exceeds the budget of the persistent databases; delete records"),
-        });
-        pb::Decision { id, refusal: refusal.map(|why| format!("its transaction in {} {why}", own.database)) }
+        pb::Decision { id, refusal: proposals::decide(&self.replica, change).await.err() }
     }
 
     async fn evict_members(&self) {
         let mut condition = self.condition.subscribe();
         loop {
             let _ = timeout(INTERVAL, condition.changed()).await;
-            let (view, due) =
-                self.replica.read(|state| (state.databases().cluster().view, self.to_evict(state)));
+            let nodes = self.replica.members();
+            let (view, due) = self.replica.read(|state| {
+                let cluster = state.databases().cluster();
+                let removed = cluster.members.iter().find(|it| !it.is_evicted && nodes.is_removed(it.node.0));
+                let removed = removed.filter(|it| {
+                    cluster.member(self.replica.id()).is_some() || !state.is_service_up(it.node)
+                });
+                (
+                    cluster.view,
+                    removed.map(|it| (it.node, "its node was removed")).or_else(|| self.to_evict(state)),
+                )
+            });
             let Some((node, reason)) = due.filter(|_| self.replica.has_quorum()) else { continue };
             warn!(node_id = %node, reason, "evicting the clusterd of a node; Samba restarts there");
             let evict = DatabaseChange::Evict { node, by: self.replica.id(), view };
@@ -328,6 +377,9 @@ impl Clusterd {
     }
 
     fn finding(&self, state: &State) -> Option<Finding> {
+        if self.is_drained(state) {
+            return Some(finding(Cost::Nothing, "its Samba cannot start while it is drained"));
+        }
         let condition = self.condition.borrow();
         let status = match &*condition {
             Condition::Running(status) => status,
@@ -353,6 +405,20 @@ impl Clusterd {
                 "another program has changed or removed {path}: drain the node, and restart holdfast-clusterd, which rebuilds the file"
             );
             finding(Cost::Protection, text)
+        } else if let Some(path) = &status.newer_copy {
+            let text = format!(
+                "users, passwords or shares may have gone back: {path} has changes that the cluster lacks. To restore them, run `holdfast databases import --replace {path}` there, which discards the later changes of these databases. Then, or instead, remove that directory"
+            );
+            finding(Cost::Attention, text)
+        } else if status
+            .resources
+            .as_ref()
+            .is_some_and(|it| it.free_bytes < clusterd::space_for(state.databases().bytes()))
+        {
+            finding(
+                Cost::Attention,
+                "users and shares cannot be changed: make space in its [samba.clusterd] data_dir",
+            )
         } else if state.databases().bytes() > DATABASE_BYTES_MAX / 5 * 4 {
             finding(Cost::Attention, "the persistent databases are 80 % full: delete users or id mappings")
         } else if status.version != env!("HOLDFAST_VERSION") {
@@ -389,15 +455,17 @@ struct Sent {
     /// Its first status on this connection, with the sequence numbers of later updates.
     status: pb::Status,
     revision: Option<u64>,
+    overview: Option<pb::Overview>,
     addresses: BTreeMap<u64, String>,
 }
 
 fn why_kept_out(state: &State, status: &pb::Status) -> Option<&'static str> {
     let cluster = state.databases().cluster();
-    if cluster.origin.is_some() && cluster.key_id != status.key_id {
-        Some(
-            "its clusterd has the wrong key: copy [samba.clusterd] key from another file server, and restart holdfast-clusterd",
-        )
+    if cluster.origin.is_some()
+        && cluster.key_id != status.key_id
+        && !status.key_ids.contains(&cluster.key_id)
+    {
+        Some("its clusterd has the wrong key: copy [samba.clusterd] key from another file server")
     } else {
         (!state.protects()).then_some("clusterd needs fencing: run `holdfast settings set observe=false`")
     }

@@ -94,8 +94,14 @@ impl SambaConfig {
         let socket =
             clusterd::Paths { run_dir: self.run_dir.clone(), data_dir: PathBuf::new() }.samba_socket();
         let (smb_conf, clustering) = (self.smb_conf.display(), conf.clustering.as_ref());
-        let uses_clusterd = clustering.is_some_and(|it| it.ctdbd_socket == socket);
+        // The unit of `clusterd` puts a link in the place of ctdbd's socket.
+        let used =
+            clustering.map(|it| it.ctdbd_socket.read_link().unwrap_or_else(|_| it.ctdbd_socket.clone()));
+        let uses_clusterd = used.as_ref() == Some(&socket);
         Some(match (self.clusterd.is_some(), uses_clusterd) {
+            (true, false) if used.is_some_and(|other| other.exists()) => {
+                "its Samba still uses CTDB: go on with docs/operating/from-ctdb.md".to_owned()
+            }
             (true, false) => format!(
                 "[samba.clusterd] needs \"clustering = yes\" and \"ctdbd socket = {}\" in {smb_conf}",
                 socket.display()

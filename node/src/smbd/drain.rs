@@ -54,6 +54,10 @@ const WITHOUT_STORAGE_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long killed processes may take to exit. One that is stuck in the kernel may still write to a file.
 const KILLED_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long an empty node waits for the reclaims of its opens before its `clusterd` leaves. Afterwards
+/// another node has to place them.
+const RECLAIMS_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The task that empties this node. A drain is identified by its [`drained_at`](statedb::Node::drained_at).
 pub(super) struct Drainer {
     registrar: Arc<Registrar>,
@@ -92,6 +96,7 @@ struct Progress {
     is_prepared: bool,
     /// Whether the hooks for [`HookEvent::Released`] have run.
     is_released: bool,
+    emptied_at: Option<Instant>,
 }
 
 impl Drainer {
@@ -249,6 +254,18 @@ impl Drainer {
         if self.progress.is_released && !has_clients && !self.serves_shares() {
             self.addresses.free_all().await;
             self.emptied_for.store(drain, Ordering::Relaxed);
+            let owner = incarnation.map(Incarnation::owner);
+            let is_due = self.progress.emptied_at.get_or_insert_with(Instant::now).elapsed()
+                >= RECLAIMS_TIMEOUT
+                || owner.is_none_or(|owner| self.replica.read(|state| state.open_counts(owner).is_empty()));
+            // The end of an `smbd` that is still attached could lead to the storage fence.
+            let storage = self.replica.read(|state| state.storage(self.replica.id()).map(|it| it.state));
+            if let Some(clusterd) = self.registrar.context.clusterd.as_ref().filter(|_| is_due)
+                && storage != Some(statedb::StorageState::Attached)
+                && clusterd.leave().await
+            {
+                owner.into_iter().for_each(|owner| self.registrar.end_incarnation(owner));
+            }
         }
     }
 

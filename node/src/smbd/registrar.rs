@@ -399,7 +399,7 @@ impl Registrar {
             false => Some(TreeConnects::default()),
         };
         let current = match tree_connects {
-            Some(tree_connects) => self.register(hello, tree_connects).await,
+            Some(tree_connects) => self.register(hello, tree_connects, reattaches).await,
             None => None,
         };
         self.phase.send_replace(current.clone().map_or(Phase::Unregistered, Phase::Registered));
@@ -413,6 +413,7 @@ impl Registrar {
         self: &Arc<Self>,
         hello: &Hello,
         tree_connects: TreeConnects,
+        reattaches: bool,
     ) -> Option<Arc<Incarnation>> {
         let (instance, main_process) = (Instance(hello.instance), hello.main_process);
         self.context.survey.set(Topic::Library, without_hooks(&hello.unbound_hooks).into());
@@ -422,14 +423,15 @@ impl Registrar {
             return None;
         };
         let Registered { owner, proposer, .. } = registered;
-        // From now on the member is not removed before this incarnation is fenced. It may have been before.
-        if self.context.clusterd.as_ref().is_some_and(|clusterd| !clusterd.is_member()) {
-            warn!(
-                "refusing smbd: the clusterd of this node has not joined the others; see `holdfast status`"
-            );
+        if let Some(why) = self.why_refused(owner) {
+            warn!("refusing smbd: {why}");
             self.remember_ended(instance);
             self.context.lease.end(owner);
             proposer.ended().cancel();
+            // It has never had a lease.
+            if !reattaches {
+                self.context.replica.declare_down(owner).await;
+            }
             return None;
         }
         let incarnation = Arc::new(self.new_incarnation(hello, &proposer, tree_connects).await);
@@ -457,6 +459,23 @@ impl Registrar {
         tasks::spawn("learn-processes", Arc::clone(self).learn_processes(Arc::clone(&incarnation)));
         tasks::spawn("incarnation", Arc::clone(self).watch_until_end(Arc::clone(&incarnation)));
         Some(incarnation)
+    }
+
+    /// The checks that are free of races only after the registration: from then on, this node's member is not
+    /// removed before the incarnation is fenced, and the log says which of two nodes was first.
+    fn why_refused(&self, owner: Owner) -> Option<String> {
+        if self.context.clusterd.as_ref().is_some_and(|clusterd| !clusterd.is_member()) {
+            return Some("the clusterd of this node has not joined the others; see `holdfast status`".into());
+        }
+        self.context.replica.read(|state| {
+            let own = state.node(owner.node)?;
+            let mut earlier = state
+                .nodes()
+                .filter(|(_, it)| it.state == NodeState::Up && it.registered_at < own.registered_at);
+            earlier
+                .find(|(_, it)| it.arbiter != own.arbiter)
+                .map(|(id, _)| Refusal::MixedClustering(id).to_string())
+        })
     }
 
     async fn new_incarnation(

@@ -342,7 +342,7 @@ impl OwnAddresses {
     /// Passes addresses without clients on to better nodes.
     async fn spread(&self, able_to_take_over: impl Fn() -> Vec<NodeId>) -> Infallible {
         // Each incarnation gets an address only once, because it may be unable to use it.
-        let mut offered = BTreeSet::new();
+        let (mut offered, mut owners) = (BTreeSet::new(), BTreeMap::new());
         loop {
             sleep(SPREAD_INTERVAL).await;
             offered
@@ -352,6 +352,21 @@ impl OwnAddresses {
                 continue;
             }
             let able = able_to_take_over();
+            // An address that has left a serving node was moved on purpose, perhaps by an operator.
+            self.replica.read(|state| {
+                let serving = candidates(state);
+                for address in self.configured.iter().map(|it| it.address) {
+                    let before = owners.insert(address, owner_of(state, &address)).flatten();
+                    if owners[&address] == own
+                        && before != own
+                        && before.is_some_and(|it| serving.contains(&it))
+                    {
+                        offered.extend(
+                            serving.iter().filter(|it| able.contains(&it.node)).map(|to| (address, *to)),
+                        );
+                    }
+                }
+            });
             let next = |used: &BTreeSet<IpAddr>| {
                 let is_wanted = |address: &IpAddr, from, to: Owner| {
                     Some(from) == own
@@ -581,7 +596,7 @@ fn candidates(state: &State) -> Vec<Owner> {
 
 fn has_ctdbd(state: &State, node: statedb::NodeId) -> bool {
     state.node(node).is_some_and(|node| node.arbiter == Arbiter::SmbCluster)
-        && state.databases().cluster().member(node).is_none()
+        && state.databases().cluster().members.iter().all(|member| member.node != node)
 }
 
 /// Whether the nodes that may have addresses form one Samba cluster.

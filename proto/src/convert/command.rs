@@ -3,8 +3,8 @@
 use statedb::store::log::Position;
 use statedb::{
     ChangeSettings, Command, DatabaseChange, DatabaseCluster, DatabaseMember, Limits, LogId, Mode,
-    Observation, ObservationKind, Origin, SealedRow, Settings, SettingsChange, Silence, StorageChange,
-    Timing, Transaction,
+    Observation, ObservationKind, Origin, SealedRow, Settings, SettingsChange, Silence, Staged,
+    StorageChange, Timing, Transaction,
 };
 
 use super::field::*;
@@ -80,11 +80,13 @@ oneofs! {
             Attach { host } = Attach, BeginFence { by } = BeginFence, ConfirmFence { receipt } = ConfirmFence;
     }
     DatabaseChange = pb::database_change::Change {
-        one: Initialize { member } = Initialize;
+        one: Initialize { member } = Initialize, Leave { node } = Leave;
         message:
             Join = pb::JoinDatabases { instance, view, key_id; node = node_id }
             Evict = pb::EvictMember { by, view; node = node_id }
             Commit = pb::CommitTransaction { member, transaction }
+            Stage = pb::StagePart { member, part, missing, is_first }
+            ChangeKey = pb::ChangeKey { key_id, view }
     }
     ObservationKind = pb::observation::Kind {
         empty: Admitted;
@@ -99,7 +101,8 @@ oneofs! {
 }
 oneof_messages! { Command = pb::Command { command } DatabaseChange = pb::DatabaseChange { change } }
 messages! {
-    DatabaseCluster = pb::DatabaseCluster { view, revision, key_id, origin, members }
+    DatabaseCluster = pb::DatabaseCluster { view, revision, key_id, origin, members, staged }
+    Staged = pb::Staged { writer, database, id, missing, growth }
     DatabaseMember = pb::DatabaseMember { instance, joined_at, is_evicted; node = node_id }
     Transaction = pb::Transaction { database, sequence, id, rows }
     SealedRow = pb::SealedRow { id, sealed, is_deleted }

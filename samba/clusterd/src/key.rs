@@ -1,4 +1,7 @@
 //! The key that the file servers share. A node that only votes does not have it.
+//!
+//! The key is changed by appending to its file. Each *version* is derived from all bytes up to its end, so
+//! older rows can still be read. The ids of rows always come from the first version.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -11,31 +14,21 @@ use samba::tdb::RawRecord;
 use statedb::SealedRow;
 
 /// Encrypts the rows of persistent databases, and authenticates members.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Key {
+    /// Never empty.
+    versions: Vec<Version>,
+    /// The index of the version that encrypts and authenticates.
+    current: usize,
+}
+
+#[derive(Clone, Debug)]
+struct Version {
     mac: hmac::Key,
     cipher: LessSafeKey,
 }
 
-impl Key {
-    /// The length of a key file, which consists of random bytes.
-    pub const LEN: usize = 32;
-
-    /// Reads a key file.
-    ///
-    /// # Errors
-    ///
-    /// If the file is missing, has another length, or is accessible to other users.
-    pub fn load(path: &Path) -> anyhow::Result<Self> {
-        const ADVICE: &str = "copy it from another file server, or see docs/operating/all-active.md";
-        let name = path.display();
-        let bytes = fs::read(path).with_context(|| format!("cannot read the key {name}; {ADVICE}"))?;
-        ensure!(bytes.len() == Self::LEN, "the key {name} does not have {} bytes; {ADVICE}", Self::LEN);
-        let mode = fs::metadata(path)?.permissions().mode();
-        ensure!(mode & 0o077 == 0, "other users have access to the key: run `chmod 600 {name}`");
-        Ok(Self::new(&bytes))
-    }
-
+impl Version {
     fn new(secret: &[u8]) -> Self {
         let derive = |purpose: &[u8]| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), purpose);
         let cipher =
@@ -46,26 +39,71 @@ impl Key {
         }
     }
 
-    /// Identifies the key without revealing it.
+    fn sign(&self, text: &[u8]) -> Vec<u8> {
+        hmac::sign(&self.mac, text).as_ref().to_vec()
+    }
+}
+
+impl Key {
+    /// The number of random bytes that a key file has for each version.
+    pub const LEN: usize = 32;
+
+    /// The most versions in a file.
+    const VERSIONS_MAX: usize = 256;
+
+    /// Reads a key file.
+    ///
+    /// # Errors
+    ///
+    /// If the file is missing, has another length, or is accessible to other users.
+    pub fn load(path: &Path) -> anyhow::Result<Self> {
+        const ADVICE: &str = "copy it from another file server, or see docs/operating/all-active.md";
+        let name = path.display();
+        let bytes = fs::read(path).with_context(|| format!("cannot read the key {name}; {ADVICE}"))?;
+        let is_whole =
+            bytes.len() % Self::LEN == 0 && (1..=Self::VERSIONS_MAX).contains(&(bytes.len() / Self::LEN));
+        ensure!(is_whole, "the key {name} does not have {} bytes for each version; {ADVICE}", Self::LEN);
+        let mode = fs::metadata(path)?.permissions().mode();
+        ensure!(mode & 0o077 == 0, "other users have access to the key: run `chmod 600 {name}`");
+        Ok(Self::new(&bytes))
+    }
+
+    fn new(file: &[u8]) -> Self {
+        let versions =
+            Vec::from_iter((1..=file.len() / Self::LEN).map(|it| Version::new(&file[..it * Self::LEN])));
+        Self { current: versions.len() - 1, versions }
+    }
+
+    /// The same key, with the version that has this [id](Self::id) as its current one.
+    pub(crate) fn with_current(self, id: &[u8]) -> Option<Self> {
+        Some(Self { current: self.ids().iter().position(|it| it == id)?, ..self })
+    }
+
+    /// The id of each version, the newest last.
+    pub(crate) fn ids(&self) -> Vec<Vec<u8>> {
+        self.versions.iter().map(|version| version.sign(b"id")).collect()
+    }
+
+    /// Identifies the current version without revealing it.
     pub(crate) fn id(&self) -> Vec<u8> {
         self.sign(b"id")
     }
 
     /// The HMAC of a text, which must begin with a word for its purpose.
     pub(crate) fn sign(&self, text: &[u8]) -> Vec<u8> {
-        hmac::sign(&self.mac, text).as_ref().to_vec()
+        self.versions[self.current].sign(text)
     }
 
     pub(crate) fn verify(&self, text: &[u8], tag: &[u8]) -> bool {
-        hmac::verify(&self.mac, text, tag).is_ok()
+        hmac::verify(&self.versions[self.current].mac, text, tag).is_ok()
     }
 
     /// Encrypts a record, including its key: keys contain user names. An empty value deletes the record.
     pub(crate) fn seal(&self, database: &str, RawRecord { key, value }: &RawRecord) -> SealedRow {
-        let id = self.sign(&[b"row", database.as_bytes(), &[0], key].concat());
+        let id = self.versions[0].sign(&[b"row", database.as_bytes(), &[0], key].concat());
         let nonce: [u8; NONCE_LEN] = rand::random();
         let mut text = [&(key.len() as u32).to_le_bytes()[..], key, value].concat();
-        let sealed = self.cipher.seal_in_place_append_tag(
+        let sealed = self.versions[self.current].cipher.seal_in_place_append_tag(
             Nonce::assume_unique_for_key(nonce),
             Aad::from(database),
             &mut text,
@@ -81,11 +119,13 @@ impl Key {
     /// Decrypts a row. `None` if it is damaged, or is of another database or key.
     pub(crate) fn open(&self, database: &str, sealed: &[u8]) -> Option<RawRecord> {
         let (nonce, text) = sealed.split_first_chunk()?;
-        let (nonce, mut text) = (Nonce::assume_unique_for_key(*nonce), text.to_vec());
-        let (key_len, rest) =
-            self.cipher.open_in_place(nonce, Aad::from(database), &mut text).ok()?.split_first_chunk()?;
-        let (key, value) = rest.split_at_checked(u32::from_le_bytes(*key_len) as usize)?;
-        Some(RawRecord { key: key.to_vec(), value: value.to_vec() })
+        self.versions.iter().rev().find_map(|Version { cipher, .. }| {
+            let (nonce, mut text) = (Nonce::assume_unique_for_key(*nonce), text.to_vec());
+            let (key_len, rest) =
+                cipher.open_in_place(nonce, Aad::from(database), &mut text).ok()?.split_first_chunk()?;
+            let (key, value) = rest.split_at_checked(u32::from_le_bytes(*key_len) as usize)?;
+            Some(RawRecord { key: key.to_vec(), value: value.to_vec() })
+        })
     }
 }
 
@@ -95,12 +135,18 @@ mod tests {
 
     #[test]
     fn a_row_opens_only_undamaged_with_its_key_and_in_its_database() {
-        let (key, record) = (Key::new(b"one"), RawRecord { key: b"USER_ann".into(), value: b"hash".into() });
+        let (key, record) =
+            (Key::new(&[1; 32]), RawRecord { key: b"USER_ann".into(), value: b"hash".into() });
         let [row, again] = [(); 2].map(|()| key.seal("passdb.tdb", &record));
         assert!(row.id == again.id && row.sealed != again.sealed);
-        assert_eq!(key.open("passdb.tdb", &row.sealed), Some(record));
+        let (next, newer) = (Key::new(&[1; 64]), Key::new(&[1; 64]).seal("passdb.tdb", &record));
+        assert!(newer.id == row.id && key.open("passdb.tdb", &newer.sealed).is_none());
+        assert_eq!(
+            [&key, &next].map(|it| it.open("passdb.tdb", &row.sealed)),
+            [Some(record.clone()), Some(record)]
+        );
         assert_eq!(key.open("secrets.tdb", &row.sealed), None);
-        assert_eq!(Key::new(b"other").open("passdb.tdb", &row.sealed), None);
+        assert_eq!(Key::new(&[2; 32]).open("passdb.tdb", &row.sealed), None);
         for at in 0..row.sealed.len() {
             let mut damaged = row.sealed.to_vec();
             damaged[at] ^= 1;

@@ -3,7 +3,7 @@
 //!
 //! It is a process of its own, because every process of Samba exits when this socket closes. It has no Raft
 //! and takes no decisions about membership: its sidecar sends it the replicated state, and commits its
-//! proposals. One start of the process is one member. It exits when it is evicted.
+//! proposals. One start of the process is one member. It exits when it is removed.
 //!
 //! | module | what |
 //! |---|---|
@@ -14,7 +14,7 @@
 //! | `link`, `handshake` | ordered, lossless channels between members |
 //! | `connection`, `packet`, `key` | frames; Samba's packets; encryption |
 //!
-//! Left out: recoveries, bans, read-only copies, event scripts, and the controls of the `ctdb` command.
+//! Left out: recoveries, bans, event scripts, and changes by the `ctdb` command.
 
 #![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
 
@@ -38,6 +38,13 @@ pub use server::Server;
 
 /// The highest node id. Samba uses the id as its node number, and reserves higher numbers.
 pub const NODE_ID_MAX: u64 = 0xEFFF_FFFF;
+
+/// The free space that a transaction may need, for a database of this size in bytes. libtdb enlarges a file
+/// by a quarter or by a hundred records, and keeps the old contents until the commit.
+#[must_use]
+pub fn space_for(database_len: u64) -> u64 {
+    3 * database_len + (16 << 20)
+}
 
 /// Where a `clusterd` keeps its files.
 #[derive(Clone, Debug)]

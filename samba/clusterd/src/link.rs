@@ -55,7 +55,7 @@ impl Link {
             || (!self.is_peer_idle && self.sent_revision != revision);
         is_due.then(|| {
             (self.sent_revision, self.sent_idle) = (revision, is_idle);
-            Batch { received: self.received, revision, first, messages, is_idle }
+            Batch { received: self.received, revision, first, messages, is_idle, resources: None }
         })
     }
 

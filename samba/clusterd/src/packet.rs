@@ -2,6 +2,7 @@
 //!
 //! Packets are given without their leading length. Numbers are in native byte order.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use anyhow::{Context, bail, ensure};
@@ -17,9 +18,13 @@ pub(crate) const NO_NODE: u32 = u32::MAX;
 
 const REQ_CALL: u32 = 0;
 const REPLY_CALL: u32 = 1;
+const REPLY_ERROR: u32 = 4;
 const REQ_MESSAGE: u32 = 5;
 const REQ_CONTROL: u32 = 7;
 const REPLY_CONTROL: u32 = 8;
+
+/// The status of a control that has failed, or that says "no".
+pub(crate) const FAILED: i32 = -1;
 
 /// The flag of a control to which no reply may be sent.
 const NO_REPLY: u32 = 1;
@@ -52,7 +57,7 @@ pub(crate) struct Packet<'a> {
     pub(crate) request: Request<'a>,
 }
 
-/// What the reply to a call contains. Every call moves the record to this node, even a read: `smbd` trusts
+/// What the reply to a call contains. Every call brings the record to this node, even a read: `smbd` trusts
 /// its cached locks until the local file changes, which it does when the record leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Call {
@@ -71,13 +76,16 @@ pub(crate) enum Request<'a> {
     ProcessExists { pid: u32, srvid: Option<u64> },
     ScheduleForDeletion { database: DatabaseId, key: &'a [u8] },
     Traverse { database: DatabaseId, id: u32, srvid: u64 },
-    Commit { database: DatabaseId, records: Vec<RawRecord> },
-    Query(Query),
+    Commit { database: DatabaseId, records: &'a [u8] },
+    ChangeKey(&'a [u8]),
+    // The status 0 is all that Samba needs.
+    Ignored,
+    Query(Query<'a>),
 }
 
 /// A control that changes nothing.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Query {
+pub(crate) enum Query<'a> {
     Path(DatabaseId),
     Name(DatabaseId),
     OpenFlags(DatabaseId),
@@ -88,9 +96,23 @@ pub(crate) enum Query {
     NodeMap,
     VnnMap,
     PublicAddresses,
-    /// The status 0 is all that Samba needs.
-    Nothing,
+    /// The details of the one with this `struct sockaddr`.
+    PublicAddress(&'a [u8]),
+    Health(DatabaseId),
+    Ping,
+    RunState,
+    Interfaces,
+    /// Always "normal": there are no recoveries.
+    RecoveryMode,
     Unsupported(u32),
+}
+
+impl Query<'_> {
+    /// Whether only the node to which it is addressed knows the answer.
+    pub(crate) fn is_about_node(self) -> bool {
+        use Query::*;
+        matches!(self, Path(_) | Name(_) | OpenFlags(_) | Health(_) | Databases | Pnn | Pid | Ping | Uptime)
+    }
 }
 
 impl<'a> Packet<'a> {
@@ -131,37 +153,40 @@ fn control(opcode: u32, srvid: u64, mut data: &[u8]) -> anyhow::Result<Request<'
             let name = check_name(str::from_utf8(data)?.trim_end_matches('\0'))?;
             Request::Attach { name, is_persistent: opcode == 61 }
         }
-        20 => {
+        20 | 131 => {
             let [database, id] = numbers(&mut data)?;
             Request::Traverse { database, id, srvid: data.try_get_u64_ne()? }
         }
         23 => Request::Register(srvid),
         24 => Request::Deregister(srvid),
-        119 => {
-            let [database, count] = numbers(&mut data)?;
-            let records = (0..count).map(|_| parse_record(&mut data)).collect::<Result<_, _>>()?;
-            Request::Commit { database, records }
-        }
+        119 => Request::Commit { database: data.try_get_u32_ne()?, records: data },
+        // ENABLE_SEQNUM: it always is. SET_DB_READONLY: copies are optional. TCP_CLIENT and its counterparts:
+        // the sidecar sends the tickle ACKs. PUSH_RECORD: a claim reads the persistent backup instead.
+        26 | 129 | 44 | 159 | 160 | 162 => Request::Ignored,
+        // Holdfast's own.
+        0x4846_0001 => Request::ChangeKey(data),
         128 => {
             // Padding and the record's header are in between.
             let [database, .., key_len] = numbers::<9>(&mut data)?;
             Request::ScheduleForDeletion { database, key: take(&mut data, key_len)? }
         }
         query => Request::Query(match query {
+            3 => Query::Ping,
             4 => Query::Path(data.try_get_u32_ne()?),
             5 => Query::VnnMap,
             9 => Query::Databases,
+            15 => Query::RecoveryMode,
             25 => Query::Name(data.try_get_u32_ne()?),
             30 => Query::Pid,
             35 => Query::Pnn,
             69 => Query::Uptime,
             90 => Query::PublicAddresses,
             91 => Query::NodeMap,
+            122 => Query::Health(data.try_get_u32_ne()?),
+            123 => Query::PublicAddress(data),
+            124 => Query::Interfaces,
+            138 => Query::RunState,
             149 => Query::OpenFlags(data.try_get_u32_ne()?),
-            // GET_RECMODE: there are no recoveries. ENABLE_SEQNUM: it always is. SET_DB_READONLY: copies are
-            // optional. TCP_CLIENT and its counterparts: the sidecar sends the tickle ACKs. PUSH_RECORD: a
-            // claim reads the persistent backup instead.
-            15 | 26 | 129 | 44 | 159 | 160 | 162 => Query::Nothing,
             other => Query::Unsupported(other),
         }),
     })
@@ -176,9 +201,14 @@ fn take<'a>(bytes: &mut &'a [u8], len: u32) -> anyhow::Result<&'a [u8]> {
     bytes.split_off(..len as usize).context("the packet is truncated")
 }
 
-fn parse_record(bytes: &mut &[u8]) -> anyhow::Result<RawRecord> {
-    let [_len, _id, key_len, value_len] = numbers(bytes)?;
-    Ok(RawRecord { key: take(bytes, key_len)?.to_vec(), value: take(bytes, value_len)?.to_vec() })
+/// The records of a transaction. Samba sends each value that a key has had, and only the last one counts.
+pub(crate) fn last_values(mut bytes: &[u8]) -> anyhow::Result<Vec<RawRecord>> {
+    let mut records = BTreeMap::new();
+    for _ in 0..bytes.try_get_u32_ne()? {
+        let [_len, _id, key_len, value_len] = numbers(&mut bytes)?;
+        records.insert(take(&mut bytes, key_len)?, take(&mut bytes, value_len)?);
+    }
+    Ok(records.into_iter().map(|(key, value)| RawRecord { key: key.into(), value: value.into() }).collect())
 }
 
 /// A record in a traverse or a transaction. `stored` begins with the record's header.
@@ -199,7 +229,11 @@ fn packet(operation: u32, source: u32, id: u32, body: &[&[u8]]) -> Vec<u8> {
     joined(&[MAGIC, VERSION, 0, operation, CURRENT_NODE, source, id], body)
 }
 
-pub(crate) fn call_reply(id: u32, data: &[u8]) -> Vec<u8> {
+/// Without data, the call has failed.
+pub(crate) fn call_reply(id: u32, data: Option<&[u8]>) -> Vec<u8> {
+    let Some(data) = data else {
+        return packet(REPLY_ERROR, CURRENT_NODE, id, &[&FAILED.to_ne_bytes(), &[0; 4]]);
+    };
     packet(REPLY_CALL, CURRENT_NODE, id, &[&[0; 4], &(data.len() as u32).to_ne_bytes(), data])
 }
 
@@ -254,6 +288,7 @@ mod tests {
             opcode in prop_oneof![Just(119), Just(128), 0..170_u32],
             data in proptest::collection::vec(prop_oneof![Just(0), any::<u8>()], 0..80),
         ) {
+            prop_assert!(last_values(&data).unwrap_or_default().len() <= data.len() / 16);
             let bytes = control(opcode, &data);
             prop_assert!(Packet::parse(&bytes).ok().is_none_or(|packet| packet.id == Some(1)));
             prop_assert!((0..bytes.len()).all(|len| Packet::parse(&bytes[..len]).is_err()));

@@ -2,11 +2,12 @@
 //!
 //! Each start builds new files from the replicated state, so a node that was away brings nothing back. The
 //! files are synced all the same: `holdfast quorum force` discards the state, and the first member then
-//! commits its files as the initial contents. The files of each earlier origin are kept as a backup.
+//! commits its files as the initial contents. The files of each earlier origin are kept as a backup. If they
+//! have changes that the cluster lacks, the status says so.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::os::unix::fs::{MetadataExt, symlink};
+use std::fs::{self, DirBuilder, File};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -25,11 +26,12 @@ use crate::key::Key;
 /// The key of the record that counts the transactions of a database.
 const SEQUENCE_KEY: &[u8] = b"__db_sequence_number__\0";
 
-/// Contents are committed in parts of about this many bytes. A log entry has at most 1 MiB.
-const PART_LEN: usize = 256 << 10;
+/// The database that says which copies have become initial contents. A key names the origin of a copy and a
+/// database, and its value is the sequence number that this database had there.
+pub(crate) const RESTORED: &str = "holdfast_restored.tdb";
 
-/// What encryption and framing add to a record, in bytes.
-const SEALED_OVERHEAD: usize = 64;
+/// The prefix of a directory with changes that the cluster lacks.
+const NEWER: &str = "newer-";
 
 /// The name of the volatile database whose records Samba 4.25 backs up in this one, for persistent handles.
 pub(crate) fn backed_up(name: &str) -> Option<String> {
@@ -85,23 +87,6 @@ impl Contents {
         Ok((name.to_owned(), contents))
     }
 
-    /// Splits the records into the transactions that follow the sequence number `after`.
-    pub(crate) fn parts(self, after: u64) -> Vec<Self> {
-        let (mut parts, mut len) = (Vec::<Self>::new(), 0);
-        for record in self.records {
-            let own_len = record.key.len() + record.value.len() + SEALED_OVERHEAD;
-            len += own_len;
-            match parts.last_mut().filter(|_| len <= PART_LEN) {
-                Some(part) => part.records.push(record),
-                None => {
-                    parts.push(Self { sequence: after + 1 + parts.len() as u64, records: vec![record] });
-                    len = own_len;
-                }
-            }
-        }
-        parts
-    }
-
     pub(crate) fn seal(&self, database: &str, key: &Key) -> statedb::Transaction {
         let rows = self.records.iter().map(|record| key.seal(database, record)).collect();
         statedb::Transaction { database: database.into(), sequence: self.sequence, id: rand::random(), rows }
@@ -126,10 +111,70 @@ pub(crate) fn read_current(libtdb: &Tdb, paths: &Paths) -> anyhow::Result<BTreeM
     Ok(databases)
 }
 
+fn restored_key(directory: &Path, database: &str) -> Vec<u8> {
+    format!("{}/{database}", directory.file_prefix().unwrap_or_default().display()).into()
+}
+
+/// The current copy, with a note of it in [`RESTORED`].
+pub(crate) fn initial_contents(libtdb: &Tdb, paths: &Paths) -> anyhow::Result<BTreeMap<String, Contents>> {
+    let (mut databases, current) =
+        (read_current(libtdb, paths)?, paths.current().read_link().unwrap_or_default());
+    let note = |(name, it): (&String, &Contents)| RawRecord {
+        key: restored_key(&current, name),
+        value: it.sequence.to_le_bytes().into(),
+    };
+    let notes = Vec::from_iter(databases.iter().map(note));
+    databases.entry(RESTORED.to_owned()).or_default().records.extend(notes);
+    databases.retain(|_, contents| !contents.records.is_empty());
+    Ok(databases)
+}
+
+/// Sets each current file aside that has transactions that `new`, the contents of `directory`, lack.
+pub(crate) fn keep_if_newer(
+    libtdb: &Tdb,
+    paths: &Paths,
+    directory: &Path,
+    new: &[Written],
+) -> std::io::Result<()> {
+    let Ok(current) = paths.current().read_link() else { return Ok(()) };
+    let contents_of = |name: &str| new.iter().find(|it| it.database == name).map(|it| &it.contents);
+    let included = |name: &str| {
+        if current.file_prefix() == directory.file_prefix() {
+            return Some(contents_of(name)?.sequence);
+        }
+        let note = contents_of(RESTORED)?.records.iter().find(|it| it.key == restored_key(&current, name))?;
+        Some(u64::from_le_bytes(*note.value.first_chunk()?))
+    };
+    let kept = paths.data_dir.join(format!("{NEWER}{}", current.display()));
+    for file in fs::read_dir(paths.current()).into_iter().flatten().flatten() {
+        // A damaged file is of no use.
+        let Ok((name, contents)) = Contents::read(libtdb, &file.path()) else { continue };
+        let link = kept.join(file.file_name());
+        if name != RESTORED && contents.sequence > included(&name).unwrap_or(0) && !link.exists() {
+            DirBuilder::new().recursive(true).mode(0o700).create(&kept)?;
+            fs::hard_link(file.path(), link)?;
+            File::open(&kept)?.sync_all()?;
+        }
+    }
+    Ok(())
+}
+
+/// A directory that [`keep_if_newer`] has set aside, until an administrator removes it.
+pub(crate) fn newer_copy(paths: &Paths) -> Option<String> {
+    let mut all = fs::read_dir(&paths.data_dir).ok()?.flatten();
+    Some(all.find(|it| it.file_name().to_string_lossy().starts_with(NEWER))?.path().display().to_string())
+}
+
 /// The directory of one start, in a cluster whose contents come from `origin`.
 pub(crate) fn directory(paths: &Paths, origin: Instance, own: Instance) -> PathBuf {
     let [origin, own] = [origin, own].map(|instance| u128::from_le_bytes(instance.0) as u64);
     paths.data_dir.join(format!("{origin:016x}.{own:016x}"))
+}
+
+/// Creates a [`directory`], in the place of those that earlier starts could not complete.
+pub(crate) fn create(paths: &Paths, directory: &Path) -> std::io::Result<()> {
+    remove_all_but_current(paths, directory)?;
+    DirBuilder::new().mode(0o700).create(directory)
 }
 
 /// Makes a complete [`directory`] the current one, and removes the others with the same origin.
@@ -138,9 +183,14 @@ pub(crate) fn make_current(paths: &Paths, directory: &Path) -> std::io::Result<(
     symlink(directory.file_name().unwrap_or_default(), &link)?;
     fs::rename(link, paths.current())?;
     File::open(&paths.data_dir)?.sync_all()?;
+    remove_all_but_current(paths, directory)
+}
+
+fn remove_all_but_current(paths: &Paths, directory: &Path) -> std::io::Result<()> {
+    let current = paths.data_dir.join(paths.current().read_link().unwrap_or_default());
     for other in fs::read_dir(&paths.data_dir)? {
         let other = other?.path();
-        if other != directory && other.file_prefix() == directory.file_prefix() {
+        if other != current && other.file_prefix() == directory.file_prefix() {
             fs::remove_dir_all(other)?;
         }
     }
@@ -169,7 +219,7 @@ pub(crate) fn kill_blocking_reader() {
 
 /// This node's file of a persistent database. No other program may write it.
 pub(crate) struct LocalCopy {
-    file: TdbFile,
+    pub(crate) file: TdbFile,
     path: PathBuf,
     /// The stamp after this process's last write. `None` once another program has changed the file.
     stamp: Option<(u64, i64, i64)>,
@@ -201,7 +251,7 @@ pub(crate) struct Write {
 /// A change that is in its file.
 pub(crate) struct Written {
     pub(crate) database: String,
-    pub(crate) records: Vec<RawRecord>,
+    pub(crate) contents: Contents,
     pub(crate) replaces_all: bool,
 }
 
@@ -222,6 +272,6 @@ impl Write {
         let committed = copy.file.commit(&stored, replaces_all);
         copy.stamp = stamp(&copy.path).filter(|_| !was_modified);
         committed.context("cannot write a persistent database; is its file system full?")?;
-        Ok(Written { database, records: contents.records, replaces_all })
+        Ok(Written { database, contents, replaces_all })
     }
 }

@@ -4,12 +4,15 @@
 //! returns it. The claimant stores the newest copy as its own. Competing claims are ordered as in Ricart and
 //! Agrawala's mutual exclusion (1981).
 //!
+//! A member that only reads makes a *shared* claim. Then the owner and the claimant both keep a readable
+//! copy, until the next ordinary claim. An empty record is not shared, because only an owner vacuums.
+//!
 //! The caller provides ordered channels. It holds a message back until it has the sender's view, and drops
 //! the messages of removed members.
 //!
 //! # What must stay true
 //!
-//! - At most one living member owns the record.
+//! - At most one living member owns the record, and none while any can read its copy.
 //! - The newest copy on a living member has exactly the current entries of all living members. A process
 //!   changes its entries only while its member owns the record.
 
@@ -40,6 +43,8 @@ pub(crate) struct Record<V> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Role {
     Copy,
+    /// The copy is current, and there is no owner.
+    Reader,
     /// No other member has a copy.
     SoleOwner,
     /// All copies are empty.
@@ -52,7 +57,7 @@ pub(crate) enum Role {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Request {
     /// Give up the record. Claims are ordered by view, clock and member.
-    Claim { view: u64, clock: u64 },
+    Claim { view: u64, clock: u64, is_shared: bool },
     /// The first round of vacuuming: empty a copy that is older than this number.
     Clear(u64),
     /// The second round: delete such a copy.
@@ -82,6 +87,8 @@ pub(crate) enum Message<V> {
 pub(crate) enum Input<V> {
     /// A process needs the record.
     Want,
+    /// A process needs its value. A [`Self::Want`] during this claim has to be repeated after it.
+    Read,
     /// Remove the record from all members, if it is owned and empty.
     Vacuum,
     /// The view has changed, or the record has been used after a claim.
@@ -102,8 +109,8 @@ pub(crate) struct Step<'a, V> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Machine<V> {
     round: Option<Round<V>>,
-    /// The claims of peers that come after this member's own, with their rounds.
-    deferred: Vec<(MemberId, u64)>,
+    /// The claims of peers that come after this member's own, with their rounds, and whether they are shared.
+    deferred: Vec<(MemberId, u64, bool)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -118,7 +125,7 @@ struct Round<V> {
 
 impl<V> Record<V> {
     pub(crate) fn is_owned(&self) -> bool {
-        self.role != Role::Copy
+        self.role > Role::Reader
     }
 }
 
@@ -136,11 +143,15 @@ impl<V: Clone + Default + PartialEq> Machine<V> {
             self.ask(round.request, step);
         }
         if self.claim().is_none() {
-            self.deferred.drain(..).for_each(|(peer, round)| step.give_up(peer, round));
+            self.deferred.drain(..).for_each(|(peer, round, is_shared)| step.give_up(peer, round, is_shared));
         }
         match input {
-            Input::Want if self.claim().is_none() && !step.record.as_ref().is_some_and(Record::is_owned) => {
-                self.ask(Request::Claim { view: step.view.number, clock: *step.clock + 1 }, step);
+            Input::Read if step.record.as_ref().is_some_and(|record| record.role == Role::Reader) => {}
+            Input::Want | Input::Read
+                if self.claim().is_none() && !step.record.as_ref().is_some_and(Record::is_owned) =>
+            {
+                let is_shared = matches!(input, Input::Read);
+                self.ask(Request::Claim { view: step.view.number, clock: *step.clock + 1, is_shared }, step);
             }
             Input::Vacuum if self.round.is_none() => match step.owned_and_empty() {
                 Some((_, Role::SoleOwner)) => *step.record = None,
@@ -149,7 +160,7 @@ impl<V: Clone + Default + PartialEq> Machine<V> {
                 None => {}
             },
             Input::Receive(peer, message) => self.receive(peer, message, step),
-            Input::Want | Input::Vacuum | Input::Poll => {}
+            Input::Want | Input::Read | Input::Vacuum | Input::Poll => {}
         }
         self.finish(step)
     }
@@ -157,7 +168,7 @@ impl<V: Clone + Default + PartialEq> Machine<V> {
     /// The view and the clock of this member's claim.
     fn claim(&self) -> Option<(u64, u64)> {
         match self.round.as_ref()?.request {
-            Request::Claim { view, clock } => Some((view, clock)),
+            Request::Claim { view, clock, .. } => Some((view, clock)),
             Request::Clear(_) | Request::Delete(_) => None,
         }
     }
@@ -172,13 +183,13 @@ impl<V: Clone + Default + PartialEq> Machine<V> {
 
     fn receive(&mut self, peer: MemberId, message: Message<V>, step: &mut Step<'_, V>) {
         match message {
-            Message::Request { round, request: Request::Claim { view, clock } } => {
+            Message::Request { round, request: Request::Claim { view, clock, is_shared } } => {
                 *step.clock = clock.max(*step.clock);
                 match self.claim() {
                     Some(own) if (own, step.view.own) < ((view, clock), peer) => {
-                        self.deferred.push((peer, round))
+                        self.deferred.push((peer, round, is_shared))
                     }
-                    _ => step.give_up(peer, round),
+                    _ => step.give_up(peer, round, is_shared),
                 }
             }
             Message::Request { round, request: request @ (Request::Clear(rsn) | Request::Delete(rsn)) } => {
@@ -204,12 +215,14 @@ impl<V: Clone + Default + PartialEq> Machine<V> {
             let Round { request, newest, role, .. } = self.round.take_if(|round| round.waiting.is_empty())?;
             let still_empty = step.owned_and_empty().map(|(rsn, _)| rsn);
             match request {
-                Request::Claim { .. } => {
+                Request::Claim { is_shared, .. } => {
                     let own = step.record.take().filter(|own| own.rsn > newest.0);
                     let (newest, value) = own.map_or(newest, |own| (own.rsn, own.value));
                     // Higher than any number that a dead member has assigned. The number below is left free
                     // for `replace_older`.
                     *step.clock = newest.max(*step.clock).max(step.view.number << CLOCK_BITS) + 2;
+                    let may_have_readers = is_shared && role == Role::SharingOwner && value != V::default();
+                    let role = if may_have_readers { Role::Reader } else { role };
                     *step.record = Some(Record { rsn: *step.clock, role, value });
                     return Some(newest);
                 }
@@ -228,9 +241,12 @@ impl<V: Clone + Default + PartialEq> Step<'_, V> {
     }
 
     /// Responds to a claim. The copy stays, because the claimant may die with the record.
-    fn give_up(&mut self, peer: MemberId, round: u64) {
+    fn give_up(&mut self, peer: MemberId, round: u64, is_shared: bool) {
         let copy = self.record.as_ref().map(|record| (record.rsn, record.value.clone()));
-        self.record.iter_mut().for_each(|record| record.role = Role::Copy);
+        if let Some(record) = self.record {
+            let kept = if is_shared && record.value != V::default() { Role::Reader } else { Role::Copy };
+            record.role = record.role.min(kept);
+        }
         self.outgoing.push((peer, Message::Done { round, copy }));
     }
 

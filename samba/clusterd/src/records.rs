@@ -14,6 +14,7 @@ use samba::ctdb::{MIGRATION_MARKER, Pnn, RecordHeader};
 use samba::records::ServerId;
 use samba::tdb::{ChainLock, RawRecord, TdbFile};
 use statedb::DatabaseMember;
+use tracing::error;
 
 use crate::packet::{Call, DatabaseId, NO_NODE};
 use crate::protocol::{CLOCK_BITS, Input, Machine, MemberId, Message, Record, Role, Step, View};
@@ -27,8 +28,8 @@ const VACUUM_BACKLOG_MAX: usize = 30_000;
 /// How many records are vacuumed or scanned between two other events.
 const STEP_LEN: usize = 256;
 
-/// For how many ticks the caches of `smbd` are invalidated after a record has left.
-const INVALIDATED_FOR_TICKS: u8 = 5;
+/// The bound on a hold, for a caller that hangs, or has no shim to report the use. It then asks again.
+const HOLD_MAX: Duration = Duration::from_millis(10);
 
 pub(crate) type RecordKey = (DatabaseId, Arc<[u8]>);
 
@@ -44,16 +45,25 @@ pub(crate) struct Value {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Waiter {
     pub(crate) client: u64,
-    pub(crate) request: u32,
+    /// `None` if the caller is only expected to need the record.
+    pub(crate) request: Option<u32>,
     pub(crate) call: Call,
-    /// How long the record stays here for the caller, unless it is changed or [released](Records::release).
-    pub(crate) hold: Option<Duration>,
+    pub(crate) hold: Option<Hold>,
+}
+
+/// How long a claimed record stays here, at most until it is [released](Records::release).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Hold {
+    UntilChanged,
+    UntilReleased,
 }
 
 pub(crate) enum Output {
     Send(MemberId, RecordKey, Message<Value>),
-    /// The data of the reply to a call.
-    Reply(Waiter, Vec<u8>),
+    /// The data of the reply to a call. `None` if an empty record does not fit into the file.
+    Reply(Waiter, Option<Vec<u8>>),
+    /// Another record does not fit, so its caller must end.
+    NoSpace(Waiter),
     /// A part of a scan.
     Scanned {
         database: DatabaseId,
@@ -89,6 +99,8 @@ pub(crate) struct Records {
     blocked: HashSet<RecordKey>,
     /// Inputs that are due [`VACUUM_AFTER`] their time.
     later: VecDeque<(Instant, RecordKey, Input<Value>)>,
+    /// The last one since the last tick.
+    store_error: Option<LibtdbError>,
     scans: VecDeque<Scan>,
 }
 
@@ -99,8 +111,8 @@ struct File {
     tdb: TdbFile,
     /// Samba neither creates nor removes a record. So a scan needs no traverse, which could block.
     keys: HashSet<Arc<[u8]>>,
-    /// Counts down from [`INVALIDATED_FOR_TICKS`].
-    invalidations: u8,
+    /// The copies for which the file system had no space.
+    unstored: HashMap<Arc<[u8]>, Record<Value>>,
 }
 
 #[derive(Default)]
@@ -110,7 +122,7 @@ struct Active {
     waiters: Vec<Waiter>,
     /// Until when the record stays here if it keeps this value. Otherwise competing members could take it
     /// from each other for ever, each before the other's process has run.
-    hold: Option<(Instant, Value)>,
+    hold: Option<(Instant, Option<Value>)>,
     /// The sequence number of the claimed copy, while that is in progress. Its writer may still be removed.
     in_progress: Option<u64>,
 }
@@ -130,7 +142,7 @@ impl Records {
     }
 
     pub(crate) fn attach(&mut self, database: DatabaseId, tdb: TdbFile) {
-        self.files.insert(database, File { tdb, keys: HashSet::new(), invalidations: 0 });
+        self.files.insert(database, File { tdb, keys: HashSet::new(), unstored: HashMap::new() });
     }
 
     pub(crate) fn is_attached(&self, database: DatabaseId) -> bool {
@@ -192,8 +204,22 @@ impl Records {
     }
 
     /// Ends the hold of a record, because its caller has gone on.
-    pub(crate) fn release(&mut self, key: &RecordKey) {
-        self.active.get_mut(key).into_iter().for_each(|active| active.hold = None);
+    pub(crate) fn release(&mut self, key: &RecordKey, client: u64) {
+        let Some(Active { hold, waiters, queue, .. }) = self.active.get_mut(key) else { return };
+        *hold = None;
+        let waiters = waiters.iter_mut().chain(queue.iter_mut().filter_map(|(.., waiter)| waiter.as_mut()));
+        waiters.filter(|it| it.client == client).for_each(|it| it.hold = None);
+    }
+
+    /// Keeps the processes of this node away from a record, until [`Self::unlock`]. False if one has locked
+    /// it.
+    pub(crate) fn lock(&mut self, (database, key): &RecordKey) -> Result<bool, LibtdbError> {
+        let Some(file) = self.files.get_mut(database) else { return Ok(false) };
+        Ok(try_lock(&mut file.tdb, key)?.map(std::mem::forget).is_some())
+    }
+
+    pub(crate) fn unlock(&mut self, (database, key): &RecordKey) {
+        self.files.get_mut(database).into_iter().for_each(|file| file.tdb.unlock_chain(key));
     }
 
     pub(crate) fn scan(&mut self, database: DatabaseId, purpose: Purpose) {
@@ -228,11 +254,6 @@ impl Records {
 
     /// Vacuums and scans a bounded number of records.
     pub(crate) fn background_step(&mut self) -> Result<(), LibtdbError> {
-        // `smbd` reads the sequence number after the record. If the record has left in between, its cache
-        // would stay valid.
-        for file in self.files.values_mut().filter(|file| file.invalidations > 0) {
-            file.tdb.invalidate_caches();
-        }
         for _ in 0..STEP_LEN {
             let is_due = self.is_vacuum_due(0);
             let Some((_, key, input)) = self.later.pop_front_if(|_| is_due) else { break };
@@ -247,7 +268,8 @@ impl Records {
             let read = try_lock(&mut file.tdb, &key)?.map(|mut lock| lock.fetch()).transpose()?;
             match read {
                 Some(stored) => {
-                    records.extend(stored.and_then(|it| decode(&it, self.pnn)).map(|it| (key, it)))
+                    let record = stored.and_then(|it| decode(&it, self.pnn));
+                    records.extend(record.or_else(|| file.unstored.get(&key).cloned()).map(|it| (key, it)));
                 }
                 None => keys.push_back(key),
             }
@@ -262,7 +284,9 @@ impl Records {
     /// Forgets what has expired. Call it several times a second.
     pub(crate) fn tick(&mut self) -> Result<(), LibtdbError> {
         self.background_step()?;
-        self.files.values_mut().for_each(|file| file.invalidations = file.invalidations.saturating_sub(1));
+        if let Some(error) = self.store_error.take() {
+            error!(%error, "requests of Samba fail; is the file system of [samba] run_dir full?");
+        }
         let now = Instant::now();
         self.active.retain(|_, active| {
             active.hold.take_if(|(until, _)| *until <= now);
@@ -300,31 +324,46 @@ impl Records {
     ) -> Result<(), LibtdbError> {
         let Some(mut lock) = try_lock(&mut file.tdb, &key.1)? else { return Ok(()) };
         let before = lock.fetch()?.and_then(|stored| decode(&stored, self.pnn));
-        let (mut record, claims) = (before.clone(), self.claims);
+        let (mut record, outputs) = (file.unstored.remove(&key.1).or(before.clone()), self.outputs.len());
         self.take_steps(key, active, &mut record);
-        match &record {
-            _ if record == before => {}
-            Some(record) => {
-                lock.store(&encode(record, self.pnn))?;
-                file.keys.insert(Arc::clone(&key.1));
-            }
+        match record {
             None => {
                 lock.delete()?;
                 file.keys.remove(&key.1);
             }
-        }
-        let was_owned = before.is_some_and(|it| it.is_owned()) || self.claims != claims;
-        if was_owned && !record.is_some_and(|it| it.is_owned()) {
-            file.invalidations = INVALIDATED_FOR_TICKS;
+            _ if record == before => {}
+            Some(record) => {
+                file.keys.insert(Arc::clone(&key.1));
+                let Err(error) = lock.store(&encode(&record, self.pnn)) else { return Ok(()) };
+                self.store_error = Some(error);
+                // To the protocol, this is as if a member had claimed the record, and had died.
+                lock.delete()?;
+                drop(lock);
+                file.tdb.invalidate_caches();
+                let is_empty = record.value.bytes.is_empty();
+                for output in self.outputs.range_mut(outputs..) {
+                    // After an error, `smbd` goes on as if the file had no locks and no leases.
+                    if let Output::Reply(waiter @ Waiter { call: Call::Migrate, .. }, _) = *output {
+                        *output =
+                            if is_empty { Output::Reply(waiter, None) } else { Output::NoSpace(waiter) };
+                    }
+                }
+                if is_empty && record.role == Role::SoleOwner {
+                    file.keys.remove(&key.1);
+                } else {
+                    file.unstored.insert(Arc::clone(&key.1), Record { role: Role::Copy, ..record });
+                }
+            }
         }
         Ok(())
     }
 
     fn take_steps(&mut self, key: &RecordKey, active: &mut Active, record: &mut Option<Record<Value>>) {
         let (now, mut outgoing) = (Instant::now(), Vec::new());
-        active
-            .hold
-            .take_if(|(until, value)| *until <= now || record.as_ref().is_none_or(|it| it.value != *value));
+        active.hold.take_if(|(until, value)| {
+            *until <= now
+                || record.as_ref().is_none_or(|it| value.as_ref().is_some_and(|value| it.value != *value))
+        });
         while active.hold.is_none()
             && let Some((view, input, waiter)) = active.queue.pop_front()
         {
@@ -332,30 +371,34 @@ impl Records {
             let mut step = Step { view: &view, clock: &mut self.clock, record, outgoing: &mut outgoing };
             let claimed = active.machine.step(input, &mut step);
             let in_progress = active.in_progress.take();
-            let Some(owned) = record.as_mut().filter(|record| record.is_owned()) else { continue };
-            if let Some(newest) = claimed.or(in_progress.filter(|_| owned.value.is_in_progress())) {
-                self.restore(key, newest, &mut owned.value);
-                active.in_progress = owned.value.is_in_progress().then_some(newest);
+            let Some(current) = record.as_mut().filter(|record| record.role != Role::Copy) else { continue };
+            let is_owned = current.is_owned();
+            if let Some(newest) = claimed.or(in_progress.filter(|_| current.value.is_in_progress())) {
+                self.restore(key, newest, &mut current.value);
+                active.in_progress = current.value.is_in_progress().then_some(newest);
             }
             if claimed.is_some() {
                 self.claims += 1;
                 // Samba reports only the records that it has emptied.
-                if owned.value.bytes.is_empty() {
+                if current.value.bytes.is_empty() {
                     self.input_later(key.clone(), Input::Vacuum);
                 }
-                if !active.machine.is_idle() {
+                if !is_owned && active.waiters.iter().any(|it| it.call == Call::Migrate) {
+                    active.queue.push_front((view, Input::Want, None));
+                } else if !active.machine.is_idle() {
                     active.queue.push_front((view, Input::Poll, None));
                 }
-                let hold = active.waiters.iter().filter_map(|it| it.hold).max();
-                active.hold = hold.map(|hold| (now + hold, owned.value.clone()));
+                let hold = active.waiters.iter().filter_map(|it| it.hold).max().filter(|_| is_owned);
+                active.hold = hold
+                    .map(|it| (now + HOLD_MAX, (it == Hold::UntilChanged).then(|| current.value.clone())));
             }
-            for waiter in active.waiters.drain(..) {
+            for waiter in active.waiters.extract_if(.., |it| is_owned || it.call != Call::Migrate) {
                 let data = match waiter.call {
                     Call::Migrate => Vec::new(),
-                    Call::Fetch => owned.value.without_writer().to_vec(),
-                    Call::FetchWithHeader => encode(owned, self.pnn),
+                    Call::Fetch => current.value.without_writer().to_vec(),
+                    Call::FetchWithHeader => encode(current, self.pnn),
                 };
-                self.outputs.push_back(Output::Reply(waiter, data));
+                self.outputs.extend(waiter.request.map(|_| Output::Reply(waiter, Some(data))));
             }
         }
         self.outputs
@@ -410,6 +453,7 @@ fn decode(stored: &[u8], pnn: u32) -> Option<Record<Value>> {
     let (header, _) = RecordHeader::split(stored)?;
     let (flags, bytes) = (header.flags(), stored[frame::CTDB_HEADER_LEN..].to_vec());
     let role = match header.master() == Pnn(pnn) {
+        false if flags.has(CtdbFlags::IS_READABLE) => Role::Reader,
         false => Role::Copy,
         true if flags.has(CtdbFlags::IS_SHARED) => Role::SharingOwner,
         true if flags.has(CtdbFlags::HAS_COPIES) => Role::Owner,
@@ -422,6 +466,7 @@ fn decode(stored: &[u8], pnn: u32) -> Option<Record<Value>> {
 fn encode(Record { rsn, role, value }: &Record<Value>, pnn: u32) -> Vec<u8> {
     let (master, flags) = match role {
         Role::Copy => (NO_NODE, 0),
+        Role::Reader => (NO_NODE, CtdbFlags::IS_READABLE),
         Role::SoleOwner => (pnn, 0),
         Role::Owner => (pnn, CtdbFlags::HAS_COPIES),
         Role::SharingOwner => (pnn, CtdbFlags::HAS_COPIES | CtdbFlags::IS_SHARED),

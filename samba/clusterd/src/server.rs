@@ -1,11 +1,14 @@
 //! The event loop. It never waits for a lock, a disk or a reader: every new open in the cluster waits for it.
 //!
 //! Each submodule handles the events of one party: `clients` are the processes of Samba, `peers` the other
-//! members, and `sidecar` the source of the replicated state.
+//! members, and `sidecar` the source of the replicated state. `queries` and `transactions` are two kinds of
+//! requests.
 
 mod clients;
 mod peers;
+mod queries;
 mod sidecar;
+mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::convert::Infallible;
@@ -20,8 +23,8 @@ use std::{io, thread};
 use anyhow::{Context, ensure};
 use prost::bytes::BytesMut;
 use proto::pb::clusterd::v1 as pb;
-use samba::tdb::{OpenFlags, Tdb, TdbFile};
-use statedb::{DatabaseChange, DatabaseCluster, Instance, NodeId};
+use samba::tdb::{OpenFlags, RawRecord, Tdb, TdbFile};
+use statedb::{DatabaseChange, DatabaseCluster, Instance, NodeId, Transaction};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -51,6 +54,8 @@ pub struct Server {
     paths: Paths,
     version: &'static str,
     started_at: SystemTime,
+    view_began_at: SystemTime,
+    key_file: PathBuf,
     libtdb: Tdb,
     events: mpsc::Sender<Event>,
     last_id: u64,
@@ -59,6 +64,7 @@ pub struct Server {
     cluster: DatabaseCluster,
     addresses: BTreeMap<u64, String>,
     public_addresses: Vec<IpAddr>,
+    overview: pb::Overview,
     databases: BTreeMap<DatabaseId, Database>,
     /// Where the persistent databases are. `None` until the cluster has its initial contents.
     directory: Option<PathBuf>,
@@ -76,6 +82,8 @@ pub struct Server {
     questions: BTreeMap<u64, (Vec<u64>, Question)>,
 
     sidecar: sidecar::Sidecar,
+    /// The transactions that wait for a chain lock before they are proposed.
+    sealed: Vec<(Caller, Transaction)>,
     /// The proposals without a decision. Those without a caller are this process's own.
     proposals: BTreeMap<u64, (DatabaseChange, Option<Caller>)>,
     /// Whether there was a proposal since the last tick. More are likely to follow.
@@ -92,17 +100,27 @@ struct Database {
     persistent: Option<Arc<Mutex<LocalCopy>>>,
 }
 
+impl Database {
+    /// Whether another program has changed the file. One that is being written is checked next time.
+    fn is_modified(&self) -> bool {
+        self.persistent.as_ref().is_some_and(|copy| copy.try_lock().is_ok_and(|it| it.is_modified()))
+    }
+}
+
 /// Where the reply to a control goes.
 #[derive(Clone, Copy, Debug)]
 struct Caller {
     client: u64,
     pid: u32,
     request: Option<u32>,
+    /// The database whose transaction lock is kept for it.
+    locked: Option<DatabaseId>,
 }
 
 /// A request that is complete when each asked member has answered, or is removed. There is no timeout.
 enum Question {
     Exists(Caller, bool),
+    Query(Caller),
     WriteThrough(u64),
     Traverse {
         client: u64,
@@ -124,6 +142,14 @@ enum Event {
     /// The transactions of an update are in the files.
     Updated(Box<pb::Update>, DatabaseCluster, Vec<Written>),
     Decided(pb::Decision),
+    Sealed(Caller, anyhow::Result<Transaction>),
+    /// The records of a persistent database, for a traverse.
+    Traversed {
+        client: u64,
+        id: u32,
+        srvid: u64,
+        records: Vec<RawRecord>,
+    },
     /// The files that this node had before, for a cluster without contents.
     InitialContents(VecDeque<DatabaseChange>),
     Failed(anyhow::Error),
@@ -133,7 +159,7 @@ enum Event {
 type Job = Box<dyn FnOnce() -> anyhow::Result<Event> + Send>;
 
 impl Server {
-    /// Serves Samba until this member is evicted. `network` is called when Samba can connect. The caller
+    /// Serves Samba until this member is removed. `network` is called when Samba can connect. The caller
     /// must end the process if a task or a thread panics.
     ///
     /// # Errors
@@ -142,11 +168,12 @@ impl Server {
     /// processes of Samba on this node.
     pub async fn run(
         node: NodeId,
-        key: Key,
+        key_file: PathBuf,
         paths: Paths,
         version: &'static str,
         network: impl FnOnce() -> io::Result<Network>,
     ) -> anyhow::Result<Infallible> {
+        let key = Key::load(&key_file)?;
         let _lock = prepare_directories(&paths)?;
         let (events, inbox) = mpsc::channel(EVENTS_MAX);
         let _listeners = [
@@ -164,12 +191,15 @@ impl Server {
             paths,
             version,
             started_at: SystemTime::now(),
+            view_began_at: SystemTime::now(),
+            key_file,
             libtdb: Tdb::load()?,
             events,
             last_id: 0,
             cluster: DatabaseCluster::default(),
             addresses: BTreeMap::new(),
             public_addresses: Vec::new(),
+            overview: pb::Overview::default(),
             databases: BTreeMap::new(),
             directory: None,
             records: Records::new(node.0.try_into()?),
@@ -180,6 +210,7 @@ impl Server {
             loopback: VecDeque::new(),
             questions: BTreeMap::new(),
             sidecar: sidecar::Sidecar::new(jobs),
+            sealed: Vec::new(),
             proposals: BTreeMap::new(),
             has_proposed: false,
             committed: VecDeque::new(),
@@ -209,6 +240,7 @@ impl Server {
                         // No new client could connect. The next start creates the socket again.
                         ensure!(inode() == Some(own), "another program has removed or replaced {}", socket.display());
                         self.records.tick()?;
+                        self.reload_key();
                         self.tick_clients();
                         self.tick_peers(&network);
                         self.tick_sidecar();
@@ -219,9 +251,10 @@ impl Server {
                 }
             }
             self.records.retry()?;
+            self.propose_sealed()?;
             self.exchange_messages()?;
             self.reply_to_committed();
-            if self.records.has_work() {
+            if self.records.has_work() || !self.sealed.is_empty() {
                 let retry_at = timer.deadline().min(Instant::now() + RETRY_INTERVAL);
                 timer.as_mut().reset(retry_at);
             }
@@ -230,8 +263,7 @@ impl Server {
 
     fn handle(&mut self, event: Event) -> anyhow::Result<()> {
         match event {
-            Event::NewClient(stream) if self.is_serving() => self.accept_client(stream),
-            Event::NewClient(stream) => self.early.push_back((Instant::now(), stream)),
+            Event::NewClient(stream) => self.accept_client(stream),
             Event::NewSidecar(stream) => self.accept_sidecar(stream),
             Event::NewPeer(instance, frames) => self.accept_peer(instance, *frames),
             Event::Client(client, Some(packet)) => self.on_packet(client, &packet)?,
@@ -240,6 +272,10 @@ impl Server {
             Event::Peer(connection, frame) => self.on_peer_frame(connection, frame),
             Event::Updated(update, cluster, written) => self.on_updated(*update, cluster, written)?,
             Event::Decided(decision) => self.on_decided(decision)?,
+            Event::Sealed(caller, transaction) => self.on_sealed(caller, transaction),
+            Event::Traversed { client, id, srvid, records } => {
+                self.send_traverse(client, id, srvid, records.into_iter())
+            }
             Event::InitialContents(changes) => self.initialize(changes),
             Event::Failed(error) => return Err(error),
         }
@@ -256,7 +292,25 @@ impl Server {
     }
 
     fn is_serving(&self) -> bool {
-        self.has_joined() && self.cluster.origin.is_some()
+        self.has_joined()
+            && self.cluster.origin.is_some()
+            && self.cluster.member(self.identity.node).is_some()
+    }
+
+    fn resources(&self) -> pb::Resources {
+        // A file system without a size has no limit.
+        let space = rustix::fs::statvfs(&self.paths.data_dir).ok().filter(|it| it.f_blocks != 0);
+        let free_bytes = space.map_or(u64::MAX, |it| it.f_bavail.saturating_mul(it.f_frsize));
+        pb::Resources { free_bytes, newest_key_id: self.identity.key.ids().pop().unwrap_or_default() }
+    }
+
+    /// Follows the key file, and the version that the cluster uses. A file without that version is ignored.
+    fn reload_key(&mut self) {
+        let mut keys = Key::load(&self.key_file).into_iter().chain([Key::clone(&self.identity.key)]);
+        let id = &self.cluster.key_id;
+        if let Some(key) = keys.find_map(|key| if id.is_empty() { Some(key) } else { key.with_current(id) }) {
+            self.identity.key = Arc::new(key);
+        }
     }
 
     fn next_id(&mut self) -> u64 {

@@ -1,12 +1,15 @@
 //! Import and export of persistent databases.
 
-use std::collections::BTreeSet;
-use std::fs::DirBuilder;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use ring::digest;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use samba::CtdbError;
 use samba::ctdb::Connection;
 use samba::tdb::{OpenFlags, RawRecord, Tdb, TdbFile};
 
@@ -14,7 +17,15 @@ use crate::persistent::{self, Contents};
 use crate::{Paths, packet};
 
 /// The timeout of one transaction. It may have to wait for the eviction of a member.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(150);
+
+/// How long it takes until each member has read its key file, and has told the others.
+const KEY_KNOWN_WITHIN: Duration = Duration::from_millis(500);
+
+/// The prefix of the origin of an imported copy.
+const IMPORTED: &str = "import-";
+
+const NOT_SERVING: &str = "clusterd does not serve: start holdfast-clusterd, and see `holdfast status`";
 
 /// The persistent databases that Samba shares in a cluster. Its directories also contain local caches.
 const SHARED: [&str; 10] = [
@@ -33,50 +44,140 @@ const SHARED: [&str; 10] = [
 /// The name of a database, and its number of records.
 pub type Transferred = (String, usize);
 
-/// Imports tdb files of a plain Samba or of CTDB, through the running `clusterd`. A directory stands for the
-/// files of Samba's shared databases in it. Samba should not run meanwhile: a large database takes several
-/// transactions.
+type Databases = BTreeMap<String, Contents>;
+
+fn counted(databases: &Databases) -> Vec<Transferred> {
+    databases.iter().map(|(name, contents)| (name.clone(), contents.records.len())).collect()
+}
+
+/// Imports tdb files of a plain Samba or of CTDB, each in one transaction. A directory stands for the files
+/// of Samba's shared databases in it. Before the first start of `clusterd`, they become this node's copy,
+/// which the first member of a cluster commits.
 ///
 /// # Errors
 ///
 /// If a file cannot be read, or its database has records and `replaces` is false: then nothing is changed.
 /// Also if a transaction fails.
 pub fn import(paths: &Paths, sources: &[PathBuf], replaces: bool) -> anyhow::Result<Vec<Transferred>> {
-    let (libtdb, mut files) = (Tdb::load()?, BTreeSet::new());
-    for source in sources {
-        files.extend(files_in(source).with_context(|| format!("cannot read {}", source.display()))?);
-    }
-    ensure!(!files.is_empty(), "these directories have none of {}", SHARED.join(", "));
-    let mut clusterd = Connection::open(&paths.samba_socket(), TIMEOUT)
-        .context("clusterd does not serve: start holdfast-clusterd, and see `holdfast status`")?;
-    let (mut imported, mut transactions) = (Vec::<Transferred>::new(), Vec::new());
-    for file in files {
-        ensure!(file.is_file(), "{} is not a regular file", file.display());
-        let (name, mut new) =
-            Contents::read(&libtdb, &file).context("nothing is imported; use another copy")?;
-        ensure!(
-            imported.iter().all(|(other, _)| *other != name),
-            "there are two files for {name}: name only one"
-        );
-        let id = clusterd.attach_persistent(packet::check_name(&name)?)?;
-        let (_, old) = Contents::read(&libtdb, &clusterd.database_path(id)?)?;
+    let (libtdb, mut databases) = (Tdb::load()?, read(sources)?);
+    let imported = counted(&databases);
+    let is_new = paths.current().read_link().ok().is_none_or(|it| it.to_string_lossy().starts_with(IMPORTED));
+    let mut clusterd = match Connection::open(&paths.samba_socket(), TIMEOUT) {
+        Err(CtdbError::Connect { .. }) if is_new => {
+            return write_first_copy(&libtdb, paths, databases, replaces).map(|()| imported);
+        }
+        opened => opened.context(NOT_SERVING)?,
+    };
+    for (name, new) in &mut databases {
+        let old = read_live(&libtdb, &mut clusterd, name)?;
         ensure!(
             replaces || old.records.is_empty(),
             "the cluster's {name} has records: --replace discards them"
         );
-        imported.push((name, new.records.len()));
-        let kept: BTreeSet<_> = new.records.iter().map(|record| record.key.clone()).collect();
-        let deleted = old.records.into_iter().filter(|record| !kept.contains(&record.key));
-        new.records.extend(deleted.map(|record| RawRecord { value: Vec::new(), ..record }));
-        transactions.extend(new.parts(old.sequence).into_iter().map(|part| (id, part)));
+        // Only the last value of a key counts.
+        new.records.splice(..0, old.records.into_iter().map(|it| RawRecord { value: Vec::new(), ..it }));
+        new.sequence = old.sequence;
     }
-    for (id, part) in transactions {
-        let records = packet::list(part.stored().iter().map(|it| packet::record(0, &it.key, &it.value)));
-        let committed = clusterd.commit(&packet::joined(&[id.0], &[&records]));
-        committed
+    for (name, contents) in databases {
+        commit(&mut clusterd, &name, contents)
             .context("the import is incomplete: see `holdfast status` and clusterd's log, and repeat it with --replace")?;
     }
     Ok(imported)
+}
+
+/// What [`import`] would import. The files may be in use.
+///
+/// # Errors
+///
+/// If a file cannot be read, or all together are too large.
+pub fn check(sources: &[PathBuf]) -> anyhow::Result<Vec<Transferred>> {
+    Ok(counted(&read(sources)?))
+}
+
+fn read(sources: &[PathBuf]) -> anyhow::Result<Databases> {
+    /// What encryption and the replicated state add to a record, in bytes.
+    const OVERHEAD: usize = 128;
+    let (libtdb, mut files, mut databases) = (Tdb::load()?, BTreeSet::new(), Databases::new());
+    for source in sources {
+        files.extend(files_in(source).with_context(|| format!("cannot read {}", source.display()))?);
+    }
+    ensure!(!files.is_empty(), "these directories have none of {}", SHARED.join(", "));
+    for file in files {
+        ensure!(file.is_file(), "{} is not a regular file", file.display());
+        let (name, contents) =
+            Contents::read(&libtdb, &file).context("nothing is imported; use another copy")?;
+        let other = databases.insert(packet::check_name(&name)?.to_owned(), contents);
+        ensure!(other.is_none(), "there are two files for {name}: name only one");
+    }
+    let records = databases.values().flat_map(|it| &it.records);
+    let (len, max) = (
+        records.map(|it| (it.key.len() + it.value.len() + OVERHEAD) as u64).sum::<u64>(),
+        statedb::DATABASE_BYTES_MAX,
+    );
+    ensure!(len <= max, "the databases would take {} MiB, and may have {} MiB", len >> 20, max >> 20);
+    Ok(databases)
+}
+
+/// The origin is a hash of the contents. So a node reports it if another one has imported anything else.
+fn write_first_copy(libtdb: &Tdb, paths: &Paths, new: Databases, replaces: bool) -> anyhow::Result<()> {
+    let (mut databases, mut hash) =
+        (persistent::read_current(libtdb, paths)?, digest::Context::new(&digest::SHA256));
+    let known = new.keys().find(|name| databases.contains_key(*name) && !replaces);
+    known
+        .map_or(Ok(()), |name| Err(anyhow::anyhow!("{name} was imported before: --replace discards that")))?;
+    databases.extend(new);
+    databases.retain(|_, contents| !contents.records.is_empty());
+    for (name, contents) in &mut databases {
+        contents.sequence = 1;
+        contents.records.sort_by(|one, other| one.key.cmp(&other.key));
+        hash.update(name.as_bytes());
+        contents.records.iter().for_each(|it| hash.update(&packet::record(0, &it.key, &it.value)));
+    }
+    let origin: String = hash.finish().as_ref()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+    let directory = paths.data_dir.join(format!("{IMPORTED}{origin}.{:016x}", rand::random::<u64>()));
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(&paths.data_dir);
+    created.with_context(|| format!("cannot create {}", paths.data_dir.display()))?;
+    write(libtdb, databases, &directory, Some(0))?;
+    Ok(persistent::make_current(paths, &directory)?)
+}
+
+fn read_live(libtdb: &Tdb, clusterd: &mut Connection, name: &str) -> anyhow::Result<Contents> {
+    let id = clusterd.attach_persistent(name)?;
+    Ok(Contents::read(libtdb, &clusterd.database_path(id)?)?.1)
+}
+
+/// Commits records, unless the database has changed since their sequence number.
+fn commit(clusterd: &mut Connection, name: &str, contents: Contents) -> Result<(), CtdbError> {
+    let stored = Contents { sequence: contents.sequence + 1, ..contents }.stored();
+    let records = packet::list(stored.iter().map(|it| packet::record(0, &it.key, &it.value)));
+    clusterd.commit(&packet::joined(&[packet::database_id(name)], &[&records]))
+}
+
+/// Makes the cluster use the newest key of the key files, and encrypts all databases with it.
+///
+/// # Errors
+///
+/// If a member lacks that key, or a transaction fails. The call may be repeated.
+pub fn rekey(paths: &Paths, key: &crate::Key) -> anyhow::Result<Vec<Transferred>> {
+    let (libtdb, mut clusterd) =
+        (Tdb::load()?, Connection::open(&paths.samba_socket(), TIMEOUT).context(NOT_SERVING)?);
+    std::thread::sleep(KEY_KNOWN_WITHIN);
+    clusterd
+        .change_key(&key.id())
+        .context("the key is unchanged: append the same bytes to the key file of all file servers")?;
+    let databases = counted(&persistent::read_current(&libtdb, paths)?);
+    for (name, _) in &databases {
+        let contents = read_live(&libtdb, &mut clusterd, name)?;
+        commit(&mut clusterd, name, contents)
+            .context("some rows still have the old key: repeat this command")?;
+    }
+    Ok(databases)
+}
+
+/// The name of the database and the number of the node, for a file such as `passdb.tdb.0`.
+fn numbered(file: &Path) -> Option<(&str, u32)> {
+    let (name, number) = file.file_name()?.to_str()?.rsplit_once('.')?;
+    Some((name, number.parse().ok()?)).filter(|_| name.ends_with(".tdb"))
 }
 
 fn files_in(source: &Path) -> std::io::Result<Vec<PathBuf>> {
@@ -84,9 +185,12 @@ fn files_in(source: &Path) -> std::io::Result<Vec<PathBuf>> {
         return Ok(vec![source.to_owned()]);
     }
     let mut files = source.read_dir()?.map(|file| Ok(file?.path())).collect::<std::io::Result<Vec<_>>>()?;
-    files.retain(|file| {
-        let name = file.file_name().unwrap_or_default().to_string_lossy();
-        SHARED.contains(&name.trim_end_matches(|char: char| char.is_ascii_digit()).trim_end_matches('.'))
+    files.retain(|file| match numbered(file) {
+        // All databases in such a directory are shared.
+        Some((name, _)) => {
+            !["ctdb.tdb", persistent::RESTORED].contains(&name) && persistent::backed_up(name).is_none()
+        }
+        None => SHARED.iter().any(|name| file.ends_with(name)),
     });
     Ok(files)
 }
@@ -104,20 +208,68 @@ pub fn has_joined(paths: &Paths) -> bool {
 ///
 /// If this node has no copies, the directory exists, or a file cannot be read or written.
 pub fn export(paths: &Paths, directory: &Path, ctdb_node: Option<u32>) -> anyhow::Result<Vec<Transferred>> {
+    let (libtdb, databases) = to_export(paths)?;
+    write(&libtdb, databases, directory, ctdb_node)
+}
+
+/// Empty ones too, so that a restore removes later records.
+fn to_export(paths: &Paths) -> anyhow::Result<(Tdb, Databases)> {
     let libtdb = Tdb::load()?;
-    // Empty ones too, so that a restore removes later records.
-    let databases = persistent::read_current(&libtdb, paths)?;
+    let mut databases = persistent::read_current(&libtdb, paths)?;
+    databases.remove(persistent::RESTORED);
     ensure!(!databases.is_empty(), "{} has no databases", paths.current().display());
+    Ok((libtdb, databases))
+}
+
+/// Replaces the persistent databases of a stopped ctdbd. The old ones move into a subdirectory.
+///
+/// # Errors
+///
+/// As for [`export`], and if the directory is not that of one node of CTDB.
+pub fn export_to_ctdb(paths: &Paths, directory: &Path) -> anyhow::Result<Vec<Transferred>> {
+    let cannot_read = || format!("cannot read {}", directory.display());
+    let files = files_in(directory).with_context(cannot_read)?;
+    let nodes = BTreeSet::from_iter(files.iter().filter_map(|file| Some(numbered(file)?.1)));
+    ensure!(
+        nodes.len() == 1,
+        "{} does not show the number of this node: use --ctdb-node",
+        directory.display()
+    );
+    let other = directory.join(format!("before-{}", std::time::UNIX_EPOCH.elapsed()?.as_secs()));
+    let (libtdb, mut databases) = to_export(paths)?;
+    // CTDB recovers from the highest sequence number. That must not be the one of a node with the old files.
+    for (name, old) in files.iter().filter_map(|file| Contents::read(&libtdb, file).ok()) {
+        databases.entry(name).and_modify(|new| new.sequence += old.sequence);
+    }
+    let exported = write(&libtdb, databases, &other, nodes.first().copied())?;
+    for file in other.read_dir()?.collect::<Result<Vec<_>, _>>()? {
+        let target = directory.join(file.file_name());
+        let flags = if target.exists() { RenameFlags::EXCHANGE } else { RenameFlags::empty() };
+        let moved = renameat_with(CWD, file.path(), CWD, &target, flags);
+        moved.with_context(|| {
+            format!("cannot replace {}: use --ctdb-node, and copy the files", target.display())
+        })?;
+    }
+    File::open(directory)?.sync_all()?;
+    Ok(exported)
+}
+
+fn write(
+    libtdb: &Tdb,
+    databases: Databases,
+    directory: &Path,
+    node: Option<u32>,
+) -> anyhow::Result<Vec<Transferred>> {
+    let written = counted(&databases);
     let created = DirBuilder::new().mode(0o700).create(directory);
     created.with_context(|| format!("cannot create the new directory {}", directory.display()))?;
-    let write = |(name, contents): (String, Contents)| {
-        let count = contents.records.len();
-        let (file, records) = match ctdb_node {
+    for (name, contents) in databases {
+        let (file, records) = match node {
             Some(node) => (format!("{name}.{node}"), contents.stored()),
-            None => (name.clone(), contents.records),
+            None => (name, contents.records),
         };
-        TdbFile::create(&libtdb, &directory.join(file), OpenFlags::PERSISTENT)?.commit(&records, false)?;
-        Ok((name, count))
-    };
-    databases.into_iter().map(write).collect()
+        TdbFile::create(libtdb, &directory.join(file), OpenFlags::PERSISTENT)?.commit(&records, false)?;
+    }
+    File::open(directory)?.sync_all()?;
+    Ok(written)
 }

@@ -79,6 +79,8 @@ impl CtdbFlags {
     pub const HAS_COPIES: u32 = 0x0001_0000;
     /// Some of these copies are not empty, so changes are written through to them. Only Holdfast sets this.
     pub const IS_SHARED: u32 = 0x0080_0000;
+    /// CTDB_REC_RO_HAVE_READONLY: this copy is current, so Samba reads it without asking.
+    pub const IS_READABLE: u32 = 0x0200_0000;
 
     /// The flags of a stored record. None are set if it is too short.
     pub fn of(stored: &[u8]) -> Self {

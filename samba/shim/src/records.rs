@@ -7,6 +7,7 @@
 mod chain_locks;
 mod concern;
 mod messages;
+mod migrations;
 mod notices;
 mod nt_status;
 mod own_opens;
@@ -235,6 +236,7 @@ unsafe extern "C" fn tdb_parse_record(
         // SAFETY: the key is readable during the call.
         module::locks_are_read(unsafe { key.as_slice() });
     }
+    migrations::before_read(tdb);
     if database != Some(Database::OpenGlobal) {
         // SAFETY: passed through.
         return unsafe { libtdb::tdb_parse_record(tdb, key, parser, private_data) };
@@ -268,6 +270,8 @@ unsafe extern "C" fn tdb_fetch(tdb: *mut Context, key: Data) -> Data {
     }
     // SAFETY: passed through.
     let fetched = unsafe { libtdb::tdb_fetch(tdb, key) };
+    // SAFETY: libtdb has returned these bytes, or null.
+    migrations::after_fetch(tdb, unsafe { fetched.as_slice() });
     if database != Some(Database::OpenGlobal) || !fetched.dptr.is_null() {
         return fetched;
     }

@@ -201,6 +201,15 @@ impl Connection {
         self.query("commit a transaction", Opcode::Commit, transaction).map(drop)
     }
 
+    /// Makes a `clusterd` and its peers use the key with this id.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::attach`].
+    pub fn change_key(&mut self, id: &[u8]) -> Result<(), CtdbError> {
+        self.query("change the key", Opcode::ChangeKey, id).map(drop)
+    }
+
     fn attach_as(&mut self, opcode: Opcode, name: &str) -> Result<DatabaseId, CtdbError> {
         let reply = self.query("attach a database", opcode, &terminated(name))?;
         let mut fields = Fields { rest: &reply.data, packet: "the attached database" };

@@ -59,7 +59,7 @@ impl ClusterDatabase {
         Ok(self.fetch_here(key, here)?.is_some())
     }
 
-    /// Fetches a record's value. If another node has the record, it migrates to this node. Blocks while a
+    /// Fetches a record's value. If another node has the record, it or a copy comes here. Blocks while a
     /// recovery is in progress.
     ///
     /// # Errors
@@ -114,7 +114,7 @@ impl ClusterDatabase {
         }
     }
 
-    /// The records whose master is this node.
+    /// The records whose master is this node, and its read-only copies, which may have no master.
     ///
     /// # Errors
     ///
@@ -123,7 +123,8 @@ impl ClusterDatabase {
         let records = self.file.records()?.into_iter();
         let of_this_node = records.filter_map(|RawRecord { key, value }| {
             let (header, value) = RecordHeader::split(&value)?;
-            let value = value.filter(|_| header.master() == here)?.to_vec();
+            let is_current = header.master() == here || header.flags().has(frame::CtdbFlags::IS_READABLE);
+            let value = value.filter(|_| is_current)?.to_vec();
             Some(RawRecord { key, value })
         });
         Ok(of_this_node.collect())

@@ -72,6 +72,8 @@ pub(super) enum Opcode {
     ScheduleForDeletion = 128,
     GetOpenFlags = 149,
     CheckPidAndServiceId = 151,
+    /// Only `clusterd` has it.
+    ChangeKey = 0x4846_0001,
 }
 
 /// What a call does with its record.

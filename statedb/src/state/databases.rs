@@ -6,6 +6,8 @@
 //!
 //! - A member is removed only while the SMB service of its node is down. `smbd` uses the records of its node
 //!   without asking, so it must be fenced before other members take these records.
+//! - A member joins only while the SMB service of its node is down. So an incarnation belongs to one member,
+//!   and its `NodeDown` cannot evict a later one.
 //! - A transaction is applied only to the sequence number that its writer has read.
 
 use std::collections::BTreeMap;
@@ -13,7 +15,7 @@ use std::sync::Arc;
 
 use derive_more::Display;
 
-use crate::state::{Instance, NodeId, Outcome, State};
+use crate::state::{Arbiter, ClusterVersion, Instance, NodeId, Outcome, State};
 
 /// The budget of all persistent databases, in bytes: about 300,000 id mappings.
 pub const DATABASE_BYTES_MAX: u64 = 128 << 20;
@@ -23,6 +25,9 @@ const ROW_OVERHEAD: u64 = 96;
 
 /// How many persistent databases there may be. Samba has about 20.
 const DATABASES_MAX: usize = 128;
+
+/// The name of the database of staged rows. No real one is empty. An empty row there is a deletion.
+pub(super) const STAGED: &str = "";
 
 /// The `clusterd`s that share Samba's databases.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,6 +42,8 @@ pub struct DatabaseCluster {
     pub origin: Option<Instance>,
     /// In the order of their joins. A node has at most one.
     pub members: Vec<DatabaseMember>,
+    /// The large transaction in progress.
+    pub staged: Option<Staged>,
 }
 
 /// One start of a `clusterd`.
@@ -61,8 +68,23 @@ pub struct Transaction {
     pub sequence: u64,
     /// A random number, by which the writer recognises its transaction.
     pub id: u64,
-    /// The rows to store or delete, in order.
+    /// The rows to store or delete, in order. The state does not keep those of a [`Staged`] one here.
     pub rows: Vec<SealedRow>,
+}
+
+/// The one large transaction whose rows are not in their database yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Staged {
+    /// Its writer. `None` once a part was refused.
+    pub writer: Option<Instance>,
+    /// [`Transaction::database`].
+    pub database: Arc<str>,
+    /// [`Transaction::id`].
+    pub id: u64,
+    /// How many rows are still to come. With 0, it is committed.
+    pub missing: u64,
+    /// By how many bytes its rows so far enlarge the database, at most.
+    pub growth: u64,
 }
 
 /// An encrypted record of a persistent database.
@@ -113,6 +135,33 @@ pub enum DatabaseChange {
         /// The change.
         transaction: Transaction,
     },
+    /// Adds the next part of a large transaction. No effect while another one is staged. This and the next
+    /// two need [`ClusterVersion::STORAGE_FENCE`].
+    #[display("stage {} sequence={} missing={missing}", part.database, part.sequence)]
+    Stage {
+        /// The writer.
+        member: Instance,
+        /// The transaction, with only some of its rows.
+        part: Transaction,
+        /// The number of rows in this part and all later ones.
+        missing: u64,
+        /// Whether no part precedes this one.
+        is_first: bool,
+    },
+    /// Evicts the member of a node, if [`State::is_drained_from_databases`].
+    #[display("leave-databases {node}")]
+    Leave {
+        /// That node.
+        node: NodeId,
+    },
+    /// Sets the key for new rows and for joins.
+    #[display("change-key view={view}")]
+    ChangeKey {
+        /// Identifies the key.
+        key_id: Vec<u8>,
+        /// The view whose members all have it. It must be the current one.
+        view: u64,
+    },
     /// The first member declares the initial contents complete.
     #[display("initialize-databases")]
     Initialize {
@@ -138,7 +187,7 @@ impl DatabaseCluster {
         self.members.iter().find(|member| member.node == node && !member.is_evicted)
     }
 
-    fn has(&self, instance: Instance) -> bool {
+    pub(super) fn has(&self, instance: Instance) -> bool {
         self.members.iter().any(|member| member.instance == instance && !member.is_evicted)
     }
 }
@@ -165,9 +214,15 @@ impl Databases {
     /// All rows of a database.
     #[must_use]
     pub fn rows_of(&self, database: &Arc<str>) -> Vec<SealedRow> {
-        let rows = self.rows.range((Arc::clone(database), [0; 16])..=(Arc::clone(database), [u8::MAX; 16]));
-        rows.map(|((_, id), sealed)| SealedRow { id: *id, sealed: Arc::clone(sealed), is_deleted: false })
-            .collect()
+        let staged = self.range(STAGED).filter(|_| self.has_staged_rows(database));
+        let rows: BTreeMap<_, _> =
+            self.range(database).chain(staged).map(|((_, id), it)| (*id, it)).collect();
+        let rows = rows.into_iter().filter(|(_, sealed)| !sealed.is_empty());
+        rows.map(|(id, sealed)| SealedRow { id, sealed: Arc::clone(sealed), is_deleted: false }).collect()
+    }
+
+    pub(super) fn range(&self, database: &str) -> impl Iterator<Item = (&RowKey, &Arc<[u8]>)> {
+        self.rows.range((database.into(), [0; 16])..=(database.into(), [u8::MAX; 16]))
     }
 
     /// How much of [`DATABASE_BYTES_MAX`] is used.
@@ -178,26 +233,31 @@ impl Databases {
 
     /// Stores or deletes a row, and returns its previous content.
     pub(super) fn set_row(&mut self, key: RowKey, sealed: Option<Arc<[u8]>>) -> Option<Arc<[u8]>> {
-        self.bytes += sealed.as_deref().map_or(0, cost);
+        let counts = *key.0 != *STAGED;
+        self.bytes += sealed.as_deref().filter(|_| counts).map_or(0, cost);
         let before = match sealed {
             Some(sealed) => self.rows.insert(key, sealed),
             None => self.rows.remove(&key),
         };
-        self.bytes -= before.as_deref().map_or(0, cost);
+        self.bytes -= before.as_deref().filter(|_| counts).map_or(0, cost);
         before
     }
 
-    fn accepts(&self, Transaction { database, sequence, rows, .. }: &Transaction) -> bool {
+    pub(super) fn accepts(&self, Transaction { database, sequence, .. }: &Transaction, growth: u64) -> bool {
         let is_next = match self.newest.get(database) {
             Some(newest) => *sequence == newest.sequence + 1,
             None => *sequence == 1 && self.newest.len() < DATABASES_MAX,
         };
-        // Only growth counts, so that a password can be changed in a full database.
+        is_next && growth <= DATABASE_BYTES_MAX.saturating_sub(self.bytes)
+    }
+
+    /// Only growth counts, so that a password can be changed in a full database.
+    pub(super) fn growth(&self, Transaction { database, rows, .. }: &Transaction) -> u64 {
         let growth = rows.iter().filter(|row| !row.is_deleted).map(|row| {
             let before = self.row(&(Arc::clone(database), row.id));
             cost(&row.sealed).saturating_sub(before.map_or(0, |sealed| cost(sealed)))
         });
-        is_next && self.bytes + growth.sum::<u64>() <= DATABASE_BYTES_MAX
+        growth.sum()
     }
 }
 
@@ -212,6 +272,20 @@ impl State {
         &self.databases
     }
 
+    /// Whether a node is to have no member, because an operator has drained it and every new open would wait
+    /// for it. A sick node keeps its member, because only its `smbd` can show that it is healthy again.
+    #[must_use]
+    pub fn is_drained_from_databases(&self, node: NodeId) -> bool {
+        self.has_version(ClusterVersion::STORAGE_FENCE)
+            && self
+                .node(node)
+                .is_some_and(|it| it.drained_at.is_some() && !it.is_sick && it.arbiter == Arbiter::SmbCluster)
+    }
+
+    fn has_version(&self, version: ClusterVersion) -> bool {
+        self.settings().is_some_and(|settings| settings.version >= version)
+    }
+
     pub(super) fn change_databases(&mut self, change: &DatabaseChange) -> Outcome {
         let cluster = &self.databases.cluster;
         match change {
@@ -220,7 +294,8 @@ impl State {
                     Some(_) => cluster.key_id == *key_id && cluster.members.iter().all(|it| it.node != *node),
                     None => cluster.members.is_empty(),
                 };
-                if is_welcome && cluster.view == *view && self.protects() {
+                let is_early = self.has_version(ClusterVersion::STORAGE_FENCE) && self.is_service_up(*node);
+                if is_welcome && !is_early && cluster.view == *view && self.protects() {
                     self.join_databases(*node, *instance, key_id);
                 }
             }
@@ -231,8 +306,26 @@ impl State {
                 }
             }
             DatabaseChange::Commit { member, transaction } => {
-                if cluster.has(*member) && self.databases.accepts(transaction) {
+                if cluster.has(*member)
+                    && self.databases.accepts(transaction, self.databases.growth(transaction))
+                {
                     self.commit(transaction);
+                }
+            }
+            DatabaseChange::Stage { member, part, missing, is_first } => {
+                if cluster.has(*member) {
+                    self.stage(*member, part, *missing, *is_first);
+                }
+            }
+            DatabaseChange::Leave { node } => {
+                if self.is_drained_from_databases(*node) {
+                    self.evict_from_databases(*node);
+                    self.remove_evicted();
+                }
+            }
+            DatabaseChange::ChangeKey { key_id, view } => {
+                if cluster.view == *view {
+                    self.revise().key_id.clone_from(key_id);
                 }
             }
             DatabaseChange::Initialize { member } => {
@@ -250,7 +343,7 @@ impl State {
             let Databases { cluster, newest, rows, .. } = std::mem::take(&mut self.databases);
             self.changes.transactions.extend(newest.into_keys());
             self.changes.rows.extend(rows.into_keys());
-            self.databases.cluster = DatabaseCluster { key_id: key_id.to_vec(), ..cluster };
+            self.databases.cluster = DatabaseCluster { key_id: key_id.to_vec(), staged: None, ..cluster };
         }
         let cluster = self.revise();
         cluster.view += 1;
@@ -275,19 +368,28 @@ impl State {
         }
     }
 
-    fn commit(&mut self, transaction: &Transaction) {
+    pub(super) fn change_row(&mut self, key: RowKey, sealed: Option<Arc<[u8]>>) -> Option<Arc<[u8]>> {
+        self.changes.rows.insert(key.clone());
+        self.databases.set_row(key, sealed)
+    }
+
+    pub(super) fn commit(&mut self, transaction: &Transaction) {
         let database = &transaction.database;
         for row in &transaction.rows {
-            let key = (Arc::clone(database), row.id);
-            self.changes.rows.insert(key.clone());
-            self.databases.set_row(key, (!row.is_deleted).then(|| Arc::clone(&row.sealed)));
+            if self.databases.has_staged_rows(database) {
+                self.change_row((STAGED.into(), row.id), None);
+            }
+            self.change_row(
+                (Arc::clone(database), row.id),
+                (!row.is_deleted).then(|| Arc::clone(&row.sealed)),
+            );
         }
         self.changes.transactions.insert(Arc::clone(database));
         self.databases.newest.insert(Arc::clone(database), transaction.clone());
         self.revise();
     }
 
-    fn revise(&mut self) -> &mut DatabaseCluster {
+    pub(super) fn revise(&mut self) -> &mut DatabaseCluster {
         self.changes.database_cluster = true;
         self.databases.cluster.revision += 1;
         &mut self.databases.cluster
@@ -297,7 +399,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{Arbiter, Command, Incarnation, Limits, LogId, Millis, Silence, Timestamp};
+    use crate::state::{Command, Incarnation, Limits, LogId, Millis, Silence, Timestamp};
 
     struct Log(State);
 
@@ -407,6 +509,74 @@ mod tests {
             assert_eq!(log.commit(1, sequence, row, len), expected, "{sequence} {row} {len}");
         }
         assert_eq!(log.0.databases.bytes(), 10 + ROW_OVERHEAD);
+    }
+
+    #[test]
+    fn a_large_transaction_counts_whole_or_not_at_all() {
+        let stage = |log: &mut Log, member, sequence, part: u64| {
+            let row = |it: u64| {
+                let id = if it == 0 { [255; 16] } else { u128::from(it).to_be_bytes() };
+                SealedRow { id, sealed: [1].into(), is_deleted: false }
+            };
+            let rows = (1500 * part..1500 * (part + 1)).map(row).collect();
+            let (member, missing, is_first) = (Instance([member; 16]), 3000 - 1500 * part, part == 0);
+            let part = Transaction { database: "passdb.tdb".into(), sequence, id: sequence, rows };
+            log.change(DatabaseChange::Stage { member, part, missing, is_first });
+            log.0.databases.rows_of(&"passdb.tdb".into()).len()
+        };
+        let mut log = Log::serving();
+        // A small transaction comes between its parts.
+        assert_eq!(stage(&mut log, 1, 1, 0), 0);
+        assert!(log.commit(2, 1, 1, 10));
+        assert_eq!([1, 1].map(|part| stage(&mut log, 1, 1, part)), [1, 1]);
+        // Its writer dies.
+        assert_eq!([(2, 0), (1, 1)].map(|(member, part)| stage(&mut log, member, 2, part)), [1, 1]);
+        log.down(2, true);
+        // Parts are repeated, and a row is deleted before it has moved.
+        assert_eq!([1, 1, 0, 0, 1].map(|part| stage(&mut log, 1, 2, part)), [1, 1, 1, 1, 3001]);
+        assert!(log.commit(1, 3, 255, 0));
+        assert_eq!([1, 0, 1].map(|part| stage(&mut log, 1, 2, part)), [3000; 3]);
+        assert_eq!((log.0.databases.rows.len(), &log.0.databases.cluster.staged), (3000, &None));
+    }
+
+    #[test]
+    fn no_late_decision_evicts_a_member() {
+        let (mut log, node) = (Log::serving(), NodeId(3));
+        let [
+            heartbeat_interval,
+            leader_lease,
+            disk_sync_max,
+            self_fence_after,
+            clock_skew_max,
+            node_down_after,
+        ] = [10, 100, 10, 2000, 10, 3000].map(Millis);
+        let timing = crate::Timing {
+            heartbeat_interval,
+            leader_lease,
+            disk_sync_max,
+            self_fence_after,
+            clock_skew_max,
+            node_down_after,
+        };
+        let set = crate::SettingsChange::Set { timing, limits: Limits::DEFAULT, observes: false };
+        for change in [set, crate::SettingsChange::Upgrade(ClusterVersion::NEWEST)] {
+            let after = log.0.settings().map(|it| it.changed_at);
+            log.apply(&Command::ChangeSettings(Box::new(crate::ChangeSettings { after, change })));
+        }
+        log.apply(&Command::RegisterNode { node, instance: Instance([9; 16]), arbiter: Arbiter::SmbCluster });
+        log.join(3, b"key");
+        assert_eq!(log.members().len(), 2, "the end of that incarnation would evict it");
+        log.down(3, true);
+        log.join(3, b"key");
+        for (command, members) in [
+            (Command::UndrainNode { node }, 3),
+            (Command::SetSick { node, is_sick: true }, 3),
+            (Command::DrainNode { node }, 2),
+        ] {
+            log.apply(&command);
+            log.change(DatabaseChange::Leave { node });
+            assert_eq!(log.members().len(), members, "{command}");
+        }
     }
 
     #[test]

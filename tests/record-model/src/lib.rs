@@ -4,6 +4,9 @@
 //! lost. Verdicts and joins reach each member at any later time. A record has one bit for each member, which
 //! stands for that member's opens, and a mark that stands for a rename.
 //!
+//! A writer also sends a lease break to another member, asks whether the reader exists, and acknowledges its
+//! write when it has the answer, or when that member is removed.
+//!
 //! Left out: fencing (a member is dead before its verdict), and several records.
 
 #![cfg(test)]
@@ -21,7 +24,24 @@ type Value = u32;
 const MARK: Value = 1;
 
 /// Messages on their way, each with the sender's view.
-type Channel = VecDeque<(u64, Message<Value>)>;
+type Channel = VecDeque<(u64, Packet)>;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum Packet {
+    Record(Message<Value>),
+    Break,
+    Exists,
+    Answer,
+}
+
+/// A write to a file that a client of another member caches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Write {
+    writer: MemberId,
+    reader: MemberId,
+    has_broken: bool,
+    is_acknowledged: bool,
+}
 
 /// How often each event may still happen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -40,6 +60,8 @@ struct Cluster {
     history: &'static [MemberId],
     budget: Budget,
     writes_through: bool,
+    /// Whether a writer waits for its break. `None` if nobody writes.
+    waits_for_break: Option<bool>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -63,6 +85,7 @@ struct World {
     channels: BTreeMap<(MemberId, MemberId), Channel>,
     /// The entries of the living, and the mark if one of them relies on it.
     truth: Value,
+    write: Option<Write>,
     left: Budget,
 }
 
@@ -75,9 +98,11 @@ enum Action {
     FinishStore(MemberId),
     Verdict(MemberId),
     Want(MemberId),
+    Read(MemberId),
     /// Flips these bits.
     Change(MemberId, Value),
     Vacuum(MemberId),
+    Write(Write),
     Die(MemberId),
     Join,
 }
@@ -104,8 +129,8 @@ impl World {
         View { number, own, peers: ids(self.views[number as usize] & !(1 << own)).collect() }
     }
 
-    fn owned(&self) -> impl Iterator<Item = &Record<Value>> {
-        self.living.values().filter_map(|member| member.record.as_ref()).filter(|record| record.is_owned())
+    fn readable(&self) -> impl Iterator<Item = &Record<Value>> {
+        self.living.values().filter_map(|member| member.record.as_ref()).filter(|it| it.role != Role::Copy)
     }
 
     /// The actions that happen sooner or later.
@@ -115,7 +140,8 @@ impl World {
         for (&id, member) in &self.living {
             if member.storing.is_some() {
                 let sent = self.channels.range((id, 0)..(id + 1, 0)).flat_map(|(_, messages)| messages);
-                let is_waiting = sent.into_iter().any(|(_, it)| matches!(it, Message::Overwrite { .. }));
+                let is_waiting =
+                    sent.into_iter().any(|(_, it)| matches!(it, Packet::Record(Message::Overwrite { .. })));
                 actions.extend((!is_waiting).then_some(Action::FinishStore(id)));
             } else if member.must_poll {
                 actions.push(Action::Poll(id));
@@ -129,9 +155,11 @@ impl World {
     }
 
     fn send(&mut self, view: &View, messages: Vec<(MemberId, Message<Value>)>) {
-        for (to, message) in messages.into_iter().filter(|(to, _)| self.living.contains_key(to)) {
-            self.channels.entry((view.own, to)).or_default().push_back((view.number, message));
-        }
+        messages.into_iter().for_each(|(to, message)| self.post(view.own, to, Packet::Record(message)));
+    }
+
+    fn post(&mut self, from: MemberId, to: MemberId, packet: Packet) {
+        self.channels.entry((from, to)).or_default().push_back((self.living[&from].view, packet));
     }
 
     fn step(&mut self, id: MemberId, input: Input<Value>) {
@@ -172,21 +200,32 @@ impl World {
         let (newest, members) = self.newest_view();
         match action {
             Action::Deliver(from, to) => {
-                let (_, message) = self.channels.get_mut(&(from, to)).unwrap().pop_front().unwrap();
-                if self.view_of(to).peers.contains(&from) {
-                    self.step(to, Input::Receive(from, message));
+                match self.channels.get_mut(&(from, to)).unwrap().pop_front().unwrap().1 {
+                    _ if !self.view_of(to).peers.contains(&from) => {}
+                    Packet::Record(message) => self.step(to, Input::Receive(from, message)),
+                    Packet::Break => self.write.as_mut().unwrap().has_broken = true,
+                    Packet::Exists => self.post(to, from, Packet::Answer),
+                    Packet::Answer => self.write.as_mut().unwrap().is_acknowledged = true,
                 }
+            }
+            Action::Write(write) => {
+                self.write = Some(write);
+                self.post(write.writer, write.reader, Packet::Break);
+                self.post(write.writer, write.reader, Packet::Exists);
             }
             Action::Learn(id, view) => {
                 self.member(id).view = view;
                 self.step(id, Input::Poll);
+                if let Some(write) = self.write.as_mut().filter(|it| it.writer == id) {
+                    write.is_acknowledged |= self.views[view as usize] & 1 << write.reader == 0;
+                }
             }
             Action::Poll(id) => self.step(id, Input::Poll),
             Action::FinishStore(id) => self.finish_store(id),
             Action::Verdict(id) => self.views.push(members & !(1 << id)),
-            Action::Want(id) => {
+            Action::Want(id) | Action::Read(id) => {
                 self.member(id).wants = true;
-                self.step(id, Input::Want);
+                self.step(id, if action == Action::Want(id) { Input::Want } else { Input::Read });
             }
             Action::Change(id, bits) => self.change(id, bits, writes_through),
             Action::Vacuum(id) => self.step(id, Input::Vacuum),
@@ -210,7 +249,7 @@ impl Model for Cluster {
 
     fn init_states(&self) -> Vec<World> {
         let (living, channels) = Default::default();
-        let mut world = World { views: vec![0], living, channels, truth: 0, left: self.budget };
+        let mut world = World { views: vec![0], living, channels, truth: 0, write: None, left: self.budget };
         let history = self.history.iter().flat_map(|id| [Action::Want(*id), Action::Change(*id, 1 << id)]);
         for action in (0..self.members).map(|_| Action::Join).chain(history) {
             world.apply(action, self.writes_through);
@@ -232,8 +271,24 @@ impl Model for Cluster {
             allow(deaths > 0 && claims <= 4 * deaths && world.living.len() > 1, Action::Die(id));
             match member.record.as_ref().filter(|record| record.is_owned()).map(|record| record.value) {
                 _ if member.storing.is_some() => {}
-                None => allow(claims > 0 && !member.wants, Action::Want(id)),
+                None => {
+                    allow(claims > 0 && !member.wants, Action::Want(id));
+                    let is_stale = member.record.as_ref().is_none_or(|it| it.role == Role::Copy);
+                    // Shared records are not written through, so the exhaustive search leaves that out.
+                    allow(
+                        claims > 0
+                            && !member.wants
+                            && is_stale
+                            && (!self.writes_through || self.waits_for_break.is_some()),
+                        Action::Read(id),
+                    );
+                }
                 Some(value) => {
+                    for reader in ids(value & world.views[member.view as usize] & !(1 << id)) {
+                        let is_acknowledged = self.waits_for_break == Some(false);
+                        let write = Write { writer: id, reader, has_broken: false, is_acknowledged };
+                        allow(self.waits_for_break.is_some() && world.write.is_none(), Action::Write(write));
+                    }
                     allow(changes > 0, Action::Change(id, 1 << id));
                     allow(
                         changes > 0 && self.writes_through && value != 0 && value & MARK == 0,
@@ -248,7 +303,7 @@ impl Model for Cluster {
     fn next_state(&self, world: &World, action: Action) -> Option<World> {
         let mut world = world.clone();
         match action {
-            Action::Want(_) => world.left.claims -= 1,
+            Action::Want(_) | Action::Read(_) => world.left.claims -= 1,
             Action::Change(..) => world.left.changes -= 1,
             Action::Vacuum(_) => world.left.vacuums -= 1,
             Action::Die(_) => world.left.deaths -= 1,
@@ -261,12 +316,23 @@ impl Model for Cluster {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always("one owner", |_, world: &World| world.owned().count() <= 1),
+            Property::always("one owner, or only readers", |_, world: &World| {
+                world.readable().count() <= 1 || !world.readable().any(Record::is_owned)
+            }),
             Property::always("no entry or mark is lost", |_, world: &World| {
-                world.owned().all(|it| world.truth & !it.value == 0)
+                world.readable().all(|it| world.truth & !it.value == 0)
             }),
             Property::always("no removed entry comes back", |_, world: &World| {
-                world.owned().all(|it| it.value & world.alive() & !world.truth == 0)
+                world.readable().all(|it| it.value & world.alive() & !world.truth == 0)
+            }),
+            Property::always("no stale cache", |_, world: &World| {
+                world.write.is_none_or(|it| {
+                    !it.is_acknowledged || it.has_broken || !world.living.contains_key(&it.reader)
+                })
+            }),
+            Property::always("every write ends", |_, world: &World| {
+                world.write.is_none_or(|it| it.is_acknowledged || !world.living.contains_key(&it.writer))
+                    || !world.progress().is_empty()
             }),
             Property::always("every request ends", |_, world: &World| {
                 world.living.values().all(|it| it.machine.is_idle() && !it.wants)
@@ -284,6 +350,7 @@ fn check_all(members: u64, history: &'static [MemberId], [claims, changes, vacuu
             history,
             budget: Budget { claims, changes, vacuums, deaths, joins },
             writes_through,
+            waits_for_break: None,
         };
         let checker = cluster.checker().finish_when(HasDiscoveries::AnyFailures).spawn_dfs().join();
         eprintln!("{} states: {cluster:?}", checker.unique_state_count());
@@ -296,7 +363,8 @@ fn simulate(steps: usize) {
     let seed = std::env::var("HOLDFAST_SEED").map_or(0, |seed| seed.parse().expect("a number"));
     for (members, writes_through) in [(2, false), (3, false), (3, true), (4, false), (5, true)] {
         let budget = Budget { claims: 20, changes: 60, vacuums: 20, deaths: 4, joins: 3 };
-        let checker = Cluster { members, history: &[], budget, writes_through }.checker();
+        let checker =
+            Cluster { members, history: &[], budget, writes_through, waits_for_break: Some(true) }.checker();
         let checker = checker.finish_when(HasDiscoveries::AnyFailures).target_state_count(steps);
         checker.spawn_simulation(seed, UniformChooser).join().assert_properties();
     }
@@ -315,6 +383,21 @@ fn claims_compete_while_a_member_joins() {
 #[test]
 fn a_death_during_vacuuming_uncovers_no_older_copy() {
     check_all(3, &[1, 2, 2, 1, 3, 3], [2, 1, 1, 1, 0]);
+}
+
+#[test]
+fn a_cache_is_stale_unless_the_writer_waits_for_its_break() {
+    let budget = Budget { claims: 1, changes: 0, vacuums: 0, deaths: 1, joins: 1 };
+    for (waits, expected) in [(true, None), (false, Some("no stale cache"))] {
+        let cluster = Cluster {
+            members: 2,
+            history: &[1, 2],
+            budget,
+            writes_through: true,
+            waits_for_break: Some(waits),
+        };
+        assert!(cluster.checker().spawn_dfs().join().discoveries().into_keys().eq(expected));
+    }
 }
 
 #[test]

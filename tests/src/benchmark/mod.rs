@@ -6,6 +6,7 @@
 mod everyday;
 mod failover;
 mod peers;
+mod shared_file;
 mod storage;
 
 use std::{fmt, fs, io, net::SocketAddr, os::unix::fs::PermissionsExt, path::PathBuf, time::Duration};
@@ -23,6 +24,7 @@ use crate::{
 pub use everyday::{EverydayBenchmark, Workload};
 pub use failover::{FailoverBenchmark, Fault, TrialResult};
 pub use peers::{Commits, Peers, PeersError};
+pub use shared_file::SHARED_FILE_WORK;
 pub use storage::TenFiles;
 
 /// The version of Samba that has its own persistent handles.

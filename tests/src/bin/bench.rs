@@ -5,6 +5,7 @@
 //!   so that other load on the machine affects both.
 //! - *Throughput*: how many files are opened and closed each second on many connections with one request in
 //!   flight each, on the same two servers in turn.
+//! - *Shared file*: READ and LOCK on a file with locks from three nodes, with `--comparisons all-active`.
 //! - *Everyday*: each [`Workload`] with each `holdfast:durability`, and on plain `smbd` with and without
 //!   `sync always`; on loopback and on a slower network, for one client and for many.
 //! - *Failover*: the node that serves the client and leads the cluster gets SIGKILL, again and again. The
@@ -29,8 +30,8 @@ use clap::{Parser, ValueEnum};
 use futures::future::try_join_all;
 use harness::{
     benchmark::{
-        Commits, Comparison, EverydayBenchmark, FailoverBenchmark, Fault, Pair, Peers, TenFiles, WORKERS,
-        Workload,
+        Commits, Comparison, EverydayBenchmark, FailoverBenchmark, Fault, Pair, Peers, SHARED_FILE_WORK,
+        TenFiles, WORKERS, Workload,
     },
     cluster::{Cluster, ClusterOptions, Disks},
     cluster_fs::FsKind,
@@ -126,6 +127,8 @@ enum Part {
     Latency,
     /// Many connections.
     Throughput,
+    /// A file with locks from three nodes. Only for the comparison all-active.
+    SharedFile,
     /// Everyday work with each holdfast:durability.
     Everyday,
     /// The phases of a failover after the death of the leader.
@@ -247,30 +250,32 @@ async fn measure_comparison(
     figures: &mut Value,
 ) -> Result<u64, Box<dyn Error>> {
     let (program, profile) = (std::env::current_exe()?, arguments.profile);
+    let start = || {
+        Pair::start(comparison, program.clone(), tools, arguments.disks(), arguments.nodes.into(), profile)
+    };
     if arguments.wants(Part::Latency) && arguments.creates > 0 {
-        let pair = Pair::start(
-            comparison,
-            program.clone(),
-            tools,
-            arguments.disks(),
-            arguments.nodes.into(),
-            profile,
-        )
-        .await?;
+        let pair = start().await?;
         figures["latency_ms"] = latency(&pair, arguments.creates).await?;
     }
     if arguments.wants(Part::Throughput) && arguments.seconds > 0 {
-        let pair = Pair::start(
-            comparison,
-            program.clone(),
-            tools,
-            arguments.disks(),
-            arguments.nodes.into(),
-            profile,
-        )
-        .await?;
+        let pair = start().await?;
         let time = Duration::from_secs(arguments.seconds);
         figures["per_second"] = throughput(&pair, arguments.connections, time).await?;
+    }
+    if arguments.wants(Part::SharedFile) && arguments.seconds > 0 && comparison == Comparison::AllActive {
+        let times = start().await?.shared_file(arguments.seconds.try_into()?).await?;
+        println!(
+            "{:<44}{:>8}{:>10}{:>8}  turns with a stale cache",
+            "A file with locks from three nodes, ms", "ctdbd", "clusterd", "ratio"
+        );
+        for (work, [(without, stale), (with, own)]) in SHARED_FILE_WORK.into_iter().zip(times) {
+            println!("{work:<44}{without:>8.3}{with:>10.3}{:>8.2}  {stale} and {own}", with / without);
+            figures["shared_file_ms"][work] =
+                json!({ "without": without, "with": with, "stale": [stale, own] });
+            if own > 0 {
+                return Err("a READ has missed a lock".into());
+            }
+        }
     }
     if arguments.wants(Part::Everyday) && arguments.files > 0 && comparison == Comparison::Holdfast {
         for &micros in &arguments.round_trips {

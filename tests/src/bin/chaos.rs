@@ -236,7 +236,10 @@ async fn random_faults(arguments: &Arguments) -> Result<(bool, Value), Box<dyn E
             (true, _) => Fault::DRAINS.to_vec(),
             (_, true) => Fault::GRAY.to_vec(),
             _ if arguments.resize => vec![Fault::Node, Fault::Leader, Fault::PowerCut],
-            _ if arguments.only.is_empty() => arguments.storage.map(Fault::all_on).unwrap_or_default(),
+            _ if arguments.only.is_empty() => {
+                let faults = arguments.storage.map_or_else(Fault::usual, Fault::all_on);
+                faults.into_iter().chain(arguments.all_active.then_some(Fault::OneWay)).collect()
+            }
             _ => arguments.only.clone(),
         },
         upgrade_to: match arguments.upgrade {

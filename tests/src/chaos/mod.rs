@@ -23,6 +23,7 @@ mod oracle;
 mod report;
 mod rivals;
 mod schedule;
+mod shared_database;
 mod shared_state;
 mod stale_cache;
 mod storage;
@@ -82,6 +83,9 @@ const WORK_BEFORE_MOVE: Duration = Duration::from_secs(1);
 
 /// Time limit for a node to stop serving after a pause.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Longer than an eviction takes.
+const ONE_WAY_FOR: Duration = Duration::from_secs(8);
 
 /// Claims that one client has in flight while it claims opens that are held.
 const PIPELINED: usize = 8;
@@ -169,7 +173,7 @@ pub enum ChaosError {
 /// Runs the whole schedule.
 pub async fn run(options: Options) -> Result<Report, ChaosError> {
     let fits = |fault: &Fault| match options.cluster.fs {
-        Some(fs) => Fault::all_on(fs.kind).contains(fault),
+        Some(fs) => Fault::all_on(fs.kind).contains(fault) || *fault == Fault::OneWay,
         None => !fault.is_of_storage(),
     };
     if let Some(fault) = options.only.iter().find(|fault| !fits(fault)) {
@@ -239,6 +243,9 @@ impl Chaos {
             storage.push(Arc::new(Storage::new(mode, file_system.is_some())));
         }
         options.cluster.wires |= options.only.contains(&Fault::LargePackets);
+        options.cluster.wires |= options.only.contains(&Fault::OneWay) && options.cluster.fs.is_none();
+        let are_all_active = options.cluster.clusterd && options.cluster.clustering == Clustering::Ctdb;
+        options.cluster.smbd.shares_apart.extend(are_all_active.then(|| shared_database::SHARE.to_owned()));
         options.cluster.log_pipes |= options.only.contains(&Fault::BlockedLog);
         let mut cluster = Cluster::start(options.cluster.clone()).await?;
         let fills_run_dirs = options.only.contains(&Fault::FullRun);
@@ -296,7 +303,9 @@ impl Chaos {
                 Role::LateClient => tokio::spawn(LateClient::new(machine).run(shared)),
             }
         });
-        let clients = clients.collect();
+        let database = Arc::new(shared_database::Database::new(cluster.len()));
+        let user = |node| tokio::spawn(Arc::clone(&database).run(node, Arc::clone(&shared)));
+        let clients = clients.chain((0..cluster.len()).filter(|_| are_all_active).map(user)).collect();
         Ok(Self { clients, run_dirs, cluster, shared, shares, options, started: Instant::now() })
     }
 
@@ -409,7 +418,9 @@ impl Chaos {
         let leader = if self.options.cluster.protected { self.cluster.leader().await? } else { serving };
         Ok(match round.fault {
             Fault::Leader => (vec![leader], "leads"),
-            Fault::TwoNodes => (vec![serving, (serving + 1) % self.cluster.len()], "serves, and the next"),
+            Fault::TwoNodes | Fault::OneWay => {
+                (vec![serving, (serving + 1) % self.cluster.len()], "serves, and the next")
+            }
             Fault::Upgrade => (self.node_to_upgrade().into_iter().collect(), "has the old release"),
             _ => (vec![serving], if serving == leader { "serves and leads" } else { "serves" }),
         })
@@ -446,6 +457,10 @@ impl Chaos {
             Fault::Pause | Fault::CutOff => {
                 time::sleep(TIMEOUT).await;
                 self.shared.set_suspects(victims);
+            }
+            Fault::OneWay => {
+                time::sleep(ONE_WAY_FOR).await;
+                self.cluster.drop_packets(victims[0], victims[1], false);
             }
             Fault::SidecarForAMoment => self.cluster.start_sidecar(victims[0])?,
             Fault::TwoNodes => {
@@ -556,6 +571,11 @@ impl Chaos {
                 if let Some(release) = self.options.upgrade_to.clone() {
                     self.cluster.install(victims[0], release).await?;
                 }
+                evicted.clear();
+            }
+            Fault::OneWay => {
+                self.cluster.drop_packets(victims[0], victims[1], true);
+                // Either node may be evicted.
                 evicted.clear();
             }
             Fault::Pause => self.cluster.pause(victims[0]),
@@ -690,6 +710,7 @@ impl Chaos {
             for node in 0..self.cluster.len() {
                 self.cluster.undrain(node).await?;
             }
+            self.cluster.start_all().await?;
         }
         Ok(())
     }

@@ -47,6 +47,8 @@ pub enum Fault {
     DrainThenLeader,
     /// The same, and SIGKILL of all processes of the drained node in the middle of it.
     DrainThenNode,
+    /// For eight seconds, the packets of a node do not reach the next one. Needs all nodes active.
+    OneWay,
     /// The links of a node drop large packets. Heartbeats still arrive.
     LargePackets,
     /// No sync of a sidecar returns.
@@ -103,6 +105,11 @@ impl Fault {
     /// The faults that end no process. While one lasts, another node is killed if `holdfast status` says that
     /// one may fail. They need relays and pipes that change the timing, so a run has them only on request.
     pub const GRAY: [Self; 4] = [Self::LargePackets, Self::HungDisk, Self::BlockedLog, Self::FullRun];
+
+    /// The faults that need nothing special.
+    pub fn usual() -> Vec<Self> {
+        Self::DECK.map(|(fault, _)| fault).into()
+    }
 
     /// The faults for a cluster file system. There, each death loses the node's caches.
     pub fn all_on(kind: FsKind) -> Vec<Self> {
@@ -167,6 +174,7 @@ impl fmt::Display for Fault {
             Self::DrainTwice => "node drained, and back",
             Self::DrainThenLeader => "node drained, leader dies",
             Self::DrainThenNode => "node drained, and dies",
+            Self::OneWay => "link down in one direction",
             Self::LargePackets => "large packets dropped",
             Self::HungDisk => "hung disk",
             Self::BlockedLog => "blocked log",
@@ -220,7 +228,10 @@ pub(super) fn schedule(seed: u64, rounds: usize, only: &[Fault]) -> Vec<Round> {
         if deck.is_empty() {
             let wanted = Fault::DECK.iter().filter(|(fault, _)| is_wanted(*fault));
             deck = wanted.flat_map(|&(fault, times)| [fault].repeat(times)).collect();
-            deck.extend(only.iter().filter(|fault| fault.is_gray() || fault.is_of_storage()));
+            deck.extend(
+                only.iter()
+                    .filter(|fault| fault.is_gray() || fault.is_of_storage() || **fault == Fault::OneWay),
+            );
             deck.shuffle(&mut rng);
         }
         let drawn = deck.pop().expect("it was just filled");

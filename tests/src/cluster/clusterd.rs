@@ -100,18 +100,26 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts a node's `clusterd`, if it has one, and waits until it serves.
-    pub async fn join_databases(&mut self, node: usize) -> Result<(), ClusterError> {
+    /// Starts a node's `clusterd`, if it has one, and waits until it serves. False if a drain keeps it out.
+    pub async fn join_databases(&mut self, node: usize) -> Result<bool, ClusterError> {
         self.start_clusterd(node)?;
         if self.nodes[node].clusterd.is_none() {
-            return Ok(());
+            return Ok(true);
         }
         let has_joined = |status: StatusResponse| {
-            status.nodes.iter().any(|it| it.node_id == node_id(node) && it.shares_databases)
+            let own = status.nodes.into_iter().find(|it| it.node_id == node_id(node))?;
+            // The finding outlasts the drain by a moment.
+            let is_drained = own.drain.is_some()
+                && own.report?.findings.iter().any(|it| it.text.contains("while it is drained"));
+            (is_drained || own.shares_databases).then_some(own.shares_databases)
         };
         until!(
             self,
-            self.status(node).await.is_ok_and(has_joined) && self.clusterd(node).serves(),
+            self.status(node)
+                .await
+                .ok()
+                .and_then(has_joined)
+                .filter(|it| !it || self.clusterd(node).serves()),
             "the clusterd of node {node}"
         )
     }

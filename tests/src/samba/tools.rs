@@ -25,8 +25,19 @@ pub const SAMBA_ROOTS: &str = "HOLDFAST_SAMBA_ROOTS";
 const DEFAULT_ROOTS: &str = "/var/cache/holdfast/samba-roots";
 
 /// The programs that tests run from a root directory.
-const ROOT_PROGRAMS: [&str; 9] =
-    ["smbd", "ctdbd", "ctdb", "net", "pdbedit", "smbcontrol", "smbstatus", "smbtorture", "testparm"];
+const ROOT_PROGRAMS: [&str; 11] = [
+    "smbd",
+    "ctdbd",
+    "ctdb",
+    "net",
+    "pdbedit",
+    "smbcontrol",
+    "smbstatus",
+    "smbtorture",
+    "testparm",
+    "rpcclient",
+    "samba-dcerpcd",
+];
 
 /// The programs of one version of Samba.
 #[derive(Clone, Debug)]
@@ -196,7 +207,10 @@ fn commands_of(root: &Path) -> Result<TempDir, SambaError> {
     // writing, and a process just forked by another thread may still have it open.
     let enter = Path::new(env!("CARGO_MANIFEST_DIR")).join("roots/enter");
     for program in ROOT_PROGRAMS {
-        if ["usr/sbin", "usr/bin"].iter().any(|dir| root.join(dir).join(program).is_file()) {
+        if ["usr/sbin", "usr/bin", "usr/libexec/samba"]
+            .iter()
+            .any(|dir| root.join(dir).join(program).is_file())
+        {
             let command = commands.path().join(program);
             symlink(&enter, &command).map_err(prepare(&command))?;
         }

@@ -21,7 +21,7 @@ use samba::{
 };
 use tokio::time::timeout;
 
-use super::{assert_refused, options, tool};
+use super::{assert_refused, command, options, tool};
 use crate::ctdb::failover::ConnectedClient;
 
 async fn change_password(cluster: &Cluster, node: usize) {
@@ -91,39 +91,109 @@ async fn an_active_passive_pair_shares_its_users_and_keeps_them_without_a_quorum
     assert_password_is_changed(&cluster, 1).await;
 }
 
-/// The steps of `docs/operating/ctdb.md`, between two clusters.
-#[test(Samba, Ctdb, Long)]
-async fn users_secrets_and_the_registry_move_from_ctdb_and_back() {
-    let (mut ctdb, mut cluster) =
-        tokio::try_join!(Cluster::start(options().unprotected()), Cluster::start(options())).unwrap();
-    let net = async |cluster: &Cluster, arguments: &[&str]| tool(cluster, 1, "net", arguments, "").await;
-    let directories =
-        [0, 1, 2].map(|node| ctdb.ctdbd(node).unwrap().volatile_dir().with_file_name("persistent"));
-    change_password(&ctdb, 0).await;
-    net(&ctdb, &["conf", "addshare", "before", "/"]).await;
-    let sid = net(&ctdb, &["getlocalsid"]).await;
-    assert_ne!(net(&cluster, &["getlocalsid"]).await, sid);
-    ctdb.kill_all().unwrap();
-    (0..3).for_each(|node| cluster.kill_smbd(node).unwrap());
+#[test(Samba, Long)]
+async fn a_forced_node_that_has_missed_a_change_is_reported_with_the_remedy() {
+    let mut cluster = Cluster::start(options()).await.unwrap();
+    (1..3).for_each(|node| cluster.kill_clusterd(node));
+    change_password(&cluster, 0).await;
+    cluster.kill_all().unwrap();
+    cluster.start_sidecar(2).unwrap();
+    cluster.wait_until("the sidecar", 2, |_| true).await.unwrap();
 
-    cluster.run(0, &["databases", "import", "--replace", directories[0].to_str().unwrap()]).await.unwrap();
+    cluster.run(2, &["quorum", "force", "--others-are-off"]).await.unwrap();
 
+    cluster.start_smbd(2).await.unwrap();
+    (0..2).for_each(|node| cluster.start_sidecar(node).unwrap());
+    wait::until!(cluster.run(2, &["quorum", "restore"]).await, "the others");
+    cluster.start_all().await.unwrap();
+    let warnings = cluster.wait_for_protection(2).await.unwrap().warnings;
+    assert!(
+        warnings.len() == 1 && warnings[0].starts_with("node 1: users"),
+        "only it has more: {warnings:?}"
+    );
+    let remedy = Vec::from_iter(warnings[0].split('`').nth(1).unwrap().split(' ').skip(1));
+    cluster.run(0, &remedy).await.unwrap();
+    assert_password_is_changed(&cluster, 2).await;
+    fs::remove_dir_all(remedy[3]).unwrap();
+    cluster.wait_until("no warning", 2, |it| it.warnings.is_empty()).await.unwrap();
+}
+
+#[test(Samba, Long)]
+async fn the_next_writer_waits_for_the_transaction_of_a_killed_one() {
+    let mut cluster = Cluster::start(options().with_time_for_sidecars()).await.unwrap();
+    let node = (cluster.leader().await.unwrap() + 1) % 3;
+    let add = |name| command(&cluster, node, "net", &["conf", "addshare", name, "/"]).spawn().unwrap();
+    assert!(add("before").wait().await.unwrap().success());
+    cluster.pause_sidecar(node);
+    let mut killed = add("killed");
+    timeout(Duration::from_secs(2), killed.wait()).await.unwrap_err();
+
+    killed.kill().await.unwrap();
+
+    let mut next = add("next");
+    timeout(Duration::from_secs(1), next.wait()).await.unwrap_err();
+    cluster.resume_sidecar(node);
+    assert!(next.wait().await.unwrap().success());
+    assert_eq!(tool(&cluster, node, "net", &["conf", "listshares"], "").await, "before\nkilled\nnext\n");
+}
+
+#[test(Samba, Long)]
+async fn the_key_changes_under_a_client_and_keeps_the_old_one_out() {
+    let mut cluster = Cluster::start(options()).await.unwrap();
+    let open = ConnectedClient::connect(&cluster, 1).await.open("file").await;
+    let append = |cluster: &Cluster, node| {
+        fs::write(&cluster.clusterd(node).key, [[7; 32], [9; 32]].concat()).unwrap()
+    };
+    (0..2).for_each(|node| append(&cluster, node));
+    cluster.run(0, &["databases", "rekey"]).await.expect_err("a member lacks the key");
+    cluster.kill_clusterd(2);
+    change_password(&cluster, 0).await;
+
+    assert!(cluster.run(0, &["databases", "rekey"]).await.unwrap().contains("passdb.tdb"));
+
+    cluster.start_clusterd(2).unwrap();
+    cluster.wait_until("a refusal", 0, |it| it.warnings.concat().contains("wrong key")).await.unwrap();
+    append(&cluster, 2);
     cluster.start_all().await.unwrap();
     assert_password_is_changed(&cluster, 2).await;
-    assert_eq!(net(&cluster, &["getlocalsid"]).await, sid);
-    net(&cluster, &["conf", "addshare", "meanwhile", "/"]).await;
-    cluster.kill_all().unwrap();
+    open.write(0, b"still mine").await.unwrap();
+}
 
-    for (node, directory) in directories.iter().enumerate() {
-        fs::remove_dir_all(directory).unwrap();
-        let export = ["databases", "export", "--ctdb-node", &node.to_string(), directory.to_str().unwrap()];
-        cluster.run(node, &export).await.unwrap();
+/// Imports and drops shares, and restores id mappings. Samba's own time grows with the square of each number.
+async fn large_transactions(options: ClusterOptions, shares: usize, mappings: usize) {
+    let cluster = Cluster::start(options).await.unwrap();
+    let net = async |node, arguments: &[&str], input: String| {
+        let (file, began) = (cluster.site().dir().join("input"), std::time::Instant::now());
+        fs::write(&file, input).unwrap();
+        let mut command = command(&cluster, node, "net", arguments);
+        let ended = command.stdin(fs::File::open(file).unwrap()).output().await.unwrap();
+        assert!(ended.status.success(), "{arguments:?}: {ended:?}\n{}", cluster.sidecar_log(node));
+        eprintln!("Holdfast {}: {arguments:?} took {:.1?}", cluster.has_holdfast(), began.elapsed());
+        String::from_utf8_lossy(&ended.stdout)
+            .lines()
+            .filter(|line| line.contains("number") || line.contains("S-1"))
+            .count()
+    };
+    let lines = (0..shares).map(|it| format!("[share number {it}]\npath = /srv/{it}\nread only = no\n"));
+    net(0, &["conf", "import", "/dev/stdin"], lines.collect()).await;
+    assert_eq!(net(1, &["conf", "listshares"], String::new()).await, shares);
+    net(1, &["conf", "drop"], String::new()).await;
+    assert_eq!(net(2, &["conf", "listshares"], String::new()).await, 0);
+    let lines = (0..mappings).map(|it| format!("UID {} S-1-5-21-1-2-3-{it}\n", 100_000 + it));
+    net(0, &["idmap", "restore"], lines.collect()).await;
+    assert_eq!(net(1, &["idmap", "dump"], String::new()).await, mappings);
+}
+
+#[test(Samba, Gate)]
+async fn a_transaction_may_exceed_a_log_entry() {
+    large_transactions(options(), 400, 6000).await;
+}
+
+#[test(Samba, Ctdb, Manual)]
+async fn five_thousand_shares_and_a_hundred_thousand_id_mappings_beside_ctdbd() {
+    for options in options().plain_and_protected().into_iter().rev() {
+        large_transactions(options, 5000, 100_000).await;
     }
-
-    ctdb.start_all().await.unwrap();
-    assert_password_is_changed(&ctdb, 2).await;
-    assert_eq!(net(&ctdb, &["getlocalsid"]).await, sid);
-    assert_eq!(net(&ctdb, &["conf", "listshares"]).await, "before\nmeanwhile\n");
 }
 
 #[test(Samba, Long)]

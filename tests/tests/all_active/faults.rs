@@ -4,7 +4,8 @@ use std::{fs, process::Command, time::Duration};
 
 use harness::{
     cluster::{Cluster, Release, node_id},
-    smb_client::{Client, NtStatus},
+    smb_client::{Client, CreateRequest, LockElement, NtStatus},
+    storage::Storage,
 };
 use proto::pb::ops::v1::StatusResponse;
 use samba::{CtdbError, ctdb::Connection, records::ServerId};
@@ -16,6 +17,74 @@ use crate::ctdb::failover::{ConnectedClient, alone};
 async fn until_warning(cluster: &mut Cluster, text: &str) {
     let has_it = |status: &StatusResponse| status.warnings.concat().contains(text);
     assert!(!cluster.wait_until(text, 0, has_it).await.unwrap().is_protected);
+}
+
+async fn until_members(cluster: &Cluster, count: u8) {
+    wait::until!(cluster.metric(0, "holdfast_clusterd_members").await == f64::from(count), "{count} members");
+}
+
+#[test(Samba, Gate)]
+async fn a_drained_or_removed_node_is_no_member() {
+    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut owner = ConnectedClient::connect(&cluster, 2).await;
+    let open = owner.open("file").await;
+
+    cluster.drain(2).await.unwrap();
+
+    // This client comes late.
+    until_members(&cluster, 2).await;
+    owner.reconnect(&cluster, 0).await;
+    owner.reclaim(&open).await;
+    cluster.wait_until("no alarm", 0, |it| it.is_protected && it.warnings.is_empty()).await.unwrap();
+    assert_eq!(cluster.metric(2, "holdfast_fenced_total").await, 0.0);
+    assert_eq!(cluster.run(0, &["failovers", "--output", "json"]).await.unwrap().lines().count(), 1);
+    cluster.undrain(2).await.unwrap();
+    cluster.start_node(2).await.unwrap();
+    until_members(&cluster, 3).await;
+
+    cluster.kill_smbd(2).unwrap();
+    cluster.wait_until("the end of its smbd", 0, |it| !it.nodes[2].up).await.unwrap();
+    cluster.run(0, &["nodes", "remove", "3"]).await.unwrap();
+    until_members(&cluster, 2).await;
+}
+
+#[test(Samba, Mounts)]
+async fn a_full_file_system_fails_only_the_requests_that_need_space() {
+    let mut cluster = Cluster::start(options()).await.unwrap();
+    cluster.kill(1).unwrap();
+    let disks = ["run", "databases"]
+        .map(|it| Storage::mount_small(&cluster.config_file(1).with_file_name(it), 64).unwrap());
+    cluster.start_all().await.unwrap();
+    let (greedy, other) =
+        (ConnectedClient::connect(&cluster, 1).await, ConnectedClient::connect(&cluster, 1).await);
+    let open = other.share.create(alone("file")).await.unwrap();
+    let (elsewhere, late) =
+        (ConnectedClient::connect(&cluster, 0).await, ConnectedClient::connect(&cluster, 1).await);
+    let intruder = late.share.create(CreateRequest::new("locked")).await.unwrap();
+    let locked = elsewhere.share.create(CreateRequest::new("locked")).await.unwrap();
+    locked.lock(&Vec::from_iter((0..2000).map(|at| LockElement::exclusive(at, 1)))).await.unwrap();
+    let add_share = || super::command(&cluster, 0, "net", &["conf", "addshare", "new", "/"]).status();
+
+    disks.iter().for_each(|disk| disk.fill().unwrap());
+
+    intruder.write(0, b"x").await.expect_err("the locks count although they do not fit");
+    wait::until!(cluster.sidecar_log(1).contains("run_dir full?"), "the reason");
+    locked.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
+    let mut opens = Vec::new();
+    while let Ok(open) = greedy.share.create(alone(&opens.len().to_string())).await {
+        opens.push(open);
+    }
+    wait::until!(cluster.status(0).await.unwrap().warnings.concat().contains("data_dir"), "a warning");
+    assert!(!add_share().await.unwrap().success());
+    open.write(0, b"still mine").await.unwrap();
+    assert_refused(elsewhere.share.create(alone("file")).await, NtStatus::SHARING_VIOLATION);
+
+    disks.iter().for_each(|disk| disk.make_space().unwrap());
+    wait::until!(!cluster.status(0).await.unwrap().warnings.concat().contains("data_dir"), "no warning");
+    assert!(add_share().await.unwrap().success());
+    open.close().await.unwrap();
+    other.open("new").await;
+    cluster.kill_all().unwrap();
 }
 
 #[test(Samba, Long)]
@@ -48,16 +117,16 @@ async fn a_rolling_upgrade_of_sidecars_and_clusterds_loses_no_handle() {
         cluster.install(node, Release::Next).await.unwrap();
         open.write(node as u64, b"x").await.unwrap();
         cluster.wait_for_protection(node).await.unwrap();
+        assert_eq!(cluster.clusterd(node).release, Some(Release::Current), "it serves the new sidecar");
         cluster.drain(node).await.unwrap();
         timeout(wait::LIMIT, owner.session.ended()).await.unwrap();
         owner.reconnect(&cluster, (node + 1) % 3).await;
         open = owner.reclaim(&open).await;
-        assert_eq!(cluster.clusterd(node).release, Some(Release::Current), "it has served the new sidecar");
         cluster.kill_smbd(node).unwrap();
         cluster.kill_clusterd(node);
+        cluster.undrain(node).await.unwrap();
         cluster.start_node(node).await.unwrap();
         assert_eq!(cluster.clusterd(node).release, Some(Release::Next));
-        cluster.undrain(node).await.unwrap();
     }
 
     cluster.wait_for_version(Release::Next.newest_version().unwrap()).await.unwrap();
@@ -99,6 +168,8 @@ async fn a_clusterd_that_hangs_dies_or_has_the_wrong_key_costs_only_its_node() {
     fs::write(&cluster.clusterd(1).key, [8; 32]).unwrap();
     cluster.start_clusterd(1).unwrap();
     until_warning(&mut cluster, "its clusterd has the wrong key").await;
+    (0..3).for_each(|node| cluster.kill_clusterd(node));
+    until_members(&cluster, 0).await;
     let refused = cluster.run(0, &["settings", "set", "observe=true"]).await.unwrap_err();
     assert!(refused.to_string().contains("needs fencing"), "{refused}");
 }

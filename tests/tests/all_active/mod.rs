@@ -1,7 +1,9 @@
 //! Samba clusters in which `clusterd` takes the place of ctdbd. The scenes of `ctdb::failover` run here too.
 
+mod caches;
 mod databases;
 mod faults;
+mod from_ctdb;
 mod load;
 mod persistent_handles;
 mod records;
@@ -20,6 +22,12 @@ fn options() -> ClusterOptions {
     ClusterOptions::all_active(PROGRAM, samba())
 }
 
+fn command(cluster: &Cluster, node: usize, program: &'static str, arguments: &[&str]) -> Command {
+    let mut command = Command::new(cluster.site().tools().program(program).unwrap());
+    command.arg("--configfile").arg(cluster.smbd(node).config_file()).args(arguments).kill_on_drop(true);
+    command
+}
+
 /// Runs a program of Samba on a node, and returns what it has printed.
 async fn tool(
     cluster: &Cluster,
@@ -28,8 +36,7 @@ async fn tool(
     arguments: &[&str],
     input: &str,
 ) -> String {
-    let mut command = Command::new(cluster.site().tools().program(program).unwrap());
-    command.arg("--configfile").arg(cluster.smbd(node).config_file()).args(arguments).kill_on_drop(true);
+    let mut command = command(cluster, node, program, arguments);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(input.as_bytes()).await.unwrap();
     let output = time::timeout(wait::LIMIT, child.wait_with_output()).await.unwrap().unwrap();

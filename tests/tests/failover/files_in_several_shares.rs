@@ -120,7 +120,9 @@ async fn shares_with_the_same_files_have_one_serving_node() {
             Ok(tree) if share == "wide" => {
                 let own = tree.create(CreateRequest::new("own")).await.unwrap();
                 own.rename("still own", false).await.unwrap();
-                own.rename(&format!("{way}moved"), false).await.expect_err("the other node serves the target");
+                own.rename(&format!("{way}moved"), false)
+                    .await
+                    .expect_err("the other node serves the target");
                 tree.create(CreateRequest::new("dangling")).await.expect_err("likewise");
                 tree.create(CreateRequest::new(format!("{way}file"))).await.unwrap_err()
             }

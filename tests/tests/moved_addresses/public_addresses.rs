@@ -290,6 +290,7 @@ fn addresses_spread_over_active_nodes_leave_in_a_drain_and_are_moved_back() {
 
         clients[2].follow(&cluster).await;
         cluster.undrain(2).await.unwrap();
+        cluster.start_node(2).await.unwrap();
         for client in &clients {
             until_known(&cluster, &client.session).await;
         }
@@ -305,6 +306,7 @@ fn addresses_spread_over_active_nodes_leave_in_a_drain_and_are_moved_back() {
         cluster.drain(2).await.unwrap();
         client.follow(&cluster).await;
         cluster.undrain(2).await.unwrap();
+        cluster.start_node(2).await.unwrap();
         until_known(&cluster, &client.session).await;
         cluster.wait_until("the node back", 0, |status| status.nodes[2].can_take_over).await.unwrap();
         wait_for_metric(&cluster, 0, CONNECTED_OPENS, 3.0).await;

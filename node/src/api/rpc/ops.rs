@@ -259,8 +259,7 @@ impl Ops for OpsService {
             let changed = wanted.iter().map(|setting| (setting.name.as_str(), setting.value));
             let values = Values::of_cluster(&before).with(changed);
             let values = values.map_err(|problems| Status::invalid_argument(problems.to_string()))?;
-            if values.observe != 0 && self.raft.read(|state| !state.databases().cluster().members.is_empty())
-            {
+            if values.observe != 0 && before.mode != statedb::Mode::Observe && self.parts.has_clusterd() {
                 return Err(Status::invalid_argument("observe: not with clusterd, which needs fencing"));
             }
             let change = ChangeSettings { after: Some(before.changed_at), change: values.into() };
@@ -411,11 +410,7 @@ impl Ops for OpsService {
         &self,
         _: Request<pb::RebalanceAddressesRequest>,
     ) -> Result<Response<pb::RebalanceAddressesResponse>, Status> {
-        if !self.raft.read(public_addresses::are_all_active) {
-            return Err(Status::failed_precondition(
-                "the nodes are not all active, so an address moves only with its shares: drain its node",
-            ));
-        }
+        self.raft.read(check_all_active)?;
         let (mut response, able) =
             (pb::RebalanceAddressesResponse::default(), self.parts.able_to_take_over());
         let is_wanted = |_: &_, _, to: statedb::Owner| able.contains(&to.node);
@@ -432,6 +427,33 @@ impl Ops for OpsService {
         }
         let moved = format!("moved={:?}", response.moved);
         Ok(audited(response, moved))
+    }
+
+    async fn move_address(
+        &self,
+        request: Request<pb::MoveAddressRequest>,
+    ) -> Result<Response<pb::RebalanceAddressesResponse>, Status> {
+        self.raft.read(check_all_active)?;
+        let pb::MoveAddressRequest { address, node_id } = request.into_inner();
+        let (node, configured) = (NodeId(node_id), &self.parts.config.cluster.public_addresses);
+        let found = configured.iter().find(|it| Ok(it.address) == address.parse());
+        let found = found
+            .ok_or_else(|| Status::not_found(format!("{address} is not in [cluster] public_addresses")))?;
+        let address = public_addresses::config::key(&found.address);
+        let owner = || self.raft.read(|state| state.address_owner(&address));
+        let to =
+            self.raft.read(|state| Some(statedb::Owner { node, incarnation: state.node(node)?.incarnation }));
+        let is_sound = self.parts.verdict().nodes.iter().any(|it| it.node_id == node_id && it.can_take_over);
+        if to.is_some() && is_sound {
+            self.commit(Command::MoveAddress { address: address.clone(), from: owner(), to }).await?;
+        }
+        if to.is_none() || owner() != to {
+            return Err(Status::failed_precondition(format!(
+                "node {node_id} cannot take clients over: see `holdfast status`"
+            )));
+        }
+        let moved = [(address.to_string(), node_id)].into();
+        Ok(audited(pb::RebalanceAddressesResponse { moved }, format!("address={address} node={node_id}")))
     }
 
     async fn explain_handle(
@@ -513,4 +535,10 @@ impl Ops for OpsService {
         let is_viewer = request.extensions().get().is_some_and(Caller::is_viewer);
         Ok(Response::new(ReceiverStream::new(self.listings.begin(is_viewer, request.into_inner())?)))
     }
+}
+
+fn check_all_active(state: &statedb::State) -> Result<(), Status> {
+    const WHY: &str =
+        "the nodes are not all active, so an address moves only with its shares: drain its node";
+    public_addresses::are_all_active(state).then_some(()).ok_or_else(|| Status::failed_precondition(WHY))
 }

@@ -40,7 +40,7 @@ impl Role {
 }
 
 /// The roles that may call each method. A method without an entry is refused for all.
-pub const METHODS: [(&str, &[Role]); 36] = {
+pub const METHODS: [(&str, &[Role]); 37] = {
     use Role::{Node, Operator, SmbServer, Viewer};
     [
         // `Node` is allowed, because a starting node requests the status from its own address.
@@ -55,6 +55,7 @@ pub const METHODS: [(&str, &[Role]); 36] = {
         ("/holdfast.ops.v1.Ops/ChangeSettings", &[Operator]),
         ("/holdfast.ops.v1.Ops/DrainNode", &[Operator]),
         ("/holdfast.ops.v1.Ops/RebalanceAddresses", &[Operator]),
+        ("/holdfast.ops.v1.Ops/MoveAddress", &[Operator]),
         ("/holdfast.ops.v1.Ops/UndrainNode", &[Operator]),
         ("/holdfast.ops.v1.Ops/ConfirmFence", &[Operator]),
         ("/holdfast.ops.v1.Ops/ChangeNodes", &[Operator]),

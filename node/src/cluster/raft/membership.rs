@@ -147,7 +147,7 @@ impl RaftNode {
         match (self.is_forced(), self.is_learner(), self.liveness.has_quorum()) {
             (_, true, true) => None,
             (true, false, _) => Some(
-                "this node was forced to serve alone, so no other node can take over: when the others are back, run `holdfast quorum restore` here"
+                "this node was forced to serve alone, so no other node can take over, and it lacks any change of users that it had missed: when the others are back, run `holdfast quorum restore` here"
                     .to_owned(),
             ),
             (false, _, true) => Some(format!(

@@ -34,11 +34,16 @@ pub(crate) struct Interface {
 impl Interface {
     /// Finds the interface that has a different address in the subnet of `address`.
     pub(crate) fn in_network_of(address: IpAddr) -> io::Result<Self> {
+        Self::in_network_without(address, &[address])
+    }
+
+    /// The same, but the addresses in `moving` do not count.
+    pub(crate) fn in_network_without(address: IpAddr, moving: &[IpAddr]) -> io::Result<Self> {
         let all: Vec<_> = getifaddrs()?.collect();
         let leads_there = |entry: &&InterfaceAddress| {
             let own = entry.address.as_ref().and_then(ip_of).zip(entry.netmask.as_ref().and_then(ip_of));
             let network = own.and_then(|(own, mask)| IpNet::with_netmask(own, mask).ok());
-            network.is_some_and(|network| network.addr() != address && network.contains(&address))
+            network.is_some_and(|network| !moving.contains(&network.addr()) && network.contains(&address))
         };
         let found = all.iter().find(leads_there).ok_or_else(|| {
             io::Error::other("no interface of this machine has a fixed address in the same network; add one")

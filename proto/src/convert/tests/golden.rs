@@ -45,7 +45,17 @@ fn transaction() -> Transaction {
 
 fn database_cluster() -> DatabaseCluster {
     let members = vec![DatabaseMember { node: NodeId(2), instance: MEMBER, joined_at: 3, is_evicted: true }];
-    DatabaseCluster { view: 4, revision: 5, key_id: vec![6], origin: Some(MEMBER), members }
+    DatabaseCluster { view: 4, revision: 5, key_id: vec![6], origin: Some(MEMBER), members, staged: None }
+}
+
+fn staged() -> Option<statedb::Staged> {
+    Some(statedb::Staged {
+        writer: Some(MEMBER),
+        database: "passdb.tdb".into(),
+        id: 4,
+        missing: 5,
+        growth: 6,
+    })
 }
 
 fn public_address() -> PublicAddress {
@@ -247,6 +257,17 @@ fn commands() -> Named<Command> {
             "commit",
             Command::ChangeDatabases(DatabaseChange::Commit { member: MEMBER, transaction: transaction() }),
         ),
+        (
+            "stage",
+            Command::ChangeDatabases(DatabaseChange::Stage {
+                member: MEMBER,
+                part: transaction(),
+                missing: 5,
+                is_first: true,
+            }),
+        ),
+        ("leave-databases", Command::ChangeDatabases(DatabaseChange::Leave { node: NodeId(2) })),
+        ("change-key", Command::ChangeDatabases(DatabaseChange::ChangeKey { key_id: vec![6], view: 3 })),
         ("initialize-databases", Command::ChangeDatabases(DatabaseChange::Initialize { member: MEMBER })),
         ("drain-node", Command::DrainNode { node: NodeId(2) }),
         ("set-sick", Command::SetSick { node: NodeId(2), is_sick: true }),
@@ -422,6 +443,10 @@ fn records() -> Named<Record> {
         ("node-fenced", with_storage(StorageState::Fenced)),
         ("node-unfenced", with_storage(StorageState::Unfenced)),
         ("node-drained", Record::Node(NodeId(1), drained)),
+        (
+            "database-cluster-staged",
+            Record::DatabaseCluster(DatabaseCluster { staged: staged(), ..database_cluster() }),
+        ),
         ("database-cluster", Record::DatabaseCluster(database_cluster())),
         ("transaction", Record::Transaction(transaction())),
         ("row", Record::Row(("passdb.tdb".into(), [1; 16]), [2].into())),

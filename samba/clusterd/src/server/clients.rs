@@ -1,27 +1,25 @@
 //! The requests of Samba's processes.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
-use std::os::unix::ffi::OsStrExt;
-use std::time::{Duration, SystemTime};
+use std::sync::PoisonError;
+use std::time::Duration;
 
-use anyhow::Context;
 use frame::Database;
 use proto::pb::clusterd::v1::peer_message::Kind;
 use proto::pb::clusterd::v1::{self as pb, PeerMessage};
+use rustix::process::{Pid, Signal, kill_process};
 use samba::tdb::RawRecord;
-use statedb::DatabaseChange;
 use tokio::net::UnixStream;
+use tokio::time::Instant;
 use tracing::{error, warn};
 
 use super::{Caller, Event, Question, Server, TICK};
 use crate::connection::Connection;
 use crate::packet::{
-    self, CURRENT_NODE, Call, DatabaseId, NO_NODE, Packet, Query, Request, database_id, joined, list,
+    self, CURRENT_NODE, Call, DatabaseId, FAILED, NO_NODE, Packet, Query, Request, database_id,
 };
-use crate::persistent::Contents;
 use crate::protocol::{Input, MemberId};
-use crate::records::{RecordKey, Waiter};
+use crate::records::{Hold, RecordKey, Waiter};
 
 /// How long a connection waits for this process to join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -33,20 +31,17 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(150);
 /// The bytes of messages that a process may leave unread.
 const QUEUED_MAX: usize = 64 << 20;
 
-/// How long a record waits for its caller. The time doubles whenever the caller asks for it again.
-const HOLD_MIN: Duration = Duration::from_millis(2);
-const HOLD_MAX: Duration = Duration::from_millis(64);
-
-/// The status of a control that has failed, or that says "no".
-const FAILED: i32 = -1;
-
 /// One connection of a process.
 pub(super) struct Client {
     connection: Connection,
     pid: u32,
     srvids: BTreeSet<u64>,
-    /// The record and the hold of its last request, if that was a call.
-    last_call: Option<(RecordKey, Duration)>,
+    /// Whether it is `ctdb`, which may only read, but may do so before this process has joined.
+    is_command: bool,
+    /// The records that stay here for it, until its next packet.
+    held: Vec<RecordKey>,
+    /// The byte-range locks that it has last asked for, to change them.
+    locks: Option<RecordKey>,
     unanswered: usize,
     waited: Duration,
 }
@@ -57,13 +52,21 @@ impl Server {
         let Some(pid @ 1..) = stream.peer_cred().ok().and_then(|process| process.pid()) else {
             return error!("refusing a process of another PID namespace: run clusterd in that of Samba");
         };
+        let is_command = std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"ctdb\n");
+        if !self.is_serving() && !is_command {
+            return self.early.push_back((Instant::now(), stream));
+        }
         let (connection, pid) = (self.connection(stream, Event::Client), pid.cast_unsigned());
-        let (srvids, last_call, unanswered, waited) = Default::default();
-        self.clients.insert(connection.id, Client { connection, pid, srvids, last_call, unanswered, waited });
+        let (srvids, held, unanswered, waited) = Default::default();
+        self.clients.insert(
+            connection.id,
+            Client { connection, pid, srvids, is_command, held, locks: None, unanswered, waited },
+        );
     }
 
     pub(super) fn remove_client(&mut self, id: u64) {
         let Some(client) = self.clients.remove(&id) else { return };
+        client.held.iter().for_each(|key| self.records.release(key, id));
         client.srvids.into_iter().for_each(|srvid| _ = self.registered.remove(&(srvid, id)));
     }
 
@@ -76,6 +79,7 @@ impl Server {
     }
 
     pub(super) fn tick_clients(&mut self) {
+        self.announce_leader();
         while self.early.pop_front_if(|(since, _)| since.elapsed() >= JOIN_TIMEOUT).is_some() {
             warn!("disconnecting a process of Samba: this node has not joined; see `holdfast status`");
         }
@@ -99,22 +103,31 @@ impl Server {
             }
         };
         known.unanswered += usize::from(id.is_some());
-        let (caller, last_call) = (Caller { client, pid: known.pid, request: id }, known.last_call.take());
-        last_call.iter().for_each(|(key, _)| self.records.release(key));
+        let caller = Caller { client, pid: known.pid, request: id, locked: None };
+        known.held.drain(..).for_each(|key| self.records.release(&key, client));
+        let only_reads = match &request {
+            Request::Query(query) => !matches!(query, Query::Unsupported(_)),
+            Request::Register(_) | Request::Deregister(_) => true,
+            Request::Traverse { .. } | Request::ProcessExists { .. } => self.records.view().own != 0,
+            Request::Attach { name, .. } => self.databases.contains_key(&database_id(name)),
+            _ => false,
+        };
         match request {
+            // It ignores some errors, and waits for ever for the replies to some messages.
+            _ if known.is_command && !only_reads => {
+                // `ctdb shutdown` would take the end of the connection for its success.
+                if id.is_none() {
+                    _ = Pid::from_raw(known.pid.cast_signed()).map(|pid| kill_process(pid, Signal::TERM));
+                }
+                self.disconnect(
+                    client,
+                    "this command of `ctdb` is not supported: see docs/operating/from-ctdb.md",
+                );
+            }
             Request::Call { database, .. } if !self.records.is_attached(database) => {
                 self.disconnect(client, "it uses a database that is not attached");
             }
-            Request::Call { call, database, key } => {
-                let key = (database, key.into());
-                let repeated = last_call.filter(|(last, _)| *last == key);
-                let hold = repeated.map_or(HOLD_MIN, |(_, hold)| HOLD_MAX.min(2 * hold));
-                known.last_call = Some((key.clone(), hold));
-                // `smbd` caches the locks that it has read, so they must stay until the cache is filled.
-                let is_held = call == Call::Migrate || database == database_id(Database::Brlock.file_name());
-                let hold = is_held.then_some(hold);
-                self.call(key, Waiter { client, request: id.unwrap_or_default(), call, hold })?;
-            }
+            Request::Call { call, database, key } => self.call(caller, call, (database, key.into()))?,
             Request::Message { srvid, data } => {
                 let kind = Some(Kind::Deliver(pb::Delivery { srvid, data: data.to_vec() }));
                 for member in self.members_at(destination) {
@@ -150,24 +163,61 @@ impl Server {
                 self.reply(caller, Some(&[]));
             }
             Request::Traverse { database, id, srvid } => self.traverse(caller, database, id, srvid),
-            Request::Commit { database, records } => match self.transaction(database, records) {
-                Ok(change) => self.propose(change, Some(caller)),
-                Err(error) => self.disconnect(client, &error.to_string()),
-            },
-            Request::Query(query) => {
-                let (status, data) = self.query(query).unwrap_or((FAILED, Vec::new()));
-                id.into_iter().for_each(|id| self.respond(client, packet::control_reply(id, status, &data)));
-            }
+            Request::Commit { database, records } => self.seal(caller, database, records),
+            Request::ChangeKey(key_id) => self.change_key(caller, key_id.to_vec()),
+            Request::Ignored => self.reply(caller, Some(&[])),
+            Request::Query(query) => self.on_query(caller, destination, query, bytes),
         }
         Ok(())
     }
 
-    fn call(&mut self, key: RecordKey, waiter: Waiter) -> anyhow::Result<()> {
-        // The first open of a file needs its locks next. Both claims share one round trip.
+    fn on_query(&mut self, caller: Caller, destination: u32, query: Query<'_>, packet: &[u8]) {
+        let Some(id) = caller.request else { return };
+        if !query.is_about_node() || [CURRENT_NODE, self.pnn()].contains(&destination) {
+            let reply = self.reply_to(query, id, self.clients[&caller.client].is_command);
+            return self.respond(caller.client, reply);
+        }
+        // Release 0.1.0 exits at a message that it does not know.
+        let is_known = self.resources_of_all().iter().all(|(_, it)| it.is_some());
+        let members = if is_known { self.members_at(destination) } else { Vec::new() };
+        let request = PeerMessage { kind: Some(Kind::Query(packet.to_vec())), ..<_>::default() };
+        self.ask(members, request, Question::Query(caller));
+    }
+
+    fn call(
+        &mut self,
+        Caller { client, request, .. }: Caller,
+        call: Call,
+        key: RecordKey,
+    ) -> anyhow::Result<()> {
+        let Some(known) = self.clients.get_mut(&client) else { return Ok(()) };
         let [locking, brlock] = [Database::Locking, Database::Brlock].map(|it| database_id(it.file_name()));
-        let is_first_open = key.0 == locking && waiter.call == Call::Migrate && !self.records.has(&key);
-        if is_first_open && self.records.is_attached(brlock) {
-            self.records.input((brlock, key.1.clone()), Input::Want, None)?;
+        let mut waiter = Waiter { client, request, call, hold: None };
+        if call != Call::Migrate {
+            // Each READ and WRITE reads the locks. Those of persistent handles need an owner to restore them.
+            let is_shared =
+                key.0 == brlock && !self.databases.contains_key(&database_id("brlock_persistent.tdb"));
+            return Ok(self.records.input(
+                key,
+                if is_shared { Input::Read } else { Input::Want },
+                Some(waiter),
+            )?);
+        }
+        // A record that is new here is rarely wanted elsewhere. If it is, the next call holds it.
+        let (is_new, locks) = (!self.records.has(&key), (brlock, key.1.clone()));
+        waiter.hold = (!is_new).then_some(Hold::UntilChanged);
+        known.held.extend(waiter.hold.map(|_| key.clone()));
+        if key == locks {
+            known.locks = Some(locks);
+        } else if key.0 == locking
+            && self.records.is_attached(brlock)
+            && (is_new || known.locks.as_ref() == Some(&locks))
+        {
+            // A first open and a LOCK need the locks next, so both claims share one round trip. A LOCK
+            // changes the share modes twice, and another node could only wait in between.
+            waiter.hold = waiter.hold.and(Some(Hold::UntilReleased));
+            known.held.extend(waiter.hold.map(|_| locks.clone()));
+            self.records.input(locks, Input::Want, Some(Waiter { request: None, ..waiter }))?;
         }
         Ok(self.records.input(key, Input::Want, Some(waiter))?)
     }
@@ -176,6 +226,12 @@ impl Server {
         // Samba expects the reply before the records.
         self.reply(caller, Some(&[]));
         self.clients.entry(caller.client).and_modify(|client| client.unanswered += 1);
+        if let Some(copy) = self.databases.get(&database).and_then(|it| it.persistent.clone()) {
+            return self.sidecar.run(move || {
+                let records = copy.lock().unwrap_or_else(PoisonError::into_inner).file.records()?;
+                Ok(Event::Traversed { client: caller.client, id, srvid, records })
+            });
+        }
         let question =
             Question::Traverse { client: caller.client, database, id, srvid, newest: <_>::default() };
         let members = self.cluster.members.iter().map(|member| member.joined_at).collect();
@@ -184,51 +240,6 @@ impl Server {
             PeerMessage { database, kind: Some(Kind::Traverse(true)), ..<_>::default() },
             question,
         );
-    }
-
-    fn transaction(&self, database: DatabaseId, records: Vec<RawRecord>) -> anyhow::Result<DatabaseChange> {
-        let database = self.databases.get(&database).filter(|database| database.persistent.is_some());
-        let name = &database.context("it commits to a database that is not persistent")?.name;
-        let transaction = Contents::of_stored(records)?.seal(name, &self.identity.key);
-        Ok(DatabaseChange::Commit { member: self.identity.instance, transaction })
-    }
-
-    /// The status and the data of the reply. `None` for an unknown database or control.
-    fn query(&self, query: Query) -> Option<(i32, Vec<u8>)> {
-        let nodes: BTreeSet<_> = self.cluster.members.iter().map(|member| member.node.0 as u32).collect();
-        let data = match query {
-            Query::Pnn => return Some((self.pnn().cast_signed(), Vec::new())),
-            Query::Pid => return Some((std::process::id().cast_signed(), Vec::new())),
-            Query::Path(id) => [self.databases.get(&id)?.path.as_os_str().as_bytes(), &[0]].concat(),
-            Query::Name(id) => [self.databases.get(&id)?.name.as_bytes(), &[0]].concat(),
-            Query::OpenFlags(id) => self.databases.get(&id)?.flags.0.to_ne_bytes().into(),
-            Query::Databases => list(
-                self.databases.iter().map(|(id, it)| joined(&[*id, it.persistent.is_some().into()], &[])),
-            ),
-            // Now, the start, and the start and the end of the last recovery.
-            Query::Uptime => {
-                [SystemTime::now(), self.started_at, self.started_at, self.started_at].map(timeval).concat()
-            }
-            Query::NodeMap => {
-                let nowhere = packet::socket_address(Ipv4Addr::UNSPECIFIED.into());
-                list(nodes.into_iter().map(|node| joined(&[node, 0], &[&nowhere])))
-            }
-            // The generations 0 and 1 are invalid.
-            Query::VnnMap => joined(
-                &[self.cluster.view as u32 + 1],
-                &[&list(nodes.into_iter().map(|it| joined(&[it], &[])))],
-            ),
-            // `smbd` offers no further channel to an address that can move.
-            Query::PublicAddresses => list(
-                self.public_addresses.iter().map(|it| joined(&[NO_NODE], &[&packet::socket_address(*it)])),
-            ),
-            Query::Nothing => Vec::new(),
-            Query::Unsupported(opcode) => {
-                warn!(opcode, "refusing a control of CTDB that is not supported");
-                return None;
-            }
-        };
-        Some((0, data))
     }
 
     fn members_at(&self, destination: u32) -> Vec<MemberId> {
@@ -277,9 +288,15 @@ impl Server {
 
     /// Delivers a message from the node `source` to the processes of this node.
     pub(super) fn deliver(&self, source: u32, srvid: u64, data: &[u8]) {
-        // A process that hangs loses messages. If it were disconnected, it would count as dead.
-        let reading = self.receivers(srvid).filter(|client| client.connection.queued() < QUEUED_MAX);
-        reading.for_each(|client| client.connection.send(packet::message(source, srvid, data)));
+        for Client { connection, pid, .. } in self.receivers(srvid) {
+            if connection.queued() < QUEUED_MAX {
+                connection.send(packet::message(source, srvid, data));
+            } else {
+                // It must not go on without a lease break, nor count as dead while it lives.
+                let result = Pid::from_raw(pid.cast_signed()).map(|pid| kill_process(pid, Signal::KILL));
+                error!(pid, ?result, "killing a process of Samba that does not read its messages");
+            }
+        }
     }
 
     pub(super) fn process_exists(&self, pb::Process { pid, srvid }: pb::Process) -> bool {
@@ -292,9 +309,4 @@ impl Server {
             None => self.clients.values().any(|client| client.pid == pid),
         }
     }
-}
-
-fn timeval(time: SystemTime) -> Vec<u8> {
-    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    [since.as_secs(), since.subsec_micros().into()].map(u64::to_ne_bytes).concat()
 }

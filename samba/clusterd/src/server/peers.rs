@@ -20,7 +20,7 @@ use super::{Event, Question, Server, TICK};
 use crate::connection::{Connection, Frames, Stream, Task};
 use crate::handshake::Network;
 use crate::link::Link;
-use crate::packet::{self, DatabaseId, database_id};
+use crate::packet::{self, DatabaseId, Packet, database_id};
 use crate::protocol::{Input, MemberId, Message, Record, Request};
 use crate::records::{Output, Purpose, RecordKey, Value};
 
@@ -36,6 +36,7 @@ pub(super) struct Peer {
     link: Link,
     connection: Option<Connection>,
     dialing: Option<Task>,
+    resources: Option<pb::Resources>,
     silent: Duration,
     behind: Duration,
 }
@@ -59,6 +60,12 @@ impl Server {
     /// The newest revision that is in the files of all members.
     pub(super) fn revision_of_all(&self) -> u64 {
         self.other_members().map(|(_, peer)| peer.link.revision).fold(self.cluster.revision, u64::min)
+    }
+
+    /// The resources of each member, if it has reported them.
+    pub(super) fn resources_of_all(&self) -> Vec<(NodeId, Option<pb::Resources>)> {
+        let others = self.other_members().map(|(member, peer)| (member.node, peer.resources.clone()));
+        others.chain([(self.identity.node, Some(self.resources()))]).collect()
     }
 
     pub(super) fn peer_statuses(&self) -> Vec<pb::PeerStatus> {
@@ -136,7 +143,9 @@ impl Server {
         let is_sender = |peer: &&mut Peer| peer.connection.as_ref().is_some_and(|it| it.id == connection);
         let Some(peer) = self.peers.values_mut().find(is_sender) else { return };
         let revision = peer.link.revision;
-        match frame.and_then(|frame| peer.link.receive(pb::Batch::decode(frame).ok()?)) {
+        let mut batch = frame.and_then(|frame| pb::Batch::decode(frame).ok());
+        peer.resources = batch.as_mut().and_then(|batch| batch.resources.take()).or(peer.resources.take());
+        match batch.and_then(|batch| peer.link.receive(batch)) {
             Some(()) => peer.silent = Duration::ZERO,
             None => peer.connection = None,
         }
@@ -160,11 +169,13 @@ impl Server {
             }
         }
         let is_idle = !self.has_proposed && self.proposals.is_empty() && self.committed.is_empty();
+        let is_due = self.peers.values().any(|peer| peer.link.is_heartbeat_due && peer.connection.is_some());
+        let resources = is_due.then(|| self.resources());
         for Peer { link, connection, .. } in self.peers.values_mut() {
             while let Some(connection) = connection
                 && let Some(batch) = link.next_batch(self.cluster.revision, is_idle)
             {
-                connection.send(batch.encode_to_vec());
+                connection.send(pb::Batch { resources: resources.clone(), ..batch }.encode_to_vec());
             }
         }
         Ok(())
@@ -207,7 +218,9 @@ impl Server {
         let request = |request| Message::Request { round: id, request };
         let numbered = |copy: pb::RecordCopy| (copy.rsn, Value { flags: copy.flags, bytes: copy.value });
         match kind {
-            Some(Kind::Claim(pb::Stamp { view, clock })) => receive(request(Request::Claim { view, clock }))?,
+            Some(Kind::Claim(pb::Stamp { view, clock, is_shared })) => {
+                receive(request(Request::Claim { view, clock, is_shared }))?
+            }
             Some(Kind::Clear(rsn)) => receive(request(Request::Clear(rsn)))?,
             Some(Kind::Delete(rsn)) => receive(request(Request::Delete(rsn)))?,
             Some(Kind::Done(mut done)) => {
@@ -236,6 +249,20 @@ impl Server {
                     }
                 }
             }
+            Some(Kind::Query(bytes)) => {
+                let reply = match Packet::parse(&bytes) {
+                    Ok(Packet { id: Some(id), request: packet::Request::Query(query), .. }) => {
+                        Kind::Reply(self.reply_to(query, id, true))
+                    }
+                    _ => Kind::Answer(false),
+                };
+                self.answer(from, id, reply);
+            }
+            Some(Kind::Reply(packet)) => {
+                if let Some((_, Question::Query(caller))) = self.questions.remove(&id) {
+                    self.respond(caller.client, packet);
+                }
+            }
             Some(Kind::Answer(answer)) => self.on_answer(Some(from), id, answer),
             None => anyhow::bail!(
                 "the clusterd of node {} is too new for this one: upgrade Holdfast",
@@ -254,6 +281,7 @@ impl Server {
         match question {
             _ if !waiting.is_empty() => drop(self.questions.insert(id, (waiting, question))),
             Question::Exists(caller, exists) => self.reply(caller, exists.then_some(&[])),
+            Question::Query(caller) => self.reply(caller, None),
             Question::WriteThrough(id) => self.tell_sidecar(ToSidecar::WrittenThrough(id)),
             Question::Traverse { client, database, id, srvid, mut newest } => {
                 for (key, backup) in self.records.backups(database) {
@@ -285,9 +313,11 @@ impl Server {
     fn on_output(&mut self, output: Output) {
         match output {
             Output::Send(peer, key, message) => self.send(peer, encode(&key, message)),
-            Output::Reply(waiter, data) => {
-                self.respond(waiter.client, packet::call_reply(waiter.request, &data))
-            }
+            Output::NoSpace(waiter) => self.disconnect(waiter.client, "there is no space for its record"),
+            Output::Reply(waiter, data) => self.respond(
+                waiter.client,
+                packet::call_reply(waiter.request.unwrap_or_default(), data.as_deref()),
+            ),
             Output::Scanned { purpose: Purpose::Traverse(member, id), records, is_last, .. } => {
                 let copies = records.into_iter().map(|(key, Record { rsn, value, .. })| pb::RecordCopy {
                     key: key.to_vec(),
@@ -333,8 +363,8 @@ impl Server {
 fn encode((database, key): &RecordKey, message: Message<Value>) -> PeerMessage {
     let copy = |(rsn, Value { flags, bytes })| pb::RecordCopy { key: Vec::new(), rsn, flags, value: bytes };
     let (id, kind) = match message {
-        Message::Request { round, request: Request::Claim { view, clock } } => {
-            (round, Kind::Claim(pb::Stamp { view, clock }))
+        Message::Request { round, request: Request::Claim { view, clock, is_shared } } => {
+            (round, Kind::Claim(pb::Stamp { view, clock, is_shared }))
         }
         Message::Request { round, request: Request::Clear(rsn) } => (round, Kind::Clear(rsn)),
         Message::Request { round, request: Request::Delete(rsn) } => (round, Kind::Delete(rsn)),

@@ -2,8 +2,7 @@
 //! through and changes of the view wait.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fs::{DirBuilder, File};
-use std::os::unix::fs::DirBuilderExt;
+use std::fs::File;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -20,7 +19,7 @@ use tracing::info;
 use super::{Caller, Event, Job, Server, TICK};
 use crate::connection::Connection;
 use crate::packet::database_id;
-use crate::persistent::{self, Write, Written};
+use crate::persistent::{self, Contents, Write, Written};
 use crate::protocol::View;
 
 /// How long a transaction waits for a reader. The whole cluster waits too, and would soon evict this member.
@@ -48,7 +47,11 @@ impl Sidecar {
         Self { connection, has_updated, origin, sequences, jobs, writing, initial, modified_file: None }
     }
 
-    fn run(&self, job: impl FnOnce() -> anyhow::Result<Event> + Send + 'static) {
+    pub(super) fn is_connected(&self) -> bool {
+        self.connection.is_some()
+    }
+
+    pub(super) fn run(&self, job: impl FnOnce() -> anyhow::Result<Event> + Send + 'static) {
         self.jobs.send(Box::new(job)).expect("the thread runs as long as the server");
     }
 }
@@ -86,11 +89,7 @@ impl Server {
     }
 
     fn report(&mut self) {
-        // A file that is being written is checked next time.
-        let modified = self.databases.values().find(|database| {
-            database.persistent.as_ref().is_some_and(|copy| copy.try_lock().is_ok_and(|it| it.is_modified()))
-        });
-        if let Some(database) = modified {
+        if let Some(database) = self.databases.values().find(|it| it.is_modified()) {
             self.sidecar.modified_file = Some(database.path.display().to_string());
         }
         self.tell_sidecar(ToSidecar::Status(pb::Status {
@@ -104,6 +103,9 @@ impl Server {
             records: self.records.len() as u64,
             claims: self.records.claims,
             modified_file: self.sidecar.modified_file.clone(),
+            resources: Some(self.resources()),
+            key_ids: self.identity.key.ids(),
+            newer_copy: persistent::newer_copy(&self.paths),
         }));
     }
 
@@ -132,6 +134,7 @@ impl Server {
             // It must not overtake the update with its effect.
             Some(Some(FromSidecar::Decision(decision))) => self.sidecar.run(|| Ok(Event::Decided(decision))),
             Some(Some(FromSidecar::WriteThrough(request))) => self.write_through(request),
+            Some(Some(FromSidecar::Overview(overview))) => self.on_overview(overview),
             Some(None) => bail!("the sidecar is too new for this clusterd"),
         }
         Ok(())
@@ -147,9 +150,7 @@ impl Server {
         if let Some(origin) = cluster.origin.filter(|_| is_first) {
             let path =
                 self.directory.insert(persistent::directory(&self.paths, origin, self.identity.instance));
-            DirBuilder::new()
-                .mode(0o700)
-                .create(&path)
+            persistent::create(&self.paths, path)
                 .with_context(|| format!("cannot create {}", path.display()))?;
         }
         let (mut writes, mut has_new_files) = (Vec::new(), false);
@@ -163,17 +164,20 @@ impl Server {
             writes.extend(file.map(|file| Write { file, transaction, replaces_all }));
         }
         let directory = self.directory.clone().filter(|_| is_first || has_new_files);
-        let (key, paths) = (Arc::clone(&self.identity.key), self.paths.clone());
+        let (key, paths, libtdb) = (Arc::clone(&self.identity.key), self.paths.clone(), self.libtdb);
         self.sidecar.writing.0 += 1;
         self.sidecar.run(move || {
-            let written = writes.into_iter().map(|write| write.run(&key)).collect::<Result<_, _>>()?;
+            let written = writes.into_iter().map(|write| write.run(&key)).collect::<Result<Vec<_>, _>>()?;
             if let Some(directory) = directory {
-                let synced = File::open(&directory).and_then(|directory| directory.sync_all());
-                synced
-                    .and_then(
-                        |()| if is_first { persistent::make_current(&paths, &directory) } else { Ok(()) },
-                    )
-                    .with_context(|| format!("cannot save {}", directory.display()))?;
+                let save = || {
+                    File::open(&directory)?.sync_all()?;
+                    if is_first {
+                        persistent::keep_if_newer(&libtdb, &paths, &directory, &written)?;
+                        persistent::make_current(&paths, &directory)?;
+                    }
+                    std::io::Result::Ok(())
+                };
+                save().with_context(|| format!("cannot save {}", directory.display()))?;
             }
             Ok(Event::Updated(Box::new(update), cluster, written))
         });
@@ -189,11 +193,12 @@ impl Server {
         let own = cluster.members.iter().find(|member| member.instance == self.identity.instance).copied();
         // An update may skip both the join and the removal.
         let was_member = self.has_joined() || self.was_addressed_until(cluster.view);
+        // An evicted member goes on until its `smbd` is fenced, so that the others need not wait for that.
         ensure!(
-            own.map_or(!was_member, |own| !own.is_evicted),
-            "this clusterd was evicted, and must be started again; the sidecars' logs say why"
+            own.is_some() || !was_member,
+            "this clusterd was evicted or drained, and must be started again; the sidecars' logs say why"
         );
-        for Written { database, records, replaces_all } in written {
+        for Written { database, contents: Contents { records, .. }, replaces_all } in written {
             if let Some(volatile) = persistent::backed_up(&database) {
                 self.records.back_up(database_id(&volatile), records, replaces_all);
             }
@@ -203,10 +208,14 @@ impl Server {
         self.addresses = update.addresses;
         self.public_addresses = update.public_addresses.iter().filter_map(|it| it.parse().ok()).collect();
         let before = std::mem::replace(&mut self.cluster, cluster);
+        if before.key_id != self.cluster.key_id {
+            self.reload_key();
+        }
         self.update_peers(&before.members);
         let DatabaseCluster { view, members, origin, .. } = &self.cluster;
         if let Some(own) = own.filter(|_| *view != before.view) {
             info!(view, nodes = ?members.iter().map(|it| it.node.0).collect::<Vec<_>>(), "clusterd membership changed");
+            self.view_began_at = std::time::SystemTime::now();
             let peers = members.iter().map(|it| it.joined_at).filter(|it| *it != own.joined_at).collect();
             self.records.set_view(View { number: *view, own: own.joined_at, peers }, members.clone())?;
             if origin.is_none() {
@@ -225,13 +234,19 @@ impl Server {
         let (libtdb, paths, identity) = (self.libtdb, self.paths.clone(), self.identity.clone());
         self.sidecar.run(move || {
             let (member, mut changes) = (identity.instance, VecDeque::new());
-            let databases = persistent::read_current(&libtdb, &paths).context(
+            let databases = persistent::initial_contents(&libtdb, &paths).context(
                 "cannot restore the databases from this node's copy: start clusterd on another node first, or move the damaged file away",
             )?;
             for (name, contents) in databases {
                 info!(database = name, records = contents.records.len(), "restoring a database from this node's copy");
-                let transactions = contents.parts(0).into_iter().map(|part| part.seal(&name, &identity.key));
-                changes.extend(transactions.map(|transaction| DatabaseChange::Commit { member, transaction }));
+                // In small transactions, because a forced node may have a cluster version without large ones.
+                let (mut whole, mut sequence) = (contents.seal(&name, &identity.key), 0);
+                let mut rest = &std::mem::take(&mut whole.rows)[..];
+                while let rows @ [_, ..] = statedb::first_part(rest) {
+                    (rest, sequence) = (&rest[rows.len()..], sequence + 1);
+                    let transaction = statedb::Transaction { sequence, id: rand::random(), rows: rows.into(), ..whole.clone() };
+                    changes.push_back(DatabaseChange::Commit { member, transaction });
+                }
             }
             changes.push_back(DatabaseChange::Initialize { member });
             Ok(Event::InitialContents(changes))
@@ -243,26 +258,6 @@ impl Server {
         self.sidecar.initial.extend(changes);
         if let Some(next) = self.sidecar.initial.pop_front_if(|_| self.proposals.is_empty()) {
             self.propose(next, None);
-        }
-    }
-
-    pub(super) fn on_decided(&mut self, pb::Decision { id, refusal }: pb::Decision) -> anyhow::Result<()> {
-        let Some((_, caller)) = self.proposals.remove(&id) else { return Ok(()) };
-        match (caller, refusal) {
-            (Some(caller), None) => self.committed.push_back((self.cluster.revision, caller)),
-            // After an error, Samba would retry for ever, or take another process's transaction for its own.
-            (Some(caller), Some(refusal)) => self.disconnect(caller.client, &refusal),
-            (None, None) => self.initialize(VecDeque::new()),
-            (None, Some(refusal)) => bail!("cannot restore the databases from this node's copy: {refusal}"),
-        }
-        Ok(())
-    }
-
-    /// A quorum is not enough for a reply: the next writer, and the next logon, read the file of their node.
-    pub(super) fn reply_to_committed(&mut self) {
-        let everywhere = self.revision_of_all();
-        while let Some((_, caller)) = self.committed.pop_front_if(|(revision, _)| *revision <= everywhere) {
-            self.reply(caller, Some(&[]));
         }
     }
 }

@@ -33,6 +33,7 @@ const HOOKS: [(&CStr, &[&CStr]); 2] = [
             c"tdb_chainlock",
             c"tdb_chainunlock",
             c"tdb_delete",
+            c"tdb_get_seqnum",
             c"tdb_parse_record",
             c"tdb_storev",
         ],

@@ -51,6 +51,7 @@ real! {
         log_ctx: *const c_void, hash_fn: *const c_void
     ) -> *mut Context, else ptr::null_mut();
     fn tdb_reopen_all(parent_lives_long: c_int) -> c_int, else -1;
+    fn tdb_get_seqnum(tdb: *mut Context) -> c_int, else 0;
     fn tdb_close(tdb: *mut Context) -> c_int, else -1;
     fn tdb_store(tdb: *mut Context, key: Data, dbuf: Data, flag: c_int) -> c_int, else -1;
     fn tdb_storev(

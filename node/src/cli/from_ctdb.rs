@@ -1,0 +1,106 @@
+//! Reads and checks a running CTDB, for the change to `clusterd`. See `docs/operating/from-ctdb.md`.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+
+use super::findings::Findings;
+use crate::cluster::config::Peer;
+use crate::config::ClusterConfig;
+use crate::steering::public_addresses::interface::Interface;
+
+/// The name of the finding that CTDB still serves.
+pub(super) const STILL_SERVES: &str = "CTDB";
+
+pub(super) const GUIDE: &str = "/usr/share/doc/holdfast/docs/operating/from-ctdb.md";
+
+const EVENT_SCRIPTS: &str = "/etc/ctdb/events/legacy";
+
+/// The event scripts whose work Holdfast and the service manager do, or that only CTDB itself needs.
+const REPLACED: [&str; 6] =
+    ["00.ctdb", "01.reclock", "10.interface", "49.winbind", "50.samba", "95.database"];
+
+/// One column of what `ctdb -X` prints, from 1. The command has its own timeout.
+fn column(command: &[&str], column: usize) -> anyhow::Result<Vec<String>> {
+    let ended = Command::new("ctdb").arg("-X").args(command).output().context("cannot run `ctdb`")?;
+    let (name, error) = (command.join(" "), String::from_utf8_lossy(&ended.stderr));
+    ensure!(
+        ended.status.success(),
+        "`ctdb {name}` fails: CTDB must be healthy on all nodes. {}",
+        error.trim()
+    );
+    let text = String::from_utf8_lossy(&ended.stdout);
+    Ok(text.lines().skip(1).filter_map(|line| Some(line.split('|').nth(column)?.to_owned())).collect())
+}
+
+/// CTDB's nodes as `NAME=ADDRESS`, with their host names if these are known.
+pub(super) fn nodes() -> anyhow::Result<Vec<String>> {
+    let named = |(id, address): (u64, String)| {
+        let found = Command::new("getent").args(["hosts", &address]).output().map(|it| it.stdout);
+        let found = String::from_utf8(found.unwrap_or_default()).unwrap_or_default();
+        let name =
+            found.split_whitespace().nth(1).and_then(|name| name.split('.').next()).unwrap_or_default();
+        if Peer::check_name(name).is_ok() {
+            format!("{name}={address}")
+        } else {
+            format!("files{id}={address}")
+        }
+    };
+    Ok((1..).zip(column(&["nodestatus", "all"], 2)?).map(named).collect())
+}
+
+/// The public addresses of all nodes.
+pub(super) fn public_addresses() -> anyhow::Result<Vec<IpAddr>> {
+    column(&["ip", "all"], 1)?
+        .iter()
+        .map(|it| it.parse().with_context(|| format!("`ctdb ip` prints {it}")))
+        .collect()
+}
+
+/// The directory of the persistent databases, and how many records they have.
+fn databases() -> anyhow::Result<(PathBuf, usize)> {
+    let paths = column(&["getdbmap"], 3)?;
+    let secrets = paths.iter().find(|path| path.contains("/secrets.tdb."));
+    let directory = secrets.and_then(|it| Path::new(it).parent()).context("CTDB has no secrets.tdb")?;
+    Ok((directory.into(), clusterd::transfer::check(&[directory.into()])?.iter().map(|(_, len)| len).sum()))
+}
+
+impl Findings {
+    /// Checks what could prolong the outage of the change, on this node.
+    pub(super) fn change_from_ctdb(&mut self, cluster: &ClusterConfig, socket: &Path) {
+        self.warning(STILL_SERVES, "it still serves, so nothing is protected", format!("follow {GUIDE}"));
+        if !socket.ends_with("run/ctdb/ctdbd.socket") {
+            let advice =
+                "while CTDB is stopped, set \"ctdbd socket = /run/holdfast/ctdbd.socket\" in smb.conf";
+            self.warning("smb.conf", format!("Samba connects to {}", socket.display()), advice);
+        }
+        match databases() {
+            Ok((directory, len)) => self.ok("databases", format!("{len} records in {}", directory.display())),
+            Err(error) => self.problem("databases", format!("{error:#}"), "see `ctdb getdbmap`"),
+        }
+        for address in cluster.public_addresses.iter().map(|it| it.address) {
+            let public = Vec::from_iter(cluster.public_addresses.iter().map(|it| it.address));
+            if let Err(error) = Interface::in_network_without(address, &public) {
+                self.problem(
+                    "addresses",
+                    format!("{address}: {error}"),
+                    "Holdfast finds the interface by that",
+                );
+            }
+        }
+        let files = Path::new(EVENT_SCRIPTS).read_dir().into_iter().flatten().flatten();
+        let mut scripts = Vec::from_iter(
+            files.filter_map(|it| Some(it.file_name().to_str()?.strip_suffix(".script")?.to_owned())),
+        );
+        scripts.sort();
+        let (replaced, others): (Vec<_>, Vec<_>) =
+            scripts.into_iter().partition(|it| REPLACED.contains(&&**it));
+        self.ok("event scripts", format!("Holdfast replaces these: {}", replaced.join(", ")));
+        if !others.is_empty() {
+            let advice = "turn those that you need into hooks: docs/operating/hooks.md";
+            self.warning("event scripts", format!("these will no longer run: {}", others.join(", ")), advice);
+        }
+    }
+}

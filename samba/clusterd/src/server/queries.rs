@@ -1,0 +1,151 @@
+//! The controls that change nothing, and the cluster in CTDB's terms: for `ctdb`, and for the witness
+//! service.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::unix::ffi::OsStrExt;
+use std::time::SystemTime;
+
+use proto::pb::clusterd::v1 as pb;
+use tracing::warn;
+
+use super::Server;
+use crate::packet::{self, FAILED, NO_NODE, Query, joined, list};
+
+/// The flags of a node, and the srvids of ctdbd's own messages (CTDB's `protocol.h`).
+const DISCONNECTED: u32 = 0x01;
+const UNHEALTHY: u32 = 0x02;
+const DISABLED: u32 = 0x04;
+const DELETED: u32 = 0x10;
+const STOPPED: u32 = 0x20;
+const LEADER: u64 = 0xF101 << 48;
+const IPREALLOCATED: u64 = 0xF302 << 48;
+
+/// CTDB's run states.
+const STARTUP: u32 = 4;
+const RUNNING: u32 = 5;
+
+/// `ctdb` uses the number of a node as an index. So unused numbers up to this one are listed as deleted.
+const DELETED_MAX: u32 = 1024;
+
+const NOWHERE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+
+impl Server {
+    pub(super) fn on_overview(&mut self, overview: pb::Overview) {
+        self.overview = overview;
+        // No RELEASE_IP: it fails the request for which an `smbd` waits, and a living process would count as
+        // dead. The sidecar ends the clients of an address that has left.
+        self.deliver(self.pnn(), IPREALLOCATED, &[]);
+        let line =
+            |(flags, address)| if flags == DELETED { "#\n".to_owned() } else { format!("{address}\n") };
+        let (lines, new) =
+            (String::from_iter(self.nodes().into_values().map(line)), self.paths.volatile().join("nodes"));
+        if let Err(error) =
+            fs::write(&new, lines).and_then(|()| fs::rename(new, self.paths.run_dir.join("nodes")))
+        {
+            warn!(%error, "cannot write the list of nodes for `ctdb listnodes`");
+        }
+    }
+
+    /// Names the oldest member as the leader. Raft's leader may have no Samba, and changes more often.
+    pub(super) fn announce_leader(&self) {
+        if let Some(leader) = self.overview.leader.filter(|_| self.sidecar.is_connected()) {
+            self.deliver(self.pnn(), LEADER, &(leader as u32).to_ne_bytes());
+        }
+    }
+
+    /// The flags and the address of each node, by its number.
+    fn nodes(&self) -> BTreeMap<u32, (u32, IpAddr)> {
+        let mut known = self.overview.nodes.clone();
+        let own = known.entry(self.identity.node.0).or_default();
+        (own.is_member, own.is_reachable) = (self.is_serving(), true);
+        let describe = |(id, node): (u64, pb::NodeOverview)| {
+            let flags = match (node.is_member, node.is_drained) {
+                (true, true) => DISABLED,
+                (true, false) if node.is_healthy => 0,
+                (true, false) => UNHEALTHY,
+                (false, true) if node.is_reachable => STOPPED,
+                (false, _) => DISCONNECTED | UNHEALTHY,
+            };
+            (id as u32, (flags, node.ip.parse().unwrap_or(NOWHERE)))
+        };
+        let highest = known.keys().last().map_or(0, |id| *id as u32);
+        let unused = (0..highest.min(DELETED_MAX)).map(|number| (number, (DELETED, NOWHERE)));
+        unused.chain(known.into_iter().map(describe)).collect()
+    }
+
+    /// A `struct ctdb_public_ip` for each address. `smbd` offers no further channel to them.
+    fn public_ips(&self) -> impl Iterator<Item = Vec<u8>> {
+        let held =
+            self.overview.holders.iter().filter_map(|(it, node)| Some((it.parse().ok()?, *node as u32)));
+        let all: BTreeMap<_, _> = self.public_addresses.iter().map(|it| (*it, NO_NODE)).chain(held).collect();
+        all.into_iter().map(|(address, holder)| joined(&[holder], &[&packet::socket_address(address)]))
+    }
+
+    /// The reply to a query with this id. `is_command` says that `ctdb` asks.
+    pub(super) fn reply_to(&self, query: Query<'_>, id: u32, is_command: bool) -> Vec<u8> {
+        let (status, data) = self.query(query, is_command).unwrap_or((FAILED, Vec::new()));
+        packet::control_reply(id, status, &data)
+    }
+
+    /// The status and the data. `None` for an unknown database, address or control.
+    fn query(&self, query: Query<'_>, is_command: bool) -> Option<(i32, Vec<u8>)> {
+        let status = |status: u32| Some((status.cast_signed(), Vec::new()));
+        let data = match query {
+            Query::Pnn => return status(self.pnn()),
+            Query::Pid => return status(std::process::id()),
+            Query::Ping => return status(self.clients.len() as u32),
+            Query::Path(id) => [self.databases.get(&id)?.path.as_os_str().as_bytes(), &[0]].concat(),
+            Query::Name(id) => [self.databases.get(&id)?.name.as_bytes(), &[0]].concat(),
+            Query::OpenFlags(id) => self.databases.get(&id)?.flags.0.to_ne_bytes().into(),
+            Query::Health(id) => match self.databases.get(&id)?.is_modified() {
+                true => b"another program has changed the file\0".into(),
+                false => Vec::new(),
+            },
+            Query::Databases => list(
+                self.databases.iter().map(|(id, it)| joined(&[*id, it.persistent.is_some().into()], &[])),
+            ),
+            // Now, the start, and the start and the end of the last recovery.
+            Query::Uptime => [SystemTime::now(), self.started_at, self.view_began_at, self.view_began_at]
+                .map(timeval)
+                .concat(),
+            Query::RunState => {
+                if self.is_serving() || self.overview.leader.is_some() { RUNNING } else { STARTUP }
+                    .to_ne_bytes()
+                    .into()
+            }
+            Query::NodeMap => {
+                // The witness service would send clients away for a restart of the sidecar, or an election.
+                let is_unknown =
+                    is_command && !(self.sidecar.is_connected() && self.overview.leader.is_some());
+                list(self.nodes().into_iter().map(|(number, (flags, address))| {
+                    let flags = if is_unknown && flags == 0 { UNHEALTHY } else { flags };
+                    joined(&[number, flags], &[&packet::socket_address(address)])
+                }))
+            }
+            // The generations 0 and 1 are invalid.
+            Query::VnnMap => joined(
+                &[self.cluster.view as u32 + 1],
+                &[&list(self.cluster.members.iter().map(|it| joined(&[it.node.0 as u32], &[])))],
+            ),
+            Query::PublicAddresses => list(self.public_ips()),
+            // No interface is configured, so none is active.
+            Query::PublicAddress(address) => {
+                [self.public_ips().find(|it| it.ends_with(address))?, joined(&[u32::MAX, 0], &[])].concat()
+            }
+            Query::Interfaces => list([]),
+            Query::RecoveryMode => Vec::new(),
+            Query::Unsupported(opcode) => {
+                warn!(opcode, "refusing a control of CTDB: see docs/operating/from-ctdb.md");
+                return None;
+            }
+        };
+        Some((0, data))
+    }
+}
+
+fn timeval(time: SystemTime) -> Vec<u8> {
+    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    [since.as_secs(), since.subsec_micros().into()].map(u64::to_ne_bytes).concat()
+}

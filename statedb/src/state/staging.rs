@@ -1,0 +1,80 @@
+//! Transactions that do not fit into one log entry.
+//!
+//! The rows arrive in parts, and are kept apart. The last part commits all of them: from then on they hide
+//! the older rows of their database. Each later log entry moves some of them there, so no entry takes long.
+
+use std::sync::Arc;
+
+use crate::state::databases::STAGED;
+use crate::state::{Databases, Instance, RowKey, SealedRow, Staged, State, Transaction};
+
+/// How many staged rows one log entry moves or discards.
+const ROWS_PER_ENTRY: usize = 1024;
+
+/// A larger transaction is committed in parts of about this many bytes. A log entry has at most 1 MiB.
+const PART_LEN: usize = 256 << 10;
+
+/// What the id and the framing add to a row, in bytes.
+const ROW_OVERHEAD: usize = 32;
+
+/// The rows for one log entry: at least one, if there is any.
+#[must_use]
+pub fn first_part(rows: &[SealedRow]) -> &[SealedRow] {
+    let mut len = 0;
+    let exceeds = |row: &SealedRow| {
+        len += row.sealed.len() + ROW_OVERHEAD;
+        len > PART_LEN
+    };
+    rows.iter().position(exceeds).map_or(rows, |count| &rows[..count.max(1)])
+}
+
+impl Databases {
+    /// Whether the staged rows are a part of this database.
+    pub(super) fn has_staged_rows(&self, database: &str) -> bool {
+        self.cluster.staged.as_ref().is_some_and(|it| it.missing == 0 && *it.database == *database)
+    }
+}
+
+impl State {
+    /// Applies [`DatabaseChange::Stage`](super::DatabaseChange::Stage) of a member.
+    pub(super) fn stage(&mut self, writer: Instance, part: &Transaction, missing: u64, is_first: bool) {
+        let growth = match &self.databases.cluster.staged {
+            None if is_first => 0,
+            Some(it) if (it.writer, it.id, it.missing) == (Some(writer), part.id, missing) => it.growth,
+            _ => return,
+        } + self.databases.growth(part);
+        let database = Arc::clone(&part.database);
+        let mut staged = Staged { writer: None, database, id: part.id, missing, growth };
+        if self.databases.accepts(part, growth) {
+            (staged.writer, staged.missing) = (Some(writer), missing.saturating_sub(part.rows.len() as u64));
+            for row in &part.rows {
+                let sealed = if row.is_deleted { Arc::default() } else { Arc::clone(&row.sealed) };
+                self.change_row((STAGED.into(), row.id), Some(sealed));
+            }
+            if staged.missing == 0 {
+                self.commit(&Transaction { rows: Vec::new(), ..part.clone() });
+            }
+        }
+        self.revise().staged = Some(staged);
+    }
+
+    /// Moves some rows of a committed transaction, or discards some of one that cannot be completed.
+    pub(super) fn clear_staged_rows(&mut self) {
+        let cluster = &self.databases.cluster;
+        let is_over = |it: &&Staged| it.missing == 0 || !it.writer.is_some_and(|writer| cluster.has(writer));
+        let Some(Staged { database, missing, .. }) = cluster.staged.as_ref().filter(is_over).cloned() else {
+            return;
+        };
+        let keys: Vec<RowKey> =
+            self.databases.range(STAGED).take(ROWS_PER_ENTRY).map(|(key, _)| key.clone()).collect();
+        if keys.len() < ROWS_PER_ENTRY {
+            self.revise().staged = None;
+        }
+        for key @ (_, id) in keys {
+            let sealed = self.change_row(key, None).filter(|sealed| !sealed.is_empty());
+            if missing == 0 {
+                self.change_row((Arc::clone(&database), id), sealed);
+            }
+        }
+    }
+}

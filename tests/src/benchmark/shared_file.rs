@@ -1,0 +1,87 @@
+//! A file in which clients of three nodes have locks, as in a shared database. No handle is durable.
+
+use std::time::{Duration, Instant};
+
+use futures::future::try_join_all;
+
+use super::{Pair, Server};
+use crate::smb_client::{Client, CreateRequest, LockElement, Opened, SmbError};
+
+/// What [`Pair::shared_file`] times.
+pub const SHARED_FILE_WORK: [&str; 5] = [
+    "READ, in turn",
+    "LOCK + WRITE + UNLOCK, in turn",
+    "READ, all at once",
+    "LOCK + WRITE + UNLOCK, all at once",
+    "LOCK + WRITE + UNLOCK, beside two readers",
+];
+
+/// How long each server works before it is the other's turn.
+const TURN: Duration = Duration::from_millis(250);
+
+async fn operate(opens: &[Opened], node: usize, writes: bool) -> Result<(), SmbError> {
+    let (open, at) = (&opens[node], 1 + node as u64);
+    if !writes {
+        return open.read(0, 1).await.map(drop);
+    }
+    open.lock(&[LockElement::exclusive(at, 1)]).await?;
+    open.write(at, b"x").await?;
+    open.lock(&[LockElement::unlock(at, 1)]).await
+}
+
+/// How many operations one client does in a turn. `work` is an index of [`SHARED_FILE_WORK`].
+async fn turn(opens: &[Opened], work: usize) -> Result<f64, SmbError> {
+    let (began, is_in_turn) = (Instant::now(), work < 2);
+    let client = async |node: usize| {
+        let (writes, mut count) = (work % 2 == 1 || (work == 4 && node == 0), 0);
+        while began.elapsed() < TURN {
+            operate(opens, if is_in_turn { count % opens.len() } else { node }, writes).await?;
+            count += 1;
+        }
+        Ok::<_, SmbError>(count as f64 * TURN.div_duration_f64(began.elapsed()))
+    };
+    let mut counts = try_join_all((0..if is_in_turn { 1 } else { opens.len() }).map(client)).await?;
+    counts.truncate(if work == 4 { 1 } else { opens.len() });
+    Ok(counts.iter().sum::<f64>() / counts.len() as f64)
+}
+
+/// Whether a client of another node can read a byte that the first one has locked.
+async fn misses_a_lock(opens: &[Opened]) -> Result<bool, SmbError> {
+    opens[0].lock(&[LockElement::exclusive(0, 1)]).await?;
+    let reads = [opens[1].read(0, 1).await, opens[2].read(0, 1).await];
+    opens[0].lock(&[LockElement::unlock(0, 1)]).await?;
+    Ok(reads.iter().any(Result::is_ok))
+}
+
+impl Pair {
+    /// For each of [`SHARED_FILE_WORK`]: the mean time on each cluster in ms, and after how many of its
+    /// `turns` a reader had stale locks in its cache. Such a reader does not compete for the record.
+    pub async fn shared_file(&self, turns: u32) -> Result<Vec<[(f64, u32); 2]>, SmbError> {
+        let mut files = Vec::new();
+        for server in &self.servers {
+            let (Server::Cluster { cluster, .. }, mut opens) = (server, Vec::new()) else {
+                return Ok(Vec::new());
+            };
+            for node in 0..3 {
+                let (_, share) = cluster.connect(&Client::new(cluster.credentials()), node).await?;
+                opens.push(share.create(CreateRequest::new("database")).await?);
+                opens[node].write(0, b"data").await?;
+                opens[node].lock(&[LockElement::exclusive(100 + node as u64, 1)]).await?;
+            }
+            files.push(opens);
+        }
+        let mut counts = vec![[(0.0, 0); 2]; SHARED_FILE_WORK.len()];
+        for _ in 0..turns {
+            for (work, counts) in counts.iter_mut().enumerate() {
+                for ((count, stale), opens) in counts.iter_mut().zip(&files) {
+                    *count += turn(opens, work).await?;
+                    *stale += u32::from(misses_a_lock(opens).await?);
+                }
+            }
+        }
+        Ok(counts
+            .into_iter()
+            .map(|counts| counts.map(|(count, stale)| ((TURN * turns).as_secs_f64() * 1e3 / count, stale)))
+            .collect())
+    }
+}

@@ -1,0 +1,123 @@
+//! A client at each node of a Samba cluster, with handles that are not durable. All increment one counter
+//! under a byte-range lock. Each also caches a file that the client of the previous node writes.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use tokio::time;
+
+use super::{
+    oracle::ViolationKind,
+    shared_state::{Phase, SharedState, share_at},
+};
+use crate::smb_client::{Client, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened, SmbError};
+
+/// A share of its own, because these clients stay at their nodes during a power cut.
+pub(super) const SHARE: &str = "database";
+
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// When a write is acknowledged, its break is at the reader's node. After so many more turns, it is lost.
+const TURNS_FOR_BREAK: u32 = 20;
+
+/// What the clients were told.
+#[derive(Debug)]
+pub(super) struct Database {
+    /// The values of the counter that were written and flushed.
+    values: Mutex<BTreeSet<u64>>,
+    /// For each node: how many leases its client has got, and the last one under which a write succeeded.
+    leases: Vec<Mutex<(u64, u64)>>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no thread panics while holding it")
+}
+
+impl Database {
+    pub(super) fn new(nodes: usize) -> Self {
+        Self { values: Mutex::default(), leases: (0..nodes).map(|_| Mutex::default()).collect() }
+    }
+
+    /// Works at a node whenever that serves, until the end of the test.
+    pub(super) async fn run(self: Arc<Self>, node: usize, shared: Arc<SharedState>) {
+        let (client, address) = (Client::new(shared.credentials.clone()), shared.nodes[node]);
+        while shared.phase() != Phase::End {
+            if let Ok(session) = client.connect(address).await {
+                let work = async {
+                    let tree = session.tree_connect(&share_at(address, SHARE)).await?;
+                    self.work(node, &tree, &shared).await
+                };
+                // A fault has ended its handles, or keeps it out of the share.
+                let _ = work.await;
+                session.drop_connection().await;
+            }
+            time::sleep(10 * PAUSE).await;
+        }
+        if lock(&self.values).is_empty() || self.leases.iter().all(|it| lock(it).1 == 0) {
+            shared.oracle.violation(ViolationKind::Unavailable, "the shared database was never used", None);
+        }
+    }
+
+    async fn work(
+        &self,
+        node: usize,
+        tree: &crate::smb_client::Tree,
+        shared: &SharedState,
+    ) -> Result<(), SmbError> {
+        let (next, mut breaks) = ((node + 1) % self.leases.len(), tree.session().breaks());
+        let counter = tree.create(CreateRequest::new("counter")).await?;
+        loop {
+            let request = CreateRequest::new(node.to_string()).with_lease(Lease::request(LeaseState::READ));
+            let (cached, mut turns) = (tree.create(request).await?, 0);
+            lock(&self.leases[node]).0 += 1;
+            while breaks.next(PAUSE).await.is_none() && cached.lease_state() == LeaseState::READ {
+                if shared.phase() == Phase::End {
+                    return Ok(());
+                }
+                self.increment(&counter, shared).await?;
+                // A second write under one lease would repeat a lost break.
+                let (granted, written) = *lock(&self.leases[next]);
+                if written < granted {
+                    let file = tree.create(CreateRequest::new(next.to_string())).await?;
+                    // A fault in this time finds the file's records at the writer's node.
+                    time::sleep(4 * PAUSE).await;
+                    file.write(0, b"new").await?;
+                    lock(&self.leases[next]).1 = granted;
+                    file.close().await?;
+                }
+                let (granted, written) = *lock(&self.leases[node]);
+                turns += u32::from(written == granted);
+                if turns > TURNS_FOR_BREAK {
+                    let what = format!("a reader at node {node} keeps its lease after an acknowledged write");
+                    shared.oracle.violation(ViolationKind::StaleCache, what, None);
+                    break;
+                }
+            }
+            shared.oracle.count(|account| account.lease_checks += 1);
+            cached.close().await?;
+        }
+    }
+
+    async fn increment(&self, counter: &Opened, shared: &SharedState) -> Result<(), SmbError> {
+        let known = lock(&self.values).last().copied().unwrap_or(0);
+        match counter.lock(&[LockElement::exclusive(0, 8)]).await {
+            Err(error) if error.status() == Some(NtStatus::LOCK_NOT_GRANTED) => return Ok(()),
+            locked => locked?,
+        }
+        let value = match counter.read(0, 8).await {
+            Err(error) if error.status() == Some(NtStatus::END_OF_FILE) => 0,
+            read => read?.try_into().map_or(0, u64::from_le_bytes),
+        } + 1;
+        counter.write(0, &value.to_le_bytes()).await?;
+        counter.flush().await?;
+        shared.oracle.count(|account| account.exclusive_grants += 1);
+        if !lock(&self.values).insert(value) || value <= known {
+            let what = format!("an increment under an exclusive lock gave {value} again, after {known}");
+            shared.oracle.violation(ViolationKind::OwnedTwice, what, None);
+        }
+        counter.lock(&[LockElement::unlock(0, 8)]).await
+    }
+}

@@ -1,0 +1,94 @@
+//! No client and no process relies on a cache that another node has made stale. With ctdbd they can.
+
+use std::{fs, time::Duration};
+
+use harness::{
+    cluster::{Cluster, ClusterOptions},
+    preload::Preload,
+    smb_client::{CreateRequest, Lease, LeaseState, LockElement},
+};
+use tokio::time::timeout;
+
+use super::options;
+use crate::ctdb::failover::ConnectedClient;
+
+/// Node 0 cannot send to node 1, and its client writes. Then it dies, or the link returns. Returns whether
+/// a reader at node 1 keeps its lease although the write was acknowledged.
+async fn keeps_its_lease(options: ClusterOptions, dies: bool) -> bool {
+    let mut cluster = Cluster::start(options.with_wires()).await.unwrap();
+    let (writer, reader) =
+        (ConnectedClient::connect(&cluster, 0).await, ConnectedClient::connect(&cluster, 1).await);
+    let mut breaks = reader.session.breaks();
+    let cached = reader.share.create(CreateRequest::new("file").with_lease(Lease::request(LeaseState::READ)));
+    assert_eq!(cached.await.unwrap().lease_state(), LeaseState::READ);
+    // This brings all records of the file to the writer's node.
+    let open = writer.share.create(CreateRequest::new("file").with_lease(Lease::request(LeaseState::READ)));
+    let open = open.await.unwrap();
+
+    cluster.drop_packets(0, 1, true);
+
+    let outage = Duration::from_secs(if dies { 1 } else { 8 });
+    let (written, ()) =
+        tokio::join!(timeout(outage, open.write(0, b"new")), wait::let_pass("the outage", outage));
+    match dies {
+        true => cluster.kill(0).unwrap(),
+        false => cluster.drop_packets(0, 1, false),
+    }
+    matches!(written, Ok(Ok(_)))
+        && breaks.next(Duration::from_secs(15)).await.is_none()
+        && reader.session.echo().await.is_ok()
+}
+
+#[test(EverySamba, Gate)]
+async fn no_write_is_acknowledged_whose_break_dies_with_its_node() {
+    assert!(!keeps_its_lease(options(), true).await);
+}
+
+#[test(Samba, Ctdb, Long)]
+async fn a_break_outlives_a_failed_link_and_ctdbd_loses_it_only_at_a_death() {
+    assert!(!keeps_its_lease(options(), false).await);
+    assert!(!keeps_its_lease(options().unprotected(), false).await);
+    assert!(keeps_its_lease(options().unprotected(), true).await);
+}
+
+/// Pauses a process after it has read the locks of a file, while the file `paused` exists.
+const PAUSE: &str = r#"
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <stdio.h>
+#include <string.h>
+#include <unistd.h>
+struct data { void *bytes; size_t len; };
+int dbwrap_parse_record(void *db, struct data key, void *parser, void *state) {
+    int status = ((typeof(dbwrap_parse_record) *)dlsym(RTLD_NEXT, "dbwrap_parse_record"))(db, key, parser, state);
+    char *(*name)(void *) = dlsym(RTLD_DEFAULT, "dbwrap_name");
+    if (strstr(name(db), "brlock") && rename("pause", "paused") == 0)
+        while (access("paused", F_OK) == 0) usleep(1000);
+    return status;
+}"#;
+
+#[test(EverySamba, Ctdb, Long)]
+async fn a_process_that_is_paused_before_it_fills_its_cache_respects_a_new_lock() {
+    let preload = Preload::compile(PAUSE).unwrap();
+    for mut options in options().plain_and_protected() {
+        options.smbd.env.push(preload.variable());
+        let cluster = Cluster::start(options).await.unwrap();
+        let open = async |node| {
+            ConnectedClient::connect(&cluster, node).await.share.create(CreateRequest::new("file")).await
+        };
+        let (paused, locking, dir) =
+            (open(0).await.unwrap(), open(1).await.unwrap(), cluster.site().share_dir());
+        locking.write(0, b"data").await.unwrap();
+        locking.lock(&[LockElement::exclusive(9, 1)]).await.unwrap();
+        fs::write(dir.join("pause"), "").unwrap();
+        let lock = async {
+            wait::until!(dir.join("paused").exists(), "the pause");
+            locking.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
+            wait::let_pass("any timer that could hide the race", Duration::from_secs(2)).await;
+            fs::remove_file(dir.join("paused")).unwrap();
+        };
+        tokio::join!(paused.read(1, 1), lock).0.unwrap();
+
+        assert_eq!(paused.write(0, b"x").await.is_err(), cluster.has_holdfast());
+    }
+}

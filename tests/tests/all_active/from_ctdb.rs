@@ -1,0 +1,217 @@
+//! What an administrator of CTDB relies on: the change and the way back, `ctdb`, and the witness service.
+
+use std::{
+    fs,
+    process::{Command, Stdio},
+    time::{Duration, Instant},
+};
+
+use harness::{
+    cluster::Cluster,
+    samba::SambaSite,
+    smb_client::{Client, CreateRequest, Credentials},
+};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
+    time::timeout,
+};
+
+use super::options;
+use crate::booted::{MACHINES, Machine, SHARE, Step, connect, follow, in_own_network, package, steps};
+use crate::false_greens::damages::Site;
+use crate::moved_addresses::until_known;
+use crate::real_storage::in_network;
+use crate::samba;
+
+const PUBLIC: &str = "192.0.2.100";
+
+/// Follows steps with pauses between them. Returns how long a client has no service, without the pauses.
+async fn outage(steps: &[Step], machines: &[Machine], client: &Client) -> Duration {
+    const PAUSE: Duration = Duration::from_secs(15);
+    let began = Instant::now();
+    for step in steps {
+        wait::let_pass("a pause of the administrator", PAUSE).await;
+        follow(step, machines);
+    }
+    // An attempt to reach an address that no machine has takes seconds.
+    let has_address = |it: &Machine| it.run("ip address").contains(PUBLIC);
+    wait::until!(machines[..2].iter().any(has_address), "the public address");
+    connect(client, PUBLIC).await.1.create(CreateRequest::new("file")).await.unwrap().close().await.unwrap();
+    began.elapsed() - PAUSE * steps.len() as u32
+}
+
+#[test(Samba, Ctdb, Networks, Systemd, Alone)]
+fn the_guide_leads_from_a_running_ctdb_and_back() {
+    in_own_network(async {
+        let site = SambaSite::new(samba()).unwrap();
+        package(site.dir());
+        let machines = MACHINES.map(|machine| Machine::boot_connected(machine, site.dir()));
+        let ([files1, files2, _], Credentials { user, .. }) = (&machines, site.credentials());
+        for machine in [files1, files2] {
+            let options = "netbios name = FILES\nclustering = yes\nposix locking = no\ninclude = registry";
+            fs::write(machine.path("/etc/samba/smb.conf"), format!("[global]\n{options}\n")).unwrap();
+            machine.run(&format!(
+                r"printf '[cluster]\ncluster lock = %s\n[legacy]\nrealtime scheduling = false\n' $PWD/lock >>/etc/ctdb/ctdb.conf
+                cd /etc/ctdb; printf '192.0.2.1\n192.0.2.2\n' >nodes; echo {PUBLIC}/24 eth0 >public_addresses
+                ln -s /usr/share/ctdb/events/legacy/50.samba.script events/legacy
+                ln -s /bin/true events/legacy/99.site.script; systemctl enable --now ctdb"
+            ));
+        }
+        wait::until!(files1.output("ctdb nodestatus all").status.success(), "a healthy CTDB");
+        let with_password = |password| {
+            files2.run(&format!(r"printf '{password}\n{password}\n' | smbpasswd -sa {user}"));
+            Client::new(Credentials::new(&user, password))
+        };
+        files1.run(&format!("net conf addshare {SHARE} {:?} writeable=y", site.share_dir()));
+        let (client, sid) = (with_password("before"), files1.run("net getlocalsid"));
+        let (session, _) = connect(&client, PUBLIC).await;
+
+        steps("from-ctdb.md", "Prepare").iter().for_each(|step| follow(step, &machines));
+        assert!(files2.run("holdfast samba check").contains("no longer run: 05.system, 99.site"));
+        files1.until_status_warns(&["still uses CTDB"]);
+        session.logoff().await.unwrap();
+        let change = outage(&steps("from-ctdb.md", "Change"), &machines, &client).await;
+        steps("from-ctdb.md", "Finish").iter().for_each(|step| follow(step, &machines));
+
+        assert_eq!(files2.run("ctdb -X listnodes"), "|1|192.0.2.1|\n|2|192.0.2.2|\n");
+        files1.run("holdfast nodes drain files2");
+        wait::until!(files2.output("ctdb nodestatus").status.code() == Some(32), "a stopped node");
+        files1.until_healthy();
+        files1.run("holdfast nodes undrain files2; net conf addshare meanwhile /tmp");
+        wait::until!(files1.run("holdfast status || true").contains("handle is protected"), "its return");
+
+        let (client, back) = (with_password("meanwhile"), steps("from-ctdb.md", "Go back"));
+        follow(&back[0], &machines);
+        let way_back = outage(&back[1..4], &machines, &client).await;
+        follow(&back[4], &machines);
+        assert_eq!(files2.run("net getlocalsid; net conf listshares"), format!("{sid}{SHARE}\nmeanwhile\n"));
+        eprintln!("no service for {change:.1?}, and for {way_back:.1?} on the way back");
+    });
+}
+
+/// The exit code and the output of `ctdb` on a node.
+fn ctdb(cluster: &Cluster, node: usize, arguments: &str) -> (i32, String) {
+    let (socket, base) = match cluster.ctdbd(node) {
+        Some(ctdbd) => (ctdbd.socket(), ctdbd.volatile_dir().join("..")),
+        None => (cluster.clusterd(node).socket.clone(), cluster.config_file(node).with_file_name("run")),
+    };
+    let mut command = Command::new(cluster.site().tools().program("ctdb").unwrap());
+    command.env("CTDB_TEST_MODE", "yes").env("CTDB_SOCKET", socket).env("CTDB_BASE", base);
+    let ended = command.args(arguments.split(' ')).output().unwrap();
+    (
+        ended.status.code().unwrap_or(-1),
+        String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat()).into(),
+    )
+}
+
+#[test(EverySamba, Ctdb, Long)]
+async fn the_ctdb_command_reads_as_with_ctdbd_and_changes_nothing() {
+    for options in options().plain_and_protected() {
+        let mut cluster = Cluster::start(options).await.unwrap();
+        let (pnn, user) = (usize::from(cluster.has_holdfast()), cluster.credentials().user);
+        let _client = cluster.connect(&Client::new(cluster.credentials()), 1).await.unwrap();
+        wait::until!(wait::is(ctdb(&cluster, 0, "nodestatus all"), |it| it.0 == 0), "healthy nodes");
+        for (command, text) in [
+            ("status", "OK (THIS NODE)"),
+            ("status", &format!("Leader:{}", ctdb(&cluster, 2, "leader").1.trim().parse::<u8>().unwrap())),
+            ("pnn", &format!("{pnn}\n")),
+            ("-n 2 ping", "response from 2"),
+            ("-X listnodes", &format!("|{}|127.", pnn + 2)),
+            ("uptime", "Ctdbd start time              : (000 00:0"),
+            ("-n 2 getdbmap", "/passdb.tdb.2 PERSISTENT\n"),
+            ("catdb passdb.tdb", &format!("USER_{user}")),
+            ("catdb smbXsrv_tcon_global.tdb", "Dumped 1 records"),
+        ] {
+            let (code, output) = ctdb(&cluster, 0, command);
+            assert!(code == 0 && output.contains(text), "{command}: {code}: {output}");
+        }
+        let changes = "disable,stop,ban 9,recover,ipreallocate,reloadips,shutdown,setvar EnableBans 0,\
+            wipedb passdb.tdb,pstore passdb.tdb a b,writekey locking.tdb a b,attach new.tdb";
+        for command in changes.split(',').filter(|_| cluster.has_holdfast()) {
+            assert_ne!(ctdb(&cluster, 0, command).0, 0, "{command}");
+        }
+        cluster.kill(2).unwrap();
+        wait::until!(wait::is(ctdb(&cluster, 0, "nodestatus all"), |it| it.0 == 3), "a disconnected node");
+        assert_eq!(ctdb(&cluster, 0, "nodestatus").0, 0);
+    }
+}
+
+#[test(Samba, Ctdb, Networks, Gate)]
+fn an_address_moves_with_its_handle_to_a_chosen_node_and_another_interface() {
+    in_network(async {
+        let mut site = Site::start(options()).await;
+        site.sh(2, "ip link set eth1 down; ip link set eth1 name other; ip link set other up");
+        let (mut client, cluster) = (site.client().await, &site.cluster.0);
+        cluster.run(0, &["addresses", "move", "198.51.100.99", "3"]).await.unwrap_err();
+
+        cluster.run(0, &["addresses", "move", "198.51.100.100", "3"]).await.unwrap();
+
+        client.follow(cluster).await;
+        assert_eq!(client.open.read(0, 4).await.unwrap(), b"data");
+        client.session.drop_connection().await;
+        wait::let_pass("the time after which an unused address returns", Duration::from_secs(10)).await;
+        assert!(site.sh(2, "ip address show other").contains("198.51.100.100"));
+        assert_eq!(ctdb(cluster, 1, "ip all"), (0, "Public IPs on ALL nodes\n198.51.100.100 3\n".into()));
+    });
+}
+
+#[test(SambaVersion("4.22"), Networks)]
+fn the_witness_tells_its_client_of_a_drain_and_of_a_death() {
+    in_network(async {
+        let mut site = Site::start(options()).await;
+        let (mut client, tools) = (site.client().await, samba());
+        let program = tools.program("samba-dcerpcd").unwrap();
+        site.sh(
+            2,
+            &format!("global rpc start on demand helpers = no; {program:?} -s $CONF --libexec-rpcds -D"),
+        );
+        wait::until!(tokio::net::TcpStream::connect("198.51.100.12:135").await, "the endpoint mapper");
+        let Credentials { user, password } = site.cluster.0.credentials();
+        for node in [0, 1] {
+            let mut command = tokio::process::Command::new(tools.program("rpcclient").unwrap());
+            command.args([
+                "-s/dev/null",
+                &format!("-U{user}%{password}"),
+                "ncacn_ip_tcp:198.51.100.12[sign]",
+            ]);
+            let mut child =
+                command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+            let (mut input, mut output) =
+                (child.stdin.take().unwrap(), BufReader::new(child.stdout.take().unwrap()).lines());
+            let mut ask = async |command: &str, wanted: &str| {
+                input.write_all(format!("{command}\n").as_bytes()).await.unwrap();
+                loop {
+                    let line = timeout(wait::LIMIT, output.next_line())
+                        .await
+                        .expect(command)
+                        .unwrap()
+                        .expect(command);
+                    eprintln!("{line}");
+                    if line.contains(wanted) {
+                        return line;
+                    }
+                }
+            };
+            assert!(
+                ask("GetInterfaceList", "198.51.100.100").await.contains("*+ "),
+                "available at another node"
+            );
+            let handle = ask("Register -1 -n holdfast -i 198.51.100.100 -c client", "1:").await;
+            let notify = format!("AsyncNotify {}", handle.rsplit(' ').next().unwrap());
+            let mut notified = std::pin::pin!(ask(&notify, "198.51.100.100 -> "));
+            assert!(timeout(Duration::from_secs(2), &mut notified).await.is_err(), "nothing has happened");
+
+            until_known(&site.cluster.0, &client.session).await;
+            match node {
+                0 => site.cluster.0.drain(node).await.unwrap(),
+                _ => {
+                    site.sh(node, "ip link set eth1 down");
+                    site.cluster.0.kill(node).unwrap();
+                }
+            }
+
+            assert!(notified.await.ends_with("Unavailable"));
+            client.follow(&site.cluster.0).await;
+        }
+    });
+}
