@@ -342,9 +342,13 @@ impl OwnAddresses {
     /// Passes addresses without clients on to better nodes.
     async fn spread(&self, able_to_take_over: impl Fn() -> Vec<NodeId>) -> Infallible {
         // Each incarnation gets an address only once, because it may be unable to use it.
-        let (mut offered, mut owners) = (BTreeSet::new(), BTreeMap::new());
+        let (mut offered, mut owners) = (BTreeSet::new(), BTreeMap::<IpAddr, Option<Owner>>::new());
+        let read = |state: &State| {
+            self.configured.iter().map(|it| (it.address, owner_of(state, &it.address))).collect()
+        };
         loop {
-            sleep(SPREAD_INTERVAL).await;
+            let _ = timeout(SPREAD_INTERVAL, self.replica.changed(&owners, read)).await;
+            let before = std::mem::replace(&mut owners, self.replica.read(read));
             offered
                 .retain(|(_, to)| self.replica.read(|state| state.is_up(*to) && !state.is_drained(to.node)));
             let (own, settled) = (self.serving(), self.settled().await);
@@ -353,20 +357,13 @@ impl OwnAddresses {
             }
             let able = able_to_take_over();
             // An address that has left a serving node was moved on purpose, perhaps by an operator.
-            self.replica.read(|state| {
-                let serving = candidates(state);
-                for address in self.configured.iter().map(|it| it.address) {
-                    let before = owners.insert(address, owner_of(state, &address)).flatten();
-                    if owners[&address] == own
-                        && before != own
-                        && before.is_some_and(|it| serving.contains(&it))
-                    {
-                        offered.extend(
-                            serving.iter().filter(|it| able.contains(&it.node)).map(|to| (address, *to)),
-                        );
-                    }
+            let serving = self.replica.read(candidates);
+            for (address, from) in before.into_iter().filter(|(address, _)| owners[address] == own) {
+                if from != own && from.is_some_and(|it| serving.contains(&it)) {
+                    offered
+                        .extend(serving.iter().filter(|it| able.contains(&it.node)).map(|to| (address, *to)));
                 }
-            });
+            }
             let next = |used: &BTreeSet<IpAddr>| {
                 let is_wanted = |address: &IpAddr, from, to: Owner| {
                     Some(from) == own
