@@ -54,9 +54,9 @@ const WITHOUT_STORAGE_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long killed processes may take to exit. One that is stuck in the kernel may still write to a file.
 const KILLED_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long an empty node waits for the reclaims of its opens before its `clusterd` leaves. Afterwards
-/// another node has to place them.
-const RECLAIMS_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an empty node waits for the next reclaim before its `clusterd` leaves. Afterwards another node has
+/// to place the remaining opens.
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The task that empties this node. A drain is identified by its [`drained_at`](statedb::Node::drained_at).
 pub(super) struct Drainer {
@@ -96,7 +96,8 @@ struct Progress {
     is_prepared: bool,
     /// Whether the hooks for [`HookEvent::Released`] have run.
     is_released: bool,
-    emptied_at: Option<Instant>,
+    /// The lowest number of opens that have waited for their clients since this node is empty, and since when.
+    waiting: Option<(u64, Instant)>,
 }
 
 impl Drainer {
@@ -255,9 +256,7 @@ impl Drainer {
             self.addresses.free_all().await;
             self.emptied_for.store(drain, Ordering::Relaxed);
             let owner = incarnation.map(Incarnation::owner);
-            let is_due = self.progress.emptied_at.get_or_insert_with(Instant::now).elapsed()
-                >= RECLAIMS_TIMEOUT
-                || owner.is_none_or(|owner| self.replica.read(|state| state.open_counts(owner).is_empty()));
+            let is_due = self.are_reclaims_over(owner);
             // The end of an `smbd` that is still attached could lead to the storage fence.
             let storage = self.replica.read(|state| state.storage(self.replica.id()).map(|it| it.state));
             if let Some(clusterd) = self.registrar.context.clusterd.as_ref().filter(|_| is_due)
@@ -267,6 +266,16 @@ impl Drainer {
                 owner.into_iter().for_each(|owner| self.registrar.end_incarnation(owner));
             }
         }
+    }
+
+    /// Whether no returning client needs this node's records. An open has its new owner from its claim on, but
+    /// its share modes and locks move only before the grant. Until then, it waits in its failover.
+    fn are_reclaims_over(&mut self, owner: Option<Owner>) -> bool {
+        let own = owner.map_or(0, |owner| self.replica.read(|state| state.open_counts(owner).len() as u64));
+        let waiting = own + self.replica.history().failovers().map(|it| it.waiting).sum::<u64>();
+        self.progress.waiting.take_if(|(before, _)| waiting < *before);
+        let (_, since) = self.progress.waiting.get_or_insert((waiting, Instant::now()));
+        waiting == 0 || since.elapsed() >= RECLAIM_TIMEOUT
     }
 
     /// Disconnects the clients, or releases the shares if there are none.

@@ -10,7 +10,7 @@ use frame::{Reply, TdbError};
 use statedb::{DurableFileId, Instance, Owner, ShareName};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, error};
+use tracing::{debug, error, info};
 
 use super::CLIENT_POLL_INTERVAL;
 use super::capture::Capture;
@@ -91,6 +91,10 @@ impl Incarnation {
         let (opens, process) = (&self.opens, connection.pid());
         if request.may_end_open() && connection.is_scavenger() && opens.ends_open_too_early(&request)? {
             return Ok(Reply::Skip);
+        }
+        if self.capture.may_have_lost_records(process) {
+            info!(process, "disconnecting a client so that it retries: a node has left during its reclaim");
+            return Ok(Reply::Fence);
         }
         match request {
             ShimRequest::StoreOpen { value, new_open, .. } => {

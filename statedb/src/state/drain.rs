@@ -1,7 +1,7 @@
 //! Drained nodes: an operator keeps clients away from them, for example before maintenance.
 //!
-//! The SMB service of a drained node stays up, and disconnects its clients. It gets no further share. Its
-//! clients reclaim their opens through other nodes, as after a lost connection.
+//! The SMB service of a drained node disconnects its clients, and gets no further share. Its clients reclaim
+//! their opens through other nodes, as after a lost connection. With all nodes active, it then stops.
 
 use crate::state::{EventKind, NodeId, Outcome, Owner, Rejection, State, StorageState};
 

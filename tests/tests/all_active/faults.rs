@@ -4,6 +4,7 @@ use std::{fs, process::Command, time::Duration};
 
 use harness::{
     cluster::{Cluster, Release, node_id},
+    preload::Preload,
     smb_client::{Client, CreateRequest, LockElement, NtStatus},
     storage::Storage,
 };
@@ -46,6 +47,65 @@ async fn a_drained_or_removed_node_is_no_member() {
     cluster.wait_until("the end of its smbd", 0, |it| !it.nodes[2].up).await.unwrap();
     cluster.run(0, &["nodes", "remove", "3"]).await.unwrap();
     until_members(&cluster, 2).await;
+}
+
+/// Pauses a process when it is about to lock a record of `DATABASE`, while the file `paused` exists.
+const PAUSE: &str = r#"
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <stdio.h>
+#include <string.h>
+#include <unistd.h>
+struct data { void *bytes; size_t len; };
+int tdb_chainlock(void *tdb, struct data key) {
+    char *(*name)(void *) = dlsym(RTLD_DEFAULT, "tdb_name");
+    if (strstr(name(tdb), "DATABASE") && rename("pause", "paused") == 0)
+        while (access("paused", F_OK) == 0) usleep(1000);
+    return ((typeof(tdb_chainlock) *)dlsym(RTLD_NEXT, "tdb_chainlock"))(tdb, key);
+}"#;
+
+/// Drains a node, and pauses its client's reclaim after the claim, before the record in `database` has moved.
+async fn reclaim_slowly(database: &str, node_dies: bool) {
+    let (preload, mut options) = (Preload::compile(&PAUSE.replace("DATABASE", database)).unwrap(), options());
+    options.smbd.env.push(preload.variable());
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let (mut owner, dir) = (ConnectedClient::connect(&cluster, 2).await, cluster.site().share_dir());
+    let open = owner.open("file").await;
+    open.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
+    cluster.drain(2).await.unwrap();
+    timeout(wait::LIMIT, owner.session.ended()).await.unwrap();
+    owner.reconnect(&cluster, 0).await;
+    fs::write(dir.join("pause"), "").unwrap();
+
+    let meanwhile = async {
+        wait::until!(dir.join("paused").exists(), "the pause");
+        if node_dies {
+            cluster.kill(2).unwrap();
+            until_members(&cluster, 2).await;
+        }
+        wait::let_pass("the time that a drained node needs to leave", Duration::from_secs(1)).await;
+        fs::remove_file(dir.join("paused")).unwrap();
+    };
+    let open = match tokio::join!(owner.share.create(open.reconnect_request()), meanwhile).0 {
+        Err(error) if node_dies && error.status().is_none() => {
+            owner.reconnect(&cluster, 0).await;
+            owner.reclaim(&open).await
+        }
+        response => response.unwrap(),
+    };
+
+    open.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
+}
+
+#[test(Samba, Gate)]
+async fn a_drained_node_keeps_its_records_until_the_reclaim_is_granted() {
+    reclaim_slowly("locking.tdb", false).await;
+}
+
+#[test(EverySamba, Long)]
+async fn a_reclaim_whose_records_die_with_their_node_is_repeated() {
+    reclaim_slowly("brlock.tdb", true).await;
+    reclaim_slowly("locking.tdb", true).await;
 }
 
 #[test(Samba, Mounts)]

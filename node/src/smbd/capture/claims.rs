@@ -5,12 +5,14 @@
 //! reclaim is complete when Samba stores the open with a new cookie. If Samba refuses, the open is closed,
 //! unless a corrected request could still reclaim it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::MutexGuard;
 
 use frame::{Refusal, Reply};
 use samba::OpenImage;
-use statedb::{AccessMask, CloseReason, DurableFileId, Millis, Outcome, Reclaim, Rejection, Request};
+use statedb::{
+    AccessMask, CloseReason, DurableFileId, Instance, Millis, Outcome, Reclaim, Rejection, Request,
+};
 use tracing::{info, warn};
 
 use super::super::connection::SmbdConnection;
@@ -23,8 +25,11 @@ use super::Capture;
 use crate::support::error_chain::chain;
 
 /// A claim that Samba has not decided yet.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(super) struct Claim {
+    process: Option<u32>,
+    /// The nodes that could have the records of the open at the claim.
+    record_holders: BTreeSet<Instance>,
     /// How much of the open's timeout was left at the claim.
     left: Millis,
     /// For how long the open was disconnected.
@@ -41,6 +46,7 @@ impl Capture {
         let (opens, id) = (&self.opens, local.description.durable_file_id);
         let reclaim = Reclaim { durable_file_id: id, create_guid: local.description.create_guid };
         let deadline = opens.replica.read(|state| state.open(id).and_then(|open| open.deadline()));
+        let record_holders = self.record_holders();
         let (log_id, outcome) = opens.proposer.propose(Request::Claim(reclaim)).await?;
         match outcome {
             Outcome::Reclaimed => self.crashed_processes.remove(id),
@@ -58,8 +64,23 @@ impl Capture {
         let timeout = local.description.durable_open_timeout;
         let left =
             deadline.map_or(timeout, |deadline| deadline.since(opens.replica.read(|state| state.now())));
-        self.claims().insert(id, Claim { left, away: Millis(timeout.0.saturating_sub(left.0)) });
+        let away = Millis(timeout.0.saturating_sub(left.0));
+        self.claims().insert(id, Claim { process: local.process, record_holders, left, away });
         Ok(())
+    }
+
+    /// Whether a process is in a reclaim whose records may have been lost with another node. Samba would refuse
+    /// the reclaim, or grant it without its locks. So the process has to end, and the open is placed again.
+    pub(crate) fn may_have_lost_records(&self, process: u32) -> bool {
+        let mut claims = self.claims();
+        // An open may be closed during its reclaim.
+        claims.retain(|id, claim| claim.process != Some(process) || self.opens.index().get(*id).is_some());
+        let mut own = claims.values().filter(|claim| claim.process == Some(process));
+        own.any(|claim| !claim.record_holders.is_subset(&self.record_holders()))
+    }
+
+    fn record_holders(&self) -> BTreeSet<Instance> {
+        self.opens.replica.read(|state| self.opens.smbd.topology.record_holders(state))
     }
 
     /// The file state that `smbd` must compare with the file of a claimed open.
