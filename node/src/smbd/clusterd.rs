@@ -145,7 +145,7 @@ impl Clusterd {
         if !self.is_member() || !self.replica.read(|state| state.is_drained_from_databases(node)) {
             return false;
         }
-        info!("this drained node leaves the cluster databases; Samba stops here until the drain ends");
+        info!("removing this drained node from the clusterd membership; Samba stops until undrain");
         proposals::decide(&self.replica, DatabaseChange::Leave { node }).await.is_ok() && !self.is_member()
     }
 

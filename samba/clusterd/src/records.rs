@@ -285,7 +285,7 @@ impl Records {
     pub(crate) fn tick(&mut self) -> Result<(), LibtdbError> {
         self.background_step()?;
         if let Some(error) = self.store_error.take() {
-            error!(%error, "requests of Samba fail; is the file system of [samba] run_dir full?");
+            error!(%error, "cannot store a tdb record; is the file system of [samba] run_dir full?");
         }
         let now = Instant::now();
         self.active.retain(|_, active| {
@@ -328,7 +328,9 @@ impl Records {
         self.take_steps(key, active, &mut record);
         match record {
             None => {
-                lock.delete()?;
+                if before.is_some() {
+                    lock.delete()?;
+                }
                 file.keys.remove(&key.1);
             }
             _ if record == before => {}

@@ -148,7 +148,7 @@ enum Event {
         client: u64,
         id: u32,
         srvid: u64,
-        records: Vec<RawRecord>,
+        records: Result<Vec<RawRecord>, samba::LibtdbError>,
     },
     /// The files that this node had before, for a cluster without contents.
     InitialContents(VecDeque<DatabaseChange>),
@@ -273,7 +273,10 @@ impl Server {
             Event::Updated(update, cluster, written) => self.on_updated(*update, cluster, written)?,
             Event::Decided(decision) => self.on_decided(decision)?,
             Event::Sealed(caller, transaction) => self.on_sealed(caller, transaction),
-            Event::Traversed { client, id, srvid, records } => {
+            Event::Traversed { client, records: Err(error), .. } => {
+                self.disconnect(client, &error.to_string())
+            }
+            Event::Traversed { client, id, srvid, records: Ok(records) } => {
                 self.send_traverse(client, id, srvid, records.into_iter())
             }
             Event::InitialContents(changes) => self.initialize(changes),

@@ -228,7 +228,7 @@ impl Server {
         self.clients.entry(caller.client).and_modify(|client| client.unanswered += 1);
         if let Some(copy) = self.databases.get(&database).and_then(|it| it.persistent.clone()) {
             return self.sidecar.run(move || {
-                let records = copy.lock().unwrap_or_else(PoisonError::into_inner).file.records()?;
+                let records = copy.lock().unwrap_or_else(PoisonError::into_inner).file.records();
                 Ok(Event::Traversed { client: caller.client, id, srvid, records })
             });
         }

@@ -137,7 +137,7 @@ impl Server {
             Query::Interfaces => list([]),
             Query::RecoveryMode => Vec::new(),
             Query::Unsupported(opcode) => {
-                warn!(opcode, "refusing a control of CTDB: see docs/operating/from-ctdb.md");
+                warn!(opcode, "unsupported CTDB control: see docs/operating/from-ctdb.md");
                 return None;
             }
         };
