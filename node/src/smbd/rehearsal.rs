@@ -395,6 +395,11 @@ impl Rehearser<'_> {
         // Suspects take turns with the other shares, of which there may be thousands.
         let are_first: bool = rand::random();
         let is_first = |key: &Key| is_among(key, suspects) && are_first;
+        // A round may end before the handles, if it takes long to leave a share.
+        let is_overdue = |job: &Job| job.tried_at.max(self.jobs_due_at[1]) + 2 * INTERVAL < round_at;
+        if !are_first && due.iter().any(|(key, job)| key.1.is_some() && is_overdue(job)) {
+            due.retain(|(key, job)| key.1.is_some() || job.is_urgent());
+        }
         // After a handle, the process has the configuration of that handle's client.
         due.sort_by_key(|(key, job)| (key.1.is_some(), !job.is_urgent(), !is_first(key), job.tried_at));
         let mut is_new = true;

@@ -83,6 +83,35 @@ fn an_address_leaves_a_sick_node_at_least_as_fast_as_with_ctdb() {
     }
 }
 
+/// The processor time of a process and of its children that have exited.
+fn time_with_children(pid: i32) -> Duration {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
+    let ticks = stat.rsplit(')').next().unwrap().split_whitespace().skip(11).take(4);
+    Duration::from_millis(ticks.map(|it| 10 * it.parse::<u64>().unwrap()).sum())
+}
+
+/// Run it with `--release`, on an idle machine. The third node is the control: it has no `smbd` to rehearse with.
+#[test(Samba, Manual)]
+async fn rehearsals_cost_an_idle_node_less_than_a_percent_of_a_core() {
+    const PERIOD: Duration = Duration::from_secs(60);
+    let mut cluster = harness::cluster::Cluster::start(options()).await.unwrap();
+    let _open = crate::ctdb::failover::ConnectedClient::connect(&cluster, 0).await.open("file").await;
+    cluster.lead(0).await.unwrap();
+    cluster.kill_smbd(2).unwrap();
+    let pids =
+        [cluster.smbd(1).pid().unwrap(), cluster.sidecar_processes(1)[0], cluster.sidecar_processes(2)[0]];
+    let before = pids.map(|pid| (pid, time_with_children(pid)));
+
+    wait::let_pass("the measurement", PERIOD).await;
+
+    let [smbd, sidecar, control] =
+        before.map(|(pid, time)| (time_with_children(pid) - time).div_duration_f64(PERIOD) * 100.0);
+    eprintln!(
+        "of a core: smbd {smbd:.2} %, its sidecar {sidecar:.2} %, a sidecar without smbd {control:.2} %"
+    );
+    assert!(smbd + (sidecar - control).max(0.0) < 1.0);
+}
+
 #[test(Samba, Networks)]
 fn nothing_moves_while_all_nodes_are_equally_sick_and_a_healthy_node_returns() {
     in_network(async {

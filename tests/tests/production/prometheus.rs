@@ -89,7 +89,7 @@ fn query(prometheus: SocketAddr, expression: &str) -> Option<usize> {
 }
 
 #[test(Samba, Manual, Packages(&["prometheus"]))]
-async fn prometheus_is_silent_about_a_standby_and_reports_an_outage_and_its_fence() {
+async fn prometheus_only_asks_for_a_drill_of_a_standby_and_reports_an_outage_and_its_fence() {
     let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, samba())).await.unwrap();
     for standby in [1, 2] {
         cluster.kill_smbd(standby).unwrap();
@@ -120,8 +120,9 @@ async fn prometheus_is_silent_about_a_standby_and_reports_an_outage_and_its_fenc
     };
 
     wait_for(r#"count_over_time(process_resident_memory_bytes{cluster!=""}[1m]) > 5"#, 3);
-    // Not even a pending alert. The machine of this test may really be slow.
-    wait_for(r#"ALERTS{alertname!~"HoldfastSlow.*"}"#, 0);
+    wait_for(r#"ALERTS{id="standby",severity="warning"}"#, 1);
+    // No other alert is even pending. The machine of this test may really be slow.
+    wait_for(r#"ALERTS{id!="standby",alertname!~"HoldfastSlow.*"}"#, 0);
 
     cluster.kill_sidecar(0).unwrap();
     wait_for(r#"ALERTS{alertname=~"Holdfast(NoNodeServes|NodeUnreachable)",alertstate="firing"}"#, 2);
