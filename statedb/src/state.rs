@@ -74,7 +74,7 @@ pub use open::{
     AccessMask, CreateAction, CreateOptions, Durability, ImageDigest, Open, OpenDescription, OpenState,
     ShareAccess,
 };
-pub use open_table::{CopiedOpens, OpenCounts, Slot};
+pub use open_table::{CopiedOpens, OpenCounts};
 pub use oplock::{Lease, LeaseEpoch, LeaseState, LeaseVersion, Oplock, OplockState};
 pub use outcome::Outcome;
 pub use public_address::PublicAddress;
@@ -89,53 +89,17 @@ pub use transition::{Loss, Transition, TransitionKind};
 
 use open_table::OpenTable;
 
-/// What has changed since the last [`State::take_changes`], for updating a stored copy of the state.
+/// What has changed since the last [`State::take_changes`], for the tasks that follow the state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
     /// Opens that were granted, changed or closed.
     pub opens: BTreeSet<DurableFileId>,
-    /// Nodes that registered, went down, or have a new cached response.
-    pub nodes: BTreeSet<NodeId>,
     /// Shares that got or lost a serving node.
     pub shares: BTreeSet<ShareName>,
     /// Files whose deletion was decided, became due or was done.
     pub deletes: BTreeSet<FileKey>,
-    /// Public addresses whose owner has changed.
-    pub public_addresses: BTreeSet<PublicAddress>,
     /// Whether the settings were changed.
     pub settings: bool,
-    /// Whether the [`DatabaseCluster`] has changed.
-    pub database_cluster: bool,
-    /// Persistent databases whose newest transaction has changed.
-    pub transactions: BTreeSet<Arc<str>>,
-    /// Rows of persistent databases that were stored or deleted.
-    pub rows: BTreeSet<RowKey>,
-}
-
-impl Changes {
-    /// Merges later changes into this set.
-    pub fn add(&mut self, later: &Self) {
-        let Self {
-            opens,
-            nodes,
-            shares,
-            deletes,
-            public_addresses,
-            settings,
-            database_cluster,
-            transactions,
-            rows,
-        } = later;
-        self.opens.extend(opens);
-        self.nodes.extend(nodes);
-        self.shares.extend(shares.iter().cloned());
-        self.deletes.extend(deletes);
-        self.public_addresses.extend(public_addresses.iter().cloned());
-        self.settings |= settings;
-        self.database_cluster |= database_cluster;
-        self.transactions.extend(transactions.iter().cloned());
-        self.rows.extend(rows.iter().cloned());
-    }
 }
 
 /// The number of the first event. It is 1, so that a listener can use 0 for "none seen yet".
@@ -302,7 +266,6 @@ impl State {
 
         let node = self.live_node(owner).expect("a request does not fence its proposer");
         node.responses.insert(origin.sequence, outcome.clone());
-        self.changes.nodes.insert(owner.node);
         Ok(outcome)
     }
 
@@ -393,12 +356,6 @@ impl State {
     #[must_use]
     pub fn copy_opens(&self) -> CopiedOpens {
         self.opens.copy()
-    }
-
-    /// The slot of an open in a copy that is taken now.
-    #[must_use]
-    pub fn slot_of(&self, id: DurableFileId) -> Option<Slot> {
-        self.opens.slot(id)
     }
 
     /// How many opens there are.

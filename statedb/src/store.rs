@@ -6,10 +6,7 @@
 //!   process.
 //! - [`election`] stores a second copy of the vote, so that a vote can be sent before it is synced. It also
 //!   stores what a node needs to vote safely after a crash.
-//! - [`applied`] holds the stored copy of the applied state, so that a restart loads it instead of replaying
-//!   the log from its beginning. It may lag behind the log. After a crash of the machine it may also
-//!   be ahead of what is left of the log.
-//! - [`reserve`] keeps disk space for the time when the disk is full.
+//! - [`applied`] holds the checkpoint of the applied state, so that the log can be purged.
 //! - [`format`](mod@format) frames every stored value with a magic, a format version and a crc32.
 //!
 //! The stores know nothing of opens, or of the Raft implementation.
@@ -30,7 +27,6 @@ pub mod election;
 mod error;
 pub mod format;
 pub mod log;
-pub mod reserve;
 mod slot_file;
 pub mod tail;
 
@@ -51,4 +47,9 @@ fn open_unlocked<T>(open: impl Fn() -> Result<T, StoreError>) -> Result<T, Store
         }
     }
     open()
+}
+
+/// The free bytes of a directory's file system. `u64::MAX` if that is unknown: a write then gives the error.
+fn free_bytes(dir: &std::path::Path) -> u64 {
+    rustix::fs::statvfs(dir).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
 }

@@ -1,5 +1,5 @@
-//! The disks of all nodes are full at the same time. New opens are refused, but no sidecar ends. Even
-//! after a restart of all sidecars on the full disks, every open is reclaimed.
+//! The disks of all nodes are full at the same time. New opens are refused, but no sidecar ends. After
+//! they are all killed, and there is space again, every open is reclaimed.
 
 use std::{fs, sync::mpsc, time::Duration};
 
@@ -76,6 +76,7 @@ async fn fill_all_disks(options: ClusterOptions) {
 
     cluster.kill_all().unwrap();
     drop(servers);
+    disks.iter().for_each(|disk| disk.make_space().unwrap());
     cluster.start_all().await.unwrap();
     let servers = time::timeout(wait::LIMIT, cluster.attach_servers()).await.expect("in time").unwrap();
     let reclaims = granted.into_iter().enumerate().map(|(node, granted)| {
@@ -84,7 +85,6 @@ async fn fill_all_disks(options: ClusterOptions) {
     });
     time::timeout(wait::LIMIT, join_all(reclaims)).await.expect("in time");
 
-    disks.iter().for_each(|disk| disk.make_space().unwrap());
     let client = SimulatedClient::new("new");
     wait::until!(client.open(&servers[0], "file").await, "a new open");
 }

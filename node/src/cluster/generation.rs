@@ -21,7 +21,7 @@ use crate::cluster::config::{LimitsConfig, TimingConfig};
 const FILE: &str = "generation";
 
 /// The files that are discarded with a generation. The others list the nodes, and what hooks have done.
-const OF_A_GENERATION: [&str; 5] = ["log", "applied", "vote", "election", "differs"];
+const OF_A_GENERATION: [&str; 6] = ["log", "applied", "applied.next", "vote", "election", "differs"];
 
 /// One history of the cluster. If two generations meet, the greater one wins. It is the one that was forced
 /// later, unless a clock was wrong. The default value is the first generation.

@@ -131,29 +131,21 @@ impl ReplicatedHistory {
 
 /// Storing.
 impl ReplicatedHistory {
-    /// The rows that differ from `earlier`, with their keys on disk. `None` for a row that was removed.
-    pub(super) fn changes_since(&self, earlier: &Self) -> Vec<(Vec<u8>, Option<HistoryRecord>)> {
-        // The order of the tables is part of the disk format.
-        let tables = [
-            vec![(0, Some(Row::Position(self.position.clone())))],
-            self.failovers.changes_since(&earlier.failovers, Row::Failover),
-            self.waiting.changes_since(&earlier.waiting, Row::Waiting),
-            self.lost.changes_since(&earlier.lost, Row::Lost),
-            self.samples.changes_since(&earlier.samples, Row::Sample),
-        ];
-        let mut changes = Vec::new();
-        for (table, rows) in (0_u8..).zip(tables) {
-            for (key, row) in rows {
-                let record = row.map(|row| HistoryRecord { key, row: Some(row) });
-                changes.push(([&[table][..], &key.to_be_bytes()].concat(), record));
-            }
-        }
-        changes
-    }
-
     /// All rows, with their keys on disk.
     pub(super) fn records(&self) -> impl Iterator<Item = (Vec<u8>, HistoryRecord)> + use<> {
-        self.changes_since(&Self::default()).into_iter().filter_map(|(key, record)| Some((key, record?)))
+        // The order of the tables is part of the disk format.
+        let tables = [
+            vec![(0, Row::Position(self.position.clone()))],
+            self.failovers.copied(Row::Failover),
+            self.waiting.copied(Row::Waiting),
+            self.lost.copied(Row::Lost),
+            self.samples.copied(Row::Sample),
+        ];
+        (0_u8..).zip(tables).flat_map(|(table, rows)| {
+            rows.into_iter().map(move |(key, row)| {
+                ([&[table][..], &key.to_be_bytes()].concat(), HistoryRecord { key, row: Some(row) })
+            })
+        })
     }
 
     /// Adds a row from the disk or from a snapshot.

@@ -19,8 +19,8 @@
 
 // The parts of a node. None of them knows `RaftNode`.
 mod acknowledge;
-mod applied_writer;
 mod bounds;
+mod checkpoint;
 mod clock;
 mod convert;
 mod forwarder;
@@ -32,6 +32,7 @@ mod recent;
 mod replication_stream;
 mod retention;
 mod state_machine;
+mod store_status;
 mod sync_time;
 mod types;
 mod voting;

@@ -87,9 +87,6 @@ const KEPT_ENTRIES: Range<u64> = 1..60;
 /// purges nearly all entries, also those that its peers need.
 const SHORT_LOG: LogLimits = LogLimits { len: 8 * 1024, len_for_peers: 32 * 1024, ..LogLimits::DEFAULT };
 
-/// The stored copy of the state in a data directory.
-const STORED_STATE: &str = "applied";
-
 /// Where the data directories are if the machine has it: a file system in memory.
 const MEMORY: &str = "/dev/shm";
 
@@ -615,19 +612,10 @@ impl Node {
         }
     }
 
-    /// Ends its process. Stores that are dropped write everything, unlike those of a killed process. So the
-    /// stored state is reset to the moment before, and the log loses a part of what was not synced.
+    /// Ends its process. The log loses a part of what was not synced.
     fn kill(&mut self) {
         let Some(process) = self.process.take() else { return };
-        let (stored, written) = (self.data_dir.join(STORED_STATE), self.data_dir.with_extension("written"));
-        if stored.exists() {
-            copy_dir(&stored, &written);
-        }
         drop(process);
-        if written.exists() {
-            fs::remove_dir_all(&stored).expect("the process has ended");
-            fs::rename(written, stored).expect("both are in one file system");
-        }
         self.machine.disk.lose_unwritten().expect("the real disk works");
     }
 }

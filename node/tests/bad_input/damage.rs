@@ -28,6 +28,7 @@ impl Stopped {
         }
         let shares = site.status()["shares"].clone();
         assert_eq!(shares.as_array().map(Vec::len), Some(3));
+        wait::blocking_until!(site.data_dir.join("applied").exists(), "the checkpoint with the settings");
         sidecar.stop();
         Self { site, shares }
     }

@@ -1,4 +1,4 @@
-//! A full disk that is too small for a whole reserve: the node ends and names the full directory. After a
+//! A disk stays full: the node ends and names the full directory. After a
 //! restart with free space, it still has all acknowledged entries.
 
 use std::collections::BTreeSet;

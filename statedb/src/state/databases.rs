@@ -340,9 +340,7 @@ impl State {
     fn join_databases(&mut self, node: NodeId, instance: Instance, key_id: &[u8]) {
         if self.databases.cluster.origin.is_none() {
             // An earlier first member may have committed a part of its contents.
-            let Databases { cluster, newest, rows, .. } = std::mem::take(&mut self.databases);
-            self.changes.transactions.extend(newest.into_keys());
-            self.changes.rows.extend(rows.into_keys());
+            let cluster = std::mem::take(&mut self.databases).cluster;
             self.databases.cluster = DatabaseCluster { key_id: key_id.to_vec(), staged: None, ..cluster };
         }
         let cluster = self.revise();
@@ -369,7 +367,6 @@ impl State {
     }
 
     pub(super) fn change_row(&mut self, key: RowKey, sealed: Option<Arc<[u8]>>) -> Option<Arc<[u8]>> {
-        self.changes.rows.insert(key.clone());
         self.databases.set_row(key, sealed)
     }
 
@@ -384,13 +381,11 @@ impl State {
                 (!row.is_deleted).then(|| Arc::clone(&row.sealed)),
             );
         }
-        self.changes.transactions.insert(Arc::clone(database));
         self.databases.newest.insert(Arc::clone(database), transaction.clone());
         self.revise();
     }
 
     pub(super) fn revise(&mut self) -> &mut DatabaseCluster {
-        self.changes.database_cluster = true;
         self.databases.cluster.revision += 1;
         &mut self.databases.cluster
     }

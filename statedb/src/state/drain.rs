@@ -59,9 +59,8 @@ impl State {
     }
 
     fn mark_sick(&mut self, id: NodeId, is_sick: bool) {
-        if let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_sick != is_sick) {
+        if let Some(node) = self.nodes.get_mut(&id) {
             node.is_sick = is_sick;
-            self.changes.nodes.insert(id);
         }
     }
 
@@ -71,7 +70,6 @@ impl State {
         self.restate_attached(id, StorageState::Attached);
         let node = self.nodes.get_mut(&id).ok_or(Rejection::NodeNotFound(id))?;
         (node.drained_at, node.is_sick) = (drained_at, false);
-        self.changes.nodes.insert(id);
         Ok(Owner { node: id, incarnation: node.incarnation })
     }
 

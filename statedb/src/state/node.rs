@@ -190,7 +190,6 @@ impl State {
             None => Default::default(),
         };
         self.nodes.insert(id, Node { dead_incarnations, drained_at, is_sick, storage, ..registered });
-        self.changes.nodes.insert(id);
         self.assign_unassigned_deletes();
         self.emit(None, EventKind::NodeUp { owner: Owner { node: id, incarnation } });
         Ok(self.registered(incarnation))
@@ -227,7 +226,6 @@ impl State {
         (node.state, node.clients_wait) = (NodeState::Down { since: now }, false);
         // All further requests of this incarnation are refused, so these responses are not needed any more.
         node.responses.clear();
-        self.changes.nodes.insert(id);
 
         self.restate_attached(id, if protects { StorageState::Due } else { StorageState::Released });
         let (disconnected, closed) =

@@ -6,7 +6,8 @@ use std::hash::Hash;
 mod slots;
 mod unordered_map;
 
-pub use slots::{CopiedOpens, Slot};
+pub use slots::CopiedOpens;
+use slots::Slot;
 
 use crate::state::{
     Arbiter, DurableFileId, FileKey, LeaseId, Open, OpenDescription, OpenState, Owner, ShareName, Sid,
@@ -164,11 +165,6 @@ impl OpenTable {
     /// A copy of all opens.
     pub(super) fn copy(&self) -> CopiedOpens {
         self.slots.copy()
-    }
-
-    /// The slot of an open. The slot is also valid in a copy that is taken now.
-    pub(super) fn slot(&self, id: DurableFileId) -> Option<Slot> {
-        self.by_id.get(&id).copied()
     }
 
     /// The opens for which [`deletes_in_smb_cluster`] is true, by id.

@@ -140,7 +140,6 @@ impl State {
         for Owner { node, incarnation } in without_opens {
             if let Some(known) = self.nodes.get_mut(&node) {
                 known.dead_incarnations.remove(&incarnation);
-                self.changes.nodes.insert(node);
             }
         }
     }

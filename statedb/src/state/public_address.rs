@@ -78,6 +78,5 @@ impl State {
             Some(owner) => self.public_addresses.insert(address.clone(), owner),
             None => self.public_addresses.remove(address),
         };
-        self.changes.public_addresses.insert(address.clone());
     }
 }

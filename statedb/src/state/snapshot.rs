@@ -8,8 +8,8 @@ use crate::state::{
     Open, Owner, PublicAddress, RowKey, ServingNode, Settings, ShareName, State, Timestamp, Transaction,
 };
 
-/// A row of one of the tables. A snapshot is the stream of all rows. The stored copy of the state keeps the
-/// rows by key.
+/// A row of one of the tables. A snapshot is the stream of all rows. A checkpoint keeps the rows by
+/// key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     /// The position of the state in the log. A snapshot has exactly one such record.

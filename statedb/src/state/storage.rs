@@ -66,7 +66,6 @@ impl State {
     pub(super) fn set_clients_wait(&mut self, owner: Owner, wait: bool) -> Outcome {
         if let Ok(node) = self.live_node(owner) {
             node.clients_wait = wait;
-            self.changes.nodes.insert(owner.node);
         }
         Outcome::Updated
     }
@@ -141,7 +140,6 @@ impl State {
         let changed_at = self.applied.map_or(0, |applied| applied.index);
         if let Some(node) = self.nodes.get_mut(&id) {
             node.storage = client.map(|client| StorageClient { changed_at, ..client });
-            self.changes.nodes.insert(id);
         }
     }
 }

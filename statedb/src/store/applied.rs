@@ -1,48 +1,38 @@
-//! The stored copy of the applied state, in sled: records by table and key, and a meta record about all of
-//! them.
+//! The *checkpoint*: the applied state after one log entry, in sled. It is read only at a start, and the log is
+//! replayed from there. Only committed entries are applied, but after a power loss the checkpoint may be ahead
+//! of the synced part of the log.
 //!
-//! A batch contains the changes of some log entries *and* the applied log position. So the copy is always the
-//! state after some entry. It is written without a sync and may lag behind the log, which is replayed from
-//! that position. Only committed entries are applied, but after a power loss the copy may be ahead of the
-//! synced part of the log. [`AppliedStore::sync`] protects everything written so far against a loss of power.
-//! Call it before the log is purged.
+//! Each checkpoint is a new database, because sled may be unable to read a database after a failed write. It is
+//! synced, and then takes the place of the old one. So a crash or a full disk leaves one of the two.
 //!
 //! # Damage
 //!
-//! After a torn write, sled rolls back to the correct state after an earlier entry. But it may also roll back
-//! because old data are damaged, and then loses records that were stored long ago. So the meta record
-//! contains the number of records and a digest of all of them: a state is loaded completely or not at all.
-//! Every value has a frame whose checksum covers its key.
-//!
-//! # Replacing everything
-//!
-//! A snapshot is written to a tree of its own, synced, and made current by one small write. So a crash leaves
-//! either the old state or the new state.
+//! sled rolls back when it finds damaged data. So the meta record contains the number of records and a digest
+//! of all of them: a state is loaded completely or not at all. Every value has a frame whose checksum covers
+//! its key.
 
-mod redo;
-
-use std::collections::BTreeMap;
 use std::fmt;
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io;
+use std::mem::ManuallyDrop;
 use std::panic::{self, AssertUnwindSafe};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::io::Errno;
-use sled::{Batch, Db, Tree};
+use sled::{Db, Tree};
 
 use super::error::StoreError;
 use super::format::{self, Kind};
-use super::log::RESERVED_FOR_LOG;
-use super::open_unlocked;
-use super::reserve::{self, FREE_MIN, Room};
+use super::{free_bytes, open_unlocked};
 
-/// The key of the current generation's number, in the default tree.
+/// The directories in a data directory: of the checkpoint, of a complete one that replaces it, and of one that
+/// is being written.
+const DIRECTORIES: [&str; 3] = ["applied", "applied.next", "applied.new"];
+
+/// The key of the number of the tree with the records. Only release 0.1.0 has used another number than 0.
 const GENERATION_KEY: &[u8] = b"generation";
 
-/// The name of a generation's tree: this prefix and its number.
+/// The name of that tree: this prefix and its number.
 const GENERATION_TREE_PREFIX: &str = "applied-";
 
 /// The key of the meta record. All other keys begin with another byte.
@@ -51,20 +41,8 @@ const META_KEY: &[u8] = &[0];
 /// The size of sled's cache in bytes. It only serves writes, because the state is in memory already.
 const CACHE_CAPACITY: u64 = 16 * 1024 * 1024;
 
-/// A batch of more records is written in parts ([`redo`]). sled needs about 80 MiB for a batch of this size.
-const WHOLE_RECORDS_MAX: usize = 16 * 1024;
-
-/// A batch of more bytes than this is also written in parts.
-const WHOLE_BYTES_MAX: usize = 32 * 1024 * 1024;
-
-/// A part of a large batch or of a snapshot ends at this many records, or at [`PART_BYTES`].
-const PART_RECORDS: usize = 1024;
-
-/// See [`PART_RECORDS`].
-const PART_BYTES: usize = 2 * 1024 * 1024;
-
-/// The approximate framing overhead of one change on disk, in bytes.
-const RECORD_OVERHEAD: usize = 64;
+/// The free bytes that sled needs besides the records, even to open a database.
+const FREE_MIN: u64 = 8 * 1024 * 1024;
 
 /// The table of a record. 0 is reserved for the meta record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -90,17 +68,6 @@ impl Table {
     }
 }
 
-/// A change of one record.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RecordChange {
-    /// Its table.
-    pub table: Table,
-    /// Its key in the table.
-    pub key: Vec<u8>,
-    /// Its new value; `None` removes the record.
-    pub value: Option<Vec<u8>>,
-}
-
 /// A record as it was stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredRecord {
@@ -115,36 +82,24 @@ pub struct StoredRecord {
 /// Everything that is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
-    /// The meta value of the newest batch; opaque here.
+    /// The position in the log; opaque here.
     pub meta: Vec<u8>,
     /// Every record, by table and key.
     pub records: Vec<StoredRecord>,
 }
 
-/// The stored applied state of one node.
+/// The checkpoint of one node.
+#[derive(Debug)]
 pub struct AppliedStore {
-    path: PathBuf,
-    db: Db,
-    current: Mutex<Generation>,
-    /// Whether a write has failed.
-    has_failed: AtomicBool,
+    /// The [`DIRECTORIES`].
+    paths: [PathBuf; 3],
+    /// Open and locked.
+    data_dir: File,
+    /// How many checkpoints this store has begun.
+    begun: u64,
 }
 
-/// The current tree, and the summary of its records.
-struct Generation {
-    number: u64,
-    tree: Tree,
-    summary: Summary,
-}
-
-/// A write or removal of one sled key.
-struct Put {
-    key: Vec<u8>,
-    /// `None` removes the key.
-    framed: Option<Vec<u8>>,
-}
-
-/// A summary of all records. It is updated with each change, without reading the other records.
+/// A summary of all records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Summary {
     /// The number of records.
@@ -154,318 +109,169 @@ struct Summary {
 }
 
 impl AppliedStore {
-    /// Opens the store in `dir`, which is created if there is none.
+    /// Opens the store in an existing data directory.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Locked`] if another process has it open, [`StoreError::Damaged`] or [`StoreError::Io`]
-    /// if it cannot be read.
-    pub fn open(dir: &Path) -> Result<Self, StoreError> {
-        open_unlocked(|| Self::try_open(dir))
-    }
-
-    fn try_open(dir: &Path) -> Result<Self, StoreError> {
-        // sled also writes when it opens a database, so make room first.
-        let _room = make_room(dir, 0)?;
-        guarded(dir, "open the applied state in", || {
-            // Disable sled's background flush, which could not report a failure.
-            let config = sled::Config::new().path(dir).flush_every_ms(None).cache_capacity(CACHE_CAPACITY);
-            let db = config.open().map_err(|error| explain_open_error(dir, error))?;
-            Self::with_current_tree(dir, db.clone()).inspect_err(|_| leak(&db))
-        })
-    }
-
-    fn with_current_tree(dir: &Path, db: Db) -> Result<Self, StoreError> {
-        let number = current_generation(&db, dir)?;
-        let tree = db
-            .open_tree(format!("{GENERATION_TREE_PREFIX}{number}"))
-            .map_err(|error| explain(dir, "open a tree of", error))?;
-        redo::resume(dir, &tree)?;
-        let store = Self {
-            path: dir.to_owned(),
-            current: Mutex::new(Generation { number, tree, summary: Summary::default() }),
-            has_failed: AtomicBool::new(false),
-            db,
-        };
-        store.drop_other_generations(number)?;
+    /// [`StoreError::Locked`] if another process has it open, or [`StoreError::Io`].
+    pub fn open(data_dir: &Path) -> Result<Self, StoreError> {
+        let file = File::open(data_dir).map_err(|error| StoreError::io("open", data_dir, error))?;
+        open_unlocked(|| {
+            file.try_lock().map_err(|error| match error {
+                TryLockError::WouldBlock => StoreError::Locked { path: data_dir.to_owned() },
+                TryLockError::Error(error) => StoreError::io("lock", data_dir, error),
+            })
+        })?;
+        let store = Self { paths: DIRECTORIES.map(|name| data_dir.join(name)), data_dir: file, begun: 0 };
+        store.finish_replacing().map_err(|error| StoreError::io("replace", store.dir(), error))?;
         Ok(store)
     }
 
-    /// The directory.
+    /// The directory of the checkpoint.
     #[must_use]
     pub fn dir(&self) -> &Path {
-        &self.path
+        &self.paths[0]
     }
 
-    /// Reads and checks everything. `None` if nothing was ever written. Must be called before the first
-    /// write, which continues from the summary that is computed here.
+    /// Reads and checks everything. `None` if nothing was ever written.
     ///
     /// # Errors
     ///
     /// [`StoreError::Damaged`] if a checksum or the digest does not match, [`StoreError::Io`] if a read
-    /// fails.
+    /// fails or the disk is full.
     pub fn load(&self) -> Result<Option<Applied>, StoreError> {
-        self.guarded("read the applied state in", |current| {
-            let Some(meta) = get(&current.tree, &self.path, META_KEY, Kind::AppliedMeta)? else {
-                return match current.tree.iter().next() {
-                    None => Ok(None),
-                    Some(_) => Err(self.damaged(META_KEY, "records without a meta record")),
-                };
-            };
-            let (stored, meta) =
-                Summary::split(&meta).ok_or_else(|| self.damaged(META_KEY, "too few bytes"))?;
-
-            let mut summary = Summary::default();
-            let mut records = Vec::new();
-            for item in current.tree.range([META_KEY[0] + 1]..) {
-                let (key, framed) = item.map_err(|error| explain(&self.path, "read a record of", error))?;
-                let value = format::open(Kind::AppliedRecord, &key, &framed)
-                    .map_err(|error| self.damaged(&key, error))?;
-                summary.add(&framed);
-                let (table, record_key) = key.split_first().expect("the range has no empty key");
-                let (key, value) = (record_key.to_vec(), value.to_vec());
-                records.push(StoredRecord { table: Table(*table), key, value });
-            }
-            if stored != summary {
-                return Err(self.damaged(META_KEY, format_args!("{stored:?} stored, {summary:?} found")));
-            }
-            current.summary = summary;
-            Ok(Some(Applied { meta: meta.to_vec(), records }))
-        })
-    }
-
-    /// Atomically writes the changes of some entries together with `meta`, the applied position. If a record
-    /// is changed twice, the later change wins. Does not sync.
-    ///
-    /// # Errors
-    ///
-    /// [`StoreError::Io`] if the write fails, [`StoreError::Stopped`] after an earlier failure.
-    pub fn write(&self, meta: &[u8], changes: Vec<RecordChange>) -> Result<(), StoreError> {
-        let (bytes, is_large) = space_for(&changes);
-        self.guarded_write("write the applied state in", bytes, |current| {
-            let (batch, summary) = self.batch_of(current, meta, changes)?;
-            match is_large {
-                true => redo::write(&self.path, &current.tree, batch)?,
-                false => apply(&self.path, &current.tree, batch)?,
-            }
-            current.summary = summary;
-            Ok(())
-        })
-    }
-
-    /// Whether the disk has space for a [write](Self::write) of these changes. With `is_urgent`, the
-    /// [`reserve`] counts too, except for the part that is kept for the log.
-    #[must_use]
-    pub fn has_room_for(&self, changes: &[RecordChange], is_urgent: bool) -> bool {
-        let available = reserve::available(&self.path, is_urgent.then_some(RESERVED_FOR_LOG));
-        available >= FREE_MIN + space_for(changes).0 as u64
-    }
-
-    /// Whether the disk has space for a [replacement](Self::replace) by these records, without the reserve.
-    #[must_use]
-    pub fn has_room_to_replace(&self, records: &[StoredRecord]) -> bool {
-        let len = |record: &StoredRecord| RECORD_OVERHEAD + record.key.len() + record.value.len();
-        reserve::available(&self.path, None) >= FREE_MIN + 2 * records.iter().map(len).sum::<usize>() as u64
-    }
-
-    /// Builds the sled batch for these changes, and the summary of all records after the batch.
-    fn batch_of(
-        &self,
-        current: &Generation,
-        meta: &[u8],
-        changes: Vec<RecordChange>,
-    ) -> Result<(Vec<Put>, Summary), StoreError> {
-        let changes: BTreeMap<_, _> =
-            changes.into_iter().map(|change| (change.table.key(&change.key), change.value)).collect();
-        let (mut batch, mut summary) = (Vec::new(), current.summary);
-        for (key, value) in changes {
-            let before = current.tree.get(&key).map_err(|error| explain(&self.path, "read", error))?;
-            let framed = value.map(|value| format::seal(Kind::AppliedRecord, &key, &value));
-            before.iter().for_each(|before| summary.remove(before));
-            framed.iter().for_each(|framed| summary.add(framed));
-            // Skip the removal of a record that was never stored. Most opens close before they are stored.
-            if before.is_some() || framed.is_some() {
-                batch.push(Put { key, framed });
-            }
+        let dir = self.dir();
+        if !self.has_room_for(0) {
+            return Err(StoreError::io("open", dir, Errno::NOSPC.into()));
         }
-        batch.push(Put { key: META_KEY.to_vec(), framed: Some(summary.seal_with(meta)) });
-        Ok((batch, summary))
+        match dir.try_exists().map_err(|error| StoreError::io("open", dir, error))? {
+            true => with_database(dir, "read the applied state in", |db| read(dir, db)),
+            false => Ok(None),
+        }
     }
 
-    /// Waits until everything written so far is on disk.
+    /// Whether the disk has space for a checkpoint whose records have about `bytes` bytes.
+    #[must_use]
+    pub fn has_room_for(&self, bytes: u64) -> bool {
+        self.dir().parent().is_none_or(|data_dir| free_bytes(data_dir) >= FREE_MIN + 2 * bytes)
+    }
+
+    /// Replaces the checkpoint, and syncs the new one. That is fastest if the records are sorted by key.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Io`] if the write fails, [`StoreError::Stopped`] after an earlier failure.
-    pub fn sync(&self) -> Result<(), StoreError> {
-        self.guarded_write("sync the applied state in", 0, |current| sync(&self.path, &current.tree))
-    }
-
-    /// Replaces the whole state, and syncs the new one.
-    ///
-    /// # Errors
-    ///
-    /// [`StoreError::Io`] if the write fails, [`StoreError::Stopped`] after an earlier failure.
+    /// [`StoreError::Io`] if the write fails. The old checkpoint or the new one is then intact.
     pub fn replace(
-        &self,
+        &mut self,
         meta: &[u8],
         records: impl IntoIterator<Item = StoredRecord>,
     ) -> Result<(), StoreError> {
-        self.guarded_write("replace the applied state in", 0, |current| {
-            let number = current.number + 1;
-            let name = format!("{GENERATION_TREE_PREFIX}{number}");
-            let sled_error = |error| explain(&self.path, "write a snapshot to", error);
-            let tree = self.db.open_tree(name).map_err(sled_error)?;
-            // Remove what an interrupted earlier attempt may have left.
-            tree.clear().map_err(sled_error)?;
-
-            let mut summary = Summary::default();
-            let mut batch = Batch::default();
-            let (mut batch_records, mut batch_bytes) = (0, 0);
-            for record in records {
-                let key = record.table.key(&record.key);
-                let framed = format::seal(Kind::AppliedRecord, &key, &record.value);
-                summary.add(&framed);
-                batch_bytes += framed.len();
-                batch.insert(key, framed);
-                batch_records += 1;
-                if batch_records == PART_RECORDS || batch_bytes >= PART_BYTES {
-                    tree.apply_batch(std::mem::take(&mut batch)).map_err(sled_error)?;
-                    (batch_records, batch_bytes) = (0, 0);
-                }
-            }
-            batch.insert(META_KEY, summary.seal_with(meta));
-            tree.apply_batch(batch).map_err(sled_error)?;
-            sync(&self.path, &tree)?;
-
-            set_current_generation(&self.path, &self.db, number)?;
-            *current = Generation { number, tree, summary };
-            self.drop_other_generations(number)
-        })
+        let [current, next, new] = &self.paths;
+        // No path is used twice, because sled removes files even after a database is closed.
+        self.begun += 1;
+        let dir = new.join(self.begun.to_string());
+        let written = with_database(&dir, "write the applied state in", |db| {
+            write(db, meta, records).map_err(|error| explain(&dir, "write", error))
+        });
+        // What was written would keep the disk full.
+        written.inspect_err(|_| drop(remove(new)))?;
+        let replaced = fs::rename(dir, next).and_then(|()| self.finish_replacing());
+        replaced.map_err(|error| StoreError::io("replace", current, error))
     }
 
-    /// Removes earlier generations, and snapshots that were not written completely.
-    fn drop_other_generations(&self, number: u64) -> Result<(), StoreError> {
-        let current = format!("{GENERATION_TREE_PREFIX}{number}");
-        for name in self.db.tree_names() {
-            if name.starts_with(GENERATION_TREE_PREFIX.as_bytes()) && name != current.as_bytes() {
-                self.db.drop_tree(name).map_err(|error| explain(&self.path, "drop a tree of", error))?;
-            }
+    /// Puts a complete checkpoint in its place, and removes an incomplete one.
+    fn finish_replacing(&self) -> io::Result<()> {
+        let [current, next, new] = &self.paths;
+        if next.try_exists()? {
+            self.data_dir.sync_all()?;
+            remove(current)?;
+            fs::rename(next, current)?;
         }
-        Ok(())
-    }
-
-    fn damaged(&self, key: &[u8], found: impl fmt::Display) -> StoreError {
-        StoreError::damaged(&self.path, format_args!("key {}", Hex(key)), found)
-    }
-
-    /// Like `guarded`, but first makes room for about `bytes` bytes. A snapshot, of unknown size, passes 0.
-    fn guarded_write(
-        &self,
-        operation: &'static str,
-        bytes: usize,
-        run: impl FnOnce(&mut Generation) -> Result<(), StoreError>,
-    ) -> Result<(), StoreError> {
-        // Preallocate beyond the end of sled's file, because another program may fill the disk while sled
-        // writes.
-        reserve::allocate_ahead(&self.path, &self.path.join("db"), FREE_MIN + FREE_MIN.min(bytes as u64));
-        let _room = make_room(&self.path, bytes)?;
-        self.guarded(operation, run).inspect_err(|_| self.has_failed.store(true, Ordering::Relaxed))
-    }
-
-    fn guarded<T>(
-        &self,
-        operation: &'static str,
-        run: impl FnOnce(&mut Generation) -> Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
-        guarded(&self.path, operation, || match self.current.lock() {
-            Ok(mut current) => run(&mut current),
-            Err(_) => Err(StoreError::stopped(&self.path, "a write to it panicked")),
-        })
+        remove(new)?;
+        self.data_dir.sync_all()
     }
 }
 
-impl Drop for AppliedStore {
-    fn drop(&mut self) {
-        if self.has_failed.load(Ordering::Relaxed) {
-            leak(&self.db);
-        }
-    }
-}
-
-/// Writes changes to a tree of the store in `dir`, all or nothing.
-fn apply(dir: &Path, tree: &Tree, changes: impl IntoIterator<Item = Put>) -> Result<(), StoreError> {
-    let mut batch = Batch::default();
-    for Put { key, framed } in changes {
-        match framed {
-            Some(framed) => batch.insert(key, framed),
-            None => batch.remove(key),
-        }
-    }
-    tree.apply_batch(batch).map_err(|error| explain(dir, "write", error))
-}
-
-/// Syncs everything that was written to any tree of the store in `dir`.
-///
-/// On Linux, sled 0.34 only calls `sync_file_range`, which neither syncs the file size nor flushes the disk's
-/// cache. sled does not sync its *blobs* at all, the files that contain its largest pages.
-fn sync(dir: &Path, tree: &Tree) -> Result<(), StoreError> {
-    tree.flush().map_err(|error| explain(dir, "sync", error))?;
-    let blobs = dir.join("blobs");
-    let paths = fs::read_dir(&blobs).and_then(|files| files.map(|file| Ok(file?.path())).collect());
-    let mut paths: Vec<_> = paths.map_err(|error| StoreError::io("list", &blobs, error))?;
-    if !paths.is_empty() {
-        paths.push(blobs);
-    }
-    for blob in paths {
-        match File::open(&blob).and_then(|file| file.sync_all()) {
-            // sled removes old blobs at any time.
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(StoreError::io("sync", &blob, error));
-            }
-            _ => {}
-        }
-    }
-    sync_file(&dir.join("db"))
-}
-
-/// Syncs a file or a directory.
-fn sync_file(path: &Path) -> Result<(), StoreError> {
-    File::open(path).and_then(|file| file.sync_all()).map_err(|error| StoreError::io("sync", path, error))
-}
-
-/// The disk space in bytes that a write of these changes needs, and whether it is written in parts.
-fn space_for(changes: &[RecordChange]) -> (usize, bool) {
-    let len = |change: &RecordChange| {
-        RECORD_OVERHEAD + change.key.len() + change.value.as_ref().map_or(0, Vec::len)
+fn read(dir: &Path, db: &Db) -> Result<Option<Applied>, StoreError> {
+    let damaged = |key: &[u8], found: &dyn fmt::Display| {
+        StoreError::damaged(dir, format_args!("key {}", Hex(key)), found)
     };
-    let bytes: usize = changes.iter().map(len).sum();
-    let is_large = changes.len() > WHOLE_RECORDS_MAX || bytes > WHOLE_BYTES_MAX;
-    // A large batch is on disk twice for a while.
-    (if is_large { 2 * bytes } else { bytes }, is_large)
-}
+    let Some(number) = get(db, dir, GENERATION_KEY, Kind::Generation)? else { return Ok(None) };
+    let number = number.try_into().map_err(|_| damaged(GENERATION_KEY, &"no number"))?;
+    let tree = db.open_tree(format!("{GENERATION_TREE_PREFIX}{}", u64::from_le_bytes(number)));
+    let tree = tree.map_err(|error| explain(dir, "open a tree of", error))?;
+    let Some(meta) = get(&tree, dir, META_KEY, Kind::AppliedMeta)? else {
+        return if tree.is_empty() {
+            Ok(None)
+        } else {
+            Err(damaged(META_KEY, &"records without a meta record"))
+        };
+    };
+    let (stored, meta) = Summary::split(&meta).ok_or_else(|| damaged(META_KEY, &"too few bytes"))?;
 
-/// Makes room for `bytes` bytes, and for what sled has not written yet. If a write fails in the middle, sled
-/// may not be able to read the database any more.
-fn make_room(dir: &Path, bytes: usize) -> Result<Room, StoreError> {
-    let needed = FREE_MIN + bytes as u64;
-    // Check the available space first, so that the reserve is not released for a write that cannot fit.
-    let room = (reserve::available(dir, Some(0)) >= needed).then(|| reserve::make_room(dir, needed));
-    let room = room.filter(|room| room.bytes >= needed);
-    room.ok_or_else(|| StoreError::io("write", dir, Errno::NOSPC.into()))
-}
-
-/// Keeps a database with a failed write open until the process ends. sled flushes a database when its last
-/// reference is dropped. After some failed writes that flush hangs forever, and blocks every other database
-/// of this process.
-fn leak(db: &Db) {
-    std::mem::forget(db.clone());
-}
-
-impl fmt::Debug for AppliedStore {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AppliedStore").field("path", &self.path).finish_non_exhaustive()
+    let (mut summary, mut records) = (Summary::default(), Vec::new());
+    for item in tree.range([META_KEY[0] + 1]..) {
+        let (key, framed) = item.map_err(|error| explain(dir, "read a record of", error))?;
+        let value =
+            format::open(Kind::AppliedRecord, &key, &framed).map_err(|error| damaged(&key, &error))?;
+        summary.add(&framed);
+        let (table, key) = key.split_first().expect("the range has no empty key");
+        records.push(StoredRecord { table: Table(*table), key: key.to_vec(), value: value.to_vec() });
     }
+    if stored != summary {
+        return Err(damaged(META_KEY, &format_args!("{stored:?} stored, {summary:?} found")));
+    }
+    Ok(Some(Applied { meta: meta.to_vec(), records }))
+}
+
+fn write(db: &Db, meta: &[u8], records: impl IntoIterator<Item = StoredRecord>) -> sled::Result<()> {
+    db.insert(GENERATION_KEY, format::seal(Kind::Generation, GENERATION_KEY, &0_u64.to_le_bytes()))?;
+    let (tree, mut summary) = (db.open_tree(format!("{GENERATION_TREE_PREFIX}0"))?, Summary::default());
+    for StoredRecord { table, key, value } in records {
+        let key = table.key(&key);
+        let framed = format::seal(Kind::AppliedRecord, &key, &value);
+        summary.add(&framed);
+        tree.insert(key, framed)?;
+    }
+    tree.insert(META_KEY, summary.seal_with(meta)).map(drop)
+}
+
+/// Opens or creates a database, uses it, and syncs and closes it. sled writes even if it only reads.
+fn with_database<T>(
+    dir: &Path,
+    operation: &'static str,
+    run: impl FnOnce(&Db) -> Result<T, StoreError>,
+) -> Result<T, StoreError> {
+    guarded(dir, operation, || {
+        // Disable sled's background flush, which could not report a failure.
+        let config = sled::Config::new().path(dir).flush_every_ms(None).cache_capacity(CACHE_CAPACITY);
+        // After a failure it stays open. sled would flush it, which can hang and block all other databases.
+        let db =
+            ManuallyDrop::new(open_unlocked(|| config.open().map_err(|it| explain_open_error(dir, it)))?);
+        let result = run(&db)?;
+        db.flush().map_err(|error| explain(dir, "write", error))?;
+        drop(ManuallyDrop::into_inner(db));
+        sync_all(dir).map_err(|error| StoreError::io("sync", dir, error))?;
+        Ok(result)
+    })
+}
+
+/// Syncs a file, or a directory with its contents. On Linux, sled 0.34 only calls `sync_file_range`, which
+/// neither syncs the file size nor flushes the disk's cache. It does not sync its other files at all.
+fn sync_all(path: &Path) -> io::Result<()> {
+    if path.is_dir() {
+        fs::read_dir(path)?.try_for_each(|file| sync_all(&file?.path()))?;
+    }
+    // sled removes old files at any time.
+    unless_missing(File::open(path).and_then(|file| file.sync_all()))
+}
+
+fn remove(dir: &Path) -> io::Result<()> {
+    unless_missing(fs::remove_dir_all(dir))
+}
+
+fn unless_missing(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 impl Summary {
@@ -474,17 +280,7 @@ impl Summary {
 
     fn add(&mut self, framed: &[u8]) {
         self.records += 1;
-        self.digest = self.digest.wrapping_add(Self::term(framed));
-    }
-
-    fn remove(&mut self, framed: &[u8]) {
-        self.records = self.records.wrapping_sub(1);
-        self.digest = self.digest.wrapping_sub(Self::term(framed));
-    }
-
-    /// A frame's contribution to the digest. 0 for a truncated frame, which is reported when it is read.
-    fn term(framed: &[u8]) -> u64 {
-        format::stored_checksum(framed).unwrap_or_default().into()
+        self.digest = self.digest.wrapping_add(format::stored_checksum(framed).unwrap_or_default().into());
     }
 
     fn seal_with(self, meta: &[u8]) -> Vec<u8> {
@@ -521,31 +317,6 @@ fn guarded<T>(
             format_args!("sled: {text}"),
         ))
     })
-}
-
-/// The number of the current generation. It is written before the first tree is created, so a tree without a
-/// stored number means that the store is damaged.
-fn current_generation(db: &Db, dir: &Path) -> Result<u64, StoreError> {
-    const PLACE: &str = "the number of the generation";
-    if let Some(bytes) = get(db, dir, GENERATION_KEY, Kind::Generation)? {
-        let number = bytes
-            .as_slice()
-            .try_into()
-            .map_err(|_| StoreError::damaged(dir, PLACE, format_args!("{} bytes", bytes.len())))?;
-        return Ok(u64::from_le_bytes(number));
-    }
-    if db.tree_names().iter().any(|name| name.starts_with(GENERATION_TREE_PREFIX.as_bytes())) {
-        return Err(StoreError::damaged(dir, PLACE, "no number, although there is a tree of a generation"));
-    }
-    let first = 0;
-    set_current_generation(dir, db, first)?;
-    Ok(first)
-}
-
-fn set_current_generation(dir: &Path, db: &Db, number: u64) -> Result<(), StoreError> {
-    let framed = format::seal(Kind::Generation, GENERATION_KEY, &number.to_le_bytes());
-    db.insert(GENERATION_KEY, framed).map_err(|error| explain(dir, "write", error))?;
-    sync(dir, db)
 }
 
 fn get(tree: &Tree, path: &Path, key: &[u8], kind: Kind) -> Result<Option<Vec<u8>>, StoreError> {

@@ -45,8 +45,6 @@ pub enum Kind {
     Election = 6,
     /// A change of the log, in the tail on tmpfs.
     TailChange = 7,
-    /// A change of the applied state, in the redo file of a large batch.
-    AppliedRedo = 8,
 }
 
 /// Why bytes are not a frame of the expected kind.

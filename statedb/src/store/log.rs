@@ -13,8 +13,8 @@
 //!
 //! # A full disk
 //!
-//! The space of a chunk is allocated when the chunk begins, from the [`reserve`] if necessary. So an append
-//! does not fail when another program fills the disk.
+//! The space of a chunk is allocated when the chunk begins. So appends go on until its end when another
+//! program fills the disk.
 //!
 //! # Torn tails and damaged bytes
 //!
@@ -45,11 +45,11 @@ use raft_log::api::raft_log_writer::RaftLogWriter;
 use raft_log::chunked_wal::{ChunkedWal, Config as WalConfig};
 use raft_log::codeq::OffsetSize;
 use raft_log::{Callback, Config, RaftLog, RaftWalTypes};
-use rustix::fs::{Advice, fadvise};
+use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 
 use self::codec::{Payload, StoreHeader, WalTypes};
 use super::error::StoreError;
-use super::{open_unlocked, reserve};
+use super::{free_bytes, open_unlocked};
 
 /// The format version of the whole directory. Written once, when the directory is created.
 const LOG_FORMAT_VERSION: u32 = 1;
@@ -63,9 +63,6 @@ const CHUNK_OVERRUN: u64 = 2 * 1024 * 1024;
 
 /// An upper bound on the bytes that a record takes in addition to its payload.
 const RECORD_OVERHEAD: u64 = 128;
-
-/// The part of the reserve that is kept for the log, and that the stored state must not use: one chunk.
-pub(super) const RESERVED_FOR_LOG: u64 = CHUNK_SIZE_MAX as u64 + CHUNK_OVERRUN;
 
 /// How many unsynced chunks a killed process can leave: the open chunk, and the chunk that it was closing.
 const UNSYNCED_CHUNKS_MAX: usize = 2;
@@ -467,9 +464,6 @@ impl Shared {
         write: impl FnOnce(&mut RaftLog<WalTypes>) -> io::Result<()>,
     ) -> Result<(), StoreError> {
         let mut inner = self.lock();
-        // Make room if this write may begin a new chunk: raft-log writes the first records of a chunk before
-        // its space can be allocated.
-        let room = (len >= inner.left_in_chunk).then(|| reserve::make_room(&self.dir, len + CHUNK_OVERRUN));
         let Inner { raft_log: Some(raft_log), failure: None, .. } = &mut *inner else {
             return Err(inner.why_stopped(&self.dir));
         };
@@ -484,9 +478,9 @@ impl Shared {
             inner.fail(error.clone());
             return Err(error);
         }
-        match room {
-            Some(_room) => self.allocate_chunk(&mut inner),
-            None => inner.left_in_chunk -= len,
+        match len < inner.left_in_chunk {
+            true => inner.left_in_chunk -= len,
+            false => self.allocate_chunk(&mut inner),
         }
         let Some(on_synced) = on_synced else { return Ok(()) };
         inner.waiting.push(on_synced);
@@ -503,8 +497,10 @@ impl Shared {
         let len = self.wal.chunk_max_size.unwrap_or(CHUNK_SIZE_MAX) as u64;
         inner.left_in_chunk = len.saturating_sub(chunk.size);
         if inner.allocated.replace(chunk.global_start) != Some(chunk.global_start) {
-            let len = len + CHUNK_OVERRUN.min(len);
-            reserve::preallocate(&self.dir, Path::new(&self.wal.chunk_path(chunk.chunk_id)), len);
+            // A very small disk must keep space for a checkpoint. A failure only loses the guarantee.
+            let len = (len + CHUNK_OVERRUN.min(len)).min(free_bytes(&self.dir) / 4);
+            let file = File::options().write(true).open(self.wal.chunk_path(chunk.chunk_id));
+            let _ = file.map(|file| fallocate(file, FallocateFlags::KEEP_SIZE, 0, len));
         }
     }
 

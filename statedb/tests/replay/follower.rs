@@ -1,28 +1,22 @@
-//! A copy that applies only reported changes, like the stored copy.
+//! A copy that applies only reported changes, like the tasks of a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use statedb::{
-    Changes, DeletePending, Directory, DurableFileId, FileKey, Node, NodeId, Open, Owner, PublicAddress,
-    ServingNode, ShareName, State,
+    Changes, DeletePending, Directory, DurableFileId, FileKey, Open, ServingNode, ShareName, State,
 };
 
-/// A copy of all tables.
+/// A copy of the tables whose changes are reported.
 #[derive(Default)]
 pub(crate) struct Follower {
-    nodes: BTreeMap<NodeId, Node>,
     shares: BTreeMap<ShareName, ServingNode>,
     directories: BTreeMap<ShareName, BTreeSet<Directory>>,
     opens: BTreeMap<DurableFileId, Open>,
     deletes: BTreeMap<FileKey, DeletePending>,
-    public_addresses: BTreeMap<PublicAddress, Owner>,
 }
 
 impl Follower {
     pub(crate) fn follow(&mut self, state: &State, changes: &Changes) {
-        for id in &changes.nodes {
-            copy_row(&mut self.nodes, id, state.node(*id).cloned());
-        }
         for share in &changes.shares {
             copy_row(&mut self.shares, share, state.serving_node(share));
             copy_row(&mut self.directories, share, state.directories_of(share).cloned());
@@ -30,19 +24,12 @@ impl Follower {
         for id in &changes.opens {
             copy_row(&mut self.opens, id, state.open(*id).cloned());
         }
-        for address in &changes.public_addresses {
-            copy_row(&mut self.public_addresses, address, state.address_owner(address));
-        }
         for file in &changes.deletes {
             copy_row(&mut self.deletes, file, state.delete_pending(*file).cloned());
         }
     }
 
     pub(crate) fn assert_is_copy_of(&self, state: &State) {
-        assert!(
-            state.nodes().eq(self.nodes.iter().map(|(id, node)| (*id, node))),
-            "an unreported change of a node"
-        );
         assert!(
             state.shares().eq(self.shares.iter().map(|(name, serving)| (name, *serving))),
             "an unreported change of a share"
@@ -55,12 +42,6 @@ impl Follower {
         assert!(
             state.deletes_pending().eq(self.deletes.iter().map(|(file, pending)| (*file, pending))),
             "an unreported change of a deletion"
-        );
-        assert!(
-            state
-                .public_addresses()
-                .eq(self.public_addresses.iter().map(|(address, owner)| (address, *owner))),
-            "an unreported change of a public address"
         );
     }
 }

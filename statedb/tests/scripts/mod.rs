@@ -338,7 +338,7 @@ impl Runner {
     }
 
     fn show_changes(&self, before: &State, changes: &Changes, output: &mut String) -> Result<()> {
-        for node in &changes.nodes {
+        for (ref node, _) in self.state.nodes() {
             let summary = |state: &State| {
                 state.node(*node).map(|node| {
                     (node.incarnation, node.state, node.drained_at.is_some(), node.storage.clone())
@@ -352,7 +352,11 @@ impl Runner {
         for share in &changes.shares {
             self.show_share(share, output)?;
         }
-        for address in &changes.public_addresses {
+        let [earlier, now] =
+            [before, &self.state].map(|it| std::collections::BTreeSet::from_iter(it.public_addresses()));
+        for address in
+            std::collections::BTreeSet::from_iter(earlier.symmetric_difference(&now).map(|it| it.0))
+        {
             self.show_address(address, output)?;
         }
         for open in &changes.opens {

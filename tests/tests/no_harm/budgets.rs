@@ -184,7 +184,10 @@ async fn fail_over_within_the_guide(cluster: &mut Cluster, client: &Client, kept
     cluster.kill(0).unwrap();
     let (_session, share) = cluster.connect(client, 1).await.unwrap();
     reclaim(&share, kept).await.unwrap();
-    wait::let_pass("the interval in which the applied state is stored", Duration::from_secs(2)).await;
+    // A change of the settings causes a checkpoint.
+    cluster.run(1, &["settings", "set", &format!("state_bytes_max={}", budget + 1)]).await.unwrap();
+    let file = data_dir(cluster, 1).join("applied/db");
+    wait::until!(file.metadata().is_ok_and(|it| it.len() > held / 2), "the checkpoint");
     let memory = on_serving_node.max(peak_memory(cluster, 1));
     let stored = bytes_on_disk(&data_dir(cluster, 1).join("applied"));
     eprintln!("{} MiB held, {} MiB of memory, {} MiB stored", held / MIB, memory / MIB, stored / MIB);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Rows by key. Clones share each row until it changes, so comparing pointers finds the changes.
+/// Rows by key. Clones share each row until it changes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Rows<T>(Arc<BTreeMap<u64, Arc<T>>>);
 
@@ -33,14 +33,7 @@ impl<T: Clone + Default> Rows<T> {
         Arc::make_mut(&mut self.0).remove(&key);
     }
 
-    /// The rows that have changed since the clone `earlier` was taken. `None` for a row that was removed.
-    pub(super) fn changes_since<R>(&self, earlier: &Self, wrap: fn(T) -> R) -> Vec<(u64, Option<R>)> {
-        if Arc::ptr_eq(&self.0, &earlier.0) {
-            return Vec::new();
-        }
-        let removed = earlier.keys().filter(|key| !self.0.contains_key(key)).map(|key| (key, None));
-        let changed =
-            self.0.iter().filter(|(key, row)| earlier.0.get(key).is_none_or(|old| !Arc::ptr_eq(old, row)));
-        removed.chain(changed.map(|(key, row)| (*key, Some(wrap(T::clone(row)))))).collect()
+    pub(super) fn copied<R>(&self, wrap: fn(T) -> R) -> Vec<(u64, R)> {
+        self.0.iter().map(|(key, row)| (*key, wrap(T::clone(row)))).collect()
     }
 }

@@ -1,5 +1,3 @@
-use std::collections::BTreeMap;
-
 use prost::Message;
 use proto::pb::events::v1 as events;
 use statedb::{CloseReason, Incarnation, Limits, Millis, Request, ShareName, Sid, Subject, fixtures};
@@ -17,17 +15,13 @@ const EXPIRED: TransitionKind =
 #[derive(Default)]
 struct Restarting {
     history: ReplicatedHistory,
-    written: ReplicatedHistory,
-    disk: BTreeMap<Vec<u8>, Option<HistoryRecord>>,
 }
 
 impl Restarting {
     fn at(&mut self, unix_ms: u64) -> &mut ReplicatedHistory {
-        self.disk.extend(self.history.changes_since(&self.written));
-        self.written = ReplicatedHistory::default();
-        self.disk.values().flatten().for_each(|record| self.written.restore(record.clone()));
-        assert_eq!(self.written, self.history);
-        self.history = self.written.clone();
+        let before = std::mem::take(&mut self.history);
+        before.records().for_each(|(_, record)| self.history.restore(record));
+        assert_eq!(before, self.history);
         self.history.position.unix_ms = unix_ms;
         &mut self.history
     }

@@ -21,7 +21,6 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use super::applied_writer::AppliedWriter;
 use super::bounds::Known;
 use super::convert::{self, encode_payload};
 use super::log_storage::LogStorage;
@@ -232,19 +231,20 @@ impl RaftNode {
         let peers = Peers::new(&identity, &config.transport, PEER_TIMEOUT, election(), Arc::clone(&liveness));
         recovery::settle_votes(identity.id, &voting, &peers).await?;
 
-        let (applied, writer, log) = (state_machine.shared(), state_machine.writer(), Arc::new(log));
+        let (applied, log) = (state_machine.shared(), Arc::new(log));
         let weak_log = Arc::downgrade(&log);
-        let log_storage = LogStorage::new(log, writer.clone(), election(), tail).await?;
+        let log_storage = LogStorage::new(log, state_machine.clone(), election(), tail).await?;
         let storage = Storage {
             data_dir: config.data_dir.clone(),
             first_limits: config.limits,
-            status: writer.status(),
+            status: state_machine.status(),
             log: weak_log,
             last_position: log_storage.last(),
             sync_times: log_storage.sync_times(),
             acknowledgements: log_storage.acknowledgements(),
         };
-        let raft = start_openraft(&config, &identity, peers.clone(), log_storage, state_machine).await?;
+        let raft =
+            start_openraft(&config, &identity, peers.clone(), log_storage, state_machine.clone()).await?;
 
         let watched = watch_metrics(&raft, identity.members.clone(), Arc::clone(&liveness));
         let proposals = Proposals { clock: Mutex::default(), newest_barrier: 0.into(), commits: latencies() };
@@ -263,7 +263,7 @@ impl RaftNode {
             liveness,
             stop,
         });
-        node.start_tasks(&config, writer);
+        node.start_tasks(&config, state_machine);
         Ok(node)
     }
 
@@ -273,7 +273,7 @@ impl RaftNode {
     }
 
     /// Starts the node's tasks. They keep running if Raft fails, so that [`Self::failed`] reports the cause.
-    fn start_tasks(self: &Arc<Self>, config: &RaftNodeConfig, writer: AppliedWriter) {
+    fn start_tasks(self: &Arc<Self>, config: &RaftNodeConfig, state_machine: StateMachine) {
         let node = || Arc::clone(self);
         self.liveness.participate(Arc::<Self>::downgrade(self));
         tasks::spawn_lasting("progress", self.liveness.report_progress());
@@ -287,7 +287,7 @@ impl RaftNode {
         self.spawn_lasting("compare-starts", node().compare_starts());
         self.spawn_lasting("early-acknowledgement", node().acknowledge_early());
         self.spawn_lasting("stalled-elections", node().end_stalled_elections());
-        self.spawn_lasting("purge-log", node().keep_log_short(config.log_limits, writer));
+        self.spawn_lasting("purge-log", node().keep_log_short(config.log_limits, state_machine));
         self.spawn_lasting("membership", node().advance_membership());
         self.spawn_lasting("discovery", node().discover(config.nodes.clone()));
         self.spawn_lasting("store-members", node().store_members());
@@ -475,6 +475,8 @@ pub(super) fn open(
     };
     std::fs::create_dir_all(&data_dir).map_err(failed("create the data directory"))?;
     make_private(&data_dir);
+    // Release 0.1.0 has kept 64 MiB in this file.
+    let _ = std::fs::remove_file(data_dir.join("reserve"));
     state_digest::check(&data_dir)?;
     // Open the log first: if another process uses the directory, the log gives the clearest error.
     let log = LogStore::open(&data_dir.join("log"))?;
@@ -487,7 +489,7 @@ pub(super) fn open(
         }
         None => false,
     };
-    let applied = AppliedStore::open(&data_dir.join("applied")).map_err(LoadError::Store)?;
+    let applied = AppliedStore::open(&data_dir).map_err(LoadError::Store)?;
     let log_state = log.state()?;
     let state_machine = StateMachine::load(applied, limits, identity, &log_state, observers)?;
     identity.supports(identity.timeouts.version())?;

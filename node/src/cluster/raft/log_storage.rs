@@ -26,9 +26,9 @@ use tokio::sync::oneshot;
 use tracing::warn;
 
 use super::acknowledge::{self, Acknowledgements};
-use super::applied_writer::AppliedWriter;
 use super::convert::{decode_payload, encode_payload, vote_from_parts};
 use super::recent::Recent;
+use super::state_machine::StateMachine;
 use super::sync_time::SyncTimes;
 use super::types::{CommittedLeaderId, Entry, LogId, Payload, TypeConfig, Vote};
 use crate::support::error_chain::chain;
@@ -61,8 +61,8 @@ pub(super) struct LogStorage {
     last: Arc<LastPosition>,
     recent: Arc<Mutex<Recent>>,
     sync_times: Arc<SyncTimes>,
-    /// The stored state, which must be synced up to an entry before the log purges it.
-    applied: AppliedWriter,
+    /// Its checkpoint must cover an entry before the log purges it.
+    applied: StateMachine,
     election: Arc<ElectionStore>,
     /// The newest changes, in memory. `None` if entries always wait for the disk.
     tail: Option<Arc<Tail>>,
@@ -74,7 +74,7 @@ impl LogStorage {
     /// If the sync fails, the node must not start: it would silently never acknowledge an entry.
     pub(super) async fn new(
         store: Arc<LogStore>,
-        applied: AppliedWriter,
+        applied: StateMachine,
         election: Arc<ElectionStore>,
         tail: Option<Tail>,
     ) -> Result<Self, StoreError> {
@@ -192,7 +192,7 @@ impl LogStorage {
 
     /// Records a fatal failure of a store, so that it can be reported as the reason for the exit.
     fn failed(&self, error: StoreError) -> io::Error {
-        self.applied.status().log_failed(error)
+        self.applied.status().fail(error)
     }
 }
 
@@ -250,7 +250,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         let stores = self.applied.status();
         let on_synced: OnSynced = Box::new(move |result| {
             // Raft gets the error with its next write.
-            let _ = result.map_err(|error| stores.log_failed(error));
+            let _ = result.map_err(|error| stores.fail(error));
         });
         self.store.save_vote(vote, on_synced).map_err(|error| self.failed(error))?;
         // Reserve terms for later votes in the background. If that fails, the vote that needs them fails.
@@ -303,7 +303,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
                 Ok(took) => sync_times.add(took),
                 Err(error) => {
                     // Record the failure here: appends that were acknowledged early cannot report it.
-                    let _ = stores.log_failed(error.clone());
+                    let _ = stores.fail(error.clone());
                     return acknowledgements.failed(|| std::io::Error::other(error.clone()));
                 }
             }
@@ -346,7 +346,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         // purged ≤ applied on disk: the stored state must have the effects of an entry before the log drops
         // it.
-        self.applied.ensure_synced(upto.index).await.map_err(io::Error::other)?;
+        self.applied.store_through(upto.index).await?;
         self.recent().purge(upto.index);
         self.acknowledgements.purged(upto.index + 1);
         self.keep([Change::Purge(position(&upto))]);

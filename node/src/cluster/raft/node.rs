@@ -29,7 +29,7 @@ use super::state_machine::{AppliedState, Raft, StateChange};
 use super::sync_time::SyncTimes;
 use super::types::TypeConfig;
 use super::voting::Voting;
-use super::{applied_writer, types, voting};
+use super::{store_status, types, voting};
 use crate::cluster::events::EventRing;
 use crate::cluster::history::ReplicatedHistory;
 use crate::cluster::identity::{Identity, RefusedSender};
@@ -89,7 +89,7 @@ pub(super) struct Storage {
     pub(super) data_dir: PathBuf,
     /// The limits of a state that has no settings yet.
     pub(super) first_limits: Limits,
-    pub(super) status: Arc<applied_writer::Status>,
+    pub(super) status: Arc<store_status::StoreStatus>,
     pub(super) log: Weak<LogStore>,
     pub(super) last_position: Arc<LastPosition>,
     pub(super) sync_times: Arc<SyncTimes>,
@@ -331,7 +331,7 @@ impl RaftNode {
         log.sync(Box::new(move |result| drop(done.send(result))))?;
         drop(log);
         let synced = synced.await.expect("the log calls each callback");
-        synced.map(drop).inspect_err(|error| _ = self.storage.status.log_failed(error.clone()))
+        synced.map(drop).inspect_err(|error| _ = self.storage.status.fail(error.clone()))
     }
 
     /// Returns the sender of a message. Refuses a message that is from another cluster or an unknown node, is

@@ -1,10 +1,9 @@
 //! Decides when the log is purged. openraft's own policy ignores the size in bytes, and is disabled.
 //!
-//! Entries are purged only after the stored state has their effects. A short log makes a restart fast. But a
-//! purge waits, up to a limit in bytes, in two cases:
+//! Entries are purged only after a checkpoint has their effects. A short log makes a restart fast. But a purge
+//! waits in two cases:
 //!
-//! - The node is busy, because clients reclaim the opens of a dead node. Storing the state would take CPU
-//!   time from the reclaims.
+//! - The log is smaller than the state, so that a checkpoint would cost more than the entries did.
 //! - A reachable peer needs the entries, because it lags or is receiving a snapshot. After a purge it would
 //!   need another snapshot, and under load it might never catch up.
 //!
@@ -20,7 +19,8 @@ use statedb::store::StoreError;
 use tracing::{debug, warn};
 
 use super::RaftNode;
-use super::applied_writer::AppliedWriter;
+use super::checkpoint;
+use super::state_machine::StateMachine;
 use super::types::{LogId, TypeConfig};
 
 /// How often the size is checked. A fast disk can write about 50 MiB in this time.
@@ -29,14 +29,17 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long openraft may take for a step of a purge before the size is checked again.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A checkpoint of a state up to this size in bytes costs little more than its syncs.
+const SMALL_STATE_LEN: u64 = 4 * 1024 * 1024;
+
 /// The size limits of the log. The log can exceed a limit by the entries that are appended while the state is
 /// stored, plus one file of 16 MiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogLimits {
     /// How many entries stay after a purge, so that a follower needs no snapshot after a short outage.
-    /// A node that is not busy purges when it has twice as many.
+    /// A node purges when it has twice as many.
     pub kept_entries: u64,
-    /// Above this size in bytes, even a busy node purges, unless a peer needs the entries. A quarter of this
+    /// Above this size in bytes, the log is purged, unless a peer needs the entries. A quarter of this
     /// size is kept.
     pub len: u64,
     /// Above this size in bytes, the log is purged even if a peer still needs its entries.
@@ -44,31 +47,27 @@ pub struct LogLimits {
 }
 
 impl LogLimits {
-    /// An open of Samba takes about 1 KiB. So the log of a node that is not busy has about 20 MiB, and a
+    /// An open of Samba takes about 1 KiB. So the log beside a small state has about 20 MiB, and a
     /// peer may be four minutes behind while there are a thousand changes a second.
     pub const DEFAULT: Self =
         Self { kept_entries: 10_000, len: 64 * 1024 * 1024, len_for_peers: 256 * 1024 * 1024 };
 
-    /// The limits while the disk lacks space: a log file is freed as soon as the next file is started.
-    fn on_full_disk(self) -> Self {
-        const FILE_LEN: u64 = 16 * 1024 * 1024;
-        Self { len: self.len.min(FILE_LEN), len_for_peers: self.len_for_peers.min(FILE_LEN), ..self }
-    }
-
     /// How many entries to keep in a purge, or `None` if no purge is due. `needed` is the number of newest
-    /// entries that a peer still needs.
-    fn entries_to_keep(&self, log: Size, is_busy: bool, needed: u64) -> Option<u64> {
+    /// entries that a peer still needs, and `state_len` the size of the state in bytes.
+    fn entries_to_keep(&self, log: Size, state_len: u64, needed: u64) -> Option<u64> {
+        if state_len > SMALL_STATE_LEN.max(log.len) {
+            return None;
+        }
         // An estimate that assumes entries of equal length.
         let entries_in = |len: u64| log.entries.saturating_mul(len) / log.len.max(1);
         let mut kept = match log.len > self.len {
             true => entries_in(self.len / 4),
-            false if is_busy => return None,
             false => self.kept_entries,
         };
         if needed <= entries_in(self.len_for_peers) {
             kept = kept.max(needed);
         }
-        // Each purge syncs the stored state, so wait until it would remove more entries than it keeps.
+        // A purge needs a checkpoint, so wait until it would remove more entries than it keeps.
         let purged_min = if log.len > self.len_for_peers { 0 } else { kept };
         (log.entries > kept + purged_min).then_some(kept)
     }
@@ -90,24 +89,27 @@ enum Ended {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error(transparent)]
+    Checkpoint(#[from] std::io::Error),
+    #[error(transparent)]
     Raft(#[from] Fatal<TypeConfig>),
 }
 
 impl RaftNode {
     /// Purges the log whenever it is too long. Never returns.
-    pub(super) async fn keep_log_short(self: Arc<Self>, limits: LogLimits, writer: AppliedWriter) {
-        loop {
+    pub(super) async fn keep_log_short(self: Arc<Self>, limits: LogLimits, state_machine: StateMachine) {
+        let error = loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let limits = if self.lacks_space() { limits.on_full_disk() } else { limits };
-            if let Err(error) = self.purge_if_due(&limits, &writer).await {
-                debug!(%error, "stopped purging the log");
-                // `Self::failed` reports the cause.
-                return std::future::pending().await;
+            if let Err(error) = self.purge_if_due(&limits, &state_machine).await {
+                break error;
             }
-        }
+        };
+        debug!(%error, "stopped purging the log");
+        // `Self::failed` reports the cause.
+        std::future::pending().await
     }
 
-    async fn purge_if_due(&self, limits: &LogLimits, writer: &AppliedWriter) -> Result<(), Ended> {
+    async fn purge_if_due(&self, limits: &LogLimits, state_machine: &StateMachine) -> Result<(), Ended> {
+        state_machine.store_settings().await?;
         let (state, len) = {
             let log = self.storage.log.upgrade().ok_or(Ended::Closed)?;
             (log.state()?, log.size_on_disk()?)
@@ -115,7 +117,7 @@ impl RaftNode {
         let [purged, last] = [state.purged, state.last].map(|position| position.map_or(0, |at| at.index));
         let needed = self.needed_after(purged).map_or(0, |index| last.saturating_sub(index));
         let size = Size { entries: last - purged, len };
-        let Some(kept) = limits.entries_to_keep(size, self.storage.status.is_busy(), needed) else {
+        let Some(kept) = limits.entries_to_keep(size, self.read(checkpoint::len_of), needed) else {
             return Ok(());
         };
         // Entries that are not applied yet cannot be purged.
@@ -125,8 +127,8 @@ impl RaftNode {
             return Ok(());
         }
 
-        // Sync the stored state first. Otherwise the purge would have to sync it, and would block Raft.
-        writer.ensure_synced(upto).await?;
+        // Otherwise the purge would have to write the checkpoint, and would block Raft.
+        state_machine.store_through(upto).await?;
         // A timeout is not an error: the next round retries.
         let wait = || self.raft.wait(Some(COMPLETION_TIMEOUT));
         self.raft.trigger().snapshot().await?;
@@ -177,20 +179,19 @@ mod tests {
     const LIMITS: LogLimits = LogLimits { kept_entries: 10, len: 1000, len_for_peers: 4000 };
 
     #[test]
-    fn a_busy_node_purges_only_a_long_log() {
+    fn a_long_log_is_purged_unless_the_state_is_larger() {
         let kept =
-            |entries, len| [false, true].map(|busy| LIMITS.entries_to_keep(Size { entries, len }, busy, 0));
+            |entries, len| [0, 1 << 30].map(|state| LIMITS.entries_to_keep(Size { entries, len }, state, 0));
         assert_eq!(kept(0, 0), [None, None]);
         assert_eq!(kept(20, 200), [None, None]);
         assert_eq!(kept(21, 210), [Some(10), None]);
-        assert_eq!(kept(200, 2000), [Some(25), Some(25)]);
-        assert_eq!(kept(4, 2000), [Some(0), Some(0)], "long entries");
+        assert_eq!(kept(200, 2000), [Some(25), None]);
+        assert_eq!(kept(4, 1 << 30), [Some(0), Some(0)], "long entries");
     }
 
     #[test]
     fn entries_that_a_peer_needs_stay_up_to_a_limit() {
-        let kept =
-            |entries, needed| LIMITS.entries_to_keep(Size { entries, len: 10 * entries }, false, needed);
+        let kept = |entries, needed| LIMITS.entries_to_keep(Size { entries, len: 10 * entries }, 0, needed);
         assert_eq!(kept(50, 20), Some(20));
         assert_eq!(kept(50, 40), None, "it is not worth a sync");
         assert_eq!(kept(400, 400), None);

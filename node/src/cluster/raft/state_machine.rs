@@ -1,12 +1,12 @@
-//! Raft's state machine: [`State`] and its history in memory, and a stored copy that may lag behind.
+//! Raft's state machine: [`State`] and its history in memory, and their checkpoint on disk.
 //!
-//! An entry is applied in memory, then published to listeners, and then its proposer gets the response. The
-//! stored copy is written later. A reader of the state sees all entries up to one index and none after it. So
-//! a listener that receives an entry or event finds its effects in the state.
+//! An entry is applied in memory, then published to listeners, and then its proposer gets the response. A
+//! reader of the state sees all entries up to one index and none after it. So a listener that receives an entry
+//! or event finds its effects in the state.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, TryLockError};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, TryLockError};
 use std::time::{Duration, Instant};
 
 use futures::{Stream, StreamExt};
@@ -18,20 +18,21 @@ use proto::WireError;
 use proto::convert::{decode_stored, required};
 use proto::pb::storage::v1 as pb;
 use statedb::store::StoreError;
-use statedb::store::applied::{Applied, AppliedStore, RecordChange, StoredRecord, Table};
+use statedb::store::applied::{Applied, AppliedStore};
 use statedb::store::log::LogState;
 use statedb::{
-    Changes, Command, Durability, DurableFileId, Event, EventKind, FileKey, Incarnation, Limits, NodeId,
-    NodeState, Outcome, Owner, PublicAddress, Record, ShareName, Snapshot, State, Transition, TransitionKind,
+    Changes, Command, Durability, Event, EventKind, Incarnation, Limits, NodeId, NodeState, Outcome, Owner,
+    Record, Snapshot, State, Transition,
 };
 use tokio::sync::{broadcast, watch};
 use tracing::trace;
 
 use super::acknowledge;
-use super::applied_writer::{AppliedWriter, Batch, Meta};
+use super::checkpoint::{self, Checkpoint, Checkpoints, HISTORY};
 use super::clock::AppliedTime;
 use super::convert::{self, state_log_id};
 use super::own_requests::{OwnRequests, Responder};
+use super::store_status::StoreStatus;
 use super::types::{Entry, LogId, Payload, Proposed, StoredMembership, TypeConfig};
 use crate::cluster::events::EventRing;
 use crate::cluster::history::{FailoverProgress, Input, ReplicatedHistory};
@@ -51,22 +52,6 @@ const STATE_CHANGES_MAX: usize = 1024;
 
 /// The poll interval while another thread holds the read lock of the state.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
-
-/// How many opens are looked up while the lock is held. This takes less than a millisecond.
-const LOOK_UP_MAX: usize = 4096;
-
-/// The tables of the stored copy. The numbers are part of the disk format. Release 0.1.0 has used 4 and 5.
-const NODES: Table = Table::new(1);
-const SHARES: Table = Table::new(2);
-const OPENS: Table = Table::new(3);
-const DELETES: Table = Table::new(6);
-const SETTINGS: Table = Table::new(7);
-const DIRECTORIES: Table = Table::new(8);
-const ADDRESSES: Table = Table::new(9);
-const HISTORY: Table = Table::new(10);
-const DATABASE_CLUSTER: Table = Table::new(11);
-const TRANSACTIONS: Table = Table::new(12);
-const ROWS: Table = Table::new(13);
 
 /// A change of the replicated state.
 #[derive(Clone, Debug)]
@@ -121,12 +106,6 @@ pub(super) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 #[derive(Debug)]
 pub(super) struct AppliedState {
     machine: RwLock<Machine>,
-    /// What has changed since the stored copy was last written. `None` while the copy is being replaced by a
-    /// snapshot, because changes of the old state must not be written then. Changes are added under the write
-    /// lock of `machine`, and taken under its read lock.
-    unwritten: Mutex<Option<Changes>>,
-    /// The history as of the last batch for the stored copy.
-    written_history: Mutex<ReplicatedHistory>,
     applied: watch::Sender<Option<statedb::LogId>>,
     /// The incarnations that are up. Kept outside `machine`, so that the liveness thread never waits for the
     /// lock of the state.
@@ -148,6 +127,8 @@ struct Machine {
     state: State,
     history: ReplicatedHistory,
     membership: StoredMembership,
+    /// The end of the last batch that has changed the settings, since this state was loaded.
+    settings_index: Option<u64>,
     /// When this node applied the entry that set the current cluster time of `state`.
     time_since: Instant,
     /// The time of day at cluster time 0, in ms since 1970, computed from the newest entry. 0 if unknown. It
@@ -159,7 +140,7 @@ struct Machine {
     unsynced_revocations: BTreeMap<Option<u64>, u64>,
 }
 
-/// Why the stored copy cannot be used.
+/// Why the checkpoint cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
     /// The store failed, or its bytes are damaged.
@@ -193,9 +174,6 @@ pub enum LoadError {
         /// The first entry of the log.
         log_begins: u64,
     },
-    /// The thread that stores the state cannot be started.
-    #[error("cannot start the thread that stores the applied state")]
-    Thread(#[source] io::Error),
 }
 
 impl AppliedState {
@@ -206,11 +184,6 @@ impl AppliedState {
 
     pub(super) fn history(&self) -> ReplicatedHistory {
         self.machine.read().unwrap_or_else(PoisonError::into_inner).history.clone()
-    }
-
-    /// Notes that the stored copy gets this history. Returns the previous one.
-    fn replace_written(&self, history: ReplicatedHistory) -> ReplicatedHistory {
-        std::mem::replace(&mut self.written_history.lock().unwrap_or_else(PoisonError::into_inner), history)
     }
 
     /// The newest applied cluster time, and when this node reached it.
@@ -245,51 +218,6 @@ impl AppliedState {
         while matches!(self.machine.try_write(), Err(TryLockError::WouldBlock)) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-    }
-
-    /// Takes the changes that the stored copy lacks.
-    ///
-    /// Commands wait while the state is read. There can be hundreds of thousands of changed opens, so they
-    /// are only looked up under the lock, and encoded from a copy.
-    fn take_unwritten(&self) -> Option<Batch> {
-        // Do not ignore poisoning: after a panic, the state may contain a half-applied entry. If that state
-        // were stored, the entry would not be replayed after a restart.
-        let read = || self.machine.read().expect("a panic while applying also ends this thread");
-        let mut slots = BTreeMap::new();
-        let changed = {
-            let _machine = read();
-            std::mem::take(&mut self.unwritten().as_mut()?.opens)
-        };
-        let changed: Vec<_> = changed.into_iter().collect();
-        for changed in changed.chunks(LOOK_UP_MAX) {
-            let machine = read();
-            slots.extend(changed.iter().map(|id| (*id, machine.state.slot_of(*id))));
-        }
-        let (meta, others, opens, history) = {
-            let machine = read();
-            let changes = std::mem::take(self.unwritten().as_mut()?);
-            // Opens that have changed since the first pass are looked up again.
-            slots.extend(changes.opens.iter().map(|id| (*id, machine.state.slot_of(*id))));
-            (machine.meta(), machine.records(&changes), machine.state.copy_opens(), machine.history.clone())
-        };
-        let opens = slots.into_iter().map(|(id, slot)| {
-            let open = slot.and_then(|slot| opens.get(slot));
-            (RecordKey::of_open(id), open.map(|open| Record::Open(Box::new(open.clone()))))
-        });
-        let changes = others.into_iter().chain(opens).map(|(RecordKey { table, key }, record)| {
-            RecordChange { table, key, value: record.as_ref().map(encode) }
-        });
-        let history = history.changes_since(&self.replace_written(history.clone())).into_iter();
-        let history = history.map(|(key, record)| RecordChange {
-            table: HISTORY,
-            key,
-            value: record.as_ref().map(Message::encode_to_vec),
-        });
-        Some(Batch { meta, changes: changes.chain(history).collect() })
-    }
-
-    fn unwritten(&self) -> MutexGuard<'_, Option<Changes>> {
-        self.unwritten.lock().expect("no holder of this lock can panic")
     }
 
     /// Whether an incarnation is up.
@@ -345,11 +273,11 @@ struct Effects {
 #[derive(Clone, Debug)]
 pub(super) struct StateMachine {
     shared: Arc<AppliedState>,
-    writer: AppliedWriter,
+    checkpoints: Arc<Checkpoints>,
 }
 
 impl StateMachine {
-    /// Loads the stored copy. Raft then replays the log. `limits` apply until the state has settings. The
+    /// Loads the checkpoint. Raft then replays the log. `limits` apply until the state has settings. The
     /// timeouts in the settings are published through `identity.timeouts`.
     pub(super) fn load(
         store: AppliedStore,
@@ -367,19 +295,15 @@ impl StateMachine {
             }
         };
         machine.state.settings().into_iter().for_each(|settings| identity.timeouts.adopt(settings));
-        // sled returns an older state if the newest one is damaged.
-        if machine.state.applied().map_or(0, |applied| applied.index + 1) < log_begins {
+        let next_index = machine.state.applied().map_or(0, |applied| applied.index + 1);
+        if next_index < log_begins {
             return Err(LoadError::Gap { path, log_begins });
         }
-        // Data from a killed process may be written but not synced yet.
-        store.sync()?;
         let applied = machine.state.applied();
         let events = Arc::new(EventRing::new(machine.state.next_event()));
         let up = Mutex::new(machine.up());
         let shared = Arc::new(AppliedState {
-            written_history: Mutex::new(machine.history.clone()),
             machine: RwLock::new(machine),
-            unwritten: Mutex::new(Some(Changes::default())),
             applied: watch::Sender::new(applied),
             up,
             published: broadcast::Sender::new(STATE_CHANGES_MAX),
@@ -390,11 +314,7 @@ impl StateMachine {
             digests: Arc::default(),
             own_requests: OwnRequests::default(),
         });
-        let writes = Arc::clone(&shared);
-        let unwritten = move || writes.take_unwritten();
-        let writer = AppliedWriter::start(store, applied.map(|log_id| log_id.index), unwritten)
-            .map_err(LoadError::Thread)?;
-        let state_machine = Self { shared, writer };
+        let state_machine = Self { shared, checkpoints: Arc::new(Checkpoints::new(store, next_index)) };
         state_machine.shared.read(|state| state_machine.note_persistent(state));
         Ok(state_machine)
     }
@@ -403,20 +323,40 @@ impl StateMachine {
         Arc::clone(&self.shared)
     }
 
-    pub(super) fn writer(&self) -> AppliedWriter {
-        self.writer.clone()
+    pub(super) fn status(&self) -> Arc<StoreStatus> {
+        Arc::clone(&self.checkpoints.status)
+    }
+
+    /// Writes a checkpoint if the last one has other settings. A node needs them before it replays its log.
+    pub(super) async fn store_settings(&self) -> io::Result<()> {
+        let index = self.shared.machine.read().unwrap_or_else(PoisonError::into_inner).settings_index;
+        let Some(index) = index else { return Ok(()) };
+        self.store_through(index).await
+    }
+
+    /// Writes a checkpoint, unless the last one has the effects of this applied entry.
+    pub(super) async fn store_through(&self, index: u64) -> io::Result<()> {
+        if self.checkpoints.cover(index) {
+            return Ok(());
+        }
+        let turn = self.checkpoints.turn().await;
+        if !self.checkpoints.cover(index) {
+            // After a panic, the state may contain a half-applied entry, which a restart would not replay.
+            let checkpoint = self.shared.machine.read().expect("no entry has panicked").checkpoint();
+            self.checkpoints.write(turn, checkpoint).await?;
+        }
+        Ok(())
     }
 
     /// Tells the log whether there are persistent opens, whose changes must be on disk.
     fn note_persistent(&self, state: &State) {
         if state.opens().any(|open| open.description.durability == Durability::Persistent) {
-            self.writer.status().note_persistent();
+            self.checkpoints.status.note_persistent();
         }
     }
 
     /// Fails if an entry raises the cluster version beyond what this release supports, because this release
-    /// could misinterpret later entries. Call this before applying any entry of the batch: the stored copy
-    /// would miss the changes of a partly applied batch.
+    /// could misinterpret later entries.
     fn check_version(&self, batch: &VecDeque<EntryResponder<TypeConfig>>) -> io::Result<()> {
         for (entry, _) in batch {
             if let Payload::Normal(proposed) = &entry.payload
@@ -448,19 +388,13 @@ impl StateMachine {
             let changes = machine.state.take_changes();
             if let Some(settings) = machine.state.settings().filter(|_| changes.settings) {
                 self.shared.identity.timeouts.adopt(settings);
-            }
-            if let Some(unwritten) = self.shared.unwritten().as_mut() {
-                unwritten.add(&changes);
+                machine.settings_index = machine.state.applied().map(|applied| applied.index);
             }
             (machine.state.applied(), changes, machine.unix_origin_ms, machine.up())
         };
         let Effects { entries, events, own_responses } = effects;
         self.shared.set_up(up);
-        let transitions = entries.iter().flat_map(|entry| &entry.transitions);
-        let moved = transitions.filter(|transition| {
-            matches!(transition.kind, TransitionKind::Orphaned { .. } | TransitionKind::Reclaimed { .. })
-        });
-        self.writer.changed(moved.count()).map_err(io::Error::other)?;
+        self.checkpoints.status.check()?;
         let are_new = applied.map(|applied| applied.index) > self.shared.replays_through;
         if are_new {
             self.shared.events.push(events, unix_origin_ms);
@@ -510,7 +444,7 @@ impl StateMachine {
     ) -> Outcome {
         // Checked here as well as on append, to cover entries that are replayed after a restart.
         if acknowledge::makes_persistent(&proposed.command) {
-            self.writer.status().note_persistent();
+            self.checkpoints.status.note_persistent();
         }
         let outcome = machine.state.apply(log_id, proposed.at, &proposed.command);
         trace!(%log_id, command = ?proposed.command, %outcome, "applied");
@@ -607,6 +541,7 @@ impl Machine {
             state,
             history,
             membership,
+            settings_index: None,
             time_since: Instant::now(),
             unix_origin_ms: 0,
             unsynced_revocations,
@@ -649,145 +584,16 @@ impl Machine {
         }
     }
 
-    fn meta(&self) -> Meta {
-        let message = pb::AppliedMeta {
+    fn checkpoint(&self) -> Checkpoint {
+        let meta = pb::AppliedMeta {
             applied: self.state.applied().map(Into::into),
             now_ms: self.state.now().0,
             next_event: self.state.next_event(),
             membership: Some(convert::stored_membership_to_pb(&self.membership)),
             unix_origin_ms: self.unix_origin_ms,
         };
-        Meta {
-            applied_index: self.state.applied().map(|log_id| log_id.index),
-            encoded: message.encode_to_vec(),
-        }
-    }
-
-    /// The current records of all changes except the opens. `None` for a record that was removed.
-    fn records(&self, changes: &Changes) -> Vec<(RecordKey, Option<Record>)> {
-        let state = &self.state;
-        let nodes = changes.nodes.iter().map(|id| {
-            let record = state.node(*id).map(|node| Record::Node(*id, node.clone()));
-            (RecordKey::of_node(*id), record)
-        });
-        let shares = changes.shares.iter().map(|name| {
-            let record = state.serving_node(name).map(|serving| Record::Share(name.clone(), serving));
-            (RecordKey::of_share(name), record)
-        });
-        let directories = changes.shares.iter().map(|name| {
-            let directories = state.directories_of(name).cloned();
-            (
-                RecordKey::of_directories(name),
-                directories.map(|known| Record::Directories(name.clone(), known)),
-            )
-        });
-        let deletes = changes.deletes.iter().map(|file| {
-            let record = state.delete_pending(*file).map(|pending| Record::Delete(*file, pending.clone()));
-            (RecordKey::of_delete(*file), record)
-        });
-        let addresses = changes.public_addresses.iter().map(|address| {
-            let record = state.address_owner(address).map(|owner| Record::Address(address.clone(), owner));
-            (RecordKey::of_address(address), record)
-        });
-        let settings = changes
-            .settings
-            .then(|| (RecordKey::of_settings(), state.settings().copied().map(Record::Settings)));
-        let databases = state.databases();
-        let cluster = changes.database_cluster.then(|| {
-            (RecordKey::of_database_cluster(), Some(Record::DatabaseCluster(databases.cluster().clone())))
-        });
-        let transactions = changes.transactions.iter().map(|name| {
-            (RecordKey::of_transaction(name), databases.newest().get(name).cloned().map(Record::Transaction))
-        });
-        let rows = changes.rows.iter().map(|key| {
-            (
-                RecordKey::of_row(key),
-                databases.row(key).map(|sealed| Record::Row(key.clone(), Arc::clone(sealed))),
-            )
-        });
-        nodes
-            .chain(shares)
-            .chain(directories)
-            .chain(deletes)
-            .chain(addresses)
-            .chain(settings)
-            .chain(cluster)
-            .chain(transactions)
-            .chain(rows)
-            .collect()
-    }
-}
-
-fn encode(record: &Record) -> Vec<u8> {
-    pb::Record::from(record).encode_to_vec()
-}
-
-/// The stored form of a record. `None` for the meta record, which is stored separately.
-fn stored_record(record: &Record) -> Option<StoredRecord> {
-    let RecordKey { table, key } = match record {
-        Record::Meta { .. } => return None,
-        Record::Node(id, _) => RecordKey::of_node(*id),
-        Record::Share(name, _) => RecordKey::of_share(name),
-        Record::Directories(name, _) => RecordKey::of_directories(name),
-        Record::Open(open) => RecordKey::of_open(open.description.durable_file_id),
-        Record::Delete(file, _) => RecordKey::of_delete(*file),
-        Record::Address(address, _) => RecordKey::of_address(address),
-        Record::Settings(_) => RecordKey::of_settings(),
-        Record::DatabaseCluster(_) => RecordKey::of_database_cluster(),
-        Record::Transaction(newest) => RecordKey::of_transaction(&newest.database),
-        Record::Row(key, _) => RecordKey::of_row(key),
-    };
-    Some(StoredRecord { table, key, value: encode(record) })
-}
-
-/// The table and key of a record. Keys are part of the disk format. Numbers are big-endian, so that keys have
-/// the order of the state.
-struct RecordKey {
-    table: Table,
-    key: Vec<u8>,
-}
-
-impl RecordKey {
-    fn of_node(id: NodeId) -> Self {
-        Self { table: NODES, key: id.0.to_be_bytes().to_vec() }
-    }
-
-    fn of_share(name: &ShareName) -> Self {
-        Self { table: SHARES, key: name.as_str().as_bytes().to_vec() }
-    }
-
-    fn of_directories(name: &ShareName) -> Self {
-        Self { table: DIRECTORIES, key: name.as_str().as_bytes().to_vec() }
-    }
-
-    fn of_open(id: DurableFileId) -> Self {
-        Self { table: OPENS, key: id.0.to_be_bytes().to_vec() }
-    }
-
-    fn of_database_cluster() -> Self {
-        Self { table: DATABASE_CLUSTER, key: Vec::new() }
-    }
-
-    fn of_transaction(database: &str) -> Self {
-        Self { table: TRANSACTIONS, key: database.into() }
-    }
-
-    fn of_row((database, id): &statedb::RowKey) -> Self {
-        Self { table: ROWS, key: [database.as_bytes(), id].concat() }
-    }
-
-    fn of_address(address: &PublicAddress) -> Self {
-        Self { table: ADDRESSES, key: address.as_str().as_bytes().to_vec() }
-    }
-
-    /// This table has only one record.
-    fn of_settings() -> Self {
-        Self { table: SETTINGS, key: Vec::new() }
-    }
-
-    fn of_delete(file: FileKey) -> Self {
-        let key = [file.device, file.inode, file.extid].map(u64::to_be_bytes).concat();
-        Self { table: DELETES, key }
+        let len = checkpoint::len_of(&self.state);
+        Checkpoint { meta, state: self.state.snapshot(), history: self.history.clone(), len }
     }
 }
 
@@ -828,26 +634,20 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMetaOf<TypeConfig>,
         snapshot: SnapshotState,
     ) -> io::Result<()> {
+        // No checkpoint of the old state may follow that of the snapshot.
+        let turn = self.checkpoints.turn().await;
         let limits = self.shared.read(State::limits);
         let state_machine = self.clone();
-        // Runs on a blocking thread, because it encodes all opens of the cluster.
-        let encoding = os::run_blocking(move || {
+        // Runs on a blocking thread, because it visits all opens of the cluster.
+        let building = os::run_blocking(move || {
             let (state, history) = snapshot.into_state(limits)?;
-            let rows = history.records().map(|(key, record)| StoredRecord {
-                table: HISTORY,
-                key,
-                value: record.encode_to_vec(),
-            });
-            let stored = state.records().filter_map(|record| stored_record(&record)).chain(rows).collect();
             state_machine.note_persistent(&state);
-            Ok::<_, io::Error>((state, history, stored))
+            Ok::<_, io::Error>((state, history))
         });
-        let (state, history, stored) = tasks::supervised("install-snapshot", encoding).await?;
+        let (state, history) = tasks::supervised("install-snapshot", building).await?;
         let (applied, next_event) = (state.applied(), state.next_event());
         let machine = Machine::new(*state, history, meta.last_membership.clone());
-        *self.shared.unwritten() = None;
-        self.writer.replace(machine.meta(), stored).await.map_err(io::Error::other)?;
-        self.shared.replace_written(machine.history.clone());
+        let turn = self.checkpoints.write(turn, machine.checkpoint()).await?;
         machine
             .state
             .settings()
@@ -858,9 +658,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             (machine.up(), std::mem::replace(&mut *shared, machine))
         };
         self.shared.set_up(up);
+        drop(turn);
         // Drop the old state on a blocking thread, because freeing many opens is slow.
         drop(os::spawn_blocking(move || drop(before)));
-        *self.shared.unwritten() = Some(Changes::default());
         self.shared.events.restart(next_event);
         self.shared.publish(applied, StateChange::Replaced);
         Ok(())
@@ -876,7 +676,7 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     type SnapshotData = SnapshotState;
 
     /// Builds a snapshot without data, which only tells openraft how far it may purge the log. The log
-    /// storage syncs the stored copy before it purges entries.
+    /// storage writes a checkpoint before it purges entries.
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotState>> {
         let meta = self.shared.machine.read().unwrap_or_else(PoisonError::into_inner).snapshot_meta();
         Ok(SnapshotOf::<TypeConfig, _> { meta, snapshot: SnapshotState::Applied })

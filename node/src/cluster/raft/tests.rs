@@ -106,8 +106,7 @@ async fn open_stores(dir: &Path) -> (LogStorage, StateMachine) {
     let (log, state_machine, voting, tail) =
         open(dir.join("data"), Some(dir.join("memory")), Limits::DEFAULT, &identity(), Vec::new())
             .expect("opens");
-    let log_storage =
-        LogStorage::new(Arc::new(log), state_machine.writer(), Arc::clone(voting.store()), tail);
+    let log_storage = LogStorage::new(Arc::new(log), state_machine.clone(), Arc::clone(voting.store()), tail);
     (log_storage.await.expect("it can be read"), state_machine)
 }
 
@@ -276,8 +275,8 @@ impl Cluster {
         drop(self.running.remove(&id).expect("it runs"));
         // One of its threads may still use the disk.
         let log = self.dirs[&id].path().join("log");
-        let applied = self.dirs[&id].path().join("applied");
-        wait::until!(LogStore::open(&log).is_ok() && AppliedStore::open(&applied).is_ok(), "the stores");
+        let applied = self.dirs[&id].path();
+        wait::until!(LogStore::open(&log).is_ok() && AppliedStore::open(applied).is_ok(), "the stores");
     }
 
     /// Keeps all nodes from getting snapshots, until the result is dropped.
@@ -1091,11 +1090,15 @@ async fn a_replica_with_another_state_than_the_majority_stops_until_it_is_rebuil
     let leader = cluster.leader().await;
     let others: Vec<_> = cluster.running.keys().copied().filter(|id| *id != leader).collect();
     let (wrong, late) = (others[0], others[1]);
+    // A snapshot becomes its checkpoint.
+    cluster.kill(wrong).await;
+    cluster.restart_empty(wrong).await;
+    cluster.rejoins(wrong).await;
     cluster.kill(wrong).await;
     cluster.kill(late).await;
     {
         // Every checksum is right, but the first record, a node, is missing.
-        let store = AppliedStore::open(&cluster.dirs[&wrong].path().join("applied")).expect("opens");
+        let mut store = AppliedStore::open(cluster.dirs[&wrong].path()).expect("opens");
         let stored = store.load().expect("can be read").expect("something was written");
         store.replace(&stored.meta, stored.records.into_iter().skip(1)).expect("writable");
     }
@@ -1245,7 +1248,7 @@ async fn a_failed_sync_ends_a_node_that_waits_for_others() {
     }
     let node = cluster.node(waiting);
     let source = Arc::new(std::io::Error::from_raw_os_error(libc::EIO));
-    let _ = node.storage.status.log_failed(StoreError::Io { operation: "sync", path: "log".into(), source });
+    let _ = node.storage.status.fail(StoreError::Io { operation: "sync", path: "log".into(), source });
     let failure = within(async || node.failed().await).await.to_string();
     assert!(failure.contains("Input/output error"), "{failure}");
 }

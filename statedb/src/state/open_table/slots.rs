@@ -11,7 +11,7 @@ use crate::state::Open;
 
 /// The position of an open in memory. It stays the same as long as the open exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Slot(NonZeroU32);
+pub(super) struct Slot(NonZeroU32);
 
 /// The opens in their slots.
 #[derive(Clone, Debug, Default)]
@@ -177,13 +177,6 @@ impl CopiedOpens {
     /// All opens, in an order that differs between replicas.
     pub fn iter(&self) -> impl Iterator<Item = &Open> {
         self.0.iter().flat_map(|chunk| chunk.iter().flatten())
-    }
-
-    /// The open that was in a slot when the copy was taken.
-    #[must_use]
-    pub fn get(&self, slot: Slot) -> Option<&Open> {
-        let (chunk, place) = slot.place();
-        self.0.get(chunk)?[place].as_ref()
     }
 }
 

@@ -1,0 +1,45 @@
+//! What the log, the state machine and the tasks of a node all have to know about its stores.
+
+use std::io;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use statedb::store::StoreError;
+
+/// The condition of the stores.
+#[derive(Debug, Default)]
+pub(super) struct StoreStatus {
+    failure: OnceLock<StoreError>,
+    /// Whether there may be persistent opens. Once true, it stays so until the process ends.
+    has_persistent: AtomicBool,
+    /// Whether the disk has too little space for new opens; see [`super::disk_space`].
+    pub(super) lacks_space: AtomicBool,
+}
+
+impl StoreStatus {
+    /// The first failure of a store. Raft stops because of it, but reports a less precise error.
+    pub(super) fn failure(&self) -> Option<&StoreError> {
+        self.failure.get()
+    }
+
+    /// Records a failure, after which no entry is applied. Returns the error in the form that Raft expects.
+    pub(super) fn fail(&self, error: StoreError) -> io::Error {
+        let _ = self.failure.set(error.clone());
+        io::Error::other(error)
+    }
+
+    /// Fails if a store has failed.
+    pub(super) fn check(&self) -> io::Result<()> {
+        self.failure().map_or(Ok(()), |error| Err(io::Error::other(error.clone())))
+    }
+
+    /// Notes that there may be persistent opens.
+    pub(super) fn note_persistent(&self) {
+        self.has_persistent.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether there may be persistent opens.
+    pub(super) fn has_persistent(&self) -> bool {
+        self.has_persistent.load(Ordering::Relaxed)
+    }
+}
