@@ -29,7 +29,6 @@ mod ready;
 mod samba_check;
 mod settings;
 mod status;
-mod top;
 mod ui;
 
 use std::path::{Path, PathBuf};
@@ -102,8 +101,6 @@ enum Verb {
     /// Shows how the cluster took over from dead and drained nodes: each step, and how much time the clients
     /// had left.
     Failovers(failovers::Failovers),
-    /// Shows live rates and latencies of the nodes, until q or Ctrl-C is pressed.
-    Top(top::Top),
     /// Shows the cluster in a browser, until Ctrl-C is pressed.
     Ui(ui::Ui),
     /// Shows or changes the timeouts and limits of the cluster.
@@ -182,7 +179,6 @@ pub fn main(newest_version: ClusterVersion) -> ExitCode {
         Verb::Handles(handles) => handles::run(*handles),
         Verb::Events(events) => events::run(&events),
         Verb::Failovers(failovers) => failovers::run(&failovers),
-        Verb::Top(top) => top::run(&top),
         Verb::Ui(ui) => ui::run(&ui),
         Verb::Settings(settings) => settings::run(settings),
         Verb::Dfs(dfs) => dfs::run(&dfs),

@@ -351,8 +351,6 @@ async fn every_command_answers_its_question() {
     let without_key = net::http(page.address, "GET", "/status.json", "localhost").await.unwrap();
     let wrong_key = net::http(page.address, "GET", "/0/status.json", "localhost").await.unwrap();
     assert_eq!((without_key.0, wrong_key.0), (404, 404));
-    let view = printed(&operator.ask(&cluster, 0, "top", &["--every", "1", "--count", "1"]), 0);
-    assert_says(&view, &["without a spare", "REQUESTS/S", "last failover: "]);
 
     let drill = operator.ask(&cluster, 0, "drill", &["2", "--output", "json"]);
     assert_eq!(documents(&fields, "drill", &drill)[0]["passed"], false, "there is no spare");

@@ -348,20 +348,6 @@ impl ShimRequest {
     }
 }
 
-/// What an observing process reports.
-#[derive(Debug)]
-pub(crate) enum Notice {
-    /// The process stores the record of an open that may be durable.
-    Stored {
-        /// The new value.
-        value: Vec<u8>,
-        /// The other records that probably belong to the open.
-        records: Vec<Record>,
-    },
-    /// The process deletes the record of an open that may be durable.
-    Deleted(DurableFileId),
-}
-
 /// The decision about a request.
 #[derive(Debug)]
 pub(crate) enum Decision {
@@ -554,7 +540,6 @@ impl SmbdConnection {
         let mut ahead = None;
         while let Some((request_id, request)) = self.receive().await? {
             let request = match request {
-                // Ignore notices: the process stays in observe mode until all nodes have armed their fences.
                 _ if request_id == NOTICE_ID => continue,
                 Request::Records { records } if ahead.is_none() => {
                     ahead = Some((request_id, records));
@@ -573,20 +558,6 @@ impl SmbdConnection {
                     return Ok(Some(request));
                 }
                 None => self.reply(&Reply::Proceed).await?,
-            }
-        }
-        Ok(None)
-    }
-
-    /// Waits for the next notice of an observing process; `None` when it has closed the connection.
-    pub(crate) async fn next_notice(&mut self) -> Result<Option<Notice>, ConnectionError> {
-        let mut records = Vec::new();
-        while let Some((_, request)) = self.receive().await? {
-            match request {
-                Request::Records { records: ahead } => records = ahead,
-                Request::StoreOpen { value, .. } => return Ok(Some(Notice::Stored { value, records })),
-                Request::Delete { key, .. } => return Ok(open_of_key(&key).map(Notice::Deleted)),
-                other => return Err(self.unexpected(name_of(&other), "a notice")),
             }
         }
         Ok(None)

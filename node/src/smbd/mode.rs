@@ -155,9 +155,13 @@ impl Switch {
         self.stop_protecting(registrar).await;
         info!("observing: no handle is protected, and smbd works as without Holdfast");
         let Some(registrar) = registrar else { return self.keep_link(true).await };
-        let observer = Arc::new(Observer::new(self.context.clone(), Arc::clone(&registrar.smbd)));
+        let observer = Arc::new(Observer::new(self.context.clone()));
         self.route.send_replace(Route::Observer(Arc::clone(&observer)));
-        tokio::join!(self.keep_link(true), remove_orphans(registrar), observer.run());
+        tokio::join!(
+            self.keep_link(true),
+            remove_orphans(registrar),
+            observer.run(registrar.smbd.topology.arbiter())
+        );
     }
 
     async fn stop_protecting(&self, registrar: Option<&Registrar>) {

@@ -1,4 +1,4 @@
-//! Counts what this node would have done in protect mode, and recommends timeouts from these counts.
+//! Counts the pauses for which this node would have fenced in protect mode, and recommends a timeout.
 //!
 //! The counts are saved in the data directory, because an observation lasts for days and spans restarts.
 
@@ -11,14 +11,12 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use serde::{Deserialize, Serialize};
-use statedb::{Command, Millis, Mode, Outcome, Settings, State, Timing};
-use tokio::sync::broadcast::error::TryRecvError;
+use statedb::{Millis, Mode, Settings, State, Timing};
 use tracing::warn;
 
 use crate::cluster::config::TimingConfig;
 use crate::cluster::members::Members;
 use crate::cluster::pauses::Found;
-use crate::cluster::raft::StateChange;
 use crate::cluster::replica::Replica;
 use crate::cluster::service_lease::{LeaseInstant, ServiceLease};
 use crate::support::metrics::gauge;
@@ -37,21 +35,13 @@ const MARGIN: u64 = 2;
 /// The counts of this node since the observation began.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
-pub(super) struct Counts {
+struct Counts {
     /// How often the service lease has ended.
     fences: u64,
     /// The longest time from the start of a lease to its renewal.
     longest_pause_ms: u64,
     /// The longest pause that did not exceed [`COVERED_MAX_MS`].
     longest_covered_ms: u64,
-    /// Durable opens that would have waited noticeably for their commit.
-    pub(super) held: u64,
-    /// Durable opens in a share that another node uses, too.
-    pub(super) refused: u64,
-    /// Durable opens for which the cluster had no room.
-    pub(super) not_durable: u64,
-    /// Handles that would have survived the death of their node. Covers all nodes that were declared down.
-    kept: u64,
 }
 
 impl Counts {
@@ -75,16 +65,14 @@ impl Counts {
     }
 
     fn sentence(&self, timing: &Timing) -> String {
-        let Self { fences, held, refused, not_durable, kept, .. } = self;
+        let Self { fences, .. } = self;
         let times = if *fences == 1 { "time" } else { "times" };
         let pause = Duration::from_millis(self.longest_pause_ms).as_secs_f64();
         let advice = match self.recommendation(timing) {
             Some(command) => format!("the timeouts are too short for it: `{command}`"),
             None => format!("the timeouts cover its pauses of up to {} s", COVERED_MAX_MS / 1000),
         };
-        format!(
-            "would have fenced {fences} {times}; the longest pause was {pause:.1} s; would have held {held} opens, refused {refused}, granted {not_durable} without durability, and given back {kept} handles of dead nodes; {advice}"
-        )
+        format!("would have fenced {fences} {times}; the longest pause was {pause:.1} s; {advice}")
     }
 }
 
@@ -103,7 +91,7 @@ impl Observed {
         Self { file, counts: Mutex::new(counts.unwrap_or_default()) }
     }
 
-    pub(super) fn counts(&self) -> MutexGuard<'_, Counts> {
+    fn counts(&self) -> MutexGuard<'_, Counts> {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -112,18 +100,10 @@ impl Observed {
         let mut saved = *self.counts();
         loop {
             replica.changed(&true, State::protects).await;
-            let mut changes = replica.state_changes();
             while !replica.read(State::protects) {
                 tokio::time::sleep(COUNT_INTERVAL).await;
                 let found = lease.trial().pauses().take(LeaseInstant::now().as_ns());
                 self.counts().add(found, replica.timeouts().now().self_fence_after());
-                loop {
-                    match changes.try_recv() {
-                        Ok(change) => self.counts().kept += handles_of_dead_nodes(&change),
-                        Err(TryRecvError::Lagged(_)) => {}
-                        Err(TryRecvError::Empty | TryRecvError::Closed) => break,
-                    }
-                }
                 self.save(&mut saved).await;
             }
             *self.counts() = Counts::default();
@@ -168,25 +148,15 @@ impl Observed {
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry, protects: bool) {
         registry.register("observing", "1 while the cluster only observes", gauge(!protects));
-        let Counts { fences, longest_pause_ms, held, refused, not_durable, kept, .. } = *self.counts();
+        let Counts { fences, longest_pause_ms, .. } = *self.counts();
         let pause = ConstGauge::new(Duration::from_millis(longest_pause_ms).as_secs_f64());
         registry.register("observed_longest_pause_seconds", "The longest wait for a lease renewal", pause);
-        let mut count = |name, help, count| registry.register(name, help, ConstCounter::new(count));
-        count("observed_fences", "How often this node would have fenced smbd", fences);
-        count("observed_held_opens", "Durable opens that would have waited for over 100 ms", held);
-        count("observed_refused_opens", "Durable opens in a share that another node uses, too", refused);
-        count("observed_unprotected_opens", "Opens that would not have been durable", not_durable);
-        count("observed_kept_handles", "Handles of dead nodes that would have been given back", kept);
+        registry.register(
+            "observed_fences",
+            "How often this node would have fenced smbd",
+            ConstCounter::new(fences),
+        );
     }
-}
-
-fn handles_of_dead_nodes(change: &StateChange) -> u64 {
-    let StateChange::Applied { entries, .. } = change else { return 0 };
-    let forgotten = entries.iter().map(|entry| match (entry.command(), &entry.outcome) {
-        (Command::NodeDown { .. }, Outcome::NodeDown { closed, .. }) => closed.len() as u64,
-        _ => 0,
-    });
-    forgotten.sum()
 }
 
 #[cfg(test)]

@@ -24,8 +24,7 @@
 //! After a lost connection, the process sends Hello again and retries its request. So the sidecar may get a
 //! request that it has already handled. A new request id cancels the previous request.
 //!
-//! While a process [observes](crate::Mode), it sends only *notices*: [`Request::StoreOpen`] with its records,
-//! and the [`Request::Delete`] of such an open. They have the id [`NOTICE_ID`], and get no reply.
+//! While a process [observes](crate::Mode), it sends no request.
 //!
 //! # Obligations of the sidecar
 //!
@@ -45,7 +44,7 @@ use crate::tdb::{Database, TdbError};
 /// The version of this protocol, checked in [`Request::Hello`].
 pub const PROTOCOL: u16 = 9;
 
-/// The request id of frames that get no reply.
+/// The id of the messages that the shim of release 0.1.0 sends in observe mode. They are ignored.
 pub const NOTICE_ID: u32 = u32::MAX;
 
 /// A key that no file has. It counts as due for deletion while any file does.

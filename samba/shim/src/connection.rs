@@ -91,17 +91,6 @@ fn ask_now(request: &Request, expected: Vec<Record>) -> Option<Reply> {
     Some(Reply::Proceed)
 }
 
-/// Sends a notice without blocking. If that fails, closes the connection, so that the sidecar also discards
-/// the earlier notices.
-pub(crate) fn notify(request: &Request, records: Vec<Record>) {
-    let Some(frame) = frame_of(request, records, NOTICE_ID) else { return };
-    CONNECTION.with(|connection| {
-        if connection.fd < 0 || !connection.is_own() || connection.send_some(&frame) != Some(frame.len()) {
-            connection.disconnect();
-        }
-    });
-}
-
 /// Encodes `records`, followed by the request. `None` if there is not enough memory.
 fn frame_of(request: &Request, records: Vec<Record>, request_id: u32) -> Option<Vec<u8>> {
     let mut frame = Vec::new();

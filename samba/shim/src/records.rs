@@ -8,7 +8,6 @@ mod chain_locks;
 mod concern;
 mod messages;
 mod migrations;
-mod notices;
 mod nt_status;
 mod own_opens;
 mod recent;
@@ -446,7 +445,6 @@ fn instead_of(
     keeping_errno(|| deferred::before_change(database, key, module::closes_only_open));
     if fence::is_passive() {
         fence::serves_passively();
-        keeping_errno(|| notices::tell(database, key, change, request));
         return None;
     }
     if !concern::must_ask(fence::page(), database, key, change) || is_part_of_close(database, key) {

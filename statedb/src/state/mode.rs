@@ -1,4 +1,4 @@
-//! Observe mode: the cluster records opens, and acts on none of them.
+//! Observe mode: the cluster acts on no open.
 //!
 //! ```text
 //!   Protect ──► Observe ──► Arming ── every node has armed its fence ──► Protect
@@ -11,7 +11,7 @@
 //!   server, and deletes no file for them. Nothing fences that server, so it may still have the opens.
 //! - When `Protect` begins, there are no opens, and no incarnation from observe mode is up.
 
-use crate::state::{CloseReason, DurableFileId, Mode, NodeState, Open, Owner, ShareName, State};
+use crate::state::{CloseReason, DurableFileId, Mode, NodeState, Open, Owner, State};
 
 /// The maximum number of forgotten opens that a `NodeDown` outcome lists, so that it fits into a message.
 const LISTED_MAX: usize = 100_000;
@@ -27,11 +27,6 @@ impl State {
     #[must_use]
     pub fn protects(&self) -> bool {
         self.mode() == Mode::Protect
-    }
-
-    /// The SMB servers that have opens in a share.
-    pub fn holders_of_share(&self, share: &ShareName) -> impl Iterator<Item = Owner> {
-        self.opens.holders_in_share(share).map(|(holder, _)| holder)
     }
 
     /// Drops the opens and pending deletions of dead SMB servers, at the switch to observe mode. The work of

@@ -9,7 +9,6 @@ use harness::{
 };
 use proto::pb::ops::v1::StatusResponse;
 
-use super::budgets::wait_for_metric;
 use crate::{PROGRAM, samba};
 
 /// Longer than a cluster takes by default to fence a node and to declare it down.
@@ -42,16 +41,19 @@ async fn an_observed_smbd_serves_whatever_happens_to_the_sidecars_and_the_fences
     let (mut cluster, client) = cluster(true).await;
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let first = open(&share, "first").await;
-    let status = cluster.wait_until("a replicated open", 1, |status| status.opens == 1).await.unwrap();
-    assert!(!status.is_protected && says(&status, "would have fenced 0 times"), "{status:?}");
+    let status =
+        cluster.wait_until("the counts", 1, |it| says(it, "would have fenced 0 times")).await.unwrap();
+    assert!(!status.is_protected);
+    wait::until!(cluster.metric(0, "holdfast_observed_longest_pause_seconds").await > 0.0, "a trial lease");
 
     cluster.pause_sidecar(0);
     open(&share, "while it hangs").await;
     wait::let_pass("more than the service lease", LONGER_THAN_A_LEASE).await;
     first.write(0, b"more").await.unwrap();
-    wait_for_metric(&cluster, 1, "holdfast_observed_kept_handles_total", 1.0).await;
+    cluster.wait_until("a node that is down", 1, |it| !it.nodes[0].up).await.unwrap();
     cluster.resume_sidecar(0);
-    let is_counted = |status: &StatusResponse| says(status, "would have fenced 1 time;") && status.opens == 2;
+    let is_counted =
+        |status: &StatusResponse| says(status, "would have fenced 1 time;") && status.nodes[0].up;
     cluster.wait_until("one fence", 0, is_counted).await.unwrap();
     assert!(cluster.metric(0, "holdfast_observed_longest_pause_seconds").await >= 3.4);
 
@@ -77,13 +79,11 @@ async fn an_observing_cluster_refuses_no_second_node_and_gives_no_handle_back() 
     let (mut cluster, client) = cluster(true).await;
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     let first = open(&share, "first").await;
-    cluster.wait_until("a replicated open", 1, |status| status.opens == 1).await.unwrap();
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
     open(&share, "second").await;
-    wait_for_metric(&cluster, 1, "holdfast_observed_refused_opens_total", 1.0).await;
 
     cluster.kill(0).unwrap();
-    wait_for_metric(&cluster, 1, "holdfast_observed_kept_handles_total", 1.0).await;
+    cluster.wait_until("a node that is down", 1, |it| !it.nodes[0].up).await.unwrap();
     reclaim(&share, &first).await.unwrap_err();
 }
 

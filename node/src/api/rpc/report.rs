@@ -6,9 +6,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use nix::sys::statvfs::statvfs;
-use prometheus_client::metrics::histogram::Histogram;
-use prometheus_client::registry::Registry;
-use proto::pb::ops::v1::{self as ops, Bucket, Cost, Durations, Finding, NodeReport, NonDurableOpens};
+use proto::pb::ops::v1::{self as ops, Cost, Finding, NodeReport, NonDurableOpens};
 use samba::databases::NonDurableOpen;
 use statedb::{Millis, NodeId};
 use tokio::sync::Semaphore;
@@ -83,7 +81,6 @@ impl Parts {
                 .map(|service| service.relaxed_shares())
                 .unwrap_or_default(),
             is_recovering: self.raft.recovery().is_some(),
-            commit: Some(durations(self.raft.commit_times())),
             non_durable_opens: None,
             canary_age_ms: self.raft.canary_age().map(|age| Millis::from(age).0),
             is_learner: self.raft.is_learner(),
@@ -233,32 +230,4 @@ fn disk_space(directory: &Path) -> Option<(u64, u64)> {
     let statistics = statvfs(directory).ok()?;
     let bytes = |blocks| u64::from(blocks) * u64::from(statistics.fragment_size());
     Some((bytes(statistics.blocks()), bytes(statistics.blocks_available())))
-}
-
-/// The buckets of a histogram of seconds, parsed from its text: `prometheus-client` has no accessor.
-fn durations(histogram: &Histogram) -> Durations {
-    let (mut registry, mut below) = (Registry::default(), 0_u64);
-    registry.register("durations", "", histogram.clone());
-    let bucket = |line: &str| {
-        let (bound, count) = line.strip_prefix("durations_bucket{le=\"")?.split_once("\"} ")?;
-        let bound = bound.parse().ok().and_then(|bound| Duration::try_from_secs_f64(bound).ok());
-        let (up_to_us, count) =
-            (bound.and_then(|bound| bound.as_micros().try_into().ok()), count.parse::<u64>().ok()?);
-        Some(Bucket { up_to_us, count: count - std::mem::replace(&mut below, count) })
-    };
-    Durations { buckets: text_of(&registry).lines().filter_map(bucket).collect() }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_duration_is_reported_in_the_first_bucket_that_contains_it() {
-        let histogram = Histogram::new([0.000_25, 0.01]);
-        [0.000_1, 0.000_25, 0.01, 0.011, 5.0, 6.0].into_iter().for_each(|seconds| histogram.observe(seconds));
-        let buckets: Vec<_> =
-            durations(&histogram).buckets.iter().map(|it| (it.up_to_us, it.count)).collect();
-        assert_eq!(buckets, [(Some(250), 2), (Some(10_000), 1), (None, 3)]);
-    }
 }
