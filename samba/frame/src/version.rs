@@ -164,6 +164,9 @@ impl Release {
     /// The known versions, the oldest first.
     pub const ALL: &[Self] = &[V4_17, V4_19, V4_20, V4_21, V4_22, V4_23, V4_24, V4_25];
 
+    /// Begins a line among the fields that names a member of a private structure at an unexpected offset.
+    pub const MOVED: &str = "moved ";
+
     /// The row for a version in Samba's format, such as `4.17.12-Debian`. `None` if it is unknown.
     #[must_use]
     pub fn named(version: &str) -> Option<&'static Self> {
@@ -192,7 +195,9 @@ impl Release {
             };
             Some(format!("{name} {what}"))
         };
-        names.into_iter().filter_map(difference).collect()
+        let moved =
+            fields.lines().filter_map(|line| Some(format!("{} has moved", line.strip_prefix(Self::MOVED)?)));
+        names.into_iter().filter_map(difference).chain(moved).collect()
     }
 }
 

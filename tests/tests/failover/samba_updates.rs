@@ -13,6 +13,7 @@ use std::{
 
 use harness::{
     cluster::{Cluster, ClusterOptions, node_id},
+    preload::Preload,
     samba::SambaTools,
     smb_client::{Client, CreateRequest, LockElement, Opened, Session, SmbError, Tree},
     workload::reclaim,
@@ -138,6 +139,37 @@ async fn a_patched_samba_is_named_and_the_orphans_are_closed_before_it_serves() 
     install(&mut cluster, 1, &samba()).await;
     cluster.start_smbd(0).await.unwrap();
     cluster.wait_for_protection(2).await.unwrap();
+}
+
+/// Imitates a Samba with one more member in the first handle that it makes, which is the one that the shim checks.
+const BACKPORT: &str = r#"
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <string.h>
+static int is_done;
+void fsp_set_base_fsp(char *fsp, char *base) {
+    ((typeof(fsp_set_base_fsp) *)dlsym(RTLD_NEXT, "fsp_set_base_fsp"))(fsp, base);
+    if (!is_done++) SHIFT;
+}"#;
+
+#[test(EverySamba, Long)]
+async fn a_samba_with_one_more_private_member_serves_without_protection() {
+    for (shift, finding) in [
+        ("memmove(fsp + 232, fsp + 224, 48)", "files_struct.base_fsp has moved"),
+        ("*(unsigned *)(fsp + 124) <<= 1", "files_struct.fsp_flags has moved"),
+    ] {
+        let preload = Preload::compile(&BACKPORT.replace("SHIFT", shift)).unwrap();
+        let mut options = ClusterOptions::with_samba(PROGRAM, samba());
+        options.smbd.env.push(preload.variable());
+        let mut cluster = Cluster::start(options).await.unwrap();
+
+        until_unprotected(&mut cluster, finding).await;
+
+        let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
+        let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
+        assert!(!open.is_durable());
+        open.write(0, b"data").await.unwrap();
+    }
 }
 
 #[test(Samba, Long)]

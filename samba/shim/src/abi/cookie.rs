@@ -2,6 +2,7 @@
 //! to open its file again.
 
 use std::ffi::{CStr, c_char, c_int};
+use std::marker::PhantomData;
 use std::ptr::NonNull;
 
 use super::smbd::{FileId, Stat, StatEnd};
@@ -34,7 +35,7 @@ struct CookieStat {
 /// A cookie in a stack frame of Samba. The cookie is valid until the end of the reclaim that decoded it.
 #[repr(transparent)]
 #[derive(Clone, Copy)]
-pub(crate) struct Cookie(NonNull<CookieStart>);
+pub(crate) struct Cookie<'a>(NonNull<CookieStart>, PhantomData<&'a ()>);
 
 /// The member `durable` of a `struct smbXsrv_open_global`.
 #[derive(Clone, Copy)]
@@ -75,20 +76,27 @@ real! {
     fn ndr_pull_vfs_default_durable_cookie(ndr: Opaque, flags: c_int, cookie: Cookie) -> c_int, else NDR_INVALID;
 }
 
-impl Cookie {
+impl<'a> Cookie<'a> {
+    /// # Safety
+    ///
+    /// The result is used only until Samba frees the object, other than in comparisons.
+    pub(crate) unsafe fn kept(self) -> Cookie<'static> {
+        Cookie(self.0, PhantomData)
+    }
+
     pub(crate) fn file(self) -> FileId {
         // SAFETY: the cookie exists.
         unsafe { (*self.0.as_ptr()).file }
     }
 
     /// The root of the share in which the open was made.
-    pub(crate) fn share_path<'a>(self) -> &'a CStr {
+    pub(crate) fn share_path(self) -> &'a CStr {
         // SAFETY: the cookie exists, and the sidecar has decoded both of its paths.
         unsafe { CStr::from_ptr((*self.0.as_ptr()).share_path) }
     }
 
     /// The path of the file, relative to the share's root.
-    pub(crate) fn path<'a>(self) -> &'a CStr {
+    pub(crate) fn path(self) -> &'a CStr {
         // SAFETY: as above.
         unsafe { CStr::from_ptr((*self.0.as_ptr()).path) }
     }

@@ -1,12 +1,18 @@
 //! The structures of `smbd` that a VFS module gets, and the functions of `smbd` that this library calls.
 //!
-//! The pointer types have safe methods. Each pointer comes from Samba, and is used only while the object
-//! behind it exists. `docs/internals/samba-versions.md` names the source of each structure and function.
+//! The pointer types have safe methods. Each pointer has the lifetime of the callback or the [`Frame`] that it
+//! comes from, and keeping it longer is `unsafe`. [`layout`] verifies the offsets before their first use.
+//! `docs/internals/samba-versions.md` names the source of each structure and function.
+
+pub(super) mod layout;
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::fs;
+use std::marker::PhantomData;
 use std::os::fd::BorrowedFd;
 use std::ptr::{self, NonNull};
+
+use frame::Release;
 
 use super::libtdb::Data;
 use super::status::{INTERNAL_ERROR, Status, checked};
@@ -70,14 +76,19 @@ impl Stat {
         unsafe { std::mem::zeroed() }
     }
 
-    /// The length of the structure in this version.
-    fn len() -> usize {
-        size_of::<Self>() - if version::current().caches_dos_attributes { 0 } else { size_of::<u64>() }
+    /// The length of the structure in a version.
+    fn len(release: &Release) -> usize {
+        size_of::<Self>() - if release.caches_dos_attributes { 0 } else { size_of::<u64>() }
     }
 
     pub(crate) fn end(&self) -> StatEnd {
         // SAFETY: it is within `self`, and aligned.
-        unsafe { (&raw const *self).byte_add(Self::len() - size_of::<StatEnd>()).cast::<StatEnd>().read() }
+        unsafe {
+            (&raw const *self)
+                .byte_add(Self::len(version::current()) - size_of::<StatEnd>())
+                .cast::<StatEnd>()
+                .read()
+        }
     }
 }
 
@@ -105,22 +116,22 @@ struct NameStart {
 /// A `struct smb_filename`: a path, with the metadata and perhaps a handle of its file.
 #[repr(transparent)]
 #[derive(Clone, Copy)]
-pub(crate) struct Name(NonNull<NameStart>);
+pub(crate) struct Name<'a>(NonNull<NameStart>, PhantomData<&'a ()>);
 
-impl Name {
+impl<'a> Name<'a> {
     /// A name without metadata, which lives as long as `frame`.
-    pub(crate) fn new(frame: &Frame, path: &CStr) -> Option<Self> {
+    pub(crate) fn new(frame: &'a Frame, path: &CStr) -> Option<Self> {
         // SAFETY: the path is a C string; the others may be null.
         unsafe { synthetic_smb_fname(frame.as_parent(), path.as_ptr(), ptr::null(), ptr::null(), 0, 0) }
     }
 
-    pub(crate) fn path<'a>(self) -> &'a CStr {
+    pub(crate) fn path(self) -> &'a CStr {
         // SAFETY: every `smb_filename` has a `base_name`.
         unsafe { CStr::from_ptr((*self.0.as_ptr()).base_name) }
     }
 
     /// The stream part of the name, such as `:name:$DATA`.
-    pub(crate) fn stream<'a>(self) -> Option<&'a CStr> {
+    pub(crate) fn stream(self) -> Option<&'a CStr> {
         // SAFETY: it is null or a C string.
         unsafe { (*self.0.as_ptr()).stream_name.as_ref().map(|name| CStr::from_ptr(name)) }
     }
@@ -129,7 +140,11 @@ impl Name {
     pub(crate) fn stat(self) -> Stat {
         let mut stat = Stat::zeroed();
         // SAFETY: both have at least this length.
-        unsafe { (&raw mut stat).cast::<u8>().copy_from_nonoverlapping(self.stat_at(), Stat::len()) };
+        unsafe {
+            (&raw mut stat)
+                .cast::<u8>()
+                .copy_from_nonoverlapping(self.stat_at(), Stat::len(version::current()))
+        };
         stat
     }
 
@@ -140,9 +155,11 @@ impl Name {
     }
 
     /// The handle that Samba has opened for the metadata of the file (a *pathref*).
-    pub(crate) fn handle(self) -> Option<Fsp> {
+    pub(crate) fn handle(self) -> Option<Fsp<'a>> {
         // SAFETY: the member `fsp` follows the metadata and `twrp`.
-        unsafe { self.stat_at().add(Stat::len() + size_of::<u64>()).cast::<Option<Fsp>>().read() }
+        unsafe {
+            self.stat_at().add(Stat::len(version::current()) + size_of::<u64>()).cast::<Option<Fsp>>().read()
+        }
     }
 
     fn stat_at(self) -> *const u8 {
@@ -169,10 +186,11 @@ struct ConnStart {
     share_access: u32,
     ts_res: c_int,
     connectpath: *const c_char,
-    cwd_fsp: Fsp,
+    cwd_fsp: Fsp<'static>,
     tcon_done: bool,
     vfs_handles: NonNull<c_void>,
     session_info: Opaque,
+    force_group_gid: libc::gid_t,
 }
 
 /// The first members of `struct smbXsrv_tcon`.
@@ -195,9 +213,9 @@ struct TconGlobalStart {
 /// A `struct connection_struct`: a tree connect, or a connection to a share that `smbd` has made for itself.
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Conn(NonNull<ConnStart>);
+pub(crate) struct Conn<'a>(NonNull<ConnStart>, PhantomData<&'a ()>);
 
-impl Conn {
+impl<'a> Conn<'a> {
     /// The connection of the current request: the first member of `current_user`.
     ///
     /// # Safety
@@ -207,6 +225,13 @@ impl Conn {
         static CURRENT_USER: Symbol = Symbol::new(&["current_user\0"]);
         // SAFETY: the address is null or that of the structure.
         unsafe { *CURRENT_USER.address().cast::<Option<Self>>().as_ref()? }
+    }
+
+    /// # Safety
+    ///
+    /// The result is used only until Samba frees the object, other than in comparisons.
+    pub(crate) unsafe fn kept(self) -> Conn<'static> {
+        Conn(self.0, PhantomData)
     }
 
     fn get<T>(self, member: impl FnOnce(&ConnStart) -> T) -> T {
@@ -259,7 +284,7 @@ impl Conn {
     }
 
     /// The root of the share.
-    pub(crate) fn directory<'a>(self) -> &'a CStr {
+    pub(crate) fn directory(self) -> &'a CStr {
         // SAFETY: Samba sets this member before it loads the modules.
         unsafe { CStr::from_ptr(self.get(|conn| conn.connectpath)) }
     }
@@ -270,7 +295,7 @@ impl Conn {
     }
 
     /// The value of `holdfast:NAME` for the share, or else in `[global]`. Empty if it is not set.
-    pub(crate) fn option<'a>(self, name: &CStr) -> &'a CStr {
+    pub(crate) fn option(self, name: &CStr) -> &'a CStr {
         // SAFETY: all are C strings, and so is the result.
         unsafe {
             let share = self.share_number();
@@ -303,7 +328,7 @@ impl Conn {
 
     /// Resolves a path relative to the share's root, as Samba does, and opens a pathref handle that lives as
     /// long as `frame`. The share's root must be the working directory.
-    pub(crate) fn find(self, frame: &Frame, path: &CStr) -> Result<(Name, Fsp), Status> {
+    pub(crate) fn find(self, frame: &'a Frame, path: &CStr) -> Result<(Name<'a>, Fsp<'a>), Status> {
         let (root, mut name) = (self.get(|conn| conn.cwd_fsp), None);
         // SAFETY: the path is a C string, and there is room for the result.
         checked(unsafe {
@@ -344,7 +369,7 @@ struct FspStart {
     list: [Opaque; 2],
     fnum: u64,
     open: Opaque,
-    conn: Conn,
+    conn: Conn<'static>,
     fd_handle: Opaque,
     num_smb_operations: u32,
     file_id: FileId,
@@ -371,15 +396,17 @@ pub(crate) enum Flag {
     DeleteOnClose = 15,
     /// The file is sparse.
     Sparse = 16,
+    /// Samba sets it in each new handle, so it shows where the others are.
+    UsesOfdLocks = 18,
     /// A CLOSE is in progress.
     Closing = 19,
 }
 
 impl Flag {
     /// The index of the flag's byte, and its mask in that byte.
-    fn place(self) -> (usize, u8) {
+    fn place(self, release: &Release) -> (usize, u8) {
         const WRITE_TIME_BITS: usize = 2;
-        let is_moved = !matches!(self, Self::Pathref) && !version::current().layout.delays_write_time;
+        let is_moved = !matches!(self, Self::Pathref) && !release.layout.delays_write_time;
         let number = self as usize - if is_moved { WRITE_TIME_BITS } else { 0 };
         (number / 8, 1 << (number % 8))
     }
@@ -388,18 +415,25 @@ impl Flag {
 /// A `struct files_struct`: an open file of this process.
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Fsp(NonNull<FspStart>);
+pub(crate) struct Fsp<'a>(NonNull<FspStart>, PhantomData<&'a ()>);
 
-impl Fsp {
+impl<'a> Fsp<'a> {
     /// The distance from `fsp_name` to `base_fsp`.
     const BASE_AFTER_NAME: usize = 48;
+
+    /// # Safety
+    ///
+    /// The result is used only until Samba frees the object, other than in comparisons.
+    pub(crate) unsafe fn kept(self) -> Fsp<'static> {
+        Fsp(self.0, PhantomData)
+    }
 
     fn get<T>(self, member: impl FnOnce(&FspStart) -> T) -> T {
         // SAFETY: the file is open, and Samba does not run during this call.
         member(unsafe { self.0.as_ref() })
     }
 
-    pub(crate) fn conn(self) -> Conn {
+    pub(crate) fn conn(self) -> Conn<'a> {
         self.get(|fsp| fsp.conn)
     }
 
@@ -489,18 +523,18 @@ impl Fsp {
     }
 
     pub(crate) fn has(self, flag: Flag) -> bool {
-        let (byte, bit) = flag.place();
+        let (byte, bit) = flag.place(version::current());
         self.get(|fsp| fsp.flags[byte] & bit != 0)
     }
 
     pub(crate) fn set(self, flag: Flag) {
-        let (byte, bit) = flag.place();
+        let (byte, bit) = flag.place(version::current());
         // SAFETY: the file is open.
         unsafe { (*self.0.as_ptr()).flags[byte] |= bit };
     }
 
     /// The file's path, relative to the share's root.
-    pub(crate) fn name(self) -> Name {
+    pub(crate) fn name(self) -> Name<'a> {
         // SAFETY: the member is there in this version, and an open file has a name.
         unsafe { self.0.byte_add(version::current().fsp_name_at).cast::<Name>().read() }
     }
@@ -580,7 +614,7 @@ real! {
     fn smb2_create_blob_parse(parent: Opaque, buffer: Data, blobs: Opaque) -> Status, else INTERNAL_ERROR;
     fn synthetic_smb_fname(
         parent: Opaque, path: *const c_char, stream: *const c_char, stat: *const Stat, twrp: u64, flags: u32
-    ) -> Option<Name>, else None;
+    ) -> Option<Name<'static>>, else None;
     fn synthetic_pathref(
         parent: Opaque, directory: Fsp, path: *const c_char, stream: *const c_char, stat: *const Stat,
         twrp: u64, flags: u32, name: &mut Option<Name>
@@ -617,7 +651,7 @@ real! {
         parent: Opaque, messaging: Opaque, share: c_int, path: *const c_char, session: Opaque,
         wrapped: &mut *mut c_void
     ) -> Status, else INTERNAL_ERROR;
-    fn conn_wrap_connection(wrapped: Opaque) -> Option<Conn>, else None;
+    fn conn_wrap_connection(wrapped: Opaque) -> Option<Conn<'static>>, else None;
     fn set_conn_force_user_group(conn: Conn, share: c_int) -> Status, else INTERNAL_ERROR;
     fn become_user_without_service_by_session(conn: Conn, session: Opaque) -> bool, else false;
     fn smbd_become_authenticated_pipe_user(session: Opaque) -> bool, else false;
@@ -648,20 +682,4 @@ real! {
     fn smb2_create_blob_find(blobs: usize, tag: *const c_char) -> Opaque, else ptr::null_mut();
     fn _tevent_loop_wait(events: Events, location: *const c_char) -> c_int, else -1;
     fn unbecome_user_without_service() -> bool, else false;
-}
-
-#[cfg(test)]
-#[cfg(target_arch = "x86_64")]
-mod tests {
-    use std::mem::offset_of;
-
-    use super::*;
-
-    #[test]
-    fn structures_are_those_of_samba() {
-        assert_eq!((offset_of!(Stat, end), size_of::<Stat>()), (120, 152));
-        assert_eq!((offset_of!(FspStart, file_id), offset_of!(FspStart, flags)), (56, 124));
-        assert_eq!((offset_of!(ConnStart, connectpath), offset_of!(ConnStart, vfs_handles)), (88, 112));
-        assert_eq!(offset_of!(NameStart, stat), 24);
-    }
 }

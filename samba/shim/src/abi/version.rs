@@ -7,6 +7,7 @@ use std::sync::OnceLock;
 
 use frame::Release;
 
+use super::smbd::layout;
 use super::{Opaque, real};
 
 /// The stored structures, and the message of a break. Samba 4.25 has dropped the suffix `0`.
@@ -24,8 +25,11 @@ const STRUCTURES: [&str; 11] = [
     "oplock_break_message",
 ];
 
+/// The first members of `struct smbXsrv_tcon`, which is not stored.
+const TCON_START: &str = "table db_rec local_id/4 global";
+
 /// An upper bound on the length of each of these structures in memory, in words.
-const STRUCTURE_LEN_MAX: usize = 1024;
+pub(super) const STRUCTURE_LEN_MAX: usize = 1024;
 
 real! {
     fn samba_version_string() -> *const c_char, else c"".as_ptr();
@@ -48,9 +52,7 @@ pub(crate) fn running() -> &'static Running {
     static RUNNING: OnceLock<Running> = OnceLock::new();
     RUNNING.get_or_init(|| {
         let is_samba = ["samba_version_string", "smb_register_vfs"].map(address_of) != [None; 2];
-        // SAFETY: takes nothing, and returns a C string that is never freed.
-        let name = if is_samba { unsafe { CStr::from_ptr(samba_version_string()) } } else { c"" };
-        let name = name.to_string_lossy().into_owned();
+        let name = if is_samba { name() } else { String::new() };
         let release = Release::named(&name);
         let differences =
             release.map(|release| release.differences(&fields()).join("; ")).unwrap_or_default();
@@ -80,24 +82,35 @@ fn address_of(name: &str) -> Option<*mut c_void> {
     Some(unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) }).filter(|address| !address.is_null())
 }
 
-/// Samba's own description of its structures, in the format of [`Release::fields`].
+fn name() -> String {
+    // SAFETY: takes nothing, and returns a C string that is never freed.
+    unsafe { CStr::from_ptr(samba_version_string()) }.to_string_lossy().into_owned()
+}
+
+/// Samba's own description of its structures, for [`Release::differences`].
 fn fields() -> String {
-    let (zeros, mut lines) = (vec![0_u64; STRUCTURE_LEN_MAX], String::new());
-    for structure in STRUCTURES {
-        let Some(print) = address_of(&format!("ndr_print_{structure}")) else { continue };
-        // SAFETY: the function only reads the structure, and accepts null pointers in it. The result is a C
-        // string from talloc, or null.
-        unsafe {
-            let text = ndr_print_struct_string(std::ptr::null_mut(), print, c"".as_ptr(), zeros.as_ptr());
-            if !text.is_null() {
-                let printed = CStr::from_ptr(text).to_string_lossy();
-                let fields: Vec<_> = printed.lines().filter_map(field_of).collect();
-                let _ = writeln!(lines, "{structure}: {}", fields.join(" "));
-                super::tevent::_talloc_free(text.cast_mut().cast(), c"holdfast".as_ptr());
-            }
+    let line = |structure: &&str| Some(format!("{structure}: {}\n", fields_of(structure)?));
+    let mut lines = String::from_iter(STRUCTURES.iter().filter_map(line));
+    if let Some(release) = address_of("smb_register_vfs").and_then(|_| Release::named(&name())) {
+        let has_tcon = fields_of("smbXsrv_tcon").is_some_and(|it| it.starts_with(TCON_START));
+        if let Err(member) = if has_tcon { layout::verify(release) } else { Err("smbXsrv_tcon.global") } {
+            let _ = writeln!(lines, "{}{member}", Release::MOVED);
         }
     }
     lines
+}
+
+fn fields_of(structure: &str) -> Option<String> {
+    let (print, zeros) = (address_of(&format!("ndr_print_{structure}"))?, vec![0_u64; STRUCTURE_LEN_MAX]);
+    // SAFETY: the function only reads the structure, and accepts null pointers in it. The result is a C string
+    // from talloc, or null.
+    unsafe {
+        let text = ndr_print_struct_string(std::ptr::null_mut(), print, c"".as_ptr(), zeros.as_ptr());
+        let printed = (!text.is_null()).then(|| CStr::from_ptr(text).to_string_lossy())?;
+        let fields = Vec::from_iter(printed.lines().filter_map(field_of));
+        super::tevent::_talloc_free(text.cast_mut().cast(), c"holdfast".as_ptr());
+        Some(fields.join(" "))
+    }
 }
 
 /// The field in a line of `ndr_print_*`, with its length if the line shows one. `None` for other lines.

@@ -6,6 +6,7 @@
 
 use std::cell::Cell;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
+use std::marker::PhantomData;
 use std::ptr::{self, NonNull};
 
 use super::smbd::{Conn, FileId, FileTimes, Fsp, Name, Stat};
@@ -22,36 +23,36 @@ const SLOTS: usize = 256;
 
 /// `struct vfs_handle_struct`.
 #[repr(C)]
-struct HandleStruct {
-    next: Option<Handle>,
+pub(super) struct HandleStruct {
+    next: Option<Handle<'static>>,
     previous: Opaque,
     parameter: *const c_char,
-    conn: Option<Conn>,
+    conn: Option<Conn<'static>>,
     table: *const Table,
-    data: Opaque,
-    free_data: Option<extern "C" fn(&mut Opaque)>,
+    pub(super) data: Opaque,
+    pub(super) free_data: Option<extern "C" fn(&mut Opaque)>,
 }
 
 /// One VFS module of one connection.
 #[repr(transparent)]
 #[derive(Clone, Copy)]
-pub(crate) struct Handle(NonNull<HandleStruct>);
+pub(crate) struct Handle<'a>(NonNull<HandleStruct>, PhantomData<&'a ()>);
 
-impl Conn {
+impl<'a> Conn<'a> {
     /// The topmost VFS module of this connection.
-    pub(crate) fn top(self) -> Handle {
-        Handle(self.vfs_handles().cast())
+    pub(crate) fn top(self) -> Handle<'a> {
+        Handle(self.vfs_handles().cast(), PhantomData)
     }
 }
 
-impl Handle {
+impl<'a> Handle<'a> {
     /// The module below this one. Samba's default module is the last, and does not call this.
     pub(crate) fn next(self) -> Self {
         // SAFETY: the handle exists as long as its connection.
         unsafe { (*self.0.as_ptr()).next }.unwrap_or(self)
     }
 
-    pub(crate) fn conn(self) -> Option<Conn> {
+    pub(crate) fn conn(self) -> Option<Conn<'a>> {
         // SAFETY: as above.
         unsafe { (*self.0.as_ptr()).conn }
     }
@@ -73,7 +74,7 @@ impl Handle {
     /// # Safety
     ///
     /// [`Self::set_data`] was called with this type, or not at all.
-    pub(crate) unsafe fn data<'a, T>(self) -> Option<&'a T> {
+    pub(crate) unsafe fn data<T>(self) -> Option<&'a T> {
         // SAFETY: promised by the caller.
         unsafe { (*self.0.as_ptr()).data.cast::<T>().as_ref() }
     }
@@ -182,7 +183,7 @@ fn place_of(operation: &str) -> Option<usize> {
             let dispatch = std::mem::transmute::<NonNull<c_void>, Dispatcher>(dispatcher);
             IS_HIT.set(false);
             if returns_file_id {
-                smb_vfs_call_file_id_create(Handle(NonNull::from(&mut handle)), ptr::null());
+                smb_vfs_call_file_id_create(Handle(NonNull::from(&mut handle), PhantomData), ptr::null());
             } else {
                 dispatch(&mut handle, frame.as_parent(), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0);
             }
@@ -196,7 +197,7 @@ fn place_of(operation: &str) -> Option<usize> {
 real! {
     fn smb_register_vfs(version: c_int, name: *const c_char, table: &Table) -> Status, else INTERNAL_ERROR;
     fn smb_vfs_call_connect(handle: Handle, share: Word, user: Word) -> c_int, else -1;
-    fn smb_vfs_call_realpath(handle: Handle, parent: Opaque, name: Name) -> Option<Name>, else None;
+    fn smb_vfs_call_realpath(handle: Handle, parent: Opaque, name: Name) -> Option<Name<'static>>, else None;
     fn smb_vfs_call_chdir(handle: Handle, name: Name) -> c_int, else -1;
     fn smb_vfs_call_stat(handle: Handle, name: Name) -> c_int, else -1;
     fn smb_vfs_call_file_id_create(handle: Handle, stat: *const Stat) -> FileId, else FileId::default();

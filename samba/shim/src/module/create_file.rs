@@ -47,13 +47,13 @@ thread_local! {
     /// The id of the open whose record this process stored most recently.
     static STORED: Cell<u32> = const { Cell::new(0) };
     /// The handle of the last CREATE, and its CreateAction.
-    static ACTION: Cell<Option<(Fsp, c_int)>> = const { Cell::new(None) };
+    static ACTION: Cell<Option<(Fsp<'static>, c_int)>> = const { Cell::new(None) };
     /// The time of day at which the last CREATE began, in ns.
     static BEGAN_NS: Cell<i64> = const { Cell::new(0) };
     /// The file of the open that most recently became durable, if its report may be deferred.
     static DEFERRABLE: Cell<Option<FileId>> = const { Cell::new(None) };
     /// The open that most recently became durable. Its handle is set only until its CREATE ends.
-    static NEW_OPEN: Cell<Option<(NewOpen, Option<Fsp>)>> = const { Cell::new(None) };
+    static NEW_OPEN: Cell<Option<(NewOpen, Option<Fsp<'static>>)>> = const { Cell::new(None) };
     /// The id and the `durable` flag of the open that most recently became durable.
     static DURABLE: Cell<Option<(u32, DurableFlag)>> = const { Cell::new(None) };
     /// Whether the current CREATE is a reclaim for which Samba has not touched the file yet.
@@ -203,7 +203,8 @@ pub(super) unsafe extern "C" fn create_file(
     {
         report_not_granted(fsp);
     }
-    ACTION.set(opened.zip(action));
+    // SAFETY: it is only compared.
+    ACTION.set(opened.map(|fsp| unsafe { fsp.kept() }).zip(action));
     BEGAN_NS.set(began_ns);
     status
 }
@@ -292,6 +293,8 @@ pub(super) unsafe extern "C" fn durable_cookie(
     };
     let Some(file_state) = file_state else { return UNEXPECTED_IO_ERROR };
     DEFERRABLE.get().into_iter().for_each(durability::check_later);
+    // SAFETY: `end_create` removes it.
+    let fsp = unsafe { fsp.kept() };
     NEW_OPEN.set(Some((NewOpen { tree_id, deletes_file, file_state, file: Some(fsp.file_id()) }, Some(fsp))));
     DURABLE.set(Some((STORED.get(), DurableFlag::before(cookie as _))));
     SUCCESS

@@ -172,7 +172,7 @@ fn delete(conn: Conn, deletion: &Deletion) -> Result<Deleted, Status> {
     Ok(result)
 }
 
-fn open(conn: Conn, name: Name, options: u32) -> Result<Fsp, Status> {
+fn open<'a>(conn: Conn<'a>, name: Name, options: u32) -> Result<Fsp<'a>, Status> {
     let mut fsp = None;
     // SAFETY: Samba makes the same call, with a null request, for its internal opens.
     checked(unsafe {

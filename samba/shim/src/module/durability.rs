@@ -83,7 +83,7 @@ thread_local! {
         const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
     /// The handles of changed named streams, each with the id of its base file. The id is kept here because
     /// Samba may detach a stream from its base file before it closes the stream.
-    static STREAMS: ManuallyDrop<RefCell<Vec<(Fsp, FileId)>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
+    static STREAMS: ManuallyDrop<RefCell<Vec<(Fsp<'static>, FileId)>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
     static IS_POLLING: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -211,11 +211,10 @@ fn stamp_of(file: FileId) -> Option<FileStamp> {
 /// Adds a durable open of a file in state `stamp`. If another process has left unsynced changes in the file,
 /// this process treats them as its own.
 fn add(fsp: Fsp, id: u32, share: Protected, stamp: FileStamp) {
-    let file = fsp.file_id();
+    let (file, fsp) = (fsp.file_id(), until_forgotten(fsp, fsp.file_id()));
     let is_unsynced =
         [Part::Inode, Part::Entry].into_iter().any(|part| unsynced::changes(file, part).is_some());
     let open = Open { fsp, id, reported: files::handle_state(fsp), is_disconnecting: false };
-    fsp.keep(Forgets(fsp, file));
     files::all(|files| {
         let known = files.entry(file).or_default();
         known.opens.push(open);
@@ -265,8 +264,16 @@ pub(super) fn forget(fsp: Fsp, file: FileId) {
     files::forget_if_unused(file);
 }
 
+/// A handle for the lists from which [`forget`] removes it.
+fn until_forgotten(fsp: Fsp, file: FileId) -> Fsp<'static> {
+    // SAFETY: `forget` is called when Samba frees the handle.
+    let kept = unsafe { fsp.kept() };
+    kept.keep(Forgets(kept, file));
+    kept
+}
+
 /// Calls [`forget`] when Samba frees a handle. After some errors, Samba frees a handle without [`release`].
-struct Forgets(Fsp, FileId);
+struct Forgets(Fsp<'static>, FileId);
 
 impl Drop for Forgets {
     fn drop(&mut self) {
@@ -347,8 +354,7 @@ pub(super) fn stream_changes(file: FileId, stream: Fsp) {
             && !streams.contains(&(stream, file))
             && files::with(file, |_| ()).is_some()
         {
-            streams.push((stream, file));
-            stream.keep(Forgets(stream, file));
+            streams.push((until_forgotten(stream, file), file));
         }
     });
 }
@@ -518,7 +524,7 @@ fn sync_now(file: FileId) -> Synced {
     begin_sync(file, None, true).map_or(Ok(()), |(plan, changes)| end_sync(file, changes, plan.run()))
 }
 
-fn any_open(file: FileId) -> Option<Fsp> {
+fn any_open(file: FileId) -> Option<Fsp<'static>> {
     files::with(file, |known| known.opens.iter().map(|open| open.fsp).find(|fsp| !fsp.has(Flag::Closing)))?
 }
 

@@ -16,7 +16,7 @@ use crate::fence;
 
 /// A durable open.
 pub(super) struct Open {
-    pub(super) fsp: Fsp,
+    pub(super) fsp: Fsp<'static>,
     /// The low half of its persistent id.
     pub(super) id: u32,
     /// The handle state that was last reported to the cluster.

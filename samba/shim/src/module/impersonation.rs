@@ -24,7 +24,12 @@ pub(super) fn share_named(frame: &Frame, name: &[u8]) -> Option<c_int> {
 }
 
 /// Enters a directory through the modules of a share, until `frame` is dropped.
-pub(super) fn connect(frame: &Frame, share: c_int, root: &CStr, session: Opaque) -> Result<Conn, Status> {
+pub(super) fn connect<'a>(
+    frame: &'a Frame,
+    share: c_int,
+    root: &CStr,
+    session: Opaque,
+) -> Result<Conn<'a>, Status> {
     // SAFETY: the path is a C string, and there is room for each result.
     unsafe {
         let (messaging, path, parent) = (smbd::global_messaging_context(), root.as_ptr(), frame.as_parent());
@@ -72,12 +77,12 @@ pub(super) fn note_errno() {
 }
 
 /// Like [`connect`], whatever the share's ACL says. The error is an `errno`, or 0 if a module has failed.
-pub(super) fn connect_unchecked(
-    frame: &Frame,
+pub(super) fn connect_unchecked<'a>(
+    frame: &'a Frame,
     share: c_int,
     root: &CStr,
     session: Opaque,
-) -> Result<Conn, c_int> {
+) -> Result<Conn<'a>, c_int> {
     ERRNO.set(Some(0));
     let (entered, error) = (connect(frame, share, root, session), ERRNO.take().unwrap_or(0));
     entered.map_err(|_| error)

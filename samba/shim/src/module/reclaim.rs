@@ -39,15 +39,15 @@ const UNIX_EPOCH_NT: u64 = 116_444_736_000_000_000;
 /// The reclaim in progress.
 #[derive(Clone, Copy)]
 struct Reclaim {
-    conn: Conn,
+    conn: Conn<'static>,
     /// Samba's `struct smbXsrv_open`.
     open: Opaque,
     /// `None` for a persistent handle: other clients may have changed its file.
     known: Option<FileState>,
     /// The decoded cookie, once its file has been accepted.
-    cookie: Option<Cookie>,
+    cookie: Option<Cookie<'static>>,
     /// The new handle, once Samba has opened the file.
-    fsp: Option<Fsp>,
+    fsp: Option<Fsp<'static>>,
     refusal: Option<Refusal>,
 }
 
@@ -84,6 +84,8 @@ pub(super) unsafe extern "C" fn durable_reconnect(
         // Kill the process: otherwise the open would continue without write-through. The client reconnects.
         _ => fence::end_process(),
     };
+    // SAFETY: the reclaim ends within this call.
+    let conn = unsafe { conn.kept() };
     let begun = Reclaim { conn, open, known, cookie: None, fsp: None, refusal: None };
     // A protected open is reclaimed only in a protected share.
     let (share, status, ended) = match tree_connect::entered(conn) {
@@ -186,6 +188,8 @@ unsafe extern "C" fn ndr_pull_vfs_default_durable_cookie(ndr: Opaque, flags: c_i
     let result = unsafe { cookie::ndr_pull_vfs_default_durable_cookie(ndr, flags, cookie) };
     let Some(reclaim) = RECLAIM.get().filter(|_| result == 0) else { return result };
     let refusal = keeping_errno(|| reclaim.accept(cookie)).err();
+    // SAFETY: it is used only within Samba's reconnect, whose stack has it.
+    let cookie = unsafe { cookie.kept() };
     RECLAIM.set(Some(Reclaim { cookie: refusal.is_none().then_some(cookie), refusal, ..reclaim }));
     if refusal.is_some() { NDR_INVALID } else { result }
 }
@@ -196,6 +200,8 @@ fn update_cookie(fsp: Fsp) -> bool {
     let is_reclaimed = fsp.open() == reclaim.open;
     if is_reclaimed {
         cookie.set_stat(&fsp.name().stat());
+        // SAFETY: it is used only if the reclaim succeeds, and before its response.
+        let fsp = unsafe { fsp.kept() };
         RECLAIM.set(Some(Reclaim { fsp: Some(fsp), ..reclaim }));
     }
     is_reclaimed

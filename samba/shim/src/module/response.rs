@@ -27,12 +27,14 @@ const ABOUT_DATA: [&CStr; 3] = [c"struct smbd_smb2_write_state", IOCTL, c"struct
 
 thread_local! {
     /// The client handle of Samba's most recent fstat. Samba calls fstat at the start of a SET_INFO.
-    static EXAMINED: Cell<Option<Fsp>> = const { Cell::new(None) };
+    static EXAMINED: Cell<Option<Fsp<'static>>> = const { Cell::new(None) };
 }
 
 /// Notes that Samba reads the metadata of a handle.
 pub(super) fn examines(fsp: Fsp) {
     if !fsp.open().is_null() {
+        // SAFETY: it is only compared.
+        let fsp = unsafe { fsp.kept() };
         EXAMINED.set(Some(fsp));
     }
 }

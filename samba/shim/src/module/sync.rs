@@ -36,7 +36,7 @@ pub(super) struct Outcome {
 pub(super) struct Waiter {
     request: Request,
     /// The handle of the operation. Samba keeps it open as long as the request exists.
-    pub(super) fsp: Fsp,
+    pub(super) fsp: Fsp<'static>,
     /// Tracks whether `request` still exists: Samba frees pending requests when it loses the client.
     exists: Weak<()>,
 }
@@ -45,6 +45,8 @@ impl Waiter {
     /// `request` has an [`Outcome`] as its state. `None` if there is not enough memory.
     pub(super) fn new(request: Request, fsp: Fsp) -> Option<Self> {
         let exists = Rc::new(());
+        // SAFETY: it is used only while the request exists.
+        let fsp = unsafe { fsp.kept() };
         let waiter = Self { request, fsp, exists: Rc::downgrade(&exists) };
         request.keep(exists).map(|_| waiter)
     }
@@ -75,9 +77,9 @@ impl Waiter {
 #[derive(Default)]
 pub(super) struct Plan {
     /// Handles of clients.
-    pub(super) handles: Vec<Fsp>,
+    pub(super) handles: Vec<Fsp<'static>>,
     /// Handles that were opened for this sync.
-    opened: Vec<Fsp>,
+    opened: Vec<Fsp<'static>>,
     changes: Vec<Changes>,
     /// The `errno` of a failure while the plan was prepared. It makes the sync fail.
     error: Option<c_int>,
@@ -86,6 +88,8 @@ pub(super) struct Plan {
 impl Plan {
     /// Plans a sync of a handle's file, and of the directories on its path whose entries have changed.
     pub(super) fn of_file(fsp: Fsp, other_directories: &[CString]) -> Self {
+        // SAFETY: a plan begins within the current callback, and `start` makes a CLOSE wait for it.
+        let fsp = unsafe { fsp.kept() };
         let (conn, path, mut plan) = (fsp.conn(), fsp.name().path(), Self::default());
         plan.changes.extend(unsynced::changes(fsp.file_id(), Part::Inode));
         let entry = unsynced::changes(fsp.file_id(), Part::Entry);
@@ -123,6 +127,8 @@ impl Plan {
         const FINDER_INFO: &[u8] = b":AFP_AfpInfo";
         let start = stream.name().stream().and_then(|name| name.to_bytes().get(..FINDER_INFO.len()));
         if !start.is_some_and(|start| start.eq_ignore_ascii_case(FINDER_INFO)) && !needs_main_loop(stream) {
+            // SAFETY: as in `of_file`.
+            let stream = unsafe { stream.kept() };
             self.handles.push(stream);
         } else if let Some(Err(error)) = stream.duplicate().map(|file| file.sync_all()) {
             self.error = Some(error.raw_os_error().unwrap_or(libc::EIO));
@@ -130,7 +136,7 @@ impl Plan {
     }
 
     /// Opens a file or directory and adds it to the plan. Skips it if it no longer exists.
-    fn open(&mut self, conn: Conn, directory: &CStr, name: &CStr) {
+    fn open(&mut self, conn: Conn<'static>, directory: &CStr, name: &CStr) {
         match open(conn, directory, name) {
             Ok(fsp) => self.opened.push(fsp),
             Err(libc::ENOENT) => {}
@@ -316,7 +322,7 @@ pub(super) fn as_root<T>(call: impl FnOnce() -> T) -> T {
 }
 
 /// Opens `name` for a sync. Retries as root on EACCES, because a user may have write but no read access.
-pub(super) fn open(conn: Conn, directory: &CStr, name: &CStr) -> Result<Fsp, c_int> {
+pub(super) fn open<'a>(conn: Conn<'a>, directory: &CStr, name: &CStr) -> Result<Fsp<'a>, c_int> {
     open_as_user(conn, directory, name).or_else(|error| {
         if error != libc::EACCES {
             return Err(error);
@@ -325,12 +331,17 @@ pub(super) fn open(conn: Conn, directory: &CStr, name: &CStr) -> Result<Fsp, c_i
     })
 }
 
-fn open_as_user(conn: Conn, directory: &CStr, name: &CStr) -> Result<Fsp, c_int> {
+fn open_as_user<'a>(conn: Conn<'a>, directory: &CStr, name: &CStr) -> Result<Fsp<'a>, c_int> {
     open_with(conn, directory, name, libc::O_RDONLY)
 }
 
 /// Opens with this access mode of open(2).
-pub(super) fn open_with(conn: Conn, directory: &CStr, name: &CStr, access: c_int) -> Result<Fsp, c_int> {
+pub(super) fn open_with<'a>(
+    conn: Conn<'a>,
+    directory: &CStr,
+    name: &CStr,
+    access: c_int,
+) -> Result<Fsp<'a>, c_int> {
     let errno_of = |status: Status| match status {
         status::OBJECT_NAME_NOT_FOUND | status::OBJECT_PATH_NOT_FOUND => libc::ENOENT,
         status::ACCESS_DENIED => libc::EACCES,

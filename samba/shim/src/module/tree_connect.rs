@@ -73,6 +73,8 @@ struct TreeConnect {
 impl TreeConnect {
     fn new(conn: Conn, share: &CStr) -> Self {
         let (tree_id, share) = (conn.tree_id(), share.to_bytes().into());
+        // SAFETY: the entry is removed with this value, which Samba drops with the connection.
+        let conn = unsafe { conn.kept() };
         TREE_CONNECTS.with(|all| all.borrow_mut().insert(tree_id, conn));
         Self {
             tree_id,
@@ -143,7 +145,7 @@ thread_local! {
     static REFUSAL: Cell<Option<Unavailable>> = const { Cell::new(None) };
     /// The [`TreeConnect`]s of this process. Never dropped: Samba may free tree connects while the process
     /// exits.
-    static TREE_CONNECTS: ManuallyDrop<RefCell<BTreeMap<u32, Conn>>> =
+    static TREE_CONNECTS: ManuallyDrop<RefCell<BTreeMap<u32, Conn<'static>>>> =
         const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
     static IS_POLLING: Cell<bool> = const { Cell::new(false) };
     /// Whether the client has named a previous session.
@@ -187,11 +189,11 @@ pub(super) fn failed(has_other_shares: bool) -> Option<Status> {
 }
 
 /// The gate of a connection. `None` unless it is a client's tree connect to a file share.
-fn gate_of<'a>(conn: Conn) -> Option<&'a Cell<Gate>> {
+fn gate_of(conn: Conn<'_>) -> Option<&Cell<Gate>> {
     tree_connect_of(conn).map(|connect| &connect.gate)
 }
 
-fn tree_connect_of<'a>(conn: Conn) -> Option<&'a TreeConnect> {
+fn tree_connect_of(conn: Conn<'_>) -> Option<&TreeConnect> {
     // SAFETY: this module is the first one, and `connect` sets this type.
     unsafe { conn.top().data() }
 }
@@ -303,7 +305,11 @@ pub(super) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, us
     result
 }
 
-pub(super) unsafe extern "C" fn realpath(handle: Handle, parent: Opaque, name: Name) -> Option<Name> {
+pub(super) unsafe extern "C" fn realpath<'a>(
+    handle: Handle,
+    parent: Opaque,
+    name: Name<'a>,
+) -> Option<Name<'a>> {
     // SAFETY: passed through.
     let resolved = unsafe { vfs::smb_vfs_call_realpath(handle.next(), parent, name) };
     if resolved.is_none() {

@@ -1,0 +1,144 @@
+//! Verifies the offsets into Samba's private structures. A vendor's backport may have added a member.
+//!
+//! Samba's own functions fill in a connection, a handle and a name, and this module looks where their values
+//! have landed. It follows no pointer that it has not recognised. A new member moves all later ones, so the
+//! last member that this library uses in a structure also stands for those before it.
+
+use std::ffi::{CStr, c_int};
+use std::mem::offset_of;
+use std::ptr::null_mut;
+
+use frame::Release;
+
+use super::{ConnStart, Flag, Fsp, FspStart, NameStart, Stat, StatEnd, synthetic_smb_fname};
+use crate::abi::status::{INTERNAL_ERROR, Status};
+use crate::abi::tevent::{_talloc_free, talloc_get_name};
+use crate::abi::vfs::HandleStruct;
+use crate::abi::{Opaque, real};
+
+/// A value that Samba stores nowhere by itself.
+const MARK: u32 = 0x1234_5678;
+
+type Visitor = extern "C" fn(Opaque, c_int, c_int, c_int, &mut Vec<Opaque>);
+
+real! {
+    fn conn_new(server: Opaque) -> Opaque, else null_mut();
+    fn fsp_new(conn: Opaque, parent: Opaque, fsp: &mut Opaque) -> Status, else INTERNAL_ERROR;
+    fn fsp_set_base_fsp(stream: Opaque, base: Opaque) -> (), else ();
+    fn fsp_set_smb_fname(fsp: Opaque, name: Opaque) -> Status, else INTERNAL_ERROR;
+    fn init_stat_ex_from_stat(to: Opaque, from: &libc::stat, fakes_times: bool) -> (), else ();
+    fn talloc_get_size(memory: Opaque) -> usize, else 0;
+    fn talloc_report_depth_cb(
+        parent: Opaque, depth: c_int, depth_max: c_int, visit: Visitor, found: &mut Vec<Opaque>
+    ) -> (), else ();
+}
+
+/// A structure that Samba has allocated with talloc.
+#[derive(Clone, Copy)]
+struct Object(Opaque);
+
+impl Object {
+    /// The number or the pointer at an offset. `None` beyond the end of the structure.
+    fn member<T: Copy>(self, at: usize) -> Option<T> {
+        // SAFETY: the bytes are within the allocation, and all values are valid for the types used here.
+        unsafe {
+            (at + size_of::<T>() <= talloc_get_size(self.0))
+                .then(|| self.0.byte_add(at).cast::<T>().read_unaligned())
+        }
+    }
+
+    /// The allocation below this one to which a member points, if talloc knows it by this name.
+    fn child(self, at: usize, name: &CStr) -> Option<Self> {
+        extern "C" fn visit(child: Opaque, _: c_int, _: c_int, _: c_int, found: &mut Vec<Opaque>) {
+            found.push(child);
+        }
+        let (pointer, mut children) = (self.member(at)?, Vec::new());
+        // SAFETY: only allocations of talloc are passed, and each has a name.
+        unsafe {
+            talloc_report_depth_cb(self.0, 0, -1, visit, &mut children);
+            (children.contains(&pointer) && CStr::from_ptr(talloc_get_name(pointer)) == name)
+                .then_some(Self(pointer))
+        }
+    }
+}
+
+/// The error names the first member that is not where `release` has it.
+pub(crate) fn verify(release: &Release) -> Result<(), &'static str> {
+    extern "C" fn free_data(data: &mut Opaque) {
+        *data = std::ptr::dangling_mut();
+    }
+    let (mut server, mut module) = (zeros(), zeros());
+    let module = module.as_mut_ptr().cast::<HandleStruct>();
+    // SAFETY: Samba only links the connection into the server. The one offset at which this function writes is
+    // verified before. Samba's destructor of a connection calls `free_data` of each module.
+    unsafe {
+        let conn = Object(conn_new(server.as_mut_ptr().cast()));
+        // After an error the connection stays, so its server has to stay too.
+        let server = std::mem::ManuallyDrop::new(server);
+        let share = conn.child(offset_of!(ConnStart, share_number), c"struct share_params");
+        share.ok_or("connection_struct.params")?.0.cast::<c_int>().write(-1);
+        conn.child(offset_of!(ConnStart, connectpath), c"").ok_or("connection_struct.connectpath")?;
+        let root = conn.child(offset_of!(ConnStart, cwd_fsp), c"struct files_struct");
+        let group = conn.member(offset_of!(ConnStart, force_group_gid));
+        expect(group == Some(libc::gid_t::MAX), "connection_struct.session_info")?;
+        verify_handle(conn, root.ok_or("connection_struct.cwd_fsp")?, release)?;
+
+        (*module).free_data = Some(free_data);
+        conn.0.byte_add(offset_of!(ConnStart, vfs_handles)).cast::<Opaque>().write(module.cast());
+        _talloc_free(conn.0, c"holdfast".as_ptr());
+        drop(std::mem::ManuallyDrop::into_inner(server));
+        expect(!(*module).data.is_null(), "vfs_handle_struct.data")
+    }
+}
+
+/// `root` is the handle that Samba makes with each connection.
+fn verify_handle(conn: Object, root: Object, release: &Release) -> Result<(), &'static str> {
+    expect(root.member(offset_of!(FspStart, conn)) == Some(conn.0), "files_struct.conn")?;
+    root.child(offset_of!(FspStart, fd_handle), c"struct fd_handle").ok_or("files_struct.fh")?;
+    root.child(release.fsp_name_at, c"struct smb_filename").ok_or("files_struct.fsp_name")?;
+    let (name, mut fsp) = (verified_name(conn, release)?, Object(null_mut()));
+    // SAFETY: all are Samba's own objects, and are freed with the connection.
+    unsafe {
+        expect(
+            fsp_new(conn.0, conn.0, &mut fsp.0) == 0 && fsp_set_smb_fname(fsp.0, name.0) == 0,
+            "files_struct",
+        )?;
+        fsp_set_base_fsp(fsp.0, root.0);
+    }
+    let base = fsp.member(release.fsp_name_at + Fsp::BASE_AFTER_NAME);
+    expect(base == Some(root.0), "files_struct.base_fsp")?;
+    let name = fsp.child(release.fsp_name_at, c"struct smb_filename");
+    let handle_at = offset_of!(NameStart, stat) + Stat::len(release) + size_of::<u64>();
+    expect(name.and_then(|name| name.member(handle_at)) == Some(fsp.0), "smb_filename.fsp")?;
+    // With `smbd force process locks`, no flag is set.
+    let ((byte, bit), flags) =
+        (Flag::UsesOfdLocks.place(release), fsp.member::<[u8; 4]>(offset_of!(FspStart, flags)));
+    expect(flags.is_some_and(|flags| flags[byte] == bit || flags == [0; 4]), "files_struct.fsp_flags")
+}
+
+/// Makes a name with metadata, as a child of `parent`.
+fn verified_name(parent: Object, release: &Release) -> Result<Object, &'static str> {
+    let (mut stat, stream) = (zeros(), c":stream");
+    // SAFETY: all-zero bytes are a valid `stat`, and there is room for Samba's form of it.
+    let name = unsafe {
+        let mut kernel: libc::stat = std::mem::zeroed();
+        (kernel.st_mtime, kernel.st_blocks) = (MARK.into(), MARK.into());
+        init_stat_ex_from_stat(stat.as_mut_ptr().cast(), &kernel, false);
+        synthetic_smb_fname(parent.0, c"file".as_ptr(), stream.as_ptr(), stat.as_ptr().cast(), 0, 0)
+    };
+    let name = Object(name.ok_or("smb_filename")?.0.as_ptr().cast());
+    name.child(offset_of!(NameStart, base_name), c"file").ok_or("smb_filename.base_name")?;
+    name.child(offset_of!(NameStart, stream_name), stream).ok_or("smb_filename.stream_name")?;
+    let blocks_at = Stat::len(release) - size_of::<StatEnd>() + offset_of!(StatEnd, blocks);
+    let is_marked = |at| name.member(offset_of!(NameStart, stat) + at) == Some(u64::from(MARK));
+    expect(is_marked(offset_of!(Stat, mtime)) && is_marked(blocks_at), "smb_filename.st").map(|()| name)
+}
+
+/// Room for any of Samba's structures.
+fn zeros() -> Vec<u64> {
+    vec![0; crate::abi::version::STRUCTURE_LEN_MAX]
+}
+
+fn expect(is_there: bool, member: &'static str) -> Result<(), &'static str> {
+    is_there.then_some(()).ok_or(member)
+}
