@@ -62,7 +62,7 @@ jobs:
       - name: Simulate 3,000 seeds that no earlier run has tried
         run: |
           HOLDFAST_SEEDS=$((GITHUB_RUN_NUMBER * 3000))..$((GITHUB_RUN_NUMBER * 3000 + 3000)) \
-            cargo test --release -p holdfast-node --lib simulation::no -- --nocapture
+            cargo test --release -p holdfast-cluster --lib simulation::no -- --nocapture
       - name: Check the Raft model with its large bounds
         if: ${{ !cancelled() }}
         run: cargo test --release -p holdfast-raft-model -- --include-ignored --nocapture

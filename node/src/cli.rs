@@ -39,12 +39,13 @@ use std::{env, io, thread};
 use anyhow::Context;
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
+use daemon::VERSION;
+use daemon::telemetry;
 use statedb::ClusterVersion;
+use support::error_chain::chain;
+use support::log_queue::LOG;
 
 use self::findings::{NeedsAttention, Severity};
-use crate::support::error_chain::chain;
-use crate::support::log_queue::LOG;
-use crate::{daemon, telemetry};
 
 /// The list of exit codes, printed after the help of every command.
 const EXIT_CODES: &str = "\
@@ -61,9 +62,6 @@ struct Cli {
     #[command(subcommand)]
     verb: Verb,
 }
-
-/// The version. Release builds from a repository include the commit.
-const VERSION: &str = env!("HOLDFAST_VERSION");
 
 #[derive(Debug, Subcommand)]
 enum Verb {
@@ -215,7 +213,7 @@ fn as_check(result: anyhow::Result<Severity>) -> ExitCode {
 }
 
 /// Runs a daemon. A fatal error is written through the log queue, because standard error may be blocked.
-fn run(path: &Path, daemon: impl FnOnce(crate::config::Config) -> anyhow::Result<()>) -> ExitCode {
+fn run(path: &Path, daemon: impl FnOnce(daemon::config::Config) -> anyhow::Result<()>) -> ExitCode {
     let started_at = Instant::now();
     if let Err(error) = telemetry::start_writer() {
         eprintln!("holdfast: cannot start the thread that writes the log: {error}");
@@ -232,8 +230,8 @@ fn run(path: &Path, daemon: impl FnOnce(crate::config::Config) -> anyhow::Result
     ExitCode::FAILURE
 }
 
-fn configure(path: &Path) -> anyhow::Result<crate::config::Config> {
-    let config = crate::config::Config::load(path)?;
+fn configure(path: &Path) -> anyhow::Result<daemon::config::Config> {
+    let config = daemon::config::Config::load(path)?;
     telemetry::init(&config.node.log, config.node.log_format, || &LOG)?;
     Ok(config)
 }

@@ -19,7 +19,7 @@
 //! - [`user_names`]: the names of users, by their SIDs.
 //! - [`identity`], [`preload`]: whether all nodes look the same to a client, and whether smbd can load the
 //!   shim.
-//! - [`proc_stat`], [`running`]: whether a process lives, and how the running smbd was started.
+//! - [`running`]: how the running smbd was started.
 //!
 //! This crate does not communicate with the shim (see the crates `frame` and `node`). It also does not decide
 //! which orphans are placed and when, or watch for the exit of smbd.
@@ -34,7 +34,6 @@ pub mod identity;
 pub mod image;
 pub mod placing;
 pub mod preload;
-pub mod proc_stat;
 mod process;
 mod record_store;
 pub mod records;

@@ -30,6 +30,8 @@ mod stale_entries;
 
 use std::collections::BTreeSet;
 
+pub use contradictions::{has_contradicting_lock, has_contradicting_open};
+pub use stale_entries::LiveHolders;
 use statedb::{ClientGuid, DurableFileId, FileKey, LeaseKey, LeaseState};
 use thiserror::Error;
 
@@ -38,9 +40,6 @@ use crate::records::{
     BrlockEntry, CookieStat, DurableCookie, Holder, LeaseRecord, LockingRecord, NtTime, OpenGlobal, ServerId,
     ShareModeData, ShareModeEntry, ShareModeLock, ShareModes, UnixMicros,
 };
-
-pub use contradictions::{has_contradicting_lock, has_contradicting_open};
-pub use stale_entries::LiveHolders;
 
 /// Decides what to do with a record, given its value.
 pub type Decide<'a> = dyn FnMut(Option<&[u8]>) -> Edit<Vec<u8>> + 'a;

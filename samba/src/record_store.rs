@@ -15,12 +15,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use frame::Database;
+use frame::proc_stat;
 use thiserror::Error;
 
 pub(crate) use self::cluster::ClusterStore;
 use crate::ctdb::{CtdbError, DatabaseError};
 use crate::placing::{Decide, Edit};
-use crate::proc_stat;
 use crate::records::ServerId;
 use crate::tdb::{ChangeCount, LibtdbError, RawRecord, Tdb, TdbFile};
 

@@ -7,7 +7,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use crate::proc_stat::{ProcStat, is_gone};
+use frame::proc_stat::{ProcStat, is_gone};
 
 /// The file name of the shim.
 const SHIM: &str = "libholdfast_tdb.so";

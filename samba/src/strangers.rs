@@ -12,7 +12,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use crate::proc_stat::ProcStat;
+use frame::proc_stat::ProcStat;
+
 use crate::running::maps_of;
 
 /// Samba's file server library. `smbstatus`, `net` and the RPC daemons load it, too.

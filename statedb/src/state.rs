@@ -8,7 +8,6 @@
 //! The rules are `impl State` blocks. Those for the reports of SMB servers begin in `reported`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 mod arbiter;
 mod byte_range_lock;

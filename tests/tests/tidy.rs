@@ -107,7 +107,7 @@ const FORBIDDEN: [Forbidden; 15] = [
     },
     // The store knows nothing of opens.
     Forbidden { below: "statedb/src/store", except: "nothing", words: &["crate::state", "OpenDescription"] },
-    Forbidden { below: "", except: "node/src/cluster/raft", words: &["openraft::"] },
+    Forbidden { below: "", except: "node/cluster/src/raft", words: &["openraft::"] },
     // These tests would never run: the programs have their own runner, or none.
     Forbidden { below: "tests/tests", except: "nothing", words: &["tokio::test", "#[ignore"] },
     Forbidden { below: "node/tests", except: "nothing", words: &["tokio::test", "#[ignore"] },
@@ -116,8 +116,8 @@ const FORBIDDEN: [Forbidden; 15] = [
     // A test waits with `wait::until!`, or names its time with `wait::let_pass`.
     Forbidden { below: "tests/tests", except: "nothing", words: SLEEPS },
     Forbidden { below: "node/tests", except: "nothing", words: SLEEPS },
-    Forbidden { below: "node/src/cluster/raft/tests", except: "nothing", words: SLEEPS },
-    Forbidden { below: "node/src/api/rpc/tests", except: "nothing", words: SLEEPS },
+    Forbidden { below: "node/cluster/src/raft/tests", except: "nothing", words: SLEEPS },
+    Forbidden { below: "node/daemon/src/api/rpc/tests", except: "nothing", words: SLEEPS },
     Forbidden { below: "samba/tests", except: "nothing", words: SLEEPS },
     Forbidden { below: "samba/shim/tests", except: "nothing", words: SLEEPS },
     // Nothing is left to be done later.
@@ -145,7 +145,7 @@ fn code_contains_no_words_that_are_forbidden_there() {
 }
 
 /// The crates, each with all that it may depend on. `None`: anything.
-const LAYERS: [(&str, Option<&[&str]>); 14] = [
+const LAYERS: [(&str, Option<&[&str]>); 21] = [
     ("statedb", Some(&[])),
     ("tests/raft-model", Some(&[])),
     ("tests/record-model", Some(&[])),
@@ -159,7 +159,15 @@ const LAYERS: [(&str, Option<&[&str]>); 14] = [
     ("proto", Some(&["statedb"])),
     ("tests/fuzz", Some(&["frame", "proto", "samba", "statedb"])),
     ("samba/clusterd", Some(&["frame", "proto", "samba", "statedb"])),
-    ("node", Some(&["clusterd", "frame", "proto", "samba", "statedb"])),
+    ("node/support", Some(&["frame", "proto", "statedb"])),
+    ("node/verdict", Some(&["proto", "support"])),
+    // Of Samba, it knows only the shared page with the service lease.
+    ("node/cluster", Some(&["frame", "proto", "statedb", "support"])),
+    ("node/steering", None),
+    ("node/smbd", None),
+    ("node/storage", None),
+    ("node/daemon", None),
+    ("node", None),
     ("tests", None),
 ];
 
@@ -172,7 +180,7 @@ fn dependencies(manifest: &str) -> BTreeSet<String> {
 
 /// The dependencies on other crates of the workspace that a crate may not have.
 fn wrong_layers(manifest: &str, allowed: &[&str]) -> Vec<String> {
-    let of_workspace = ["clusterd", "frame", "holdfast_tdb", "node", "proto", "samba", "statedb"];
+    let of_workspace = ["clusterd", "frame", "holdfast_tdb", "node", "proto", "samba", "statedb", "cluster"];
     let is_wrong = |name: &String| of_workspace.contains(&&**name) && !allowed.contains(&&**name);
     dependencies(manifest).into_iter().filter(is_wrong).collect()
 }

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
+use cluster::config::TimingConfig;
+use daemon::config::Config as NodeConfig;
 use proto::pb::ops::v1::{SettingsRequest, SettingsResponse};
 use serde_json::json;
+use support::error_chain::chain;
 
 use super::output::{Rows, print, printable};
 use super::query::Query;
-use crate::cluster::config::TimingConfig;
-use crate::config::Config as NodeConfig;
-use crate::support::error_chain::chain;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Config {

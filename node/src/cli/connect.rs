@@ -8,18 +8,17 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use cluster::net::tls::Tls;
+use cluster::net::transport::Transport;
+use daemon::config::Config;
 use proto::pb::events::v1::event_service_client::EventServiceClient;
 use proto::pb::ops::v1::ops_client::OpsClient;
+use support::config::is_host_and_port;
+use support::config::is_loopback;
+use support::error_chain::chain;
 use tokio::time::sleep;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
-
-use crate::cluster::net::tls::Tls;
-use crate::cluster::net::transport::Transport;
-use crate::config::Config;
-use crate::support::config::is_host_and_port;
-use crate::support::config::is_loopback;
-use crate::support::error_chain::chain;
 
 /// Timeout for connecting and for each response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);

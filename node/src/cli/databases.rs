@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use clusterd::transfer;
+use daemon::config::Config;
 use serde_json::json;
 
 use super::output::{Output, Rows, json_lines, print};
-use crate::config::Config;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Databases {

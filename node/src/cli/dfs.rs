@@ -7,17 +7,17 @@ use std::net::IpAddr;
 
 use anyhow::{bail, ensure};
 use clap::{Args, Subcommand};
+use daemon::config::Config;
 use proto::pb::ops::v1::StatusResponse;
 use serde_json::{Value, json};
 use statedb::ShareName;
+use steering::dfs::order::{self, Services, Target};
+use steering::dfs::{Link, Namespace, links};
 
 use super::findings::NeedsAttention;
 use super::output::{Rows, printable};
 use super::query::Query;
 use super::status;
-use crate::config::Config;
-use crate::steering::dfs::order::{self, Services, Target};
-use crate::steering::dfs::{Link, Namespace, links};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Dfs {

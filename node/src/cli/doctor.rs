@@ -3,15 +3,15 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use daemon::config::Config;
 use proto::pb::ops::v1::Cost;
 use serde_json::json;
+use smbd::setup::installation::SHIM;
+use support::error_chain::chain;
 
 use super::findings::{Findings, Severity, text};
 use super::query::Query;
 use super::{names, status};
-use crate::config::Config;
-use crate::smbd::installation::SHIM;
-use crate::support::error_chain::chain;
 
 #[derive(Debug, Args)]
 pub(super) struct Doctor {

@@ -57,7 +57,7 @@ pub(super) fn run(OneNode { query, node }: &OneNode) -> anyhow::Result<()> {
 }
 
 fn is_clean(moved: &Failover) -> bool {
-    moved.reclaimed > 0 && moved.reclaimed == crate::cluster::history::opens_of(moved)
+    moved.reclaimed > 0 && moved.reclaimed == cluster::history::opens_of(moved)
 }
 
 impl Drill<'_> {
@@ -114,7 +114,7 @@ impl Drill<'_> {
         let request = DrainNodeRequest { node_id: id, ..Default::default() };
         let checked = request_drain(self.sidecar, DrainNodeRequest { dry_run: true, ..request }).await?;
         // A cluster manager starts the standby's smbd.
-        let mut warnings = checked.warnings.iter().filter(|it| *it != crate::api::rpc::NO_RUNNING_TARGET);
+        let mut warnings = checked.warnings.iter().filter(|it| *it != verdict::drain::NO_RUNNING_TARGET);
         if let Some(warning) = warnings.next() {
             bail!("{} cannot be drained safely: {}", names::of(id), names::added_to(&printable(warning)));
         }

@@ -2,6 +2,7 @@
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
+use cluster::history::opens_of;
 use proto::pb::ops::v1::{
     Failover, FailoverCause, FailoverOpen, FailoverStep, FailoverStepKind, FailoversRequest,
 };
@@ -13,7 +14,6 @@ use super::names;
 use super::output::{Rows, local_time, number_of_handles, printable, rfc3339};
 use super::query::Query;
 use crate::cli::connect::Connection;
-use crate::cluster::history::opens_of;
 
 /// How many handles are shown without `--all`. Lost handles come first, then the handles that were reclaimed
 /// with the least time left.
@@ -145,12 +145,6 @@ fn table(failovers: &[Failover]) -> String {
         ]
     };
     Rows::whole(["ID", "TIME", "NODE", "CAUSE", "OUTAGE", "HANDLES"]).page(failovers.iter().map(row))
-}
-
-/// A failover on one line.
-pub(super) fn summary(failover: &Failover) -> String {
-    let time = local_time(began(failover));
-    format!("last failover: {time}, {}; handles: {}", cause(failover), result(failover))
 }
 
 /// One line that says how many handles of a failover were reclaimed, are waiting, or were lost.

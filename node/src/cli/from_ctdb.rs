@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
+use cluster::config::Peer;
+use daemon::config::ClusterConfig;
+use steering::public_addresses::interface::Interface;
 
 use super::findings::Findings;
-use crate::cluster::config::Peer;
-use crate::config::ClusterConfig;
-use crate::steering::public_addresses::interface::Interface;
 
 /// The name of the finding that CTDB still serves.
 pub(super) const STILL_SERVES: &str = "CTDB";

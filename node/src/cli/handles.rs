@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
+use daemon::config::Config;
 use proto::pb::ops::v1::{
     CloseHandleRequest, ClosedHandle, ExplainHandleRequest, ExplainHandleResponse, Found, HandlesRequest,
     HandlesResponse, ReclaimAttempt,
@@ -22,7 +23,6 @@ use super::output::{
 };
 use super::query::Query;
 use crate::cli::connect::{Connection, Target};
-use crate::config::Config;
 
 /// `holdfast handles` with or without a verb.
 #[derive(Debug, Args)]

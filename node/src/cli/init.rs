@@ -13,22 +13,22 @@ use std::time::SystemTime;
 
 use anyhow::{Context, ensure};
 use clap::{Args, ValueEnum};
+use cluster::config::{Peer, Profile};
+use cluster::net::access::{CertificateName, Role};
+use cluster::net::pki::{Authority, PKI_DIR};
+use daemon::config::Config;
+use smbd::setup::installation::SHIM;
+use steering::idle_clients::own_addresses;
+use storage::config::{Recognised, StorageKind, decisive, recognise, section};
+use support::config::Problems;
+use support::config::is_host_and_port;
+use support::mounts::Mounts;
 
 use super::findings::{Findings, Verdict, text};
 use super::from_ctdb;
 use super::output::print;
 use super::pki::VALID_FOR;
 use super::samba_check::RUNNING_SMBD;
-use crate::cluster::config::{Peer, Profile};
-use crate::cluster::net::access::{CertificateName, Role};
-use crate::cluster::net::pki::{Authority, PKI_DIR};
-use crate::config::Config;
-use crate::smbd::installation::SHIM;
-use crate::steering::idle_clients::own_addresses;
-use crate::storage::config::{Recognised, StorageKind, decisive, recognise, section};
-use crate::support::config::Problems;
-use crate::support::config::is_host_and_port;
-use crate::support::mounts::Mounts;
 
 /// The sample configuration.
 pub(super) const SAMPLE: &str = include_str!("../../../deploy/holdfast.toml");
@@ -400,9 +400,9 @@ fn samba_problems(init: &Init) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use cluster::config::TimingConfig;
 
     use super::*;
-    use crate::cluster::config::TimingConfig;
 
     #[derive(Parser)]
     struct Line {

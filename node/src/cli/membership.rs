@@ -7,6 +7,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use cluster::config::{NODE_DOWN_AFTER_MAX, Peer};
+use cluster::net::pki::{Authority, PKI_DIR};
+use daemon::config::Config;
 use proto::pb::ops::v1::change_nodes_request::Change;
 use proto::pb::ops::v1::{ChangeNodesRequest, NewNode, StatusResponse};
 use serde_json::json;
@@ -18,9 +21,6 @@ use super::connect::Connection;
 use super::init::{self, CONFIG_FILE, MACHINES_DIR, Machine, SAMPLE};
 use super::query::Query;
 use super::{names, status};
-use crate::cluster::config::{NODE_DOWN_AFTER_MAX, Peer};
-use crate::cluster::net::pki::{Authority, PKI_DIR};
-use crate::config::Config;
 
 /// How long a change may wait for an election. Without a quorum, the command fails after this time.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);

@@ -5,12 +5,12 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::bail;
 use clap::{Args, Subcommand};
+use cluster::net::access::CertificateName;
+use cluster::net::pki::{Authority, DAY, Issued};
+use cluster::net::tls::REVOKED_FILE;
 use time::OffsetDateTime;
 
 use super::output::{Rows, print};
-use crate::cluster::net::access::CertificateName;
-use crate::cluster::net::pki::{Authority, DAY, Issued};
-use crate::cluster::net::tls::REVOKED_FILE;
 
 /// How long certificates are valid by default, in days.
 const VALID_FOR_DAYS: u32 = 730;

@@ -7,6 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use daemon::config::ClusterConfig;
+use daemon::config::Config;
+use daemon::telemetry::chain;
 use nix::sys::statfs::{FsType, TMPFS_MAGIC, statfs};
 use samba::VersionError;
 use samba::config::Overlap;
@@ -16,16 +19,13 @@ use samba::preload::Preload;
 use samba::running::{self, RunningSmbd};
 use samba::tdb::Tdb;
 use serde_json::json;
+use smbd::process::unprotected::Flaw;
+use smbd::setup::config::SambaConfig;
+use smbd::setup::installation::{SHIM, VERSION_ADVICE};
+use steering::dfs;
 
 use super::findings::{Findings, NeedsAttention, text};
 use super::output::{Output, print};
-use crate::config::ClusterConfig;
-use crate::config::Config;
-use crate::smbd::config::SambaConfig;
-use crate::smbd::installation::{SHIM, VERSION_ADVICE};
-use crate::smbd::unprotected::Flaw;
-use crate::steering::dfs;
-use crate::telemetry::chain;
 
 /// The label of the finding that says whether the running smbd is protected.
 pub(super) const RUNNING_SMBD: &str = "running smbd";

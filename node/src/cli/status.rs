@@ -4,13 +4,13 @@ use proto::pb::ops::v1::{
     Condition, Cost, Finding, NodeStatus, Proof, ShareStatus, StatusRequest, StatusResponse, TakeoverStep,
 };
 use serde_json::{Value, json};
+use verdict::condition_name;
 
 use super::findings::Severity;
 use super::names;
 use super::output::{Rows, bytes, length, number_of_handles, printable};
 use super::query::Query;
 use crate::cli::connect::Connection;
-use crate::verdict::condition_name;
 
 /// Maximum number of shares in `holdfast status`; each user may have a share. `holdfast shares` lists all.
 const SHARES_MAX: usize = 20;

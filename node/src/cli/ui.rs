@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::Context;
 use clap::Args;
+use daemon::api::http::{self, Answer, content, text};
 use hyper::header::{CONTENT_SECURITY_POLICY, HeaderValue, REFERRER_POLICY};
 use hyper::{StatusCode, Uri};
 use percent_encoding::percent_decode_str;
@@ -19,14 +20,13 @@ use proto::pb::ops::v1::{ActivityRequest, HandlesRequest, Sample};
 use samba::user_names::UserNames;
 use serde_json::{Value, json};
 use statedb::DurableFileId;
+use support::error_chain::chain;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::output::print;
 use super::{events, failovers, handles, status};
-use crate::api::http::{self, Answer, content, text};
 use crate::cli::connect::{Connection, Target, ask};
-use crate::support::error_chain::chain;
 
 const HTML: &str = include_str!("ui.html");
 

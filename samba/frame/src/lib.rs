@@ -31,6 +31,7 @@
 mod file;
 pub mod frame;
 pub mod page;
+pub mod proc_stat;
 mod run_dir;
 mod tdb;
 mod version;

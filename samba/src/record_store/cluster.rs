@@ -3,10 +3,11 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use frame::proc_stat;
+
 use super::{RecordStore, StoreError, Table};
 use crate::ctdb::{ClusterDatabase, Connection, CtdbError};
 use crate::placing::Decide;
-use crate::proc_stat;
 use crate::records::ServerId;
 use crate::tdb::{RawRecord, Tdb};
 

@@ -7,7 +7,7 @@
 //! arrive late, in another order, or never. No acknowledged entry may be lost.
 //!
 //! `holdfast` does so while all nodes participate, and syncs entries first otherwise
-//! (`node/src/cluster/raft/acknowledge.rs`).
+//! (`node/cluster/src/raft/acknowledge.rs`).
 //!
 //! # The rule
 //!
@@ -77,14 +77,14 @@
 mod cluster;
 #[cfg(test)]
 #[expect(dead_code, reason = "the model has no clock, no snapshots and no start numbers")]
-#[path = "../../../node/src/cluster/raft/recovery/rule.rs"]
+#[path = "../../../node/cluster/src/raft/recovery/rule.rs"]
 mod rule;
 #[cfg(test)]
 mod state;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
-#[path = "../../../node/src/cluster/voters.rs"]
+#[path = "../../../node/cluster/src/voters.rs"]
 mod voters;
 
 // For `rule`.

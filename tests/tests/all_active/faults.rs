@@ -49,24 +49,22 @@ async fn a_drained_or_removed_node_is_no_member() {
     until_members(&cluster, 2).await;
 }
 
-/// Pauses a process when it is about to lock a record of `DATABASE`, while the file `paused` exists.
+/// Pauses a process when it is about to fetch the records of a file, while the file `paused` exists.
 const PAUSE: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <stdio.h>
-#include <string.h>
 #include <unistd.h>
 struct data { void *bytes; size_t len; };
-int tdb_chainlock(void *tdb, struct data key) {
-    char *(*name)(void *) = dlsym(RTLD_DEFAULT, "tdb_name");
-    if (strstr(name(tdb), "DATABASE") && rename("pause", "paused") == 0)
+int ctdbd_migrate(void *connection, unsigned database, struct data key) {
+    if (key.len == 24 && rename("pause", "paused") == 0)
         while (access("paused", F_OK) == 0) usleep(1000);
-    return ((typeof(tdb_chainlock) *)dlsym(RTLD_NEXT, "tdb_chainlock"))(tdb, key);
+    return ((typeof(ctdbd_migrate) *)dlsym(RTLD_NEXT, "ctdbd_migrate"))(connection, database, key);
 }"#;
 
-/// Drains a node, and pauses its client's reclaim after the claim, before the record in `database` has moved.
-async fn reclaim_slowly(database: &str, node_dies: bool) {
-    let (preload, mut options) = (Preload::compile(&PAUSE.replace("DATABASE", database)).unwrap(), options());
+/// Drains a node, and pauses its client's reclaim after the claim, before the share modes have moved.
+async fn reclaim_slowly(node_dies: bool) {
+    let (preload, mut options) = (Preload::compile(PAUSE).unwrap(), options());
     options.smbd.env.push(preload.variable());
     let mut cluster = Cluster::start(options).await.unwrap();
     let (mut owner, dir) = (ConnectedClient::connect(&cluster, 2).await, cluster.site().share_dir());
@@ -99,13 +97,12 @@ async fn reclaim_slowly(database: &str, node_dies: bool) {
 
 #[test(Samba, Gate)]
 async fn a_drained_node_keeps_its_records_until_the_reclaim_is_granted() {
-    reclaim_slowly("locking.tdb", false).await;
+    reclaim_slowly(false).await;
 }
 
 #[test(EverySamba, Long)]
 async fn a_reclaim_whose_records_die_with_their_node_is_repeated() {
-    reclaim_slowly("brlock.tdb", true).await;
-    reclaim_slowly("locking.tdb", true).await;
+    reclaim_slowly(true).await;
 }
 
 #[test(Samba, Mounts)]

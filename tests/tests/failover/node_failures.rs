@@ -245,3 +245,22 @@ async fn an_smbd_does_not_outlive_its_sidecar_for_long() {
     assert!(status.nodes.iter().any(|node| node.node_id == node_id(0) && !node.up), "{:?}", status.nodes);
     reclaim(&share, &open).await.unwrap();
 }
+
+/// A hook could end a server that works again.
+#[test(Samba, Long)]
+async fn hooks_do_not_run_for_what_a_node_has_missed() {
+    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, samba())).await.unwrap();
+    cluster.kill(2).unwrap();
+    cluster.restart_smbd(1).await.unwrap();
+    let (hook, log) = (cluster.hooks_dir(2).join("record"), cluster.site().dir().join("heard"));
+    std::fs::create_dir_all(cluster.hooks_dir(2)).unwrap();
+    std::fs::write(&hook, format!("#!/bin/sh\necho $1 $2 >>{log:?}\n")).unwrap();
+    std::fs::set_permissions(&hook, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+
+    cluster.start_node(2).await.unwrap();
+
+    cluster.kill_smbd(0).unwrap();
+    let heard =
+        wait::until!(std::fs::read_to_string(&log).ok().filter(|it| it.contains("node-down 1")), "a hook");
+    assert!(!heard.contains("node-down 2") && !heard.contains("node-up 2"), "{heard}");
+}

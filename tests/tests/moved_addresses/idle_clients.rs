@@ -45,7 +45,7 @@ async fn lose_the_server_of_an_idle_client(samba: SambaTools, machines: &[Arc<Ma
     let (nodes, stranger) = (&machines[..3], &machines[3]);
     let options = ClusterOptions::with_samba(PROGRAM, samba).on(nodes);
     let options = ClusterOptions { smbd: at_all_addresses(), ..options.with_time_for_sidecars() };
-    let log = "info,node::steering::idle_clients=debug".to_owned();
+    let log = "info,node_steering::idle_clients=debug".to_owned();
     let mut cluster = Cluster::start(ClusterOptions { log, ..options }).await.unwrap();
     cluster.install(2, started_by(WITHOUT_RAW_PACKETS, cluster.site().dir())).await.unwrap();
 

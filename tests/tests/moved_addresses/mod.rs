@@ -25,7 +25,7 @@ use tokio::{runtime, time::timeout};
 use crate::PROGRAM;
 
 /// The filter of the sidecars' logs that [`until_known`] needs.
-pub(crate) const LOG_CLIENTS: &str = "info,node::steering::idle_clients=trace";
+pub(crate) const LOG_CLIENTS: &str = "info,node_steering::idle_clients=trace";
 
 /// Waits until the node of a client has told all others of its connection.
 pub(crate) async fn until_known(cluster: &Cluster, session: &Session) {

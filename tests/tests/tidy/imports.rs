@@ -9,13 +9,7 @@ use crate::{LAYERS as CRATES, files, is_comment};
 
 /// The top-level modules of a crate that are layers, from the top.
 const LAYERS: [(&str, &[&str]); 2] = [
-    (
-        "node",
-        &[
-            "cli", "daemon", "api", "verdict", "config", "storage", "smbd", "steering", "history", "cluster",
-            "support",
-        ],
-    ),
+    ("node/smbd", &["service", "checks", "lifecycle", "opens", "process", "setup", "history"]),
     ("samba/shim", &["records", "module", "connection", "fence", "abi"]),
 ];
 

@@ -11,8 +11,7 @@ use std::ptr::null_mut;
 use frame::Release;
 
 use super::{ConnStart, Flag, Fsp, FspStart, NameStart, Stat, StatEnd, synthetic_smb_fname};
-use crate::abi::status::{INTERNAL_ERROR, Status};
-use crate::abi::tevent::{_talloc_free, talloc_get_name};
+use crate::abi::tevent::{_talloc_free, Frame, talloc_get_name};
 use crate::abi::vfs::HandleStruct;
 use crate::abi::{Opaque, real};
 
@@ -23,9 +22,9 @@ type Visitor = extern "C" fn(Opaque, c_int, c_int, c_int, &mut Vec<Opaque>);
 
 real! {
     fn conn_new(server: Opaque) -> Opaque, else null_mut();
-    fn fsp_new(conn: Opaque, parent: Opaque, fsp: &mut Opaque) -> Status, else INTERNAL_ERROR;
+    fn fsp_new(conn: Opaque, parent: Opaque, fsp: &mut Opaque) -> Opaque, else null_mut();
     fn fsp_set_base_fsp(stream: Opaque, base: Opaque) -> (), else ();
-    fn fsp_set_smb_fname(fsp: Opaque, name: Opaque) -> Status, else INTERNAL_ERROR;
+    fn fsp_set_smb_fname(fsp: Opaque, name: Opaque) -> (), else ();
     fn init_stat_ex_from_stat(to: Opaque, from: &libc::stat, fakes_times: bool) -> (), else ();
     fn talloc_get_size(memory: Opaque) -> usize, else 0;
     fn talloc_report_depth_cb(
@@ -49,10 +48,14 @@ impl Object {
 
     /// The allocation below this one to which a member points, if talloc knows it by this name.
     fn child(self, at: usize, name: &CStr) -> Option<Self> {
+        self.recognise(self.member(at)?, name)
+    }
+
+    fn recognise(self, pointer: Opaque, name: &CStr) -> Option<Self> {
         extern "C" fn visit(child: Opaque, _: c_int, _: c_int, _: c_int, found: &mut Vec<Opaque>) {
             found.push(child);
         }
-        let (pointer, mut children) = (self.member(at)?, Vec::new());
+        let mut children = Vec::new();
         // SAFETY: only allocations of talloc are passed, and each has a name.
         unsafe {
             talloc_report_depth_cb(self.0, 0, -1, visit, &mut children);
@@ -67,7 +70,7 @@ pub(crate) fn verify(release: &Release) -> Result<(), &'static str> {
     extern "C" fn free_data(data: &mut Opaque) {
         *data = std::ptr::dangling_mut();
     }
-    let (mut server, mut module) = (zeros(), zeros());
+    let (_frame, mut server, mut module) = (Frame::new(), zeros(), zeros());
     let module = module.as_mut_ptr().cast::<HandleStruct>();
     // SAFETY: Samba only links the connection into the server. The one offset at which this function writes is
     // verified before. Samba's destructor of a connection calls `free_data` of each module.
@@ -96,15 +99,19 @@ fn verify_handle(conn: Object, root: Object, release: &Release) -> Result<(), &'
     expect(root.member(offset_of!(FspStart, conn)) == Some(conn.0), "files_struct.conn")?;
     root.child(offset_of!(FspStart, fd_handle), c"struct fd_handle").ok_or("files_struct.fh")?;
     root.child(release.fsp_name_at, c"struct smb_filename").ok_or("files_struct.fsp_name")?;
-    let (name, mut fsp) = (verified_name(conn, release)?, Object(null_mut()));
-    // SAFETY: all are Samba's own objects, and are freed with the connection.
-    unsafe {
-        expect(
-            fsp_new(conn.0, conn.0, &mut fsp.0) == 0 && fsp_set_smb_fname(fsp.0, name.0) == 0,
-            "files_struct",
-        )?;
+    let (name, mut stored) = (verified_name(conn, release)?, null_mut());
+    // SAFETY: all are Samba's own objects, and are freed with the connection. Newer versions of `fsp_new` swap
+    // the first two arguments, and return the handle.
+    let fsp = unsafe {
+        let made = [fsp_new(conn.0, conn.0, &mut stored), stored];
+        let fsp = made
+            .into_iter()
+            .find_map(|it| conn.recognise(it, c"struct files_struct"))
+            .ok_or("files_struct")?;
+        fsp_set_smb_fname(fsp.0, name.0);
         fsp_set_base_fsp(fsp.0, root.0);
-    }
+        fsp
+    };
     let base = fsp.member(release.fsp_name_at + Fsp::BASE_AFTER_NAME);
     expect(base == Some(root.0), "files_struct.base_fsp")?;
     let name = fsp.child(release.fsp_name_at, c"struct smb_filename");

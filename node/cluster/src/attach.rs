@@ -1,0 +1,414 @@
+//! Attaches an SMB server without a shim to this sidecar, and streams its service lease to it.
+//!
+//! Such a server must do what the shim does for `smbd`: self-fence when its lease expires, and consult the
+//! sidecar before it responds to a client. The cluster also rejects requests from an incarnation that is
+//! down.
+//!
+//! Only one server can be attached. It occupies the sidecar's only slot from its first call to the end of its
+//! incarnation:
+//!
+//! ```text
+//!  Attach ──► registering ──► attached ──► stream breaks ──► lease expires ───► declared down ──► free
+//!                                 ▲               │
+//!                                 └── Attach, same instance
+//! ```
+//!
+//! If the stream breaks, the server may still be serving until its lease expires, so it is not declared down
+//! before then. Meanwhile the server can reattach and continue.
+//!
+//! The server gets its lease from this stream, or from the shared page beside the unix socket
+//! ([`Config::lease_page`](daemon::config::Config::lease_page)). The liveness thread writes that page, so the
+//! lease is renewed there even while this process is busy or loading its state after a restart.
+
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use proto::pb::handles::v1 as pb;
+use proto::pb::handles::v1::attach_event::Event;
+use statedb::{Arbiter, Instance, Millis, NodeId, Owner};
+use support::tasks;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tracing::{info, warn};
+
+use crate::proposer::Proposer;
+use crate::raft::RaftNode;
+use crate::registration::{self, Registered};
+use crate::service_lease::{LeaseInstant, ServiceLease};
+
+/// Capacity of the event queue of an SMB server. One event is sent per heartbeat. If the queue is full, the
+/// stream is treated as broken.
+const EVENTS_LEN: usize = 64;
+
+/// Capacity of the queue of streams with which a server reattaches. Each stream replaces the previous one.
+const STREAMS_LEN: usize = 4;
+
+/// How long a running SMB server may take to reattach after a restart of this process.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum total size in bytes of an SMB server's requests in flight. An open takes at most 64 KiB, and
+/// usually less than 1 KiB.
+const BYTES_UNDER_WAY_MAX: usize = 64 * 1024 * 1024;
+
+/// The events for an attached SMB server.
+pub type AttachStream = ReceiverStream<Result<pb::AttachEvent, Status>>;
+
+type Events = mpsc::Sender<Result<pb::AttachEvent, Status>>;
+
+/// The slot to which one SMB server can attach. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct AttachPoint {
+    raft: Arc<RaftNode>,
+    lease: Arc<ServiceLease>,
+    node: NodeId,
+    /// False if this sidecar serves a Samba, because a node has only one SMB service.
+    accepts: bool,
+    stop: CancellationToken,
+    place: Arc<Mutex<Option<AttachedInstance>>>,
+}
+
+/// The identity of an attaching SMB server.
+#[derive(Clone, Copy, Debug)]
+struct Server {
+    instance: Instance,
+    process: Option<u32>,
+}
+
+/// The SMB server that occupies the slot.
+#[derive(Debug)]
+struct AttachedInstance {
+    instance: Instance,
+    /// Receives the new stream when the server reattaches.
+    streams: mpsc::Sender<Events>,
+    /// `None` before registration, and after the incarnation has ended.
+    attached: Option<Arc<Attached>>,
+}
+
+/// An SMB server that is attached, or may still reattach.
+#[derive(Debug)]
+pub struct Attached {
+    /// The server's incarnation.
+    pub owner: Owner,
+    /// Proposes the server's requests.
+    pub proposer: Arc<Proposer>,
+    /// Cancelled when the incarnation ends.
+    pub ended: CancellationToken,
+    requests: Arc<Semaphore>,
+    bytes: Arc<Semaphore>,
+}
+
+/// A permit for one request in flight, released on drop.
+#[derive(Debug)]
+pub struct Room {
+    _request: OwnedSemaphorePermit,
+    _bytes: OwnedSemaphorePermit,
+}
+
+impl Attached {
+    /// Waits for a permit for a request of `bytes` bytes. This is the backpressure on the SMB server.
+    pub async fn room(&self, bytes: usize) -> Room {
+        let bytes = u32::try_from(bytes.min(BYTES_UNDER_WAY_MAX)).unwrap_or(u32::MAX);
+        let request = Arc::clone(&self.requests).acquire_owned().await;
+        let bytes = Arc::clone(&self.bytes).acquire_many_owned(bytes).await;
+        let never_closed = "these semaphores are never closed";
+        Room { _request: request.expect(never_closed), _bytes: bytes.expect(never_closed) }
+    }
+}
+
+/// Why a stream of an SMB server has ended.
+enum StreamEnd {
+    /// The server has closed the stream, or has stopped reading.
+    Broken,
+    /// The server has reattached with this stream.
+    Replaced(Events),
+    /// The incarnation has ended.
+    Fenced,
+    /// This process is shutting down.
+    Stopped,
+}
+
+impl AttachPoint {
+    /// Creates the slot of `node`. If `accepts` is false, every server is refused. `stop` ends the streams
+    /// but not the incarnation, so the server can reattach after a restart of this process.
+    #[must_use]
+    pub fn new(
+        raft: Arc<RaftNode>,
+        lease: Arc<ServiceLease>,
+        node: NodeId,
+        accepts: bool,
+        stop: CancellationToken,
+    ) -> Self {
+        Self { raft, lease, node, accepts, stop, place: Arc::default() }
+    }
+
+    /// Attaches or reattaches a server. `process` is the server's pid. If the pid is known, the server keeps
+    /// its lease across a restart of the sidecar.
+    ///
+    /// # Errors
+    ///
+    /// If another server is attached, or if this sidecar accepts none.
+    pub fn attach(&self, instance: Instance, process: Option<u32>) -> Result<AttachStream, Status> {
+        if !self.accepts {
+            return Err(Status::failed_precondition(
+                "this sidecar serves a Samba (see [samba] in its configuration), and accepts no other SMB server",
+            ));
+        }
+        let (events, stream) = mpsc::channel(EVENTS_LEN);
+        let mut place = self.place();
+        match place.as_ref() {
+            None => {
+                let (sender, streams) = mpsc::channel(STREAMS_LEN);
+                *place = Some(AttachedInstance { instance, streams: sender, attached: None });
+                let server = Server { instance, process };
+                tasks::spawn("smb-server", self.clone().serve(server, events, streams));
+            }
+            Some(occupant) if occupant.instance == instance => {
+                occupant.streams.try_send(events).map_err(|_| {
+                    Status::failed_precondition(
+                        "this instance's service lease has expired, or it attaches too often: stop serving, and attach as a new instance",
+                    )
+                })?;
+            }
+            Some(_) => {
+                return Err(Status::failed_precondition(
+                    "another SMB server is attached to this sidecar, or is being registered",
+                ));
+            }
+        }
+        Ok(ReceiverStream::new(stream))
+    }
+
+    /// The SMB server with this incarnation.
+    ///
+    /// # Errors
+    ///
+    /// If this incarnation is not attached.
+    pub fn attached(&self, incarnation: u64) -> Result<Arc<Attached>, Status> {
+        let place = self.place();
+        let attached = place.as_ref().and_then(|occupant| occupant.attached.as_ref());
+        let asks = |attached: &&Arc<Attached>| attached.owner.incarnation.0 == incarnation;
+        attached.filter(asks).cloned().ok_or_else(|| self.gone())
+    }
+
+    /// The error for a server whose incarnation has ended, or for any caller during shutdown.
+    #[must_use]
+    pub fn gone(&self) -> Status {
+        if self.stop.is_cancelled() {
+            return Status::unavailable(
+                "this sidecar is shutting down: attach again with the same instance when it is back",
+            );
+        }
+        Status::failed_precondition(
+            "this incarnation is not attached to this sidecar: stop serving, and attach as a new instance",
+        )
+    }
+
+    /// Cancelled when this process shuts down.
+    #[must_use]
+    pub fn stop(&self) -> &CancellationToken {
+        &self.stop
+    }
+
+    /// Waits `RETURN_TIMEOUT` for an SMB server that has outlived the previous sidecar. If the server has not
+    /// reattached by then, ends its lease.
+    pub async fn expect_back(&self, owner: Owner) {
+        tokio::time::sleep(RETURN_TIMEOUT).await;
+        if self.place().is_none() {
+            warn!(incarnation = %owner.incarnation, "SMB server did not reattach; ending its service lease");
+            self.lease.end(owner);
+        }
+    }
+
+    /// Ends an incarnation that the cluster has declared down.
+    pub fn fence(&self, owner: Owner) {
+        let place = self.place();
+        let attached = place.as_ref().and_then(|occupant| occupant.attached.as_ref());
+        if let Some(attached) = attached.filter(|attached| attached.owner == owner) {
+            attached.ended.cancel();
+        }
+    }
+
+    /// Serves one instance until its incarnation ends.
+    async fn serve(self, server: Server, events: Events, streams: mpsc::Receiver<Events>) {
+        let owner = self.serve_until_over(server, events, streams).await;
+        if let Some(owner) = owner {
+            registration::declare_down(&self.raft, owner).await;
+            warn!(incarnation = %owner.incarnation, "SMB server detached");
+        }
+        *self.place() = None;
+    }
+
+    /// Serves one instance. Returns the incarnation that the caller must declare down, if any.
+    async fn serve_until_over(
+        &self,
+        server: Server,
+        mut events: Events,
+        mut streams: mpsc::Receiver<Events>,
+    ) -> Option<Owner> {
+        let registered = self.register(server, &mut events, &mut streams).await?;
+        let Some(Registered { owner, proposer, ended }) = registered else {
+            let _ = events.try_send(event(Event::Fenced(pb::Fenced {})));
+            return None;
+        };
+        info!(incarnation = %owner.incarnation, "SMB server attached");
+        let requests_max = usize::try_from(self.raft.read(|state| state.limits().outstanding_max));
+        let requests_max = requests_max.unwrap_or(Semaphore::MAX_PERMITS).min(Semaphore::MAX_PERMITS);
+        let attached = Arc::new(Attached {
+            owner,
+            proposer,
+            ended: ended.clone(),
+            requests: Arc::new(Semaphore::new(requests_max)),
+            bytes: Arc::new(Semaphore::new(BYTES_UNDER_WAY_MAX)),
+        });
+        self.set_attached(Some(attached));
+        // The incarnation may have been declared down during registration, before `fence` could find it.
+        if !self.raft.read(|state| state.is_up(owner)) {
+            ended.cancel();
+        }
+        let is_over = self.serve_streams(server, owner, &ended, events, &mut streams).await;
+        // From now on the server cannot reattach as this instance.
+        drop(streams);
+        self.set_attached(None);
+        // If the incarnation has not ended, the lease resumes after a restart of this process.
+        is_over.then(|| {
+            self.lease.end(owner);
+            ended.cancel();
+            owner
+        })
+    }
+
+    /// Registers an instance. The server may replace the stream meanwhile. Returns `None` if the stream was
+    /// closed, and `Some(None)` if the registration was refused.
+    async fn register(
+        &self,
+        server: Server,
+        events: &mut Events,
+        streams: &mut mpsc::Receiver<Events>,
+    ) -> Option<Option<Registered>> {
+        let registering = registration::register(&self.raft, self.node, server.instance, Arbiter::SmbServer);
+        let mut registering = std::pin::pin!(registering);
+        loop {
+            tokio::select! {
+                registered = &mut registering => return Some(registered),
+                Some(next) = streams.recv() => *events = next,
+                // Without a quorum, registration blocks indefinitely. If the registration commits after the
+                // server has left, the incarnation requests no lease and is declared down.
+                () = events.closed() => return None,
+                () = self.stop.cancelled() => {
+                    let _ = events.try_send(Err(self.gone()));
+                    return None;
+                }
+            }
+        }
+    }
+
+    /// Serves the server's stream, and each stream that replaces it. Returns true when the incarnation ends,
+    /// and false on shutdown.
+    async fn serve_streams(
+        &self,
+        server: Server,
+        owner: Owner,
+        ended: &CancellationToken,
+        mut events: Events,
+        streams: &mut mpsc::Receiver<Events>,
+    ) -> bool {
+        self.lease.begin(owner);
+        // The latest lease expiry that the server may have been told, even by the previous sidecar.
+        let mut told = LeaseInstant::now() + self.raft.timeouts().now().self_fence_after();
+        loop {
+            let end = self.send_lease_events(server, owner, &events, ended, streams, &mut told).await;
+            let may_attach_again = match end {
+                StreamEnd::Replaced(next) => {
+                    events = next;
+                    continue;
+                }
+                StreamEnd::Stopped => {
+                    let _ = events.try_send(Err(self.gone()));
+                    return false;
+                }
+                StreamEnd::Broken => true,
+                StreamEnd::Fenced => {
+                    // A server that misses this event still stops when its lease expires.
+                    let _ = events.try_send(event(Event::Fenced(pb::Fenced {})));
+                    false
+                }
+            };
+            drop(events);
+            told = self.lease.end(owner).map_or(told, |until| until.max(told));
+            info!(incarnation = %owner.incarnation, "lost connection to SMB server; waiting for its service lease to expire");
+            // The server may still be running, and may serve until the end of the lease.
+            tokio::select! {
+                Some(next) = streams.recv(), if may_attach_again => {
+                    info!(incarnation = %owner.incarnation, "SMB server reattached");
+                    events = next;
+                    self.lease.begin(owner);
+                }
+                () = tokio::time::sleep_until(told.instant().into()) => return true,
+                () = self.stop.cancelled() => return false,
+            }
+        }
+    }
+
+    /// Sends each lease renewal to the SMB server, until the stream ends.
+    async fn send_lease_events(
+        &self,
+        server: Server,
+        owner: Owner,
+        events: &Events,
+        ended: &CancellationToken,
+        streams: &mut mpsc::Receiver<Events>,
+        told: &mut LeaseInstant,
+    ) -> StreamEnd {
+        let mut until = self.lease.until();
+        let mut is_first = true;
+        loop {
+            let newest = *until.borrow_and_update();
+            if let Some(until) = newest {
+                let lease_ms = milliseconds_left(until);
+                let lease_until_monotonic_ns = until.monotonic_ns();
+                let next = if is_first {
+                    self.lease.bind(owner, server.instance, server.process.unwrap_or_default());
+                    let (incarnation, node_id) = (owner.incarnation.0, owner.node.0);
+                    Event::Attached(pb::Attached { incarnation, lease_ms, node_id, lease_until_monotonic_ns })
+                } else {
+                    Event::LeaseExtended(pb::LeaseExtended { lease_ms, lease_until_monotonic_ns })
+                };
+                is_first = false;
+                *told = until.max(*told);
+                // The stream is closed, or the server is too far behind.
+                if events.try_send(event(next)).is_err() {
+                    return StreamEnd::Broken;
+                }
+            }
+            tokio::select! {
+                // Cannot fail: the sender lives as long as this process.
+                _ = until.changed() => {}
+                () = events.closed() => return StreamEnd::Broken,
+                Some(next) = streams.recv() => return StreamEnd::Replaced(next),
+                () = ended.cancelled() => return StreamEnd::Fenced,
+                () = self.stop.cancelled() => return StreamEnd::Stopped,
+            }
+        }
+    }
+
+    fn set_attached(&self, attached: Option<Arc<Attached>>) {
+        if let Some(occupant) = self.place().as_mut() {
+            occupant.attached = attached;
+        }
+    }
+
+    fn place(&self) -> MutexGuard<'_, Option<AttachedInstance>> {
+        self.place.lock().expect("no holder of this lock can panic")
+    }
+}
+
+fn event(event: Event) -> Result<pb::AttachEvent, Status> {
+    Ok(pb::AttachEvent { event: Some(event) })
+}
+
+/// The remaining time, rounded down so that the lease is never overstated.
+fn milliseconds_left(until: LeaseInstant) -> u64 {
+    Millis::from(until.left()).0
+}

@@ -1,0 +1,455 @@
+//! The nodes, timeouts and limits in `[cluster]` of the configuration.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Deserializer, Serialize};
+use statedb::{Limits, Millis};
+use support::config::{is_host, is_host_and_port};
+
+/// The upper limit of a byte budget. An open counts as at least 1 KiB, and a snapshot has at most 16 million
+/// records.
+const BYTES_MAX_MAX: u64 = 12 << 30;
+
+/// The upper limit of `locks_max`. These locks take up to 0.9 MB of a log entry, whose limit is 1 MiB.
+const LOCKS_MAX_MAX: u64 = 32_768;
+
+/// The largest `node_down_after_ms`. No service lease is longer.
+pub const NODE_DOWN_AFTER_MAX: Duration = Duration::from_secs(60);
+
+/// The most nodes of a cluster. Samba's persistent ids are divided into this many slots, so that two nodes
+/// never allocate the same id.
+pub(crate) const NODES_MAX: u8 = 8;
+
+/// The longest name and the longest address of a node, in bytes.
+const NAME_LEN_MAX: usize = 63;
+const ADDRESS_LEN_MAX: usize = 260;
+
+/// One node of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct Peer {
+    /// Its id, 1 or more.
+    pub id: u64,
+    /// The name by which operators know it. Empty if it has none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub name: String,
+    /// Where its peers and operators reach it: `host:port`.
+    pub address: String,
+}
+
+/// A named value of the cluster's timeout, `node_down_after_ms`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum Profile {
+    /// A timeout of 3 s. A pause of 2 s fences no node.
+    #[default]
+    Default,
+    /// 0.6 s, for quiet hardware. A node that pauses for half a second fences its SMB service.
+    Fast,
+    /// 9 s, for virtual machines that pause for up to 7 s during a snapshot.
+    Vm,
+}
+
+/// `[cluster.timing]` as the administrator has written it: the timeout, `node_down_after_ms`, and overrides
+/// of the values that follow from it. [`TimingConfig`] explains each value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(deny_unknown_fields, into = "TimingConfig")]
+pub struct WrittenTiming {
+    heartbeat_interval_ms: Option<u64>,
+    leader_lease_ms: Option<u64>,
+    disk_sync_max_ms: Option<u64>,
+    self_fence_after_ms: Option<u64>,
+    clock_skew_max_ms: Option<u64>,
+    node_down_after_ms: Option<u64>,
+}
+
+/// All timing values, in milliseconds. Those in effect are in [`crate::settings::Timeouts`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct TimingConfig {
+    /// How often each node sends a heartbeat to every other node.
+    pub heartbeat_interval_ms: u64,
+    /// After a heartbeat of its leader, a follower votes for no other node for this time.
+    pub leader_lease_ms: u64,
+    /// How long one sync of the log may take. A slower disk is reported.
+    pub disk_sync_max_ms: u64,
+    /// If a node has not reached a quorum for this long, it fences its SMB service.
+    pub self_fence_after_ms: u64,
+    /// How far the clocks of two nodes may drift apart within `node_down_after_ms`.
+    pub clock_skew_max_ms: u64,
+    /// The timeout: the leader declares a node down after not hearing from it for this time.
+    pub node_down_after_ms: u64,
+}
+
+/// Limits of the replicated state. See [`Limits`]. These are the initial limits of a new cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct LimitsConfig {
+    /// The budget in bytes for all opens in the cluster. New opens may fill three quarters of it.
+    pub state_bytes_max: u64,
+    /// The budget in bytes for the opens of one user.
+    pub user_bytes_max: u64,
+    /// How many byte-range locks one open may have.
+    pub locks_max: u64,
+}
+
+impl Peer {
+    /// A node without a name.
+    pub fn unnamed(id: u64, address: String) -> Self {
+        Self { id, name: String::new(), address }
+    }
+
+    /// Checks the name of a node. It becomes the name of a directory, and must not look like an id.
+    ///
+    /// # Errors
+    ///
+    /// With the rule that the name breaks.
+    pub fn check_name(name: &str) -> Result<(), String> {
+        let is_name = is_host(name)
+            && name.len() <= NAME_LEN_MAX
+            && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && name.parse::<u64>().is_err();
+        is_name.then_some(()).ok_or_else(|| {
+            format!("{name:?} is not a name; use up to {NAME_LEN_MAX} letters, digits and the characters - _ . (not only digits)")
+        })
+    }
+
+    /// What is wrong with the address or the name.
+    pub(crate) fn problem(&self) -> Option<String> {
+        let Self { id, name, address } = self;
+        if !is_host_and_port(address) || address.len() > ADDRESS_LEN_MAX {
+            return Some(format!("the address of node {id}, {address:?}, is not host:port"));
+        }
+        Self::check_name(name).err().filter(|_| !name.is_empty())
+    }
+
+    /// Appends one message for each problem of the list of nodes. A list that may form a new cluster must
+    /// have an odd length.
+    pub fn problems(nodes: &[Self], may_form: bool, problems: &mut Vec<String>) {
+        if nodes.len() > NODES_MAX.into() || (may_form && nodes.len().is_multiple_of(2)) {
+            problems.push(format!(
+                "[cluster] nodes: {} given; use 3 or 5, which survive the loss of 1 or 2 nodes (1 and 7 are also allowed; an even number has no advantage, and needs [cluster] id)",
+                nodes.len()
+            ));
+        }
+        let mut seen = BTreeMap::new();
+        for node in nodes {
+            if node.id == 0 {
+                problems.push(format!("[cluster] nodes: {} has id 0; ids begin at 1", node.address));
+            }
+            if let Some(other) = seen.insert(node.id, &node.address) {
+                problems.push(format!(
+                    "[cluster] nodes: id {} is given to {other} and to {}",
+                    node.id, node.address
+                ));
+            }
+            problems.extend(node.problem().map(|problem| format!("[cluster] nodes: {problem}")));
+            if !node.name.is_empty()
+                && nodes.iter().any(|other| other.id < node.id && other.name == node.name)
+            {
+                problems.push(format!("[cluster] nodes: two nodes have the name {}", node.name));
+            }
+        }
+        let addresses: BTreeSet<_> = nodes.iter().map(|node| &node.address).collect();
+        if addresses.len() < nodes.len() {
+            problems.push("[cluster] nodes: two nodes have the same address".to_owned());
+        }
+    }
+}
+
+impl Profile {
+    /// The timing values of this profile.
+    #[must_use]
+    pub fn timing(self) -> TimingConfig {
+        TimingConfig::following(match self {
+            Self::Default => 3000,
+            Self::Fast => 600,
+            Self::Vm => 9000,
+        })
+    }
+}
+
+/// The name on the command line and the timeout, such as `fast (0.6 s)`.
+impl fmt::Display for Profile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let timeout = Duration::from_millis(self.timing().node_down_after_ms);
+        write!(f, "{} ({} s)", format!("{self:?}").to_lowercase(), timeout.as_secs_f64())
+    }
+}
+
+impl Default for TimingConfig {
+    fn default() -> Self {
+        Profile::Default.timing()
+    }
+}
+
+impl WrittenTiming {
+    /// The value with this name. `None` if there is no such name.
+    pub(crate) fn field(&mut self, name: &str) -> Option<&mut Option<u64>> {
+        Some(match name {
+            "heartbeat_interval_ms" => &mut self.heartbeat_interval_ms,
+            "leader_lease_ms" => &mut self.leader_lease_ms,
+            "disk_sync_max_ms" => &mut self.disk_sync_max_ms,
+            "self_fence_after_ms" => &mut self.self_fence_after_ms,
+            "clock_skew_max_ms" => &mut self.clock_skew_max_ms,
+            "node_down_after_ms" => &mut self.node_down_after_ms,
+            _ => return None,
+        })
+    }
+
+    /// The written values, and those of `others` for the rest.
+    pub fn or(self, others: TimingConfig) -> TimingConfig {
+        TimingConfig {
+            heartbeat_interval_ms: self.heartbeat_interval_ms.unwrap_or(others.heartbeat_interval_ms),
+            leader_lease_ms: self.leader_lease_ms.unwrap_or(others.leader_lease_ms),
+            disk_sync_max_ms: self.disk_sync_max_ms.unwrap_or(others.disk_sync_max_ms),
+            self_fence_after_ms: self.self_fence_after_ms.unwrap_or(others.self_fence_after_ms),
+            clock_skew_max_ms: self.clock_skew_max_ms.unwrap_or(others.clock_skew_max_ms),
+            node_down_after_ms: self.node_down_after_ms.unwrap_or(others.node_down_after_ms),
+        }
+    }
+
+    /// The written values, and for the rest those that follow from the timeout. The result may be invalid.
+    fn completed(self) -> TimingConfig {
+        let mut following = TimingConfig::following(self.or(TimingConfig::default()).node_down_after_ms);
+        // The service lease gets what the skew leaves, also if the skew is overridden.
+        following.self_fence_after_ms = (following.self_fence_after_ms + following.clock_skew_max_ms)
+            .saturating_sub(self.or(following).clock_skew_max_ms);
+        self.or(following)
+    }
+
+    /// The values of a cluster that has `before` and gets this change. With the timeout, the values that are
+    /// not written follow from it. Without it, they stay. The result may be invalid.
+    pub(crate) fn change(self, before: TimingConfig) -> TimingConfig {
+        self.node_down_after_ms.map_or_else(|| self.or(before), |_| self.completed())
+    }
+}
+
+/// The values of a file: those that are not written follow from the timeout. The defaults of release 0.1.0
+/// were those of [`Profile::Fast`]. A file that is valid only with these keeps them. The result may be
+/// invalid.
+impl From<WrittenTiming> for TimingConfig {
+    fn from(written: WrittenTiming) -> Self {
+        let (completed, former) = (written.completed(), written.or(Profile::Fast.timing()));
+        if !completed.is_valid() && former.is_valid() { former } else { completed }
+    }
+}
+
+impl Default for LimitsConfig {
+    fn default() -> Self {
+        Limits::DEFAULT.into()
+    }
+}
+
+impl LimitsConfig {
+    /// Reads the table. Keys of release 0.1.0 that have no effect any more must not keep an upgraded node
+    /// from starting, so they only cause a warning.
+    ///
+    /// # Errors
+    ///
+    /// If another key is unknown, or a value has the wrong type.
+    pub fn without_retired_keys<'de, D: Deserializer<'de>>(table: D) -> Result<Self, D::Error> {
+        let mut table = toml::Table::deserialize(table)?;
+        for key in [
+            "waiting_max",
+            "break_timeout_ms",
+            "persistent_oplock_break_timeout_ms",
+            "persistent_lease_break_timeout_ms",
+            "resiliency_timeout_max_ms",
+        ] {
+            if table.remove(key).is_some() {
+                // The log is not set up before the configuration is read.
+                eprintln!("holdfast: [cluster.limits] {key} has no effect any more; remove it from the file");
+            }
+        }
+        table.try_into().map_err(serde::de::Error::custom)
+    }
+
+    /// Appends one message for each invalid value.
+    pub fn problems(&self, problems: &mut Vec<String>) {
+        let memory = "no node has the memory for more";
+        for (name, value, (max, why)) in [
+            ("state_bytes_max", self.state_bytes_max, (BYTES_MAX_MAX, memory)),
+            ("user_bytes_max", self.user_bytes_max, (BYTES_MAX_MAX, memory)),
+            ("locks_max", self.locks_max, (LOCKS_MAX_MAX, "more would not fit into a message between nodes")),
+        ] {
+            if !(1..=max).contains(&value) {
+                problems.push(format!("[cluster.limits] {name} = {value}: must be 1 to {max}; {why}"));
+            }
+        }
+    }
+}
+
+impl TimingConfig {
+    /// The values that follow from a timeout in milliseconds. They are valid for timeouts of 600 to 60,000.
+    #[must_use]
+    pub fn following(timeout: u64) -> Self {
+        // Shorter values would fence healthy nodes, so a shorter timeout needs overrides.
+        let scale = timeout.max(600);
+        // chrony slews a clock by up to a twelfth.
+        let clock_skew_max_ms = scale / 12;
+        Self {
+            // A longer timeout is for longer pauses. It need not delay elections or hide slow disks, so these
+            // three have limits.
+            heartbeat_interval_ms: (scale / 15).min(100),
+            leader_lease_ms: (scale / 5).min(1000),
+            disk_sync_max_ms: (scale / 6).min(1000),
+            self_fence_after_ms: scale - clock_skew_max_ms - 20,
+            clock_skew_max_ms,
+            node_down_after_ms: timeout,
+        }
+    }
+
+    fn is_valid(&self) -> bool {
+        let mut problems = Vec::new();
+        self.problems(&mut problems);
+        problems.is_empty()
+    }
+
+    /// Appends one message for each invalid value, for the configuration and for `holdfast settings set`.
+    pub fn problems(&self, problems: &mut Vec<String>) {
+        let mut require = |holds: bool, what: String| {
+            if !holds {
+                problems.push(format!("[cluster.timing] {what}"));
+            }
+        };
+        let Self {
+            heartbeat_interval_ms: heartbeat,
+            leader_lease_ms: lease,
+            disk_sync_max_ms: disk,
+            self_fence_after_ms: fence,
+            clock_skew_max_ms: skew,
+            node_down_after_ms: down,
+        } = *self;
+        require(heartbeat >= 5, format!("heartbeat_interval_ms = {heartbeat}: must be at least 5"));
+        require(
+            heartbeat.saturating_mul(3) <= lease,
+            format!(
+                "3 × heartbeat_interval_ms ({heartbeat}) ≤ leader_lease_ms ({lease}) does not hold: two lost heartbeats would start an election"
+            ),
+        );
+        require(
+            statedb::Timing::from(*self).leaderless_at_most().0 <= fence,
+            format!(
+                "leader_lease_ms ({lease}) + 5 × heartbeat_interval_ms ({heartbeat}) + 2 × disk_sync_max_ms ({disk}) ≤ self_fence_after_ms ({fence}) does not hold: the death of the leader would stop every other SMB service"
+            ),
+        );
+        require(
+            fence.saturating_add(skew) < down,
+            format!(
+                "self_fence_after_ms ({fence}) + clock_skew_max_ms ({skew}) < node_down_after_ms ({down}) does not hold: a node could still serve a file after another node has taken over its opens; without overrides, use a node_down_after_ms of 600 or more"
+            ),
+        );
+        require(
+            Duration::from_millis(down) <= NODE_DOWN_AFTER_MAX,
+            format!(
+                "node_down_after_ms = {down}: must be at most {}, or clients give up before their handle comes back",
+                NODE_DOWN_AFTER_MAX.as_millis()
+            ),
+        );
+    }
+}
+
+impl From<TimingConfig> for statedb::Timing {
+    fn from(timing: TimingConfig) -> Self {
+        Self {
+            heartbeat_interval: Millis(timing.heartbeat_interval_ms),
+            leader_lease: Millis(timing.leader_lease_ms),
+            disk_sync_max: Millis(timing.disk_sync_max_ms),
+            self_fence_after: Millis(timing.self_fence_after_ms),
+            clock_skew_max: Millis(timing.clock_skew_max_ms),
+            node_down_after: Millis(timing.node_down_after_ms),
+        }
+    }
+}
+
+impl From<statedb::Timing> for TimingConfig {
+    fn from(timing: statedb::Timing) -> Self {
+        Self {
+            heartbeat_interval_ms: timing.heartbeat_interval.0,
+            leader_lease_ms: timing.leader_lease.0,
+            disk_sync_max_ms: timing.disk_sync_max.0,
+            self_fence_after_ms: timing.self_fence_after.0,
+            clock_skew_max_ms: timing.clock_skew_max.0,
+            node_down_after_ms: timing.node_down_after.0,
+        }
+    }
+}
+
+impl From<LimitsConfig> for Limits {
+    fn from(limits: LimitsConfig) -> Self {
+        Self {
+            state_bytes_max: limits.state_bytes_max,
+            user_bytes_max: limits.user_bytes_max,
+            locks_max: limits.locks_max,
+            ..Self::DEFAULT
+        }
+    }
+}
+
+impl From<Limits> for LimitsConfig {
+    fn from(limits: Limits) -> Self {
+        Self {
+            state_bytes_max: limits.state_bytes_max,
+            user_bytes_max: limits.user_bytes_max,
+            locks_max: limits.locks_max,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_profiles_have_the_values_of_the_guide() {
+        let guide = include_str!("../../../docs/operating/operating.md");
+        let [default, fast, vm] = [Profile::Default, Profile::Fast, Profile::Vm]
+            .map(|profile| toml::Table::try_from(profile.timing()).unwrap());
+        for (name, value) in &default {
+            let row = format!("| {value} | {} | {} |", fast[name], vm[name]);
+            let is_it = |line: &str| line.starts_with(&format!("| `{name}`")) && line.ends_with(&row);
+            assert!(guide.lines().any(is_it), "{name} {row}");
+        }
+        assert_eq!(statedb::Timing::from(Profile::Fast.timing()), statedb::fixtures::TIMING);
+    }
+
+    #[test]
+    fn valid_values_follow_from_every_timeout_in_its_range() {
+        for timeout in (0..=61_000).chain([u64::MAX]) {
+            let written = WrittenTiming { node_down_after_ms: Some(timeout), ..<_>::default() };
+            let timing = TimingConfig::from(written);
+            assert_eq!(timing, TimingConfig::following(timeout));
+            assert_eq!(timing.is_valid(), (581..=60_000).contains(&timeout), "{timing:?}");
+        }
+    }
+
+    #[test]
+    fn an_override_never_shortens_the_margin_for_clocks() {
+        let of = |text: &str| TimingConfig::from(toml::from_str::<WrittenTiming>(text).unwrap());
+        assert!(!of("disk_sync_max_ms = 1000").is_valid());
+        assert_eq!(of("clock_skew_max_ms = 500").self_fence_after_ms, 2480);
+    }
+
+    #[test]
+    fn every_file_that_was_valid_with_the_fast_values_as_defaults_stays_valid() {
+        let values = [0, 5, 20, 40, 50, 69, 130, 400, 540, 581, 600, 2000, 2900, 8000, 60_000];
+        // A value is missing in half of the files.
+        let value = || values.get(rand::random_range(0..2 * values.len())).copied();
+        let files = (0..200_000).map(|_| WrittenTiming {
+            heartbeat_interval_ms: value(),
+            leader_lease_ms: value(),
+            disk_sync_max_ms: value(),
+            self_fence_after_ms: value(),
+            clock_skew_max_ms: value(),
+            node_down_after_ms: value(),
+        });
+        let valid: Vec<_> = files.filter(|written| written.or(Profile::Fast.timing()).is_valid()).collect();
+        assert!(valid.len() > 1000, "{}", valid.len());
+        for written in valid {
+            let timing = TimingConfig::from(written);
+            assert!(timing.is_valid() && written.or(timing) == timing, "{written:?}: {timing:?}");
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Generations of a cluster: how a node serves without a quorum, and how the others learn of it.
+//!
+//! A node that an administrator forces to serve alone may have missed committed entries: a break, a dirty
+//! mark, a close. So it cannot trust any of its opens. It discards its state, and begins a new *generation*:
+//! a new log, with this node as the only voter. Terms and logs of different generations cannot be compared,
+//! so their nodes refuse each other's messages. A node that meets a later generation fences its SMB service,
+//! discards its state, and is rebuilt like a node with a new disk.
+//!
+//! In both cases the state is discarded at a start of the sidecar, so that none of it stays in memory.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::Path;
+
+use proto::pb::raft::v1 as pb;
+use serde::{Deserialize, Serialize};
+
+use crate::config::{LimitsConfig, TimingConfig};
+
+/// The file in the data directory that names the generation. Missing if no node was ever forced.
+const FILE: &str = "generation";
+
+/// The files that are discarded with a generation. The others list the nodes, and what hooks have done.
+const OF_A_GENERATION: [&str; 6] = ["log", "applied", "applied.next", "vote", "election", "differs"];
+
+/// One history of the cluster. If two generations meet, the greater one wins. It is the one that was forced
+/// later, unless a clock was wrong. The default value is the first generation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+pub(crate) struct Generation {
+    /// When it began, in ms since 1970.
+    pub(crate) forced_at_ms: u64,
+    /// The node that was forced.
+    pub(crate) forced_node: u64,
+}
+
+impl Generation {
+    /// The generation that `node` begins now. It is greater than `self`, even if the clock has gone back.
+    pub(crate) fn next(self, node: u64, unix_ms: u64) -> Self {
+        Self { forced_at_ms: unix_ms.max(self.forced_at_ms.saturating_add(1)), forced_node: node }
+    }
+}
+
+impl From<Option<pb::Generation>> for Generation {
+    fn from(generation: Option<pb::Generation>) -> Self {
+        let pb::Generation { forced_at_ms, forced_node } = generation.unwrap_or_default();
+        Self { forced_at_ms, forced_node }
+    }
+}
+
+impl From<Generation> for pb::Generation {
+    fn from(Generation { forced_at_ms, forced_node }: Generation) -> Self {
+        Self { forced_at_ms, forced_node }
+    }
+}
+
+/// How a node enters a generation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) enum Entry {
+    /// The node begins a new log, as the only voter.
+    Forced,
+    /// The node waits to be rebuilt from the new generation.
+    Follows,
+}
+
+/// The generation of a data directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct StoredGeneration {
+    /// `Some` until the node has entered the generation. Until then each start discards the state.
+    pub(crate) pending: Option<Entry>,
+    pub(crate) generation: Generation,
+    /// The settings that this generation inherits from the previous one.
+    pub(crate) timing: Option<TimingConfig>,
+    pub(crate) limits: Option<LimitsConfig>,
+    pub(crate) observes: Option<bool>,
+}
+
+impl StoredGeneration {
+    /// Reads the file, and discards the state if it belongs to an earlier generation.
+    pub(crate) fn open(data_dir: &Path) -> io::Result<Self> {
+        let stored: Self = match fs::read_to_string(data_dir.join(FILE)) {
+            Ok(text) => toml::from_str(&text).map_err(io::Error::other)?,
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+                Self::default()
+            }
+            Err(error) => return Err(error),
+        };
+        if stored.pending.is_some() {
+            for path in OF_A_GENERATION.map(|name| data_dir.join(name)) {
+                if path.is_dir() {
+                    fs::remove_dir_all(path)?;
+                } else if path.exists() {
+                    fs::remove_file(path)?;
+                }
+            }
+            File::open(data_dir)?.sync_all()?;
+        }
+        Ok(stored)
+    }
+
+    /// Replaces the file atomically, and syncs it.
+    pub(crate) fn save(&self, data_dir: &Path) -> io::Result<()> {
+        replace_file(data_dir, FILE, toml::to_string(self).map_err(io::Error::other)?.as_bytes())
+    }
+}
+
+/// Replaces a file of the data directory atomically, and syncs it.
+pub(crate) fn replace_file(data_dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
+    let new = data_dir.join(name).with_extension("new");
+    let mut file = File::create(&new)?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    fs::rename(new, data_dir.join(name))?;
+    File::open(data_dir)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_start_discards_the_state_until_the_generation_is_entered() {
+        let dir = tempfile::tempdir().unwrap();
+        let generation = Generation::default().next(2, 1000);
+        let stored = StoredGeneration { generation, timing: Some(TimingConfig::default()), ..<_>::default() };
+        for pending in [Some(Entry::Forced), Some(Entry::Follows), None] {
+            let stored = StoredGeneration { pending, ..stored };
+            stored.save(dir.path()).unwrap();
+            fs::create_dir(dir.path().join("log")).unwrap();
+            fs::write(dir.path().join("has-storage"), "").unwrap();
+            assert_eq!(StoredGeneration::open(dir.path()).unwrap(), stored);
+            assert_eq!(dir.path().join("log").exists(), pending.is_none());
+            assert!(dir.path().join("has-storage").exists());
+        }
+    }
+
+    #[test]
+    fn the_later_decision_wins_and_a_wrong_clock_does_not_undo_a_known_one() {
+        let first = Generation::default().next(3, 1000);
+        assert!(Generation::default().next(1, 2000) > first);
+        assert!(first.next(1, 0) > first);
+        assert_ne!(Generation::default().next(1, 1000), first);
+    }
+}

@@ -1,0 +1,382 @@
+//! The replicated history: failovers, lost opens, and the activity of the last hour.
+//!
+//! Like the state, the history is a pure function of the log. It is stored in the same batch as the state,
+//! and is part of every snapshot. So it survives restarts, and is the same on all nodes. Unlike the state, it
+//! affects no decision. So the state digest omits it: a difference must never stop a node.
+//!
+//! Names are shortened, so an open takes less than 1 KiB. 128 failovers with 256 opens each and 4096 lost
+//! opens take less than 36 MiB. In addition, each open that waits for its client has two numbers.
+
+mod failover;
+mod rows;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use proto::pb::ops::v1::{
+    Failover, FailoverCause as Cause, FailoverOpen, FailoverStepKind as StepKind, Sample,
+};
+use proto::pb::storage::v1::history_record::Row;
+use proto::pb::storage::v1::{HistoryPosition, HistoryRecord, Period, WaitingOpens};
+use statedb::{
+    Command, DurableFileId, Loss, NodeId, NodeState, Observation, ObservationKind, Owner, Silence, State,
+    StorageState, Transition, TransitionKind,
+};
+
+pub use self::failover::{OpenResult, opens_of};
+use self::failover::{described, is_complete, note_step, note_transition, summary};
+use self::rows::Rows;
+
+/// How many failovers are retained: enough for some months, if every node is updated weekly.
+const FAILOVERS_MAX: usize = 128;
+
+/// How many lost opens are retained, besides those in the failovers.
+const LOST_MAX: usize = 4096;
+
+/// The number of rows for the waiting opens. With a million opens, a change rewrites a few KiB. The number is
+/// prime, so that regular ids spread evenly.
+const WAITING_ROWS: u64 = 4093;
+
+/// The length of a sample.
+pub const SAMPLE_MS: u64 = 30_000;
+
+/// The number of samples: one hour.
+const SAMPLES: u64 = 120;
+
+/// Cluster time counts as paused if, between two entries, the time of day advances by this many milliseconds
+/// more than cluster time. A smaller difference may be clock skew between two leaders.
+const STANDSTILL_MIN_MS: u64 = 500;
+
+/// Two standstills of cluster time count as one outage if the gap between them is shorter than this, in ms.
+/// Gaps occur because a leader without a quorum may go on appending entries.
+const OUTAGE_GAP_MAX_MS: u64 = 3000;
+
+/// The shortest standstill of cluster time that counts as an outage, in ms. A leader change takes less.
+const OUTAGE_MIN_MS: u64 = 2000;
+
+/// If an SMB service dies within this time after an outage, the outage counts as the cause. In ms.
+const DIED_OF_OUTAGE_WITHIN_MS: u64 = 10_000;
+
+/// The history as of one log entry. A clone is cheap: it shares all rows until they change.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ReplicatedHistory {
+    position: HistoryPosition,
+    /// By id, which is also the order in which they began.
+    failovers: Rows<Failover>,
+    waiting: Rows<WaitingOpens>,
+    lost: Rows<FailoverOpen>,
+    samples: Rows<Sample>,
+}
+
+/// A command that the state has just applied.
+pub(crate) struct Input<'a> {
+    pub(crate) index: u64,
+    /// The leader's time of day when it proposed the command.
+    pub(crate) unix_ms: u64,
+    pub(crate) command: &'a Command,
+    /// The SMB service that the command has declared down or drained.
+    pub(crate) lost_clients: Option<Owner>,
+    pub(crate) transitions: &'a [Transition],
+}
+
+/// What a command has done to the failovers, for the metrics and the log of a node.
+#[derive(Clone, Debug)]
+pub enum FailoverProgress {
+    /// A failover has begun.
+    Began(Cause),
+    /// The open of the command's transition with this index was reclaimed or closed.
+    Resolved(usize, OpenResult),
+    /// All opens of this failover are reclaimed or closed.
+    Completed(Box<Failover>),
+}
+
+/// Reading.
+impl ReplicatedHistory {
+    /// The failovers without their opens, newest first.
+    pub fn failovers(&self) -> impl Iterator<Item = Failover> {
+        self.failovers.values().rev().map(summary)
+    }
+
+    /// The failover with this id and its opens, if it is retained.
+    #[must_use]
+    pub fn failover(&self, id: u64) -> Option<Failover> {
+        self.failovers.get(id).map(|failover| Failover { opens: failover.opens.clone(), ..summary(failover) })
+    }
+
+    /// The id of the failover since which an open waits for its client.
+    #[must_use]
+    pub fn failover_of(&self, open: DurableFileId) -> Option<u64> {
+        self.waiting.get(open.0 % WAITING_ROWS)?.failovers.get(&open.0).copied()
+    }
+
+    /// The latest loss of an open, if it is retained.
+    #[must_use]
+    pub fn loss_of(&self, open: DurableFileId) -> Option<&FailoverOpen> {
+        let in_failovers = self.failovers.values().rev().flat_map(|failover| &failover.opens);
+        let mut all = self.lost.values().rev().chain(in_failovers);
+        all.find(|known| known.durable_file_id == open.0 && known.node_id.is_none())
+    }
+
+    /// The samples of the hour before the newest command, oldest first.
+    #[must_use]
+    pub fn samples(&self) -> Vec<Sample> {
+        let hour = self.position.unix_ms.saturating_sub(SAMPLES * SAMPLE_MS)..=self.position.unix_ms;
+        let mut samples: Vec<_> =
+            self.samples.values().filter(|sample| hour.contains(&sample.unix_ms)).copied().collect();
+        samples.sort_by_key(|sample| sample.unix_ms);
+        samples
+    }
+}
+
+/// Storing.
+impl ReplicatedHistory {
+    /// All rows, with their keys on disk.
+    pub(crate) fn records(&self) -> impl Iterator<Item = (Vec<u8>, HistoryRecord)> + use<> {
+        // The order of the tables is part of the disk format.
+        let tables = [
+            vec![(0, Row::Position(self.position.clone()))],
+            self.failovers.copied(Row::Failover),
+            self.waiting.copied(Row::Waiting),
+            self.lost.copied(Row::Lost),
+            self.samples.copied(Row::Sample),
+        ];
+        (0_u8..).zip(tables).flat_map(|(table, rows)| {
+            rows.into_iter().map(move |(key, row)| {
+                ([&[table][..], &key.to_be_bytes()].concat(), HistoryRecord { key, row: Some(row) })
+            })
+        })
+    }
+
+    /// Adds a row from the disk or from a snapshot.
+    pub(crate) fn restore(&mut self, HistoryRecord { key, row }: HistoryRecord) {
+        match row {
+            Some(Row::Position(position)) => self.position = position,
+            Some(Row::Failover(failover)) => *self.failovers.entry(key) = Failover { id: key, ..failover },
+            Some(Row::Waiting(waiting)) => *self.waiting.entry(key) = waiting,
+            Some(Row::Lost(lost)) => *self.lost.entry(key) = lost,
+            Some(Row::Sample(sample)) => *self.samples.entry(key) = sample,
+            // The row is from a newer release.
+            None => {}
+        }
+    }
+}
+
+/// Recording.
+impl ReplicatedHistory {
+    /// Records a command. `state` is the state after it.
+    pub(crate) fn apply(&mut self, input: &Input<'_>, state: &State) -> Vec<FailoverProgress> {
+        let mut progress = Vec::new();
+        self.note_time(input.unix_ms, state.now().0);
+        self.position.clients_wait = state.clients_wait();
+        // The end of such an `smbd` is a part of its drain.
+        let is_planned = matches!(input.command, Command::NodeDown { node, silence: None, .. } if state.is_drained_from_databases(*node));
+        let lost_clients = input.lost_clients.filter(|_| !is_planned);
+        if let Some(died) = lost_clients {
+            let (cause, silence) = match input.command {
+                Command::NodeDown { silence: Some(silence), .. } => (Cause::Silent, Some(*silence)),
+                Command::NodeDown { silence: None, .. } => (Cause::Ended, None),
+                Command::DrainNode { .. } | Command::SetSick { .. } => (Cause::Drained, None),
+                _ => (Cause::Replaced, None),
+            };
+            self.begin(input.index, died, cause, silence);
+            progress.push(FailoverProgress::Began(cause));
+        }
+        self.note_service(lost_clients.map(|_| input.index), state.has_service());
+        self.note_sample(input.command, state);
+        let mut advanced = BTreeSet::new();
+        for (index, transition) in input.transitions.iter().enumerate() {
+            self.note_loss(transition);
+            if let Some((id, result)) = self.note_in_failover(transition) {
+                progress.push(FailoverProgress::Resolved(index, result));
+                advanced.insert(id);
+            }
+        }
+        let advanced = advanced.into_iter().filter_map(|id| self.failovers.get(id));
+        let completed = advanced.filter(|failover| is_complete(failover, state));
+        progress.extend(completed.map(|failover| FailoverProgress::Completed(Box::new(summary(failover)))));
+        match input.command {
+            Command::Observe(observation) => self.note_observation(observation),
+            Command::ChangeStorage { node, .. } => self.note_storage(*node, input.index, state),
+            Command::RegisterNode { node, .. } => self.note_registration(*node),
+            _ => {}
+        }
+        progress
+    }
+
+    fn note_time(&mut self, unix_ms: u64, now_ms: u64) {
+        let position = &mut self.position;
+        let (before_ms, counted) = (position.unix_ms, now_ms.saturating_sub(position.now_ms));
+        (position.unix_ms, position.now_ms) = (unix_ms, now_ms);
+        // While clients wait, cluster time stands still although canaries are committed.
+        let shortest = if position.clients_wait { OUTAGE_MIN_MS } else { STANDSTILL_MIN_MS };
+        if before_ms == 0 || unix_ms.saturating_sub(before_ms).saturating_sub(counted) < shortest {
+            return;
+        }
+        let is_continued = |earlier: &Period| before_ms.saturating_sub(earlier.end_ms) < OUTAGE_GAP_MAX_MS;
+        let start_ms = position.standstill.filter(is_continued).map_or(before_ms, |earlier| earlier.start_ms);
+        position.standstill = Some(Period { start_ms, end_ms: unix_ms });
+        if unix_ms.saturating_sub(start_ms) >= OUTAGE_MIN_MS {
+            position.outage = position.standstill;
+            position.registered.clear();
+        }
+    }
+
+    fn note_registration(&mut self, node: NodeId) {
+        let position = &mut self.position;
+        position.standstill = None;
+        if position.outage.is_some() && !position.registered.contains(&node.0) {
+            position.registered.push(node.0);
+        }
+    }
+
+    /// Records when the last SMB service goes and the first one returns. `began` is the command's failover.
+    fn note_service(&mut self, began: Option<u64>, has_service: bool) {
+        let since = &mut self.position.without_service_since;
+        let (id, kind) = match (has_service, *since, began) {
+            (true, Some(id), _) => (id, StepKind::ServiceRestored),
+            (false, None, Some(id)) => (id, StepKind::NoService),
+            _ => return,
+        };
+        *since = (!has_service).then_some(id);
+        if let Some(failover) = self.failovers.get_mut(id) {
+            note_step(failover, kind, self.position.unix_ms, None, 0);
+        }
+    }
+
+    fn begin(&mut self, id: u64, died: Owner, cause: Cause, silence: Option<Silence>) {
+        let unix_ms = self.position.unix_ms;
+        let mut failover = Failover { id, died: Some(died.into()), cause: cause.into(), ..<_>::default() };
+        let mut note = |kind, unix_ms, node| note_step(&mut failover, kind, unix_ms, node, 0);
+        let alive_at = unix_ms.saturating_sub(silence.map_or(0, |silence| silence.lasted.0));
+        if let Some(Silence { lasted, leader, led_for }) = silence {
+            note(StepKind::LastHeartbeat, alive_at, None);
+            if led_for < lasted {
+                note(StepKind::NewLeader, unix_ms.saturating_sub(led_for.0), Some(leader));
+            }
+        }
+        // An SMB service that was fenced during an outage is only declared down afterwards.
+        if let Some(outage) = self.position.outage
+            && cause != Cause::Drained
+            && alive_at.saturating_sub(outage.end_ms) < DIED_OF_OUTAGE_WITHIN_MS
+            && !self.position.registered.contains(&died.node.0)
+        {
+            note(StepKind::QuorumLost, outage.start_ms, None);
+            note(StepKind::QuorumRestored, outage.end_ms, None);
+        }
+        note(if cause == Cause::Drained { StepKind::Drained } else { StepKind::DeclaredDown }, unix_ms, None);
+        *self.failovers.entry(id) = failover;
+
+        while self.failovers.keys().len() > FAILOVERS_MAX {
+            // An `smbd` in a restart loop must not displace the failovers that have affected clients.
+            let without_opens = self.failovers.values().rev().filter(|failover| opens_of(failover) == 0);
+            let oldest = without_opens.skip(FAILOVERS_MAX / 2).last().or(self.failovers.values().next());
+            let Some(id) = oldest.map(|oldest| oldest.id) else { break };
+            self.failovers.remove(id);
+        }
+    }
+
+    /// Adds a transition to its failover, if it has one. Returns the failover's id and the result for the
+    /// open, unless the open waits now.
+    fn note_in_failover(&mut self, transition: &Transition) -> Option<(u64, OpenResult)> {
+        let from = match transition.kind {
+            TransitionKind::Orphaned { from }
+            | TransitionKind::Disconnected { from }
+            | TransitionKind::Closed { loss: Loss::SmbService(from), .. } => Some(from.into()),
+            // The open waits until its reclaim is granted.
+            TransitionKind::Claimed => return None,
+            TransitionKind::Reclaimed { .. } | TransitionKind::Closed { .. } => None,
+        };
+        // A drained node can die before its open has moved. The open then counts for the death, not the
+        // drain.
+        let waited_in = self.end_wait(transition.open);
+        let id = match from {
+            Some(_) => self.failovers.values().rev().find(|failover| failover.died == from)?.id,
+            None => waited_in?,
+        };
+        let failover = self.failovers.get_mut(id)?;
+        let Some(result) = note_transition(failover, transition, self.position.unix_ms) else {
+            self.waiting.entry(transition.open.0 % WAITING_ROWS).failovers.insert(transition.open.0, id);
+            return None;
+        };
+        Some((id, result))
+    }
+
+    /// Returns the failover in which the open was waiting, if any.
+    fn end_wait(&mut self, open: DurableFileId) -> Option<u64> {
+        let id = self.failover_of(open)?;
+        let row = &mut self.waiting.entry(open.0 % WAITING_ROWS).failovers;
+        row.remove(&open.0);
+        if row.is_empty() {
+            self.waiting.remove(open.0 % WAITING_ROWS);
+        }
+        if let Some(failover) = self.failovers.get_mut(id) {
+            failover.waiting = failover.waiting.saturating_sub(1);
+        }
+        Some(id)
+    }
+
+    fn note_loss(&mut self, transition: &Transition) {
+        let TransitionKind::Closed { reason: Some(_), .. } = transition.kind else { return };
+        let next = self.lost.keys().next_back().map_or(0, |last| last.saturating_add(1));
+        *self.lost.entry(next) = described(transition, self.position.unix_ms);
+        while self.lost.keys().len() > LOST_MAX {
+            let Some(oldest) = self.lost.keys().next() else { break };
+            self.lost.remove(oldest);
+        }
+        let sample = self.sample();
+        sample.lost = sample.lost.saturating_add(1);
+    }
+
+    fn note_observation(&mut self, Observation { failover, node, kind }: &Observation) {
+        let Some(failover) = self.failovers.get_mut(*failover) else { return };
+        let (kind, opens) = match kind {
+            ObservationKind::Placed { orphans } => (StepKind::Placed, *orphans),
+            ObservationKind::Admitted => (StepKind::Admitted, 0),
+        };
+        note_step(failover, kind, self.position.unix_ms, Some(*node), opens);
+    }
+
+    /// Records a step of the storage fence, if the entry at `index` has taken one.
+    fn note_storage(&mut self, node: NodeId, index: u64, state: &State) {
+        use StepKind::{FenceBegun, FenceFailed, StorageFenced, StorageReleased};
+
+        let Some(client) = state.storage(node).filter(|client| client.changed_at == index) else { return };
+        let kind = match client.state {
+            StorageState::Released => StorageReleased,
+            StorageState::Fencing if client.fencer.is_some() => FenceBegun,
+            StorageState::Fenced => StorageFenced,
+            StorageState::Unfenced => FenceFailed,
+            _ => return,
+        };
+        let died = Some(Owner { node, incarnation: client.incarnation }.into());
+        let id = self.failovers.values().rev().find(|failover| failover.died == died).map(|it| it.id);
+        // The way back is no part of the failover.
+        if let Some(failover) = id.and_then(|id| self.failovers.get_mut(id))
+            && !failover.steps.iter().any(|step| matches!(step.kind(), StorageFenced | FenceFailed))
+        {
+            note_step(failover, kind, self.position.unix_ms, client.fencer, 0);
+        }
+    }
+
+    fn note_sample(&mut self, command: &Command, state: &State) {
+        let services =
+            state.nodes().filter(|(_, node)| node.state == NodeState::Up && node.drained_at.is_none());
+        let sample = self.sample();
+        sample.services = sample.services.min(services.count() as u64);
+        sample.opens = sample.opens.max(state.opens_len() as u64);
+        sample.disconnected = sample.disconnected.max(state.disconnected_len() as u64);
+        let is_request = matches!(command, Command::FromSmbServer { .. });
+        sample.requests = sample.requests.saturating_add(is_request.into());
+    }
+
+    /// The sample of the newest command. The samples form a ring, so a clock that is set cannot add rows.
+    fn sample(&mut self) -> &mut Sample {
+        let number = self.position.unix_ms / SAMPLE_MS;
+        let (sample, unix_ms) = (self.samples.entry(number % SAMPLES), number * SAMPLE_MS);
+        if sample.unix_ms != unix_ms {
+            *sample = Sample { unix_ms, services: u64::MAX, ..Sample::default() };
+        }
+        sample
+    }
+}

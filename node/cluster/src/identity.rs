@@ -1,0 +1,198 @@
+//! How the nodes of a cluster recognise each other.
+
+use std::collections::BTreeSet;
+
+use proto::WireError;
+use proto::convert::required;
+use proto::pb::raft::v1 as pb;
+use statedb::ClusterVersion;
+
+use crate::generation::Generation;
+use crate::known_members::KnownMembers;
+use crate::net::access::Caller;
+use crate::net::audit;
+use crate::settings::CurrentTimeouts;
+
+/// This node and its cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct Identity {
+    /// This node.
+    pub(crate) id: u64,
+    /// The [`checksum`] of the cluster's name. It tells clusters apart that have no id yet.
+    pub(crate) cluster: u32,
+    /// The generation of the cluster to which the state of this node belongs.
+    pub(crate) generation: Generation,
+    /// The nodes of the cluster, and its id.
+    pub(crate) members: KnownMembers,
+    /// The newest cluster version that this node supports.
+    pub(crate) newest_version: ClusterVersion,
+    /// The timeouts of the cluster, and its version.
+    pub(crate) timeouts: CurrentTimeouts,
+}
+
+/// A node has a release that is too old for the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the release of Holdfast on node {node} is too old: it supports cluster version {newest}, and the cluster has version {cluster}; install the release of the other nodes there"
+)]
+pub struct TooOld {
+    /// The node.
+    pub node: u64,
+    /// The newest cluster version that it supports.
+    pub newest: ClusterVersion,
+    /// The version of the cluster.
+    pub cluster: ClusterVersion,
+}
+
+/// Why a message is refused.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RefusedSender {
+    /// The message does not name its sender.
+    #[error(transparent)]
+    Unnamed(#[from] WireError),
+    /// The message comes from another cluster.
+    #[error(
+        "node {from} belongs to another cluster than node {here}: compare their [cluster] sections, and the ids in `holdfast nodes`"
+    )]
+    OfAnotherCluster {
+        /// The sender, according to the message.
+        from: u64,
+        /// This node.
+        here: u64,
+    },
+    /// The sender is not in the membership.
+    #[error("node {0} is not a member of the cluster: it was removed, or not added by `holdfast nodes add`")]
+    NoMember(u64),
+    /// The sender has the id of a node at another address.
+    #[error("node {from} is at {address}, and gets another address only when it is silent there")]
+    OtherAddress {
+        /// The sender, according to the message.
+        from: u64,
+        /// The known address of that node.
+        address: String,
+    },
+    /// The message was meant for another node, or its sender has the id of this node.
+    #[error("a message from node {from} to node {to} has reached node {here}: is an id used twice?")]
+    Misdirected {
+        /// The sender, according to the message.
+        from: u64,
+        /// The node to which it was sent.
+        to: u64,
+        /// This node.
+        here: u64,
+    },
+    /// The message names another sender than the caller's certificate does.
+    #[error("a message that names node {from} as its sender comes from {caller}")]
+    Forged {
+        /// The sender, according to the message.
+        from: u64,
+        /// The actual sender.
+        caller: Caller,
+    },
+    /// A node was forced to serve alone, and either the sender or this node is still in the old generation.
+    #[error("node {} was forced to serve alone, and the sender or the receiver of this message has not discarded its old state yet", theirs.max(own).forced_node)]
+    OtherGeneration {
+        /// The generation of the sender.
+        theirs: Generation,
+        /// The generation of this node.
+        own: Generation,
+    },
+    /// Its sender or this node has a release that is too old.
+    #[error(transparent)]
+    TooOld(#[from] TooOld),
+    /// Its sender or this node runs on an old copy of its disk.
+    #[error("node {node} has a stale data directory: its peers have seen a later start of that node")]
+    Outdated {
+        /// The node with the old copy.
+        node: u64,
+    },
+}
+
+/// What an envelope has in the place of a name or an address.
+#[must_use]
+pub fn checksum(text: &str) -> u32 {
+    crc32fast::hash(text.as_bytes())
+}
+
+impl Identity {
+    /// All nodes of the cluster.
+    pub(crate) fn nodes(&self) -> BTreeSet<u64> {
+        self.members.now().active().map(|(id, _)| id).collect()
+    }
+
+    /// The other nodes.
+    pub(crate) fn peers(&self) -> BTreeSet<u64> {
+        self.members.now().active().map(|(id, _)| id).filter(|id| *id != self.id).collect()
+    }
+
+    /// The envelope of a message from this node to a peer.
+    pub(crate) fn envelope(&self, to: u64) -> pb::Envelope {
+        pb::Envelope {
+            cluster: self.cluster.into(),
+            cluster_id: self.members.now().cluster_id,
+            address: Some(checksum(&self.members.own().address)),
+            from: self.id,
+            to,
+            cluster_version: self.timeouts.version().0,
+            newest_version: self.newest_version.0,
+            generation: (self.generation != Generation::default()).then(|| self.generation.into()),
+            ..pb::Envelope::default()
+        }
+    }
+
+    /// Fails if this node's release is too old for the given cluster version.
+    pub(crate) fn supports(&self, cluster: ClusterVersion) -> Result<(), TooOld> {
+        let (node, newest) = (self.id, self.newest_version);
+        if cluster <= newest { Ok(()) } else { Err(TooOld { node, newest, cluster }) }
+    }
+
+    /// Refuses a message that is from another cluster, is meant for another node, or has a forged sender.
+    pub(crate) fn check_cluster(
+        &self,
+        caller: &Caller,
+        envelope: &pb::Envelope,
+    ) -> Result<(), RefusedSender> {
+        let pb::Envelope { cluster, cluster_id, from, to, .. } = *envelope;
+        let (here, own_id) = (self.id, self.members.now().cluster_id);
+        if cluster != u64::from(self.cluster) || (cluster_id != own_id && cluster_id != 0 && own_id != 0) {
+            return Err(RefusedSender::OfAnotherCluster { from, here });
+        }
+        if to != here || from == here {
+            return Err(RefusedSender::Misdirected { from, to, here });
+        }
+        if !caller.may_speak_for(from) {
+            let forged = RefusedSender::Forged { from, caller: caller.clone() };
+            audit::refused(caller, "a message between nodes", &forged);
+            return Err(forged);
+        }
+        Ok(())
+    }
+
+    /// Returns the sender of a message. In addition to [`Self::check_cluster`], refuses a sender that is not
+    /// a member or is of another generation. Also fails if either node is too old for the cluster.
+    pub(crate) fn check(
+        &self,
+        caller: &Caller,
+        envelope: Option<pb::Envelope>,
+    ) -> Result<u64, RefusedSender> {
+        let envelope = required("request", "envelope", envelope)?;
+        self.check_cluster(caller, &envelope)?;
+        let pb::Envelope { from, address, cluster_version, newest_version, generation, .. } = envelope;
+        let (theirs, own, members) = (Generation::from(generation), self.generation, self.members.now());
+        // A node that was added while a forced node was away must learn of the new generation, too. But a
+        // removed node must not end a generation.
+        if theirs != own && !members.is_removed(from) {
+            return Err(RefusedSender::OtherGeneration { theirs, own });
+        }
+        let member = members.get(from).ok_or(RefusedSender::NoMember(from))?;
+        if address.is_some_and(|address| address != checksum(&member.address)) {
+            return Err(RefusedSender::OtherAddress { from, address: member.address.clone() });
+        }
+        self.supports(ClusterVersion(cluster_version))?;
+        let (newest, cluster) = (ClusterVersion(newest_version), self.timeouts.version());
+        if newest < cluster {
+            return Err(TooOld { node: from, newest, cluster }.into());
+        }
+        Ok(from)
+    }
+}

@@ -1,0 +1,129 @@
+//! The newest committed membership that this node knows. Every part of the sidecar reads the nodes here.
+//!
+//! The membership comes from this node's log, or from a peer: a node that was away must learn who its peers
+//! are before it can get their entries. A copy in the data directory lets a restarted sidecar renew its
+//! service lease before it has loaded its log. Quorums are counted by the log alone.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use prost::Message;
+use proto::pb::raft::v1 as pb;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+use crate::config::Peer;
+use crate::generation::{Generation, replace_file};
+use crate::members::Members;
+
+/// The copy in the data directory: a CRC-32 (little-endian), and a `KnownMembership`.
+const FILE: &str = "members";
+
+/// The membership as this node knows it. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct KnownMembers {
+    /// This node's entry in its configuration, which overrides that in every membership.
+    own: Arc<Peer>,
+    newest: watch::Sender<Arc<Members>>,
+}
+
+impl KnownMembers {
+    pub(crate) fn new(own: Peer, mut members: Members) -> Self {
+        members.update(&own);
+        Self { own: Arc::new(own), newest: watch::Sender::new(Arc::new(members)) }
+    }
+
+    /// This node's entry in its configuration.
+    pub(crate) fn own(&self) -> &Peer {
+        &self.own
+    }
+
+    pub(crate) fn now(&self) -> Arc<Members> {
+        Arc::clone(&self.newest.borrow())
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<Members>> {
+        self.newest.subscribe()
+    }
+
+    /// Adopts a committed membership, unless it is older than the known one, or than this node.
+    pub(crate) fn adopt(&self, mut members: Members) {
+        members.update(&self.own);
+        self.change(|known| {
+            if members.position > known.position && members.last_node_id >= self.own.id {
+                members.inherit_id(known);
+                *known = members;
+            }
+        });
+    }
+
+    /// Changes the known membership, and wakes the subscribers if it differs afterwards.
+    pub(crate) fn change(&self, change: impl FnOnce(&mut Members)) {
+        self.newest.send_if_modified(|known| {
+            let before = Arc::clone(known);
+            change(Arc::make_mut(known));
+            before != *known
+        });
+    }
+
+    /// Runs `task` with the id and the address of each peer, until that peer is removed or has another
+    /// address. Never returns.
+    pub(crate) async fn for_each_peer<F: Future<Output = ()>>(&self, task: impl Fn(u64, String) -> F) {
+        let (mut newest, mut running, mut guards) =
+            (self.subscribe(), FuturesUnordered::new(), BTreeMap::new());
+        loop {
+            let mut peers: Vec<_> =
+                newest.borrow_and_update().entries().map(|it| (it.id, it.address)).collect();
+            peers.retain(|(id, _)| *id != self.own.id);
+            guards.retain(|peer, _| peers.contains(peer));
+            for (id, address) in peers {
+                guards.entry((id, address.clone())).or_insert_with(|| {
+                    let stop = CancellationToken::new();
+                    running.push(stop.clone().run_until_cancelled_owned(task(id, address)));
+                    stop.drop_guard()
+                });
+            }
+            tokio::select! {
+                // The sender lives as long as `self`.
+                _ = newest.changed() => {}
+                Some(_) = running.next() => {}
+            }
+        }
+    }
+}
+
+/// The message for peers, and for the copy.
+pub(crate) fn to_pb(members: &Members, generation: Generation) -> pb::KnownMembership {
+    pb::KnownMembership { membership: Some(members.into()), generation: Some(generation.into()) }
+}
+
+/// Reads the copy. A missing or damaged one is no error, because the log has the membership, too.
+pub(crate) fn load(data_dir: &Path, generation: Generation) -> Option<Members> {
+    let path = data_dir.join(FILE);
+    let bytes = fs::read(&path).ok()?;
+    let decode = || {
+        let (checksum, message) = bytes.split_first_chunk()?;
+        let is_sound = crc32fast::hash(message) == u32::from_le_bytes(*checksum);
+        let known = pb::KnownMembership::decode(message).ok().filter(|_| is_sound)?;
+        let members = Members::try_from(known.membership?).ok()?;
+        // Each generation has a log of its own.
+        let position = members.position.filter(|_| generation == known.generation.into());
+        Some(Members { position, ..members })
+    };
+    decode().or_else(|| {
+        warn!(path = %path.display(), "ignoring a damaged copy of the membership");
+        None
+    })
+}
+
+/// Replaces the copy.
+pub(crate) fn save(data_dir: &Path, members: &Members, generation: Generation) -> io::Result<()> {
+    let message = to_pb(members, generation).encode_to_vec();
+    replace_file(data_dir, FILE, &[&crc32fast::hash(&message).to_le_bytes(), &message[..]].concat())
+}

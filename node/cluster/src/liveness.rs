@@ -1,0 +1,839 @@
+//! Which nodes are alive, which one leads, and how long the SMB service beside this node may serve.
+//!
+//! A separate thread, the *liveness thread*, tracks all three. Many times a second it exchanges a short
+//! message, a *heartbeat*, with every other node. A storm of tree connects, the death of a node with many
+//! opens, or a slow disk may delay commits, but never delays a heartbeat.
+//!
+//! ```text
+//!  liveness thread                                    other threads
+//!  ───────────────                                    ─────────────
+//!  heartbeats ◄──► peers                              leader_tasks     declares silent nodes down
+//!    │  the leader lease       (table)                raft             votes only while no leader lease runs
+//!    │  service leases         (ServiceLease ► page ► smbd)
+//!    └─ elections: who campaigns, and when               openraft         holds the election
+//! ```
+//!
+//! # The two leases
+//!
+//! - The **leader lease**: a follower that accepts a heartbeat of its leader votes for no other node for
+//!   `leader_lease_ms`. So no other node can lead while a quorum has accepted a heartbeat within that time.
+//! - The **service lease**: the leader tells each SMB service how long ago a quorum last accepted a
+//!   heartbeat of the leader. The service may serve until `self_fence_after_ms` after that moment
+//!   ([`crate::service_lease`]). While no leader responds, a majority of the nodes prolongs the
+//!   lease (`interim`).
+//!
+//! # What must stay true
+//!
+//! - Other threads hold the locks that this thread needs only for a few instructions. The lock of the
+//!   replicated state may be held for longer, so this thread never reads the state.
+//! - A node votes, also for itself, only if `Liveness::may_vote` allows it. openraft's own leases and
+//!   election timers are switched off.
+//! - If the rest of the sidecar hangs, its heartbeats stop, too, and the other nodes take over
+//!   (`STUCK_AFTER`).
+//! - Heartbeats do not prove that a node works, so they also carry its [`Stalls`]. A leader that commits
+//!   nothing steps down, and a node gives up its service lease if only its own commits are stalled.
+
+mod detector;
+mod heartbeats;
+mod interim;
+mod listening;
+mod table;
+mod verdicts;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
+use proto::pb::raft::v1 as pb;
+use statedb::store::log::Position;
+use statedb::{ClusterVersion, NodeId, Owner};
+use support::metrics::{Series, gauge, gauges, latencies};
+use support::tasks;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, error, info, warn};
+
+use self::interim::Interim;
+use self::listening::LISTEN_MAX;
+use self::table::{PeerState, StepAside, Table};
+use self::verdicts::{LeaseResponse, Verdicts};
+use crate::generation::{Entry, Generation};
+use crate::identity::Identity;
+use crate::net::transport::{Arrival, Transport};
+use crate::os;
+use crate::service_lease::{LeaseInstant, ServiceLease};
+use crate::settings::Timeouts;
+use crate::state_digest::StateDigest;
+use crate::voters::Voters;
+
+/// If the other threads of this process make no progress for this time, the process counts as hung, and its
+/// heartbeats stop. The value is longer than any single step of these threads, and shorter than any client's
+/// timeout.
+const STUCK_AFTER: Duration = Duration::from_secs(3);
+
+/// The leadership of this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Leading {
+    /// The term.
+    pub term: u64,
+    /// When this node noticed its leadership, which is never before the leadership began.
+    pub since: Instant,
+    /// Whether this leader has applied all entries that earlier leaders committed.
+    pub caught_up: bool,
+}
+
+/// The operations of a node that have been pending for longer than [`Timeouts::stalled_after`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Stalls {
+    /// Whether the node's canary is stalled: the node has proposed it, but not applied it yet.
+    pub commit: bool,
+    /// Whether a sync of the node's log is stalled.
+    pub sync: bool,
+    /// The peers to which the node's probes are stalled.
+    pub probes: BTreeSet<u64>,
+}
+
+impl Stalls {
+    /// Whether the canary or a sync is stalled. Stalled probes do not count.
+    #[must_use]
+    pub fn any(&self) -> bool {
+        self.commit || self.sync
+    }
+}
+
+/// What the liveness thread needs of Raft. No method waits for the log or for the replicated state.
+pub(crate) trait Consensus: Send + Sync {
+    /// The leadership of this node, if it leads.
+    fn leading(&self) -> Option<Leading>;
+
+    /// The term of this node's vote.
+    fn term(&self) -> u64;
+
+    /// Whether `term` is plausible, so that this node may accept it from a peer.
+    fn accepts_term(&self, term: u64) -> bool;
+
+    /// Whether this node still has all its votes and acknowledged entries.
+    fn state_is_intact(&self) -> bool;
+
+    /// Whether this node may vote: its state is intact, and every leader lease from before its restart has
+    /// expired.
+    fn votes(&self) -> bool;
+
+    /// The voters, according to the newest membership in the log.
+    fn voters(&self) -> Voters;
+    /// The regular nodes of that membership. Empty without a log.
+    fn regular_nodes(&self) -> BTreeSet<u64>;
+    /// Whether the membership lets this node campaign.
+    fn may_campaign(&self) -> bool;
+    /// The newest entry in the log.
+    fn last_position(&self) -> Option<Position>;
+
+    /// The longest recent sync of the log.
+    fn sync_time(&self) -> Duration;
+
+    /// The stalled operations of this node.
+    fn stalls(&self) -> Stalls;
+
+    /// Whether the disk has too little space for new opens.
+    fn lacks_space(&self) -> bool;
+
+    /// The newest digest of the replicated state.
+    fn state_digest(&self) -> Option<StateDigest>;
+
+    /// Whether an incarnation is up, as far as this node has applied the log.
+    fn is_up(&self, owner: Owner) -> bool;
+
+    /// Starts an election with this node as the candidate.
+    fn campaign(self: Arc<Self>);
+}
+
+/// The state of a peer as this node sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerStatus {
+    /// The peer.
+    pub node: NodeId,
+    /// Whether it has sent a message within the last few heartbeats.
+    pub is_reachable: bool,
+    /// Whether its disk has too little space for new opens.
+    pub lacks_space: bool,
+    /// Whether the peer is non-voting, according to its last heartbeat.
+    pub is_recovering: bool,
+    /// Whether the peer's sidecar is being stopped, according to its last heartbeat.
+    pub is_leaving: bool,
+    /// Whether some nodes are not voters, according to the peer's last heartbeat.
+    pub has_fewer_voters: bool,
+    /// Whether the peer's canary or a sync is stalled, according to its last heartbeat.
+    pub is_stalled: bool,
+    /// The time since its last message. `None` if there was none since this process started.
+    pub silent_for: Option<Duration>,
+    /// The longest recent sync of the log on its disk.
+    pub sync: Duration,
+    /// The newest digest of its replicated state. `None` if it has computed none since it was started.
+    pub state_digest: Option<StateDigest>,
+    /// The newest cluster version that it supports.
+    pub newest_version: ClusterVersion,
+    /// Why the peer refuses this node's connection, for example a different configuration. `None` if the
+    /// peer accepts the connection.
+    pub refusal_reason: Option<String>,
+}
+
+/// The liveness thread. It ends when this is dropped.
+#[derive(Debug)]
+pub struct Liveness {
+    shared: Arc<Shared>,
+    /// Runs tasks on the thread.
+    runtime: Handle,
+}
+
+impl Drop for Liveness {
+    fn drop(&mut self) {
+        self.shared.stop.cancel();
+    }
+}
+
+/// A lease request of another node's SMB service, which this node forwards to the leader.
+#[derive(Debug)]
+struct Forwarded {
+    service: Owner,
+    response: tokio::sync::oneshot::Sender<LeaseResponse>,
+}
+
+/// The state that the liveness thread shares with its callers. Each field has its own lock or atomic, so that
+/// no caller delays a heartbeat.
+#[derive(Debug)]
+struct Shared {
+    identity: Identity,
+    lease: Arc<ServiceLease>,
+    table: Mutex<Table>,
+    verdicts: Verdicts,
+    interim: Mutex<Interim>,
+    /// Set when Raft has loaded its stores. Until then this node neither votes nor follows a leader.
+    raft: OnceLock<Weak<dyn Consensus>>,
+    /// When the other threads of this process last made progress, in nanoseconds of [`LeaseInstant`].
+    progress_at: AtomicU64,
+    /// Asks the other threads for a sign of progress.
+    ask_progress: watch::Sender<()>,
+    is_stuck: AtomicBool,
+    /// Whether this node may campaign, propose, and ask for a service lease: see [`listening`].
+    has_listened: AtomicBool,
+    is_leaving: AtomicBool,
+    /// The generation that this node must enter. Once it is set, the node does not campaign, propose or
+    /// serve.
+    next_generation: watch::Sender<Option<(Generation, Entry)>>,
+    /// Whether this node has stopped requesting service leases, because only its own commits are stalled.
+    is_left_behind: AtomicBool,
+    /// After this node has stepped down: until when it must not lead, in nanoseconds of [`LeaseInstant`].
+    aside_until: AtomicU64,
+    /// Wakes the liveness thread, so that it starts its next round at once.
+    wake: Notify,
+    /// Makes the peer streams send a heartbeat to every peer.
+    beat: watch::Sender<()>,
+    /// For each peer, the queue of lease requests that this node forwards to it.
+    forwards: Mutex<BTreeMap<u64, mpsc::Sender<Forwarded>>>,
+    /// When the leader last responded to a lease request of this node's SMB service.
+    responded_at: Mutex<Option<LeaseInstant>>,
+    /// How long each peer takes to respond to a heartbeat.
+    round_trips: Series<Histogram>,
+    stop: CancellationToken,
+}
+
+impl Liveness {
+    /// Starts the thread, which extends the service lease from now on. The thread participates in elections
+    /// after [`Self::participate`].
+    ///
+    /// # Errors
+    ///
+    /// If the thread cannot be started.
+    pub(crate) fn start(
+        identity: Identity,
+        transport: &Transport,
+        lease: Arc<ServiceLease>,
+    ) -> io::Result<Self> {
+        let mut table = Table::new(identity.id, identity.peers(), identity.timeouts.now());
+        let is_resumed = lease.owner().borrow().is_some();
+        table.listening.is_done = is_resumed;
+        let interim = Interim::new(identity.id, LeaseInstant::now());
+        let round_trips = Series::<Histogram>::new_with_constructor(latencies);
+        let shared = Arc::new(Shared {
+            identity,
+            lease,
+            table: Mutex::new(table),
+            verdicts: Verdicts::default(),
+            interim: Mutex::new(interim),
+            raft: OnceLock::new(),
+            progress_at: AtomicU64::new(0),
+            ask_progress: watch::Sender::new(()),
+            is_stuck: AtomicBool::new(false),
+            has_listened: AtomicBool::new(is_resumed),
+            is_leaving: AtomicBool::new(false),
+            next_generation: watch::Sender::new(None),
+            is_left_behind: AtomicBool::new(false),
+            aside_until: AtomicU64::new(0),
+            wake: Notify::new(),
+            beat: watch::Sender::new(()),
+            forwards: Mutex::default(),
+            responded_at: Mutex::new(None),
+            round_trips,
+            stop: CancellationToken::new(),
+        });
+        let (thread, sender, transport) = (Arc::clone(&shared), Arc::clone(&shared), transport.clone());
+        let runtime = os::spawn_thread("liveness", raise_priority, async move {
+            tasks::spawn_lasting("send-heartbeats", async move {
+                let send =
+                    |peer, address| heartbeats::send(Arc::clone(&sender), transport.clone(), peer, address);
+                sender.identity.members.for_each_peer(send).await;
+            });
+            thread.run().await;
+        })?;
+        Ok(Self { shared, runtime })
+    }
+
+    /// Lets this node vote, follow leaders and campaign. To be called once.
+    pub(crate) fn participate(&self, raft: Weak<dyn Consensus>) {
+        self.shared.note_progress();
+        // Cannot fail: `raft` is set only here.
+        let _ = self.shared.raft.set(raft);
+        self.shared.wake.notify_one();
+    }
+
+    /// Responds to the heartbeats of peers on the peer streams that they have opened.
+    pub fn serve(&self, mut peer_streams: mpsc::Receiver<Arrival>) {
+        let shared = Arc::clone(&self.shared);
+        let _runtime = self.runtime.enter();
+        tasks::spawn_lasting("accept-heartbeats", async move {
+            while let Some((stream, caller)) = peer_streams.recv().await {
+                // A connection that is already broken is dropped.
+                if let Ok(stream) = stream.resume() {
+                    tasks::spawn(
+                        "receive-heartbeats",
+                        heartbeats::receive(Arc::clone(&shared), stream, caller),
+                    );
+                }
+            }
+        });
+    }
+
+    /// A task for the main runtime that proves that the runtime does not hang. It ends with the liveness
+    /// thread.
+    ///
+    /// A busy runtime must not count as hung, but a timer only puts this task at the end of the long run
+    /// queue. So the liveness thread also wakes the task: tokio gives wake-ups from other threads an earlier
+    /// turn.
+    pub(crate) fn report_progress(&self) -> impl Future<Output = ()> + use<> {
+        let (weak, mut asked) = (Arc::downgrade(&self.shared), self.shared.ask_progress.subscribe());
+        async move {
+            while let Some(shared) = weak.upgrade().filter(|shared| !shared.stop.is_cancelled()) {
+                shared.note_progress();
+                drop(shared);
+                let _ = tokio::time::timeout(STUCK_AFTER / 10, asked.changed()).await;
+            }
+        }
+    }
+
+    /// Whether this leader has stepped down, so that another node is elected. Meanwhile it must not append to
+    /// its log: the other nodes would then have shorter logs, and might not be elected.
+    pub(crate) fn is_aside(&self) -> bool {
+        let until = LeaseInstant::from_ns(self.shared.aside_until.load(Ordering::Relaxed));
+        !until.left().is_zero()
+    }
+
+    /// Starts the next round at once, because the leader or the SMB service may have changed.
+    pub(crate) fn look(&self) {
+        self.shared.wake.notify_one();
+    }
+
+    /// Whether this node may vote in `term`, for itself or another node. False while a leader lease is valid.
+    /// Once this has returned true, the node follows no leader of an earlier term.
+    pub(crate) fn may_vote(&self, term: u64) -> bool {
+        self.shared.table().may_vote(term, LeaseInstant::now())
+    }
+
+    /// The send time of this leader's newest heartbeat in `term` that a quorum has accepted, if any.
+    pub(crate) fn quorum_followed_at(&self, term: u64) -> Option<LeaseInstant> {
+        self.shared.table().quorum_followed_at(term, LeaseInstant::now())
+    }
+
+    /// When this node last received a heartbeat from its leader. On the leader: when a quorum last followed
+    /// it. This node may not know yet of opens that were granted elsewhere since then.
+    #[must_use]
+    pub fn heard_leader_at(&self) -> Option<LeaseInstant> {
+        match self.shared.leads_in() {
+            Some(term) => self.quorum_followed_at(term),
+            None => self.shared.table().followed_at(),
+        }
+    }
+
+    /// Whether a quorum follows this node or, on a follower, whether a leader lease is running.
+    #[must_use]
+    pub fn has_quorum(&self) -> bool {
+        self.shared.has_quorum()
+    }
+
+    /// Whether this node or a reachable peer has a quorum.
+    pub(crate) fn sees_quorum(&self) -> bool {
+        self.shared.sees_quorum()
+    }
+
+    /// Whether [`Self::sees_quorum`] has been false for longer than a service lease and an election.
+    pub(crate) fn is_quorum_lost(&self) -> bool {
+        let table = self.shared.table();
+        table.quorum_seen_at.is_some_and(|at| at.elapsed() >= table.timeouts.node_down_after() + LISTEN_MAX)
+    }
+
+    /// Whether the reachable peers are a quorum without this node.
+    pub(crate) fn others_form_quorum(&self) -> bool {
+        self.shared.table().others_form_quorum(LeaseInstant::now())
+    }
+
+    /// Whether this node may propose: it has made sure that no peer serves alone.
+    pub(crate) fn has_listened(&self) -> bool {
+        self.shared.has_listened()
+    }
+
+    /// Tells the peers from now on that this sidecar is being stopped.
+    pub(crate) fn leave(&self) {
+        self.shared.is_leaving.store(true, Ordering::Relaxed);
+        self.look();
+    }
+
+    /// Whether [`Self::leave`] was called.
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.shared.is_leaving.load(Ordering::Relaxed)
+    }
+
+    /// Fences the SMB service, because this node must enter generation `next`. A no-op unless `next` is later
+    /// than the current generation.
+    pub(crate) fn end_generation(&self, next: Generation, entry: Entry) {
+        self.shared.end_generation(next, entry);
+    }
+
+    /// Waits until this node must enter another generation.
+    pub(crate) async fn next_generation(&self) -> (Generation, Entry) {
+        let mut next = self.shared.next_generation.subscribe();
+        let next = next.wait_for(Option::is_some).await.ok().and_then(|next| *next);
+        next.expect("the sender lives as long as `self`")
+    }
+
+    /// Makes this leader step down after the next heartbeat. The election then prefers node `to`, if it is
+    /// given and can be elected.
+    pub(crate) fn hand_over(&self, to: Option<NodeId>) {
+        self.shared.table().hand_over(to.map(|to| to.0), LeaseInstant::now());
+        self.shared.wake.notify_one();
+    }
+
+    /// The state of the peers, by id.
+    #[must_use]
+    pub fn peers(&self) -> Vec<PeerStatus> {
+        let now = LeaseInstant::now();
+        let table = self.shared.table();
+        let status = |(id, peer): (&u64, &table::Peer)| PeerStatus {
+            node: NodeId(*id),
+            is_reachable: table.hears(peer, now),
+            lacks_space: peer.state.lacks_space,
+            is_recovering: peer.state.is_recovering,
+            is_leaving: peer.state.is_leaving,
+            has_fewer_voters: peer.state.has_fewer_voters,
+            is_stalled: peer.state.stalls.any(),
+            silent_for: peer.heard_at.map(|heard_at| now.since(heard_at)),
+            sync: peer.state.sync,
+            state_digest: peer.state.state_digest,
+            newest_version: peer.state.newest_version,
+            refusal_reason: peer.refusal_reason.clone(),
+        };
+        table.peers.iter().map(status).collect()
+    }
+
+    /// Whether this node or one of its reachable peers can reach `peer`.
+    pub(crate) fn is_reachable_from_some_node(&self, peer: NodeId) -> bool {
+        let table = self.shared.table();
+        let now = LeaseInstant::now();
+        let heard = table.reachable_nodes(now);
+        heard.contains(&peer.0) || heard.iter().any(|other| table.peers[other].state.hears.contains(&peer.0))
+    }
+
+    /// Whether all peers are reachable and participate in the cluster.
+    pub(crate) fn all_peers_participate(&self) -> bool {
+        self.shared.table().all_peers_participate(LeaseInstant::now())
+    }
+
+    /// The incarnations among `up` that this leader must declare down. They get no more leases. `is_forced`
+    /// means that this node was forced to serve alone: an administrator then guarantees that no interim lease
+    /// exists.
+    pub(crate) fn overdue(
+        &self,
+        leading: &Leading,
+        up: Vec<Owner>,
+        is_forced: bool,
+        timeouts: &Timeouts,
+    ) -> Vec<Owner> {
+        let now = LeaseInstant::now();
+        let as_of = |owner: &Owner| match is_forced {
+            true => (owner.node, now),
+            false => (owner.node, self.shared.interim().unendorsed_at(owner.node.0, now, timeouts)),
+        };
+        let as_of: BTreeMap<_, _> = up.iter().map(as_of).collect();
+        self.shared.verdicts.overdue(leading, up, timeouts, |node| as_of[&node])
+    }
+
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        let help = "Whether a quorum of the nodes follows one leader. Without one, no open is granted";
+        registry.register("has_quorum", help, gauge(self.has_quorum()));
+        let up = self.peers().into_iter().map(|peer| (peer.node, peer.is_reachable));
+        registry.register("peer_up", "Whether a peer is reachable from this node", gauges("node", up));
+        let help = "How long a peer takes to respond to a heartbeat of this node";
+        registry.register("peer_round_trip_seconds", help, self.shared.round_trips.clone());
+    }
+}
+
+impl Shared {
+    /// The loop of the thread: one round for each heartbeat, and an additional one when something has
+    /// changed.
+    async fn run(self: &Arc<Self>) {
+        let mut owner = self.lease.owner();
+        loop {
+            self.round();
+            let heartbeat = self.identity.timeouts.now().heartbeat_interval();
+            // Wake up when the leader lease expires, so that the peers learn of the expiry at once.
+            let followed_at = self.table().followed_at();
+            let promised_for = followed_at
+                .map(|followed_at| (followed_at + self.identity.timeouts.now().leader_lease()).left());
+            let pause =
+                promised_for.filter(|left| !left.is_zero()).map_or(heartbeat, |left| left.min(heartbeat));
+            tokio::select! {
+                () = tokio::time::sleep(pause) => {}
+                () = self.wake.notified() => {}
+                // A new incarnation asks for its lease at once. The sender lives as long as `self`.
+                _ = owner.changed() => {}
+                () = self.stop.cancelled() => return,
+            }
+        }
+    }
+
+    fn round(self: &Arc<Self>) {
+        self.ask_progress.send_replace(());
+        let raft = self.raft();
+        if raft.is_some() && self.is_stuck() {
+            return;
+        }
+        self.beat.send_replace(());
+        let Some(raft) = raft else { return };
+        let now = LeaseInstant::now();
+        if raft.state_is_intact() {
+            self.table().note_term(raft.term());
+        }
+        self.listen(now);
+        if self.table().return_if_needed(now) {
+            self.aside_until.store(0, Ordering::Relaxed);
+        }
+        self.note_stalls(raft.stalls(), now);
+        if let Some(leading) = raft.leading() {
+            let mut table = self.table();
+            if table.may_lead(leading.term, now) {
+                table.leads(leading.term);
+                let steps_aside = table.should_step_aside(leading.since.elapsed(), now);
+                if let Some(until) = table.aside_until().filter(|_| steps_aside.is_some()) {
+                    self.aside_until.store(until.as_ns(), Ordering::Relaxed);
+                }
+                match steps_aside {
+                    Some(StepAside::HandOver) => {
+                        info!("transferring the leadership on request")
+                    }
+                    Some(StepAside::Surpassed) => warn!(
+                        "another node reaches more nodes than this leader; stepping down so that it can be elected"
+                    ),
+                    Some(StepAside::Stalled) => warn!(
+                        "this leader commits nothing although its heartbeats arrive; stepping down; check its disk, and the MTU of its network"
+                    ),
+                    None => {}
+                }
+            }
+            drop(table);
+            if let Some(owner) = self.service() {
+                self.responded(owner, now, self.respond_to_service(owner));
+            }
+        } else if raft.votes() && self.campaigns(&*raft) && self.table().leader(now).is_none() {
+            let last = raft.last_position();
+            if self.table().should_campaign(last, now) {
+                info!("leader lease expired and a quorum would vote; starting a campaign");
+                raft.campaign();
+            }
+        }
+    }
+
+    /// Records whether a quorum is visible, and updates `has_listened` (see [`listening`]).
+    fn listen(&self, now: LeaseInstant) {
+        let sees_quorum = self.sees_quorum();
+        let mut table = self.table();
+        if sees_quorum || table.quorum_seen_at.is_none() {
+            table.quorum_seen_at = Some(now);
+        }
+        self.has_listened.store(table.listen(now), Ordering::Relaxed);
+    }
+
+    fn has_listened(&self) -> bool {
+        self.has_listened.load(Ordering::Relaxed) && self.next_generation.borrow().is_none()
+    }
+
+    fn campaigns(&self, raft: &dyn Consensus) -> bool {
+        raft.may_campaign() && self.has_listened()
+    }
+
+    fn has_quorum(&self) -> bool {
+        let (now, leads_in) = (LeaseInstant::now(), self.leads_in());
+        let table = self.table();
+        match leads_in {
+            Some(term) => table
+                .quorum_followed_at(term, now)
+                .is_some_and(|at| now.since(at) < table.timeouts.leader_lease()),
+            None => table.leader(now).is_some(),
+        }
+    }
+
+    fn sees_quorum(&self) -> bool {
+        let (has_quorum, now) = (self.has_quorum(), LeaseInstant::now());
+        let table = self.table();
+        has_quorum || table.peers.values().any(|peer| peer.state.has_quorum && table.hears(peer, now))
+    }
+
+    fn end_generation(&self, next: Generation, entry: Entry) {
+        // A removed node may have been forced, and members may have followed it.
+        if next <= self.identity.generation || self.identity.members.now().is_removed(next.forced_node) {
+            return;
+        }
+        self.next_generation.send_if_modified(|known| {
+            let is_later = known.is_none_or(|(known, _)| known < next);
+            if is_later {
+                *known = Some((next, entry));
+            }
+            is_later
+        });
+        // The owner is copied out of the channel, because `fence` writes to that channel.
+        let owner = *self.lease.renewed().owner().borrow();
+        owner.into_iter().for_each(|owner| self.lease.renewed().fence(owner));
+    }
+
+    fn note_stalls(&self, stalls: Stalls, now: LeaseInstant) {
+        let is_left_behind = {
+            let mut table = self.table();
+            table.note_stalls(stalls, now);
+            table.is_left_behind(now)
+        };
+        let was_left_behind = self.is_left_behind.swap(is_left_behind, Ordering::Relaxed);
+        if is_left_behind && !was_left_behind {
+            error!(
+                "this node cannot commit although the others can; it requests no service lease, so that its clients fail over; check its disk, and the MTU of its network"
+            );
+        } else if was_left_behind && !is_left_behind {
+            info!("requesting service leases again");
+        }
+    }
+
+    /// The SMB service for which this node requests a lease.
+    fn service(&self) -> Option<Owner> {
+        let owner = *self.lease.renewed().owner().borrow();
+        owner.filter(|_| self.has_listened() && !self.is_left_behind.load(Ordering::Relaxed))
+    }
+
+    fn note_progress(&self) {
+        self.progress_at.store(LeaseInstant::now().as_ns(), Ordering::Relaxed);
+    }
+
+    /// Whether the rest of this process hangs.
+    fn is_stuck(&self) -> bool {
+        let progress_at = LeaseInstant::from_ns(self.progress_at.load(Ordering::Relaxed));
+        let is_stuck = progress_at.elapsed() >= STUCK_AFTER;
+        let was_stuck = self.is_stuck.swap(is_stuck, Ordering::Relaxed);
+        if is_stuck && !was_stuck {
+            error!(
+                for_s = STUCK_AFTER.as_secs(),
+                "the main runtime is stalled; suspending heartbeats, so the SMB service will be fenced"
+            );
+        } else if was_stuck && !is_stuck {
+            warn!("the main runtime runs again; resuming heartbeats");
+        }
+        is_stuck
+    }
+
+    /// The term in which this node leads. `None` if it does not lead, has stepped down, or has seen a later
+    /// term.
+    fn leads_in(&self) -> Option<u64> {
+        let term = self.raft()?.leading()?.term;
+        self.table().may_lead(term, LeaseInstant::now()).then_some(term)
+    }
+
+    /// Responds to the lease request of an SMB service, which may be on any node.
+    fn respond_to_service(&self, owner: Owner) -> LeaseResponse {
+        let Some(raft) = self.raft() else { return LeaseResponse::NotLeader };
+        let Some(leading) = raft.leading() else { return LeaseResponse::NotLeader };
+        let now = LeaseInstant::now();
+        let followed_at = {
+            let table = self.table();
+            if !table.may_lead(leading.term, now) {
+                return LeaseResponse::NotLeader;
+            }
+            table.quorum_followed_at(leading.term, now)
+        };
+        match followed_at {
+            // A leader grants no lease until it has applied all entries of earlier leaders. These may contain
+            // a verdict, or new timeouts.
+            Some(followed_at) if leading.caught_up && self.identity.timeouts.are_agreed() => self
+                .verdicts
+                .respond(&*raft, &leading, owner, now.since(followed_at), &self.identity.timeouts.now()),
+            _ => LeaseResponse::RetryLater,
+        }
+    }
+
+    /// Applies the leader's response to a lease request of this node's SMB service.
+    fn responded(&self, owner: Owner, asked_at: LeaseInstant, response: LeaseResponse) {
+        match response {
+            LeaseResponse::LeaseGranted { quorum_age, lease } => {
+                *self.responded_at() = Some(LeaseInstant::now());
+                self.interim().granted(asked_at - quorum_age + lease);
+                self.lease.renewed().extend(owner, asked_at, quorum_age, lease);
+            }
+            LeaseResponse::Fenced => {
+                *self.responded_at() = Some(LeaseInstant::now());
+                self.lease.renewed().fence(owner);
+            }
+            LeaseResponse::RetryLater | LeaseResponse::NotLeader => {}
+        }
+    }
+
+    /// Whether the next heartbeat to `peer` requests a service lease. Only the leader is asked, as
+    /// long as it responds. Otherwise all peers are asked, and forward the request.
+    fn asks_for_lease(&self, peer: u64, now: LeaseInstant) -> bool {
+        let is_answered = self.responded_at().is_some_and(|responded_at| {
+            now.since(responded_at)
+                < heartbeats::FORWARD_AFTER_HEARTBEATS * self.identity.timeouts.now().heartbeat_interval()
+        });
+        let leader = self.table().leader(now);
+        !is_answered || leader.is_none() || leader == Some(peer)
+    }
+
+    fn own_state(&self) -> pb::PeerState {
+        let now = LeaseInstant::now();
+        let raft = self.raft();
+        let is_led = raft.as_ref().is_some_and(|raft| raft.leading().is_some());
+        let has_quorum = self.has_quorum();
+        let is_passive = raft.as_ref().is_none_or(|raft| !self.campaigns(&**raft));
+        let has_service = self.lease.renewed().runs();
+        let table = self.table();
+        let is_recovering = raft.as_ref().is_none_or(|raft| !raft.state_is_intact());
+        let votes = !is_led && table.leader(now).is_none() && raft.as_ref().is_some_and(|raft| raft.votes());
+        pb::PeerState {
+            lacks_space: raft.as_ref().is_some_and(|raft| raft.lacks_space()),
+            votes,
+            last_log_id: raft.as_ref().and_then(|raft| raft.last_position()).map(Into::into),
+            hears: table.reachable_nodes(now).into_iter().collect(),
+            sync_us: raft
+                .as_ref()
+                .map_or(0, |raft| u64::try_from(raft.sync_time().as_micros()).unwrap_or(u64::MAX)),
+            successor: table.successor(),
+            state_digest: raft
+                .and_then(|raft| raft.state_digest())
+                .map(|StateDigest { index, sum }| pb::StateDigest { index, sum }),
+            newest_version: self.identity.newest_version.0,
+            is_recovering,
+            is_leaving: self.is_leaving.load(Ordering::Relaxed),
+            is_passive,
+            has_fewer_voters: table.voters != Voters::of(self.identity.nodes()),
+            has_quorum,
+            commit_is_stalled: table.stalls.commit,
+            sync_is_stalled: table.stalls.sync,
+            stalled_probes: table.stalls.probes.iter().copied().collect(),
+            has_failed_as_leader: table.has_failed_as_leader(),
+            has_service,
+        }
+    }
+
+    fn update_peer_state(&self, peer: u64, state: pb::PeerState) {
+        let successor = state.successor;
+        let state = PeerState {
+            lacks_space: state.lacks_space,
+            votes: state.votes,
+            last: state.last_log_id.map(Into::into),
+            hears: state.hears.into_iter().collect(),
+            sync: Duration::from_micros(state.sync_us),
+            state_digest: state.state_digest.map(|pb::StateDigest { index, sum }| StateDigest { index, sum }),
+            newest_version: ClusterVersion(state.newest_version),
+            is_recovering: state.is_recovering,
+            is_leaving: state.is_leaving,
+            is_passive: state.is_passive,
+            has_fewer_voters: state.has_fewer_voters,
+            has_quorum: state.has_quorum,
+            stalls: Stalls {
+                commit: state.commit_is_stalled,
+                sync: state.sync_is_stalled,
+                probes: state.stalled_probes.into_iter().collect(),
+            },
+            has_failed_as_leader: state.has_failed_as_leader,
+            has_service: state.has_service,
+        };
+        let has_changed = {
+            let (mut table, now) = (self.table(), LeaseInstant::now());
+            table.heard(peer, now);
+            if let Some(successor) = successor {
+                table.succeeds(peer, successor, now);
+            }
+            let Some(peer) = table.peers.get_mut(&peer) else { return };
+            let has_changed = peer.state.votes != state.votes;
+            peer.state = state;
+            has_changed
+        };
+        if has_changed {
+            self.wake.notify_one();
+        }
+    }
+
+    fn raft(&self) -> Option<Arc<dyn Consensus>> {
+        self.raft.get()?.upgrade()
+    }
+
+    /// The table, with the newest timeouts, peers and voters.
+    fn table(&self) -> MutexGuard<'_, Table> {
+        let voters = self.raft().map(|raft| raft.voters());
+        let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        table.timeouts = self.identity.timeouts.now();
+        table.set_nodes(self.identity.members.now().active().map(|(id, _)| id));
+        if let Some(voters) = voters {
+            table.voters = voters;
+        }
+        table
+    }
+
+    /// The endorsements, with the newest endorsers.
+    fn interim(&self) -> MutexGuard<'_, Interim> {
+        let raft = self.raft();
+        let mut interim = self.interim.lock().unwrap_or_else(PoisonError::into_inner);
+        interim.set_endorsers(raft.map(|raft| raft.regular_nodes()).unwrap_or_default(), LeaseInstant::now());
+        interim
+    }
+
+    fn forwards(&self) -> MutexGuard<'_, BTreeMap<u64, mpsc::Sender<Forwarded>>> {
+        self.forwards.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn responded_at(&self) -> MutexGuard<'_, Option<LeaseInstant>> {
+        self.responded_at.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Gives the calling thread real-time priority, so that it runs at once even if the processors are busy. CTDB
+/// does the same for its daemon. Without the permission for this, the priority stays normal.
+fn raise_priority() {
+    /// Above every ordinary process, and above the fence threads of `smbd` (the lowest real-time priority).
+    const PRIORITY: libc::sched_param = libc::sched_param { sched_priority: 2 };
+
+    // SAFETY: the parameter outlives the call, which concerns the calling thread alone.
+    #[expect(unsafe_code, reason = "no crate that is used here sets the scheduling of one thread")]
+    let set = unsafe { libc::sched_setscheduler(0, libc::SCHED_RR | libc::SCHED_RESET_ON_FORK, &PRIORITY) };
+    if set != 0 {
+        let error = io::Error::last_os_error();
+        debug!(%error, "the liveness thread has no real-time priority; CAP_SYS_NICE or LimitRTPRIO= allows it");
+    }
+}

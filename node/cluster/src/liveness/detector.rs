@@ -1,0 +1,165 @@
+//! The failure detector, with which the leader decides which nodes are down.
+//!
+//! This module reads no clock: callers pass the time. The rules guarantee: *when [`Detector::overdue`]
+//! returns an incarnation, all its leases have expired.* Therefore
+//!
+//! - an incarnation that is being declared down gets no more leases ([`Detector::heard`]), and each lease
+//!   starts before the leader's response;
+//! - a new leader assumes that its predecessor answered each node at the last possible moment
+//!   (`Timing::node_down_after_election`);
+//! - a node is judged at an instant at which it had no [interim lease](super::interim).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use statedb::{Incarnation, NodeId, Owner};
+
+use crate::service_lease::LeaseInstant;
+
+/// What the leader knows about the liveness of the nodes. Only a leader has a detector.
+#[derive(Debug)]
+pub(super) struct Detector {
+    /// When each node is overdue, unless it sends a heartbeat.
+    overdue_at: BTreeMap<NodeId, LeaseInstant>,
+    /// Incarnations that are being declared down. They get no more leases, even if the proposal fails.
+    being_declared_down: BTreeMap<NodeId, Owner>,
+    /// The deadline for nodes that have sent no heartbeat since this leader was elected.
+    first_overdue_at: LeaseInstant,
+    /// The incarnations that were up at the last check. `None` before the first check.
+    up_at_last_check: Option<BTreeMap<NodeId, Incarnation>>,
+}
+
+impl Detector {
+    /// The detector of a new leader. No node is overdue before `first_overdue_at`.
+    #[must_use]
+    pub(super) fn new(first_overdue_at: LeaseInstant) -> Self {
+        Self {
+            overdue_at: BTreeMap::new(),
+            being_declared_down: BTreeMap::new(),
+            first_overdue_at,
+            up_at_last_check: None,
+        }
+    }
+
+    /// Notes a heartbeat of a node, which is now overdue after `node_down_after`. Returns false if the
+    /// incarnation must not get a lease.
+    #[must_use]
+    pub(super) fn heard(&mut self, owner: Owner, now: LeaseInstant, node_down_after: Duration) -> bool {
+        if self.being_declared_down.get(&owner.node) == Some(&owner) {
+            return false;
+        }
+        self.give_time(owner.node, now + node_down_after);
+        true
+    }
+
+    /// Moves a node's deadline to `overdue_at`, but never to an earlier time. A lease that was granted
+    /// earlier stays valid when the timeouts are shortened.
+    fn give_time(&mut self, node: NodeId, overdue_at: LeaseInstant) {
+        let known = self.overdue_at.entry(node).or_insert(overdue_at);
+        *known = (*known).max(overdue_at);
+    }
+
+    /// Returns the incarnations that are up and have been silent for too long. From now on they get no
+    /// leases. The deadline of a new incarnation is `node_down_after` from now. A node's deadline is compared
+    /// with `as_of(node)`, which is at most `now`.
+    pub(super) fn overdue(
+        &mut self,
+        up: impl IntoIterator<Item = Owner>,
+        now: LeaseInstant,
+        node_down_after: Duration,
+        as_of: impl Fn(NodeId) -> LeaseInstant,
+    ) -> Vec<Owner> {
+        let up: BTreeMap<NodeId, Incarnation> =
+            up.into_iter().map(|owner| (owner.node, owner.incarnation)).collect();
+        if let Some(before) = &self.up_at_last_check {
+            // A new incarnation has registered with this leader, which counts as a heartbeat of its node. The
+            // first check is skipped, because its incarnations registered with an earlier leader.
+            let registered = up.iter().filter(|&(node, incarnation)| before.get(node) != Some(incarnation));
+            let registered: Vec<NodeId> = registered.map(|(&node, _)| node).collect();
+            registered.into_iter().for_each(|node| self.give_time(node, now + node_down_after));
+        }
+        self.up_at_last_check = Some(up.clone());
+
+        let mut overdue = Vec::new();
+        for (node, incarnation) in up {
+            let owner = Owner { node, incarnation };
+            let overdue_at = self.overdue_at.get(&owner.node).copied().unwrap_or(self.first_overdue_at);
+            if as_of(node) >= overdue_at.max(self.first_overdue_at) {
+                self.being_declared_down.insert(owner.node, owner);
+                overdue.push(owner);
+            }
+        }
+        overdue
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const AFTER_ELECTION: Duration = Duration::from_millis(260);
+    const AFTER: Duration = Duration::from_millis(500);
+
+    fn owner(node: u64, incarnation: u64) -> Owner {
+        Owner { node: NodeId(node), incarnation: Incarnation(incarnation) }
+    }
+
+    fn overdue(
+        detector: &mut Detector,
+        up: impl IntoIterator<Item = Owner>,
+        now: LeaseInstant,
+    ) -> Vec<Owner> {
+        detector.overdue(up, now, AFTER, |_| now)
+    }
+
+    #[test]
+    fn a_node_that_may_have_an_interim_lease_is_not_overdue() {
+        let start = LeaseInstant::now();
+        let mut detector = Detector::new(start + AFTER_ELECTION);
+        assert_eq!(detector.overdue([owner(1, 1)], start + 10 * AFTER, AFTER, |_| start), []);
+    }
+
+    #[test]
+    fn a_silent_node_is_overdue_after_node_down_after_and_not_before() {
+        let start = LeaseInstant::now();
+        let mut detector = Detector::new(start + AFTER_ELECTION);
+        let heard_at = start + Duration::from_secs(1);
+        assert!(detector.heard(owner(2, 1), heard_at, AFTER));
+        assert_eq!(overdue(&mut detector, [owner(2, 1)], heard_at + AFTER - Duration::from_millis(1)), []);
+        assert_eq!(overdue(&mut detector, [owner(2, 1)], heard_at + AFTER), [owner(2, 1)]);
+    }
+
+    #[test]
+    fn a_new_leader_waits_for_the_leases_of_its_predecessor() {
+        let start = LeaseInstant::now();
+        let mut detector = Detector::new(start + AFTER_ELECTION);
+        assert_eq!(
+            overdue(&mut detector, [owner(1, 1)], start + AFTER_ELECTION - Duration::from_millis(1)),
+            []
+        );
+        assert_eq!(overdue(&mut detector, [owner(1, 1)], start + AFTER_ELECTION), [owner(1, 1)]);
+    }
+
+    #[test]
+    fn an_incarnation_that_registers_later_gets_its_full_time() {
+        let start = LeaseInstant::now();
+        let mut detector = Detector::new(start + AFTER_ELECTION);
+        let late = start + Duration::from_secs(10);
+        assert_eq!(overdue(&mut detector, [], late), []);
+        let registered = late + Duration::from_secs(1);
+        assert_eq!(overdue(&mut detector, [owner(1, 1)], registered), []);
+        assert_eq!(overdue(&mut detector, [owner(1, 1)], registered + AFTER - Duration::from_millis(1)), []);
+        assert_eq!(overdue(&mut detector, [owner(1, 1)], registered + AFTER), [owner(1, 1)]);
+        assert_eq!(overdue(&mut detector, [owner(1, 2)], registered + 2 * AFTER), [], "its successor");
+    }
+
+    #[test]
+    fn a_condemned_incarnation_gets_no_lease_but_its_successor_does() {
+        let start = LeaseInstant::now();
+        let mut detector = Detector::new(start + AFTER_ELECTION);
+        let late = start + AFTER_ELECTION;
+        assert_eq!(overdue(&mut detector, [owner(1, 1)], late), [owner(1, 1)]);
+        assert!(!detector.heard(owner(1, 1), late, AFTER));
+        assert!(detector.heard(owner(1, 2), late, AFTER));
+    }
+}

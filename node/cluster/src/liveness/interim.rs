@@ -1,0 +1,247 @@
+//! Interim leases: while no leader responds, a majority of the nodes prolongs a service lease.
+//!
+//! A new leader grants leases only after an election and a synced entry. Both need the main thread and the
+//! disk, and can take seconds on a machine that is busy with the clients of a dead node. An interim lease
+//! needs only the liveness threads. This module reads no clock: callers pass the time.
+//!
+//! If the leader's response is late, a node asks all nodes, including itself, to *endorse* its lease for
+//! `node_down_after`. If a majority does, the lease lasts for `self_fence_after` from the request. Each
+//! follower tells the leader when its last endorsement for each node expired.
+//!
+//! # Why that is safe
+//!
+//! An interim lease only prolongs a lease that is still valid. The leader declares a node down only if two
+//! conditions held at the same instant. First, all leases that leaders had granted to the node had expired.
+//! Second, a majority of the nodes had no valid endorsement for the node. Any two majorities intersect, so
+//! the node had no lease at this instant. Later endorsements cannot restore the lease.
+//!
+//! # Changes of the membership
+//!
+//! Each node counts these majorities among the *endorsers*: the regular nodes in its log, whether or not
+//! they vote now. The endorsers change by one node at a time, so the majorities before and after a change
+//! intersect. A node endorses only requests that name its own endorsers. So once a change is committed, the
+//! earlier endorsers form no new majority. The leader then waits for `node_down_after` before the next
+//! change, until all their endorsements have expired.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use crate::service_lease::LeaseInstant;
+use crate::settings::Timeouts;
+use crate::voters::Voters;
+
+/// How long interim leases can prolong the last lease from a leader. Nothing commits without a leader, so
+/// clients' requests wait meanwhile. Samba's own clients time out after this time.
+const INTERIM_MAX: Duration = Duration::from_secs(20);
+
+/// [`INTERIM_MAX`] on the clock of another node, which may run a tenth faster.
+const INTERIM_MAX_ELSEWHERE: Duration = Duration::from_secs(22);
+
+/// A node requests endorsements when its last lease from the leader is this many heartbeat intervals old.
+/// Normally the lease is at most two intervals old.
+const ASK_AFTER_HEARTBEATS: u32 = 4;
+
+/// The endorsements that this node has given and received, and those that its peers have reported.
+#[derive(Debug)]
+pub(super) struct Interim {
+    id: u64,
+    /// When this process started. An earlier process of this node may have given endorsements before then.
+    started_at: LeaseInstant,
+    /// The end of the newest lease that a leader has granted to this node.
+    granted_until: Option<LeaseInstant>,
+    /// The nodes whose endorsements count, and since when.
+    endorsers: Voters,
+    endorsers_since: LeaseInstant,
+    /// For each node, including this one: when this node's newest endorsement for it expires.
+    given: BTreeMap<u64, LeaseInstant>,
+    /// For each peer: until when its endorsement allows this node's SMB service to serve.
+    got: BTreeMap<u64, LeaseInstant>,
+    /// For each peer and each node: a period in which the peer had no endorsement running for the node.
+    reports: BTreeMap<u64, BTreeMap<u64, RangeInclusive<LeaseInstant>>>,
+}
+
+impl Interim {
+    pub(super) fn new(id: u64, started_at: LeaseInstant) -> Self {
+        let (endorsers, (given, got, reports)) = (Voters::of([]), Default::default());
+        Self {
+            id,
+            started_at,
+            granted_until: None,
+            endorsers,
+            endorsers_since: started_at,
+            given,
+            got,
+            reports,
+        }
+    }
+
+    pub(super) fn set_endorsers(&mut self, endorsers: BTreeSet<u64>, now: LeaseInstant) {
+        let endorsers = Voters(vec![endorsers]);
+        if endorsers != self.endorsers {
+            (self.endorsers, self.endorsers_since) = (endorsers, now);
+        }
+    }
+
+    /// The endorsers, ascending.
+    pub(super) fn endorsers(&self) -> Vec<u64> {
+        self.endorsers.ids().into_iter().collect()
+    }
+
+    /// Notes a lease from a leader.
+    pub(super) fn granted(&mut self, until: LeaseInstant) {
+        self.granted_until = self.granted_until.max(Some(until));
+    }
+
+    /// Whether a heartbeat that is sent now requests endorsements. If so, this node also endorses its own
+    /// lease.
+    pub(super) fn asks(&mut self, now: LeaseInstant, timeouts: &Timeouts) -> bool {
+        let late_by = ASK_AFTER_HEARTBEATS * timeouts.heartbeat_interval();
+        let asks = self.granted_until.is_some_and(|until| {
+            now + timeouts.self_fence_after() >= until + late_by && now < until + INTERIM_MAX
+        });
+        if asks {
+            self.endorse(self.id, &self.endorsers(), now + timeouts.node_down_after());
+        }
+        asks
+    }
+
+    /// Endorses the lease of a node. Returns false instead if that node counts other `endorsers`.
+    pub(super) fn endorse(&mut self, node: u64, endorsers: &[u64], until: LeaseInstant) -> bool {
+        let endorses = !endorsers.is_empty() && endorsers == self.endorsers();
+        if endorses {
+            let given = self.given.entry(node).or_insert(until);
+            *given = until.max(*given);
+        }
+        endorses
+    }
+
+    /// Records that peer `by` endorses this node's lease until `until`. Returns until when a majority
+    /// endorses it.
+    pub(super) fn endorsed(&mut self, by: u64, until: LeaseInstant) -> Option<LeaseInstant> {
+        // This node endorses all its own requests.
+        for node in [by, self.id] {
+            let got = self.got.entry(node).or_insert(until);
+            *got = until.max(*got);
+        }
+        let end = self.endorsers.reached_by_quorum(|node| self.got.get(&node).copied())?;
+        Some((self.granted_until? + INTERIM_MAX).min(end))
+    }
+
+    /// When this node's last endorsement for `node` expired. `None` while one may be valid.
+    pub(super) fn ended(&self, node: u64, now: LeaseInstant, timeouts: &Timeouts) -> Option<LeaseInstant> {
+        let forgotten = self.started_at + timeouts.node_down_after();
+        Some(self.given.get(&node).map_or(forgotten, |until| forgotten.max(*until))).filter(|end| *end <= now)
+    }
+
+    /// Records a peer's report of how long ago its endorsements expired. The report is the response to a
+    /// heartbeat that was sent at `asked_at`.
+    pub(super) fn reported(
+        &mut self,
+        by: u64,
+        ended_ago: impl IntoIterator<Item = (u64, Duration)>,
+        asked_at: LeaseInstant,
+        now: LeaseInstant,
+    ) {
+        let periods = ended_ago.into_iter().map(|(node, ago)| (node, now - ago..=asked_at)).collect();
+        self.reports.insert(by, periods);
+    }
+
+    /// The latest instant at which `node` is known to have had no interim lease. The result holds only if the
+    /// node's leases from leaders had expired by then.
+    pub(super) fn unendorsed_at(&self, node: u64, now: LeaseInstant, timeouts: &Timeouts) -> LeaseInstant {
+        let period = |by: u64| match by == self.id {
+            true => Some(self.ended(node, now, timeouts)?..=now),
+            false => self.reports.get(&by)?.get(&node).cloned(),
+        };
+        // At an earlier instant, a majority of other endorsers may have endorsed the node.
+        let has_majority = |at: &LeaseInstant| {
+            *at >= self.endorsers_since
+                && self.endorsers.is_quorum(|by| period(by).is_some_and(|period| period.contains(at)))
+        };
+        let ends = self.endorsers.ids().into_iter().filter_map(period).map(|period| *period.end());
+        let known = ends.filter(has_majority);
+        known.fold(now - INTERIM_MAX_ELSEWHERE, Ord::max)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Profile;
+
+    /// Heartbeats every 40 ms, leases of 530 ms, verdicts after 600 ms.
+    fn timeouts() -> Timeouts {
+        statedb::Timing::from(Profile::Fast.timing()).into()
+    }
+
+    /// An instant long after the start of the nodes.
+    fn at(millis: u64) -> LeaseInstant {
+        LeaseInstant::from_ns(0) + Duration::from_millis(100_000 + millis)
+    }
+
+    fn node(id: u64, nodes: u64) -> Interim {
+        let mut node = Interim::new(id, LeaseInstant::from_ns(0));
+        node.set_endorsers((1..=nodes).collect(), LeaseInstant::from_ns(0));
+        node
+    }
+
+    /// A follower responds at once to a heartbeat of its leader.
+    fn report(follower: &Interim, leader: &mut Interim, now: LeaseInstant) {
+        let ended =
+            (1..=3).filter_map(|node| Some((node, now.since(follower.ended(node, now, &timeouts())?))));
+        leader.reported(follower.id, ended, now, now);
+    }
+
+    #[test]
+    fn a_majority_prolongs_a_lease_while_the_leader_is_late_but_not_for_ever() {
+        let mut node = node(1, 5);
+        assert!(!node.asks(at(0), &timeouts()), "no leader has granted a lease");
+        node.granted(at(530));
+        assert!(!node.asks(at(159), &timeouts()) && node.asks(at(160), &timeouts()));
+        assert_eq!(node.endorsed(2, at(700)), None, "two of five");
+        assert_eq!(node.endorsed(3, at(690)), Some(at(690)));
+        assert_eq!(node.endorsed(4, at(800)), Some(at(700)));
+        node.endorsed(2, at(60_000));
+        assert_eq!(node.endorsed(3, at(60_000)), Some(at(530) + INTERIM_MAX));
+        assert!(!node.asks(at(530) + INTERIM_MAX, &timeouts()));
+    }
+
+    #[test]
+    fn a_leader_waits_until_the_endorsements_of_a_majority_have_ended() {
+        let (mut leader, mut follower) = (node(1, 3), node(2, 3));
+        let unknown = |millis| at(millis) - INTERIM_MAX_ELSEWHERE;
+        assert_eq!(leader.unendorsed_at(3, at(0), &timeouts()), unknown(0), "no follower has reported");
+        report(&follower, &mut leader, at(10));
+        assert_eq!(leader.unendorsed_at(3, at(30), &timeouts()), at(10), "it may have endorsed since");
+
+        follower.endorse(3, &[1, 2, 3], at(700));
+        report(&follower, &mut leader, at(699));
+        assert_eq!(leader.unendorsed_at(3, at(699), &timeouts()), unknown(699));
+        assert_eq!(leader.unendorsed_at(2, at(699), &timeouts()), at(699), "another node");
+        report(&follower, &mut leader, at(700));
+        assert_eq!(leader.unendorsed_at(3, at(710), &timeouts()), at(700));
+
+        leader.endorse(3, &[1, 2, 3], at(705));
+        assert_eq!(leader.unendorsed_at(3, at(710), &timeouts()), unknown(710), "no common instant");
+    }
+
+    #[test]
+    fn a_restarted_node_may_have_endorsed_every_lease() {
+        let restarted = Interim::new(2, at(0));
+        assert_eq!([599, 600].map(|ms| restarted.ended(3, at(ms), &timeouts())), [None, Some(at(600))]);
+    }
+
+    #[test]
+    fn only_the_current_endorsers_count() {
+        assert!(!node(2, 5).endorse(1, &[1, 2, 3], at(700)), "two of five would be a majority");
+        let mut joining = node(4, 3);
+        joining.granted(at(530));
+        assert_eq!([5, 1, 2].map(|by| joining.endorsed(by, at(700))), [None, None, Some(at(700))]);
+
+        let mut leader = node(1, 4);
+        report(&node(2, 4), &mut leader, at(10));
+        leader.set_endorsers([1, 2, 3].into(), at(20));
+        assert!(leader.unendorsed_at(3, at(30), &timeouts()) < at(0), "the report is from before the change");
+    }
+}

@@ -1,0 +1,91 @@
+//! After a time without a quorum, a node first *listens*: it tries to reach every peer before it acts.
+//!
+//! During the outage, an administrator may have forced a peer to serve alone. The returning nodes may be a
+//! majority, and may reach each other a moment before they reach the forced node. If they served or ran hooks
+//! then, they would cause split brain. So until a node has listened, it does not campaign, propose, or
+//! request a service lease. It still votes and follows. This module reads no clock: callers pass the time.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::service_lease::LeaseInstant;
+
+/// How long a peer may take to open a peer stream, or to acknowledge data on it. With a shorter limit, a busy
+/// machine would reconnect again and again without ever sending a heartbeat.
+pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a node listens at most: enough for the connection attempt in progress, and for one more.
+pub(super) const LISTEN_MAX: Duration = OPEN_TIMEOUT.saturating_mul(2);
+
+/// Whether this node has listened since its last outage.
+#[derive(Debug, Default)]
+pub(super) struct Listening {
+    /// Also true at the start of a sidecar whose SMB service still has a lease: there was no outage.
+    pub(super) is_done: bool,
+    /// Since when a quorum is reachable.
+    since: Option<LeaseInstant>,
+    /// When a quorum was last reachable. Initially the time of the first update.
+    reached_at: Option<LeaseInstant>,
+    /// When the newest failed attempt to connect to each peer began.
+    failed_attempts: BTreeMap<u64, LeaseInstant>,
+}
+
+impl Listening {
+    /// Notes that a peer could not be reached by an attempt that began at `began_at`.
+    pub(super) fn note_failed_attempt(&mut self, peer: u64, began_at: LeaseInstant) {
+        self.failed_attempts.insert(peer, began_at);
+    }
+
+    /// To be called with each heartbeat. `silent` are the unreachable peers. If no quorum was reachable for
+    /// `outage`, all leases have expired, and the node must listen again. A failed connection attempt counts
+    /// only if it began after the quorum returned, because the network may have been down before.
+    pub(super) fn update(
+        &mut self,
+        reaches_quorum: bool,
+        silent: &[u64],
+        outage: Duration,
+        now: LeaseInstant,
+    ) {
+        if now.since(*self.reached_at.get_or_insert(now)) > outage {
+            (self.is_done, self.since) = (false, None);
+        }
+        if reaches_quorum {
+            self.reached_at = Some(now);
+            let since = *self.since.get_or_insert(now);
+            let is_tried = |peer| self.failed_attempts.get(peer).is_some_and(|began_at| *began_at >= since);
+            self.is_done |= silent.iter().all(is_tried) || now.since(since) >= LISTEN_MAX;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn after_an_outage_every_silent_peer_is_tried_once_more() {
+        let at = |ms: u64| LeaseInstant::from_ns(ms * 1_000_000);
+        let mut listening = Listening::default();
+        // The time, when a failed attempt to reach node 3 began, whether a quorum is reachable, and the
+        // result.
+        for (ms, attempt, reaches_quorum, is_done) in [
+            (0, Some(0), false, false),
+            (100, None, true, false),
+            (200, Some(50), true, false),
+            (300, Some(150), true, true),
+            // Too short for an outage.
+            (800, None, false, true),
+            (850, None, true, true),
+            // The process was paused.
+            (5000, None, true, false),
+            (5500, None, true, false),
+            (6000, None, true, false),
+            (6500, None, true, false),
+            (7000, None, true, true),
+        ] {
+            attempt.into_iter().for_each(|began| listening.note_failed_attempt(3, at(began)));
+            listening.update(reaches_quorum, &[3], Duration::from_millis(600), at(ms));
+            assert_eq!(listening.is_done, is_done, "at {ms} ms");
+        }
+    }
+}

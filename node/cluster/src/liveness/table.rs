@@ -1,0 +1,824 @@
+//! What a node knows about its peers, and what it has promised to a leader. This module reads no clock:
+//! callers pass the time.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use statedb::ClusterVersion;
+use statedb::store::log::Position;
+
+use super::Stalls;
+use super::listening::Listening;
+use crate::service_lease::LeaseInstant;
+use crate::settings::Timeouts;
+use crate::state_digest::StateDigest;
+use crate::voters::Voters;
+
+/// After this many missing heartbeats a node counts as silent. On a busy machine, two may be late.
+const SILENT_AFTER_HEARTBEATS: u32 = 5;
+
+/// How long an election may take before the next node campaigns, in leader leases. Votes usually take
+/// milliseconds, but much longer on a machine that is busy with the clients of a dead node. A second
+/// candidate would interrupt the election.
+const ELECTION_LEASES: u32 = 2;
+
+/// How often the election timeout doubles at most. It doubles after every second failed election, so after
+/// one split vote the next election is still over before SMB services are fenced.
+const DOUBLINGS_MAX: u32 = 3;
+
+/// How long a reason to step down must persist before the leader acts on it, in leader leases. The delay lets
+/// a broken connection be restored, which takes at most one lease.
+const STEP_ASIDE_AFTER_LEASES: u32 = 3;
+
+/// How long a leader that has stepped down does not campaign, in leader leases. Meanwhile another
+/// node can be elected.
+const ASIDE_FOR_LEASES: u32 = 15;
+
+/// How long a successor that the leader has named is preferred, in leader leases. The old leader's lease must
+/// expire first, and the election has to be over before SMB services are fenced.
+const SUCCESSOR_PREFERRED_LEASES: u32 = 2;
+
+/// How long a node is marked as a failed leader after it has stepped down because nothing committed. The next
+/// leader does not step down in favour of a marked node. A commit clears the mark. So if no node can commit,
+/// the leader changes at most twice in this time.
+const FAILED_FOR: Duration = Duration::from_secs(30);
+
+/// If only this node's commits are stalled, it gives up its service lease after this time. That is long
+/// enough for a lagging node to catch up, and shorter than the clients' timeouts.
+const LEFT_BEHIND_AFTER: Duration = Duration::from_secs(5);
+
+/// Why a leader steps down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StepAside {
+    /// An operator has asked for another leader.
+    HandOver,
+    /// Another node reaches more nodes.
+    Surpassed,
+    /// The commits of a quorum of peers are stalled, and these peers could commit without this leader.
+    Stalled,
+}
+
+/// What a peer said about itself in its last heartbeat.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct PeerState {
+    /// Whether it is ready to vote.
+    pub(super) votes: bool,
+    /// Whether its disk has too little space for new opens.
+    pub(super) lacks_space: bool,
+    /// The newest entry in its log.
+    pub(super) last: Option<Position>,
+    /// The nodes that it reaches.
+    pub(super) hears: BTreeSet<u64>,
+    /// The longest recent sync of the log on its disk.
+    pub(super) sync: Duration,
+    /// The newest digest of its replicated state.
+    pub(super) state_digest: Option<StateDigest>,
+    /// The newest cluster version that it supports.
+    pub(super) newest_version: ClusterVersion,
+    /// Whether it is non-voting, because it may have lost votes or entries.
+    pub(super) is_recovering: bool,
+    /// Whether its sidecar is being stopped.
+    pub(super) is_leaving: bool,
+    /// Whether the peer currently may not campaign.
+    pub(super) is_passive: bool,
+    /// Whether some nodes are not voters, according to the peer's log.
+    pub(super) has_fewer_voters: bool,
+    /// Whether it follows a leader, or leads a quorum.
+    pub(super) has_quorum: bool,
+    /// The peer's stalled operations.
+    pub(super) stalls: Stalls,
+    /// Whether the peer recently stepped down as the leader because nothing committed.
+    pub(super) has_failed_as_leader: bool,
+    /// Whether its SMB service has a lease.
+    pub(super) has_service: bool,
+}
+
+/// A peer of this node.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Peer {
+    /// When its last heartbeat or response arrived.
+    pub(super) heard_at: Option<LeaseInstant>,
+    /// The term and the send time of this leader's newest heartbeat that the peer has accepted.
+    followed: Option<(u64, LeaseInstant)>,
+    /// From its last heartbeat.
+    pub(super) state: PeerState,
+    /// Why the peer refuses this node's heartbeats. `None` if it accepts them.
+    pub(super) refusal_reason: Option<String>,
+}
+
+/// The promise to vote for no node but `leader` during the leader lease, which began at `since`.
+#[derive(Clone, Copy, Debug)]
+struct Promise {
+    leader: u64,
+    since: LeaseInstant,
+}
+
+/// What one node knows about its peers. This type has all inputs of an election, so it decides synchronously
+/// and its tests are table-driven.
+#[derive(Debug)]
+pub(super) struct Table {
+    id: u64,
+    /// The timeouts in effect.
+    pub(super) timeouts: Timeouts,
+    /// The voters in effect.
+    pub(super) voters: Voters,
+    pub(super) peers: BTreeMap<u64, Peer>,
+    pub(super) listening: Listening,
+    /// When this node or a peer last had a quorum, or when this node began to look for one.
+    pub(super) quorum_seen_at: Option<LeaseInstant>,
+    promise: Option<Promise>,
+    /// The newest term in which this node has followed a leader or may have voted. The node follows no leader
+    /// of an earlier term. `None` until the node has loaded its vote.
+    term_min: Option<u64>,
+    /// Since when a quorum is ready to vote.
+    electable_since: Option<LeaseInstant>,
+    /// How many elections this node has seen since it last had a leader, including its own.
+    elections: u32,
+    /// When the newest of these elections began.
+    newest_election_at: Option<LeaseInstant>,
+    /// The random part of the timeout of that election, in `0.0..1.0`.
+    jitter: f64,
+    /// Seeded with the id, because its numbers only have to differ from those of the peers.
+    random: StdRng,
+    /// Whether this node has decided to campaign, but has not asked for votes yet.
+    campaigns: bool,
+    /// The stalled operations of this node.
+    pub(super) stalls: Stalls,
+    /// Since when this leader has a reason to step down.
+    unfit_since: Option<LeaseInstant>,
+    /// When this node stepped down because nothing committed. Reset to `None` after [`FAILED_FOR`].
+    failed_at: Option<LeaseInstant>,
+    /// Since when this node's commits are stalled while the other nodes commit.
+    left_behind_since: Option<LeaseInstant>,
+    /// After this node has stepped down: until when it neither leads nor campaigns.
+    aside_until: Option<LeaseInstant>,
+    /// Whether this node last stepped down on request, and not because it was unfit.
+    has_handed_over: bool,
+    /// A requested transfer of the leadership: the successor, if one is named, and the time of the request.
+    hands_over: Option<(Option<u64>, LeaseInstant)>,
+    /// The successor that the leader of this node has named, and until when it is preferred.
+    preferred: Option<(u64, LeaseInstant)>,
+}
+
+impl Table {
+    pub(super) fn new(id: u64, peers: impl IntoIterator<Item = u64>, timeouts: Timeouts) -> Self {
+        let peers: BTreeMap<_, _> = peers.into_iter().map(|peer| (peer, Peer::default())).collect();
+        Self {
+            id,
+            timeouts,
+            voters: Voters::of(peers.keys().copied().chain([id])),
+            peers,
+            listening: Listening::default(),
+            quorum_seen_at: None,
+            promise: None,
+            term_min: None,
+            electable_since: None,
+            elections: 0,
+            newest_election_at: None,
+            jitter: 0.0,
+            random: StdRng::seed_from_u64(id),
+            campaigns: false,
+            stalls: Stalls::default(),
+            unfit_since: None,
+            failed_at: None,
+            left_behind_since: None,
+            aside_until: None,
+            has_handed_over: false,
+            hands_over: None,
+            preferred: None,
+        }
+    }
+
+    /// Adds and removes peers, so that the cluster has these nodes.
+    pub(super) fn set_nodes(&mut self, nodes: impl Iterator<Item = u64> + Clone) {
+        let peers = nodes.filter(|node| *node != self.id);
+        if !peers.clone().eq(self.peers.keys().copied()) {
+            self.peers = peers.map(|peer| (peer, self.peers.remove(&peer).unwrap_or_default())).collect();
+        }
+    }
+
+    /// Whether no quorum is possible without this node. If so, the node must not step down.
+    fn is_needed(&self) -> bool {
+        !self.voters.is_quorum(|node| node != self.id)
+    }
+
+    /// Lets this node campaign again after it has stepped down, if the voters have changed and no quorum is
+    /// possible without it, or if its hand-over is complete. Returns true in that case.
+    pub(super) fn return_if_needed(&mut self, now: LeaseInstant) -> bool {
+        let has_successor = self.has_handed_over && self.leader(now).is_some();
+        (self.is_needed() || has_successor) && self.aside_until.take().is_some()
+    }
+
+    /// Whether the reachable peers are a quorum without this node.
+    pub(super) fn others_form_quorum(&self, now: LeaseInstant) -> bool {
+        self.voters.is_quorum(|node| self.peers.get(&node).is_some_and(|peer| self.hears(peer, now)))
+    }
+
+    /// Updates [`Self::listening`], and returns whether this node has listened.
+    pub(super) fn listen(&mut self, now: LeaseInstant) -> bool {
+        let silent = self.peers.iter().filter(|(_, peer)| !self.hears(peer, now));
+        let silent: Vec<_> = silent.map(|(id, _)| *id).collect();
+        let reaches = |node| self.peers.get(&node).map_or(node == self.id, |peer| self.hears(peer, now));
+        let reaches_quorum = self.voters.is_quorum(reaches);
+        self.listening.update(reaches_quorum, &silent, self.timeouts.node_down_after(), now);
+        self.listening.is_done
+    }
+
+    /// Notes the term of this node's vote. It may follow leaders of this term and later ones.
+    pub(super) fn note_term(&mut self, term: u64) {
+        self.term_min = self.term_min.max(Some(term));
+    }
+
+    /// Notes that a message of a peer has arrived.
+    pub(super) fn heard(&mut self, peer: u64, now: LeaseInstant) {
+        if let Some(peer) = self.peers.get_mut(&peer) {
+            peer.heard_at = peer.heard_at.max(Some(now));
+        }
+    }
+
+    /// Notes whether a peer accepts the heartbeats of this node.
+    pub(super) fn note_refusal(&mut self, peer: u64, refusal_reason: Option<String>) {
+        if let Some(peer) = self.peers.get_mut(&peer) {
+            peer.refusal_reason = refusal_reason;
+        }
+    }
+
+    /// Whether a peer is reachable: it has sent a message within the last few heartbeats.
+    pub(super) fn hears(&self, peer: &Peer, now: LeaseInstant) -> bool {
+        peer.heard_at.is_some_and(|heard_at| {
+            now.since(heard_at) < SILENT_AFTER_HEARTBEATS * self.timeouts.heartbeat_interval()
+        })
+    }
+
+    /// Whether all peers are reachable, and none is recovering or stalled. False if there are no peers.
+    pub(super) fn all_peers_participate(&self, now: LeaseInstant) -> bool {
+        !self.peers.is_empty()
+            && self.able_peers(now).filter(|(_, state)| !state.stalls.commit).count() == self.peers.len()
+    }
+
+    /// The peers that could acknowledge entries: they are reachable and vote, and their disks work.
+    fn able_peers(&self, now: LeaseInstant) -> impl Iterator<Item = (u64, &PeerState)> {
+        let heard = self.peers.iter().filter(move |(_, peer)| self.hears(peer, now));
+        let states = heard.map(|(id, peer)| (*id, &peer.state));
+        states.filter(|(_, state)| !state.is_recovering && !state.stalls.sync)
+    }
+
+    /// Records the stalled operations of this node.
+    pub(super) fn note_stalls(&mut self, stalls: Stalls, now: LeaseInstant) {
+        let commits_again = !stalls.commit && self.aside_until.is_none_or(|until| now >= until);
+        self.failed_at.take_if(|failed_at| commits_again || now.since(*failed_at) >= FAILED_FOR);
+        self.stalls = stalls;
+    }
+
+    /// Whether this node recently stepped down as the leader because nothing committed.
+    pub(super) fn has_failed_as_leader(&self) -> bool {
+        self.failed_at.is_some()
+    }
+
+    /// Whether the clients of this node should fail over. True if this node's commits have been stalled for
+    /// some time, while a quorum of peers commits and one of these peers has an SMB service.
+    pub(super) fn is_left_behind(&mut self, now: LeaseInstant) -> bool {
+        let working = || self.able_peers(now).filter(|(_, state)| !state.stalls.commit);
+        let is_behind = self.stalls.commit
+            && self.voters.is_quorum(|node| working().any(|(id, _)| id == node))
+            && working().any(|(_, state)| state.has_service);
+        self.left_behind_since = is_behind.then(|| self.left_behind_since.unwrap_or(now));
+        self.left_behind_since.is_some_and(|since| now.since(since) >= LEFT_BEHIND_AFTER)
+    }
+
+    /// The peers that are reachable, and have loaded their log.
+    pub(super) fn reachable_nodes(&self, now: LeaseInstant) -> BTreeSet<u64> {
+        let has_log = |peer: &Peer| peer.state.last.is_some();
+        let heard = self.peers.iter().filter(|(_, peer)| self.hears(peer, now) && has_log(peer));
+        heard.map(|(id, _)| *id).collect()
+    }
+
+    /// Follows a leader whose heartbeat has arrived. Returns false if this node must not follow it.
+    /// Otherwise this node votes for no other node until the leader lease expires.
+    pub(super) fn follow(&mut self, leader: u64, term: u64, now: LeaseInstant) -> bool {
+        // A sole voter elects itself without calling `may_vote`, so its campaign must be checked here.
+        let elects_itself = self.campaigns && self.voters.is_quorum(|node| node == self.id);
+        if elects_itself || self.term_min.is_none_or(|term_min| term < term_min) {
+            return false;
+        }
+        self.term_min = Some(term);
+        self.promise = Some(Promise { leader, since: now });
+        self.has_leader();
+        true
+    }
+
+    /// The leader whose lease still runs on this node.
+    pub(super) fn leader(&self, now: LeaseInstant) -> Option<u64> {
+        self.promise
+            .filter(|promise| now < promise.since + self.timeouts.leader_lease())
+            .map(|promise| promise.leader)
+    }
+
+    /// When the newest heartbeat of a leader arrived.
+    pub(super) fn followed_at(&self) -> Option<LeaseInstant> {
+        self.promise.map(|promise| promise.since)
+    }
+
+    /// Whether this node may vote in `term`, for itself or another node. Once this has returned true, the
+    /// node follows no leader of an earlier term.
+    pub(super) fn may_vote(&mut self, term: u64, now: LeaseInstant) -> bool {
+        // A leader is bound by its own leader lease, too.
+        let followed_at = self.term_min.and_then(|leads_in| self.quorum_followed_at(leads_in, now));
+        let leads_still = !self.peers.is_empty()
+            && followed_at.is_some_and(|followed_at| now.since(followed_at) < self.timeouts.leader_lease());
+        if self.leader(now).is_some() || leads_still {
+            return false;
+        }
+        if Some(term) > self.term_min {
+            self.term_min = Some(term);
+            // If this node is the candidate, `should_campaign` has already counted the election.
+            if !std::mem::take(&mut self.campaigns) {
+                self.election_begins(now);
+            }
+        }
+        true
+    }
+
+    fn election_begins(&mut self, now: LeaseInstant) {
+        self.elections = self.elections.saturating_add(1);
+        self.newest_election_at = Some(now);
+        self.jitter = self.random.random();
+    }
+
+    /// Notes that a peer has accepted a heartbeat of this leader, which was sent at `sent_at`.
+    pub(super) fn followed(&mut self, by: u64, term: u64, sent_at: LeaseInstant) {
+        if let Some(peer) = self.peers.get_mut(&by) {
+            peer.followed = peer.followed.max(Some((term, sent_at)));
+        }
+    }
+
+    /// Whether this node may claim to lead in this term: it has neither voted in a later term nor stepped
+    /// down.
+    pub(super) fn may_lead(&self, term: u64, now: LeaseInstant) -> bool {
+        self.term_min.is_some_and(|term_min| term >= term_min)
+            && self.aside_until.is_none_or(|until| now >= until)
+    }
+
+    /// Until when this node neither leads nor campaigns.
+    pub(super) fn aside_until(&self) -> Option<LeaseInstant> {
+        self.aside_until
+    }
+
+    /// Notes that this node leads in this term.
+    pub(super) fn leads(&mut self, term: u64) {
+        self.note_term(term);
+        self.has_leader();
+    }
+
+    /// Resets everything that belongs to an election.
+    fn has_leader(&mut self) {
+        self.elections = 0;
+        self.newest_election_at = None;
+        self.campaigns = false;
+        self.electable_since = None;
+    }
+
+    /// The send time of this leader's newest heartbeat in `term` that a quorum has accepted.
+    pub(super) fn quorum_followed_at(&self, term: u64, now: LeaseInstant) -> Option<LeaseInstant> {
+        self.voters.reached_by_quorum(|node| match self.peers.get(&node) {
+            Some(peer) => peer.followed.filter(|(of_term, _)| *of_term == term).map(|(_, sent_at)| sent_at),
+            // This node counts as its own follower.
+            None => (node == self.id).then_some(now),
+        })
+    }
+
+    /// Whether this node should campaign now, with `last` as its newest entry. A quorum must be ready to
+    /// vote. The node with the newest entry campaigns first, because others might not be elected. An entry of
+    /// a later term is newer, even if the log is shorter. Ties are broken in this order: a working disk and
+    /// no recent failure as the leader; being the named successor; the most reachable nodes; the lowest id.
+    /// If the first node is not elected in time, the next one campaigns.
+    ///
+    /// Nodes with different links or memberships may disagree about this order. So after three failed
+    /// elections the timeout is random (Raft, 5.2): any node can be first, and a better one is more often.
+    pub(super) fn should_campaign(&mut self, last: Option<Position>, now: LeaseInstant) -> bool {
+        let preferred = self.preferred.filter(|(_, until)| now < *until).map(|(successor, _)| successor);
+        let rank = |last, is_unfit: bool, hears: usize, id| {
+            (last, !is_unfit, preferred == Some(id), hears, Reverse(id))
+        };
+        let is_unfit = self.stalls.sync || self.has_failed_as_leader();
+        let own_rank = rank(last, is_unfit, self.reachable_nodes(now).len(), self.id);
+        // A peer does not count if it has a newer log with fewer voters. It would never vote for this node,
+        // and would not be elected instead of this node either.
+        let is_ready = |peer: &Peer| {
+            peer.state.votes
+                && self.hears(peer, now)
+                && !(peer.state.has_fewer_voters && peer.state.last > last)
+        };
+        let is_electable =
+            self.voters.is_quorum(|node| self.peers.get(&node).map_or(node == self.id, is_ready));
+        let rivals = self.peers.iter().filter(|(_, peer)| is_ready(peer) && !peer.state.is_passive);
+        let ranks = rivals.map(|(id, Peer { state, .. })| {
+            rank(state.last, state.stalls.sync || state.has_failed_as_leader, state.hears.len(), *id)
+        });
+        let ranks: Vec<_> = ranks.collect();
+        if !is_electable || self.aside_until.is_some_and(|until| now < until) {
+            self.electable_since = None;
+            return false;
+        }
+        let better = ranks.iter().filter(|rank| **rank > own_rank).count();
+        let better = u32::try_from(better).unwrap_or(u32::MAX);
+        let timeout = ELECTION_LEASES * self.timeouts.leader_lease();
+        let turn = match self.newest_election_at {
+            None => *self.electable_since.get_or_insert(now) + timeout * better,
+            Some(newest_election_at) => match self.elections.saturating_sub(1) / 2 {
+                0 => newest_election_at + timeout * (better + 1),
+                doublings => {
+                    let timeout = timeout * (1 << doublings.min(DOUBLINGS_MAX));
+                    newest_election_at + timeout + (timeout * (better + 1)).mul_f64(self.jitter)
+                }
+            },
+        };
+        let is_due = now >= turn;
+        if is_due {
+            self.campaigns = true;
+            self.election_begins(now);
+        }
+        is_due
+    }
+
+    /// Lets this leader step down once a heartbeat has announced its successor to the peers.
+    pub(super) fn hand_over(&mut self, to: Option<u64>, now: LeaseInstant) {
+        self.hands_over = Some((to, now));
+    }
+
+    /// The successor that an operator has named, until this leader steps down.
+    pub(super) fn successor(&self) -> Option<u64> {
+        self.hands_over.and_then(|(to, _)| to)
+    }
+
+    /// Notes the successor that a leader has named.
+    pub(super) fn succeeds(&mut self, leader: u64, successor: u64, now: LeaseInstant) {
+        if self.leader(now) == Some(leader) {
+            let until = now + SUCCESSOR_PREFERRED_LEASES * self.timeouts.leader_lease();
+            self.preferred = Some((successor, until));
+        }
+    }
+
+    /// Whether this leader, which has led for `led_for`, should step down now, and why. If so, this node does
+    /// not claim to lead for `ASIDE_FOR_LEASES`.
+    pub(super) fn should_step_aside(&mut self, led_for: Duration, now: LeaseInstant) -> Option<StepAside> {
+        let is_announced =
+            |(_, since): (_, LeaseInstant)| now.since(since) >= self.timeouts.heartbeat_interval();
+        // A new leader gets time to commit: the stalls may date from an earlier leader.
+        let is_stalled = led_for >= self.timeouts.stalled_after() && self.has_replacement(now);
+        let unfit = is_stalled.then_some(StepAside::Stalled);
+        let is_surpassed = self.is_surpassed(now) && !self.is_needed();
+        let unfit = unfit.or(is_surpassed.then_some(StepAside::Surpassed));
+        self.unfit_since = unfit.map(|_| self.unfit_since.unwrap_or(now));
+        let has_lasted = |since| now.since(since) >= STEP_ASIDE_AFTER_LEASES * self.timeouts.leader_lease();
+        let reason = match self.hands_over.is_some_and(is_announced) {
+            true => StepAside::HandOver,
+            false => unfit.filter(|_| self.unfit_since.is_some_and(has_lasted))?,
+        };
+        if reason == StepAside::Stalled {
+            self.failed_at = Some(now);
+        }
+        self.hands_over = None;
+        self.has_handed_over = reason == StepAside::HandOver;
+        self.unfit_since = None;
+        self.aside_until = Some(now + ASIDE_FOR_LEASES * self.timeouts.leader_lease());
+        Some(reason)
+    }
+
+    /// Whether another leader would do better. True if a quorum of peers has stalled commits, although their
+    /// disks and the links between them seem to work.
+    fn has_replacement(&self, now: LeaseInstant) -> bool {
+        let waiting =
+            || self.able_peers(now).filter(|(_, state)| state.stalls.commit && !state.has_failed_as_leader);
+        let reaches = |from: &PeerState, to| from.hears.contains(&to) && !from.stalls.probes.contains(&to);
+        waiting().any(|(id, state)| {
+            let follows = |node| {
+                waiting().any(|(other, its)| other == node && reaches(state, other) && reaches(its, id))
+            };
+            !state.is_passive && self.voters.is_quorum(|node| node == id || follows(node))
+        })
+    }
+
+    /// Whether another node reaches a strict superset of this node's peers.
+    fn is_surpassed(&self, now: LeaseInstant) -> bool {
+        let mut reached = self.reachable_nodes(now);
+        reached.insert(self.id);
+        self.peers.iter().filter(|(_, peer)| self.hears(peer, now)).any(|(id, peer)| {
+            let mut theirs = peer.state.hears.clone();
+            theirs.insert(*id);
+            theirs.len() > reached.len() && theirs.is_superset(&reached)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+    use crate::config::Profile;
+
+    const HEARTBEAT: Duration = Duration::from_millis(40);
+    const LEASE: Duration = Duration::from_millis(120);
+    const LONG: Duration = Duration::from_secs(60);
+
+    fn timeouts() -> Timeouts {
+        let timing = Profile::Fast.timing();
+        Timeouts::from(statedb::Timing {
+            heartbeat_interval: HEARTBEAT.into(),
+            leader_lease: LEASE.into(),
+            ..timing.into()
+        })
+    }
+
+    fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    /// The table of node `id` in a cluster of `nodes`. Its last vote was in term 5.
+    fn table(id: u64, nodes: u64) -> (Table, LeaseInstant) {
+        let mut table = Table::new(id, (1..=nodes).filter(|peer| *peer != id), timeouts());
+        table.note_term(5);
+        (table, LeaseInstant::now())
+    }
+
+    /// An entry of term 4.
+    fn entry(index: u64) -> Option<Position> {
+        Some(Position { term: 4, index })
+    }
+
+    /// A peer that is ready to vote and hears one other node.
+    fn voter(last: u64) -> PeerState {
+        PeerState { votes: true, last: entry(last), hears: [9].into(), ..PeerState::default() }
+    }
+
+    fn receives(table: &mut Table, peer: u64, state: PeerState, now: LeaseInstant) {
+        table.heard(peer, now);
+        table.peers.get_mut(&peer).expect("a peer").state = state;
+    }
+
+    #[test]
+    fn a_follower_votes_for_no_other_node_while_the_leader_lease_runs() {
+        let (mut table, now) = table(2, 3);
+        assert!(table.follow(1, 5, now));
+        assert!(!table.may_vote(6, now + LEASE - ms(1)));
+        assert!(table.may_vote(6, now + LEASE));
+        assert!(!table.follow(1, 5, now + LEASE), "the leader of an earlier term");
+        assert!(table.follow(3, 6, now + LEASE));
+    }
+
+    #[test]
+    fn a_node_that_does_not_know_its_vote_follows_no_leader() {
+        let mut table = Table::new(2, [1, 3], timeouts());
+        let now = LeaseInstant::now();
+        assert!(!table.follow(1, 5, now));
+        table.note_term(6);
+        assert!(!table.follow(1, 5, now));
+        assert!(table.follow(1, 6, now));
+    }
+
+    #[test]
+    fn only_voters_confirm_a_leader_and_a_change_needs_both_sets() {
+        let (mut table, now) = table(1, 5);
+        table.followed(2, 5, now);
+        table.followed(3, 5, now + ms(10));
+        for (sets, expected) in [
+            (vec![vec![1]], Some(now + ms(20))),
+            (vec![vec![3]], Some(now + ms(10))),
+            (vec![vec![1, 4]], None),
+            (vec![vec![1], vec![1, 2, 3, 4, 5]], Some(now)),
+            (vec![vec![1, 2, 3, 4, 5], vec![4]], None),
+        ] {
+            table.voters = Voters(sets.into_iter().map(BTreeSet::from_iter).collect());
+            assert_eq!(table.quorum_followed_at(5, now + ms(20)), expected, "{:?}", table.voters);
+        }
+    }
+
+    #[test]
+    fn a_node_that_has_missed_a_change_of_the_voters_does_not_campaign() {
+        let (mut table, now) = table(2, 3);
+        receives(&mut table, 3, PeerState { has_fewer_voters: true, is_passive: true, ..voter(8) }, now);
+        assert!(!table.should_campaign(entry(7), now));
+        table.voters = Voters::of([2]);
+        assert!(table.should_campaign(entry(8), now), "the only voter waits for nobody");
+        assert!(!table.follow(1, 5, now), "it may lead already");
+    }
+
+    #[test]
+    fn a_node_that_has_handed_over_campaigns_at_once_when_it_is_the_only_voter() {
+        let (mut table, start) = table(1, 3);
+        table.hand_over(None, start);
+        let now = start + HEARTBEAT;
+        assert_eq!(table.should_step_aside(LONG, now), Some(StepAside::HandOver));
+        assert!(!table.return_if_needed(now));
+        table.voters = Voters::of([1]);
+        assert!(table.return_if_needed(now) && table.should_campaign(entry(7), now));
+    }
+
+    #[test]
+    fn a_leader_keeps_its_vote_while_a_majority_follows_it() {
+        let (mut table, now) = table(1, 5);
+        table.leads(5);
+        table.followed(2, 5, now);
+        assert_eq!(table.quorum_followed_at(5, now), None, "two of five");
+        table.followed(3, 5, now + ms(10));
+        table.followed(4, 4, now + ms(20));
+        assert_eq!(table.quorum_followed_at(5, now), Some(now));
+        table.followed(4, 5, now + ms(20));
+        assert_eq!(
+            table.quorum_followed_at(5, now + ms(20)),
+            Some(now + ms(10)),
+            "the older of the newest two"
+        );
+        assert!(!table.may_vote(6, now + ms(10) + LEASE - ms(1)));
+        assert!(table.may_vote(6, now + ms(10) + LEASE));
+        assert!(!table.may_lead(5, now + ms(10) + LEASE), "it has voted in term 6");
+    }
+
+    #[test]
+    fn the_node_with_the_newest_entry_stands_first_if_a_majority_is_ready_to_vote() {
+        let (mut table, now) = table(2, 3);
+        assert!(!table.should_campaign(entry(7), now), "it is alone");
+        receives(&mut table, 3, PeerState { votes: false, ..voter(7) }, now);
+        assert!(!table.should_campaign(entry(7), now), "node 3 has a leader");
+        receives(&mut table, 3, voter(8), now);
+        assert!(!table.should_campaign(entry(7), now), "node 3 has a longer log");
+        let later = Some(Position { term: 5, index: 6 });
+        receives(&mut table, 3, PeerState { last: later, ..voter(0) }, now);
+        assert!(!table.should_campaign(entry(7), now), "node 3 has an entry of a later term");
+        receives(&mut table, 3, PeerState { hears: [1, 2].into(), ..voter(7) }, now);
+        assert!(!table.should_campaign(entry(7), now), "node 3 hears more nodes");
+        receives(&mut table, 3, voter(7), now);
+        assert!(table.should_campaign(entry(7), now), "among equals the lower id");
+        assert!(!table.should_campaign(entry(7), now + HEARTBEAT), "an election takes a moment");
+    }
+
+    #[test]
+    fn each_node_gets_an_undisturbed_election_whatever_the_nodes_know_of_each_other() {
+        const LATENCY_MS: u64 = 150;
+        // For nodes 1 and 2: the newest entry that it assumes the other to have. Both have entry 7.
+        for (assumed, what) in [([7, 7], "same order"), ([6, 6], "each is first"), ([8, 8], "each is last")] {
+            let ((first, start), (second, _)) = (table(1, 3), table(2, 3));
+            let (mut tables, mut campaigns) = ([first, second], Vec::<(u64, u64, u64)>::new());
+            for millis in (0..120_000).step_by(10) {
+                let now = start + ms(millis);
+                for (table, assumed) in tables.iter_mut().zip(assumed) {
+                    receives(table, 3 - table.id, voter(assumed), now);
+                    for (.., term) in campaigns.iter().filter(|(at, ..)| at + LATENCY_MS == millis) {
+                        assert!(table.may_vote(*term, now));
+                    }
+                    if table.should_campaign(entry(7), now) {
+                        let term = table.term_min.expect("a term") + 1;
+                        assert!(table.may_vote(term, now));
+                        campaigns.push((millis, table.id, term));
+                    }
+                }
+            }
+            let is_undisturbed = |three: &&[(u64, u64, u64)]| {
+                three.windows(2).all(|pair| pair[0].0 + 2 * LATENCY_MS < pair[1].0)
+            };
+            let undisturbed: Vec<_> = campaigns.windows(3).filter(is_undisturbed).map(|it| it[1]).collect();
+            let candidates: BTreeSet<_> = undisturbed.iter().map(|(_, id, _)| *id).collect();
+            assert_eq!(candidates, [1, 2].into(), "{what}: {campaigns:?}");
+            assert!(undisturbed[0].0 < 10_000, "{what}: {campaigns:?}");
+            let elections = campaigns.iter().filter(|(at, ..)| *at < 10_000).count();
+            assert!((5..=15).contains(&elections), "{what}: {elections} elections in 10 s");
+        }
+    }
+
+    #[test]
+    fn the_successor_that_a_leader_names_stands_first() {
+        let (mut leader, start) = table(1, 3);
+        leader.leads(5);
+        leader.hand_over(Some(3), start);
+        assert_eq!(leader.successor(), Some(3));
+        assert_eq!(leader.should_step_aside(LONG, start), None, "its peers do not know the successor yet");
+        let aside_at = start + HEARTBEAT;
+        assert_eq!(leader.should_step_aside(LONG, aside_at), Some(StepAside::HandOver));
+        assert!(!leader.may_lead(5, aside_at) && leader.successor().is_none());
+        assert!(!leader.return_if_needed(aside_at), "no successor leads yet");
+        assert!(leader.follow(3, 6, aside_at) && leader.return_if_needed(aside_at));
+
+        // When the leader lease is over, node 2 would usually campaign first, because it has the lower id.
+        let (mut second, _) = table(2, 3);
+        let (mut third, _) = table(3, 3);
+        let over = start + LEASE;
+        let late = over + ELECTION_LEASES * LEASE;
+        for (table, other) in [(&mut second, 3), (&mut third, 2)] {
+            assert!(table.follow(1, 5, start));
+            table.succeeds(2, 3, start);
+            assert_eq!(table.preferred, None, "only a leader has a successor");
+            table.succeeds(1, 3, start);
+            receives(table, other, voter(7), over);
+        }
+        assert!(!third.should_campaign(entry(6), over), "node 2 has a longer log, and would not vote for it");
+        assert!(!second.should_campaign(entry(7), over) && third.should_campaign(entry(7), over));
+        receives(&mut second, 3, voter(7), late);
+        assert!(second.should_campaign(entry(7), late), "node 3 was not elected");
+    }
+
+    #[test]
+    fn a_leader_steps_aside_for_a_node_that_reaches_more() {
+        let (mut table, start) = table(1, 3);
+        table.leads(5);
+        let hears = |hears: &[u64]| PeerState { hears: hears.iter().copied().collect(), ..voter(7) };
+        let mut aside_at = None;
+        for millis in (0..2_000).step_by(10) {
+            let now = start + ms(millis);
+            // This node does not hear node 3, but node 2 does.
+            receives(&mut table, 2, hears(&[1, 3]), now);
+            if table.should_step_aside(LONG, now) == Some(StepAside::Surpassed) {
+                aside_at = aside_at.or(Some(now));
+                break;
+            }
+        }
+        let aside_at = aside_at.expect("it steps aside");
+        assert!(aside_at.since(start) >= STEP_ASIDE_AFTER_LEASES * LEASE, "not for one lost message");
+        assert!(!table.may_lead(5, aside_at) && !table.should_campaign(entry(7), aside_at));
+        assert!(
+            table.may_lead(5, aside_at + ASIDE_FOR_LEASES * LEASE),
+            "it may lead again if no other node was elected"
+        );
+
+        // The same, but node 2 does not hear node 3 either: it is down.
+        let (mut table, start) = self::table(1, 3);
+        for millis in (0..2_000).step_by(10) {
+            let now = start + ms(millis);
+            receives(&mut table, 2, hears(&[1]), now);
+            assert_eq!(table.should_step_aside(LONG, now), None);
+        }
+    }
+
+    /// Node 2 or 3 of three, with a stalled canary.
+    fn waiting(id: u64) -> PeerState {
+        let stalls = Stalls { commit: true, ..Stalls::default() };
+        PeerState { hears: [1, 5 - id].into(), stalls, has_service: true, ..voter(7) }
+    }
+
+    /// Runs `check` for ten seconds while nodes 2 and 3 say this. Returns when it was first true.
+    fn first_true(
+        table: &mut Table,
+        start: LeaseInstant,
+        peers: [PeerState; 2],
+        check: impl Fn(&mut Table, LeaseInstant) -> bool,
+    ) -> Option<Duration> {
+        (0..10_000).step_by(10).map(ms).find(|after| {
+            (2..).zip(peers.clone()).for_each(|(id, state)| receives(table, id, state, start + *after));
+            check(table, start + *after)
+        })
+    }
+
+    #[test]
+    fn a_leader_that_commits_nothing_steps_aside_only_if_the_others_could_do_better() {
+        let stalled =
+            |sync, probes: &[u64]| Stalls { commit: true, sync, probes: probes.iter().copied().collect() };
+        for (third, steps_aside, why) in [
+            (waiting(3), true, "both wait"),
+            (PeerState { stalls: stalled(false, &[1]), ..waiting(3) }, true, "the link to the leader is bad"),
+            (PeerState { stalls: Stalls::default(), ..waiting(3) }, false, "only node 2 waits"),
+            (PeerState { stalls: stalled(true, &[]), ..waiting(3) }, false, "a disk hangs"),
+            (PeerState { stalls: stalled(false, &[1, 2]), ..waiting(3) }, false, "all links are bad"),
+            (PeerState { hears: [1].into(), ..waiting(3) }, false, "they do not reach each other"),
+            (PeerState { has_failed_as_leader: true, ..waiting(3) }, false, "it has done no better"),
+            (PeerState { is_recovering: true, ..waiting(3) }, false, "it does not vote"),
+        ] {
+            let (mut table, start) = table(1, 3);
+            let after = first_true(&mut table, start, [waiting(2), third], |table, now| {
+                table.should_step_aside(now.since(start), now) == Some(StepAside::Stalled)
+            });
+            let expected = timeouts().stalled_after() + STEP_ASIDE_AFTER_LEASES * LEASE;
+            assert_eq!(after, steps_aside.then_some(expected), "{why}");
+            assert_eq!(table.has_failed_as_leader(), steps_aside, "{why}");
+        }
+    }
+
+    #[test]
+    fn a_node_that_has_failed_as_the_leader_or_whose_disk_hangs_stands_last_among_equals() {
+        let hung = Stalls { sync: true, ..Stalls::default() };
+        for first in
+            [PeerState { has_failed_as_leader: true, ..voter(7) }, PeerState { stalls: hung, ..voter(7) }]
+        {
+            let (mut table, now) = table(2, 3);
+            receives(&mut table, 1, first, now);
+            assert!(table.should_campaign(entry(7), now));
+        }
+    }
+
+    #[test]
+    fn a_node_gives_up_its_service_only_if_others_commit_and_can_take_its_clients() {
+        let working = |id, has_service| PeerState { stalls: Stalls::default(), has_service, ..waiting(id) };
+        for (is_stalled, peers, gives_up) in [
+            (true, [working(2, true), working(3, false)], true),
+            (false, [working(2, true), working(3, true)], false),
+            (true, [working(2, false), working(3, false)], false),
+            (true, [working(2, true), waiting(3)], false),
+        ] {
+            let (mut table, start) = table(1, 3);
+            table.note_stalls(Stalls { commit: is_stalled, ..Stalls::default() }, start);
+            let after = first_true(&mut table, start, peers.clone(), Table::is_left_behind);
+            assert_eq!(after, gives_up.then_some(LEFT_BEHIND_AFTER), "{peers:?}");
+        }
+    }
+}

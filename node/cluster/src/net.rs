@@ -1,0 +1,13 @@
+//! Connections between machines: mutual TLS, roles, connection limits and the audit log.
+
+pub mod access;
+pub mod audit;
+mod authorize;
+pub mod connection_limits;
+pub mod hand_off;
+pub(crate) mod host_names;
+pub mod listen;
+pub(crate) mod peer_stream;
+pub mod pki;
+pub mod tls;
+pub mod transport;

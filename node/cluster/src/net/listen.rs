@@ -1,0 +1,581 @@
+//! The gRPC listeners: the node's TCP port, and unix sockets for local callers. Peer streams use the same
+//! port; the first byte distinguishes them from gRPC.
+//!
+//! All sockets have the same services. What a caller may do depends on its role: see
+//! [`access`](crate::net::access).
+//!
+//! A new connection that sends nothing times out after a few seconds. Later, keepalive pings detect dead
+//! connections.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use futures::{Stream, StreamExt, stream};
+use nix::sys::stat::{Mode, fchmod};
+use nix::unistd::Group;
+use support::error_chain::chain;
+use support::tasks;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::Sleep;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Server;
+use tonic::transport::server::Connected;
+use tower::layer::util::{Identity, Stack};
+use tracing::{debug, error, warn};
+
+use super::authorize::Authorize;
+use crate::net::access::{CALLS_MAX, Caller, Role};
+use crate::net::connection_limits::{ConnectionLimits, Permit};
+use crate::net::peer_stream::{HEARTBEATS_PREFACE, PREFACE};
+use crate::net::transport::{self, Arrival, Transport};
+use crate::net::{audit, hand_off};
+use crate::os;
+
+/// Backoff after a failed `accept`.
+const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
+
+/// Timeout for the TLS handshake, and again for the first byte. It bounds how long an unauthenticated
+/// connection holds a permit.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The length in bytes of the preface of an HTTP/2 connection (RFC 9113, 3.4).
+const PREFACE_LEN: usize = 24;
+
+/// Timeout for receiving the preface.
+const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often an idle connection is pinged.
+const PING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Timeout for a ping response. Long enough for a machine that is busy or swapping.
+const PONG_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// HTTP/2 flow-control window of a stream, in bytes. The largest messages take a few round trips.
+const STREAM_WINDOW: u32 = 128 * 1024;
+
+/// HTTP/2 flow-control window of a connection. h2 closes a connection that has too many small unread frames:
+/// it charges `256 - len` bytes for each frame, and allows half of this window in total. A stream window full
+/// of the smallest messages (5 bytes) is charged 51 times its size. This window is large enough that flow
+/// control blocks the sender before h2 closes the connection.
+const CONNECTION_WINDOW: u32 = 128 * STREAM_WINDOW;
+
+/// Capacity of the queue for each kind of connection. Further connections wait in their tasks.
+const SORTED_MAX: usize = 128;
+
+/// The `listen` backlog.
+const BACKLOG: i32 = 128;
+
+/// File mode of a unix socket: the user that runs this process and its group may use it.
+const SOCKET_MODE: u32 = 0o660;
+
+/// Maximum concurrent streams per connection: twice an SMB server's limit of outstanding requests.
+const STREAMS_MAX: u32 = 8192;
+
+/// A gRPC server builder with authorization, flow control and keepalive.
+#[must_use]
+pub fn server() -> Server<Stack<Authorize, Identity>> {
+    Server::builder()
+        .max_concurrent_streams(STREAMS_MAX)
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .http2_keepalive_interval(Some(PING_INTERVAL))
+        .http2_keepalive_timeout(Some(PONG_TIMEOUT))
+        .layer(Authorize)
+}
+
+/// Like [`server`], but with a low stream limit for [outsiders](Caller::is_outsider). HTTP/2 must enforce the
+/// limit, because a refusal by the service would stay in memory until the caller reads it.
+#[must_use]
+pub fn server_for_outsiders() -> Server<Stack<Authorize, Identity>> {
+    server().max_concurrent_streams(u32::from(CALLS_MAX))
+}
+
+/// Connection limit of a unix socket, so that file descriptors remain for peers. Further connections wait.
+const AT_SOCKET_MAX: usize = 256;
+
+/// The endless stream of connections to a unix socket, for a gRPC server. All callers get `role`.
+pub fn incoming(
+    listener: UnixListener,
+    role: Role,
+) -> impl Stream<Item = io::Result<Connection<UnixStream>>> {
+    let limits = Arc::new(Semaphore::new(AT_SOCKET_MAX));
+    accepted(listener).then(move |stream| {
+        let limits = Arc::clone(&limits);
+        async move {
+            let stream = stream?;
+            let credentials = stream.peer_cred()?;
+            let process = credentials.pid().and_then(|process| u32::try_from(process).ok());
+            // The kernel returns 0 for a process in a PID namespace that this process cannot see.
+            let process = process.filter(|process| *process != 0);
+            let caller = Caller::at_unix_socket(role, credentials.uid(), process);
+            let permit = match Arc::clone(&limits).try_acquire_owned() {
+                Ok(permit) => permit,
+                Err(_) => {
+                    warn!(%caller, "unix socket is at its limit of {AT_SOCKET_MAX} connections; delaying a new one");
+                    limits.acquire_owned().await.map_err(io::Error::other)?
+                }
+            };
+            Ok(Connection { _place: Some(permit), ..Connection::new(stream, caller) })
+        }
+    })
+}
+
+/// The connections to the node's port, demultiplexed by protocol.
+#[derive(Debug)]
+pub struct Sorted {
+    /// gRPC connections. [`calls`] prepares them for a gRPC server.
+    pub calls: mpsc::Receiver<Arrival>,
+    /// The gRPC connections of outsiders, for [`server_for_outsiders`].
+    pub outside_calls: mpsc::Receiver<Arrival>,
+    /// Peer streams for log entries and proposals.
+    pub peer_streams: mpsc::Receiver<Arrival>,
+    /// Peer streams for heartbeats.
+    pub beats: mpsc::Receiver<Arrival>,
+}
+
+/// Prepares connections for a gRPC server.
+pub fn calls(
+    sorted: mpsc::Receiver<Arrival>,
+) -> impl Stream<Item = io::Result<Connection<transport::Stream>>> {
+    ReceiverStream::new(sorted).map(|(stream, caller)| Ok(Connection::new(stream.resume()?, caller)))
+}
+
+/// Accepts connections to the node's port until [`Sorted::calls`] is dropped. Runs on its own thread, so that
+/// a peer can open a heartbeat stream even while this node is busy. `clusterd` is the socket through which
+/// connections are passed to this node's `clusterd`, if it has one.
+///
+/// # Errors
+///
+/// If the thread cannot be started.
+pub fn sorted(
+    listener: std::net::TcpListener,
+    transport: Transport,
+    clusterd: Option<Arc<Path>>,
+) -> io::Result<Sorted> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let listener = {
+        let _runtime = runtime.enter();
+        TcpListener::from_std(listener)?
+    };
+    let (sorted, accept) = sort_all(listener, transport, clusterd);
+    tasks::spawn_thread("listener", move || runtime.block_on(accept))?;
+    Ok(sorted)
+}
+
+/// The queues of [`sorted`], and the task that fills them from `listener`.
+pub(crate) fn sort_all<L: Listener<Stream: Into<os::TcpStream> + Send>>(
+    listener: L,
+    transport: Transport,
+    clusterd: Option<Arc<Path>>,
+) -> (Sorted, impl Future<Output = ()> + Send) {
+    let (to_calls, calls) = mpsc::channel(SORTED_MAX);
+    let (to_outside_calls, outside_calls) = mpsc::channel(SORTED_MAX);
+    let (to_peer_streams, peer_streams) = mpsc::channel(SORTED_MAX);
+    let (to_beats, beats) = mpsc::channel(SORTED_MAX);
+    let queues = Queues {
+        calls: to_calls,
+        outside_calls: to_outside_calls,
+        peer_streams: to_peer_streams,
+        beats: to_beats,
+        clusterd,
+    };
+    let accept = async move {
+        let limits = ConnectionLimits::default();
+        let mut accepted = std::pin::pin!(accepted(listener));
+        loop {
+            let stream = tokio::select! {
+                stream = accepted.next() => stream,
+                () = queues.calls.closed() => return,
+            };
+            // A connection that is already broken has no address.
+            let Some(Ok(stream)) = stream else { continue };
+            let stream: os::TcpStream = stream.into();
+            let Ok(remote) = stream.peer_addr() else { continue };
+            let permit = limits.admit(remote.ip());
+            let (transport, queues) = (transport.clone(), queues.clone());
+            tasks::spawn_reader(async move {
+                if let Err(error) = sort(stream, permit, &transport, queues).await
+                    && !has_left(&error)
+                {
+                    audit::refused_connection(remote.ip().to_canonical(), &chain(&error));
+                }
+            });
+        }
+    };
+    (Sorted { calls, outside_calls, peer_streams, beats }, accept)
+}
+
+/// The queue for each kind of connection.
+#[derive(Clone)]
+struct Queues {
+    calls: mpsc::Sender<Arrival>,
+    outside_calls: mpsc::Sender<Arrival>,
+    peer_streams: mpsc::Sender<Arrival>,
+    beats: mpsc::Sender<Arrival>,
+    clusterd: Option<Arc<Path>>,
+}
+
+/// Authenticates a connection, waits for its first byte, and routes it to its queue.
+async fn sort(
+    stream: os::TcpStream,
+    permit: Permit,
+    transport: &Transport,
+    queues: Queues,
+) -> io::Result<()> {
+    let accept = async {
+        let mut first = [0];
+        if let Some(clusterd) = &queues.clusterd
+            && stream.peek(&mut first).await? == 1
+            && first == [hand_off::MARK]
+        {
+            // The caller retries if `clusterd` is not running.
+            let _ = hand_off::pass(&stream, clusterd);
+            return Ok(None);
+        }
+        transport.accept(stream).await.map(Some)
+    };
+    let accepted = tokio::select! {
+        accepted = within_handshake(accept) => accepted?,
+        () = permit.lost() => {
+            return Err(io::Error::other("too many unauthenticated connections; closed the oldest"));
+        }
+    };
+    let Some((stream, caller)) = accepted else { return Ok(()) };
+    let permit = permit.keep(caller.certificate()).map_err(io::Error::other)?;
+    let mut stream = stream.at(permit);
+    let Some(first) = within_handshake(stream.first_byte()).await? else { return Ok(()) };
+    let queue = match first {
+        byte if byte == PREFACE[0] || byte == HEARTBEATS_PREFACE[0] => {
+            if !caller.may_open_peer_streams() {
+                return Err(io::Error::other(format!(
+                    "{caller} has opened a peer stream, which is only for nodes"
+                )));
+            }
+            if byte == PREFACE[0] { queues.peer_streams } else { queues.beats }
+        }
+        _ if caller.is_outsider() => queues.outside_calls,
+        _ => queues.calls,
+    };
+    // The send fails only if this node is shutting down.
+    let _ = queue.send((stream.park()?, caller)).await;
+    Ok(())
+}
+
+/// Whether the remote end closed the connection, as a port scan does.
+fn has_left(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
+}
+
+async fn within_handshake<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    tokio::time::timeout(HANDSHAKE_TIMEOUT, step).await.unwrap_or(Err(io::ErrorKind::TimedOut.into()))
+}
+
+/// The endless stream of connections from a listener.
+///
+/// Logs `accept` errors and backs off. Otherwise tonic would spin silently when file descriptors run out.
+fn accepted<L: Listener>(listener: L) -> impl Stream<Item = io::Result<L::Stream>> {
+    stream::unfold(listener, |listener| async {
+        loop {
+            match listener.accept().await {
+                Ok(stream) => return Some((stream, listener)),
+                Err(error) => {
+                    error!(%error, "cannot accept a connection from {}", L::OF_WHOM);
+                    tokio::time::sleep(ACCEPT_AGAIN_AFTER).await;
+                }
+            }
+        }
+    })
+}
+
+/// A listening socket.
+pub trait Listener: Send + Sync {
+    /// The kind of callers, for the log.
+    const OF_WHOM: &'static str;
+    /// The accepted connection.
+    type Stream;
+    /// Waits for the next connection. An inner error affects only that connection, not the listener.
+    fn accept(&self) -> impl Future<Output = io::Result<io::Result<Self::Stream>>> + Send;
+}
+
+impl Listener for TcpListener {
+    const OF_WHOM: &'static str = "a peer or an operator";
+    type Stream = TcpStream;
+
+    async fn accept(&self) -> io::Result<io::Result<TcpStream>> {
+        let (stream, _) = Self::accept(self).await?;
+        // Nagle's algorithm would delay a small message by up to 40 ms.
+        Ok(stream.set_nodelay(true).map(|()| stream))
+    }
+}
+
+impl Listener for UnixListener {
+    const OF_WHOM: &'static str = "an SMB server";
+    type Stream = UnixStream;
+
+    async fn accept(&self) -> io::Result<io::Result<UnixStream>> {
+        let (stream, _) = Self::accept(self).await?;
+        Ok(Ok(stream))
+    }
+}
+
+/// A gRPC connection with a timeout for the HTTP/2 preface.
+#[derive(Debug)]
+pub struct Connection<S> {
+    stream: S,
+    /// `None` when the preface has been received.
+    silence: Option<Silence>,
+    caller: Caller,
+    /// The permit of a unix socket connection. A TCP stream carries its own [`Permit`].
+    _place: Option<OwnedSemaphorePermit>,
+}
+
+#[derive(Debug)]
+struct Silence {
+    ends: Pin<Box<Sleep>>,
+    bytes_missing: usize,
+}
+
+impl<S> Connection<S> {
+    fn new(stream: S, caller: Caller) -> Self {
+        let ends = Box::pin(tokio::time::sleep(PREFACE_TIMEOUT));
+        let silence = Some(Silence { ends, bytes_missing: PREFACE_LEN });
+        Self { stream, silence, caller, _place: None }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Connection<S> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        if let Some(silence) = &mut this.silence
+            && silence.ends.as_mut().poll(cx).is_ready()
+        {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
+        let before = buf.filled().len();
+        ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
+        let read = buf.filled().len() - before;
+        this.silence.take_if(|silence| {
+            silence.bytes_missing = silence.bytes_missing.saturating_sub(read);
+            silence.bytes_missing == 0
+        });
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Connection<S> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.get_mut().stream).poll_write(cx, buf)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().stream).poll_shutdown(cx)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.get_mut().stream).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+}
+
+impl<S> Connected for Connection<S> {
+    type ConnectInfo = Caller;
+
+    fn connect_info(&self) -> Caller {
+        self.caller.clone()
+    }
+}
+
+/// The group that may use the operator socket, in addition to root.
+const OPERATORS: &str = "holdfast";
+
+/// The error message for a failed system call on `path`.
+fn cannot(operation: &str, path: &Path) -> String {
+    format!("cannot {operation} {}", path.display())
+}
+
+/// Listens on the operator socket, which root and the group `holdfast` may use. Creates its directory if
+/// necessary.
+///
+/// # Errors
+///
+/// See [`at_socket`].
+pub fn for_operators(path: &Path) -> anyhow::Result<UnixListener> {
+    if let Some(dir) = path.parent() {
+        std::fs::create_dir_all(dir).context(cannot("create the directory of", path))?;
+    }
+    let listener = at_socket("operator_socket", path)?;
+    match Group::from_name(OPERATORS) {
+        Ok(Some(group)) => {
+            // An unprivileged user can only chown to one of its own groups.
+            if let Err(error) = std::os::unix::fs::chown(path, None, Some(group.gid.as_raw())) {
+                warn!(%error, path = %path.display(), "failed to give group {OPERATORS} access to the operator socket");
+            }
+        }
+        Ok(None) | Err(_) => {
+            debug!("group {OPERATORS} does not exist; only root can use the operator socket")
+        }
+    }
+    Ok(listener)
+}
+
+/// Listens on a unix socket that this process's user and group may use. Replaces a stale socket. `setting`
+/// names the configuration key in errors.
+///
+/// # Errors
+///
+/// If another process listens on it, or if the socket cannot be created.
+pub fn at_socket(setting: &str, path: &Path) -> anyhow::Result<UnixListener> {
+    let (creating, listening) = (|| cannot("create a socket at", path), || cannot("listen on", path));
+    remove_stale(setting, path)?;
+    let socket =
+        socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::STREAM, None).with_context(creating)?;
+    // Set the mode before `bind`, so that no other user can connect in between.
+    let mode = Mode::from_bits_truncate(SOCKET_MODE);
+    fchmod(socket.as_fd(), mode).with_context(creating)?;
+    let address = socket2::SockAddr::unix(path).with_context(creating)?;
+    socket.bind(&address).with_context(creating)?;
+    // The umask may have removed permissions.
+    std::fs::set_permissions(path, PermissionsExt::from_mode(SOCKET_MODE))
+        .context(cannot("set the permissions of", path))?;
+    socket.listen(BACKLOG).with_context(listening)?;
+    socket.set_nonblocking(true).with_context(listening)?;
+    UnixListener::from_std(socket.into()).with_context(listening)
+}
+
+/// Removes a socket on which no process listens.
+fn remove_stale(setting: &str, path: &Path) -> anyhow::Result<()> {
+    let found = match std::fs::symlink_metadata(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        found => found.context(cannot("inspect", path))?,
+    };
+    let file = path.display();
+    ensure!(
+        found.file_type().is_socket(),
+        "{file} exists and is not a socket: move it away, or choose another [node] {setting}"
+    );
+    match std::os::unix::net::UnixStream::connect(path) {
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+            std::fs::remove_file(path).context(cannot("remove", path))
+        }
+        Err(error) => Err(error).context(cannot("connect to", path)),
+        Ok(_) => bail!(
+            "another process listens on {file}: is another holdfast running? Set a different [node] {setting}"
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_owner_and_the_group_may_use_the_socket() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("handles.sock");
+        let _listener = at_socket("handle_socket", &path).expect("it is free");
+        assert_eq!(path.metadata().expect("it is there").mode() & 0o777, 0o660);
+    }
+
+    #[tokio::test]
+    async fn a_stale_socket_is_replaced_and_a_socket_in_use_is_not() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("handles.sock");
+        drop(at_socket("handle_socket", &path).expect("it is free"));
+        assert!(path.exists(), "it is left behind");
+        let living = at_socket("handle_socket", &path).expect("the socket is stale");
+        let error = at_socket("handle_socket", &path).expect_err("the socket is in use");
+        assert!(error.to_string().starts_with("another process listens"), "{error}");
+        assert!(UnixStream::connect(&path).await.is_ok(), "the first is still there");
+        drop(living);
+    }
+
+    #[tokio::test]
+    async fn another_kind_of_file_is_not_removed() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("precious");
+        std::fs::write(&path, "data").expect("a file");
+        let error = at_socket("handle_socket", &path).expect_err("it is in the way");
+        assert!(error.to_string().contains("is not a socket"), "{error}");
+        assert_eq!(std::fs::read(&path).expect("it is there"), b"data");
+        let error = at_socket("handle_socket", &path.join("below")).expect_err("no directory");
+        assert!(error.is::<io::Error>(), "{error}");
+    }
+
+    #[tokio::test]
+    async fn peer_streams_and_grpc_are_distinguished_without_losing_a_byte() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+        listener.set_nonblocking(true).expect("a socket");
+        let address = listener.local_addr().expect("an address");
+        let Sorted { calls, mut peer_streams, mut beats, .. } =
+            sorted(listener, Transport::PlainText, None).expect("a thread");
+        let mut calls = std::pin::pin!(super::calls(calls));
+        let mut silent = TcpStream::connect(address).await.expect("it listens");
+        let mut caller = TcpStream::connect(address).await.expect("it listens");
+        for (preface, peer_streams) in [(PREFACE, &mut peer_streams), (HEARTBEATS_PREFACE, &mut beats)] {
+            let mut peer = TcpStream::connect(address).await.expect("it listens");
+            peer.write_all(&preface).await.expect("sent");
+            let (peer_stream, _) = peer_streams.recv().await.expect("a peer stream");
+            let mut begins = [0; PREFACE.len()];
+            peer_stream.resume().expect("open").read_exact(&mut begins).await.expect("bytes");
+            assert_eq!(begins, preface);
+        }
+
+        caller.write_all(b"PRI").await.expect("sent");
+        let mut call = calls.next().await.expect("a call").expect("it is open");
+        let mut beginning = [0; 3];
+        call.read_exact(&mut beginning).await.expect("bytes");
+        assert_eq!(&beginning, b"PRI");
+
+        // A silent connection does not delay others, and is sorted when its first byte arrives.
+        silent.write_all(b"H").await.expect("sent");
+        peer_streams.recv().await.expect("a peer stream");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_without_a_preface_is_closed() {
+        let (mut client, server) = duplex(1024);
+        let mut connection = Connection::new(server, Caller::at_unix_socket(Role::SmbServer, 0, None));
+        client.write_all(&[0; PREFACE_LEN - 1]).await.expect("the connection is open");
+        let mut read = [0; 1024];
+        assert_eq!(connection.read(&mut read).await.expect("bytes"), PREFACE_LEN - 1);
+        let error = connection.read(&mut read).await.expect_err("nothing more comes");
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_may_be_idle_after_its_preface() {
+        let (mut client, server) = duplex(1024);
+        let mut connection = Connection::new(server, Caller::at_unix_socket(Role::SmbServer, 0, None));
+        client.write_all(&[0; PREFACE_LEN]).await.expect("the connection is open");
+        let mut read = [0; 1024];
+        assert_eq!(connection.read(&mut read).await.expect("bytes"), PREFACE_LEN);
+        tokio::time::sleep(10 * PREFACE_TIMEOUT).await;
+        client.write_all(b"more").await.expect("the connection is open");
+        assert_eq!(connection.read(&mut read).await.expect("bytes"), 4);
+    }
+}

@@ -1,0 +1,467 @@
+//! The certificate authority (CA) of a cluster, which is a directory. `holdfast pki` uses it.
+//!
+//! ```text
+//!  ca.pem, ca.key       the CA. The key is only needed to issue, renew and revoke.
+//!  revoked.pem          the revoked certificates, signed by the CA
+//!  node-2/              the files for one owner (see crate::net::tls), to be copied to its machine
+//!  issued/, revoked/    every certificate that the CA has signed, without its key
+//!  issued/node-2.newest the owner's newest public key. Certificates for older keys are not extended.
+//! ```
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::ops::Range;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, ensure};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P384_SHA384,
+    PublicKeyData, RevokedCertParams, SerialNumber, SignatureAlgorithm,
+};
+use time::OffsetDateTime;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+
+use crate::net::access::{CertificateName, Role};
+use crate::net::tls::{
+    self, CA_FILE, CERTIFICATE_FILE, CLOCKS_DIFFER_BY, KEY_FILE, PRIVATE, PUBLIC, REVOKED_FILE, serial, write,
+};
+
+/// The name of the CA's directory, beside that of a node's certificates.
+pub const PKI_DIR: &str = "pki";
+/// The private key of the CA.
+const CA_KEY_FILE: &str = "ca.key";
+/// The directory with all valid certificates.
+const ISSUED_DIR: &str = "issued";
+/// The directory with all revoked certificates.
+const REVOKED_DIR: &str = "revoked";
+
+/// The unit in which the validity of a certificate is given.
+pub const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// How long the CA and its revocation list are valid. Nodes do not check this, but other programs may.
+const CA_VALID_FOR: Duration = Duration::from_secs(20 * 365 * 24 * 60 * 60);
+
+/// The certificate authority of a cluster.
+#[derive(Debug)]
+pub struct Authority {
+    dir: PathBuf,
+}
+
+/// A certificate that an authority has signed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Issued {
+    /// Its name.
+    pub name: CertificateName,
+    /// Until when it is valid.
+    pub ends: SystemTime,
+    /// Whether it was revoked.
+    pub is_revoked: bool,
+}
+
+impl Authority {
+    /// The authority in this directory.
+    #[must_use]
+    pub fn at(dir: &Path) -> Self {
+        Self { dir: dir.to_owned() }
+    }
+
+    /// The authority with which a node signs, if its certificates are in `tls`.
+    pub(crate) fn beside(tls: &Path) -> Self {
+        Self { dir: tls.with_file_name(PKI_DIR) }
+    }
+
+    /// Whether its key is here, and not kept offline.
+    pub(crate) fn has_key(&self) -> bool {
+        self.dir.join(CA_KEY_FILE).exists()
+    }
+
+    /// Its directory.
+    #[must_use]
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Makes a new authority.
+    ///
+    /// # Errors
+    ///
+    /// If the directory already has one, or cannot be written.
+    pub fn init(&self) -> anyhow::Result<()> {
+        let key_file = self.dir.join(CA_KEY_FILE);
+        ensure!(
+            !key_file.exists(),
+            "{} exists: this cluster already has a certificate authority, and a second one would not be accepted",
+            key_file.display()
+        );
+        for dir in [ISSUED_DIR, REVOKED_DIR] {
+            make_private_dir(&self.dir.join(dir))?;
+        }
+        let key = KeyPair::generate()?;
+        let certificate = ca_params(&key).self_signed(&key)?;
+        write(&self.dir.join(CA_FILE), &certificate.pem(), PUBLIC)?;
+        write(&key_file, &key.serialize_pem(), PRIVATE)?;
+        self.write_revoked()
+    }
+
+    /// Whether a name has a certificate that is not revoked.
+    ///
+    /// # Errors
+    ///
+    /// If the directory has no authority.
+    pub fn has_issued(&self, name: &CertificateName) -> anyhow::Result<bool> {
+        Ok(!self.certificates(ISSUED_DIR, Some(name))?.is_empty())
+    }
+
+    /// Makes a certificate with a new key, and returns its directory.
+    ///
+    /// # Errors
+    ///
+    /// If the authority cannot be read, or the directory cannot be written.
+    pub fn issue(&self, name: &CertificateName, valid_until: SystemTime) -> anyhow::Result<PathBuf> {
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)?;
+        let certificate = self.sign(name, &key, valid_until.min(SystemTime::now())..valid_until)?;
+        let dir = self.dir.join(name.to_string());
+        make_private_dir(&dir)?;
+        write(&dir.join(KEY_FILE), &key.serialize_pem(), PRIVATE)?;
+        write(&dir.join(CERTIFICATE_FILE), &certificate, PUBLIC)?;
+        for file in [CA_FILE, REVOKED_FILE] {
+            write(&dir.join(file), &read(&self.dir.join(file))?, PUBLIC)?;
+        }
+        write(&self.newest_key(name), &hex(key.der_bytes()), PUBLIC)?;
+        Ok(dir)
+    }
+
+    fn newest_key(&self, name: &CertificateName) -> PathBuf {
+        self.dir.join(ISSUED_DIR).join(format!("{name}.newest"))
+    }
+
+    /// Signs an unrevoked certificate of `name` again, with the same lifetime from now on. Returns it in PEM.
+    ///
+    /// The key stays, and so does the serial number, which rcgen derives from the key. So every copy of the
+    /// CA can revoke the result, even a backup from before this call.
+    pub(crate) fn extend(&self, name: &CertificateName, serial: &[u8]) -> anyhow::Result<String> {
+        let [record, revoked] = [ISSUED_DIR, REVOKED_DIR].map(|dir| self.record(dir, name, serial));
+        ensure!(!revoked.exists(), "this certificate of {name} is revoked");
+        ensure!(record.exists(), "{} has not issued this certificate to {name}", self.dir.display());
+        let chain = tls::read::<CertificateDer<'_>>(&record)?;
+        let verifier = tls::verifier(tls::read_roots(&self.dir.join(CA_FILE))?, Vec::new())?;
+        let key =
+            PublicKey::of(&chain[0]).with_context(|| format!("{} has no P-384 key", record.display()))?;
+        let newest = self.newest_key(name);
+        let is_replaced = newest.exists() && read(&newest)? != hex(key.der_bytes());
+        ensure!(!is_replaced, "{name} has got a new key; copy its new files to the node");
+        let now = SystemTime::now();
+        self.sign(name, &key, now..now + tls::validity(&*verifier, &chain)?.lifetime)
+    }
+
+    /// Signs and records a certificate, and returns it in PEM.
+    fn sign(
+        &self,
+        name: &CertificateName,
+        key: &impl PublicKeyData,
+        valid: Range<SystemTime>,
+    ) -> anyhow::Result<String> {
+        let mut params = CertificateParams::new(tls::dns_names(name))?;
+        params.distinguished_name = common_name(name.to_string());
+        params.not_before = (valid.start - CLOCKS_DIFFER_BY).into();
+        params.not_after = valid.end.into();
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        if name.role == Role::Node {
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        }
+        let certificate = params.signed_by(key, &self.issuer()?)?;
+        // The CA records the certificate first, so that every certificate can be revoked.
+        write(&self.record(ISSUED_DIR, name, &serial(certificate.der())?), &certificate.pem(), PUBLIC)?;
+        Ok(certificate.pem())
+    }
+
+    /// The file of a certificate in one of the two directories.
+    fn record(&self, dir: &str, name: &CertificateName, serial: &[u8]) -> PathBuf {
+        self.dir.join(dir).join(format!("{name}.{}.pem", hex(serial)))
+    }
+
+    /// Revokes all certificates with these names. After a partial failure, a retry completes the work.
+    ///
+    /// # Errors
+    ///
+    /// If one of the names never had a certificate; nothing is revoked then. Also if the authority cannot be
+    /// read or written.
+    pub fn revoke(&self, names: &[CertificateName]) -> anyhow::Result<()> {
+        // A name may be given twice.
+        let mut certificates = BTreeSet::new();
+        for name in names {
+            let of_name = self.certificates(ISSUED_DIR, Some(name))?;
+            // Revoked certificates count, too: an interrupted call may not have added them to the CRL.
+            let has_any = !of_name.is_empty() || !self.certificates(REVOKED_DIR, Some(name))?.is_empty();
+            ensure!(has_any, "{name} has no certificate to revoke");
+            certificates.extend(of_name.into_iter().map(|(_, path)| path));
+        }
+        for path in certificates {
+            let file = path.file_name().context("a certificate has a name")?;
+            fs::rename(&path, self.dir.join(REVOKED_DIR).join(file))
+                .with_context(|| format!("cannot move {}", path.display()))?;
+        }
+        self.write_revoked()
+    }
+
+    /// All certificates: first the unrevoked ones, then the revoked ones, each sorted by name.
+    ///
+    /// # Errors
+    ///
+    /// If the authority cannot be read.
+    pub fn list(&self) -> anyhow::Result<Vec<Issued>> {
+        let verifier = tls::verifier(tls::read_roots(&self.dir.join(CA_FILE))?, Vec::new())?;
+        let mut list = Vec::new();
+        for (dir, is_revoked) in [(ISSUED_DIR, false), (REVOKED_DIR, true)] {
+            for (name, path) in self.certificates(dir, None)? {
+                let ends = tls::validity(&*verifier, &tls::read::<CertificateDer<'_>>(&path)?)?.ends;
+                list.push(Issued { name, ends, is_revoked });
+            }
+        }
+        Ok(list)
+    }
+
+    /// The certificates in one of the two directories, sorted by name, and their files.
+    fn certificates(
+        &self,
+        dir: &str,
+        of: Option<&CertificateName>,
+    ) -> anyhow::Result<Vec<(CertificateName, PathBuf)>> {
+        let dir = self.dir.join(dir);
+        let files = fs::read_dir(&dir).with_context(|| {
+            format!("{} is not a certificate authority; `holdfast pki init` makes one", self.dir.display())
+        })?;
+        let mut certificates = Vec::new();
+        for file in files {
+            let path = file?.path();
+            let name = path
+                .file_name()
+                .and_then(|name| name.to_str()?.strip_suffix(".pem")?.split('.').next()?.parse().ok());
+            certificates.extend(name.map(|name: CertificateName| (name, path)));
+        }
+        certificates.retain(|(name, _)| of.is_none_or(|of| of == name));
+        certificates.sort_by_key(|(_, path)| path.clone());
+        Ok(certificates)
+    }
+
+    fn issuer(&self) -> anyhow::Result<Issuer<'static, KeyPair>> {
+        let file = self.dir.join(CA_KEY_FILE);
+        let key =
+            KeyPair::from_pem(&read(&file)?).with_context(|| format!("{} has no key", file.display()))?;
+        Ok(Issuer::new(ca_params(&key), key))
+    }
+
+    /// Writes the list of revoked certificates.
+    fn write_revoked(&self) -> anyhow::Result<()> {
+        let now = OffsetDateTime::now_utc();
+        let mut revoked_certs = Vec::new();
+        for (_, path) in self.certificates(REVOKED_DIR, None)? {
+            let certificate = tls::read::<CertificateDer<'_>>(&path)?.remove(0);
+            revoked_certs.push(RevokedCertParams {
+                serial_number: serial(&certificate)?.into(),
+                revocation_time: now,
+                reason_code: None,
+                invalidity_date: None,
+            });
+        }
+        let list = CertificateRevocationListParams {
+            this_update: now,
+            next_update: now + CA_VALID_FOR,
+            // The CRL number must increase with each list.
+            crl_number: now.unix_timestamp().to_be_bytes().to_vec().into(),
+            issuing_distribution_point: None,
+            revoked_certs,
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        write(&self.dir.join(REVOKED_FILE), &list.signed_by(&self.issuer()?)?.pem()?, PUBLIC)
+    }
+}
+
+/// The public key of a certificate that [`Authority::issue`] has made: an uncompressed point of P-384.
+struct PublicKey([u8; 97]);
+
+impl PublicKey {
+    fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
+        let info = webpki::EndEntityCert::try_from(certificate).ok()?.subject_public_key_info();
+        let key = Self(*info.last_chunk()?);
+        (key.subject_public_key_info() == *info).then_some(key)
+    }
+}
+
+impl PublicKeyData for PublicKey {
+    fn der_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &PKCS_ECDSA_P384_SHA384
+    }
+}
+
+/// The parameters of the CA certificate. Its name is derived from its key, so two CAs have different names.
+fn ca_params(key: &KeyPair) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name =
+        common_name(format!("Holdfast CA {:08x}", crc32fast::hash(key.public_key_raw())));
+    params.not_before = (SystemTime::now() - CLOCKS_DIFFER_BY).into();
+    params.not_after = (SystemTime::now() + CA_VALID_FOR).into();
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params
+}
+
+fn common_name(name: String) -> DistinguishedName {
+    let mut distinguished = DistinguishedName::new();
+    distinguished.push(DnType::CommonName, name);
+    distinguished
+}
+
+fn make_private_dir(path: &Path) -> anyhow::Result<()> {
+    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
+    made.with_context(|| format!("cannot create {}", path.display()))
+}
+
+fn read(path: &Path) -> anyhow::Result<String> {
+    fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
+}
+
+fn hex(bytes: &[u8]) -> String {
+    SerialNumber::from_slice(bytes).to_string().replace(':', "")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use proto::pb::ops::v1::{Cost, Finding};
+
+    use super::*;
+    use crate::net::tls::Tls;
+
+    #[test]
+    fn certificates_are_issued_renewed_and_revoked() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (authority, name) = (Authority::at(dir.path()), "node-2".parse().expect("a name"));
+        let issue = || authority.issue(&name, SystemTime::now() + 30 * DAY);
+        let error = authority.has_issued(&name).expect_err("there is no authority").to_string();
+        assert!(error.contains("`holdfast pki init` makes one"), "{error}");
+        authority.init().expect("a new one");
+        let error = authority.init().expect_err("there is one").to_string();
+        assert!(error.contains("already has a certificate authority"), "{error}");
+
+        assert!(!authority.has_issued(&name).expect("an authority"));
+        let files = issue().expect("a new name");
+        assert_eq!(issue().expect("a renewal"), files);
+        assert!(authority.has_issued(&name).expect("an authority"));
+        assert_eq!(Tls::load(&files).expect("they fit together").name(), name);
+        for key in [files.join(KEY_FILE), dir.path().join(CA_KEY_FILE)] {
+            assert_eq!(key.metadata().expect("a key").permissions().mode() & 0o777, 0o600);
+        }
+
+        let (key, elsewhere) = (dir.path().join(CA_KEY_FILE), dir.path().join("elsewhere"));
+        fs::rename(&key, &elsewhere).expect("a file");
+        let twice = [name.clone(), name.clone()];
+        let error = authority.revoke(&twice).expect_err("the list cannot be signed").to_string();
+        assert!(error.contains(CA_KEY_FILE), "{error}");
+        fs::rename(&elsewhere, &key).expect("a file");
+        authority.revoke(&twice).expect("the key is back");
+        authority.revoke(&["node-3".parse().expect("a name")]).expect_err("it has none");
+        fs::copy(dir.path().join(REVOKED_FILE), files.join(REVOKED_FILE)).expect("a file");
+        let error = Tls::load(&files).expect_err("it is revoked");
+        assert!(support::error_chain::chain(&error).to_string().contains("Revoked"), "{error:?}");
+        issue().expect("a new one");
+        Tls::load(&files).expect("the new one is not revoked");
+
+        let list = authority.list().expect("an authority");
+        assert_eq!(list.iter().map(|issued| issued.is_revoked).collect::<Vec<_>>(), [false, true, true]);
+        let left = list[0].ends.duration_since(SystemTime::now()).expect("it is valid");
+        assert!((29 * DAY..=30 * DAY).contains(&left), "{left:?}");
+    }
+
+    /// A new authority, and the files of node 2 with a certificate for 730 days, of which `left` remain.
+    fn aged(dir: &Path, left: u32) -> (Authority, Tls) {
+        let (authority, name) = (Authority::at(dir), "node-2".parse().expect("a name"));
+        authority.init().expect("a new one");
+        let ends = SystemTime::now() + left * DAY;
+        let files = authority.issue(&name, ends).expect("a certificate");
+        let key = KeyPair::from_pem(&read(&files.join(KEY_FILE)).expect("a file")).expect("a key");
+        let old = authority.sign(&name, &key, ends - 730 * DAY..ends).expect("a certificate");
+        fs::write(files.join(CERTIFICATE_FILE), old).expect("a file");
+        (authority, Tls::load(&files).expect("it is valid"))
+    }
+
+    #[test]
+    fn a_failing_renewal_is_a_note_for_months_and_then_a_warning() {
+        for (left, expected) in
+            [(245, None), (242, Some(Cost::Nothing)), (46, Some(Cost::Nothing)), (44, Some(Cost::Attention))]
+        {
+            let dir = tempfile::tempdir().expect("a directory");
+            let (_, tls) = aged(dir.path(), left);
+            tls.renewal_failure.set(tls.serial_to_renew().map(|_| "why".to_owned()));
+            let found = tls.findings().pop();
+            assert_eq!(found.as_ref().map(Finding::cost), expected, "{left}");
+            let end = format!("expires in {} days; why; renew it with `holdfast pki renew`", left - 1);
+            assert!(found.iter().all(|found| found.text.ends_with(&end)), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn a_certificate_is_extended_only_for_its_owner_and_stays_revocable() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (authority, tls) = aged(dir.path(), 100);
+        let (name, number) = (tls.name(), tls.serial_to_renew().expect("it is due"));
+        let file = tls.dir().join(CERTIFICATE_FILE);
+        let old = read(&file).expect("a file");
+        authority.extend(&"node-3".parse().expect("a name"), &number).expect_err("it is of another node");
+
+        let key = KeyPair::generate().expect("a key");
+        let for_other_key = authority.sign(&name, &key, SystemTime::now()..SystemTime::now() + 730 * DAY);
+        for unusable in ["", &old, &for_other_key.expect("a certificate")] {
+            tls.install(unusable).expect_err("it is no renewal");
+            assert_eq!(read(&file).expect("a file"), old);
+        }
+        tls.install(&authority.extend(&name, &number).expect("its own")).expect("it fits the key");
+        assert!((729 * DAY..=730 * DAY).contains(&tls.valid_for()), "{:?}", tls.valid_for());
+
+        // A backup of the CA knows only the old certificate.
+        fs::write(authority.record(ISSUED_DIR, &name, &number), old).expect("a file");
+        assert_eq!(authority.list().expect("an authority").len(), 2, "one record for each key");
+        authority.revoke(std::slice::from_ref(&name)).expect("it has one");
+        let error = authority.extend(&name, &number).expect_err("it is revoked").to_string();
+        assert!(error.contains("is revoked"), "{error}");
+        fs::copy(dir.path().join(REVOKED_FILE), tls.dir().join(REVOKED_FILE)).expect("a file");
+        Tls::load(tls.dir()).expect_err("the extended certificate is revoked, too");
+    }
+
+    #[test]
+    fn a_replaced_key_expires() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (authority, tls) = aged(dir.path(), 100);
+        let (name, number) = (tls.name(), tls.serial_to_renew().expect("it is due"));
+        authority.issue(&name, SystemTime::now() + DAY).expect("a new key");
+        let error = authority.extend(&name, &number).expect_err("it is replaced").to_string();
+        assert!(error.contains("has got a new key"), "{error}");
+    }
+
+    #[test]
+    fn expired_certificates_and_those_of_another_authority_are_refused_with_the_reason() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let [ours, theirs] = ["ours", "theirs"].map(|name| Authority::at(&dir.path().join(name)));
+        let name = "viewer-x".parse().expect("a name");
+        let expected = |authority: &Authority, until, expected: &str| {
+            let files = authority.issue(&name, until).expect("a certificate");
+            fs::copy(ours.dir.join(CA_FILE), files.join(CA_FILE)).expect("a file");
+            let error = Tls::load(&files).expect_err("it is refused");
+            let error = support::error_chain::chain(&error).to_string();
+            assert!(error.contains(expected), "{error}");
+        };
+        ours.init().expect("a new one");
+        theirs.init().expect("a new one");
+        expected(&ours, SystemTime::now() - DAY, "certificate expired");
+        expected(&theirs, SystemTime::now() + DAY, "UnknownIssuer");
+    }
+}

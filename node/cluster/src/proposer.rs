@@ -1,0 +1,231 @@
+//! Proposes the requests of this node's SMB service. Each request is applied exactly once.
+//!
+//! If the leader changes or there is no quorum, a request is retried with the same sequence number until
+//! there is a definite response. The replicated state remembers the first response. So the caller learns
+//! either the decision, or that this incarnation is over.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Instant;
+
+use futures::{StreamExt, TryStreamExt, stream};
+use statedb::{Command, FileChanging, LogId, Origin, Outcome, Owner, Rejection, Request, State};
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+
+use crate::raft::{ProposeError, RaftNode};
+
+/// How many requests of one task are in progress at the same time.
+const AT_ONCE_MAX: usize = 64;
+
+/// Why a request has no response.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RequestError {
+    /// The incarnation is over: it was declared down or superseded.
+    #[error("this incarnation of the SMB service has ended")]
+    Ended,
+    /// This process is shutting down. The incarnation continues, and retries the request when the sidecar is
+    /// back.
+    #[error("this sidecar is shutting down")]
+    ShuttingDown,
+    /// The request cannot be proposed.
+    #[error("the request cannot be proposed: {reason}")]
+    Refused {
+        /// Why not.
+        reason: String,
+    },
+    /// The cluster no longer has the response, because a later run of this sidecar has made requests.
+    #[error("the response to the request is no longer stored")]
+    AnswerLost,
+}
+
+/// The outcome of a request, with the id of the log entry that decided it, or of a later entry. Once this
+/// node has applied that entry, its state shows the effects of the request.
+pub type Decided = (LogId, Outcome);
+
+/// Makes requests for one incarnation.
+#[derive(Debug)]
+pub struct Proposer {
+    raft: Arc<RaftNode>,
+    owner: Owner,
+    /// Cancelled when the incarnation is over.
+    ended: CancellationToken,
+    sequences: Mutex<Sequences>,
+}
+
+impl Proposer {
+    /// The proposer of `owner`. `first_sequence` comes from its registration.
+    #[must_use]
+    pub fn new(
+        raft: Arc<RaftNode>,
+        owner: Owner,
+        first_sequence: u64,
+        ended: CancellationToken,
+    ) -> Arc<Self> {
+        Arc::new(Self { raft, owner, ended, sequences: Mutex::new(Sequences::new(first_sequence)) })
+    }
+
+    /// The incarnation for which this proposer makes requests.
+    #[must_use]
+    pub fn owner(&self) -> Owner {
+        self.owner
+    }
+
+    /// A token that is cancelled when the incarnation is over. Cancelling the token ends the incarnation.
+    #[must_use]
+    pub fn ended(&self) -> &CancellationToken {
+        &self.ended
+    }
+
+    /// Makes a request and waits for its decision. Without a quorum it waits until this incarnation is over.
+    ///
+    /// # Errors
+    ///
+    /// If the incarnation is over, or this process is shutting down: the request may still have been
+    /// committed. If the request is too large for the log. If the response is lost
+    /// ([`RequestError::AnswerLost`]).
+    pub async fn propose(&self, request: Request) -> Result<Decided, RequestError> {
+        if matches!(request, Request::Grant(_)) && !self.raft.has_space_for_opens() {
+            let applied = self.raft.read(State::applied).unwrap_or_default();
+            return Ok((applied, Outcome::Rejected(Rejection::DiskFull)));
+        }
+        let file = self.raft.read(|state| state.only_file_of(&request));
+        let outstanding = Outstanding { proposer: self, sequence: self.sequences().begin() };
+        let decided = tokio::select! {
+            response = self.ask_until_answered(outstanding.sequence, &request) => response?,
+            () = self.ended.cancelled() => return Err(RequestError::Ended),
+        };
+        drop(outstanding);
+        // A power failure of all nodes must not undo these. It also loses the unsynced changes of a dirty
+        // open, and a file that a client has saved would be deleted.
+        if matches!(
+            request,
+            Request::FileChanging(FileChanging { is_dirty: true, .. }) | Request::KeepFile(_)
+        ) {
+            self.wait_for_disks(self.raft.synced_through(decided.0.index)).await?;
+        }
+        self.wait_for_disks(self.raft.revocations_synced(decided.0, file)).await?;
+        Ok(decided)
+    }
+
+    /// Like [`Self::propose`], but also waits until a quorum has synced the decision. Use it if a request
+    /// revokes a client's caching, and the replicated state cannot tell that it does.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::propose`].
+    pub async fn propose_synced(&self, request: Request) -> Result<Decided, RequestError> {
+        let decided = self.propose(request).await?;
+        self.wait_for_disks(self.raft.synced_through(decided.0.index)).await?;
+        Ok(decided)
+    }
+
+    /// Makes several requests, some of them at the same time. Returns the decisions in the same order.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::propose`], for the first request that fails. The others may be decided or not.
+    pub async fn propose_all(&self, requests: Vec<Request>) -> Result<Vec<Decided>, RequestError> {
+        let decided = stream::iter(requests).map(|request| self.propose(request));
+        decided.buffered(AT_ONCE_MAX).try_collect().await
+    }
+
+    /// Waits until a quorum has synced. `synced` returns false if this process is shutting down.
+    async fn wait_for_disks(&self, synced: impl Future<Output = bool>) -> Result<(), RequestError> {
+        tokio::select! {
+            biased;
+            is_synced = synced => is_synced.then_some(()).ok_or(RequestError::ShuttingDown),
+            () = self.ended.cancelled() => Err(RequestError::Ended),
+        }
+    }
+
+    /// Retries a request with the same sequence until it has a response.
+    async fn ask_until_answered(&self, sequence: u64, request: &Request) -> Result<Decided, RequestError> {
+        let command = || {
+            let first_outstanding = self.sequences().first_outstanding();
+            let origin = Origin { owner: self.owner, sequence, first_outstanding };
+            Command::FromSmbServer { origin, request: request.clone() }
+        };
+        let definite = |response| match response {
+            Ok((_, Outcome::Rejected(rejection @ Rejection::Fenced { .. }))) => {
+                debug!(%rejection, "the incarnation is fenced");
+                self.ended.cancel();
+                Some(Err(RequestError::Ended))
+            }
+            Ok((_, Outcome::Rejected(Rejection::TooManyOutstanding { .. }))) => None,
+            Ok((_, Outcome::Rejected(Rejection::ResponseEvicted { .. }))) => {
+                Some(Err(RequestError::AnswerLost))
+            }
+            Ok(response) => Some(Ok(response)),
+            Err(ProposeError::ShuttingDown) => Some(Err(RequestError::ShuttingDown)),
+            Err(ProposeError::Refused { reason }) => Some(Err(RequestError::Refused { reason })),
+            Err(_) => None,
+        };
+        let asked_at = Instant::now();
+        let response = self.raft.propose_until(command, definite).await;
+        self.raft.commit_times().observe(asked_at.elapsed().as_secs_f64());
+        response
+    }
+
+    fn sequences(&self) -> MutexGuard<'_, Sequences> {
+        self.sequences.lock().expect("no holder of this lock can panic")
+    }
+}
+
+/// A sequence number in use. Dropping this value frees the number, also if the request is abandoned.
+struct Outstanding<'a> {
+    proposer: &'a Proposer,
+    sequence: u64,
+}
+
+impl Drop for Outstanding<'_> {
+    fn drop(&mut self) {
+        self.proposer.sequences().forget(self.sequence);
+    }
+}
+
+/// The sequences in use.
+#[derive(Debug)]
+struct Sequences {
+    next: u64,
+    /// The requests without a response.
+    asked: BTreeSet<u64>,
+}
+
+impl Sequences {
+    fn new(first: u64) -> Self {
+        Self { next: first, asked: BTreeSet::new() }
+    }
+
+    /// The first sequence whose response the cluster has to keep.
+    fn first_outstanding(&self) -> u64 {
+        self.asked.first().copied().unwrap_or(self.next)
+    }
+
+    fn begin(&mut self) -> u64 {
+        let sequence = self.next;
+        self.next += 1;
+        self.asked.insert(sequence);
+        sequence
+    }
+
+    fn forget(&mut self, sequence: u64) {
+        self.asked.remove(&sequence);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_answer_is_kept_as_long_as_its_request_is_outstanding() {
+        let mut sequences = Sequences::new(100);
+        assert_eq!(sequences.first_outstanding(), 100);
+        assert_eq!((sequences.begin(), sequences.begin()), (100, 101));
+        sequences.forget(101);
+        assert_eq!(sequences.first_outstanding(), 100);
+        sequences.forget(100);
+        assert_eq!(sequences.first_outstanding(), 102);
+    }
+}

@@ -1,0 +1,293 @@
+//! Decides when this node may acknowledge log entries: after they are synced, or earlier.
+//!
+//! A durable open has to survive the loss of one node, not of all nodes at once. So while all nodes
+//! participate, a request of an SMB server is acknowledged as soon as it is in this machine's memory
+//! ([`statedb::store::tail`]), and is synced shortly after. Clients therefore rarely wait for a disk.
+//!
+//! Every entry waits for the disk
+//!
+//! - if a node is missing or stalled, so that the crash of a second machine loses nothing that a quorum has
+//!   acknowledged.
+//! - if not all nodes are voters, because one machine may then be the whole quorum.
+//! - if there are persistent opens, which have to survive the loss of all nodes.
+//! - if it is neither a request of an SMB server nor a canary. Such entries are rare, and some must never be
+//!   lost: an incarnation number, for example, must not be reused.
+//!
+//! After an entry that revokes caching, responses wait for the disks ([`super::revocations`]).
+//!
+//! Before this node begins to acknowledge early, it records that on disk. If its machine crashes meanwhile,
+//! it may have lost entries, and recovers from the others before it participates again
+//! ([`super::recovery`]).
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use openraft::storage::IOFlushed;
+use statedb::{Command, Durability, Request};
+use support::pending::{Operation, Pending};
+use tokio::sync::watch;
+
+use super::types::{Payload, TypeConfig};
+
+/// How many bytes may be acknowledged but not synced, and for how long. Beyond either limit, clients wait for
+/// the disk.
+const UNSYNCED_LEN_MAX: usize = 32 * 1024 * 1024;
+const UNSYNCED_FOR_MAX: Duration = Duration::from_secs(1);
+
+/// Whether an entry is acknowledged only when it is synced, whatever the state of the cluster is.
+pub(super) fn always_waits_for_disk(payload: &Payload) -> bool {
+    // Canaries are exempt too: entries are acknowledged in order, so a waiting canary would delay requests.
+    !matches!(payload, Payload::Normal(proposed) if matches!(proposed.command, Command::FromSmbServer { .. } | Command::Canary))
+}
+
+/// Whether a command may create a persistent open.
+pub(super) fn makes_persistent(command: &Command) -> bool {
+    let Command::FromSmbServer { request, .. } = command else { return false };
+    match request {
+        Request::Grant(open) => open.durability == Durability::Persistent,
+        Request::Update(update) => update.opens.iter().any(|open| open.durability == Durability::Persistent),
+        _ => false,
+    }
+}
+
+/// Tracks which of the appended entries may be acknowledged.
+#[derive(Debug)]
+pub(super) struct Acknowledgements {
+    /// Every entry before this index may be acknowledged.
+    next: watch::Sender<u64>,
+    waiting: Mutex<Waiting>,
+    /// Whether the newest entries are also written to the tail in `memory_dir`.
+    has_tail: AtomicBool,
+    /// The appends that are not synced.
+    pub(super) syncs: Pending,
+}
+
+#[derive(Debug, Default)]
+struct Waiting {
+    /// Whether entries may be acknowledged before they are synced.
+    is_early: bool,
+    /// The appends that are not acknowledged yet, in order.
+    appends: VecDeque<Append>,
+    /// The total number of appends so far.
+    appended: u64,
+    /// The appends that are not synced, in order.
+    unsynced: VecDeque<Unsynced>,
+    /// The length of their entries in bytes.
+    unsynced_len: usize,
+}
+
+/// An append that is not synced.
+#[derive(Debug)]
+struct Unsynced {
+    number: u64,
+    len: usize,
+    _sync: Operation,
+}
+
+/// Entries that were appended together.
+struct Append {
+    number: u64,
+    /// The index after the last entry of the append.
+    next: u64,
+    /// Whether the entries are written to the log, so that they can be read.
+    is_written: bool,
+    /// Whether the entries may be acknowledged before they are synced.
+    may_be_early: bool,
+    is_synced: bool,
+    /// Tells openraft that the entries may be acknowledged.
+    callback: IOFlushed<TypeConfig>,
+}
+
+impl fmt::Debug for Append {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { number, next, .. } = self;
+        write!(f, "Append({number}, before {next})")
+    }
+}
+
+impl Acknowledgements {
+    /// All entries before `next` are synced.
+    pub(super) fn new(next: u64, has_tail: bool) -> Self {
+        let has_tail = AtomicBool::new(has_tail);
+        Self {
+            next: watch::Sender::new(next),
+            waiting: Mutex::default(),
+            has_tail,
+            syncs: Pending::default(),
+        }
+    }
+
+    pub(super) fn has_tail(&self) -> bool {
+        self.has_tail.load(Ordering::Relaxed)
+    }
+
+    /// Notes that the tail in `memory_dir` no longer receives the newest entries.
+    pub(super) fn lose_tail(&self) {
+        self.has_tail.store(false, Ordering::Relaxed);
+    }
+
+    /// Waits until the entry at `index` may be acknowledged. If the disk fails, this never returns, and the
+    /// sidecar exits.
+    pub(super) async fn reach(&self, index: u64) {
+        if *self.next.borrow() <= index {
+            // The sender lives as long as `self`.
+            let _ = self.next.subscribe().wait_for(|next| *next > index).await;
+        }
+    }
+
+    /// Registers an upcoming append of `len` bytes that ends before index `next`. `callback` is called when
+    /// its entries may be acknowledged. Returns the number of the append, and whether its acknowledgement
+    /// waits for the disk.
+    pub(super) fn append(
+        &self,
+        next: u64,
+        len: usize,
+        may_be_early: bool,
+        callback: IOFlushed<TypeConfig>,
+    ) -> (u64, bool) {
+        let mut waiting = self.waiting();
+        waiting.appended += 1;
+        let number = waiting.appended;
+        waiting.unsynced.push_back(Unsynced { number, len, _sync: self.syncs.begin() });
+        waiting.unsynced_len += len;
+        let is_disk_too_slow = waiting.unsynced_len > UNSYNCED_LEN_MAX || self.syncs.age() > UNSYNCED_FOR_MAX;
+        let may_be_early = may_be_early && !is_disk_too_slow;
+        let (is_written, is_synced) = (false, false);
+        waiting.appends.push_back(Append { number, next, is_written, may_be_early, is_synced, callback });
+        (number, !(may_be_early && waiting.is_early))
+    }
+
+    /// Notes that all appends are written to the log, and acknowledges those that need not wait for a sync.
+    pub(super) fn written(&self) {
+        let mut waiting = self.waiting();
+        waiting.appends.iter_mut().for_each(|append| append.is_written = true);
+        self.release(&mut waiting);
+    }
+
+    /// Notes that an append is synced, and with it all earlier ones.
+    pub(super) fn synced(&self, number: u64) {
+        let mut waiting = self.waiting();
+        let synced = waiting.appends.iter_mut().take_while(|append| append.number <= number);
+        synced.for_each(|append| append.is_synced = true);
+        while let Some(Unsynced { len, .. }) = waiting.unsynced.pop_front_if(|oldest| oldest.number <= number)
+        {
+            waiting.unsynced_len -= len;
+        }
+        self.release(&mut waiting);
+    }
+
+    /// Notes that the log cannot be synced. No entry is acknowledged any more.
+    pub(super) fn failed(&self, mut error: impl FnMut() -> std::io::Error) {
+        let mut waiting = self.waiting();
+        waiting.is_early = false;
+        waiting.appends.drain(..).for_each(|append| append.callback.io_completed(Err(error())));
+    }
+
+    /// Notes that the log was truncated to end before `next`. All earlier appends are synced.
+    pub(super) fn truncated(&self, next: u64) {
+        self.next.send_if_modified(|known| std::mem::replace(known, next.min(*known)) > next);
+    }
+
+    /// Notes that entries before `next` are purged, because the stored state has their effects.
+    pub(super) fn purged(&self, next: u64) {
+        self.advance(next);
+    }
+
+    /// Sets whether entries may be acknowledged before they are synced.
+    pub(super) fn set_early(&self, is_early: bool) {
+        let mut waiting = self.waiting();
+        waiting.is_early = is_early;
+        self.release(&mut waiting);
+    }
+
+    /// Acknowledges the appends that are ready. Their callbacks run under the lock, which keeps them in
+    /// order. That is cheap, because a callback only sends a message.
+    fn release(&self, waiting: &mut Waiting) {
+        let Waiting { is_early, appends, .. } = waiting;
+        while let Some(append) = appends.pop_front_if(|append| {
+            append.is_synced || (*is_early && append.may_be_early && append.is_written)
+        }) {
+            self.advance(append.next);
+            append.callback.io_completed(Ok(()));
+        }
+    }
+
+    fn advance(&self, next: u64) {
+        self.next.send_if_modified(|known| std::mem::replace(known, next.max(*known)) < next);
+    }
+
+    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn append(acknowledgements: &Acknowledgements, next: u64, may_be_early: bool) -> u64 {
+        let (number, _) = acknowledgements.append(next, 100, may_be_early, IOFlushed::noop());
+        acknowledgements.written();
+        number
+    }
+
+    #[test]
+    fn entries_are_acknowledged_in_order() {
+        let log = Acknowledgements::new(5, true);
+        let next = || *log.next.borrow();
+        let first = append(&log, 6, true);
+        assert_eq!(next(), 5, "not early yet");
+        log.set_early(true);
+        assert_eq!(next(), 6);
+        let disk = append(&log, 7, false);
+        let behind = append(&log, 9, true);
+        assert_eq!(next(), 6, "it would acknowledge the one before it, too");
+        log.synced(first);
+        assert_eq!(next(), 6);
+        log.synced(disk);
+        assert_eq!(next(), 9);
+        log.set_early(false);
+        let last = append(&log, 10, true);
+        log.synced(behind);
+        assert_eq!(next(), 9);
+        log.synced(last);
+        assert_eq!(next(), 10);
+        log.truncated(8);
+        assert_eq!(next(), 8);
+    }
+
+    #[test]
+    fn no_entry_is_acknowledged_before_the_log_has_it() {
+        let log = Acknowledgements::new(0, true);
+        log.set_early(true);
+        let first = append(&log, 1, true);
+        log.append(2, 100, true, IOFlushed::noop());
+        log.synced(first);
+        assert_eq!(*log.next.borrow(), 1);
+        log.written();
+        assert_eq!(*log.next.borrow(), 2);
+    }
+
+    #[test]
+    fn entries_wait_for_a_disk_that_is_far_behind() {
+        let log = Acknowledgements::new(0, true);
+        log.set_early(true);
+        let append = |next| {
+            let appended = log.append(next, UNSYNCED_LEN_MAX, true, IOFlushed::noop());
+            log.written();
+            appended
+        };
+        let (first, first_waits) = append(1);
+        let (second, second_waits) = append(2);
+        assert_eq!((first_waits, second_waits), (false, true));
+        assert_eq!(*log.next.borrow(), 1);
+        log.synced(first);
+        assert_eq!(*log.next.borrow(), 1, "it was too long when it was appended");
+        log.synced(second);
+        append(3);
+        assert_eq!(*log.next.borrow(), 3);
+    }
+}

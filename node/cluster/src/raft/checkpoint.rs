@@ -1,0 +1,106 @@
+//! Writes the whole applied state to disk, so that the log can be purged. Entries are applied meanwhile.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use prost::Message;
+use proto::pb::storage::v1 as pb;
+use statedb::store::applied::{AppliedStore, StoredRecord, Table};
+use statedb::{Record, Snapshot, State};
+use tokio::sync::{Mutex, OwnedMutexGuard};
+
+use super::store_status::StoreStatus;
+use crate::history::ReplicatedHistory;
+use crate::os;
+
+/// The table of the history's rows. [`stored_record`] has the others.
+pub(super) const HISTORY: Table = Table::new(10);
+
+/// How often a checkpoint looks for space on a full disk.
+const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A copy of all that one log entry has led to.
+pub(super) struct Checkpoint {
+    pub(super) meta: pb::AppliedMeta,
+    pub(super) state: Snapshot,
+    pub(super) history: ReplicatedHistory,
+    /// See [`len_of`].
+    pub(super) len: u64,
+}
+
+/// The checkpoints of a node.
+#[derive(Debug)]
+pub(super) struct Checkpoints {
+    store: Arc<Mutex<AppliedStore>>,
+    /// The checkpoint has the effects of all entries before this index.
+    next_index: AtomicU64,
+    pub(super) status: Arc<StoreStatus>,
+}
+
+/// The right to write a checkpoint.
+pub(super) type Turn = OwnedMutexGuard<AppliedStore>;
+
+impl Checkpoints {
+    /// `store` has the effects of all entries before `next_index`.
+    pub(super) fn new(store: AppliedStore, next_index: u64) -> Self {
+        Self { store: Arc::new(store.into()), next_index: next_index.into(), status: Arc::default() }
+    }
+
+    /// Whether the checkpoint has the effects of this entry.
+    pub(super) fn cover(&self, index: u64) -> bool {
+        index < self.next_index.load(Ordering::Acquire)
+    }
+
+    /// Waits until no other checkpoint is being written.
+    pub(super) async fn turn(&self) -> Turn {
+        Arc::clone(&self.store).lock_owned().await
+    }
+
+    /// Returns when the checkpoint is synced. On a full disk, it waits for space.
+    pub(super) async fn write(&self, mut store: Turn, checkpoint: Checkpoint) -> io::Result<Turn> {
+        let Checkpoint { meta, state, history, len } = checkpoint;
+        let next_index = meta.applied.map_or(0, |applied| applied.index + 1);
+        self.status.check()?;
+        while !store.has_room_for(len) {
+            tokio::time::sleep(SPACE_POLL_INTERVAL).await;
+        }
+        let write = move || {
+            let row = |(key, row): (_, pb::HistoryRecord)| StoredRecord {
+                table: HISTORY,
+                key,
+                value: row.encode_to_vec(),
+            };
+            let records = state.into_records().filter_map(stored_record).chain(history.records().map(row));
+            store.replace(&meta.encode_to_vec(), records).map(|()| store)
+        };
+        let store = os::run_blocking(write).await.map_err(|error| self.status.fail(error))?;
+        self.next_index.store(next_index, Ordering::Release);
+        Ok(store)
+    }
+}
+
+/// About how many bytes the records of a state have.
+pub(super) fn len_of(state: &State) -> u64 {
+    state.held_bytes() + state.databases().bytes()
+}
+
+/// `None` for the meta record, which is stored separately. Tables and keys are part of the disk format; release
+/// 0.1.0 has also used the tables 4 and 5. Numbers are big-endian, so that keys have the order of the state.
+fn stored_record(record: Record) -> Option<StoredRecord> {
+    let (table, key) = match &record {
+        Record::Meta { .. } => return None,
+        Record::Node(id, _) => (1, id.0.to_be_bytes().into()),
+        Record::Share(name, _) => (2, name.as_str().into()),
+        Record::Open(open) => (3, open.description.durable_file_id.0.to_be_bytes().into()),
+        Record::Delete(file, _) => (6, [file.device, file.inode, file.extid].map(u64::to_be_bytes).concat()),
+        Record::Settings(_) => (7, Vec::new()),
+        Record::Directories(name, _) => (8, name.as_str().into()),
+        Record::Address(address, _) => (9, address.as_str().into()),
+        Record::DatabaseCluster(_) => (11, Vec::new()),
+        Record::Transaction(newest) => (12, newest.database.as_bytes().into()),
+        Record::Row((database, id), _) => (13, [database.as_bytes(), id].concat()),
+    };
+    Some(StoredRecord { table: Table::new(table), key, value: pb::Record::from(&record).encode_to_vec() })
+}

@@ -1,0 +1,161 @@
+//! Cluster time at the leader.
+//!
+//! A leader starts from the cluster time of the newest applied entry. It adds the time on its monotonic clock
+//! since it applied that entry, perhaps still as a follower. So cluster time never runs faster than real
+//! time, even after many leader changes.
+//!
+//! The clock pauses while no client could reclaim its open, which only postpones deadlines. The two cases
+//! are:
+//!
+//! - While nothing commits, whatever the reason, time stands still after [`STEP_MAX`].
+//! - While no SMB service can take clients, or clients wait for one, time stands still, for at most
+//!   [`WITHOUT_SERVICE_MAX`].
+//!
+//! The timestamps are in the log, so all replicas agree on them. A timestamp is only valid in the term in
+//! which it was made. If another leader came in between, the timestamp could be ahead of cluster time. So
+//! proposals are bound to their term.
+
+use std::time::{Duration, Instant};
+
+use statedb::{Millis, Timestamp};
+
+use crate::liveness::Leading;
+
+/// How far a timestamp may be ahead of the newest applied timestamp. Canaries commit at a shorter interval.
+const STEP_MAX: Duration = Duration::from_millis(1500);
+
+/// After this time without an SMB service, a leader lets time run again, so that no open lives for ever. No
+/// client waits that long.
+const WITHOUT_SERVICE_MAX: Duration = Duration::from_secs(60 * 60);
+
+/// Cluster time in the applied state.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct AppliedTime {
+    pub(super) time: Timestamp,
+    /// When this node applied the entry that advanced cluster time to `time`.
+    pub(super) since: Instant,
+    /// [`statedb::State::has_service`], unless [`statedb::State::clients_wait`].
+    pub(super) has_service: bool,
+}
+
+/// The clock of the newest term in which this node leads.
+#[derive(Debug, Default)]
+pub(super) struct LeaderClock {
+    term: Option<Term>,
+}
+
+#[derive(Debug)]
+struct Term {
+    term: u64,
+    since: Instant,
+    /// The newest reading of the clock. `None` until all entries of earlier terms are applied.
+    reading: Option<Reading>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Reading {
+    /// Cluster time, without rounding.
+    time: Duration,
+    at: Instant,
+    without_service_since: Option<Instant>,
+}
+
+impl LeaderClock {
+    /// Notes that this node leads in `term`. Returns the instant at which that was first noted.
+    pub(super) fn leads_in(&mut self, term: u64, now: Instant) -> Instant {
+        self.term(term, now).since
+    }
+
+    /// Cluster time now.
+    pub(super) fn stamp(&mut self, leading: Leading, applied: AppliedTime, now: Instant) -> Timestamp {
+        let term = self.term(leading.term, leading.since);
+        if !leading.caught_up {
+            return applied.time;
+        }
+        let applied_time = Duration::from_millis(applied.time.0);
+        let first = Reading { time: applied_time, at: applied.since, without_service_since: None };
+        let last = term.reading.unwrap_or(first);
+        let without_service_since = (!applied.has_service).then(|| last.without_service_since.unwrap_or(now));
+        let stands_still = (last.without_service_since.or(without_service_since))
+            .is_some_and(|since| now.saturating_duration_since(since) < WITHOUT_SERVICE_MAX);
+        let passed = if stands_still { Duration::ZERO } else { now.saturating_duration_since(last.at) };
+        let time = (last.time + passed).min(applied_time + STEP_MAX);
+        term.reading = Some(Reading { time, at: now.max(last.at), without_service_since });
+        Timestamp(Millis::from(time).0)
+    }
+
+    fn term(&mut self, term: u64, now: Instant) -> &mut Term {
+        if self.term.as_ref().is_none_or(|known| known.term != term) {
+            self.term = Some(Term { term, since: now, reading: None });
+        }
+        self.term.as_mut().expect("it was just put there")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn applied(time: u64, since: Instant) -> AppliedTime {
+        AppliedTime { time: Timestamp(time), since, has_service: true }
+    }
+
+    #[test]
+    fn time_in_which_no_client_can_be_served_is_not_counted() {
+        const HOUR: u64 = 3_600_000;
+        let begun = Instant::now();
+        let leading = Leading { term: 3, since: begun, caught_up: true };
+        let mut clock = LeaderClock::default();
+        for (real, newest_applied, has_service, expected, what) in [
+            (60_000, 0, true, 1500, "there was no leader for a minute"),
+            (61_000, 1500, true, 2500, "entries commit"),
+            (62_000, 2500, true, 3500, "the last one that commits"),
+            (63_000, 3500, true, 4500, "the quorum is lost"),
+            (130_000, 3500, true, 5000, "it is still missing"),
+            (130_100, 5000, true, 5100, "it is back"),
+            (131_000, 5100, false, 5100, "the last SMB service is down"),
+            (200_000, 5100, false, 5100, "it is still down"),
+            (201_000, 5100, true, 5100, "it is up again"),
+            (202_000, 5100, true, 6100, "it serves"),
+            (203_000, 6100, false, 6100, "it is down for good"),
+            (202_000 + HOUR, 6100, false, 6100, "its clients may still come"),
+            (203_000 + HOUR, 6100, false, 7100, "no open lives for ever"),
+        ] {
+            let applied = AppliedTime { has_service, ..applied(newest_applied, begun) };
+            let stamp = clock.stamp(leading, applied, begun + Duration::from_millis(real));
+            assert_eq!(stamp, Timestamp(expected), "{what}");
+        }
+    }
+
+    #[test]
+    fn time_continues_from_the_newest_applied_time_in_each_term() {
+        let begun = Instant::now();
+        let after = |millis| begun + Duration::from_millis(millis);
+        let mut clock = LeaderClock::default();
+        let since = clock.leads_in(3, begun);
+        let new = Leading { term: 3, since, caught_up: false };
+        assert_eq!(
+            clock.stamp(new, applied(1000, after(10)), after(40)),
+            Timestamp(1000),
+            "time stands still until it is caught up"
+        );
+
+        let leading = Leading { caught_up: true, ..new };
+        assert_eq!(
+            clock.stamp(leading, applied(2000, after(70)), after(100)),
+            Timestamp(2030),
+            "30 ms after the entry was applied"
+        );
+        assert_eq!(clock.stamp(leading, applied(2030, after(300)), after(350)), Timestamp(2280));
+        assert_eq!(clock.leads_in(3, after(400)), begun, "the same term");
+
+        let since = clock.leads_in(5, after(900));
+        assert_eq!(since, after(900));
+        let leading = Leading { term: 5, since, caught_up: true };
+        assert_eq!(
+            clock.stamp(leading, applied(2300, after(900)), after(900)),
+            Timestamp(2300),
+            "another node led meanwhile"
+        );
+    }
+}

@@ -1,0 +1,170 @@
+//! Forwards proposals from a follower to the leader over a peer stream.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::{SinkExt, StreamExt};
+use proto::pb::raft::v1 as pb;
+use proto::pb::storage::v1 as stored;
+use support::error_chain::chain;
+use support::tasks;
+use tokio::sync::{mpsc, oneshot};
+use tracing::{debug, warn};
+
+use crate::net::peer_stream::{self, PeerStream, PeerStreamError};
+use crate::net::transport::Transport;
+
+/// How many proposals may wait to be sent. Further callers get backpressure.
+const QUEUE_LEN: usize = 256;
+
+/// When this many proposals are in flight, those whose callers have given up are removed. The value is twice
+/// the default limit on the outstanding requests of an SMB service.
+const IN_FLIGHT_LEN: usize = 8192;
+
+/// Why a forwarded proposal has no response.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ForwardError {
+    /// The proposal was not sent: the peer is unreachable, or refuses this node. A refusal may last until
+    /// this node is rebuilt.
+    #[error("the peer cannot be reached")]
+    NotSent,
+    /// The proposal may have been sent, so its outcome is unknown.
+    #[error("the connection was lost before the response came")]
+    Lost,
+}
+
+/// Forwards proposals to one peer. Its peer stream is opened when it is needed, and again after it has
+/// failed.
+#[derive(Clone, Debug)]
+pub(super) struct Forwarder {
+    queue: mpsc::Sender<Proposal>,
+}
+
+/// The channel that returns the peer's response to the caller.
+type Responder = oneshot::Sender<Result<pb::ProposeResponse, ForwardError>>;
+
+#[derive(Debug)]
+struct Proposal {
+    command: stored::Command,
+    responder: Responder,
+}
+
+impl Forwarder {
+    /// Starts the task that owns the peer stream. The task ends when the last `Forwarder` is dropped.
+    pub(super) fn start(
+        transport: Transport,
+        address: String,
+        hello: impl Fn() -> pb::Hello + Send + 'static,
+        timeout: Duration,
+    ) -> Self {
+        let (queue, proposals) = mpsc::channel(QUEUE_LEN);
+        tasks::spawn("forward-proposals", forward(transport, address, hello, timeout, proposals));
+        Self { queue }
+    }
+
+    /// Forwards a command to the peer, and returns the peer's response.
+    pub(super) async fn propose(
+        &self,
+        command: stored::Command,
+    ) -> Result<pb::ProposeResponse, ForwardError> {
+        let (responder, responded) = oneshot::channel();
+        self.queue.send(Proposal { command, responder }).await.map_err(|_| ForwardError::NotSent)?;
+        responded.await.unwrap_or(Err(ForwardError::Lost))
+    }
+}
+
+async fn forward(
+    transport: Transport,
+    address: String,
+    hello: impl Fn() -> pb::Hello,
+    timeout: Duration,
+    mut proposals: mpsc::Receiver<Proposal>,
+) {
+    while let Some(first) = proposals.recv().await {
+        match peer_stream::open(&transport, &address, hello(), timeout).await {
+            Ok(peer_stream) => {
+                let Err(error) = carry(peer_stream, first, &mut proposals).await else { return };
+                if !error.is_disconnect() {
+                    warn!(error = %chain(&error), address, "closing the proposal stream to a peer");
+                }
+            }
+            Err(error) => {
+                debug!(error = %chain(&error), address, "cannot connect to a peer");
+                // Proposals that were queued meanwhile would fail, too.
+                let mut refused = Some(first);
+                while let Some(Proposal { responder, .. }) = refused {
+                    // The receiver is gone if the caller has given up.
+                    let _ = responder.send(Err(ForwardError::NotSent));
+                    refused = proposals.try_recv().ok();
+                }
+            }
+        }
+    }
+}
+
+/// Sends proposals and receives responses concurrently, because both ends could otherwise deadlock on full
+/// socket buffers. Returns `Ok` when all forwarders are dropped.
+async fn carry(
+    peer_stream: PeerStream<pb::ProposeResponse>,
+    first: Proposal,
+    proposals: &mut mpsc::Receiver<Proposal>,
+) -> Result<(), PeerStreamError> {
+    let in_flight = InFlight::default();
+    let (mut outgoing, mut incoming) = peer_stream.split();
+    let send = async {
+        let mut next = Some(first);
+        let mut id = 0;
+        while let Some(Proposal { command, responder }) = next {
+            id += 1;
+            in_flight.begin(id, responder);
+            let is_canary = matches!(command.command, Some(stored::command::Command::Canary(_)));
+            let padding = if is_canary { peer_stream::padding() } else { Vec::new() };
+            outgoing.feed(pb::ProposeRequest { command: Some(command), id, padding }).await?;
+            next = match proposals.try_recv() {
+                Ok(more) => Some(more),
+                Err(_) => {
+                    outgoing.flush().await?;
+                    proposals.recv().await
+                }
+            };
+        }
+        Ok(())
+    };
+    let receive = async {
+        while let Some(response) = incoming.next().await.transpose()? {
+            in_flight.end(response);
+        }
+        Err(PeerStreamError::Closed)
+    };
+    // When either half ends, the proposals in flight fail with [`ForwardError::Lost`].
+    tokio::select! {
+        sent = send => sent,
+        received = receive => received,
+    }
+}
+
+/// Proposals without a response, by id.
+#[derive(Default)]
+struct InFlight(Mutex<HashMap<u64, Responder>>);
+
+impl InFlight {
+    fn begin(&self, id: u64, responder: Responder) {
+        let mut proposals = self.lock();
+        if proposals.len() >= IN_FLIGHT_LEN {
+            proposals.retain(|_, responder| !responder.is_closed());
+        }
+        proposals.insert(id, responder);
+    }
+
+    fn end(&self, response: pb::ProposeResponse) {
+        // The receiver is gone if the caller has given up.
+        if let Some(responder) = self.lock().remove(&response.id) {
+            let _ = responder.send(Ok(response));
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Responder>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

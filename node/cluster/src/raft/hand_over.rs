@@ -1,0 +1,131 @@
+//! Transfers the leadership to another node.
+//!
+//! The leader names its successor in its heartbeats, and steps down one heartbeat later. When the leader
+//! lease is over, the successor campaigns before all others ([`crate::liveness`]).
+
+use std::time::Duration;
+
+use proto::pb::raft::v1 as pb;
+use statedb::{NodeId, State};
+use tokio::time::timeout;
+
+use super::{RaftNode, network};
+
+/// How long the leader may take to respond.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long to wait for the next leader: the operator's command waits for 5 s. The election begins after a
+/// leader lease, which is at most a second unless it is overridden.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// How many entries a successor may lag behind. It has one heartbeat interval to catch up before this leader
+/// steps down, or it gets no votes. A few hundred entries can be sent in that time.
+const ENTRIES_LACKED_MAX: u64 = 200;
+
+/// Why the leadership is not handed over.
+#[derive(Debug, thiserror::Error)]
+pub enum HandOverError {
+    /// There is no leader to ask.
+    #[error("no leader is known")]
+    NoLeader,
+    /// The node that received the request is not the leader.
+    #[error("node {0} is not the leader")]
+    NotLeader(u64),
+    /// The named node is the leader.
+    #[error("node {0} leads already")]
+    LeadsAlready(NodeId),
+    /// The named node cannot be elected now.
+    #[error("node {0} is unreachable, or is not a voter of this cluster")]
+    CannotLead(NodeId),
+    /// The other nodes cannot elect a leader.
+    #[error("the other nodes have no majority without this leader: start the nodes that do not answer first")]
+    NoMajority,
+    /// The leader refuses, or does not respond.
+    #[error("{0}")]
+    Refused(String),
+    /// The old leader still leads.
+    #[error(
+        "no other node was elected within {ELECTION_TIMEOUT:?}; with a long leader_lease_ms it takes longer: see `holdfast status`"
+    )]
+    NotElected,
+}
+
+impl RaftNode {
+    /// The best successor of this leader among the wanted nodes: a voter that is neither drained nor stalled,
+    /// and has nearly the whole log.
+    pub(crate) fn successor(&self, is_wanted: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+        let newest = self.read(State::applied)?.index;
+        let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable && !peer.is_stalled);
+        let voters = self.voters().ids();
+        let heard = heard.map(|peer| peer.node).filter(|node| voters.contains(&node.0) && is_wanted(*node));
+        let heard: Vec<_> = self.read(|state| heard.filter(|node| !state.is_drained(*node)).collect());
+        best_successor(heard.into_iter().map(|node| (node, self.acknowledged_by(node.0))), newest)
+    }
+
+    /// Makes this leader step down in favour of `to`, or of any other node if `to` is `None`.
+    pub(super) fn hand_over(&self, to: Option<NodeId>) -> Result<(), HandOverError> {
+        if self.leading().is_none() {
+            return Err(HandOverError::NotLeader(self.identity.id));
+        }
+        let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable);
+        let heard: Vec<_> = heard.map(|peer| peer.node).collect();
+        match to {
+            Some(to) if to.0 == self.identity.id => return Err(HandOverError::LeadsAlready(to)),
+            Some(to) if !heard.contains(&to) || !self.voters().ids().contains(&to.0) => {
+                return Err(HandOverError::CannotLead(to));
+            }
+            _ => {}
+        }
+        let to = to.or_else(|| self.successor(|_| true));
+        // The peers need a quorum of their own, because this node abstains from the next election.
+        if !self.liveness.others_form_quorum() {
+            return Err(HandOverError::NoMajority);
+        }
+        self.liveness.hand_over(to);
+        Ok(())
+    }
+
+    /// Makes another node the leader. Returns the old leader and the new one.
+    ///
+    /// # Errors
+    ///
+    /// If there is no leader, if the named node cannot lead now, or if no other node is elected.
+    pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<(NodeId, NodeId), HandOverError> {
+        let before = self.leader().ok_or(HandOverError::NoLeader)?;
+        if before.0 == self.identity.id {
+            self.hand_over(to)?;
+        } else {
+            let mut leader = self.peers.control(before.0).ok_or(HandOverError::NoLeader)?;
+            let request = pb::HandOverRequest { envelope: Some(leader.envelope), to: to.map(|to| to.0) };
+            let response = network::within(RESPONSE_TIMEOUT, leader.client.hand_over(request)).await;
+            response.map_err(|status| HandOverError::Refused(status.message().to_owned()))?;
+        }
+        let elected = self.until_leader(|leader| leader != before);
+        let leader = timeout(ELECTION_TIMEOUT, elected).await.map_err(|_| HandOverError::NotElected)?;
+        Ok((before, leader))
+    }
+}
+
+/// The node whose log lags least behind `newest`. `nodes` gives the newest entry that each node has
+/// acknowledged. `None` if every node lags by more than [`ENTRIES_LACKED_MAX`].
+fn best_successor(nodes: impl Iterator<Item = (NodeId, Option<u64>)>, newest: u64) -> Option<NodeId> {
+    let lacks = |acknowledged: Option<u64>| Some(newest.saturating_sub(acknowledged?));
+    let lacking = nodes.filter_map(|(node, acknowledged)| Some((lacks(acknowledged)?, node)));
+    lacking.min().filter(|(lacked, _)| *lacked <= ENTRIES_LACKED_MAX).map(|(_, node)| node)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_successor_has_nearly_the_whole_log() {
+        let best = |nodes: &[(u64, Option<u64>)]| {
+            best_successor(nodes.iter().map(|(node, acknowledged)| (NodeId(*node), *acknowledged)), 1000)
+        };
+        assert_eq!(best(&[(2, Some(990)), (3, Some(998))]), Some(NodeId(3)));
+        assert_eq!(best(&[(2, Some(998)), (3, Some(998))]), Some(NodeId(2)));
+        assert_eq!(best(&[(2, None), (3, Some(1000 - ENTRIES_LACKED_MAX))]), Some(NodeId(3)));
+        assert_eq!(best(&[(2, None), (3, Some(999 - ENTRIES_LACKED_MAX))]), None, "it would not be elected");
+    }
+}

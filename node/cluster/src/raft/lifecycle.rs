@@ -1,0 +1,580 @@
+//! Starts and stops a node: its stores, openraft, the liveness thread, and its tasks.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use openraft::SnapshotPolicy;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::Fatal;
+use prometheus_client::metrics::counter::Counter;
+use statedb::store::StoreError;
+use statedb::store::applied::AppliedStore;
+use statedb::store::election::{self, ElectionStore};
+use statedb::store::log::{self, Position};
+use statedb::store::tail::{LeftTail, Tail, Writer};
+use statedb::{ClusterVersion, Limits, Millis, NodeId, Owner, SettingsChange};
+use support::metrics::latencies;
+use support::tasks;
+use tokio::sync::{oneshot, watch};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, warn};
+
+use super::bounds::Known;
+use super::convert::{self, encode_payload};
+use super::log_storage::LogStorage;
+use super::membership::adopt_committed;
+use super::network::Peers;
+use super::node::{Canaries, Proposals, RaftNode, Storage, Watched};
+use super::purge::LogLimits;
+use super::recovery;
+use super::state_machine::{LoadError, Observer, Raft, StateMachine};
+use super::types::Payload;
+use super::voting::Voting;
+use crate::config::{Peer, TimingConfig};
+use crate::generation::{Entry, Generation, StoredGeneration};
+use crate::identity::{Identity, TooOld, checksum};
+use crate::known_members::{self, KnownMembers};
+use crate::liveness::{Consensus, Leading, Liveness, Stalls};
+use crate::members::{Members, Standing};
+use crate::net::transport::Transport;
+use crate::os::{self, LogStore};
+use crate::service_lease::ServiceLease;
+use crate::settings::{CurrentTimeouts, Timeouts};
+use crate::state_digest::{self, StateDigest};
+use crate::voters::Voters;
+
+/// How long a peer may take to respond to a vote request, unless its disk may take longer. If an election
+/// stalls, another node campaigns without waiting for this timeout.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a peer may take to open a connection, or to acknowledge data. This allows for a busy peer. A dead
+/// peer is noticed earlier, because its heartbeats stop.
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often openraft sends its own heartbeats, in units of `heartbeat_interval`.
+const HEARTBEAT_MULTIPLE: u32 = 5;
+
+/// The longest interval of these heartbeats. openraft requires less than [`VOTE_TIMEOUT`]. It keeps the
+/// interval until the next start, so the interval must also suit a timeout that is shortened meanwhile.
+const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_millis(200);
+
+/// The maximum number of entries in one message. A message also has a limit in bytes.
+const REPLICATE_ENTRIES_MAX: u64 = 512;
+
+/// The parameters of a node.
+#[derive(Clone, Debug)]
+pub struct RaftNodeConfig {
+    /// The id of this node, one of `nodes`.
+    pub id: NodeId,
+    /// The nodes until the cluster has a membership.
+    pub nodes: Vec<Peer>,
+    /// How the connections to the other nodes are protected.
+    pub transport: Transport,
+    /// The directory for the log and the stored state.
+    pub data_dir: PathBuf,
+    /// A directory in a file system in memory (tmpfs), for the newest entries of the log. Without it, this
+    /// node acknowledges entries only when they are synced.
+    pub memory_dir: Option<PathBuf>,
+    /// The size limits of the log.
+    pub log_limits: LogLimits,
+    /// The timeouts until the cluster has settings. A new cluster starts with these timeouts and `limits`.
+    pub timing: TimingConfig,
+    /// The lease of this node's SMB service. The node begins to renew it during startup.
+    pub lease: Arc<ServiceLease>,
+    /// The name of the cluster, the same on all nodes.
+    pub cluster_name: String,
+    /// The id of the cluster. With it, this node forms no new cluster.
+    pub cluster_id: Option<u64>,
+    /// The limits of the state until the cluster has settings.
+    pub limits: Limits,
+    /// Whether a new cluster starts in observe mode.
+    pub observes: bool,
+    /// The newest cluster version that this node supports.
+    pub newest_version: ClusterVersion,
+    /// The observers, which see every applied entry.
+    pub observers: Vec<Arc<dyn Observer>>,
+}
+
+/// Why a node cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The data directory cannot be used.
+    #[error("cannot {operation} {}", path.display())]
+    DataDir {
+        /// What was attempted.
+        operation: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// Why it failed.
+        source: io::Error,
+    },
+    /// The log cannot be used.
+    #[error(transparent)]
+    Log(#[from] StoreError),
+    /// The stored state cannot be used.
+    #[error(transparent)]
+    State(#[from] LoadError),
+    /// The release of this node is too old for its cluster.
+    #[error(transparent)]
+    TooOld(#[from] TooOld),
+    /// The membership does not have this node.
+    #[error(
+        "node {0} was removed from the cluster, or the data directory is another node's: if `holdfast nodes` on another node lists this id, empty the data directory; otherwise correct [node] id, or disable this service"
+    )]
+    NoMember(u64),
+    /// The data directory belongs to the cluster with this id, which the configuration does not name.
+    #[error(
+        "the data directory belongs to the cluster {0:016x}: correct [cluster] id, or move the directory away"
+    )]
+    OtherCluster(u64),
+    /// The liveness thread cannot be started.
+    #[error("cannot start the liveness thread")]
+    Liveness(#[source] io::Error),
+    /// Raft refuses its configuration or its stores.
+    #[error("Raft cannot start: {0}")]
+    Raft(String),
+}
+
+impl RaftNodeConfig {
+    async fn identity(&self, generation: Generation) -> Result<Identity, StartError> {
+        let (id, data_dir) = (self.id.0, self.data_dir.clone());
+        let own = self.nodes.iter().find(|node| node.id == id).ok_or(StartError::NoMember(id))?;
+        let stored = os::run_blocking(move || known_members::load(&data_dir, generation)).await;
+        let members = stored.unwrap_or_else(|| Members::of_file(self.cluster_id.unwrap_or(0), &self.nodes));
+        self.check(&members)?;
+        Ok(Identity {
+            id,
+            cluster: checksum(&self.cluster_name),
+            generation,
+            members: KnownMembers::new(own.clone(), members),
+            newest_version: self.newest_version,
+            timeouts: CurrentTimeouts::of_file(self.timing.into()),
+        })
+    }
+
+    /// Checks that a stored membership is of the configured cluster, and has this node.
+    fn check(&self, members: &Members) -> Result<(), StartError> {
+        if members.cluster_id != 0 && self.cluster_id.is_some_and(|id| id != members.cluster_id) {
+            return Err(StartError::OtherCluster(members.cluster_id));
+        }
+        members.get(self.id.0).map(drop).ok_or(StartError::NoMember(self.id.0))
+    }
+
+    /// Reads the generation from the data directory, and adopts the initial settings stored with it.
+    async fn open_generation(&mut self) -> Result<StoredGeneration, StartError> {
+        let data_dir = self.data_dir.clone();
+        let stored = os::run_blocking(move || StoredGeneration::open(&data_dir)).await;
+        let stored = stored.map_err(|source| self.failed("read the generation of the cluster in", source))?;
+        self.timing = stored.timing.unwrap_or(self.timing);
+        self.observes = stored.observes.unwrap_or(self.observes);
+        self.limits = stored.limits.map_or(self.limits, Into::into);
+        Ok(stored)
+    }
+
+    /// Completes a pending switch to a new generation, whose stores are empty. A forced node writes the first
+    /// log entry: a membership of all nodes, in which the forced node is the only voter.
+    async fn enter(
+        &self,
+        stored: StoredGeneration,
+        known: &Members,
+        log: &LogStore,
+        voting: &Voting,
+    ) -> Result<(), StartError> {
+        let Some(entry) = stored.pending else { return Ok(()) };
+        if entry == Entry::Forced {
+            let mut members = Members { voters: Voters::of([self.id.0]), ..known.clone() };
+            members.nodes.entry(self.id.0).and_modify(|own| own.standing = Standing::Regular);
+            let membership = convert::membership(&members).expect("the voter is a node");
+            let payload = encode_payload(&Payload::Membership(membership));
+            let (done, synced) = oneshot::channel();
+            let first = log::Entry { position: Position { term: 0, index: 0 }, payload };
+            log.append(vec![first], Box::new(move |result| drop(done.send(result))))?;
+            synced.await.expect("the log calls each callback")?;
+            voting.remember().await?;
+        }
+        let data_dir = self.data_dir.clone();
+        let saved =
+            os::run_blocking(move || StoredGeneration { pending: None, ..stored }.save(&data_dir)).await;
+        saved.map_err(|source| self.failed("write the generation of the cluster in", source))
+    }
+
+    fn failed(&self, operation: &'static str, source: io::Error) -> StartError {
+        StartError::DataDir { operation, path: self.data_dir.clone(), source }
+    }
+}
+
+impl RaftNode {
+    /// Opens the stores and starts Raft. Peers can reach this node when a gRPC server serves
+    /// [`Self::server`].
+    ///
+    /// # Errors
+    ///
+    /// If the data directory is in use, damaged, or cannot be written.
+    pub async fn start(mut config: RaftNodeConfig) -> Result<Arc<Self>, StartError> {
+        let stored = config.open_generation().await?;
+        let identity = config.identity(stored.generation).await?;
+        // The liveness thread starts first, because loading the state may take as long as a service lease. So
+        // an SMB service that has survived a restart of the sidecar keeps its lease.
+        let liveness = Liveness::start(identity.clone(), &config.transport, Arc::clone(&config.lease));
+        let liveness = Arc::new(liveness.map_err(StartError::Liveness)?);
+        let (log, state_machine, voting, tail) = {
+            let (RaftNodeConfig { data_dir, memory_dir, limits, observers, .. }, identity) =
+                (config.clone(), identity.clone());
+            os::run_blocking(move || open(data_dir, memory_dir, limits, &identity, observers)).await?
+        };
+        config.enter(stored, &identity.members.now(), &log, &voting).await?;
+        let election = || Arc::clone(voting.store());
+        let peers = Peers::new(&identity, &config.transport, PEER_TIMEOUT, election(), Arc::clone(&liveness));
+        recovery::settle_votes(identity.id, &voting, &peers).await?;
+
+        let (applied, log) = (state_machine.shared(), Arc::new(log));
+        let weak_log = Arc::downgrade(&log);
+        let log_storage = LogStorage::new(log, state_machine.clone(), election(), tail).await?;
+        let storage = Storage {
+            data_dir: config.data_dir.clone(),
+            first_limits: config.limits,
+            status: state_machine.status(),
+            log: weak_log,
+            last_position: log_storage.last(),
+            sync_times: log_storage.sync_times(),
+            acknowledgements: log_storage.acknowledgements(),
+        };
+        let raft =
+            start_openraft(&config, &identity, peers.clone(), log_storage, state_machine.clone()).await?;
+
+        let watched = watch_metrics(&raft, identity.members.clone(), Arc::clone(&liveness));
+        let proposals = Proposals { clock: Mutex::default(), newest_barrier: 0.into(), commits: latencies() };
+        let stop = CancellationToken::new();
+        let node = Arc::new(Self {
+            canaries: Canaries::default(),
+            unchanged: Mutex::default(),
+            identity,
+            raft,
+            watched,
+            applied,
+            storage,
+            proposals,
+            peers,
+            voting,
+            liveness,
+            stop,
+        });
+        node.start_tasks(&config, state_machine);
+        Ok(node)
+    }
+
+    /// Whether no quorum was ever forced in this cluster, as far as this node knows.
+    pub fn is_of_first_generation(&self) -> bool {
+        self.identity.generation == Generation::default()
+    }
+
+    /// Starts the node's tasks. They keep running if Raft fails, so that [`Self::failed`] reports the cause.
+    fn start_tasks(self: &Arc<Self>, config: &RaftNodeConfig, state_machine: StateMachine) {
+        let node = || Arc::clone(self);
+        self.liveness.participate(Arc::<Self>::downgrade(self));
+        tasks::spawn_lasting("progress", self.liveness.report_progress());
+        let first = SettingsChange::Set {
+            timing: config.timing.into(),
+            limits: config.limits,
+            observes: config.observes,
+        };
+        self.spawn_lasting("settings", node().propose_settings(first));
+        self.spawn_lasting("recovery", node().participate());
+        self.spawn_lasting("compare-starts", node().compare_starts());
+        self.spawn_lasting("early-acknowledgement", node().acknowledge_early());
+        self.spawn_lasting("stalled-elections", node().end_stalled_elections());
+        self.spawn_lasting("purge-log", node().keep_log_short(config.log_limits, state_machine));
+        self.spawn_lasting("membership", node().advance_membership());
+        self.spawn_lasting("discovery", node().discover(config.nodes.clone()));
+        self.spawn_lasting("store-members", node().store_members());
+        // Only the first generation is formed here. A forced node begins each later generation.
+        let is_first = self.is_of_first_generation();
+        if is_first && self.identity.nodes().first() == Some(&config.id.0) && self.may_form() {
+            let form = node().form_cluster();
+            tasks::spawn("form-cluster", self.stop.clone().run_until_cancelled_owned(form));
+        }
+    }
+
+    /// Starts a task that runs until [`Self::shutdown`].
+    fn spawn_lasting(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        tasks::spawn_lasting(name, self.stop.clone().run_until_cancelled_owned(task));
+    }
+
+    /// Stops Raft on this node. Proposals in progress fail with
+    /// [`ShuttingDown`](super::ProposeError::ShuttingDown) or [`Unknown`](super::ProposeError::Unknown).
+    pub async fn shutdown(&self) {
+        self.stop.cancel();
+        if let Err(error) = self.raft.shutdown().await {
+            return warn!(%error, "Raft did not stop cleanly");
+        }
+        // From now on this node neither votes nor acknowledges, so a later crash of the machine loses
+        // nothing.
+        let stopped = async {
+            self.stop_early_acknowledgements().await?;
+            self.voting.write(ElectionStore::stop).await
+        };
+        if let Err(error) = stopped.await {
+            warn!(%error, "failed to sync the last votes and entries at shutdown");
+        }
+    }
+}
+
+impl Consensus for RaftNode {
+    fn leading(&self) -> Option<Leading> {
+        Self::leading(self)
+    }
+
+    fn term(&self) -> u64 {
+        self.vote().leader_id.term
+    }
+
+    fn accepts_term(&self, term: u64) -> bool {
+        Known::from(&self.vote()).check_term("Heartbeat", "leads_in", term).is_ok()
+    }
+
+    fn state_is_intact(&self) -> bool {
+        self.voting.state_is_intact()
+    }
+
+    fn votes(&self) -> bool {
+        self.voting.is_allowed()
+    }
+
+    fn voters(&self) -> Voters {
+        Self::voters(self)
+    }
+
+    fn regular_nodes(&self) -> BTreeSet<u64> {
+        self.logged_members().regular()
+    }
+
+    fn may_campaign(&self) -> bool {
+        Self::may_campaign(self)
+    }
+
+    fn last_position(&self) -> Option<Position> {
+        self.storage.last_position.get()
+    }
+
+    fn sync_time(&self) -> Duration {
+        Self::sync_time(self)
+    }
+
+    fn stalls(&self) -> Stalls {
+        Self::stalls(self)
+    }
+
+    fn lacks_space(&self) -> bool {
+        Self::lacks_space(self)
+    }
+
+    fn state_digest(&self) -> Option<StateDigest> {
+        self.applied.digests().digest()
+    }
+
+    fn is_up(&self, owner: Owner) -> bool {
+        self.applied.is_up(owner)
+    }
+
+    fn campaign(self: Arc<Self>) {
+        tasks::spawn("campaign", async move {
+            if !self.may_elect(self.last_position()) {
+                debug!("not campaigning: a peer has newer entries, which this node may have lost");
+            } else if let Err(error) = self.raft.trigger().elect(false).await {
+                debug!(%error, "failed to campaign");
+            }
+        });
+    }
+}
+
+/// Starts openraft. Fails if the committed membership in the log does not fit the configuration.
+async fn start_openraft(
+    node: &RaftNodeConfig,
+    identity: &Identity,
+    peers: Peers,
+    log_storage: LogStorage,
+    state_machine: StateMachine,
+) -> Result<Raft, StartError> {
+    let config = openraft_config(&identity.timeouts.now()).validate();
+    let config = config.map_err(|error| StartError::Raft(error.to_string()))?;
+    let failed = |error: Fatal<_>| StartError::Raft(error.to_string());
+    let raft =
+        Raft::new(identity.id, Arc::new(config), peers, log_storage, state_machine).await.map_err(failed)?;
+    let stored = raft.with_raft_state(|state| convert::stored_members(state.membership_state.committed()));
+    let stored = stored.await.map_err(failed)?;
+    if stored.position.is_some()
+        && let Err(error) = node.check(&stored)
+    {
+        let _ = raft.shutdown().await;
+        return Err(error);
+    }
+    identity.members.adopt(stored);
+    Ok(raft)
+}
+
+/// Starts a task that publishes the leader, the membership, and the reason if Raft fails. The metrics change
+/// several times for each entry, so this is the only task that watches every change.
+fn watch_metrics(raft: &Raft, members: KnownMembers, liveness: Arc<Liveness>) -> Watched {
+    let (leader, failure) = (watch::Sender::new(None), watch::Sender::new(None));
+    let (mut metrics, leader_changes) = (raft.metrics(), Counter::default());
+    let watched = Watched {
+        metrics: metrics.clone(),
+        leader: leader.subscribe(),
+        leader_changes: leader_changes.clone(),
+        failure: failure.subscribe(),
+    };
+    tasks::spawn_lasting("raft-metrics", async move {
+        loop {
+            let (newest, fatal) = {
+                let metrics = metrics.borrow_watched();
+                adopt_committed(&members, &metrics.committed_membership_config);
+                let fatal = match &metrics.running_state {
+                    Err(Fatal::Stopped) | Ok(()) => None,
+                    Err(fatal) => Some(fatal.to_string()),
+                };
+                (metrics.current_leader.map(NodeId), fatal)
+            };
+            if leader.send_if_modified(|known| std::mem::replace(known, newest) != newest) {
+                // A new leader sends heartbeats at once.
+                liveness.look();
+                if newest.is_some() {
+                    leader_changes.inc();
+                }
+            }
+            if fatal.is_some() {
+                failure.send_replace(fatal);
+            }
+            if metrics.changed().await.is_err() {
+                // openraft is not supervised: after a panic, its last metrics still say "running".
+                if metrics.borrow_watched().running_state.is_ok() {
+                    failure.send_replace(Some("Raft has panicked; this is a bug in Holdfast".to_owned()));
+                }
+                // Keep the senders alive until the node is dropped.
+                return failure.closed().await;
+            }
+        }
+    });
+    watched
+}
+
+/// Opens the stores in the data directory, and the tail of the log in `memory_dir`.
+pub(super) fn open(
+    data_dir: PathBuf,
+    memory_dir: Option<PathBuf>,
+    limits: Limits,
+    identity: &Identity,
+    observers: Vec<Arc<dyn Observer>>,
+) -> Result<(LogStore, StateMachine, Voting, Option<Tail>), StartError> {
+    let failed = |operation| {
+        let path = data_dir.clone();
+        move |source| StartError::DataDir { operation, path, source }
+    };
+    std::fs::create_dir_all(&data_dir).map_err(failed("create the data directory"))?;
+    make_private(&data_dir);
+    // Release 0.1.0 has kept 64 MiB in this file.
+    let _ = std::fs::remove_file(data_dir.join("reserve"));
+    state_digest::check(&data_dir)?;
+    // Open the log first: if another process uses the directory, the log gives the clearest error.
+    let log = LogStore::open(&data_dir.join("log"))?;
+    let boot = os::boot_id().map_err(failed("read the machine's boot id for"))?;
+    let left = unless_full(memory_dir.as_deref().map(LeftTail::open))?;
+    memory_dir.as_deref().into_iter().for_each(make_private);
+    let log_is_restored = match &left {
+        Some(left) => {
+            left.restore(Writer { boot, nonce: election::newest_start(&data_dir)?.nonce() }, &log)?
+        }
+        None => false,
+    };
+    let applied = AppliedStore::open(&data_dir).map_err(LoadError::Store)?;
+    let log_state = log.state()?;
+    let state_machine = StateMachine::load(applied, limits, identity, &log_state, observers)?;
+    identity.supports(identity.timeouts.version())?;
+    let election = ElectionStore::open(&data_dir, boot, rand::random(), &log_state, log_is_restored)?;
+    let voting = recovery::voting_at_start(election, identity.peers());
+    let writer = Writer { boot, nonce: voting.store().start().nonce() };
+    let tail = unless_full(left.map(|left| left.replace(writer)))?;
+    Ok((log, state_machine, voting, tail))
+}
+
+/// Removes all permissions of group and others, even from an existing directory. The log contains user names,
+/// file names, and the keys with which handles are reclaimed.
+fn make_private(dir: &Path) {
+    const OF_OTHERS: u32 = 0o077;
+
+    let mode = std::fs::metadata(dir).map(|found| found.permissions().mode());
+    let made = mode.and_then(|mode| match mode & OF_OTHERS {
+        0 => Ok(()),
+        _ => std::fs::set_permissions(dir, std::fs::Permissions::from_mode(mode & !OF_OTHERS)),
+    });
+    if let Err(error) = made {
+        warn!(path = %dir.display(), %error, "other users may read this directory; run `chmod 700` on it");
+    }
+}
+
+/// Turns ENOSPC into `None`: a node whose `memory_dir` is full runs as if it had no `memory_dir`.
+fn unless_full<T>(opened: Option<Result<T, StoreError>>) -> Result<Option<T>, StoreError> {
+    match opened.transpose() {
+        Err(StoreError::Io { path, source, .. }) if source.kind() == io::ErrorKind::StorageFull => {
+            warn!(path = %path.display(), "memory_dir is full; disabling early acknowledgement");
+            Ok(None)
+        }
+        opened => opened,
+    }
+}
+
+fn openraft_config(timeouts: &Timeouts) -> openraft::Config {
+    let heartbeat_interval = (HEARTBEAT_MULTIPLE * timeouts.heartbeat_interval()).min(HEARTBEAT_INTERVAL_MAX);
+    let vote_timeout = VOTE_TIMEOUT.max(2 * timeouts.disk_sync_max());
+    openraft::Config {
+        cluster_name: "holdfast".to_owned(),
+        // The liveness thread sends the heartbeats for the leases. openraft's heartbeats only make a follower
+        // notice missing entries.
+        heartbeat_interval: Millis::from(heartbeat_interval).0,
+        // The timeout of a vote request. openraft also uses this value for its own leader lease. `server`
+        // bypasses that lease, because the liveness thread decides when a node may vote.
+        election_timeout_min: Millis::from(vote_timeout).0,
+        election_timeout_max: Millis::from(vote_timeout).0 + 1,
+        max_payload_entries: REPLICATE_ENTRIES_MAX,
+        // `purge` decides when the state is stored and the log is purged.
+        snapshot_policy: SnapshotPolicy::Never,
+        max_in_snapshot_log_to_keep: u64::MAX,
+        // The leader replicates an entry in parallel with its own sync.
+        broadcast_submitted_on_append: Some(true),
+        // A short backoff, so that a restarted peer gets entries again within a few heartbeats.
+        backoff: "10ms 20ms 40ms ...100ms".to_owned(),
+        // The liveness thread decides which node campaigns, and when.
+        enable_elect: false,
+        // A restarted leader has lost the cluster clock of its term, so it must be elected again.
+        enable_leader_restore: Some(false),
+        ..openraft::Config::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn raft_accepts_every_timing_that_the_settings_accept() {
+        let longest = TimingConfig {
+            self_fence_after_ms: 59_999,
+            clock_skew_max_ms: 0,
+            ..TimingConfig::following(60_000)
+        };
+        for heartbeat_interval_ms in 5..=7499 {
+            let leader_lease_ms = 3 * heartbeat_interval_ms;
+            for disk_sync_max_ms in [0, (59_999 - 8 * heartbeat_interval_ms) / 2] {
+                let timing =
+                    TimingConfig { heartbeat_interval_ms, leader_lease_ms, disk_sync_max_ms, ..longest };
+                let mut problems = Vec::new();
+                timing.problems(&mut problems);
+                let config = openraft_config(&statedb::Timing::from(timing).into()).validate();
+                assert!(problems.is_empty() && config.is_ok(), "{timing:?}: {problems:?} {config:?}");
+            }
+        }
+    }
+}

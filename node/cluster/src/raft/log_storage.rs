@@ -1,0 +1,359 @@
+//! Raft's log and vote, on [`statedb::store::log`].
+//!
+//! When a method returns, the data is written but may not be synced. [`Acknowledgements`] decides when
+//! entries are acknowledged. A vote is sent when it is written, and is synced shortly after
+//! ([`statedb::store::election`] explains why that is safe). But openraft assumes that saving a vote also
+//! syncs all earlier entries. So each acknowledgement to a leader must first wait for
+//! [`Acknowledgements::reach`].
+//!
+//! The store is called directly on the async task: a call holds the store's lock for microseconds, and reads
+//! old entries from the page cache. New entries are read several times soon after they were written: for each
+//! follower, and to be applied. [`Recent`] keeps them in decoded form.
+
+use std::fmt::Debug;
+use std::io;
+use std::ops::{Bound, RangeBounds};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{LogState, OptionalSend, RaftLogReader};
+use statedb::store::StoreError;
+use statedb::store::election::ElectionStore;
+use statedb::store::log::{self, OnSynced, Position};
+use statedb::store::tail::{Change, Tail};
+use support::error_chain::chain;
+use support::tasks;
+use tokio::sync::oneshot;
+use tracing::warn;
+
+use super::acknowledge::{self, Acknowledgements};
+use super::convert::{decode_payload, encode_payload, vote_from_parts};
+use super::recent::Recent;
+use super::state_machine::StateMachine;
+use super::sync_time::SyncTimes;
+use super::types::{CommittedLeaderId, Entry, LogId, Payload, TypeConfig, Vote};
+use crate::os::{self, LogStore};
+
+/// The limit on the payload bytes of one read for replication. A message stays below `MESSAGE_LEN_MAX` even
+/// with one more entry of the largest size, plus the framing.
+const REPLICATE_LEN_MAX: usize = 1024 * 1024;
+
+/// The position of the newest entry, for threads that must not wait for the log.
+#[derive(Debug)]
+pub(super) struct LastPosition(Mutex<Option<Position>>);
+
+impl LastPosition {
+    /// `None` if the log is empty.
+    pub(super) fn get(&self) -> Option<Position> {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn set(&self, last: Option<Position>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = last;
+    }
+}
+
+/// The log as openraft uses it.
+#[derive(Clone, Debug)]
+pub(super) struct LogStorage {
+    store: Arc<LogStore>,
+    last: Arc<LastPosition>,
+    recent: Arc<Mutex<Recent>>,
+    sync_times: Arc<SyncTimes>,
+    /// Its checkpoint must cover an entry before the log purges it.
+    applied: StateMachine,
+    election: Arc<ElectionStore>,
+    /// The newest changes, in memory. `None` if entries always wait for the disk.
+    tail: Option<Arc<Tail>>,
+    acknowledgements: Arc<Acknowledgements>,
+}
+
+impl LogStorage {
+    /// Wraps a log that was just opened, and syncs it, because a killed process may have left unsynced data.
+    /// If the sync fails, the node must not start: it would silently never acknowledge an entry.
+    pub(super) async fn new(
+        store: Arc<LogStore>,
+        applied: StateMachine,
+        election: Arc<ElectionStore>,
+        tail: Option<Tail>,
+    ) -> Result<Self, StoreError> {
+        let last = store.state()?.last;
+        let (done, synced) = oneshot::channel();
+        // The receiver is gone if the node is shutting down.
+        store.sync(Box::new(move |result| drop(done.send(result))))?;
+        synced.await.expect("the store calls every callback")?;
+        let acknowledgements = Arc::new(Acknowledgements::new(next_index(last), tail.is_some()));
+        let last = Arc::new(LastPosition(Mutex::new(last)));
+        let (recent, sync_times, tail) = (Arc::default(), Arc::default(), tail.map(Arc::new));
+        Ok(Self { store, last, recent, sync_times, applied, election, tail, acknowledgements })
+    }
+
+    /// The position of the newest entry.
+    pub(super) fn last(&self) -> Arc<LastPosition> {
+        Arc::clone(&self.last)
+    }
+
+    /// How long syncs of the log take.
+    pub(super) fn sync_times(&self) -> Arc<SyncTimes> {
+        Arc::clone(&self.sync_times)
+    }
+
+    /// Which entries may be acknowledged.
+    pub(super) fn acknowledgements(&self) -> Arc<Acknowledgements> {
+        Arc::clone(&self.acknowledgements)
+    }
+
+    /// Blocks the log's sync thread until the sender of `released` is dropped.
+    #[cfg(test)]
+    pub(super) fn hold_syncs(&self, released: std::sync::mpsc::Receiver<()>) {
+        self.store.sync(Box::new(move |_| _ = released.recv())).expect("the store works");
+    }
+
+    /// Writes to the election store, on a thread that may block.
+    async fn write_election(
+        &self,
+        write: impl FnOnce(&ElectionStore) -> Result<(), StoreError> + Send + 'static,
+    ) -> io::Result<()> {
+        let election = Arc::clone(&self.election);
+        os::run_blocking(move || write(&election)).await.map_err(|error| self.failed(error))
+    }
+
+    fn recent(&self) -> MutexGuard<'_, Recent> {
+        self.recent.lock().expect("no holder of this lock can panic")
+    }
+
+    fn read(&self, range: impl RangeBounds<u64>, payload_len_max: usize) -> io::Result<Vec<Entry>> {
+        let start = match range.start_bound() {
+            Bound::Included(index) => *index,
+            Bound::Excluded(index) => index + 1,
+            Bound::Unbounded => 0,
+        };
+        let end = match range.end_bound() {
+            Bound::Included(index) => index + 1,
+            Bound::Excluded(index) => *index,
+            Bound::Unbounded => u64::MAX,
+        };
+        if let Some(entries) = self.recent().read(start..end, payload_len_max) {
+            return Ok(entries);
+        }
+        let entries = self.store.read(start..end, payload_len_max).map_err(|error| self.failed(error))?;
+        entries
+            .into_iter()
+            .map(|entry| {
+                let index = entry.position.index;
+                let payload = decode_payload(entry.payload).map_err(|error| {
+                    let found = format!("entry {index} in {}: {error}", self.store.dir().display());
+                    io::Error::new(io::ErrorKind::InvalidData, found)
+                })?;
+                Ok(Entry { log_id: log_id(entry.position), payload })
+            })
+            .collect()
+    }
+
+    /// Runs a write and waits until it is synced.
+    async fn synced(
+        &self,
+        write: impl FnOnce(&LogStore, OnSynced) -> Result<(), StoreError>,
+    ) -> io::Result<()> {
+        let (sender, receiver) = oneshot::channel();
+        // The receiver is gone if Raft is shutting down.
+        let on_synced: OnSynced = Box::new(move |result| drop(sender.send(result)));
+        write(&self.store, on_synced).map_err(|error| self.failed(error))?;
+        receiver.await.map_err(io::Error::other)?.map(drop).map_err(|error| self.failed(error))
+    }
+
+    /// Writes changes to the tail. Returns their number in the tail, or `None` if they were not written.
+    fn keep(&self, changes: impl IntoIterator<Item = Change>) -> Option<u64> {
+        match self.tail.as_ref()?.write(changes) {
+            Ok(number) => Some(number),
+            Err(StoreError::Stopped { .. }) => None,
+            Err(error) => {
+                warn!(error = %chain(&error), "failed to write to memory_dir; disabling early acknowledgement");
+                self.acknowledgements.lose_tail();
+                None
+            }
+        }
+    }
+
+    /// Whether all entries may be acknowledged before they are synced.
+    fn may_be_early(&self, entries: &[Entry]) -> bool {
+        let status = self.applied.status();
+        let makes_persistent = |entry: &Entry| match &entry.payload {
+            Payload::Normal(proposed) => acknowledge::makes_persistent(&proposed.command),
+            Payload::Blank | Payload::Membership(_) => false,
+        };
+        if entries.iter().any(makes_persistent) {
+            status.note_persistent();
+        }
+        !status.has_persistent()
+            && !entries.iter().any(|entry| acknowledge::always_waits_for_disk(&entry.payload))
+    }
+
+    /// Records a fatal failure of a store, so that it can be reported as the reason for the exit.
+    fn failed(&self, error: StoreError) -> io::Error {
+        self.applied.status().fail(error)
+    }
+}
+
+/// The index after the newest entry.
+fn next_index(last: Option<Position>) -> u64 {
+    last.map_or(0, |last| last.index + 1)
+}
+
+/// Converts openraft's log id to the stores' position.
+pub(super) fn position(log_id: &LogId) -> Position {
+    Position { term: log_id.leader_id.term, index: log_id.index }
+}
+
+/// Converts the stores' position to openraft's log id.
+pub(super) fn log_id(position: Position) -> LogId {
+    LogId { leader_id: CommittedLeaderId::from(position.term), index: position.index }
+}
+
+impl RaftLogReader<TypeConfig> for LogStorage {
+    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> io::Result<Vec<Entry>> {
+        self.read(range, usize::MAX)
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.election.vote().map(|vote| vote_from_parts(vote.term, vote.voted_for, vote.committed)))
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        self.read(start..end, REPLICATE_LEN_MAX)
+    }
+}
+
+impl RaftLogStorage<TypeConfig> for LogStorage {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
+        let state = self.store.state().map_err(|error| self.failed(error))?;
+        Ok(LogState { last_purged_log_id: state.purged.map(log_id), last_log_id: state.last.map(log_id) })
+    }
+
+    async fn get_log_reader(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        let vote = log::Vote {
+            term: vote.leader_id.term,
+            committed: vote.committed,
+            voted_for: vote.leader_id.voted_for,
+        };
+        self.write_election(move |election| election.save_vote(vote)).await?;
+        let stores = self.applied.status();
+        let on_synced: OnSynced = Box::new(move |result| {
+            // Raft gets the error with its next write.
+            let _ = result.map_err(|error| stores.fail(error));
+        });
+        self.store.save_vote(vote, on_synced).map_err(|error| self.failed(error))?;
+        // Reserve terms for later votes in the background. If that fails, the vote that needs them fails.
+        let election = Arc::clone(&self.election);
+        tasks::spawn("reserve-terms", os::run_blocking(move || election.reserve_terms()));
+        Ok(())
+    }
+
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        match committed {
+            Some(committed) => {
+                self.store.save_committed(position(&committed)).map_err(|error| self.failed(error))
+            }
+            None => Ok(()),
+        }
+    }
+
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
+        Ok(self.store.state().map_err(|error| self.failed(error))?.committed.map(log_id))
+    }
+
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
+    where
+        I: IntoIterator<Item = Entry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        let entries: Vec<_> = entries.into_iter().collect();
+        let last = entries.last().map(|entry| position(&entry.log_id));
+        let next = next_index(last);
+        let stored = entries.iter().map(|entry| log::Entry {
+            position: position(&entry.log_id),
+            payload: encode_payload(&entry.payload),
+        });
+        let stored: Vec<_> = stored.collect();
+        // Stop early acknowledgement: a new membership may make one machine the whole quorum.
+        if entries.iter().any(|entry| matches!(entry.payload, Payload::Membership(_))) {
+            self.acknowledgements.set_early(false);
+        }
+        let kept = self.keep(stored.iter().cloned().map(Change::Append));
+        let may_be_early = kept.is_some() && self.may_be_early(&entries);
+        let len = stored.iter().map(|entry| entry.payload.len()).sum();
+        let (append, waits_for_disk) = self.acknowledgements.append(next, len, may_be_early, callback);
+        let (stores, acknowledgements) = (self.applied.status(), self.acknowledgements());
+        let (tail, sync_times, appended_at) =
+            (self.tail.clone(), Arc::clone(&self.sync_times), Instant::now());
+        let on_synced: OnSynced = Box::new(move |result| {
+            match result {
+                // A waiting request also waits for the preceding sync, so measure from the append.
+                Ok(_) if waits_for_disk => sync_times.add(appended_at.elapsed()),
+                Ok(took) => sync_times.add(took),
+                Err(error) => {
+                    // Record the failure here: appends that were acknowledged early cannot report it.
+                    let _ = stores.fail(error.clone());
+                    return acknowledgements.failed(|| std::io::Error::other(error.clone()));
+                }
+            }
+            if let (Some(tail), Some(kept)) = (tail, kept) {
+                tail.synced(kept);
+            }
+            acknowledgements.synced(append);
+        });
+        let written = match waits_for_disk {
+            true => self.store.append(stored, on_synced),
+            false => self.store.append_unawaited(stored, on_synced),
+        };
+        written.map_err(|error| self.failed(error))?;
+        self.last.set(last);
+        self.recent().append(entries);
+        self.acknowledgements.written();
+        Ok(())
+    }
+
+    async fn truncate_after(&mut self, keep: Option<LogId>) -> io::Result<()> {
+        let keep = keep.as_ref().map(position);
+        let committed = self.store.state().map_err(|error| self.failed(error))?.committed;
+        if let Some(Position { index, .. }) = committed.filter(|committed| Some(*committed) > keep) {
+            let lost = format!(
+                "the leader does not have entry {index}, which was committed: most nodes have lost data; move \
+                 the node's data directory away and start the node with an empty one: it will be rebuilt from \
+                 its peers"
+            );
+            return Err(io::Error::other(lost));
+        }
+        self.recent().truncate_after(keep.map(|keep| keep.index));
+        let next = next_index(keep);
+        self.keep([Change::Truncate { from: next }]);
+        self.synced(|store, on_synced| store.truncate_after(keep, on_synced)).await?;
+        self.last.set(keep);
+        self.acknowledgements.truncated(next);
+        Ok(())
+    }
+
+    async fn purge(&mut self, upto: LogId) -> io::Result<()> {
+        // purged ≤ applied on disk: the stored state must have the effects of an entry before the log drops
+        // it.
+        self.applied.store_through(upto.index).await?;
+        self.recent().purge(upto.index);
+        self.acknowledgements.purged(upto.index + 1);
+        self.keep([Change::Purge(position(&upto))]);
+        // Do not wait for the sync. If a crash undoes the purge, the log only has extra entries.
+        self.store.purge(position(&upto), Box::new(drop)).map_err(|error| self.failed(error))?;
+        // After a snapshot is installed, the purge may remove all entries and so move the last position.
+        self.last.set(self.store.state().map_err(|error| self.failed(error))?.last);
+        Ok(())
+    }
+}

@@ -1,0 +1,787 @@
+//! Connections from this node to its peers.
+//!
+//! Entries and proposals use peer streams (`peer_stream`), snapshots and other messages use gRPC. Each peer
+//! has several connections, so that a snapshot or many entries do not delay urgent messages. A connection is
+//! opened when it is needed, and again after it has failed.
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::{Stream, StreamExt};
+use openraft::base::{BoxFuture, BoxStream};
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{RPCOption, RaftNetworkV2};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
+    VoteRequest, VoteResponse,
+};
+use openraft::type_config::alias::SnapshotOf;
+use openraft::{OptionalSend, RaftNetworkFactory};
+use prost::Message;
+use proto::pb::raft::v1 as pb;
+use proto::pb::raft::v1::raft_client::RaftClient;
+use proto::pb::raft::v1::snapshot_chunk::Chunk;
+use proto::pb::storage::v1 as stored;
+use statedb::Record;
+use statedb::store::election::ElectionStore;
+use support::error_chain::chain;
+use support::tasks;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Status};
+use tracing::{error, info, warn};
+
+use super::bounds::Known;
+use super::convert;
+use super::forwarder::Forwarder;
+use super::replication_stream::ReplicationStream;
+use super::retention::Retention;
+use super::state_machine::SnapshotState;
+use super::types::{LogId, Node, TypeConfig, Vote};
+use crate::history::ReplicatedHistory;
+use crate::identity::Identity;
+use crate::liveness::Liveness;
+use crate::net::peer_stream::{self, MESSAGE_LEN_MAX, PeerStream, PeerStreamError};
+use crate::net::transport::Transport;
+use crate::os;
+
+/// A snapshot message is sent once it has this many bytes. The last record cannot push it beyond
+/// [`MESSAGE_LEN_MAX`]: an open with its image and the maximum number of locks takes less than 1 MiB.
+const SNAPSHOT_CHUNK_LEN: usize = 1024 * 1024;
+
+/// How many messages of a snapshot are prepared in advance.
+const SNAPSHOT_CHUNKS_AHEAD: usize = 2;
+
+/// The pause between two attempts to reach a peer that needs a snapshot.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The peers of this node and the connections to them.
+#[derive(Clone, Debug)]
+pub(super) struct Peers {
+    shared: Arc<Shared>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    transport: Transport,
+    envelopes: Envelopes,
+    connections: Mutex<BTreeMap<u64, Arc<Connections>>>,
+    acknowledged: Mutex<BTreeMap<u64, Acknowledged>>,
+    /// Runs the tasks of the connections.
+    runtime: Handle,
+    /// A connection counts as broken after this time without a response.
+    silence_max: Duration,
+    liveness: Arc<Liveness>,
+    retention: Retention,
+}
+
+#[derive(Debug)]
+struct Connections {
+    address: String,
+    bulk: Channel,
+    control: Channel,
+    forwarder: Forwarder,
+}
+
+/// Builds the envelopes of requests. An envelope names the sender and the receiver, with the start numbers
+/// that the sender knows for both.
+#[derive(Clone, Debug)]
+struct Envelopes {
+    identity: Identity,
+    election: Arc<ElectionStore>,
+}
+
+impl Envelopes {
+    fn to(&self, peer: u64) -> pb::Envelope {
+        pb::Envelope {
+            start: self.election.start().into(),
+            known_start: self.election.start_of(peer).into(),
+            ..self.identity.envelope(peer)
+        }
+    }
+}
+
+/// The newest entry that a peer has acknowledged to this node, and the term in which this node led at that
+/// time.
+#[derive(Clone, Debug, Default)]
+struct Acknowledged(Arc<Mutex<(u64, Option<LogId>)>>);
+
+impl Acknowledged {
+    fn newest(&self) -> (u64, Option<LogId>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn forget(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (0, None);
+    }
+
+    /// Records a follower's response to the leader of `term`. Fails if the follower has lost an entry that it
+    /// acknowledged in the same term. openraft has only a debug assertion for this case, so a release build
+    /// would still count the follower towards the quorum.
+    fn check(
+        &self,
+        peer: u64,
+        term: u64,
+        answer: StreamAppendResult<TypeConfig>,
+    ) -> Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        match &answer {
+            Ok(upto) => {
+                let mut newest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+                *newest = (*newest).max((term, *upto));
+            }
+            Err(StreamAppendError::Conflict(expected)) => {
+                let (of_term, newest) = self.newest();
+                if of_term == term && newest.is_some_and(|newest| expected.index <= newest.index) {
+                    error!(
+                        node_id = peer, %expected,
+                        "a node has lost entries that it had acknowledged, and gets no more until it is \
+                         rebuilt; if that does not happen by itself, move its data directory away and start it \
+                         with an empty one"
+                    );
+                    let lost = "it has lost entries that it had acknowledged";
+                    return Err(RPCError::Unreachable(Unreachable::from_string(lost)));
+                }
+            }
+            Err(StreamAppendError::HigherVote(_)) => {}
+        }
+        Ok(answer)
+    }
+}
+
+impl Peers {
+    /// Sets up the peers without connecting. Must be called on a Tokio runtime, which runs the forwarders.
+    pub(super) fn new(
+        identity: &Identity,
+        transport: &Transport,
+        silence_max: Duration,
+        election: Arc<ElectionStore>,
+        liveness: Arc<Liveness>,
+    ) -> Self {
+        let shared = Shared {
+            transport: transport.clone(),
+            envelopes: Envelopes { identity: identity.clone(), election },
+            connections: Mutex::default(),
+            acknowledged: Mutex::default(),
+            runtime: Handle::current(),
+            silence_max,
+            liveness,
+            retention: Retention::default(),
+        };
+        Self { shared: Arc::new(shared) }
+    }
+
+    /// The connections to the current address of a peer. `None` for a node that is not a peer.
+    fn connections(&self, peer: u64) -> Option<Arc<Connections>> {
+        let Shared { transport, envelopes, connections, runtime, silence_max, .. } = &*self.shared;
+        let members = envelopes.identity.members.now();
+        let mut connections = connections.lock().unwrap_or_else(PoisonError::into_inner);
+        connections.retain(|id, known| members.get(*id).is_some_and(|node| node.address == known.address));
+        if !connections.contains_key(&peer) && peer != envelopes.identity.id {
+            let _runtime = runtime.enter();
+            let (address, envelopes) = (members.get(peer)?.address.clone(), envelopes.clone());
+            let (bulk, control) = (self.channel(peer, &address)?, self.channel(peer, &address)?);
+            let hello = move || hello(envelopes.to(peer), pb::PeerStream::Proposals);
+            let forwarder = Forwarder::start(transport.clone(), address.clone(), hello, *silence_max);
+            connections.insert(peer, Arc::new(Connections { address, bulk, control, forwarder }));
+        }
+        connections.get(&peer).cloned()
+    }
+
+    /// `None` if the address is invalid.
+    fn channel(&self, peer: u64, address: &str) -> Option<Channel> {
+        let endpoint = endpoint(address, self.shared.silence_max).ok()?;
+        Some(self.shared.transport.channel(&endpoint, address, Some(peer)))
+    }
+
+    fn acknowledged(&self) -> MutexGuard<'_, BTreeMap<u64, Acknowledged>> {
+        self.shared.acknowledged.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Which entries the peers still need.
+    pub(super) fn retention(&self) -> &Retention {
+        &self.shared.retention
+    }
+
+    /// Every peer.
+    pub(super) fn ids(&self) -> impl Iterator<Item = u64> {
+        self.shared.envelopes.identity.peers().into_iter()
+    }
+
+    /// A client for small, urgent messages. `None` for a node that is not a peer.
+    pub(super) fn control(&self, peer: u64) -> Option<Peer> {
+        Some(self.peer(peer, self.connections(peer)?.control.clone()))
+    }
+
+    /// A client with a connection of its own, to another address than the known one.
+    pub(super) fn at(&self, peer: u64, address: &str) -> Option<Peer> {
+        Some(self.peer(peer, self.channel(peer, address)?))
+    }
+
+    /// The forwarder for proposals to a peer. `None` for a node that is not a peer.
+    pub(super) fn forwarder(&self, peer: u64) -> Option<Forwarder> {
+        Some(self.connections(peer)?.forwarder.clone())
+    }
+
+    /// Opens a separate peer stream for probes, because a lost probe delays all later messages on its stream.
+    pub(super) async fn open_probes(&self, peer: u64) -> Result<PeerStream<pb::Probe>, PeerStreamError> {
+        self.open(peer, pb::PeerStream::Probes).await
+    }
+
+    async fn open<In: Message + Default>(
+        &self,
+        peer: u64,
+        purpose: pb::PeerStream,
+    ) -> Result<PeerStream<In>, PeerStreamError> {
+        let Shared { transport, envelopes, silence_max, .. } = &*self.shared;
+        let known = self.connections(peer).ok_or(PeerStreamError::Closed)?;
+        peer_stream::open(transport, &known.address, hello(envelopes.to(peer), purpose), *silence_max).await
+    }
+
+    /// A client for large messages. `None` for a node that is not a peer.
+    pub(super) fn bulk(&self, peer: u64) -> Option<Peer> {
+        Some(self.peer(peer, self.connections(peer)?.bulk.clone()))
+    }
+
+    /// The newest entry that a peer has acknowledged to this node, as far as this process remembers.
+    pub(super) fn acknowledged_by(&self, peer: u64) -> Option<u64> {
+        self.acknowledged().get(&peer)?.newest().1.map(|newest| newest.index)
+    }
+
+    /// Discards what all peers have acknowledged, because this node has to be rebuilt. The cluster may have
+    /// replaced these entries.
+    pub(super) fn forget_acknowledged(&self) {
+        self.acknowledged().values().for_each(Acknowledged::forget);
+    }
+
+    fn peer(&self, peer: u64, channel: Channel) -> Peer {
+        let client = RaftClient::new(channel)
+            .max_decoding_message_size(MESSAGE_LEN_MAX)
+            .max_encoding_message_size(MESSAGE_LEN_MAX);
+        Peer { client, envelope: self.shared.envelopes.to(peer) }
+    }
+
+    fn connection(&self, target: u64) -> PeerConnection {
+        PeerConnection {
+            target,
+            peers: self.clone(),
+            peer_stream: ReplicationStream::default(),
+            acknowledged: self.acknowledged().entry(target).or_default().clone(),
+            silence_max: self.shared.silence_max,
+            is_reached: true,
+        }
+    }
+}
+
+fn hello(envelope: pb::Envelope, peer_stream: pb::PeerStream) -> pb::Hello {
+    pb::Hello { envelope: Some(envelope), peer_stream: peer_stream.into() }
+}
+
+fn endpoint(address: &str, silence_max: Duration) -> Result<Endpoint, tonic::transport::Error> {
+    Ok(Endpoint::from_shared(format!("http://{address}"))?
+        .connect_timeout(silence_max)
+        .http2_keep_alive_interval(silence_max)
+        .keep_alive_timeout(silence_max)
+        .keep_alive_while_idle(true))
+}
+
+/// A client for one peer, and the envelope for its requests.
+#[derive(Clone, Debug)]
+pub(super) struct Peer {
+    pub(super) client: RaftClient<Channel>,
+    pub(super) envelope: pb::Envelope,
+}
+
+impl RaftNetworkFactory<TypeConfig> for Peers {
+    type Network = PeerConnection;
+
+    async fn new_client(&mut self, target: u64, _: &Node) -> PeerConnection {
+        self.connection(target)
+    }
+}
+
+/// A connection of openraft to one peer. openraft has three for each peer: for entries, heartbeats and votes.
+#[derive(Debug)]
+pub(super) struct PeerConnection {
+    target: u64,
+    peers: Peers,
+    peer_stream: ReplicationStream,
+    acknowledged: Acknowledged,
+    /// How long a peer may take to open a peer stream. openraft's own timeout is shorter, and would cause
+    /// endless reconnects on a busy machine.
+    silence_max: Duration,
+    /// Whether the last attempt reached the peer. Used to log only changes of reachability.
+    is_reached: bool,
+}
+
+impl PeerConnection {
+    fn peer(&self) -> Result<Peer, RPCError<TypeConfig>> {
+        self.peers.bulk(self.target).ok_or_else(no_peer)
+    }
+
+    /// Whether the peer is reachable and accepts entries. A peer refuses entries while it is being rebuilt.
+    async fn takes_entries(&self) -> bool {
+        self.peers.open::<pb::AppendResponse>(self.target, pb::PeerStream::Entries).await.is_ok()
+    }
+
+    fn vote_request(peer: &Peer, rpc: &VoteRequest<TypeConfig>) -> pb::VoteRequest {
+        pb::VoteRequest {
+            envelope: Some(peer.envelope),
+            vote: Some(convert::vote_to_pb(&rpc.vote)),
+            last_log_id: rpc.last_log_id.as_ref().map(convert::log_id_to_pb),
+        }
+    }
+
+    /// Decodes the response to a request for the vote `asked`.
+    fn vote_response(
+        asked: &Vote,
+        response: pb::VoteResponse,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let vote = convert::vote_from_pb("VoteResponse", response.vote, &Known::from(asked))
+            .map_err(|error| invalid_response(&error))?;
+        let last_log_id = response.last_log_id.map(convert::log_id_from_pb);
+        Ok(VoteResponse::new(vote, last_log_id, response.granted))
+    }
+}
+
+/// Records whether an attempt has reached a peer, and logs if the peer's reachability has changed.
+fn note<T>(node_id: u64, is_reached: &mut bool, attempt: &Result<T, PeerStreamError>) {
+    match attempt {
+        Ok(_) if !*is_reached => info!(node_id, "connected to a peer again"),
+        Err(error) if *is_reached => warn!(node_id, error = %chain(error), "cannot connect to a peer"),
+        _ => {}
+    }
+    *is_reached = attempt.is_ok();
+}
+
+/// The error for a learner whose addition is not committed yet, or whose removal is.
+fn no_peer() -> RPCError<TypeConfig> {
+    RPCError::Unreachable(Unreachable::from_string("the node is not a member of the cluster"))
+}
+
+/// The error for an invalid response. `Unreachable`, because an immediate retry would get the same response.
+fn invalid_response(error: &proto::WireError) -> RPCError<TypeConfig> {
+    RPCError::Unreachable(Unreachable::new(error))
+}
+
+/// The response to an invalid request.
+pub(super) fn invalid(error: proto::WireError) -> Status {
+    Status::invalid_argument(error.to_string())
+}
+
+/// The error for a failed call. After `Unreachable`, openraft waits before it retries.
+fn failed(status: &Status) -> RPCError<TypeConfig> {
+    match status.code() {
+        Code::Unavailable | Code::FailedPrecondition => RPCError::Unreachable(Unreachable::new(status)),
+        _ => RPCError::Network(NetworkError::new(status)),
+    }
+}
+
+/// The error for a peer stream that has failed. After `Unreachable`, openraft waits before it retries.
+fn peer_stream_failed(error: &PeerStreamError) -> RPCError<TypeConfig> {
+    RPCError::Unreachable(Unreachable::new(error))
+}
+
+/// Applies openraft's timeout to an RPC.
+async fn bounded<T>(
+    option: &RPCOption,
+    rpc: impl Future<Output = Result<T, Status>>,
+) -> Result<T, RPCError<TypeConfig>> {
+    within(option.soft_ttl(), rpc).await.map_err(|status| failed(&status))
+}
+
+/// Applies a timeout to an RPC.
+pub(super) async fn within<T>(
+    length: Duration,
+    rpc: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    tokio::time::timeout(length, rpc)
+        .await
+        .unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no response within {length:?}"))))
+}
+
+impl RaftNetworkV2<TypeConfig> for PeerConnection {
+    type SnapshotData = SnapshotState;
+
+    async fn append_entries(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let last_log_id = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
+        let input = futures::stream::iter([rpc]);
+        let silence_max = self.silence_max;
+        let mut output = self.stream_append(input, option).await?;
+        let first = tokio::time::timeout(silence_max, output.next()).await.ok().flatten();
+        let silent = || RPCError::Network(NetworkError::from_string("the peer has not responded"));
+        Ok(match first.ok_or_else(silent)?? {
+            Ok(upto) if upto < last_log_id => AppendEntriesResponse::PartialSuccess(upto),
+            Ok(_) => AppendEntriesResponse::Success,
+            Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
+            Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
+        })
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        _: RPCOption,
+    ) -> BoxFuture<
+        's,
+        Result<
+            BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>,
+            RPCError<TypeConfig>,
+        >,
+    >
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    {
+        Box::pin(async move {
+            // After a failure, openraft backs off by delaying the first request of the next stream. So
+            // connect only when that request arrives. The stream may also be empty, and must not be polled
+            // after its end.
+            let mut input = input.fuse();
+            let Some(first) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
+            let (target, term) = (self.target, first.vote.leader_id.term);
+            let input = futures::stream::iter([first]).chain(input);
+            let hello = hello(self.peers.shared.envelopes.to(target), pb::PeerStream::Entries);
+            let address = self.peers.connections(target).ok_or_else(no_peer)?.address.clone();
+            let transport = &self.peers.shared.transport;
+            let results = self.peer_stream.append(transport, address, hello, self.silence_max, input).await;
+            note(target, &mut self.is_reached, &results);
+            let results = results.map_err(|error| peer_stream_failed(&error))?;
+            let (acknowledged, retention) = (&self.acknowledged, self.peers.retention());
+            let checked = results.map(move |answer| {
+                let answer = answer.map_err(|error| peer_stream_failed(&error))?;
+                match acknowledged.check(target, term, answer)? {
+                    Ok(Some(upto)) if retention.is_too_far_behind(upto.index) => {
+                        Err(NetworkError::from_string("the follower is too far behind, and gets a snapshot")
+                            .into())
+                    }
+                    answer => Ok(answer),
+                }
+            });
+            Ok(checked.boxed())
+        })
+    }
+
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let mut peer = self.peer()?;
+        // Check the leader lease here too: a candidate's vote for itself does not pass through `server`.
+        if !self.peers.shared.liveness.may_vote(rpc.vote.leader_id.term) {
+            let why = "this node must not campaign before the leader lease expires";
+            return Err(RPCError::Unreachable(Unreachable::from_string(why)));
+        }
+        let request = Self::vote_request(&peer, &rpc);
+        Self::vote_response(&rpc.vote, bounded(&option, peer.client.vote(request)).await?.into_inner())
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: SnapshotOf<TypeConfig, SnapshotState>,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        _: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let cancel = std::pin::pin!(cancel);
+        let keeps_entries = self.peers.retention().sends_snapshot();
+        if !self.takes_entries().await {
+            // Frees the snapshot: it is a copy of the whole state, and the peer may be down for days.
+            drop((snapshot, keeps_entries));
+            let again = async {
+                while !self.takes_entries().await {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                () = again => {}
+                closed = cancel => return Err(StreamingError::Closed(closed)),
+            }
+            return Err(StreamingError::Unreachable(Unreachable::from_string(
+                "the peer could not be reached",
+            )));
+        }
+        let mut peer = self.peer()?;
+        let chunks =
+            send_snapshot(peer.envelope, &vote, snapshot).map_err(|error| NetworkError::new(&error))?;
+        // There is no timeout: the peer responds when it has stored all opens. If the peer dies, the
+        // connection ends. If its disk hangs, a retry would hang, too, and the log is still purged at its
+        // size limit.
+        let response = tokio::select! {
+            response = peer.client.install_snapshot(chunks) => {
+                response.map_err(|status| failed(&status))?.into_inner()
+            }
+            closed = cancel => return Err(StreamingError::Closed(closed)),
+        };
+        let vote = convert::vote_from_pb("SnapshotResponse", response.vote, &Known::from(&vote))
+            .map_err(|error| invalid_response(&error))?;
+        Ok(SnapshotResponse::new(vote))
+    }
+}
+
+/// Encodes a snapshot as messages. With many opens this takes long, so it runs on blocking threads. No thread
+/// is held while waiting for a slow peer. Stops when the stream is dropped.
+pub(super) fn send_snapshot(
+    envelope: pb::Envelope,
+    vote: &Vote,
+    snapshot: SnapshotOf<TypeConfig, SnapshotState>,
+) -> io::Result<ReceiverStream<pb::SnapshotChunk>> {
+    let head = pb::SnapshotHead {
+        envelope: Some(envelope),
+        vote: Some(convert::vote_to_pb(vote)),
+        last_log_id: snapshot.meta.last_log_id.as_ref().map(convert::log_id_to_pb),
+        membership: Some(convert::stored_membership_to_pb(&snapshot.meta.last_membership)),
+    };
+    let (snapshot, history) = snapshot.snapshot.into_snapshot()?;
+    let (chunks, receiver) = mpsc::channel(SNAPSHOT_CHUNKS_AHEAD);
+    tasks::spawn("send-snapshot", async move {
+        let mut rest =
+            os::run_blocking(move || snapshot_chunks(head, history, snapshot.into_records())).await;
+        while let Some((chunk, more)) = os::run_blocking(move || rest.next().map(|chunk| (chunk, rest))).await
+        {
+            rest = more;
+            if chunks.send(pb::SnapshotChunk { chunk: Some(chunk) }).await.is_err() {
+                // Drop the records on a blocking thread, because freeing them is slow too.
+                drop(os::spawn_blocking(move || drop(rest)));
+                return;
+            }
+        }
+    });
+    Ok(ReceiverStream::new(receiver))
+}
+
+/// The messages of a snapshot, with as many records in each as fit.
+fn snapshot_chunks(
+    head: pb::SnapshotHead,
+    history: ReplicatedHistory,
+    records: impl Iterator<Item = Record>,
+) -> impl Iterator<Item = Chunk> {
+    let mut history = history.records().map(|(_, record)| record);
+    let mut records = records.map(|record| stored::Record::from(&record));
+    let mut head = Some(head);
+    let mut sent = Some(0);
+    std::iter::from_fn(move || {
+        if let Some(head) = head.take() {
+            return Some(Chunk::Head(head));
+        }
+        let count = sent.as_mut()?;
+        let rows = next_chunk(&mut history);
+        if !rows.is_empty() {
+            return Some(Chunk::History(pb::SnapshotHistory { records: rows }));
+        }
+        let chunk = next_chunk(&mut records);
+        *count += chunk.len() as u64;
+        Some(match chunk.is_empty() {
+            true => Chunk::End(pb::SnapshotEnd { records: sent.take()? }),
+            false => Chunk::Records(pb::SnapshotRecords { records: chunk }),
+        })
+    })
+}
+
+/// As many records as fit into one message of a snapshot.
+fn next_chunk<M: Message>(records: &mut impl Iterator<Item = M>) -> Vec<M> {
+    let (mut chunk, mut len) = (Vec::new(), 0);
+    while len < SNAPSHOT_CHUNK_LEN
+        && let Some(record) = records.next()
+    {
+        len += record.encoded_len();
+        chunk.push(record);
+    }
+    chunk
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::SinkExt;
+    use proto::pb::smb::v1 as smb;
+    use statedb::store::election::Start;
+    use statedb::store::log::LogState;
+    use statedb::{Command, Limits, LogId, Timestamp};
+
+    use super::super::RaftNode;
+    use super::super::tests::{Cluster, TIMING, free_endpoint, identity_among};
+    use super::super::types::StoredMembership;
+    use super::*;
+    use crate::service_lease::ServiceLease;
+
+    /// The connections of node 1 to others.
+    fn peers(others: impl IntoIterator<Item = (u64, String)>) -> (tempfile::TempDir, Peers) {
+        let dir = tempfile::tempdir().unwrap();
+        let election = ElectionStore::open(dir.path(), 0, 0, &LogState::default(), false).unwrap();
+        let (identity, lease) = (identity_among(others), Arc::new(ServiceLease::new()));
+        let silence_max = identity.timeouts.now().leader_lease();
+        let liveness = Arc::new(Liveness::start(identity.clone(), &Transport::PlainText, lease).unwrap());
+        (dir, Peers::new(&identity, &Transport::PlainText, silence_max, Arc::new(election), liveness))
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_stream_of_requests_is_not_polled_after_its_end() {
+        let cluster = Cluster::new().await;
+        let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+        let mut connection = cluster.node(leader).peers.connection(follower);
+        // Panics when it is polled after its end, as openraft's streams do.
+        let ended =
+            || futures::stream::unfold((), |()| async { None::<(AppendEntriesRequest<TypeConfig>, ())> });
+        let option = RPCOption::new(Duration::from_millis(TIMING.heartbeat_interval_ms));
+        let answers = connection.stream_append(Box::pin(ended()), option).await;
+        assert_eq!(answers.unwrap().count().await, 0);
+    }
+
+    /// A connection of the leader to a follower, both of which have the entry `newest`.
+    struct ToFollower<'a> {
+        leader: &'a RaftNode,
+        follower: &'a RaftNode,
+        newest: LogId,
+        connection: PeerConnection,
+    }
+
+    impl<'a> ToFollower<'a> {
+        async fn new(cluster: &'a Cluster) -> Self {
+            let (leader, follower) = (cluster.node(cluster.leader().await), cluster.follower().await);
+            let (newest, _) = leader.propose_until_answered(Command::Barrier).await.unwrap();
+            let (connection, follower) = (leader.peers.connection(follower), cluster.node(follower));
+            follower.applied_through(newest.index).await;
+            // A busy machine must not end the wait for a response.
+            let connection = PeerConnection { silence_max: Duration::from_secs(30), ..connection };
+            Self { leader, follower, newest, connection }
+        }
+
+        /// Sends a request without entries. Returns the error, if there is one.
+        async fn heartbeat(&mut self) -> Result<(), String> {
+            let (vote, prev_log_id) = (self.leader.vote(), Some(convert::log_id(self.newest)));
+            let request =
+                AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
+            let option = RPCOption::new(self.connection.silence_max);
+            let answer = self.connection.append_entries(request, option).await;
+            answer.map(|answer| assert!(answer.is_success())).map_err(|error| error.to_string())
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_stream_of_a_follower_ends_if_it_keeps_the_log_from_being_purged() {
+        let cluster = Cluster::new().await;
+        let mut to = ToFollower::new(&cluster).await;
+        to.leader.peers.retention().give_up(to.newest.index);
+        to.heartbeat().await.unwrap();
+        to.leader.peers.retention().give_up(to.newest.index + 1);
+        assert!(to.heartbeat().await.unwrap_err().contains("too far behind"));
+    }
+
+    /// If the stream stayed open, the leader would wait for a response and never send another entry.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_follower_that_finds_that_it_has_lost_data_closes_its_peer_stream() {
+        let cluster = Cluster::new().await;
+        let mut to = ToFollower::new(&cluster).await;
+        to.heartbeat().await.unwrap();
+        let _not_rebuilt = cluster.hold_snapshots().await;
+        to.follower.voting.forget(Start::NONE).await.unwrap();
+        let error = to.heartbeat().await.unwrap_err();
+        assert!(error.contains("closed the connection"), "{error}");
+    }
+
+    #[test]
+    fn a_follower_that_has_lost_acknowledged_entries_is_refused() {
+        let (entry, acknowledged) =
+            (|term, index| convert::log_id(LogId { term, index }), Acknowledged::default());
+        let conflict = |index| Err(StreamAppendError::Conflict(entry(3, index)));
+        acknowledged.check(2, 4, Ok(Some(entry(3, 9)))).unwrap().unwrap();
+        acknowledged.check(2, 4, conflict(10)).unwrap().unwrap_err();
+        let lost = acknowledged.check(2, 4, conflict(9));
+        assert!(matches!(lost, Err(RPCError::Unreachable(_))), "{lost:?}");
+        // In another term this is no loss: another leader may have replaced entries that were not committed.
+        acknowledged.check(2, 5, conflict(9)).unwrap().unwrap_err();
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_for_an_unreachable_peer_is_dropped_and_taken_again_later() {
+        let address = free_endpoint();
+        let (_dir, peers) = peers([(2, address.to_string())]);
+        let snapshot = || SnapshotOf::<TypeConfig, _> {
+            meta: openraft::SnapshotMeta { last_log_id: None, last_membership: StoredMembership::default() },
+            snapshot: SnapshotState::Whole(Box::new(statedb::State::new(Limits::DEFAULT)), <_>::default()),
+        };
+        let option = || RPCOption::new(Duration::from_secs(60));
+
+        let mut connection = peers.connection(2);
+        let cancel = std::future::ready(ReplicationClosed::new("another leader"));
+        let cancelled = connection.full_snapshot(Vote::new(1, 1), snapshot(), cancel, option()).await;
+        assert!(matches!(cancelled, Err(StreamingError::Closed(_))), "{cancelled:?}");
+
+        let sending = connection.full_snapshot(Vote::new(1, 1), snapshot(), std::future::pending(), option());
+        let mut sending = std::pin::pin!(sending);
+        let waited = tokio::time::timeout(5 * POLL_INTERVAL, &mut sending).await;
+        assert!(waited.is_err(), "{waited:?}");
+        let listener = tokio::net::TcpListener::bind(address).await.unwrap();
+        tokio::spawn(async move {
+            loop {
+                let (stream, _) = listener.accept().await.unwrap();
+                // The liveness thread connects too.
+                if let Ok((_, mut peer_stream)) =
+                    peer_stream::accept(stream.into(), peer_stream::PREFACE).await
+                {
+                    peer_stream
+                        .send(pb::HelloResponse { refusal_reason: None, generation: None })
+                        .await
+                        .unwrap();
+                }
+            }
+        });
+        let given_up = tokio::time::timeout(Duration::from_secs(30), sending).await.unwrap();
+        assert!(matches!(given_up, Err(StreamingError::Unreachable(_))), "{given_up:?}");
+    }
+
+    #[test]
+    fn a_message_of_a_snapshot_has_room_for_the_largest_open() {
+        let limits = Limits::DEFAULT;
+        let lock = smb::ByteRangeLock { offset: u64::MAX, length: u64::MAX, exclusive: true };
+        let record = |id| -> Record {
+            let description = smb::OpenDescription {
+                durable_file_id: id,
+                create_guid: vec![1; 16],
+                client_guid: vec![2; 16],
+                share: "data".to_owned(),
+                file: Some(smb::FileKey { device: 1, inode: id, extid: 0 }),
+                oplock: Some(smb::open_description::Oplock::OplockLevel(smb::OplockLevel::Batch.into())),
+                oplock_state: smb::OplockState::Held.into(),
+                durability: smb::Durability::V2.into(),
+                byte_range_locks: vec![lock; usize::try_from(limits.locks_max).expect("few")],
+                image: vec![0; usize::try_from(limits.open_bytes_max).expect("few")],
+                ..smb::OpenDescription::default()
+            };
+            let owner = smb::Owner { node_id: 1, incarnation: 1 };
+            let state = smb::open::State::Connected(smb::Connected { owner: Some(owner) });
+            let open = smb::Open {
+                description: Some(description),
+                state: Some(state),
+                arbiter: smb::Arbiter::SmbServer.into(),
+                opened_at_ms: 1000,
+            };
+            let record = stored::record::Record::Open(Box::new(open));
+            stored::Record { record: Some(record) }.try_into().expect("it is sound")
+        };
+        let meta = Record::Meta { applied: Some(LogId::default()), now: Timestamp(0), next_event: 0 };
+        let records: Vec<Record> = (0..40).map(record).chain([meta]).collect();
+        let chunks =
+            snapshot_chunks(pb::SnapshotHead::default(), <_>::default(), records.clone().into_iter());
+        let chunks: Vec<_> = chunks.map(|chunk| pb::SnapshotChunk { chunk: Some(chunk) }).collect();
+        assert!(chunks.len() > 3);
+        assert!(chunks.iter().all(|chunk| chunk.encoded_len() < MESSAGE_LEN_MAX));
+        assert!(matches!(chunks[0].chunk, Some(Chunk::Head(_))));
+        let end = pb::SnapshotEnd { records: records.len() as u64 };
+        assert_eq!(chunks.last().and_then(|last| last.chunk.clone()), Some(Chunk::End(end)));
+        let sent = chunks.into_iter().flat_map(|chunk| match chunk.chunk {
+            Some(Chunk::Records(chunk)) => chunk.records,
+            _ => Vec::new(),
+        });
+        let sent: Result<Vec<Record>, _> = sent.map(TryInto::try_into).collect();
+        assert_eq!(sent.expect("they are sound"), records, "all of them, in order");
+    }
+}

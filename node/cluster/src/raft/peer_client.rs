@@ -1,0 +1,96 @@
+//! Requests to other nodes that do not concern Raft. [`PeerRequestHandler`](super::PeerRequestHandler)
+//! handles them there.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use proto::pb::ops::v1::{NodeReport, NonDurableOpens};
+use proto::pb::raft::v1 as pb;
+use statedb::{DurableFileId, NodeId};
+use tonic::Status;
+
+use super::network::{self, Peers};
+use crate::liveness::Liveness;
+
+/// How long a node may take to report on itself. It only reads a few values.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The timeout of a report that lists non-durable opens, which are read from the databases of a busy `smbd`.
+/// The operator's command waits for 5 s.
+pub const REPORT_ON_OPENS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a node may take to sign a certificate, and to sync its record.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Sends requests that do not concern Raft.
+#[derive(Clone, Copy)]
+pub struct PeerClient<'a> {
+    pub(super) peers: &'a Peers,
+    pub(super) liveness: &'a Liveness,
+}
+
+impl PeerClient<'_> {
+    /// The peers that are reachable.
+    pub fn reachable(self) -> impl Iterator<Item = NodeId> + use<> {
+        self.liveness.peers().into_iter().filter(|peer| peer.is_reachable).map(|peer| peer.node)
+    }
+
+    /// Asks a peer whether the records of an open are settled. Returns false if
+    /// there is no response within `timeout`.
+    pub async fn is_settled_at(
+        self,
+        peer: NodeId,
+        open: DurableFileId,
+        applied: u64,
+        timeout: Duration,
+    ) -> bool {
+        let Some(mut peer) = self.peers.control(peer.0) else { return false };
+        let envelope = Some(peer.envelope);
+        let request = pb::SettledRequest { envelope, durable_file_id: open.0, applied };
+        let response = network::within(timeout, peer.client.settled(request)).await;
+        response.is_ok_and(|response| response.into_inner().is_settled)
+    }
+
+    /// Tells a peer which clients are connected to the SMB service of this node.
+    /// Returns whether the peer has the list.
+    pub async fn list_clients_to(self, peer: NodeId, clients: Vec<pb::ConnectedClients>) -> bool {
+        let Some(mut peer) = self.peers.bulk(peer.0) else { return false };
+        let request = pb::ListClientsRequest { envelope: Some(peer.envelope), clients };
+        network::within(REPORT_TIMEOUT, peer.client.list_clients(request)).await.is_ok()
+    }
+
+    /// Asks a peer to extend this node's certificate. `None` if the peer lacks the key of the CA.
+    pub(crate) async fn renew_certificate(
+        self,
+        peer: NodeId,
+        serial: Vec<u8>,
+    ) -> Result<Option<String>, Status> {
+        let Some(mut peer) = self.peers.control(peer.0) else { return Ok(None) };
+        let request = pb::RenewCertificateRequest { envelope: Some(peer.envelope), serial };
+        let response = network::within(RENEWAL_TIMEOUT, peer.client.renew_certificate(request)).await?;
+        Ok(response.into_inner().certificate)
+    }
+
+    /// Asks all peers that are reachable about themselves. A peer that does not respond in time is left out.
+    /// `facts_version` returns which version of a peer's facts this node already has.
+    pub async fn reports(self, facts_version: impl Fn(NodeId) -> u64) -> BTreeMap<NodeId, NodeReport> {
+        let asked = self.reachable().map(|node| {
+            let request =
+                pb::ReportRequest { facts_version: Some(facts_version(node)), ..Default::default() };
+            async move { Some((node, self.report(node, request, REPORT_TIMEOUT).await?)) }
+        });
+        futures::future::join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    /// Asks a peer for its non-durable opens. `None` if the peer cannot list them, or on a timeout.
+    pub async fn non_durable_opens(self, peer: NodeId) -> Option<NonDurableOpens> {
+        let request = pb::ReportRequest { with_non_durable_opens: true, ..Default::default() };
+        self.report(peer, request, REPORT_ON_OPENS_TIMEOUT).await?.non_durable_opens
+    }
+
+    async fn report(self, peer: NodeId, request: pb::ReportRequest, timeout: Duration) -> Option<NodeReport> {
+        let mut peer = self.peers.control(peer.0)?;
+        let request = pb::ReportRequest { envelope: Some(peer.envelope), ..request };
+        network::within(timeout, peer.client.report(request)).await.ok()?.into_inner().report
+    }
+}

@@ -1,0 +1,230 @@
+//! Proposes commands. The leader, which may be this node or a peer, appends them to the log.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::ClientWriteError;
+use openraft::raft::responder::ProgressResponder;
+use proto::pb::raft::v1 as pb;
+use statedb::{Command, LogId, NodeId, Outcome};
+use tracing::warn;
+
+use super::forwarder::ForwardError;
+use super::{COMMAND_LEN_MAX, RaftNode, convert};
+use crate::liveness::Leading;
+use crate::os::unix_ms;
+
+/// After this time without a response, the outcome of a proposal is unknown.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The pause between two attempts at a proposal. A reachable leader responds within a millisecond, and an
+/// election takes hundreds of milliseconds.
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Why a proposal has no outcome.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ProposeError {
+    /// This node does not lead. The command was not and will not be proposed.
+    #[error("this node is not the leader{}", leader.map_or(String::new(), |leader| format!("; node {leader} is")))]
+    NotLeader {
+        /// The leader, as far as this node knows.
+        leader: Option<NodeId>,
+    },
+    /// No leader was found in time. The command was not and will not be proposed.
+    #[error("no leader is known: no quorum of nodes is reachable")]
+    NoLeader,
+    /// The command may have been committed, or may still be committed later. Retry it with the same
+    /// sequence.
+    #[error("it is unknown whether the command was or will be committed; retry it before acting")]
+    Unknown,
+    /// The command was refused before it was proposed, and will be refused again.
+    #[error("the command cannot be proposed: {reason}")]
+    Refused {
+        /// Why.
+        reason: String,
+    },
+    /// This node is shutting down, or has failed.
+    #[error("this node is shutting down")]
+    ShuttingDown,
+}
+
+impl RaftNode {
+    /// Proposes a command through the leader, and waits for its outcome. Waits for a leader at most two
+    /// seconds or two leader leases, whichever is longer. Waits two more seconds for the outcome.
+    ///
+    /// # Errors
+    ///
+    /// See [`ProposeError`]. After [`ProposeError::Unknown`], the same command may be proposed again: a
+    /// request with a sequence is idempotent.
+    pub async fn propose(&self, command: Command) -> Result<(LogId, Outcome), ProposeError> {
+        let deadline = Instant::now() + PROPOSE_TIMEOUT.max(2 * self.timeouts().now().leader_lease());
+        let definite = |answer| match answer {
+            Err(ProposeError::NotLeader { .. }) if Instant::now() < deadline => None,
+            Err(ProposeError::NotLeader { .. }) => Some(Err(ProposeError::NoLeader)),
+            answered => Some(answered),
+        };
+        self.propose_until(|| command.clone(), definite).await
+    }
+
+    /// Retries a proposal, however long it takes, until `definite` returns a result for its response.
+    /// `command` is called for each attempt.
+    pub async fn propose_until<T>(
+        &self,
+        command: impl Fn() -> Command,
+        definite: impl Fn(Result<(LogId, Outcome), ProposeError>) -> Option<T>,
+    ) -> T {
+        let mut newest_leader = self.watched.leader.clone();
+        loop {
+            let leader = *newest_leader.borrow_and_update();
+            if let Some(result) = definite(self.propose_to(leader, command()).await) {
+                return result;
+            }
+            // Also retry without a leader change: the leader may have been unready, unreachable or slow.
+            let _ = tokio::time::timeout(RETRY_INTERVAL, newest_leader.changed()).await;
+        }
+    }
+
+    async fn propose_to(
+        &self,
+        leader: Option<NodeId>,
+        command: Command,
+    ) -> Result<(LogId, Outcome), ProposeError> {
+        match leader {
+            _ if self.watched.metrics.borrow_watched().running_state.is_err() => {
+                Err(ProposeError::ShuttingDown)
+            }
+            _ if self.holds_back(&command) => Err(ProposeError::NotLeader { leader: None }),
+            Some(leader) if leader.0 == self.identity.id => self.propose_local(command).await,
+            Some(leader) => tokio::select! {
+                biased;
+                // This node usually applies the entry before the leader's response arrives.
+                decided = self.applied.own_requests().decided(&command) => Ok(decided),
+                answer = self.propose_remote(leader, &command) => answer,
+                // A leader that hangs may never respond.
+                _ = self.until_leader(|newest| newest != leader) => Err(ProposeError::Unknown),
+            },
+            None => Err(ProposeError::NotLeader { leader: None }),
+        }
+    }
+
+    /// Whether a command must wait, to prevent split brain with a node that was forced to serve alone.
+    fn holds_back(&self, command: &Command) -> bool {
+        !self.liveness.has_listened()
+            || (matches!(command, Command::RegisterNode { .. } | Command::ChangeDatabases(_))
+                && self.is_forced()
+                && self.is_learner())
+    }
+
+    /// Retries a proposal until it has an outcome. `None` if this node is shutting down.
+    pub async fn propose_until_answered(&self, command: Command) -> Option<(LogId, Outcome)> {
+        let definite = |answer| match answer {
+            Ok(answer) => Some(Some(answer)),
+            Err(ProposeError::ShuttingDown) => Some(None),
+            Err(_) => None,
+        };
+        self.propose_until(|| command.clone(), definite).await
+    }
+
+    /// Proposes a command as the leader, and waits for its outcome.
+    ///
+    /// # Errors
+    ///
+    /// [`ProposeError::NotLeader`] if this node does not lead; never [`ProposeError::NoLeader`].
+    pub async fn propose_local(&self, command: Command) -> Result<(LogId, Outcome), ProposeError> {
+        self.propose_leading(|_| true, command).await
+    }
+
+    /// Proposes a command only if this node leads in `term`. Use this for a decision that is based on what
+    /// this node has observed as the leader of that term.
+    ///
+    /// # Errors
+    ///
+    /// [`ProposeError::NotLeader`] if this node is not, or is no longer, the leader of `term`; never
+    /// [`ProposeError::NoLeader`].
+    pub async fn propose_in_term(
+        &self,
+        term: u64,
+        command: Command,
+    ) -> Result<(LogId, Outcome), ProposeError> {
+        self.propose_leading(|leading| leading.term == term, command).await
+    }
+
+    async fn propose_leading(
+        &self,
+        is_wanted: impl FnOnce(&Leading) -> bool,
+        command: Command,
+    ) -> Result<(LogId, Outcome), ProposeError> {
+        let not_leader = || ProposeError::NotLeader { leader: self.leader() };
+        // All replicas must apply commands with the same limits, so the first command of a cluster sets them.
+        if !self.identity.timeouts.are_agreed() && !matches!(command, Command::ChangeSettings(_)) {
+            return Err(not_leader());
+        }
+        let leads = self.leading().filter(|_| !self.liveness.is_aside() && self.liveness.has_listened());
+        let leading = leads.filter(is_wanted).ok_or_else(not_leader)?;
+        let proposed = convert::proposed(self.stamp(leading), unix_ms(), command);
+        let len = proposed.encoded.len();
+        if len > COMMAND_LEN_MAX {
+            let reason = format!("it has {len} bytes, more than {COMMAND_LEN_MAX}");
+            return Err(ProposeError::Refused { reason });
+        }
+        let (responder, answer) = ProgressResponder::complete_only();
+        // The timestamp is valid only in this term, so the write is bound to the term ([`super::clock`]).
+        let write = self.raft.write(Arc::new(proposed)).responder(responder).with_leader(leading.term);
+        write.await.map_err(|_| ProposeError::ShuttingDown)?;
+        match tokio::time::timeout(PROPOSE_TIMEOUT, answer).await {
+            Ok(Ok(Ok(response))) => {
+                let outcome = response.data.ok_or(ProposeError::Unknown)?;
+                Ok((convert::state_log_id(&response.log_id), outcome))
+            }
+            Ok(Ok(Err(ClientWriteError::ForwardToLeader(_) | ClientWriteError::PreconditionFailed(_)))) => {
+                Err(not_leader())
+            }
+            // The entry may have been replaced by a new leader, Raft has stopped, or there was no quorum in
+            // time.
+            Ok(Ok(Err(_)) | Err(_)) | Err(_) => Err(ProposeError::Unknown),
+        }
+    }
+
+    async fn propose_remote(
+        &self,
+        leader: NodeId,
+        command: &Command,
+    ) -> Result<(LogId, Outcome), ProposeError> {
+        use pb::propose_response::Result as PbResult;
+        let nobody = || ProposeError::NotLeader { leader: None };
+        let forwarder = self.peers.forwarder(leader.0).ok_or_else(nobody)?;
+        let response = tokio::time::timeout(PROPOSE_TIMEOUT, forwarder.propose(command.into())).await;
+        let result = match response {
+            Ok(Ok(response)) => response.result,
+            Ok(Err(ForwardError::NotSent)) => return Err(nobody()),
+            Ok(Err(ForwardError::Lost)) | Err(_) => return Err(ProposeError::Unknown),
+        };
+        match result {
+            Some(PbResult::Applied(pb::Applied { log_id: Some(log_id), outcome: Some(outcome) })) => {
+                let outcome = outcome.try_into().map_err(|error| {
+                    warn!(%error, node_id = %leader, "invalid response from the leader");
+                    ProposeError::Unknown
+                })?;
+                Ok((log_id.into(), outcome))
+            }
+            Some(PbResult::NotLeader(not_leader)) => {
+                Err(ProposeError::NotLeader { leader: not_leader.leader.map(NodeId) })
+            }
+            Some(PbResult::Refused(refused)) => Err(ProposeError::Refused { reason: refused.reason }),
+            Some(PbResult::Applied(_) | PbResult::Unknown(_)) | None => Err(ProposeError::Unknown),
+        }
+    }
+
+    /// Waits until this node has applied every entry that was committed before this call. That includes all
+    /// entries that this node acknowledged before a restart.
+    ///
+    /// This is a read barrier: it commits a new entry, and waits until that entry is applied. Asking for the
+    /// leader's commit index would not be enough: the message may have been sent before the restart.
+    pub async fn caught_up(&self) {
+        match self.propose_until_answered(Command::Barrier).await {
+            Some((log_id, _)) => self.applied_through(log_id.index).await,
+            None => std::future::pending().await,
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Sends entries from the leader to a follower over a peer stream.
+//!
+//! openraft passes a stream of requests and reads a stream of responses, then the next pair of streams, and
+//! so on. One peer stream carries all these streams, and the follower sees no boundary between them. openraft
+//! may also drop a stream early, for example if a heartbeat takes too long. The peer stream then stays open,
+//! and the missing responses are skipped. Reconnecting for each stream could time out forever on a busy
+//! machine.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures::{SinkExt, Stream, StreamExt, stream};
+use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use proto::WireError;
+use proto::pb::raft::v1 as pb;
+use support::tasks;
+use tokio::task::JoinHandle;
+
+use super::convert::{self, Asked};
+use super::types::TypeConfig;
+use crate::net::peer_stream::{self, PeerStream, PeerStreamError};
+use crate::net::transport::Transport;
+
+/// The peer stream to one follower. It is opened when it is needed, and again after it has failed.
+#[derive(Default)]
+pub(super) enum ReplicationStream {
+    /// There is no peer stream.
+    #[default]
+    Closed,
+    /// A task is connecting. It continues even if the caller no longer waits.
+    Opening(JoinHandle<Result<OpenPeerStream, PeerStreamError>>),
+    /// The peer stream is connected.
+    Open(OpenPeerStream),
+}
+
+impl fmt::Debug for ReplicationStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Closed => "Closed",
+            Self::Opening(_) => "Opening",
+            Self::Open(_) => "Open",
+        })
+    }
+}
+
+/// An open peer stream.
+pub(super) struct OpenPeerStream {
+    frames: PeerStream<pb::AppendResponse>,
+    /// The requests without a response, in order.
+    unanswered: VecDeque<Asked>,
+}
+
+impl ReplicationStream {
+    /// Sends the requests of `input` as they come, and returns their responses in order.
+    ///
+    /// # Errors
+    ///
+    /// If no peer stream can be opened within `timeout`. If this future is dropped earlier, the next call
+    /// continues the attempt.
+    pub(super) async fn append<S>(
+        &mut self,
+        transport: &Transport,
+        address: String,
+        hello: pb::Hello,
+        timeout: Duration,
+        input: S,
+    ) -> Result<impl Stream<Item = Result<StreamAppendResult<TypeConfig>, PeerStreamError>>, PeerStreamError>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
+    {
+        if let Self::Closed = self {
+            let opening = OpenPeerStream::open(transport.clone(), address, hello, timeout);
+            *self = Self::Opening(tasks::spawn("open-replication-stream", opening));
+        }
+        if let Self::Opening(opening) = self {
+            // The task is only cancelled when this process ends.
+            let opened = opening.await.unwrap_or(Err(PeerStreamError::Closed));
+            // A finished task must not be polled again, even if it has failed.
+            *self = Self::Closed;
+            *self = Self::Open(opened?);
+        }
+        let mut stale = if let Self::Open(open) = &self { open.unanswered.len() } else { 0 };
+        let mut input = Some(input);
+        Ok(stream::poll_fn(move |cx| {
+            let Self::Open(open) = self else { return Poll::Ready(None) };
+            let response = ready!(open.poll_response(&mut input, &mut stale, cx));
+            // The follower closes the peer stream after any response that is not an acknowledgement.
+            if response.as_ref().is_some_and(|response| !matches!(response, Ok(Ok(_)))) {
+                *self = Self::Closed;
+            }
+            Poll::Ready(response)
+        }))
+    }
+}
+
+impl OpenPeerStream {
+    async fn open(
+        transport: Transport,
+        address: String,
+        hello: pb::Hello,
+        timeout: Duration,
+    ) -> Result<Self, PeerStreamError> {
+        let frames = peer_stream::open(&transport, &address, hello, timeout).await?;
+        Ok(Self { frames, unanswered: VecDeque::new() })
+    }
+
+    /// Sends the available requests, skips `stale` responses, and polls for the next response. Sets `input`
+    /// to `None` when it ends. Returns `None` once `input` has ended and every request has its response.
+    fn poll_response<S>(
+        &mut self,
+        input: &mut Option<S>,
+        stale: &mut usize,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<StreamAppendResult<TypeConfig>, PeerStreamError>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
+    {
+        while let Some(requests) = input
+            && SinkExt::<pb::AppendRequest>::poll_ready_unpin(&mut self.frames, cx)?.is_ready()
+        {
+            match requests.poll_next_unpin(cx) {
+                Poll::Ready(Some(request)) => {
+                    self.unanswered.push_back(Asked::by(&request));
+                    self.frames.start_send_unpin(convert::append_request_to_pb(request))?;
+                }
+                Poll::Ready(None) => *input = None,
+                Poll::Pending => break,
+            }
+        }
+        // Unflushed data is sent later: this task is polled again when the socket is writable.
+        let _ = SinkExt::<pb::AppendRequest>::poll_flush_unpin(&mut self.frames, cx)?;
+        loop {
+            if input.is_none() && self.unanswered.is_empty() {
+                return Poll::Ready(None);
+            }
+            let response = ready!(self.frames.poll_next_unpin(cx)).ok_or(PeerStreamError::Closed)??;
+            let nobody_asked = || WireError::invalid("AppendResponse", "result", "answers no request");
+            let asked = self.unanswered.pop_front().ok_or_else(nobody_asked)?;
+            let result = convert::append_result_from_pb(response, &asked)?;
+            match stale.checked_sub(1) {
+                Some(fewer) => *stale = fewer,
+                None => return Poll::Ready(Some(Ok(result))),
+            }
+        }
+    }
+}

@@ -1,0 +1,299 @@
+//! The gRPC service for peers. It decodes and delegates their requests, and refuses all other callers.
+
+use std::fmt;
+use std::sync::Arc;
+
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use openraft::raft::{VoteRequest, VoteResponse};
+use proto::WireError;
+use proto::convert::required;
+use proto::pb::ops::v1::{ChangeNodesResponse, NodeReport};
+use proto::pb::raft::v1 as pb;
+use proto::pb::raft::v1::raft_server::{Raft, RaftServer};
+use statedb::{DurableFileId, NodeId};
+use tonic::{Request, Response, Status, Streaming};
+
+use super::bounds::Known;
+use super::network::{self, invalid};
+use super::types::{TypeConfig, Vote, vote_request};
+use super::voting::IS_RECOVERING;
+use super::{RaftNode, convert, log_storage};
+use crate::identity::RefusedSender;
+use crate::liveness::Consensus;
+use crate::net::access::Caller;
+use crate::net::peer_stream::MESSAGE_LEN_MAX;
+
+/// Handles the requests of peers that do not concern Raft.
+pub trait PeerRequestHandler: Send + Sync + 'static {
+    /// Whether the records of an open are settled at this node, once it has applied the entry at `applied`.
+    /// See `SettledResponse`.
+    fn is_settled(&self, open: DurableFileId, applied: u64) -> impl Future<Output = bool> + Send;
+
+    /// This node's status report.
+    fn report(&self, request: pb::ReportRequest) -> impl Future<Output = NodeReport> + Send;
+
+    /// Extends a certificate of the node `of`. See `RenewCertificateResponse`.
+    fn renew_certificate(
+        &self,
+        of: NodeId,
+        serial: Vec<u8>,
+    ) -> impl Future<Output = anyhow::Result<Option<String>>> + Send;
+
+    /// Remembers which clients are connected to the SMB service of another node.
+    fn remember_clients(
+        &self,
+        of: NodeId,
+        clients: Vec<pb::ConnectedClients>,
+    ) -> impl Future<Output = Result<(), WireError>> + Send;
+}
+
+/// The handler of a node without a Samba.
+#[cfg(test)]
+pub(crate) struct NoPeerRequests;
+
+#[cfg(test)]
+impl PeerRequestHandler for NoPeerRequests {
+    async fn report(&self, _: pb::ReportRequest) -> NodeReport {
+        NodeReport::default()
+    }
+
+    async fn is_settled(&self, _: DurableFileId, _: u64) -> bool {
+        false
+    }
+
+    async fn renew_certificate(&self, _: NodeId, _: Vec<u8>) -> anyhow::Result<Option<String>> {
+        Ok(None)
+    }
+
+    async fn remember_clients(&self, _: NodeId, _: Vec<pb::ConnectedClients>) -> Result<(), WireError> {
+        Ok(())
+    }
+}
+
+/// The gRPC service for peers.
+pub struct RaftService<A> {
+    node: Arc<RaftNode>,
+    handler: Arc<A>,
+}
+
+impl<A> fmt::Debug for RaftService<A> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RaftService").field("node", &self.node).finish_non_exhaustive()
+    }
+}
+
+impl<A: PeerRequestHandler> RaftService<A> {
+    fn check(&self, caller: &Caller, envelope: Option<pb::Envelope>) -> Result<u64, Status> {
+        Ok(self.node.check(caller, envelope)?)
+    }
+
+    fn vote_request(&self, request: Request<pb::VoteRequest>) -> Result<VoteRequest<TypeConfig>, Status> {
+        let (caller, request) = of(request)?;
+        let from = self.check(&caller, request.envelope)?;
+        let known = Known::from(&self.node.vote());
+        let vote = convert::vote_of_sender("VoteRequest", request.vote, from, &known).map_err(invalid)?;
+        let last_log_id = request.last_log_id.map(convert::log_id_from_pb);
+        Ok(vote_request(vote, last_log_id))
+    }
+
+    /// The response of a node that must not vote. It refuses, and does not change its own vote.
+    fn abstention(&self) -> pb::VoteResponse {
+        let vote = self.node.vote();
+        pb::VoteResponse { vote: Some(convert::vote_to_pb(&vote)), granted: false, last_log_id: None }
+    }
+}
+
+impl From<RefusedSender> for Status {
+    fn from(refused: RefusedSender) -> Self {
+        match refused {
+            RefusedSender::Unnamed(error) => invalid(error),
+            RefusedSender::OfAnotherCluster { .. }
+            | RefusedSender::NoMember(_)
+            | RefusedSender::OtherAddress { .. }
+            | RefusedSender::Misdirected { .. }
+            | RefusedSender::OtherGeneration { .. }
+            | RefusedSender::TooOld(_)
+            | RefusedSender::Outdated { .. } => Self::failed_precondition(refused.to_string()),
+            RefusedSender::Forged { .. } => Self::permission_denied(refused.to_string()),
+        }
+    }
+}
+
+impl RaftNode {
+    /// The service for peers, to be added to a gRPC server. `handler` gets the requests that do not concern
+    /// Raft.
+    pub fn server<A: PeerRequestHandler>(self: &Arc<Self>, handler: Arc<A>) -> RaftServer<RaftService<A>> {
+        RaftServer::new(RaftService { node: Arc::clone(self), handler })
+            .max_decoding_message_size(MESSAGE_LEN_MAX)
+            .max_encoding_message_size(MESSAGE_LEN_MAX)
+    }
+}
+
+/// The caller of a request, and its message.
+fn of<T>(request: Request<T>) -> Result<(Caller, T), Status> {
+    let caller = request.extensions().get().cloned();
+    Ok((caller.ok_or_else(|| Status::internal("cannot identify the caller"))?, request.into_inner()))
+}
+
+fn stopped(error: impl fmt::Display) -> Status {
+    Status::unavailable(format!("the node is stopping: {error}"))
+}
+
+fn vote_response(response: &VoteResponse<TypeConfig>) -> pb::VoteResponse {
+    pb::VoteResponse {
+        vote: Some(convert::vote_to_pb(&response.vote)),
+        granted: response.vote_granted,
+        last_log_id: response.last_log_id.as_ref().map(convert::log_id_to_pb),
+    }
+}
+
+#[tonic::async_trait]
+impl<A: PeerRequestHandler> Raft for RaftService<A> {
+    async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteResponse>, Status> {
+        let request = self.vote_request(request)?;
+        let last = request.last_log_id.as_ref().map(log_storage::position);
+        let may_elect = self.node.votes() && self.node.may_elect(last);
+        if !may_elect || !self.node.liveness.may_vote(request.vote.leader_id.term) {
+            return Ok(Response::new(self.abstention()));
+        }
+        let response = self.node.raft.vote(request).await.map_err(stopped)?;
+        Ok(Response::new(vote_response(&response)))
+    }
+
+    async fn install_snapshot(
+        &self,
+        request: Request<Streaming<pb::SnapshotChunk>>,
+    ) -> Result<Response<pb::SnapshotResponse>, Status> {
+        if !self.node.voting.state_is_intact() {
+            return Err(Status::unavailable(IS_RECOVERING));
+        }
+        let (caller, mut chunks) = of(request)?;
+        let (vote, snapshot) = self.node.receive_snapshot(&caller, &mut chunks, |_| {}).await?;
+        let response = self.node.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
+        Ok(Response::new(pb::SnapshotResponse { vote: Some(convert::vote_to_pb(&response.vote)) }))
+    }
+
+    async fn settled(
+        &self,
+        request: Request<pb::SettledRequest>,
+    ) -> Result<Response<pb::SettledResponse>, Status> {
+        let (caller, request) = of(request)?;
+        self.check(&caller, request.envelope)?;
+        let open = DurableFileId(request.durable_file_id);
+        let is_settled = self.handler.is_settled(open, request.applied).await;
+        Ok(Response::new(pb::SettledResponse { is_settled }))
+    }
+
+    async fn report(
+        &self,
+        request: Request<pb::ReportRequest>,
+    ) -> Result<Response<pb::ReportResponse>, Status> {
+        let (caller, request) = of(request)?;
+        self.check(&caller, request.envelope)?;
+        let report = self.handler.report(request).await;
+        Ok(Response::new(pb::ReportResponse { report: Some(report) }))
+    }
+
+    async fn discover(
+        &self,
+        request: Request<pb::DiscoverRequest>,
+    ) -> Result<Response<pb::KnownMembership>, Status> {
+        let (caller, request) = of(request)?;
+        self.node.respond_to_discover(&caller, request).map(Response::new)
+    }
+
+    async fn change_members(
+        &self,
+        request: Request<pb::ChangeMembersRequest>,
+    ) -> Result<Response<ChangeNodesResponse>, Status> {
+        let (caller, request) = of(request)?;
+        self.check(&caller, request.envelope)?;
+        self.node.change_nodes_here(request.request.unwrap_or_default()).await.map(Response::new)
+    }
+
+    async fn hand_over(
+        &self,
+        request: Request<pb::HandOverRequest>,
+    ) -> Result<Response<pb::HandOverResponse>, Status> {
+        let (caller, request) = of(request)?;
+        self.check(&caller, request.envelope)?;
+        self.node
+            .hand_over(request.to.map(NodeId))
+            .map_err(|error| Status::failed_precondition(error.to_string()))?;
+        Ok(Response::new(pb::HandOverResponse {}))
+    }
+
+    async fn renew_certificate(
+        &self,
+        request: Request<pb::RenewCertificateRequest>,
+    ) -> Result<Response<pb::RenewCertificateResponse>, Status> {
+        let (caller, request) = of(request)?;
+        let from = self.check(&caller, request.envelope)?;
+        let signed = self.handler.renew_certificate(NodeId(from), request.serial).await;
+        let certificate = signed.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
+        Ok(Response::new(pb::RenewCertificateResponse { certificate }))
+    }
+
+    async fn list_clients(
+        &self,
+        request: Request<pb::ListClientsRequest>,
+    ) -> Result<Response<pb::ListClientsResponse>, Status> {
+        let (caller, request) = of(request)?;
+        let from = self.check(&caller, request.envelope)?;
+        self.handler.remember_clients(NodeId(from), request.clients).await.map_err(invalid)?;
+        Ok(Response::new(pb::ListClientsResponse {}))
+    }
+
+    async fn form(&self, request: Request<pb::FormRequest>) -> Result<Response<pb::FormResponse>, Status> {
+        let (caller, request) = of(request)?;
+        self.check(&caller, request.envelope)?;
+        let is_new = self.node.may_form();
+        if is_new && request.node_ids != Vec::from_iter(self.node.identity.nodes()) {
+            return Err(Status::failed_precondition("its [cluster] nodes has other ids"));
+        }
+        if request.all_are_new && is_new {
+            self.node.voting.remember().await.map_err(|error| Status::internal(error.to_string()))?;
+        }
+        Ok(Response::new(pb::FormResponse { is_new }))
+    }
+
+    async fn recall(
+        &self,
+        request: Request<pb::RecallRequest>,
+    ) -> Result<Response<pb::RecallResponse>, Status> {
+        let (caller, request) = of(request)?;
+        let envelope = required("RecallRequest", "envelope", request.envelope).map_err(invalid)?;
+        let from = self.node.identity.check(&caller, Some(envelope))?;
+        // Called only for its side effect: if the peer has restarted, this node sends it a `Recall`, too.
+        let _ = self.node.check(&caller, Some(envelope));
+        self.node.respond_to_recall(from, envelope.known_start.into()).await.map(Response::new)
+    }
+
+    async fn confirm(
+        &self,
+        request: Request<pb::ConfirmRequest>,
+    ) -> Result<Response<pb::ConfirmResponse>, Status> {
+        let (caller, request) = of(request)?;
+        let from = self.check(&caller, request.envelope)?;
+        self.node.respond_to_confirm(from, request.term).await.map(Response::new)
+    }
+
+    type CopyStateStream = BoxStream<'static, Result<pb::SnapshotChunk, Status>>;
+
+    async fn copy_state(
+        &self,
+        request: Request<pb::CopyStateRequest>,
+    ) -> Result<Response<Self::CopyStateStream>, Status> {
+        let (caller, request) = of(request)?;
+        let from = self.check(&caller, request.envelope)?;
+        let unavailable = || Status::unavailable("this node is not the leader, or has no snapshot yet");
+        let leading = self.node.leading().ok_or_else(unavailable)?;
+        let peer = self.node.peers.bulk(from).ok_or_else(unavailable)?;
+        let snapshot = self.node.raft.get_snapshot().await.map_err(stopped)?.ok_or_else(unavailable)?;
+        let vote = Vote::new_committed(leading.term, self.node.identity.id);
+        let chunks = network::send_snapshot(peer.envelope, &vote, snapshot);
+        let chunks = chunks.map_err(|error| Status::internal(error.to_string()))?;
+        Ok(Response::new(chunks.map(Ok).boxed()))
+    }
+}

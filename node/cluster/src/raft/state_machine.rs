@@ -1,0 +1,705 @@
+//! Raft's state machine: [`State`] and its history in memory, and their checkpoint on disk.
+//!
+//! An entry is applied in memory, then published to listeners, and then its proposer gets the response. A
+//! reader of the state sees all entries up to one index and none after it. So a listener that receives an entry
+//! or event finds its effects in the state.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError, RwLock, TryLockError};
+use std::time::{Duration, Instant};
+
+use futures::{Stream, StreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
+use openraft::{OptionalSend, RaftSnapshotBuilder};
+use prost::Message;
+use proto::WireError;
+use proto::convert::{decode_stored, required};
+use proto::pb::storage::v1 as pb;
+use statedb::store::StoreError;
+use statedb::store::applied::{Applied, AppliedStore};
+use statedb::store::log::LogState;
+use statedb::{
+    Changes, Command, Durability, Event, EventKind, Incarnation, Limits, NodeId, NodeState, Outcome, Owner,
+    Record, Snapshot, State, Transition,
+};
+use support::tasks;
+use tokio::sync::{broadcast, watch};
+use tracing::trace;
+
+use super::acknowledge;
+use super::checkpoint::{self, Checkpoint, Checkpoints, HISTORY};
+use super::clock::AppliedTime;
+use super::convert::{self, state_log_id};
+use super::own_requests::{OwnRequests, Responder};
+use super::store_status::StoreStatus;
+use super::types::{Entry, LogId, Payload, Proposed, StoredMembership, TypeConfig};
+use crate::events::EventRing;
+use crate::history::{FailoverProgress, Input, ReplicatedHistory};
+use crate::identity::Identity;
+use crate::os;
+use crate::state_digest::Digests;
+
+/// The maximum number of entries that are applied without releasing the lock. Readers wait meanwhile.
+const APPLY_BATCH_MAX: usize = 256;
+
+/// After this time the lock is released between two entries. An entry that handles the opens of a dead node
+/// takes some milliseconds, and a restarted node may have hundreds of them in its log.
+const APPLY_FOR_MAX: Duration = Duration::from_millis(2);
+
+/// How many batches of [`StateChange`] a listener may be behind before it has to read the whole state.
+const STATE_CHANGES_MAX: usize = 1024;
+
+/// The poll interval while another thread holds the read lock of the state.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// A change of the replicated state.
+#[derive(Clone, Debug)]
+pub enum StateChange {
+    /// A batch of entries was applied.
+    Applied {
+        /// The newest entry of the batch.
+        upto: Option<statedb::LogId>,
+        /// The commands and their outcomes.
+        entries: Vec<AppliedEntry>,
+        /// The combined changes of these entries.
+        changes: Changes,
+    },
+    /// The whole state was replaced by a snapshot.
+    Replaced,
+}
+
+/// A command that was applied.
+#[derive(Clone, Debug)]
+pub struct AppliedEntry {
+    /// Its position in the log.
+    pub log_id: statedb::LogId,
+    proposed: Arc<Proposed>,
+    /// The outcome of the command.
+    pub outcome: Outcome,
+    /// The state transitions of opens that the command caused.
+    pub transitions: Vec<Transition>,
+    /// The leader's time of day when it proposed the command, in ms since 1970 (UTC).
+    pub unix_ms: u64,
+    /// What the command has done to the failovers.
+    pub failovers: Vec<FailoverProgress>,
+}
+
+impl AppliedEntry {
+    /// The command.
+    #[must_use]
+    pub fn command(&self) -> &Command {
+        &self.proposed.command
+    }
+}
+
+/// Sees every applied entry before the proposer and the listeners do. An observer must not block.
+pub trait Observer: std::fmt::Debug + Send + Sync {
+    /// Called with each batch of applied entries. `are_new` is false for a replay after a restart.
+    fn applied(&self, entries: &[AppliedEntry], are_new: bool);
+}
+
+pub(super) type Raft = openraft::Raft<TypeConfig, StateMachine>;
+
+/// The applied state, shared by all readers.
+#[derive(Debug)]
+pub(super) struct AppliedState {
+    machine: RwLock<Machine>,
+    applied: watch::Sender<Option<statedb::LogId>>,
+    /// The incarnations that are up. Kept outside `machine`, so that the liveness thread never waits for the
+    /// lock of the state.
+    up: Mutex<BTreeMap<NodeId, Incarnation>>,
+    published: broadcast::Sender<Arc<StateChange>>,
+    events: Arc<EventRing>,
+    observers: Vec<Arc<dyn Observer>>,
+    /// The newest entry that was in the log when this process started. Entries up to this index are replays,
+    /// and are not counted again.
+    replays_through: Option<u64>,
+    identity: Identity,
+    digests: Arc<Digests>,
+    own_requests: OwnRequests,
+}
+
+/// The data that changes together with each entry.
+#[derive(Debug)]
+struct Machine {
+    state: State,
+    history: ReplicatedHistory,
+    membership: StoredMembership,
+    /// The end of the last batch that has changed the settings, since this state was loaded.
+    settings_index: Option<u64>,
+    /// When this node applied the entry that set the current cluster time of `state`.
+    time_since: Instant,
+    /// The time of day at cluster time 0, in ms since 1970, computed from the newest entry. 0 if unknown. It
+    /// changes when cluster time stands still, or when a wall clock is set.
+    unix_origin_ms: u64,
+    /// For each inode, the index of the newest entry that has revoked caching, until a quorum is known to
+    /// have synced it ([`super::revocations`]). The key `None` stands for unknown files. The streams of a
+    /// file share its inode.
+    unsynced_revocations: BTreeMap<Option<u64>, u64>,
+}
+
+/// Why the checkpoint cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    /// The store failed, or its bytes are damaged.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The bytes are undamaged but cannot be decoded: another release wrote them.
+    #[error("the stored state in {path} cannot be decoded; was it written by a newer release?")]
+    Record {
+        /// The directory.
+        path: std::path::PathBuf,
+        /// What could not be decoded.
+        source: WireError,
+    },
+    /// The records do not form a valid state.
+    #[error("the stored state in {path} is incomplete")]
+    State {
+        /// The directory.
+        path: std::path::PathBuf,
+        /// Why.
+        source: statedb::SnapshotError,
+    },
+    /// The stored state is older than the beginning of the log, so the entries in between are lost.
+    #[error(
+        "the stored state in {path} is damaged: it ends before entry {log_begins}, with which the log begins; \
+         move the node's data directory away and start the node with an empty one: it will be rebuilt from its \
+         peers"
+    )]
+    Gap {
+        /// The directory.
+        path: std::path::PathBuf,
+        /// The first entry of the log.
+        log_begins: u64,
+    },
+}
+
+impl AppliedState {
+    pub(super) fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        // Ignore poisoning: a panic while applying also stops Raft, and until then the state stays readable.
+        read(&self.machine.read().unwrap_or_else(PoisonError::into_inner).state)
+    }
+
+    pub(super) fn history(&self) -> ReplicatedHistory {
+        self.machine.read().unwrap_or_else(PoisonError::into_inner).history.clone()
+    }
+
+    /// The newest applied cluster time, and when this node reached it.
+    pub(super) fn newest_time(&self) -> AppliedTime {
+        let machine = self.machine.read().unwrap_or_else(PoisonError::into_inner);
+        AppliedTime {
+            time: machine.state.now(),
+            since: machine.time_since,
+            has_service: machine.state.has_service() && !machine.state.clients_wait(),
+        }
+    }
+
+    /// The index up to which a quorum must sync the log, so that no revocation up to `index` can be lost.
+    /// `None` if no sync is needed. Entries that are not applied here yet count as revocations. With a
+    /// `file`, the revocations of other files are ignored.
+    pub(super) fn unsynced_revocation(&self, index: u64, file: Option<statedb::FileKey>) -> Option<u64> {
+        let machine = self.machine.read().unwrap_or_else(PoisonError::into_inner);
+        let unsynced = &machine.unsynced_revocations;
+        let newest = match file {
+            Some(file) => unsynced.get(&Some(file.inode)).or(unsynced.get(&None)),
+            None => unsynced.values().max(),
+        };
+        match machine.state.applied().is_some_and(|applied| applied.index >= index) {
+            true => newest.map(|revocation| index.min(*revocation)),
+            false => Some(index),
+        }
+    }
+
+    /// Polls until no other thread reads the state. A blocking wait for the lock would stall all tasks of
+    /// this thread.
+    async fn is_free(&self) {
+        while matches!(self.machine.try_write(), Err(TryLockError::WouldBlock)) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Whether an incarnation is up.
+    pub(super) fn is_up(&self, owner: Owner) -> bool {
+        self.up.lock().unwrap_or_else(PoisonError::into_inner).get(&owner.node) == Some(&owner.incarnation)
+    }
+
+    fn set_up(&self, up: BTreeMap<NodeId, Incarnation>) {
+        *self.up.lock().unwrap_or_else(PoisonError::into_inner) = up;
+    }
+
+    pub(super) fn watch(&self) -> watch::Receiver<Option<statedb::LogId>> {
+        self.applied.subscribe()
+    }
+
+    pub(super) fn state_changes(&self) -> broadcast::Receiver<Arc<StateChange>> {
+        self.published.subscribe()
+    }
+
+    pub(super) fn events(&self) -> &Arc<EventRing> {
+        &self.events
+    }
+
+    pub(super) fn own_requests(&self) -> &OwnRequests {
+        &self.own_requests
+    }
+
+    pub(super) fn digests(&self) -> &Digests {
+        &self.digests
+    }
+
+    /// The time of day at cluster time 0, in ms since 1970. 0 if unknown.
+    pub(super) fn unix_origin_ms(&self) -> u64 {
+        self.machine.read().unwrap_or_else(PoisonError::into_inner).unix_origin_ms
+    }
+
+    fn publish(&self, applied: Option<statedb::LogId>, change: StateChange) {
+        // Fails if there are no listeners.
+        let _ = self.published.send(Arc::new(change));
+        self.applied.send_replace(applied);
+    }
+}
+
+/// The effects of a batch of applied entries. They are published after the state's lock is released.
+#[derive(Default)]
+struct Effects {
+    entries: Vec<AppliedEntry>,
+    events: Vec<Event>,
+    own_responses: Vec<(Responder, (statedb::LogId, Outcome))>,
+}
+
+/// The state machine, as openraft uses it.
+#[derive(Clone, Debug)]
+pub(super) struct StateMachine {
+    shared: Arc<AppliedState>,
+    checkpoints: Arc<Checkpoints>,
+}
+
+impl StateMachine {
+    /// Loads the checkpoint. Raft then replays the log. `limits` apply until the state has settings. The
+    /// timeouts in the settings are published through `identity.timeouts`.
+    pub(super) fn load(
+        store: AppliedStore,
+        limits: Limits,
+        identity: &Identity,
+        log: &LogState,
+        observers: Vec<Arc<dyn Observer>>,
+    ) -> Result<Self, LoadError> {
+        let log_begins = log.purged.map_or(0, |purged| purged.index + 1);
+        let path = store.dir().to_owned();
+        let machine = match store.load()? {
+            Some(applied) => Machine::decode(applied, limits).map_err(|error| error.at(path.clone()))?,
+            None => {
+                Machine::new(State::new(limits), ReplicatedHistory::default(), StoredMembership::default())
+            }
+        };
+        machine.state.settings().into_iter().for_each(|settings| identity.timeouts.adopt(settings));
+        let next_index = machine.state.applied().map_or(0, |applied| applied.index + 1);
+        if next_index < log_begins {
+            return Err(LoadError::Gap { path, log_begins });
+        }
+        let applied = machine.state.applied();
+        let events = Arc::new(EventRing::new(machine.state.next_event()));
+        let up = Mutex::new(machine.up());
+        let shared = Arc::new(AppliedState {
+            machine: RwLock::new(machine),
+            applied: watch::Sender::new(applied),
+            up,
+            published: broadcast::Sender::new(STATE_CHANGES_MAX),
+            events,
+            observers,
+            replays_through: log.last.map(|last| last.index),
+            identity: identity.clone(),
+            digests: Arc::default(),
+            own_requests: OwnRequests::default(),
+        });
+        let state_machine = Self { shared, checkpoints: Arc::new(Checkpoints::new(store, next_index)) };
+        state_machine.shared.read(|state| state_machine.note_persistent(state));
+        Ok(state_machine)
+    }
+
+    pub(super) fn shared(&self) -> Arc<AppliedState> {
+        Arc::clone(&self.shared)
+    }
+
+    pub(super) fn status(&self) -> Arc<StoreStatus> {
+        Arc::clone(&self.checkpoints.status)
+    }
+
+    /// Writes a checkpoint if the last one has other settings. A node needs them before it replays its log.
+    pub(super) async fn store_settings(&self) -> io::Result<()> {
+        let index = self.shared.machine.read().unwrap_or_else(PoisonError::into_inner).settings_index;
+        let Some(index) = index else { return Ok(()) };
+        self.store_through(index).await
+    }
+
+    /// Writes a checkpoint, unless the last one has the effects of this applied entry.
+    pub(super) async fn store_through(&self, index: u64) -> io::Result<()> {
+        if self.checkpoints.cover(index) {
+            return Ok(());
+        }
+        let turn = self.checkpoints.turn().await;
+        if !self.checkpoints.cover(index) {
+            // After a panic, the state may contain a half-applied entry, which a restart would not replay.
+            let checkpoint = self.shared.machine.read().expect("no entry has panicked").checkpoint();
+            self.checkpoints.write(turn, checkpoint).await?;
+        }
+        Ok(())
+    }
+
+    /// Tells the log whether there are persistent opens, whose changes must be on disk.
+    fn note_persistent(&self, state: &State) {
+        if state.opens().any(|open| open.description.durability == Durability::Persistent) {
+            self.checkpoints.status.note_persistent();
+        }
+    }
+
+    /// Fails if an entry raises the cluster version beyond what this release supports, because this release
+    /// could misinterpret later entries.
+    fn check_version(&self, batch: &VecDeque<EntryResponder<TypeConfig>>) -> io::Result<()> {
+        for (entry, _) in batch {
+            if let Payload::Normal(proposed) = &entry.payload
+                && let Some(version) = proposed.command.upgrades_to()
+            {
+                self.shared.identity.supports(version).map_err(io::Error::other)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies at least one entry from the front of a batch, and publishes the result.
+    fn apply_some(&self, batch: &mut VecDeque<EntryResponder<TypeConfig>>) -> io::Result<()> {
+        let mut effects = Effects { entries: Vec::with_capacity(batch.len()), ..Effects::default() };
+        let mut responses = Vec::with_capacity(batch.len());
+        let (applied, changes, unix_origin_ms, up) = {
+            let mut machine = self.shared.machine.write().unwrap_or_else(PoisonError::into_inner);
+            let (began, time_before) = (Instant::now(), machine.state.now());
+            while let Some((entry, responder)) = batch.pop_front() {
+                let outcome = self.apply_entry(&mut machine, entry, &mut effects);
+                responses.extend(responder.map(|responder| (responder, outcome)));
+                if began.elapsed() >= APPLY_FOR_MAX {
+                    break;
+                }
+            }
+            if machine.state.now() != time_before {
+                machine.time_since = Instant::now();
+            }
+            let changes = machine.state.take_changes();
+            if let Some(settings) = machine.state.settings().filter(|_| changes.settings) {
+                self.shared.identity.timeouts.adopt(settings);
+                machine.settings_index = machine.state.applied().map(|applied| applied.index);
+            }
+            (machine.state.applied(), changes, machine.unix_origin_ms, machine.up())
+        };
+        let Effects { entries, events, own_responses } = effects;
+        self.shared.set_up(up);
+        self.checkpoints.status.check()?;
+        let are_new = applied.map(|applied| applied.index) > self.shared.replays_through;
+        if are_new {
+            self.shared.events.push(events, unix_origin_ms);
+        } else {
+            self.shared.events.replay(events, unix_origin_ms);
+        }
+        self.shared.observers.iter().for_each(|observer| observer.applied(&entries, are_new));
+        self.shared.publish(applied, StateChange::Applied { upto: applied, entries, changes });
+        responses.into_iter().for_each(|(responder, outcome)| responder.send(outcome));
+        // The receiver is gone if the leader has responded, or the request was abandoned.
+        own_responses.into_iter().for_each(|(responder, decided)| drop(responder.send(decided)));
+        Ok(())
+    }
+
+    /// Applies one entry. Returns the outcome if the entry is a command.
+    fn apply_entry(&self, machine: &mut Machine, entry: Entry, effects: &mut Effects) -> Option<Outcome> {
+        let log_id = state_log_id(&entry.log_id);
+        let is_synced = acknowledge::always_waits_for_disk(&entry.payload);
+        let outcome = match entry.payload {
+            Payload::Blank => {
+                machine.state.skip(log_id);
+                None
+            }
+            Payload::Membership(membership) => {
+                machine.state.skip(log_id);
+                machine.membership = StoredMembership::new(Some(entry.log_id), membership);
+                None
+            }
+            Payload::Normal(proposed) => Some(self.apply_command(machine, log_id, proposed, effects)),
+        };
+        let revoked = machine.state.take_revocations();
+        match is_synced {
+            true => machine.unsynced_revocations.clear(),
+            false => {
+                machine.unsynced_revocations.extend(revoked.iter().map(|it| (Some(it.inode), log_id.index)))
+            }
+        }
+        outcome
+    }
+
+    fn apply_command(
+        &self,
+        machine: &mut Machine,
+        log_id: statedb::LogId,
+        proposed: Arc<Proposed>,
+        effects: &mut Effects,
+    ) -> Outcome {
+        // Checked here as well as on append, to cover entries that are replayed after a restart.
+        if acknowledge::makes_persistent(&proposed.command) {
+            self.checkpoints.status.note_persistent();
+        }
+        let outcome = machine.state.apply(log_id, proposed.at, &proposed.command);
+        trace!(%log_id, command = ?proposed.command, %outcome, "applied");
+        if proposed.command == Command::ComputeDigest {
+            self.shared.digests.compute(log_id.index, machine.state.snapshot());
+        }
+        if let Some(origin) = proposed.unix_ms.checked_sub(machine.state.now().0) {
+            machine.unix_origin_ms = origin;
+        }
+        if let Some(responder) = self.shared.own_requests.take(&proposed.command) {
+            effects.own_responses.push((responder, (log_id, outcome.clone())));
+        }
+        let events = machine.state.take_events();
+        let unix_ms = machine.unix_origin_ms.saturating_add(machine.state.now().0);
+        let transitions = machine.state.take_transitions();
+        let input = Input {
+            index: log_id.index,
+            unix_ms: proposed.unix_ms,
+            command: &proposed.command,
+            lost_clients: events.iter().find_map(lost_clients),
+            transitions: &transitions,
+        };
+        let failovers = machine.history.apply(&input, &machine.state);
+        effects.entries.push(AppliedEntry {
+            log_id,
+            proposed,
+            outcome: outcome.clone(),
+            unix_ms,
+            transitions,
+            failovers,
+        });
+        effects.events.extend(events);
+        outcome
+    }
+
+    fn snapshot(&self) -> SnapshotOf<TypeConfig, SnapshotState> {
+        let machine = self.shared.machine.read().unwrap_or_else(PoisonError::into_inner);
+        SnapshotOf::<TypeConfig, _> {
+            meta: machine.snapshot_meta(),
+            snapshot: SnapshotState::Copy(Box::new(machine.state.snapshot()), machine.history.clone()),
+        }
+    }
+}
+
+/// The SMB service that loses its clients according to this event, if any.
+fn lost_clients(event: &Event) -> Option<Owner> {
+    match event.kind {
+        EventKind::NodeDown { owner, .. } | EventKind::NodeDrained { owner } => Some(owner),
+        _ => None,
+    }
+}
+
+/// The content of a snapshot. A snapshot from a peer is decoded and checked when it is received, because
+/// openraft stops the node if the installation fails.
+#[derive(Clone, Debug)]
+pub(super) enum SnapshotState {
+    /// A marker without data, which stands for the applied state. openraft takes this kind of snapshot only
+    /// to learn how far it may purge the log.
+    Applied,
+    /// A copy for a peer.
+    Copy(Box<Snapshot>, ReplicatedHistory),
+    /// A state that was received from a peer.
+    Whole(Box<State>, ReplicatedHistory),
+}
+
+impl SnapshotState {
+    /// Converts this to a state. Fails for [`Self::Applied`].
+    fn into_state(self, limits: Limits) -> io::Result<(Box<State>, ReplicatedHistory)> {
+        if let Self::Whole(state, history) = self {
+            return Ok((state, history));
+        }
+        let (snapshot, history) = self.into_snapshot()?;
+        let state = State::from_records(limits, snapshot.into_records()).map_err(io::Error::other)?;
+        Ok((Box::new(state), history))
+    }
+
+    /// Converts this to records for a peer. Fails for [`Self::Applied`].
+    pub(super) fn into_snapshot(self) -> io::Result<(Snapshot, ReplicatedHistory)> {
+        match self {
+            Self::Copy(snapshot, history) => Ok((*snapshot, history)),
+            Self::Whole(state, history) => Ok((state.snapshot(), history)),
+            Self::Applied => {
+                Err(io::Error::other("a snapshot that was taken to purge the log has no copy of the state"))
+            }
+        }
+    }
+}
+
+impl Machine {
+    fn new(state: State, history: ReplicatedHistory, membership: StoredMembership) -> Self {
+        // A loaded state does not show whether its newest entries revoked caching, so assume that they did.
+        let unsynced_revocations = state.applied().map(|applied| (None, applied.index)).into_iter().collect();
+        Self {
+            state,
+            history,
+            membership,
+            settings_index: None,
+            time_since: Instant::now(),
+            unix_origin_ms: 0,
+            unsynced_revocations,
+        }
+    }
+
+    fn decode(applied: Applied, limits: Limits) -> Result<Self, DecodeError> {
+        let meta: pb::AppliedMeta = decode_stored("AppliedMeta", &applied.meta)?;
+        let state_meta = Record::Meta {
+            applied: meta.applied.map(Into::into),
+            now: statedb::Timestamp(meta.now_ms),
+            next_event: meta.next_event,
+        };
+        let mut records = vec![state_meta];
+        let mut history = ReplicatedHistory::default();
+        for stored in applied.records {
+            if stored.table == HISTORY {
+                // A row of the history that cannot be decoded must not keep the node from starting.
+                history.restore(pb::HistoryRecord::decode(stored.value.as_slice()).unwrap_or_default());
+                continue;
+            }
+            records.push(proto::convert::decode::<pb::Record, _>("Record", &stored.value)?);
+        }
+        let membership = required("AppliedMeta", "membership", meta.membership)?;
+        let state = State::from_records(limits, records).map_err(DecodeError::State)?;
+        let membership = convert::stored_membership_from_pb(membership)?;
+        Ok(Self { unix_origin_ms: meta.unix_origin_ms, ..Self::new(state, history, membership) })
+    }
+
+    /// The incarnations that are up, at most one for each node.
+    fn up(&self) -> BTreeMap<NodeId, Incarnation> {
+        let up = self.state.nodes().filter(|(_, node)| node.state == NodeState::Up);
+        up.map(|(id, node)| (id, node.incarnation)).collect()
+    }
+
+    fn snapshot_meta(&self) -> SnapshotMetaOf<TypeConfig> {
+        SnapshotMetaOf::<TypeConfig> {
+            last_log_id: self.state.applied().map(convert::log_id),
+            last_membership: self.membership.clone(),
+        }
+    }
+
+    fn checkpoint(&self) -> Checkpoint {
+        let meta = pb::AppliedMeta {
+            applied: self.state.applied().map(Into::into),
+            now_ms: self.state.now().0,
+            next_event: self.state.next_event(),
+            membership: Some(convert::stored_membership_to_pb(&self.membership)),
+            unix_origin_ms: self.unix_origin_ms,
+        };
+        let len = checkpoint::len_of(&self.state);
+        Checkpoint { meta, state: self.state.snapshot(), history: self.history.clone(), len }
+    }
+}
+
+impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = SnapshotState;
+    type SnapshotBuilder = Self;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
+        let machine = self.shared.machine.read().unwrap_or_else(PoisonError::into_inner);
+        Ok((machine.state.applied().map(convert::log_id), machine.membership.clone()))
+    }
+
+    async fn apply<Strm>(&mut self, entries: Strm) -> io::Result<()>
+    where
+        Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
+    {
+        let mut batches = entries.ready_chunks(APPLY_BATCH_MAX);
+        while let Some(batch) = batches.next().await {
+            let mut batch = batch.into_iter().collect::<io::Result<VecDeque<_>>>()?;
+            self.check_version(&batch)?;
+            while !batch.is_empty() {
+                self.shared.is_free().await;
+                self.apply_some(&mut batch)?;
+                if !batch.is_empty() {
+                    tokio::task::yield_now().await;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMetaOf<TypeConfig>,
+        snapshot: SnapshotState,
+    ) -> io::Result<()> {
+        // No checkpoint of the old state may follow that of the snapshot.
+        let turn = self.checkpoints.turn().await;
+        let limits = self.shared.read(State::limits);
+        let state_machine = self.clone();
+        // Runs on a blocking thread, because it visits all opens of the cluster.
+        let building = os::run_blocking(move || {
+            let (state, history) = snapshot.into_state(limits)?;
+            state_machine.note_persistent(&state);
+            Ok::<_, io::Error>((state, history))
+        });
+        let (state, history) = tasks::supervised("install-snapshot", building).await?;
+        let (applied, next_event) = (state.applied(), state.next_event());
+        let machine = Machine::new(*state, history, meta.last_membership.clone());
+        let turn = self.checkpoints.write(turn, machine.checkpoint()).await?;
+        machine
+            .state
+            .settings()
+            .into_iter()
+            .for_each(|settings| self.shared.identity.timeouts.adopt(settings));
+        let (up, before) = {
+            let mut shared = self.shared.machine.write().unwrap_or_else(PoisonError::into_inner);
+            (machine.up(), std::mem::replace(&mut *shared, machine))
+        };
+        self.shared.set_up(up);
+        drop(turn);
+        // Drop the old state on a blocking thread, because freeing many opens is slow.
+        drop(os::spawn_blocking(move || drop(before)));
+        self.shared.events.restart(next_event);
+        self.shared.publish(applied, StateChange::Replaced);
+        Ok(())
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotState>>> {
+        let snapshot = self.snapshot();
+        Ok(snapshot.meta.last_log_id.is_some().then_some(snapshot))
+    }
+}
+
+impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
+    type SnapshotData = SnapshotState;
+
+    /// Builds a snapshot without data, which only tells openraft how far it may purge the log. The log
+    /// storage writes a checkpoint before it purges entries.
+    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotState>> {
+        let meta = self.shared.machine.read().unwrap_or_else(PoisonError::into_inner).snapshot_meta();
+        Ok(SnapshotOf::<TypeConfig, _> { meta, snapshot: SnapshotState::Applied })
+    }
+}
+
+/// A [`LoadError`] that does not know the directory yet.
+enum DecodeError {
+    Record(WireError),
+    State(statedb::SnapshotError),
+}
+
+impl From<WireError> for DecodeError {
+    fn from(error: WireError) -> Self {
+        Self::Record(error)
+    }
+}
+
+impl DecodeError {
+    fn at(self, path: std::path::PathBuf) -> LoadError {
+        match self {
+            Self::Record(source) => LoadError::Record { path, source },
+            Self::State(source) => LoadError::State { path, source },
+        }
+    }
+}

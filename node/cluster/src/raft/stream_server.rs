@@ -1,0 +1,259 @@
+//! Serves the peer streams that peers open: a follower receives entries, and a leader receives proposals.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{Fuse, FusedFuture};
+use futures::{FutureExt, Sink, SinkExt, Stream, StreamExt, TryStreamExt, stream};
+use openraft::raft::AppendEntriesRequest;
+use proto::WireError;
+use proto::convert::required;
+use proto::pb::raft::v1 as pb;
+use statedb::Command;
+use support::error_chain::chain;
+use support::tasks;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tracing::warn;
+
+use super::bounds::Known;
+use super::types::TypeConfig;
+use super::voting::IS_RECOVERING;
+use super::{ProposeError, RaftNode, convert, own_requests};
+use crate::net::access::Caller;
+use crate::net::peer_stream::{self, Frames, PeerStream, PeerStreamError};
+use crate::net::transport::{Arrival, Stream as Connection};
+
+/// The maximum number of proposals in flight on one peer stream. At the limit the stream is not read, which
+/// applies backpressure to the peer.
+const IN_FLIGHT_MAX: usize = 4096;
+
+/// How long a non-urgent response may be delayed, so that it shares a socket write with later responses. With
+/// the delay, a commit on three nodes takes seven writes instead of ten.
+const HELD_BACK_MAX: Duration = Duration::from_millis(20);
+
+/// A response for a peer.
+struct Response<M> {
+    message: M,
+    /// Whether the peer waits for the response, which must then be sent at once.
+    is_awaited: bool,
+}
+
+impl RaftNode {
+    /// Serves the peer streams that peers open, until `peer_streams` is closed.
+    pub async fn serve_peer_streams(self: Arc<Self>, mut peer_streams: mpsc::Receiver<Arrival>) {
+        let mut served = JoinSet::new();
+        loop {
+            tokio::select! {
+                peer_stream = peer_streams.recv() => {
+                    let Some((stream, caller)) = peer_stream else { return };
+                    // A connection that is already broken is dropped.
+                    if let Ok(stream) = stream.resume() {
+                        served.spawn(tasks::supervised("peer-stream", serve(Arc::clone(&self), stream, caller)));
+                    }
+                }
+                Some(_) = served.join_next() => {}
+            }
+        }
+    }
+}
+
+/// Serves one connection until it is closed or this node stops.
+async fn serve(node: Arc<RaftNode>, stream: Connection, caller: Caller) {
+    match serve_peer_stream(node, stream, &caller).await {
+        Ok(()) => {}
+        Err(error) if error.is_disconnect() => {}
+        Err(error) => warn!(error = %chain(&error), %caller, "closing a connection from a peer"),
+    }
+}
+
+async fn serve_peer_stream(
+    node: Arc<RaftNode>,
+    stream: Connection,
+    caller: &Caller,
+) -> Result<(), PeerStreamError> {
+    let (hello, mut peer_stream) = peer_stream::accept(stream, peer_stream::PREFACE).await?;
+    let purpose = hello.peer_stream();
+    let from = match node.check(caller, hello.envelope) {
+        Ok(from) => from,
+        Err(refused) => {
+            let refusal_reason = Some(refused.to_string());
+            return peer_stream.send(pb::HelloResponse { refusal_reason, generation: None }).await;
+        }
+    };
+    let welcome = pb::HelloResponse { refusal_reason: None, generation: None };
+    match purpose {
+        pb::PeerStream::Entries if !node.voting.state_is_intact() => {
+            let refusal_reason = Some(IS_RECOVERING.to_owned());
+            peer_stream.send(pb::HelloResponse { refusal_reason, generation: None }).await
+        }
+        pb::PeerStream::Entries => {
+            peer_stream.send(welcome).await?;
+            take_entries(&node, from, peer_stream.map_codec(|_| Frames::default())).await
+        }
+        pb::PeerStream::Proposals => {
+            peer_stream.send(welcome).await?;
+            propose(&node, peer_stream.map_codec(|_| Frames::default())).await
+        }
+        pb::PeerStream::Probes => {
+            peer_stream.send(welcome).await?;
+            let (outgoing, probes) = peer_stream.map_codec(|_| Frames::<pb::Probe>::default()).split();
+            probes.map_ok(|_| pb::Probe::default()).forward(outgoing).await
+        }
+        pb::PeerStream::Unspecified | pb::PeerStream::Heartbeats => {
+            let error = WireError::invalid("Hello", "peer_stream", "is unknown");
+            peer_stream
+                .send(pb::HelloResponse { refusal_reason: Some(error.to_string()), generation: None })
+                .await
+        }
+    }
+}
+
+/// Passes the entries of a leader to openraft, and returns the responses.
+async fn take_entries(
+    node: &RaftNode,
+    from: u64,
+    peer_stream: PeerStream<pb::AppendRequest>,
+) -> Result<(), PeerStreamError> {
+    let (mut outgoing, incoming) = peer_stream.split();
+    let results = Box::pin(node.raft.stream_append(requests(from, node.known(), incoming)));
+    let responses = stream::unfold((results, None), |(mut results, mut before)| async move {
+        // An error means that Raft has stopped.
+        let result = results.next().await?.ok()?;
+        let upto = result.as_ref().ok().copied().flatten();
+        if let Some(upto) = upto {
+            node.storage.acknowledgements.reach(upto.index).await;
+        }
+        // Check again: this node may just have learnt that its data directory is stale. And a removed
+        // leader must get no early acknowledgement, because no recovery would ask that leader for its log.
+        if !node.voting.state_is_intact() || node.identity.members.now().is_removed(from) {
+            return None;
+        }
+        // The first request after new entries only announces their commit. Its response repeats the previous
+        // one, and may be delayed. Later requests are heartbeats with a timeout, and are answered at once.
+        let is_awaited = upto.is_none() || upto != before;
+        before = upto.filter(|_| is_awaited);
+        Some((Ok(Response { message: convert::append_result_to_pb(&result), is_awaited }), (results, before)))
+    });
+    send(responses, &mut outgoing).await?;
+    // Close the write half explicitly, so that the leader sees EOF. openraft keeps the read half open until
+    // the next request arrives, and the leader sends no request while it waits for a response.
+    outgoing.close().await
+}
+
+/// Decodes the requests of a peer stream. Stops at the first invalid request, whose sender must be faulty.
+fn requests(
+    from: u64,
+    mut known: Known,
+    incoming: impl Stream<Item = Result<pb::AppendRequest, PeerStreamError>> + Send + 'static,
+) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static {
+    let mut decode = move |request| convert::append_request_from_pb(request, from, &mut known);
+    let requests = incoming.map(move |request| match request.map(&mut decode) {
+        Ok(Ok(request)) => Some(request),
+        Ok(Err(error)) => {
+            warn!(%error, from, "a peer has sent invalid entries");
+            None
+        }
+        Err(error) if error.is_disconnect() => None,
+        Err(error) => {
+            warn!(error = %chain(&error), from, "closing the replication stream from a peer");
+            None
+        }
+    });
+    requests.take_while(|request| std::future::ready(request.is_some())).filter_map(std::future::ready)
+}
+
+/// Proposes the commands that a peer forwards, concurrently.
+async fn propose(
+    node: &RaftNode,
+    peer_stream: PeerStream<pb::ProposeRequest>,
+) -> Result<(), PeerStreamError> {
+    let (outgoing, incoming) = peer_stream.split();
+    let responses = incoming.map_ok(|request| Box::pin(respond(node, request)).map(Ok));
+    send(responses.try_buffer_unordered(IN_FLIGHT_MAX), outgoing).await
+}
+
+async fn respond(node: &RaftNode, request: pb::ProposeRequest) -> Response<pb::ProposeResponse> {
+    use pb::propose_response::Result as PbResult;
+    let command = required("ProposeRequest", "command", request.command).and_then(Command::try_from);
+    let is_decided_by_peer = command.as_ref().is_ok_and(own_requests::is_decided_by_sender);
+    let proposed = match command {
+        Ok(command) => node.propose_local(command).await,
+        Err(error) => Err(ProposeError::Refused { reason: error.to_string() }),
+    };
+    // The peer computes the outcome when it applies the entry, and needs this response only if it lags.
+    let is_awaited = !(is_decided_by_peer && proposed.is_ok());
+    let result = match proposed {
+        Ok((log_id, outcome)) => {
+            PbResult::Applied(pb::Applied { log_id: Some(log_id.into()), outcome: Some((&outcome).into()) })
+        }
+        Err(ProposeError::NotLeader { leader }) => {
+            PbResult::NotLeader(pb::NotLeader { leader: leader.map(|leader| leader.0) })
+        }
+        Err(ProposeError::Refused { reason }) => PbResult::Refused(pb::Refused { reason }),
+        Err(ProposeError::Unknown | ProposeError::NoLeader | ProposeError::ShuttingDown) => {
+            PbResult::Unknown(pb::Unknown {})
+        }
+    };
+    Response { message: pb::ProposeResponse { id: request.id, result: Some(result) }, is_awaited }
+}
+
+/// Sends responses until their stream ends. Responses that are ready at the same time share one write.
+async fn send<M>(
+    responses: impl Stream<Item = Result<Response<M>, PeerStreamError>>,
+    mut outgoing: impl Sink<M, Error = PeerStreamError> + Unpin,
+) -> Result<(), PeerStreamError> {
+    let mut responses = pin!(responses.fuse());
+    // A flush does not cancel this timer: a new timer for each commit costs more than an extra flush.
+    let mut held_back = pin!(Fuse::terminated());
+    while !responses.is_done() {
+        let (mut ready, mut is_due) = tokio::select! {
+            biased;
+            () = &mut held_back, if !held_back.is_terminated() => (None, true),
+            response = responses.next() => (response, false),
+        };
+        while let Some(Response { message, is_awaited }) = ready.transpose()? {
+            outgoing.feed(message).await?;
+            is_due |= is_awaited;
+            ready = responses.next().now_or_never().flatten();
+        }
+        if is_due {
+            outgoing.flush().await?;
+        } else if held_back.is_terminated() {
+            held_back.set(tokio::time::sleep(HELD_BACK_MAX).fuse());
+        }
+    }
+    outgoing.flush().await
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::duplex;
+    use tokio::time::Instant;
+    use tokio_util::codec::{FramedRead, FramedWrite};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_answer_that_is_not_awaited_is_sent_with_the_next_one_or_after_a_moment() {
+        let (near, far) = duplex(1024);
+        let (responses, queue) = futures::channel::mpsc::unbounded();
+        tokio::spawn(send(queue, FramedWrite::new(near, Frames::<()>::default())));
+        let response = |id, is_awaited| {
+            let message = pb::ProposeResponse { id, result: None };
+            responses.unbounded_send(Ok(Response { message, is_awaited })).expect("the task runs");
+        };
+        let (mut received, began) =
+            (FramedRead::new(far, Frames::<pb::ProposeResponse>::default()), Instant::now());
+        let mut next = async || (received.next().await.unwrap().unwrap().id, began.elapsed());
+
+        response(1, false);
+        assert_eq!(next().await, (1, HELD_BACK_MAX));
+        response(2, false);
+        let pause = Duration::from_millis(1);
+        tokio::time::sleep(pause).await;
+        response(3, true);
+        assert_eq!([next().await, next().await], [2, 3].map(|id| (id, HELD_BACK_MAX + pause)));
+    }
+}

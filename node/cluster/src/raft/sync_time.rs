@@ -1,0 +1,74 @@
+//! Measures how long this node's disk takes to sync the log.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use prometheus_client::metrics::histogram::Histogram;
+use support::metrics::latencies;
+
+/// The window for the longest recent sync. A sync is remembered for between half and all of this time.
+const REMEMBERED_FOR: Duration = Duration::from_secs(20);
+
+/// How long syncs of the log take.
+#[derive(Debug)]
+pub(super) struct SyncTimes {
+    /// The longest sync of the last seconds, kept in two halves of [`REMEMBERED_FOR`].
+    recent: Mutex<Halves>,
+    /// All syncs since this process started.
+    pub(super) all: Histogram,
+}
+
+#[derive(Debug)]
+struct Halves {
+    begun_at: Instant,
+    longest: Duration,
+    longest_before: Duration,
+}
+
+impl Default for SyncTimes {
+    fn default() -> Self {
+        let none =
+            Halves { begun_at: Instant::now(), longest: Duration::ZERO, longest_before: Duration::ZERO };
+        Self { recent: Mutex::new(none), all: latencies() }
+    }
+}
+
+impl SyncTimes {
+    /// Adds the duration of a sync.
+    pub(super) fn add(&self, length: Duration) {
+        self.all.observe(length.as_secs_f64());
+        self.at(Instant::now(), |halves| halves.longest = halves.longest.max(length));
+    }
+
+    /// The longest recent sync.
+    pub(super) fn longest(&self) -> Duration {
+        self.at(Instant::now(), |halves| halves.longest.max(halves.longest_before))
+    }
+
+    fn at<T>(&self, now: Instant, use_halves: impl FnOnce(&mut Halves) -> T) -> T {
+        let mut halves = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let age = now.saturating_duration_since(halves.begun_at);
+        if age >= REMEMBERED_FOR / 2 {
+            let before = if age < REMEMBERED_FOR { halves.longest } else { Duration::ZERO };
+            *halves = Halves { begun_at: now, longest: Duration::ZERO, longest_before: before };
+        }
+        use_halves(&mut halves)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_sync_is_forgotten_after_a_while() {
+        let (times, start) = (SyncTimes::default(), Instant::now());
+        let slow = Duration::from_millis(100);
+        times.add(slow);
+        times.add(Duration::from_millis(1));
+        let longest = |halves: &mut Halves| halves.longest.max(halves.longest_before);
+        assert_eq!(times.longest(), slow);
+        assert_eq!(times.at(start + REMEMBERED_FOR * 3 / 4, longest), slow);
+        assert_eq!(times.at(start + REMEMBERED_FOR * 2, longest), Duration::ZERO);
+    }
+}

@@ -1,0 +1,1415 @@
+//! openraft's storage suite with Holdfast's stores, and clusters of nodes in one process, connected by
+//! loopback.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::{RaftMetrics, StorageError};
+use proto::pb::raft::v1 as pb;
+use statedb::fixtures::{FILE, description, lease};
+use statedb::store::StoreError;
+use statedb::store::applied::AppliedStore;
+use statedb::store::election::{ElectionStore, Start};
+use statedb::store::log::{LogStore, Position};
+use statedb::{
+    Arbiter, ChangeSettings, ClusterVersion, Command, Durability, FileChanging, FileKey, Incarnation,
+    Instance, LeaseState, Limits, LogId, Millis, NodeId, OpenDescription, Outcome, Owner, Record, Request,
+    SettingsChange, State,
+};
+use tempfile::TempDir;
+use tokio::net::TcpListener;
+use tokio::runtime::Runtime;
+use tokio_util::sync::CancellationToken;
+use tonic::Code;
+use tonic::body::Body;
+use tonic::codegen::http;
+use tower::ServiceExt;
+
+use super::lifecycle::open;
+use super::log_storage::LogStorage;
+use super::state_machine::StateMachine;
+use super::types::TypeConfig;
+use super::*;
+use crate::config::{Peer, TimingConfig};
+use crate::identity::Identity;
+use crate::known_members::KnownMembers;
+use crate::liveness::Consensus;
+use crate::members::Members;
+use crate::net::listen::{self, Sorted};
+use crate::net::peer_stream::{self, PeerStreamError};
+use crate::net::transport::Transport;
+use crate::os;
+use crate::proposer::Proposer;
+use crate::service_lease::ServiceLease;
+use crate::settings::CurrentTimeouts;
+
+/// Slower than the defaults, because many tests run at the same time on few processors.
+pub(super) const TIMING: TimingConfig = TimingConfig {
+    heartbeat_interval_ms: 50,
+    leader_lease_ms: 400,
+    disk_sync_max_ms: 100,
+    self_fence_after_ms: 10_000,
+    clock_skew_max_ms: 50,
+    node_down_after_ms: 20_000,
+};
+
+/// For the simulator.
+impl RaftNode {
+    /// Whether the voters in this node's log are changing.
+    pub(crate) fn has_joint_voters(&self) -> bool {
+        self.voters().is_joint()
+    }
+
+    /// The newest start of a peer that this node knows.
+    pub(crate) fn newest_start_of(&self, peer: u64) -> Start {
+        self.voting.store().start_of(peer)
+    }
+}
+
+struct Stores;
+
+impl StoreBuilder<TypeConfig, LogStorage, StateMachine, TempDir> for Stores {
+    async fn build(&self) -> Result<(TempDir, LogStorage, StateMachine), StorageError<TypeConfig>> {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (log_storage, state_machine) = open_stores(dir.path()).await;
+        Ok((dir, log_storage, state_machine))
+    }
+}
+
+fn identity() -> Identity {
+    identity_among([2, 3].map(|id| (id, format!("node{id}:7400"))))
+}
+
+/// Node 1, with peers at these addresses.
+pub(super) fn identity_among(peers: impl IntoIterator<Item = (u64, String)>) -> Identity {
+    let own = Peer::unnamed(1, "node1:7400".to_owned());
+    let peers = peers.into_iter().map(|(id, address)| Peer::unnamed(id, address));
+    let members = Members::of_file(0, &Vec::from_iter(peers.chain([own.clone()])));
+    Identity {
+        id: 1,
+        cluster: 7,
+        generation: <_>::default(),
+        members: KnownMembers::new(own, members),
+        newest_version: ClusterVersion::NEWEST,
+        timeouts: CurrentTimeouts::of_file(TIMING.into()),
+    }
+}
+
+async fn open_stores(dir: &Path) -> (LogStorage, StateMachine) {
+    let (log, state_machine, voting, tail) =
+        open(dir.join("data"), Some(dir.join("memory")), Limits::DEFAULT, &identity(), Vec::new())
+            .expect("opens");
+    let log_storage = LogStorage::new(Arc::new(log), state_machine.clone(), Arc::clone(voting.store()), tail);
+    (log_storage.await.expect("it can be read"), state_machine)
+}
+
+#[test]
+fn the_stores_pass_the_storage_suite_of_openraft() {
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("a runtime");
+    runtime.block_on(Suite::test_all(Stores)).expect("all of the suite passes");
+}
+
+/// A port that no other test takes while nothing listens there. The address contains the process id.
+pub(super) fn free_endpoint() -> SocketAddr {
+    static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);
+    let address = Ipv4Addr::from(u32::from_be_bytes([127, 128, 0, 0]) | std::process::id());
+    SocketAddr::from((address, NEXT_PORT.fetch_add(1, Ordering::Relaxed)))
+}
+
+pub(super) struct Cluster {
+    /// Dropped before their directories.
+    running: BTreeMap<u64, Running>,
+    dirs: BTreeMap<u64, TempDir>,
+    nodes: BTreeMap<NodeId, String>,
+    /// The newest cluster version that nodes support which are started from now on.
+    newest_version: ClusterVersion,
+    log_limits: LogLimits,
+    snapshots: Arc<Snapshots>,
+}
+
+/// The snapshots that leaders send to the nodes of a cluster.
+#[derive(Default)]
+struct Snapshots {
+    /// How many have been begun.
+    received: AtomicU64,
+    /// While this is locked, no node stores one.
+    stored: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Snapshots {
+    /// Counts and delays a request if it is a snapshot.
+    async fn admit(&self, path: &str) {
+        if path.ends_with("/InstallSnapshot") || path.ends_with("/CopyState") {
+            self.received.fetch_add(1, Ordering::Relaxed);
+            drop(self.stored.lock().await);
+        }
+    }
+}
+
+/// A node with a separate runtime. Dropping the runtime ends the node at any point of its work.
+struct Running {
+    node: Arc<RaftNode>,
+    /// `None` only while this is dropped. A runtime must not be dropped directly in an asynchronous test.
+    runtime: Option<Runtime>,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+impl Cluster {
+    /// Three nodes that have never run.
+    pub(super) async fn new() -> Self {
+        Self::of(3).await
+    }
+
+    async fn of(nodes: u64) -> Self {
+        Self::with_log_limits(nodes, LogLimits::DEFAULT).await
+    }
+
+    async fn with_log_limits(nodes: u64, log_limits: LogLimits) -> Self {
+        let mut cluster = Self {
+            running: BTreeMap::new(),
+            dirs: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+            newest_version: ClusterVersion::NEWEST,
+            log_limits,
+            snapshots: Arc::default(),
+        };
+        let mut listeners = Vec::new();
+        for id in 1..=nodes {
+            let listener = TcpListener::bind(free_endpoint()).await.expect("a free port");
+            let address = listener.local_addr().expect("an address").to_string();
+            cluster.nodes.insert(NodeId(id), address);
+            cluster.dirs.insert(id, tempfile::tempdir().expect("a directory"));
+            listeners.push((id, listener.into_std().expect("a listener")));
+        }
+        for (id, listener) in listeners {
+            cluster.run(id, listener).await;
+        }
+        cluster
+    }
+
+    fn config(&self, id: u64, data_dir: &Path) -> RaftNodeConfig {
+        RaftNodeConfig {
+            id: NodeId(id),
+            nodes: self.nodes.iter().map(|(id, address)| Peer::unnamed(id.0, address.clone())).collect(),
+            transport: Transport::PlainText,
+            data_dir: data_dir.to_owned(),
+            memory_dir: Some(data_dir.join("memory")),
+            log_limits: self.log_limits,
+            timing: TIMING,
+            lease: Arc::new(ServiceLease::new()),
+            cluster_name: "test".to_owned(),
+            cluster_id: None,
+            limits: Limits::DEFAULT,
+            newest_version: self.newest_version,
+            observes: false,
+            observers: Vec::new(),
+        }
+    }
+
+    async fn run(&mut self, id: u64, listener: std::net::TcpListener) {
+        let config = self.config(id, self.dirs[&id].path());
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+        let runtime = runtime.expect("a runtime");
+        let snapshots = Arc::clone(&self.snapshots);
+        let admit = tower::layer::layer_fn(move |routes: tonic::service::Routes| {
+            let snapshots = Arc::clone(&snapshots);
+            tower::service_fn(move |request: http::Request<Body>| {
+                let (snapshots, routes) = (Arc::clone(&snapshots), routes.clone());
+                async move {
+                    snapshots.admit(request.uri().path()).await;
+                    routes.oneshot(request).await
+                }
+            })
+        });
+        let started = runtime.spawn(async move {
+            let node = RaftNode::start(config).await.expect("starts");
+            let service = node.server(Arc::new(NoPeerRequests));
+            let Sorted { calls, peer_streams, beats, .. } =
+                listen::sorted(listener, Transport::PlainText, None).expect("a thread");
+            node.liveness().serve(beats);
+            tokio::spawn(Arc::clone(&node).serve_peer_streams(peer_streams));
+            let calls = listen::calls(calls);
+            tokio::spawn(listen::server().layer(admit).add_service(service).serve_with_incoming(calls));
+            node
+        });
+        let node = started.await.expect("it does not panic");
+        self.running.insert(id, Running { node, runtime: Some(runtime) });
+    }
+
+    async fn restart(&mut self, id: u64) {
+        let address: SocketAddr = self.nodes[&NodeId(id)].parse().expect("an address");
+        // The listener thread of the previous run may take a moment to end.
+        let listener = wait::until!(TcpListener::bind(address).await, "the port");
+        self.run(id, listener.into_std().expect("a listener")).await;
+    }
+
+    /// Gives a killed node an empty data directory, and starts it.
+    async fn restart_empty(&mut self, id: u64) {
+        self.dirs.insert(id, tempfile::tempdir().expect("an empty directory"));
+        self.restart(id).await;
+    }
+
+    /// Waits until a node participates and has applied all entries that were committed before.
+    async fn rejoins(&self, id: u64) {
+        let node = self.node(id);
+        wait::until!(node.recovery().is_none(), "the end of the recovery");
+        within(async || node.caught_up().await).await;
+    }
+
+    /// Ends a node at any point of its work, and closes its connections.
+    async fn kill(&mut self, id: u64) {
+        drop(self.running.remove(&id).expect("it runs"));
+        // One of its threads may still use the disk.
+        let log = self.dirs[&id].path().join("log");
+        let applied = self.dirs[&id].path();
+        wait::until!(LogStore::open(&log).is_ok() && AppliedStore::open(applied).is_ok(), "the stores");
+    }
+
+    /// Keeps all nodes from getting snapshots, until the result is dropped.
+    pub(super) async fn hold_snapshots(&self) -> tokio::sync::OwnedMutexGuard<()> {
+        Arc::clone(&self.snapshots.stored).lock_owned().await
+    }
+
+    pub(super) fn node(&self, id: u64) -> &RaftNode {
+        &self.running[&id].node
+    }
+
+    pub(super) async fn leader(&self) -> u64 {
+        let leading = |running: &Running| {
+            running.node.leading().is_some_and(|leading| leading.caught_up)
+                && running.node.members().cluster_id != 0
+        };
+        *wait::until!(self.running.iter().find(|(_, running)| leading(running)), "a leader").0
+    }
+
+    pub(super) async fn follower(&self) -> u64 {
+        let leader = self.leader().await;
+        *self.running.keys().find(|id| **id != leader).expect("there is another")
+    }
+
+    /// Registers an instance through a node, and waits until every running node has applied the entry.
+    async fn register(&self, through: u64, instance: u8) -> LogId {
+        let (log_id, outcome) = within(async || {
+            loop {
+                match self.node(through).propose(register(instance)).await {
+                    Ok(answer) => return answer,
+                    Err(ProposeError::NoLeader | ProposeError::Unknown) => {}
+                    Err(error) => panic!("{error}"),
+                }
+            }
+        })
+        .await;
+        assert!(matches!(outcome, Outcome::Registered { .. }), "{outcome}");
+        self.applied_everywhere(log_id).await;
+        // The leader raises the version when it has heard all nodes. A test that compares states would see it
+        // on some nodes only.
+        if self.running.len() == self.dirs.len() && self.newest_version == ClusterVersion::NEWEST {
+            for running in self.running.values() {
+                within(async || running.node.until(|state| version(state) == ClusterVersion::NEWEST).await)
+                    .await;
+            }
+        }
+        log_id
+    }
+
+    async fn applied_everywhere(&self, log_id: LogId) {
+        for running in self.running.values() {
+            within(async || running.node.applied_through(log_id.index).await).await;
+        }
+    }
+
+    fn states_are_equal(&self) {
+        let records = |running: &Running| running.node.read(|state| state.records().collect::<Vec<_>>());
+        let all: Vec<_> = self.running.values().map(records).collect();
+        assert!(
+            all.windows(2).all(|pair| pair[0] == pair[1]),
+            "replicas with the same log have the same state"
+        );
+    }
+}
+
+/// Registers each instance for a different node, so that every registration is the first.
+fn register(instance: u8) -> Command {
+    let (node, instance) = (NodeId(instance.into()), Instance([instance; 16]));
+    Command::RegisterNode { node, instance, arbiter: Arbiter::SmbServer }
+}
+
+/// Makes a node take a snapshot and purge its log.
+async fn purge(node: &RaftNode, upto: LogId) {
+    let raft = &node.raft;
+    raft.trigger().snapshot().await.expect("Raft runs");
+    let built = |metrics: &RaftMetrics<TypeConfig>| metrics.snapshot.is_some_and(|at| at.index >= upto.index);
+    raft.wait(Some(wait::LIMIT)).metrics(built, "a snapshot is built").await.expect("it is");
+    raft.trigger().purge_log(upto.index).await.expect("Raft runs");
+    raft.wait(Some(wait::LIMIT))
+        .purged(Some(convert::log_id(upto)), "the log is purged")
+        .await
+        .expect("it is");
+}
+
+async fn within<T>(wait: impl AsyncFnOnce() -> T) -> T {
+    tokio::time::timeout(wait::LIMIT, wait()).await.expect("it takes far less")
+}
+
+fn registered(node: &RaftNode, instance: u8) -> Option<Incarnation> {
+    node.read(|state| state.node(NodeId(instance.into())).map(|node| node.incarnation))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_forms_elects_and_answers_through_every_node() {
+    let cluster = Cluster::new().await;
+    for id in 1..=3 {
+        let instance = u8::try_from(10 + id).expect("small");
+        let mut changes = cluster.node(id).state_changes();
+        cluster.register(id, instance).await;
+        // Entries without a command are published, too.
+        let command = loop {
+            let change = changes.recv().await.expect("a change");
+            let StateChange::Applied { entries, .. } = &*change else { panic!("{change:?}") };
+            let is_settings = |command: &Command| matches!(command, Command::ChangeSettings(_));
+            if let Some(entry) = entries.iter().find(|entry| !is_settings(entry.command())) {
+                break entry.command().clone();
+            }
+        };
+        assert_eq!(command, register(instance));
+        assert!(cluster.running.values().all(|running| registered(&running.node, instance).is_some()));
+    }
+    cluster.states_are_equal();
+    let leader = cluster.leader().await;
+    // A node follows the leader when it knows the settings, and its next response tells the leader.
+    let acked = wait::until!(cluster.node(leader).last_quorum_acked(), "an acknowledgement");
+    assert!(acked.elapsed() < wait::LIMIT);
+    assert_eq!(cluster.node(cluster.follower().await).last_quorum_acked(), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_answered_request_is_lost_when_the_leader_dies() {
+    let mut cluster = Cluster::new().await;
+    let first = cluster.leader().await;
+    cluster.register(first, 21).await;
+    let before = cluster.node(first).read(State::now);
+    cluster.kill(first).await;
+    let second = cluster.leader().await;
+    assert_ne!(second, first);
+    cluster.register(second, 22).await;
+    assert!(cluster.node(second).cluster_now() >= before, "cluster time never goes back");
+
+    cluster.restart(first).await;
+    let restarted = cluster.node(first);
+    within(async || restarted.caught_up().await).await;
+    assert!(registered(restarted, 21).is_some() && registered(restarted, 22).is_some());
+    cluster.register(first, 23).await;
+    cluster.states_are_equal();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_minority_commits_nothing_and_serves_again_with_a_quorum() {
+    let mut cluster = Cluster::new().await;
+    cluster.register(1, 31).await;
+    let leader = cluster.leader().await;
+    let others: Vec<_> = cluster.running.keys().copied().filter(|id| *id != leader).collect();
+    for id in &others {
+        cluster.kill(*id).await;
+    }
+    let refused = cluster.node(leader).propose(register(32)).await;
+    assert!(matches!(refused, Err(ProposeError::Unknown | ProposeError::NoLeader)), "{refused:?}");
+    assert_eq!(registered(cluster.node(leader), 32), None, "nothing is applied without a quorum");
+
+    cluster.restart(others[0]).await;
+    cluster.register(leader, 33).await;
+    cluster.states_are_equal();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_proposal_does_not_wait_for_a_frozen_leader() {
+    const FREEZE: Duration = Duration::from_secs(8);
+    let mut cluster = Cluster::new().await;
+    let (leader, through) = (cluster.leader().await, cluster.follower().await);
+    cluster.register(through, 34).await;
+    let frozen = cluster.running.remove(&leader).expect("it runs");
+    let frozen_at = Instant::now();
+    // This blocks the only thread of its runtime.
+    frozen.runtime.as_ref().expect("it runs").spawn(async { wait::blocking_let_pass("the freeze", FREEZE) });
+    cluster.register(through, 35).await;
+    assert!(frozen_at.elapsed() < FREEZE, "another leader has answered");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_nodes_restart_from_disk() {
+    let mut cluster = Cluster::new().await;
+    for instance in 41..=45 {
+        cluster.register(1, instance).await;
+    }
+    for id in 1..=3 {
+        cluster.kill(id).await;
+    }
+    for id in 1..=3 {
+        cluster.restart(id).await;
+    }
+    cluster.register(2, 46).await;
+    assert!((41..=46).all(|instance| registered(cluster.node(3), instance).is_some()));
+    cluster.states_are_equal();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_its_disk_votes_only_after_it_is_rebuilt_by_a_snapshot() {
+    let mut cluster = Cluster::new().await;
+    let lost = cluster.follower().await;
+    cluster.register(lost, 51).await;
+    cluster.kill(lost).await;
+
+    // The leader has purged the entries that the lost node would need.
+    let leader = cluster.leader().await;
+    let upto = cluster.register(leader, 52).await;
+    purge(cluster.node(leader), upto).await;
+
+    let not_rebuilt = cluster.hold_snapshots().await;
+    cluster.restart_empty(lost).await;
+    let rebuilt = cluster.node(lost);
+    assert!(!rebuilt.voting.is_allowed(), "it may have forgotten a promise");
+    assert!(rebuilt.recovery().is_some());
+    drop(not_rebuilt);
+    cluster.rejoins(lost).await;
+    assert!(registered(rebuilt, 51).is_some() && registered(rebuilt, 52).is_some());
+    assert!(rebuilt.voting.is_allowed());
+    cluster.register(lost, 53).await;
+    cluster.states_are_equal();
+
+    // The copied state is now on its own disk.
+    cluster.kill(lost).await;
+    cluster.restart(lost).await;
+    assert_eq!(cluster.node(lost).recovery(), None, "a killed process has forgotten nothing");
+    cluster.rejoins(lost).await;
+    cluster.register(lost, 54).await;
+    cluster.states_are_equal();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_with_empty_directories_rejoin_while_the_others_work() {
+    let mut cluster = Cluster::new().await;
+    cluster.register(1, 100).await;
+    for round in 1..=10 {
+        let lost = cluster.follower().await;
+        cluster.kill(lost).await;
+        cluster.restart_empty(lost).await;
+        let leader = cluster.leader().await;
+        let (_, outcome) =
+            within(async || cluster.node(leader).propose_until_answered(register(100 + round)).await)
+                .await
+                .expect("two nodes are a majority");
+        assert!(matches!(outcome, Outcome::Registered { .. }), "{outcome}");
+        cluster.rejoins(lost).await;
+        assert!((100..=100 + round).all(|instance| registered(cluster.node(lost), instance).is_some()));
+    }
+    cluster.register(1, 111).await;
+    cluster.states_are_equal();
+}
+
+/// A leader is paused. The other nodes elect a second leader, which dies, and the third node loses its disk.
+/// When the first leader continues, it still believes it leads, and reaches a node that has lost
+/// everything.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_empty_node_does_not_follow_a_stale_leader() {
+    let mut cluster = Cluster::new().await;
+    let stale = cluster.leader().await;
+    let paused = cluster.running.remove(&stale).expect("it runs");
+    let (resume, resumed) = std::sync::mpsc::channel::<()>();
+    // This blocks the only thread of its runtime.
+    paused.runtime.as_ref().expect("it runs").spawn(async move { _ = resumed.recv() });
+
+    let second = cluster.leader().await;
+    let lost = cluster.follower().await;
+    for instance in 100..200 {
+        cluster.register(second, instance).await;
+    }
+    cluster.kill(second).await;
+    cluster.kill(lost).await;
+    cluster.restart_empty(lost).await;
+    cluster.running.insert(stale, paused);
+    drop(resume);
+
+    for id in [stale, lost] {
+        let answer = cluster.node(id).propose(register(200)).await;
+        assert!(matches!(answer, Err(ProposeError::Unknown | ProposeError::NoLeader)), "{answer:?} by {id}");
+    }
+    let status = cluster.node(lost).recovery().expect("it waits for the node that remembers").to_string();
+    assert!(status.contains(&format!("unreachable: {second}")), "{status}");
+
+    cluster.restart(second).await;
+    for id in 1..=3 {
+        cluster.rejoins(id).await;
+        let kept = (100..200).filter(|instance| registered(cluster.node(id), *instance).is_some());
+        assert_eq!(kept.count(), 100, "all answered registrations are on node {id}");
+    }
+    cluster.register(lost, 201).await;
+    cluster.states_are_equal();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_is_formed_anew_when_all_directories_were_removed() {
+    let mut cluster = Cluster::new().await;
+    cluster.register(1, 58).await;
+    for id in 1..=3 {
+        cluster.kill(id).await;
+    }
+    cluster.restart_empty(1).await;
+    cluster.restart_empty(2).await;
+    wait::until!(cluster.node(1).voting.store().start_of(2) != Start::default(), "the start of node 2");
+    // Node 1 remembers the first start of node 2, so it refuses node 2 until that has learnt about it.
+    cluster.kill(2).await;
+    cluster.restart_empty(2).await;
+    cluster.restart_empty(3).await;
+    cluster.register(2, 59).await;
+    assert_eq!(registered(cluster.node(1), 58), None);
+    cluster.states_are_equal();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_is_formed_although_a_majority_is_restarted_before_the_first_election() {
+    let mut cluster = Cluster::new().await;
+    within(async || cluster.node(1).voting.until_state_is_intact(true).await).await;
+    for id in [2, 3] {
+        cluster.kill(id).await;
+    }
+    for id in [2, 3] {
+        cluster.restart(id).await;
+    }
+    cluster.register(2, 60).await;
+}
+
+fn copy_dir(from: &Path, to: &Path) {
+    std::fs::create_dir_all(to).expect("a directory");
+    for entry in std::fs::read_dir(from).expect("a directory") {
+        let (from, name) = entry.map(|entry| (entry.path(), entry.file_name())).expect("an entry");
+        if from.is_dir() {
+            copy_dir(&from, &to.join(name));
+        } else {
+            std::fs::copy(&from, to.join(name)).expect("copied");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_old_copy_of_a_data_directory_is_recognised_and_rebuilt() {
+    let mut cluster = Cluster::new().await;
+    let node = cluster.follower().await;
+    for (is_start_known, instance) in [(false, 61), (true, 71)] {
+        cluster.register(node, instance).await;
+        cluster.kill(node).await;
+        let copy = tempfile::tempdir().expect("a directory");
+        copy_dir(cluster.dirs[&node].path(), copy.path());
+        cluster.restart(node).await;
+        cluster.rejoins(node).await;
+        cluster.register(node, instance + 1).await;
+        cluster.kill(node).await;
+
+        if is_start_known {
+            // In this case, the peers notice the old copy only by the entries that the node has acknowledged.
+            let newest = cluster.dirs[&node].path().join("election");
+            std::fs::copy(newest, copy.path().join("election")).expect("copied");
+        }
+        cluster.dirs.insert(node, copy);
+        let not_rebuilt = cluster.hold_snapshots().await;
+        cluster.restart(node).await;
+        within(async || cluster.node(node).voting.until_state_is_intact(false).await).await;
+        drop(not_rebuilt);
+        cluster.rejoins(node).await;
+        assert!(registered(cluster.node(node), instance + 1).is_some());
+        cluster.register(node, instance + 2).await;
+        cluster.states_are_equal();
+    }
+}
+
+/// Starts a follower again without entries that it has acknowledged, while only the leader runs. Before that,
+/// `recover` gets its election store, the leader and the leader's newest entry. Returns both nodes.
+async fn lose_newest_entries(
+    cluster: &mut Cluster,
+    recover: impl FnOnce(&ElectionStore, u64, Option<Position>),
+) -> (u64, u64) {
+    let (leader, node) = (cluster.leader().await, cluster.follower().await);
+    cluster.register(node, 61).await;
+    cluster.kill(node).await;
+    let copy = tempfile::tempdir().expect("a directory");
+    copy_dir(cluster.dirs[&node].path(), copy.path());
+    cluster.restart(node).await;
+    cluster.rejoins(node).await;
+    let other = (1..=3).find(|id| ![leader, node].contains(id)).expect("there are three");
+    cluster.kill(other).await;
+    cluster.register(node, 62).await;
+    cluster.kill(node).await;
+
+    std::fs::copy(cluster.dirs[&node].path().join("election"), copy.path().join("election")).expect("copied");
+    let log = LogStore::open(&copy.path().join("log")).expect("opens").state().expect("readable");
+    let boot = os::boot_id().expect("Linux");
+    let store = ElectionStore::open(copy.path(), boot, 0, &log, true).expect("opens");
+    assert!(cluster.node(leader).acknowledged_by(node) > log.last.map(|last| last.index));
+    recover(&store, leader, cluster.node(leader).last_position());
+    cluster.dirs.insert(node, copy);
+    cluster.restart(node).await;
+    (leader, node)
+}
+
+/// Waits until a node has heard what a peer remembers of it. Returns whether it still participates.
+async fn remembers_after_recall(node: &RaftNode, peer: u64) -> bool {
+    wait::until!(node.recall(peer).await, "an answer of node {peer}");
+    node.voting.state_is_intact()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_does_not_know_of_its_lost_entries_stops_voting() {
+    let mut cluster = Cluster::new().await;
+    let (leader, node) = lose_newest_entries(&mut cluster, |_, _, _| {}).await;
+    assert!(!remembers_after_recall(cluster.node(node), leader).await);
+}
+
+/// A node that forgets everything needs a leader. If a quorum did that, the cluster would never recover.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_has_recovered_from_a_power_failure_is_not_taken_for_an_old_copy() {
+    let mut cluster = Cluster::new().await;
+    let recover = |store: &ElectionStore, _, newest| store.elect_from(newest).expect("written");
+    let (leader, node) = lose_newest_entries(&mut cluster, recover).await;
+    assert!(remembers_after_recall(cluster.node(node), leader).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_was_left_behind_does_not_make_the_others_forget() {
+    let mut cluster = Cluster::new().await;
+    let recover = |store: &ElectionStore, leader, _| store.evict(leader).expect("written");
+    let (leader, node) = lose_newest_entries(&mut cluster, recover).await;
+    assert!(remembers_after_recall(cluster.node(node), leader).await);
+    assert!(!remembers_after_recall(cluster.node(leader), node).await);
+    assert!(
+        remembers_after_recall(cluster.node(node), leader).await,
+        "also with the next start of the leader"
+    );
+}
+
+/// A peer would take a vote that names it for its own, although it has not campaigned.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_recovers_without_a_leader_votes_only_for_itself() {
+    let mut cluster = Cluster::new().await;
+    let leader = cluster.leader().await;
+    let id = leader % 3 + 1;
+    // The leader goes last, so that there is no election.
+    for other in [id % 3 + 1, leader] {
+        cluster.kill(other).await;
+    }
+    let node = cluster.node(id);
+    let term = node.term();
+
+    // Raft refuses the vote until the lease of the last leader is over.
+    wait::until!(node.resume(Vec::new(), node.last_position()).await.is_ok(), "its own vote");
+
+    let vote = node.voting.store().vote().expect("it has voted");
+    assert!(vote.term > term && vote.voted_for == id, "{vote:?} of node {id}, after term {term}");
+}
+
+/// A request for a vote from a node with a very long log.
+fn ask_for_vote(term: u64, candidate: u64) -> openraft::raft::VoteRequest<TypeConfig> {
+    let last_log_id = convert::log_id(LogId { term, index: 1_000 });
+    openraft::raft::VoteRequest::new(types::Vote::new(term, candidate), Some(last_log_id))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_a_crash_of_the_machine_a_node_does_not_vote_twice_in_a_term() {
+    let mut cluster = Cluster::new().await;
+    let voter = cluster.follower().await;
+    let others: Vec<_> = (1..=3).filter(|id| *id != voter).collect();
+    for id in &others {
+        cluster.kill(*id).await;
+    }
+    let vote = async |cluster: &Cluster, term, candidate| {
+        wait::until!(cluster.node(voter).voting.is_allowed(), "a node that may vote");
+        within(async || cluster.node(voter).raft.vote(ask_for_vote(term, candidate)).await)
+            .await
+            .expect("Raft runs")
+    };
+    let data_dir = cluster.dirs[&voter].path().to_owned();
+    let synced = tempfile::tempdir().expect("a directory");
+    cluster.kill(voter).await;
+    copy_dir(&data_dir, synced.path());
+    cluster.restart(voter).await;
+    assert!(vote(&cluster, 50, others[0]).await.vote_granted);
+    cluster.kill(voter).await;
+
+    // The machine loses power before the vote is synced. Synced data is still there, including the
+    // reservation of terms.
+    for lost in ["log", "applied", "vote"] {
+        let path = data_dir.join(lost);
+        let _ = std::fs::remove_dir_all(&path);
+        let _ = std::fs::remove_file(&path);
+    }
+    std::fs::remove_file(synced.path().join("election")).expect("removed");
+    copy_dir(synced.path(), &data_dir);
+    let log = LogStore::open(&data_dir.join("log")).expect("opens").state().expect("readable");
+    assert!(log.vote.is_some_and(|vote| vote.term < 50), "{log:?}");
+    let another_boot = os::boot_id().expect("Linux") ^ 1;
+    drop(ElectionStore::open(&data_dir, another_boot, 0, &log, false).expect("opens"));
+
+    cluster.restart(voter).await;
+    let refused = vote(&cluster, 50, others[1]).await;
+    assert!(!refused.vote_granted, "it has voted for another node in this term");
+    let later = refused.vote.leader_id.term + 1;
+    assert!(later > 50, "the candidate learns which terms are free");
+    assert!(vote(&cluster, later, others[1]).await.vote_granted);
+}
+
+/// The thread that syncs the log is blocked. The node can still vote, but does not acknowledge an entry.
+#[tokio::test]
+async fn a_vote_does_not_wait_for_the_disk_and_an_entry_does() {
+    use openraft::RaftLogReader;
+    use openraft::storage::RaftLogStorage;
+
+    let dir = tempfile::tempdir().expect("a directory");
+    let (mut log_storage, _state_machine) = open_stores(dir.path()).await;
+    let (on_disk, (release, released)) = (log_storage.acknowledgements(), std::sync::mpsc::channel::<()>());
+    log_storage.hold_syncs(released);
+    let entry =
+        types::Entry { log_id: convert::log_id(LogId { term: 1, index: 0 }), payload: types::Payload::Blank };
+    log_storage.append([entry], openraft::storage::IOFlushed::noop()).await.expect("written");
+    let vote = types::Vote::new(7, 2);
+    within(async || log_storage.save_vote(&vote).await).await.expect("written");
+    assert_eq!(log_storage.read_vote().await.expect("readable"), Some(vote));
+    let acknowledged = tokio::time::timeout(Duration::from_millis(50), on_disk.reach(0)).await;
+    assert!(acknowledged.is_err(), "the entry is not on disk");
+
+    // The copied directory is what a killed process leaves.
+    let left = tempfile::tempdir().expect("a directory");
+    copy_dir(dir.path(), left.path());
+    let (mut left, _state_machine) = open_stores(left.path()).await;
+    assert_eq!(left.read_vote().await.expect("readable"), Some(vote));
+    drop(release);
+    within(async || on_disk.reach(0).await).await;
+}
+
+/// The thread that syncs the log is blocked. Only what may be lost with all machines is acknowledged.
+#[tokio::test]
+async fn persistent_handles_and_incarnations_are_synced_before_they_are_acknowledged() {
+    use openraft::storage::RaftLogStorage;
+
+    let make_open = |durability| {
+        let origin = statedb::Origin { owner: owner(1), sequence: 0, first_outstanding: 0 };
+        Command::FromSmbServer { origin, request: grant(OpenDescription { durability, ..description(1) }) }
+    };
+    let (durable, persistent) = (make_open(Durability::DurableV2), make_open(Durability::Persistent));
+    for (command, is_early) in [(durable, true), (persistent, false), (register(1), false)] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (mut log_storage, _state_machine) = open_stores(dir.path()).await;
+        let acknowledgements = log_storage.acknowledgements();
+        acknowledgements.set_early(true);
+        let (_release, released) = std::sync::mpsc::channel::<()>();
+        log_storage.hold_syncs(released);
+        let entry = types::Entry {
+            log_id: convert::log_id(LogId { term: 1, index: 0 }),
+            payload: types::Payload::Normal(Arc::new(convert::proposed(
+                statedb::Timestamp(0),
+                0,
+                command.clone(),
+            ))),
+        };
+        log_storage.append([entry], openraft::storage::IOFlushed::noop()).await.expect("written");
+        let limit = if is_early { wait::LIMIT } else { Duration::from_millis(50) };
+        let acknowledged = tokio::time::timeout(limit, acknowledgements.reach(0)).await;
+        assert_eq!(acknowledged.is_ok(), is_early, "{command}");
+    }
+}
+
+fn grant(open: OpenDescription) -> Request {
+    Request::Grant(Box::new(open))
+}
+
+/// The incarnation that `register(instance)` gets.
+fn owner(instance: u8) -> Owner {
+    Owner { node: NodeId(instance.into()), incarnation: Incarnation(1) }
+}
+
+/// Makes requests of the SMB service of `register(instance)`, one after another, starting with this sequence.
+async fn ask(
+    node: &RaftNode,
+    instance: u8,
+    first_sequence: u64,
+    requests: impl IntoIterator<Item = Request>,
+) -> Vec<Outcome> {
+    let mut outcomes = Vec::new();
+    for (sequence, request) in (first_sequence..).zip(requests) {
+        let origin = statedb::Origin { owner: owner(instance), sequence, first_outstanding: sequence };
+        let command = Command::FromSmbServer { origin, request };
+        let (_, outcome) = within(async || {
+            loop {
+                match node.propose(command.clone()).await {
+                    Ok(answer) => return answer,
+                    Err(ProposeError::NoLeader | ProposeError::Unknown) => {}
+                    Err(error) => panic!("{error}"),
+                }
+            }
+        })
+        .await;
+        outcomes.push(outcome);
+    }
+    outcomes
+}
+
+/// The second write breaks nothing any more. But a power failure must not undo the break.
+#[tokio::test]
+async fn after_a_break_no_request_for_its_file_is_answered_until_a_majority_has_synced_it() {
+    let cluster = Cluster::new().await;
+    let node = &cluster.running[&cluster.follower().await].node;
+    cluster.register(node.identity.id, 1).await;
+    let oplock = lease(1, LeaseState::READ | LeaseState::HANDLE);
+    let reader = OpenDescription { file: FILE, oplock, ..description(1) };
+    let write = || {
+        let (file, opens) = (FILE, Vec::new());
+        Request::FileChanging(FileChanging { file, opens, until_ns: 1, changes_data: true, is_dirty: false })
+    };
+    assert_eq!(ask(node, 1, 0, [grant(reader)]).await, [Outcome::Granted]);
+    let leader = cluster.node(cluster.leader().await);
+    let has_unsynced_break = || {
+        let applied = leader.read(State::applied).expect("it has entries");
+        leader.applied.unsynced_revocation(applied.index, Some(FILE)).is_some()
+    };
+    assert!(!has_unsynced_break());
+    assert_eq!(ask(leader, 1, 3, [write()]).await, [Outcome::Updated]);
+    assert!(has_unsynced_break());
+
+    let proposer = Proposer::new(Arc::clone(node), owner(1), 4, CancellationToken::new());
+    let applied = leader.read(State::applied).expect("it has entries");
+    assert!(leader.revocations_synced(applied, Some(FileKey { inode: FILE.inode + 1, ..FILE })).await);
+    assert!(has_unsynced_break(), "a request for another file has waited for the disks");
+    let (_, outcome) = within(async || proposer.propose(write()).await).await.expect("it is answered");
+    assert_eq!(outcome, Outcome::Updated);
+    assert!(!has_unsynced_break());
+
+    // A barrier follows these two requests of any SMB server. The control is a clean write.
+    let dirty =
+        FileChanging { file: FILE, opens: Vec::new(), until_ns: 1, changes_data: true, is_dirty: true };
+    for (request, is_synced) in
+        [(write(), false), (Request::FileChanging(dirty), true), (Request::KeepFile(FILE), true)]
+    {
+        let (decided, _) = proposer.propose(request.clone()).await.expect("it is answered");
+        assert_eq!(*node.proposals.newest_barrier.lock().await > decided.index, is_synced, "{request}");
+    }
+}
+
+/// All records of the state except its metadata, which changes with every leader.
+fn tables(node: &RaftNode) -> Vec<Record> {
+    node.read(|state| state.records().filter(|record| !matches!(record, Record::Meta { .. })).collect())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn opens_shares_and_deletions_are_in_snapshots_and_on_disk() {
+    let mut cluster = Cluster::new().await;
+    let leader = cluster.leader().await;
+    cluster.register(leader, 55).await;
+    let deleting = OpenDescription { delete_on_close: true, ..description(2) };
+    let (share, id) = (deleting.share.clone(), deleting.durable_file_id);
+    let serve = Request::ServeShareAt { share, directories: [statedb::Directory::new("/srv")].into() };
+    let requests = [serve, grant(description(1)), grant(deleting), Request::Disconnect(id)];
+    let outcomes = ask(cluster.node(leader), 55, 0, requests).await;
+    assert_eq!(outcomes, [Outcome::ShareServed, Outcome::Granted, Outcome::Granted, Outcome::Closed]);
+    let upto = cluster.register(leader, 56).await;
+
+    let kept = tables(cluster.node(leader));
+    let count = |is: fn(&Record) -> bool| kept.iter().filter(|record| is(record)).count();
+    assert_eq!(count(|record| matches!(record, Record::Open(..))), 1);
+    assert_eq!(count(|record| matches!(record, Record::Delete(..))), 1);
+
+    let lost = cluster.follower().await;
+    cluster.kill(lost).await;
+    purge(cluster.node(leader), upto).await;
+    cluster.restart_empty(lost).await;
+    cluster.rejoins(lost).await;
+    assert_eq!(tables(cluster.node(lost)), kept);
+    let mut events = cluster.node(lost).events().subscribe(0);
+    let missed = events.read().await.expect_err("it has no earlier events");
+    assert_eq!(missed.first, cluster.node(lost).read(State::next_event), "all are in the state that came");
+
+    for id in 1..=3 {
+        cluster.kill(id).await;
+    }
+    for id in 1..=3 {
+        cluster.restart(id).await;
+    }
+    for id in 1..=3 {
+        within(async || cluster.node(id).caught_up().await).await;
+        assert_eq!(tables(cluster.node(id)), kept, "node {id}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cluster_time_stands_still_while_all_nodes_are_down() {
+    let mut cluster = Cluster::new().await;
+    cluster.register(1, 57).await;
+    let timeout = Millis(60_000);
+    let open = OpenDescription {
+        durability: Durability::Persistent,
+        durable_open_timeout: timeout,
+        ..description(1)
+    };
+    assert_eq!(ask(cluster.node(1), 57, 0, [grant(open.clone())]).await, [Outcome::Granted]);
+    let before = (1..=3).map(|id| cluster.node(id).read(State::now)).max().expect("three nodes");
+
+    for id in 1..=3 {
+        cluster.kill(id).await;
+    }
+    let down_for = Duration::from_secs(2);
+    wait::let_pass("the outage", down_for).await;
+    let restarting = Instant::now();
+    for id in 1..=3 {
+        cluster.restart(id).await;
+    }
+    let leader = cluster.leader().await;
+    let counted = cluster.node(leader).cluster_now().since(before);
+    let restarted_for = u64::try_from(restarting.elapsed().as_millis()).expect("a short time");
+    assert!(counted.0 <= restarted_for, "{counted} in {restarted_for} ms: time went on without a leader");
+
+    // The SMB service has died with its node. The client still has the full timeout to reclaim its open.
+    let owner = owner(57);
+    let verdict = Command::NodeDown { node: owner.node, incarnation: owner.incarnation, silence: None };
+    let (log_id, outcome) =
+        within(async || cluster.node(leader).propose(verdict).await).await.expect("a quorum");
+    let disconnected = vec![open.durable_file_id];
+    assert_eq!(outcome, Outcome::NodeDown { disconnected, closed: Vec::new() });
+    cluster.applied_everywhere(log_id).await;
+    let (now, deadline) = cluster
+        .node(leader)
+        .read(|state| (state.now(), state.open(open.durable_file_id).and_then(statedb::Open::deadline)));
+    assert_eq!(deadline, Some(now.after(timeout)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn strangers_are_refused() {
+    let cluster = Cluster::new().await;
+    let leader = cluster.leader().await;
+    let address = &cluster.nodes[&NodeId(leader)];
+    let peer = cluster.node(cluster.follower().await).peers.control(leader).expect("a peer");
+    let good = peer.envelope;
+    let peer_streams = [pb::PeerStream::Entries, pb::PeerStream::Proposals, pb::PeerStream::Heartbeats];
+    for (envelope, why) in [
+        (pb::Envelope { cluster: 8, ..good }, "belongs to another cluster"),
+        (pb::Envelope { cluster_id: 8, ..good }, "belongs to another cluster"),
+        (pb::Envelope { address: Some(8), ..good }, "gets another address only when"),
+        (pb::Envelope { from: 9, ..good }, "is not a member"),
+        (pb::Envelope { to: 9, ..good }, "is an id used twice"),
+    ] {
+        let mut client = peer.client.clone();
+        let request = pb::SettledRequest { envelope: Some(envelope), durable_file_id: 61, applied: 0 };
+        let status = client.settled(request).await.expect_err("it is refused");
+        assert_eq!(status.code(), Code::FailedPrecondition);
+        assert!(status.message().contains(why), "{status}");
+        for peer_stream in peer_streams {
+            let hello = pb::Hello { envelope: Some(envelope), peer_stream: peer_stream.into() };
+            let refused =
+                peer_stream::open::<pb::ProposeResponse>(&Transport::PlainText, address, hello, wait::LIMIT)
+                    .await;
+            let PeerStreamError::Refused(reason) = refused.expect_err("it is refused") else {
+                panic!("no reason")
+            };
+            assert!(reason.contains(why), "{reason}");
+        }
+    }
+    for peer_stream in peer_streams {
+        let hello = pb::Hello { envelope: Some(good), peer_stream: peer_stream.into() };
+        peer_stream::open::<pb::ProposeResponse>(&Transport::PlainText, address, hello, wait::LIMIT)
+            .await
+            .expect("a peer");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_command_that_is_too_long_is_refused_before_it_is_proposed() {
+    let cluster = Cluster::new().await;
+    let share = statedb::ShareName::new(&"x".repeat(COMMAND_LEN_MAX));
+    let owner = Owner { node: NodeId(1), incarnation: Incarnation(1) };
+    let origin = statedb::Origin { owner, sequence: 0, first_outstanding: 0 };
+    let command = Command::FromSmbServer { origin, request: statedb::Request::ReleaseShare(share) };
+    for id in 1..=3 {
+        let refused = within(async || {
+            loop {
+                match cluster.node(id).propose(command.clone()).await {
+                    Err(ProposeError::NoLeader) => {}
+                    refused => return refused,
+                }
+            }
+        })
+        .await;
+        assert!(matches!(refused, Err(ProposeError::Refused { .. })), "{refused:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_log_and_a_lost_state_are_named_with_what_to_do() {
+    let mut cluster = Cluster::of(1).await;
+    let upto = cluster.register(1, 81).await;
+    purge(cluster.node(1), upto).await;
+    cluster.register(1, 82).await;
+    cluster.kill(1).await;
+    let data_dir = cluster.dirs[&1].path().to_owned();
+    let start = async || {
+        let error = RaftNode::start(cluster.config(1, &data_dir)).await.expect_err("it must not start");
+        support::error_chain::chain(&error).to_string()
+    };
+
+    let chunk = std::fs::read_dir(data_dir.join("log"))
+        .expect("a directory")
+        .map(|file| file.expect("a file").path());
+    let chunk =
+        chunk.filter(|path| path.extension().is_some_and(|name| name == "wal")).max().expect("a chunk");
+    let sound = std::fs::read(&chunk).expect("readable");
+    let mut rotten = sound.clone();
+    rotten[sound.len() / 2] ^= 0x08;
+    std::fs::write(&chunk, rotten).expect("writable");
+    let error = start().await;
+    assert!(error.contains(&format!("{} is damaged at the record at byte", chunk.display())), "{error}");
+    assert!(error.contains("move the node's data directory away"), "{error}");
+    std::fs::write(&chunk, sound).expect("writable");
+
+    std::fs::remove_dir_all(data_dir.join("applied")).expect("removed");
+    let error = start().await;
+    assert!(error.contains("it ends before entry"), "{error}");
+    assert!(error.contains("move the node's data directory away"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_with_another_state_than_the_majority_stops_until_it_is_rebuilt() {
+    let mut cluster = Cluster::new().await;
+    cluster.register(1, 83).await;
+    let leader = cluster.leader().await;
+    let others: Vec<_> = cluster.running.keys().copied().filter(|id| *id != leader).collect();
+    let (wrong, late) = (others[0], others[1]);
+    // A snapshot becomes its checkpoint.
+    cluster.kill(wrong).await;
+    cluster.restart_empty(wrong).await;
+    cluster.rejoins(wrong).await;
+    cluster.kill(wrong).await;
+    cluster.kill(late).await;
+    {
+        // Every checksum is right, but the first record, a node, is missing.
+        let mut store = AppliedStore::open(cluster.dirs[&wrong].path()).expect("opens");
+        let stored = store.load().expect("can be read").expect("something was written");
+        store.replace(&stored.meta, stored.records.into_iter().skip(1)).expect("writable");
+    }
+    cluster.restart(wrong).await;
+    let compare = async |cluster: &Cluster| {
+        let leader = cluster.node(cluster.leader().await);
+        let (log_id, _) = within(async || leader.propose_until_answered(Command::ComputeDigest).await)
+            .await
+            .expect("a quorum");
+        cluster.applied_everywhere(log_id).await;
+    };
+    compare(&cluster).await;
+    for id in [leader, wrong] {
+        let problem = wait::until!(cluster.node(id).contradicting_states(), "the contradiction");
+        assert!(problem.contains("no majority of the nodes has the same state"), "{problem}");
+    }
+
+    cluster.restart(late).await;
+    cluster.rejoins(late).await;
+    compare(&cluster).await;
+    let failure = within(async || cluster.node(wrong).failed().await).await.to_string();
+    for part in ["the state differs from that of a majority", "move the node's data directory away"] {
+        assert!(failure.contains(part), "{failure}");
+    }
+    wait::until!(cluster.node(leader).contradicting_states().is_none(), "the agreement of the others");
+
+    cluster.kill(wrong).await;
+    let refused = RaftNode::start(cluster.config(wrong, cluster.dirs[&wrong].path())).await;
+    assert_eq!(refused.expect_err("its state is still wrong").to_string(), failure);
+    cluster.restart_empty(wrong).await;
+    cluster.rejoins(wrong).await;
+    cluster.register(wrong, 86).await;
+    cluster.states_are_equal();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_with_an_older_release_does_not_take_part_in_an_upgraded_cluster() {
+    let mut cluster = Cluster::new().await;
+    let leader = cluster.leader().await;
+    cluster.register(leader, 84).await;
+    let old = cluster.follower().await;
+    cluster.kill(old).await;
+
+    // Its data does not say that it is too old, but the other nodes do.
+    cluster.newest_version = ClusterVersion(ClusterVersion::NEWEST.0 - 1);
+    cluster.restart_empty(old).await;
+    let refusal = || cluster.node(old).liveness().peers().into_iter().find_map(|peer| peer.refusal_reason);
+    let why = wait::until!(refusal(), "a refusal");
+    assert!(why.starts_with(&format!("the release of Holdfast on node {old} is too old")), "{why}");
+    assert!(cluster.node(old).recovery().is_some());
+
+    cluster.kill(old).await;
+    cluster.newest_version = ClusterVersion::NEWEST;
+    cluster.restart_empty(old).await;
+    cluster.rejoins(old).await;
+    cluster.register(old, 87).await;
+    cluster.states_are_equal();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_stops_before_it_applies_entries_of_a_newer_release() {
+    let mut cluster = Cluster::of(1).await;
+    cluster.register(1, 85).await;
+    // Only a leader with a newer release proposes this.
+    let after = cluster.node(1).read(|state| state.settings().map(|settings| settings.changed_at));
+    let change = SettingsChange::Upgrade(ClusterVersion(ClusterVersion::NEWEST.0 + 1));
+    let upgrade = Command::ChangeSettings(Box::new(ChangeSettings { after, change }));
+    // The registration is usually applied in the same batch.
+    let node = cluster.node(1);
+    let (_, refused) = tokio::join!(node.propose_local(register(86)), node.propose_local(upgrade));
+    assert!(refused.is_err(), "{refused:?}");
+    let first = within(async || cluster.node(1).failed().await).await.to_string();
+    cluster.kill(1).await;
+    // The entry is still in the log.
+    let again = within(async || match RaftNode::start(cluster.config(1, cluster.dirs[&1].path())).await {
+        Ok(node) => node.failed().await.to_string(),
+        Err(error) => error.to_string(),
+    });
+    for failure in [first, again.await] {
+        assert!(failure.contains("the release of Holdfast on node 1 is too old"), "{failure}");
+    }
+
+    // The right release applies everything that was committed.
+    cluster.newest_version = ClusterVersion(ClusterVersion::NEWEST.0 + 1);
+    cluster.restart(1).await;
+    let is_registered =
+        |state: &State| state.records().any(|record| matches!(record, Record::Node(NodeId(86), _)));
+    within(async || cluster.node(1).until(is_registered).await).await;
+}
+
+fn version(state: &State) -> ClusterVersion {
+    state.settings().map(|settings| settings.version).unwrap_or_default()
+}
+
+/// Not a test by itself: [`a_full_disk_ends_the_node_with_a_message`] runs this in a process with a limit on
+/// file sizes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by another test"]
+async fn child_that_proposes_until_it_fails() {
+    let cluster = Cluster::of(1).await;
+    let node = cluster.node(1);
+    // Long, so that few syncs fill even a slow disk.
+    let share = statedb::ShareName::new(&"x".repeat(10_000));
+    let origin = statedb::Origin { owner: owner(91), sequence: 0, first_outstanding: 0 };
+    let long = Command::FromSmbServer { origin, request: Request::ReleaseShare(share) };
+    let propose = async {
+        loop {
+            let _ = node.propose(long.clone()).await;
+            // A failed node refuses at once, so this loop must yield.
+            tokio::task::yield_now().await;
+        }
+    };
+    let failure = tokio::select! {
+        failure = node.failed() => failure,
+        () = propose => unreachable!("it proposes for ever"),
+    };
+    eprintln!("failed {failure}");
+    assert_eq!(node.propose(register(92)).await, Err(ProposeError::ShuttingDown));
+    eprintln!("no more proposals");
+    std::process::exit(0);
+}
+
+#[test]
+fn a_full_disk_ends_the_node_with_a_message() {
+    // The unit of `ulimit -f` is 512 or 1024 bytes, depending on the shell. sled's file has half a megabyte
+    // from the start.
+    let child = std::process::Command::new("sh")
+        .arg("-c")
+        .arg("trap '' XFSZ; ulimit -f 1100; exec \"$0\" --ignored --exact --nocapture \"$1\"")
+        .arg(std::env::current_exe().expect("this test binary"))
+        .arg("cluster::raft::tests::child_that_proposes_until_it_fails")
+        .output()
+        .expect("it ends by itself");
+    let text = String::from_utf8_lossy(&child.stderr);
+    assert!(text.lines().any(|line| line.starts_with("failed ")), "{text}");
+    assert!(text.contains("cannot write and sync the log in"), "{text}");
+    assert!(text.contains("no more proposals"), "{text}");
+}
+
+/// Without its peers the node writes nothing, so Raft does not notice the failure.
+#[tokio::test]
+async fn a_failed_sync_ends_a_node_that_waits_for_others() {
+    let mut cluster = Cluster::new().await;
+    let waiting = cluster.follower().await;
+    for id in (1..=3).filter(|id| *id != waiting) {
+        cluster.kill(id).await;
+    }
+    let node = cluster.node(waiting);
+    let source = Arc::new(std::io::Error::from_raw_os_error(libc::EIO));
+    let _ = node.storage.status.fail(StoreError::Io { operation: "sync", path: "log".into(), source });
+    let failure = within(async || node.failed().await).await.to_string();
+    assert!(failure.contains("Input/output error"), "{failure}");
+}
+
+#[tokio::test]
+async fn a_data_directory_in_use_is_named() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let _first = open(dir.path().to_owned(), None, Limits::DEFAULT, &identity(), Vec::new()).expect("opens");
+    let second =
+        open(dir.path().to_owned(), None, Limits::DEFAULT, &identity(), Vec::new()).expect_err("in use");
+    assert!(matches!(second, StartError::Log(StoreError::Locked { .. })), "{second}");
+}
+
+/// `cargo test --release -p holdfast-cluster --lib -- --ignored --nocapture proposals_per` prints the figures.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a measurement"]
+#[expect(clippy::print_stdout, reason = "its output is its purpose")]
+async fn proposals_per_second_and_their_latency() {
+    const PROPOSALS: usize = 2000;
+    let (one, three) = (Cluster::of(1).await, Cluster::of(3).await);
+    let leader = three.leader().await;
+    let follower = three.follower().await;
+    for (name, cluster, through) in
+        [("only node", &one, 1), ("leader of three", &three, leader), ("follower", &three, follower)]
+    {
+        cluster.register(through, 71).await;
+        for clients in [1, 16] {
+            let started = Instant::now();
+            let client = async || {
+                let mut latencies = Vec::with_capacity(PROPOSALS / clients);
+                for _ in 0..PROPOSALS / clients {
+                    let started = Instant::now();
+                    cluster.node(through).propose(Command::Barrier).await.expect("an outcome");
+                    latencies.push(started.elapsed());
+                }
+                latencies
+            };
+            let latencies = futures::future::join_all((0..clients).map(|_| client())).await;
+            let elapsed = started.elapsed();
+            let mut latencies: Vec<_> = latencies.into_iter().flatten().collect();
+            latencies.sort();
+            println!(
+                "{clients} clients through the {name}: p50 {:?}, p99 {:?}, {:.0} a second",
+                latencies[latencies.len() / 2],
+                latencies[latencies.len() * 99 / 100],
+                latencies.len() as f64 / elapsed.as_secs_f64()
+            );
+        }
+    }
+}
+
+/// The size of all files in a directory, in bytes.
+fn len_of(dir: &Path) -> u64 {
+    let files = std::fs::read_dir(dir).expect("a directory").flatten();
+    files.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_log_of_long_entries_is_purged_too() {
+    /// The number of opens whose images fill one entry.
+    const OPENS: u64 = 16;
+    const IMAGE_LEN: usize = 60_000;
+    /// Enough entries to exceed the size limit of the log, but far fewer than its limit of entries.
+    const ENTRIES: u64 = 220;
+    assert!(OPENS * ENTRIES * IMAGE_LEN as u64 > 3 * LogLimits::DEFAULT.len);
+    const { assert!(ENTRIES < LogLimits::DEFAULT.kept_entries) };
+
+    let mut cluster = Cluster::of(1).await;
+    let leader = cluster.leader().await;
+    let reports =
+        Command::RegisterNode { node: NodeId(58), instance: Instance([58; 16]), arbiter: Arbiter::SmbServer };
+    within(async || cluster.node(leader).propose_until_answered(reports.clone()).await)
+        .await
+        .expect("a quorum");
+    let opens: Vec<_> = (1..=OPENS).map(description).collect();
+    let grants = opens.iter().map(|open| Request::Grant(Box::new(open.clone())));
+    assert!(ask(cluster.node(1), 58, 0, grants).await.iter().all(|outcome| *outcome == Outcome::Granted));
+
+    let log = cluster.dirs[&1].path().join("log");
+    let mut longest = 0;
+    for entry in 0..ENTRIES {
+        let image: Arc<[u8]> = vec![entry as u8; IMAGE_LEN].into();
+        let changed = opens.iter().map(|open| OpenDescription { image: Arc::clone(&image), ..open.clone() });
+        let update = Request::Update(changed.collect::<Vec<_>>().into());
+        assert_eq!(ask(cluster.node(1), 58, OPENS + entry, [update]).await, [Outcome::Updated]);
+        longest = longest.max(len_of(&log));
+    }
+    assert!(longest < 2 * LogLimits::DEFAULT.len, "the log had {longest} bytes");
+
+    let kept = tables(cluster.node(1));
+    cluster.kill(1).await;
+    cluster.restart(1).await;
+    within(async || cluster.node(1).caught_up().await).await;
+    assert_eq!(tables(cluster.node(1)), kept);
+}
+
+/// The newest entry that a node has purged. 0 if there is none.
+fn purged(node: &RaftNode) -> u64 {
+    node.watched.metrics.borrow_watched().purged.map_or(0, |purged| purged.index)
+}
+
+/// Commits entries until `is_done`. Returns the index of the last one.
+async fn commit_until(leader: &RaftNode, is_done: impl Fn(u64) -> bool) -> u64 {
+    within(async || {
+        loop {
+            let (log_id, _) = leader.propose_until_answered(Command::Barrier).await.expect("it runs");
+            if is_done(log_id.index) {
+                return log_id.index;
+            }
+        }
+    })
+    .await
+}
+
+/// Kills a follower, and commits entries until it needs a snapshot. Starts it again, and commits entries
+/// until the snapshot arrives. Returns the follower, the leader and the newest entry.
+async fn snapshot_is_sent(cluster: &mut Cluster) -> (u64, Arc<RaftNode>, u64) {
+    let away = cluster.follower().await;
+    cluster.kill(away).await;
+    let leader = Arc::clone(&cluster.running[&cluster.leader().await].node);
+    let missed = commit_until(&leader, |_| true).await;
+    commit_until(&leader, |_| purged(&leader) > missed).await;
+    let before = cluster.snapshots.received.load(Ordering::Relaxed);
+    cluster.restart(away).await;
+    let newest = commit_until(&leader, |_| cluster.snapshots.received.load(Ordering::Relaxed) > before).await;
+    (away, leader, newest)
+}
+
+/// Without these entries, a node of a busy cluster would get one snapshot after the other.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_entries_after_a_snapshot_are_kept_until_the_peer_has_stored_it() {
+    let mut cluster = Cluster::with_log_limits(3, LogLimits { kept_entries: 2, ..LogLimits::DEFAULT }).await;
+    cluster.register(cluster.leader().await, 61).await;
+    let storing = cluster.hold_snapshots().await;
+    let (away, leader, sent) = snapshot_is_sent(&mut cluster).await;
+    let began = Instant::now();
+    commit_until(&leader, |index| index > sent + 20 && began.elapsed() > 5 * purge::POLL_INTERVAL).await;
+    assert!(purged(&leader) <= sent, "the snapshot ends at {sent}, the purge at {}", purged(&leader));
+
+    drop(storing);
+    cluster.rejoins(away).await;
+    commit_until(&leader, |_| purged(&leader) > sent).await;
+    cluster.register(away, 62).await;
+    cluster.states_are_equal();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_log_is_purged_at_its_limit_although_a_peer_never_stores_its_snapshot() {
+    let limits = LogLimits { kept_entries: 2, len: 4096, len_for_peers: 16 * 1024 };
+    let mut cluster = Cluster::with_log_limits(3, limits).await;
+    cluster.register(cluster.leader().await, 61).await;
+    let _hangs = cluster.hold_snapshots().await;
+    let (_, leader, sent) = snapshot_is_sent(&mut cluster).await;
+    commit_until(&leader, |_| purged(&leader) > sent).await;
+}
+
+/// The panic is in a task of openraft, which `support::tasks` does not supervise.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_panic_inside_openraft_is_a_failure_of_the_node() {
+    let cluster = Cluster::of(1).await;
+    let node = cluster.node(cluster.leader().await);
+    node.raft.external_request(|_| panic!("a planted panic")).await.expect("Raft still runs");
+    let failure = within(async || node.failed().await).await;
+    assert!(failure.to_string().contains("panicked"), "{failure}");
+}

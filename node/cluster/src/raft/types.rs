@@ -1,0 +1,66 @@
+//! The type parameters of openraft, and short names for its types.
+
+use std::sync::Arc;
+
+use derive_more::Display;
+use openraft::impls::leader_id_std;
+use openraft::raft::VoteRequest;
+use openraft::type_config::alias::CommittedLeaderIdOf;
+use statedb::{Command, Outcome, Timestamp};
+
+use crate::members::Member;
+
+openraft::declare_raft_types!(
+    /// Raft with at most one leader per term, so that a log id is (term, index).
+    pub(crate) TypeConfig:
+        D = Arc<Proposed>,
+        R = Option<Outcome>,
+        NodeId = u64,
+        Node = Node,
+        LeaderId = leader_id_std::LeaderId<u64, u64>,
+);
+
+pub(super) type CommittedLeaderId = CommittedLeaderIdOf<TypeConfig>;
+pub(super) type LogId = openraft::LogId<CommittedLeaderId>;
+pub(super) type Vote = openraft::Vote<leader_id_std::LeaderId<u64, u64>>;
+pub(super) type Payload = openraft::EntryPayload<Arc<Proposed>, u64, Node>;
+pub(super) type Entry = openraft::Entry<CommittedLeaderId, Payload>;
+pub(super) type Membership = openraft::Membership<u64, Node>;
+pub(super) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, u64, Node>;
+
+/// What openraft keeps for each node. It has no place for values of the whole membership, so each node has a
+/// copy of those.
+#[derive(Clone, Debug, Default, Eq)]
+pub(crate) struct Node {
+    pub(super) member: Member,
+    pub(super) cluster_id: u64,
+    pub(super) last_node_id: u64,
+}
+
+/// Compares only what must never change, because openraft appends no membership in which a node differs. That
+/// is to keep an address from leading to another node, which the envelope of each message rules out.
+impl PartialEq for Node {
+    fn eq(&self, other: &Self) -> bool {
+        self.member.slot == other.member.slot
+    }
+}
+
+/// Builds a vote request that bypasses openraft's own leader lease. The liveness thread enforces the lease.
+pub(super) fn vote_request(vote: Vote, last_log_id: Option<LogId>) -> VoteRequest<TypeConfig> {
+    VoteRequest { leadership_transfer: true, ..VoteRequest::new(vote, last_log_id) }
+}
+
+/// The content of a log entry: a command, and when the leader proposed it.
+#[derive(Clone, Debug, PartialEq, Eq, Display)]
+#[display("{command} at={at}")]
+pub(crate) struct Proposed {
+    /// Cluster time at the leader.
+    pub(crate) at: Timestamp,
+    /// The time of day at the leader, in ms since 1970. 0 if unknown. It is only shown to operators, and no
+    /// decision depends on it.
+    pub(crate) unix_ms: u64,
+    /// The command.
+    pub(crate) command: Command,
+    /// The fields above, encoded as in the log and on the wire. The leader encodes them once.
+    pub(crate) encoded: Arc<[u8]>,
+}

@@ -1,0 +1,213 @@
+//! Whether this node may vote, acknowledge entries, and campaign.
+//!
+//! Raft assumes that a node never forgets its promises. Here a node can forget two kinds of promises:
+//!
+//! - **The leader lease.** After a heartbeat of its leader, a follower votes for no other node until the
+//!   leader lease is over. Fencing relies on this. A restarted node does not know whether it has granted such
+//!   a lease, so it waits one `leader_lease` before it votes.
+//! - **Votes and entries**, if the data directory is empty or an old copy. Such a node does not participate
+//!   until it is rebuilt from the others ([`recovery`](super::recovery)).
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use statedb::NodeId;
+use statedb::store::StoreError;
+use statedb::store::election::{ElectionStore, LostState, Start};
+use statedb::store::log::Position;
+use tokio::sync::watch;
+
+use crate::os;
+
+/// The response to a leader while this node may have lost votes or entries.
+pub(super) const IS_RECOVERING: &str = "this node may have lost data, and is being rebuilt";
+
+/// Why a node is still non-voting after it may have lost votes or entries.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RecoveryStatus {
+    /// The node waits for a leader that has a quorum without this node.
+    Waiting {
+        /// The nodes that are unreachable.
+        silent: Vec<NodeId>,
+        /// The nodes that are non-voting, too. In a new cluster, these are all nodes.
+        recovering: Vec<NodeId>,
+    },
+    /// The state of the leader is being copied.
+    Copying {
+        /// The leader.
+        from: NodeId,
+        /// How many records have been received.
+        records: u64,
+    },
+    /// An attempt has failed. The node retries.
+    Failed {
+        /// Why.
+        reason: String,
+    },
+}
+
+/// The status before the node has asked its peers.
+impl Default for RecoveryStatus {
+    fn default() -> Self {
+        Self::Waiting { silent: Vec::new(), recovering: Vec::new() }
+    }
+}
+
+impl fmt::Display for RecoveryStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(
+            "this node is non-voting until it is in sync with its peers (normal at a first start, otherwise after data loss or a crash): ",
+        )?;
+        match self {
+            Self::Waiting { silent, recovering } if silent.is_empty() && recovering.is_empty() => {
+                f.write_str("waiting for its peers to elect a leader")
+            }
+            Self::Waiting { silent, recovering } => {
+                let list =
+                    |nodes: &[NodeId]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+                f.write_str("waiting for its peers")?;
+                if !silent.is_empty() {
+                    write!(f, "; unreachable: {}", list(silent))?;
+                }
+                if !recovering.is_empty() {
+                    write!(f, "; also non-voting: {}", list(recovering))?;
+                }
+                Ok(())
+            }
+            Self::Copying { from, records } => {
+                write!(f, "copying the state of node {from}, {records} records so far")
+            }
+            Self::Failed { reason } => write!(f, "the rebuild failed: {reason}"),
+        }
+    }
+}
+
+/// What this node may do in elections.
+#[derive(Debug)]
+pub(super) struct Voting {
+    store: Arc<ElectionStore>,
+    /// Whether this node still has all its votes and acknowledged entries.
+    is_intact: watch::Sender<bool>,
+    /// Whether every leader lease from before this node's restart has expired.
+    lease_is_over: AtomicBool,
+    /// Why this node is non-voting. `None` if it participates.
+    pub(super) status: watch::Sender<Option<RecoveryStatus>>,
+    /// The peers with which this node still has to exchange start numbers, after a start of either node.
+    pub(super) unknown_starts: watch::Sender<BTreeSet<u64>>,
+}
+
+/// Whether a node has never participated in a cluster: its log has at most the first membership entry.
+pub(super) fn is_new(last_log_index: Option<u64>) -> bool {
+    last_log_index.is_none_or(|index| index == 0)
+}
+
+impl Voting {
+    /// The state at the start of a node.
+    pub(super) fn new(store: ElectionStore, is_intact: bool, peers: BTreeSet<u64>) -> Self {
+        Self {
+            store: Arc::new(store),
+            is_intact: watch::Sender::new(is_intact),
+            lease_is_over: AtomicBool::new(false),
+            status: watch::Sender::new((!is_intact).then(RecoveryStatus::default)),
+            unknown_starts: watch::Sender::new(peers),
+        }
+    }
+
+    /// The stored votes and starts.
+    pub(super) fn store(&self) -> &Arc<ElectionStore> {
+        &self.store
+    }
+
+    /// Whether this node may vote and campaign.
+    pub(super) fn is_allowed(&self) -> bool {
+        self.state_is_intact() && self.lease_is_over.load(Ordering::Acquire)
+    }
+
+    /// Whether this node may acknowledge entries.
+    pub(super) fn state_is_intact(&self) -> bool {
+        *self.is_intact.borrow()
+    }
+
+    /// Waits until [`Self::state_is_intact`] is `wanted`.
+    pub(super) async fn until_state_is_intact(&self, wanted: bool) {
+        // The sender lives as long as `self`.
+        let _ = self.is_intact.subscribe().wait_for(|is_intact| *is_intact == wanted).await;
+    }
+
+    /// Lets this node participate, because the cluster was formed with it or the leader has rebuilt it.
+    pub(super) async fn remember(&self) -> Result<(), StoreError> {
+        self.write(ElectionStore::remember).await?;
+        self.is_intact.send_replace(true);
+        Ok(())
+    }
+
+    /// Lets this node participate after its peers have reported their newest entries. From now on it refuses
+    /// candidates whose log is older than `newest_log`.
+    pub(super) async fn elect_from(&self, newest_log: Option<Position>) -> Result<(), StoreError> {
+        self.write(move |store| store.elect_from(newest_log)).await?;
+        // A peer may have revealed meanwhile that the data directory is stale.
+        self.is_intact.send_replace(self.store.forgotten() == LostState::Nothing);
+        Ok(())
+    }
+
+    /// Makes this node non-voting until it is rebuilt, because its data directory is stale. `known` is the
+    /// newest start of this node that a peer knows.
+    pub(super) async fn forget(&self, known: Start) -> Result<(), StoreError> {
+        self.is_intact.send_replace(false);
+        self.write(move |store| store.forget(known)).await
+    }
+
+    /// Writes to the election store, on a thread that may block.
+    pub(super) async fn write(
+        &self,
+        write: impl FnOnce(&ElectionStore) -> Result<(), StoreError> + Send + 'static,
+    ) -> Result<(), StoreError> {
+        let store = Arc::clone(&self.store);
+        os::run_blocking(move || write(&store)).await
+    }
+
+    /// Waits until every leader lease from before the restart is over.
+    pub(super) async fn wait_for_lease(&self, leader_lease: Duration) {
+        tokio::time::sleep(leader_lease).await;
+        self.lease_is_over.store(true, Ordering::Release);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use statedb::store::log::{LogState, Vote};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_restarted_node_votes_after_a_lease_and_an_empty_node_after_it_is_rebuilt() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let start = |log: &LogState| {
+            let store =
+                ElectionStore::open(dir.path(), os::boot_id().expect("Linux"), rand::random(), log, true);
+            super::super::recovery::voting_at_start(store.expect("opens"), [2, 3].into())
+        };
+        let voting = start(&LogState::default());
+        voting.wait_for_lease(Duration::from_millis(5)).await;
+        assert!(!voting.is_allowed(), "its disk may have been lost");
+        voting.remember().await.expect("written");
+        assert!(voting.is_allowed());
+
+        let vote = Vote { term: 7, committed: true, voted_for: 2 };
+        voting.store().save_vote(vote).expect("written");
+        let log = LogState { vote: Some(vote), ..LogState::default() };
+        let voting = start(&log);
+        assert!(
+            voting.state_is_intact() && !voting.is_allowed(),
+            "a leader lease from before the restart may still run"
+        );
+        voting.wait_for_lease(Duration::from_millis(5)).await;
+        assert!(voting.is_allowed());
+
+        voting.forget(Start::default()).await.expect("written");
+        assert!(!start(&log).state_is_intact(), "it was restarted before it was rebuilt");
+    }
+}

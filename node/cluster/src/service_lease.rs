@@ -1,0 +1,598 @@
+//! The service lease: the time until which this node's SMB service may serve.
+//!
+//! The lease prevents split brain: two nodes that serve the same open. A node extends its lease with each
+//! response from a leader that has a quorum. Its SMB service ends when the lease expires. The leader declares
+//! a node down only after all leases of the node have expired. A lease is measured from when the node *sent*
+//! its request, which is before the leader received it. So a slow response shortens a lease, and never
+//! lengthens it. While no leader responds, a majority of the nodes can prolong a lease that still runs.
+//!
+//! The liveness thread ([`crate::liveness`]) extends the lease. Nothing here waits: the locks are
+//! held for a few instructions, and the page that `smbd` reads is written by atomic stores.
+
+use std::ops::{Add, Sub};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use frame::page::now_ns;
+use frame::proc_stat::ProcStat;
+use frame::{BoundService, LeaseWriter, Mode, PageError};
+use nix::time::{ClockId, clock_gettime};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
+use statedb::{Incarnation, Instance, NodeId, Owner};
+use tokio::sync::watch;
+use tracing::{error, info, warn};
+
+use crate::pauses::Pauses;
+
+/// A restarted sidecar renews the lease of a running SMB service while it loads its state. This is the limit
+/// for that phase, across restarts, so that another node takes over from a sidecar that cannot start. Loading
+/// a million opens takes 10 s.
+const RESUMED_FOR_MAX: Duration = Duration::from_secs(30);
+
+/// An instant on the lease clock ([`frame::page::now_ns`]), which the page shared with `smbd` also uses. The
+/// clock is the same for all processes of a machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LeaseInstant(u64);
+
+impl LeaseInstant {
+    /// The instant with this value of the clock, in nanoseconds.
+    #[must_use]
+    pub fn from_ns(ns: u64) -> Self {
+        Self(ns)
+    }
+
+    /// The value of the clock at this instant, in nanoseconds.
+    #[must_use]
+    pub fn as_ns(self) -> u64 {
+        self.0
+    }
+
+    /// The current instant.
+    #[must_use]
+    pub fn now() -> Self {
+        Self(now_ns())
+    }
+
+    /// The time from `earlier` to this instant. Zero if `earlier` is later.
+    #[must_use]
+    pub fn since(self, earlier: Self) -> Duration {
+        Duration::from_nanos(self.0.saturating_sub(earlier.0))
+    }
+
+    /// The time since this instant. Zero if it is in the future.
+    #[must_use]
+    pub fn elapsed(self) -> Duration {
+        Self::now().since(self)
+    }
+
+    /// The time until this instant. Zero if it has passed.
+    #[must_use]
+    pub fn left(self) -> Duration {
+        self.since(Self::now())
+    }
+
+    /// The same instant on the clock of [`Instant`], for timers.
+    #[must_use]
+    pub fn instant(self) -> Instant {
+        Instant::now() + self.left()
+    }
+
+    /// The same instant on `CLOCK_MONOTONIC`, in nanoseconds, for SMB servers that attach over gRPC.
+    ///
+    /// # Panics
+    ///
+    /// Never: the kernel has such a clock.
+    #[must_use]
+    pub fn monotonic_ns(self) -> u64 {
+        let clock = clock_gettime(ClockId::CLOCK_MONOTONIC).expect("the kernel has a monotonic clock");
+        u64::try_from((Duration::from(clock) + self.left()).as_nanos()).unwrap_or(u64::MAX)
+    }
+}
+
+impl Add<Duration> for LeaseInstant {
+    type Output = Self;
+
+    fn add(self, length: Duration) -> Self {
+        Self(self.0.saturating_add(u64::try_from(length.as_nanos()).unwrap_or(u64::MAX)))
+    }
+}
+
+impl Sub<Duration> for LeaseInstant {
+    type Output = Self;
+
+    fn sub(self, length: Duration) -> Self {
+        Self(self.0.saturating_sub(u64::try_from(length.as_nanos()).unwrap_or(u64::MAX)))
+    }
+}
+
+/// The incarnation of this node's SMB service that may serve, and the end of its lease.
+#[derive(Debug)]
+pub struct ServiceLease {
+    owner: watch::Sender<Option<Owner>>,
+    until: watch::Sender<Option<LeaseInstant>>,
+    /// The last incarnation that was declared down while it still asked for its lease.
+    fenced: watch::Sender<Option<Owner>>,
+    /// How often the service was fenced. The count is also kept in the page, to survive a sidecar restart.
+    times_fenced: Counter,
+    /// The page from which the SMB service reads its lease. `None` until there is a service.
+    page: Mutex<Option<Page>>,
+    resumed: OnceLock<Resumed>,
+    pauses: Mutex<Pauses>,
+    /// See [`Self::trial`].
+    trial: OnceLock<Box<Self>>,
+}
+
+/// A marker file with the time since which restarted sidecars have renewed a lease without becoming ready. It
+/// is a symbolic link with the time as its target, so it can be written in a full file system.
+#[derive(Debug)]
+struct Resumed(PathBuf);
+
+impl Resumed {
+    /// The file beside the page at `path`.
+    fn beside(path: &Path) -> Self {
+        let mut path = path.as_os_str().to_owned();
+        path.push(".resumed");
+        Self(path.into())
+    }
+
+    /// Whether this start of the sidecar may resume the lease. Creates the marker if there is none.
+    fn may_continue(&self, now: LeaseInstant) -> bool {
+        let since = fs::read_link(&self.0).ok().and_then(|since| since.to_str()?.parse().ok());
+        // A time in the future dates from before a reboot, which resets the clock.
+        if let Some(since) = since.map(LeaseInstant).filter(|since| *since <= now) {
+            return now.since(since) < RESUMED_FOR_MAX;
+        }
+        self.end();
+        if let Err(error) = std::os::unix::fs::symlink(now.0.to_string(), &self.0) {
+            warn!(path = %self.0.display(), %error, "cannot write the lease-resume marker; a crash-looping sidecar could block failover");
+        }
+        true
+    }
+
+    fn end(&self) {
+        match fs::remove_file(&self.0) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                warn!(path = %self.0.display(), %error, "cannot remove the lease-resume marker; the next restart could fence the SMB service");
+            }
+            _ => {}
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Page {
+    writer: LeaseWriter,
+    /// The incarnation whose lease the page shows.
+    bound: Option<Owner>,
+    /// Whether the lease expired before it was extended. If so, the kernel has killed the service's
+    /// processes.
+    has_lapsed: bool,
+}
+
+impl Page {
+    fn unbind(&mut self) {
+        self.writer.unbind();
+        self.bound = None;
+        self.has_lapsed = false;
+    }
+}
+
+impl Default for ServiceLease {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl ServiceLease {
+    /// A lease under which no service may serve yet.
+    #[must_use]
+    pub fn new() -> Self {
+        Self {
+            owner: watch::Sender::new(None),
+            until: watch::Sender::new(None),
+            fenced: watch::Sender::new(None),
+            times_fenced: Counter::default(),
+            page: Mutex::new(None),
+            resumed: OnceLock::new(),
+            pauses: Mutex::default(),
+            trial: OnceLock::new(),
+        }
+    }
+
+    /// The trial lease of observe mode. It is renewed like a real lease, but its expiry fences nothing. To
+    /// all other parts of the sidecar, this node has no SMB service meanwhile.
+    pub fn trial(&self) -> &Self {
+        self.trial.get_or_init(Box::default)
+    }
+
+    /// The lease that the liveness thread renews.
+    pub(crate) fn renewed(&self) -> &Self {
+        self.trial.get().filter(|_| self.owner.borrow().is_none()).map_or(self, |trial| trial)
+    }
+
+    /// The pauses between the renewals of this lease.
+    pub fn pauses(&self) -> MutexGuard<'_, Pauses> {
+        self.pauses.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Resumes the lease that an earlier sidecar has left in the page at `path`, if the SMB service is still
+    /// running. The service can then continue while this process loads its state. Returns the incarnation and
+    /// its main process. The caller must watch for the exit of that process.
+    ///
+    /// # Errors
+    ///
+    /// If the page exists but cannot be read.
+    pub fn resume(&self, path: &Path, node: NodeId) -> Result<Option<(Owner, u32)>, PageError> {
+        let resumed = self.resumed.get_or_init(|| Resumed::beside(path));
+        let Some(writer) = LeaseWriter::open(path)? else { return Ok(None) };
+        self.times_fenced.inc_by(writer.times_fenced());
+        if writer.mode() == Some(Mode::Observe) {
+            self.trial().resume_from(writer, node, resumed);
+            return Ok(None);
+        }
+        Ok(self.resume_from(writer, node, resumed))
+    }
+
+    fn resume_from(&self, writer: LeaseWriter, node: NodeId, resumed: &Resumed) -> Option<(Owner, u32)> {
+        let lease = writer.current()?;
+        let until = LeaseInstant(lease.deadline_ns);
+        // Process ids are reused, so the start time must match, too.
+        let main_process = ProcStat::of(lease.main_process.into()).ok().flatten();
+        let lives = main_process
+            .is_some_and(|stat| !stat.has_ended && stat.started_at == lease.main_process_started_at);
+        if lives {
+            self.pauses().renewed(0, until.0);
+        }
+        let is_fenced = if until.left().is_zero() {
+            if writer.mode() != Some(Mode::Observe) {
+                warn!("the SMB service was fenced while no sidecar was running");
+            }
+            true
+        } else if lives && !resumed.may_continue(LeaseInstant::now()) {
+            error!(
+                "giving up the lease of the SMB service so that another node takes over: the sidecar has failed to start for {RESUMED_FOR_MAX:?}; see the errors above"
+            );
+            true
+        } else {
+            false
+        };
+        if is_fenced {
+            self.count_fence(Some(&writer));
+        }
+        if is_fenced || !lives {
+            // Clear the lease in the page, so that the next start does not count the same fence again.
+            writer.unbind();
+            return None;
+        }
+        let owner = Owner { node, incarnation: Incarnation(lease.incarnation) };
+        *self.page() = Some(Page { writer, bound: Some(owner), has_lapsed: false });
+        self.until.send_replace(Some(until));
+        self.owner.send_replace(Some(owner));
+        info!(incarnation = %owner.incarnation, "resumed the lease of an SMB service that outlived the previous sidecar");
+        Some((owner, lease.main_process))
+    }
+
+    /// Removes the resume marker, because this sidecar now handles the requests of the SMB service again.
+    pub fn serves_again(&self) {
+        if let Some(resumed) = self.resumed.get() {
+            resumed.end();
+        }
+    }
+
+    /// Sets the page from which the SMB service reads its lease.
+    pub fn show_in(&self, writer: LeaseWriter) {
+        let mut page = self.page();
+        let (bound, has_lapsed) = page.as_ref().map_or((None, false), |page| (page.bound, page.has_lapsed));
+        *page = Some(Page { writer, bound, has_lapsed });
+    }
+
+    /// Lets the processes of an instance serve as long as the lease of `owner` lasts. No effect if `owner` is
+    /// not the current incarnation.
+    pub fn bind(&self, owner: Owner, instance: Instance, main_process: u32) {
+        let started_at = ProcStat::of(main_process.into()).ok().flatten().map_or(0, |stat| stat.started_at);
+        let service = BoundService {
+            instance: instance.0,
+            incarnation: owner.incarnation.0,
+            main_process,
+            main_process_started_at: started_at,
+        };
+        let mut page = self.page();
+        let until = *self.until.borrow();
+        if let (Some(page), Some(until)) = (page.as_mut(), until)
+            && *self.owner.borrow() == Some(owner)
+        {
+            page.writer.bind(&service, until.0);
+            page.bound = Some(owner);
+        }
+    }
+
+    /// Revokes the lease in the page, which fences every process that serves under it.
+    pub fn unbind(&self) {
+        if let Some(page) = self.page().as_mut() {
+            page.unbind();
+        }
+    }
+
+    /// The main process of the SMB service that may serve now. `None` if there is no such service, or if its
+    /// process is unknown.
+    #[must_use]
+    pub fn main_process(&self) -> Option<u32> {
+        let lease = self
+            .page()
+            .as_ref()
+            .filter(|page| page.writer.mode() != Some(Mode::Observe))?
+            .writer
+            .current()?;
+        Some(lease.main_process).filter(|pid| *pid != 0)
+    }
+
+    /// Starts an incarnation, which may serve once the leader has granted its first lease. A no-op if `owner`
+    /// is already the current incarnation.
+    pub fn begin(&self, owner: Owner) {
+        // The lock keeps an extension for the previous incarnation from racing with these two changes.
+        let _page = self.page();
+        if *self.owner.borrow() != Some(owner) {
+            self.until.send_replace(None);
+            self.owner.send_replace(Some(owner));
+        }
+    }
+
+    /// Ends an incarnation. A no-op if another incarnation has begun. Returns the expiry of the lease: a
+    /// process that has already read the lease from the page may serve until then.
+    pub fn end(&self, owner: Owner) -> Option<LeaseInstant> {
+        self.end_as(owner, false)
+    }
+
+    /// Like [`Self::end`]. Counts a fence if `is_declared_down` is true, or if the lease has already expired.
+    fn end_as(&self, owner: Owner, is_declared_down: bool) -> Option<LeaseInstant> {
+        let mut page = self.page();
+        let ended =
+            self.owner.send_if_modified(|current| current.take_if(|current| *current == owner).is_some());
+        if !ended {
+            return None;
+        }
+        let until = self.until.send_replace(None);
+        let has_lapsed = page.as_ref().is_some_and(|page| page.has_lapsed);
+        if is_declared_down || has_lapsed || until.is_some_and(|until| until.left().is_zero()) {
+            self.count_fence(page.as_ref().map(|page| &page.writer));
+        }
+        if let Some(page) = page.as_mut().filter(|page| page.bound == Some(owner)) {
+            page.unbind();
+        }
+        until
+    }
+
+    fn count_fence(&self, page: Option<&LeaseWriter>) {
+        // In observe mode, an expired lease fences nothing.
+        if page.and_then(LeaseWriter::mode) == Some(Mode::Observe) {
+            return;
+        }
+        self.times_fenced.inc();
+        page.into_iter().for_each(LeaseWriter::count_fence);
+    }
+
+    /// Ends an incarnation that the cluster has declared down. Its processes end at once.
+    pub fn fence(&self, owner: Owner) {
+        let is_current = *self.owner.borrow() == Some(owner);
+        self.end_as(owner, true);
+        if is_current {
+            self.fenced.send_replace(Some(owner));
+        }
+    }
+
+    /// Adds the metrics of the lease and of the fence.
+    pub fn register_metrics(&self, registry: &mut Registry) {
+        let help = "How often the SMB service of this node has lost its lease since the machine was booted";
+        registry.register("fenced", help, self.times_fenced.clone());
+        // Missing while no SMB service is registered here.
+        if let Some(until) = *self.until().borrow() {
+            let help =
+                "How long the SMB service of this node may still serve if the leader becomes unreachable";
+            registry.register(
+                "service_lease_remaining_seconds",
+                help,
+                ConstGauge::new(until.left().as_secs_f64()),
+            );
+        }
+    }
+
+    /// Extends the lease of `owner` after the leader has granted a request.
+    ///
+    /// `asked_at` is when this node asked. `quorum_age` is how long before the response a quorum had last
+    /// confirmed the leader. `length` is the length of the lease, counted from that confirmation. A response
+    /// is ignored if it would shorten the lease, or if its incarnation is over.
+    pub fn extend(&self, owner: Owner, asked_at: LeaseInstant, quorum_age: Duration, length: Duration) {
+        self.offer(owner, asked_at - quorum_age + length);
+    }
+
+    /// Whether there is a lease that has not ended.
+    pub fn runs(&self) -> bool {
+        self.until.borrow().is_some_and(|until| !until.left().is_zero())
+    }
+
+    /// Extends the lease of `owner` by an interim lease. A no-op if the lease has expired, because the leader
+    /// may already have declared the incarnation down.
+    pub(crate) fn prolong(&self, owner: Owner, until: LeaseInstant) {
+        if self.runs() {
+            self.offer(owner, until);
+        }
+    }
+
+    fn offer(&self, owner: Owner, offered: LeaseInstant) {
+        // The lock is held until the new expiry is set, so that [`Self::end`] cannot race with this.
+        let mut page = self.page();
+        if *self.owner.borrow() != Some(owner) {
+            return;
+        }
+        let has_lapsed = self.until.borrow().is_some_and(|until| until.left().is_zero());
+        let is_later = self.until.send_if_modified(|until| {
+            let is_later = Some(offered) > *until;
+            if is_later {
+                *until = Some(offered);
+                self.pauses().renewed(now_ns(), offered.0);
+            }
+            is_later
+        });
+        if let Some(page) = page.as_mut().filter(|page| is_later && page.bound == Some(owner)) {
+            page.has_lapsed |= has_lapsed;
+            page.writer.extend(offered.0);
+        }
+    }
+
+    /// Subscribes to the current incarnation.
+    #[must_use]
+    pub fn owner(&self) -> watch::Receiver<Option<Owner>> {
+        self.owner.subscribe()
+    }
+
+    /// Subscribes to the expiry time of the lease.
+    #[must_use]
+    pub fn until(&self) -> watch::Receiver<Option<LeaseInstant>> {
+        self.until.subscribe()
+    }
+
+    /// Calls `fence` for each incarnation that the cluster declares down. Its lease is over by then, and
+    /// `fence` must end its processes. Never returns.
+    pub async fn run_fencing(&self, fence: impl Fn(Owner)) {
+        let mut fenced = self.fenced.subscribe();
+        // The sender lives in `self`, so the wait cannot end with an error.
+        while fenced.changed().await.is_ok() {
+            let owner = *fenced.borrow_and_update();
+            owner.into_iter().for_each(&fence);
+        }
+    }
+
+    fn page(&self) -> MutexGuard<'_, Option<Page>> {
+        self.page.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FENCE: Duration = Duration::from_millis(400);
+    const OWNER: Owner = Owner { node: NodeId(1), incarnation: Incarnation(1) };
+
+    fn leased() -> ServiceLease {
+        let lease = ServiceLease::new();
+        lease.begin(OWNER);
+        lease
+    }
+
+    fn until(lease: &ServiceLease) -> Option<LeaseInstant> {
+        *lease.until().borrow()
+    }
+
+    #[test]
+    fn a_slow_answer_does_not_lengthen_the_lease() {
+        let lease = leased();
+        let asked_at = LeaseInstant::now();
+        // The lease counts from the request, no matter when this is called.
+        lease.extend(OWNER, asked_at, Duration::ZERO, FENCE);
+        assert_eq!(until(&lease), Some(asked_at + FENCE));
+    }
+
+    #[test]
+    fn the_age_of_the_quorum_shortens_the_lease() {
+        let lease = leased();
+        let asked_at = LeaseInstant::now() + Duration::from_secs(10);
+        let age = Duration::from_millis(150);
+        lease.extend(OWNER, asked_at, age, FENCE);
+        assert_eq!(until(&lease), Some(asked_at - age + FENCE));
+    }
+
+    #[test]
+    fn an_interim_lease_only_prolongs_a_lease_that_runs() {
+        let (lease, now) = (leased(), LeaseInstant::now());
+        let later = now + Duration::from_secs(120);
+        lease.extend(OWNER, now - FENCE, Duration::ZERO, FENCE);
+        lease.prolong(OWNER, later);
+        assert_eq!(until(&lease), Some(now));
+        lease.extend(OWNER, now + Duration::from_secs(60), Duration::ZERO, FENCE);
+        lease.prolong(OWNER, later);
+        assert_eq!(until(&lease), Some(later));
+    }
+
+    #[test]
+    fn an_older_answer_changes_nothing() {
+        let lease = leased();
+        let asked_at = LeaseInstant::now();
+        lease.extend(OWNER, asked_at + Duration::from_millis(40), Duration::ZERO, FENCE);
+        let newer = until(&lease);
+        lease.extend(OWNER, asked_at, Duration::ZERO, FENCE);
+        assert_eq!(until(&lease), newer);
+    }
+
+    #[test]
+    fn an_answer_for_an_incarnation_that_is_over_extends_nothing() {
+        let lease = leased();
+        lease.end(OWNER);
+        lease.extend(OWNER, LeaseInstant::now(), Duration::ZERO, FENCE);
+        assert_eq!(until(&lease), None);
+
+        let successor = Owner { incarnation: Incarnation(2), ..OWNER };
+        lease.begin(successor);
+        lease.extend(OWNER, LeaseInstant::now(), Duration::ZERO, FENCE);
+        assert_eq!(until(&lease), None);
+    }
+
+    #[test]
+    fn a_restart_continues_the_lease_of_a_running_service() {
+        let dir = tempfile::tempdir().expect("a directory");
+        frame::make_private_dir(dir.path()).expect("a private directory");
+        let path = dir.path().join(frame::PAGE_FILE);
+        let limits = frame::Limits { fence_tick_ns: 1 };
+        let page = frame::PageWriter::open(&path, limits).expect("a page");
+        let before = leased();
+        before.show_in(page.lease());
+        before.extend(OWNER, LeaseInstant::now() + Duration::from_secs(60), Duration::ZERO, FENCE);
+        before.bind(OWNER, Instance([7; 16]), std::process::id());
+
+        let after = ServiceLease::new();
+        let resumed = after.resume(&path, OWNER.node).expect("the page can be read");
+        assert_eq!(resumed, Some((OWNER, std::process::id())));
+        assert_eq!((*after.owner().borrow(), until(&after)), (Some(OWNER), until(&before)));
+        // The service registers again without an interruption.
+        after.begin(OWNER);
+        assert_eq!(until(&after), until(&before));
+
+        // No process has the id 0.
+        before.bind(OWNER, Instance([7; 16]), 0);
+        let after = ServiceLease::new();
+        assert_eq!(after.resume(&path, OWNER.node).expect("the page can be read"), None);
+        assert_eq!(*after.owner().borrow(), None, "its service has ended");
+    }
+
+    #[test]
+    fn fencing_clears_the_page_and_reports_the_incarnation() {
+        let dir = tempfile::tempdir().expect("a directory");
+        frame::make_private_dir(dir.path()).expect("a private directory");
+        let limits = frame::Limits { fence_tick_ns: 1 };
+        let page = frame::PageWriter::open(&dir.path().join(frame::PAGE_FILE), limits).expect("a page");
+        let lease = leased();
+        lease.show_in(page.lease());
+        lease.extend(OWNER, LeaseInstant::now(), Duration::ZERO, FENCE);
+        lease.bind(OWNER, Instance([7; 16]), std::process::id());
+        assert!(page.lease().current().is_some());
+        lease.fence(OWNER);
+        assert_eq!((page.lease().current(), *lease.fenced.borrow()), (None, Some(OWNER)));
+    }
+
+    #[test]
+    fn restarted_sidecars_continue_a_lease_for_a_limited_time() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let resumed = Resumed::beside(&dir.path().join("page"));
+        let start = LeaseInstant(1);
+        assert!(resumed.may_continue(start));
+        assert!(resumed.may_continue(start + RESUMED_FOR_MAX / 2));
+        assert!(!resumed.may_continue(start + RESUMED_FOR_MAX));
+        resumed.end();
+        assert!(resumed.may_continue(start + 2 * RESUMED_FOR_MAX));
+        assert!(resumed.may_continue(start), "the clock has begun anew");
+    }
+}

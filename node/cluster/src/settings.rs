@@ -1,0 +1,296 @@
+//! The cluster's settings at this node: the timeouts and limits in effect, and how they change.
+//!
+//! The settings are part of the replicated state. Module `settings` of [`statedb::state`] explains why
+//! changing them is safe. `[cluster.timing]` and `[cluster.limits]` of the configuration are only the initial
+//! settings of a new cluster. The leader proposes them, and also completes later changes.
+//!
+//! The liveness thread needs the timeouts, but must never wait for the state. So [`CurrentTimeouts`] has a
+//! copy of the newest timeouts, and of the cluster version.
+
+use std::time::Duration;
+
+use statedb::{ClusterVersion, Millis, Mode, Settings, SettingsChange, Timing};
+use support::config::Problems;
+use tokio::sync::watch;
+use tracing::info;
+
+use crate::config::{self, LimitsConfig, WrittenTiming};
+
+/// Timeouts and limits by their names in the configuration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Values {
+    /// `[cluster.timing]`.
+    pub timing: config::TimingConfig,
+    /// `[cluster.limits]`.
+    pub limits: LimitsConfig,
+    /// `[cluster] observe`, as 0 or 1.
+    pub observe: u64,
+}
+
+impl Values {
+    /// The values on which the cluster has agreed.
+    #[must_use]
+    pub fn of_cluster(settings: &Settings) -> Self {
+        Self {
+            timing: settings.timing.into(),
+            limits: settings.limits.into(),
+            observe: (settings.mode == Mode::Observe).into(),
+        }
+    }
+
+    fn fields(&mut self) -> [(&'static str, &mut u64); 10] {
+        let Self { timing, limits, observe } = self;
+        [
+            ("observe", observe),
+            ("heartbeat_interval_ms", &mut timing.heartbeat_interval_ms),
+            ("leader_lease_ms", &mut timing.leader_lease_ms),
+            ("disk_sync_max_ms", &mut timing.disk_sync_max_ms),
+            ("self_fence_after_ms", &mut timing.self_fence_after_ms),
+            ("clock_skew_max_ms", &mut timing.clock_skew_max_ms),
+            ("node_down_after_ms", &mut timing.node_down_after_ms),
+            ("state_bytes_max", &mut limits.state_bytes_max),
+            ("user_bytes_max", &mut limits.user_bytes_max),
+            ("locks_max", &mut limits.locks_max),
+        ]
+    }
+
+    /// All values with their names, in the order of the sample configuration.
+    #[must_use]
+    pub fn named(mut self) -> Vec<(&'static str, u64)> {
+        self.fields().map(|(name, value)| (name, *value)).into()
+    }
+
+    /// Returns a copy of these values, with the named ones changed. If `node_down_after_ms` is named, the
+    /// timing values that are not named follow from it.
+    ///
+    /// # Errors
+    ///
+    /// If a name is unknown, or the result would be invalid in a configuration file. Lists all problems.
+    pub fn with<'a>(mut self, changed: impl IntoIterator<Item = (&'a str, u64)>) -> Result<Self, Problems> {
+        let (mut problems, mut timing) = (Vec::new(), WrittenTiming::default());
+        for (name, value) in changed {
+            timing.field(name).into_iter().for_each(|field| *field = Some(value));
+            match self.fields().into_iter().find(|(known, _)| *known == name) {
+                Some((_, field)) => *field = value,
+                None => problems
+                    .push(format!("{name}: there is no such setting; `holdfast settings show` lists them")),
+            }
+        }
+        self.timing = timing.change(self.timing);
+        problems.extend((self.observe > 1).then(|| "observe: must be true or false".to_owned()));
+        self.timing.problems(&mut problems);
+        self.limits.problems(&mut problems);
+        if problems.is_empty() { Ok(self) } else { Err(Problems(problems)) }
+    }
+
+    /// Describes the differences from the values on which the cluster has agreed. `None` if there are none.
+    #[must_use]
+    pub fn difference_from(self, agreed: Self) -> Option<String> {
+        let both = self.named().into_iter().zip(agreed.named());
+        let different = both.filter(|((_, here), (_, agreed))| here != agreed);
+        let different =
+            different.map(|((name, here), (_, agreed))| format!("{name} = {here}, the cluster has {agreed}"));
+        let different: Vec<_> = different.collect();
+        (!different.is_empty()).then(|| different.join("; "))
+    }
+}
+
+impl From<Values> for SettingsChange {
+    fn from(values: Values) -> Self {
+        Self::Set {
+            timing: values.timing.into(),
+            limits: values.limits.into(),
+            observes: values.observe != 0,
+        }
+    }
+}
+
+/// The timeouts in effect. [`config::TimingConfig`] explains each of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timeouts {
+    timing: Timing,
+    node_down_after_election: Millis,
+}
+
+impl Timeouts {
+    /// How often each node sends a heartbeat to every other node.
+    #[must_use]
+    pub fn heartbeat_interval(&self) -> Duration {
+        Duration::from_millis(self.timing.heartbeat_interval.0)
+    }
+
+    /// After a heartbeat of its leader, a follower votes for no other node for this time.
+    #[must_use]
+    pub fn leader_lease(&self) -> Duration {
+        Duration::from_millis(self.timing.leader_lease.0)
+    }
+
+    /// How long one sync of the log may take.
+    #[must_use]
+    pub fn disk_sync_max(&self) -> Duration {
+        Duration::from_millis(self.timing.disk_sync_max.0)
+    }
+
+    /// See [`Timing::leaderless_at_most`].
+    #[must_use]
+    pub fn leaderless_at_most(&self) -> Duration {
+        Duration::from_millis(self.timing.leaderless_at_most().0)
+    }
+
+    /// The length of a service lease.
+    #[must_use]
+    pub fn self_fence_after(&self) -> Duration {
+        Duration::from_millis(self.timing.self_fence_after.0)
+    }
+
+    /// The leader declares a node down after not hearing from it for this time. The time is longer than any
+    /// service lease that may still be valid.
+    #[must_use]
+    pub fn node_down_after(&self) -> Duration {
+        Duration::from_millis(self.timing.node_down_after.0)
+    }
+
+    /// How long a new leader waits before it may declare down a node from which it has not heard.
+    ///
+    /// This is shorter than `node_down_after` by `leader_lease`. A lease from the old leader starts when a
+    /// quorum confirmed that leader. One member of that quorum voted for the new leader, and it waited at
+    /// least `leader_lease` before it voted. So that much time has already passed at the election.
+    #[must_use]
+    pub fn node_down_after_election(&self) -> Duration {
+        Duration::from_millis(self.node_down_after_election.0)
+    }
+
+    /// A commit, a sync or a probe counts as stalled if it is pending for this long. A normal change of the
+    /// leader takes less time.
+    #[must_use]
+    pub fn stalled_after(&self) -> Duration {
+        self.node_down_after() + Duration::from_secs(1)
+    }
+
+    /// The longest time until a silent node is declared down. The worst case: the leader dies just before its
+    /// verdict, and the next leader waits again.
+    #[must_use]
+    pub fn verdict_within(&self) -> Duration {
+        self.node_down_after() + self.leaderless_at_most() + self.node_down_after_election()
+    }
+}
+
+impl From<&Settings> for Timeouts {
+    fn from(settings: &Settings) -> Self {
+        Self { timing: settings.in_force(), node_down_after_election: settings.node_down_after_election() }
+    }
+}
+
+/// The timeouts of a cluster whose settings have never changed.
+impl From<Timing> for Timeouts {
+    fn from(timing: Timing) -> Self {
+        let node_down_after_election = timing.node_down_after.0.saturating_sub(timing.leader_lease.0);
+        Self { timing, node_down_after_election: Millis(node_down_after_election) }
+    }
+}
+
+/// The newest timeouts and the cluster version, for every thread. Reading takes a lock that is only held for
+/// a few instructions.
+#[derive(Clone, Debug)]
+pub struct CurrentTimeouts(watch::Sender<Newest>);
+
+#[derive(Clone, Copy, Debug)]
+struct Newest {
+    timeouts: Timeouts,
+    version: ClusterVersion,
+    /// Whether these timeouts are the cluster's. If false, they come from this node's configuration file.
+    is_agreed: bool,
+}
+
+impl CurrentTimeouts {
+    /// Starts with the timeouts of the configuration file, until those of the cluster are known.
+    #[must_use]
+    pub fn of_file(timing: Timing) -> Self {
+        let version = ClusterVersion::default();
+        Self(watch::Sender::new(Newest { timeouts: timing.into(), version, is_agreed: false }))
+    }
+
+    /// The timeouts in effect.
+    #[must_use]
+    pub fn now(&self) -> Timeouts {
+        self.0.borrow().timeouts
+    }
+
+    /// The version of the cluster, as far as this node has applied its log.
+    #[must_use]
+    pub fn version(&self) -> ClusterVersion {
+        self.0.borrow().version
+    }
+
+    /// Whether the cluster has settings, as far as this node has applied its log. Without them no lease is
+    /// granted.
+    #[must_use]
+    pub fn are_agreed(&self) -> bool {
+        self.0.borrow().is_agreed
+    }
+
+    /// Resolves the next time that this node applies settings.
+    pub(crate) fn changed(&self) -> impl Future<Output = ()> + use<> {
+        let mut newest = self.0.subscribe();
+        async move { _ = newest.changed().await }
+    }
+
+    /// Publishes the timeouts and the version from settings that this node has applied.
+    pub(crate) fn adopt(&self, settings: &Settings) {
+        let timeouts = Timeouts::from(settings);
+        let version = settings.version;
+        let before = self.0.send_replace(Newest { timeouts, version, is_agreed: true });
+        if before.timeouts != timeouts || !before.is_agreed {
+            info!(timeouts = %settings.in_force(), is_settled = settings.earlier.is_none(), "applied the cluster timeouts");
+        }
+        if before.version != version {
+            info!(%version, "applied the cluster version");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn defaults() -> Values {
+        Values { timing: config::TimingConfig::default(), limits: LimitsConfig::default(), observe: 0 }
+    }
+
+    #[test]
+    fn every_setting_of_the_file_has_a_name_here() {
+        let text: String =
+            defaults().named().iter().map(|(name, value)| format!("{name} = {value}\n")).collect();
+        let text = text.strip_prefix("observe = 0\n").expect("the mode is first");
+        let (timing, limits) = text.split_at(text.find("state_bytes_max").expect("the first limit"));
+        let timing: config::TimingConfig = toml::from_str(timing).expect("all of them are timeouts");
+        let limits: LimitsConfig = toml::from_str(limits).expect("all of them are limits");
+        assert_eq!(Values { timing, limits, observe: 0 }, defaults());
+    }
+
+    #[test]
+    fn a_change_is_refused_as_a_whole_with_every_problem() {
+        let Problems(problems) = defaults()
+            .with([("self_fence_after_ms", 2950), ("state_bytes_max", 0), ("election_timeout_max_ms", 1)])
+            .expect_err("none of them is right");
+        for expected in ["election_timeout_max_ms: there is no such setting", "2950", "state_bytes_max = 0"] {
+            assert!(problems.iter().any(|problem| problem.contains(expected)), "{expected}: {problems:?}");
+        }
+        assert_eq!(problems.len(), 3);
+    }
+
+    #[test]
+    fn the_timeout_changes_the_other_values_and_an_override_only_itself() {
+        let overridden = defaults().with([("leader_lease_ms", 500)]).expect("it fits");
+        let difference = defaults().difference_from(overridden);
+        assert_eq!(difference.as_deref(), Some("leader_lease_ms = 600, the cluster has 500"));
+        assert_eq!(overridden.with([("observe", 1)]).expect("a mode").timing, overridden.timing);
+
+        let fast = config::Profile::Fast.timing();
+        assert_eq!(overridden.with([("node_down_after_ms", 600)]).expect("a timeout").timing, fast);
+        let both =
+            overridden.with([("disk_sync_max_ms", 80), ("node_down_after_ms", 600)]).expect("they fit");
+        assert_eq!(both.timing, config::TimingConfig { disk_sync_max_ms: 80, ..fast });
+        assert_eq!(both.difference_from(both), None);
+    }
+}

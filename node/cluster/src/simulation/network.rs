@@ -1,0 +1,619 @@
+//! The simulated network: connections as the kernels of the machines keep them.
+//!
+//! Bytes arrive late, but in order. On a link that is cut or loses packets, TCP sends them again after a
+//! pause that doubles each time. A connection whose other end cannot be reached ends after the time that the
+//! node has set (TCP_USER_TIMEOUT), and each end notices that for itself. If the other end is gone, its
+//! machine says so as soon as it can be reached.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::future::poll_fn;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use socket2::{Domain, Socket, Type};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::mpsc;
+
+use crate::net::listen::Listener;
+use crate::net::transport::Stream;
+use crate::os::real;
+
+thread_local! {
+    /// The network and the id of the machine whose code runs now.
+    pub(super) static HOST: RefCell<Option<(Network, u64)>> = const { RefCell::new(None) };
+}
+
+/// The port of every node.
+const PORT: u16 = 4400;
+
+/// How many bytes may be on their way or unread.
+const WINDOW: usize = 256 * 1024;
+
+/// The longest packet that passes a link with a wrong MTU. Here each write is a packet.
+const SMALL_LEN_MAX: usize = 1450;
+
+/// The first pause before TCP sends a packet again, and before it asks again for a connection.
+const SEND_AGAIN_AFTER_MS: u64 = 200;
+const CONNECT_AGAIN_AFTER: Duration = Duration::from_secs(1);
+
+/// How long an end that has set no timeout waits for a sign of the other one: ten probes, one each second.
+const SILENCE_MAX: Duration = Duration::from_secs(11);
+
+/// How often that limit is checked. To read it takes a system call.
+const SILENCE_CHECK_INTERVAL_MS: u64 = 50;
+
+/// The address of a node.
+pub(super) fn address(node: u64) -> SocketAddr {
+    let last = u8::try_from(node).expect("a few nodes");
+    SocketAddr::new(Ipv4Addr::new(127, 0, 0, last).into(), PORT)
+}
+
+/// The node at an address.
+fn node_at(address: SocketAddr) -> u64 {
+    match address.ip() {
+        IpAddr::V4(ip) => ip.octets()[3].into(),
+        IpAddr::V6(_) => unreachable!("all nodes have addresses of IPv4"),
+    }
+}
+
+/// The way from one node to another.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Link {
+    /// Nothing arrives.
+    pub(super) is_cut: bool,
+    /// How long a packet takes at most, in milliseconds.
+    pub(super) delay_max_ms: u64,
+    /// How many of a hundred packets are lost.
+    pub(super) lost_percent: u32,
+    /// Packets of more than [`SMALL_LEN_MAX`] bytes never arrive.
+    pub(super) drops_large: bool,
+}
+
+impl Link {
+    /// A link without faults.
+    pub(super) const SOUND: Self =
+        Self { is_cut: false, delay_max_ms: 2, lost_percent: 0, drops_large: false };
+}
+
+/// The network. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(super) struct Network(Arc<Mutex<State>>);
+
+#[derive(Debug)]
+struct State {
+    now_ms: u64,
+    random: StdRng,
+    /// The links that are not sound, by sender and receiver.
+    links: BTreeMap<(u64, u64), Link>,
+    /// The machines without power.
+    off: BTreeSet<u64>,
+    listeners: BTreeMap<SocketAddr, mpsc::UnboundedSender<TcpStream>>,
+    connections: BTreeMap<u64, [End; 2]>,
+    opened: u64,
+}
+
+/// What the kernel of one machine knows of a connection.
+#[derive(Debug)]
+struct End {
+    node: u64,
+    /// Whether a process still has it, and the kernel has not given it up.
+    is_open: bool,
+    /// Bytes that were not read yet.
+    received: VecDeque<u8>,
+    /// How it has ended: with `None` if the other end sends nothing more.
+    ended: Option<Option<io::ErrorKind>>,
+    /// Packets on their way to this end, and when they arrive. `None` is the last one.
+    coming: VecDeque<(u64, Option<Vec<u8>>)>,
+    /// When the first of them is sent again, and the pause before that.
+    again_at_ms: u64,
+    pause_ms: u64,
+    /// When the other end was last reached.
+    reached_at_ms: u64,
+    /// Has the socket options that the node sets. It is never connected.
+    options: Arc<Socket>,
+    reader: Option<Waker>,
+    writer: Option<Waker>,
+}
+
+impl End {
+    fn new(node: u64, now_ms: u64) -> io::Result<Self> {
+        Ok(Self {
+            node,
+            is_open: true,
+            received: VecDeque::new(),
+            ended: None,
+            coming: VecDeque::new(),
+            again_at_ms: 0,
+            pause_ms: 0,
+            reached_at_ms: now_ms,
+            options: Arc::new(Socket::new(Domain::IPV4, Type::STREAM, None)?),
+            reader: None,
+            writer: None,
+        })
+    }
+
+    fn silence_max_ms(&self) -> u64 {
+        let set = self.options.tcp_user_timeout().expect("it is a socket of TCP");
+        u64::try_from(set.unwrap_or(SILENCE_MAX).as_millis()).expect("a short time")
+    }
+
+    fn end(&mut self, how: Option<io::ErrorKind>, woken: &mut Vec<Waker>) {
+        self.ended.get_or_insert(how);
+        if how.is_some() {
+            self.is_open = false;
+            self.coming.clear();
+        }
+        self.wake(woken);
+    }
+
+    fn wake(&mut self, woken: &mut Vec<Waker>) {
+        woken.extend(self.reader.take());
+        woken.extend(self.writer.take());
+    }
+
+    /// How many bytes the other end may still send.
+    fn window(&self) -> usize {
+        let coming: usize = self.coming.iter().filter_map(|(_, bytes)| bytes.as_ref()).map(Vec::len).sum();
+        WINDOW.saturating_sub(coming + self.received.len())
+    }
+}
+
+impl State {
+    fn link(&self, from: u64, to: u64) -> Link {
+        let link = self.links.get(&(from, to)).copied().unwrap_or(Link::SOUND);
+        Link { is_cut: link.is_cut || self.off.contains(&from) || self.off.contains(&to), ..link }
+    }
+
+    /// Whether a packet gets through now.
+    fn gets_through(&mut self, from: u64, to: u64) -> bool {
+        let link = self.link(from, to);
+        !link.is_cut && self.random.random_range(0..100) >= link.lost_percent
+    }
+
+    fn delay_ms(&mut self, from: u64, to: u64) -> u64 {
+        let longest = self.link(from, to).delay_max_ms;
+        self.random.random_range(longest.div_ceil(2)..=longest)
+    }
+
+    /// Delivers what has arrived at one end of a connection, and notices what has not.
+    fn deliver(&mut self, [end, other]: [&mut End; 2], woken: &mut Vec<Waker>) {
+        while let Some((due_ms, bytes)) = end.coming.front()
+            && (*due_ms).max(end.again_at_ms) <= self.now_ms
+        {
+            let is_large = bytes.as_ref().is_some_and(|bytes| bytes.len() > SMALL_LEN_MAX);
+            if is_large && self.link(other.node, end.node).drops_large {
+                end.again_at_ms = self.now_ms + SEND_AGAIN_AFTER_MS;
+                if self.now_ms - due_ms >= other.silence_max_ms() {
+                    end.coming.clear();
+                    other.end(Some(io::ErrorKind::TimedOut), woken);
+                }
+                break;
+            }
+            if !self.gets_through(other.node, end.node) {
+                end.pause_ms = (2 * end.pause_ms).max(SEND_AGAIN_AFTER_MS);
+                end.again_at_ms = self.now_ms + end.pause_ms;
+                break;
+            }
+            end.pause_ms = 0;
+            let packet = end.coming.pop_front().and_then(|(_, bytes)| bytes);
+            match packet {
+                _ if !end.is_open => end.coming.clear(),
+                Some(bytes) => {
+                    end.received.extend(bytes);
+                    end.wake(woken);
+                }
+                None => end.end(None, woken),
+            }
+        }
+        if !end.is_open || end.ended.is_some() {
+            return;
+        }
+        let is_cut = self.link(end.node, other.node).is_cut || self.link(other.node, end.node).is_cut;
+        if is_cut {
+            let silent_ms = self.now_ms - end.reached_at_ms;
+            if silent_ms.is_multiple_of(SILENCE_CHECK_INTERVAL_MS) && silent_ms >= end.silence_max_ms() {
+                end.end(Some(io::ErrorKind::TimedOut), woken);
+            }
+        } else if !other.is_open && end.coming.is_empty() {
+            end.end(Some(io::ErrorKind::ConnectionReset), woken);
+        } else {
+            end.reached_at_ms = self.now_ms;
+        }
+    }
+}
+
+impl Network {
+    pub(super) fn new(seed: u64) -> Self {
+        Self(Arc::new(Mutex::new(State {
+            now_ms: 0,
+            random: StdRng::seed_from_u64(seed),
+            links: BTreeMap::new(),
+            off: BTreeSet::new(),
+            listeners: BTreeMap::new(),
+            connections: BTreeMap::new(),
+            opened: 0,
+        })))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().expect("no holder of this lock can panic")
+    }
+
+    /// Changes the way from one node to another.
+    pub(super) fn set_link(&self, from: u64, to: u64, link: Link) {
+        self.lock().links.insert((from, to), link);
+    }
+
+    /// Takes the power from a machine, which forgets its connections and tells nobody, or gives it back.
+    pub(super) fn set_power(&self, node: u64, is_on: bool) {
+        let mut state = self.lock();
+        if is_on {
+            state.off.remove(&node);
+            return;
+        }
+        state.off.insert(node);
+        for end in state.connections.values_mut().flatten().filter(|end| end.node == node) {
+            end.is_open = false;
+            end.coming.clear();
+        }
+    }
+
+    /// Ends all faults of links.
+    pub(super) fn repair(&self) {
+        self.lock().links.clear();
+    }
+
+    /// Delivers everything that has arrived by now.
+    pub(super) fn advance(&self, now_ms: u64) {
+        let mut woken = Vec::new();
+        {
+            let mut state = self.lock();
+            state.now_ms = now_ms;
+            let mut connections = std::mem::take(&mut state.connections);
+            for [one, other] in connections.values_mut() {
+                state.deliver([one, other], &mut woken);
+                state.deliver([other, one], &mut woken);
+            }
+            connections.retain(|_, ends| ends.iter().any(|end| end.is_open || !end.coming.is_empty()));
+            state.connections = connections;
+        }
+        // Without the lock, because a task may end here and drop its connections.
+        woken.into_iter().for_each(Waker::wake);
+    }
+
+    /// Listens at the address of a node, until the listener is dropped.
+    pub(super) fn listen(&self, node: u64) -> SimulatedListener {
+        let (accepted, connections) = mpsc::unbounded_channel();
+        self.lock().listeners.insert(address(node), accepted);
+        SimulatedListener(tokio::sync::Mutex::new(connections))
+    }
+
+    /// Opens a connection if its first packets get through.
+    fn try_connect(&self, from: u64, to: SocketAddr) -> Option<io::Result<TcpStream>> {
+        let mut state = self.lock();
+        let node = node_at(to);
+        if !state.gets_through(from, node) || !state.gets_through(node, from) {
+            return None;
+        }
+        let Some(listener) = state.listeners.get(&to).filter(|listener| !listener.is_closed()).cloned()
+        else {
+            return Some(Err(io::ErrorKind::ConnectionRefused.into()));
+        };
+        state.opened += 1;
+        let connection = state.opened;
+        let ends =
+            End::new(from, state.now_ms).and_then(|caller| Ok([caller, End::new(node, state.now_ms)?]));
+        let ends = match ends {
+            Ok(ends) => ends,
+            Err(error) => return Some(Err(error)),
+        };
+        let stream = |end: usize| {
+            let options = Arc::clone(&ends[end].options);
+            let addresses = [address(ends[end].node), address(ends[1 - end].node)];
+            TcpStream::Simulated(Box::new(SimulatedStream {
+                network: self.clone(),
+                connection,
+                end,
+                options,
+                addresses,
+            }))
+        };
+        let (caller, called) = (stream(0), stream(1));
+        state.connections.insert(connection, ends);
+        drop(state);
+        // If the process ends at this moment, the connection is closed.
+        let _ = listener.send(called);
+        Some(Ok(caller))
+    }
+
+    async fn connect(&self, from: u64, to: SocketAddr) -> io::Result<TcpStream> {
+        let mut pause = CONNECT_AGAIN_AFTER;
+        loop {
+            let round_trip = {
+                let mut state = self.lock();
+                state.delay_ms(from, node_at(to)) + state.delay_ms(node_at(to), from)
+            };
+            tokio::time::sleep(Duration::from_millis(round_trip)).await;
+            if let Some(result) = self.try_connect(from, to) {
+                return result;
+            }
+            tokio::time::sleep(pause).await;
+            pause *= 2;
+        }
+    }
+}
+
+/// Accepts the connections to one node.
+#[derive(Debug)]
+pub(super) struct SimulatedListener(tokio::sync::Mutex<mpsc::UnboundedReceiver<TcpStream>>);
+
+impl Listener for SimulatedListener {
+    const OF_WHOM: &'static str = "a simulated peer";
+    type Stream = TcpStream;
+
+    async fn accept(&self) -> io::Result<io::Result<TcpStream>> {
+        match self.0.lock().await.recv().await {
+            Some(stream) => Ok(Ok(stream)),
+            // Another process listens here now.
+            None => std::future::pending().await,
+        }
+    }
+}
+
+/// A connection of a node: a real one, or a simulated one if the caller is a simulated node.
+#[derive(Debug)]
+pub(crate) enum TcpStream {
+    Real(real::TcpStream),
+    Simulated(Box<SimulatedStream>),
+}
+
+/// A connection that no runtime has.
+#[derive(Debug)]
+pub(crate) enum StdTcpStream {
+    Real(real::StdTcpStream),
+    Simulated(Box<SimulatedStream>),
+}
+
+/// One end of a simulated connection, as a process has it.
+#[derive(Debug)]
+pub(crate) struct SimulatedStream {
+    network: Network,
+    connection: u64,
+    /// 0 for the end that has opened it.
+    end: usize,
+    options: Arc<Socket>,
+    /// Of this end, and of the other one.
+    addresses: [SocketAddr; 2],
+}
+
+impl From<real::TcpStream> for TcpStream {
+    fn from(stream: real::TcpStream) -> Self {
+        Self::Real(stream)
+    }
+}
+
+/// For tests with real connections.
+impl From<real::TcpStream> for Stream {
+    fn from(stream: real::TcpStream) -> Self {
+        TcpStream::from(stream).into()
+    }
+}
+
+/// The functions of tokio's type that nodes use.
+impl TcpStream {
+    pub(crate) async fn connect(addresses: &[SocketAddr]) -> io::Result<Self> {
+        match HOST.with_borrow(Clone::clone) {
+            Some((network, id)) => network.connect(id, addresses[0]).await,
+            None => real::TcpStream::connect(addresses).await.map(Self::Real),
+        }
+    }
+
+    pub(crate) fn from_std(stream: StdTcpStream) -> io::Result<Self> {
+        Ok(match stream {
+            StdTcpStream::Real(stream) => Self::Real(real::TcpStream::from_std(stream)?),
+            StdTcpStream::Simulated(stream) => Self::Simulated(stream),
+        })
+    }
+
+    pub(crate) fn into_std(self) -> io::Result<StdTcpStream> {
+        Ok(match self {
+            Self::Real(stream) => StdTcpStream::Real(stream.into_std()?),
+            Self::Simulated(stream) => StdTcpStream::Simulated(stream),
+        })
+    }
+
+    pub(crate) fn set_nodelay(&self, nodelay: bool) -> io::Result<()> {
+        match self {
+            Self::Real(stream) => stream.set_nodelay(nodelay),
+            Self::Simulated(stream) => stream.options.set_tcp_nodelay(nodelay),
+        }
+    }
+
+    pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
+        match self {
+            Self::Real(stream) => stream.local_addr(),
+            Self::Simulated(stream) => Ok(stream.addresses[0]),
+        }
+    }
+
+    pub(crate) fn peer_addr(&self) -> io::Result<SocketAddr> {
+        match self {
+            Self::Real(stream) => stream.peer_addr(),
+            Self::Simulated(stream) => Ok(stream.addresses[1]),
+        }
+    }
+
+    pub(crate) async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        match self {
+            Self::Real(stream) => stream.peek(buffer).await,
+            Self::Simulated(stream) => {
+                poll_fn(|cx| stream.poll_received(cx, |received| copy(received, buffer))).await
+            }
+        }
+    }
+}
+
+/// Copies received bytes, which stay where they are. Returns how many.
+fn copy(received: &VecDeque<u8>, buffer: &mut [u8]) -> usize {
+    for (place, byte) in buffer.iter_mut().zip(received) {
+        *place = *byte;
+    }
+    buffer.len().min(received.len())
+}
+
+impl AsFd for TcpStream {
+    /// For socket options only.
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        match self {
+            Self::Real(stream) => stream.as_fd(),
+            Self::Simulated(stream) => stream.options.as_fd(),
+        }
+    }
+}
+
+impl SimulatedStream {
+    /// Looks at received bytes, of which there is at least one, or none if the connection has ended.
+    fn poll_received(
+        &self,
+        cx: &mut Context<'_>,
+        look: impl FnOnce(&mut VecDeque<u8>) -> usize,
+    ) -> Poll<io::Result<usize>> {
+        let mut state = self.network.lock();
+        let Some(ends) = state.connections.get_mut(&self.connection) else { return Poll::Ready(Ok(0)) };
+        let [end, other] = ends.get_disjoint_mut([self.end, 1 - self.end]).expect("there are two");
+        if !end.received.is_empty() {
+            let looked = look(&mut end.received);
+            let writer = other.writer.take();
+            drop(state);
+            writer.into_iter().for_each(Waker::wake);
+            return Poll::Ready(Ok(looked));
+        }
+        match end.ended {
+            Some(None) => Poll::Ready(Ok(0)),
+            Some(Some(error)) => Poll::Ready(Err(error.into())),
+            None => {
+                end.reader = Some(cx.waker().clone());
+                Poll::Pending
+            }
+        }
+    }
+
+    fn poll_send(&self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let mut state = self.network.lock();
+        let now_ms = state.now_ms;
+        let Some(ends) = state.connections.get(&self.connection) else {
+            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+        };
+        let (from, to) = (ends[self.end].node, ends[1 - self.end].node);
+        let due_ms = now_ms + state.delay_ms(from, to);
+        let ends = state.connections.get_mut(&self.connection).expect("it was just there");
+        let [end, other] = ends.get_disjoint_mut([self.end, 1 - self.end]).expect("there are two");
+        if let Some(Some(error)) = end.ended {
+            return Poll::Ready(Err(error.into()));
+        }
+        let len = bytes.len().min(other.window());
+        if len == 0 && !bytes.is_empty() {
+            end.writer = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        other.coming.push_back((due_ms, Some(bytes[..len].to_vec())));
+        Poll::Ready(Ok(len))
+    }
+
+    /// Tells the other end that no more comes after what was written before.
+    fn send_end(&self, ends: &mut [End; 2], now_ms: u64) {
+        let coming = &mut ends[1 - self.end].coming;
+        let last_ms = coming.back().map_or(now_ms, |(last_ms, _)| *last_ms);
+        coming.push_back((last_ms.max(now_ms) + 1, None));
+    }
+}
+
+impl Drop for SimulatedStream {
+    /// The kernel still sends what was written before.
+    fn drop(&mut self) {
+        let mut state = self.network.lock();
+        let now_ms = state.now_ms;
+        let Some(ends) = state.connections.get_mut(&self.connection) else { return };
+        let was_open = std::mem::replace(&mut ends[self.end].is_open, false);
+        if was_open {
+            self.send_end(ends, now_ms);
+        }
+        let wakers = (ends[self.end].reader.take(), ends[self.end].writer.take());
+        drop(state);
+        drop(wakers);
+    }
+}
+
+impl AsyncRead for TcpStream {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Real(stream) => Pin::new(stream).poll_read(cx, buf),
+            Self::Simulated(stream) => {
+                let read = |received: &mut VecDeque<u8>| {
+                    let (first, _) = received.as_slices();
+                    let len = buf.remaining().min(first.len());
+                    buf.put_slice(&first[..len]);
+                    received.drain(..len);
+                    len
+                };
+                stream.poll_received(cx, read).map_ok(drop)
+            }
+        }
+    }
+}
+
+impl AsyncWrite for TcpStream {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Self::Real(stream) => Pin::new(stream).poll_write(cx, buf),
+            Self::Simulated(stream) => stream.poll_send(cx, buf),
+        }
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Real(stream) => Pin::new(stream).poll_flush(cx),
+            Self::Simulated(_) => Poll::Ready(Ok(())),
+        }
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Real(stream) => Pin::new(stream).poll_shutdown(cx),
+            Self::Simulated(stream) => {
+                let mut state = stream.network.lock();
+                let now_ms = state.now_ms;
+                if let Some(ends) = state.connections.get_mut(&stream.connection) {
+                    stream.send_end(ends, now_ms);
+                }
+                Poll::Ready(Ok(()))
+            }
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        matches!(self, Self::Real(_))
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Self::Real(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
+            Self::Simulated(stream) => {
+                let bytes: Vec<u8> = bufs.iter().flat_map(|buf| buf.iter().copied()).collect();
+                stream.poll_send(cx, &bytes)
+            }
+        }
+    }
+}

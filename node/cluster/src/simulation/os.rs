@@ -1,0 +1,517 @@
+//! The simulated operating system: what [`crate::os`] gives to a simulated node, and its clocks.
+//!
+//! A thread simulates if it has called [`simulate`]. All other threads of this process get the real things,
+//! so that the other unit tests work as ever.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::ops::Deref;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, mpsc as blocking};
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+use statedb::LogId;
+use statedb::store::StoreError;
+use statedb::store::log::{Entry, OnSynced, Position, Vote};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+
+use super::network::{HOST, Network};
+pub(crate) use super::network::{StdTcpStream, TcpStream};
+use crate::os::real;
+
+thread_local! {
+    /// What the clocks of this thread show. `None` if it does not simulate.
+    static CLOCK: Cell<Option<Clock>> = const { Cell::new(None) };
+    /// The state of the generator behind `getrandom`.
+    static RANDOM: Cell<u64> = const { Cell::new(0) };
+    /// The machine whose code runs now.
+    static MACHINE: RefCell<Option<Machine>> = const { RefCell::new(None) };
+}
+
+/// What the clocks of a machine show.
+#[derive(Clone, Copy, Debug)]
+struct Clock {
+    /// The monotonic ones, in milliseconds since the beginning of the simulation.
+    now_ms: u64,
+    /// How many seconds the time of day is wrong.
+    wrong_s: i64,
+}
+
+/// What the code of a simulated process can reach of its machine.
+#[derive(Clone, Debug)]
+pub(super) struct Machine {
+    pub(super) id: u64,
+    pub(super) network: Network,
+    pub(super) disk: Disk,
+    /// Changes when the machine has lost power.
+    pub(super) boot: u128,
+    /// How many milliseconds its clocks count in a second.
+    pub(super) ms_per_s: u64,
+    /// How many seconds its time of day is wrong.
+    pub(super) wrong_s: Arc<AtomicI64>,
+}
+
+impl Machine {
+    /// The machine whose code runs now. `None` outside of a simulation.
+    pub(super) fn current() -> Option<Self> {
+        MACHINE.with_borrow(Clone::clone)
+    }
+
+    /// What its clocks have counted since the beginning of the simulation.
+    pub(super) fn counted_ms(&self, now_ms: u64) -> u64 {
+        now_ms * self.ms_per_s / 1000
+    }
+
+    /// Runs code of this machine at `now_ms` of the simulation.
+    pub(super) fn run<T>(&self, now_ms: u64, code: impl FnOnce() -> T) -> T {
+        let wrong_s = self.wrong_s.load(Ordering::Relaxed);
+        CLOCK.set(Some(Clock { now_ms: self.counted_ms(now_ms), wrong_s }));
+        MACHINE.set(Some(self.clone()));
+        HOST.set(Some((self.network.clone(), self.id)));
+        let result = code();
+        HOST.set(None);
+        MACHINE.set(None);
+        result
+    }
+}
+
+/// Makes this thread simulate. To be called before it uses any clock or random number.
+pub(super) fn simulate(seed: u64) {
+    RANDOM.set(seed);
+    CLOCK.set(Some(Clock { now_ms: 0, wrong_s: 0 }));
+}
+
+/// The system calls that `std` and all crates make for the time and for random numbers. The linker prefers
+/// these functions to those of libc.
+#[expect(unsafe_code, reason = "they replace functions of libc")]
+mod calls {
+    use libc::{c_int, c_uint, c_void, clockid_t, size_t, ssize_t, timespec};
+
+    use super::{CLOCK, RANDOM};
+
+    /// What the monotonic clocks show at the beginning of each simulation. Earlier than now on any real
+    /// machine: a thread that waits until an instant asks the kernel, which returns at once if the instant
+    /// has passed.
+    const BEGIN_S: i64 = 10;
+
+    /// The time of day at the beginning of each simulation: in the year 2033.
+    const EPOCH_S: i64 = 2_000_000_000;
+
+    #[unsafe(no_mangle)]
+    extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
+        let is_time_of_day = match clock {
+            libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => Some(true),
+            libc::CLOCK_MONOTONIC
+            | libc::CLOCK_MONOTONIC_COARSE
+            | libc::CLOCK_MONOTONIC_RAW
+            | libc::CLOCK_BOOTTIME => Some(false),
+            _ => None,
+        };
+        if let (Some(shown), Some(is_time_of_day)) = (CLOCK.get(), is_time_of_day) {
+            let begin_s = if is_time_of_day { EPOCH_S + shown.wrong_s } else { BEGIN_S };
+            let tv_sec = begin_s + (shown.now_ms / 1000).cast_signed();
+            let tv_nsec = (shown.now_ms % 1000 * 1_000_000).cast_signed();
+            // SAFETY: the caller passes a place for the time, as for the function of libc.
+            unsafe { time.write(timespec { tv_sec, tv_nsec }) };
+            return 0;
+        }
+        // SAFETY: the arguments are those of the caller.
+        let result = unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) };
+        if result == 0 { 0 } else { -1 }
+    }
+
+    #[unsafe(no_mangle)]
+    extern "C" fn getrandom(buffer: *mut c_void, len: size_t, flags: c_uint) -> ssize_t {
+        if CLOCK.get().is_none() {
+            // SAFETY: the arguments are those of the caller.
+            return unsafe { libc::syscall(libc::SYS_getrandom, buffer, len, flags) }
+                .try_into()
+                .expect("both have the length of a pointer");
+        }
+        for at in 0..len {
+            // SplitMix64, of which one byte is taken.
+            RANDOM.set(RANDOM.get().wrapping_add(0x9e37_79b9_7f4a_7c15));
+            let mut mixed = RANDOM.get();
+            mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+            mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+            // SAFETY: the caller passes a buffer of this length.
+            unsafe { buffer.cast::<u8>().add(at).write((mixed >> 56).to_le_bytes()[0]) };
+        }
+        len.cast_signed()
+    }
+}
+
+/// In a simulation, the work is done at once by a task of the node. So it takes no time on its clocks, and
+/// nothing happens meanwhile.
+pub(crate) fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    match Machine::current() {
+        Some(_) => tokio::spawn(async { work() }),
+        None => real::spawn_blocking(work),
+    }
+}
+
+/// In a simulation, the thread is a task of the node.
+pub(crate) fn spawn_thread(
+    name: &'static str,
+    prepare: fn(),
+    run: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<Handle> {
+    if Machine::current().is_none() {
+        return real::spawn_thread(name, prepare, run);
+    }
+    tokio::spawn(run);
+    Ok(Handle::current())
+}
+
+pub(crate) fn boot_id() -> io::Result<u128> {
+    Machine::current().map_or_else(real::boot_id, |machine| Ok(machine.boot))
+}
+
+/// The disk of a machine.
+#[derive(Clone, Debug)]
+pub(super) struct Disk(Arc<Mutex<DiskState>>);
+
+/// Why a disk does not write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum DiskFailure {
+    /// Its syncs fail.
+    Broken,
+    /// Its syncs fail, and the log cannot be opened.
+    Full,
+}
+
+impl DiskFailure {
+    fn error(self, operation: &'static str, dir: &Path) -> StoreError {
+        let code = if self == Self::Full { libc::ENOSPC } else { libc::EIO };
+        let source = Arc::new(io::Error::from_raw_os_error(code));
+        StoreError::Io { operation, path: dir.to_owned(), source }
+    }
+}
+
+#[derive(Debug)]
+struct DiskState {
+    random: StdRng,
+    /// The longest sync of the log, in milliseconds.
+    sync_max_ms: u64,
+    /// The same without a fault.
+    usual_sync_max_ms: u64,
+    /// Whether no sync returns.
+    hangs: bool,
+    /// Why syncs of the log fail. `None` if they work.
+    failure: Option<DiskFailure>,
+    /// The first failure since the process was started. After it, all syncs fail.
+    has_failed: Option<DiskFailure>,
+    /// How many bytes of each file of the log are synced.
+    synced: BTreeMap<PathBuf, u64>,
+    /// The newest entry of the log at its last sync.
+    synced_entry: Option<Position>,
+}
+
+impl Disk {
+    /// A disk on which a sync takes up to `sync_max_ms`.
+    pub(super) fn new(seed: u64, sync_max_ms: u64) -> Self {
+        let (random, synced) = (StdRng::seed_from_u64(seed), BTreeMap::new());
+        Self(Arc::new(Mutex::new(DiskState {
+            random,
+            sync_max_ms,
+            usual_sync_max_ms: sync_max_ms,
+            hangs: false,
+            failure: None,
+            has_failed: None,
+            synced,
+            synced_entry: None,
+        })))
+    }
+
+    /// Makes every sync take up to this time. `None` ends the fault.
+    pub(super) fn slow_down(&self, sync_max_ms: Option<u64>) {
+        let mut disk = self.lock();
+        disk.sync_max_ms = sync_max_ms.unwrap_or(disk.usual_sync_max_ms);
+    }
+
+    /// Makes every sync hang, or return.
+    pub(super) fn hang(&self, hangs: bool) {
+        self.lock().hangs = hangs;
+    }
+
+    /// Makes every sync fail, or work again.
+    pub(super) fn fail(&self, failure: Option<DiskFailure>) {
+        self.lock().failure = failure;
+    }
+
+    /// Whether a sync has failed since the process was started.
+    pub(super) fn has_failed(&self) -> bool {
+        self.lock().has_failed.is_some()
+    }
+
+    /// Whether the log has synced an entry. Also false if its newest synced entry is of a later term.
+    pub(super) fn has_synced(&self, entry: LogId) -> bool {
+        self.lock().synced_entry.is_some_and(|last| last.term == entry.term && last.index >= entry.index)
+    }
+
+    /// Notes that a new process uses the disk.
+    pub(super) fn process_started(&self) {
+        self.lock().has_failed = None;
+    }
+
+    /// Fails if there is no space to open the log in `dir`.
+    fn check_space(&self, dir: &Path) -> Result<(), StoreError> {
+        let mut disk = self.lock();
+        disk.has_failed = disk.failure.filter(|failure| *failure == DiskFailure::Full);
+        disk.has_failed.map_or(Ok(()), |failure| Err(failure.error("open the log in", dir)))
+    }
+
+    /// Notes that all files of the log in `dir` are synced as they are now.
+    fn all_synced(&self, dir: &Path) {
+        if let Ok(written) = lengths(dir) {
+            self.lock().synced = written;
+        }
+    }
+
+    /// Notes that the data directory was replaced or damaged.
+    pub(super) fn replaced(&self) {
+        let mut disk = self.lock();
+        disk.synced.clear();
+        disk.synced_entry = None;
+    }
+
+    /// Loses what a killed process has not written: any part of the log that was not synced.
+    pub(super) fn lose_unwritten(&self) -> io::Result<()> {
+        let mut disk = self.lock();
+        let DiskState { random, synced, .. } = &mut *disk;
+        // A file may have been removed since, by the node or with its directory.
+        for (path, synced) in synced.iter().filter(|(path, _)| path.exists()) {
+            let file = File::options().write(true).open(path)?;
+            file.set_len(random.random_range(*synced..=file.metadata()?.len()))?;
+        }
+        Ok(())
+    }
+
+    /// Loses what a machine without power loses: any part of the log that was not synced, and perhaps the
+    /// votes since `data_dir` was made.
+    pub(super) fn lose_power(&self, data_dir: &Path) -> io::Result<()> {
+        self.lose_unwritten()?;
+        let mut disk = self.lock();
+        let DiskState { random, synced, .. } = &mut *disk;
+        // What is left is on disk.
+        for (path, synced) in synced.iter_mut().filter(|(path, _)| path.exists()) {
+            *synced = path.metadata()?.len();
+        }
+        // The length of this file never changes.
+        let vote = data_dir.join("vote");
+        if random.random() && vote.exists() {
+            fs::write(&vote, vec![0; fs::read(&vote)?.len()])?;
+        }
+        Ok(())
+    }
+
+    /// Damages one of the files below `data_dir`: a bit changes, or the end or all of it is lost. Returns
+    /// what was done.
+    pub(super) fn damage(&self, data_dir: &Path) -> io::Result<String> {
+        self.replaced();
+        let mut disk = self.lock();
+        let files = written_files(data_dir)?;
+        let path = files.choose(&mut disk.random).expect("the node has written something");
+        let mut bytes = fs::read(path)?;
+        // A log that has lost its end looks like one whose last write was torn. That is a known limit.
+        let may_lose_end = path.extension().is_none_or(|extension| extension != "wal");
+        let what = match disk.random.random_range(0..4) {
+            0 => {
+                fs::remove_file(path)?;
+                "removed".to_owned()
+            }
+            1 if may_lose_end => {
+                bytes.truncate(disk.random.random_range(0..bytes.len()));
+                fs::write(path, &bytes)?;
+                format!("cut off after {} bytes", bytes.len())
+            }
+            _ => {
+                // Most of a database file is unused, and zero.
+                let written: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
+                let at = written.choose(&mut disk.random).copied().unwrap_or_default();
+                bytes[at] ^= 1 << disk.random.random_range(0..8);
+                fs::write(path, &bytes)?;
+                format!("changed at byte {at}")
+            }
+        };
+        let name = path.strip_prefix(data_dir).expect("it is in there").display();
+        Ok(format!("{name} is {what}"))
+    }
+
+    /// Notes that the log is synced up to these lengths of its files, and the entry `last`, unless the disk
+    /// has failed.
+    fn sync_ended(&self, written: BTreeMap<PathBuf, u64>, last: Option<Position>) -> Result<(), DiskFailure> {
+        let mut disk = self.lock();
+        disk.has_failed = disk.has_failed.or(disk.failure);
+        if let Some(failure) = disk.has_failed {
+            return Err(failure);
+        }
+        for (path, len) in written {
+            let synced = disk.synced.entry(path).or_default();
+            *synced = len.max(*synced);
+        }
+        disk.synced_entry = last;
+        Ok(())
+    }
+
+    /// How long the next sync takes.
+    fn next_sync(&self) -> Duration {
+        let mut disk = self.lock();
+        let longest = disk.sync_max_ms;
+        Duration::from_millis(disk.random.random_range(longest / 4..=longest))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, DiskState> {
+        self.0.lock().expect("no holder of this lock can panic")
+    }
+}
+
+/// The real log. In a simulation, a write waits for the real disk at once. Its callback comes when the
+/// simulated disk has synced it.
+#[derive(Debug)]
+pub(crate) struct LogStore {
+    log: real::LogStore,
+    /// The writes that wait for the simulated disk. `None` outside of a simulation.
+    unsynced: Option<mpsc::UnboundedSender<Unsynced>>,
+}
+
+/// A write that is on the real disk.
+struct Unsynced {
+    on_synced: OnSynced,
+    result: Result<Duration, StoreError>,
+    /// The newest entry of the log after it.
+    last: Option<Position>,
+}
+
+impl Deref for LogStore {
+    type Target = real::LogStore;
+
+    fn deref(&self) -> &real::LogStore {
+        &self.log
+    }
+}
+
+/// The methods that wait for the disk. They hide those of the real log.
+impl LogStore {
+    pub(crate) fn open(dir: &Path) -> Result<Self, StoreError> {
+        let Some(Machine { disk, .. }) = Machine::current() else {
+            return Ok(Self { log: real::LogStore::open(dir)?, unsynced: None });
+        };
+        disk.check_space(dir)?;
+        let log = real::LogStore::open(dir)?;
+        let (unsynced, queue) = mpsc::unbounded_channel();
+        tokio::spawn(sync(disk, dir.to_owned(), queue));
+        Ok(Self { log, unsynced: Some(unsynced) })
+    }
+
+    pub(crate) fn append(
+        &self,
+        entries: impl IntoIterator<Item = Entry>,
+        on_synced: OnSynced,
+    ) -> Result<(), StoreError> {
+        self.write(on_synced, |log, on_synced| log.append(entries, on_synced))
+    }
+
+    pub(crate) fn append_unawaited(
+        &self,
+        entries: impl IntoIterator<Item = Entry>,
+        on_synced: OnSynced,
+    ) -> Result<(), StoreError> {
+        self.append(entries, on_synced)
+    }
+
+    pub(crate) fn save_vote(&self, vote: Vote, on_synced: OnSynced) -> Result<(), StoreError> {
+        self.write(on_synced, |log, on_synced| log.save_vote(vote, on_synced))
+    }
+
+    pub(crate) fn truncate_after(
+        &self,
+        keep: Option<Position>,
+        on_synced: OnSynced,
+    ) -> Result<(), StoreError> {
+        self.write(on_synced, |log, on_synced| log.truncate_after(keep, on_synced))
+    }
+
+    pub(crate) fn purge(&self, upto: Position, on_synced: OnSynced) -> Result<(), StoreError> {
+        let Some(Machine { disk, .. }) = Machine::current() else { return self.log.purge(upto, on_synced) };
+        let files = || lengths(self.dir()).expect("the directory of the log can be read").len();
+        let before = files();
+        self.write(on_synced, |log, on_synced| log.purge(upto, on_synced))?;
+        // The real log removes files after the sync of the purge, and before its next sync.
+        self.sync(Box::new(drop))?;
+        if files() < before {
+            disk.all_synced(self.dir());
+        }
+        Ok(())
+    }
+
+    pub(crate) fn sync(&self, on_synced: OnSynced) -> Result<(), StoreError> {
+        self.write(on_synced, real::LogStore::sync)
+    }
+
+    fn write(
+        &self,
+        on_synced: OnSynced,
+        write: impl FnOnce(&real::LogStore, OnSynced) -> Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
+        let Some(unsynced) = &self.unsynced else { return write(&self.log, on_synced) };
+        let (done, result) = blocking::channel();
+        write(&self.log, Box::new(move |result| drop(done.send(result))))?;
+        let result = result.recv().expect("the log calls each callback");
+        let last = self.log.state()?.last;
+        // The queue is gone while the process is being killed.
+        let _ = unsynced.send(Unsynced { on_synced, result, last });
+        Ok(())
+    }
+}
+
+/// Reports writes as synced. Those that are made during a sync share the next one, as on a real disk.
+async fn sync(disk: Disk, dir: PathBuf, mut queue: mpsc::UnboundedReceiver<Unsynced>) {
+    // By now the node has opened the log and restored it from its tail. Both wait for the real disk.
+    disk.all_synced(&dir);
+    let mut batch = Vec::new();
+    while queue.recv_many(&mut batch, usize::MAX).await > 0 {
+        let written = lengths(&dir).expect("the directory of the log can be read");
+        let took = disk.next_sync();
+        tokio::time::sleep(took).await;
+        while disk.lock().hangs {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        if let Err(failure) = disk.sync_ended(written, batch.last().and_then(|write| write.last)) {
+            let error = failure.error("sync", &dir);
+            batch.iter_mut().for_each(|write| write.result = Err(error.clone()));
+        }
+        batch.drain(..).for_each(|Unsynced { on_synced, result, .. }| on_synced(result.map(|_| took)));
+    }
+}
+
+/// All files below a directory that are not empty, by name.
+fn written_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let metadata = entry.metadata()?;
+        if metadata.is_dir() {
+            files.extend(written_files(&entry.path())?);
+        } else if metadata.len() > 0 {
+            files.push(entry.path());
+        }
+    }
+    files.sort_unstable();
+    Ok(files)
+}
+
+/// The files in a directory, and their lengths.
+fn lengths(dir: &Path) -> io::Result<BTreeMap<PathBuf, u64>> {
+    let length =
+        |entry: io::Result<fs::DirEntry>| entry.and_then(|entry| Ok((entry.path(), entry.metadata()?.len())));
+    fs::read_dir(dir)?.map(length).collect()
+}

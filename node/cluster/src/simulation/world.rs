@@ -1,0 +1,634 @@
+//! One simulation: a cluster, its clients, and its faults.
+
+mod faults;
+mod gray;
+mod resize;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fmt, fs, iter};
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use statedb::fnv_1a;
+use statedb::store::election;
+use tempfile::TempDir;
+use tracing::info;
+
+use self::faults::{Fault, Later};
+pub(super) use self::gray::GRAY_SEEDS;
+pub(super) use self::resize::RESIZE_SEEDS;
+use super::clients::{Clients, Opens, Violation};
+use super::network::Network;
+use super::os::{Disk, Machine};
+use super::process::{Process, Setup};
+use crate::config::Profile;
+use crate::raft::{LogLimits, StartError};
+use crate::state_digest::StateDigest;
+
+/// How long a cluster without faults may take until all nodes serve, and all clients have what they want.
+const SETTLE_TIMEOUT_MS: u64 = 30_000;
+
+/// How much longer it may take if a disk is lost after a power failure. The others may know of entries that
+/// only this disk had, and wait a minute for them.
+const LOST_ENTRIES_AWAITED_MS: u64 = 65_000;
+
+/// After this time, the service manager starts a process again that has ended by itself.
+const RESTART_AFTER_MS: u64 = 500;
+
+/// How long a node stays away after a clean shutdown.
+const SHUT_DOWN_FOR_MS: Range<u64> = 1..5000;
+
+/// What an operator has to do when the data directory of a node is damaged, as its last message says.
+const START_EMPTY: &str = "move the node's data directory away";
+
+/// How many clients there are with durable handles of their own files.
+const CLIENTS_ALONE: usize = 6;
+
+/// How many more clients there are with persistent handles, or with a common file. They are missing in a
+/// third of the simulations: with their persistent handles and breaks, most responses wait for the disks.
+const CLIENTS_EXTRA: usize = 3;
+
+/// In one of so many seeds, a machine and then a network are lost for more than a minute each. That takes
+/// longer than everything else.
+const LONG_FAULTS_EVERY: u64 = 50;
+
+/// One seed of this many has the default timeout. The others have the short one, which more faults exceed.
+const DEFAULT_PROFILE_EVERY: u64 = 3;
+
+/// When all nodes have participated for so long, entries are acknowledged before they are synced.
+const ACKNOWLEDGED_EARLY_AFTER_MS: u64 = 3000;
+
+/// Where that is possible, the next fault waits for it after one of so many faults. Otherwise some node would
+/// nearly always be missing.
+const PAUSE_EVERY: u32 = 4;
+
+/// How long a sync may take on the disks of a cluster, in milliseconds. On slow ones, a crash nearly always
+/// finds entries that are not synced.
+const SYNC_MAX_MS: [u64; 3] = [3, 20, 60];
+
+/// The states are compared at every fourth log index. To compute a digest takes longer than to apply an
+/// entry.
+const COMPARE_INTERVAL: u64 = 4;
+
+/// How many milliseconds the clocks of a machine count in a second. Two clocks drift apart by at most 36 ms
+/// in `node_down_after`, and `clock_skew_max` allows 50 ms.
+const CLOCK_RATES: Range<u64> = 970..1030;
+
+/// In one of so many clusters, the nodes have no directory in memory.
+const WITHOUT_MEMORY_DIRS_EVERY: u32 = 5;
+
+/// How many entries stay in the log after a purge. A simulation has a few hundred.
+const KEPT_ENTRIES: Range<u64> = 1..60;
+
+/// Limits of the log in bytes that a simulation exceeds. Its file stays that long, so from then on a node
+/// purges nearly all entries, also those that its peers need.
+const SHORT_LOG: LogLimits = LogLimits { len: 8 * 1024, len_for_peers: 32 * 1024, ..LogLimits::DEFAULT };
+
+/// Where the data directories are if the machine has it: a file system in memory.
+const MEMORY: &str = "/dev/shm";
+
+/// Makes a directory for a simulation.
+pub(super) fn directory() -> TempDir {
+    let dir = if Path::new(MEMORY).exists() { tempfile::tempdir_in(MEMORY) } else { tempfile::tempdir() };
+    dir.expect("a directory")
+}
+
+/// A simulated cluster.
+#[derive(Debug)]
+pub(super) struct World {
+    pub(super) now_ms: u64,
+    pub(super) random: StdRng,
+    pub(super) network: Network,
+    pub(super) nodes: BTreeMap<u64, Node>,
+    setup: Setup,
+    /// Whether entries are acknowledged before they are synced, while all nodes participate.
+    acknowledges_early: bool,
+    /// What the extra clients open, if there are any.
+    extra: Option<Opens>,
+    clients: Clients,
+    /// The faults that end at a later time.
+    repairs: BTreeMap<u64, Vec<Later>>,
+    /// The digests of the state by log index.
+    digests: BTreeMap<u64, u64>,
+    /// Whether a quorum may have lost entries that another node still has.
+    majority_has_forgotten: bool,
+    /// Whether one disk may be the only one with committed entries, because nodes were shut down.
+    pub(super) may_have_fewer_voters: bool,
+    /// How long the cluster may take to recover from the faults so far.
+    settled_within_ms: u64,
+    /// What has happened, for the report of a violation.
+    events: Vec<String>,
+    /// A hash of everything that the simulator has seen.
+    trace: u64,
+    dir: TempDir,
+    /// What was found outside of a step.
+    violation: Option<Violation>,
+}
+
+/// One node, running or not.
+#[derive(Debug)]
+pub(super) struct Node {
+    pub(super) machine: Machine,
+    /// The ids in its configuration.
+    configured: Vec<u64>,
+    pub(super) process: Option<Process>,
+    /// The process does not run until then, as if it was stopped.
+    pub(super) stopped_until_ms: u64,
+    pub(super) data_dir: PathBuf,
+    /// A directory in the machine's memory.
+    memory_dir: PathBuf,
+    /// Whether the machine has lost power, and the node does not participate again yet.
+    has_lost_power: bool,
+    /// An old copy of the data directory.
+    pub(super) copy: Option<PathBuf>,
+    /// Whether a file of the data directory may be damaged, or the operator has to replace the directory.
+    pub(super) is_damaged: bool,
+    /// Since when the node runs on a directory that was wiped, damaged or replaced by the copy. `None` when
+    /// it is rebuilt.
+    pub(super) forgot_at_ms: Option<u64>,
+    /// The newest applied entry that the simulator has seen.
+    seen: Option<u64>,
+}
+
+/// What a simulation without a violation has done.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Summary {
+    /// The newest log index.
+    pub(super) entries: u64,
+    /// How often a client has reclaimed its open.
+    pub(super) reclaimed: u64,
+    /// How many caches have become stale.
+    pub(super) stale: u64,
+    /// How many faults there were.
+    pub(super) faults: u64,
+    /// The same for every run of a seed.
+    pub(super) trace: u64,
+}
+
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { entries, reclaimed, stale, faults, trace } = self;
+        write!(f, "{faults} faults, {entries} log entries, {reclaimed} reclaimed opens, ")?;
+        write!(f, "{stale} stale caches, trace {trace:016x}")
+    }
+}
+
+impl World {
+    /// Runs a simulation with `faults_for_ms` of faults.
+    pub(super) fn run(
+        seed: u64,
+        dir: &Path,
+        faults_for_ms: u64,
+    ) -> Result<Summary, (Violation, Vec<String>)> {
+        let mut world = Self::new(seed, dir);
+        let summary = match seed.checked_sub(GRAY_SEEDS.start) {
+            _ if seed >= RESIZE_SEEDS.start => world.run_resize(),
+            Some(number) => world.run_gray(number),
+            None => world.run_all(faults_for_ms, seed.is_multiple_of(LONG_FAULTS_EVERY)),
+        };
+        summary.map_err(|violation| {
+            world.note(format!("VIOLATION: {violation}"));
+            (violation, std::mem::take(&mut world.events))
+        })
+    }
+
+    fn new(seed: u64, dir: &Path) -> Self {
+        let mut random = StdRng::seed_from_u64(seed);
+        let dir = tempfile::tempdir_in(dir).expect("a directory");
+        let network = Network::new(random.random());
+        let clock_rates = random.random::<bool>().then_some(CLOCK_RATES);
+        let nodes = if random.random_ratio(1, 4) && seed < RESIZE_SEEDS.start { 5 } else { 3 };
+        let sync_max_ms = SYNC_MAX_MS[random.random_range(0..SYNC_MAX_MS.len())];
+        let node = |id| {
+            let machine = Machine {
+                id,
+                network: network.clone(),
+                disk: Disk::new(random.random(), sync_max_ms),
+                boot: 1,
+                ms_per_s: clock_rates.clone().map_or(1000, |rates| random.random_range(rates)),
+                wrong_s: Arc::default(),
+            };
+            (id, Node::new(machine, (1..=nodes).collect(), dir.path()))
+        };
+        let nodes: BTreeMap<_, _> = (1..=nodes).map(node).collect();
+        // These are about entries that are acknowledged before they are synced. So they need directories in
+        // memory, and no persistent handles.
+        let has_long_faults = seed.is_multiple_of(LONG_FAULTS_EVERY);
+        let setup = Setup {
+            nodes: nodes.len() as u64,
+            profile: if seed % DEFAULT_PROFILE_EVERY == 1 { Profile::Default } else { Profile::Fast },
+            has_memory_dirs: has_long_faults || !random.random_ratio(1, WITHOUT_MEMORY_DIRS_EVERY),
+            log_limits: match random.random_range(0..4) {
+                0 => LogLimits::DEFAULT,
+                1 => SHORT_LOG,
+                _ => LogLimits { kept_entries: random.random_range(KEPT_ENTRIES), ..LogLimits::DEFAULT },
+            },
+        };
+        let clients_seed = random.random();
+        let extra = [None, Some(Opens::CommonDurable), Some(Opens::OwnPersistent)];
+        let extra = extra[random.random_range(0..extra.len())].filter(|_| !has_long_faults);
+        let opens = iter::repeat_n(Opens::OwnDurable, CLIENTS_ALONE)
+            .chain(iter::repeat_n(extra, CLIENTS_EXTRA).flatten());
+        Self {
+            now_ms: 0,
+            network,
+            nodes,
+            setup,
+            acknowledges_early: setup.has_memory_dirs && extra != Some(Opens::OwnPersistent),
+            extra,
+            clients: Clients::new(clients_seed, opens),
+            random,
+            repairs: BTreeMap::new(),
+            digests: BTreeMap::new(),
+            majority_has_forgotten: false,
+            may_have_fewer_voters: false,
+            settled_within_ms: SETTLE_TIMEOUT_MS,
+            events: Vec::new(),
+            trace: 0,
+            dir,
+            violation: None,
+        }
+    }
+
+    /// With `has_long_faults`, the first two are [`Fault::LoseMachine`] and [`Fault::CutOff`].
+    fn run_all(&mut self, faults_for_ms: u64, has_long_faults: bool) -> Result<Summary, Violation> {
+        self.begin()?;
+        let mut faults = 0;
+        let lost = self.random.random_range(1..=3);
+        let mut end_ms = self.now_ms + faults_for_ms;
+        let mut is_after_pause = self.acknowledges_early;
+        let mut next_ms = self.now_ms + if is_after_pause { ACKNOWLEDGED_EARLY_AFTER_MS } else { 0 };
+        while self.now_ms < end_ms {
+            // At a random moment, a crash would hardly ever find a break that is not synced.
+            let follows_write = is_after_pause && self.extra == Some(Opens::CommonDurable);
+            if self.now_ms >= next_ms && (!follows_write || self.clients.has_made_cache_stale) {
+                faults += 1;
+                let fault = match faults {
+                    1 if has_long_faults => Fault::LoseMachine { node: lost },
+                    // One of the nodes that have gone on without the lost one.
+                    2 if has_long_faults => Fault::CutOff { node: lost % 3 + 1 },
+                    _ if follows_write && self.random.random() => Fault::power_cut(self),
+                    _ => Fault::random(self, is_after_pause),
+                };
+                self.note(format!("{fault:?}"));
+                let mut pause_ms = fault.lasts_alone_ms();
+                fault.happen(self);
+                is_after_pause = self.acknowledges_early && self.random.random_ratio(1, PAUSE_EVERY);
+                if is_after_pause {
+                    let repaired_ms = self.repairs.last_key_value().map_or(self.now_ms, |(at_ms, _)| *at_ms);
+                    pause_ms = repaired_ms.saturating_sub(self.now_ms) + ACKNOWLEDGED_EARLY_AFTER_MS;
+                }
+                next_ms = self.now_ms + pause_ms + self.random.random_range(10..2500);
+                end_ms += pause_ms;
+            }
+            self.step(false)?;
+        }
+        self.end(faults)
+    }
+
+    /// Starts the cluster.
+    fn begin(&mut self) -> Result<(), Violation> {
+        self.note(format!("{:?}", self.setup));
+        for id in 1..=self.setup.nodes {
+            self.start(id);
+        }
+        self.settle("after the first start")
+    }
+
+    /// Ends all faults, and waits until the cluster has recovered.
+    fn end(&mut self, faults: u64) -> Result<Summary, Violation> {
+        self.note("all faults end".to_owned());
+        for repair in std::mem::take(&mut self.repairs).into_values().flatten() {
+            repair.happen(self);
+        }
+        self.network.repair();
+        self.settle("after the last fault")?;
+        let entries = self.nodes.values().filter_map(|node| node.seen).max().unwrap_or_default();
+        Ok(Summary {
+            entries,
+            reclaimed: self.clients.reclaimed,
+            stale: self.clients.stale_caches,
+            faults,
+            trace: self.trace,
+        })
+    }
+
+    /// Waits until all nodes serve with the same state, and all clients have what they want.
+    fn settle(&mut self, when: &str) -> Result<(), Violation> {
+        let deadline_ms = self.now_ms + self.settled_within_ms;
+        while let Some(obstacle) = self.obstacle() {
+            if self.now_ms >= deadline_ms {
+                return Err(format!("{when}, the cluster does not recover: {obstacle}"));
+            }
+            self.step(true)?;
+        }
+        let rafts = self.nodes.values().filter_map(|node| node.process.as_ref()?.raft());
+        let digests: BTreeSet<_> =
+            rafts.map(|raft| raft.read(|state| StateDigest::of(0, &state.snapshot()).sum)).collect();
+        if digests.len() != 1 {
+            return Err(format!("{when}, the nodes have different states"));
+        }
+        let rafts = self.nodes.values().filter_map(|node| node.process.as_ref()?.raft());
+        let histories: Vec<_> = rafts.map(|raft| raft.history()).collect();
+        if histories.iter().any(|history| *history != histories[0]) {
+            return Err(format!("{when}, the nodes have different histories"));
+        }
+        self.note(format!("settled {when}"));
+        Ok(())
+    }
+
+    /// What is still missing after all faults have ended.
+    fn obstacle(&self) -> Option<String> {
+        let mut applied = None;
+        for (id, node) in &self.nodes {
+            let Some(process) = &node.process else { return Some(format!("node {id} does not run")) };
+            let Some(raft) = process.raft() else { return Some(format!("node {id} does not start")) };
+            if let Some(recovery) = raft.recovery() {
+                return Some(format!("node {id}: {recovery}"));
+            }
+            if !raft.all_nodes_vote() {
+                return Some(format!("node {id}: not all nodes vote"));
+            }
+            if !node.machine.run(self.now_ms, || raft.members()).nodes.keys().eq(self.nodes.keys()) {
+                return Some(format!("node {id} has other members than the running nodes"));
+            }
+            if process.serving(self.now_ms).is_none() {
+                return Some(format!("the SMB service of node {id} has no lease"));
+            }
+            if *applied.get_or_insert(node.seen) != node.seen {
+                return Some(format!("node {id} has applied {:?}, another one {applied:?}", node.seen));
+            }
+        }
+        (!self.clients.are_settled()).then(|| format!("{:?}", self.clients))
+    }
+
+    /// Runs everything for one millisecond, and checks all promises.
+    fn step(&mut self, is_settling: bool) -> Result<(), Violation> {
+        let now_ms = self.now_ms;
+        while let Some(entry) = self.repairs.first_entry().filter(|entry| *entry.key() <= now_ms) {
+            for repair in entry.remove() {
+                self.note(format!("{repair:?}"));
+                repair.happen(self);
+            }
+        }
+        self.note_shutdowns();
+        self.network.advance(now_ms);
+        let running = self.nodes.values_mut().filter(|node| node.stopped_until_ms <= now_ms);
+        running.filter_map(|node| node.process.as_mut()).for_each(|process| process.run(now_ms + 1));
+        self.now_ms += 1;
+
+        if let Some(violation) = super::first_panic().or_else(|| self.violation.take()) {
+            return Err(violation);
+        }
+        let processes = self.nodes.iter().filter_map(|(id, node)| Some((*id, node.process.as_ref()?)));
+        self.clients.run(&processes.collect(), self.now_ms, is_settling)?;
+        self.clients.note_synced(|entry| {
+            let unsynced = self.nodes.values().filter(|node| !node.machine.disk.has_synced(entry));
+            unsynced.count() as u64 <= self.setup.nodes / 2
+        });
+        // A removed node ends for good. If it was not removed, the next change or the end of the run fails.
+        self.nodes.retain(|id, node| {
+            let failure = node.process.as_ref().and_then(Process::failure);
+            failure.is_none_or(|failure| failure != StartError::NoMember(*id).to_string())
+        });
+        for (id, node) in &mut self.nodes {
+            let Some(process) = &node.process else { continue };
+            if let Some(failure) = process.failure() {
+                let restart = if node.machine.disk.has_failed() {
+                    Later::Start(*id)
+                } else if (node.is_damaged || self.majority_has_forgotten) && failure.contains(START_EMPTY) {
+                    node.is_damaged = true;
+                    Later::StartEmpty(*id)
+                } else {
+                    return Err(format!("node {id} has ended by itself: {failure}"));
+                };
+                info!(node = id, failure, "a node has ended by itself");
+                node.kill();
+                self.repairs.entry(self.now_ms + RESTART_AFTER_MS).or_default().push(restart);
+                continue;
+            }
+            let Some(raft) = process.raft() else { continue };
+            let is_recovering = raft.recovery().is_some();
+            node.has_lost_power &= is_recovering;
+            // Until it is rebuilt, it may have entries that all others have lost and replaced.
+            let is_comparable = !(is_recovering && self.majority_has_forgotten);
+            let (applied, digest) = raft.read(|state| {
+                self.clients.check(state).map_err(|violation| format!("node {id}: {violation}"))?;
+                let applied = state.applied().map(|applied| applied.index);
+                let is_new = applied != node.seen && is_comparable;
+                let compared = applied.filter(|index| is_new && index % COMPARE_INTERVAL == 0);
+                let digest = compared.map(|index| {
+                    state.check_invariants();
+                    StateDigest::of(index, &state.snapshot())
+                });
+                Ok::<_, Violation>((applied, digest))
+            })?;
+            if applied != node.seen {
+                node.seen = applied;
+                let seen = [self.trace, self.now_ms, *id, applied.unwrap_or_default()];
+                self.trace = fnv_1a(&seen.map(u64::to_le_bytes).concat());
+            }
+            if let Some(StateDigest { index, sum }) = digest
+                && *self.digests.entry(index).or_insert(sum) != sum
+            {
+                return Err(format!("node {id} has another state than others after entry {index}"));
+            }
+            if node.forgot_at_ms.is_some_and(|at_ms| at_ms + Node::REBUILD_TIMEOUT_MS < self.now_ms)
+                && !is_recovering
+            {
+                node.forgot_at_ms = None;
+            }
+        }
+        let participates = |node: &Node| {
+            let raft = node.process.as_ref().and_then(Process::raft);
+            node.seen.filter(|_| raft.is_some_and(|raft| raft.recovery().is_none()))
+        };
+        let applied: BTreeSet<_> = self.nodes.values().map(participates).collect();
+        if applied.len() == 1 && !applied.contains(&None) {
+            self.majority_has_forgotten = false;
+        }
+        Ok(())
+    }
+
+    /// Ends the processes that have shut down, and plans their next start.
+    fn note_shutdowns(&mut self) {
+        let mut all_vote = true;
+        for (id, node) in &mut self.nodes {
+            if node.process.as_ref().is_some_and(Process::has_shut_down) {
+                node.kill();
+                let at_ms = self.now_ms + self.random.random_range(SHUT_DOWN_FOR_MS);
+                self.repairs.entry(at_ms).or_default().push(Later::Start(*id));
+            }
+            let staying = node.process.as_ref().filter(|process| !process.is_terminated());
+            all_vote &= staying.and_then(Process::raft).is_some_and(|raft| raft.all_nodes_vote());
+        }
+        let is_planned = || self.repairs.values().flatten().any(|later| matches!(later, Later::ShutDown(_)));
+        self.may_have_fewer_voters = self.may_have_fewer_voters && (!all_vote || is_planned());
+    }
+
+    /// Notes a violation if no quorum of the nodes serves.
+    pub(super) fn expect_majority_serves(&mut self) {
+        let processes = self.nodes.values().filter_map(|node| node.process.as_ref());
+        let serving = processes.filter(|process| process.serving(self.now_ms).is_some()).count();
+        if serving <= self.nodes.len() / 2 {
+            self.violation = Some(format!("only {serving} nodes serve without the lost machine"));
+        }
+    }
+
+    /// Starts the process of a node.
+    pub(super) fn start(&mut self, id: u64) {
+        let (setup, now_ms) = (self.setup, self.now_ms);
+        let node = self.nodes.get_mut(&id).expect("it is one of them");
+        node.seen = None;
+        self.network.set_power(id, true);
+        if node.process.is_none() {
+            node.machine.disk.process_started();
+            node.process = Some(Process::start(
+                node.machine.clone(),
+                setup,
+                &node.configured,
+                &node.data_dir,
+                &node.memory_dir,
+                now_ms,
+            ));
+        }
+    }
+
+    /// Kills the process of a node.
+    pub(super) fn kill(&mut self, id: u64) {
+        let node = self.nodes.get_mut(&id).expect("it is one of them");
+        node.kill();
+        node.stopped_until_ms = 0;
+    }
+
+    /// Takes the power from the machine of a node.
+    pub(super) fn lose_power(&mut self, id: u64) {
+        self.network.set_power(id, false);
+        self.kill(id);
+        let node = self.nodes.get_mut(&id).expect("it is one of them");
+        node.machine.boot += 1;
+        node.machine.disk.lose_power(&node.data_dir).expect("the real disk works");
+        if node.memory_dir.exists() {
+            fs::remove_dir_all(&node.memory_dir).expect("the process has ended");
+        }
+        node.has_lost_power = true;
+        self.majority_may_have_forgotten();
+    }
+
+    /// Durable opens need not survive if a quorum had them only in memory, and forgets them.
+    fn majority_may_have_forgotten(&mut self) {
+        let nodes = || self.nodes.values();
+        if nodes().any(|node| node.forgot_at_ms.is_some()) && nodes().any(|node| node.machine.boot > 1) {
+            self.settled_within_ms = SETTLE_TIMEOUT_MS + LOST_ENTRIES_AWAITED_MS;
+        }
+        // Without directories in memory, only synced entries are acknowledged. But only the memory of a
+        // leader shows that a damaged log has lost its end.
+        let memory_counts = self.setup.has_memory_dirs || nodes().any(|node| node.is_damaged);
+        let forgetting =
+            nodes().filter(|node| (node.has_lost_power && memory_counts) || node.forgot_at_ms.is_some());
+        if forgetting.count() as u64 > self.setup.nodes / 2 {
+            self.note("a majority may have forgotten entries".to_owned());
+            self.clients.lose_unsynced_opens();
+            // Other entries may get the same indexes.
+            self.digests.clear();
+            self.majority_has_forgotten = true;
+        }
+    }
+
+    /// Stops the process of a node for a while.
+    pub(super) fn stop(&mut self, id: u64, for_ms: u64) {
+        self.nodes.get_mut(&id).expect("it is one of them").stopped_until_ms = self.now_ms + for_ms;
+    }
+
+    /// Keeps a copy of the data directory of a node that does not run, unless there is one already.
+    pub(super) fn copy(&mut self, id: u64) {
+        let copy = self.dir.path().join(format!("{id}-copy-{}", self.now_ms));
+        let node = self.nodes.get_mut(&id).expect("it is one of them");
+        if node.copy.is_none() && node.forgot_at_ms.is_none() {
+            copy_dir(&node.data_dir, &copy);
+            node.copy = Some(copy);
+        }
+    }
+
+    /// Damages the data directory of a node that does not run.
+    pub(super) fn damage(&mut self, id: u64) {
+        let node = self.nodes.get_mut(&id).expect("it is one of them");
+        let damage = node.machine.disk.damage(&node.data_dir).expect("the real disk works");
+        node.is_damaged = true;
+        node.forgot_at_ms = Some(self.now_ms);
+        self.note(format!("node {id}: {damage}"));
+        self.majority_may_have_forgotten();
+    }
+
+    /// Lets a node that does not run start next with an empty directory, or with the old copy.
+    pub(super) fn forget(&mut self, id: u64, with_copy: bool) {
+        let node = self.nodes.get_mut(&id).expect("it is one of them");
+        node.forgot_at_ms = Some(self.now_ms);
+        node.is_damaged = false;
+        node.machine.disk.replaced();
+        fs::remove_dir_all(&node.data_dir).expect("the process has ended");
+        if let Some(copy) = node.copy.take_if(|_| with_copy) {
+            fs::rename(copy, &node.data_dir).expect("both are in one directory");
+        }
+        self.majority_may_have_forgotten();
+    }
+
+    /// Whether all other nodes run, and know the newest start of this one, which does not run. Only then is
+    /// an old copy of its data directory certainly noticed.
+    pub(super) fn others_know_start(&self, id: u64) -> bool {
+        let start = election::newest_start(&self.nodes[&id].data_dir).expect("it is readable");
+        let knows = |node: &Node| node.process.as_ref()?.raft().map(|raft| raft.newest_start_of(id) == start);
+        self.nodes.values().filter(|node| node.machine.id != id).all(|node| knows(node) == Some(true))
+    }
+
+    fn note(&mut self, event: String) {
+        let event = format!("{:>6} ms  {event}", self.now_ms);
+        info!("{event}");
+        self.events.push(event);
+    }
+}
+
+impl Node {
+    /// How long a node takes at most to notice that its directory is an old copy, while all nodes are
+    /// connected.
+    const REBUILD_TIMEOUT_MS: u64 = 10_000;
+
+    fn new(machine: Machine, configured: Vec<u64>, dir: &Path) -> Self {
+        Self {
+            data_dir: dir.join(machine.id.to_string()),
+            memory_dir: dir.join(format!("{}-memory", machine.id)),
+            machine,
+            configured,
+            process: None,
+            stopped_until_ms: 0,
+            has_lost_power: false,
+            copy: None,
+            is_damaged: false,
+            forgot_at_ms: None,
+            seen: None,
+        }
+    }
+
+    /// Ends its process. The log loses a part of what was not synced.
+    fn kill(&mut self) {
+        let Some(process) = self.process.take() else { return };
+        drop(process);
+        self.machine.disk.lose_unwritten().expect("the real disk works");
+    }
+}
+
+fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir(to).expect("a new directory");
+    for entry in fs::read_dir(from).expect("a directory") {
+        let path = entry.expect("an entry").path();
+        let copy = to.join(path.file_name().expect("a name"));
+        if path.is_dir() {
+            copy_dir(&path, &copy);
+        } else {
+            fs::copy(&path, &copy).expect("there is room");
+        }
+    }
+}

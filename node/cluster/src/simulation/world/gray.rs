@@ -1,0 +1,226 @@
+//! Lasting faults that heartbeats do not show, and the general test for false greens.
+//!
+//! After [`NOTICED_WITHIN_MS`] of such faults, the verdict of every node is watched. As soon as one says that
+//! a node may fail, a node dies. No handle may be lost, and the clients must be served again. If no verdict
+//! is green and there is only one fault, the clients must be served, too. In both cases no healthy node may
+//! lose its lease.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use proto::pb::ops::v1::{NodeReport, NodeStatus};
+use rand::RngExt;
+use rand::seq::IteratorRandom;
+use statedb::{NodeId, NodeState, Owner};
+use verdict::{Evidence, Verdict};
+
+use super::faults::Fault;
+use super::{ACKNOWLEDGED_EARLY_AFTER_MS, Node, Summary, World};
+use crate::raft::RaftNode;
+use crate::simulation::clients::Violation;
+use crate::simulation::network::Link;
+
+/// The first gray seeds: each kind of fault alone. Greater seeds have further faults, at random.
+pub(in crate::simulation) const GRAY_SEEDS: Range<u64> = 1_000_000..1_000_000 + GRAY.len() as u64;
+
+/// How long `holdfast status` may be green after a gray fault, besides the timeout: the pause between two
+/// canaries, the rest of `stalled_after`, and some time for messages and for slow clocks.
+const NOTICED_WITHIN_MS: u64 = 2400;
+
+/// For how long the verdicts are watched, and how often.
+const WATCHED_FOR_MS: u64 = 2000;
+const WATCH_INTERVAL_MS: u64 = 10;
+
+/// For how long clients make new requests after a death.
+const BUSY_FOR_MS: u64 = 1000;
+
+/// How long these requests may take, besides three timeouts. A node that cannot commit gives up its clients
+/// meanwhile: it notices the stall, a stalled leader steps down, and the node is declared down.
+const SERVED_WITHIN_MS: u64 = 6200;
+
+/// Longer than a run.
+const FOR_MS: u64 = 100_000;
+
+/// A kind of gray fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Gray {
+    /// The control, in which the verdict has to be green.
+    None,
+    LeaderSendsNoLargePackets,
+    LeaderGetsNoLargePackets,
+    FollowerDropsLargePackets,
+    LargePacketsDroppedBetweenFollowers,
+    LinkCutBetweenFollowers,
+    DiskOfLeaderHangs,
+    DiskOfFollowerHangs,
+}
+
+const GRAY: [Gray; 8] = [
+    Gray::None,
+    Gray::LeaderSendsNoLargePackets,
+    Gray::LeaderGetsNoLargePackets,
+    Gray::FollowerDropsLargePackets,
+    Gray::LargePacketsDroppedBetweenFollowers,
+    Gray::LinkCutBetweenFollowers,
+    Gray::DiskOfLeaderHangs,
+    Gray::DiskOfFollowerHangs,
+];
+
+impl World {
+    fn timeout_ms(&self) -> u64 {
+        self.setup.profile.timing().node_down_after_ms
+    }
+
+    /// Runs the seed with this number among the gray ones.
+    pub(super) fn run_gray(&mut self, number: u64) -> Result<Summary, Violation> {
+        self.begin()?;
+        self.run_for(ACKNOWLEDGED_EARLY_AFTER_MS)?;
+        let kinds: Vec<Gray> = match usize::try_from(number).ok().and_then(|number| GRAY.get(number)) {
+            Some(kind) => vec![*kind],
+            None => {
+                let count = self.random.random_range(1..=2);
+                GRAY.into_iter().sample(&mut self.random, count)
+            }
+        };
+        let mut healthy = self.services();
+        for kind in &kinds {
+            self.let_happen(*kind).iter().for_each(|faulty| _ = healthy.remove(faulty));
+        }
+        self.run_for(self.timeout_ms() + NOTICED_WITHIN_MS)?;
+        let when = match self.until_green()? {
+            Some(green) => {
+                // The death of a faulty node would only end its fault.
+                let victim = healthy.keys().copied().choose(&mut self.random).unwrap_or(green);
+                healthy.remove(&victim);
+                let when =
+                    format!("with {kinds:?}, node {green} said that a node may fail, and node {victim} died");
+                self.note(when.clone());
+                Fault::LosePower { nodes: vec![victim], for_ms: FOR_MS }.happen(self);
+                Some(when)
+            }
+            None if kinds == [Gray::None] => return Err("no verdict is green without a fault".to_owned()),
+            None => (kinds.len() == 1).then(|| format!("with {kinds:?}")),
+        };
+        if let Some(when) = when {
+            self.expect_service(&healthy).map_err(|violation| format!("{when}: {violation}"))?;
+        }
+        self.end(kinds.len() as u64)
+    }
+
+    /// Starts a fault. Returns the nodes that have it.
+    fn let_happen(&mut self, kind: Gray) -> BTreeSet<u64> {
+        let leads = |node: &&Node| self.read_raft(node, |raft| raft.leading().is_some()) == Some(true);
+        let leader = self.nodes.values().find(leads).map_or(1, |node| node.machine.id);
+        let ids: Vec<u64> = self.nodes.keys().copied().collect();
+        let others = |of: u64| ids.iter().copied().filter(move |other| *other != of);
+        let [one, other] = others(leader).sample(&mut self.random, 2)[..] else {
+            unreachable!("three nodes")
+        };
+        let drops_large = Link { drops_large: true, ..Link::SOUND };
+        let links = |links: Vec<(u64, u64)>, link| Fault::Links { links, link, for_ms: FOR_MS };
+        let (fault, faulty) = match kind {
+            Gray::None => (Fault::None, vec![]),
+            Gray::LeaderSendsNoLargePackets => {
+                (links(others(leader).map(|to| (leader, to)).collect(), drops_large), vec![leader])
+            }
+            Gray::LeaderGetsNoLargePackets => {
+                (links(others(leader).map(|from| (from, leader)).collect(), drops_large), vec![leader])
+            }
+            Gray::FollowerDropsLargePackets => {
+                (links(others(one).flat_map(|to| [(one, to), (to, one)]).collect(), drops_large), vec![one])
+            }
+            Gray::LargePacketsDroppedBetweenFollowers => {
+                (links(vec![(one, other), (other, one)], drops_large), vec![one, other])
+            }
+            Gray::LinkCutBetweenFollowers => (
+                links(vec![(one, other), (other, one)], Link { is_cut: true, ..Link::SOUND }),
+                vec![one, other],
+            ),
+            Gray::DiskOfLeaderHangs => (Fault::HungDisk { node: leader, for_ms: FOR_MS }, vec![leader]),
+            Gray::DiskOfFollowerHangs => (Fault::HungDisk { node: one, for_ms: FOR_MS }, vec![one]),
+        };
+        self.note(format!("{fault:?}"));
+        fault.happen(self);
+        faulty.into_iter().collect()
+    }
+
+    fn run_for(&mut self, millis: u64) -> Result<(), Violation> {
+        (0..millis).try_for_each(|_| self.step(false))
+    }
+
+    /// Runs until a node says that one more node may fail, and returns that node. `None` if no node does.
+    fn until_green(&mut self) -> Result<Option<u64>, Violation> {
+        for _ in 0..WATCHED_FOR_MS / WATCH_INTERVAL_MS {
+            let is_green = |node: &&Node| self.failure_tolerance(node).is_some_and(|tolerance| tolerance > 0);
+            if let Some(green) = self.nodes.values().find(is_green) {
+                return Ok(Some(green.machine.id));
+            }
+            self.run_for(WATCH_INTERVAL_MS)?;
+        }
+        Ok(None)
+    }
+
+    /// Fails unless the clients get their responses, and these SMB services keep their leases.
+    fn expect_service(&mut self, healthy: &BTreeMap<u64, Owner>) -> Result<(), Violation> {
+        self.run_for(BUSY_FOR_MS)?;
+        let deadline_ms = self.now_ms + 3 * self.timeout_ms() + SERVED_WITHIN_MS;
+        while !self.clients.are_settled() {
+            if self.now_ms >= deadline_ms {
+                return Err(format!("clients are not served: {:?}", self.clients));
+            }
+            self.step(true)?;
+        }
+        let services = self.services();
+        match healthy.iter().find(|(id, owner)| services.get(id) != Some(owner)) {
+            Some((id, _)) => Err(format!("the healthy node {id} has lost its lease")),
+            None => Ok(()),
+        }
+    }
+
+    /// The SMB services whose leases last.
+    fn services(&self) -> BTreeMap<u64, Owner> {
+        let serving = |node: &Node| Some(node.process.as_ref()?.serving(self.now_ms)?.owner);
+        self.nodes.iter().filter_map(|(id, node)| Some((*id, serving(node)?))).collect()
+    }
+
+    /// Reads a running node, by the clocks of its machine.
+    pub(super) fn read_raft<T>(&self, node: &Node, read: impl FnOnce(&RaftNode) -> T) -> Option<T> {
+        let raft = node.process.as_ref()?.raft()?;
+        Some(node.machine.run(self.now_ms, || read(raft)))
+    }
+
+    /// How many nodes may fail, by the verdict of `asked`. It gets the reports of all nodes that it hears,
+    /// which is the best case for a green verdict.
+    fn failure_tolerance(&self, asked: &Node) -> Option<u32> {
+        let (peers, has_quorum, timeouts) = self.read_raft(asked, |raft| {
+            (raft.liveness().peers(), raft.liveness().has_quorum(), raft.timeouts().now())
+        })?;
+        let status = |(id, node): (&u64, &Node)| {
+            let is_reachable = peers.iter().all(|peer| peer.node.0 != *id || peer.is_reachable);
+            let state = self.read_raft(asked, |raft| raft.read(|state| Some(state.node(NodeId(*id))?.state)));
+            NodeStatus {
+                node_id: *id,
+                up: state.flatten() == Some(NodeState::Up),
+                is_reachable,
+                report: self.read_raft(node, report).filter(|_| is_reachable),
+                ..NodeStatus::default()
+            }
+        };
+        let nodes: Vec<_> = self.nodes.iter().map(status).collect();
+        let disk_sync_max = timeouts.disk_sync_max();
+        Some(
+            Verdict::of(Evidence { nodes, has_quorum, disk_sync_max, ..Evidence::default() })
+                .failure_tolerance,
+        )
+    }
+}
+
+/// The part of a node's report that does not concern Samba.
+fn report(raft: &RaftNode) -> NodeReport {
+    NodeReport {
+        applied_index: raft.applied().borrow().map(|applied| applied.index),
+        findings: raft.findings(),
+        is_learner: raft.is_learner(),
+        ..NodeReport::default()
+    }
+}

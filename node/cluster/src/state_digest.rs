@@ -1,0 +1,241 @@
+//! Detects a replica whose state has diverged from the others.
+//!
+//! Replicas with the same log have the same state. A bug, a memory error or a disk error may still make them
+//! diverge, and Raft does not notice that. So from time to time the leader commits a
+//! [`Command::ComputeDigest`](statedb::Command::ComputeDigest). Every node computes a digest of its state
+//! after that entry. It works on a copy, so no request waits. The heartbeats carry the newest digest.
+//!
+//! - A node whose state differs from that of a majority exits, and refuses to start with this data again.
+//! - If no majority agrees on one state, it is unknown which state is right. All nodes continue and report
+//!   it: if they stopped, every client would lose its opens.
+//!
+//! The digest covers the stored form of the records. A field that an older release does not know is omitted
+//! while it has its default value. So nodes of two releases compute the same digest. For the same reason, a
+//! stored field that an older release sets must stay, even if no rule reads it any more.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use prost::Message;
+use proto::pb::storage::v1 as pb;
+use statedb::store::StoreError;
+use statedb::{NodeId, Snapshot, fnv_1a};
+use support::tasks;
+
+use crate::os;
+
+/// How often the states are compared. A digest of a million opens takes a few seconds of one processor.
+pub(crate) const COMPUTE_INTERVAL: Duration = Duration::from_secs(10 * 60);
+
+/// The file that marks a data directory as diverged. It names the entry after which the state differs.
+const DIFFERS_FILE: &str = "differs";
+
+/// The digest of a node's state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StateDigest {
+    /// The index of the newest entry whose effects are in the state.
+    pub index: u64,
+    /// The sum of the hashes of all records, so their order does not matter.
+    pub sum: u64,
+}
+
+impl StateDigest {
+    pub(crate) fn of(index: u64, state: &Snapshot) -> Self {
+        let mut encoded = Vec::new();
+        let hash = |record| {
+            encoded.clear();
+            pb::Record::from(&record).encode(&mut encoded).expect("a vector grows");
+            fnv_1a(&encoded)
+        };
+        Self { index, sum: state.unordered_records().map(hash).fold(0, u64::wrapping_add) }
+    }
+
+    /// Compares the state of this node with those of its peers. `nodes` is the number of all nodes.
+    pub(crate) fn compare(self, peers: &BTreeMap<NodeId, Self>, nodes: usize) -> Comparison {
+        let majority = nodes / 2 + 1;
+        let comparable = || peers.iter().filter(|(_, digest)| digest.index == self.index);
+        let number_of = |sum| comparable().filter(|(_, digest)| digest.sum == sum).count();
+        let others: Vec<_> =
+            comparable().filter(|(_, digest)| digest.sum != self.sum).map(|(node, _)| *node).collect();
+        if others.iter().any(|node| number_of(peers[node].sum) >= majority) {
+            Comparison::Outvoted
+        } else if others.is_empty() || 1 + number_of(self.sum) >= majority {
+            Comparison::Agrees
+        } else {
+            Comparison::Undecided(others)
+        }
+    }
+}
+
+/// What a node learns from the digests of its peers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Comparison {
+    /// No peer has a different state, or a majority has the same state as this node.
+    Agrees,
+    /// A majority agrees on a state that differs from this node's.
+    Outvoted,
+    /// These peers have a different state, and no majority agrees on one state yet. More digests may follow.
+    Undecided(Vec<NodeId>),
+}
+
+/// The digests that a node computes.
+#[derive(Debug)]
+pub(crate) struct Digests(Mutex<Newest>);
+
+#[derive(Debug)]
+struct Newest {
+    digest: Option<StateDigest>,
+    /// When a digest was last requested, or when this process was started.
+    requested_at: Instant,
+    /// The newest state whose digest is still to be computed, and the index of its newest entry.
+    next: Option<(u64, Snapshot)>,
+    /// Whether a thread computes digests.
+    is_computing: bool,
+}
+
+impl Default for Digests {
+    fn default() -> Self {
+        let requested_at = Instant::now();
+        Self(Mutex::new(Newest { digest: None, requested_at, next: None, is_computing: false }))
+    }
+}
+
+impl Digests {
+    fn newest(&self) -> MutexGuard<'_, Newest> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The newest digest. Only takes a lock that is held for a few instructions.
+    pub(crate) fn digest(&self) -> Option<StateDigest> {
+        self.newest().digest
+    }
+
+    /// The time until the next comparison is due.
+    pub(crate) fn due_in(&self) -> Duration {
+        COMPUTE_INTERVAL.saturating_sub(self.newest().requested_at.elapsed())
+    }
+
+    /// Computes the digest of the state after the entry at `index`, on another thread.
+    ///
+    /// A node that was down for days applies hundreds of digest requests within seconds. So only one digest
+    /// is computed at a time, and of the waiting requests only the newest is kept.
+    pub(crate) fn compute(self: &Arc<Self>, index: u64, state: Snapshot) {
+        let mut newest = self.newest();
+        newest.requested_at = Instant::now();
+        let skipped = newest.next.replace((index, state));
+        let is_computing = std::mem::replace(&mut newest.is_computing, true);
+        drop(newest);
+        // The skipped state is freed after the lock is released, so that this does not delay the heartbeats.
+        drop(skipped);
+        if !is_computing {
+            let digests = Arc::clone(self);
+            tasks::spawn("state-digest", os::run_blocking(move || digests.compute_requested()));
+        }
+    }
+
+    fn compute_requested(&self) {
+        while let Some((index, state)) = self.take_next() {
+            let digest = StateDigest::of(index, &state);
+            self.newest().digest = Some(digest);
+        }
+    }
+
+    /// The state whose digest is to be computed next. After `None`, the next request needs a new thread.
+    fn take_next(&self) -> Option<(u64, Snapshot)> {
+        let mut newest = self.newest();
+        let next = newest.next.take();
+        newest.is_computing = next.is_some();
+        next
+    }
+}
+
+/// Marks the data directory as diverged after the entry at `index`, so that the node does not start with it
+/// again. Returns the error with which the node exits.
+pub(crate) fn reject(data_dir: &Path, index: u64) -> StoreError {
+    let write = || -> io::Result<()> {
+        let mut file = File::create(data_dir.join(DIFFERS_FILE))?;
+        write!(file, "entry {index}")?;
+        file.sync_all()?;
+        File::open(data_dir)?.sync_all()
+    };
+    if let Err(error) = write() {
+        tracing::error!(%error, "failed to mark the data directory as diverged");
+    }
+    differs(data_dir, format!("entry {index}"))
+}
+
+/// Fails if the state in a data directory was rejected.
+pub(crate) fn check(data_dir: &Path) -> Result<(), StoreError> {
+    let path = data_dir.join(DIFFERS_FILE);
+    match fs::read_to_string(&path) {
+        Ok(place) => Err(differs(data_dir, place)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(StoreError::Io { operation: "read", path, source: Arc::new(error) }),
+    }
+}
+
+fn differs(data_dir: &Path, place: String) -> StoreError {
+    let found = "the state differs from that of a majority of the nodes".to_owned();
+    StoreError::Damaged { path: data_dir.to_owned(), place, found }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::pb::smb::v1 as smb;
+    use statedb::{Command, Limits, LogId, State, Timestamp};
+
+    use super::*;
+
+    /// During an upgrade, both releases apply the same log, send each other commands, outcomes and snapshots,
+    /// and compare their digests. The file has random commands of the kinds that Samba's nodes propose, also
+    /// with settings that are not the defaults. Each `ProposedCommand` is followed by its `Outcome`, and by
+    /// the digest after it in 8 bytes. Release 0.1.0 has computed and encoded all of them.
+    #[test]
+    fn a_log_of_release_0_1_0_gives_the_same_outcomes_and_digests() {
+        let file = fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/../../proto/testdata/release-0.1.0.log"));
+        let file = file.expect("the file is committed");
+        let mut log = file.as_slice();
+        let (mut state, mut index) = (State::new(Limits::DEFAULT), 0);
+        while !log.is_empty() {
+            let proposed = pb::ProposedCommand::decode_length_delimited(&mut log).expect("a command");
+            let expected = smb::Outcome::decode_length_delimited(&mut log).expect("an outcome");
+            let (sum, rest) = log.split_first_chunk().expect("a digest");
+            let stored = proposed.command.expect("a command");
+            let command = Command::try_from(stored.clone()).expect("this release knows it");
+            assert_eq!(pb::Command::from(&command), stored, "entry {index}");
+            let outcome = state.apply(LogId { term: 1, index }, Timestamp(proposed.proposed_at_ms), &command);
+            assert_eq!(smb::Outcome::from(&outcome), expected, "entry {index}: {command}");
+            let digest = StateDigest::of(index, &state.snapshot());
+            assert_eq!(digest.sum, u64::from_le_bytes(*sum), "entry {index}: {command}");
+            (log, index) = (rest, index + 1);
+        }
+        assert!(index >= 1000, "the log has only {index} entries");
+    }
+
+    /// Compares the states of node 1 and of its peers, of which some have no digest of this entry yet.
+    fn compare<const PEERS: usize>(own: u64, peers: [Option<u64>; PEERS]) -> Comparison {
+        let digest = |sum: Option<u64>| {
+            sum.map_or(StateDigest { index: 8, sum: 0 }, |sum| StateDigest { index: 9, sum })
+        };
+        let peers = (2..).map(NodeId).zip(peers.map(digest)).collect();
+        StateDigest { index: 9, sum: own }.compare(&peers, PEERS + 1)
+    }
+
+    #[test]
+    fn only_a_majority_with_the_same_state_outvotes_a_node() {
+        let undecided = |nodes: &[u64]| Comparison::Undecided(nodes.iter().copied().map(NodeId).collect());
+        assert_eq!(compare(7, [Some(7), Some(7)]), Comparison::Agrees);
+        assert_eq!(compare(7, [None, None]), Comparison::Agrees, "nothing to compare with");
+        assert_eq!(compare(7, [Some(7), Some(1)]), Comparison::Agrees, "node 3 is outvoted");
+        assert_eq!(compare(7, [Some(1), Some(1)]), Comparison::Outvoted);
+        assert_eq!(compare(7, [Some(1), None]), undecided(&[2]), "node 3 will decide");
+        assert_eq!(compare(7, [Some(1), Some(2)]), undecided(&[2, 3]), "all differ");
+        assert_eq!(compare(7, [Some(1)]), undecided(&[2]), "one of two nodes is no majority");
+        assert_eq!(compare(7, [Some(1), Some(1), Some(7), Some(2)]), undecided(&[2, 3, 5]));
+        assert_eq!(compare(7, [Some(1), Some(1), Some(1), Some(7)]), Comparison::Outvoted);
+    }
+}

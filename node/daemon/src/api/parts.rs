@@ -1,0 +1,152 @@
+//! The parts of a running sidecar, and their metrics.
+//!
+//! Cluster-wide metrics are equal on all up-to-date nodes, so a dashboard takes their maximum, not their sum.
+//! No metric contains the name of a user, a file or a share.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Instant;
+
+use cluster::net::transport::Transport;
+use cluster::raft::RaftNode;
+use prometheus_client::encoding::prometheus_text;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::registry::Registry;
+use proto::pb::ops::v1::Condition;
+use smbd::service::{self, SmbService};
+use statedb::{CopiedOpens, Durability, OpenState, State};
+use steering::idle_clients::IdleClients;
+use steering::public_addresses::OwnAddresses;
+use storage::Storage;
+use support::health_warning::{HealthWarning, Topic};
+use support::log_queue::LOG;
+use support::metrics::{self, gauge, gauges};
+use support::os;
+use verdict::condition_name;
+
+use super::reports::Reports;
+use crate::config::Config;
+
+/// The components of the sidecar whose state the API reports.
+#[derive(Debug)]
+pub(crate) struct Parts {
+    pub(crate) config: Arc<Config>,
+    pub(crate) started_at: Instant,
+    pub(crate) transport: Transport,
+    pub(crate) raft: Arc<RaftNode>,
+    pub(crate) smbd: service::Context,
+    /// Set once the service for the local Samba has started.
+    pub(crate) smb_service: Arc<OnceLock<Arc<SmbService>>>,
+    pub(crate) storage: Storage,
+    pub(crate) idle_clients: Arc<IdleClients>,
+    pub(crate) own_addresses: Arc<OwnAddresses>,
+    pub(crate) dfs_warning: HealthWarning,
+    /// The size and the free space of the file system with the data directory, in bytes. 0 if unknown.
+    pub(crate) disk_space: Arc<Mutex<(u64, u64)>>,
+    pub(crate) reports: Reports,
+}
+
+impl Parts {
+    /// All metrics in the text format of Prometheus.
+    pub(super) async fn metrics(&self) -> String {
+        let opens = self.raft.read(State::copy_opens);
+        // There may be a million opens, so count them on a blocking thread.
+        let opens = os::run_blocking(move || count(&opens)).await;
+        let mut all = metrics::registry(&self.config.cluster.name);
+        metrics::register_process(all.sub_registry_with_prefix("process"), self.started_at).await;
+        let registry = all.sub_registry_with_prefix("holdfast");
+        let version = gauges("version", [(env!("CARGO_PKG_VERSION"), true)]);
+        registry.register("build_info", "The version of this sidecar", version);
+        registry.register("opens", "Opens in the cluster. An orphan is an open whose node is dead", opens);
+        if let Transport::Tls(tls) = &self.transport {
+            let help = "Time until the certificate of this node expires";
+            registry.register(
+                "certificate_remaining_seconds",
+                help,
+                ConstGauge::new(tls.valid_for().as_secs_f64()),
+            );
+        }
+        LOG.register_metrics(registry);
+        self.register_verdict(registry);
+        self.raft.register_metrics(registry);
+        self.smbd.lease.register_metrics(registry);
+        self.smbd.history.register_metrics(registry, &self.raft.history());
+        self.smbd.register_metrics(registry);
+        self.idle_clients.register_metrics(registry);
+        self.own_addresses.register_metrics(registry);
+        text_of(&all)
+    }
+
+    fn register_verdict(&self, registry: &mut Registry) {
+        let verdict = self.verdict();
+        let help = "Whether every durable handle survives the failure of any single node, even a dirty one";
+        registry.register("protected", help, gauge(verdict.is_protected()));
+        let help =
+            "How many more nodes may fail without the loss of a handle, except dirty ones in relaxed shares";
+        registry.register("failure_tolerance", help, gauge(verdict.failure_tolerance));
+        let help = "The number of warnings in `holdfast status`";
+        registry.register("warnings", help, gauge(verdict.warnings().count()));
+        let has = |topic: &Topic| (topic.id(), verdict.warnings().any(|it| topic.is_of(it)));
+        registry.register(
+            "finding",
+            "Whether a warning has this id",
+            gauges("id", Topic::ALL.iter().map(has)),
+        );
+        let conditions = (1..).map_while(|number| Condition::try_from(number).ok());
+        let conditions = conditions.map(|it| (condition_name(it), it == verdict.condition));
+        registry.register("condition", "1 for the verdict on the cluster", gauges("condition", conditions));
+        let (help, nodes) =
+            ("Whether a node gives up its clients, because it cannot serve", verdict.nodes.iter());
+        registry.register("sick", help, gauges("node", nodes.map(|node| (node.node_id, node.is_sick))));
+        let names = Family::<[(&str, String); 2], Gauge>::default();
+        for node in &verdict.nodes {
+            names.get_or_create(&[("node", node.node_id.to_string()), ("name", node.name.clone())]).set(1);
+        }
+        registry.register("node_info", "The name of each node", names);
+        let is_ready = verdict.not_ready_because(self.config.node.id).is_none();
+        registry.register("ready", "Whether this node can serve clients, as /readyz says", gauge(is_ready));
+        let own = verdict.nodes.iter().find(|node| node.node_id == self.config.node.id);
+        let serves = is_ready && self.smbd.lease.runs() && own.is_some_and(|own| own.drain.is_none());
+        let help = "Whether this node is ready, is not drained, and has an SMB service with a lease";
+        registry.register("serving", help, gauge(serves));
+        let nodes = verdict.nodes.iter().map(|node| (node.node_id, node.can_take_over));
+        let help = "Whether a node can take over the clients of another one, with their handles";
+        registry.register("can_take_over", help, gauges("node", nodes));
+    }
+}
+
+pub(super) fn text_of(registry: &Registry) -> String {
+    let mut text = String::new();
+    prometheus_text::encode(&mut text, registry).expect("writing to a String cannot fail");
+    text
+}
+
+/// The numbers of opens by durability and state.
+fn count(opens: &CopiedOpens) -> Family<[(&'static str, &'static str); 2], Gauge> {
+    const DURABILITIES: [&str; 4] = ["durable-v1", "durable-v2", "resilient", "persistent"];
+    const STATES: [&str; 3] = ["connected", "disconnected", "orphan"];
+
+    // Alerts need every series to exist, even with a count of zero.
+    let series = DURABILITIES.into_iter().flat_map(|durability| STATES.map(|state| (durability, state)));
+    let mut counts: BTreeMap<_, i64> = series.map(|series| (series, 0)).collect();
+    for open in opens.iter() {
+        let durability = match open.description.durability {
+            Durability::DurableV1 => "durable-v1",
+            Durability::DurableV2 => "durable-v2",
+            Durability::Resilient => "resilient",
+            Durability::Persistent => "persistent",
+        };
+        let state = match open.state {
+            OpenState::Connected { .. } => "connected",
+            OpenState::Disconnected { keeper: Some(_), .. } => "disconnected",
+            OpenState::Disconnected { keeper: None, .. } => "orphan",
+        };
+        *counts.entry((durability, state)).or_default() += 1;
+    }
+    let gauges = Family::<_, Gauge>::default();
+    for ((durability, state), count) in counts {
+        gauges.get_or_create(&[("durability", durability), ("state", state)]).set(count);
+    }
+    gauges
+}

@@ -1,0 +1,139 @@
+//! The newest reports of all nodes, and the differences between their facts.
+//!
+//! Facts are values that must be equal on the nodes. They can be large, and seldom change. So a report
+//! includes them only if the requester lacks their current version. They are compared only after a change.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use proto::pb::ops::v1::{Facts, NodeReport};
+use statedb::NodeId;
+use support::os;
+use verdict::facts::{self, Difference};
+
+/// A report expires at this age. The next report is due after 0.5 s, and may take 1 s to arrive.
+const AGE_MAX: Duration = Duration::from_secs(3);
+
+/// The newest report that this node has received from each node.
+#[derive(Debug, Default)]
+pub(crate) struct Reports {
+    known: Mutex<Known>,
+    /// When the last exchange of reports ended. Locked during an exchange.
+    pub(super) exchanged_at: tokio::sync::Mutex<Option<Instant>>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Known {
+    of_nodes: BTreeMap<NodeId, Received>,
+    differences: Arc<[Difference]>,
+}
+
+/// A report, without its facts.
+#[derive(Clone, Debug)]
+pub(super) struct Received {
+    pub(super) report: NodeReport,
+    /// See `NodeStatus.clock_ahead_ms`.
+    pub(super) clock_ahead_ms: i64,
+    asked_at: Instant,
+    facts: Arc<[Facts]>,
+}
+
+impl Reports {
+    /// The version of `node`'s facts that is cached here. 0 if none are cached.
+    pub(super) fn facts_version(&self, node: NodeId) -> u64 {
+        self.known().of_nodes.get(&node).map_or(0, |received| received.report.facts_version)
+    }
+
+    /// Replaces all cached reports with `reports`. `asked_at` is when they were requested.
+    pub(super) async fn replace(&self, reports: BTreeMap<NodeId, NodeReport>, asked_at: Instant) {
+        let now_ms = os::unix_ms();
+        let asked_ms = now_ms.saturating_sub(statedb::Millis::from(asked_at.elapsed()).0);
+        let Known { of_nodes: before, mut differences } = self.known().clone();
+        let mut is_changed = !before.keys().eq(reports.keys());
+        let received = reports.into_iter().map(|(node, mut report)| {
+            let facts = std::mem::take(&mut report.facts);
+            let same = before.get(&node).filter(|old| old.report.facts_version == report.facts_version);
+            is_changed |= same.is_none();
+            let facts = same.map_or_else(|| facts.into(), |old| Arc::clone(&old.facts));
+            // Any time within the round trip counts as correct, so that latency is not taken for skew.
+            let nearest_ms = report.unix_ms.clamp(asked_ms, now_ms);
+            let clock_ahead_ms = report.unix_ms.wrapping_sub(nearest_ms).cast_signed();
+            (node, Received { report, clock_ahead_ms, asked_at, facts })
+        });
+        let of_nodes: BTreeMap<_, _> = received.collect();
+        if is_changed {
+            let all: Vec<_> = of_nodes.iter().map(|(node, it)| (node.0, Arc::clone(&it.facts))).collect();
+            // Compare on a blocking thread, because there may be thousands of shares.
+            let compare = move || facts::compare(all.iter().map(|(node, facts)| (*node, &facts[..])));
+            differences = os::run_blocking(compare).await.into();
+        }
+        *self.known() = Known { of_nodes, differences };
+    }
+
+    /// The reports that have not expired, and the differences between them.
+    pub(super) fn current(&self) -> (BTreeMap<NodeId, Received>, Arc<[Difference]>) {
+        let Known { mut of_nodes, differences } = self.known().clone();
+        of_nodes.retain(|_, received| received.asked_at.elapsed() < AGE_MAX);
+        (of_nodes, differences)
+    }
+
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::pb::ops::v1::Cost;
+    use support::health_warning::{Kind, Topic};
+
+    use super::*;
+
+    const NAME: Kind =
+        Kind { topic: Topic::Share, what: "the name", advice: "", cost: Cost::Protection, is_complete: true };
+
+    fn report(facts_version: u64, name: Option<&str>) -> NodeReport {
+        let facts = Vec::from_iter(name.map(|name| NAME.facts([("", name)])));
+        NodeReport { facts_version, facts, unix_ms: os::unix_ms(), ..NodeReport::default() }
+    }
+
+    #[tokio::test]
+    async fn facts_are_kept_until_their_version_changes() {
+        let reports = Reports::default();
+        for (second, differences) in
+            [(report(1, Some("b")), 1), (report(1, None), 1), (report(2, Some("a")), 0), (report(2, None), 0)]
+        {
+            reports
+                .replace([(NodeId(1), report(1, Some("a"))), (NodeId(2), second)].into(), Instant::now())
+                .await;
+            assert_eq!(reports.current().1.len(), differences);
+        }
+    }
+
+    #[tokio::test]
+    async fn an_old_or_missing_report_does_not_count() {
+        let (reports, one) = (Reports::default(), || BTreeMap::from([(NodeId(1), report(1, None))]));
+        for (received, age, current) in
+            [(one(), Duration::ZERO, 1), (BTreeMap::new(), Duration::ZERO, 0), (one(), AGE_MAX, 0)]
+        {
+            reports.replace(received, Instant::now() - age).await;
+            assert_eq!(reports.current().0.len(), current);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_clock_is_wrong_only_by_what_the_round_trip_does_not_explain() {
+        let reports = Reports::default();
+        for (ahead_ms, expected) in [(-1_000, 0), (60_000, 60_000), (-60_000, -58_000)] {
+            let began = Instant::now();
+            let report =
+                NodeReport { unix_ms: os::unix_ms().saturating_add_signed(ahead_ms), ..report(1, None) };
+            reports.replace([(NodeId(1), report)].into(), Instant::now() - Duration::from_secs(2)).await;
+            let measured = reports.known().of_nodes[&NodeId(1)].clock_ahead_ms;
+            // The clocks run on between their readings, and these are rounded.
+            let error_max = began.elapsed().as_millis() + 2;
+            assert!(u128::from(measured.abs_diff(expected)) <= error_max, "{ahead_ms}: {measured}");
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! The service through which an SMB server without a shim attaches and sends requests. `holdfast handles` is
+//! served by `ops.rs` and `listing.rs`.
+//!
+//! Every request takes the same steps: decode, acquire a permit, propose, encode.
+//!
+//! This path handles tens of thousands of requests a second, so each `select!` is biased towards the usual
+//! branch. A request's future is several KiB in size. To avoid copies, the future is boxed.
+
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use cluster::attach::{AttachPoint, AttachStream, Attached, Room};
+use cluster::net::access::Caller;
+use cluster::proposer::RequestError;
+use cluster::raft::{COMMAND_LEN_MAX, RaftNode};
+use prost::Message;
+use proto::convert::{Attach, ReceivedRequest, final_response};
+use proto::pb::handles::v1 as pb;
+use proto::pb::handles::v1::handle_response::Result as Said;
+use proto::pb::handles::v1::handle_service_server::{HandleService as Rpc, HandleServiceServer};
+use statedb::{Request as SmbRequest, State};
+use support::tasks;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::share_listing;
+
+/// Maximum message size in bytes: the largest command plus framing. A larger message ends the stream.
+const MESSAGE_LEN_MAX: usize = COMMAND_LEN_MAX + 64 * 1024;
+
+/// Capacity of the response queue of an SMB server. When it is full, decided requests keep their permits,
+/// which applies backpressure.
+const RESPONSES_LEN: usize = 256;
+
+/// The service for SMB servers. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct HandleService {
+    raft: Arc<RaftNode>,
+    point: AttachPoint,
+}
+
+impl HandleService {
+    /// The service for a gRPC server. SMB servers attach at `point`.
+    #[must_use]
+    pub fn server(raft: Arc<RaftNode>, point: AttachPoint) -> HandleServiceServer<Self> {
+        HandleServiceServer::new(Self { raft, point }).max_decoding_message_size(MESSAGE_LEN_MAX)
+    }
+
+    /// Serves a stream of requests until the caller closes it, or this process is shutting down.
+    async fn serve(self, mut requests: Streaming<pb::HandleRequest>, responses: Responses) {
+        let under_way = UnderWay::default();
+        let mut running = JoinSet::new();
+        loop {
+            // Reap finished tasks, so that the set stays bounded.
+            while running.try_join_next().is_some() {}
+            let next = tokio::select! {
+                biased;
+                next = requests.message() => next,
+                () = responses.closed() => return,
+                () = self.point.stop().cancelled() => Err(self.point.gone()),
+            };
+            let begun = match next {
+                Ok(Some(request)) => self.begin(request, &under_way, &responses).await,
+                // Half-close: the server sends no more requests, but still waits for responses.
+                Ok(None) => break,
+                Err(status) => Err(status),
+            };
+            match begun {
+                Ok(Some(request)) => {
+                    running.spawn(tasks::supervised(
+                        "handle-request",
+                        Box::pin(self.clone().attend(request, responses.clone())),
+                    ));
+                }
+                Ok(None) => {}
+                Err(status) => {
+                    // This ends the stream. Dropping `running` ends the requests in progress.
+                    let _ = responses.send(Err(status)).await;
+                    return;
+                }
+            }
+        }
+        let answered = async { while running.join_next().await.is_some() {} };
+        tokio::select! {
+            () = answered => {}
+            () = responses.closed() => {}
+        }
+    }
+
+    /// Waits for a permit, and admits the request. Returns `None` after refusing an invalid request.
+    ///
+    /// # Errors
+    ///
+    /// If the stream must end.
+    async fn begin(
+        &self,
+        request: pb::HandleRequest,
+        under_way: &UnderWay,
+        responses: &Responses,
+    ) -> Result<Option<Begun>, Status> {
+        let (request_id, len) = (request.request_id, request.encoded_len());
+        let attached = self.point.attached(request.incarnation)?;
+        let request = match ReceivedRequest::try_from(request) {
+            Ok(asked) => asked.request,
+            Err(error) => {
+                let refused = pb::Refused { reason: error.to_string() };
+                return match responses.send(Ok(response(request_id, Said::Refused(refused)))).await {
+                    Ok(()) => Ok(None),
+                    Err(_) => Err(Status::cancelled("the caller has closed the stream")),
+                };
+            }
+        };
+        let entry = under_way.begin(request_id).ok_or_else(|| {
+            Status::invalid_argument(format!(
+                "HandleRequest.request_id: {request_id} is already used by a request in flight"
+            ))
+        })?;
+        let room = tokio::select! {
+            biased;
+            room = attached.room(len) => room,
+            () = responses.closed() => return Err(Status::cancelled("the caller has closed the stream")),
+            () = attached.ended.cancelled() => return Err(self.point.gone()),
+            () = self.point.stop().cancelled() => return Err(self.point.gone()),
+        };
+        Ok(Some(Begun { request_id, attached, request, entry, room }))
+    }
+
+    /// Handles one request of a stream, and sends its response.
+    async fn attend(self, begun: Begun, responses: Responses) {
+        let Begun { request_id, attached, request, entry, room } = begun;
+        let said = match attached.proposer.propose(request).await {
+            Ok((_, outcome)) => {
+                let answer = final_response(&outcome, self.raft.read(State::now));
+                Ok(response(request_id, Said::FinalResponse(answer)))
+            }
+            Err(error @ RequestError::Refused { .. }) => {
+                Ok(response(request_id, Said::Refused(pb::Refused { reason: error.to_string() })))
+            }
+            Err(error @ RequestError::AnswerLost) => Err(Status::unavailable(error.to_string())),
+            Err(RequestError::Ended | RequestError::ShuttingDown) => Err(self.point.gone()),
+        };
+        // Free the request id before responding. Release the permit only after the response is queued.
+        drop(entry);
+        let _ = responses.send(said).await;
+        drop(room);
+    }
+}
+
+type Responses = mpsc::Sender<Result<pb::HandleResponse, Status>>;
+
+/// An accepted request of a stream.
+struct Begun {
+    request_id: u64,
+    attached: Arc<Attached>,
+    request: SmbRequest,
+    entry: Entry,
+    room: Room,
+}
+
+fn response(request_id: u64, said: Said) -> pb::HandleResponse {
+    pb::HandleResponse { request_id, result: Some(said) }
+}
+
+/// The ids of the in-flight requests of a stream.
+#[derive(Clone, Debug, Default)]
+struct UnderWay(Arc<Mutex<HashSet<u64>>>);
+
+/// A guard that marks a request id as used until it is dropped.
+struct Entry {
+    request_id: u64,
+    under_way: UnderWay,
+}
+
+impl UnderWay {
+    /// Marks a request id as used. `None` if it is already in use.
+    fn begin(&self, request_id: u64) -> Option<Entry> {
+        let is_new = self.lock().insert(request_id);
+        is_new.then(|| Entry { request_id, under_way: self.clone() })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashSet<u64>> {
+        self.0.lock().expect("no holder of this lock can panic")
+    }
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        self.under_way.lock().remove(&self.request_id);
+    }
+}
+
+#[tonic::async_trait]
+impl Rpc for HandleService {
+    type AttachStream = AttachStream;
+    type HandleStream = ReceiverStream<Result<pb::HandleResponse, Status>>;
+    type ListShareStream = share_listing::Items;
+
+    async fn attach(
+        &self,
+        request: Request<pb::AttachRequest>,
+    ) -> Result<Response<Self::AttachStream>, Status> {
+        let process = request.extensions().get::<Caller>().and_then(Caller::process);
+        let attach = Attach::try_from(request.into_inner());
+        let Attach { instance } = attach.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        Ok(Response::new(self.point.attach(instance, process)?))
+    }
+
+    async fn handle(
+        &self,
+        request: Request<Streaming<pb::HandleRequest>>,
+    ) -> Result<Response<Self::HandleStream>, Status> {
+        let (responses, stream) = mpsc::channel(RESPONSES_LEN);
+        tasks::spawn("handle-stream", self.clone().serve(request.into_inner(), responses));
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn list_share(
+        &self,
+        request: Request<pb::ListShareRequest>,
+    ) -> Result<Response<Self::ListShareStream>, Status> {
+        let items = share_listing::begin(Arc::clone(&self.raft), &self.point, request.into_inner());
+        Ok(Response::new(items.await?))
+    }
+}

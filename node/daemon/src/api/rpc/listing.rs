@@ -1,0 +1,181 @@
+//! Streams a listing of opens in batches.
+//!
+//! There can be a million opens, so a blocking thread first collects the matching ids from a copy of the
+//! state. The opens are then read in batches, at the caller's pace. A listing is not a snapshot: it omits
+//! opens that were closed meanwhile, and may miss new ones.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::raft::RaftNode;
+use prost::Message;
+use proto::pb::ops::v1 as pb;
+use proto::pb::smb::v1 as smb;
+use statedb::{DurableFileId, Open, ShareName, State};
+use support::{os, tasks};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::timeout;
+use tonic::Status;
+use tracing::debug;
+
+/// Opens per message. A typical open takes 400 bytes. Reading one batch of opens blocks the state machine for
+/// less than a millisecond.
+const OPENS_PER_MESSAGE: usize = 256;
+
+/// Soft limit on the message size in bytes. gRPC clients accept 4 MiB, and an open with the maximum number of
+/// byte-range locks takes 1 MiB.
+const MESSAGE_LEN_ENOUGH: usize = 1024 * 1024;
+
+/// Maximum number of concurrent listings. Each takes 8 bytes per matching open.
+const LISTINGS_MAX: usize = 16;
+
+/// Maximum number of concurrent listings by viewers. The rest is reserved for operators.
+const LISTINGS_OF_VIEWERS_MAX: usize = 12;
+
+/// How long a caller may take to read a message. After that, its listing ends with an error.
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The messages of a listing.
+pub(super) type Messages = mpsc::Receiver<Result<pb::HandlesResponse, Status>>;
+
+/// Starts listings, and limits their number.
+#[derive(Clone, Debug)]
+pub(super) struct Listings {
+    raft: Arc<RaftNode>,
+    read_within: Duration,
+    room: Arc<Semaphore>,
+    room_of_viewers: Arc<Semaphore>,
+}
+
+/// Which opens to list.
+#[derive(Debug)]
+struct Filter {
+    share: Option<ShareName>,
+    node_id: Option<u64>,
+    is_disconnected: Option<bool>,
+    after: Option<DurableFileId>,
+    /// A substring that the path must contain, in lower case.
+    path: Option<String>,
+    durable_owner: Option<String>,
+    client_address: Option<String>,
+}
+
+impl Filter {
+    fn is_meant(&self, open: &Open) -> bool {
+        let description = &open.description;
+        self.after.is_none_or(|after| description.durable_file_id > after)
+            && self.share.as_ref().is_none_or(|share| description.share == *share)
+            && self.node_id.is_none_or(|node| open.holder().is_some_and(|holder| holder.node.0 == node))
+            && self.is_disconnected.is_none_or(|disconnected| open.deadline().is_some() == disconnected)
+            && self.path.as_ref().is_none_or(|path| description.path.to_lowercase().contains(path))
+            && self.durable_owner.as_ref().is_none_or(|user| *description.durable_owner.0 == **user)
+            && self.client_address.as_ref().is_none_or(|client| *description.client_address == **client)
+    }
+}
+
+impl Listings {
+    pub(super) fn new(raft: Arc<RaftNode>, read_within: Duration) -> Self {
+        let [room, room_of_viewers] =
+            [LISTINGS_MAX, LISTINGS_OF_VIEWERS_MAX].map(|max| Arc::new(Semaphore::new(max)));
+        Self { raft, read_within, room, room_of_viewers }
+    }
+
+    /// Starts a listing.
+    ///
+    /// # Errors
+    ///
+    /// If too many listings are running.
+    pub(super) fn begin(&self, is_viewer: bool, request: pb::HandlesRequest) -> Result<Messages, Status> {
+        let place_in = |room: &Arc<Semaphore>| {
+            Arc::clone(room).try_acquire_owned().map_err(|_| {
+                Status::resource_exhausted("too many listings are already running: try again later")
+            })
+        };
+        let room = (place_in(&self.room)?, is_viewer.then(|| place_in(&self.room_of_viewers)).transpose()?);
+        let filter = Filter {
+            share: request.share.as_deref().map(ShareName::new),
+            node_id: request.node_id,
+            is_disconnected: request.disconnected,
+            after: request.after.map(DurableFileId),
+            path: request.path.map(|path| path.to_lowercase()),
+            durable_owner: request.durable_owner,
+            client_address: request.client_address,
+        };
+        let only = request.durable_file_id.map(DurableFileId);
+        let limit = match request.limit {
+            0 => usize::MAX,
+            limit => usize::try_from(limit).unwrap_or(usize::MAX),
+        };
+        let (messages, receiver) = mpsc::channel(1);
+        tasks::spawn_reader(list(
+            Arc::clone(&self.raft),
+            filter,
+            (only, limit),
+            self.read_within,
+            messages,
+            room,
+        ));
+        Ok(receiver)
+    }
+}
+
+async fn list(
+    raft: Arc<RaftNode>,
+    filter: Filter,
+    (only, limit): (Option<DurableFileId>, usize),
+    read_within: Duration,
+    messages: mpsc::Sender<Result<pb::HandlesResponse, Status>>,
+    room: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
+) {
+    let (ids, filter) = match only {
+        Some(id) => (vec![id], filter),
+        None => {
+            let opens = raft.read(State::copy_opens);
+            let find = move || {
+                let found = opens.iter().filter(|open| filter.is_meant(open));
+                let mut ids: Vec<_> = found.map(|open| open.description.durable_file_id).collect();
+                ids.sort_unstable();
+                ids.truncate(limit);
+                (ids, filter)
+            };
+            os::run_blocking(find).await
+        }
+    };
+    let mut left = ids.iter();
+    while !left.as_slice().is_empty() {
+        let (now, opens) = raft.read(|state| {
+            let (mut opens, mut len) = (Vec::new(), 0);
+            for id in left.by_ref().take(OPENS_PER_MESSAGE) {
+                let Some(open) = state.open(*id).filter(|open| filter.is_meant(open)) else { continue };
+                let open = smb::Open::from(&without_image(open));
+                len += open.encoded_len();
+                opens.push(open);
+                if len >= MESSAGE_LEN_ENOUGH {
+                    break;
+                }
+            }
+            (state.now(), opens)
+        });
+        let message = pb::HandlesResponse { opens, now_ms: now.0, unix_origin_ms: raft.unix_origin_ms() };
+        let Ok(is_sent) = timeout(read_within, messages.send(Ok(message))).await.map(|sent| sent.is_ok())
+        else {
+            debug!("aborting a listing: the caller stopped reading");
+            drop((room, ids));
+            // Without an error, the listing would look complete.
+            let why = format!("the listing is incomplete: it was not read for {read_within:?}");
+            // The caller may have disconnected.
+            let _ = messages.send(Err(Status::aborted(why))).await;
+            return;
+        };
+        if !is_sent {
+            return;
+        }
+    }
+}
+
+/// A copy of an open without its image, which is the largest part.
+pub(super) fn without_image(open: &Open) -> Open {
+    let mut open = open.clone();
+    open.description.image = Arc::default();
+    open
+}

@@ -1,0 +1,544 @@
+//! The operator API: the cluster's state as this node sees it, and its settings.
+//!
+//! Reads are served from the local replica and may be stale. The status includes the last applied index.
+
+use std::sync::Arc;
+
+use cluster::history::SAMPLE_MS;
+use cluster::net::access::Caller;
+use cluster::net::audit::Changed;
+use cluster::raft::{HandOverError, QuorumError, REPORT_ON_OPENS_TIMEOUT, RaftNode};
+use cluster::settings::Values;
+use proto::pb::events::v1 as events;
+use proto::pb::ops::v1 as pb;
+use proto::pb::ops::v1::change_nodes_request::Change;
+use proto::pb::ops::v1::ops_server::{Ops, OpsServer};
+use statedb::{
+    ChangeSettings, Command, DurableFileId, Millis, NodeId, Outcome, Rejection, Settings, State,
+    StorageChange, StorageState,
+};
+use steering::public_addresses;
+use support::config::is_loopback;
+use support::health_warning::Topic;
+use support::os::unix_ms;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+use verdict::drain::Checks;
+
+use super::REQUEST_LEN_MAX;
+use super::listing::{Listings, READ_TIMEOUT, without_image};
+use crate::api::parts::Parts;
+use crate::config::Config;
+
+/// Maximum number of events and of reclaim attempts that `holdfast handles explain` gets. The limit is needed
+/// because any client can cause events and attempts for any open.
+const EXPLAINED_MAX: usize = 100;
+
+/// The service for operators.
+#[derive(Clone, Debug)]
+pub(crate) struct OpsService {
+    config: Arc<Config>,
+    raft: Arc<RaftNode>,
+    parts: Arc<Parts>,
+    process_nonce: u64,
+    listings: Listings,
+}
+
+impl OpsService {
+    /// `process_nonce` is a random number that identifies this process.
+    #[must_use]
+    pub(crate) fn new(parts: Arc<Parts>, process_nonce: u64) -> Self {
+        let (config, raft) = (Arc::clone(&parts.config), Arc::clone(&parts.raft));
+        let listings = Listings::new(Arc::clone(&raft), READ_TIMEOUT);
+        Self { config, raft, parts, process_nonce, listings }
+    }
+
+    /// The service for a gRPC server.
+    #[must_use]
+    pub(crate) fn server(self) -> OpsServer<Self> {
+        OpsServer::new(self).max_decoding_message_size(REQUEST_LEN_MAX)
+    }
+
+    /// The opens of a node that are not durable. `None` if they are unknown.
+    async fn non_durable_opens(&self, node: NodeId) -> Option<pb::NonDurableOpens> {
+        if node.0 != self.config.node.id {
+            return self.raft.peer_client().non_durable_opens(node).await;
+        }
+        timeout(REPORT_ON_OPENS_TIMEOUT, self.parts.non_durable_opens()).await.ok().flatten()
+    }
+
+    /// The notes of `holdfast status`: information that requires no action.
+    fn notes(&self, state: &State) -> Vec<String> {
+        let Some(settings) = state.settings() else { return Vec::new() };
+        let here = Values {
+            // A value that is not in the file is no difference: the cluster may be older than its default.
+            timing: self.config.cluster.timing.or(settings.timing.into()),
+            limits: self.config.cluster.limits,
+            observe: self.config.cluster.observe.into(),
+        };
+        let difference = here.difference_from(Values::of_cluster(settings));
+        let difference = difference.map(|difference| {
+            format!(
+                "the configuration file of node {} has other settings than the cluster, which have no effect: {difference}",
+                self.config.node.id
+            )
+        });
+        let earlier = settings.earlier.map(|_| {
+            "the timeouts were changed: the safer of the earlier and the new ones apply until the longer node_down_after_ms has passed"
+                .to_owned()
+        });
+        difference.into_iter().chain(earlier).collect()
+    }
+
+    /// A note on the nodes that still need the upgrade. `None` if no upgrade is in progress.
+    fn upgrade_in_progress(&self, nodes: &[pb::NodeStatus]) -> Option<String> {
+        let report = |id: NodeId| nodes.iter().find(|node| node.node_id == id.0)?.report.as_ref();
+        let nodes = self.raft.nodes_to_upgrade().into_iter().map(|node| match report(node) {
+            Some(report) => format!("node {node} still has version {}", report.version),
+            None => format!("node {node} does not answer"),
+        });
+        let nodes: Vec<_> = nodes.collect();
+        (!nodes.is_empty()).then(|| {
+            format!(
+                "an upgrade is in progress: {}; new features take effect when every node has the new version",
+                nodes.join(", ")
+            )
+        })
+    }
+
+    /// Proposes a command, and waits until this node has applied it, so that the caller's next read sees it.
+    async fn commit(&self, command: Command) -> Result<Outcome, Status> {
+        let proposed = self.raft.propose(command).await;
+        let (log_id, outcome) = proposed.map_err(|error| Status::unavailable(error.to_string()))?;
+        self.raft.applied_through(log_id.index).await;
+        Ok(outcome)
+    }
+
+    /// Proposes a drain or an undrain, and waits until this node has applied it.
+    async fn propose_drain(&self, command: Command) -> Result<(), Status> {
+        match self.commit(command).await? {
+            Outcome::Updated => Ok(()),
+            Outcome::Rejected(rejection @ Rejection::NodeNotFound(_)) => {
+                Err(Status::not_found(rejection.to_string()))
+            }
+            Outcome::Rejected(Rejection::NodeDrained(other)) => Err(Status::failed_precondition(format!(
+                "no other node can take this node's clients: run `holdfast nodes undrain {other}` first"
+            ))),
+            other => Err(Status::internal(other.to_string())),
+        }
+    }
+
+    /// Whether a node has clients, or may get some. In observe mode, clients do not depend on the node.
+    fn may_have_clients(&self, id: u64) -> bool {
+        let has_shares =
+            self.raft.read(|state| state.shares().any(|(_, serving)| serving.owner.node.0 == id));
+        let is_in_use =
+            |node: &pb::NodeStatus| node.up && (node.drain.is_none() || node.opens > 0 || has_shares);
+        self.raft.read(State::protects)
+            && self.parts.verdict().nodes.iter().any(|node| node.node_id == id && is_in_use(node))
+    }
+
+    fn settings(&self) -> Result<Settings, Status> {
+        let settings = self.raft.read(|state| state.settings().copied());
+        settings
+            .ok_or_else(|| Status::unavailable("the cluster has no settings yet: no leader has been elected"))
+    }
+}
+
+/// The last [`EXPLAINED_MAX`] entries, in order.
+fn newest<T>(mut entries: Vec<T>) -> impl Iterator<Item = T> {
+    let surplus = entries.len().saturating_sub(EXPLAINED_MAX);
+    entries.drain(..surplus);
+    entries.into_iter()
+}
+
+/// A response that tells the audit log what was changed.
+fn audited<T>(message: T, changed: String) -> Response<T> {
+    let mut response = Response::new(message);
+    response.extensions_mut().insert(Changed(changed));
+    response
+}
+
+fn quorum_refusal(error: QuorumError) -> Status {
+    match error {
+        QuorumError::TooEarly | QuorumError::NotCommitted => Status::unavailable(error.to_string()),
+        error => Status::failed_precondition(error.to_string()),
+    }
+}
+
+fn settings_response(settings: &Settings) -> pb::SettingsResponse {
+    let named = Values::of_cluster(settings).named().into_iter();
+    let settings_of_cluster = named.map(|(name, value)| pb::Setting { name: name.to_owned(), value });
+    pb::SettingsResponse {
+        settings: settings_of_cluster.collect(),
+        earlier_times_apply: settings.earlier.is_some(),
+    }
+}
+
+#[tonic::async_trait]
+impl Ops for OpsService {
+    async fn status(
+        &self,
+        request: Request<pb::StatusRequest>,
+    ) -> Result<Response<pb::StatusResponse>, Status> {
+        if request.into_inner().with_reports {
+            self.parts.exchange_reports().await;
+        }
+        let verdict = self.parts.verdict();
+        let (is_protected, summary, has_quorum) =
+            (verdict.is_protected(), verdict.summary(), verdict.has_quorum);
+        let upgrade = self.upgrade_in_progress(&verdict.nodes);
+        let warnings = verdict.warnings().map(|found| found.text.clone()).collect();
+        let notes = self.raft.read(|state| self.notes(state)).into_iter().chain(upgrade);
+        let notes = notes.map(|text| Topic::Settings.finding(pb::Cost::Nothing, text));
+        let findings = Vec::from_iter(notes.chain(verdict.findings));
+        let raft = self.raft.status();
+        let quorum_age_ms = self.raft.last_quorum_acked().map(|acked| Millis::from(acked.elapsed()).0);
+        let troubles = self.raft.events().troubles();
+        let response = self.raft.read(|state| pb::StatusResponse {
+            node_id: self.config.node.id,
+            version: crate::VERSION.to_owned(),
+            role: raft.role.to_owned(),
+            term: raft.term,
+            // Report the leader only if it has a quorum.
+            leader: raft.leader.filter(|_| has_quorum).map(|node| node.0),
+            last_log_index: raft.last_log_index,
+            applied_index: state.applied().map(|log_id| log_id.index),
+            now_ms: state.now().0,
+            quorum_age_ms,
+            opens: state.opens_len() as u64,
+            disconnected_opens: state.disconnected_len() as u64,
+            nodes: verdict.nodes,
+            shares: state
+                .shares()
+                .map(|(share, serving)| pb::ShareStatus {
+                    share: share.to_string(),
+                    owner: Some(serving.owner.into()),
+                    opens: state.opens_in_share(share) as u64,
+                })
+                .collect(),
+            warnings,
+            condition: verdict.condition.into(),
+            is_protected,
+            failure_tolerance: verdict.failure_tolerance,
+            summary,
+            relaxed_shares: verdict.relaxed_shares.into_iter().collect(),
+            process_nonce: self.process_nonce,
+            deletes_pending: state.deletes_pending().len() as u64,
+            contradictions: troubles.contradictions,
+            conflicts_refused: troubles.conflicts_refused,
+            next_event: state.next_event(),
+            has_quorum,
+            notes: findings
+                .iter()
+                .filter(|it| it.cost() == pb::Cost::Nothing)
+                .map(|it| it.text.clone())
+                .collect(),
+            findings,
+            cluster_id: self.raft.members().cluster_id,
+            cluster_version: self.raft.timeouts().version().0,
+        });
+        Ok(Response::new(response))
+    }
+
+    async fn settings(
+        &self,
+        _: Request<pb::SettingsRequest>,
+    ) -> Result<Response<pb::SettingsResponse>, Status> {
+        Ok(Response::new(settings_response(&self.settings()?)))
+    }
+
+    async fn change_settings(
+        &self,
+        request: Request<pb::ChangeSettingsRequest>,
+    ) -> Result<Response<pb::SettingsResponse>, Status> {
+        let wanted = request.into_inner().settings;
+        loop {
+            let before = self.settings()?;
+            let changed = wanted.iter().map(|setting| (setting.name.as_str(), setting.value));
+            let values = Values::of_cluster(&before).with(changed);
+            let values = values.map_err(|problems| Status::invalid_argument(problems.to_string()))?;
+            if values.observe != 0 && before.mode != statedb::Mode::Observe && self.parts.has_clusterd() {
+                return Err(Status::invalid_argument("observe: not with clusterd, which needs fencing"));
+            }
+            let change = ChangeSettings { after: Some(before.changed_at), change: values.into() };
+            match self.commit(Command::ChangeSettings(Box::new(change))).await? {
+                Outcome::SettingsChanged => {
+                    let response = settings_response(&self.settings()?);
+                    let changed = wanted.iter().map(|pb::Setting { name, value }| format!("{name}={value}"));
+                    return Ok(audited(response, changed.collect::<Vec<_>>().join(" ")));
+                }
+                Outcome::Rejected(Rejection::SettingsOutdated) => {}
+                other => return Err(Status::internal(other.to_string())),
+            }
+        }
+    }
+
+    async fn transfer_leadership(
+        &self,
+        request: Request<pb::TransferLeadershipRequest>,
+    ) -> Result<Response<pb::TransferLeadershipResponse>, Status> {
+        let to = request.into_inner().node_id.map(NodeId);
+        let transferred = self.raft.transfer_leadership(to).await;
+        let (before, leader) = transferred.map_err(|error| match error {
+            HandOverError::NoLeader | HandOverError::NotElected => Status::unavailable(error.to_string()),
+            error => Status::failed_precondition(error.to_string()),
+        })?;
+        let response = pb::TransferLeadershipResponse { before: before.0, leader: leader.0 };
+        Ok(audited(response, format!("leader={leader}")))
+    }
+
+    async fn force_quorum(
+        &self,
+        request: Request<pb::ForceQuorumRequest>,
+    ) -> Result<Response<pb::ForceQuorumResponse>, Status> {
+        if !request.extensions().get().is_some_and(Caller::is_local) {
+            return Err(Status::permission_denied(
+                "`quorum force` must run on the node itself, without --address",
+            ));
+        }
+        if request.into_inner().dry_run {
+            self.raft.check_force().map_err(quorum_refusal)?;
+            return Ok(Response::new(pb::ForceQuorumResponse {}));
+        }
+        self.raft.force().map_err(quorum_refusal)?;
+        Ok(audited(pb::ForceQuorumResponse {}, "forced=true".to_owned()))
+    }
+
+    async fn restore_quorum(
+        &self,
+        _: Request<pb::RestoreQuorumRequest>,
+    ) -> Result<Response<pb::RestoreQuorumResponse>, Status> {
+        self.raft.restore_quorum().await.map_err(quorum_refusal)?;
+        Ok(audited(pb::RestoreQuorumResponse {}, "forced=false".to_owned()))
+    }
+
+    async fn drain_node(
+        &self,
+        request: Request<pb::DrainNodeRequest>,
+    ) -> Result<Response<pb::DrainNodeResponse>, Status> {
+        let pb::DrainNodeRequest { node_id, dry_run, force, opens_are_checked } = request.into_inner();
+        let id = NodeId(node_id);
+        if !self.raft.read(State::protects) {
+            return Err(Status::failed_precondition("cannot drain a node: the cluster only observes"));
+        }
+        // Finding the non-durable opens takes seconds on a busy node, so a forced drain skips it.
+        let looks_for_opens = !force && !opens_are_checked;
+        let non_durable_opens = if looks_for_opens { self.non_durable_opens(id).await } else { None };
+        self.parts.exchange_reports().await;
+        let nodes = self.parts.verdict().nodes;
+        let checked_opens =
+            if looks_for_opens { non_durable_opens.as_ref().map(|opens| opens.number) } else { Some(0) };
+        let Checks { warnings, targets } = Checks::of(&nodes, node_id, checked_opens);
+        let opens = nodes.iter().find(|node| node.node_id == node_id).map_or(0, |node| node.opens);
+        let answer = self.raft.read(|state| {
+            let node =
+                state.node(id).ok_or_else(|| Status::not_found(Rejection::NodeNotFound(id).to_string()))?;
+            let shares = state.shares().filter(|(_, serving)| serving.owner.node == id);
+            Ok::<_, Status>(pb::DrainNodeResponse {
+                warnings,
+                drain: node.drained_at.filter(|_| !node.is_sick),
+                opens,
+                shares: shares.map(|(share, _)| share.to_string()).collect(),
+                targets,
+                non_durable_opens,
+            })
+        })?;
+        if dry_run || answer.drain.is_some() || !(force || answer.warnings.is_empty()) {
+            return Ok(Response::new(answer));
+        }
+        self.propose_drain(Command::DrainNode { node: id }).await?;
+        let drain = self.raft.read(|state| state.node(id).and_then(|node| node.drained_at));
+        Ok(audited(pb::DrainNodeResponse { drain, ..answer }, format!("node_id={id} drained=true")))
+    }
+
+    async fn change_nodes(
+        &self,
+        request: Request<pb::ChangeNodesRequest>,
+    ) -> Result<Response<pb::ChangeNodesResponse>, Status> {
+        let request = request.into_inner();
+        let changed = match &request.change {
+            None => return Err(Status::invalid_argument("ChangeNodesRequest.change is missing")),
+            Some(Change::Add(node)) if self.config.node.plain_text && !is_loopback(&node.address) => {
+                return Err(Status::failed_precondition("without TLS, a node needs a loopback address"));
+            }
+            Some(Change::Remove(id)) if self.raft.liveness().has_quorum() && self.may_have_clients(*id) => {
+                return Err(Status::failed_precondition(format!(
+                    "node {id} may have clients: run `holdfast nodes drain {id}` first"
+                )));
+            }
+            Some(Change::Add(_)) => "added",
+            Some(Change::Remove(_)) => "removed",
+        };
+        let response = self.raft.change_nodes(request).await?;
+        Ok(audited(response, format!("node_id={} {changed}=true", response.node_id)))
+    }
+
+    async fn undrain_node(
+        &self,
+        request: Request<pb::UndrainNodeRequest>,
+    ) -> Result<Response<pb::UndrainNodeResponse>, Status> {
+        let id = NodeId(request.into_inner().node_id);
+        if self.raft.read(|state| state.node(id).is_none()) {
+            return Err(Status::not_found(Rejection::NodeNotFound(id).to_string()));
+        }
+        self.propose_drain(Command::UndrainNode { node: id }).await?;
+        Ok(audited(pb::UndrainNodeResponse {}, format!("node_id={id} drained=false")))
+    }
+
+    async fn confirm_fence(
+        &self,
+        request: Request<pb::ConfirmFenceRequest>,
+    ) -> Result<Response<pb::ConfirmFenceResponse>, Status> {
+        let node = NodeId(request.into_inner().node_id);
+        let unfenced = || {
+            let client = self.raft.read(|state| state.storage(node).cloned());
+            client.filter(|client| client.awaits_fence() || client.state == StorageState::Unfenced)
+        };
+        let first = unfenced()
+            .ok_or_else(|| Status::failed_precondition(format!("node {node} needs no storage fence")))?;
+        // Each attempt of another node changes the client.
+        while let Some(client) = unfenced().filter(|client| client.incarnation == first.incarnation) {
+            let change = StorageChange::ConfirmFence { receipt: client.receipt };
+            self.commit(Command::ChangeStorage { node, after: client.changed_at, change }).await?;
+        }
+        Ok(audited(pb::ConfirmFenceResponse {}, format!("node_id={node} fenced=true")))
+    }
+
+    async fn rebalance_addresses(
+        &self,
+        _: Request<pb::RebalanceAddressesRequest>,
+    ) -> Result<Response<pb::RebalanceAddressesResponse>, Status> {
+        self.raft.read(check_all_active)?;
+        let (mut response, able) =
+            (pb::RebalanceAddressesResponse::default(), self.parts.able_to_take_over());
+        let is_wanted = |_: &_, _, to: statedb::Owner| able.contains(&to.node);
+        let configured = &self.parts.config.cluster.public_addresses;
+        // Bounded, because a node gives an address up again if it cannot use it.
+        for _ in 0..2 * configured.len() {
+            let Some((address, from, to)) =
+                self.raft.read(|state| public_addresses::next_move(state, configured, is_wanted))
+            else {
+                break;
+            };
+            self.commit(public_addresses::transfer(&address, from, to)).await?;
+            response.moved.insert(address.to_string(), to.node.0);
+        }
+        let moved = format!("moved={:?}", response.moved);
+        Ok(audited(response, moved))
+    }
+
+    async fn move_address(
+        &self,
+        request: Request<pb::MoveAddressRequest>,
+    ) -> Result<Response<pb::RebalanceAddressesResponse>, Status> {
+        self.raft.read(check_all_active)?;
+        let pb::MoveAddressRequest { address, node_id } = request.into_inner();
+        let (node, configured) = (NodeId(node_id), &self.parts.config.cluster.public_addresses);
+        let found = configured.iter().find(|it| Ok(it.address) == address.parse());
+        let found = found
+            .ok_or_else(|| Status::not_found(format!("{address} is not in [cluster] public_addresses")))?;
+        let address = public_addresses::config::key(&found.address);
+        let owner = || self.raft.read(|state| state.address_owner(&address));
+        let to =
+            self.raft.read(|state| Some(statedb::Owner { node, incarnation: state.node(node)?.incarnation }));
+        let is_sound = self.parts.verdict().nodes.iter().any(|it| it.node_id == node_id && it.can_take_over);
+        if to.is_some() && is_sound {
+            self.commit(Command::MoveAddress { address: address.clone(), from: owner(), to }).await?;
+        }
+        if to.is_none() || owner() != to {
+            return Err(Status::failed_precondition(format!(
+                "node {node_id} cannot take clients over: see `holdfast status`"
+            )));
+        }
+        let moved = [(address.to_string(), node_id)].into();
+        Ok(audited(pb::RebalanceAddressesResponse { moved }, format!("address={address} node={node_id}")))
+    }
+
+    async fn explain_handle(
+        &self,
+        request: Request<pb::ExplainHandleRequest>,
+    ) -> Result<Response<pb::ExplainHandleResponse>, Status> {
+        let id = DurableFileId(request.into_inner().durable_file_id);
+        let (now, open) = self.raft.read(|state| (state.now(), state.open(id).map(without_image)));
+        let events = newest(self.raft.events().find(|event| event.kind.is_about(id)));
+        let attempts = newest(self.parts.smbd.history.opens.asked_for(id)).map(|asked| pb::ReclaimAttempt {
+            unix_ms: asked.unix_ms,
+            client_address: asked.client_address.to_string(),
+            found: asked.found.into(),
+        });
+        let closed = self.parts.smbd.history.opens.close_of(id).map(|closed| pb::ClosedHandle {
+            reason: closed.reason.map_or(0, |reason| events::CloseReason::from(reason).into()),
+            unix_ms: closed.unix_ms,
+            subject: Some((&closed.subject).into()),
+        });
+        let lost = self.raft.history().loss_of(id).map(|lost| pb::ClosedHandle {
+            reason: lost.reason,
+            unix_ms: lost.unix_ms,
+            subject: lost.subject.clone(),
+        });
+        let is_closed = open.is_none();
+        Ok(Response::new(pb::ExplainHandleResponse {
+            open: open.map(Into::into),
+            now_ms: now.0,
+            unix_origin_ms: self.raft.unix_origin_ms(),
+            events: events.map(|dated| (&*dated).into()).collect(),
+            attempts: attempts.collect(),
+            closed: closed.into_iter().chain(lost).max_by_key(|closed| closed.unix_ms).filter(|_| is_closed),
+        }))
+    }
+
+    async fn close_handle(
+        &self,
+        request: Request<pb::CloseHandleRequest>,
+    ) -> Result<Response<pb::CloseHandleResponse>, Status> {
+        let open = DurableFileId(request.into_inner().durable_file_id);
+        match self.commit(Command::CloseOpen { open }).await? {
+            Outcome::Closed => Ok(audited(pb::CloseHandleResponse {}, format!("durable_file_id={open}"))),
+            Outcome::Rejected(rejection @ Rejection::OpenNotFound(_)) => {
+                Err(Status::not_found(rejection.to_string()))
+            }
+            Outcome::Rejected(rejection @ Rejection::OpenConnected { .. }) => {
+                Err(Status::failed_precondition(rejection.to_string()))
+            }
+            other => Err(Status::internal(other.to_string())),
+        }
+    }
+
+    async fn failovers(
+        &self,
+        request: Request<pb::FailoversRequest>,
+    ) -> Result<Response<pb::FailoversResponse>, Status> {
+        let history = self.raft.history();
+        let failovers = match request.into_inner().id {
+            Some(id) => history.failover(id).into_iter().collect(),
+            None => history.failovers().collect(),
+        };
+        Ok(Response::new(pb::FailoversResponse { failovers }))
+    }
+
+    async fn activity(
+        &self,
+        _: Request<pb::ActivityRequest>,
+    ) -> Result<Response<pb::ActivityResponse>, Status> {
+        let samples = self.raft.history().samples();
+        Ok(Response::new(pb::ActivityResponse { samples, sample_ms: SAMPLE_MS, unix_ms: unix_ms() }))
+    }
+
+    type HandlesStream = ReceiverStream<Result<pb::HandlesResponse, Status>>;
+
+    async fn handles(
+        &self,
+        request: Request<pb::HandlesRequest>,
+    ) -> Result<Response<Self::HandlesStream>, Status> {
+        let is_viewer = request.extensions().get().is_some_and(Caller::is_viewer);
+        Ok(Response::new(ReceiverStream::new(self.listings.begin(is_viewer, request.into_inner())?)))
+    }
+}
+
+fn check_all_active(state: &statedb::State) -> Result<(), Status> {
+    const WHY: &str =
+        "the nodes are not all active, so an address moves only with its shares: drain its node";
+    public_addresses::are_all_active(state).then_some(()).ok_or_else(|| Status::failed_precondition(WHY))
+}

@@ -1,0 +1,233 @@
+//! This node's status report, for local operators and for peers.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use cluster::net::transport::Transport;
+use nix::sys::statvfs::statvfs;
+use proto::pb::ops::v1::{self as ops, Cost, Finding, NodeReport, NonDurableOpens};
+use samba::databases::NonDurableOpen;
+use statedb::{Millis, NodeId};
+use steering::public_addresses;
+use support::health_warning::{Kind, Topic};
+use support::survey::Found;
+use support::{os, tasks};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+use crate::api::parts::Parts;
+
+/// After this time, an unfinished upgrade causes a warning, because it was probably forgotten.
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Maximum number of non-durable opens that a report lists by name.
+const NON_DURABLE_OPENS_MAX: usize = 100;
+
+/// Maximum number of findings of one kind in a report. Thousands of shares could each cause a finding.
+const FINDINGS_MAX: usize = 16;
+
+/// How often the free space of the data directory is measured.
+const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(1);
+
+const PUBLIC_ADDRESSES: Kind = Kind {
+    topic: Topic::Addresses,
+    what: "the list of public addresses",
+    advice: "make [cluster] public_addresses the same everywhere, and restart the sidecars",
+    cost: Cost::Attention,
+    is_complete: true,
+};
+
+/// Allows one search for non-durable opens at a time. A search continues after its caller has gone. Without
+/// this limit, hung storage would block one thread per request.
+static ONE_SEARCH_AT_A_TIME: Semaphore = Semaphore::const_new(1);
+
+impl Parts {
+    /// Starts the probes that every node has, with or without Samba.
+    pub(crate) fn start_survey(&self, stop: &CancellationToken) {
+        let addresses = public_addresses::config::text(&self.config.cluster.public_addresses);
+        let facts = vec![PUBLIC_ADDRESSES.facts([("", addresses)])];
+        self.smbd.survey.set(Topic::Addresses, Found { facts, ..Found::default() });
+        let (data_dir, space) = (self.config.node.data_dir.clone(), Arc::clone(&self.disk_space));
+        self.smbd.survey.start(Topic::Disk, DISK_SPACE_INTERVAL, stop, move || {
+            let measured = disk_space(&data_dir).unwrap_or_default();
+            *space.lock().unwrap_or_else(PoisonError::into_inner) = measured;
+            Found::default()
+        });
+    }
+
+    /// Builds this node's report without blocking. The report includes the facts only if `known_facts`, the
+    /// version that the requester has, is given and out of date.
+    pub(crate) fn report(&self, known_facts: Option<u64>) -> NodeReport {
+        let (facts_version, facts) =
+            self.smbd.survey.facts(|now| known_facts.is_some_and(|known| known != now));
+        let (disk_bytes, disk_free_bytes) = *self.disk_space.lock().unwrap_or_else(PoisonError::into_inner);
+        let shared = self.smbd.rehearsals.shared.borrow().clone();
+        NodeReport {
+            version: crate::VERSION.to_owned(),
+            role: self.raft.status().role.to_owned(),
+            applied_index: self.raft.applied().borrow().map(|applied| applied.index),
+            has_samba: self.config.samba.is_some(),
+            disk_bytes,
+            disk_free_bytes,
+            findings: bounded(self.findings()),
+            facts_version,
+            facts,
+            unix_ms: os::unix_ms(),
+            relaxed_shares: self
+                .smb_service
+                .get()
+                .map(|service| service.relaxed_shares())
+                .unwrap_or_default(),
+            is_recovering: self.raft.recovery().is_some(),
+            non_durable_opens: None,
+            canary_age_ms: self.raft.canary_age().map(|age| Millis::from(age).0),
+            is_learner: self.raft.is_learner(),
+            emptied_for: self.smb_service.get().map(|service| service.emptied_for()),
+            proofs: self.proofs(),
+            storage_moves: shared.storage_moves,
+            failed_shares: shared.failed_shares,
+            smb_address: shared.smb_address.map(|it| it.to_string()).unwrap_or_default(),
+            reaches: shared.reaches.into_iter().collect(),
+        }
+    }
+
+    fn proofs(&self) -> Vec<ops::Proof> {
+        let topics = [Topic::Reach, Topic::Winbindd, Topic::Share, Topic::Reclaim, Topic::Monitor];
+        let topics = topics.into_iter().chain(self.config.storage.as_ref().map(|_| Topic::Fence));
+        let canary = self.raft.canary_age().map(|age| Millis::from(age).0).map(|ms| ops::Proof {
+            step: Topic::Commit.step().into(),
+            tried_ms_ago: ms,
+            worked_ms_ago: Some(ms),
+            ..ops::Proof::default()
+        });
+        topics.filter_map(|topic| self.smbd.survey.proof(topic)).chain(canary).collect()
+    }
+
+    /// The findings of all components, each with its cost. [`verdict`] evaluates them.
+    fn findings(&self) -> Vec<Finding> {
+        use Cost::{Attention, Protection, Service};
+
+        let (smbd, of) = (&self.smbd, Vec::from_iter::<Option<String>>);
+        let is_starting = self.config.samba.is_some() && !smbd.survey.has(Topic::SmbConf);
+        let has_opens = |share: &_| self.raft.read(|state| state.opens_in_share(share) > 0);
+        let texts = [
+            (Topic::Unverified, Service, of(is_starting.then(|| "it is still starting".to_owned()))),
+            (Topic::Smbd, Service, smbd.problems.of_smbd()),
+            (Topic::ShareOptions, Protection, smbd.problems.of_shares()),
+            (Topic::Clients, Protection, of(smbd.hanging_request())),
+            (Topic::Observing, Protection, of(self.observation())),
+            (
+                Topic::OtherSmbd,
+                Protection,
+                self.smb_service.get().map(|it| it.strangers()).unwrap_or_default(),
+            ),
+            (Topic::NotDurable, Protection, smbd.degraded.problems()),
+            (Topic::NotDurable, Protection, of(smbd.problems.not_granted(has_opens))),
+            (Topic::NotDurable, Attention, smbd.degraded.warnings()),
+            (Topic::Disk, Protection, of(self.raft.space_problem())),
+            (Topic::Addresses, Attention, self.idle_clients.warnings()),
+            (Topic::Addresses, Attention, self.dfs_warning.get()),
+            (Topic::Addresses, Attention, self.own_addresses.warnings()),
+            (Topic::Hook, Attention, smbd.hooks.warnings()),
+            (Topic::Settings, Attention, self.warnings()),
+        ];
+        let of_tls = if let Transport::Tls(tls) = &self.transport { tls.findings() } else { Vec::new() };
+        let others = [
+            (Topic::Commit, self.raft.findings()),
+            (Topic::Certificate, of_tls),
+            (Topic::Fence, self.storage.findings()),
+            (Topic::Clients, smbd.problems.recent_refusals()),
+        ];
+        let texts = texts
+            .into_iter()
+            .flat_map(|(topic, cost, all)| all.into_iter().map(move |it| topic.finding(cost, it)));
+        let others =
+            others.into_iter().flat_map(|(topic, all)| all.into_iter().map(move |it| topic.mark(it)));
+        others.chain(texts).chain(smbd.survey.findings()).collect()
+    }
+
+    /// The finding that summarizes observe mode. `None` if the cluster is not in observe mode.
+    fn observation(&self) -> Option<String> {
+        let settings = self.raft.read(|state| state.settings().copied())?;
+        self.smbd.observed.finding(&settings, &self.raft.members(), self.config.samba.is_some())
+    }
+
+    /// A warning if `[cluster] nodes` has no effect although it was edited, or could do harm.
+    fn wrong_list_of_nodes(&self) -> Option<String> {
+        let (cluster, members) = (&self.config.cluster, self.raft.members());
+        if let Some(unknown) = cluster.nodes.iter().find(|node| node.id > members.last_node_id) {
+            return Some(format!(
+                "its [cluster] nodes has the id {}, which is not a member: only `holdfast nodes add` adds a node",
+                unknown.id
+            ));
+        }
+        // The nodes of the file form a cluster if all of them are empty. Removed ones may be.
+        let listed = cluster.nodes.iter().filter(|node| members.get(node.id).is_some()).count();
+        (cluster.id.is_none() && listed <= members.regular().len() / 2).then(|| {
+            format!(
+                "its [cluster] nodes lists no majority, and could form a second cluster after a loss of data: add id = \"{:016x}\" to [cluster], and restart its sidecar",
+                members.cluster_id
+            )
+        })
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::from_iter(self.wrong_list_of_nodes());
+        let old = self.raft.nodes_to_upgrade();
+        let is_new = !old.is_empty() && !old.contains(&NodeId(self.config.node.id));
+        if is_new && self.started_at.elapsed() >= UPGRADE_TIMEOUT {
+            let old = old.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+            warnings.push(format!(
+                "this node has had its new release for a day, and the cluster still waits for node {old}: finish the upgrade there"
+            ));
+        }
+        warnings
+    }
+
+    /// The opens of this node's `smbd` that are not durable. Their number includes the opens that have lost
+    /// their protection. `None` if they are unknown.
+    pub(crate) async fn non_durable_opens(&self) -> Option<NonDurableOpens> {
+        let service = Arc::clone(self.smb_service.get()?);
+        let search = ONE_SEARCH_AT_A_TIME.acquire().await;
+        let found = tasks::spawn("non-durable-opens", async move {
+            let _search = search;
+            service.non_durable_opens().await
+        });
+        let mut opens = opens_to_pb(&found.await.ok()??);
+        opens.number += self.smbd.degraded.in_use_len() as u64;
+        Some(opens)
+    }
+}
+
+/// The first [`FINDINGS_MAX`] findings of each kind and cost.
+fn bounded(mut findings: Vec<Finding>) -> Vec<Finding> {
+    let mut counts = BTreeMap::<_, usize>::new();
+    findings.retain_mut(|finding| {
+        let count = counts.entry((finding.id.clone(), finding.cost)).or_default();
+        *count += 1;
+        if *count > FINDINGS_MAX {
+            finding.text = "more findings are in its log".to_owned();
+        }
+        *count <= FINDINGS_MAX + 1
+    });
+    findings
+}
+
+fn opens_to_pb(opens: &[NonDurableOpen]) -> NonDurableOpens {
+    let open = |open: &NonDurableOpen| ops::NonDurableOpen {
+        user: open.user.clone(),
+        path: open.path.to_string_lossy().into_owned(),
+    };
+    let some = opens.iter().take(NON_DURABLE_OPENS_MAX).map(open).collect();
+    NonDurableOpens { number: opens.len() as u64, some }
+}
+
+/// The size and the free space in bytes of the file system that contains `directory`.
+#[expect(clippy::useless_conversion, reason = "the types differ between platforms")]
+fn disk_space(directory: &Path) -> Option<(u64, u64)> {
+    let statistics = statvfs(directory).ok()?;
+    let bytes = |blocks| u64::from(blocks) * u64::from(statistics.fragment_size());
+    Some((bytes(statistics.blocks()), bytes(statistics.blocks_available())))
+}

@@ -1,0 +1,59 @@
+//! Lists a share for the SMB server that serves it: the opens that clients may reclaim there, and the files
+//! that it has to delete.
+
+use std::sync::Arc;
+
+use cluster::attach::AttachPoint;
+use cluster::raft::RaftNode;
+use futures::stream::{self, BoxStream, StreamExt};
+use proto::pb::handles::v1 as pb;
+use proto::pb::handles::v1::list_share_response::Item;
+use statedb::{DeletePending, DeleteState, FileKey, ShareName};
+use tonic::Status;
+
+/// The messages of a listing.
+pub(super) type Items = BoxStream<'static, Result<pb::ListShareResponse, Status>>;
+
+/// Starts a listing. Each open is read when the caller needs it, because a share can have a million.
+///
+/// # Errors
+///
+/// If the caller is not attached, or does not serve the share.
+pub(super) async fn begin(
+    raft: Arc<RaftNode>,
+    point: &AttachPoint,
+    request: pb::ListShareRequest,
+) -> Result<Items, Status> {
+    let attached = point.attached(request.incarnation)?;
+    let (owner, share) = (attached.owner, ShareName::new(&request.share));
+    // A request is answered when the leader has applied it. This node may be behind.
+    tokio::select! {
+        () = raft.caught_up() => {}
+        () = attached.ended.cancelled() => return Err(point.gone()),
+        () = point.stop().cancelled() => return Err(point.gone()),
+    }
+    let (ids, deletions) = raft.read(|state| {
+        if !state.serves_files_of(owner, &share) {
+            let why = format!("this server does not serve share {share}: send serve_share_at first");
+            return Err(Status::permission_denied(why));
+        }
+        let deletion = |(file, pending): (FileKey, &DeletePending)| {
+            let deletion = pb::Deletion {
+                file: Some(file.into()),
+                path: pending.path.to_string(),
+                file_state: pending.file_state.map(Into::into),
+                is_due: pending.state == DeleteState::Due(Some(owner)),
+            };
+            pb::ListShareResponse { now_ms: state.now().0, item: Some(Item::Deletion(deletion)) }
+        };
+        let deletions = state.deletes_pending().filter(|(_, pending)| pending.share == share);
+        Ok((state.ids_in_share(&share).collect::<Vec<_>>(), deletions.map(deletion).collect::<Vec<_>>()))
+    })?;
+    let opens = ids.into_iter().filter_map(move |id| {
+        raft.read(|state| {
+            let item = Item::Open(Box::new(state.open(id)?.into()));
+            Some(pb::ListShareResponse { now_ms: state.now().0, item: Some(item) })
+        })
+    });
+    Ok(stream::iter(deletions.into_iter().chain(opens).map(Ok)).boxed())
+}

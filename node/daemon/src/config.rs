@@ -1,0 +1,368 @@
+//! The configuration: [`ClusterConfig`], on which all nodes must agree, and [`NodeConfig`], which may differ.
+//!
+//! One TOML file holds both. It is read once and checked as a whole: [`Config::load`] reports all problems
+//! together. The configuration is passed as a value; nothing here is global. Each part defines and checks its
+//! own section, and this module assembles them.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use cluster::config::{LimitsConfig, Peer, TimingConfig, WrittenTiming};
+use serde::{Deserialize, Serialize};
+use smbd::setup::config::SambaConfig;
+use steering::public_addresses::{self, PublicAddressConfig};
+use storage::config::StorageConfig;
+use support::config::{Problems, is_loopback, too_long_for_a_socket};
+
+use crate::telemetry::{self, LogFormat};
+
+/// The configuration file of a node.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct Config {
+    /// The part that is the same on all nodes.
+    pub cluster: ClusterConfig,
+    /// The part that belongs to this node alone.
+    pub node: NodeConfig,
+    /// The local Samba. Without it, the node only votes, or serves another SMB server.
+    pub samba: Option<SambaConfig>,
+    /// The storage of Samba's shares. Without it, no storage is fenced.
+    pub storage: Option<StorageConfig>,
+}
+
+/// The part of the configuration that is the same on all nodes. Peers refuse a node with another name of the
+/// cluster. Nodes, timeouts and limits may differ: they are only the initial values, which `holdfast nodes`
+/// and `holdfast settings set` change later.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct ClusterConfig {
+    /// The name of the cluster, 1 to 64 bytes.
+    pub name: String,
+    /// The id of an existing cluster, as `holdfast nodes` shows it. With it, this node joins no other
+    /// cluster, and never forms a new one.
+    pub id: Option<String>,
+    /// The nodes of a new cluster. Later, only this node's own entry has an effect, and the other entries
+    /// help it to find the cluster.
+    pub nodes: Vec<Peer>,
+    /// The floating IP addresses that Holdfast moves between the nodes. Empty if another tool moves them.
+    #[serde(default)]
+    pub public_addresses: Vec<PublicAddressConfig>,
+    /// Whether a new cluster only observes.
+    #[serde(default)]
+    pub observe: bool,
+    /// The initial timeouts of a new cluster.
+    #[serde(default)]
+    pub timing: WrittenTiming,
+    /// The initial limits of a new cluster.
+    #[serde(default, deserialize_with = "LimitsConfig::without_retired_keys")]
+    pub limits: LimitsConfig,
+}
+
+/// The part of the configuration that belongs to this node alone.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct NodeConfig {
+    /// The id of this node in `[cluster] nodes`.
+    pub id: u64,
+    /// The address to listen on, if it differs from the node's address in `[cluster] nodes`. Set it behind a
+    /// NAT, or to listen on all interfaces.
+    pub listen: Option<SocketAddr>,
+    /// The directory for the Raft log and the stored state.
+    pub data_dir: PathBuf,
+    /// A tmpfs directory for the newest log entries. With it, clients do not wait for the disk while all
+    /// nodes are healthy. Without it, every grant waits until a quorum has synced it.
+    pub memory_dir: Option<PathBuf>,
+    /// The directory with the certificates of this node. See [`cluster::net::tls`].
+    #[serde(default = "default_tls")]
+    pub tls: PathBuf,
+    /// Disables mutual TLS. Allowed only if all nodes run on one machine. Every local user then has full
+    /// access.
+    #[serde(default)]
+    pub plain_text: bool,
+    /// The unix socket for operators on this machine. Root and the group `holdfast` may use it.
+    #[serde(default = "default_operator_socket")]
+    pub operator_socket: PathBuf,
+    /// A unix socket through which an SMB server on this machine can reach the sidecar. The socket's owner
+    /// and group may use it.
+    pub handle_socket: Option<PathBuf>,
+    /// The directory with the hooks of this node. See `docs/operating/hooks.md`.
+    #[serde(default = "default_hooks_dir")]
+    pub hooks_dir: PathBuf,
+    /// Where to serve health and metrics over HTTP. By default they are not served.
+    pub http: Option<SocketAddr>,
+    /// The log filter, in the syntax of `tracing`: `info`, `node=debug`.
+    #[serde(default = "default_log")]
+    pub log: String,
+    /// The log format: `text` or `json`.
+    #[serde(default)]
+    pub log_format: LogFormat,
+}
+
+fn default_tls() -> PathBuf {
+    "/etc/holdfast/tls".into()
+}
+
+fn default_operator_socket() -> PathBuf {
+    "/run/holdfast/operator.sock".into()
+}
+
+fn default_hooks_dir() -> PathBuf {
+    "/etc/holdfast/hooks.d".into()
+}
+
+fn default_log() -> String {
+    "info".to_owned()
+}
+
+impl Config {
+    /// Reads and checks a configuration file.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read or parsed, or if [`Config::problems`] finds any problem.
+    pub fn load(path: &Path) -> anyhow::Result<Self> {
+        let file = path.display();
+        let text =
+            std::fs::read_to_string(path).with_context(|| format!("cannot read the configuration {file}"))?;
+        let config: Self =
+            toml::from_str(&text).with_context(|| format!("the configuration {file} cannot be parsed"))?;
+        let problems = config.problems();
+        ensure!(problems.is_empty(), "the configuration {file} is not usable:\n{}", Problems(problems));
+        Ok(config)
+    }
+
+    /// The path of the shared page from which the local SMB service reads its lease. For an SMB server that
+    /// uses [`NodeConfig::handle_socket`], this is the socket's path with `.lease` appended.
+    #[must_use]
+    pub fn lease_page(&self) -> Option<PathBuf> {
+        if let Some(samba) = &self.samba {
+            return Some(samba.run_dir.join(frame::PAGE_FILE));
+        }
+        let mut page = self.node.handle_socket.clone()?.into_os_string();
+        page.push(".lease");
+        Some(page.into())
+    }
+
+    /// The files of this node's `clusterd`, and its key.
+    ///
+    /// # Errors
+    ///
+    /// If the configuration has no `[samba.clusterd]`.
+    pub fn clusterd(&self) -> anyhow::Result<(clusterd::Paths, PathBuf)> {
+        let of = |samba: &SambaConfig| Some((samba.clusterd_paths()?, samba.clusterd.as_ref()?.key.clone()));
+        let missing =
+            || anyhow::anyhow!("the configuration has no [samba.clusterd]: see docs/operating/all-active.md");
+        self.samba.as_ref().and_then(of).ok_or_else(missing)
+    }
+
+    /// One message for each invalid value. Empty for a usable configuration.
+    #[must_use]
+    pub fn problems(&self) -> Vec<String> {
+        let mut problems = Vec::new();
+        let nodes = &self.cluster.nodes;
+        if self.cluster.name.is_empty() || self.cluster.name.len() > 64 {
+            problems.push("[cluster] name: must have 1 to 64 bytes".to_owned());
+        }
+        if self.cluster.id.is_some() && self.cluster.parsed_id().is_none() {
+            problems.push("[cluster] id: must be the hexadecimal id that `holdfast nodes` shows".to_owned());
+        }
+        Peer::problems(nodes, self.cluster.id.is_none(), &mut problems);
+        let addresses = &self.cluster.public_addresses;
+        problems.extend(public_addresses::config::problems(addresses, nodes, self.samba.is_some()));
+        TimingConfig::from(self.cluster.timing).problems(&mut problems);
+        self.cluster.limits.problems(&mut problems);
+        if !nodes.iter().any(|node| node.id == self.node.id) {
+            problems.push(format!("[node] id = {}: the cluster has no such node", self.node.id));
+        }
+        if self.node.data_dir.as_os_str().is_empty() {
+            problems.push("[node] data_dir: must not be empty".to_owned());
+        }
+        let sockets = [
+            ("operator_socket", Some(&self.node.operator_socket)),
+            ("handle_socket", self.node.handle_socket.as_ref()),
+        ];
+        for (name, path) in sockets {
+            let Some(path) = path else { continue };
+            if path.as_os_str().is_empty() {
+                problems.push(format!("[node] {name}: must not be empty; omit it for the default"));
+            }
+            problems.extend(too_long_for_a_socket(&format!("[node] {name}"), path, path));
+        }
+        if self.node.plain_text {
+            let listen = self.node.listen.map(|address| address.to_string());
+            let addresses = nodes.iter().map(|node| &node.address).chain(&listen);
+            for address in addresses.filter(|address| !is_loopback(address)) {
+                problems.push(format!(
+                    "[node] plain_text: {address} can be reached from other machines, where everybody could read and change the traffic; remove this setting, and make certificates with `holdfast pki`"
+                ));
+            }
+        }
+        if let Err(error) = telemetry::filter(&self.node.log) {
+            problems.push(format!("[node] log = {:?}: {error}", self.node.log));
+        }
+        if self.clusterd().is_ok() && self.node.id > clusterd::NODE_ID_MAX {
+            problems
+                .push(format!("[samba.clusterd]: needs a [node] id of at most {}", clusterd::NODE_ID_MAX));
+        }
+        if let Some(storage) = &self.storage {
+            storage.problems(&mut problems);
+            let above = storage.mounts.iter().filter(|mount| self.node.data_dir.starts_with(mount));
+            problems.extend(
+                above.map(|it| format!("[storage] mounts: {it} would be unmounted with [node] data_dir")),
+            );
+            problems.extend(self.samba.is_none().then(|| "[storage]: needs [samba]; remove it".to_owned()));
+        }
+        if let Some(samba) = &self.samba {
+            samba.problems(&mut problems);
+            problems.extend(samba.dfs.iter().flat_map(|dfs| dfs.problems(nodes, self.node.id)));
+        }
+        problems
+    }
+
+    /// This node's entry in `[cluster] nodes`.
+    #[must_use]
+    pub fn own_entry(&self) -> Option<&Peer> {
+        self.cluster.nodes.iter().find(|node| node.id == self.node.id)
+    }
+}
+
+impl ClusterConfig {
+    /// The value of [`Self::id`]. `None` if it is missing or invalid.
+    #[must_use]
+    pub fn parsed_id(&self) -> Option<u64> {
+        u64::from_str_radix(self.id.as_ref()?, 16).ok().filter(|id| *id != 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use statedb::Limits;
+
+    use super::*;
+
+    fn config(edit: impl FnOnce(&mut Config)) -> Vec<String> {
+        let text = r#"
+            [cluster]
+            name = "files"
+            nodes = [
+                { id = 1, address = "127.0.0.1:7401" },
+                { id = 2, address = "127.0.0.1:7402" },
+                { id = 3, address = "127.0.0.1:7403" },
+            ]
+            [node]
+            id = 2
+            data_dir = "/var/lib/holdfast"
+        "#;
+        let mut config = toml::from_str(text).expect("the sample is well formed");
+        edit(&mut config);
+        config.problems()
+    }
+
+    #[test]
+    fn the_defaults_are_safe() {
+        assert_eq!(config(|_| {}), Vec::<String>::new());
+    }
+
+    #[test]
+    fn a_fence_after_the_verdict_is_refused_with_the_inequality() {
+        let problems =
+            config(|config| config.cluster.timing = toml::from_str("self_fence_after_ms = 2950").unwrap());
+        assert_eq!(problems.len(), 1, "{problems:?}");
+        assert!(
+            problems[0]
+                .contains("self_fence_after_ms (2950) + clock_skew_max_ms (250) < node_down_after_ms (3000)")
+        );
+    }
+
+    #[test]
+    fn every_problem_is_reported_at_once() {
+        let problems = config(|config| {
+            config.node.id = 9;
+            config.cluster.nodes[0].id = 2;
+            config.cluster.nodes[1].address = "nowhere".to_owned();
+            config.cluster.timing = toml::from_str("heartbeat_interval_ms = 300").unwrap();
+        });
+        for expected in
+            ["id = 9", "id 2 is given to", "\"nowhere\", is not host:port", "3 × heartbeat_interval_ms"]
+        {
+            assert!(problems.iter().any(|problem| problem.contains(expected)), "{expected}: {problems:?}");
+        }
+    }
+
+    #[test]
+    fn limits_out_of_range_are_refused_with_their_range() {
+        let problems = config(|config| {
+            config.cluster.limits = LimitsConfig { state_bytes_max: 0, user_bytes_max: 1, locks_max: 32_769 }
+        });
+        for expected in ["state_bytes_max = 0: must be 1 to", "locks_max = 32769: must be 1 to 32768"] {
+            assert!(problems.iter().any(|problem| problem.contains(expected)), "{expected}: {problems:?}");
+        }
+        assert_eq!(problems.len(), 2);
+    }
+
+    #[test]
+    fn the_limits_of_the_file_become_the_limits_of_the_state() {
+        let limits = |text: &str| -> Limits {
+            let nodes = "[cluster]\nname = \"files\"\nnodes = []\n";
+            let node = "[node]\nid = 1\ndata_dir = \"/d\"\n";
+            let config: Config =
+                toml::from_str(&format!("{nodes}[cluster.limits]\n{text}{node}")).expect("well formed");
+            config.cluster.limits.into()
+        };
+        assert_eq!(limits(""), Limits::DEFAULT);
+        let text = "state_bytes_max = 1\nuser_bytes_max = 8\nlocks_max = 3\n";
+        let expected = Limits { state_bytes_max: 1, user_bytes_max: 8, locks_max: 3, ..Limits::DEFAULT };
+        assert_eq!(limits(text), expected);
+        let of_0_1_0 = format!("{text}waiting_max = 2\nbreak_timeout_ms = 4\n");
+        assert_eq!(limits(&of_0_1_0), expected, "retired keys are ignored");
+    }
+
+    #[test]
+    fn plain_text_is_only_for_loopback_addresses() {
+        assert_eq!(config(|config| config.node.plain_text = true), Vec::<String>::new());
+        for (address, is_loopback) in [
+            ("127.0.0.9:1", true),
+            ("localhost:1", true),
+            ("[::1]:1", true),
+            ("10.1.0.1:1", false),
+            ("0.0.0.0:1", false),
+            ("[::]:1", false),
+            ("127.0.0.1.example.org:1", false),
+            ("node1:1", false),
+        ] {
+            assert_eq!(super::is_loopback(address), is_loopback, "{address}");
+        }
+        let problems = config(|config| {
+            config.node.plain_text = true;
+            config.cluster.nodes[2].address = "node3:7400".to_owned();
+            config.node.listen = Some("0.0.0.0:7400".parse().expect("an address"));
+        });
+        assert_eq!(problems.len(), 2, "{problems:?}");
+        assert!(problems[0].contains("node3:7400 can be reached from other machines"), "{problems:?}");
+        assert!(problems[1].contains("0.0.0.0:7400") && problems[1].contains("holdfast pki"), "{problems:?}");
+    }
+
+    #[test]
+    fn a_socket_path_that_is_empty_or_too_long_is_refused() {
+        let problems = config(|config| config.node.handle_socket = Some("".into()));
+        assert_eq!(problems.len(), 1, "{problems:?}");
+        assert!(problems[0].contains("[node] handle_socket: must not be empty"));
+        let problems = config(|config| config.node.handle_socket = Some("/run/long".repeat(12).into()));
+        assert_eq!(problems.len(), 1, "{problems:?}");
+        assert!(problems[0].contains("108 bytes, more than 107"), "{problems:?}");
+    }
+
+    #[test]
+    fn only_an_existing_cluster_may_have_an_even_number_of_nodes() {
+        for (id, expected) in
+            [(None, "2 given"), (Some("files"), "[cluster] id: must be"), (Some("1f"), "[]")]
+        {
+            let problems = config(|config| {
+                config.cluster.nodes.pop();
+                config.cluster.id = id.map(str::to_owned);
+            });
+            assert!(format!("{problems:?}").contains(expected), "{problems:?}");
+        }
+    }
+}

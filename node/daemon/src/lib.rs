@@ -1,0 +1,615 @@
+//! `holdfast run`: starts the parts of the sidecar, and stops them in order.
+
+#![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test waits for its tasks"))]
+
+pub mod api;
+pub mod config;
+pub mod telemetry;
+
+use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail};
+use cluster::attach::AttachPoint;
+use cluster::leader_tasks;
+use cluster::net::access::{CertificateName, Role};
+use cluster::net::listen::{self, Sorted};
+use cluster::net::tls::Tls;
+use cluster::net::transport::Transport;
+use cluster::raft::{LogLimits, PeerRequestHandler, RaftNode, RaftNodeConfig};
+use cluster::renewal;
+use cluster::replica::Replica;
+use cluster::service_lease::ServiceLease;
+use frame::LeaseWriter;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use proto::WireError;
+use proto::pb::ops::v1::ops_client::OpsClient;
+use proto::pb::ops::v1::{NodeReport, StatusRequest};
+use proto::pb::raft::v1::{ConnectedClients, ReportRequest};
+use smbd::checks::rehearsal::Site;
+use smbd::history::History;
+use smbd::lifecycle::mode::{ModeFiles, Switch};
+use smbd::process::processes::Processes;
+use smbd::service::{self, SmbService};
+use smbd::setup::clusterd::Clusterd;
+use smbd::setup::hooks::Hooks;
+use smbd::setup::observed::Observed;
+use statedb::{ClusterVersion, DurableFileId, NodeId, Owner};
+use steering::dfs;
+use steering::public_addresses::{self, OwnAddresses};
+use storage::Storage;
+use storage::config::StorageKind;
+use support::config::is_loopback;
+use support::health_warning::HealthWarning;
+use support::log_queue::LOG;
+use support::pending::Pending;
+use support::ports::Ports;
+use support::tasks::{self, spawn_lasting};
+use support::{metrics, os};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::{Endpoint, Server};
+use tracing::{debug, info, warn};
+
+use crate::api::parts::Parts;
+use crate::api::reports::Reports;
+use crate::api::rpc::events::EventService;
+use crate::api::rpc::handles::HandleService;
+use crate::api::rpc::ops::OpsService;
+use crate::api::{exchange, http, readiness, rpc};
+use crate::config::Config;
+
+/// The version of this program. That of a release build names its commit.
+pub const VERSION: &str = env!("HOLDFAST_VERSION");
+
+/// Timeout for the self-check request to this node's own address.
+const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Grace period for open connections at shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// File mode of the lease page beside the unix socket for SMB servers. Every user with access to the socket
+/// may read the page.
+const LEASE_PAGE_MODE: u32 = 0o640;
+
+/// Runs this node until a signal ends it. `newest_version` is the newest cluster version that it supports.
+///
+/// # Errors
+///
+/// If the node cannot start or cannot continue. The error says what failed and what to do.
+pub fn run(config: Config, newest_version: ClusterVersion) -> anyhow::Result<()> {
+    let listeners = listen(&config)?;
+    allow_all_descriptors();
+    raise_priority();
+    // One thread runs all tasks. An update of an open is a chain of short steps, and each handoff between
+    // threads would cost a system call. Slow work has its own threads: the disk, libtdb, snapshots.
+    //
+    // The current-thread scheduler is FIFO, so all pending requests are batched into the next write. The
+    // multi-thread scheduler runs the newest task first, so each request would get its own write.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    // Run the node as a task, so that a panic becomes an error.
+    let result =
+        runtime.block_on(runtime.spawn(run_until_stopped(Arc::new(config), listeners, newest_version)));
+    // A thread that is still blocked must not delay the end of this process.
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+    match result?? {
+        Ended::BySignal(_) => Ok(()),
+        // Under systemd, exit and be restarted: systemd keeps the listening sockets, and passes them only to
+        // a process that it starts.
+        Ended::ForNextGeneration if std::env::var_os("NOTIFY_SOCKET").is_some() => Ok(()),
+        // Otherwise restart by `exec`, which needs no service manager and discards all state in memory.
+        Ended::ForNextGeneration => {
+            LOG.finish(None);
+            let error = Command::new(std::env::current_exe()?).args(std::env::args_os().skip(1)).exec();
+            Err(error).context("cannot restart this sidecar after a node was forced to serve alone; start it")
+        }
+    }
+}
+
+/// Runs this node's `clusterd` until a signal kills it. It has nothing to save.
+///
+/// # Errors
+///
+/// If it cannot start, cannot continue, or is evicted.
+pub fn run_clusterd(config: &Config) -> anyhow::Result<()> {
+    let (paths, key) = config.clusterd()?;
+    let (transport, socket) = (transport(config)?, paths.peers_socket());
+    allow_all_descriptors();
+    raise_priority();
+    // All members would wait for one that has lost a task.
+    std::panic::set_hook(Box::new(|panic| {
+        LOG.finish(Some(format!("holdfast: {panic}; this is a bug in Holdfast\n")));
+        std::process::abort();
+    }));
+    let (node, version) = (NodeId(config.node.id), VERSION);
+    info!(node_id = %node, version, socket = %paths.samba_socket().display(), "starting clusterd");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let Err(error) = runtime.block_on(async {
+        spawn_lasting("sighup", ignore_hang_ups(signal(SignalKind::hangup())?));
+        let network = move || {
+            // Samba may start now, and waits for the join. The boot of the machine must not.
+            sd_notify::notify(&[sd_notify::NotifyState::Ready])?;
+            smbd::setup::clusterd::network::network(transport, &socket)
+        };
+        let server = clusterd::Server::run(node, key, paths, version, network);
+        // As a task it runs right after the task that wakes it.
+        tasks::spawn("clusterd", server).await?
+    });
+    runtime.shutdown_background();
+    Err(error)
+}
+
+/// Why the sidecar stopped, if it stopped without an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Ended {
+    BySignal(&'static str),
+    /// See [`RaftNode::next_generation`].
+    ForNextGeneration,
+}
+
+/// Gives this process a higher priority than the processes of `smbd`, which wait for it. After the death of a
+/// node, a thousand `smbd` processes may start at once. Without the required privilege, the priority stays
+/// normal.
+fn raise_priority() {
+    /// At -20, the highest priority, a thread gets as much CPU time as 87 normal threads.
+    const NICENESS: i32 = -20;
+
+    // Threads that are started later inherit the niceness.
+    if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
+        debug!(%error, "failed to raise the process priority; grant CAP_SYS_NICE or set Nice= in the unit");
+    }
+}
+
+/// Raises the limit of open files as far as possible. The sidecar needs two file descriptors for each `smbd`
+/// process, and a shell usually sets the limit to 1024.
+fn allow_all_descriptors() {
+    let raised = getrlimit(Resource::RLIMIT_NOFILE)
+        .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
+    if let Err(error) = raised {
+        warn!(%error, "cannot raise the limit of open files; a large SMB service may reach it");
+    }
+}
+
+async fn run_until_stopped(
+    config: Arc<Config>,
+    (listener, http_listener): (TcpListener, Option<TcpListener>),
+    newest_version: ClusterVersion,
+) -> anyhow::Result<Ended> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    spawn_lasting("sighup", ignore_hang_ups(signal(SignalKind::hangup())?));
+    let transport = transport(&config)?;
+    info!(node_id = config.node.id, address = %listener.local_addr()?, version = VERSION, "starting");
+    let http_listener = http_listener.map(tokio::net::TcpListener::from_std).transpose()?;
+
+    let lease = Arc::new(ServiceLease::new());
+    let resumed = resume_lease(&config, &lease)?;
+    let kept_addresses = resumed.map(|_| {
+        let configured = config.cluster.public_addresses.clone();
+        tasks::spawn("keep-addresses", public_addresses::keep(configured, Arc::clone(&lease)))
+    });
+    let parts = Arc::new(start_parts(config, transport, lease, newest_version).await?);
+    let stop = CancellationToken::new();
+    parts.start_survey(&stop);
+    let point = attach_point(&parts, resumed, &stop)?;
+    let servers = serve_grpc(&parts, listener, &point, &stop).await?;
+    if let Some(listener) = http_listener {
+        info!(address = ?listener.local_addr().ok(), "serving health and metrics over HTTP");
+        spawn_lasting("http", http::serve(listener, Arc::clone(&parts), stop.clone()));
+    }
+    start_tasks(&parts, &stop);
+    let switch = follow_mode(&parts, &stop);
+    kept_addresses.inspect(JoinHandle::abort);
+
+    let ended = tokio::select! {
+        biased;
+        // Check Raft first: its failure also ends some tasks, and is the root cause to report.
+        failure = parts.raft.failed() => Err(anyhow::Error::new(failure).context("this node cannot continue")),
+        failure = tasks::failed() => Err(anyhow::Error::new(failure).context("this node cannot continue")),
+        _ = terminate.recv() => Ok(Ended::BySignal("SIGTERM")),
+        _ = interrupt.recv() => Ok(Ended::BySignal("SIGINT")),
+        saved = parts.raft.next_generation() => {
+            saved.map(|()| Ended::ForNextGeneration).context("cannot record the new generation of the cluster")
+        }
+        error = serve_smb(&parts, &point, switch, &stop) => Err(error),
+    };
+    // An error is not logged here, because the caller reports it.
+    if let Ok(Ended::BySignal(reason)) = &ended {
+        info!(reason, "shutting down");
+        parts.storage.settle().await;
+        parts.raft.leave().await;
+    }
+    stop.cancel();
+    if let Some(service) = parts.smb_service.get() {
+        service.settle().await;
+    }
+    parts.raft.shutdown().await;
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, futures::future::join_all(servers)).await.is_err() {
+        warn!("graceful shutdown timed out; closing the remaining connections");
+    }
+    ended
+}
+
+/// Resumes the lease of an SMB service that has outlived the previous sidecar, and returns its incarnation.
+fn resume_lease(config: &Config, lease: &Arc<ServiceLease>) -> anyhow::Result<Option<Owner>> {
+    let Some(page) = config.lease_page() else { return Ok(None) };
+    let Some((owner, main_process)) = lease.resume(&page, NodeId(config.node.id))? else { return Ok(None) };
+    if let Some(ended) = Arc::new(Processes::new(main_process)).watch(main_process)? {
+        let lease = Arc::clone(lease);
+        tasks::spawn("resumed-service", async move {
+            ended.await;
+            lease.end(owner);
+        });
+    }
+    Ok(Some(owner))
+}
+
+/// Starts Raft, and builds the parts that depend on it.
+async fn start_parts(
+    config: Arc<Config>,
+    transport: Transport,
+    lease: Arc<ServiceLease>,
+    newest_version: ClusterVersion,
+) -> anyhow::Result<Parts> {
+    let history = Arc::new(History::default());
+    let raft = RaftNode::start(RaftNodeConfig {
+        id: NodeId(config.node.id),
+        nodes: config.cluster.nodes.clone(),
+        transport: transport.clone(),
+        data_dir: config.node.data_dir.clone(),
+        memory_dir: config.node.memory_dir.clone(),
+        log_limits: LogLimits::DEFAULT,
+        timing: config.cluster.timing.into(),
+        lease: Arc::clone(&lease),
+        cluster_name: config.cluster.name.clone(),
+        cluster_id: config.cluster.parsed_id(),
+        limits: config.cluster.limits.into(),
+        newest_version,
+        observes: config.cluster.observe,
+        observers: vec![Arc::clone(&history) as _],
+    })
+    .await
+    .with_context(|| format!("cannot start on {}", config.node.data_dir.display()))?;
+    raft.watch_disk_space();
+    let replica = Replica::of(&raft);
+    let addresses = config.cluster.public_addresses.clone();
+    let texts = addresses.iter().map(|it| it.address.to_string()).collect();
+    let clusterd = config
+        .clusterd()
+        .ok()
+        .map(|(paths, _)| Arc::new(Clusterd::new(paths, VERSION, texts, replica.clone())));
+    let own_addresses =
+        OwnAddresses::new(addresses, config.samba.is_some(), replica.clone(), Arc::clone(&lease));
+    let hooks = Arc::new(Hooks::new(config.node.hooks_dir.clone(), &config.node.data_dir, replica.clone()));
+    let observed = Arc::new(Observed::load(&config.node.data_dir));
+    let (problems, waits, requests) = (Arc::default(), metrics::latencies(), Pending::default());
+    let (survey, rehearsals) = Default::default();
+    let degraded = Arc::new(service::Degraded::new(Arc::clone(&history)));
+    let smbd = service::Context {
+        replica,
+        lease,
+        history,
+        hooks,
+        observed,
+        problems,
+        survey,
+        rehearsals,
+        waits,
+        requests,
+        degraded,
+        clusterd,
+        fences_storage: config.storage.as_ref().is_some_and(|storage| storage.kind.needs_fence()),
+        waiting_clients: Pending::default(),
+        storage_mounts: config.storage.iter().flat_map(|storage| storage.mounts.clone()).collect(),
+        crashes: <_>::default(),
+    };
+    let smb_service = Arc::new(OnceLock::new());
+    Ok(Parts {
+        storage: Storage::new(
+            config.storage.clone(),
+            &config.node.data_dir,
+            smbd.clone(),
+            Arc::clone(&smb_service),
+        ),
+        smbd,
+        config,
+        started_at: Instant::now(),
+        transport,
+        raft,
+        smb_service,
+        idle_clients: Arc::default(),
+        own_addresses: Arc::new(own_addresses),
+        dfs_warning: HealthWarning::default(),
+        disk_space: Arc::default(),
+        reports: Reports::default(),
+    })
+}
+
+/// The attach point for an SMB server without a shim. `resumed` is a server that has outlived the previous
+/// sidecar.
+fn attach_point(
+    parts: &Parts,
+    resumed: Option<Owner>,
+    stop: &CancellationToken,
+) -> anyhow::Result<AttachPoint> {
+    let Parts { config, raft, smbd: service::Context { lease, .. }, .. } = parts;
+    let is_open = config.samba.is_none();
+    let point = AttachPoint::new(Arc::clone(raft), Arc::clone(lease), raft.id(), is_open, stop.clone());
+    if let Some(page) = config.lease_page().filter(|_| is_open) {
+        lease.show_in(LeaseWriter::create(&page, LEASE_PAGE_MODE)?);
+        match resumed {
+            Some(owner) => {
+                let point = point.clone();
+                tasks::spawn("expect-smb-server", async move { point.expect_back(owner).await });
+            }
+            None => lease.unbind(),
+        }
+    }
+    Ok(point)
+}
+
+/// Serves the port of this node and its unix sockets. The returned tasks end after `stop` is cancelled.
+async fn serve_grpc(
+    parts: &Arc<Parts>,
+    listener: TcpListener,
+    point: &AttachPoint,
+    stop: &CancellationToken,
+) -> anyhow::Result<Vec<JoinHandle<()>>> {
+    let Parts { config, transport, raft, .. } = &**parts;
+    let clusterd = config.clusterd().ok().map(|(paths, _)| paths.peers_socket().into());
+    let Sorted { calls, outside_calls, peer_streams, beats } =
+        listen::sorted(listener, transport.clone(), clusterd).context("cannot start the listener thread")?;
+    raft.liveness().serve(beats);
+    let serve_peer_streams = Arc::clone(raft).serve_peer_streams(peer_streams);
+    spawn_lasting("peer-streams", stop.clone().run_until_cancelled_owned(serve_peer_streams));
+    let process_nonce = rand::random();
+    let peers = raft.server(Arc::clone(parts));
+    let handles = HandleService::server(Arc::clone(raft), point.clone());
+    let events = EventService::server(Arc::clone(raft), stop.clone());
+    let ops = OpsService::new(Arc::clone(parts), process_nonce).server();
+    let health = readiness::grpc(Arc::clone(parts), stop.clone()).await;
+    // Every socket has the same services. The caller's role decides which calls are allowed.
+    let services = |mut server: Server<_>| {
+        server
+            .add_service(rpc::reflection())
+            .add_service(health.clone())
+            .add_service(peers.clone())
+            .add_service(handles.clone())
+            .add_service(events.clone())
+            .add_service(ops.clone())
+    };
+    let stopped = || stop.clone().cancelled_owned();
+    let at_port = services(listen::server()).serve_with_incoming_shutdown(listen::calls(calls), stopped());
+    let for_outsiders = services(listen::server_for_outsiders());
+    let for_outsiders = for_outsiders.serve_with_incoming_shutdown(listen::calls(outside_calls), stopped());
+    let mut servers =
+        vec![spawn_lasting("grpc-port", at_port), spawn_lasting("grpc-outsiders", for_outsiders)];
+    require_to_be_alone(config, transport, process_nonce).await?;
+    let operators = listen::incoming(listen::for_operators(&config.node.operator_socket)?, Role::Operator);
+    servers.push(spawn_lasting(
+        "grpc-operators",
+        services(listen::server()).serve_with_incoming_shutdown(operators, stopped()),
+    ));
+    if let Some(path) = &config.node.handle_socket {
+        let incoming = listen::incoming(listen::at_socket("handle_socket", path)?, Role::SmbServer);
+        servers.push(spawn_lasting(
+            "grpc-handles",
+            services(listen::server()).serve_with_incoming_shutdown(incoming, stopped()),
+        ));
+        info!(path = %path.display(), "serving SMB servers on this machine at a unix socket");
+    }
+    Ok(servers)
+}
+
+/// Starts the long-running tasks that every node has, with or without Samba.
+fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
+    let raft = || Arc::clone(&parts.raft);
+    let service::Context { replica, lease, history, hooks, .. } = parts.smbd.clone();
+    spawn_lasting("leader-tasks", leader_tasks::run(raft(), stop.clone()));
+    spawn_lasting("canaries", stop.clone().run_until_cancelled_owned(raft().send_canaries()));
+    spawn_lasting("leader-follows-load", leader_tasks::follow_load(raft(), stop.clone()));
+    spawn_lasting("drained-leader", leader_tasks::hand_over_while_drained(raft(), stop.clone()));
+    spawn_lasting("reports", stop.clone().run_until_cancelled_owned(exchange::run(Arc::clone(parts))));
+    let renew = renewal::run(parts.transport.clone(), raft());
+    spawn_lasting("certificate-renewal", stop.clone().run_until_cancelled_owned(renew));
+    let monitor = Arc::clone(&hooks).monitor(Arc::clone(&parts.smbd.survey));
+    spawn_lasting("monitor-hooks", stop.clone().run_until_cancelled_owned(monitor));
+    spawn_lasting("node-hooks", hooks.follow_nodes(stop.clone()));
+    let judge = Arc::clone(parts);
+    let addresses = Arc::clone(&parts.own_addresses).run(move || judge.able_to_take_over(), stop.clone());
+    spawn_lasting("public-addresses", addresses);
+    let judge = Arc::clone(parts);
+    let storage = async move { judge.storage.run(|| judge.able_to_take_over()).await };
+    spawn_lasting("storage", stop.clone().run_until_cancelled_owned(storage));
+    spawn_lasting("failure-detector", leader_tasks::declare_nodes_down(raft(), stop.clone()));
+    spawn_lasting("idle-clients", Arc::clone(&parts.idle_clients).run(replica.clone(), lease, stop.clone()));
+    let report = async move { history.failovers.report(&replica).await };
+    spawn_lasting("failover-reports", stop.clone().run_until_cancelled_owned(report));
+}
+
+/// Starts the tasks of observe mode. A node without Samba runs them too, because the switch to protection
+/// waits for all nodes.
+fn follow_mode(parts: &Parts, stop: &CancellationToken) -> Arc<Switch> {
+    let Config { cluster, node, samba, .. } = &*parts.config;
+    let files = |run_dir| ModeFiles { data_dir: node.data_dir.clone(), run_dir };
+    let files = samba.as_ref().map(|samba| files(samba.run_dir.clone()));
+    let switch = Arc::new(Switch::new(parts.smbd.clone(), files));
+    // `observe` in the file applies only to a new cluster, not to a node that joins or was forced.
+    let observes = cluster.observe && cluster.id.is_none() && parts.raft.is_of_first_generation();
+    let (running, context) = (Arc::clone(&switch), parts.smbd.clone());
+    let follow = async move {
+        tokio::join!(running.run(observes), context.observed.run(&context.replica, &context.lease));
+    };
+    spawn_lasting("mode", stop.clone().run_until_cancelled_owned(follow));
+    switch
+}
+
+/// Logs each SIGHUP and ignores it. Tools send SIGHUP after they have rotated log files. By default it would
+/// end this process, and the SMB service with it.
+async fn ignore_hang_ups(mut hang_ups: Signal) {
+    while hang_ups.recv().await.is_some() {
+        info!(
+            "ignoring SIGHUP: there are no log files to reopen, and the configuration is only read at the start"
+        );
+    }
+}
+
+/// Serves the local SMB service, Samba or another SMB server. Returns only on failure.
+async fn serve_smb(
+    parts: &Arc<Parts>,
+    point: &AttachPoint,
+    switch: Arc<Switch>,
+    stop: &CancellationToken,
+) -> anyhow::Error {
+    let lease = Arc::clone(&parts.smbd.lease);
+    let Some(samba) = &parts.config.samba else {
+        info!("no [samba] section: this node votes, and accepts an SMB server over gRPC");
+        lease.serves_again();
+        let point = point.clone();
+        let fence = async move { lease.run_fencing(|owner| point.fence(owner)).await };
+        spawn_lasting("fence", stop.clone().run_until_cancelled_owned(fence));
+        return std::future::pending().await;
+    };
+    // Catch up first: the state loaded from disk may lack entries that this node acted on before its restart.
+    parts.raft.caught_up().await;
+    if let service::Context { clusterd: Some(clusterd), lease, survey, .. } = parts.smbd.clone() {
+        let serve = async move { clusterd.run(&lease, &survey).await };
+        spawn_lasting("clusterd", stop.clone().run_until_cancelled_owned(serve));
+    }
+    let Config { cluster, node, storage, .. } = &*parts.config;
+    let is_shared = |kind| matches!(kind, StorageKind::Cephfs | StorageKind::Glusterfs);
+    let site = Site {
+        public_addresses: cluster.public_addresses.iter().map(|it| it.address).collect(),
+        has_dfs: samba.dfs.is_some(),
+        shares_storage: storage.as_ref().is_some_and(|it| is_shared(it.kind) || !it.mounts.is_empty()),
+        roots: node.data_dir.join("shares.json"),
+    };
+    let (service, listener) = match SmbService::start(samba, site, &parts.smbd, stop).await {
+        Ok(prepared) => prepared,
+        Err(error) => return error.into(),
+    };
+    if let Some(source) = samba.dfs_source(parts.config.node.id) {
+        let parts = Arc::clone(parts);
+        let links = async move { dfs::run(source, &parts.smbd.replica, &parts.dfs_warning).await };
+        spawn_lasting("dfs", stop.clone().run_until_cancelled_owned(links));
+    }
+    // Cannot fail: this is the only `set`.
+    let _ = parts.smb_service.set(Arc::clone(&service));
+    lease.serves_again();
+    info!(run_dir = %samba.run_dir.display(), "waiting for smbd");
+    let fenced = Arc::clone(&service);
+    let fence = async move { lease.run_fencing(|owner| fenced.fence(owner)).await };
+    spawn_lasting("fence", stop.clone().run_until_cancelled_owned(fence));
+    spawn_lasting(
+        "smbd-socket",
+        service.run(listener, Arc::clone(&parts.own_addresses), switch, stop.clone()),
+    );
+    std::future::pending().await
+}
+
+impl PeerRequestHandler for Parts {
+    async fn report(&self, request: ReportRequest) -> NodeReport {
+        let non_durable_opens =
+            if request.with_non_durable_opens { self.non_durable_opens().await } else { None };
+        NodeReport { non_durable_opens, ..Parts::report(self, request.facts_version) }
+    }
+
+    async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
+        let Some(service) = self.smb_service.get() else { return false };
+        service.is_settled(open, applied).await
+    }
+
+    async fn renew_certificate(&self, of: NodeId, serial: Vec<u8>) -> anyhow::Result<Option<String>> {
+        renewal::sign(&self.transport, of, serial).await
+    }
+
+    async fn remember_clients(&self, of: NodeId, clients: Vec<ConnectedClients>) -> Result<(), WireError> {
+        let idle_clients = Arc::clone(&self.idle_clients);
+        // Use a blocking thread, because there may be thousands of clients.
+        os::run_blocking(move || idle_clients.remember(of, &clients)).await
+    }
+}
+
+/// Loads this node's certificates, and reloads them when the files change.
+fn transport(config: &Config) -> anyhow::Result<Transport> {
+    if config.node.plain_text {
+        warn!("TLS is disabled (plain text); every local user has full access to this node");
+        return Ok(Transport::PlainText);
+    }
+    let tls = Tls::load(&config.node.tls).context("the certificates of this node cannot be used")?;
+    let expected = CertificateName { role: Role::Node, which: config.node.id.to_string() };
+    let name = tls.name();
+    if name != expected {
+        bail!("{} has the certificate of {name}, but this node is {expected}", config.node.tls.display());
+    }
+    let tls = Arc::new(tls);
+    tls.follow_files().context("cannot start the thread that reads changed certificates")?;
+    Ok(Transport::Tls(tls))
+}
+
+/// Opens the listener of this node's port, and the HTTP listener if one is configured.
+fn listen(config: &Config) -> anyhow::Result<(TcpListener, Option<TcpListener>)> {
+    let mut ports = Ports::inherit();
+    let node = config.own_entry().context("[cluster] nodes has no entry for this node")?;
+    let address: SocketAddr = match config.node.listen {
+        Some(address) => address,
+        None => {
+            let address = node.address.to_socket_addrs().ok().and_then(|mut addresses| addresses.next());
+            let address = address.with_context(|| {
+                format!("cannot resolve the address of this node, {}; set [node] listen", node.address)
+            })?;
+            // Debian's installer maps the machine's own name to a loopback address in /etc/hosts.
+            if address.ip().is_loopback() && !is_loopback(&node.address) {
+                bail!(
+                    "{} resolves to the loopback address {address}, which other nodes cannot reach; correct /etc/hosts, or set [node] listen",
+                    node.address
+                );
+            }
+            address
+        }
+    };
+    let listener = ports.listen("port", address).with_context(|| {
+        format!("cannot listen on {address}: is another holdfast running as node {}?", config.node.id)
+    })?;
+    let http = config.node.http.map(|address| {
+        let listener = ports.listen("http", address);
+        listener.with_context(|| format!("cannot listen on {address}, the address of [node] http"))
+    });
+    ports.close_unused();
+    Ok((listener, http.transpose()?))
+}
+
+/// Fails if another process responds at this node's address. Two sidecars with the same id could vote twice
+/// in one term.
+async fn require_to_be_alone(
+    config: &Config,
+    transport: &Transport,
+    process_nonce: u64,
+) -> anyhow::Result<()> {
+    let address = &config.own_entry().context("[cluster] nodes has no entry for this node")?.address;
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))?
+        .connect_timeout(SELF_CHECK_TIMEOUT)
+        .timeout(SELF_CHECK_TIMEOUT);
+    let status = async {
+        let mut client = OpsClient::new(transport.channel(&endpoint, address, None));
+        anyhow::Ok(client.status(StatusRequest::default()).await?.into_inner())
+    };
+    match status.await {
+        Ok(status) if status.process_nonce == process_nonce => Ok(()),
+        Ok(status) => bail!(
+            "another holdfast (node {}) answers at {address}, the address of node {}: two nodes must not have the same id; set [node] id",
+            status.node_id,
+            config.node.id
+        ),
+        Err(error) => {
+            // This is not fatal: the address may be reachable only from other nodes.
+            warn!(%address, error = format!("{error:#}"), "this node cannot reach itself at its address in the cluster");
+            Ok(())
+        }
+    }
+}

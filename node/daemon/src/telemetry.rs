@@ -1,0 +1,120 @@
+//! Logging.
+//!
+//! Each log field has the same name everywhere: `node_id`, `term`, `log_index`, `incarnation`, and for opens
+//! `durable_file_id`, `create_guid`, `client_guid`, `lease_key`, `share`.
+
+use std::backtrace::{Backtrace, BacktraceStatus};
+use std::io::{self, Write};
+use std::{panic, thread};
+
+use cluster::net::audit;
+use cluster::raft::NOISY_TARGETS_FILTER;
+use serde::{Deserialize, Serialize};
+pub use support::error_chain::chain;
+use support::log_queue::LOG;
+use support::tasks;
+use tracing::error;
+use tracing::field::display;
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::ParseError;
+
+/// The log format.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LogFormat {
+    /// Human-readable: one line per message.
+    #[default]
+    Text,
+    /// For programs: one JSON object on each line.
+    Json,
+}
+
+/// Starts the thread that writes the log to standard error, as systemd and containers expect. From now on,
+/// panic messages also go through the log queue.
+///
+/// # Errors
+///
+/// If the thread cannot be started.
+pub fn start_writer() -> io::Result<()> {
+    tasks::spawn_thread("log", || LOG.write_to(io::stderr()))?;
+    panic::set_hook(Box::new(|panic| {
+        let backtrace = Backtrace::capture();
+        let backtrace = (backtrace.status() == BacktraceStatus::Captured).then(|| display(backtrace));
+        error!(thread = thread::current().name(), backtrace, "{panic}");
+    }));
+    Ok(())
+}
+
+/// Starts logging. Each message is written in one call to the sink that `writer` returns. `filter` has the
+/// syntax of `tracing`.
+///
+/// # Errors
+///
+/// If the filter is invalid.
+pub fn init<W: Write + 'static>(
+    filter: &str,
+    format: LogFormat,
+    writer: fn() -> W,
+) -> Result<(), ParseError> {
+    let log = tracing_subscriber::fmt()
+        .with_env_filter(self::filter(filter)?)
+        .with_writer(move || OneLine(writer()))
+        .with_ansi(false);
+    // `try_init` fails on a second call, which happens in tests. The first subscriber then stays active.
+    let _ = match format {
+        LogFormat::Text => log.try_init(),
+        LogFormat::Json => log.json().flatten_event(true).try_init(),
+    };
+    Ok(())
+}
+
+/// Parses a `tracing` filter such as `info` or `node=debug`. Noisy targets are excluded unless the filter
+/// names them. The audit log is always included.
+///
+/// # Errors
+///
+/// If the filter is invalid.
+pub fn filter(text: &str) -> Result<EnvFilter, ParseError> {
+    EnvFilter::try_new(format!("{NOISY_TARGETS_FILTER},{text},{}=info", audit::TARGET))
+}
+
+/// Writes each message as one line. Escapes control characters, so that a file name cannot forge log lines.
+struct OneLine<W>(W);
+
+impl<W: Write> Write for OneLine<W> {
+    /// `message` is always complete: tracing-subscriber writes each message in one call.
+    fn write(&mut self, message: &[u8]) -> io::Result<usize> {
+        let text = String::from_utf8_lossy(message);
+        let line = text.strip_suffix('\n').unwrap_or(&text);
+        if line.contains(char::is_control) {
+            let escaped = line.chars().map(|c| match c {
+                // Use JSON's escape syntax, because the JSON format leaves some control characters unescaped.
+                c if c.is_control() => format!("\\u{:04x}", u32::from(c)),
+                c => c.to_string(),
+            });
+            self.0.write_all((escaped.collect::<String>() + "\n").as_bytes())?;
+        } else {
+            self.0.write_all(message)?;
+        }
+        Ok(message.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_of_a_file_adds_no_line_to_the_log() {
+        let mut log = Vec::new();
+        for message in ["path=a\nb\u{1b}[2J\u{9b}\u{e4}\n", "path=c d\n"] {
+            OneLine(&mut log).write_all(message.as_bytes()).expect("memory");
+        }
+        let expected = "path=a\\u000ab\\u001b[2J\\u009b\u{e4}\npath=c d\n";
+        assert_eq!(String::from_utf8(log).expect("text"), expected);
+    }
+}

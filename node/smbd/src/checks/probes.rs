@@ -1,0 +1,256 @@
+//! Probes of what no rehearsal can try: a logon needs a password, and an installed `smbd` does not run yet.
+//!
+//! The other settings are compared only to explain a failed step.
+
+mod domain;
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use nix::sys::statvfs::statvfs;
+use proto::pb::ops::v1::{Cost, Facts, Finding};
+use samba::config::Overlap;
+use samba::identity::Tools;
+use samba::{CommandError, VersionError};
+use statedb::State;
+use support::error_chain::chain;
+use support::health_warning::{Kind, Topic, finding};
+use support::survey::Found;
+use tokio_util::sync::CancellationToken;
+
+use self::domain::Member;
+use crate::setup::config::SambaConfig;
+use crate::setup::context::Context;
+use crate::setup::installation::{SHIM, VERSION_ADVICE};
+use crate::setup::shares::Shares;
+
+const SERVER_OPTION: Kind = Kind {
+    topic: Topic::Settings,
+    what: "the option",
+    advice: "set the same value in [global] of smb.conf",
+    cost: Cost::Nothing,
+    is_complete: false,
+};
+const SHARE_OPTIONS: Kind =
+    Kind { what: "the section of share", advice: "make it the same", ..SERVER_OPTION };
+const UID: Kind = Kind { what: "the uid of user", advice: "change one with `usermod`", ..SERVER_OPTION };
+const LOGON_OPTION: Kind =
+    Kind { topic: Topic::Identity, what: "the logon option", cost: Cost::Protection, ..SERVER_OPTION };
+const TOPOLOGY: Kind = Kind {
+    topic: Topic::SmbConf,
+    what: "the clustering of Samba",
+    advice: "give all file servers the same \"ctdb:\" options and \"persistent handles\", and [samba.clusterd] to all or to none",
+    ..LOGON_OPTION
+};
+const SHARE: Kind = Kind {
+    topic: Topic::Share,
+    what: "the available share",
+    advice: "give it the same section of smb.conf on all file servers, or name it in [samba] unprotected_shares",
+    cost: Cost::Protection,
+    is_complete: true,
+};
+const MACHINE_SID: Kind = Kind {
+    what: "the SID of the machine",
+    advice: "set one SID on all file servers with `net setlocalsid`",
+    ..LOGON_OPTION
+};
+const DOMAIN_SID: Kind =
+    Kind { what: "the SID of the domain", advice: "join all file servers to one domain", ..MACHINE_SID };
+const USER: Kind = Kind {
+    topic: Topic::Users,
+    what: "the account of user",
+    advice: "give all file servers the same Unix users, and copy passdb.tdb and secrets.tdb",
+    ..SHARE
+};
+
+/// The pause between two runs of a probe.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The pause between two runs of the logon probe, which sends a request to a domain controller.
+const LOGON_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The SIDs and the version are read again after this time, even if their files look unchanged.
+const CACHED_FOR: Duration = Duration::from_secs(300);
+
+/// A failover needs this much free space for Samba's databases, plus [`SPACE_PER_OPEN`] for each open.
+const SPACE_MIN: u64 = 256 * 1024;
+const SPACE_PER_OPEN: u64 = 2 * 1024;
+
+/// Starts the probe of the installed version. Unlike the others, it needs no `smb.conf`.
+pub(crate) fn start_for_version(samba: &SambaConfig, context: &Context, stop: &CancellationToken) {
+    let mut installed = Installed { smbd: samba.smbd.clone(), known_at: None };
+    context.survey.start(Topic::InstalledSamba, INTERVAL, stop, move || installed.probe().into());
+}
+
+/// Starts all other probes.
+pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context, stop: &CancellationToken) {
+    let (survey, tools) = (&context.survey, Tools::beside(&samba.testparm, &samba.smb_conf));
+    let (of_options, has_dfs) = (Arc::clone(shares), samba.dfs.is_some());
+    let daemon = if samba.clusterd.is_some() { "clusterd" } else { "ctdbd" };
+    let at_start = shares.config().clustering.clone();
+    survey.start(Topic::SmbConf, INTERVAL, stop, move || {
+        options(&of_options, has_dfs, daemon, at_start.as_ref())
+    });
+
+    let mut sids = Sids { tools: tools.clone(), smb_conf: samba.smb_conf.clone(), read: None };
+    let of_sids = Arc::clone(shares);
+    survey.start(Topic::Identity, INTERVAL, stop, move || sids.probe(&of_sids.config()));
+
+    let (replica, directories) =
+        (context.replica.clone(), [&samba.run_dir, &shares.config().lock_directory].map(PathBuf::clone));
+    survey.start(Topic::Space, INTERVAL, stop, move || {
+        let needed = SPACE_MIN + SPACE_PER_OPEN * replica.read(State::opens_len) as u64;
+        directories.iter().find_map(|directory| lack_of_space(directory, needed)).into()
+    });
+
+    let (shares, mut member) = (Arc::clone(shares), Member::new(tools, has_dfs));
+    survey.start(Topic::Winbindd, LOGON_INTERVAL, stop, move || member.probe(&shares.config()));
+}
+
+fn options(
+    shares: &Shares,
+    has_dfs: bool,
+    daemon: &str,
+    at_start: Option<&samba::config::Clustering>,
+) -> Found {
+    let config = shares.config();
+    // With DFS the servers may have different names, so `netbios name` is not compared.
+    let of_server =
+        config.server_options.iter().filter(|(option, _)| !(has_dfs && *option == "netbios name"));
+    let of_server = of_server.map(|(option, value)| (format!("\"{option}\""), value));
+    let protected = config.shares.iter().filter(|share| shares.is_offered(share));
+    let of_logon = config.logon_options.iter().map(|(option, value)| (format!("\"{option}\""), value));
+    let of_shares = protected.clone().map(|share| (&share.name, &share.options));
+    let names = shares
+        .is_complete()
+        .then(|| SHARE.facts(protected.map(|share| (&share.name, format!("\n{}", share.refusing_scripts)))));
+    let opens = config.clustering.as_ref().map(|it| match (it.shares_opens, it.has_persistent_handles) {
+        (false, _) => "separate",
+        (true, false) => "shared",
+        (true, true) => "shared and persistent",
+    });
+    let topology = opens.map_or_else(|| "none".to_owned(), |opens| format!("{daemon} with {opens} opens"));
+    let changed = (config.clustering.as_ref() != at_start).then(|| {
+        finding(Cost::Service, "the clustering in its smb.conf has changed: stop Samba, and restart holdfast")
+    });
+    let unusable = shares.error().map(|error| finding(Cost::Protection, chain(&*error).to_string()));
+    let in_database = ["acl_tdb", "xattr_tdb"].into_iter().filter_map(|module| {
+        let share = &config.shares.iter().find(|it| shares.is_offered(it) && it.has_module(module))?.name;
+        let text = format!(
+            "[{share}] has the module {module}, whose database only CTDB can share: use extended attributes"
+        );
+        (config.clustering.is_none() || daemon == "clusterd").then(|| finding(Cost::Attention, text))
+    });
+    let overlaps = config.unprotected_overlaps(shares.unprotected());
+    let findings =
+        overlaps.map(|overlap| finding(Cost::Attention, format!("{overlap}: {}", Overlap::ADVICE)));
+    Found {
+        findings: findings.chain(in_database).chain(changed).chain(unusable).collect(),
+        facts: [
+            SERVER_OPTION.facts(of_server),
+            LOGON_OPTION.facts(of_logon),
+            SHARE_OPTIONS.facts(of_shares),
+            TOPOLOGY.facts([("", topology)]),
+        ]
+        .into_iter()
+        .chain(names)
+        .collect(),
+        faults: 0,
+    }
+}
+
+#[expect(clippy::useless_conversion, reason = "the types differ between platforms")]
+fn lack_of_space(directory: &Path, needed: u64) -> Option<Finding> {
+    // A file system without a size has no limit.
+    let statistics = statvfs(directory).ok().filter(|statistics| statistics.blocks() != 0)?;
+    let free = u64::from(statistics.blocks_available()) * u64::from(statistics.fragment_size());
+    (free < needed).then(|| {
+        let text = format!(
+            "the file system of {} is too full to take over handles: make space",
+            directory.display()
+        );
+        finding(Cost::Protection, text)
+    })
+}
+
+/// The installed `smbd`, which may be newer than the running one. On a standby, none runs before a failover.
+struct Installed {
+    smbd: PathBuf,
+    /// When its version was last found to be known, and the inode and change time of its file then.
+    known_at: Option<(Instant, Option<(u64, i64)>)>,
+}
+
+impl Installed {
+    fn probe(&mut self) -> Option<Finding> {
+        let file = fs::metadata(&self.smbd).ok().map(|file| (file.ino(), file.ctime()));
+        if self.known_at.is_some_and(|(at, then)| then == file && at.elapsed() < CACHED_FOR) {
+            return None;
+        }
+        let shim = PathBuf::from(std::env::var_os("HOLDFAST_SHIM").unwrap_or_else(|| SHIM.into()));
+        let error = samba::version::installed(&self.smbd, shim.exists().then_some(&shim)).err();
+        self.known_at = error.is_none().then(|| (Instant::now(), file));
+        let text = match error? {
+            error @ (VersionError::Command(_) | VersionError::Malformed { .. }) => chain(&error).to_string(),
+            error => format!("its installed smbd cannot take over handles: {error}; {VERSION_ADVICE}"),
+        };
+        Some(finding(Cost::Protection, text))
+    }
+}
+
+/// Caches the SIDs, and reads them again when the files that contain them have changed.
+struct Sids {
+    tools: Tools,
+    smb_conf: PathBuf,
+    read: Option<(Instant, [Option<SystemTime>; 4], Found)>,
+}
+
+impl Sids {
+    fn probe(&mut self, config: &samba::config::SambaConfig) -> Found {
+        let files = [
+            self.smb_conf.clone(),
+            config.private_dir.join("secrets.tdb"),
+            config.private_dir.join("passdb.tdb"),
+            "/etc/passwd".into(),
+        ];
+        let changed_at = || files.each_ref().map(|file| fs::metadata(file).and_then(|it| it.modified()).ok());
+        let now @ [smb_conf, secrets, ..] = changed_at();
+        // The SIDs are not read under CTDB, where all nodes share one database. Nor are they read if a file
+        // is missing: its storage may be on another node, and Samba's tools would create the file with a new
+        // SID.
+        let is_absent = config.clustering.is_some() || smb_conf.is_none() || secrets.is_none();
+        let is_current = |(read_at, then, found): &(Instant, _, Found)| {
+            *then == now && read_at.elapsed() < CACHED_FOR && found.findings.is_empty()
+        };
+        if is_absent {
+            self.read = None;
+        } else if !self.read.as_ref().is_some_and(is_current) {
+            let found = match self.facts(config) {
+                Ok(facts) => Found { facts, ..Found::default() },
+                Err(error) => {
+                    let text =
+                        format!("its SIDs cannot be compared with those of other nodes: {}", chain(&error));
+                    Some(finding(Cost::Protection, text)).into()
+                }
+            };
+            self.read = Some((Instant::now(), changed_at(), found));
+        }
+        self.read.as_ref().map(|(_, _, found)| found.clone()).unwrap_or_default()
+    }
+
+    fn facts(&self, config: &samba::config::SambaConfig) -> Result<Vec<Facts>, CommandError> {
+        // On a domain member, the machine SID is not compared: it matters only as the prefix of local users.
+        let mut facts = vec![match config.domain.is_some() {
+            true => DOMAIN_SID.facts([("", self.tools.domain_sid()?)]),
+            false => MACHINE_SID.facts([("", self.tools.machine_sid()?)]),
+        }];
+        if config.has_own_passdb {
+            let accounts = self.tools.accounts()?;
+            facts.push(UID.facts(accounts.iter().filter_map(|(name, uid, _)| Some((name, (*uid)?)))));
+            facts.push(USER.facts(accounts.iter().map(|(name, _, account)| (name, account))));
+        }
+        Ok(facts)
+    }
+}

@@ -1,0 +1,181 @@
+//! The probe of a domain member: whether users can log on here, and are the same users as on other nodes.
+
+use std::fs;
+
+use chrono::DateTime;
+use proto::pb::ops::v1::{Cost, Finding};
+use samba::CommandError;
+use samba::config::{Domain, SambaConfig};
+use samba::identity::{self, Logon, PasswordOrigin, Tools};
+use support::error_chain::chain;
+use support::health_warning::{Kind, Topic, finding};
+use support::survey::Found;
+
+/// The value says when and where the password was set. Unlike a hash, it allows no guessing of the password,
+/// and shows which node has the newer one.
+const MACHINE_PASSWORD: Kind = Kind {
+    topic: Topic::Winbindd,
+    what: "the machine password of",
+    advice: "copy secrets.tdb from the node with the newer one, as docs/operating/active-directory.md says",
+    cost: Cost::Protection,
+    is_complete: false,
+};
+const ID_MAPPING: Kind = Kind {
+    what: "the id mapping",
+    advice: "give all file servers the same \"idmap config\", restart winbindd, and run `net cache flush`",
+    ..MACHINE_PASSWORD
+};
+
+/// The RID of the group Domain Users, which every domain has (MS-DTYP 2.4.2.4).
+const DOMAIN_USERS: u32 = 513;
+
+/// The RID of the user Administrator.
+const ADMINISTRATOR: u32 = 500;
+
+pub(super) struct Member {
+    tools: Tools,
+    /// With DFS, each server may have a name and a machine account of its own.
+    has_dfs: bool,
+    /// Read again after a failure of winbindd, because the machine may have joined another domain.
+    domain_sid: Option<String>,
+}
+
+impl Member {
+    pub(super) fn new(tools: Tools, has_dfs: bool) -> Self {
+        Self { tools, has_dfs, domain_sid: None }
+    }
+
+    pub(super) fn probe(&mut self, config: &SambaConfig) -> Found {
+        let Some(domain) = &config.domain else { return Found::default() };
+        let failure = logon(&self.tools);
+        let known_sid = self.domain_sid.take();
+        if failure.is_none() {
+            self.domain_sid = known_sid.or_else(|| self.tools.domain_sid().ok());
+        }
+        let faults = failure.as_ref().is_some_and(|it| it.cost() == Cost::Service).into();
+        let mut found = Found { faults, ..failure.into() };
+        // Equal options can still give different ids: `autorid` allocates ranges, and old ids stay cached.
+        let gid = self.domain_sid.as_ref().and_then(|sid| self.tools.gid(&format!("{sid}-{DOMAIN_USERS}")));
+        let uid = self.domain_sid.as_ref().and_then(|sid| self.tools.uid(&format!("{sid}-{ADMINISTRATOR}")));
+        if let Some((faults, text)) = nss_problem(uid, gid) {
+            found.findings.push(finding(Cost::Protection, text));
+            found.faults = faults;
+        }
+        let gid = gid.map(|gid| ("of the group Domain Users", gid.to_string()));
+        found.facts.push(ID_MAPPING.facts([("in smb.conf", domain.idmap.clone())].into_iter().chain(gid)));
+        // Under CTDB, all nodes share the machine password and the allocated ids.
+        if config.clustering.is_none() {
+            self.own_databases(config, domain, &mut found);
+        }
+        found
+    }
+
+    fn own_databases(&self, config: &SambaConfig, domain: &Domain, found: &mut Found) {
+        let Domain { name, account, .. } = domain;
+        if domain.allocates_ids {
+            let text = format!(
+                "the users of {name} get their uids from the idmap backend tdb, so each node gives a user another uid: set \"idmap config {name} : backend\" to rid or ad, as docs/operating/active-directory.md says"
+            );
+            found.findings.push(finding(Cost::Protection, text));
+        }
+        if domain.changes_password && !self.has_dfs {
+            let text = "winbindd will change the machine password, after which logons fail on the other nodes: set \"machine password timeout = 0\", and restart winbindd";
+            found.findings.push(finding(Cost::Attention, text));
+        }
+        match PasswordOrigin::read(&config.private_dir, domain) {
+            Ok(origin) => {
+                let value = origin.map_or_else(String::new, |PasswordOrigin { set_at, machine_sid }| {
+                    let set_at = DateTime::from_timestamp(set_at.into(), 0).unwrap_or_default();
+                    format!("set at {set_at}\nsecrets.tdb of origin {:08x}", crc32fast::hash(&machine_sid))
+                });
+                found.facts.push(MACHINE_PASSWORD.facts([(account, value)]));
+            }
+            Err(error) => {
+                let text = format!(
+                    "its machine password cannot be compared with that of other nodes: {}",
+                    chain(&error)
+                );
+                found.findings.push(finding(Cost::Protection, text));
+            }
+        }
+    }
+}
+
+/// Whether a member of a domain can log users on.
+fn logon(tools: &Tools) -> Option<Finding> {
+    let (cost, text) = match tools.logon() {
+        Logon::Works => return None,
+        Logon::NoWinbindd => (
+            Cost::Service,
+            "winbindd does not answer, so no user of the domain can log on: start winbindd".to_owned(),
+        ),
+        // All nodes may be in this state, and clients with a Kerberos ticket can still log on.
+        Logon::NoDomainController => (
+            Cost::Protection,
+            "winbindd reaches no domain controller, so logons fail, and the node takes a public address only if no other node does: see `wbinfo --ping-dc`".to_owned(),
+        ),
+        Logon::Unknown(error) => (
+            Cost::Protection,
+            format!("it is unknown whether users of the domain can log on ({}): install wbinfo", chain(&error)),
+        ),
+    };
+    Some(finding(cost, text))
+}
+
+/// Why NSS does not have winbindd's accounts. `uid` and `gid` are those of accounts that winbindd has, so
+/// there is no problem to report while winbindd fails. The number is that of `Proof.faults`.
+fn nss_problem(uid: Option<u32>, gid: Option<u32>) -> Option<(u32, String)> {
+    let (database, id) = uid.map(|uid| ("passwd", uid)).or(gid.map(|gid| ("group", gid)))?;
+    let nsswitch = || fs::read_to_string("/etc/nsswitch.conf").unwrap_or_default();
+    let cause = match identity::look_up(database, id) {
+        // With the backend `ad`, the administrator usually has no uid. Then no user is known to look up.
+        Ok(()) if uid.is_none() && has_only_groups_of_winbind(&nsswitch()) => {
+            "NSS asks winbindd for groups only".to_owned()
+        }
+        Ok(()) => return None,
+        Err(CommandError::Failed { .. }) => {
+            format!("`getent {database} {id}` does not find an account that winbindd has")
+        }
+        Err(error) => {
+            let text = format!(
+                "it is unknown whether users of the domain can log on ({}): try `getent {database} {id}`",
+                chain(&error)
+            );
+            return Some((0, text));
+        }
+    };
+    let text = format!(
+        "{cause}, so users of the domain cannot log on: install libnss-winbind, and add winbind to passwd and group in /etc/nsswitch.conf"
+    );
+    Some((1, text))
+}
+
+/// Whether an nsswitch.conf(5) takes groups from winbindd, but users only from this machine.
+fn has_only_groups_of_winbind(nsswitch: &str) -> bool {
+    // The prefix also matches `passwd_compat`.
+    let sources = |prefix: &'static str| {
+        let lines = nsswitch.lines().filter_map(|line| line.split('#').next()?.split_once(':'));
+        lines
+            .filter(move |(name, _)| name.trim().starts_with(prefix))
+            .flat_map(|(_, list)| list.split_whitespace())
+    };
+    sources("group").any(|it| it == "winbind")
+        && sources("passwd").all(|it| ["files", "compat", "systemd"].contains(&it))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn winbind_for_groups_without_a_source_of_users_is_found() {
+        for (passwd, is_found) in
+            [("files", true), ("files # winbind", true), ("files\twinbind", false), ("sss", false)]
+        {
+            let nsswitch =
+                format!("#passwd: winbind\npasswd: {passwd}\ngroup: files [SUCCESS=merge] winbind");
+            assert_eq!(has_only_groups_of_winbind(&nsswitch), is_found, "{passwd}");
+        }
+        assert!(!has_only_groups_of_winbind("passwd: files\ngroup: files"));
+    }
+}

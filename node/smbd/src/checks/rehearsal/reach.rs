@@ -1,0 +1,145 @@
+//! Reaches this node's `smbd` as a client does: over a link that is up, with a NEGOTIATE.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use anyhow::{Context, Result, ensure};
+use steering::idle_clients::own_addresses;
+use steering::public_addresses::interface::{Interface, check_link};
+use support::os;
+use support::tcp_table::{TcpState, TcpTable, sockets_of};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpSocket, TcpStream};
+
+/// The Capabilities of MS-SMB2 2.2.4, from the lowest bit.
+const CAPABILITIES: [&str; 8] = [
+    "DFS",
+    "leases",
+    "large MTU",
+    "multi channel",
+    "persistent handles",
+    "directory leases",
+    "encryption",
+    "notifications",
+];
+
+/// The way to one `smbd`.
+#[derive(Default)]
+pub(super) struct Reach {
+    listeners: Vec<SocketAddr>,
+    /// Whether to connect from the node's own address. `hosts allow` may admit only that, or only loopback.
+    is_from_own_address: bool,
+    /// The address from which this machine would respond to the last client that it knew.
+    towards_clients: Option<IpAddr>,
+}
+
+impl Reach {
+    /// Checks the links. Returns a bound socket, and where to connect it.
+    pub(super) async fn prepare(&mut self, smbd: u32, public: &[IpAddr]) -> Result<(TcpSocket, SocketAddr)> {
+        if self.listeners.is_empty() {
+            let read = move || anyhow::Ok((TcpTable::of(smbd)?, sockets_of(smbd)?));
+            let (table, own) = os::run_blocking(read).await.context("cannot read the sockets of smbd")?;
+            let listeners =
+                table.iter().filter(|it| it.state == TcpState::Listening && own.contains(&it.inode));
+            self.listeners = listeners.map(|it| it.local).collect();
+            self.listeners.sort_by_key(|it| (it.port() != 445, it.port() == 139, it.ip().is_loopback(), *it));
+        }
+        let mut to = *self.listeners.first().context("smbd does not listen: see its log")?;
+        let mut fixed = Vec::new();
+        for address in public {
+            let accepts =
+                |ip: IpAddr| ip == *address || (ip.is_unspecified() && ip.is_ipv4() == address.is_ipv4());
+            ensure!(
+                self.listeners.iter().any(|it| accepts(it.ip())),
+                "smbd would not listen at {address}: set \"bind interfaces only = no\", and restart it"
+            );
+            fixed.extend(Interface::in_network_of(*address).map(|interface| interface.fixed_address));
+        }
+        if let Some(address) = public.first() {
+            ensure!(
+                !fixed.is_empty(),
+                "it has no fixed address in the network of {address}: see `ip address`"
+            );
+        } else if !to.ip().is_unspecified() && !to.ip().is_loopback() {
+            fixed.push(to.ip());
+        } else if to.ip().is_unspecified() {
+            fixed.extend(self.towards_clients.filter(|it| own_addresses().is_ok_and(|own| own.contains(it))));
+        }
+        fixed.iter().try_for_each(|address| check_link(*address))?;
+        let loopback = |ip: IpAddr| match ip {
+            IpAddr::V4(_) => IpAddr::from(Ipv4Addr::LOCALHOST),
+            IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+        };
+        if to.ip().is_unspecified() {
+            let mut own = own_addresses()?.into_iter().filter(|_| self.is_from_own_address);
+            let any = own.find(|it| it.is_ipv4() && !it.is_loopback());
+            to.set_ip(fixed.first().copied().or(any).unwrap_or(loopback(to.ip())));
+        }
+        let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        socket.bind((if self.is_from_own_address { to.ip() } else { loopback(to.ip()) }, 0).into())?;
+        Ok((socket, to))
+    }
+
+    /// Where a client that follows its address finds `smbd`, in words.
+    pub(super) fn port(&self) -> Option<String> {
+        Some(match self.listeners.first()? {
+            first if first.ip().is_loopback() => "only loopback among its interfaces".to_owned(),
+            first => format!("port {}", first.port()),
+        })
+    }
+
+    /// Makes the next attempt take another way.
+    pub(super) fn has_failed(&mut self) {
+        self.listeners.clear();
+        self.is_from_own_address ^= true;
+    }
+
+    /// Looks up the route to a client, which shows the link that clients use. Sends nothing.
+    pub(super) fn route_to(&mut self, client: IpAddr) -> std::io::Result<()> {
+        let any =
+            if client.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
+        let socket = std::net::UdpSocket::bind((any, 0))?;
+        socket.connect((client, 445))?;
+        self.towards_clients =
+            Some(socket.local_addr()?.ip()).filter(|it| !it.is_loopback()).or(self.towards_clients);
+        Ok(())
+    }
+}
+
+/// Returns, as lines, what a reconnecting client compares (MS-SMB2 3.2.5.2). The ServerGuid comes first.
+pub(super) async fn negotiate(stream: &mut TcpStream) -> Result<Vec<String>> {
+    stream.write_all(&request()).await?;
+    let len = stream.read_u32().await.context("it closes the connection")?;
+    ensure!((64..1 << 16).contains(&len), "it refuses the connection");
+    let mut response = vec![0; len as usize];
+    stream.read_exact(&mut response).await?;
+    response.resize(128, 0);
+    let number =
+        |at: usize, len| response[at..at + len].iter().rfold(0, |sum, it| sum << 8 | u128::from(*it));
+    ensure!(response.starts_with(b"\xFESMB") && number(8, 4) == 0, "the status is {:#x}", number(8, 4));
+    let flags = CAPABILITIES.iter().enumerate().map(|(bit, name)| (*name, number(88, 4) >> bit));
+    let flags = flags.chain([("required signing", number(66, 2) >> 1)]);
+    let lines = [format!("ServerGuid {:032x}", number(72, 16)), format!("dialect {:#x}", number(68, 2))];
+    let flags = flags.map(|(name, bits)| format!("{}{name}", if bits & 1 == 0 { "no " } else { "" }));
+    Ok(lines.into_iter().chain(flags).collect())
+}
+
+/// A NEGOTIATE that offers every dialect, capability and algorithm (MS-SMB2 2.2.3).
+fn request() -> Vec<u8> {
+    let mut header = [0_u16; 32];
+    header[..3].copy_from_slice(&[0x53FE, 0x424D, 64]);
+    let words: [&[u16]; 8] = [
+        &header,
+        // StructureSize, DialectCount, SecurityMode, Reserved, Capabilities; then the ClientGuid.
+        &[36, 5, 1, 0, 0xFF, 0],
+        &rand::random::<[u16; 8]>(),
+        // The offset and the number of the contexts; then the dialects. Each context is aligned to 8 bytes.
+        &[112, 0, 3, 0],
+        &[0x202, 0x210, 0x300, 0x302, 0x311, 0],
+        // Preauthentication integrity, encryption and signing.
+        &[1, 8, 0, 0, 1, 2, 1, rand::random()],
+        &[2, 10, 0, 0, 4, 2, 1, 4, 3, 0, 0, 0],
+        &[8, 8, 0, 0, 3, 2, 1, 0],
+    ];
+    let message = Vec::from_iter(words.concat().into_iter().flat_map(u16::to_le_bytes));
+    [&(message.len() as u32).to_be_bytes(), &message[..]].concat()
+}

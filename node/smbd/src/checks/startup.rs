@@ -1,0 +1,116 @@
+//! Waits until the Samba of this node can be served. The sidecar votes meanwhile.
+//!
+//! `smb.conf` may be on the storage that moves with the service, so a standby does not have it. If the
+//! sidecar exited for that reason, the cluster would lose a voter.
+
+use std::error::Error;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::time::{Duration, Instant};
+use std::{fs, iter};
+
+use proto::pb::ops::v1::{Cost, Finding};
+use samba::CommandError;
+use samba::config::ConfigError;
+use samba::running::RunningSmbd;
+use support::error_chain::chain;
+use support::health_warning::{Topic, finding};
+use support::os;
+use tokio::time::sleep;
+use tracing::warn;
+
+use crate::setup::config::SambaConfig;
+use crate::setup::context::Context;
+use crate::setup::installation::SmbServiceError;
+
+/// How often to check whether a missing `smb.conf` has appeared. In a failover, clients wait meanwhile.
+const MISSING_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The pause before a retry after any other failure. Each attempt runs `testparm`.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long a running `smbd` keeps its lease while a restarted sidecar cannot serve it.
+const LEASE_KEPT_FOR: Duration = Duration::from_secs(3);
+
+/// Retries `prepare` until it succeeds, and reports the current failure in the node's status.
+///
+/// # Errors
+///
+/// The first permanent error.
+pub(crate) async fn retry<T, F: Future<Output = Result<T, SmbServiceError>>>(
+    samba: &SambaConfig,
+    context: &Context,
+    prepare: impl Fn() -> F,
+) -> Result<T, SmbServiceError> {
+    let mut first_failed_at = None;
+    loop {
+        let error = match prepare().await {
+            Err(error) if may_pass(&error) => error,
+            result => return result,
+        };
+        let failed_at = *first_failed_at.get_or_insert_with(Instant::now);
+        let mut was_missing = false;
+        loop {
+            let owner = *context.lease.owner().borrow();
+            if let Some(owner) = owner.filter(|_| failed_at.elapsed() >= LEASE_KEPT_FOR) {
+                warn!(
+                    "smbd is running but cannot be served; ending its lease, so that another node takes over"
+                );
+                context.lease.end(owner);
+            }
+            let (smb_conf, run_dir) = (samba.smb_conf.clone(), samba.run_dir.clone());
+            let missing = os::run_blocking(move || why_missing(&smb_conf, &run_dir)).await;
+            match missing.filter(|_| is_of_smb_conf(&error)) {
+                Some(missing) => context.survey.set(Topic::SmbConf, Some(missing).into()),
+                None => break,
+            }
+            was_missing = true;
+            sleep(MISSING_INTERVAL).await;
+        }
+        if !was_missing {
+            context
+                .survey
+                .set(Topic::SmbConf, Some(finding(Cost::Service, chain(&error).to_string())).into());
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+}
+
+/// Whether an error may be transient. All that concerns Samba is: it may be missing, or being updated.
+fn may_pass(error: &SmbServiceError) -> bool {
+    let causes = iter::successors(Some(error as &(dyn Error + 'static)), |&cause| cause.source());
+    match error {
+        SmbServiceError::Configuration(_) | SmbServiceError::Clustering(_) | SmbServiceError::Libtdb(_) => {
+            true
+        }
+        _ => causes
+            .filter_map(|cause| cause.downcast_ref::<io::Error>())
+            .any(|it| it.kind() == ErrorKind::StorageFull),
+    }
+}
+
+/// Whether a missing `smb.conf` explains an error. It does not explain a missing Samba.
+fn is_of_smb_conf(error: &SmbServiceError) -> bool {
+    match error {
+        SmbServiceError::Configuration(ConfigError::Testparm(CommandError::Spawn { .. })) => false,
+        error => matches!(error, SmbServiceError::Configuration(_)),
+    }
+}
+
+/// The finding if `smb.conf` does not exist. That is an error only if an `smbd` is waiting for this sidecar.
+fn why_missing(smb_conf: &Path, run_dir: &Path) -> Option<Finding> {
+    if smb_conf.try_exists().unwrap_or(true) {
+        return None;
+    }
+    let pids = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    let mut smbds = pids.filter_map(|pid| RunningSmbd::of(pid).ok().flatten());
+    let path = smb_conf.display();
+    Some(match smbds.any(|smbd| smbd.run_dir.as_deref() == Some(run_dir)) {
+        true => finding(
+            Cost::Service,
+            format!("smbd is running, but {path} does not exist: correct [samba] smb_conf"),
+        ),
+        false => finding(Cost::Nothing, format!("{path} does not exist now, and is read when it appears")),
+    })
+}

@@ -1,0 +1,209 @@
+//! This node's part in the failover history: its metrics, its log lines, and its own steps.
+//!
+//! The history is derived from the log ([`ReplicatedHistory`]). Steps that only a surviving node sees, such
+//! as placing orphans, are therefore reported in log entries ([`Observation`]).
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use cluster::history::{FailoverProgress, OpenResult, ReplicatedHistory};
+use cluster::raft::AppliedEntry;
+use cluster::replica::Replica;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use proto::pb::ops::v1::{Failover, FailoverCause as Cause, FailoverStepKind as StepKind};
+use statedb::{CloseReason, Command, Observation, ObservationKind, Subject, Transition, TransitionKind};
+use support::metrics::{Series, counters};
+use tokio::sync::Notify;
+use tracing::{info, warn};
+
+/// For how many failovers this node remembers its own steps.
+const FAILOVERS_MAX: usize = 128;
+
+/// Reports on failovers.
+#[derive(Debug, Default)]
+pub struct FailoverReports {
+    kept: Mutex<Kept>,
+    /// Wakes [`Self::report`] when there are observations of this node.
+    has_observed: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Kept {
+    counts: FailoverCounts,
+    /// What this node has done for the orphans of each failover, by the failover's id.
+    here: BTreeMap<u64, Here>,
+    /// Observations that are not in the log yet.
+    unreported: Vec<(u64, ObservationKind)>,
+}
+
+/// Totals over all failovers since this process started.
+#[derive(Clone, Debug, Default)]
+struct FailoverCounts {
+    deaths: BTreeMap<Cause, u64>,
+    opens: BTreeMap<OpenResult, u64>,
+}
+
+/// What this node has done for the orphans of one failover.
+#[derive(Debug, Default)]
+struct Here {
+    placed: u64,
+    reported: u64,
+    has_admitted: bool,
+}
+
+impl FailoverReports {
+    /// Counts and logs what a new entry has done.
+    pub(super) fn add(&self, entry: &AppliedEntry) {
+        for progress in &entry.failovers {
+            match progress {
+                FailoverProgress::Began(cause) => *self.kept().counts.deaths.entry(*cause).or_default() += 1,
+                FailoverProgress::Resolved(index, result) => {
+                    *self.kept().counts.opens.entry(*result).or_default() += 1;
+                    let Transition { open, kind, subject: Subject { share, path, .. } } =
+                        &entry.transitions[*index];
+                    if let TransitionKind::Closed { reason: Some(CloseReason::Dirty), .. } = kind {
+                        warn!(durable_file_id = %open, %share, %path, reason = %"dirty", "handle lost with unsynced changes");
+                    }
+                }
+                FailoverProgress::Completed(failover) => {
+                    let Failover {
+                        id, died, reclaimed, expired, purged, refused, smallest_margin_ms, ..
+                    } = **failover;
+                    let node_id = died.unwrap_or_default().node_id;
+                    info!(
+                        failover = id,
+                        node_id,
+                        reclaimed,
+                        expired,
+                        purged,
+                        refused,
+                        smallest_margin_ms,
+                        "failover complete; all opens are reclaimed or closed"
+                    );
+                }
+            }
+        }
+    }
+
+    /// Records that this node has placed orphans. `failovers` has the id of each orphan's failover.
+    pub fn placed(&self, failovers: impl IntoIterator<Item = u64>) {
+        let here = &mut self.kept().here;
+        failovers.into_iter().for_each(|failover| here.entry(failover).or_default().placed += 1);
+        while here.len() > FAILOVERS_MAX {
+            here.pop_first();
+        }
+    }
+
+    /// Reports the placed orphans to the other nodes. Call it when no orphan is left to place.
+    pub fn all_placed(&self) {
+        let mut kept = self.kept();
+        let Kept { here, unreported, .. } = &mut *kept;
+        for (failover, here) in here.iter_mut().filter(|(_, here)| here.placed > here.reported) {
+            here.reported = here.placed;
+            unreported.push((*failover, ObservationKind::Placed { orphans: here.placed }));
+            self.has_observed.notify_one();
+        }
+    }
+
+    /// Records that this node has admitted a client.
+    pub fn admitted(&self) {
+        let mut kept = self.kept();
+        let Kept { here, unreported, .. } = &mut *kept;
+        for (failover, here) in here.iter_mut().filter(|(_, here)| !here.has_admitted) {
+            here.has_admitted = true;
+            unreported.push((*failover, ObservationKind::Admitted));
+            self.has_observed.notify_one();
+        }
+    }
+
+    /// Proposes this node's observations. Never returns.
+    pub async fn report(&self, replica: &Replica) {
+        loop {
+            self.has_observed.notified().await;
+            for (failover, kind) in self.take_unreported() {
+                let observation = Observation { failover, node: replica.id(), kind };
+                // The result is ignored: it is `None` only while this node shuts down.
+                replica.propose_until_answered(Command::Observe(observation)).await;
+            }
+        }
+    }
+
+    pub(super) fn register_metrics(&self, registry: &mut Registry, history: &ReplicatedHistory) {
+        let FailoverCounts { deaths, opens } = self.kept().counts.clone();
+        let causes = [
+            ("silent", Cause::Silent),
+            ("ended", Cause::Ended),
+            ("replaced", Cause::Replaced),
+            ("drained", Cause::Drained),
+        ];
+        registry.register(
+            "failovers",
+            "Failovers by cause: the node was unreachable, its SMB service ended or was replaced, or it was drained",
+            counters("cause", causes.map(|(name, cause)| (name, deaths.get(&cause).copied().unwrap_or(0)))),
+        );
+        let results = [
+            ("reclaimed", OpenResult::Reclaimed),
+            ("expired", OpenResult::Expired),
+            ("purged", OpenResult::Purged),
+            ("refused", OpenResult::Refused),
+            ("not_durable", OpenResult::NotDurable),
+        ];
+        registry.register(
+            "failover_opens",
+            "Opens in failovers by result. Refused ones were dirty, or their reclaim was refused",
+            counters(
+                "result",
+                results.map(|(name, result)| (name, opens.get(&result).copied().unwrap_or(0))),
+            ),
+        );
+        let phases = Series::<Gauge<f64, AtomicU64>>::default();
+        let steps = history.failovers().next().unwrap_or_default().steps;
+        for (name, kind) in [
+            ("declared-down", StepKind::DeclaredDown),
+            ("storage-released", StepKind::StorageReleased),
+            ("storage-fenced", StepKind::StorageFenced),
+            ("fence-failed", StepKind::FenceFailed),
+            ("orphaned", StepKind::Orphaned),
+            ("service-restored", StepKind::ServiceRestored),
+            ("placed", StepKind::Placed),
+            ("admitted", StepKind::Admitted),
+            ("first-reclaimed", StepKind::FirstReclaimed),
+            ("last-reclaimed", StepKind::LastReclaimed),
+        ] {
+            if let Some(step) = steps.iter().rfind(|step| step.kind() == kind) {
+                let after = step.unix_ms - steps[0].unix_ms;
+                phases.get_or_create(&[("phase", name.to_owned())]).set(after as f64 / 1000.0);
+            }
+        }
+        let help = "The newest failover: the time from the last heartbeat, the loss of the quorum or the drain until each phase was complete";
+        registry.register("last_failover_seconds", help, phases);
+    }
+
+    fn take_unreported(&self) -> Vec<(u64, ObservationKind)> {
+        std::mem::take(&mut self.kept().unreported)
+    }
+
+    fn kept(&self) -> MutexGuard<'_, Kept> {
+        // Poisoning is harmless: the history is only informational.
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_step_of_this_node_is_reported_once() {
+        let reports = FailoverReports::default();
+        reports.placed([7, 7, 7]);
+        for _ in 0..2 {
+            reports.all_placed();
+            reports.admitted();
+        }
+        let expected = [(7, ObservationKind::Placed { orphans: 3 }), (7, ObservationKind::Admitted)];
+        assert_eq!(reports.take_unreported(), expected);
+    }
+}

@@ -1,0 +1,166 @@
+//! What happened to individual opens, where no event records it. Used to explain why a handle is gone.
+//!
+//! - Opens that their clients have closed, which are thousands per second, and opens that were never
+//!   replicated.
+//! - Reclaim attempts at this node. `smbd` refuses most claims itself, before they reach the cluster.
+//!
+//! Both are kept in memory, and lost at a restart. Lost opens are in [`cluster::history`].
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use cluster::raft::AppliedEntry;
+use proto::pb::ops::v1::Found;
+use statedb::{CloseReason, DurableFileId, Open, Subject, TransitionKind};
+use support::os::unix_ms;
+
+/// How many entries of each kind are retained. They take a few megabytes.
+const KEPT_MAX: usize = 16_384;
+
+/// How many bytes the paths of the retained closed opens may have together.
+const PATH_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// A reclaim attempt by a client of this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Asked {
+    /// The open.
+    pub open: DurableFileId,
+    /// The address of the client.
+    pub client_address: Arc<str>,
+    /// The state of the open at the attempt.
+    pub found: Found,
+    /// Unix time in ms.
+    pub unix_ms: u64,
+}
+
+/// The state of an open at a reclaim attempt.
+pub(crate) fn found(open: Option<&Open>) -> Found {
+    match open {
+        None => Found::Nothing,
+        Some(open) if open.deadline().is_some() => Found::Reclaimable,
+        Some(_) => Found::Connected,
+    }
+}
+
+/// An open that was closed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Closed {
+    /// The open.
+    pub open: DurableFileId,
+    /// Why the open was closed. `None` if its client closed it, or if it did not survive a disconnect.
+    pub reason: Option<CloseReason>,
+    /// Its share, path, user and client.
+    pub subject: Subject,
+    /// Unix time in ms.
+    pub unix_ms: u64,
+}
+
+/// The history of single opens.
+#[derive(Debug, Default)]
+pub struct OpenHistory(Mutex<Kept>);
+
+#[derive(Debug, Default)]
+struct Kept {
+    closed: VecDeque<Closed>,
+    /// The length of the paths in `closed`.
+    path_bytes: usize,
+    asked: VecDeque<Asked>,
+}
+
+impl OpenHistory {
+    /// Adds the opens that these entries have closed without a reason.
+    pub(crate) fn apply(&self, entries: &[AppliedEntry]) {
+        let closed = entries.iter().flat_map(|entry| {
+            entry.transitions.iter().filter_map(|transition| match transition.kind {
+                TransitionKind::Closed { reason: None, .. } => Some(Closed {
+                    open: transition.open,
+                    reason: None,
+                    subject: transition.subject.clone(),
+                    unix_ms: entry.unix_ms,
+                }),
+                TransitionKind::Closed { .. }
+                | TransitionKind::Orphaned { .. }
+                | TransitionKind::Disconnected { .. }
+                | TransitionKind::Claimed
+                | TransitionKind::Reclaimed { .. } => None,
+            })
+        });
+        self.closed(closed);
+    }
+
+    /// Adds closed opens, or opens that this node has not protected.
+    pub(crate) fn closed(&self, closed: impl Iterator<Item = Closed>) {
+        let mut closed = closed.peekable();
+        if closed.peek().is_none() {
+            return;
+        }
+        let mut kept = self.kept();
+        for closed in closed {
+            kept.path_bytes += closed.subject.path.len();
+            kept.closed.push_back(closed);
+        }
+        while (kept.closed.len() > KEPT_MAX || kept.path_bytes > PATH_BYTES_MAX)
+            && let Some(oldest) = kept.closed.pop_front()
+        {
+            kept.path_bytes -= oldest.subject.path.len();
+        }
+    }
+
+    /// Records a reclaim attempt.
+    pub(crate) fn asked(&self, open: DurableFileId, client_address: &Arc<str>, found: Found) {
+        let asked = Asked { open, client_address: Arc::clone(client_address), found, unix_ms: unix_ms() };
+        let mut kept = self.kept();
+        if kept.asked.len() >= KEPT_MAX {
+            kept.asked.pop_front();
+        }
+        kept.asked.push_back(asked);
+    }
+
+    /// The latest close of an open. `None` if it is not retained.
+    #[must_use]
+    pub fn close_of(&self, open: DurableFileId) -> Option<Closed> {
+        self.kept().closed.iter().rev().find(|closed| closed.open == open).cloned()
+    }
+
+    /// The reclaim attempts for an open at this node, in order.
+    #[must_use]
+    pub fn asked_for(&self, open: DurableFileId) -> Vec<Asked> {
+        self.kept().asked.iter().filter(|asked| asked.open == open).cloned().collect()
+    }
+
+    fn kept(&self) -> MutexGuard<'_, Kept> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use statedb::fixtures;
+
+    use super::*;
+
+    fn closed(open: u64) -> Closed {
+        let subject = Subject::from(&fixtures::description(open));
+        Closed { open: DurableFileId(open), reason: None, subject, unix_ms: open }
+    }
+
+    #[test]
+    fn only_the_newest_entries_are_kept() {
+        let history = OpenHistory::default();
+        let all = KEPT_MAX as u64 + 10;
+        history.closed((0..all).map(closed));
+        assert_eq!(history.close_of(DurableFileId(9)), None);
+        assert_eq!(history.close_of(DurableFileId(10)), Some(closed(10)));
+        history.closed([Closed { unix_ms: all, ..closed(10) }].into_iter());
+        assert_eq!(history.close_of(DurableFileId(10)).map(|closed| closed.unix_ms), Some(all));
+
+        let client = "192.0.2.7".into();
+        (0..all).for_each(|open| history.asked(DurableFileId(open), &client, Found::Nothing));
+        assert_eq!(history.asked_for(DurableFileId(9)), []);
+        history.asked(DurableFileId(11), &client, Found::Reclaimable);
+        let found: Vec<_> = history.asked_for(DurableFileId(11)).iter().map(|asked| asked.found).collect();
+        assert_eq!(found, [Found::Nothing, Found::Reclaimable]);
+        let kept = history.kept();
+        assert_eq!((kept.closed.len(), kept.asked.len()), (KEPT_MAX, KEPT_MAX));
+    }
+}

@@ -1,0 +1,45 @@
+//! Serves this node's Samba: listens on the shim's socket, and handles the requests of `smbd`.
+//!
+//! Each part uses only those below it.
+//!
+//! | part | what | start at |
+//! |---|---|---|
+//! | `service` | starts the tasks, and accepts the processes of `smbd` | `SmbService` |
+//! | `checks` | whether this node can serve, and could take over | `rehearsal` |
+//! | `lifecycle` | registration, observe mode, drain and death; dispatches the requests | `incarnation` |
+//! | `opens` | capture, gate, orphans, and what only a Samba cluster needs | `capture` |
+//! | `process` | which processes belong to `smbd`, and the connection to each | `connection` |
+//! | `setup` | configuration, topology, hooks, `clusterd`, the shared page | `context` |
+//! | `history` | this node's counters, reclaim attempts and recent closes | `History` |
+//!
+//! These modules persist nothing. After a crash their state is rebuilt from the log, from Samba's databases,
+//! and from the next requests of `smbd`.
+
+#![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test waits for its tasks"))]
+
+pub mod checks;
+pub mod history;
+pub mod lifecycle;
+pub(crate) mod opens;
+pub mod process;
+pub mod service;
+pub mod setup;
+
+use std::time::Duration;
+
+/// The longest time that a client waits for its share. Clients time out after 20 s (Samba's own tools) or
+/// more. With a longer timeout of the cluster than this, an early client is refused and has to retry.
+pub const HELD_MAX: Duration = Duration::from_secs(15);
+
+/// How often another process or node is polled while a client waits for it.
+const CLIENT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Writes an executable shell script. A child writes it: a descriptor in this process could be inherited by
+/// the child of another test, and the script would then fail with ETXTBSY.
+#[cfg(test)]
+pub(crate) fn write_script(path: &std::path::Path, script: &str) {
+    let write = r#"printf '#!/bin/sh\n%s\n' "$1" >"$0" && chmod 755 "$0""#;
+    let status = std::process::Command::new("sh").args(["-c", write]).arg(path).arg(script).status();
+    assert!(status.expect("there is a shell").success());
+}

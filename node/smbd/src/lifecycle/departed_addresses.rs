@@ -1,0 +1,169 @@
+//! Disconnects the clients whose server address has left this machine, by whatever means.
+//!
+//! The kernel keeps such a connection until its keepalive fails, two hours later. The client's process would
+//! keep its opens and its share meanwhile, and the node that has the address now could serve nobody.
+//!
+//! So the process is ended as in a drain: `smbd` closes all channels of the client, and keeps its durable
+//! opens. The client loses its non-durable opens, which in plain Samba survive a short absence of the
+//! address. So the process is ended only after [`ABSENT_MAX`], or as soon as a client of another node waits
+//! for a share of this node. Clients that use only unprotected shares stay connected. A client with a second
+//! channel stays until another node wants a share: the client may only have lost one of two network
+//! interfaces. If another node has got the address, that node resets all channels (`steering::idle_clients`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, UdpSocket};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use steering::idle_clients::own_addresses;
+use support::tcp_table::{TcpTable, sockets_of};
+use support::{os, tasks};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info};
+
+use super::drain::all_exit;
+use super::registrar::Registrar;
+
+/// How long an address may be absent before its clients are disconnected, if no other node wants a share.
+/// This tolerates a restart of the network service.
+const ABSENT_MAX: Duration = Duration::from_secs(5);
+
+/// How often the addresses are read.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The poll interval while a client of another node may be waiting. That node may acquire the address a
+/// moment before this node loses it.
+const WANTED_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Runs until `stop` is cancelled.
+pub(crate) async fn run(registrar: Arc<Registrar>, stop: CancellationToken) {
+    let (node, mut wanted_from) =
+        (registrar.context.replica.id(), registrar.context.history.wanted_from.subscribe());
+    let (mut addresses, mut is_wanted) = (Addresses::default(), false);
+    loop {
+        let pause = if is_wanted { WANTED_POLL_INTERVAL } else { POLL_INTERVAL };
+        // While a share is wanted, more requests do not shorten the pause.
+        let newly_wanted =
+            async { if is_wanted { std::future::pending().await } else { wanted_from.changed().await } };
+        if stop.run_until_cancelled(timeout(pause, newly_wanted)).await.is_none() {
+            return;
+        }
+        let held_for = registrar.context.replica.timeouts().now().verdict_within();
+        is_wanted = wanted_from.borrow_and_update().get(&node).is_some_and(|at| at.elapsed() < held_for);
+        let Some(incarnation) = registrar.running() else { continue };
+        let gate = Arc::clone(&incarnation.gate);
+        let stranded;
+        (stranded, addresses) =
+            os::run_blocking(move || (addresses.stranded(is_wanted, || gate.clients()), addresses)).await;
+        let stranded =
+            stranded.inspect_err(|error| debug!(%error, "cannot read the addresses and connections"));
+        for (address, clients) in stranded.unwrap_or_default() {
+            info!(%address, clients = clients.len(), "address has left this machine; disconnecting its clients");
+            incarnation.processes.send(Signal::TERM, |process| clients.contains(&process));
+            let (incarnation, rules) = (Arc::clone(&incarnation), registrar.smbd.topology.drain_rules());
+            tasks::spawn("departed-clients", async move { all_exit(&incarnation, clients, rules).await });
+        }
+    }
+}
+
+/// The addresses of this machine over time.
+#[derive(Debug, Default)]
+struct Addresses {
+    present: BTreeSet<IpAddr>,
+    /// When the connections were last searched for addresses that no poll has seen.
+    searched_at: Option<Instant>,
+    /// The addresses that have left but may still have clients, each with the time at which it left.
+    absent: BTreeMap<IpAddr, Instant>,
+    /// The addresses that have left, and whose remaining clients have other channels.
+    spared: BTreeSet<IpAddr>,
+}
+
+impl Addresses {
+    /// Selects the processes among `clients` that must be ended now, grouped by the address that they have
+    /// lost. `is_wanted` says whether a client of another node waits for a share. Blocks.
+    fn stranded(
+        &mut self,
+        is_wanted: bool,
+        clients: impl FnOnce() -> BTreeSet<u32>,
+    ) -> io::Result<BTreeMap<IpAddr, Vec<u32>>> {
+        let connections = || TcpTable::of(std::process::id());
+        if self.searched_at.is_none_or(|searched_at| is_wanted && searched_at.elapsed() >= POLL_INTERVAL) {
+            // An address may have left while no sidecar was running, or have come and gone between two polls.
+            // An address that can still be bound is local through a route, and has not left.
+            self.searched_at = Some(Instant::now());
+            let used: BTreeSet<_> = connections()?.accepted_by(|_| true).map(|it| it.local.ip()).collect();
+            let is_gone = |address: &IpAddr| {
+                UdpSocket::bind((*address, 0))
+                    .is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
+            };
+            self.present.extend(used.into_iter().filter(is_gone));
+        }
+        let due = self.due(own_addresses()?, Instant::now(), is_wanted);
+        let mut stranded: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        if due.is_empty() {
+            return Ok(stranded);
+        }
+        let table = connections()?;
+        let address_of: BTreeMap<_, _> =
+            table.accepted_by(|_| true).map(|it| (it.inode, it.local.ip())).collect();
+        let gone: BTreeSet<_> = due.union(&self.spared).copied().collect();
+        let has_lost_any = address_of.values().any(|address| gone.contains(address));
+        self.spared.clear();
+        for process in clients().into_iter().filter(|_| has_lost_any) {
+            // A process that has just exited has no sockets.
+            let sockets = sockets_of(process).unwrap_or_default();
+            let used = sockets.iter().filter_map(|inode| address_of.get(inode).copied());
+            let (lost, working): (Vec<IpAddr>, Vec<IpAddr>) =
+                used.partition(|address| gone.contains(address));
+            match lost.first().copied().filter(|_| is_wanted || working.is_empty()) {
+                Some(address) => stranded.entry(address).or_default().push(process),
+                None => self.spared.extend(lost),
+            }
+        }
+        self.absent.retain(|address, _| !due.contains(address));
+        Ok(stranded)
+    }
+
+    /// Notes the addresses that are present now, and returns the absent ones whose clients have to be
+    /// examined.
+    fn due(&mut self, present: BTreeSet<IpAddr>, now: Instant, is_wanted: bool) -> BTreeSet<IpAddr> {
+        let left = self.present.iter().filter(|address| !present.contains(address));
+        self.absent.extend(left.map(|address| (*address, now)));
+        self.absent.retain(|address, _| !present.contains(address));
+        self.spared.retain(|address| !present.contains(address));
+        self.present = present;
+        let due = self.absent.iter().filter(|(_, since)| is_wanted || now - **since >= ABSENT_MAX);
+        due.map(|(address, _)| address).chain(self.spared.iter().filter(|_| is_wanted)).copied().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_is_due_if_it_stays_away_or_a_share_is_wanted() {
+        let (mut addresses, start) = (Addresses::default(), Instant::now());
+        let [fixed, floating]: [IpAddr; 2] = ["192.0.2.1", "2001:db8::10"].map(|text| text.parse().unwrap());
+        for (second, is_present, is_wanted, is_due) in [
+            (0, false, true, false),
+            (1, true, true, false),
+            (2, false, false, false),
+            (6, false, false, false),
+            // It was away for a moment, and the time counts anew.
+            (7, true, false, false),
+            (8, false, false, false),
+            (12, false, false, false),
+            (13, false, false, true),
+            (14, true, false, false),
+            (15, false, true, true),
+        ] {
+            let present = [fixed].into_iter().chain(is_present.then_some(floating)).collect();
+            let due = addresses.due(present, start + Duration::from_secs(second), is_wanted);
+            assert_eq!(due, is_due.then_some(floating).into_iter().collect(), "second {second}");
+        }
+    }
+}

@@ -1,0 +1,401 @@
+//! Empties this node while it is drained: its clients are disconnected, and then its shares are released.
+//!
+//! First, this node removes its public addresses, so that clients cannot connect to it again. Other nodes get
+//! the addresses when the shares are released here. If a drain ends before that, this node adds them again.
+//!
+//! The clients lose only their connections. `smbd` ends the process of a client on SIGTERM as after a lost
+//! connection, and keeps the durable opens. Another node gets a share when this node has released it. By then
+//! all client processes here have exited and cannot write to a file, and hooks have released the storage.
+//!
+//! The replicated state says whether this node is drained. So a drain continues after a restart of the
+//! sidecar or of `smbd`, and ends with `holdfast nodes undrain`. A drain is aborted if a hook fails before
+//! the clients have left, or if no other node can serve them any more. The clients then stay. The `undrained`
+//! hooks run after each drain, even if the next drain has already begun.
+//!
+//! Under CTDB all nodes serve all shares, so there is nothing to release. `ctdb disable` moves the addresses.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use cluster::proposer::RequestError;
+use cluster::replica::Replica;
+use futures::future::join_all;
+use rustix::process::Signal;
+use statedb::{Command, Owner};
+use steering::public_addresses::OwnAddresses;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, error, info, warn};
+
+use super::incarnation::Incarnation;
+use super::registrar::Registrar;
+use crate::opens::tree_connects::gate::drain_of;
+use crate::setup::hooks::{HOOK_RETRY_INTERVAL, HookEvent, Hooks};
+use crate::setup::topology::DrainRules;
+
+/// Pause between two steps of a drain. The steps are polled, because they also depend on processes.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How long a process may take to sync the files of dirty opens. Killing it earlier would lose these opens.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How often the drain checks for processes that are slow to exit. A process with a few dozen opens exits
+/// within this time.
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long the drain waits for the leadership transfer, besides the leader lease. A later election would
+/// delay the reclaims.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long the processes of a node that has lost its storage may take to exit.
+const WITHOUT_STORAGE_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long killed processes may take to exit. One that is stuck in the kernel may still write to a file.
+const KILLED_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long an empty node waits for the next reclaim before its `clusterd` leaves. Afterwards another node has
+/// to place the remaining opens.
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The task that empties this node. A drain is identified by its [`drained_at`](statedb::Node::drained_at).
+pub(crate) struct Drainer {
+    registrar: Arc<Registrar>,
+    replica: Replica,
+    hooks: Arc<Hooks>,
+    addresses: Arc<OwnAddresses>,
+    /// The last drain that is complete here: all clients are gone and the hooks have run. 0 if there is none.
+    emptied_for: Arc<AtomicU64>,
+    progress: Progress,
+    /// The drain for which the [`HookEvent::Undrained`] hooks have yet to run.
+    known_to_hooks: Option<u64>,
+    undrained: Undrained,
+    /// When a failed hook is retried.
+    retry_at: Instant,
+}
+
+/// Which steps at the end of a drain have succeeded.
+#[derive(Clone, Copy, Debug, Default)]
+struct Undrained {
+    hooks: bool,
+    ctdb: bool,
+}
+
+/// What was done for the current drain since this sidecar and `smbd` were started.
+#[derive(Debug, Default)]
+struct Progress {
+    drain: Option<u64>,
+    /// The incarnation that this progress belongs to. `None` if no `smbd` was running.
+    incarnation: Option<Owner>,
+    /// Whether this node had no clients and no shares from the start, as after a restart during maintenance.
+    /// Then a failed hook does not abort the drain, because an abort would help no client.
+    was_empty: bool,
+    /// Whether another node could serve the clients when the drain began. If not, the drain was forced.
+    had_target: bool,
+    /// Whether the hooks for [`HookEvent::Draining`] have run.
+    is_prepared: bool,
+    /// Whether the hooks for [`HookEvent::Released`] have run.
+    is_released: bool,
+    /// The lowest number of opens that have waited for their clients since this node is empty, and since when.
+    waiting: Option<(u64, Instant)>,
+}
+
+impl Drainer {
+    pub(crate) fn new(
+        registrar: Arc<Registrar>,
+        addresses: Arc<OwnAddresses>,
+        emptied_for: Arc<AtomicU64>,
+    ) -> Self {
+        let hooks = Arc::clone(&registrar.context.hooks);
+        Self {
+            replica: registrar.context.replica.clone(),
+            // An earlier run of this sidecar may have begun a drain that has ended since.
+            known_to_hooks: hooks.known_drain(),
+            registrar,
+            hooks,
+            addresses,
+            emptied_for,
+            progress: Progress::default(),
+            undrained: Undrained::default(),
+            retry_at: Instant::now(),
+        }
+    }
+
+    /// Empties this node whenever it is drained, until `stop` is cancelled.
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
+        let (mut phase, node) = (self.registrar.phase(), self.replica.id());
+        loop {
+            phase.mark_unchanged();
+            let (drain, incarnation) = (self.drain(), self.registrar.running());
+            self.step(drain, incarnation.as_deref()).await;
+            let is_idle = drain.is_none() && self.known_to_hooks.is_none();
+            // Clients may have left shares during a drain that was too short for this task to see.
+            let shares_left = async {
+                let Some(incarnation) = &incarnation else { return std::future::pending().await };
+                incarnation.gate.until_shares_left().await;
+            };
+            tokio::select! {
+                () = sleep(POLL_INTERVAL), if !is_idle => {}
+                () = self.replica.changed(&None, |state| drain_of(state, node)), if is_idle => {}
+                _ = phase.changed(), if is_idle => {}
+                () = shares_left, if is_idle => {}
+                () = stop.cancelled() => return,
+            }
+        }
+    }
+
+    async fn step(&mut self, drain: Option<u64>, incarnation: Option<&Incarnation>) {
+        if drain.is_none() {
+            self.resume_service(incarnation).await;
+        }
+        if self.known_to_hooks.is_some() && self.known_to_hooks != drain {
+            return self.run_undrained_hooks(drain.is_some()).await;
+        }
+        let Some(drain) = drain else { return };
+        // Wait until a running smbd has registered, or until an smbd that has exited is declared down.
+        if incarnation.is_none() && self.replica.read(|state| state.is_service_up(self.replica.id())) {
+            return;
+        }
+        let running = incarnation.map(Incarnation::owner);
+        // A new smbd restarts the drain: after a reboot, the machine may have its storage and addresses back.
+        if self.progress.drain != Some(drain) || (running.is_some() && self.progress.incarnation != running) {
+            self.progress = Progress {
+                drain: Some(drain),
+                incarnation: running,
+                was_empty: !self.serves_shares()
+                    && incarnation.is_none_or(|running| running.gate.keeps_clients_out()),
+                had_target: self.has_target(),
+                ..Progress::default()
+            };
+            self.retry_at = Instant::now();
+            self.emptied_for.store(0, Ordering::Relaxed);
+        }
+        if Instant::now() < self.retry_at {
+            return;
+        }
+        // Only one phase runs in each step, because the drain may end while the hooks run.
+        match self.progress.is_prepared {
+            false => self.run_draining_hooks(drain, incarnation.is_some()).await,
+            true => self.empty(drain, incarnation).await,
+        }
+    }
+
+    /// Undoes a drain, except for its hooks. Idempotent.
+    async fn resume_service(&mut self, incarnation: Option<&Incarnation>) {
+        self.addresses.withdraw(false).await;
+        self.emptied_for.store(0, Ordering::Relaxed);
+        if self.progress.drain.is_some() {
+            (self.progress, self.retry_at) = (Progress::default(), Instant::now());
+        }
+        // Clients that have left meanwhile may need these shares at another node.
+        if let Some(incarnation) = incarnation
+            && incarnation.gate.release_left().await.is_err()
+        {
+            debug!("smbd ended before its shares were released");
+        }
+    }
+
+    /// Tells the hooks and CTDB that a drain has ended. If this node is drained again, CTDB stays disabled.
+    async fn run_undrained_hooks(&mut self, is_drained_again: bool) {
+        if !is_drained_again && Instant::now() < self.retry_at {
+            return;
+        }
+        let done = &mut self.undrained;
+        done.hooks = done.hooks || self.hooks.run(&HookEvent::Undrained).await;
+        if !is_drained_again {
+            // CTDB is enabled even if a hook has failed.
+            done.ctdb = done.ctdb || self.registrar.ctdb.enable(&self.hooks).await;
+        }
+        // A new drain does not wait for these steps to succeed, because it runs the same programs again.
+        if (done.hooks && done.ctdb) || is_drained_again {
+            self.hooks.note_drain(None);
+            (self.known_to_hooks, self.undrained) = (None, Undrained::default());
+        } else {
+            self.retry_at = Instant::now() + HOOK_RETRY_INTERVAL;
+        }
+    }
+
+    async fn run_draining_hooks(&mut self, drain: u64, has_smbd: bool) {
+        self.hooks.note_drain(Some(drain));
+        self.known_to_hooks = Some(drain);
+        // Skip `ctdb disable` if there is no smbd: ctdbd may be stopped, too.
+        self.progress.is_prepared = self.hooks.run(&HookEvent::Draining).await
+            && (!has_smbd || self.registrar.ctdb.disable(&self.hooks).await);
+        if !self.progress.is_prepared {
+            self.hook_has_failed().await;
+        }
+    }
+
+    /// Disconnects clients. When none is left, releases the storage, the shares and the addresses.
+    async fn empty(&mut self, drain: u64, incarnation: Option<&Incarnation>) {
+        self.addresses.withdraw(true).await;
+        let has_clients = incarnation.is_some_and(|incarnation| {
+            incarnation.gate.empties_for(drain);
+            !incarnation.gate.processes().is_empty()
+        });
+        if !has_clients && !self.progress.is_released {
+            if let Some(incarnation) = incarnation {
+                incarnation.gate.lose_storage().await;
+                // The drain may have ended while the gate waited for a hook.
+                if self.drain() != Some(drain) {
+                    return;
+                }
+            }
+            self.progress.is_released = self.hooks.run(&HookEvent::Released).await;
+            if !self.progress.is_released {
+                return self.hook_has_failed().await;
+            }
+        }
+        if let Some(incarnation) = incarnation
+            && self.disconnect_or_release(incarnation).await.is_err()
+        {
+            debug!("smbd ended before its shares were released");
+            return;
+        }
+        if self.progress.is_released && !has_clients && !self.serves_shares() {
+            self.addresses.free_all().await;
+            self.emptied_for.store(drain, Ordering::Relaxed);
+            let owner = incarnation.map(Incarnation::owner);
+            let is_due = self.are_reclaims_over(owner);
+            // The end of an `smbd` that is still attached could lead to the storage fence.
+            let storage = self.replica.read(|state| state.storage(self.replica.id()).map(|it| it.state));
+            if let Some(clusterd) = self.registrar.context.clusterd.as_ref().filter(|_| is_due)
+                && storage != Some(statedb::StorageState::Attached)
+                && clusterd.leave().await
+            {
+                owner.into_iter().for_each(|owner| self.registrar.end_incarnation(owner));
+            }
+        }
+    }
+
+    /// Whether no returning client needs this node's records. An open has its new owner from its claim on, but
+    /// its share modes and locks move only before the grant. Until then, it waits in its failover.
+    fn are_reclaims_over(&mut self, owner: Option<Owner>) -> bool {
+        let own = owner.map_or(0, |owner| self.replica.read(|state| state.open_counts(owner).len() as u64));
+        let waiting = own + self.replica.history().failovers().map(|it| it.waiting).sum::<u64>();
+        self.progress.waiting.take_if(|(before, _)| waiting < *before);
+        let (_, since) = self.progress.waiting.get_or_insert((waiting, Instant::now()));
+        waiting == 0 || since.elapsed() >= RECLAIM_TIMEOUT
+    }
+
+    /// Disconnects the clients, or releases the shares if there are none.
+    async fn disconnect_or_release(&self, incarnation: &Incarnation) -> Result<(), RequestError> {
+        let (gate, processes) = (&incarnation.gate, &incarnation.processes);
+        let entered = gate.processes();
+        if entered.is_empty() {
+            return gate.release_unused().await;
+        }
+        let (mut rules, context) = (self.registrar.smbd.topology.drain_rules(), &self.registrar.context);
+        let is_sick = self.replica.read(|state| state.node(self.replica.id()).is_some_and(|it| it.is_sick));
+        // A process without its storage may hang. No client waits for it elsewhere before its address moves.
+        if is_sick
+            && context.clusterd.is_some()
+            && !context.rehearsals.shared.borrow().failed_shares.is_empty()
+        {
+            rules.exit_timeout = WITHOUT_STORAGE_EXIT_TIMEOUT;
+        }
+        let clients = entered.into_iter().filter(|process| processes.has(*process));
+        let clients: Vec<_> = clients.take(rules.batch_max).collect();
+        if clients.is_empty() {
+            // The processes have exited, and their tree connects are about to be removed.
+            return Ok(());
+        }
+        let led_elsewhere = async {
+            while self.replica.is_leader() {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        // After the timeout, the drain continues with this node as the leader.
+        let _ =
+            timeout(HAND_OVER_TIMEOUT + self.replica.timeouts().now().leader_lease(), led_elsewhere).await;
+        if self.drain() != self.progress.drain {
+            return Ok(());
+        }
+        if self.progress.had_target && !self.has_target() {
+            self.abort("no other node can serve the clients any more").await;
+            return Ok(());
+        }
+        info!(clients = clients.len(), "this node is drained; disconnecting its clients");
+        processes.send(Signal::TERM, |process| clients.contains(&process));
+        if !all_exit(incarnation, clients, rules).await {
+            error!("cannot disconnect all clients; ending this smbd so that they can move to another node");
+            self.registrar.end_incarnation(incarnation.owner());
+        }
+        Ok(())
+    }
+
+    /// Aborts the drain if this node still serves its shares. Otherwise the hook is retried.
+    async fn hook_has_failed(&mut self) {
+        self.retry_at = Instant::now() + HOOK_RETRY_INTERVAL;
+        if self.progress.was_empty {
+            warn!("a hook has failed on this drained node; retrying, see `holdfast events`");
+        } else {
+            self.abort("a hook has failed").await;
+        }
+    }
+
+    /// Ends a drain of this node, which still serves its shares.
+    async fn abort(&self, why: &str) {
+        // An operator may have ended this drain meanwhile, and begun another one.
+        self.replica.caught_up().await;
+        if self.drain() != self.progress.drain {
+            warn!(reason = why, "a drain has failed, but an operator has already ended it");
+            return;
+        }
+        error!(reason = why, "drain aborted; this node accepts clients again, see `holdfast events`");
+        let undrain = Command::UndrainNode { node: self.replica.id() };
+        if let Some((log_id, _)) = self.replica.propose_until_answered(undrain).await {
+            self.replica.applied_through(log_id.index).await;
+        }
+    }
+
+    fn drain(&self) -> Option<u64> {
+        self.replica.read(|state| drain_of(state, self.replica.id()))
+    }
+
+    fn serves_shares(&self) -> bool {
+        self.replica.read(|state| state.shares().any(|(_, serving)| serving.owner.node == self.replica.id()))
+    }
+
+    /// Whether another node could serve the clients of this one.
+    fn has_target(&self) -> bool {
+        self.replica.read(|state| {
+            let mut others = state.nodes().filter(|(node, _)| *node != self.replica.id());
+            others.any(|(node, _)| state.is_service_up(node) && !state.is_drained(node))
+        })
+    }
+}
+
+/// Waits until these processes have exited, and kills those that take too long. The opens of a killed process
+/// survive: see [`Capture::process_ended`](crate::opens::capture::Capture::process_ended). Returns false if a
+/// process cannot be killed.
+pub(crate) async fn all_exit(incarnation: &Incarnation, mut clients: Vec<u32>, rules: DrainRules) -> bool {
+    let (processes, began_at) = (&incarnation.processes, Instant::now());
+    let mut synced_at = began_at;
+    loop {
+        let all_exit = join_all(clients.iter().map(|process| processes.without(*process)));
+        if timeout(SLOW_POLL_INTERVAL, all_exit).await.is_ok() {
+            return true;
+        }
+        clients.retain(|process| processes.has(*process));
+        let is_dirty = clients.iter().any(|process| incarnation.opens.has_dirty_opens(*process));
+        let write_back = incarnation.opens.smbd.shares.write_back_timeout();
+        if began_at.elapsed() < if is_dirty { SYNC_TIMEOUT } else { write_back } {
+            synced_at = Instant::now();
+            continue;
+        }
+        if synced_at.elapsed() >= rules.exit_timeout + KILLED_EXIT_TIMEOUT {
+            error!(stuck = ?clients, "these processes of smbd were killed but are stuck in the kernel (state D in ps); their shares cannot move while they exist");
+            return false;
+        }
+        let is_over = synced_at.elapsed() >= rules.exit_timeout;
+        let is_slow = |process: &u32| {
+            is_over || (rules.kills_disconnecting && incarnation.capture.disconnects_opens(*process))
+        };
+        let slow: Vec<_> = clients.iter().copied().filter(is_slow).collect();
+        if !slow.is_empty() {
+            info!(?slow, "killing smbd processes that are slow to exit");
+            processes.send(Signal::KILL, |process| slow.contains(&process));
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Replicates the lease breaks that `smbd` does not wait for.
+//!
+//! Before `smbd` changes a file, it sends a message to each process whose client caches reads of the file,
+//! and does not wait. The receiver breaks the lease. If the receiver dies before it has notified its client,
+//! the client would reclaim a stale cache. So the break is committed before the message is sent, with the
+//! lease state that the receiver will store later.
+//!
+//! An open with a break in progress is closed when its connection is lost (MS-SMB2 3.3.7.1). If the
+//! connection is lost during the break, the open is not placed again
+//! ([`LeaseRecord::may_be_outdated`](samba::records::LeaseRecord::may_be_outdated)).
+//!
+//! A disconnected open has no process that could get the message. Such an open is closed (MS-SMB2 3.3.4.7).
+
+use samba::records::{OplockBreak, ServerId, SharedRecord};
+use samba::{ImageChange, ImageError, OpenImage};
+use statedb::{ImageDigest, LeaseId, OpenDescription, Update};
+use tracing::{debug, info};
+
+use crate::opens::local_opens::{LocalOpens, described};
+use crate::process::connection::SmbdConnection;
+use crate::process::refused::Refused;
+
+impl LocalOpens {
+    /// Reports that a process of `smbd` is about to ask `receiver` to break an oplock or a lease.
+    pub(crate) async fn before_break(
+        &self,
+        receiver: ServerId,
+        message: &[u8],
+        connection: &mut SmbdConnection,
+    ) -> Result<(), Refused> {
+        let request = OplockBreak::decode(message).ok_or(Refused::Message)?;
+        // `smbd` waits for this break. Its result is reported when the receiver stores it, or when `smbd`
+        // continues without an acknowledgement.
+        if request.break_to.has_read_caching() {
+            return Ok(());
+        }
+        let record = self.share_modes_of(request.file, connection).await?;
+        let lease = request.entry_in(&record, receiver).and_then(|entry| entry.lease());
+        let Some((client_guid, key)) = lease else { return Ok(()) };
+        let record = SharedRecord::Lease(LeaseId { client_guid, key });
+        let _in_order = self.lock_sharing(record, connection.pid()).await;
+        let sharing: Vec<_> = self.index().concerned(record, connection.pid()).cloned().collect();
+        for local in sharing {
+            let id = local.description.durable_file_id;
+            if local.process.is_none() {
+                self.close_outdated(&local.description, request).await?;
+                continue;
+            }
+            match self.report(local, |image| break_lease(image, request)).await {
+                Ok(local) => self.index().insert(local),
+                // The open was closed meanwhile, or has moved to another node.
+                Err(Refused::Rejected(outcome)) => {
+                    debug!(durable_file_id = %id, %outcome, "skipping a lease break: the open is closed or on another node");
+                }
+                Err(Refused::Unprotected(_)) => {}
+                Err(refused) => return Err(refused),
+            }
+        }
+        self.report_break_of_others(record, request).await
+    }
+
+    /// Reports the break for the other opens under the same lease: opens on other nodes, and orphans.
+    async fn report_break_of_others(
+        &self,
+        record: SharedRecord,
+        request: OplockBreak,
+    ) -> Result<(), Refused> {
+        loop {
+            let mut changed = Update::default();
+            for open in self.others_sharing(record, |_| true) {
+                let is_away = open.deadline().is_some();
+                let description = open.description;
+                if is_away {
+                    self.close_outdated(&description, request).await?;
+                    continue;
+                }
+                let mut image = OpenImage::of(&description, self.smbd.layout()?)?;
+                if break_lease(&mut image, request)? == ImageChange::Changed {
+                    changed.replaces.push(ImageDigest::of(&description.image));
+                    changed.opens.push(described(&image, &description));
+                }
+            }
+            if self.update_others(changed).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn close_outdated(
+        &self,
+        description: &OpenDescription,
+        request: OplockBreak,
+    ) -> Result<(), Refused> {
+        let id = description.durable_file_id;
+        let mut image = OpenImage::of(description, self.smbd.layout()?)?;
+        if break_lease(&mut image, request)? == ImageChange::Changed {
+            info!(durable_file_id = %id, "closing a disconnected open: another client is changing the file");
+            self.purge(id).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Applies a break to an image. If `smbd` awaits an acknowledgement, the holder's process reports the result.
+fn break_lease(image: &mut OpenImage, request: OplockBreak) -> Result<ImageChange, ImageError> {
+    let is_waited_for = image.lease().is_none_or(|lease| lease.current_state.has_write_caching());
+    if is_waited_for { Ok(ImageChange::Same) } else { image.break_lease(request.break_to) }
+}

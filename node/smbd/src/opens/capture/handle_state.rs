@@ -1,0 +1,57 @@
+//! State that a client sets on its handle. While the client is connected, no Samba record contains it.
+//!
+//! When a client is disconnected, Samba closes those of its opens that have marked their files for deletion
+//! (FileDispositionInformation), and deletes the files unless they have other opens. If a different open has
+//! marked the file, Samba keeps the open: a program on Linux can go on using a file that it has unlinked. The
+//! share modes do not say which open has set the mark, so `delete_on_close` is set in the description of that
+//! open.
+
+use frame::HandleState;
+use samba::OpenImage;
+use statedb::{DurableFileId, OpenDescription, Outcome, Rejection};
+
+use crate::opens::local_opens::{LocalOpen, LocalOpens};
+use crate::process::refused::Refused;
+
+impl LocalOpens {
+    /// Reports the new state of a handle, before its process responds to the client.
+    pub(crate) async fn handle_changed(&self, id: DurableFileId, state: &HandleState) -> Result<(), Refused> {
+        let Some(file) = self.index().get(id).map(|local| local.description.file) else { return Ok(()) };
+        let _in_order = self.lock_file(file).await;
+        let Some(local) = self.index().get(id).cloned() else { return Ok(()) };
+        let local = self.report(local, |image| image.set_handle_state(state)).await?;
+        self.index().insert(local);
+        if state.has_marked_file { self.report_mark(id).await } else { Ok(()) }
+    }
+
+    /// Whether the file of an open will be deleted after its last CLOSE. If so, this call ensures that the
+    /// cluster knows it, so that the file is deleted even if the open's process dies.
+    pub(super) async fn deletes_its_file(&self, id: DurableFileId) -> Result<bool, Refused> {
+        let Some(file) = self.index().get(id).map(|local| local.description.file) else { return Ok(false) };
+        let _in_order = self.lock_file(file).await;
+        let Some(local) = self.index().get(id).cloned() else { return Ok(false) };
+        if OpenImage::decode(&local.description.image)?.is_marked_for_deletion() {
+            self.report_mark(id).await?;
+            return Ok(true);
+        }
+        Ok(local.description.deletes_its_file())
+    }
+
+    /// Reports that an open has marked its file for deletion. Retries after an update by another node.
+    async fn report_mark(&self, id: DurableFileId) -> Result<(), Refused> {
+        loop {
+            let Some(local) = self.index().get(id).cloned() else { return Ok(()) };
+            if local.description.delete_on_close {
+                return Ok(());
+            }
+            let description = OpenDescription { delete_on_close: true, ..local.description };
+            match self.update_one(local.committed, description.clone()).await {
+                Ok(()) => self.index().insert(LocalOpen::committed(description, local.process)),
+                Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenChanged(_)))) => {
+                    self.refresh(id);
+                }
+                Err(refused) => return Err(refused),
+            }
+        }
+    }
+}

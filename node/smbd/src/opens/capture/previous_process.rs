@@ -1,0 +1,91 @@
+//! Makes a returning client wait until its previous process has disconnected its opens.
+//!
+//! When a connection breaks, its client reconnects at once to the same node. The new process of `smbd` may
+//! look for the open before the old one has disconnected it. `smbd` would respond that there is no such open,
+//! and the client would give up its handle. So the new process asks before it reads the record
+//! ([`frame::Request::Look`]), and waits here for the old one.
+//!
+//! Under CTDB the shim also asks about opens of other nodes (`ctdb::open_lookup`).
+//!
+//! # What must stay true
+//!
+//! - A client never waits for a process that still has its own client. That process keeps the open, and
+//!   `smbd` correctly refuses the claim.
+//! - No wait is longer than [`PREVIOUS_PROCESS_TIMEOUT`]. After that `smbd` responds according to its
+//!   records.
+//! - The waiting process holds no lock that the old process needs: the shim never asks while holding a lock.
+
+use std::time::Duration;
+
+use statedb::DurableFileId;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, warn};
+
+use super::Capture;
+use crate::CLIENT_POLL_INTERVAL;
+use crate::opens::orphans::progress::Reconciled;
+use crate::process::processes::{has_lost_client, is_ending_or_killed};
+
+/// How long a process may take to disconnect the opens of a client that has left. Each open takes one or two
+/// commits, which wait for an election if the leader dies. The value is half of a client's request timeout.
+const PREVIOUS_PROCESS_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Capture {
+    /// Waits until the process that served an open has disconnected it. Returns at once if that process is
+    /// `requester`, or still has a client.
+    pub(crate) async fn wait_for_previous_process(
+        &self,
+        id: DurableFileId,
+        requester: u32,
+        reconciled: &Reconciled,
+    ) {
+        let started_at = Instant::now();
+        let released = async {
+            let mut leaving = None;
+            while let Some(process) = self.served_by(id).filter(|process| *process != requester) {
+                // A process that has lost its client never gets another, so one check is enough.
+                if leaving != Some(process) && !has_lost_client(process).await {
+                    return;
+                }
+                leaving = Some(process);
+                sleep(CLIENT_POLL_INTERVAL).await;
+            }
+            // A process that was killed may not have stored that the open is disconnected. Its record is
+            // rewritten after `process_ended`.
+            while self.was_killed_after_disconnecting(id) {
+                sleep(CLIENT_POLL_INTERVAL).await;
+            }
+            // The record is final unless this sidecar has to rewrite or to remove it.
+            reconciled.placed(id, self.record_changed_at(id)).await;
+        };
+        match timeout(PREVIOUS_PROCESS_TIMEOUT, released).await {
+            Ok(()) => {
+                debug!(durable_file_id = %id, held = ?started_at.elapsed(), "smbd may read the record of an open")
+            }
+            Err(_) => {
+                warn!(durable_file_id = %id, "timed out waiting for the previous process to disconnect an open; its reclaim may fail")
+            }
+        }
+    }
+
+    fn served_by(&self, id: DurableFileId) -> Option<u32> {
+        self.opens.index().get(id).and_then(|local| local.process)
+    }
+
+    /// Whether the last request of a dead process has disconnected an open, and [`Self::process_ended`] has
+    /// not dealt with that process yet.
+    fn was_killed_after_disconnecting(&self, id: DurableFileId) -> bool {
+        let last_disconnected = self.last_disconnected();
+        last_disconnected.iter().any(|(process, last)| *last == id && is_ending_or_killed(*process))
+    }
+
+    /// The log index that the reconciler must reach before an open's record is final: the applied index if
+    /// the open is closed, otherwise [`Self::dead_process_index`].
+    fn record_changed_at(&self, id: DurableFileId) -> u64 {
+        let applied = self.opens.replica.read(|state| match state.open(id) {
+            Some(_) => None,
+            None => state.applied().map(|log_id| log_id.index),
+        });
+        applied.unwrap_or_else(|| self.dead_process_index())
+    }
+}

@@ -1,0 +1,145 @@
+//! Tells the ctdbd of this node at once when another node has died without closing its
+//! connections.
+//!
+//! CTDB notices at once when a connection closes. A machine that hangs, or has lost power or network, closes
+//! none. Then CTDB waits for 25 s by default, and until it has recovered no client can reclaim its opens.
+//! Holdfast has declared the node down long before, and its `smbd` has ended. So if the node's ctdbd does not
+//! respond either, this module closes the connections to it.
+//!
+//! What must stay true: a ctdbd that responds keeps its connections, whatever has happened to the `smbd` on
+//! its node. If a ctdbd is disconnected by mistake, its own node detects the stale records
+//! ([`super::stale_records`]).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use cluster::raft::StateChange;
+use cluster::replica::Replica;
+use samba::OpenImage;
+use samba::ctdb::{self, Connection, Pnn};
+use statedb::{Command, Outcome};
+use support::error_chain::chain;
+use support::{os, tasks};
+use tokio::sync::broadcast::error::RecvError;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+
+use super::POLL_INTERVAL;
+
+/// How long another node's ctdbd may take to respond through the local ctdbd; normally milliseconds. A false
+/// positive costs a recovery, but affects no client, because no `smbd` serves on that node.
+const PEER_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// How many requests to a ctdbd must time out before it counts as dead.
+const ATTEMPTS: usize = 2;
+
+/// How long to keep closing the connections. After this time CTDB has detected the dead node itself.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How many opens of a dead node are examined to find its CTDB node number, which their records contain.
+const OPENS_EXAMINED_MAX: usize = 64;
+
+/// Handles nodes that are declared down, until `stop` is cancelled.
+pub(super) async fn watch(replica: Replica, socket: PathBuf, stop: CancellationToken) {
+    let mut state_changes = replica.state_changes();
+    loop {
+        let received = tokio::select! {
+            received = state_changes.recv() => received,
+            () = stop.cancelled() => return,
+        };
+        match received.as_deref() {
+            Ok(StateChange::Applied { entries, .. }) => {
+                let lost: Vec<_> = entries
+                    .iter()
+                    .filter_map(|entry| match (entry.command(), &entry.outcome) {
+                        (
+                            Command::NodeDown { .. } | Command::ChangeStorage { .. },
+                            Outcome::NodeDown { disconnected, .. },
+                        ) => Some(disconnected),
+                        _ => None,
+                    })
+                    .collect();
+                if lost.is_empty() {
+                    continue;
+                }
+                let images: Vec<_> = replica.read(|state| {
+                    // If the dead node had many opens, `NodeDown` does not list them. So they are read from
+                    // the state.
+                    let left = state.opens_to_orphan(OPENS_EXAMINED_MAX);
+                    let opens = lost.into_iter().flatten().chain(&left).take(OPENS_EXAMINED_MAX);
+                    let opens = opens.filter_map(|id| state.open(*id));
+                    opens.map(|open| Arc::clone(&open.description.image)).collect()
+                });
+                if !images.is_empty() {
+                    let socket = socket.clone();
+                    let disconnect = move || disconnect_unresponsive(&socket, nodes_of(&images));
+                    // Not awaited: another node may die meanwhile.
+                    tasks::spawn("ctdb-disconnect", os::run_blocking(disconnect));
+                }
+            }
+            // Verdicts may have been missed. CTDB then detects the death itself, only later.
+            Ok(StateChange::Replaced) | Err(RecvError::Lagged(_)) => {}
+            Err(RecvError::Closed) => return,
+        }
+    }
+}
+
+/// The CTDB numbers of the nodes that had these opens, from their records.
+fn nodes_of(images: &[Arc<[u8]>]) -> BTreeSet<Pnn> {
+    let images = images.iter().filter_map(|image| OpenImage::decode(image).ok());
+    images.map(|image| Pnn(image.open_global().server_id.vnn)).collect()
+}
+
+/// Closes the connections to the suspects that do not respond. Repeats until each suspect has responded or
+/// CTDB has disconnected it.
+fn disconnect_unresponsive(socket: &Path, mut suspects: BTreeSet<Pnn>) {
+    let deadline = Instant::now() + RETRY_TIMEOUT;
+    let mut told = BTreeSet::new();
+    while !suspects.is_empty() && Instant::now() < deadline {
+        match unresponsive(socket, &suspects) {
+            Ok(unresponsive) => {
+                for (pnn, connection) in &unresponsive {
+                    let is_first = told.insert(*pnn);
+                    if is_first {
+                        info!(%pnn, "a node is down and its ctdbd does not respond; closing its connections so that CTDB recovers without it");
+                    }
+                    let closed =
+                        connection.map_or(Ok(()), |(own, other)| ctdb::close_connections(own, other));
+                    if let Err(error) = closed
+                        && is_first
+                    {
+                        warn!(error = %chain(&error), "cannot close the connections to a dead node; CTDB will notice its death later");
+                    }
+                }
+                suspects = unresponsive.into_keys().collect();
+            }
+            Err(error) => debug!(error = %chain(&error), "cannot get the node map from ctdbd"),
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    if !suspects.is_empty() {
+        warn!(nodes = ?suspects, "timed out disconnecting dead nodes from CTDB; is this sidecar allowed to close connections (CAP_NET_ADMIN)?");
+    }
+}
+
+/// The suspects that are connected in CTDB but do not respond, with the two ends of the connection to each.
+fn unresponsive(
+    socket: &Path,
+    suspects: &BTreeSet<Pnn>,
+) -> Result<BTreeMap<Pnn, Option<(SocketAddr, SocketAddr)>>, samba::CtdbError> {
+    let mut ctdbd = Connection::open(socket, PEER_TIMEOUT)?;
+    let nodes = ctdbd.node_map()?;
+    let own = nodes.iter().find(|node| node.pnn == ctdbd.pnn()).and_then(|own| own.address);
+    let mut unresponsive = BTreeMap::new();
+    for node in nodes {
+        let is_suspect = suspects.contains(&node.pnn) && node.pnn != ctdbd.pnn() && node.is_connected();
+        if is_suspect && !(0..ATTEMPTS).any(|_| ctdbd.generation(node.pnn).is_ok()) {
+            unresponsive.insert(node.pnn, own.zip(node.address));
+        }
+    }
+    Ok(unresponsive)
+}

@@ -1,0 +1,347 @@
+//! When `smbd` may read the record of an open that another node had.
+//!
+//! When a node dies, its client connects to another one, and `smbd` looks for the client's open there at
+//! once. That can be too early. While CTDB is recovering, the records that the dead node used last are
+//! missing, until they are placed again. After one refusal a client gives up its handle for good.
+//!
+//! So a lookup waits until the responsible node confirms that the records of the open are final
+//! ([`OpenLookup::is_settled`]). For a connected open, the owner's node is responsible, and its response
+//! proves that it is alive. For an orphan, the node that places the orphans is responsible
+//! (`keeper_of_orphans`).
+//!
+//! A file that the dead node should have deleted is treated alike: a client's first open in a share waits
+//! until the file is gone ([`OpenLookup::wait_for_deletions`]).
+//!
+//! # What must stay true
+//!
+//! - A confirmation describes the state at the time of the request. If the node dies afterwards while it has
+//!   the record, CTDB blocks `smbd` until the recovery is done, and the shim then asks again.
+//! - Every wait ends. If there is no confirmation in time, the client is disconnected and retries.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use cluster::raft::StateChange;
+use cluster::replica::Replica;
+use frame::{Database, Reply};
+use samba::records::{LockingRecord, file_key};
+use statedb::{Arbiter, DeleteState, DurableFileId, FileKey, Open, Owner, State};
+use tokio::sync::broadcast::error::RecvError;
+use tokio::time::{Instant, MissedTickBehavior, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, warn};
+
+use crate::CLIENT_POLL_INTERVAL;
+use crate::HELD_MAX;
+use crate::opens::local_opens::LocalOpens;
+use crate::opens::orphans::progress::Reconciled;
+use crate::process::connection::SmbdConnection;
+use crate::process::processes::is_ending_or_killed;
+use crate::process::refused::Refused;
+use crate::setup::key_filter::KeyFilter;
+use crate::setup::topology::keeper_of_orphans;
+
+/// How long a client waits for a due deletion: as long as a CTDB recovery may take. The wait needs a limit,
+/// because another client may keep the file open for hours with a non-durable handle.
+const DELETE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a file's share modes wait for its orphans, which are placed before others meanwhile.
+const ORPHANS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// After this many heartbeat intervals without a heartbeat of the leader, this node may not know the newest
+/// opens.
+const HEARTBEATS_MISSED_MAX: u32 = 2;
+
+/// Serves requests about the records of opens, from this node's `smbd` and from other nodes.
+#[derive(Debug)]
+pub(crate) struct OpenLookup {
+    replica: Replica,
+    key_filter: Arc<KeyFilter>,
+    reconciled: Reconciled,
+    smbd: Mutex<Option<Smbd>>,
+    /// Files whose deletion is due, but that were still open when a client's wait timed out. Later clients do
+    /// not wait for these files.
+    in_use: Mutex<BTreeSet<FileKey>>,
+}
+
+/// The running incarnation of this node's SMB service.
+#[derive(Clone, Debug)]
+struct Smbd {
+    /// The process that forked the others.
+    main_process: u32,
+    opens: Arc<LocalOpens>,
+}
+
+impl OpenLookup {
+    /// Creates the lookup. It knows no `smbd` until [`Self::begin`] is called.
+    pub(crate) fn new(replica: Replica, key_filter: Arc<KeyFilter>, reconciled: Reconciled) -> Self {
+        let (smbd, in_use) = (Mutex::default(), Mutex::default());
+        Self { replica, key_filter, reconciled, smbd, in_use }
+    }
+
+    /// Sets the opens of a new incarnation of the SMB service, and its main process.
+    pub(crate) fn begin(&self, main_process: u32, opens: Arc<LocalOpens>) {
+        *self.smbd() = Some(Smbd { main_process, opens });
+    }
+
+    /// Tells the shim whenever this node may lag behind the log, and forgets the local opens that have moved
+    /// to other nodes. Runs until `stop` is cancelled.
+    pub(super) async fn run(self: Arc<Self>, has_ctdbd: bool, stop: CancellationToken) {
+        let mut interval = tokio::time::interval(self.replica.timeouts().now().heartbeat_interval() / 2);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut state_changes = self.replica.state_changes();
+        loop {
+            tokio::select! {
+                _ = interval.tick() => {
+                    self.key_filter.set_ask_before_all_reads(self.may_have_missed());
+                    // ctdbd recovers without waiting for the storage fence.
+                    if has_ctdbd {
+                        let is_fencing = self.replica.read(|state| state.awaiting_fence().next().is_some());
+                        self.key_filter.set_ask_before_share_modes(is_fencing);
+                    }
+                }
+                received = state_changes.recv() => match received.as_deref() {
+                    Ok(StateChange::Applied { changes, .. }) => {
+                        let smbd = self.smbd().clone();
+                        if let Some(smbd) = smbd {
+                            smbd.opens.forget_moved(changes.opens.iter().copied());
+                        }
+                    }
+                    // An open that has moved unnoticed is forgotten when its next report is refused.
+                    Ok(StateChange::Replaced) | Err(RecvError::Lagged(_)) => {}
+                    Err(RecvError::Closed) => return,
+                },
+                () = stop.cancelled() => return,
+            }
+        }
+    }
+
+    /// The reply to `smbd` when it is about to read the record of an open. Waits until the record is final.
+    pub(crate) async fn reply_when_settled(&self, open: DurableFileId) -> Reply {
+        let started_at = Instant::now();
+        match timeout(HELD_MAX, self.wait_until_settled(open)).await {
+            Ok(()) => {
+                debug!(durable_file_id = %open, held = ?started_at.elapsed(), "smbd may read the record of an open");
+                Reply::Proceed
+            }
+            Err(_) => {
+                warn!(durable_file_id = %open, "disconnecting a client so that it retries: timed out confirming the state of its open");
+                Reply::Fence
+            }
+        }
+    }
+
+    /// Waits until the orphans of a file are placed. Otherwise Samba could grant a lease that contradicts
+    /// them, and they would be closed.
+    pub(super) async fn wait_for_orphans(
+        &self,
+        file: FileKey,
+        connection: &mut SmbdConnection,
+    ) -> Result<(), Refused> {
+        let orphans: Vec<_> = self.replica.read(|state| {
+            let orphans =
+                state.opens_of_file(file).filter(|open| open.holder().is_none_or(|it| !state.is_up(it)));
+            orphans.map(|open| open.description.durable_file_id).collect()
+        });
+        let Some(smbd) = self.smbd().clone().filter(|_| !orphans.is_empty()) else { return Ok(()) };
+        let value = connection.fetch_one(Database::Locking, &file_key(file)).await?;
+        let record = LockingRecord::decode(smbd.opens.smbd.layout()?, &value.unwrap_or_default())?;
+        // Placing waits for the holder of the lock, so that process must go on.
+        if record.lock_holder().is_some_and(|holder| holder.pid == u64::from(connection.pid())) {
+            return Ok(());
+        }
+        // A fence ends by its own timeout.
+        let is_fenced = |state: &State| {
+            state
+                .awaiting_fence()
+                .all(|dead| state.opens_of_file(file).all(|open| open.holder() != Some(dead)))
+        };
+        self.replica.until(is_fenced).await;
+        let placed = async {
+            for orphan in orphans {
+                self.wait_until_settled(orphan).await;
+            }
+        };
+        if timeout(ORPHANS_TIMEOUT, placed).await.is_err() {
+            debug!(%file, "a client gets a file before its orphans are placed");
+        }
+        Ok(())
+    }
+
+    /// Waits until each node with a delete-on-close open has responded or is declared down.
+    pub(crate) async fn wait_for_verdict(&self) {
+        let waits_for_verdict = self.replica.timeouts().now().verdict_within().min(HELD_MAX);
+        if timeout(waits_for_verdict, self.wait_for_living_deleters()).await.is_err() {
+            warn!(
+                "admitting a client before all pending deletions are confirmed; it may still see deleted files"
+            );
+        }
+    }
+
+    /// Waits until the pending deletions of dead nodes are done, because a returning client must not find
+    /// these files. After a timeout the client is admitted anyway.
+    pub(crate) async fn wait_for_deletions(&self) {
+        let due = self.replica.read(|state| self.due(state));
+        if due.is_empty() {
+            return;
+        }
+        // This check runs for each waiting client after every applied entry, so it stops at the first
+        // remaining file.
+        let deleted = self.replica.until(|state| {
+            let in_use = self.in_use();
+            !due.iter().any(|file| is_due(state, *file) && !in_use.contains(file))
+        });
+        if timeout(DELETE_TIMEOUT, deleted).await.is_err() {
+            let left = self.replica.read(|state| self.due(state));
+            debug!(files = left.len(), "admitting a client although files to be deleted are still open");
+            self.in_use().extend(left.intersection(&due));
+        }
+    }
+
+    /// Waits until every other node with a delete-on-close open has responded, which proves that it is alive.
+    /// If only a process has crashed, its own node deletes the file at once.
+    async fn wait_for_living_deleters(&self) {
+        if self.may_have_missed() {
+            self.replica.caught_up().await;
+        }
+        let mut living = BTreeSet::new();
+        loop {
+            let (to_probe, applied) = self.replica.read(|state| {
+                let mut to_probe = BTreeMap::new();
+                for open in state.deleting_opens() {
+                    let through = open.connected_through().map(|owner| owner.node);
+                    if let Some(node) =
+                        through.filter(|node| *node != self.replica.id() && !living.contains(node))
+                    {
+                        to_probe.insert(node, open.description.durable_file_id);
+                    }
+                }
+                (to_probe, state.applied().map_or(0, |log_id| log_id.index))
+            });
+            if to_probe.is_empty() {
+                return;
+            }
+            let known_to_live = living.len();
+            for (node, open) in to_probe {
+                let timeout = self.replica.timeouts().now().heartbeat_interval();
+                if self.replica.peers().is_settled_at(node, open, applied, timeout).await {
+                    living.insert(node);
+                }
+            }
+            if living.len() == known_to_live {
+                sleep(CLIENT_POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    /// The files that must be deleted now, without those that are known to be open.
+    fn due(&self, state: &State) -> BTreeSet<FileKey> {
+        let due = state.deletes_pending().map(|(file, _)| file).filter(|file| is_due(state, *file));
+        let mut due: BTreeSet<_> = due.collect();
+        let mut in_use = self.in_use();
+        in_use.retain(|file| due.contains(file));
+        due.retain(|file| !in_use.contains(file));
+        due
+    }
+
+    /// Resolves when the records of an open are final.
+    async fn wait_until_settled(&self, open: DurableFileId) {
+        let mut has_caught_up = false;
+        loop {
+            let (holder, keeper, applied) = self.replica.read(|state| {
+                let holder = state.open(open).map(Open::holder);
+                (holder, keeper_of_orphans(state), state.applied().map_or(0, |log_id| log_id.index))
+            });
+            match holder {
+                None if has_caught_up || !self.may_have_missed() => return,
+                None => {
+                    self.replica.caught_up().await;
+                    has_caught_up = true;
+                }
+                Some(Some(owner)) if self.running() == Some(owner) => return,
+                Some(owner) => {
+                    // This node is up, so there is always a keeper.
+                    let node = owner.map(|owner| owner.node).or(keeper).unwrap_or(self.replica.id());
+                    // A live node responds within a heartbeat interval, unless it must wait itself.
+                    let timeout = self.replica.timeouts().now().heartbeat_interval();
+                    let is_settled = if node == self.replica.id() {
+                        self.is_settled(open, applied).await
+                    } else {
+                        self.replica.peers().is_settled_at(node, open, applied, timeout).await
+                    };
+                    if is_settled {
+                        return;
+                    }
+                }
+            }
+            sleep(CLIENT_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Whether this node confirms that the records of an open are final.
+    ///
+    /// The response is based on the log up to `applied` at least: the requesting node has applied that much.
+    pub(crate) async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
+        let settled = async {
+            self.replica.applied_through(applied).await;
+            let smbd = self.smbd().clone().filter(|smbd| !smbd.opens.proposer.ended().is_cancelled())?;
+            let (found, keeper, index) = self.replica.read(|state| {
+                let found = state.open(open).map(|open| (open.holder(), open.deadline().is_some()));
+                (found, keeper_of_orphans(state), state.applied().map_or(0, |log_id| log_id.index))
+            });
+            let (is_ours, is_kept) = match found {
+                None => return Some(()),
+                Some((Some(owner), is_kept)) => {
+                    (owner == smbd.opens.proposer.owner() && smbd.has(open), is_kept)
+                }
+                Some((None, _)) => (keeper == Some(self.replica.id()), true),
+            };
+            // Do not confirm while the client's old process here still has the open: the other node would
+            // refuse the reclaim. The other node retries its request.
+            let within = self.replica.timeouts().now().heartbeat_interval() / 2;
+            if is_ours && timeout(within, smbd.opens.is_client_leaving(open)).await == Ok(true) {
+                return None;
+            }
+            if is_ours && is_kept {
+                self.reconciled.placed(open, index).await;
+            }
+            is_ours.then_some(())
+        };
+        matches!(timeout(self.replica.timeouts().now().heartbeat_interval(), settled).await, Ok(Some(())))
+    }
+
+    /// Whether there may be granted opens that this node does not know yet.
+    fn may_have_missed(&self) -> bool {
+        self.replica.heard_leader_at().is_none_or(|heard_at| {
+            heard_at.elapsed() > self.replica.timeouts().now().heartbeat_interval() * HEARTBEATS_MISSED_MAX
+        })
+    }
+
+    fn in_use(&self) -> MutexGuard<'_, BTreeSet<FileKey>> {
+        self.in_use.lock().expect("no holder of this lock can panic")
+    }
+
+    /// The incarnation of this node's `smbd`.
+    fn running(&self) -> Option<Owner> {
+        self.smbd().as_ref().map(|smbd| smbd.opens.proposer.owner())
+    }
+
+    fn smbd(&self) -> MutexGuard<'_, Option<Smbd>> {
+        self.smbd.lock().expect("no holder of this lock can panic")
+    }
+}
+
+/// Whether a file of a CTDB cluster must be deleted now.
+fn is_due(state: &State, file: FileKey) -> bool {
+    state.delete_pending(file).is_some_and(|pending| {
+        pending.arbiter == Arbiter::SmbCluster && matches!(pending.state, DeleteState::Due(_))
+    })
+}
+
+impl Smbd {
+    /// Whether this `smbd` still has an open with all its records.
+    fn has(&self, open: DurableFileId) -> bool {
+        !is_ending_or_killed(self.main_process) && self.opens.has(open)
+    }
+}

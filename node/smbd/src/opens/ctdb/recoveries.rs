@@ -1,0 +1,157 @@
+//! Detects that CTDB has recovered its databases, or is about to recover them without this node.
+//!
+//! A recovery takes the newest remaining copy of each record. If the latest copy was lost with a node, the
+//! recovered record may still list an open that is closed ([`samba::placing::LiveHolders`]). Stale share-mode
+//! entries are removed when the file is opened or an orphan is placed. Stale byte-range locks would stay, and
+//! a new file with the same inode would get no batch oplocks. So they are removed after each recovery
+//! ([`CrashedProcesses::report_stale_locks`]).
+//!
+//! When a ctdbd hangs, the other nodes recover without it. Its `smbd`s do not notice: they go on reading and
+//! changing the records that were last on this node, while other nodes open the same files. So these `smbd`s
+//! must end before the recovery, although this sidecar and its lease are healthy. When the ctdbd continues,
+//! its stale records are discarded, as after every expiry of the service lease ([`super::stale_records`]).
+//!
+//! A ctdbd that is stopped or banned responds, but its databases are frozen, and so are the `smbd`s that use
+//! them. They must end, too, so that their clients can reclaim their handles on another node.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use samba::CtdbError;
+use samba::ctdb::Connection;
+use support::error_chain::chain;
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+
+use super::{POLL_INTERVAL, RESPONSE_TIMEOUT, call};
+use crate::opens::orphans::crashed_processes::CrashedProcesses;
+
+/// The local `smbd`s are terminated after 1/n of CTDB's keepalive timeout. At the full timeout the other
+/// nodes recover without the hung ctdbd. The difference gives the processes time to exit.
+const TIMEOUT_DIVISOR: u32 = 2;
+
+/// Why the databases of this node are no longer valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Loss {
+    /// ctdbd has hung for so long that the other nodes may soon recover without it.
+    Hang,
+    /// ctdbd is stopped or banned.
+    Inactive,
+}
+
+impl Loss {
+    pub(super) fn cause_and_remedy(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Hang => (
+                "ctdbd hangs, and the other nodes will recover without it",
+                "stop ctdbd, then start it and smbd again",
+            ),
+            Self::Inactive => (
+                "ctdbd is stopped or banned",
+                "smbd works again after `ctdb continue`, or when the ban is over",
+            ),
+        }
+    }
+}
+
+/// Calls [`CrashedProcesses::report_stale_locks`] after each recovery, and `on_loss` once each time that the
+/// databases of this node are lost. Ends when `stop` is cancelled.
+pub(super) async fn watch(
+    socket: PathBuf,
+    crashed_processes: Arc<CrashedProcesses>,
+    on_loss: impl Fn(Loss) + Send,
+    stop: CancellationToken,
+) {
+    let mut seen = None;
+    let mut silence = Silence::default();
+    let mut was_active = false;
+    loop {
+        let started_at = Instant::now();
+        match read_status(&socket).await {
+            Ok(Ctdbd { is_active, recovery, keepalive_timeout }) => {
+                if std::mem::replace(&mut was_active, is_active) && !is_active {
+                    on_loss(Loss::Inactive);
+                }
+                silence =
+                    Silence { timeout: Some(keepalive_timeout / TIMEOUT_DIVISOR), ..Silence::default() };
+                if let Some(recovery) = recovery.filter(|recovery| seen != Some(*recovery)) {
+                    debug!(recovery, "CTDB has recovered the databases");
+                    seen = Some(recovery);
+                    crashed_processes.report_stale_locks();
+                }
+            }
+            // ctdbd hangs, does not run, or is starting.
+            Err(error) => {
+                debug!(error = %chain(&error), "cannot get the recovery state from ctdbd");
+                if silence.is_too_long_after(started_at.elapsed()) {
+                    on_loss(Loss::Hang);
+                }
+            }
+        }
+        tokio::select! {
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
+            () = stop.cancelled() => return,
+        }
+    }
+}
+
+/// The time for which ctdbd has not responded.
+#[derive(Clone, Copy, Debug, Default)]
+struct Silence {
+    lasts: Duration,
+    /// The longest silence allowed. `None` before ctdbd's first response, and after the timeout has fired.
+    timeout: Option<Duration>,
+}
+
+impl Silence {
+    /// Adds a request that got no response for `waited`. Returns whether the silence has just become too
+    /// long.
+    fn is_too_long_after(&mut self, waited: Duration) -> bool {
+        // The wait is capped: a longer one means that this sidecar was suspended, not that ctdbd hangs.
+        self.lasts += waited.min(RESPONSE_TIMEOUT) + POLL_INTERVAL;
+        self.timeout.take_if(|timeout| self.lasts >= *timeout).is_some()
+    }
+}
+
+/// The state of a ctdbd.
+struct Ctdbd {
+    /// Whether it participates in the cluster's databases.
+    is_active: bool,
+    /// The number of the last recovery; `None` during a recovery and before the first one.
+    recovery: Option<u32>,
+    /// How long ctdbd may hang before the other nodes recover without it.
+    keepalive_timeout: Duration,
+}
+
+async fn read_status(socket: &Path) -> Result<Ctdbd, CtdbError> {
+    let read_status = |ctdbd: &mut Connection| {
+        // The generation is read before the recovery mode, because a recovery sets it before finishing.
+        let recovery = ctdbd.generation(ctdbd.pnn())?;
+        let is_under_way = ctdbd.is_recovering()?;
+        let keepalive_timeout = ctdbd.keepalive_timeout()?;
+        let is_active = recovery.is_some();
+        Ok(Ctdbd { is_active, recovery: recovery.filter(|_| !is_under_way), keepalive_timeout })
+    };
+    call(socket, RESPONSE_TIMEOUT, read_status).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hanging_ctdbd_is_reported_once_after_enough_timeouts() {
+        let timeout = 3 * (RESPONSE_TIMEOUT + POLL_INTERVAL);
+        let mut silence = Silence { timeout: Some(timeout), ..Silence::default() };
+        // The second time the sidecar itself was stopped for an hour.
+        let waits = [RESPONSE_TIMEOUT, Duration::from_secs(3600), RESPONSE_TIMEOUT, RESPONSE_TIMEOUT];
+        assert_eq!(waits.map(|waited| silence.is_too_long_after(waited)), [false, false, true, false]);
+    }
+
+    #[test]
+    fn a_ctdbd_that_has_not_started_yet_does_not_hang() {
+        let mut silence = Silence::default();
+        assert!((0..1000).all(|_| !silence.is_too_long_after(RESPONSE_TIMEOUT)));
+    }
+}

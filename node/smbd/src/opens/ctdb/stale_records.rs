@@ -1,0 +1,91 @@
+//! Keeps a node that has hung or was partitioned from bringing stale records back into the cluster.
+//!
+//! While the service lease is valid, a quorum has recently heard from this node. After it expires, the other
+//! ctdbds may have recovered without the ctdbd of this node. That ctdbd does not notice, and its old copies
+//! can win when the nodes meet again ([`samba::ctdb::Membership`]).
+//!
+//! So after the lease expires, this module polls the ctdbd until it knows whether the ctdbd took part in the
+//! latest recovery. If not, the ctdbd is banned briefly, which makes CTDB discard its records. No client is
+//! affected, because `smbd` was fenced when the lease expired. The lease also ends if only the ctdbd hangs
+//! ([`super::recoveries`]).
+//!
+//! Not covered: a ctdbd that is partitioned from the others while the sidecar on its node is not. The cluster
+//! lock of ctdb.conf(5) covers that.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::replica::Replica;
+use cluster::service_lease::ServiceLease;
+use samba::CtdbError;
+use samba::ctdb::{Connection, Membership};
+use tokio_util::sync::CancellationToken;
+use tracing::{error, warn};
+
+use super::{RESPONSE_TIMEOUT, call};
+
+/// Pause between two requests while the records may be stale. After the ctdbds see each other again, it takes
+/// about a second until a recovery reads all records.
+const DOUBTFUL_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Pause between two requests while there is no lease but the records are known to be current.
+const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long the ban lasts. If a ctdbd has not frozen its databases by the end of the ban, it bans itself for
+/// much longer: for `RecoveryBanPeriod`, five minutes by default.
+const BAN: Duration = Duration::from_secs(5);
+
+/// Checks the ctdbd with this socket until `stop` is cancelled.
+pub(super) async fn watch(
+    socket: PathBuf,
+    replica: Replica,
+    lease: Arc<ServiceLease>,
+    stop: CancellationToken,
+) {
+    let mut until = lease.until();
+    let mut is_doubtful = true;
+    let mut bans = 0_u32;
+    loop {
+        let leased = until.borrow_and_update().filter(|until| !until.left().is_zero());
+        let pause = match leased {
+            Some(until) if !is_doubtful => until.left(),
+            // An observed smbd serves without a lease.
+            _ if !replica.read(statedb::State::protects) => SLOW_POLL_INTERVAL,
+            _ => {
+                let membership = ban_if_stale(&socket).await;
+                // After an error the membership is unknown: ctdbd may hang, or may not be running.
+                is_doubtful = !matches!(membership, Ok(Membership::Member | Membership::Outside));
+                bans = if matches!(membership, Ok(Membership::Stale)) { bans.saturating_add(1) } else { 0 };
+                match bans {
+                    1 => warn!(
+                        for_s = BAN.as_secs(),
+                        "CTDB has recovered without this node, and its ctdbd has not noticed; banning it briefly, so that its old records do not come back"
+                    ),
+                    2 => error!(
+                        "cannot ban ctdbd, and its old records may come back (is the tunable EnableBans 0?): stop smbd and ctdbd on this node, and start them again"
+                    ),
+                    _ => {}
+                }
+                if is_doubtful { DOUBTFUL_POLL_INTERVAL } else { SLOW_POLL_INTERVAL }
+            }
+        };
+        tokio::select! {
+            () = tokio::time::sleep(pause) => {}
+            _ = until.changed() => {}
+            () = stop.cancelled() => return,
+        }
+    }
+}
+
+/// Determines whether the records of this node are current. If they are stale, bans its ctdbd.
+async fn ban_if_stale(socket: &Path) -> Result<Membership, CtdbError> {
+    let ban_if_stale = |ctdbd: &mut Connection| {
+        let membership = ctdbd.membership()?;
+        if membership == Membership::Stale {
+            ctdbd.ban(BAN)?;
+        }
+        Ok(membership)
+    };
+    call(socket, RESPONSE_TIMEOUT, ban_if_stale).await
+}

@@ -1,0 +1,299 @@
+//! The opens of this node's SMB service, as its records describe them now.
+//!
+//! This copy is ahead of the replicated state, which sees a change only after the commit. The copy is built
+//! from the records of `smbd` and from the log, and is not needed after a crash.
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::{Duration, Instant};
+
+use samba::Layout;
+use samba::OpenImage;
+use samba::records::{ShareModeData, ShareModeEntry, ShareModes, SharedRecord};
+use statedb::{DurableFileId, FileKey, ImageDigest, LeaseId, LocksChange, OpenDescription, ShareName};
+
+/// An open of this node's SMB service.
+#[derive(Clone, Debug)]
+pub(crate) struct LocalOpen {
+    /// Its newest description, which may not be committed yet.
+    pub description: OpenDescription,
+    /// The digest of the committed image, as far as this node knows. Under CTDB, another node may have
+    /// changed the image since.
+    pub committed: ImageDigest,
+    /// The process that serves it; `None` while it is disconnected.
+    pub process: Option<u32>,
+    /// Whether `process` has closed the open, and the close is not committed yet.
+    pub is_closing: bool,
+}
+
+impl LocalOpen {
+    /// An open with a committed description.
+    pub(crate) fn committed(description: OpenDescription, process: Option<u32>) -> Self {
+        Self { committed: ImageDigest::of(&description.image), description, process, is_closing: false }
+    }
+
+    fn has_been_closed_by(&self, process: u32) -> bool {
+        self.is_closing && self.process == Some(process)
+    }
+}
+
+/// The opens, indexed by id, file, lease and process.
+#[derive(Debug, Default)]
+pub(crate) struct OpenIndex {
+    by_id: BTreeMap<DurableFileId, LocalOpen>,
+    /// The end of each open's last announcement, until the changes are reported. While its process lives,
+    /// also when it arrived.
+    announced: BTreeMap<DurableFileId, (i64, Option<Instant>)>,
+    by_file: HashMap<FileKey, BTreeSet<DurableFileId>>,
+    by_lease: HashMap<LeaseId, BTreeSet<DurableFileId>>,
+    by_process: HashMap<u32, BTreeSet<DurableFileId>>,
+    /// The number of opens that a process serves in a share. There are no entries with zero.
+    served: HashMap<(u32, ShareName), usize>,
+    /// The opens of a share that no process serves.
+    disconnected: HashMap<ShareName, BTreeSet<DurableFileId>>,
+    /// A cache of the share modes decoded from the images. A file may have thousands of opens, and each
+    /// CREATE and each CLOSE is compared with all of them.
+    share_modes: HashMap<DurableFileId, (ShareModeEntry, ShareModeData)>,
+}
+
+/// How long a change may wait in the storage. A change by another program goes unnoticed meanwhile.
+const CHANGE_DELAY_MAX: Duration = Duration::from_secs(5);
+
+fn extend((until_ns, since): &mut (i64, Option<Instant>)) {
+    // The announcement itself has covered this long.
+    const COVERED: Duration = Duration::from_millis(200);
+    let delay = since.take().map(|it| it.elapsed().saturating_sub(COVERED).min(CHANGE_DELAY_MAX));
+    *until_ns = until_ns.saturating_add(delay.unwrap_or_default().as_nanos().try_into().unwrap_or_default());
+}
+
+impl OpenIndex {
+    /// An open.
+    pub(crate) fn get(&self, id: DurableFileId) -> Option<&LocalOpen> {
+        self.by_id.get(&id)
+    }
+
+    /// The opens that share a record, by id.
+    pub(crate) fn sharing(&self, record: SharedRecord) -> impl Iterator<Item = &LocalOpen> {
+        let ids = match record {
+            SharedRecord::ShareModes(file) | SharedRecord::Locks(file) => self.by_file.get(&file),
+            SharedRecord::Lease(lease) => self.by_lease.get(&lease),
+        };
+        ids.into_iter().flatten().filter_map(|id| self.by_id.get(id))
+    }
+
+    /// The opens that a change of a shared record by `process` may affect, by id. Excludes the opens that
+    /// this process has closed, even if the close is not committed yet.
+    pub(crate) fn concerned(&self, record: SharedRecord, process: u32) -> impl Iterator<Item = &LocalOpen> {
+        self.sharing(record).filter(move |local| !local.has_been_closed_by(process))
+    }
+
+    /// The opens of a file that may change when `process` stores these share modes.
+    pub(crate) fn affected(
+        &mut self,
+        file: FileKey,
+        share_modes: Option<&ShareModes>,
+        process: u32,
+        layout: Layout,
+    ) -> Vec<LocalOpen> {
+        let Self { by_id, by_file, share_modes: known, .. } = self;
+        let opens = by_file.get(&file).into_iter().flatten().filter_map(|id| by_id.get(id));
+        let is_affected = |local: &&LocalOpen| {
+            let id = local.description.durable_file_id;
+            if let Entry::Vacant(unknown) = known.entry(id)
+                && let Ok(image) = OpenImage::of(&local.description, layout)
+            {
+                unknown.insert((image.entry().clone(), image.data().clone()));
+            }
+            let is_same = known
+                .get(&id)
+                .zip(share_modes)
+                .is_some_and(|((entry, data), share_modes)| share_modes.still_have(entry, data));
+            !is_same && !local.has_been_closed_by(process)
+        };
+        opens.filter(is_affected).cloned().collect()
+    }
+
+    /// The opens that a process serves, by id.
+    pub(crate) fn of_process(&self, process: u32) -> Vec<DurableFileId> {
+        self.by_process.get(&process).into_iter().flatten().copied().collect()
+    }
+
+    /// Whether a process serves opens of a share, or of any share.
+    pub(crate) fn serves(&self, process: u32, share: Option<&ShareName>) -> bool {
+        match share {
+            Some(share) => self.served.contains_key(&(process, share.clone())),
+            None => self.by_process.contains_key(&process),
+        }
+    }
+
+    /// Adds an open, or replaces what was known of it.
+    pub(crate) fn insert(&mut self, open: LocalOpen) {
+        let id = open.description.durable_file_id;
+        self.remove(id);
+        self.by_file.entry(open.description.file).or_default().insert(id);
+        if let Some(lease) = open.description.lease_id() {
+            self.by_lease.entry(lease).or_default().insert(id);
+        }
+        let share = open.description.share.clone();
+        if let Some(process) = open.process {
+            self.by_process.entry(process).or_default().insert(id);
+            *self.served.entry((process, share)).or_default() += 1;
+        } else {
+            self.disconnected.entry(share).or_default().insert(id);
+        }
+        self.by_id.insert(id, open);
+    }
+
+    /// Changes the byte-range locks of an open.
+    pub(crate) fn change_locks(&mut self, change: &LocksChange) {
+        if let Some(open) = self.by_id.get_mut(&change.open) {
+            change.apply_to(&mut open.description.byte_range_locks);
+        }
+    }
+
+    /// Notes that the process of an open has closed it.
+    pub(crate) fn set_closing(&mut self, id: DurableFileId) {
+        if let Some(open) = self.by_id.get_mut(&id) {
+            open.is_closing = true;
+        }
+    }
+
+    pub(crate) fn set_announced(&mut self, id: DurableFileId, announced: Option<(i64, Option<Instant>)>) {
+        self.announced.remove(&id);
+        self.announced.extend(announced.map(|announced| (id, announced)));
+        // Those of closed opens are dropped here, because `remove` also serves to replace an open.
+        if self.announced.len() > 2 * self.by_id.len() {
+            self.announced.retain(|id, _| self.by_id.contains_key(id));
+        }
+    }
+
+    /// Extends the announcements of a process to its exit, which is now.
+    pub(crate) fn extend_announced(&mut self, process: u32) {
+        for id in self.of_process(process) {
+            self.announced.entry(id).and_modify(extend);
+        }
+    }
+
+    /// The extended announcements of one process, or of all.
+    pub(crate) fn last_announced(&mut self, process: Option<u32>) -> Vec<(DurableFileId, FileKey, i64)> {
+        let ids = process.map_or_else(|| self.announced.keys().copied().collect(), |it| self.of_process(it));
+        let take = |id| {
+            let announced = self.announced.get_mut(&id)?;
+            extend(announced);
+            let open = self.by_id.get(&id).filter(|open| open.process.is_some())?;
+            Some((id, open.description.file, announced.0))
+        };
+        ids.into_iter().filter_map(take).collect()
+    }
+
+    /// Forgets an open.
+    pub(crate) fn remove(&mut self, id: DurableFileId) -> Option<LocalOpen> {
+        self.share_modes.remove(&id);
+        let open = self.by_id.remove(&id)?;
+        forget(&mut self.by_file, &open.description.file, id);
+        if let Some(lease) = open.description.lease_id() {
+            forget(&mut self.by_lease, &lease, id);
+        }
+        match open.process {
+            Some(process) => self.serves_no_more(process, id, &open.description.share),
+            None => forget(&mut self.disconnected, &open.description.share, id),
+        }
+        Some(open)
+    }
+
+    /// The opens that no process serves.
+    pub(crate) fn all_disconnected(&self) -> Vec<DurableFileId> {
+        self.disconnected.values().flatten().copied().collect()
+    }
+
+    /// The disconnected opens of some shares.
+    pub(crate) fn disconnected_in(&self, shares: &BTreeSet<ShareName>) -> Vec<DurableFileId> {
+        shares.iter().filter_map(|share| self.disconnected.get(share)).flatten().copied().collect()
+    }
+
+    /// Notes that no process serves the open any more.
+    pub(crate) fn set_disconnected(&mut self, id: DurableFileId) {
+        let Some(open) = self.by_id.get_mut(&id) else { return };
+        if let Some(process) = open.process.take() {
+            let share = open.description.share.clone();
+            self.serves_no_more(process, id, &share);
+            self.disconnected.entry(share).or_default().insert(id);
+        }
+    }
+
+    fn serves_no_more(&mut self, process: u32, id: DurableFileId, share: &ShareName) {
+        forget(&mut self.by_process, &process, id);
+        let key = (process, share.clone());
+        if let Some(count) = self.served.get_mut(&key) {
+            *count -= 1;
+            if *count == 0 {
+                self.served.remove(&key);
+            }
+        }
+    }
+}
+
+fn forget<K: std::hash::Hash + Eq>(
+    index: &mut HashMap<K, BTreeSet<DurableFileId>>,
+    key: &K,
+    id: DurableFileId,
+) {
+    if let Some(ids) = index.get_mut(key) {
+        ids.remove(&id);
+        if ids.is_empty() {
+            index.remove(key);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use statedb::{OpenDescription, fixtures};
+
+    use super::*;
+
+    fn description(id: u64, share: ShareName) -> OpenDescription {
+        OpenDescription { share, ..fixtures::description(id) }
+    }
+
+    #[test]
+    fn a_process_serves_a_share_until_its_last_open_there_is_gone() {
+        let (data, home) = (ShareName::new("data"), ShareName::new("home"));
+        let mut opens = OpenIndex::default();
+        for (id, share) in [(1, &data), (2, &data), (3, &home)] {
+            opens.insert(LocalOpen::committed(description(id, share.clone()), Some(7)));
+        }
+        opens.insert(LocalOpen::committed(description(4, data.clone()), Some(8)));
+        let serves = |opens: &OpenIndex, share| opens.serves(7, share);
+        assert!(serves(&opens, Some(&data)) && serves(&opens, Some(&home)) && serves(&opens, None));
+
+        // The same open again, as it is after a change.
+        opens.insert(LocalOpen::committed(description(1, data.clone()), Some(7)));
+        opens.remove(DurableFileId(1));
+        assert!(serves(&opens, Some(&data)));
+        opens.set_disconnected(DurableFileId(2));
+        opens.set_disconnected(DurableFileId(2));
+        assert!(!serves(&opens, Some(&data)) && serves(&opens, Some(&home)));
+        opens.remove(DurableFileId(3));
+        assert!(!serves(&opens, None));
+        assert!(opens.serves(8, Some(&data)));
+    }
+
+    #[test]
+    fn the_disconnected_opens_of_a_share_are_found() {
+        let (data, home) = (ShareName::new("data"), ShareName::new("home"));
+        let mut opens = OpenIndex::default();
+        for (id, share, process) in [(1, &data, Some(7)), (2, &data, None), (3, &home, None)] {
+            opens.insert(LocalOpen::committed(description(id, share.clone()), process));
+        }
+        let found = |opens: &OpenIndex| opens.disconnected_in(&[data.clone()].into());
+        assert_eq!(found(&opens), [DurableFileId(2)]);
+        opens.set_disconnected(DurableFileId(1));
+        assert_eq!(found(&opens), [DurableFileId(1), DurableFileId(2)]);
+        // A client has reclaimed it.
+        opens.insert(LocalOpen::committed(description(2, data.clone()), Some(8)));
+        assert_eq!(found(&opens), [DurableFileId(1)]);
+        opens.remove(DurableFileId(1));
+        assert_eq!(found(&opens), []);
+    }
+}

@@ -1,0 +1,107 @@
+//! Opens this node's Samba databases, and places orphans in them.
+
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use cluster::replica::Replica;
+use samba::OpenImage;
+use samba::databases::{LocalDatabases, Orphan, PlaceError, StoreError};
+use statedb::{DurableFileId, FileKey, OpenDescription};
+use support::error_chain::chain;
+use support::os;
+use tracing::debug;
+
+use crate::setup::installation::SmbdSetup;
+use crate::setup::key_filter::KeyFilter;
+
+/// An orphan that cannot be placed for this long is closed, so that a client can enter its share here. The
+/// timeout outlasts transient failures, such as a locked record or a database that `smbd` is still creating.
+/// It is shorter than a client's wait ([`HELD_MAX`](crate::HELD_MAX)).
+pub(super) const PLACE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long to wait for a record that `smbd` has locked. `smbd` holds such a lock while it waits for the
+/// cluster, so this is longer than an election. The wait is on a separate thread, and the work is retried.
+pub(super) const RECORD_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Does `work` on the databases, on a thread that may block. `None` if they cannot be opened yet, or if
+/// their layout is unknown.
+pub(crate) async fn with_databases<R: Send + 'static>(
+    smbd: &Arc<SmbdSetup>,
+    replica: &Replica,
+    key_filter: &Arc<KeyFilter>,
+    work: impl FnOnce(&mut LocalDatabases) -> R + Send + 'static,
+) -> Option<R> {
+    let layout = smbd.layout().ok()?;
+    let (smbd, replica, key_filter) = (Arc::clone(smbd), replica.clone(), Arc::clone(key_filter));
+    let work = move || {
+        let _one_at_a_time = smbd.databases.lock().unwrap_or_else(PoisonError::into_inner);
+        // The databases are closed after each use: while one is open, a new smbd cannot clear the databases
+        // of its predecessor.
+        let databases = LocalDatabases::open(&smbd.libtdb, &smbd.topology.0, layout, RECORD_LOCK_TIMEOUT)?;
+        let is_known = move |id| replica.read(|state| state.open(id).is_some());
+        let shares = Arc::clone(&smbd.shares);
+        // A follower's state may still lack a newly granted open. So this uses the key filter, which has the
+        // open's id before the grant.
+        let may_exist = move |id, path: &str| key_filter.has(id) || !shares.protect_path(path);
+        let mut databases = databases.with_known_opens(is_known, may_exist);
+        Ok::<_, StoreError>(work(&mut databases))
+    };
+    let result = os::run_blocking(work).await;
+    result.inspect_err(|error| debug!(error = %chain(error), "cannot open the databases of smbd yet")).ok()
+}
+
+/// The result of placing an orphan.
+#[derive(Debug)]
+pub(super) enum Placed {
+    Here,
+    /// The orphan was closed after the plan was made.
+    Ended,
+    Failed {
+        why: String,
+        /// How long to retry before the orphan is closed.
+        closed_after: Duration,
+    },
+    /// Skipped after a database error for an earlier orphan. That orphan's result has the error.
+    NotTried,
+}
+
+/// Places the orphans with these descriptions.
+pub(super) fn place_all(
+    databases: &mut LocalDatabases,
+    opens: &[OpenDescription],
+) -> Vec<(DurableFileId, FileKey, Placed)> {
+    let mut placed = Vec::with_capacity(opens.len());
+    let mut images = Vec::with_capacity(opens.len());
+    for open in opens {
+        // The dead node may have run another version of Samba.
+        match OpenImage::of(open, databases.layout()) {
+            Ok(image) => images.push(image),
+            Err(error) => {
+                let why = chain(&error).to_string();
+                let failed = Placed::Failed { why, closed_after: Duration::ZERO };
+                placed.push((open.durable_file_id, open.file, failed));
+            }
+        }
+    }
+    let disconnected_at = SystemTime::now();
+    let orphans: Vec<_> = images.iter().map(|image| Orphan { image, disconnected_at }).collect();
+    for (image, result) in images.iter().zip(databases.place(&orphans)) {
+        let what = match result {
+            Ok(()) => Placed::Here,
+            Err(PlaceError::Ended { .. }) => Placed::Ended,
+            Err(PlaceError::NotTried) => Placed::NotTried,
+            Err(error) => Placed::Failed {
+                why: chain(&error).to_string(),
+                closed_after: match error {
+                    PlaceError::Contradicted { .. } | PlaceError::NotPreserved { .. } => Duration::ZERO,
+                    PlaceError::Store(StoreError::Ctdb(samba::CtdbError::OnDisk { .. })) => PLACE_TIMEOUT,
+                    // Never closes the orphan: until CTDB has recovered, no client can open any file anyway.
+                    PlaceError::Store(StoreError::Ctdb(_)) => Duration::MAX,
+                    _ => PLACE_TIMEOUT,
+                },
+            },
+        };
+        placed.push((image.durable_file_id(), image.file(), what));
+    }
+    placed
+}

@@ -1,0 +1,337 @@
+//! Decides which records the reconciler stores and removes. Synchronous, without a clock and without I/O.
+//!
+//! [`Records::compare`] finds the work for an open, and a [`Queue`] orders it. The state may change while
+//! work is queued, so [`Records::plan`] decides again for each batch.
+//!
+//! # What must stay true
+//!
+//! - No plan touches the records of an open with a living process.
+//! - An orphan counts as placed only while its records are current. After a claim it is placed again.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use statedb::{DurableFileId, FileKey, Open, OpenDescription, Owner, ShareName, State, TransitionKind};
+
+use super::crashed_processes::CrashedProcesses;
+use crate::setup::topology::{Placer, Topology};
+
+/// How many opens have their records stored or removed in one batch. A batch delays the handling of state
+/// changes, by a few hundred milliseconds at most. A file with more orphans is still placed in one batch.
+const BATCH_MAX: usize = 500;
+
+/// A batch also ends when its orphans have this many bytes.
+const BATCH_BYTES_MAX: u64 = 2 * 1024 * 1024;
+
+/// The records that this node's databases should have for an open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Target {
+    /// An orphan.
+    Orphan {
+        /// Whether only this node can place the orphan: a local process has crashed, or this node is the
+        /// keeper of orphans. Then the orphan overwrites the old records.
+        only_here: bool,
+    },
+    /// An open of `smbd`, connected or kept for its client.
+    Smbd(HeldKind),
+    /// No records: another node has the open, or places it.
+    Elsewhere,
+    /// No records: the open is closed.
+    Gone,
+}
+
+/// The records that this node's databases currently have for an open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Held {
+    file: FileKey,
+    kind: HeldKind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum HeldKind {
+    /// An orphan that the reconciler has placed, and that has not changed since.
+    Orphan,
+    /// An open of a process of `smbd`, which will delete the records.
+    Connected,
+    /// An open that `smbd` keeps for its client, or an outdated orphan. The reconciler removes the records
+    /// when the open is closed, and replaces them when it becomes an orphan.
+    Disconnected,
+}
+
+/// The work that the records of an open need.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Work {
+    /// The open is an orphan of this share, and is not placed.
+    Place(ShareName),
+    /// The records do not belong here any more.
+    Remove,
+}
+
+/// Changes to the databases. Removals come first.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    pub(super) remove: Vec<(DurableFileId, FileKey)>,
+    pub(super) place: Vec<OpenDescription>,
+    /// The orphans that are closed if they cannot be placed.
+    pub(super) close_on_failure: BTreeSet<DurableFileId>,
+}
+
+/// The opens in the databases of one incarnation.
+#[derive(Debug)]
+pub(super) struct Records {
+    /// `None` while no `smbd` is registered. Then there is no work.
+    pub(super) incarnation: Option<Owner>,
+    topology: Topology,
+    crashed: Arc<CrashedProcesses>,
+    held: BTreeMap<DurableFileId, Held>,
+}
+
+impl Records {
+    /// Starts with empty databases.
+    pub(super) fn new(
+        incarnation: Option<Owner>,
+        topology: Topology,
+        crashed: Arc<CrashedProcesses>,
+    ) -> Self {
+        Self { incarnation, topology, crashed, held: BTreeMap::new() }
+    }
+
+    /// The opens that have records.
+    pub(super) fn ids(&self) -> impl Iterator<Item = DurableFileId> {
+        self.held.keys().copied()
+    }
+
+    /// Compares an open with its records, and returns the work that they need. Also notes the changes that
+    /// `smbd` itself has made to the records.
+    pub(super) fn compare(&mut self, state: &State, id: DurableFileId) -> Option<Work> {
+        self.incarnation?;
+        let (open, held) = (state.open(id), self.held.get(&id).map(|held| held.kind));
+        match (self.target_of(state, open), open) {
+            (Target::Orphan { .. }, Some(open)) if held != Some(HeldKind::Orphan) => {
+                return Some(Work::Place(open.description.share.clone()));
+            }
+            (Target::Orphan { .. }, _) => {}
+            (Target::Smbd(kind), Some(open)) => {
+                _ = self.held.insert(id, Held { file: open.description.file, kind })
+            }
+            // smbd deletes the records of its connected opens.
+            (Target::Gone, _) if held == Some(HeldKind::Connected) => self.note_removed(id),
+            // Another node is responsible for the same records now.
+            (Target::Elsewhere, _) if !self.topology.copies_orphans() => self.note_removed(id),
+            _ => {
+                // If the open becomes an orphan again before its records are removed, it is placed anew.
+                self.held.get_mut(&id)?.kind = HeldKind::Disconnected;
+                return Some(Work::Remove);
+            }
+        }
+        None
+    }
+
+    /// The changes to the databases that a batch of opens needs now. Clients wait for the `awaited` shares.
+    pub(super) fn plan(&self, state: &State, batch: &[DurableFileId], awaited: &[ShareName]) -> Plan {
+        let mut plan = Plan::default();
+        for id in batch {
+            let (open, held) = (state.open(*id), self.held.get(id));
+            match (self.target_of(state, open), open, held) {
+                (Target::Orphan { .. }, _, Some(Held { kind: HeldKind::Orphan, .. })) => {}
+                (Target::Orphan { only_here }, Some(open), held) => {
+                    plan.remove.extend(held.filter(|_| !only_here).map(|held| (*id, held.file)));
+                    plan.place.push(open.description.clone());
+                    // A failure closes the orphan only if no other node can place it, or a client waits for
+                    // the share here. Until then, this node may simply not have mounted the storage yet.
+                    if only_here || awaited.contains(&open.description.share) {
+                        plan.close_on_failure.insert(*id);
+                    }
+                }
+                // smbd deletes the records of its connected opens.
+                (Target::Gone, _, Some(Held { kind: HeldKind::Connected, .. })) => {}
+                (Target::Gone | Target::Elsewhere, _, Some(held)) => plan.remove.push((*id, held.file)),
+                // The open has changed since it was compared, and will be compared again.
+                _ => {}
+            }
+        }
+        plan
+    }
+
+    /// Whether an open is an orphan that this node places.
+    pub(super) fn wants_orphan(&self, state: &State, id: DurableFileId) -> bool {
+        matches!(self.target_of(state, state.open(id)), Target::Orphan { .. })
+    }
+
+    fn target_of(&self, state: &State, open: Option<&Open>) -> Target {
+        let Some(open) = open else { return Target::Gone };
+        let Some(here) = self.incarnation else { return Target::Elsewhere };
+        match open.holder() {
+            Some(holder) if holder != here => Target::Elsewhere,
+            Some(_) if open.deadline().is_none() => Target::Smbd(HeldKind::Connected),
+            Some(_) if self.crashed.contains(open.description.durable_file_id) => {
+                Target::Orphan { only_here: true }
+            }
+            Some(_) => Target::Smbd(HeldKind::Disconnected),
+            None => match self.topology.placer(state, &open.description.share, here) {
+                Placer::OnlyHere => Target::Orphan { only_here: true },
+                Placer::Here => Target::Orphan { only_here: false },
+                Placer::Elsewhere => Target::Elsewhere,
+            },
+        }
+    }
+
+    /// Notes that an orphan is placed.
+    pub(super) fn note_placed(&mut self, id: DurableFileId, file: FileKey) {
+        self.held.insert(id, Held { file, kind: HeldKind::Orphan });
+    }
+
+    /// Notes that this node is not responsible for the records of an open any more.
+    pub(super) fn note_removed(&mut self, id: DurableFileId) {
+        self.held.remove(&id);
+    }
+
+    /// Notes a disconnected open that an earlier run of the sidecar has left. It may be closed by now.
+    pub(super) fn note_leftover(&mut self, state: &State, id: DurableFileId, file: FileKey) {
+        if self.topology.copies_orphans() {
+            let is_current = is_unchanged_orphan(state, id, self.incarnation);
+            let kind = if is_current { HeldKind::Orphan } else { HeldKind::Disconnected };
+            self.held.insert(id, Held { file, kind });
+        }
+    }
+
+    /// Notes a transition of an open, which may outdate its placed records. The next comparison alone cannot
+    /// tell, because the open may be an orphan again by then.
+    pub(super) fn note_transition(&mut self, id: DurableFileId, transition: TransitionKind) {
+        let is_outdated = match transition {
+            TransitionKind::Claimed | TransitionKind::Reclaimed { .. } => true,
+            // After a refused reclaim the records remain: smbd has kept them, or its process has died.
+            TransitionKind::Closed { reason: Some(reason), .. } => reason.is_refusal(),
+            _ => false,
+        };
+        if is_outdated && let Some(held) = self.held.get_mut(&id) {
+            held.kind = HeldKind::Disconnected;
+        }
+    }
+
+    /// Notes that transitions were missed.
+    pub(super) fn note_missed_transitions(&mut self, state: &State) {
+        let here = self.incarnation;
+        self.outdate_orphans(|id| !is_unchanged_orphan(state, id, here));
+    }
+
+    /// Notes that any record may be lost. All orphans are placed again, and still removed when they expire.
+    pub(super) fn note_lost_records(&mut self) {
+        self.outdate_orphans(|_| true);
+    }
+
+    fn outdate_orphans(&mut self, is_outdated: impl Fn(DurableFileId) -> bool) {
+        for (id, held) in &mut self.held {
+            if held.kind == HeldKind::Orphan && is_outdated(*id) {
+                held.kind = HeldKind::Disconnected;
+            }
+        }
+    }
+}
+
+/// Whether the records of a placed orphan are certainly current, which is so if this node serves its share.
+/// Such records are left alone, because the client may be about to reclaim the open.
+fn is_unchanged_orphan(state: &State, id: DurableFileId, here: Option<Owner>) -> bool {
+    let orphan = state.open(id).filter(|open| open.holder().is_none());
+    let serving = orphan.and_then(|open| state.serving_node(&open.description.share));
+    serving.is_some_and(|serving| Some(serving.owner) == here)
+}
+
+/// The opens whose records need work.
+#[derive(Debug, Default)]
+pub(super) struct Queue {
+    to_place: BTreeMap<ShareName, BTreeSet<DurableFileId>>,
+    to_remove: BTreeSet<DurableFileId>,
+}
+
+impl Queue {
+    pub(super) fn is_empty(&self) -> bool {
+        self.to_place.is_empty() && self.to_remove.is_empty()
+    }
+
+    pub(super) fn has_orphans(&self) -> bool {
+        !self.to_place.is_empty()
+    }
+
+    pub(super) fn push(&mut self, id: DurableFileId, work: Work) {
+        match work {
+            Work::Place(share) => self.to_place.entry(share).or_default().insert(id),
+            Work::Remove => self.to_remove.insert(id),
+        };
+    }
+
+    /// Drops the work for an open. `share` is set if the open may be queued as an orphan.
+    pub(super) fn cancel(&mut self, id: DurableFileId, share: Option<&ShareName>) {
+        self.to_remove.remove(&id);
+        if let Some(share) = share {
+            self.take_orphan(share, id);
+        }
+    }
+
+    /// Takes the next batch. The orphans and shares that clients wait for go first.
+    pub(super) fn next_batch(
+        &mut self,
+        state: &State,
+        awaited_orphans: &[DurableFileId],
+        awaited_shares: &[ShareName],
+    ) -> Vec<DurableFileId> {
+        let mut batch = Vec::new();
+        let (mut counted, mut bytes) = (0, 0);
+        let mut has_room = |batch: &[DurableFileId]| {
+            let added = batch[counted..].iter().filter_map(|id| state.open(*id));
+            bytes += added.map(|open| open.description.held_bytes()).sum::<u64>();
+            counted = batch.len();
+            batch.len() < BATCH_MAX && bytes < BATCH_BYTES_MAX
+        };
+        for open in awaited_orphans.iter().filter_map(|id| state.open(*id)) {
+            if !has_room(&batch) {
+                break;
+            }
+            self.take_with_file(state, &open.description.share, open.description.durable_file_id, &mut batch);
+        }
+        let mut awaited = awaited_shares.iter().cloned();
+        while has_room(&batch)
+            && let Some(share) = awaited.next().or_else(|| self.to_place.keys().next().cloned())
+        {
+            while has_room(&batch)
+                && let Some(id) = self.to_place.get(&share).and_then(BTreeSet::first).copied()
+            {
+                self.take_with_file(state, &share, id, &mut batch);
+            }
+        }
+        batch.extend(std::iter::from_fn(|| self.to_remove.pop_first()).take(BATCH_MAX));
+        batch
+    }
+
+    /// Moves a queued orphan to a batch, together with the other orphans of its file: see
+    /// [`LocalDatabases::place`](samba::databases::LocalDatabases::place).
+    fn take_with_file(
+        &mut self,
+        state: &State,
+        share: &ShareName,
+        id: DurableFileId,
+        batch: &mut Vec<DurableFileId>,
+    ) {
+        if !self.take_orphan(share, id) {
+            return;
+        }
+        batch.push(id);
+        for other in state.open(id).into_iter().flat_map(|open| state.opens_of_file(open.description.file)) {
+            let id = other.description.durable_file_id;
+            batch.extend(self.take_orphan(&other.description.share, id).then_some(id));
+        }
+    }
+
+    /// Removes an orphan from the queue. Returns false if it was not queued.
+    fn take_orphan(&mut self, share: &ShareName, id: DurableFileId) -> bool {
+        let Some(of_share) = self.to_place.get_mut(share) else { return false };
+        let was_queued = of_share.remove(&id);
+        if of_share.is_empty() {
+            self.to_place.remove(share);
+        }
+        was_queued
+    }
+}

@@ -1,0 +1,143 @@
+//! Decides, from what the kernel reports, whether a process belongs to `smbd`.
+//!
+//! Only root and this sidecar's user can enter the directory of the socket, so a process that connects runs
+//! as one of these users. This module also checks that the process belongs to `smbd`, because accepted
+//! processes are killed when the service lease expires.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use frame::proc_stat::ProcStat;
+use samba::config::DATABASES_OF_OPENS;
+use samba::running::{self, RunningSmbd};
+
+/// The largest number of forks between `smbd` and one of its processes. `smbd` forks once for a client.
+const GENERATIONS_MAX: usize = 8;
+
+/// Why a process is not accepted. The text is for operators and names the remedy.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Refusal {
+    /// The library is from another release.
+    #[error(
+        "the library that smbd has loaded uses version {theirs} of the protocol, \
+         but this holdfast uses version {ours}: restart holdfast, and then smbd"
+    )]
+    Protocol {
+        /// The library's version.
+        theirs: u16,
+        /// This program's version.
+        ours: u16,
+    },
+    /// The nodes would grant conflicting opens.
+    #[error(
+        "the clustering in smb.conf has changed since holdfast was started: restart holdfast, and then smbd"
+    )]
+    Clustering,
+    /// Neither node would see the opens of the other.
+    #[error(
+        "of this smbd and that of node {0}, one shares its opens with the cluster and one does not: give all \
+         file servers the same \"clustering\" and \"ctdb:\" options, and stop Samba on all of them for a change"
+    )]
+    MixedClustering(statedb::NodeId),
+    /// The process ids in Samba's records would refer to other processes here, or to none.
+    #[error(
+        "smbd runs in a different PID namespace from holdfast (its process {theirs} is {ours} here), \
+         so its processes cannot be watched: run both in one container, or both outside"
+    )]
+    PidNamespace {
+        /// The process id as the process itself sees it.
+        theirs: u32,
+        /// Its process id in this sidecar's namespace; 0 if it has none there.
+        ours: u32,
+    },
+    /// The process does not descend from the main process that its hello names. Without this check, a process
+    /// could make this sidecar kill any other process.
+    #[error(
+        "process {pid} claims that {main_process} is the main process of smbd, \
+         but does not descend from it"
+    )]
+    NotDescended {
+        /// The process that connected.
+        pid: u32,
+        /// The main process that it names.
+        main_process: u32,
+    },
+}
+
+/// Whether processes of a user can belong to `smbd`: the user is root, or the sidecar's own user.
+pub(crate) fn is_trusted(uid: u32) -> bool {
+    uid == 0 || uid == nix::unistd::geteuid().as_raw()
+}
+
+/// Whether the `smb.conf` of the `smbd` with this main process is a different file from `ours`. May block on
+/// the storage.
+pub(crate) fn has_other_smb_conf(main_process: u32, theirs: &Path, ours: &Path) -> bool {
+    let id = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    // That smbd may run in another container, so the path is first resolved under its root.
+    let theirs = id(Path::new(&format!("/proc/{main_process}/root{}", theirs.display()))).or(id(theirs));
+    theirs.is_some() && theirs != id(ours)
+}
+
+/// A database of opens that a process has open, and that is local although the nodes share their opens, or
+/// the other way round. Samba decides that once, so `smb.conf` may say otherwise by now. `None` also if
+/// the kernel does not show the descriptors.
+pub(crate) fn wrongly_clustered_database(pid: u32, shares_opens: bool) -> Option<PathBuf> {
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
+    descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok()).find(|file| {
+        // The name of a clustered database ends with a dot and the node's number.
+        let name = if shares_opens { file.file_name() } else { file.file_stem() };
+        DATABASES_OF_OPENS
+            .contains(&name.unwrap_or_default().to_string_lossy().trim_end_matches(" (deleted)"))
+    })
+}
+
+/// Whether this node's PID file names a running `smbd` other than `main_process`. A restarted `smbd` writes
+/// the PID file before it connects.
+pub(crate) fn is_second_smbd(main_process: u32, pid_directory: &Path) -> bool {
+    let first = running::pid_in(pid_directory).filter(|pid| *pid != main_process);
+    first.is_some_and(|pid| matches!(RunningSmbd::of(pid), Ok(Some(_))))
+}
+
+/// Whether a process is `ancestor` or descends from it. A process that has exited has no ancestors.
+pub(crate) fn descends_from(pid: u32, ancestor: u32) -> bool {
+    let parent = |pid: &u32| ProcStat::of((*pid).into()).ok().flatten().map(|stat| stat.parent);
+    std::iter::successors(Some(pid), parent).take(GENERATIONS_MAX).any(|pid| pid == ancestor)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn an_open_database_shows_whether_a_process_is_clustered() {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, wrong_if_shared, wrong_if_separate) in
+            [("brlock.tdb", true, false), ("brlock.tdb.12", false, true), ("secrets.tdb.1", false, false)]
+        {
+            let file = fs::File::create(dir.path().join(name)).unwrap();
+            let mut child = Command::new("sleep").arg("60").stdin(file).spawn().unwrap();
+            fs::remove_file(dir.path().join(name)).unwrap();
+            let is_wrong = |shares_opens| {
+                wrongly_clustered_database(child.id(), shares_opens).is_some_and(|it| it.starts_with(&dir))
+            };
+            let found = (is_wrong(true), is_wrong(false));
+            child.kill().unwrap();
+            child.wait().unwrap();
+            assert_eq!(found, (wrong_if_shared, wrong_if_separate), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_process_descends_from_itself_and_from_those_before_it() {
+        let this = std::process::id();
+        assert!(descends_from(this, this) && descends_from(this, std::os::unix::process::parent_id()));
+        let mut child = Command::new("sleep").arg("60").spawn().unwrap();
+        assert!(descends_from(child.id(), this) && !descends_from(this, child.id()));
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert!(!descends_from(child.id(), this), "it has ended");
+    }
+}

@@ -1,0 +1,737 @@
+//! One connection of one `smbd` process: frames in, frames out.
+//!
+//! A process sends one request at a time, so a connection is a plain loop. While a request is being decided,
+//! the sidecar may ask for records ([`SmbdConnection::fetch`]). The process sends them before anything else.
+
+use std::ffi::OsString;
+use std::io::{self, Read, Write};
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::net::UnixStream as StdUnixStream;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use frame::frame::NOTICE_ID;
+use frame::{
+    Database, Deleted, FrameBuffer, FrameError, HandleState, Record, RecordKey, Refusal, Reply, Request,
+};
+use samba::records::{ServerId, SharedRecord, file_of_key, open_of_key};
+use statedb::{Directory, DurableFileId, FileChanging, FileKey, FileSynced, ShareName};
+use tokio::io::unix::AsyncFd;
+use tokio::io::{AsyncWriteExt, Interest};
+use tokio::net::UnixStream;
+use tokio::net::unix::UCred;
+
+use super::file_state::stamp_of;
+
+/// How long a process may take to read one of its own records. That takes microseconds, unless the process is
+/// stopped, or another process that waits for the cluster has locked the record. After the timeout the
+/// process reconnects and retries its request.
+const PEER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a process may take to send its hello after it connects. The timeout is short, because a silent
+/// connection delays other connections.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Bytes read from the socket at a time: several usual requests of about 1 KiB.
+const READ_LEN: usize = 16 * 1024;
+
+/// How many characters of each text in a hello are kept. They appear in the status.
+const HELLO_TEXT_LEN_MAX: usize = 512;
+
+/// The name of the process that closes disconnected opens when their time is up.
+const SCAVENGER: &str = "smbd-scavenger";
+
+/// Why a connection is closed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConnectionError {
+    /// The socket failed.
+    #[error("the connection failed")]
+    Io(#[from] io::Error),
+    /// The received bytes are no valid frame or message.
+    #[error("cannot decode a frame from process {pid}; is its libholdfast_tdb.so from another release?")]
+    Frame {
+        /// The process at the other end.
+        pid: u32,
+        /// The error in the frame.
+        source: FrameError,
+    },
+    /// The process sent another message than expected.
+    #[error("process {pid} sent {what} where {expected} was expected")]
+    Unexpected {
+        /// The process at the other end.
+        pid: u32,
+        /// The received message.
+        what: &'static str,
+        /// The expected message.
+        expected: &'static str,
+    },
+    /// The process cannot read its records. It has cancelled its request, and expects no reply.
+    #[error("the smbd process cannot read its records and has cancelled its request")]
+    Abandoned,
+    /// The process has timed out.
+    #[error("process {pid} did not respond within {timeout:?}")]
+    Silent {
+        /// The process at the other end.
+        pid: u32,
+        /// The timeout.
+        timeout: Duration,
+    },
+}
+
+/// The first message of a process.
+#[derive(Clone, Debug)]
+pub(crate) struct Hello {
+    /// The version of its protocol.
+    pub protocol: u16,
+    /// The instance of the SMB service to which it belongs.
+    pub instance: [u8; 16],
+    /// The main process of `smbd`, which forks one process for each client, as named by the sender.
+    pub main_process: u32,
+    /// Its process id in its own PID namespace.
+    pub pid: u32,
+    /// Its version of Samba; empty if Samba does not say.
+    pub samba_version: String,
+    /// The absolute path of its `smb.conf`; empty if Samba does not say.
+    pub smb_conf: PathBuf,
+    /// The functions of the shim that Samba does not call; empty if it calls all.
+    pub unbound_hooks: String,
+    /// How Samba's structures differ from those of its version; usually empty.
+    pub differences: String,
+}
+
+impl Hello {
+    /// Derives a new instance from the time at which protection was armed: after a period in observe mode,
+    /// the cluster refuses the old instance. The first 8 bytes stay, because the shared page uses them.
+    pub(crate) fn since(mut self, armed_at: u64) -> Self {
+        self.instance[8..].iter_mut().zip(armed_at.to_le_bytes()).for_each(|(byte, other)| *byte ^= other);
+        self
+    }
+}
+
+/// A step for which a process asks permission.
+#[derive(Debug)]
+pub(crate) enum ShimRequest {
+    /// May the record of an open be stored?
+    StoreOpen {
+        /// The open. `None` if the key is not that of an open.
+        open: Option<DurableFileId>,
+        /// The new value.
+        value: Vec<u8>,
+        /// Properties of a new open that the record does not contain.
+        new_open: NewOpen,
+    },
+    /// May the record of an open be deleted?
+    DeleteOpen(DurableFileId),
+    /// May a record that several opens share be stored or deleted?
+    ChangeShared {
+        /// The record.
+        record: SharedRecord,
+        /// The new value. `None` if the record is deleted.
+        value: Option<Vec<u8>>,
+    },
+    /// May byte-range locks of a file be released and taken?
+    ChangeLocks {
+        /// The file.
+        file: FileKey,
+        /// The locks to release, as they are in the record.
+        released: Vec<u8>,
+        /// The locks to take.
+        taken: Vec<u8>,
+    },
+    /// May `smbd` use the storage of a share, for a client that Samba has admitted?
+    TreeConnect(Admitted),
+    /// May a client enter the share of a tree connect?
+    EnterShare {
+        /// Its TreeId.
+        tree_id: u32,
+        /// Where the files of the share are.
+        root: Root,
+    },
+    /// Reports that the tree connect with this TreeId has no write-through.
+    Relaxed(u32),
+    /// Reports that the tree connect with this TreeId has ended.
+    LeaveShare(u32),
+    /// May the record of an open be read?
+    BeforeOpenLookup(DurableFileId),
+    /// May the share modes of a file be locked?
+    BeforeShareModes(FileKey),
+    /// Asks to send this stored value of a record to the other nodes.
+    WriteThrough(RecordKey, Vec<u8>),
+    /// May another process be asked to break an oplock or a lease?
+    Break {
+        /// The process that is asked.
+        receiver: ServerId,
+        /// The break message.
+        message: Vec<u8>,
+    },
+    /// Reports state that a client has set on its handle.
+    Handle(DurableFileId, HandleState),
+    /// May a file be changed?
+    FileChanging(FileChanging),
+    /// Reports that the changes of a file are on stable storage.
+    FileSynced(FileSynced),
+    /// Asks for the file state that `smbd` must compare with the file of a claimed open.
+    Reclaiming(DurableFileId),
+    /// Reports that `smbd` has refused a reclaim.
+    ReclaimRefused {
+        /// The open.
+        open: DurableFileId,
+        /// The TreeId of the request.
+        tree_id: u32,
+        /// The reason for the refusal.
+        refusal: Refusal,
+    },
+    /// May a client open this file, whose deletion may be pending?
+    Opening {
+        /// The file.
+        file: FileKey,
+        /// The path by which the client opens it.
+        path: Vec<u8>,
+        /// Whether the client may change its data.
+        may_write: bool,
+    },
+    /// May a client begin to open files in this share, where deletions may be due?
+    FirstOpen(ShareName),
+    /// See [`Request::Rehearse`].
+    Rehearse(u16, Option<frame::Rehearsed>),
+    /// Reports that Samba has granted no durable handle in the tree connect with this TreeId.
+    NotGranted(u32),
+    /// Which file is to be deleted next?
+    NextDeletion,
+    /// Reports the result of a deletion.
+    Deleted {
+        /// The file.
+        file: FileKey,
+        /// The result of the deletion.
+        result: Deleted,
+        /// The NTSTATUS with which Samba has refused, or 0.
+        status: u32,
+    },
+    /// Asks permission for a change that the process cannot report.
+    Unreported(Scope),
+}
+
+/// The opens whose images become outdated if a step is not replicated.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Scope {
+    /// One open.
+    Open(DurableFileId),
+    /// The opens that share a record.
+    Record(SharedRecord),
+}
+
+impl ShimRequest {
+    /// Converts a decoded request. `None` if it concerns no open and no tree connect. If the message is not a
+    /// request, the error is the name of the message.
+    fn of(request: Request) -> Result<Option<Self>, &'static str> {
+        Ok(match request {
+            Request::Store { database, key, value } if database != Database::OpenGlobal => {
+                Self::about_record(database, &key, Some(value))
+            }
+            Request::Delete { database, key } => Self::about_record(database, &key, None),
+            Request::StoreOpen { key, value, tree_id, deletes_file, file_state } => {
+                let new_open = NewOpen { tree_id, deletes_file, file_state };
+                Some(Self::StoreOpen { open: open_of_key(&key), value, new_open })
+            }
+            Request::Unreported { database: Database::OpenGlobal, key } => {
+                open_of_key(&key).map(Scope::Open).map(Self::Unreported)
+            }
+            Request::Unreported { database, key } => {
+                SharedRecord::of_key(database, &key).map(Scope::Record).map(Self::Unreported)
+            }
+            Request::Locks { key, released, taken } => {
+                file_of_key(&key).map(|file| Self::ChangeLocks { file, released, taken })
+            }
+            Request::TreeConnect { tree_id, share, is_home, is_smb1 } => {
+                let share = ShareName::new(&String::from_utf8_lossy(&share));
+                Some(Self::TreeConnect(Admitted { tree_id, share, is_home, is_smb1 }))
+            }
+            Request::EnterShare { tree_id, directory, device, follows_wide_links, .. } => {
+                let directory = Directory::new(&String::from_utf8_lossy(&directory));
+                let device = Some(device).filter(|device| *device != 0);
+                let root = Root { directory, device, follows_wide_links };
+                Some(Self::EnterShare { tree_id, root })
+            }
+            Request::Relaxed { tree_id } => Some(Self::Relaxed(tree_id)),
+            Request::LeaveShare { tree_id } => Some(Self::LeaveShare(tree_id)),
+            Request::Look { database: Database::OpenGlobal, key } => {
+                open_of_key(&key).map(Self::BeforeOpenLookup)
+            }
+            Request::Look { database: Database::Locking, key } => {
+                file_of_key(&key).map(Self::BeforeShareModes)
+            }
+            Request::WriteThrough { database, key, stored } => {
+                Some(Self::WriteThrough(RecordKey { database, key }, stored))
+            }
+            Request::Break { receiver, message } => {
+                Some(Self::Break { receiver: ServerId::from_bytes(receiver), message })
+            }
+            Request::Handle { open, state } => Some(Self::Handle(open_of(open), state)),
+            Request::Changing { file, opens, until_ns, changes_data, is_dirty } => {
+                file_of_key(&file).map(|file| {
+                    let opens = opens.into_iter().map(open_of).collect();
+                    Self::FileChanging(FileChanging { file, opens, until_ns, changes_data, is_dirty })
+                })
+            }
+            Request::Synced { file, opens, until_ns, synced } => file_of_key(&file).map(|file| {
+                let opens = opens.into_iter().map(open_of).collect();
+                Self::FileSynced(FileSynced { file, opens, until_ns, synced: stamp_of(synced) })
+            }),
+            Request::Reclaiming { open } => Some(Self::Reclaiming(open_of(open))),
+            Request::ReclaimRefused { open, tree_id, refusal } => {
+                Some(Self::ReclaimRefused { open: open_of(open), tree_id, refusal })
+            }
+            Request::Opening { file: frame::ANY_FILE, path, .. } => {
+                Some(Self::FirstOpen(ShareName::new(&String::from_utf8_lossy(&path))))
+            }
+            Request::Opening { file, path, may_write } => {
+                file_of_key(&file).map(|file| Self::Opening { file, path, may_write })
+            }
+            Request::Rehearse { port, result } => Some(Self::Rehearse(port, result)),
+            Request::NotGranted { tree_id } => Some(Self::NotGranted(tree_id)),
+            Request::NextDeletion => Some(Self::NextDeletion),
+            Request::Deleted { file, result, status } => {
+                file_of_key(&file).map(|file| Self::Deleted { file, result, status })
+            }
+            other => return Err(name_of(&other)),
+        })
+    }
+
+    /// The request to store or delete a record. `None` if the key belongs to no open: Samba keeps its replay
+    /// cache in the same databases.
+    fn about_record(database: Database, key: &[u8], value: Option<Vec<u8>>) -> Option<Self> {
+        Some(match (database, value) {
+            (Database::OpenGlobal, _) => Self::DeleteOpen(open_of_key(key)?),
+            (_, value) => Self::ChangeShared { record: SharedRecord::of_key(database, key)?, value },
+        })
+    }
+
+    /// Whether an open may end with this step.
+    pub(crate) fn may_end_open(&self) -> bool {
+        matches!(self, Self::DeleteOpen(_) | Self::ChangeShared { .. } | Self::ChangeLocks { .. })
+    }
+
+    /// The opens that lose their protection if this step cannot be replicated.
+    pub(crate) fn scope(&self) -> Option<Scope> {
+        let of_file = |file| Scope::Record(SharedRecord::ShareModes(file));
+        match self {
+            Self::StoreOpen { open, .. } => open.map(Scope::Open),
+            Self::DeleteOpen(open) | Self::Handle(open, _) => Some(Scope::Open(*open)),
+            Self::ChangeShared { record, .. } => Some(Scope::Record(*record)),
+            Self::ChangeLocks { file, .. } | Self::FileChanging(FileChanging { file, .. }) => {
+                Some(of_file(*file))
+            }
+            // The message begins with the key of its file.
+            Self::Break { message, .. } => file_of_key(message.first_chunk::<24>()?).map(of_file),
+            Self::Unreported(scope) => Some(*scope),
+            _ => None,
+        }
+    }
+
+    /// The warning to log if this step cannot be replicated, for steps that `smbd` takes regardless of the
+    /// reply. `None` if the step can be refused.
+    pub(crate) fn consequence_if_unknown(&self) -> Option<&'static str> {
+        match self {
+            Self::Break { .. } => Some(
+                "cannot replicate a lease break; if the node dies now, the client may keep a stale cache",
+            ),
+            Self::Handle(..) => Some(
+                "cannot replicate a change of a handle's state; if this node dies, the client gets the previous state",
+            ),
+            Self::FileSynced(_) => {
+                Some("cannot replicate that a file is synced; if this node dies, its handles may be lost")
+            }
+            _ => None,
+        }
+    }
+}
+
+/// The decision about a request.
+#[derive(Debug)]
+pub(crate) enum Decision {
+    /// The process gets this reply.
+    Reply(Reply),
+    /// The process gets no reply: it has abandoned the change, or this sidecar is shutting down.
+    NoReply,
+    /// The incarnation is over: the process must not respond to its client.
+    IncarnationOver,
+}
+
+/// A tree connect that has passed Samba's access checks.
+#[derive(Clone, Debug)]
+pub(crate) struct Admitted {
+    /// Its TreeId.
+    pub tree_id: u32,
+    /// Its share.
+    pub share: ShareName,
+    /// Whether `smbd` has made the share from `[homes]`.
+    pub is_home: bool,
+    /// Whether the client speaks SMB1.
+    pub is_smb1: bool,
+}
+
+/// Where the files of a share are, and its options for this client, as `smbd` reports them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Root {
+    /// The share's root directory.
+    pub directory: Directory,
+    /// The directory's device number, as in Samba's file ids. `None` if it is unknown.
+    pub device: Option<u64>,
+    /// Whether clients can follow links out of the directory.
+    pub follows_wide_links: bool,
+}
+
+/// Properties of a new open that its record does not contain.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NewOpen {
+    /// The TreeId of its tree connect.
+    pub tree_id: u32,
+    /// Whether it was created with FILE_DELETE_ON_CLOSE.
+    pub deletes_file: bool,
+    /// The state of its file.
+    pub file_state: frame::FileState,
+}
+
+fn name_of(request: &Request) -> &'static str {
+    match request {
+        Request::Hello { .. } => "a hello",
+        Request::Store { .. }
+        | Request::StoreOpen { .. }
+        | Request::Unreported { .. }
+        | Request::WriteThrough { .. } => "a store",
+        Request::Locks { .. } => "a change of locks",
+        Request::TreeConnect { .. }
+        | Request::EnterShare { .. }
+        | Request::Relaxed { .. }
+        | Request::LeaveShare { .. } => "a tree connect",
+        Request::Delete { .. } => "a delete",
+        Request::Look { .. } => "a lookup",
+        Request::Break { .. } => "a break",
+        Request::Handle { .. } => "the state of a handle",
+        Request::Changing { .. } | Request::Synced { .. } => "a change of a file",
+        Request::Reclaiming { .. } | Request::ReclaimRefused { .. } => "a reclaim",
+        Request::Opening { .. } | Request::NextDeletion | Request::Deleted { .. } => "a deletion",
+        Request::Rehearse { .. } | Request::NotGranted { .. } => "the result of a step",
+        Request::Records { .. } => "records",
+        Request::Abandon { .. } => "a refusal",
+    }
+}
+
+fn open_of(id: u32) -> DurableFileId {
+    DurableFileId(id.into())
+}
+
+/// The address of a client in text form. A dual-stack socket reports IPv4 addresses as `::ffff:10.1.2.3`.
+fn text_of_address(bytes: &[u8]) -> String {
+    let v4 = <[u8; 4]>::try_from(bytes).map(|bytes| Ipv4Addr::from(bytes).to_string());
+    let v6 = <[u8; 16]>::try_from(bytes).map(|bytes| Ipv6Addr::from(bytes).to_canonical().to_string());
+    v4.or(v6).unwrap_or_default()
+}
+
+/// A connection, from the sidecar's side.
+#[derive(Debug)]
+pub(crate) struct SmbdConnection {
+    socket: Socket,
+    received: FrameBuffer,
+    /// The process and user at the other end, as the kernel reports them.
+    peer: UCred,
+    /// The request that is being decided.
+    request_id: u32,
+    /// How many requests the process has sent.
+    requests: u64,
+    /// Records that came with the request, because the process expects that they will be needed.
+    expected: Vec<Record>,
+    client_address: Arc<str>,
+    /// Whether the process is Samba's scavenger. `None` until first needed.
+    is_scavenger: Option<bool>,
+    /// The file of the last open that the process has closed.
+    pub(crate) last_closed: Option<FileKey>,
+}
+
+impl SmbdConnection {
+    /// Wraps an accepted socket.
+    pub(crate) fn new(stream: UnixStream) -> io::Result<Self> {
+        let peer = stream.peer_cred()?;
+        let (received, expected) = (FrameBuffer::new(), Vec::new());
+        Ok(Self {
+            socket: Socket::new(stream)?,
+            received,
+            peer,
+            request_id: 0,
+            requests: 0,
+            expected,
+            client_address: "".into(),
+            is_scavenger: None,
+            last_closed: None,
+        })
+    }
+
+    /// The process at the other end.
+    pub(crate) fn pid(&self) -> u32 {
+        self.peer.pid().and_then(|pid| u32::try_from(pid).ok()).unwrap_or(0)
+    }
+
+    /// The user id that the process had when it connected.
+    pub(crate) fn uid(&self) -> u32 {
+        self.peer.uid()
+    }
+
+    /// Whether the current request is the first on this connection. If so, it may be a retry: a previous
+    /// sidecar may have decided the request and exited before it could respond.
+    pub(crate) fn is_first_request(&self) -> bool {
+        self.requests == 1
+    }
+
+    /// The address of the client that the process serves. Empty if it serves none.
+    pub(crate) fn client_address(&self) -> &Arc<str> {
+        &self.client_address
+    }
+
+    /// Whether the process is Samba's scavenger. It has set its name before it sends the first request.
+    pub(crate) fn is_scavenger(&mut self) -> bool {
+        let pid = self.pid();
+        *self.is_scavenger.get_or_insert_with(|| {
+            let name = std::fs::read_to_string(format!("/proc/{pid}/comm"));
+            name.is_ok_and(|name| name.trim_end() == SCAVENGER)
+        })
+    }
+
+    /// Waits for the hello.
+    pub(crate) async fn hello(&mut self) -> Result<Hello, ConnectionError> {
+        match self.receive_within(HELLO_TIMEOUT).await? {
+            (
+                request_id,
+                Request::Hello {
+                    protocol,
+                    instance,
+                    main_pid,
+                    pid,
+                    samba_version,
+                    client,
+                    smb_conf,
+                    unbound_hooks,
+                    differences,
+                },
+            ) => {
+                self.request_id = request_id;
+                self.client_address = text_of_address(&client).into();
+                let smb_conf = OsString::from_vec(smb_conf).into();
+                let [samba_version, unbound_hooks, differences] = [samba_version, unbound_hooks, differences]
+                    .map(|text| String::from_utf8_lossy(&text).chars().take(HELLO_TEXT_LEN_MAX).collect());
+                Ok(Hello {
+                    protocol,
+                    instance,
+                    main_process: main_pid,
+                    pid,
+                    samba_version,
+                    smb_conf,
+                    unbound_hooks,
+                    differences,
+                })
+            }
+            (_, other) => Err(self.unexpected(name_of(&other), "a hello")),
+        }
+    }
+
+    /// Waits for the next request of the process; `None` when it has closed the connection.
+    pub(crate) async fn next_request(&mut self) -> Result<Option<ShimRequest>, ConnectionError> {
+        let mut ahead = None;
+        while let Some((request_id, request)) = self.receive().await? {
+            let request = match request {
+                _ if request_id == NOTICE_ID => continue,
+                Request::Records { records } if ahead.is_none() => {
+                    ahead = Some((request_id, records));
+                    continue;
+                }
+                // The shim has already cancelled its request.
+                Request::Abandon { .. } => continue,
+                other => ShimRequest::of(other).map_err(|what| self.unexpected(what, "a request"))?,
+            };
+            self.request_id = request_id;
+            let expected = ahead.take().filter(|(of_request, _)| *of_request == request_id);
+            self.expected = expected.map_or_else(Vec::new, |(_, records)| records);
+            match request {
+                Some(request) => {
+                    self.requests += 1;
+                    return Ok(Some(request));
+                }
+                None => self.reply(&Reply::Proceed).await?,
+            }
+        }
+        Ok(None)
+    }
+
+    /// Drops the records that came with the request. Those of a deferred request are not current.
+    pub(crate) fn forget_records(&mut self) {
+        self.expected.clear();
+    }
+
+    /// Like [`Self::fetch`], for the value of one record.
+    pub(crate) async fn fetch_one(
+        &mut self,
+        database: Database,
+        key: &[u8],
+    ) -> Result<Option<Vec<u8>>, ConnectionError> {
+        let fetched = self.fetch(vec![RecordKey { database, key: key.to_vec() }]).await?;
+        Ok(fetched.into_iter().find_map(|record| record.value))
+    }
+
+    /// Asks the process for records of its databases, unless they came with its request.
+    ///
+    /// # Errors
+    ///
+    /// If the process sends anything else, or nothing in time. [`ConnectionError::Abandoned`] if it cannot
+    /// read the records.
+    pub(crate) async fn fetch(&mut self, keys: Vec<RecordKey>) -> Result<Vec<Record>, ConnectionError> {
+        let has = |record: &Record, key: &RecordKey| record.database == key.database && record.key == key.key;
+        let expected = keys.iter().map(|key| self.expected.iter().find(|record| has(record, key)).cloned());
+        if let Some(records) = expected.collect() {
+            return Ok(records);
+        }
+        self.reply(&Reply::Need { keys }).await?;
+        match self.receive_within(PEER_TIMEOUT).await? {
+            (request_id, Request::Records { records }) if request_id == self.request_id => Ok(records),
+            (_, Request::Abandon { .. }) => Err(ConnectionError::Abandoned),
+            (_, other) => Err(self.unexpected(name_of(&other), "records")),
+        }
+    }
+
+    /// The value of the record of this database that the process has sent ahead of its request, if any.
+    pub(crate) fn sent_ahead(&self, database: Database) -> Option<&[u8]> {
+        self.expected.iter().find(|record| record.database == database)?.value.as_deref()
+    }
+
+    /// Sends the decision about the last request.
+    pub(crate) async fn respond(&mut self, decision: Decision) -> Result<(), ConnectionError> {
+        match decision {
+            Decision::Reply(reply) => self.reply(&reply).await,
+            Decision::IncarnationOver => self.reply(&Reply::Fence).await,
+            Decision::NoReply => Ok(()),
+        }
+    }
+
+    /// Replies to the request that is being decided.
+    pub(crate) async fn reply(&mut self, reply: &Reply) -> Result<(), ConnectionError> {
+        let mut bytes = Vec::new();
+        reply.encode(self.request_id, &mut bytes).map_err(|source| self.frame_error(source))?;
+        Ok(self.socket.write_all(&bytes).await?)
+    }
+
+    async fn receive_within(&mut self, timeout: Duration) -> Result<(u32, Request), ConnectionError> {
+        match tokio::time::timeout(timeout, self.receive()).await {
+            Ok(received) => received?.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof).into()),
+            Err(_) => Err(ConnectionError::Silent { pid: self.pid(), timeout }),
+        }
+    }
+
+    async fn receive(&mut self) -> Result<Option<(u32, Request)>, ConnectionError> {
+        loop {
+            let frame = self.received.take_frame().map_err(|source| self.frame_error(source))?;
+            if let Some(frame) = frame {
+                return Request::decode(&frame).map(Some).map_err(|source| self.frame_error(source));
+            }
+            match self.socket.read().await {
+                Ok([]) => return Ok(None),
+                Ok(bytes) => self.received.push(bytes).map_err(|source| self.frame_error(source))?,
+                // The connection is reset if a process is killed with unread data in its socket.
+                Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(None),
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    fn frame_error(&self, source: FrameError) -> ConnectionError {
+        ConnectionError::Frame { pid: self.pid(), source }
+    }
+
+    fn unexpected(&self, what: &'static str, expected: &'static str) -> ConnectionError {
+        ConnectionError::Unexpected { pid: self.pid(), what, expected }
+    }
+}
+
+/// A unix socket that wakes this process only if there is something to read.
+///
+/// A tokio socket is also polled for writability. Linux signals that event each time the other end reads, so
+/// the sidecar would wake up and preempt `smbd` once more for each reply.
+#[derive(Debug)]
+struct Socket {
+    stream: AsyncFd<StdUnixStream>,
+    /// The read buffer, reused so that no request has to allocate one.
+    buffer: Vec<u8>,
+}
+
+impl Socket {
+    fn new(stream: UnixStream) -> io::Result<Self> {
+        let stream = stream.into_std()?;
+        // SAFETY: the stream owns its descriptor, and nothing here closes or replaces it.
+        #[expect(unsafe_code, reason = "tokio cannot see that the descriptor of a stream never changes")]
+        let stream = unsafe { AsyncFd::register_with_interest(stream, Interest::READABLE) }?;
+        Ok(Self { stream, buffer: vec![0; READ_LEN] })
+    }
+
+    /// Waits for the next bytes. Returns an empty slice at the end of the stream.
+    async fn read(&mut self) -> io::Result<&[u8]> {
+        loop {
+            let mut readable = self.stream.readable().await?;
+            let Ok(read) = readable.try_io(|stream| stream.get_ref().read(&mut self.buffer)) else {
+                continue;
+            };
+            let len = read?;
+            // A short read means that the socket is empty. Clearing the readiness saves one more read call.
+            if len < self.buffer.len() {
+                readable.clear_ready();
+            }
+            return Ok(&self.buffer[..len]);
+        }
+    }
+
+    async fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let written = match self.stream.get_ref().write(bytes) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,
+            written => written?,
+        };
+        if written < bytes.len() {
+            // The socket buffer is full, so a second descriptor waits until it is writable.
+            let mut watched = UnixStream::from_std(self.stream.get_ref().try_clone()?)?;
+            watched.write_all(&bytes[written..]).await?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn more_than_a_socket_holds_is_sent_and_its_end_is_noticed() {
+        let (near, far) = UnixStream::pair().expect("a pair of sockets");
+        let [mut near, mut far] = [near, far].map(|stream| Socket::new(stream).expect("it is open"));
+        let sent: Vec<u8> = (0..=250).cycle().take(4_000_000).collect();
+        let send = async {
+            near.write_all(&sent).await.expect("the other end reads");
+            drop(near);
+        };
+        let mut received = Vec::new();
+        let receive = async {
+            while let bytes @ [_, ..] = far.read().await.expect("it is open") {
+                received.extend_from_slice(bytes);
+            }
+        };
+        let both = tokio::time::timeout(Duration::from_secs(60), async { tokio::join!(send, receive) });
+        both.await.expect("no wake-up is lost");
+        assert!(received == sent, "{} of {} bytes", received.len(), sent.len());
+    }
+
+    #[test]
+    fn the_address_of_a_client_is_readable() {
+        let mapped = [&[0; 10][..], &[0xFF, 0xFF, 192, 0, 2, 7]].concat();
+        assert_eq!(text_of_address(&mapped), "192.0.2.7");
+        assert_eq!(text_of_address(&[192, 0, 2, 7]), "192.0.2.7");
+        assert_eq!(text_of_address(&Ipv6Addr::LOCALHOST.octets()), "::1");
+        assert_eq!(text_of_address(&[]), "");
+        assert_eq!(text_of_address(&[1; 5]), "");
+    }
+}

@@ -1,0 +1,29 @@
+//! Converts the states of files between the frames of the shim and the replicated state.
+
+use statedb::{FileStamp, FileState};
+
+/// Converts a file's size and times as `smbd` has reported them.
+pub(crate) fn stamp_of(
+    frame::FileStamp { size, write_time_ns, change_time_ns }: frame::FileStamp,
+) -> FileStamp {
+    FileStamp { size, write_time_ns, change_time_ns }
+}
+
+/// Converts the file state that `smbd` reports with a new open.
+pub(crate) fn from_smbd(state: frame::FileState) -> FileState {
+    let frame::FileState { synced, changing_until_ns, is_dirty, root_device } = state;
+    FileState { synced: stamp_of(synced), changing_until_ns, is_dirty, is_stale: false, root_device }
+}
+
+/// The state that `smbd` compares with a file. An open from an older cluster version has no file state. Then
+/// all changes up to `lost_at_ns`, a wall-clock time, are attributed to that open.
+pub(crate) fn for_smbd(state: Option<FileState>, lost_at_ns: i64) -> frame::FileState {
+    let state = state.unwrap_or(FileState { changing_until_ns: lost_at_ns, ..FileState::default() });
+    let FileStamp { size, write_time_ns, change_time_ns } = state.synced;
+    frame::FileState {
+        synced: frame::FileStamp { size, write_time_ns, change_time_ns },
+        changing_until_ns: state.changing_until_ns,
+        is_dirty: state.is_dirty,
+        root_device: state.root_device,
+    }
+}

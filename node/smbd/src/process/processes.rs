@@ -1,0 +1,380 @@
+//! Watches the processes of the SMB service until they exit.
+//!
+//! A process counts as living from its hello until the kernel reports its exit (its pidfd becomes readable).
+//! A closed connection is no proof: the process may reconnect, and a dying process serves its client until it
+//! is dead.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+use std::{fs, io};
+
+use frame::proc_stat::ProcStat;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, Signal, pidfd_getfd, pidfd_open, pidfd_send_signal};
+use socket2::{SockRef, Socket};
+use support::os;
+use support::tcp_table::{TcpTable, sockets_of};
+use tokio::io::unix::AsyncFd;
+use tokio::sync::watch;
+use tracing::debug;
+
+use super::admission::descends_from;
+
+/// The living processes of one incarnation of the SMB service.
+#[derive(Debug)]
+pub struct Processes {
+    /// The process that accepts clients. All others descend from it.
+    pub main_process: u32,
+    living: Mutex<BTreeMap<u32, Arc<OwnedFd>>>,
+    /// The number of living processes. Changes wake the waiting tasks.
+    count: watch::Sender<usize>,
+    /// See [`Self::spare`].
+    is_spared: AtomicBool,
+}
+
+impl Processes {
+    /// Starts without processes, for an `smbd` with this main process.
+    pub fn new(main_process: u32) -> Self {
+        Self {
+            main_process,
+            living: Mutex::default(),
+            count: watch::Sender::default(),
+            is_spared: AtomicBool::new(false),
+        }
+    }
+
+    /// Watches a process from now on. Returns a future that resolves when it has exited, or `None` if it is
+    /// watched already.
+    ///
+    /// # Errors
+    ///
+    /// If there is no such process, or it does not belong to this `smbd`. The id may have been reused for an
+    /// unrelated process, which [`Self::kill_all`] must not kill.
+    pub fn watch(self: &Arc<Self>, pid: u32) -> io::Result<Option<impl Future<Output = ()> + use<>>> {
+        let mut living = self.living();
+        if living.contains_key(&pid) {
+            return Ok(None);
+        }
+        let raw = i32::try_from(pid).ok().and_then(Pid::from_raw);
+        let raw = raw.ok_or_else(|| io::Error::other(format!("{pid} is no process id")))?;
+        let pidfd = Arc::new(pidfd_open(raw, PidfdFlags::NONBLOCK)?);
+        // Open the pidfd before the check, so that a later reuse of the pid cannot redirect a signal.
+        if !descends_from(pid, self.main_process) {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        living.insert(pid, Arc::clone(&pidfd));
+        self.count.send_replace(living.len());
+        drop(living);
+
+        let processes = Arc::clone(self);
+        Ok(Some(async move {
+            // SAFETY: the `Arc` keeps the descriptor open and unchanged for as long as the `AsyncFd` has it.
+            #[expect(
+                unsafe_code,
+                reason = "tokio cannot see that the descriptor of an `Arc<OwnedFd>` never changes"
+            )]
+            let registered = unsafe { AsyncFd::register(pidfd) };
+            match registered {
+                Ok(pidfd) => {
+                    if let Err(error) = pidfd.readable().await {
+                        debug!(pid, %error, "cannot wait for the end of a process");
+                    }
+                }
+                Err(error) => debug!(pid, %error, "cannot watch a process"),
+            }
+            processes.forget(pid);
+        }))
+    }
+
+    /// Resolves when the last process has exited. If none is watched yet, first waits for one.
+    pub(crate) async fn all_ended_after_first(&self) {
+        let mut count = self.count.subscribe();
+        let _ = count.wait_for(|count| *count > 0).await;
+        self.all_ended().await;
+    }
+
+    /// Resolves when there is no process left.
+    pub(crate) async fn all_ended(&self) {
+        let mut count = self.count.subscribe();
+        // The sender lives in `self`, so the wait cannot fail.
+        let _ = count.wait_for(|count| *count == 0).await;
+    }
+
+    /// Resolves when a process has exited, or at once if it is not watched.
+    pub(crate) async fn without(&self, pid: u32) {
+        let mut count = self.count.subscribe();
+        while self.has(pid) {
+            // The sender lives in `self`, so the wait cannot fail.
+            let _ = count.changed().await;
+        }
+    }
+
+    /// Whether a process is watched and has not exited.
+    pub(crate) fn has(&self, pid: u32) -> bool {
+        self.living().contains_key(&pid)
+    }
+
+    /// The ids of the living processes.
+    pub(crate) fn ids(&self) -> Vec<u32> {
+        self.living().keys().copied().collect()
+    }
+
+    /// Resolves when the main process has exited, and then no child has exited for `timeout`.
+    pub(crate) async fn children_hang(&self, timeout: Duration) {
+        self.without(self.main_process).await;
+        let mut count = self.count.subscribe();
+        // The sender lives in `self`, so only the timeout ends this loop.
+        while tokio::time::timeout(timeout, count.changed()).await.is_ok() {}
+    }
+
+    /// Lets the processes outlive their incarnation: they get no signal from now on.
+    pub(crate) fn spare(&self) {
+        self.is_spared.store(true, Ordering::Relaxed);
+    }
+
+    /// Sends SIGKILL to all processes, so that they cannot serve clients any more.
+    pub(crate) fn kill_all(&self) {
+        self.send(Signal::KILL, |_| true);
+    }
+
+    /// Sends a signal to the processes for which `is_wanted` is true.
+    pub(crate) fn send(&self, signal: Signal, is_wanted: impl Fn(u32) -> bool) {
+        let is_spared = self.is_spared.load(Ordering::Relaxed);
+        for (pid, pidfd) in self.living().iter().filter(|(pid, _)| !is_spared && is_wanted(**pid)) {
+            if let Err(error) = pidfd_send_signal(pidfd, signal) {
+                debug!(pid, %error, "the process has already exited");
+            }
+        }
+    }
+
+    fn forget(&self, pid: u32) {
+        let mut living = self.living();
+        living.remove(&pid);
+        self.count.send_replace(living.len());
+    }
+
+    fn living(&self) -> MutexGuard<'_, BTreeMap<u32, Arc<OwnedFd>>> {
+        self.living.lock().expect("no holder of this lock can panic")
+    }
+}
+
+/// Sends a signal to the process with this id and start time ([`ProcStat::started_at`]), never to a later
+/// process that reuses the id.
+///
+/// # Errors
+///
+/// If it has exited, or belongs to another user.
+pub fn signal(pid: u32, started_at: u64, signal: Signal) -> io::Result<()> {
+    let raw = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::NotFound)?;
+    let pidfd = pidfd_open(raw, PidfdFlags::empty())?;
+    // The pid may have been reused, so check the start time of the process behind the pidfd.
+    if ProcStat::of(pid.into())?.is_none_or(|stat| stat.started_at != started_at) {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    Ok(pidfd_send_signal(&pidfd, signal)?)
+}
+
+/// The processes with such a name that have a thread in this network namespace. So those of containers are
+/// left out, and zombies whose threads have all exited. Blocks.
+pub fn named(is_wanted: impl Fn(&str) -> bool) -> impl Iterator<Item = u32> {
+    let (own, entries) = (fs::read_link("/proc/self/ns/net").ok(), |dir: &str| {
+        fs::read_dir(dir).into_iter().flatten().flatten()
+    });
+    entries("/proc").filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(move |pid| {
+        fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| is_wanted(name.trim_end()))
+            && entries(&format!("/proc/{pid}/task"))
+                .any(|it| fs::read_link(it.path().join("ns/net")).ok() == own)
+    })
+}
+
+/// Whether a process is exiting or has exited. The kernel sets this state before it closes the descriptors of
+/// the process. So if a connection has closed because its process is dying, this is already true.
+pub fn is_ending(pid: u32) -> bool {
+    match ProcStat::of(pid.into()) {
+        Ok(stat) => stat.is_none_or(|stat| stat.has_ended || stat.is_exiting),
+        // An error here, such as EMFILE in the sidecar, does not show that the process is exiting.
+        Err(_) => false,
+    }
+}
+
+/// Whether a process is exiting, has exited, or has a SIGKILL pending.
+pub fn is_ending_or_killed(pid: u32) -> bool {
+    is_ending(pid) || has_kill_pending(pid)
+}
+
+/// Whether a process still serves a client, that is, has a live connection on a port on which its parent
+/// listens. Returns true if this cannot be determined.
+pub(crate) async fn has_client(pid: u32) -> bool {
+    // On a thread that may block, because a process can have thousands of open files.
+    let found = os::run_blocking(move || {
+        by_sockets(pid).or_else(|error| {
+            debug!(pid, %error, "cannot copy the sockets of a process; reading the list of all connections");
+            by_table(pid)
+        })
+    });
+    !matches!(found.await, Ok(false))
+}
+
+/// Checks for a client by duplicating the process's sockets. `kernel.yama.ptrace_scope = 3` forbids that.
+fn by_sockets(pid: u32) -> io::Result<bool> {
+    let parent = ProcStat::of(pid.into())?.ok_or(io::ErrorKind::NotFound)?.parent;
+    let mut ports = BTreeSet::new();
+    any_socket(parent, |socket| {
+        ports.extend(port(socket).filter(|_| socket.is_listener().unwrap_or(false)));
+        false
+    })?;
+    any_socket(pid, |socket| {
+        let is_accepted = port(socket).is_some_and(|port| ports.contains(&port));
+        is_accepted && socket.peer_addr().is_ok() && !is_shut_down(socket)
+    })
+}
+
+/// Like [`by_sockets`], but reads the kernel's list of all connections. With 10,000 of them, this takes some
+/// tens of milliseconds.
+fn by_table(pid: u32) -> io::Result<bool> {
+    let (table, own) = (TcpTable::of(pid)?, sockets_of(pid)?);
+    Ok(table.accepted_by(|_| true).any(|connection| own.contains(&connection.inode)))
+}
+
+/// Whether `is_wanted` is true for a socket of a process. It is called with a duplicate of each descriptor.
+/// While a duplicate exists, the process cannot close the connection.
+fn any_socket(pid: u32, mut is_wanted: impl FnMut(&Socket) -> bool) -> io::Result<bool> {
+    let raw = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::NotFound)?;
+    let pidfd = pidfd_open(raw, PidfdFlags::empty())?;
+    for descriptor in fs::read_dir(format!("/proc/{pid}/fd"))? {
+        let descriptor = descriptor?;
+        // The descriptor may have been closed meanwhile.
+        let Ok(link) = fs::read_link(descriptor.path()) else { continue };
+        let number = descriptor.file_name().to_str().and_then(|number| number.parse().ok());
+        let Some(number) = number.filter(|_| link.as_os_str().as_encoded_bytes().starts_with(b"socket:"))
+        else {
+            continue;
+        };
+        match pidfd_getfd(&pidfd, number, PidfdGetfdFlags::empty()) {
+            Ok(copy) if is_wanted(&SockRef::from(&copy)) => return Ok(true),
+            Ok(_) | Err(Errno::BADF) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(false)
+}
+
+/// The local port of an internet socket.
+fn port(socket: &Socket) -> Option<u16> {
+    Some(socket.local_addr().ok()?.as_socket()?.port())
+}
+
+/// Whether the other end of a connection has closed it.
+fn is_shut_down(socket: &Socket) -> bool {
+    let ended = PollFlags::RDHUP | PollFlags::HUP | PollFlags::ERR;
+    let mut polled = [PollFd::new(socket, PollFlags::RDHUP)];
+    poll(&mut polled, Some(&Timespec::default())).is_ok() && polled[0].revents().intersects(ended)
+}
+
+/// Whether a process has no client any more, or is exiting.
+pub(crate) async fn has_lost_client(pid: u32) -> bool {
+    is_ending_or_killed(pid) || !has_client(pid).await
+}
+
+/// Whether a process has a SIGKILL pending: it still exists, but will do nothing more.
+fn has_kill_pending(pid: u32) -> bool {
+    /// SIGKILL is signal 9, and the lowest bit is that of signal 1.
+    const KILL: u64 = 1 << 8;
+
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let pending = |name| {
+        let line = status.lines().find_map(|line| line.strip_prefix(name));
+        line.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default()
+    };
+    (pending("SigPnd:") | pending("ShdPnd:")) & KILL != 0
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::BufRead;
+    use std::process::Command;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_process_has_a_client_until_that_closes_its_connection() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (server, _) = listener.accept().unwrap();
+        let mut child =
+            Command::new("sleep").arg("60").stdin(std::os::fd::OwnedFd::from(server)).spawn().unwrap();
+        let both = || [by_sockets(child.id()).unwrap(), by_table(child.id()).unwrap()];
+        let is_served = both();
+        client.shutdown(std::net::Shutdown::Both).unwrap();
+        let is_served_still = both();
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert_eq!((is_served, is_served_still), ([true; 2], [false; 2]));
+        assert!(has_client(child.id()).await, "if it is unknown, it counts as served");
+    }
+
+    /// A shell, and what it has started.
+    fn process_with_child() -> (std::process::Child, u32) {
+        let mut command = Command::new("sh");
+        command.args(["-c", "sleep 60 & echo $!; wait"]).stdout(std::process::Stdio::piped());
+        let mut shell = command.spawn().unwrap();
+        let mut line = String::new();
+        io::BufReader::new(shell.stdout.take().unwrap()).read_line(&mut line).unwrap();
+        (shell, line.trim().parse().unwrap())
+    }
+
+    #[tokio::test]
+    async fn children_hang_when_the_main_process_has_ended_and_none_follows() {
+        const TIMEOUT: Duration = Duration::from_millis(50);
+        let (mut main, child) = process_with_child();
+        let processes = Arc::new(Processes::new(main.id()));
+        for pid in [main.id(), child] {
+            tokio::spawn(processes.watch(pid).unwrap().expect("not watched yet"));
+        }
+        let while_main_lives = tokio::time::timeout(4 * TIMEOUT, processes.children_hang(TIMEOUT)).await;
+        main.kill().unwrap();
+        main.wait().unwrap();
+        processes.children_hang(TIMEOUT).await;
+        let left = processes.ids();
+        processes.kill_all();
+        processes.all_ended().await;
+        assert!(while_main_lives.is_err());
+        assert_eq!(left, [child]);
+    }
+
+    #[tokio::test]
+    async fn only_processes_of_the_service_are_watched_and_killed() {
+        let (mut main, child) = process_with_child();
+        let mut unrelated = Command::new("sleep").arg("60").spawn().unwrap();
+        let processes = Arc::new(Processes::new(main.id()));
+        let error = processes.watch(unrelated.id()).map(drop).unwrap_err();
+        let started_at = ProcStat::of(child.into()).unwrap().unwrap().started_at;
+        let to_another = signal(child, started_at + 1, Signal::KILL);
+        signal(child, started_at, Signal::KILL).unwrap();
+        // The shell waits for its child alone.
+        assert!(main.wait().unwrap().success());
+        let is_alive = unrelated.try_wait().unwrap().is_none();
+        unrelated.kill().unwrap();
+        unrelated.wait().unwrap();
+        assert_eq!((error.kind(), is_alive), (io::ErrorKind::NotFound, true));
+        assert_eq!(to_another.unwrap_err().kind(), io::ErrorKind::NotFound, "it was another process");
+    }
+
+    #[test]
+    fn a_killed_process_is_ending_whether_or_not_it_is_reaped() {
+        assert!(!is_ending(std::process::id()));
+        let mut child = Command::new("sleep").arg("60").spawn().unwrap();
+        assert!(!is_ending(child.id()));
+        child.kill().unwrap();
+        wait::blocking_until!(
+            is_ending(child.id()) || has_kill_pending(child.id()),
+            "the effect of the kill"
+        );
+        child.wait().unwrap();
+        assert!(is_ending(child.id()));
+    }
+}

@@ -1,0 +1,95 @@
+//! Processes of `smbd` that may be about to exit.
+//!
+//! A client whose process dies often reconnects to the same node within a millisecond. It must not look for
+//! its opens before they are disconnected. So a tree connect checks whether a process is exiting. Asking the
+//! kernel about every process would take longer with every client. It is enough to ask about processes whose
+//! connection to this sidecar has closed: a dying process closes it before the connection to its client. The
+//! kernel closes descriptors from the highest number to the lowest, and the shim gives its own descriptor the
+//! highest number (`samba/shim/src/connection.rs`).
+//!
+//! The kernel does not guarantee this order. So a claim of an open always checks the process that had it,
+//! independently of this module
+//! ([`Capture::wait_for_previous_process`](crate::opens::capture::Capture::wait_for_previous_process)).
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Mutex, MutexGuard};
+
+/// The processes that have no connection to this sidecar.
+#[derive(Debug, Default)]
+pub(crate) struct UnconnectedProcesses(Mutex<Connections>);
+
+#[derive(Debug, Default)]
+struct Connections {
+    /// The number of connections of each process. It is two for a moment when a process reconnects.
+    of_process: HashMap<u32, usize>,
+    without: BTreeSet<u32>,
+}
+
+impl UnconnectedProcesses {
+    /// Adds a process that has not connected yet.
+    pub(crate) fn expect(&self, process: u32) {
+        let mut connections = self.connections();
+        if !connections.of_process.contains_key(&process) {
+            connections.without.insert(process);
+        }
+    }
+
+    /// Notes a new connection of a process.
+    pub(crate) fn connected(&self, process: u32) {
+        let mut connections = self.connections();
+        *connections.of_process.entry(process).or_default() += 1;
+        connections.without.remove(&process);
+    }
+
+    /// Notes that a connection of a process has closed.
+    pub(crate) fn closed(&self, process: u32) {
+        let mut connections = self.connections();
+        match connections.of_process.get_mut(&process) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => {
+                connections.of_process.remove(&process);
+                connections.without.insert(process);
+            }
+        }
+    }
+
+    /// Removes a process that has exited and whose opens are disconnected.
+    pub(crate) fn ended(&self, process: u32) {
+        self.connections().without.remove(&process);
+    }
+
+    /// Whether `is_wanted` is true for a process without a connection.
+    pub(crate) fn any(&self, is_wanted: impl Fn(u32) -> bool) -> bool {
+        // `is_wanted` asks the kernel, so the lock is released first.
+        let processes: Vec<_> = self.connections().without.iter().copied().collect();
+        processes.into_iter().any(is_wanted)
+    }
+
+    fn connections(&self) -> MutexGuard<'_, Connections> {
+        self.0.lock().expect("no holder of this lock can panic")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_leaves_with_its_last_connection() {
+        let unconnected = UnconnectedProcesses::default();
+        let is_unconnected = || unconnected.any(|process| process == 7);
+        unconnected.expect(7);
+        assert!(is_unconnected(), "it was started before this sidecar");
+        unconnected.connected(7);
+        assert!(!is_unconnected());
+        // The process reconnects before the end of its first connection is noticed.
+        unconnected.connected(7);
+        unconnected.closed(7);
+        unconnected.expect(7);
+        assert!(!is_unconnected());
+        unconnected.closed(7);
+        assert!(is_unconnected() && !unconnected.any(|process| process == 8));
+        unconnected.ended(7);
+        assert!(!is_unconnected());
+    }
+}

@@ -1,0 +1,207 @@
+//! Finds and ends an `smbd` that serves files of this node without Holdfast.
+//!
+//! Another node may serve the same files and grant conflicting opens. Then two clients would trust their
+//! caches of one file. A protected `smbd` is registered with this sidecar. An `smbd` that has the library but
+//! reaches no sidecar refuses its clients itself. Any other `smbd` serves clients as if it were alone.
+//!
+//! Such an `smbd` is ended only if it should have been protected: it was started with some of the required
+//! settings, or this node has had a protected `smbd` before. Otherwise Holdfast is still being installed, and
+//! the existing `smbd` goes on until it is restarted.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use rustix::process::Signal;
+use samba::running::{self, RunningSmbd};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, warn};
+
+use super::processes;
+use crate::setup::problems::Problems;
+
+/// Pause between two checks.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Why an `smbd` is not protected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Flaw {
+    /// It was started without the library.
+    NotPreloaded,
+    /// It was started with the library, but the loader has ignored it.
+    NotLoaded,
+    /// It has the library, but without HOLDFAST_RUN_DIR the library does nothing.
+    NoRunDir,
+    /// The library looks for the sidecar in another directory, and refuses all clients.
+    OtherRunDir {
+        /// The directory that the library uses.
+        theirs: PathBuf,
+        /// The directory of the sidecar.
+        ours: PathBuf,
+    },
+}
+
+impl Flaw {
+    /// The error in how an `smbd` was started, if any. `run_dir` is the run directory of the sidecar.
+    pub fn of(smbd: &RunningSmbd, run_dir: &Path) -> Option<Self> {
+        match &smbd.run_dir {
+            _ if !smbd.has_shim && smbd.preloads_shim => Some(Self::NotLoaded),
+            _ if !smbd.has_shim => Some(Self::NotPreloaded),
+            None => Some(Self::NoRunDir),
+            Some(theirs) if theirs != run_dir => {
+                Some(Self::OtherRunDir { theirs: theirs.clone(), ours: run_dir.to_owned() })
+            }
+            Some(_) => None,
+        }
+    }
+
+    /// The remedy.
+    pub fn advice(&self) -> &'static str {
+        match self {
+            Self::NotPreloaded | Self::NoRunDir => {
+                "`systemctl enable holdfast`, then restart smbd; without systemd, start it with LD_PRELOAD and HOLDFAST_RUN_DIR"
+            }
+            Self::NotLoaded => "`holdfast samba check` says why the loader ignores it",
+            Self::OtherRunDir { .. } => "give smbd the directory of [samba] run_dir in HOLDFAST_RUN_DIR",
+        }
+    }
+
+    /// Whether such an `smbd` serves clients.
+    fn lets_clients_in(&self) -> bool {
+        match self {
+            Self::NotPreloaded | Self::NotLoaded | Self::NoRunDir => true,
+            Self::OtherRunDir { .. } => false,
+        }
+    }
+}
+
+impl fmt::Display for Flaw {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NotPreloaded => f.write_str("smbd runs without libholdfast_tdb.so"),
+            Self::NotLoaded => f.write_str("smbd should have loaded libholdfast_tdb.so, but runs without it"),
+            Self::NoRunDir => f.write_str("smbd was started without HOLDFAST_RUN_DIR"),
+            Self::OtherRunDir { theirs, ours } => {
+                write!(
+                    f,
+                    "smbd has HOLDFAST_RUN_DIR={}, and this node's is {}",
+                    theirs.display(),
+                    ours.display()
+                )
+            }
+        }
+    }
+}
+
+/// What the cluster expects of this node's `smbd`.
+pub(crate) struct Standing {
+    /// Whether the cluster is in protect mode. In observe mode, no `smbd` is registered or ended.
+    pub(crate) protects: bool,
+    /// Whether this node has ever had an `smbd` with the library.
+    pub(crate) was_protected: bool,
+}
+
+/// Looks for an unprotected `smbd`.
+pub(crate) struct Watch<F> {
+    /// The directory where `smbd` writes its process id.
+    pub(crate) pid_directory: PathBuf,
+    /// The id of the `smbd` if [`super::strangers`] has found it. Otherwise 0.
+    pub(crate) found: Arc<AtomicU32>,
+    /// The sidecar's run directory.
+    pub(crate) run_dir: PathBuf,
+    /// Whether the administrator allows the sidecar to end an unprotected `smbd`.
+    pub(crate) may_end: bool,
+    /// Whether the main process with this id is registered or being registered.
+    pub(crate) is_registered: F,
+}
+
+impl<F: Fn(u32) -> bool> Watch<F> {
+    /// Checks until `stop` is cancelled.
+    pub(crate) async fn run(
+        self,
+        standing: impl Fn() -> Standing,
+        problems: Arc<Problems>,
+        stop: CancellationToken,
+    ) {
+        let mut before: Option<RunningSmbd> = None;
+        let mut asked_to_end = false;
+        while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
+            let Standing { protects, was_protected } = standing();
+            let found =
+                self.unregistered().filter(|smbd| protects || Flaw::of(smbd, &self.run_dir).is_some());
+            // Act only if two checks in a row find the same `smbd`: a new one may still be loading its
+            // libraries, or be about to send its hello.
+            if found.is_none() || found != before {
+                (before, asked_to_end) = (found, false);
+                continue;
+            }
+            let Some(smbd) = found else { continue };
+            let Some(flaw) = Flaw::of(&smbd, &self.run_dir) else {
+                problems.report(format!(
+                    "smbd does not reach holdfast in {}, and refuses its clients: restart holdfast, and then smbd; see what libholdfast_tdb.so says in syslog",
+                    self.run_dir.display()
+                ));
+                continue;
+            };
+            let should_be_protected =
+                protects && (smbd.has_shim || smbd.preloads_shim || smbd.run_dir.is_some() || was_protected);
+            let consequence = match flaw.lets_clients_in() {
+                false => "it refuses its clients",
+                true if !should_be_protected => "its clients are not protected until it is restarted",
+                true if !self.may_end => "another node may serve the same files at the same time",
+                true => "it is ended, because another node may serve the same files at the same time",
+            };
+            problems.report(format!("{flaw}; {consequence}: {}", flaw.advice()));
+            if flaw.lets_clients_in() && should_be_protected && self.may_end {
+                // The smbd gets SIGTERM first, and SIGKILL at the next check.
+                let signal = if asked_to_end { Signal::KILL } else { Signal::TERM };
+                warn!(pid = smbd.pid, ?signal, "ending an smbd that is not protected");
+                if let Err(error) = processes::signal(smbd.pid, smbd.started_at, signal) {
+                    warn!(pid = smbd.pid, %error, "cannot end an smbd that is not protected");
+                }
+                asked_to_end = true;
+            }
+        }
+    }
+
+    /// The `smbd` that runs, unless it is registered.
+    fn unregistered(&self) -> Option<RunningSmbd> {
+        let found = Some(self.found.load(Ordering::Relaxed)).filter(|pid| *pid != 0);
+        let pid = found
+            .or_else(|| running::pid_in(&self.pid_directory))
+            .filter(|pid| !(self.is_registered)(*pid))?;
+        RunningSmbd::of(pid).unwrap_or_else(|error| {
+            debug!(pid, %error, "cannot determine how smbd was started");
+            None
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_missing_is_named() {
+        let sound = RunningSmbd {
+            pid: 1,
+            started_at: 1,
+            has_shim: true,
+            preloads_shim: true,
+            run_dir: Some("/run/holdfast".into()),
+        };
+        let flaw = |smbd: RunningSmbd| Flaw::of(&smbd, Path::new("/run/holdfast"));
+        assert_eq!(flaw(sound.clone()), None);
+        assert_eq!(flaw(RunningSmbd { run_dir: Some("/run/holdfast/".into()), ..sound.clone() }), None);
+        assert_eq!(flaw(RunningSmbd { has_shim: false, ..sound.clone() }), Some(Flaw::NotLoaded));
+        let without = RunningSmbd { has_shim: false, preloads_shim: false, ..sound.clone() };
+        assert_eq!(flaw(without), Some(Flaw::NotPreloaded));
+        assert_eq!(flaw(RunningSmbd { run_dir: None, ..sound.clone() }), Some(Flaw::NoRunDir));
+        for other in ["", "run/holdfast", "/run/other"] {
+            let flaw = flaw(RunningSmbd { run_dir: Some(other.into()), ..sound.clone() });
+            assert!(matches!(flaw, Some(Flaw::OtherRunDir { .. })), "{other:?}");
+        }
+    }
+}

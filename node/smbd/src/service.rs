@@ -1,0 +1,486 @@
+//! The SMB service of this node: prepares the run directory, starts the tasks, and accepts the processes of
+//! `smbd`.
+
+use std::collections::BTreeSet;
+use std::collections::HashSet;
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+
+use frame::{PageWriter, Reply, TdbError};
+use samba::databases::{LocalDatabases, NonDurableOpen, PlaceError};
+use statedb::{DurableFileId, NodeState, Owner, ShareName, State};
+use steering::public_addresses::OwnAddresses;
+use support::error_chain::chain;
+use support::health_warning::HealthWarning;
+use support::mounts::MountTable;
+use support::{os, tasks};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio_util::sync::CancellationToken;
+use tracing::{error, info, warn};
+
+use crate::checks::{probes, rehearsal, startup};
+use crate::lifecycle::drain::Drainer;
+use crate::lifecycle::incarnation::Incarnation;
+use crate::lifecycle::mode::{Route, Switch};
+use crate::lifecycle::registrar::Registrar;
+use crate::lifecycle::{departed_addresses, storage};
+use crate::opens::orphans::databases::with_databases;
+use crate::opens::tree_connects::Journal;
+use crate::process::connection::{ConnectionError, Decision, Hello, ShimRequest, SmbdConnection};
+use crate::process::processes::is_ending;
+use crate::process::{admission, strangers, unprotected};
+use crate::setup::config::SambaConfig;
+pub use crate::setup::context::Context;
+pub use crate::setup::degraded::Degraded;
+use crate::setup::installation::{SmbServiceError, SmbdSetup};
+use crate::setup::key_filter::KeyFilter;
+
+/// Pause after a connection could not be accepted.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How often the fence's timer follows the lease. A pause of `smbd` may be shorter by this much than the
+/// lease allows. Each tick wakes a real-time thread in every process, of which a node may have thousands.
+const FENCE_TICK_NS: u64 = 100_000_000;
+
+/// How long a shutdown waits for pending commits. Without a quorum they would never complete.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a CREATE may take to make its open durable on a busy node. Exceeding it only causes a warning.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Backlog of the listening socket.
+const BACKLOG: u32 = 1024;
+
+/// Limit on the connections that have not been welcomed yet. Each takes a file descriptor, and silent
+/// processes must not use up the descriptors that the Raft log and the peer connections need.
+const PENDING_HELLO_MAX: usize = 256;
+
+/// The SMB service of this node.
+#[derive(Debug)]
+pub struct SmbService {
+    registrar: Arc<Registrar>,
+    /// See [`Self::emptied_for`].
+    emptied_for: Arc<AtomicU64>,
+    config: SambaConfig,
+    /// See [`Self::strangers`].
+    strangers: Arc<HealthWarning>,
+    /// The shares that had `relaxed` clients when the previous sidecar ended. Empty once `smbd` is connected.
+    earlier_relaxed: Mutex<BTreeSet<ShareName>>,
+    /// Locked as long as this service exists: a second sidecar must not write to the same page.
+    _run_dir_lock: File,
+}
+
+impl SmbService {
+    /// Waits until the Samba on this node can be served, and starts the probes that examine it.
+    ///
+    /// # Errors
+    ///
+    /// If the failure is permanent. The error says what to change.
+    pub async fn start(
+        samba: &SambaConfig,
+        site: rehearsal::Site,
+        context: &Context,
+        stop: &CancellationToken,
+    ) -> Result<(Arc<Self>, UnixListener), SmbServiceError> {
+        probes::start_for_version(samba, context, stop);
+        let prepare = || Self::prepare(samba, context.clone(), stop);
+        let (service, listener) = startup::retry(samba, context, prepare).await?;
+        probes::start(samba, &service.registrar.smbd.shares, context, stop);
+        let rehearsal = rehearsal::run(Arc::clone(&service.registrar), site);
+        tasks::spawn_lasting("rehearsal", stop.clone().run_until_cancelled_owned(rehearsal));
+        Ok((service, listener))
+    }
+
+    /// Reads the configuration of the Samba on this node, and prepares the run directory.
+    async fn prepare(
+        samba: &SambaConfig,
+        context: Context,
+        stop: &CancellationToken,
+    ) -> Result<(Arc<Self>, UnixListener), SmbServiceError> {
+        // smbd may respond slowly. Other tasks of this thread, such as Raft's, must not wait for it.
+        let (of_samba, reported) = (samba.clone(), Arc::clone(&context.problems));
+        let smbd = Arc::new(os::run_blocking(move || SmbdSetup::read(&of_samba, reported)).await?);
+        let was_open = frame::make_private_dir(&samba.run_dir).map_err(|source| SmbServiceError::RunDir {
+            operation: "make a private directory in",
+            path: samba.run_dir.clone(),
+            source,
+        })?;
+        if was_open {
+            warn!(run_dir = %samba.run_dir.display(), "other users could enter the directory {} in the run directory; its permissions are corrected", frame::PRIVATE_DIR);
+        }
+        let run_dir_lock = lock_run_dir(&samba.run_dir)?;
+        let key_filter = Arc::new(open_page(&samba.run_dir, &context)?);
+        let mounts = os::run_blocking(MountTable::read).await.map_err(SmbServiceError::Mounts)?;
+        let journal = Journal::of_relaxed(&smbd);
+        let relaxed = match os::run_blocking(move || journal.entries()).await {
+            Ok(entries) => entries.into_values().collect(),
+            // `TreeConnects::read` reports the error.
+            Err(_) => smbd.shares.config().shares.iter().map(|section| section.name.clone()).collect(),
+        };
+        let (registrar, reconciler) = Registrar::new(context, smbd, Arc::clone(&key_filter), mounts);
+        // The reconciler is subscribed already, so it learns of every later change.
+        let opens = registrar.context.replica.read(State::copy_opens);
+        os::run_blocking(move || key_filter.replace_all(opens.iter().map(|open| &open.description))).await;
+        let listener = listen(&samba.run_dir.join(frame::SOCKET_FILE))?;
+        tasks::spawn_lasting("reconciler", reconciler.run(stop.clone()));
+        let service = Self {
+            registrar: Arc::new(registrar),
+            emptied_for: Arc::default(),
+            config: samba.clone(),
+            strangers: Arc::default(),
+            earlier_relaxed: Mutex::new(relaxed),
+            _run_dir_lock: run_dir_lock,
+        };
+        Ok((Arc::new(service), listener))
+    }
+
+    /// Accepts connections of smbd processes until `stop` is cancelled.
+    pub async fn run(
+        self: Arc<Self>,
+        listener: UnixListener,
+        addresses: Arc<OwnAddresses>,
+        switch: Arc<Switch>,
+        stop: CancellationToken,
+    ) {
+        let route = switch.serve(Arc::clone(&self.registrar));
+        self.start_tasks(addresses, &stop);
+        let pending_hello = Arc::new(Semaphore::new(PENDING_HELLO_MAX));
+        let accept = async || {
+            let permit = Arc::clone(&pending_hello).acquire_owned().await;
+            (listener.accept().await, permit.expect("the semaphore is never closed"))
+        };
+        loop {
+            let (accepted, permit) = tokio::select! {
+                accepted = accept() => accepted,
+                () = stop.cancelled() => return,
+            };
+            match accepted {
+                Ok((stream, _)) => {
+                    let (service, route) = (Arc::clone(&self), route.clone());
+                    tasks::spawn("smbd-connection", async move {
+                        // A process whose client has only connected may exit before its welcome.
+                        if let Err(error) = service.serve(stream, permit, route).await
+                            && !matches!(&error, ConnectionError::Io(it) if it.kind() == io::ErrorKind::BrokenPipe)
+                        {
+                            warn!(error = %chain(&error), "closing a connection of smbd");
+                        }
+                    });
+                }
+                Err(error) => {
+                    // Most likely the file descriptors are used up. Some may be closed during the pause.
+                    error!(%error, "cannot accept a connection of smbd");
+                    tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    fn start_tasks(&self, addresses: Arc<OwnAddresses>, stop: &CancellationToken) {
+        let Registrar { context, smbd, crashed_processes, ctdb, .. } = &*self.registrar;
+        let registrar = || Arc::clone(&self.registrar);
+        tasks::spawn("unclaimed-lease", registrar().end_unclaimed_lease());
+        let drainer = Drainer::new(registrar(), addresses, Arc::clone(&self.emptied_for));
+        tasks::spawn_lasting("drain", drainer.run(stop.clone()));
+        tasks::spawn_lasting("storage-hooks", storage::run(registrar(), stop.clone()));
+        tasks::spawn_lasting("departed-addresses", departed_addresses::run(registrar(), stop.clone()));
+        tasks::spawn_lasting("watch-smb-conf", Arc::clone(&smbd.shares).watch(stop.clone()));
+        tasks::spawn_lasting("watch-mounts", Arc::clone(&self.registrar.mounts).follow(stop.clone()));
+        let waiting = context.clone().report_waiting_clients();
+        tasks::spawn_lasting("waiting-clients", stop.clone().run_until_cancelled_owned(waiting));
+        let ending = registrar();
+        ctdb.start(context, crashed_processes, move |owner| ending.end_incarnation(owner), stop);
+        let found = Arc::default();
+        let search = strangers::watch(
+            self.config.clone(),
+            Arc::clone(&smbd.shares),
+            Arc::clone(&self.strangers),
+            Arc::clone(&found),
+        );
+        tasks::spawn_lasting("other-smbds", stop.clone().run_until_cancelled_owned(search));
+        let (registrar, replica) = (registrar(), context.replica.clone());
+        let watch = unprotected::Watch {
+            found,
+            pid_directory: smbd.shares.config().pid_directory.clone(),
+            run_dir: smbd.run_dir.clone(),
+            may_end: self.config.end_unprotected_smbd,
+            is_registered: move |pid| registrar.may_know(pid) || !registrar.smbd.shares.protect_any(),
+        };
+        let standing = move || {
+            replica.read(|state| unprotected::Standing {
+                protects: state.protects(),
+                was_protected: state.node(replica.id()).is_some(),
+            })
+        };
+        let problems = Arc::clone(&context.problems);
+        tasks::spawn_lasting("unprotected-smbd", watch.run(standing, problems, stop.clone()));
+    }
+
+    /// The opens of `smbd` that are not durable. `None` if its databases cannot be read. A durable open looks
+    /// non-durable while its CREATE is in progress, so if an open is very new, the databases are read again
+    /// after a pause.
+    pub async fn non_durable_opens(&self) -> Option<Vec<NonDurableOpen>> {
+        let before = self.read_non_durable_opens().await?;
+        let age =
+            |open: &NonDurableOpen| SystemTime::now().duration_since(open.made_at()).unwrap_or_default();
+        let newest = before.iter().map(age).min().unwrap_or(CREATE_TIMEOUT);
+        if newest >= CREATE_TIMEOUT {
+            return Some(before);
+        }
+        let before: HashSet<_> = before.iter().map(|open| open.made_by).collect();
+        tokio::time::sleep(CREATE_TIMEOUT - newest).await;
+        let mut opens = self.read_non_durable_opens().await?;
+        opens.retain(|open| before.contains(&open.made_by));
+        Some(opens)
+    }
+
+    async fn read_non_durable_opens(&self) -> Option<Vec<NonDurableOpen>> {
+        let Registrar { smbd, context, key_filter, .. } = &*self.registrar;
+        let has_clients = match self.registrar.running() {
+            Some(running) => !running.gate.processes().is_empty(),
+            None => context.lease.owner().borrow().is_some(),
+        };
+        if smbd.layout().is_err() && !has_clients {
+            return Some(Vec::new());
+        }
+        let opens =
+            with_databases(smbd, &context.replica, key_filter, LocalDatabases::non_durable_opens).await?;
+        let failed =
+            |error: &PlaceError| warn!(error = %chain(error), "cannot list the non-durable opens of smbd");
+        opens.inspect_err(failed).ok()
+    }
+
+    /// The other `smbd`s of this machine that serve protected files, a sentence for each.
+    pub fn strangers(&self) -> Vec<String> {
+        self.strangers.get()
+    }
+
+    /// The protected shares that acknowledge changes before they are on stable storage.
+    pub fn relaxed_shares(&self) -> Vec<String> {
+        let Registrar { context, smbd, .. } = &*self.registrar;
+        let node = context.replica.read(|state| state.node(context.replica.id()).map(|node| node.state));
+        let mut earlier = self.earlier_relaxed.lock().unwrap_or_else(PoisonError::into_inner);
+        smbd.shares.relaxed(&match self.registrar.running() {
+            Some(running) => {
+                earlier.clear();
+                running.gate.relaxed_shares()
+            }
+            // `smbd` may serve before it has connected to a restarted sidecar.
+            None if node == Some(NodeState::Up) => earlier.clone(),
+            None => BTreeSet::new(),
+        })
+    }
+
+    /// The [`drained_at`](statedb::Node::drained_at) of the drain that is complete on this node: all clients
+    /// are gone and the hooks have run. 0 if there is none.
+    pub fn emptied_for(&self) -> u64 {
+        self.emptied_for.load(Ordering::Relaxed)
+    }
+
+    /// Whether this node confirms to a peer that the records of an open are final, according to the log up to
+    /// `applied` at least.
+    pub async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
+        self.registrar.ctdb.is_settled(open, applied).await
+    }
+
+    /// Waits, with a timeout, until each CLOSE that `smbd` has acknowledged is committed. Without this wait,
+    /// the next sidecar might grant a new open of a file before it closes the old open.
+    pub async fn settle(&self) {
+        if let Some(incarnation) = self.registrar.running() {
+            let _ = tokio::time::timeout(SETTLE_TIMEOUT, incarnation.opens.settled()).await;
+        }
+    }
+
+    /// Whether the main process of `smbd` has exited, and its incarnation has not ended yet.
+    pub fn is_ending(&self) -> bool {
+        self.registrar
+            .running()
+            .is_some_and(|it| crate::process::processes::is_ending(it.processes.main_process))
+    }
+
+    /// Ends an incarnation that the cluster has declared down.
+    pub fn fence(&self, owner: Owner) {
+        error!(incarnation = %owner.incarnation, "this node was declared down; ending its smbd processes");
+        self.end(owner);
+    }
+
+    /// Kills the processes of an incarnation, which is then declared down.
+    pub fn end(&self, owner: Owner) {
+        self.registrar.end_incarnation(owner);
+    }
+
+    /// The sections of the protected shares.
+    pub fn protected_shares(&self) -> Vec<samba::config::ShareSection> {
+        let shares = &self.registrar.smbd.shares;
+        shares.config().shares.iter().filter(|it| !shares.is_named_unprotected(&it.name)).cloned().collect()
+    }
+
+    /// The reply to an `smbd` that is not this node's own, or `None` for this node's. A foreign `smbd` must
+    /// not be registered, because that would end the incarnation of this node's `smbd`.
+    async fn reply_to_stranger(&self, hello: &Hello) -> Option<Reply> {
+        let (pid, main_process, theirs) = (hello.pid, hello.main_process, hello.smb_conf.clone());
+        if self.registrar.running().is_some_and(|running| running.processes.main_process == main_process) {
+            return None;
+        }
+        let ours = self.config.smb_conf.clone();
+        let may_differ = !theirs.as_os_str().is_empty() && theirs != ours;
+        let pid_directory = self.registrar.smbd.shares.config().pid_directory.clone();
+        os::run_blocking(move || {
+            if may_differ && admission::has_other_smb_conf(main_process, &theirs, &ours) {
+                // The smbd in this node's PID file counts as this node's own. A stranger would not be fenced.
+                if samba::running::pid_in(&pid_directory) == Some(main_process) {
+                    if pid == main_process {
+                        warn!(main_process, smb_conf = %theirs.display(), "the smb.conf of this node's smbd differs from [samba] smb_conf");
+                    }
+                    return None;
+                }
+                info!(main_process, smb_conf = %theirs.display(), "ignoring an smbd whose smb.conf differs from [samba] smb_conf");
+                return Some(Reply::Stranger);
+            }
+            // A second smbd with the same smb.conf has the same shares, so it is refused. Processes of an old
+            // smbd that is exiting go on to the registrar, which fences them.
+            (!is_ending(main_process) && admission::is_second_smbd(main_process, &pid_directory)).then(|| {
+                warn!(main_process, "refusing a second smbd with this node's smb.conf and another pid directory");
+                Reply::Refuse { tdb_error: TdbError::Io }
+            })
+        })
+        .await
+    }
+
+    /// Serves one process. `pending_hello` is released when the process has been welcomed.
+    async fn serve(
+        &self,
+        stream: UnixStream,
+        pending_hello: OwnedSemaphorePermit,
+        mut routes: watch::Receiver<Route>,
+    ) -> Result<(), ConnectionError> {
+        let mut connection = SmbdConnection::new(stream)?;
+        let (pid, uid) = (connection.pid(), connection.uid());
+        // Close the connection at once, so that it does not count against `PENDING_HELLO_MAX`.
+        if !admission::is_trusted(uid) {
+            warn!(pid, uid, run_dir = %self.config.run_dir.display(), "rejecting a connection from a process of another user; the directory {} must not be accessible to other users", frame::PRIVATE_DIR);
+            return Ok(());
+        }
+        let hello = connection.hello().await?;
+        if let Some(reply) = self.reply_to_stranger(&hello).await {
+            return connection.reply(&reply).await;
+        }
+        let route =
+            routes.wait_for(|route| !matches!(route, Route::Nowhere)).await.map(|route| route.clone());
+        let served = async {
+            match route {
+                Ok(Route::Registrar { armed_at }) => {
+                    self.protect(&mut connection, hello.since(armed_at), pending_hello).await
+                }
+                Ok(Route::Observer(observer)) => {
+                    drop(pending_hello);
+                    self.registrar.follow_version(&hello);
+                    observer.serve(&mut connection, &hello).await
+                }
+                Ok(Route::Nowhere) | Err(_) => Ok(()),
+            }
+        };
+        // When the route changes, the connection is closed, and the process reconnects.
+        tokio::select! {
+            biased;
+            Ok(()) = routes.changed() => Ok(()),
+            served = served => served,
+        }
+    }
+
+    /// Registers a process, and serves its requests.
+    async fn protect(
+        &self,
+        connection: &mut SmbdConnection,
+        hello: Hello,
+        pending_hello: OwnedSemaphorePermit,
+    ) -> Result<(), ConnectionError> {
+        let pid = connection.pid();
+        let incarnation = match self.registrar.join(&hello, pid).await {
+            Ok(Some(incarnation)) => incarnation,
+            Ok(None) => return connection.reply(&Reply::Fence).await,
+            Err(refusal) => {
+                self.registrar.context.problems.report(refusal.to_string());
+                return connection.reply(&Reply::Refuse { tdb_error: TdbError::Io }).await;
+            }
+        };
+        connection.reply(&Reply::Welcome).await?;
+        drop(pending_hello);
+        incarnation.unconnected.connected(pid);
+        let served = serve_requests(&incarnation, connection, &self.registrar.context).await;
+        incarnation.unconnected.closed(pid);
+        // If the process has already exited, clean up again: its last request may have added an open after
+        // the first cleanup. A process that is still exiting is cleaned up when it has exited.
+        if !incarnation.processes.has(pid) {
+            incarnation.process_has_ended(pid).await;
+        }
+        served
+    }
+}
+
+/// Serves the requests of a process until it closes its connection.
+async fn serve_requests(
+    incarnation: &Incarnation,
+    connection: &mut SmbdConnection,
+    context: &Context,
+) -> Result<(), ConnectionError> {
+    let mut waiting = None;
+    while let Some(request) = connection.next_request().await? {
+        let (started_at, _pending) = (Instant::now(), context.requests.begin());
+        let mut set_waiting = |waits: bool| waiting = waits.then(|| context.waiting_clients.begin());
+        set_waiting(matches!(request, ShimRequest::BeforeOpenLookup(_)));
+        let is_tree_connect = matches!(request, ShimRequest::TreeConnect(_));
+        let has_client = !matches!(request, ShimRequest::Rehearse(..));
+        let decision = incarnation.decide(request, connection).await?;
+        // After these replies, `smbd` goes to the storage, and asks again before its client gets a response.
+        set_waiting(match decision {
+            Decision::Reply(Reply::Proceed) => is_tree_connect,
+            Decision::Reply(Reply::Compare { .. }) => true,
+            _ => false,
+        });
+        if has_client {
+            context.waits.observe(started_at.elapsed().as_secs_f64());
+        }
+        connection.respond(decision).await?;
+    }
+    Ok(())
+}
+
+/// Opens the page that `smbd` shares with this sidecar, and publishes the service lease there.
+fn open_page(run_dir: &Path, context: &Context) -> Result<KeyFilter, SmbServiceError> {
+    let limits = frame::Limits { fence_tick_ns: FENCE_TICK_NS };
+    let page = PageWriter::open(&run_dir.join(frame::PAGE_FILE), limits)?;
+    context.lease.show_in(page.lease());
+    Ok(KeyFilter::new(page))
+}
+
+/// Locks the run directory for this process until the file is closed. The lock file is in the private
+/// directory, because any user who can read a file can lock it.
+fn lock_run_dir(run_dir: &Path) -> Result<File, SmbServiceError> {
+    let path = run_dir.join(frame::PRIVATE_DIR).join("lock");
+    let failed = |operation, source| SmbServiceError::RunDir { operation, path: path.clone(), source };
+    let file = File::create(&path).map_err(|source| failed("make", source))?;
+    file.try_lock().map_err(|error| failed("lock (is another sidecar running?)", error.into()))?;
+    Ok(file)
+}
+
+/// Listens for smbd processes. Removes the socket of an earlier run first.
+fn listen(path: &Path) -> Result<UnixListener, SmbServiceError> {
+    let failed =
+        |operation| move |source| SmbServiceError::RunDir { operation, path: path.to_owned(), source };
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed("remove")(error)),
+        _ => {}
+    }
+    let socket = socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::STREAM, None)
+        .map_err(failed("make a socket at"))?;
+    let address = socket2::SockAddr::unix(path).map_err(failed("make a socket at"))?;
+    socket.bind(&address).map_err(failed("make a socket at"))?;
+    socket.listen(i32::try_from(BACKLOG).expect("a small number")).map_err(failed("listen at"))?;
+    socket.set_nonblocking(true).map_err(failed("listen at"))?;
+    UnixListener::from_std(socket.into()).map_err(failed("listen at"))
+}

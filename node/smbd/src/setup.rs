@@ -1,0 +1,13 @@
+//! What all other parts work with: the configuration, the installed Samba, the hooks, the shared page.
+
+pub mod clusterd;
+pub mod config;
+pub(crate) mod context;
+pub(crate) mod degraded;
+pub mod hooks;
+pub mod installation;
+pub(crate) mod key_filter;
+pub mod observed;
+pub(crate) mod problems;
+pub(crate) mod shares;
+pub(crate) mod topology;

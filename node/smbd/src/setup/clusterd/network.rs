@@ -1,0 +1,94 @@
+//! The connections of a `clusterd` to the others. It gets those that arrive from its sidecar.
+
+use std::io::{self, IoSliceMut};
+use std::os::fd::{AsRawFd, FromRawFd};
+use std::path::Path;
+use std::time::Duration;
+
+use cluster::net::access::CertificateName;
+use cluster::net::audit;
+use cluster::net::connection_limits::{ConnectionLimits, Permit};
+use cluster::net::hand_off::MARK;
+use cluster::net::transport::Transport;
+use clusterd::{Network, Stream};
+use futures::FutureExt;
+use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
+use statedb::NodeId;
+use support::error_chain::chain;
+use support::tasks;
+use tokio::io::{AsyncReadExt, Interest};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+/// The timeout of a handshake, and of unacknowledged data. A new connection is faster than TCP's backoff.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The network of a `clusterd` to which the sidecar passes connections at `socket`.
+///
+/// # Errors
+///
+/// If the socket cannot be bound.
+pub fn network(transport: Transport, socket: &Path) -> io::Result<Network> {
+    let (socket, (accepted, incoming)) = (tokio::net::UnixDatagram::bind(socket)?, mpsc::channel(1));
+    let (acceptor, limits) = (transport.clone(), ConnectionLimits::default());
+    tasks::spawn_lasting("accept-members", async move {
+        while !accepted.is_closed() {
+            // The caller retries if its connection is lost here.
+            let Ok(stream) = socket.async_io(Interest::READABLE, || receive(&socket)).await else { continue };
+            let Ok(remote) = stream.peer_addr().map(|remote| remote.ip()) else { continue };
+            let (accept, accepted) =
+                (accept(acceptor.clone(), stream, limits.admit(remote)), accepted.clone());
+            tasks::spawn_reader(async move {
+                match timeout(TIMEOUT, accept).await {
+                    Ok(Ok(peer)) => drop(accepted.send(peer).await),
+                    Ok(Err(error)) => audit::refused_connection(remote.to_canonical(), &chain(&error)),
+                    Err(_) => {}
+                }
+            });
+        }
+    });
+    let dial = move |node: NodeId, address: String| {
+        let transport = transport.clone();
+        let connect = async move {
+            let mut stream = transport.connect_after(&[MARK], &address, Some(node.0)).await?;
+            stream.expect_answers_within(TIMEOUT)?;
+            Ok(Box::new(stream) as Box<dyn Stream>)
+        };
+        connect.boxed()
+    };
+    Ok(Network { dial: Box::new(dial), incoming })
+}
+
+fn receive(socket: &impl AsRawFd) -> io::Result<TcpStream> {
+    let (mut mark, mut space) = ([0], nix::cmsg_space!(i32));
+    let mut buffers = [IoSliceMut::new(&mut mark)];
+    let message =
+        recvmsg::<()>(socket.as_raw_fd(), &mut buffers, Some(&mut space), MsgFlags::MSG_CMSG_CLOEXEC)?;
+    match message.cmsgs()?.next() {
+        // SAFETY: the kernel has just created this descriptor, and nothing else owns it.
+        #[expect(unsafe_code, reason = "the descriptor is known only by its number")]
+        Some(ControlMessageOwned::ScmRights(passed)) if passed.len() == 1 => {
+            TcpStream::from_std(unsafe { std::net::TcpStream::from_raw_fd(passed[0]) })
+        }
+        _ => Err(io::ErrorKind::InvalidData.into()),
+    }
+}
+
+#[cfg_attr(not(test), expect(clippy::useless_conversion, reason = "the simulator has its own streams"))]
+async fn accept(
+    transport: Transport,
+    mut stream: TcpStream,
+    permit: Permit,
+) -> io::Result<(Box<dyn Stream>, Option<NodeId>)> {
+    stream.read_u8().await?;
+    let (stream, caller) = tokio::select! {
+        accepted = transport.accept(stream.into()) => accepted?,
+        () = permit.lost() => return Err(io::Error::other("too many unauthenticated connections")),
+    };
+    if !caller.may_open_peer_streams() {
+        return Err(io::Error::other(format!("{caller} has connected to clusterd, which is only for nodes")));
+    }
+    let permit = permit.keep(caller.certificate()).map_err(io::Error::other)?;
+    Ok((Box::new(stream.at(permit)), caller.certificate().and_then(CertificateName::node).map(NodeId)))
+}

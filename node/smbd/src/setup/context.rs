@@ -1,0 +1,165 @@
+//! What the SMB service gets from the rest of the sidecar.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::replica::Replica;
+use cluster::service_lease::ServiceLease;
+use frame::{Rehearsed, Reply};
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
+use statedb::{ClusterVersion, Command, Owner};
+use support::pending::Pending;
+use support::survey::Survey;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use super::clusterd::Clusterd;
+use super::degraded::Degraded;
+use super::hooks::Hooks;
+use super::observed::Observed;
+use super::problems::Problems;
+use crate::history::History;
+
+/// A request of `smbd` counts as hung after this time. Clients are held for at most half as long.
+const REQUEST_HANGS_AFTER: Duration = Duration::from_secs(30);
+
+/// The timeouts of disconnected opens stand still when a client has waited for this long.
+const CLIENT_WAITS_AFTER: Duration = Duration::from_secs(1);
+
+/// The other parts of the sidecar. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Context {
+    /// The replicated state.
+    pub replica: Replica,
+    /// How long `smbd` may serve.
+    pub lease: Arc<ServiceLease>,
+    /// Records the reclaim attempts at this node, and this node's steps in a failover.
+    pub history: Arc<History>,
+    /// The administrator's hook programs.
+    pub hooks: Arc<Hooks>,
+    /// Collects the problems that leave `smbd` unprotected.
+    pub problems: Arc<Problems>,
+    /// The results of the probes.
+    pub survey: Arc<Survey>,
+    /// Connects the rehearsal with its processes of `smbd`.
+    pub rehearsals: Arc<Rehearsals>,
+    /// What this node would have done, in observe mode.
+    pub observed: Arc<Observed>,
+    /// Counts the opens that are not protected.
+    pub degraded: Arc<Degraded>,
+    /// Records how long each request of `smbd` waits, in seconds.
+    pub waits: Histogram,
+    /// The requests of `smbd` that have no response yet.
+    pub requests: Pending,
+    /// The tree connects and reclaims that wait for the storage, for CTDB or for their orphans. A client that
+    /// has only come to the wrong node is not among them.
+    pub waiting_clients: Pending,
+    /// Whether the storage needs a fence. Then clients wait until this node has attached it.
+    pub fences_storage: bool,
+    /// `[storage] mounts`.
+    pub storage_mounts: Arc<[String]>,
+    /// The processes of `smbd` that have ended without leaving their shares.
+    pub crashes: watch::Sender<Crashes>,
+    /// `None` without `[samba.clusterd]`.
+    pub clusterd: Option<Arc<Clusterd>>,
+}
+
+impl Context {
+    /// A message for the operator if a request of `smbd` hangs.
+    pub fn hanging_request(&self) -> Option<String> {
+        let age = Some(self.requests.age().max(self.waiting_clients.age()))
+            .filter(|age| *age >= REQUEST_HANGS_AFTER)?
+            .as_secs();
+        Some(format!(
+            "a client has waited for this sidecar or for the storage for {age} s: see its log, and drain the node if that lasts"
+        ))
+    }
+
+    /// Tells the cluster whether clients wait here. Never returns.
+    pub(crate) async fn report_waiting_clients(self) {
+        let node = self.replica.id();
+        loop {
+            tokio::time::sleep(CLIENT_WAITS_AFTER / 4).await;
+            let command = self.replica.read(|state| {
+                let wait = state.disconnected_len() > 0 && self.waiting_clients.age() >= CLIENT_WAITS_AFTER;
+                let known =
+                    state.node(node).filter(|it| it.clients_wait != wait && state.is_service_up(node))?;
+                Some(Command::ClientsWait { owner: Owner { node, incarnation: known.incarnation }, wait })
+            });
+            if let Some(command) =
+                command.filter(|_| self.replica.timeouts().version() >= ClusterVersion::STORAGE_FENCE)
+            {
+                // After an error, the next round finds the same difference.
+                let _ = self.replica.propose(command).await;
+            }
+        }
+    }
+
+    /// Adds the metrics of the SMB service and its parts.
+    pub fn register_metrics(&self, registry: &mut Registry) {
+        self.observed.register_metrics(registry, self.replica.read(statedb::State::protects));
+        let help = "How long smbd waits for a response of this sidecar. Tree connects and reclaims may be held for seconds";
+        registry.register("smbd_wait_seconds", help, self.waits.clone());
+        self.clusterd.iter().for_each(|clusterd| clusterd.register_metrics(registry));
+        self.degraded.register_metrics(registry);
+        let help = "The age of the oldest request of smbd that this sidecar has not answered";
+        registry.register("smbd_pending_seconds", help, ConstGauge::new(self.requests.age().as_secs_f64()));
+    }
+}
+
+/// Counts crashed processes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Crashes {
+    pub reported: u64,
+    /// Those that have nothing in flight at the storage any more.
+    pub released: u64,
+}
+
+/// The result in a [`frame::Request::Rehearse`], and where its reply goes. Without one, it is `Proceed`.
+pub(crate) type RehearsalRequest = (Option<Rehearsed>, oneshot::Sender<Reply>);
+
+/// Passes on the requests of the processes that serve the sidecar's own connections.
+#[derive(Debug, Default)]
+pub struct Rehearsals {
+    /// By the port of the connection, with whether it has negotiated.
+    processes: watch::Sender<BTreeMap<u16, (mpsc::Sender<RehearsalRequest>, bool)>>,
+    pub shared: watch::Sender<Shared>,
+}
+
+/// What the rehearsals of the nodes tell each other. `NodeReport` describes the fields.
+#[derive(Clone, Debug, Default)]
+pub struct Shared {
+    pub storage_moves: bool,
+    pub failed_shares: Vec<String>,
+    /// The `failed_shares` of all nodes.
+    pub suspects: Vec<String>,
+    pub smb_address: Option<std::net::SocketAddr>,
+    pub reaches: BTreeMap<u64, bool>,
+}
+
+impl Rehearsals {
+    pub(crate) fn expect(&self, port: u16) -> mpsc::Receiver<RehearsalRequest> {
+        let (sender, requests) = mpsc::channel(1);
+        self.processes.send_modify(|all| {
+            all.retain(|_, (sender, _)| !sender.is_closed());
+            all.insert(port, (sender, false));
+        });
+        requests
+    }
+
+    pub(crate) fn admit(&self, port: u16) {
+        self.processes.send_modify(|all| all.get_mut(&port).into_iter().for_each(|it| it.1 = true));
+    }
+
+    pub(crate) async fn reply(&self, port: u16, result: Option<Rehearsed>) -> Reply {
+        let ((reply, replied), known) = (oneshot::channel(), self.processes.borrow().get(&port).cloned());
+        match known.filter(|(sender, _)| !sender.is_closed()) {
+            Some((_, false)) => return Reply::Retry,
+            Some((sender, true)) => drop(sender.try_send((result, reply))),
+            None => drop(reply),
+        }
+        replied.await.unwrap_or(Reply::Proceed)
+    }
+}

@@ -1,0 +1,169 @@
+//! Counts and reports the opens that Holdfast does not protect.
+//!
+//! A request of `smbd` does not fail because of a limit, a budget, a full disk or an unreadable record. A new
+//! open is granted without durability. An existing open loses its protection: the cluster closes it, so that
+//! nobody reclaims an outdated image, and its client goes on using it. This module records both cases.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
+use statedb::{CloseReason, DurableFileId, Subject};
+use support::metrics::{Series, gauge};
+use support::os::unix_ms;
+use tracing::warn;
+
+use crate::history::History;
+use crate::history::opens::Closed;
+
+/// How long the node's status shows a reason after it last affected an open.
+const SHOWN_FOR: Duration = Duration::from_secs(60);
+
+/// The shortest time between two log lines for one reason. A client can cause thousands in a second.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The opens that this node has not protected.
+#[derive(Debug)]
+pub struct Degraded {
+    history: Arc<History>,
+    inner: Mutex<Inner>,
+}
+
+#[derive(Debug, Default)]
+struct Inner {
+    /// In the order of [`CloseReason::UNPROTECTED`].
+    by_reason: [Tally; CloseReason::UNPROTECTED.len()],
+    /// The opens that have lost their protection, although their clients still consider them durable.
+    in_use: BTreeSet<DurableFileId>,
+}
+
+#[derive(Debug, Default)]
+struct Tally {
+    opens: u64,
+    last_at: Option<Instant>,
+    logged_at: Option<Instant>,
+}
+
+/// An open that is not protected.
+#[derive(Debug)]
+pub(crate) struct Unprotected {
+    pub open: DurableFileId,
+    /// One of [`CloseReason::UNPROTECTED`].
+    pub reason: CloseReason,
+    /// `None` if its records cannot be read.
+    pub subject: Option<Subject>,
+}
+
+impl Degraded {
+    /// Begins with no unprotected open.
+    pub fn new(history: Arc<History>) -> Self {
+        Self { history, inner: Mutex::default() }
+    }
+
+    /// Notes a new open that is granted without durability.
+    pub(crate) fn not_durable(&self, unprotected: Unprotected, cause: &str) {
+        self.count(&unprotected, cause, "granting an open without durability");
+        // The cluster never learns of this open, so only this node can explain it.
+        let Unprotected { open, reason, subject } = unprotected;
+        let closed = |subject| Closed { open, reason: Some(reason), subject, unix_ms: unix_ms() };
+        self.history.opens.closed(subject.map(closed).into_iter());
+    }
+
+    /// Notes a durable open that the cluster has closed because a change cannot be replicated.
+    pub(crate) fn lost_protection(&self, unprotected: &Unprotected, cause: &str) {
+        self.count(unprotected, cause, "an open has lost its protection, and cannot be reclaimed");
+        self.inner().in_use.insert(unprotected.open);
+    }
+
+    /// Notes durable opens in use that the cluster does not know.
+    pub(crate) fn found(&self, opens: Vec<DurableFileId>) {
+        self.inner().in_use.extend(opens);
+    }
+
+    fn count(&self, Unprotected { open, reason, subject }: &Unprotected, cause: &str, what: &str) {
+        let (mut inner, now) = (self.inner(), Instant::now());
+        let mut tallies = CloseReason::UNPROTECTED.iter().zip(&mut inner.by_reason);
+        let Some((_, tally)) = tallies.find(|(of, _)| *of == reason) else { return };
+        tally.opens += 1;
+        tally.last_at = Some(now);
+        if tally.logged_at.is_some_and(|at| now - at < LOG_INTERVAL) {
+            return;
+        }
+        tally.logged_at = Some(now);
+        let total = tally.opens;
+        drop(inner);
+        let (user, share) = subject.as_ref().map(|of| (&*of.durable_owner.0, of.share.as_str())).unzip();
+        warn!(durable_file_id = %open, %reason, user, share, cause, total, "{what}");
+    }
+
+    /// Up to `max` of the unprotected opens that may still be in use, starting at the id `first`.
+    pub(crate) fn in_use_from(&self, first: DurableFileId, max: usize) -> Vec<DurableFileId> {
+        self.inner().in_use.range(first..).take(max).copied().collect()
+    }
+
+    /// The number of unprotected opens that may still be in use.
+    pub fn in_use_len(&self) -> usize {
+        self.inner().in_use.len()
+    }
+
+    /// Notes that no client has these opens any more.
+    pub(crate) fn ended(&self, opens: &[DurableFileId]) {
+        let mut inner = self.inner();
+        opens.iter().for_each(|open| _ = inner.in_use.remove(open));
+    }
+
+    /// One message for each recent reason that affects all users, and one if unprotected opens are in use.
+    pub fn problems(&self) -> Vec<String> {
+        let opens = self.in_use_len();
+        let in_use = (opens > 0).then(|| {
+            format!("{opens} of its durable handles have lost their protection until they are opened again; `holdfast events` names recent ones")
+        });
+        self.recent(false).into_iter().chain(in_use).collect()
+    }
+
+    /// One message for each recent reason that affects only the user who caused it. These are only warnings,
+    /// so that one user cannot block a drain.
+    pub fn warnings(&self) -> Vec<String> {
+        self.recent(true)
+    }
+
+    fn recent(&self, of_one_user: bool) -> Vec<String> {
+        let inner = self.inner();
+        let is_shown = |(reason, tally): &(CloseReason, &Tally)| {
+            matches!(reason, CloseReason::UserBudget | CloseReason::TooLarge) == of_one_user
+                && tally.last_at.is_some_and(|at| at.elapsed() < SHOWN_FOR)
+        };
+        let recent = CloseReason::UNPROTECTED.into_iter().zip(&inner.by_reason).filter(is_shown);
+        let sentence = |(reason, tally): (CloseReason, &Tally)| {
+            format!("opens are not protected ({reason}, {} so far): {}", tally.opens, remedy(reason))
+        };
+        recent.map(sentence).collect()
+    }
+
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        let (inner, counts) = (self.inner(), Series::<Counter>::default());
+        for (reason, tally) in CloseReason::UNPROTECTED.into_iter().zip(&inner.by_reason) {
+            counts.get_or_create(&[("reason", reason.to_string())]).inc_by(tally.opens);
+        }
+        let help = "Opens that this node has granted without durability, or that have lost their protection";
+        registry.register("degraded_opens", help, counts);
+        let help = "Durable handles of this node that have lost their protection, and are still open";
+        registry.register("unprotected_opens", help, gauge(inner.in_use.len()));
+    }
+
+    fn inner(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().expect("no holder of this lock can panic")
+    }
+}
+
+fn remedy(reason: CloseReason) -> &'static str {
+    match reason {
+        CloseReason::UserBudget => "find the user in the sidecar's log, or raise user_bytes_max",
+        CloseReason::ClusterBudget => "look for users with many opens, or raise state_bytes_max",
+        CloseReason::TooLarge => "an open has more than locks_max locks, or a file has too many opens",
+        CloseReason::DiskFull => "make space in the data directories",
+        _ => "report the cause in the sidecar's log as a bug",
+    }
+}

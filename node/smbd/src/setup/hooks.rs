@@ -1,0 +1,492 @@
+//! Hooks: programs of the administrator that run when something happens to a node, for example to move its
+//! storage. `docs/operating/hooks.md` describes them for administrators.
+//!
+//! All programs in the directory `[node] hooks_dir` run for each event, one after the other, ordered by name.
+//! The arguments are the event and its subject. The first failure ends the run. Steps that depend on an event
+//! wait for its hooks. The results of the hooks are published as cluster events.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::Output;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::replica::Replica;
+use proto::pb::ops::v1::Cost;
+use rustix::process::geteuid;
+use statedb::{Command, EventKind, HookReport, Incarnation, NodeId, ShareName};
+use support::health_warning::{Topic, finding};
+use support::os;
+use support::program::{self, end_of};
+use support::survey::{Found, Survey};
+use tokio::process;
+use tokio::sync::{Mutex, MutexGuard, Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+/// The timeout for all hooks of one event together, while no disconnected client waits for them.
+const HOOK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The timeout for all hooks of one event together, while disconnected clients wait. Most clients have 60 s
+/// to reclaim their opens. That must cover the exit of their old processes (about 1 s), the hooks for
+/// [`HookEvent::Released`], and two attempts of the hooks for [`HookEvent::TakeOver`].
+const FAILOVER_HOOK_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// The pause between two runs of the `monitor` hooks, and their timeout together, which is that of CTDB.
+const MONITOR_INTERVAL: Duration = Duration::from_secs(5);
+const MONITOR_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long the `released` hooks wait for a rehearsal to leave the storage.
+const IN_USE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Pause before a failed hook is retried while no client waits. Each attempt is an event of the cluster.
+pub(crate) const HOOK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How often an idempotent command is tried. `ctdb disable` hangs if another node dies meanwhile.
+const ATTEMPTS: u32 = 3;
+
+/// For how long a failed hook is a warning, unless the hooks of its event succeed meanwhile.
+const WARNS_FOR: Duration = Duration::from_secs(600);
+
+/// Events are read at most this often, so that a busy node reads them in batches.
+const READ_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The mode bits that give write permission to the group and to others.
+const OTHERS_MAY_WRITE: u32 = 0o022;
+
+/// How long the results of hooks may take to reach the cluster.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An event with hooks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum HookEvent {
+    /// This node is drained. Its clients are disconnected after this.
+    Draining,
+    /// The storage must leave this node. Either the node is drained and has no clients left, or its SMB
+    /// service has ended. In a drain, other nodes get the shares after these hooks.
+    Released,
+    /// This node is not drained any more.
+    Undrained,
+    /// This incarnation of this node's SMB service is about to let the first client into a share. The hooks
+    /// must make the share's storage available here.
+    TakeOver(ShareName, Incarnation),
+    /// The SMB service of a node has registered.
+    NodeUp(NodeId),
+    /// The SMB service of a node was declared down.
+    NodeDown(NodeId),
+}
+
+impl HookEvent {
+    /// The arguments of the programs.
+    fn arguments(&self) -> Vec<String> {
+        match self {
+            Self::Draining => vec!["draining".to_owned()],
+            Self::Released => vec!["released".to_owned()],
+            Self::Undrained => vec!["undrained".to_owned()],
+            Self::TakeOver(share, _) => vec!["takeover".to_owned(), share.to_string()],
+            Self::NodeUp(node) => vec!["node-up".to_owned(), node.to_string()],
+            Self::NodeDown(node) => vec!["node-down".to_owned(), node.to_string()],
+        }
+    }
+
+    fn timeout(&self) -> Duration {
+        match self {
+            Self::Released | Self::TakeOver(..) => FAILOVER_HOOK_TIMEOUT,
+            Self::Draining | Self::Undrained | Self::NodeUp(_) | Self::NodeDown(_) => HOOK_TIMEOUT,
+        }
+    }
+}
+
+/// The hooks of this node.
+#[derive(Debug)]
+pub struct Hooks {
+    dir: PathBuf,
+    replica: Replica,
+    /// The incarnation of this node's SMB service for which hooks have taken over storage. The mutex is held
+    /// while `released` or `takeover` hooks run.
+    storage: Mutex<Option<Incarnation>>,
+    taken_over: Notify,
+    in_use: Mutex<()>,
+    /// The file that persists the incarnation in `storage`.
+    has_storage: PathBuf,
+    /// This file names the drain from [`HookEvent::Draining`] until [`HookEvent::Undrained`].
+    drained: PathBuf,
+    /// The last failure of each kind of event.
+    failures: watch::Sender<BTreeMap<String, (Instant, String)>>,
+}
+
+impl Hooks {
+    /// Uses the hooks in `dir`, which need not exist. State that must survive a restart is kept in
+    /// `data_dir`.
+    pub fn new(dir: PathBuf, data_dir: &Path, replica: Replica) -> Self {
+        let has_storage = data_dir.join("has-storage");
+        let storage = Mutex::new(noted(&has_storage).map(Incarnation));
+        Self {
+            dir,
+            replica,
+            storage,
+            taken_over: Notify::new(),
+            in_use: Mutex::default(),
+            has_storage,
+            drained: data_dir.join("drained"),
+            failures: watch::Sender::default(),
+        }
+    }
+
+    /// A sentence for each hook that has failed lately.
+    pub fn warnings(&self) -> Vec<String> {
+        let failures = self.failures.borrow();
+        failures.values().filter(|(at, _)| at.elapsed() < WARNS_FOR).map(|(_, text)| text.clone()).collect()
+    }
+
+    /// Delays the `released` hooks, which unmount the storage. `None` while they run.
+    pub(crate) fn use_storage(&self) -> Option<MutexGuard<'_, ()>> {
+        self.in_use.try_lock().ok()
+    }
+
+    /// Runs the `monitor` hooks again and again. Their results are no events, because there are so many.
+    pub async fn monitor(self: Arc<Self>, survey: Arc<Survey>) {
+        loop {
+            let (began_at, dir, mut failure) = (Instant::now(), self.dir.clone(), None);
+            let programs = os::run_blocking(move || programs(&dir)).await;
+            for program in programs.iter().filter(|_| self.replica.read(statedb::State::protects)) {
+                let ran = async {
+                    check_mode(program).map_err(|why| (why, String::new()))?;
+                    run(program, &["monitor".to_owned()], began_at + MONITOR_TIMEOUT, self.replica.id()).await
+                };
+                if let Err((why, output)) = ran.await {
+                    let name = program.file_name().unwrap_or_default().display();
+                    let text = format!("the hook `{name} monitor` has failed ({why}): {output}");
+                    failure = Some(finding(Cost::Protection, text));
+                    break;
+                }
+            }
+            if !programs.is_empty() || survey.has(Topic::Monitor) {
+                let found = Found { faults: failure.is_some().into(), ..failure.into() };
+                survey.prove(Topic::Monitor, began_at.into(), found);
+            }
+            sleep(MONITOR_INTERVAL).await;
+        }
+    }
+
+    /// Whether any hook is installed.
+    pub(crate) fn exist(&self) -> bool {
+        !programs(&self.dir).is_empty()
+    }
+
+    /// The [`drained_at`](statedb::Node::drained_at) of the drain whose [`HookEvent::Draining`] hooks have
+    /// run and whose [`HookEvent::Undrained`] hooks have not.
+    pub(crate) fn known_drain(&self) -> Option<u64> {
+        noted(&self.drained)
+    }
+
+    /// Persists the drain that the hooks have seen, so that [`HookEvent::Undrained`] survives a restart.
+    pub(crate) fn note_drain(&self, known: Option<u64>) {
+        note(&self.drained, known);
+    }
+
+    /// The incarnation for which hooks have taken over storage. Waits while storage hooks are running.
+    pub async fn storage_user(&self) -> Option<Incarnation> {
+        *self.storage.lock().await
+    }
+
+    /// Resolves when [`Self::storage_user`] changes to another incarnation. Only one task may wait.
+    pub(crate) async fn storage_taken_over(&self) {
+        self.taken_over.notified().await;
+    }
+
+    /// Runs the hooks for [`HookEvent::Released`] after the end of the incarnation that took over the
+    /// storage. Does nothing if a later incarnation already has the storage. False if a hook has failed.
+    pub(crate) async fn release_after(&self, ended: Incarnation) -> bool {
+        let mut storage = self.storage.lock().await;
+        *storage != Some(ended) || self.release(&mut storage).await
+    }
+
+    /// Transfers the storage from the incarnation `from` to the incarnation `to`, without running a hook.
+    pub(crate) async fn pass_storage(&self, from: Incarnation, to: Incarnation) {
+        let mut storage = self.storage.lock().await;
+        if *storage == Some(from) {
+            *storage = Some(to);
+            note(&self.has_storage, Some(to.0));
+        }
+    }
+
+    async fn release(&self, storage: &mut Option<Incarnation>) -> bool {
+        let _unused =
+            timeout(if self.exist() { IN_USE_TIMEOUT } else { Duration::ZERO }, self.in_use.lock()).await;
+        let is_released = self.run_all(&HookEvent::Released).await;
+        if is_released && storage.take().is_some() {
+            note(&self.has_storage, None);
+        }
+        is_released
+    }
+
+    /// Runs all hooks for an event. False if one has failed.
+    pub(crate) async fn run(&self, event: &HookEvent) -> bool {
+        match event {
+            HookEvent::Released => self.release(&mut *self.storage.lock().await).await,
+            HookEvent::TakeOver(_, incarnation) => {
+                let mut storage = self.storage.lock().await;
+                if *storage != Some(*incarnation) {
+                    // Releases the storage of an earlier incarnation, which may belong to another node by
+                    // now. The release may fail if the storage is in use here.
+                    if storage.is_some() {
+                        self.release(&mut storage).await;
+                    }
+                    // Recorded before the hooks run: a failing hook may have taken over some of the storage.
+                    *storage = Some(*incarnation);
+                    self.taken_over.notify_one();
+                    note(&self.has_storage, Some(incarnation.0));
+                }
+                self.run_all(event).await
+            }
+            _ => self.run_all(event).await,
+        }
+    }
+
+    async fn run_all(&self, event: &HookEvent) -> bool {
+        // In observe mode the administrator manages the storage. Only the `undrained` hooks still run.
+        if *event != HookEvent::Undrained && !self.replica.read(statedb::State::protects) {
+            return true;
+        }
+        let deadline = Instant::now() + event.timeout();
+        let (arguments, mut results) = (event.arguments(), Vec::new());
+        for program in programs(&self.dir) {
+            let result = match check_mode(&program) {
+                Ok(()) => run(&program, &arguments, deadline, self.replica.id()).await,
+                Err(why) => Err((why, String::new())),
+            };
+            let has_failed = result.is_err();
+            results.push((program, result));
+            if has_failed {
+                break;
+            }
+        }
+        let have_succeeded = results.iter().all(|(_, result)| result.is_ok());
+        self.failures.send_modify(|failures| match results.last() {
+            Some((program, Err((why, _)))) => {
+                let call = format!("{} {}", program.display(), arguments.join(" "));
+                let text = format!("the hook `{call}` has failed ({why}): `holdfast events` has its output");
+                failures.insert(arguments[0].clone(), (Instant::now(), text));
+            }
+            _ => drop(failures.remove(&arguments[0])),
+        });
+        // Reports need a quorum, but a partitioned node must still release its storage. After the timeout,
+        // the results are only in this node's log.
+        let reports = async {
+            for (program, result) in results {
+                self.report(&program, &arguments, result).await;
+            }
+        };
+        let _ = timeout(REPORT_TIMEOUT, reports).await;
+        have_succeeded
+    }
+
+    /// Runs an idempotent program with the timeout and the reporting of a hook. False if the program has
+    /// failed.
+    pub(crate) async fn run_like_hook(&self, program: &str, argument: &str) -> bool {
+        let (program, arguments) = (Path::new(program), [argument.to_owned()]);
+        let result = run_with_retries(program, &arguments, HOOK_TIMEOUT / ATTEMPTS, self.replica.id()).await;
+        self.report(program, &arguments, result).await
+    }
+
+    /// Reports the result of a program, and returns whether it has succeeded.
+    async fn report(
+        &self,
+        program: &Path,
+        arguments: &[String],
+        result: Result<String, (String, String)>,
+    ) -> bool {
+        let (failure, output) = match result {
+            Ok(output) => (None, output),
+            Err((failure, output)) => (Some(failure), output),
+        };
+        let report = HookReport {
+            node: self.replica.id(),
+            program: program.file_name().unwrap_or_default().to_string_lossy().into(),
+            event: arguments.join(" ").into(),
+            failure: failure.map(Into::into),
+            output: output.into(),
+        };
+        match &report.failure {
+            None => info!(hook = %report, output = %report.output, "a hook has ended"),
+            Some(_) => warn!(hook = %report, output = %report.output, "a hook has failed"),
+        }
+        let has_succeeded = report.failure.is_none();
+        self.replica.propose_until_answered(Command::ReportHook(report)).await;
+        has_succeeded
+    }
+
+    /// Runs the hooks for SMB services that go up or down, until `stop` is cancelled. Events from before this
+    /// sidecar has caught up are skipped: a late hook could kill a server that has recovered.
+    pub async fn follow_nodes(self: Arc<Self>, stop: CancellationToken) {
+        if stop.run_until_cancelled(self.replica.caught_up()).await.is_none() {
+            return;
+        }
+        let mut events = self.replica.events();
+        while stop.run_until_cancelled(sleep(READ_INTERVAL)).await.is_some() {
+            let read = match stop.run_until_cancelled(events.read()).await {
+                Some(Ok(read)) => read,
+                Some(Err(missed)) => {
+                    events.continue_at(missed.first);
+                    continue;
+                }
+                None => return,
+            };
+            for dated in read {
+                let event = match dated.event.kind {
+                    EventKind::NodeUp { owner } => HookEvent::NodeUp(owner.node),
+                    EventKind::NodeDown { owner, .. } => HookEvent::NodeDown(owner.node),
+                    _ => continue,
+                };
+                self.run(&event).await;
+            }
+        }
+    }
+}
+
+/// The number in a file that [`note`] has written.
+fn noted(path: &Path) -> Option<u64> {
+    let noted = fs::read_to_string(path).ok()?;
+    // A power failure may leave the file empty. That is read as 0, which means an old drain or incarnation.
+    Some(noted.parse().unwrap_or_default())
+}
+
+/// Persists a number for the next run of this sidecar. `None` removes the file.
+fn note(path: &Path, number: Option<u64>) {
+    let noted = match number {
+        Some(number) => fs::write(path, number.to_string()),
+        None => fs::remove_file(path),
+    };
+    if let Err(error) = noted {
+        warn!(path = %path.display(), %error, "cannot persist the hook state; after a restart, the `undrained` or `released` hooks may run twice or not at all");
+    }
+}
+
+/// The executable files in a directory, ordered by name. As in run-parts(8), a name may only contain letters,
+/// digits, `-` and `_`. That skips the backup copies of editors and of `dpkg`.
+fn programs(dir: &Path) -> Vec<PathBuf> {
+    let is_program = |path: &PathBuf| {
+        let name = path.file_name().unwrap_or_default().as_encoded_bytes();
+        name.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte))
+            && fs::metadata(path).is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
+    };
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let mut programs: Vec<_> = entries.map(|entry| entry.path()).filter(is_program).collect();
+    programs.sort();
+    programs
+}
+
+/// Checks that only root or the user of this process may change a hook.
+fn check_mode(program: &Path) -> Result<(), String> {
+    for path in program.ancestors().take(2) {
+        let found = fs::metadata(path).map_err(|error| error.to_string())?;
+        let is_own = found.uid() == 0 || found.uid() == geteuid().as_raw();
+        if !is_own || found.mode() & OTHERS_MAY_WRITE != 0 {
+            return Err(format!("users other than root may change {}", path.display()));
+        }
+    }
+    Ok(())
+}
+
+/// Runs a program and returns the tail of its output. The error has the reason and that tail.
+async fn run(
+    program: &Path,
+    arguments: &[String],
+    deadline: Instant,
+    node: NodeId,
+) -> Result<String, (String, String)> {
+    let mut command = process::Command::new(program);
+    command.args(arguments).env("HOLDFAST_NODE", node.to_string());
+    let ended = program::run(&mut command, "", deadline.duration_since(Instant::now())).await;
+    let Output { status, stdout, stderr } = ended.map_err(|why| (why, String::new()))?;
+    let output = end_of(&[stdout, stderr].concat());
+    if status.success() { Ok(output) } else { Err((status.to_string(), output)) }
+}
+
+/// Like [`run`], with up to [`ATTEMPTS`] attempts. The timeout applies to each.
+async fn run_with_retries(
+    program: &Path,
+    arguments: &[String],
+    timeout: Duration,
+    node: NodeId,
+) -> Result<String, (String, String)> {
+    for _ in 1..ATTEMPTS {
+        if let Ok(output) = run(program, arguments, Instant::now() + timeout, node).await {
+            return Ok(output);
+        }
+    }
+    run(program, arguments, Instant::now() + timeout, node).await
+}
+
+#[cfg(test)]
+mod tests {
+    use support::program::OUTPUT_MAX;
+
+    use super::*;
+
+    /// A directory with a hook.
+    fn hook(script: &str, mode: u32) -> (tempfile::TempDir, PathBuf) {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("50-test");
+        crate::write_script(&path, script);
+        fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
+        (dir, path)
+    }
+
+    #[tokio::test]
+    async fn a_hook_gets_the_event_and_its_output_is_returned() {
+        let (_dir, path) = hook("echo \"$* at $HOLDFAST_NODE\"; echo no >&2; test $1 = takeover", 0o755);
+        let take_over = HookEvent::TakeOver(ShareName::new("My Data"), Incarnation(1));
+        let deadline = Instant::now() + HOOK_TIMEOUT;
+        let output = run(&path, &take_over.arguments(), deadline, NodeId(2)).await;
+        assert_eq!(output, Ok("takeover my data at 2\nno".to_owned()));
+        let node_down = HookEvent::NodeDown(NodeId(3)).arguments();
+        let (failure, output) = run(&path, &node_down, deadline, NodeId(2)).await.unwrap_err();
+        assert_eq!((failure.as_str(), output.as_str()), ("exit status: 1", "node-down 3 at 2\nno"));
+    }
+
+    #[tokio::test]
+    async fn a_hook_that_hangs_is_killed_with_all_that_it_has_started() {
+        let (_dir, path) = hook("sleep 60 & echo $! >$0.pid; wait", 0o755);
+        let deadline = Instant::now() + Duration::from_secs(3);
+        let (failure, _) = run(&path, &[], deadline, NodeId(1)).await.unwrap_err();
+        assert!(failure.contains("not ended"), "{failure}");
+        let started = fs::read_to_string(path.with_file_name("50-test.pid")).unwrap();
+        let started: u32 = started.trim().parse().unwrap();
+        wait::until!(crate::process::processes::is_ending(started), "the end of its child");
+    }
+
+    /// As `ctdb disable` does if another node dies meanwhile.
+    #[tokio::test]
+    async fn an_idempotent_program_that_hangs_is_retried_a_few_times() {
+        let (_dir, path) = hook("test -e $0.ran || { touch $0.ran; sleep 60; }; echo done", 0o755);
+        let timeout = Duration::from_secs(2);
+        assert_eq!(run_with_retries(&path, &[], timeout, NodeId(1)).await, Ok("done".to_owned()));
+
+        let (_dir, path) = hook("echo >>$0.runs; wc -l <$0.runs; false", 0o755);
+        let (_, runs) = run_with_retries(&path, &[], HOOK_TIMEOUT, NodeId(1)).await.unwrap_err();
+        assert_eq!(runs, ATTEMPTS.to_string());
+    }
+
+    #[test]
+    fn only_programs_that_nobody_else_can_change_are_run() {
+        let (dir, path) = hook("true", 0o775);
+        assert!(check_mode(&path).unwrap_err().contains("may change"));
+        fs::write(dir.path().join("README"), "no program").unwrap();
+        fs::copy(&path, dir.path().join("50-test~")).unwrap();
+        fs::copy(&path, dir.path().join("10-first")).unwrap();
+        assert_eq!(programs(dir.path()), [dir.path().join("10-first"), path]);
+        assert_eq!(programs(Path::new("/nonexistent")), Vec::<PathBuf>::new());
+    }
+
+    #[test]
+    fn the_end_of_a_long_output_is_kept() {
+        let output = [vec![b'a'; OUTPUT_MAX], b" the reason\n".to_vec()].concat();
+        let end = end_of(&output);
+        assert!(end.ends_with("the reason") && end.len() < OUTPUT_MAX, "{end}");
+    }
+}

@@ -1,0 +1,290 @@
+//! Keeps the bits in the shared page in sync with the replicated state. The bits tell the shim for which keys
+//! it must ask the sidecar.
+//!
+//! The keys of an open are tracked from before its client gets the response to its CREATE until the open is
+//! closed everywhere. A change of a key that is not tracked would not be replicated.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::{Mutex, MutexGuard};
+
+use cluster::service_lease::LeaseInstant;
+use frame::{NodeSlot, PageError, PageWriter};
+use samba::Layout;
+use samba::records::{BrlockEntry, LOCKING_PRELUDE, file_key, lease_record_key};
+use statedb::{DurableFileId, FileKey, OpenDescription};
+
+/// The shared page, and the opens to which its bits belong.
+#[derive(Debug)]
+pub(crate) struct KeyFilter {
+    inner: Mutex<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    page: PageWriter,
+    opens: BTreeMap<DurableFileId, Keys>,
+    files: HashMap<FileKey, usize>,
+    leases: HashMap<[u8; 32], usize>,
+    /// The opens that this node's SMB service does not have.
+    elsewhere: BTreeSet<DurableFileId>,
+    /// The files that are to be deleted. Each counts as one more open in `files`.
+    deleted: BTreeSet<FileKey>,
+}
+
+/// The keys of an open that the shim checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Keys {
+    file: FileKey,
+    lease: Option<[u8; 32]>,
+}
+
+impl Keys {
+    fn of(description: &OpenDescription) -> Self {
+        let lease = description.lease_id().map(|lease| lease_record_key(lease.client_guid, lease.key));
+        Self { file: description.file, lease }
+    }
+}
+
+impl KeyFilter {
+    /// Takes over a page that may still have bits from an earlier run of the sidecar. Those bits stay set
+    /// until [`Self::replace_all`].
+    pub(crate) fn new(page: PageWriter) -> Self {
+        let inner = Inner {
+            page,
+            opens: BTreeMap::new(),
+            files: HashMap::new(),
+            leases: HashMap::new(),
+            elsewhere: BTreeSet::new(),
+            deleted: BTreeSet::new(),
+        };
+        Self { inner: Mutex::new(inner) }
+    }
+
+    /// Tracks exactly these opens.
+    pub(crate) fn replace_all<'a>(&self, opens: impl Iterator<Item = &'a OpenDescription>) {
+        let mut inner = self.inner();
+        inner.elsewhere.clear();
+        inner.deleted.clear();
+        inner.opens.clear();
+        inner.files.clear();
+        inner.leases.clear();
+        for description in opens {
+            let keys = Keys::of(description);
+            inner.opens.insert(description.durable_file_id, keys);
+            // Every open starts as remote, and the reconciler later unmarks this node's opens. Until then the
+            // shim asks more often than necessary.
+            inner.elsewhere.insert(description.durable_file_id);
+            *inner.files.entry(keys.file).or_default() += 1;
+            if let Some(lease) = keys.lease {
+                *inner.leases.entry(lease).or_default() += 1;
+            }
+        }
+        let Inner { page, opens, files, leases, elsewhere, .. } = &mut *inner;
+        page.replace_all(
+            opens.keys().filter_map(|id| samba_id(*id)),
+            files.keys().map(|file| file_key(*file).to_vec()),
+            files.iter().filter(|(_, opens)| **opens > 1).map(|(file, _)| file_key(*file).to_vec()),
+            leases.keys().map(|lease| lease.to_vec()),
+            elsewhere.iter().filter_map(|id| samba_id(*id)),
+        );
+    }
+
+    /// Tells the shim the lengths of the records in this layout.
+    pub(crate) fn set_layout(&self, layout: Layout) {
+        let page = &mut self.inner().page;
+        page.set_open_global_durable_min_len(samba::allocator::open_global_durable_min_len(layout));
+        page.set_locking_prelude(LOCKING_PRELUDE);
+        page.set_lock_len(u32::try_from(BrlockEntry::encoded_len(layout)).unwrap_or_default());
+    }
+
+    /// Whether an open is tracked.
+    pub(crate) fn has(&self, id: DurableFileId) -> bool {
+        self.inner().opens.contains_key(&id)
+    }
+
+    /// Whether a file has tracked opens, or is to be deleted.
+    pub(crate) fn has_file(&self, file: FileKey) -> bool {
+        self.inner().files.contains_key(&file)
+    }
+
+    /// Sets the files that are to be deleted. `smbd` asks before it opens or changes one.
+    pub(crate) fn set_deleted_files(&self, files: BTreeSet<FileKey>) {
+        let mut inner = self.inner();
+        let before = std::mem::take(&mut inner.deleted);
+        for file in files.difference(&before) {
+            inner.count_up(Keys { file: *file, lease: None });
+            inner.page.set_deleted_file(&file_key(*file), true);
+        }
+        for file in before.difference(&files) {
+            inner.page.set_deleted_file(&file_key(*file), false);
+            inner.count_down(Keys { file: *file, lease: None });
+        }
+        inner.deleted = files;
+    }
+
+    /// See [`PageWriter::set_rehearsal_port`].
+    pub(crate) fn set_rehearsal_port(&self, port: u16) {
+        self.inner().page.set_rehearsal_port(port);
+    }
+
+    /// Makes `smbd` fork a deleter; see [`PageWriter::want_deleter`].
+    pub(crate) fn want_deleter(&self) {
+        self.inner().page.want_deleter();
+    }
+
+    /// See [`PageWriter::expect_lease_until`].
+    pub(crate) fn expect_lease_until(&self, deadline: LeaseInstant) {
+        self.inner().page.expect_lease_until(deadline.as_ns());
+    }
+
+    /// The opens that are tracked.
+    pub(crate) fn opens(&self) -> Vec<DurableFileId> {
+        self.inner().opens.keys().copied().collect()
+    }
+
+    /// Tracks an open, or updates its keys.
+    pub(crate) fn track(&self, description: &OpenDescription) {
+        let mut inner = self.inner();
+        let (id, keys) = (description.durable_file_id, Keys::of(description));
+        if inner.opens.get(&id) == Some(&keys) {
+            return;
+        }
+        // The new keys are added before the old ones are removed: they may be the same.
+        let before = inner.opens.insert(id, keys);
+        if let Some(id) = samba_id(id) {
+            inner.page.set_id(id);
+        }
+        inner.count_up(keys);
+        if let Some(before) = before {
+            inner.count_down(before);
+        }
+    }
+
+    /// Sets whether a tracked open is outside this node's SMB service. Under CTDB, `smbd` asks before it
+    /// reads the record of such an open.
+    pub(crate) fn mark_remote_open(&self, id: DurableFileId, is_elsewhere: bool) {
+        let mut inner = self.inner();
+        let changed = if is_elsewhere { inner.elsewhere.insert(id) } else { inner.elsewhere.remove(&id) };
+        match samba_id(id) {
+            Some(id) if changed && is_elsewhere => inner.page.mark_remote_open(id),
+            Some(id) if changed => inner.page.unmark_remote_open(id),
+            _ => {}
+        }
+    }
+
+    /// Sets whether there may be opens that this node does not know yet; see
+    /// [`PageWriter::set_ask_before_all_reads`].
+    pub(crate) fn set_ask_before_all_reads(&self, look_at_all: bool) {
+        self.inner().page.set_ask_before_all_reads(look_at_all);
+    }
+
+    /// Sets whether `smbd` asks before it locks the share modes of a tracked file.
+    pub(crate) fn set_ask_before_share_modes(&self, asks: bool) {
+        self.inner().page.set_ask_before_share_modes(asks);
+    }
+
+    /// Forgets an open.
+    pub(crate) fn forget(&self, id: DurableFileId) {
+        self.mark_remote_open(id, false);
+        let mut inner = self.inner();
+        let Some(keys) = inner.opens.remove(&id) else { return };
+        if let Some(id) = samba_id(id) {
+            inner.page.clear_id(id);
+        }
+        inner.count_down(keys);
+    }
+
+    /// Sets the range of persistent ids that this node assigns; see [`PageWriter::set_allocator`].
+    pub(crate) fn set_allocator(&self, slot: NodeSlot, in_use_record: &[u8]) -> Result<(), PageError> {
+        self.inner().page.set_allocator(slot, in_use_record)
+    }
+
+    fn inner(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().expect("no holder of this lock can panic")
+    }
+}
+
+impl Inner {
+    fn count_up(&mut self, keys: Keys) {
+        let opens = self.files.entry(keys.file).or_default();
+        *opens += 1;
+        match *opens {
+            1 => self.page.set_file(&file_key(keys.file)),
+            2 => self.page.set_shared_file(&file_key(keys.file)),
+            _ => {}
+        }
+        if let Some(lease) = keys.lease {
+            *self.leases.entry(lease).or_default() += 1;
+            self.page.set_lease(&lease);
+        }
+    }
+
+    fn count_down(&mut self, keys: Keys) {
+        if drop_one(&mut self.files, &keys.file) {
+            self.page.clear_file(&file_key(keys.file));
+        } else if self.files.get(&keys.file) == Some(&1) {
+            self.page.clear_shared_file(&file_key(keys.file));
+        }
+        if let Some(lease) = keys.lease
+            && drop_one(&mut self.leases, &lease)
+        {
+            self.page.clear_lease(&lease);
+        }
+    }
+}
+
+/// The persistent id in Samba's databases. `None` for an id that Samba cannot have assigned.
+fn samba_id(id: DurableFileId) -> Option<u32> {
+    u32::try_from(id.0).ok()
+}
+
+/// Decrements the count of `key`. Returns true if the count has reached zero.
+fn drop_one<K: std::hash::Hash + Eq>(counts: &mut HashMap<K, usize>, key: &K) -> bool {
+    match counts.get_mut(key) {
+        Some(count) if *count > 1 => {
+            *count -= 1;
+            false
+        }
+        Some(_) => counts.remove(key).is_some(),
+        None => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::CString;
+    use std::os::unix::ffi::OsStrExt;
+
+    use frame::{Limits, PageReader};
+    use statedb::fixtures;
+
+    use super::*;
+
+    #[test]
+    fn a_file_is_marked_as_shared_while_several_opens_have_it() {
+        let directory = tempfile::tempdir().expect("a directory");
+        frame::make_private_dir(directory.path()).expect("a private directory");
+        let path = directory.path().join(frame::PAGE_FILE);
+        let limits = Limits { fence_tick_ns: 1 };
+        let key_filter = KeyFilter::new(PageWriter::open(&path, limits).expect("a page"));
+        let page =
+            PageReader::open(&CString::new(path.as_os_str().as_bytes()).expect("a path")).expect("a page");
+
+        let one = fixtures::description(1);
+        let other = OpenDescription { file: one.file, ..fixtures::description(2) };
+        let file = file_key(one.file);
+        let seen = || (page.may_track_file(&file), page.may_share_file(&file));
+        key_filter.track(&one);
+        assert_eq!(seen(), (true, false));
+        key_filter.track(&other);
+        assert_eq!(seen(), (true, true));
+        key_filter.forget(one.durable_file_id);
+        assert_eq!(seen(), (true, false));
+        key_filter.replace_all([&one, &other].into_iter());
+        assert_eq!(seen(), (true, true));
+        key_filter.replace_all([&one].into_iter());
+        assert_eq!(seen(), (true, false));
+        key_filter.forget(one.durable_file_id);
+        assert_eq!(seen(), (false, false));
+    }
+}

@@ -1,0 +1,170 @@
+//! Problems that keep the `smbd` of this node unprotected, for the node's status.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use proto::pb::ops::v1::{Cost, Finding};
+use statedb::ShareName;
+use support::health_warning::finding;
+use tracing::{error, warn};
+
+/// How long a problem is shown after its last report. Problems that persist are reported every second.
+const SHOWN_FOR: Duration = Duration::from_secs(60);
+
+/// How many problems are shown. A text can contain data from a process, so the number of different texts is
+/// unbounded.
+const SHOWN_MAX: usize = 8;
+
+/// The problems of each share that has any: a sentence for each.
+pub(crate) type ShareProblems = BTreeMap<ShareName, Vec<String>>;
+
+/// The current problems.
+#[derive(Debug, Default)]
+pub struct Problems {
+    /// Each problem with the time of its last report, the newest last.
+    seen: Mutex<Vec<(String, Instant)>>,
+    /// The current problems of single shares.
+    in_shares: Mutex<ShareProblems>,
+    /// The newest refused tree connect of each cost.
+    refusals: Mutex<BTreeMap<Cost, Refusal>>,
+    /// The share in which Samba has last refused durability, and when.
+    not_granted: Mutex<Option<(ShareName, Instant)>>,
+}
+
+#[derive(Debug)]
+struct Refusal {
+    shares: BTreeSet<ShareName>,
+    why: String,
+    at: Instant,
+}
+
+impl Problems {
+    /// Adds a problem, and logs it if it is new. `problem` is a sentence for operators that names the remedy.
+    pub(crate) fn report(&self, problem: String) {
+        let mut seen = self.seen();
+        match seen.iter().position(|(known, _)| *known == problem) {
+            Some(known) => drop(seen.remove(known)),
+            None => error!("{problem}"),
+        }
+        if seen.len() >= SHOWN_MAX {
+            seen.remove(0);
+        }
+        seen.push((problem, Instant::now()));
+    }
+
+    /// Clears the problems of `smbd` as a whole. Called once `smbd` is protected.
+    pub(crate) fn clear(&self) {
+        self.seen().clear();
+    }
+
+    /// Replaces the problems of single shares, and logs the new ones.
+    pub(crate) fn set_share_problems(&self, problems: ShareProblems) {
+        let mut before = self.in_shares();
+        let changed = problems.iter().filter(|(share, problems)| before.get(*share) != Some(*problems));
+        changed.flat_map(|(_, problems)| problems).for_each(|problem| warn!("{problem}"));
+        *before = problems;
+    }
+
+    /// The problems of the `smbd` of this node as a whole, a sentence for each.
+    pub fn of_smbd(&self) -> Vec<String> {
+        self.seen().iter().map(|(problem, _)| problem.clone()).collect()
+    }
+
+    /// The problems of single shares.
+    pub fn of_shares(&self) -> Vec<String> {
+        self.in_shares().values().flatten().cloned().collect()
+    }
+
+    /// Notes that a tree connect to one of `shares` was refused. `why` completes "it has refused a client
+    /// because".
+    pub(crate) fn note_refusal(&self, cost: Cost, shares: BTreeSet<ShareName>, why: String) {
+        self.refusals().insert(cost, Refusal { shares, why, at: Instant::now() });
+    }
+
+    /// Notes that a client has entered a share, so that the reasons for earlier refusals are gone.
+    pub(crate) fn note_entry(&self, share: &ShareName) {
+        self.refusals().retain(|_, refusal| !refusal.shares.contains(share));
+    }
+
+    /// The refusals of the last minute whose reason may still exist.
+    pub fn recent_refusals(&self) -> Vec<Finding> {
+        let refusals = self.refusals();
+        let recent = refusals.iter().filter(|(_, refusal)| refusal.at.elapsed() < SHOWN_FOR);
+        let text = |refusal: &Refusal| format!("it has refused a client because {}", refusal.why);
+        recent.map(|(cost, refusal)| finding(*cost, text(refusal))).collect()
+    }
+
+    pub(crate) fn note_not_granted(&self, share: ShareName) {
+        *self.not_granted.lock().expect("no holder of this lock can panic") = Some((share, Instant::now()));
+    }
+
+    /// A sentence if a client has lately got no durable handle, unless `has_any` is true of its share now.
+    pub fn not_granted(&self, has_any: impl Fn(&ShareName) -> bool) -> Option<String> {
+        let mut last = self.not_granted.lock().expect("no holder of this lock can panic");
+        last.take_if(|(share, at)| at.elapsed() >= SHOWN_FOR || has_any(share));
+        last.as_ref().map(|(share, _)| format!(
+            "a client of share {share} has asked for a durable handle, and got none: check the options for oplocks and leases, and each \"include\", with `testparm -sv`"
+        ))
+    }
+
+    fn refusals(&self) -> MutexGuard<'_, BTreeMap<Cost, Refusal>> {
+        self.refusals.lock().expect("no holder of this lock can panic")
+    }
+
+    fn in_shares(&self) -> MutexGuard<'_, ShareProblems> {
+        self.in_shares.lock().expect("no holder of this lock can panic")
+    }
+
+    /// The problems that are still shown.
+    fn seen(&self) -> MutexGuard<'_, Vec<(String, Instant)>> {
+        let mut seen = self.seen.lock().expect("no holder of this lock can panic");
+        seen.retain(|(_, at)| at.elapsed() < SHOWN_FOR);
+        seen
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_problem_is_listed_once_until_it_is_cleared() {
+        let problems = Problems::default();
+        problems.report("one".to_owned());
+        problems.report("two".to_owned());
+        problems.report("one".to_owned());
+        assert_eq!(problems.of_smbd(), ["two", "one"]);
+        problems.clear();
+        assert!(problems.of_smbd().is_empty());
+    }
+
+    #[test]
+    fn problems_of_shares_are_listed_until_they_are_fixed() {
+        let problems = Problems::default();
+        let of = |share: &str, problem: &str| (ShareName::new(share), vec![problem.to_owned()]);
+        problems.set_share_problems([of("data", "one"), of("home", "two")].into());
+        problems.clear();
+        assert_eq!((problems.of_shares().len(), problems.of_smbd().len()), (2, 0));
+        problems.set_share_problems([of("home", "two")].into());
+        assert_eq!(problems.of_shares(), ["two"]);
+    }
+
+    #[test]
+    fn a_refusal_is_listed_until_a_client_enters_its_share() {
+        let (problems, share) = (Problems::default(), ShareName::new("data"));
+        problems.note_refusal(Cost::Protection, [share.clone()].into(), "why".to_owned());
+        problems.note_entry(&ShareName::new("other"));
+        assert_eq!(problems.recent_refusals().len(), 1);
+        problems.note_entry(&share);
+        assert!(problems.recent_refusals().is_empty());
+    }
+
+    #[test]
+    fn only_the_newest_are_listed() {
+        let problems = Problems::default();
+        (0..100).for_each(|number| problems.report(number.to_string()));
+        assert_eq!(problems.of_smbd().len(), SHOWN_MAX);
+        assert_eq!(problems.of_smbd().last().map(String::as_str), Some("99"));
+    }
+}

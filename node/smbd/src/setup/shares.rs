@@ -1,0 +1,305 @@
+//! The options in `smb.conf` of all shares, which can be added and removed while `smbd` runs.
+//!
+//! They are read in the background, and may be some seconds old: `testparm` takes seconds for thousands of
+//! registry shares. `smbd` itself reports what a tree connect depends on: its share, the share's directory,
+//! and its options for this client.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::thread;
+use std::time::Duration;
+
+use samba::config::{ConfigError, HOMES, Problem, SambaConfig, ShareSection};
+use statedb::ShareName;
+use support::error_chain::chain;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+use super::problems::Problems;
+
+/// How often `smb.conf` is read if no client enters a new share.
+const READ_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The pause after each run of `testparm`, as a multiple of its run time. A run usually takes 30 ms.
+const PAUSE_FACTOR: u32 = 10;
+
+/// See [`Shares::write_back_timeout`]. It leaves the clients most of their 60 s.
+const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The share for named pipes. It has no files.
+const IPC: &str = "ipc$";
+
+/// The shares of the `smbd` on this node.
+#[derive(Debug)]
+pub(crate) struct Shares {
+    testparm: PathBuf,
+    smbd: PathBuf,
+    smb_conf: PathBuf,
+    /// Shares that are not protected, including `IPC$`.
+    unprotected: BTreeSet<ShareName>,
+    problems: Arc<Problems>,
+    known: Mutex<Known>,
+    /// Notified when a client enters a share for the first time.
+    new_share: Notify,
+}
+
+#[derive(Debug)]
+struct Known {
+    config: Arc<SambaConfig>,
+    /// Why the last reading has failed. Then `config` is older.
+    error: Option<Arc<ConfigError>>,
+    /// Whether the file was missing then.
+    is_missing: bool,
+    /// Whether the shares of the registry have been read, too.
+    is_complete: bool,
+    /// The shares that clients have used.
+    used: BTreeSet<ShareName>,
+    /// The sections of `used` shares that have had problems, each with the name of one of its shares.
+    troubled: BTreeMap<ShareName, ShareName>,
+}
+
+impl Known {
+    fn new(config: SambaConfig) -> Self {
+        let (error, is_missing, used, troubled) = Default::default();
+        Self { config: Arc::new(config), error, is_missing, is_complete: false, used, troubled }
+    }
+}
+
+impl Shares {
+    /// Runs `testparm` for the first time, without the shares of the registry. Blocks for at most ten
+    /// seconds.
+    ///
+    /// # Errors
+    ///
+    /// If `testparm` fails, or no share of this Samba can have durable handles.
+    pub(crate) fn read(
+        config: &crate::setup::config::SambaConfig,
+        problems: Arc<Problems>,
+    ) -> Result<Self, ConfigError> {
+        let first = SambaConfig::read_quickly(&config.testparm, &config.smb_conf)?;
+        let known = Known::new(first.with_defaults_of(&config.smbd)?);
+        Ok(Self {
+            smbd: config.smbd.clone(),
+            testparm: config.testparm.clone(),
+            smb_conf: config.smb_conf.clone(),
+            unprotected: config.unprotected(),
+            problems,
+            known: Mutex::new(known),
+            new_share: Notify::new(),
+        })
+    }
+
+    /// The configuration that was read last.
+    pub(crate) fn config(&self) -> Arc<SambaConfig> {
+        Arc::clone(&self.known().config)
+    }
+
+    /// Why `smb.conf` is unusable now. A missing file is no error on a node that may be a standby without the
+    /// storage. If the nodes share their opens, there are no standbys.
+    pub(crate) fn error(&self) -> Option<Arc<ConfigError>> {
+        let known = self.known();
+        known.error.clone().filter(|_| !known.is_missing || known.config.shares_opens())
+    }
+
+    /// The shares that the administrator has excluded from protection, and `IPC$`.
+    pub(crate) fn unprotected(&self) -> &BTreeSet<ShareName> {
+        &self.unprotected
+    }
+
+    /// Whether the administrator has excluded a share from protection by its own name.
+    pub(crate) fn is_named_unprotected(&self, share: &ShareName) -> bool {
+        self.unprotected.contains(share)
+    }
+
+    /// How long an exiting process may need to write back its buffers. libcephfs keeps acknowledged writes in
+    /// the process, even after the CLOSE. Zero if a SIGKILL loses nothing.
+    pub(crate) fn write_back_timeout(&self) -> Duration {
+        let buffers =
+            self.config().shares.iter().any(|it| it.has_module("ceph") || it.has_module("ceph_new"));
+        if buffers { WRITE_BACK_TIMEOUT } else { Duration::ZERO }
+    }
+
+    /// Whether the administrator has excluded a share from protection, by its name or that of its section.
+    /// `is_home` must come from `smbd`: the share may have its own section, which the sidecar has not read
+    /// yet.
+    pub(crate) fn is_unprotected(&self, share: &ShareName, is_home: bool) -> bool {
+        let is_named = |section: &ShareSection| {
+            section.name.as_str() != HOMES && self.is_named_unprotected(&section.name)
+        };
+        self.is_named_unprotected(share)
+            || (is_home && self.is_named_unprotected(&ShareName::new(HOMES)))
+            || self.config().section_of(share).is_some_and(is_named)
+    }
+
+    /// Like [`Self::is_unprotected`], but guesses from `smb.conf` whether the share is a home directory.
+    pub(crate) fn may_be_unprotected(&self, share: &ShareName) -> bool {
+        let is_home = self.config().section_of(share).is_some_and(|section| section.name.as_str() == HOMES);
+        self.is_unprotected(share, is_home)
+    }
+
+    /// Whether any share is protected.
+    pub(crate) fn protect_any(&self) -> bool {
+        !self.is_complete()
+            || self.config().shares.iter().any(|share| !self.unprotected.contains(&share.name))
+    }
+
+    /// Whether [`Self::config`] has all shares.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.known().is_complete
+    }
+
+    /// Whether clients may enter a share, and it is protected.
+    pub(crate) fn is_offered(&self, share: &ShareSection) -> bool {
+        share.is_available && !self.is_named_unprotected(&share.name)
+    }
+
+    /// Whether the cluster knows all durable opens of the share with this path. False if an unprotected share
+    /// may have the same path.
+    pub(crate) fn protect_path(&self, service_path: &str) -> bool {
+        let config = self.config();
+        let mut unprotected = self.unprotected.iter().filter(|name| name.as_str() != IPC);
+        let may_be_there = |section: &ShareSection| section.may_be_at(service_path);
+        !unprotected.any(|name| config.section_of(name).map_or(!self.is_complete(), may_be_there))
+    }
+
+    /// Notes that a client enters a share. Problems of the share are in the node's status until they are
+    /// fixed.
+    pub(crate) fn note_use(&self, share: &ShareName) {
+        let mut known = self.known();
+        if !known.used.insert(share.clone()) {
+            return;
+        }
+        self.new_share.notify_one();
+        if let Some((section, share)) = with_problems(&known.config, share)
+            && known.troubled.insert(section, share).is_none()
+        {
+            self.report(&known);
+        }
+    }
+
+    /// The protected shares that acknowledge changes before they are on stable storage. `in_use` are those
+    /// for which `smbd` has said so: it may follow an earlier `smb.conf`, or an `include` for one client.
+    pub(crate) fn relaxed(&self, in_use: &BTreeSet<ShareName>) -> Vec<String> {
+        /// Each user may have a share, and one name is enough for the verdict.
+        const IN_USE_MAX: usize = 16;
+        let config = self.config();
+        let is_wanted =
+            |section: &&ShareSection| section.is_relaxed && !self.is_named_unprotected(&section.name);
+        let configured = config.shares.iter().filter(is_wanted).map(|section| &section.name);
+        let is_configured = |share: &ShareName| config.section_of(share).is_some_and(|it| is_wanted(&it));
+        let others = in_use.iter().filter(|share| !is_configured(share)).take(IN_USE_MAX);
+        configured.chain(others).map(ToString::to_string).collect()
+    }
+
+    /// Rereads `smb.conf` periodically, until `stop` is cancelled.
+    pub(crate) async fn watch(self: Arc<Self>, stop: CancellationToken) {
+        self.report(&self.known());
+        self.new_share.notify_one();
+        while stop.run_until_cancelled(timeout(READ_INTERVAL, self.new_share.notified())).await.is_some() {
+            let began_at = Instant::now();
+            stop.run_until_cancelled(self.refresh()).await;
+            stop.run_until_cancelled(sleep(began_at.elapsed() * PAUSE_FACTOR)).await;
+        }
+    }
+
+    /// Reads `smb.conf` now.
+    pub(crate) async fn refresh(self: &Arc<Self>) {
+        let ((sender, result), shares) = (oneshot::channel(), Arc::clone(self));
+        let read = move || {
+            drop(sender.send((shares.read_again(), matches!(shares.smb_conf.try_exists(), Ok(false)))))
+        };
+        // Not on a thread of the runtime: a restart of the sidecar must not wait for `testparm`.
+        if thread::Builder::new().spawn(read).is_err() {
+            return;
+        }
+        let (result, is_missing) = result.await.expect("the thread has not panicked");
+        let mut known = self.known();
+        if let Err(error) = &result
+            && (known.error.is_none() || known.is_missing != is_missing)
+        {
+            warn!(error = %chain(error), "cannot reload smb.conf; keeping the previous options");
+        }
+        (known.error, known.is_missing) = (result.err().map(Arc::new), is_missing);
+    }
+
+    /// Runs `testparm`, and reports the problems of the shares that clients have used. Blocks.
+    fn read_again(&self) -> Result<(), ConfigError> {
+        let config =
+            Arc::new(SambaConfig::read(&self.testparm, &self.smb_conf)?.with_defaults_of(&self.smbd)?);
+        // The used shares are checked outside the lock, because there may be thousands of them.
+        let used = self.known().used.clone();
+        let troubled: Vec<_> = used.iter().filter_map(|share| with_problems(&config, share)).collect();
+        let mut known = self.known();
+        (known.config, known.is_complete) = (config, true);
+        known.troubled.extend(troubled);
+        self.report(&known);
+        Ok(())
+    }
+
+    /// Reports the problems of all shares that have their own section, and of other shares that are in use.
+    fn report(&self, known: &Known) {
+        let used = known.troubled.values().filter_map(|share| known.config.section_of(share));
+        let is_wanted = |section: &&ShareSection| {
+            !section.problems.is_empty() && !self.is_named_unprotected(&section.name)
+        };
+        let unprotected = known.config.shares.iter().chain(used).filter(is_wanted).map(|section| {
+            let problems = section.problems.iter().map(|problem| match problem {
+                Problem::WrongOption { .. } | Problem::NoOplocks { .. } => {
+                    format!(
+                        "{problem}; until then clients of the share lose their handles when this node dies"
+                    )
+                }
+                Problem::UnknownDurability { .. } => format!("{problem}; until then it counts as strict"),
+            });
+            (section.name.clone(), problems.collect())
+        });
+        self.problems.set_share_problems(unprotected.collect());
+    }
+
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().expect("no holder of this lock can panic")
+    }
+}
+
+/// The section of a share, and the share, if the section has problems.
+fn with_problems(config: &SambaConfig, share: &ShareName) -> Option<(ShareName, ShareName)> {
+    let section = config.section_of(share).filter(|section| !section.problems.is_empty())?;
+    Some((section.name.clone(), share.clone()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn a_path_is_only_protected_if_no_unprotected_share_may_be_there() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let testparm = dir.path().join("testparm");
+        let usershares = format!("usershare max shares = 1\nusershare path = {}\n", dir.path().display());
+        let shares = "[data]\npath = /srv/data\n[scratch]\npath = /srv/scratch\n";
+        fs::write(dir.path().join("usershare"), "").expect("written");
+        crate::write_script(&testparm, &format!("echo '[global]\n{usershares}{shares}'"));
+        let known = Known::new(SambaConfig::read(&testparm, dir.path()).expect("a configuration"));
+        let shares = Shares {
+            smbd: PathBuf::new(),
+            testparm,
+            smb_conf: dir.path().to_owned(),
+            unprotected: [ShareName::new("IPC$"), ShareName::new("scratch")].into(),
+            problems: Arc::default(),
+            known: Mutex::new(Known { is_complete: true, ..known }),
+            new_share: Notify::new(),
+        };
+        assert!(shares.protect_path("/srv/data") && !shares.protect_path("/srv/scratch"));
+        // The directory of a usershare is not in smb.conf.
+        let unprotected = [ShareName::new("usershare")].into();
+        let shares = Shares { unprotected, ..shares };
+        assert!(!shares.protect_path("/srv/data"));
+        let unprotected = [ShareName::new("removed")].into();
+        assert!(Shares { unprotected, ..shares }.protect_path("/srv/data"));
+    }
+}

@@ -1,8 +1,0 @@
-//! The node's API for operators, monitoring, and SMB servers without a shim.
-
-pub(crate) mod exchange;
-pub(crate) mod http;
-pub(crate) mod parts;
-pub(crate) mod readiness;
-pub(crate) mod reports;
-pub mod rpc;

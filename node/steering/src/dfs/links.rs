@@ -1,0 +1,97 @@
+//! The DFS links on disk: symbolic links such as `msdfs:files1\data,files2\data`.
+//!
+//! `smbd` reads a link for each referral, so a link is replaced atomically. Other files are never touched.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use thiserror::Error;
+
+/// Samba recognises the links by this prefix.
+const PREFIX: &str = "msdfs:";
+
+/// Why a link cannot be read or written.
+#[derive(Debug, Error)]
+pub enum LinkError {
+    /// The path exists and is not a DFS link.
+    #[error("{0} is not a DFS link, so Holdfast does not touch it: remove it, or give the link another name")]
+    Occupied(PathBuf),
+    /// An error of the operating system.
+    #[error("cannot maintain the DFS link {path}")]
+    Io {
+        /// The link.
+        path: PathBuf,
+        /// The error.
+        source: io::Error,
+    },
+}
+
+/// The comma-separated targets of a link. `None` if the path does not exist.
+pub(crate) fn read(path: &Path) -> Result<Option<String>, LinkError> {
+    let text = match fs::read_link(path) {
+        Ok(text) => text,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        // The path is not a symbolic link.
+        Err(error) if error.kind() == ErrorKind::InvalidInput => {
+            return Err(LinkError::Occupied(path.into()));
+        }
+        Err(source) => return Err(LinkError::Io { path: path.into(), source }),
+    };
+    let targets = text.to_str().and_then(|text| text.strip_prefix(PREFIX));
+    targets.map(|targets| Some(targets.to_owned())).ok_or_else(|| LinkError::Occupied(path.into()))
+}
+
+/// Creates or atomically replaces a link.
+///
+/// # Errors
+///
+/// If the link cannot be written.
+pub fn write(path: &Path, targets: &str) -> Result<(), LinkError> {
+    let text = format!("{PREFIX}{targets}");
+    let failed = |source| LinkError::Io { path: path.into(), source };
+    if read(path)?.is_none() {
+        return symlink(text, path).map_err(failed);
+    }
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let new = path.with_file_name(format!(".{name}.holdfast"));
+    // Remove a temporary link that a crash has left behind.
+    if read(&new)?.is_some() {
+        fs::remove_file(&new).map_err(failed)?;
+    }
+    symlink(text, &new).and_then(|()| fs::rename(&new, path)).map_err(failed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_link_is_replaced_as_a_whole() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("data");
+        assert_eq!(read(&path).expect("nothing is there"), None);
+        write(&path, r"a\data").expect("a new link");
+        symlink("msdfs:left-over", dir.path().join(".data.holdfast")).expect("a link");
+        write(&path, r"b\data,a\data").expect("a replaced link");
+        assert_eq!(read(&path).expect("a link").as_deref(), Some(r"b\data,a\data"));
+        assert_eq!(fs::read_dir(dir.path()).expect("it is there").count(), 1);
+    }
+
+    #[test]
+    fn nothing_else_is_touched() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let [file, link, directory] = ["file", "link", "directory"].map(|name| dir.path().join(name));
+        fs::write(&file, "text").expect("a file");
+        symlink("file", &link).expect("a link");
+        fs::create_dir(&directory).expect("a directory");
+        for path in [&file, &link, &directory] {
+            let error = write(path, r"a\data").expect_err("it is not a DFS link");
+            assert!(error.to_string().contains("is not a DFS link"), "{error}");
+        }
+        assert_eq!(fs::read_to_string(&link).expect("it still leads to the file"), "text");
+        let error = write(&dir.path().join("missing/data"), r"a\data").expect_err("no directory");
+        assert!(error.to_string().contains("missing/data"), "{error}");
+    }
+}

@@ -1,0 +1,295 @@
+//! Sends tickle ACKs to idle clients when the address of their dead server moves to this machine.
+//!
+//! A client with an open document may be idle for minutes. It does not notice that its server has died, and
+//! its handles expire before it reconnects.
+//!
+//! So the sidecars exchange lists of their client connections. When an address arrives on a machine, the
+//! sidecar sends a *tickle ACK* for each listed connection that the local kernel does not know. The client
+//! responds with an ACK, the kernel responds with a RST, and the client reconnects.
+//!
+//! This needs no verdict on the dead node, and works with any tool that moves the address: Pacemaker,
+//! keepalived, CTDB or an administrator. The lists bypass the Raft log, because they change with every
+//! connection and are useless after a cluster restart.
+//!
+//! | module | what |
+//! |---|---|
+//! | `connection` | a client connection and its wire format |
+//! | `own_clients` | the connections that this node lists to its peers |
+//! | `channels` | connections of one client to several addresses |
+//! | `arrivals` | addresses that have moved here, and their lost connections |
+//! | `tickle` | the packets |
+
+mod arrivals;
+mod channels;
+mod connection;
+mod own_clients;
+mod tickle;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use cluster::replica::Replica;
+use cluster::service_lease::ServiceLease;
+use nix::ifaddrs::getifaddrs;
+use nix::sys::socket::SockaddrStorage;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
+use proto::WireError;
+use proto::pb::raft::v1::ConnectedClients;
+use statedb::NodeId;
+use support::health_warning::HealthWarning;
+use support::os;
+use support::tcp_table::{TcpCounters, TcpSocket, TcpTable, sockets_of};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, trace};
+
+use self::arrivals::Arrivals;
+use self::channels::{Channel, OwnChannels};
+use self::connection::Connection;
+use self::own_clients::OwnClients;
+
+/// How often the local addresses and connections are polled.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The socket table is read again after this time, even if the kernel's counters are unchanged: they miss the
+/// case that equally many sockets close and open. A read of 10,000 connections takes tens of milliseconds.
+const READ_AGAIN_AFTER: Duration = Duration::from_secs(10);
+
+/// How often an unchanged list is resent, in case the peer has restarted.
+const LIST_AGAIN_AFTER: Duration = Duration::from_secs(10);
+
+/// How long a connection is remembered after its node last listed it, or after its address left the node.
+/// This covers the longest durable timeout that a client can request (MS-SMB2 3.3.5.9.10).
+const REMEMBERED_FOR: Duration = Duration::from_secs(5 * 60);
+
+/// The client connections of this node's peers.
+#[derive(Debug, Default)]
+pub struct IdleClients {
+    /// Each peer's latest list.
+    lists: Mutex<BTreeMap<NodeId, List>>,
+    told: Counter,
+    /// Why this process cannot send tickle ACKs. Empty until a peer has listed clients.
+    warning: HealthWarning,
+    /// Why this process cannot list the channels of its clients.
+    channel_warning: HealthWarning,
+}
+
+/// The clients of a peer.
+#[derive(Debug)]
+struct List {
+    arrived_at: Instant,
+    connections: Vec<Connection>,
+    channels: Vec<Channel>,
+}
+
+impl IdleClients {
+    /// Replaces a peer's list. May block for milliseconds.
+    ///
+    /// # Errors
+    ///
+    /// If the list is invalid. The previous list is kept.
+    pub fn remember(&self, of: NodeId, clients: &[ConnectedClients]) -> Result<(), WireError> {
+        let connections = connection::decode(clients)?;
+        debug!(node_id = %of, clients = connections.len(), "received client list from peer");
+        trace!(node_id = %of, ?connections, "the clients of a peer");
+        let channels = clients.iter().filter_map(Channel::decode).collect();
+        self.lists().insert(of, List { arrived_at: Instant::now(), connections, channels });
+        Ok(())
+    }
+
+    /// Adds the metrics of the known clients and of the tickle ACKs.
+    pub fn register_metrics(&self, registry: &mut Registry) {
+        let help = "Clients that were sent a tickle ACK because their server's address moved to this node";
+        registry.register("clients_told_to_reconnect", help, self.told.clone());
+    }
+
+    /// Why clients may not be told to reconnect.
+    pub fn warnings(&self) -> Vec<String> {
+        [self.warning.get(), self.channel_warning.get()].concat()
+    }
+
+    /// Sends this node's client list to its peers, and tickles clients whose address has moved here, until
+    /// `stop` is cancelled.
+    pub async fn run(self: Arc<Self>, replica: Replica, lease: Arc<ServiceLease>, stop: CancellationToken) {
+        let (mut machine, mut listed) = (Machine::default(), BTreeMap::new());
+        while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
+            let (clients, smb_server) = (Arc::clone(&self), lease.main_process());
+            let looked = os::run_blocking(move || {
+                if let Err(error) = machine.look(&clients, smb_server) {
+                    debug!(%error, "failed to read the local TCP connections");
+                }
+                machine
+            });
+            machine = looked.await;
+            list_to_others(&replica, machine.own.list(), &mut listed).await;
+        }
+    }
+
+    fn lists(&self) -> MutexGuard<'_, BTreeMap<NodeId, List>> {
+        self.lists.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sends tickle ACKs for these connections, and resets the other channels of their clients.
+    fn tell(&self, lost: &BTreeSet<Connection>, channels: &[Channel]) {
+        self.warning.set(tickle::send(lost, channels).err().map(|error| {
+            format!(
+                "this sidecar cannot send tickle ACKs ({error}), so idle clients may lose their handles in a failover; give it the capability CAP_NET_RAW"
+            )
+        }));
+    }
+}
+
+/// The list last sent to each peer, and when.
+type Listed = BTreeMap<NodeId, (Arc<Vec<ConnectedClients>>, Instant)>;
+
+/// Sends the list of this node's clients to each peer that does not have it.
+async fn list_to_others(replica: &Replica, list: &Arc<Vec<ConnectedClients>>, listed: &mut Listed) {
+    let needs_it = |peer: &NodeId| match listed.get(peer) {
+        None => !list.is_empty(),
+        Some((known, _)) if !Arc::ptr_eq(known, list) => true,
+        Some((_, since)) => !list.is_empty() && since.elapsed() >= LIST_AGAIN_AFTER,
+    };
+    let told: Vec<_> = replica.peers().reachable().filter(needs_it).collect();
+    let telling = told.iter().map(|peer| replica.peers().list_clients_to(*peer, list.to_vec()));
+    for (peer, has_it) in told.iter().zip(futures::future::join_all(telling).await) {
+        if has_it {
+            listed.insert(*peer, (Arc::clone(list), Instant::now()));
+        } else {
+            debug!(node_id = %peer, "failed to send client list to peer; retrying");
+        }
+    }
+}
+
+/// The addresses and TCP sockets of this machine at one moment.
+#[derive(Debug, Default)]
+struct Network {
+    addresses: BTreeSet<IpAddr>,
+    sockets: TcpTable,
+    /// The kernel's counters just before the sockets were read, and the time of that read.
+    read_at: Option<(TcpCounters, Instant)>,
+}
+
+impl Network {
+    /// Reads what may have changed since the last call.
+    fn update(&mut self, now: Instant) -> io::Result<()> {
+        self.addresses = own_addresses()?;
+        let counters = TcpCounters::read().ok();
+        let is_current = |(known, since): &(TcpCounters, Instant)| {
+            Some(known) == counters.as_ref() && now - *since < READ_AGAIN_AFTER
+        };
+        if !self.read_at.as_ref().is_some_and(is_current) {
+            // The counters were read first, so the next poll notices a concurrent change.
+            self.sockets = TcpTable::of(std::process::id())?;
+            self.read_at = counters.map(|counters| (counters, now));
+        }
+        Ok(())
+    }
+}
+
+/// The IP addresses of this machine's network interfaces.
+///
+/// # Errors
+///
+/// If the interfaces cannot be listed.
+pub fn own_addresses() -> io::Result<BTreeSet<IpAddr>> {
+    Ok(getifaddrs()?.filter_map(|entry| ip_of(&entry.address?)).collect())
+}
+
+/// The IP address in a socket address. `None` for a hardware address.
+pub(crate) fn ip_of(address: &SockaddrStorage) -> Option<IpAddr> {
+    let ipv4 = address.as_sockaddr_in().map(|address| IpAddr::from(address.ip()));
+    ipv4.or_else(|| address.as_sockaddr_in6().map(|address| address.ip().into()))
+}
+
+/// The local state that is kept between polls.
+#[derive(Debug, Default)]
+struct Machine {
+    network: Network,
+    own: OwnClients,
+    channels: OwnChannels,
+    arrivals: Arrivals,
+}
+
+impl Machine {
+    /// Polls the local sockets, updates this node's client list, and sends the tickle ACKs that are due.
+    /// `smb_server` is the main process of this machine's SMB service.
+    fn look(&mut self, clients: &IdleClients, smb_server: Option<u32>) -> io::Result<()> {
+        let mut lists = clients.lists();
+        lists.retain(|_, list| list.arrived_at.elapsed() < REMEMBERED_FOR && !list.connections.is_empty());
+        if smb_server.is_none() && lists.is_empty() && self.own.list().is_empty() {
+            return Ok(());
+        }
+        let now = Instant::now();
+        self.network.update(now)?;
+        // If the process has just ended, it has no sockets.
+        let sockets = smb_server.and_then(|pid| sockets_of(pid).ok()).unwrap_or_default();
+        let is_own = |listener: &TcpSocket| sockets.contains(&listener.inode);
+        let accepted = self.network.sockets.accepted_by(is_own).map(|it| (it.inode, Connection::from(it)));
+        let accepted = accepted.filter(|(_, connection)| connection.can_move()).collect();
+        let channels = smb_server.map_or(Ok(Vec::new()), |pid| self.channels.read(pid, &accepted));
+        clients.channel_warning.set(channels.as_ref().err().map(|error| {
+            format!(
+                "clients use several addresses of this node, and cannot be reset after its death ({error}), so idle ones may lose their handles; give smbd CAP_NET_ADMIN and this sidecar CAP_SYS_PTRACE, or set \"server multi channel support = no\""
+            )
+        }));
+        self.own.update(now, &self.network, is_own, channels.unwrap_or_default());
+        if lists.is_empty() {
+            return Ok(());
+        }
+        let listed = lists.values().flat_map(|list| &list.connections);
+        let (lost, new) = self.arrivals.lost(now, &self.network, listed);
+        let channels: Vec<_> =
+            lists.values().flat_map(|list| channels::remaining(&list.channels, &lost)).collect();
+        drop(lists);
+        clients.tell(&lost, &channels);
+        if new > 0 {
+            info!(clients = new, "address moved here from another node; sending tickle ACKs to its clients");
+            clients.told.inc_by(new);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use support::tcp_table::TcpState;
+
+    use super::*;
+
+    /// The connection of a client to this server, from this port.
+    pub(crate) fn client_of(server: &str, port: u16) -> Connection {
+        let server: SocketAddr = server.parse().expect("an address");
+        let client = if server.is_ipv4() { "198.51.100.7" } else { "2001:db8::7" };
+        Connection { server, client: SocketAddr::new(client.parse().expect("an address"), port) }
+    }
+
+    /// A machine with these addresses and connections, and a server that listens at port 445.
+    pub(crate) fn machine_with(addresses: &[&str], connections: &[Connection]) -> Network {
+        let addresses = addresses.iter().map(|address| address.parse().expect("an address")).collect();
+        let listener = TcpSocket {
+            local: "0.0.0.0:445".parse().expect("an address"),
+            remote: "0.0.0.0:0".parse().expect("an address"),
+            state: TcpState::Listening,
+            inode: 1,
+        };
+        let connected = connections.iter().map(|connection| TcpSocket {
+            local: connection.server,
+            remote: connection.client,
+            state: TcpState::Established,
+            inode: 2,
+        });
+        Network { addresses, sockets: [listener].into_iter().chain(connected).collect(), read_at: None }
+    }
+
+    #[test]
+    fn a_node_knows_its_own_addresses() {
+        let mut network = Network::default();
+        network.update(Instant::now()).expect("the kernel lists them");
+        assert!(network.addresses.contains(&"127.0.0.1".parse().expect("an address")));
+    }
+}

@@ -1,0 +1,796 @@
+//! Public addresses: floating IP addresses for clients, which move between the nodes.
+//!
+//! `[cluster] public_addresses` lists them. The replicated state assigns each address to at most one SMB
+//! service, whose sidecar adds it to a network interface and announces it by gratuitous ARP.
+//!
+//! Each node acquires free addresses itself, because only it knows whether it can use them. All nodes compute
+//! the same ranking. The first node tries at once, and the others after increasing delays.
+//!
+//! Once clients have used an address, a live node keeps it until it is drained, by an operator or by itself.
+//! Moving it would not help: the old `smbd` would not notice that its clients have left, and would keep the
+//! storage. So the new node would have to refuse the clients. Only a drain (`smbd::drain`) disconnects the
+//! clients and releases shares and storage. An address is removed from the interface before it moves.
+//!
+//! If all nodes are active, any of them can serve the clients. Then a node passes an address without clients
+//! on to a better node, and `holdfast addresses rebalance` moves the others.
+//!
+//! An address has a short lifetime in the kernel, renewed only while the service has a lease. So it expires
+//! on a node that is partitioned or has lost its sidecar. That takes a few seconds, during which two nodes
+//! may have the address. This is safe: the old node is fenced, and the new one announces the address for
+//! longer than the overlap. A duplicate that remains must be removed by an administrator.
+//!
+//! In observe mode, each address stays where it is, and does not expire. When protection begins, a node that
+//! already has an address on an interface acquires it before any other node can.
+
+mod announce;
+pub mod config;
+pub mod interface;
+mod other_machines;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use cluster::replica::Replica;
+use cluster::service_lease::{LeaseInstant, ServiceLease};
+use prometheus_client::registry::Registry;
+use statedb::{Arbiter, Command, Mode, NodeId, Owner, ShareName, State};
+use support::health_warning::HealthWarning;
+use support::metrics::gauge;
+use support::os;
+use support::tcp_table::TcpTable;
+use tokio::select;
+use tokio::sync::{Mutex, watch};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info};
+
+pub use self::config::PublicAddressConfig;
+use self::config::{AddressGroup, key};
+use self::interface::Interface;
+use crate::idle_clients;
+
+/// How often a node checks for its turn to acquire a free address. Short, because clients are waiting.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How often address lifetimes are renewed and the interfaces checked.
+const EXTEND_INTERVAL: Duration = Duration::from_secs(1);
+
+/// An address's lifetime exceeds the longest lease by this many seconds. One second lasts until the next
+/// renewal, one is for `ip` on a busy machine, and one is for the kernel's rounding.
+const LIFETIME_SPARE_SECONDS: u64 = 3;
+
+/// The lifetime that the kernel treats as infinite.
+const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
+
+/// How much longer each node in the ranking waits than the previous one before it acquires a free address.
+const NEXT_TAKES_AFTER: Duration = Duration::from_millis(500);
+
+/// How long an address is reserved for its preferred node after a cluster start. Machines boot at different
+/// times.
+const LEFT_TO_PREFERRED_FOR: Duration = Duration::from_secs(60);
+
+/// Timeout after which a node releases an address that it acquired but could never add.
+const ADD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// If a node could not add an address, it waits this long before it acquires the address again.
+const TRIES_AGAIN_AFTER: Duration = Duration::from_secs(60);
+
+/// The extra delay before the node of last resort acquires a free address.
+const LAST_RESORT_AFTER: Duration = Duration::from_secs(5);
+
+/// How often this node probes for duplicates of its addresses.
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How often this node passes an address without clients on. Each attempt reads all TCP connections.
+const SPREAD_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The timeout for a proposal. It is short, because no address is renewed while a proposal is pending.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The public addresses of this node.
+#[derive(Debug)]
+pub struct OwnAddresses {
+    configured: Vec<PublicAddressConfig>,
+    /// Whether the SMB server is Samba. If so, `smbd::drain` releases the addresses in a drain. If not, they
+    /// are released at once, and the SMB server disconnects its clients itself.
+    has_samba: bool,
+    replica: Replica,
+    lease: Arc<ServiceLease>,
+    warning: HealthWarning,
+    machine: Mutex<Machine>,
+    is_last_resort: watch::Sender<bool>,
+}
+
+/// The local state of the public addresses.
+#[derive(Debug, Default)]
+struct Machine {
+    held: BTreeMap<IpAddr, Held>,
+    /// Whether this node's addresses are withdrawn from the interfaces.
+    is_withdrawn: bool,
+    /// The free addresses that this node could acquire, and since when.
+    free: BTreeMap<IpAddr, Instant>,
+    /// The addresses that some node has had since this process started.
+    seen: BTreeSet<IpAddr>,
+    /// The addresses that this node acquired but could never add, with the time and the error.
+    failed: BTreeMap<IpAddr, (Instant, String)>,
+    checked_at: Option<Instant>,
+    /// Why this machine has no interface for an address.
+    unreachable: BTreeMap<IpAddr, String>,
+    /// The local addresses that Holdfast did not add, and since when.
+    foreign: BTreeMap<IpAddr, Instant>,
+}
+
+/// An address that this node has.
+#[derive(Debug, Default)]
+struct Held {
+    /// When the address was first added. `None` if that never succeeded.
+    added_at: Option<Instant>,
+    extended_at: Option<Instant>,
+    /// Since when renewal fails, and why.
+    failure: Option<(Instant, String)>,
+    /// Why the address could not be announced.
+    not_announced: Option<String>,
+    /// A warning if another machine also has the address.
+    duplicate: Option<String>,
+}
+
+impl OwnAddresses {
+    /// The addresses of the SMB service that has this lease.
+    #[must_use]
+    pub fn new(
+        configured: Vec<PublicAddressConfig>,
+        has_samba: bool,
+        replica: Replica,
+        lease: Arc<ServiceLease>,
+    ) -> Self {
+        let (warning, machine) = Default::default();
+        let is_last_resort = watch::Sender::new(has_samba);
+        Self { configured, has_samba, replica, lease, warning, machine, is_last_resort }
+    }
+
+    /// Sets whether this node acquires an address only if no other node does.
+    pub fn set_last_resort(&self, is_last_resort: bool) {
+        self.is_last_resort.send_replace(is_last_resort);
+    }
+
+    /// Why an address cannot be used here.
+    pub fn warnings(&self) -> Vec<String> {
+        self.warning.get()
+    }
+
+    /// Adds the metrics of the public addresses.
+    pub fn register_metrics(&self, registry: &mut Registry) {
+        registry.register("public_addresses", "Public addresses that this node has", gauge(self.own().len()));
+    }
+
+    /// Keeps the interfaces in line with the replicated state and acquires free addresses, until `stop` is
+    /// cancelled. The addresses outlive this task by a few seconds, so they survive a sidecar restart.
+    pub async fn run(self: Arc<Self>, able_to_take_over: impl Fn() -> Vec<NodeId>, stop: CancellationToken) {
+        if self.configured.is_empty() {
+            return stop.cancelled().await;
+        }
+        select! {
+            () = stop.cancelled() => {}
+            never = self.keep_up_to_date() => match never {},
+            never = self.look_for_duplicates() => match never {},
+            never = self.spread(able_to_take_over) => match never {},
+        }
+    }
+
+    async fn keep_up_to_date(&self) -> Infallible {
+        let (mut lease, mut owner) = (self.lease.until(), self.lease.owner());
+        let read = |state: &State| {
+            let owners: Vec<_> = self.configured.iter().map(|it| owner_of(state, &it.address)).collect();
+            (owners, state.is_drained(self.replica.id()), state.settings().copied())
+        };
+        loop {
+            lease.mark_unchanged();
+            let (known, was_serving) = (self.replica.read(read), self.serving().is_some());
+            let pause = self.do_what_is_due().await;
+            let lease_left = lease.borrow().map(LeaseInstant::left).filter(|_| was_serving);
+            select! {
+                () = sleep(lease_left.map_or(pause, |left| left.min(pause))) => {}
+                () = self.replica.changed(&known, read) => {}
+                Ok(()) = lease.changed(), if lease_left.is_none() => {}
+                Ok(()) = owner.changed() => {}
+            }
+        }
+    }
+
+    /// Does the pending work. Returns how long to sleep unless the state or the lease changes.
+    async fn do_what_is_due(&self) -> Duration {
+        let mut machine = self.machine.lock().await;
+        self.update(&mut machine).await;
+        // While the cluster is arming, check every time. This node must acquire the addresses that it already
+        // has before protection begins, or another node takes them.
+        let is_arming = self.replica.read(State::mode) == Mode::Arming;
+        if is_arming || machine.checked_at.is_none_or(|checked_at| checked_at.elapsed() >= EXTEND_INTERVAL) {
+            self.check(&mut machine);
+        }
+        if let Some(command) = self.next_command(&mut machine) {
+            self.propose(command).await;
+            return RETRY_INTERVAL;
+        }
+        let done_at = machine.held.values().map(|held| held.extended_at).chain([machine.checked_at]);
+        let oldest = done_at.flatten().min().filter(|_| machine.free.is_empty() && !is_arming);
+        oldest.map_or(RETRY_INTERVAL, |oldest| EXTEND_INTERVAL.saturating_sub(oldest.elapsed()))
+    }
+
+    /// The addresses that belong to the SMB service of this node, while it may serve.
+    fn own(&self) -> BTreeSet<IpAddr> {
+        let Some(own) = self.serving() else { return BTreeSet::new() };
+        let addresses = self.configured.iter().map(|address| address.address);
+        self.replica.read(|state| addresses.filter(|address| owner_of(state, address) == Some(own)).collect())
+    }
+
+    /// Withdraws this node's addresses from the interfaces, or restores them. Their ownership is unchanged.
+    pub async fn withdraw(&self, is_withdrawn: bool) {
+        let mut machine = self.machine.lock().await;
+        if machine.is_withdrawn != is_withdrawn {
+            machine.is_withdrawn = is_withdrawn;
+            self.update(&mut machine).await;
+        }
+    }
+
+    /// Releases all addresses of this node. Call it only when the node serves no share any more.
+    pub async fn free_all(&self) {
+        let Some(own) = self.serving() else { return };
+        let had: Vec<_> = self.replica.read(|state| {
+            let had = state.public_addresses().filter(|(_, owner)| *owner == own);
+            had.map(|(address, _)| address.clone()).collect()
+        });
+        for address in had {
+            info!(%address, "no clients left; freeing public address for other nodes");
+            self.propose(Command::MoveAddress { address, from: Some(own), to: None }).await;
+        }
+    }
+
+    /// The SMB service of this node, while it may serve.
+    fn serving(&self) -> Option<Owner> {
+        let until = *self.lease.until().borrow();
+        let owner = *self.lease.owner().borrow();
+        owner.filter(|_| until.is_some_and(|until| !until.left().is_zero()))
+    }
+
+    async fn propose(&self, command: Command) {
+        let applied = async {
+            let (log_id, _) = self.replica.propose(command).await?;
+            self.replica.applied_through(log_id.index).await;
+            Ok::<_, cluster::raft::ProposeError>(())
+        };
+        match timeout(PROPOSE_TIMEOUT, applied).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => debug!(%error, "failed to move public address; retrying"),
+            Err(_) => debug!("timed out moving public address"),
+        }
+    }
+
+    /// Adds or renews this node's addresses on the interfaces, and removes the others.
+    async fn update(&self, machine: &mut Machine) {
+        let Machine { held, is_withdrawn, failed, .. } = machine;
+        let is_drained = self.replica.read(|state| state.is_drained(self.replica.id()));
+        let mut wanted = if *is_withdrawn { BTreeSet::new() } else { self.own() };
+        if self.replica.read(State::mode) == Mode::Observe {
+            for address in held.keys().copied().collect::<Vec<_>>() {
+                match extend(address, FOREVER).await {
+                    Ok(_) => drop(held.remove(&address)),
+                    Err(error) => {
+                        debug!(%address, %error, "failed to make a public address permanent; retrying")
+                    }
+                }
+            }
+            return;
+        }
+        // After a restart during a drain, do not add an address again that was already withdrawn.
+        wanted.retain(|address| !is_drained || held.contains_key(address));
+        for address in held.keys().filter(|address| !wanted.contains(*address)).copied().collect::<Vec<_>>() {
+            held.remove(&address);
+            info!(%address, "released public address");
+            if let Err(error) = remove(address).await {
+                debug!(%address, %error, "failed to remove public address; it will expire");
+            }
+        }
+        let (lifetime, announced_for) = (self.lifetime(), self.announced_for());
+        for address in wanted {
+            let held = held.entry(address).or_default();
+            if held.extended_at.is_some_and(|extended_at| extended_at.elapsed() < EXTEND_INTERVAL) {
+                continue;
+            }
+            held.extended_at = Some(Instant::now());
+            match extend(address, lifetime).await {
+                Ok(interface) => {
+                    held.failure = None;
+                    failed.remove(&address);
+                    let added_at = *held.added_at.get_or_insert_with(|| {
+                        info!(%address, "acquired public address");
+                        Instant::now()
+                    });
+                    if added_at.elapsed() < announced_for {
+                        held.not_announced = announce::announce(address, &interface).err().map(|error| {
+                            format!(
+                                "this sidecar cannot announce the public address {address} ({error}), so clients may have stale ARP entries; give it the capability CAP_NET_RAW"
+                            )
+                        });
+                    }
+                }
+                Err(error) => {
+                    let since = held.failure.take().map_or_else(Instant::now, |(since, _)| since);
+                    let failure = format!("clients cannot connect to the public address {address}: {error}");
+                    if held.added_at.is_none() && since.elapsed() >= ADD_TIMEOUT {
+                        failed.insert(address, (Instant::now(), failure.clone()));
+                    }
+                    held.failure = Some((since, failure));
+                }
+            }
+        }
+    }
+
+    /// How long an address stays on an interface without renewal.
+    fn lifetime(&self) -> Duration {
+        lifetime(self.replica.timeouts().now().self_fence_after())
+    }
+
+    /// How long a new address is announced: longer than its lifetime on the previous machine.
+    fn announced_for(&self) -> Duration {
+        self.lifetime() + 2 * EXTEND_INTERVAL
+    }
+
+    /// Passes addresses without clients on to better nodes.
+    async fn spread(&self, able_to_take_over: impl Fn() -> Vec<NodeId>) -> Infallible {
+        // Each incarnation gets an address only once, because it may be unable to use it.
+        let (mut offered, mut owners) = (BTreeSet::new(), BTreeMap::<IpAddr, Option<Owner>>::new());
+        let read = |state: &State| {
+            self.configured.iter().map(|it| (it.address, owner_of(state, &it.address))).collect()
+        };
+        loop {
+            let _ = timeout(SPREAD_INTERVAL, self.replica.changed(&owners, read)).await;
+            let before = std::mem::replace(&mut owners, self.replica.read(read));
+            offered
+                .retain(|(_, to)| self.replica.read(|state| state.is_up(*to) && !state.is_drained(to.node)));
+            let (own, settled) = (self.serving(), self.settled().await);
+            if !self.replica.read(are_all_active) {
+                continue;
+            }
+            let able = able_to_take_over();
+            // An address that has left a serving node was moved on purpose, perhaps by an operator.
+            let serving = self.replica.read(candidates);
+            for (address, from) in before.into_iter().filter(|(address, _)| owners[address] == own) {
+                if from != own && from.is_some_and(|it| serving.contains(&it)) {
+                    offered
+                        .extend(serving.iter().filter(|it| able.contains(&it.node)).map(|to| (address, *to)));
+                }
+            }
+            let next = |used: &BTreeSet<IpAddr>| {
+                let is_wanted = |address: &IpAddr, from, to: Owner| {
+                    Some(from) == own
+                        && able.contains(&to.node)
+                        && settled.contains(address)
+                        && !used.contains(address)
+                        && !offered.contains(&(*address, to))
+                };
+                self.replica.read(|state| next_move(state, &self.configured, is_wanted))
+            };
+            if next(&BTreeSet::new()).is_some()
+                && let Ok(table) = os::run_blocking(|| TcpTable::of(std::process::id())).await
+                && let Some((address, from, to)) =
+                    next(&table.accepted_by(|_| true).map(|it| it.local.ip()).collect())
+            {
+                offered.insert((address, to));
+                self.propose(transfer(&address, from, to)).await;
+            }
+        }
+    }
+
+    /// The addresses that have been here for so long that no other machine should have them any more.
+    async fn settled(&self) -> Vec<IpAddr> {
+        let is_settled =
+            |held: &Held| held.added_at.is_some_and(|added_at| added_at.elapsed() >= self.announced_for());
+        let machine = self.machine.lock().await;
+        machine.held.iter().filter(|(_, held)| is_settled(held)).map(|(address, _)| *address).collect()
+    }
+
+    /// Periodically probes for duplicates of this node's IPv4 addresses.
+    async fn look_for_duplicates(&self) -> Infallible {
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            for address in self.settled().await {
+                let IpAddr::V4(ip) = address else { continue };
+                let find = move || other_machines::find(ip, &Interface::in_network_of(address)?);
+                // An error is ignored here. It also makes the announcement fail, which raises a warning.
+                let Ok(found) = os::run_blocking(find).await else { continue };
+                let duplicate = found.map(|other| {
+                    let other = other.map(|byte| format!("{byte:02x}")).join(":");
+                    format!("clients may reach another machine at the public address {address}, because the one with the hardware address {other} has it, too: remove it there")
+                });
+                if let Some(held) = self.machine.lock().await.held.get_mut(&address) {
+                    held.duplicate = duplicate;
+                }
+            }
+        }
+    }
+
+    /// Checks that this machine can use the addresses, and that no other tool manages them.
+    fn check(&self, machine: &mut Machine) {
+        machine.checked_at = Some(Instant::now());
+        if self.configured.is_empty() || self.serving().is_none() {
+            return self.warning.set(None);
+        }
+        let here = idle_clients::own_addresses().unwrap_or_default();
+        machine.foreign.retain(|address, _| here.contains(address) && !machine.held.contains_key(address));
+        machine.failed.retain(|_, (at, _)| at.elapsed() < TRIES_AGAIN_AFTER);
+        machine.unreachable.clear();
+        for address in self.configured.iter().map(|address| address.address) {
+            if let Err(error) = Interface::in_network_of(address) {
+                machine.unreachable.insert(address, error.to_string());
+            }
+            if here.contains(&address) && !machine.held.contains_key(&address) {
+                machine.foreign.entry(address).or_insert_with(Instant::now);
+            }
+        }
+        let is_clustered = self.replica.read(|state| has_ctdbd(state, self.replica.id()));
+        let is_foreign = |(address, since): (&IpAddr, &Instant)| {
+            // An earlier sidecar may have added the address. In that case it expires after one lifetime.
+            let may_be_own = since.elapsed() <= self.lifetime() + EXTEND_INTERVAL;
+            (!may_be_own).then(|| {
+                format!("this machine has the public address {address}, which Holdfast has not added: remove it from the configuration of its network, or from [cluster] public_addresses")
+            })
+        };
+        // If none can be used, the rehearsal says so.
+        let is_partial = !self.has_samba || machine.unreachable.len() < self.configured.len();
+        let unreachable = machine.unreachable.iter().next().filter(|_| is_partial);
+        let warning = is_clustered
+            .then(|| {
+                "[cluster] public_addresses has no effect beside CTDB, which moves addresses itself: remove it"
+                    .to_owned()
+            })
+            .or_else(|| machine.foreign.iter().find_map(is_foreign))
+            .or_else(|| {
+                unreachable.map(|(address, why)| {
+                    format!("clients cannot connect to the public address {address} here: {why}")
+                })
+            })
+            .or_else(|| machine.held.values().find_map(|held| Some(held.failure.clone()?.1)))
+            .or_else(|| machine.failed.values().next().map(|(_, why)| why.clone()))
+            .or_else(|| machine.held.values().find_map(|held| held.duplicate.clone()))
+            .or_else(|| machine.held.values().find_map(|held| held.not_announced.clone()));
+        self.warning.set(warning);
+    }
+
+    /// The next proposal: acquire a free address, or release an unusable one.
+    fn next_command(&self, machine: &mut Machine) -> Option<Command> {
+        let Some(own) = self.serving().filter(|_| machine.checked_at.is_some()) else {
+            machine.free.clear();
+            return None;
+        };
+        let later = if *self.is_last_resort.borrow() { LAST_RESORT_AFTER } else { Duration::ZERO };
+        self.replica.read(|state| {
+            if !state.protects() {
+                let address = machine.foreign.keys().find(|address| owner_of(state, address).is_none())?;
+                let is_armed = state.mode() == Mode::Arming && !state.is_drained(own.node);
+                return is_armed.then(|| Command::MoveAddress {
+                    address: key(address),
+                    from: None,
+                    to: Some(own),
+                });
+            }
+            let is_drained = state.is_drained(own.node);
+            let groups = groups(state, &self.configured);
+            let has_failed = |group: &AddressGroup| {
+                group.addresses.iter().any(|address| machine.failed.contains_key(address))
+            };
+            let unusable = groups.iter().filter(|group| {
+                (is_drained && !self.has_samba) || (has_failed(group) && shares_of(state, own, group) == 0)
+            });
+            let mut unusable = unusable.flat_map(|group| &group.addresses);
+            if let Some(address) = unusable.find(|address| owner_of(state, address) == Some(own)) {
+                return Some(Command::MoveAddress { address: key(address), from: Some(own), to: None });
+            }
+            let is_reachable = |group: &&AddressGroup| {
+                !group.addresses.iter().any(|address| machine.unreachable.contains_key(address))
+            };
+            let usable = groups.iter().filter(|group| !is_drained && !has_failed(group)).filter(is_reachable);
+            let addresses = usable.flat_map(|group| &group.addresses).copied();
+            let free: BTreeSet<_> = addresses.filter(|address| owner_of(state, address).is_none()).collect();
+            machine.free.retain(|address, _| free.contains(address));
+            for address in free {
+                machine.free.entry(address).or_insert_with(Instant::now);
+            }
+            let addresses = self.configured.iter().map(|address| address.address);
+            machine.seen.extend(addresses.filter(|address| owner_of(state, address).is_some()));
+            groups.iter().find_map(|group| {
+                let (address, since) =
+                    group.addresses.iter().find_map(|address| machine.free.get_key_value(address))?;
+                let is_first = group.addresses.is_disjoint(&machine.seen);
+                let is_next = since.elapsed() >= later + taken_after(state, group, own, is_first)?;
+                is_next.then(|| Command::MoveAddress { address: key(address), from: None, to: Some(own) })
+            })
+        })
+    }
+}
+
+/// Renews the addresses left by an earlier run of the sidecar, while the service has a lease. Loading a large
+/// state takes longer than an address's lifetime.
+pub async fn keep(configured: Vec<PublicAddressConfig>, lease: Arc<ServiceLease>) -> Infallible {
+    loop {
+        let left = lease.until().borrow().map(LeaseInstant::left).filter(|left| !left.is_zero());
+        if let Some(left) = left.filter(|_| !configured.is_empty()) {
+            let here = idle_clients::own_addresses().unwrap_or_default();
+            for address in
+                configured.iter().map(|address| address.address).filter(|address| here.contains(address))
+            {
+                if let Err(error) = extend(address, lifetime(left)).await {
+                    debug!(%address, %error, "failed to renew public address while loading the state");
+                }
+            }
+        }
+        sleep(EXTEND_INTERVAL).await;
+    }
+}
+
+/// The lifetime of an address for a lease of this length.
+fn lifetime(lease: Duration) -> Duration {
+    Duration::from_secs(lease.as_secs() + LIFETIME_SPARE_SECONDS)
+}
+
+fn owner_of(state: &State, address: &IpAddr) -> Option<Owner> {
+    state.address_owner(&key(address))
+}
+
+/// Groups the addresses that must stay together. If nodes serve shares concurrently, none are grouped.
+fn groups(state: &State, configured: &[PublicAddressConfig]) -> Vec<AddressGroup> {
+    // Whether a share has one serving node at a time.
+    let are_separate =
+        state.nodes().any(|(_, node)| node.arbiter == Arbiter::SmbServer) && !are_all_active(state);
+    if are_separate { config::groups(configured) } else { config::separate(configured) }
+}
+
+/// How many of the group's shares `owner` serves.
+fn shares_of(state: &State, owner: Owner, group: &AddressGroup) -> usize {
+    let is_served = |share: &ShareName, by: Owner| by == owner && group.has_share(share);
+    state.shares().filter(|(share, serving)| is_served(share, serving.owner)).count()
+}
+
+/// How long an address of this group must be free before `own` acquires it. `None` if `own` is no candidate.
+/// `is_first` means that no address of the group has had an owner since this sidecar started.
+fn taken_after(state: &State, group: &AddressGroup, own: Owner, is_first: bool) -> Option<Duration> {
+    let before = takers(state, group).iter().position(|taker| *taker == own)?;
+    let is_left_to = |node| node != own.node && !state.is_drained(node);
+    let left_to_preferred = match group.preferred_node {
+        Some(node) if is_first && is_left_to(node) => LEFT_TO_PREFERRED_FOR,
+        _ => Duration::ZERO,
+    };
+    Some(left_to_preferred + NEXT_TAKES_AFTER * u32::try_from(before).ok()?)
+}
+
+/// The candidates for a free address of a group, best first. The preferred node comes first, then the node
+/// that serves most of the group's shares, then the node with the fewest addresses. If candidates already own
+/// addresses of the group, only these candidates are returned.
+fn takers(state: &State, group: &AddressGroup) -> Vec<Owner> {
+    let mut takers = candidates(state);
+    let owners: BTreeSet<_> = group.addresses.iter().filter_map(|address| owner_of(state, address)).collect();
+    if takers.iter().any(|taker| owners.contains(taker)) {
+        takers.retain(|taker| owners.contains(taker));
+    }
+    takers.sort_by_cached_key(|taker| {
+        let addresses = state.public_addresses().filter(|(_, owner)| owner == taker).count();
+        let is_preferred = group.preferred_node == Some(taker.node);
+        (Reverse((is_preferred, shares_of(state, *taker, group))), addresses, taker.node)
+    });
+    takers
+}
+
+/// The SMB services that may have addresses.
+fn candidates(state: &State) -> Vec<Owner> {
+    let up = state
+        .nodes()
+        .filter(|(id, node)| node.can_serve() && node.drained_at.is_none() && !has_ctdbd(state, *id));
+    up.map(|(id, node)| Owner { node: id, incarnation: node.incarnation }).collect()
+}
+
+fn has_ctdbd(state: &State, node: statedb::NodeId) -> bool {
+    state.node(node).is_some_and(|node| node.arbiter == Arbiter::SmbCluster)
+        && state.databases().cluster().members.iter().all(|member| member.node != node)
+}
+
+/// Whether the nodes that may have addresses form one Samba cluster.
+pub fn are_all_active(state: &State) -> bool {
+    let arbiters: Vec<_> =
+        candidates(state).iter().filter_map(|it| state.node(it.node)).map(|it| it.arbiter).collect();
+    !arbiters.is_empty() && arbiters.iter().all(|arbiter| *arbiter == Arbiter::SmbCluster)
+}
+
+/// An address, its owner, and a better one, for which `is_wanted` holds. A better one is the preferred node,
+/// or else one with at least two addresses less. `None` unless all nodes are active.
+pub fn next_move(
+    state: &State,
+    configured: &[PublicAddressConfig],
+    is_wanted: impl Fn(&IpAddr, Owner, Owner) -> bool,
+) -> Option<(IpAddr, Owner, Owner)> {
+    let candidates = are_all_active(state).then(|| candidates(state))?;
+    let count = |of: Owner| state.public_addresses().filter(|(_, owner)| *owner == of).count();
+    let moves = configured.iter().filter_map(|PublicAddressConfig { address, preferred_node, .. }| {
+        let is_preferred = |owner: Owner| *preferred_node == Some(owner.node.0);
+        let from = owner_of(state, address).filter(|from| !is_preferred(*from))?;
+        let wanted = candidates.iter().copied().filter(|to| is_wanted(address, from, *to));
+        let to = wanted.min_by_key(|to| (!is_preferred(*to), count(*to)))?;
+        (is_preferred(to) || count(to) + 2 <= count(from))
+            .then_some((!is_preferred(to), (*address, from, to)))
+    });
+    moves.min().map(|(_, next)| next)
+}
+
+/// The command for a result of [`next_move`].
+pub fn transfer(address: &IpAddr, from: Owner, to: Owner) -> Command {
+    Command::MoveAddress { address: key(address), from: Some(from), to: Some(to) }
+}
+
+/// Adds an address to the interface in its subnet, or renews its lifetime there.
+async fn extend(address: IpAddr, lifetime: Duration) -> io::Result<Interface> {
+    let interface = Interface::in_network_of(address)?;
+    interface.extend(address, lifetime.as_secs()).await?;
+    Ok(interface)
+}
+
+async fn remove(address: IpAddr) -> io::Result<()> {
+    Interface::in_network_of(address)?.remove(address).await
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::Deserialize;
+    use statedb::{Instance, Limits, LogId, NodeId, PublicAddress, Timestamp};
+
+    use super::*;
+
+    /// The addresses in this list of tables.
+    pub(crate) fn addresses(list: &str) -> Vec<PublicAddressConfig> {
+        #[derive(Deserialize)]
+        struct File {
+            public_addresses: Vec<PublicAddressConfig>,
+        }
+        let file: File = toml::from_str(&format!("public_addresses = [{list}]")).expect("well formed");
+        file.public_addresses
+    }
+
+    /// A cluster to which the proposals of its nodes are applied.
+    struct Cluster {
+        state: State,
+        configured: Vec<PublicAddressConfig>,
+        arbiter: Arbiter,
+    }
+
+    impl Cluster {
+        fn new(arbiter: Arbiter, list: &str) -> Self {
+            Self { state: State::new(Limits::DEFAULT), configured: addresses(list), arbiter }
+        }
+
+        fn apply(&mut self, command: &Command) {
+            let index = self.state.applied().map_or(0, |applied| applied.index + 1);
+            self.state.apply(LogId { term: 1, index }, Timestamp(0), command);
+        }
+
+        fn owner(&self, node: u64) -> Owner {
+            let node = NodeId(node);
+            Owner { node, incarnation: self.state.node(node).expect("it was up").incarnation }
+        }
+
+        /// The address that a node takes after it has waited.
+        fn next(&self, node: u64, waited: Duration, is_first: bool) -> Option<IpAddr> {
+            groups(&self.state, &self.configured).into_iter().find_map(|group| {
+                let is_free = |address: &&IpAddr| owner_of(&self.state, address).is_none();
+                let address = group.addresses.iter().find(is_free)?;
+                let after = taken_after(&self.state, &group, self.owner(node), is_first)?;
+                (waited >= after).then_some(*address)
+            })
+        }
+
+        fn give(&mut self, address: IpAddr, to: u64) {
+            let to = Some(self.owner(to));
+            self.apply(&Command::MoveAddress { address: key(&address), from: None, to });
+        }
+
+        /// Lets the nodes acquire all addresses that need no delay. Returns the node of each address.
+        fn settled(&mut self) -> Vec<Option<u64>> {
+            let nodes: Vec<_> = self.state.nodes().map(|(id, _)| id.0).collect();
+            let next = |cluster: &Self| {
+                let mut takers = nodes.iter();
+                takers.find_map(|node| Some((cluster.next(*node, Duration::ZERO, false)?, *node)))
+            };
+            while let Some((address, node)) = next(self) {
+                self.give(address, node);
+            }
+            let addresses = self.configured.iter();
+            addresses.map(|address| Some(owner_of(&self.state, &address.address)?.node.0)).collect()
+        }
+
+        fn register(&mut self, node: u64) {
+            let (node, instance, arbiter) = (NodeId(node), Instance(rand::random()), self.arbiter);
+            self.apply(&Command::RegisterNode { node, instance, arbiter });
+        }
+
+        fn up(&mut self, node: u64) -> Vec<Option<u64>> {
+            self.register(node);
+            self.settled()
+        }
+
+        fn down(&mut self, node: u64) -> Vec<Option<u64>> {
+            let Owner { node, incarnation } = self.owner(node);
+            self.apply(&Command::NodeDown { node, incarnation, silence: None });
+            self.settled()
+        }
+    }
+
+    #[test]
+    fn free_addresses_go_to_the_nodes_with_the_fewest() {
+        let three = r#"{ address = "192.0.2.10", shares = ["a"] }, { address = "192.0.2.11", shares = ["b"] },
+                       { address = "192.0.2.12" }"#;
+        let mut cluster = Cluster::new(Arbiter::SmbServer, three);
+        assert_eq!(cluster.up(1), [Some(1); 3]);
+        assert_eq!(cluster.up(2), [Some(1); 3], "an address never leaves a living node by itself");
+        cluster.up(3);
+        assert_eq!(cluster.down(1), [Some(2), Some(3), Some(2)]);
+        assert_eq!(cluster.down(3), [Some(2); 3]);
+        assert_eq!(cluster.down(2), [None; 3]);
+    }
+
+    #[test]
+    fn separate_smb_servers_have_addresses_of_different_shares() {
+        let list = r#"{ address = "192.0.2.10" }, { address = "192.0.2.11" },
+                      { address = "192.0.2.12", shares = ["plans"], preferred_node = 3 }"#;
+        let mut cluster = Cluster::new(Arbiter::SmbServer, list);
+        assert_eq!(cluster.up(1), [Some(1); 3]);
+        cluster.up(2);
+        cluster.up(3);
+        assert_eq!(
+            cluster.down(1),
+            [Some(2), Some(2), Some(3)],
+            "the preferred node is the first to take an address"
+        );
+        assert_eq!(cluster.down(3), [Some(2); 3]);
+    }
+
+    #[test]
+    fn an_address_that_no_node_has_had_is_left_to_its_preferred_node_for_a_while() {
+        let list = r#"{ address = "192.0.2.10", preferred_node = 2 }"#;
+        let mut cluster = Cluster::new(Arbiter::SmbServer, list);
+        cluster.register(1);
+        assert_eq!(cluster.next(1, LEFT_TO_PREFERRED_FOR / 2, true), None);
+        assert!(cluster.next(1, LEFT_TO_PREFERRED_FOR, true).is_some());
+        assert!(cluster.next(1, Duration::ZERO, false).is_some(), "the preferred node has died");
+        cluster.register(2);
+        assert!(cluster.next(2, Duration::ZERO, true).is_some());
+    }
+
+    /// The configuration files differ during the rolling addition of an address.
+    #[test]
+    fn an_address_has_one_owner_while_the_files_differ() {
+        let mut cluster = Cluster::new(Arbiter::SmbServer, r#"{ address = "192.0.2.20" }"#);
+        assert_eq!(cluster.up(1), [Some(1)]);
+        cluster.up(2);
+        cluster.configured = addresses(r#"{ address = "192.0.2.10" }, { address = "192.0.2.20" }"#);
+        assert_eq!(cluster.next(2, Duration::MAX, false), None, "the addresses stay together");
+        assert_eq!(cluster.settled(), [Some(1); 2]);
+        assert_eq!(cluster.down(1), [Some(2); 2]);
+    }
+
+    #[test]
+    fn a_drained_node_gets_no_address_and_another_one_follows_if_the_first_cannot_take_it() {
+        let mut cluster = Cluster::new(Arbiter::SmbServer, r#"{ address = "192.0.2.10" }"#);
+        cluster.up(1);
+        for node in [2, 3] {
+            cluster.up(node);
+        }
+        let (address, from) = (PublicAddress::new("192.0.2.10"), Some(cluster.owner(1)));
+        cluster.apply(&Command::DrainNode { node: NodeId(1) });
+        cluster.apply(&Command::MoveAddress { address, from, to: None });
+        assert_eq!(cluster.next(1, Duration::MAX, false), None);
+        assert!(cluster.next(2, Duration::ZERO, false).is_some());
+        assert_eq!(cluster.next(3, Duration::ZERO, false), None);
+        assert!(cluster.next(3, NEXT_TAKES_AFTER, false).is_some());
+    }
+}

@@ -1,0 +1,217 @@
+//! What the storage contributes to the verdict. Each finding says what corrects it.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use proto::pb::ops::v1::{Cost, Finding};
+use statedb::{NodeId, State, StorageState};
+use support::health_warning::{Kind, Topic, finding};
+use support::mounts::Mounts;
+use support::os;
+use support::program::stdout_of;
+use support::survey::Found;
+use tokio::time::sleep;
+
+use crate::config::{Recognised, StorageConfig, StorageKind, decisive, recognise, section};
+use crate::mounts::{FuseClient, fuse_clients};
+use crate::own_client::is_active;
+use crate::{PROGRAM_TIMEOUT, Storage, host_name};
+
+const KIND: Kind = Kind {
+    topic: Topic::Fence,
+    what: "the kind of storage",
+    advice: "set the same kind in [storage] on all file servers, and restart the sidecars",
+    cost: Cost::Protection,
+    is_complete: true,
+};
+
+/// The pause after a check. It is long if the fence works, because its programs take a second of CPU time.
+const INTERVAL: Duration = Duration::from_secs(5);
+const INTERVAL_OF_WORKING_FENCE: Duration = Duration::from_secs(60);
+
+impl Storage {
+    /// The findings about the fences and the mounts at this moment.
+    pub fn findings(&self) -> Vec<Finding> {
+        let (replica, here) = (&self.context.replica, self.context.replica.id());
+        let members = replica.members();
+        let is_leader = replica.is_leader();
+        let is_unchecked = self.config.is_some() && !self.context.survey.has(Topic::Fence);
+        let mut findings = Vec::from_iter(
+            is_unchecked
+                .then(|| Topic::Unverified.finding(Cost::Protection, "its storage is not checked yet")),
+        );
+        replica.read(|state| {
+            let others = state.nodes().filter(|(id, _)| is_leader && members.get(id.0).is_some());
+            findings.extend(others.filter_map(|(id, _)| about_fence_of(state, id)));
+            if self.driver.is_none() || !state.protects() || state.is_drained(here) {
+                return;
+            }
+            findings
+                .extend(self.mounts.fault().map(|fault| Topic::Mount.finding(Cost::Protection, fault.text)));
+            findings.extend(match state.storage(here).map_or(StorageState::Released, |own| own.state) {
+                _ if !is_active(state) => {
+                    Some(finding(Cost::Protection, "no storage is fenced until all nodes are upgraded"))
+                }
+                StorageState::Attached => None,
+                StorageState::Released if !state.is_service_up(here) => None,
+                _ => Some(
+                    Topic::StorageClient
+                        .finding(Cost::Service, "it admits no client until it has its storage back"),
+                ),
+            });
+        });
+        findings
+    }
+
+    pub(crate) async fn check_repeatedly(&self) {
+        let (mut checked, mut due_at) = (None, Instant::now());
+        loop {
+            let others = self.other_hosts();
+            if let Some(service) = self.service.get()
+                && (Instant::now() >= due_at || checked.as_ref() != Some(&others))
+            {
+                let shares = service.protected_shares();
+                let findings =
+                    match os::run_blocking(move || Mounts::read().map(|it| recognise(&shares, &it))).await {
+                        Ok(shares) => self.check(&shares, &others).await,
+                        Err(error) => {
+                            vec![finding(Cost::Protection, format!("cannot read the mount table: {error}"))]
+                        }
+                    };
+                let works = self.driver.is_some() && findings.is_empty();
+                due_at = Instant::now() + if works { INTERVAL_OF_WORKING_FENCE } else { INTERVAL };
+                let kind = self.config.as_ref().map_or("none".to_owned(), |config| config.kind.to_string());
+                self.context
+                    .survey
+                    .set(Topic::Fence, Found { findings, facts: vec![KIND.facts([("", kind)])], faults: 0 });
+                checked = Some(others);
+            }
+            sleep(INTERVAL / 10).await;
+        }
+    }
+
+    fn other_hosts(&self) -> Vec<String> {
+        let (replica, members) = (&self.context.replica, self.context.replica.members());
+        replica.read(|state| {
+            let others = state.nodes().filter(|(id, _)| *id != replica.id() && members.get(id.0).is_some());
+            others.filter_map(|(_, node)| Some(node.storage.as_ref()?.host.to_string())).collect()
+        })
+    }
+
+    async fn check(&self, shares: &[Recognised], others: &[String]) -> Vec<Finding> {
+        let Some(config) = &self.config else { return Vec::from_iter(undeclared(shares)) };
+        let mut texts: Vec<_> = shares.iter().filter_map(|share| about_share(config, share)).collect();
+        let mut findings = Vec::new();
+        let points = shares.iter().filter_map(|it| Some((it.kind, it.mount.as_ref()?.point.as_str())));
+        for (kind, point) in BTreeSet::from_iter(points) {
+            texts.extend(about_caches(kind, point).await);
+        }
+        if config.kind == StorageKind::Drbd {
+            texts.extend(about_drbd(stdout_of(&["drbdadm", "dstate", "all"], "", PROGRAM_TIMEOUT).await));
+        }
+        if let Some(driver) = &self.driver {
+            let (host, own) = (host_name(), self.client(self.context.replica.id()));
+            if others.contains(&host) {
+                texts.push(format!(
+                    "another node has the host name {host}, so neither can be fenced: rename one"
+                ));
+            }
+            if own.is_some_and(|own| own.state == StorageState::Attached && *own.host != host) {
+                texts.push("its host name has changed, so it cannot be fenced: reboot it".to_owned());
+            }
+            for mount in shares.iter().filter_map(|it| it.mount.as_ref()).filter(|it| it.root.as_str() != "/")
+            {
+                let point = &mount.point;
+                texts.push(format!(
+                    "the bind mount {point} would stay dead after a fence: share its source instead"
+                ));
+            }
+            let shares: Vec<_> = shares.iter().filter(|share| share.kind == config.kind).cloned().collect();
+            match driver.check(&shares, others).await {
+                Ok(found) => findings = found,
+                Err(error) => texts
+                    .push(format!("it cannot fence other nodes: {error:#}; see docs/operating/storage.md")),
+            }
+        }
+        findings.into_iter().chain(texts.into_iter().map(|text| finding(Cost::Protection, text))).collect()
+    }
+}
+
+fn about_fence_of(state: &State, node: NodeId) -> Option<Finding> {
+    let what = match state.storage(node)?.state {
+        StorageState::Fencing => format!("the clients of node {node} wait for its storage fence"),
+        StorageState::Unfenced => {
+            format!("the storage fence of node {node} has failed, so its old writes can overwrite newer data")
+        }
+        _ => return None,
+    };
+    let text = format!(
+        "{what}: see `holdfast events`, or switch it off and run `holdfast nodes confirm-fence {node}`"
+    );
+    Some(finding(Cost::Protection, text))
+}
+
+fn undeclared(shares: &[Recognised]) -> Option<Finding> {
+    let Recognised { share, kind, .. } = decisive(shares)?;
+    let (cost, harm) = match kind {
+        StorageKind::SelfFencing => (Cost::Nothing, "is not declared"),
+        StorageKind::Drbd => (Cost::Attention, "is not checked"),
+        _ => (Cost::Protection, "has no fence, so a dead node's late write can overwrite newer data"),
+    };
+    let lines = section(*kind, shares).join("`, `");
+    let name = &share.name;
+    Some(finding(
+        cost,
+        format!(
+            "the storage of share {name} {harm}: add the lines `{lines}` to holdfast.toml, and restart holdfast"
+        ),
+    ))
+}
+
+fn about_share(config: &StorageConfig, Recognised { share, kind, mount }: &Recognised) -> Option<String> {
+    let name = &share.name;
+    let fits_all = matches!(config.kind, StorageKind::FenceAgent | StorageKind::SelfFencing);
+    if kind.needs_fence() && *kind != config.kind && !fits_all {
+        return Some(format!("share {name} is not on {}: set kind = \"{kind}\" in [storage]", config.kind));
+    }
+    let point = mount.as_ref().filter(|_| kind.needs_fence())?.point.as_str();
+    if config.kind.needs_fence() && !config.mounts.iter().any(|known| Path::new(known) == Path::new(point)) {
+        return Some(format!(
+            "share {name} would be unusable after a fence: add {point:?} to [storage] mounts"
+        ));
+    }
+    // With `fileid`, the ids on GlusterFS depend on the server that the mount names.
+    let module = if *kind == StorageKind::Glusterfs { "glusterfs_fuse" } else { "fileid" };
+    (!share.has_module(module)).then(|| {
+        format!("the file ids of share {name} change with each mount: add {module} to its \"vfs objects\"")
+    })
+}
+
+/// Only the command line of a FUSE client shows these options.
+async fn about_caches(kind: StorageKind, point: &str) -> Option<String> {
+    let needed = match kind {
+        StorageKind::Cephfs => "ceph.fuse_disable_pagecache=true",
+        StorageKind::Glusterfs => "attribute-timeout=0,entry-timeout=0",
+        _ => return None,
+    };
+    let has_all = |client: &FuseClient| {
+        needed
+            .split(',')
+            .all(|option| client.words.contains(&format!("--{}", option.trim_start_matches("ceph."))))
+    };
+    (!fuse_clients(point).await.iter().all(has_all)).then(|| {
+        format!("the kernel can show old states of files in {point}: add {needed} to its options in /etc/fstab, and mount it again")
+    })
+}
+
+/// `states` has a line `LOCAL/PEER` for each device.
+fn about_drbd(states: anyhow::Result<String>) -> Option<String> {
+    let states = states.unwrap_or_else(|error| error.to_string());
+    let is_current =
+        |line: &str| line.contains('/') && line.split('/').all(|state| state.trim() == "UpToDate");
+    let wrong = states.trim().split('\n').find(|line| !is_current(line))?;
+    Some(format!(
+        "a DRBD replica cannot take over ({wrong}): run `drbdadm adjust all` on all file servers, and wait for the resync"
+    ))
+}

@@ -1,0 +1,127 @@
+//! Fences other nodes. An attempt begins with a commit, so a minority fences nobody, and one node acts at a
+//! time. A node pauses after a failed attempt, so that another one makes the next.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use statedb::{Command, HookReport, Owner, State, StorageChange, StorageClient, StorageState};
+use tokio::time::{sleep, timeout};
+use tracing::{error, info, warn};
+
+use crate::config::FENCE_TIMEOUT_MAX_MS;
+use crate::driver::Driver;
+use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, RETRY_INTERVAL, Storage};
+
+/// When a node that cannot fence gives up. That matters only if no other node is left to do so.
+pub(crate) const LAST_TIMEOUT: Duration = Duration::from_millis(2 * FENCE_TIMEOUT_MAX_MS);
+
+impl Storage {
+    pub(crate) async fn fence_others(&self) {
+        let replica = &self.context.replica;
+        let awaiting =
+            |state: &State| BTreeSet::from_iter(state.awaiting_fence().filter(|it| it.node != replica.id()));
+        let (mut known, mut fences) = (BTreeSet::new(), FuturesUnordered::new());
+        loop {
+            let now = replica.read(awaiting);
+            fences.extend(now.difference(&known).map(|dead| self.fence(*dead)));
+            known = now;
+            tokio::select! {
+                () = replica.changed(&known, awaiting) => {}
+                Some(()) = fences.next() => {}
+            }
+        }
+    }
+
+    /// Returns when an incarnation awaits no fence any more.
+    async fn fence(&self, Owner { node, incarnation }: Owner) {
+        let (replica, here) = (&self.context.replica, self.context.replica.id());
+        let (mut since, mut heard_at, mut state) = (Instant::now(), Instant::now(), StorageState::Due);
+        while let Some(client) =
+            self.client(node).filter(|it| it.awaits_fence() && it.incarnation == incarnation)
+        {
+            if std::mem::replace(&mut state, client.state) != client.state || !replica.has_quorum() {
+                since = Instant::now();
+            }
+            if client.fencer.is_none_or(|fencer| replica.is_reachable(fencer)) {
+                heard_at = Instant::now();
+            }
+            let is_free = match client.fencer {
+                _ if replica.read(|state| state.is_being_fenced(here)) => false,
+                // By then it has noticed that it has no quorum, and has ended its attempt.
+                Some(_) => heard_at.elapsed() >= replica.timeouts().now().node_down_after(),
+                None if state == StorageState::Fencing || !replica.is_reachable(node) => true,
+                None => since.elapsed() >= RELEASE_TIMEOUT + 2 * RETRY_INTERVAL,
+            };
+            let left = self.fence_timeout(state).saturating_sub(since.elapsed());
+            match &self.driver {
+                _ if left.is_zero() => {
+                    error!(node_id = %node, "the storage fence has failed; closing the handles of the node");
+                    self.change(node, Some(&client), StorageChange::AbandonFence).await;
+                }
+                Some(driver) if client.fencer == Some(here) && replica.has_quorum() => tokio::select! {
+                    Ok(result) = timeout(left, self.attempt(driver, &client)) => {
+                        self.report(node, &client, result).await;
+                    }
+                    () = self.until_no_quorum() => {}
+                    _ = timeout(left, self.changed(node, Some(&client))) => {}
+                },
+                Some(_) if is_free && replica.has_quorum() => {
+                    self.change(node, Some(&client), StorageChange::BeginFence { by: here }).await;
+                }
+                _ => drop(timeout(POLL_INTERVAL, self.changed(node, Some(&client))).await),
+            }
+        }
+    }
+
+    pub(crate) fn fence_timeout(&self, state: StorageState) -> Duration {
+        match self.config.as_ref().zip(self.driver.as_ref()).filter(|_| state == StorageState::Fencing) {
+            Some((config, driver)) => driver.delay() + Duration::from_millis(config.fence_timeout_ms),
+            None => LAST_TIMEOUT,
+        }
+    }
+
+    async fn until_no_quorum(&self) {
+        while self.context.replica.has_quorum() {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn attempt(&self, driver: &Driver, client: &StorageClient) -> Result<String> {
+        let host = &client.host;
+        info!(%host, "fencing a dead node at the storage");
+        let is_ambiguous = self.context.replica.read(|state| {
+            let mut clients = state.nodes().filter_map(|(_, node)| node.storage.as_ref());
+            clients.any(|other| other.host == *host && other.state == StorageState::Attached)
+        });
+        ensure!(!is_ambiguous, "a living node has the host name {host}, too");
+        // Half of the time for retries is left to another node.
+        let limit = (driver.delay() + self.fence_timeout(client.state)) / 2;
+        timeout(limit, driver.fence(host)).await.with_context(|| format!("no result within {limit:?}"))?
+    }
+
+    async fn report(&self, node: statedb::NodeId, client: &StorageClient, result: Result<String>) {
+        let error = match result {
+            Ok(receipt) => {
+                info!(node_id = %node, "fenced a dead node at the storage");
+                return self
+                    .change(node, Some(client), StorageChange::ConfirmFence { receipt: receipt.into() })
+                    .await;
+            }
+            Err(error) => format!("{error:#}"),
+        };
+        warn!(node_id = %node, error, "an attempt at the storage fence has failed");
+        self.change(node, Some(client), StorageChange::RequestFence).await;
+        let report = HookReport {
+            node: self.context.replica.id(),
+            program: "storage".into(),
+            event: format!("fence {node}").into(),
+            failure: Some(error.into()),
+            output: "".into(),
+        };
+        self.context.replica.propose_until_answered(Command::ReportHook(report)).await;
+        sleep(RETRY_INTERVAL).await;
+    }
+}

@@ -1,0 +1,231 @@
+//! This node's mounts of the storage: whether they work, and how they are replaced.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::pin::pin;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use frame::proc_stat::ProcStat;
+use futures::future::join_all;
+use rustix::process::Signal;
+use smbd::process::processes;
+use support::mounts::{Mount, Mounts};
+use support::os;
+use support::program::stdout_of;
+use tokio::time::{sleep, timeout};
+
+use crate::PROGRAM_TIMEOUT;
+
+/// The pause between two probes.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A probe without an answer for this long counts as hung.
+const HANGS_AFTER: Duration = Duration::from_secs(5);
+
+/// CephFS sends statfs(2) to one monitor, and leaves a dead one after 30 s. Files work meanwhile.
+const MONITOR_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// The reason of a fault whose probe has not returned.
+const HANGS: &str = "it does not answer";
+
+const NOT_MOUNTED: &str = "it is not mounted";
+
+/// The options of `stat` for the two probes. statfs(2) is never cached, and waits for no other client. But it
+/// also succeeds on an evicted client of CephFS, which only a request for attributes shows.
+const STATFS: &str = "--file-system";
+const ATTRIBUTES: &str = "--cached=never";
+
+#[derive(Debug)]
+pub(crate) struct OwnMounts {
+    points: Vec<String>,
+    is_ceph: bool,
+    /// By mount point and probe.
+    faults: Mutex<BTreeMap<(String, &'static str), Fault>>,
+}
+
+/// Why a mount does not work.
+#[derive(Clone, Debug)]
+pub(crate) struct Fault {
+    pub(crate) point: String,
+    pub(crate) text: String,
+    /// Whether a new mount or another node may do better. A request for attributes can also hang because of
+    /// an MDS or another client, while other nodes have them cached.
+    pub(crate) may_be_local: bool,
+}
+
+/// The process behind a FUSE mount.
+pub(crate) struct FuseClient {
+    pid: u32,
+    started_at: u64,
+    /// Its command line.
+    pub(crate) words: Vec<String>,
+}
+
+impl OwnMounts {
+    pub(crate) fn new(points: Vec<String>, is_ceph: bool) -> Self {
+        let mounts = Self { points, is_ceph, faults: Mutex::default() };
+        mounts.points.iter().for_each(|point| mounts.forget_probes(point));
+        mounts
+    }
+
+    pub(crate) fn points(&self) -> &[String] {
+        &self.points
+    }
+
+    /// The worst fault, if there is any.
+    pub(crate) fn fault(&self) -> Option<Fault> {
+        self.faults().values().max_by_key(|fault| fault.may_be_local).cloned()
+    }
+
+    /// The points at which a new mount may do better.
+    pub(crate) fn replaceable(&self) -> Vec<String> {
+        self.faults().values().filter(|fault| fault.may_be_local).map(|fault| fault.point.clone()).collect()
+    }
+
+    /// Whether some mount has no fault.
+    pub(crate) fn does_any_work(&self) -> bool {
+        self.points.iter().any(|point| self.faults().values().all(|fault| fault.point != *point))
+    }
+
+    /// Whether a probe of each mount has ended with an error.
+    pub(crate) fn are_all_dead(&self) -> bool {
+        let has_failed = |fault: &&Fault| fault.may_be_local && !fault.text.ends_with(HANGS);
+        self.points.iter().all(|point| self.faults().values().filter(has_failed).any(|it| it.point == *point))
+    }
+
+    /// Probes all mounts again and again.
+    pub(crate) async fn watch(&self) {
+        let probes =
+            self.points.iter().flat_map(|point| [STATFS, ATTRIBUTES].map(|it| self.watch_one(point, it)));
+        join_all(Vec::from_iter(probes)).await;
+    }
+
+    async fn watch_one(&self, point: &str, probe: &'static str) {
+        loop {
+            // A probe that hangs may be unkillable, so no second one is started.
+            let mut result = pin!(async {
+                ensure!(mount_at(point).await?.is_some(), NOT_MOUNTED);
+                stdout_of(&["stat", probe, "--format=%i %s", point], "", Duration::MAX).await
+            });
+            let began = Instant::now();
+            let result = loop {
+                match timeout(PROBE_INTERVAL, &mut result).await {
+                    Ok(result) => break result,
+                    Err(_) if began.elapsed() < HANGS_AFTER => {}
+                    Err(_) => {
+                        let may_be_monitor = self.is_ceph
+                            && began.elapsed() < MONITOR_TIMEOUT
+                            && !self.faults().contains_key(&(point.to_owned(), ATTRIBUTES));
+                        self.note(point, probe, HANGS, probe == STATFS && !may_be_monitor);
+                    }
+                }
+            };
+            match result {
+                Ok(_) => drop(self.faults().remove(&(point.to_owned(), probe))),
+                Err(error) => self.note(point, probe, &error.to_string(), true),
+            }
+            sleep(PROBE_INTERVAL).await;
+        }
+    }
+
+    /// Waits until the kernel has no unwritten data for these mounts.
+    pub(crate) async fn sync(&self) -> Result<()> {
+        for point in &self.points {
+            stdout_of(&["sync", "--file-system", point], "", PROGRAM_TIMEOUT).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends the clients behind these mounts. What they have not sent is dropped.
+    pub(crate) async fn unmount(&self, points: &[String]) -> Result<()> {
+        for point in points {
+            for FuseClient { pid, started_at, .. } in fuse_clients(point).await {
+                // It may have ended meanwhile.
+                let _ = processes::signal(pid, started_at, Signal::KILL);
+            }
+        }
+        for point in points {
+            let Some(mount) = mount_at(point).await? else { continue };
+            // `--force` ends only these clients for good. Any other would live on after a lazy unmount.
+            let is_ended = mount.file_system == "ceph" || mount.file_system.starts_with("fuse");
+            let mut words = Vec::from_iter(OUTSIDE_THE_UNIT.into_iter().filter(|_| is_in_a_unit()));
+            words.extend(["umount", "--force", "--no-canonicalize", "--internal-only", mount.point.as_str()]);
+            words.extend(is_ended.then_some("--lazy"));
+            stdout_of(&words, "", PROGRAM_TIMEOUT).await?;
+        }
+        Ok(())
+    }
+
+    /// Mounts those that are missing. One that fails does not keep the others from being mounted.
+    pub(crate) async fn mount_missing(&self) -> Result<()> {
+        join_all(Vec::from_iter(self.points.iter().map(|point| self.mount(point))))
+            .await
+            .into_iter()
+            .collect()
+    }
+
+    async fn mount(&self, point: &str) -> Result<()> {
+        if mount_at(point).await?.is_some() {
+            return Ok(());
+        }
+        self.note(point, STATFS, NOT_MOUNTED, true);
+        // A FUSE client must not inherit the priority of this process.
+        let nicer = (-rustix::process::getpriority_process(None)?).max(0).to_string();
+        let words: &[&str] = if is_in_a_unit() {
+            &["systemctl", "start", point]
+        } else {
+            &["nice", "-n", &nicer, "mount", point]
+        };
+        stdout_of(words, "", PROGRAM_TIMEOUT).await?;
+        // The helper of ceph-fuse reports no failure.
+        ensure!(mount_at(point).await?.is_some(), "`{}` has mounted nothing", words.join(" "));
+        self.forget_probes(point);
+        Ok(())
+    }
+
+    fn forget_probes(&self, point: &str) {
+        [STATFS, ATTRIBUTES]
+            .into_iter()
+            .for_each(|probe| self.note(point, probe, "it is being examined", false));
+    }
+
+    fn note(&self, point: &str, probe: &'static str, why: &str, may_be_local: bool) {
+        let text = format!("it cannot use the storage at {point}: {why}");
+        self.faults()
+            .insert((point.to_owned(), probe), Fault { point: point.to_owned(), text, may_be_local });
+    }
+
+    fn faults(&self) -> MutexGuard<'_, BTreeMap<(String, &'static str), Fault>> {
+        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// `holdfast.service` has a mount namespace of its own, and its end would kill a FUSE client. `--wait` would
+/// need D-Bus.
+const OUTSIDE_THE_UNIT: [&str; 4] = ["systemd-run", "--quiet", "--collect", "--service-type=oneshot"];
+
+fn is_in_a_unit() -> bool {
+    std::env::var_os("NOTIFY_SOCKET").is_some()
+}
+
+async fn mount_at(point: &str) -> Result<Option<Mount>> {
+    Ok(os::run_blocking(Mounts::read).await?.at(point.as_ref()).cloned())
+}
+
+/// The clients of CephFS and GlusterFS that were started for a mount point.
+pub(crate) async fn fuse_clients(point: &str) -> Vec<FuseClient> {
+    let client = |pid: u32| {
+        let started_at = ProcStat::of(pid.into()).ok()??.started_at;
+        let words = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
+        Some(FuseClient { pid, started_at, words: words.split('\0').map(str::to_owned).collect() })
+    };
+    let find = move || {
+        processes::named(|name| ["ceph-fuse", "glusterfs"].contains(&name)).filter_map(client).collect()
+    };
+    let mut clients: Vec<_> = os::run_blocking(find).await;
+    clients.retain(|client| client.words.iter().any(|word| Path::new(word) == Path::new(point)));
+    clients
+}

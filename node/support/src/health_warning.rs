@@ -1,0 +1,158 @@
+//! What a part of this sidecar contributes to the verdict: warnings, findings and facts.
+
+use std::fmt::Display;
+use std::sync::{Mutex, PoisonError};
+
+use proto::pb::ops::v1::{Cost, Facts, Finding, TakeoverStep};
+use tracing::warn;
+
+/// Builds a finding that gets its [`Topic`] later. `text` is one sentence that names the remedy.
+pub fn finding(cost: Cost, text: impl Into<String>) -> Finding {
+    // The output of a program may be part of it.
+    let text = Vec::from_iter(text.into().lines().map(str::trim)).join(" ");
+    Finding { cost: cost.into(), text, ..Finding::default() }
+}
+
+macro_rules! topics {
+    ($($name:ident $id:literal $step:ident;)*) => {
+        /// The kinds of findings. Within the steps that depend on each other, a cause comes before its
+        /// consequences. Alerts use the ids, so an id never changes. The runbook explains each.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Topic { $(#[doc = $id] $name),* }
+
+        impl Topic {
+            /// All topics, in their order.
+            pub const ALL: &[Self] = &[$(Self::$name),*];
+
+            /// Its stable name in the status, in metrics and in alerts.
+            pub fn id(self) -> &'static str {
+                match self { $(Self::$name => $id),* }
+            }
+
+            /// The step of a takeover that it concerns.
+            pub fn step(self) -> TakeoverStep {
+                match self { $(Self::$name => TakeoverStep::$step),* }
+            }
+        }
+    };
+}
+
+topics! {
+    SmbConf "smb-conf" Reach;
+    Clusterd "clusterd" Reach;
+    Smbd "smbd" Reach;
+    Reach "reach" Reach;
+    Network "network" Reach;
+    Winbindd "winbindd" Logon;
+    Mount "mount" Share;
+    StorageClient "storage-client" Share;
+    Share "share" Share;
+    Negotiate "negotiate" Reach;
+    Identity "identity" Logon;
+    Users "users" Logon;
+    RunningSamba "running-samba" Durable;
+    Library "library" Durable;
+    ShareOptions "share-options" Durable;
+    NotDurable "not-durable" Durable;
+    Space "samba-space" Reclaim;
+    Reclaim "reclaim" Reclaim;
+    Commit "commit" Commit;
+    Fence "fence" Fence;
+    Monitor "monitor" Monitor;
+    Unverified "unverified" Unspecified;
+    Standby "standby" Unspecified;
+    Stopped "smbd-stopped" Unspecified;
+    InstalledSamba "installed-samba" Unspecified;
+    OtherSmbd "other-smbd" Unspecified;
+    Clients "clients" Unspecified;
+    Quorum "quorum" Unspecified;
+    Sidecar "sidecar" Unspecified;
+    Spare "spare" Unspecified;
+    Drained "drained" Unspecified;
+    Observing "observing" Unspecified;
+    Addresses "addresses" Unspecified;
+    Hook "hook" Unspecified;
+    Disk "disk" Unspecified;
+    Clock "clock" Unspecified;
+    Certificate "certificate" Unspecified;
+    Settings "settings" Unspecified;
+}
+
+impl Topic {
+    /// A finding of this topic.
+    pub fn finding(self, cost: Cost, text: impl Into<String>) -> Finding {
+        self.mark(finding(cost, text))
+    }
+
+    /// Gives this topic to a finding that has none.
+    pub fn mark(self, found: Finding) -> Finding {
+        if found.id.is_empty() {
+            Finding { id: self.id().into(), step: self.step().into(), ..found }
+        } else {
+            found
+        }
+    }
+
+    /// Whether a finding has this topic.
+    pub fn is_of(self, found: &Finding) -> bool {
+        found.id == self.id()
+    }
+}
+
+/// A kind of fact, which is a value that must be equal on all nodes. [`Facts`] describes the fields.
+pub struct Kind {
+    /// The topic of the finding about a difference.
+    pub topic: Topic,
+    /// What is compared, as a noun phrase.
+    pub what: &'static str,
+    /// What to do about a difference.
+    pub advice: &'static str,
+    /// What a difference impairs.
+    pub cost: Cost,
+    /// Whether a value that a node lacks is a difference.
+    pub is_complete: bool,
+}
+
+impl Kind {
+    /// Builds this node's facts of this kind from pairs of a subject and its value.
+    pub fn facts(&self, values: impl IntoIterator<Item = (impl Display, impl Display)>) -> Facts {
+        Facts {
+            what: self.what.to_owned(),
+            values: values
+                .into_iter()
+                .map(|(subject, value)| (subject.to_string(), value.to_string()))
+                .collect(),
+            is_complete: self.is_complete,
+            cost: self.cost.into(),
+            advice: self.advice.to_owned(),
+            id: self.topic.id().into(),
+            step: self.topic.step().into(),
+            empty: Vec::new(),
+        }
+    }
+}
+
+/// Conditions that an operator can fix. `holdfast status` shows them, and each is logged once.
+#[derive(Debug, Default)]
+pub struct HealthWarning(Mutex<Vec<String>>);
+
+impl HealthWarning {
+    /// Replaces the conditions. Each is a sentence that names the remedy.
+    pub fn set(&self, conditions: impl IntoIterator<Item = String>) {
+        let conditions: Vec<_> = conditions.into_iter().collect();
+        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        conditions.iter().filter(|new| !known.contains(new)).for_each(|new| warn!("{new}"));
+        *known = conditions;
+    }
+
+    /// The current conditions.
+    pub fn get(&self) -> Vec<String> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+#[test]
+fn the_runbook_explains_each_finding() {
+    let runbook = std::fs::read_to_string("../docs/operating/runbook.md").expect("the runbook");
+    Topic::ALL.iter().for_each(|it| assert!(runbook.contains(&format!("`{}`", it.id())), "{it:?}"));
+}

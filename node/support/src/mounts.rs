@@ -1,0 +1,271 @@
+//! The mount table of this node, used to find all paths by which clients can reach the same files.
+//!
+//! Reads only the kernel's list, because accessing a hung file system would block all clients. The devices in
+//! the list only identify mounts of the same file system; files may report other devices (btrfs).
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use nix::sys::stat::makedev;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use statedb::Directory;
+use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+use crate::os;
+
+/// The kernel's list.
+const MOUNTINFO: &str = "/proc/self/mountinfo";
+
+/// How often the list is checked for changes while no client needs it.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a client waits for the mount table to be reread after a change. The client's own `root preexec`
+/// may cause such a change. Reading ten thousand mounts takes tens of milliseconds.
+const READ_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// A copy of the kernel's list that follows its changes.
+#[derive(Debug)]
+pub struct MountTable {
+    /// The open `mountinfo` file, on which poll(2) reports each change of the mounts once.
+    watched: File,
+    /// How many changes were noticed.
+    changes: AtomicU64,
+    /// The newest copy, and the number of changes that it includes.
+    copy: watch::Sender<(u64, Arc<Mounts>)>,
+    is_wanted: Notify,
+}
+
+impl MountTable {
+    /// Reads the list for the first time. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// If `/proc` cannot be read.
+    pub fn read() -> io::Result<Self> {
+        let watched = File::open(MOUNTINFO)?;
+        let copy = watch::Sender::new((0, Arc::new(Mounts::read()?)));
+        Ok(Self { watched, changes: AtomicU64::new(0), copy, is_wanted: Notify::new() })
+    }
+
+    /// Reads the list again after each change, until `stop` is cancelled.
+    pub async fn follow(self: Arc<Self>, stop: CancellationToken) {
+        while stop.run_until_cancelled(timeout(POLL_INTERVAL, self.is_wanted.notified())).await.is_some() {
+            let changes = self.changes();
+            if self.copy.borrow().0 == changes {
+                continue;
+            }
+            match os::run_blocking(Mounts::read).await {
+                Ok(mounts) => drop(self.copy.send_replace((changes, Arc::new(mounts)))),
+                Err(error) => warn!(%error, "cannot read {MOUNTINFO}; using the previous list of mounts"),
+            }
+        }
+    }
+
+    /// The newest copy, and whether it is current.
+    pub async fn current(&self) -> (Arc<Mounts>, bool) {
+        let (changes, mut copy) = (self.changes(), self.copy.subscribe());
+        if copy.borrow().0 < changes {
+            self.is_wanted.notify_one();
+            let _ = timeout(READ_TIMEOUT, copy.wait_for(|(included, _)| *included >= changes)).await;
+        }
+        let (included, mounts) = copy.borrow().clone();
+        (mounts, included >= changes)
+    }
+
+    /// See [`Mounts::ways_to`]. Also returns whether the copy was current.
+    pub async fn ways_to(&self, directory: &Directory) -> (BTreeSet<Directory>, bool) {
+        let ((mounts, is_current), directory) = (self.current().await, directory.clone());
+        // On another thread, because there may be thousands of mounts.
+        (os::run_blocking(move || mounts.ways_to(&directory)).await, is_current)
+    }
+
+    /// The number of changes until now. Does not block.
+    fn changes(&self) -> u64 {
+        let mut polled = [PollFd::new(&self.watched, PollFlags::PRI)];
+        let has_changed = poll(&mut polled, Some(&Timespec::default())) != Ok(0);
+        self.changes.fetch_add(u64::from(has_changed), Ordering::Relaxed) + u64::from(has_changed)
+    }
+}
+
+/// The mounts, the oldest first.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mounts(Vec<Mount>);
+
+/// One line of `/proc/self/mountinfo`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mount {
+    device: u64,
+    /// The directory of the file system that is mounted.
+    pub root: Directory,
+    /// Where it is mounted.
+    pub point: Directory,
+    /// The type of the file system.
+    pub file_system: String,
+    /// The device, or the server and the volume.
+    pub source: String,
+}
+
+impl Mounts {
+    /// Reads the kernel's list.
+    ///
+    /// # Errors
+    ///
+    /// If `/proc` cannot be read.
+    pub fn read() -> io::Result<Self> {
+        fs::read(MOUNTINFO).map(|mounts| Self::parse(&mounts))
+    }
+
+    /// The file system that is mounted at a directory.
+    pub fn at(&self, point: &Path) -> Option<&Mount> {
+        self.0.iter().rfind(|mount| Path::new(mount.point.as_str()) == point && mount.file_system != "autofs")
+    }
+
+    /// The mount that has a directory, and those below it.
+    pub fn with_files_of(&self, directory: &Path) -> impl Iterator<Item = &Mount> {
+        let is_below = move |it: &&Mount| {
+            Path::new(it.point.as_str()).parent().is_some_and(|it| it.starts_with(directory))
+        };
+        directory
+            .ancestors()
+            .find_map(|above| self.at(above))
+            .into_iter()
+            .chain(self.0.iter().filter(is_below))
+    }
+
+    /// Parses the format of `proc_pid_mountinfo(5)`. Ignores lines of another form.
+    fn parse(mounts: &[u8]) -> Self {
+        let mount = |line: &[u8]| {
+            let mut fields = line.split(|byte| *byte == b' ').skip(2).map(unescape);
+            let device = fields.next()?;
+            let (major, minor) = device.split_once(':')?;
+            Some(Mount {
+                device: makedev(major.parse().ok()?, minor.parse().ok()?),
+                root: Directory::new(&fields.next()?),
+                point: Directory::new(&fields.next()?),
+                file_system: fields.by_ref().skip_while(|field| field != "-").nth(1).unwrap_or_default(),
+                source: fields.next().unwrap_or_default(),
+            })
+        };
+        Self(mounts.split(|byte| *byte == b'\n').filter_map(mount).collect())
+    }
+
+    /// All directories through which the files of `directory` can be reached: `directory` itself, and every
+    /// other mount of its file system or of a file system mounted inside it. Directories inside a result are
+    /// skipped.
+    ///
+    /// Each subtree of a file system is visited once, so the time is at most proportional to the number of
+    /// mounts times the number of subtrees.
+    fn ways_to(&self, directory: &Directory) -> BTreeSet<Directory> {
+        let mut at_point: BTreeMap<&str, Vec<&Mount>> = BTreeMap::new();
+        let mut of_device: BTreeMap<u64, Vec<&Mount>> = BTreeMap::new();
+        for mount in &self.0 {
+            at_point.entry(mount.point.as_str()).or_default().push(mount);
+            of_device.entry(mount.device).or_default().push(mount);
+        }
+        let (mut ways, mut parts) = (BTreeSet::from([directory.as_str().to_owned()]), BTreeSet::new());
+        let mut to_follow = VecDeque::from([directory.clone()]);
+        while let Some(way) = to_follow.pop_front() {
+            let below =
+                at_point.range(way.as_str()..).take_while(|(point, _)| point.starts_with(way.as_str()));
+            let inside = below.flat_map(|(_, mounts)| mounts).filter(|mount| way.contains(&mount.point));
+            let inside = inside.map(|mount| (mount.device, mount.root.clone()));
+            // The last of several mounts at one point hides the others.
+            let own = upwards(&way).find_map(|point| at_point.get(point)?.last());
+            for (device, path) in inside.chain(own.map(|mount| (mount.device, mount.seen_at_root(&way)))) {
+                if !parts.insert((device, path.clone())) {
+                    continue;
+                }
+                for seen in of_device[&device].iter().filter_map(|mount| mount.shows(&path)) {
+                    if !upwards(&seen).any(|above| ways.contains(above)) {
+                        ways.insert(seen.as_str().to_owned());
+                        to_follow.push_back(seen);
+                    }
+                }
+            }
+        }
+        ways.iter().map(|way| Directory::new(way)).collect()
+    }
+}
+
+/// A directory and those above it, the nearest first.
+fn upwards(directory: &Directory) -> impl Iterator<Item = &str> {
+    Path::new(directory.as_str()).ancestors().filter_map(Path::to_str)
+}
+
+impl Mount {
+    /// Converts a path at or below the mount point into a path of the file system.
+    fn seen_at_root(&self, path: &Directory) -> Directory {
+        moved(path, &self.point, &self.root)
+    }
+
+    /// The path at which this mount shows a directory of the file system, or a part of it.
+    fn shows(&self, path: &Directory) -> Option<Directory> {
+        if self.root.contains(path) {
+            return Some(moved(path, &self.root, &self.point));
+        }
+        path.contains(&self.root).then(|| self.point.clone())
+    }
+}
+
+/// Replaces the directory `from` at the beginning of a path by `to`.
+fn moved(path: &Directory, from: &Directory, to: &Directory) -> Directory {
+    let [from, to] = [from, to].map(|directory| directory.as_str().trim_end_matches('/'));
+    let rest = path.as_str().strip_prefix(from).unwrap_or_default().trim_end_matches('/');
+    let path = format!("{to}{rest}");
+    Directory::new(if path.is_empty() { "/" } else { &path })
+}
+
+/// The kernel writes a space, a tab, a line feed and a backslash as a backslash and three octal digits.
+fn unescape(field: &[u8]) -> String {
+    let mut bytes = Vec::with_capacity(field.len());
+    let mut rest = field;
+    while let Some((&first, after)) = rest.split_first() {
+        let digits = after.get(..3).and_then(|digits| std::str::from_utf8(digits).ok());
+        match digits.and_then(|digits| u8::from_str_radix(digits, 8).ok()).filter(|_| first == b'\\') {
+            Some(byte) => (bytes.push(byte), rest = &after[3..]).1,
+            None => (bytes.push(first), rest = after).1,
+        }
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MOUNTS: &[u8] = b"\
+21 1 8:1 / / rw - ext4 /dev/sda1 rw
+22 21 8:2 / /srv rw - ext4 /dev/sda2 rw
+23 22 8:3 / /srv/x/volume rw - xfs /dev/sda3 rw
+24 21 8:2 /x/data /mnt/with\\040space rw - ext4 /dev/sda2 rw
+25 22 8:1 /home /srv/all/home rw - ext4 /dev/sda1 rw
+";
+
+    fn assert_ways(directory: &str, expected: &[&str]) {
+        let ways = Mounts::parse(MOUNTS).ways_to(&Directory::new(directory));
+        assert_eq!(ways, expected.iter().map(|path| Directory::new(path)).collect(), "{directory}");
+    }
+
+    #[test]
+    fn files_are_found_wherever_their_file_system_is_mounted() {
+        assert_ways("/srv/other", &["/srv/other"]);
+        assert_ways("/srv/x/data/deep", &["/srv/x/data/deep", "/mnt/with space/deep"]);
+        assert_ways("/mnt/with space", &["/mnt/with space", "/srv/x/data"]);
+        assert_ways("/home/ann", &["/home/ann", "/srv/all/home/ann"]);
+        assert_ways("/", &["/"]);
+    }
+
+    #[test]
+    fn a_part_of_a_directory_is_found_elsewhere_too() {
+        assert_ways("/srv/x", &["/srv/x", "/mnt/with space"]);
+        assert_ways("/srv/all", &["/srv/all", "/home"]);
+    }
+}

@@ -1,0 +1,89 @@
+//! Starts all tasks and threads of the sidecar, and supervises them.
+//!
+//! A sidecar that has lost a task would keep its lease and report ready, so no other node would take over.
+//! Therefore the process exits when any task panics or a lasting task ends: the daemon waits for `failed`.
+//! The only exception is `spawn_reader`.
+//! The supervisor is process-wide, and covers all threads and runtimes. Clippy forbids `tokio::spawn`
+//! elsewhere in this crate.
+
+use std::any::Any;
+use std::panic::{self, AssertUnwindSafe};
+use std::sync::LazyLock;
+use std::{io, thread};
+
+use futures::FutureExt;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+/// The first failure in this process.
+static FAILURE: LazyLock<watch::Sender<Option<TaskFailure>>> = LazyLock::new(watch::Sender::default);
+
+/// Why the process must exit.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TaskFailure {
+    /// A lasting task has returned.
+    #[error("task {0} ended unexpectedly; this is a bug in Holdfast")]
+    Ended(&'static str),
+    /// A task has panicked with this message.
+    #[error("task {0} panicked: {1}; this is a bug in Holdfast")]
+    Panicked(&'static str, String),
+}
+
+/// Waits until a task fails. Drop this future before stopping the lasting tasks.
+pub async fn failed() -> TaskFailure {
+    let failure = FAILURE.subscribe().wait_for(Option::is_some).await.ok().and_then(|first| first.clone());
+    failure.expect("the sender is never dropped")
+}
+
+/// Starts a task that runs until the daemon stops.
+pub fn spawn_lasting(name: &'static str, task: impl Future<Output: Send> + Send + 'static) -> JoinHandle<()> {
+    spawn(name, task.map(move |_| fail(TaskFailure::Ended(name))))
+}
+
+/// Starts a task that may end: one for a connection, a request or an incarnation.
+#[expect(clippy::disallowed_methods, reason = "the task is supervised")]
+pub fn spawn<T: Send + 'static>(
+    name: &'static str,
+    task: impl Future<Output = T> + Send + 'static,
+) -> JoinHandle<T> {
+    tokio::spawn(supervised(name, task))
+}
+
+/// Starts a read-only task for one outside caller. A panic is logged, and ends only this connection or call.
+/// If it ended the sidecar, a caller who can trigger the panic could stop `smbd`.
+#[expect(clippy::disallowed_methods, reason = "nothing else depends on the task")]
+pub fn spawn_reader(task: impl Future<Output = ()> + Send + 'static) {
+    tokio::spawn(task);
+}
+
+/// Supervises a future that the caller spawns itself, in a `JoinSet` or on another runtime. Only a panic
+/// counts as a failure.
+pub fn supervised<T>(name: &'static str, task: impl Future<Output = T>) -> impl Future<Output = T> {
+    AssertUnwindSafe(task)
+        .catch_unwind()
+        .map(move |result| result.unwrap_or_else(|panic| panicked(name, panic)))
+}
+
+/// Starts a thread that runs until the daemon stops.
+///
+/// # Errors
+///
+/// If the thread cannot be started.
+pub fn spawn_thread(name: &'static str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    let run = move || match panic::catch_unwind(AssertUnwindSafe(run)) {
+        Ok(()) => fail(TaskFailure::Ended(name)),
+        Err(panic) => panicked(name, panic),
+    };
+    thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
+}
+
+fn panicked(name: &'static str, panic: Box<dyn Any + Send>) -> ! {
+    let message =
+        panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
+    fail(TaskFailure::Panicked(name, message.unwrap_or("no message").to_owned()));
+    panic::resume_unwind(panic)
+}
+
+fn fail(failure: TaskFailure) {
+    FAILURE.send_modify(|first| _ = first.get_or_insert(failure));
+}

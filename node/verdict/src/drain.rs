@@ -1,0 +1,118 @@
+//! The checks before a node is drained.
+
+use proto::pb::ops::v1 as pb;
+
+use crate::majority;
+
+/// The warning before a drain towards standbys without `smbd`.
+pub const NO_RUNNING_TARGET: &str =
+    "no other node has a running SMB service: the clients wait until one is started";
+
+/// The result of the checks before a drain.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Checks {
+    /// See `DrainNodeResponse.warnings`.
+    pub warnings: Vec<String>,
+    /// The nodes that can take over the drained node's clients.
+    pub targets: Vec<u64>,
+}
+
+impl Checks {
+    /// Checks whether the node `drained` can be drained. `nodes` must come from a verdict. `non_durable` is
+    /// the number of that node's non-durable opens, if known.
+    pub fn of(nodes: &[pb::NodeStatus], drained: u64, non_durable: Option<u64>) -> Self {
+        let mut warnings = Vec::new();
+        let others: Vec<_> = nodes.iter().filter(|node| node.node_id != drained && node.votes).collect();
+        if others.len() < majority(nodes) {
+            warnings.push(format!(
+                "if node {drained} is stopped, no quorum is left: only {} of {} nodes are healthy without it; start the others first",
+                others.len(),
+                nodes.len()
+            ));
+        }
+        let report = nodes.iter().find(|node| node.node_id == drained).and_then(|node| node.report.as_ref());
+        match report.map(|report| (report.has_samba, non_durable)) {
+            None => warnings.push(format!("node {drained} is unreachable")),
+            Some((true, None)) => {
+                warnings.push(format!("node {drained} cannot tell which of its handles are not durable"));
+            }
+            Some((_, Some(number @ 1..))) => {
+                warnings.push(format!("{number} of its handles are not durable: their clients lose them"));
+            }
+            Some(_) => {}
+        }
+        for obstacle in others.iter().filter(|node| node.drain.is_none()).flat_map(|node| &node.obstacles) {
+            if !warnings.contains(obstacle) {
+                warnings.push(obstacle.clone());
+            }
+        }
+        let sound: Vec<_> = others.into_iter().filter(|node| node.can_take_over).collect();
+        if sound.is_empty() {
+            warnings.push("no other node can serve its clients, which would lose their handles".to_owned());
+        } else if !sound.iter().any(|node| node.up) {
+            warnings.push(NO_RUNNING_TARGET.to_owned());
+        }
+        Self { warnings, targets: sound.iter().map(|node| node.node_id).collect() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use support::health_warning::finding;
+
+    use super::*;
+    use crate::tests::{node, voter};
+    use crate::{Evidence, Verdict};
+
+    fn judged(nodes: [pb::NodeStatus; 3]) -> Vec<pb::NodeStatus> {
+        Verdict::of(Evidence { nodes: nodes.to_vec(), has_quorum: true, ..Evidence::default() }).nodes
+    }
+
+    /// The warnings before node 1 is drained, and the nodes for its clients.
+    fn check(others: [pb::NodeStatus; 2]) -> (Vec<String>, Vec<u64>) {
+        let [second, third] = others;
+        let Checks { warnings, targets } = Checks::of(&judged([node(1), second, third]), 1, Some(0));
+        (warnings, targets)
+    }
+
+    #[test]
+    fn nothing_speaks_against_a_drain_if_the_others_can_do_without_the_node() {
+        assert_eq!(check([node(2), node(3)]), (Vec::new(), vec![2, 3]));
+        assert_eq!(check([node(2), voter(3)]), (Vec::new(), vec![2]));
+    }
+
+    #[test]
+    fn handles_that_would_be_lost_speak_against_a_drain() {
+        for (first, non_durable, warning) in [
+            (pb::NodeStatus { report: None, ..node(1) }, None, "is unreachable"),
+            (node(1), None, "cannot tell"),
+            (node(1), Some(3), "3 of its handles"),
+        ] {
+            let Checks { warnings, .. } = Checks::of(&judged([first, node(2), node(3)]), 1, non_durable);
+            assert!(warnings.len() == 1 && warnings[0].contains(warning), "{warnings:?}");
+        }
+    }
+
+    #[test]
+    fn each_reason_against_a_drain_is_named() {
+        let silent = pb::NodeStatus { is_reachable: false, report: None, ..node(3) };
+        let drained = pb::NodeStatus { drain: Some(9), ..node(2) };
+        let standby = pb::NodeStatus { up: false, ..node(2) };
+        let findings = vec![finding(pb::Cost::Service, "smbd runs alone")];
+        let faulty =
+            pb::NodeStatus { report: Some(pb::NodeReport { findings, ..Default::default() }), ..node(2) };
+        for (others, warnings, targets) in [
+            ([node(2), silent], &["no quorum is left: only 1 of 3"][..], vec![2]),
+            ([drained, voter(3)], &["no other node can serve"], vec![]),
+            ([standby, voter(3)], &["no other node has a running SMB service"], vec![2]),
+            ([faulty.clone(), voter(3)], &["node 2: smbd runs alone", "no other node can serve"], vec![]),
+            ([faulty, node(3)], &["node 2: smbd runs alone"], vec![3]),
+        ] {
+            let (found, serving) = check(others);
+            assert_eq!((found.len(), serving), (warnings.len(), targets), "{found:?}");
+            for (found, expected) in found.iter().zip(warnings) {
+                assert!(found.contains(expected), "{found:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,497 @@
+//! The verdict: whether handles are protected, how many nodes may fail, and what each node can do.
+//!
+//! Only this module computes the verdict, as a pure function of the nodes' reports. `status`, `doctor`, the
+//! check before a drain, `/readyz`, gRPC health, the metrics and `holdfast ui` all show its result.
+//!
+//! A file server counts only while each step of a takeover has a recent success there ([`steps`]). A
+//! *finding* says why a step has failed, or names another problem, with a `Cost` that says what it impairs.
+//! *Facts* are values that must be equal on the nodes ([`facts`]). A node without a current report proves
+//! nothing.
+
+#![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test waits for its tasks"))]
+
+pub mod drain;
+pub mod facts;
+pub mod sickness;
+mod steps;
+#[cfg(test)]
+pub(crate) mod tests;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use proto::pb::ops::v1::{Condition, Cost, Finding, NodeStatus, TakeoverStep};
+use support::health_warning::Topic;
+
+use self::facts::Difference;
+use self::sickness::Health;
+
+/// Warning threshold for free space in the data directory. The log takes about 300 MiB while a peer lags, and
+/// the stored copies of a large state 128 MiB.
+const DISK_FREE_MIN: u64 = 512 * 1024 * 1024;
+
+/// Maximum lag in entries for a healthy node. A node that is catching up cannot help to commit. Under load,
+/// the applied indexes in the reports of healthy nodes differ by less than this.
+const BEHIND_MAX: u64 = 10_000;
+
+/// How far the clocks of two file servers may differ. A change time in the future can hide a change by
+/// another program from a reclaim. Synchronised clocks differ by milliseconds.
+const CLOCKS_APART_MAX_MS: u64 = 2_000;
+
+/// For how long after a real takeover a standby is no reason for a warning: 30 days.
+const DRILL_COUNTS_FOR_MS: u64 = 30 * 24 * 3_600_000;
+
+/// What one node knows of the cluster.
+#[derive(Debug, Default)]
+pub struct Evidence<'a> {
+    /// All nodes, each with its report unless the report has expired. [`Verdict::of`] fills in the derived
+    /// fields.
+    pub nodes: Vec<NodeStatus>,
+    /// Whether this node reaches a leader with a quorum.
+    pub has_quorum: bool,
+    /// Whether the cluster is in observe mode. In that mode, every node with a current report is ready.
+    pub observes: bool,
+    /// Whether the nodes share their opens. Such a cluster has no standby.
+    pub are_all_active: bool,
+    /// The longest sync that the timeouts allow for.
+    pub disk_sync_max: Duration,
+    /// The result of [`facts::compare`] for these reports.
+    pub differences: &'a [Difference],
+    /// The public addresses that are not assigned to any node.
+    pub free_addresses: Vec<String>,
+    /// The time of day, in ms since 1970.
+    pub unix_ms: u64,
+}
+
+/// The verdict on a cluster.
+#[derive(Debug)]
+pub struct Verdict {
+    /// As in the [`Evidence`].
+    pub has_quorum: bool,
+    /// What a failure would mean now.
+    pub condition: Condition,
+    /// See `StatusResponse.failure_tolerance`.
+    pub failure_tolerance: u32,
+    /// The shares whose handles are lost while they are dirty.
+    pub relaxed_shares: BTreeSet<String>,
+    /// One for each cause.
+    pub findings: Vec<Finding>,
+    /// The nodes that can have clients, unless they are sick.
+    servers: BTreeSet<u64>,
+    /// The nodes, each with the verdict on it.
+    pub nodes: Vec<NodeStatus>,
+}
+
+impl Verdict {
+    /// Judges the cluster and each node.
+    pub fn of(mut evidence: Evidence<'_>) -> Self {
+        let mut nodes = std::mem::take(&mut evidence.nodes);
+        let Evidence { has_quorum, observes, .. } = evidence;
+        let moves_addresses =
+            !evidence.free_addresses.is_empty() || nodes.iter().any(|it| !it.public_addresses.is_empty());
+        // Otherwise a cluster manager may start smbd on a standby.
+        let needs_smbd = moves_addresses || evidence.are_all_active || !nodes.iter().any(|node| node.up);
+        let mut all = gather(&mut nodes, &evidence, needs_smbd);
+        let has = |all: &[Finding], node: &_, topic: Topic| {
+            all.iter().any(|it| concerns(it, node) && topic.is_of(it))
+        };
+        let mut servers = BTreeSet::new();
+        for node in &mut nodes {
+            judge_node(node, has_quorum, &all);
+            node.can_take_over &= node.up || !needs_smbd;
+            let lacks_storage = has(&all, node, Topic::Mount)
+                || (has(&all, node, Topic::Standby) && has_failed(node, TakeoverStep::Fence));
+            let is_known = (node.up || !needs_smbd) && !has(&all, node, Topic::Unverified);
+            servers.extend(
+                (node.is_ready && is_file_server(node) && is_known && !lacks_storage).then_some(node.node_id),
+            );
+        }
+        // A node without a report may serve, but its handles cannot be assumed to be protected.
+        let is_silent = |node: &NodeStatus| node.up && !has_reported(node);
+        let serves = nodes.iter().any(|it| it.up && it.drain.is_none() && (it.is_ready || is_silent(it)));
+        let reports = nodes.iter().filter_map(|node| node.report.as_ref());
+        let relaxed_shares = reports.flat_map(|report| report.relaxed_shares.iter().cloned()).collect();
+        // No client goes to an empty drained node. Without public addresses, only an operator sees to that.
+        let is_out =
+            |it: &NodeStatus| it.drain.is_some() && it.opens == 0 && (moves_addresses || !it.is_sick);
+        let counts = |found: &&Finding| {
+            let is_of_service = ![TakeoverStep::Commit, TakeoverStep::Fence, TakeoverStep::Unspecified]
+                .contains(&found.step())
+                && !Topic::Smbd.is_of(found)
+                && !Topic::Clusterd.is_of(found);
+            let is_harmless = nodes.iter().filter(|it| concerns(found, it)).all(is_out)
+                && (is_of_service || Topic::Unverified.is_of(found));
+            matches!(cost(found), Cost::Protection | Cost::Service) && !is_harmless
+        };
+        steps::drop_consequences(&mut all, counts);
+        steps::explain(evidence.differences, &mut all);
+        let would_fail = all.iter().filter(counts).any(|found| !Topic::Unverified.is_of(found));
+        let is_sound =
+            has_quorum && !observes && !all.iter().any(|it| counts(&it)) && !nodes.iter().any(is_silent);
+        let failure_tolerance = if is_sound { tolerance(&nodes, &mut all) } else { 0 };
+        let condition = match () {
+            () if observes => Condition::Observing,
+            () if !has_quorum || !serves => Condition::NotServing,
+            () if would_fail => Condition::WouldFail,
+            () if is_sound && failure_tolerance == 0 => Condition::NoSpare,
+            () if !is_sound || all.iter().any(|found| Topic::Standby.is_of(found)) => Condition::Unverified,
+            () => Condition::Protected,
+        };
+        let findings = steps::merged(all);
+        let mut verdict =
+            Self { has_quorum, condition, failure_tolerance, relaxed_shares, findings, servers, nodes };
+        for index in 0..verdict.nodes.len() {
+            let is_worse = verdict.better_than(&verdict.nodes[index]).any(|(_, age)| age.is_some());
+            let node = &mut verdict.nodes[index];
+            let own = verdict.findings.iter().filter(|it| concerns(it, node) && cost(it) >= Cost::Protection);
+            node.obstacles = own.map(|found| found.text.clone()).collect();
+            node.can_take_over &= node.obstacles.is_empty();
+            node.is_sick |= is_worse && is_file_server(node);
+            node.is_ready = (node.is_ready && !node.is_sick) || (observes && has_reported(node));
+        }
+        verdict
+    }
+
+    /// The nodes that do better than this one in some step. Each has the age of the attempts that show it,
+    /// unless it does worse in another step, and this node can still serve.
+    fn better_than(&self, node: &NodeStatus) -> impl Iterator<Item = (&NodeStatus, Option<Duration>)> {
+        let is_useless = self.findings.iter().any(|it| concerns(it, node) && cost(it) == Cost::Service);
+        let is_server =
+            |it: &&NodeStatus| self.servers.contains(&it.node_id) && self.condition != Condition::Observing;
+        self.nodes.iter().filter(is_server).filter_map(move |other| {
+            // A share may fail on a standby as well. The storage's own rules handle a declared mount.
+            let is_known = other.up
+                && (is_useless || !self.has(other, Topic::Standby) || self.has(node, Topic::Standby));
+            let (ages, is_worse) = steps::compare(node, other, is_known && !self.has(node, Topic::Mount));
+            // Handles that work here must not be lost there.
+            let is_worse = is_worse
+                || (has_failed(other, TakeoverStep::Reclaim) && !has_failed(node, TakeoverStep::Share));
+            Some((other, Some(ages.into_iter().min()?).filter(|_| is_useless || !is_worse)))
+        })
+    }
+
+    /// Whether a node should hand its clients over. Only a cluster manager can start a standby's `smbd`.
+    pub fn health(&self, node: &NodeStatus) -> Health {
+        let better = Vec::from_iter(self.better_than(node).filter(|(other, _)| other.up).map(|(_, age)| age));
+        match better.iter().flatten().min() {
+            Some(age) => Health::Worse(*age, node.steps.iter().map(|step| step.faults).sum()),
+            None if !better.is_empty() || self.has(node, Topic::Unverified) => Health::Unknown,
+            None => Health::Good,
+        }
+    }
+
+    fn has(&self, node: &NodeStatus, topic: Topic) -> bool {
+        self.findings.iter().any(|found| concerns(found, node) && topic.is_of(found))
+    }
+
+    /// Whether a node should leave a free address to the others.
+    pub fn is_last_resort(&self, node: &NodeStatus) -> bool {
+        let is_worse = !node.can_take_over && self.nodes.iter().any(|other| other.up && other.can_take_over);
+        !node.up || node.is_sick || is_worse || self.has(node, Topic::Unverified)
+    }
+
+    /// The nodes that can have clients, and can fence the node that has them now.
+    pub fn able(&self) -> impl Iterator<Item = u64> {
+        let able = self.nodes.iter().filter(|node| !node.is_sick && !has_failed(node, TakeoverStep::Fence));
+        able.map(|node| node.node_id).filter(|id| self.servers.contains(id))
+    }
+
+    /// The findings that need an operator's attention.
+    pub fn warnings(&self) -> impl Iterator<Item = &Finding> {
+        self.findings.iter().filter(|found| cost(found) != Cost::Nothing)
+    }
+
+    /// See `StatusResponse.is_protected`.
+    pub fn is_protected(&self) -> bool {
+        self.condition == Condition::Protected && self.relaxed_shares.is_empty()
+    }
+
+    /// The verdict in one sentence.
+    pub fn summary(&self) -> String {
+        let shares: Vec<_> = self.relaxed_shares.iter().map(String::as_str).collect();
+        self.sentence(&format!(" ({})", shares.join(", ")))
+    }
+
+    /// Like [`Self::summary`], but without share names, for readers who are not allowed to see them.
+    pub fn public_summary(&self) -> String {
+        self.sentence("")
+    }
+
+    fn sentence(&self, relaxed_shares: &str) -> String {
+        let failures = match self.failure_tolerance {
+            1 => "one more node may fail".to_owned(),
+            more => format!("{more} more nodes may fail"),
+        };
+        let verdict = match self.condition {
+            Condition::Observing => "No durable handle is protected: Holdfast only observes.",
+            Condition::NotServing if !self.has_quorum => "NOT SERVING: the cluster has no quorum.",
+            Condition::NotServing => "NOT SERVING: no node can serve clients.",
+            Condition::WouldFail => "Serving, but A FAILOVER WOULD FAIL.",
+            Condition::Unverified | Condition::Unspecified => "Serving, but a failover is unverified.",
+            Condition::NoSpare => "Serving, but without a spare: no more node may fail.",
+            Condition::Protected if self.is_protected() => {
+                &format!("Every durable handle is protected: {failures}.")
+            }
+            Condition::Protected => &format!(
+                "Durable handles are protected except while they are new or dirty, in shares without write-through{relaxed_shares}: {failures}."
+            ),
+        };
+        let sick = self.nodes.iter().filter(|node| node.is_sick);
+        sick.fold(verdict.to_owned(), |text, node| format!("{text} Node {} is sick.", node.node_id))
+    }
+
+    /// Why a node is not ready, without names of shares or files. `None` if it is ready.
+    pub fn not_ready_because(&self, node_id: u64) -> Option<&'static str> {
+        match self.nodes.iter().find(|node| node.node_id == node_id) {
+            Some(node) if node.is_ready => None,
+            _ if !self.has_quorum => Some("no leader with a quorum is reachable"),
+            Some(node) if node.votes => Some("this node cannot serve clients; `holdfast status` says why"),
+            _ => Some("this node cannot commit; `holdfast status` says why"),
+        }
+    }
+}
+
+/// The name of a condition in JSON and in metrics, such as `no-spare`.
+pub fn condition_name(condition: Condition) -> String {
+    condition.as_str_name().trim_start_matches("CONDITION_").to_lowercase().replace('_', "-")
+}
+
+/// Collects all findings, and fills in the steps of each node.
+fn gather(nodes: &mut [NodeStatus], evidence: &Evidence<'_>, needs_smbd: bool) -> Vec<Finding> {
+    let mut all = Vec::from_iter((!evidence.has_quorum).then(|| without_quorum(nodes)));
+    let newest =
+        nodes.iter().filter_map(|node| node.report.as_ref()?.applied_index).max().unwrap_or_default();
+    let about = |node: &NodeStatus, found| Finding { node_ids: vec![node.node_id], ..found };
+    for node in &*nodes {
+        all.extend(
+            findings_about(node, newest, evidence.disk_sync_max)
+                .into_iter()
+                .chain(steps::unreached(node, nodes))
+                .map(|it| about(node, it)),
+        );
+    }
+    steps::add_differences(nodes, evidence.differences, &mut all);
+    for node in nodes.iter_mut().filter(|_| !evidence.observes) {
+        node.steps = steps::results(node, &all);
+        let is_own = |found: &Finding| concerns(found, node) && Topic::Standby.is_of(found);
+        let standby = all.extract_if(.., |found| is_own(found)).last().map(|found| found.text);
+        let found = why_unproved(node, standby, needs_smbd, evidence.unix_ms);
+        all.extend(found.into_iter().chain(why_drained(node)).map(|it| about(node, it)));
+    }
+    // No drill excuses a share that no node may have.
+    let standbys = Vec::from_iter(all.iter_mut().filter(|found| Topic::Standby.is_of(found)));
+    if standbys.len() == nodes.iter().filter(|node| is_file_server(node)).count() {
+        standbys.into_iter().for_each(|found| found.set_cost(Cost::Attention));
+    }
+    all.extend(clocks_apart(nodes));
+    if !evidence.free_addresses.is_empty() && nodes.iter().any(|node| node.up && node.drain.is_none()) {
+        let free = evidence.free_addresses.join(", ");
+        let text = format!("clients cannot connect to {free}: no node has taken this public address");
+        all.push(Topic::Addresses.finding(Cost::Attention, text));
+    }
+    all
+}
+
+fn concerns(found: &Finding, node: &NodeStatus) -> bool {
+    found.node_ids.contains(&node.node_id)
+}
+
+fn has_failed(node: &NodeStatus, step: TakeoverStep) -> bool {
+    node.steps.iter().any(|it| it.step() == step && it.result == "failed")
+}
+
+/// The cost of a finding. An unknown cost, sent by a newer release, counts as a loss of protection.
+fn cost(finding: &Finding) -> Cost {
+    match finding.cost() {
+        Cost::Unspecified => Cost::Protection,
+        known => known,
+    }
+}
+
+fn has_reported(node: &NodeStatus) -> bool {
+    node.is_reachable && node.refusal_reason.is_none() && node.report.is_some()
+}
+
+/// Whether the node has an SMB service, running or not, and may have clients.
+fn is_file_server(node: &NodeStatus) -> bool {
+    node.drain.is_none() && (node.up || node.report.as_ref().is_some_and(|report| report.has_samba))
+}
+
+fn judge_node(node: &mut NodeStatus, has_quorum: bool, all: &[Finding]) {
+    let obstacles =
+        Vec::from_iter(all.iter().filter(|it| concerns(it, node) && cost(it) >= Cost::Protection));
+    let costs = |wanted| obstacles.iter().any(|found| cost(found) == wanted);
+    let can_commit = has_reported(node) && !costs(Cost::Vote);
+    node.votes =
+        can_commit && !node.is_joining && node.report.as_ref().is_some_and(|report| !report.is_learner);
+    // Readiness does not depend on spares: a load balancer would take all nodes out of service.
+    node.is_ready = has_quorum && can_commit && !costs(Cost::Service);
+    node.can_take_over = node.is_ready && obstacles.is_empty() && is_file_server(node);
+}
+
+/// How many votes a quorum needs.
+pub(crate) fn majority(nodes: &[NodeStatus]) -> usize {
+    nodes.iter().filter(|node| !node.is_joining).count() / 2 + 1
+}
+
+/// How many arbitrary nodes may fail while a quorum and at least one file server remain.
+fn tolerance(nodes: &[NodeStatus], findings: &mut Vec<Finding>) -> u32 {
+    let spare = nodes.iter().filter(|node| node.votes).count().saturating_sub(majority(nodes));
+    let servers: Vec<_> = nodes.iter().filter(|node| node.can_take_over).collect();
+    let tolerance = match servers[..] {
+        // Without any SMB service there is no handle to lose.
+        [] if !nodes.iter().any(|node| node.up || node.drain.is_some() || is_file_server(node)) => spare,
+        [alone] if spare > 0 => {
+            let id = alone.node_id;
+            let text =
+                format!("no node can take over from node {id}: if it fails, its clients lose their handles");
+            // Otherwise a drain or another finding says why.
+            let is_plain =
+                nodes.iter().all(|it| it.votes && it.drain.is_none() && is_file_server(it) == it.up);
+            findings.push(Topic::Spare.finding(if is_plain { Cost::Attention } else { Cost::Nothing }, text));
+            0
+        }
+        _ => spare.min(servers.len().saturating_sub(1)),
+    };
+    u32::try_from(tolerance).unwrap_or(u32::MAX)
+}
+
+fn without_quorum(nodes: &[NodeStatus]) -> Finding {
+    let (silent, others) = (nodes.iter().filter(|node| !node.is_reachable).count(), nodes.len() - 1);
+    let text = format!(
+        "no leader with a quorum is reachable ({silent} of {others} other nodes are unreachable): no handle is granted, and the data here may be stale; the service resumes by itself when a majority is back, which can take a minute"
+    );
+    Topic::Quorum.finding(Cost::Service, text)
+}
+
+/// The finding for a file server with a step that it has not tried. `standby` says which storage it lacks.
+fn why_unproved(
+    node: &NodeStatus,
+    standby: Option<String>,
+    needs_smbd: bool,
+    unix_ms: u64,
+) -> Option<Finding> {
+    let id = node.node_id;
+    if !node.steps.iter().any(|step| step.result == "unverified") {
+        return None;
+    }
+    let standby = match standby {
+        None if node.up && node.report.as_ref()?.proofs.is_empty() => {
+            format!("node {id}: its release does not rehearse")
+        }
+        None if node.up && node.steps.iter().any(|it| it.faults > 0 && it.step() <= TakeoverStep::Share) => {
+            return None;
+        }
+        None if node.up => {
+            let text = format!(
+                "node {id}: it has not rehearsed a takeover yet: if that lasts, see `journalctl -u holdfast`"
+            );
+            return Some(Topic::Unverified.finding(Cost::Protection, text));
+        }
+        _ if node.drain.is_some() => return None,
+        None if needs_smbd => {
+            let text = format!(
+                "node {id}: it cannot take clients over, because no smbd is connected to its sidecar: see `systemctl status smbd`"
+            );
+            return Some(Topic::Stopped.finding(Cost::Attention, text));
+        }
+        standby => standby.unwrap_or_else(|| format!("node {id}: its smbd is stopped")),
+    };
+    let is_recent = node.took_over_unix_ms.is_some_and(|at| unix_ms.saturating_sub(at) < DRILL_COUNTS_FOR_MS);
+    let date =
+        node.took_over_unix_ms.and_then(|at| chrono::DateTime::from_timestamp_millis(at.cast_signed()));
+    let last = date
+        .map_or("is not known to have worked".to_owned(), |it| format!("last worked on {}", it.date_naive()));
+    let text =
+        format!("{standby}, so it counts as a standby, whose takeover {last}: `holdfast drill` proves it");
+    Some(Topic::Standby.finding(if is_recent { Cost::Nothing } else { Cost::Attention }, text))
+}
+
+fn why_drained(node: &NodeStatus) -> Option<Finding> {
+    let id = node.drain.and(Some(node.node_id))?;
+    let text = match node.is_sick {
+        true => {
+            format!("node {id} has given up its clients: it returns when it has been healthy for a while")
+        }
+        false => format!("node {id} is drained: it gets no clients until `holdfast nodes undrain {id}`"),
+    };
+    Some(Topic::Drained.finding(Cost::Nothing, text))
+}
+
+/// The findings that a node reports, plus findings about its lag, sync time and free space. `newest` is the
+/// highest applied index of any node.
+fn findings_about(node: &NodeStatus, newest: u64, disk_sync_max: Duration) -> Vec<Finding> {
+    let id = node.node_id;
+    let Some(report) = node.report.as_ref().filter(|_| has_reported(node)) else {
+        let is_planned = node.drain.is_some() && !node.is_sick && !node.is_reachable;
+        return vec![
+            Topic::Sidecar.finding(if is_planned { Cost::Nothing } else { Cost::Vote }, why_unreported(node)),
+        ];
+    };
+    let named = |found: &Finding| {
+        Topic::Sidecar.mark(Finding { text: format!("node {id}: {}", found.text), ..found.clone() })
+    };
+    let mut findings: Vec<_> = report.findings.iter().map(named).collect();
+    // A drain has stopped its Samba, so winbindd and the registry do not answer.
+    if !node.up && findings.iter().any(|it| Topic::Clusterd.is_of(it) && cost(it) == Cost::Nothing) {
+        findings.retain(|it| ![Topic::SmbConf, Topic::Winbindd].iter().any(|topic| topic.is_of(it)));
+    }
+    if !report.is_recovering && newest - report.applied_index.unwrap_or_default() > BEHIND_MAX {
+        let text = format!("node {id} is still catching up: wait before you stop another node");
+        findings.push(Topic::Commit.finding(Cost::Vote, text));
+    }
+    let sync = Duration::from_micros(node.sync_us);
+    if sync > disk_sync_max / 2 {
+        let text = format!(
+            "the disk of node {id} is slow: a sync of the log took {} ms, and disk_sync_max_ms is {}; every durable open waits for such syncs",
+            sync.as_millis(),
+            disk_sync_max.as_millis()
+        );
+        findings.push(Topic::Disk.finding(Cost::Attention, text));
+    }
+    if report.disk_bytes != 0 && report.disk_free_bytes < DISK_FREE_MIN {
+        let text = format!(
+            "node {id} has only {} MiB left for its data directory: on a full disk, new opens are not durable",
+            report.disk_free_bytes >> 20
+        );
+        findings.push(Topic::Disk.finding(Cost::Attention, text));
+    }
+    findings
+}
+
+fn why_unreported(node: &NodeStatus) -> String {
+    let id = node.node_id;
+    let since = match (&node.refusal_reason, node.silent_for_ms) {
+        (Some(reason), _) => return format!("node {id} refuses this node: {reason}"),
+        _ if node.is_reachable => {
+            return format!(
+                "the sidecar of node {id} sends heartbeats, but no report: check that the firewall admits TCP to {}, then its load and the MTU",
+                node.address
+            );
+        }
+        _ if node.is_joining => {
+            return format!("node {id} was added, and has not joined: start its sidecar, or remove the node");
+        }
+        (None, Some(ms)) => format!("has not answered for {}.{} s", ms / 1000, ms % 1000 / 100),
+        (None, None) => "has not answered since this one was started".to_owned(),
+    };
+    format!("the sidecar of node {id} {since}: check that its machine is up and the port is reachable")
+}
+
+/// The two file servers whose clocks differ most, if they differ too much. Both can still take over.
+fn clocks_apart(nodes: &[NodeStatus]) -> Option<Finding> {
+    let servers = || nodes.iter().filter(|node| has_reported(node) && is_file_server(node));
+    let behind = servers().min_by_key(|node| node.clock_ahead_ms)?;
+    let ahead = servers().max_by_key(|node| node.clock_ahead_ms)?;
+    let apart_ms = ahead.clock_ahead_ms.abs_diff(behind.clock_ahead_ms);
+    (apart_ms > CLOCKS_APART_MAX_MS).then(|| {
+        let text = format!(
+            "the clock of node {} is {} s ahead of that of node {}: synchronise the clocks of the file servers and of the storage (NTP)",
+            ahead.node_id,
+            apart_ms / 1000,
+            behind.node_id
+        );
+        Topic::Clock.finding(Cost::Attention, text)
+    })
+}

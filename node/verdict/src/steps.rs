@@ -1,0 +1,156 @@
+//! What the steps of a takeover say about each node.
+
+use std::time::Duration;
+
+use proto::pb::ops::v1::{Cost, Finding, NodeStatus, Proof, TakeoverStep as Step};
+use support::health_warning::Topic;
+
+use crate::facts::Difference;
+use crate::{concerns, cost};
+
+/// A success counts for this long. With thousands of shares, it takes hours to enter each.
+fn counts_for_ms(step: Step) -> u64 {
+    match step {
+        Step::Share | Step::Durable => 86_400_000,
+        Step::Reclaim => 600_000,
+        _ => 180_000,
+    }
+}
+
+fn proof(node: &NodeStatus, step: Step) -> Option<&Proof> {
+    node.report.as_ref()?.proofs.iter().find(|proof| proof.step() == step)
+}
+
+/// The steps that apply to a node, with their results. Without a recent attempt, a step is unverified.
+pub(crate) fn results(node: &NodeStatus, findings: &[Finding]) -> Vec<Proof> {
+    let has_samba = node.report.as_ref().is_some_and(|report| report.has_samba);
+    let own = || findings.iter().filter(|found| concerns(found, node));
+    let is_standby = own().any(|found| Topic::Standby.is_of(found));
+    let mut is_blocked = !node.up;
+    let result = |step: Step| {
+        let is_rehearsed = has_samba && step != Step::Logon && step <= Step::Reclaim;
+        let has_failed = own().any(|found| found.step() == step && cost(found) >= Cost::Protection);
+        // The share's options are checked when it is entered.
+        let tried = proof(node, if step == Step::Durable { Step::Share } else { step });
+        let is_recent = tried.is_some_and(|it| it.tried_ms_ago < counts_for_ms(step));
+        is_blocked |= is_standby && step >= Step::Share;
+        let works = is_recent && !(is_rehearsed && is_blocked);
+        is_blocked |= has_failed && is_rehearsed && tried.is_some_and(|it| it.faults > 0);
+        let result = if has_failed {
+            "failed"
+        } else if works {
+            "ok"
+        } else {
+            "unverified"
+        };
+        (is_rehearsed || has_failed || tried.is_some()).then(|| Proof {
+            step: step.into(),
+            result: result.into(),
+            ..tried.cloned().unwrap_or_default()
+        })
+    };
+    (1..).map_while(|number| Step::try_from(number).ok()).filter_map(result).collect()
+}
+
+/// The steps in which `other` has fewer faults than `node`, each with the age of the older attempt. Also
+/// whether it has more in any step.
+pub(crate) fn compare(node: &NodeStatus, other: &NodeStatus, with_shares: bool) -> (Vec<Duration>, bool) {
+    let of =
+        |node, step| proof(node, step).filter(|it| it.tried_ms_ago != u64::MAX).cloned().unwrap_or_default();
+    let steps =
+        [Step::Reach, Step::Logon, Step::Monitor].into_iter().chain(with_shares.then_some(Step::Share));
+    let pairs = Vec::from_iter(steps.map(|step| (of(node, step), of(other, step))));
+    let better = pairs.iter().filter(|(own, theirs)| theirs.faults < own.faults);
+    let ages = better.map(|(own, theirs)| Duration::from_millis(own.tried_ms_ago.max(theirs.tried_ms_ago)));
+    (ages.collect(), pairs.iter().any(|(own, theirs)| theirs.faults > own.faults))
+}
+
+/// The finding for a node that none of the peers reaches any more.
+pub(crate) fn unreached(node: &NodeStatus, nodes: &[NodeStatus]) -> Option<Finding> {
+    let (id, address) = (node.node_id, Some(&node.report.as_ref()?.smb_address).filter(|it| !it.is_empty())?);
+    let peers = nodes.iter().filter_map(|it| it.report.as_ref()).filter(|it| !it.smb_address.is_empty());
+    let is_reached = *peers.filter_map(|peer| peer.reaches.get(&id)).max()?;
+    let text =
+        format!("node {id}: no other node can connect to {address}: check its firewall, and the switch");
+    (!is_reached).then(|| Topic::Network.finding(Cost::Protection, text))
+}
+
+/// Turns differences into findings. A node with an empty directory in the place of the others' storage is a
+/// standby, or has a fault.
+pub(crate) fn add_differences(nodes: &mut [NodeStatus], differences: &[Difference], all: &mut Vec<Finding>) {
+    for Difference { finding, absent, .. } in
+        differences.iter().filter(|it| cost(&it.finding) != Cost::Nothing)
+    {
+        let mut left = finding.clone();
+        for node in nodes.iter_mut().filter(|node| concerns(finding, node)) {
+            let (id, Some((share, report))) = (node.node_id, absent.as_ref().zip(node.report.as_mut()))
+            else {
+                continue;
+            };
+            if report.storage_moves && node.opens == 0 {
+                let text = format!("node {id}: it lacks the storage of share {share}");
+                all.push(Finding { node_ids: vec![id], ..Topic::Standby.finding(Cost::Attention, text) });
+                left.node_ids.retain(|other| *other != id);
+            } else {
+                report.proofs.iter_mut().filter(|it| it.step() == Step::Share).for_each(|it| it.faults += 1);
+            }
+        }
+        all.extend((!left.node_ids.is_empty()).then_some(left));
+    }
+}
+
+fn is_in_chain(found: &Finding) -> bool {
+    (Step::Reach..=Step::Reclaim).contains(&found.step()) && cost(found) >= Cost::Protection
+}
+
+/// Keeps, for each node, only the first kind of failure among the steps that depend on each other. A
+/// failure that `counts` for the condition is never dropped for one that does not.
+pub(crate) fn drop_consequences(all: &mut Vec<Finding>, counts: impl Fn(&&Finding) -> bool) {
+    let causes = all.clone();
+    let cause = |node: &u64| {
+        let own = causes.iter().filter(|found| is_in_chain(found) && found.node_ids.contains(node));
+        own.min_by_key(|found| (!counts(found), Topic::ALL.iter().position(|topic| topic.is_of(found))))
+    };
+    all.retain(|found| {
+        let is_cause =
+            |node| cause(node).is_none_or(|it| it == found || (it.id == found.id && !Topic::Share.is_of(it)));
+        !(is_in_chain(found) || [Topic::Unverified, Topic::Stopped].iter().any(|it| it.is_of(found)))
+            || found.node_ids.iter().any(is_cause)
+    });
+}
+
+/// Adds each difference of settings to a failure that it may explain. Otherwise it is a note, unless a
+/// standby has nothing else to go by.
+pub(crate) fn explain(differences: &[Difference], all: &mut Vec<Finding>) {
+    for Difference { finding, nodes, .. } in
+        differences.iter().filter(|it| cost(&it.finding) == Cost::Nothing)
+    {
+        let is_near = |found: &Finding| found.node_ids.iter().any(|node| nodes.contains(node));
+        let has_standby = all.iter().any(|found| is_near(found) && Topic::Standby.is_of(found));
+        let cost = if has_standby { Cost::Protection } else { Cost::Nothing };
+        match all.iter_mut().find(|found| is_in_chain(found) && is_near(found)) {
+            Some(failure) => failure.text += &format!(". A possible cause: {}", finding.text),
+            None => all.push(Finding { cost: cost.into(), ..finding.clone() }),
+        }
+    }
+}
+
+/// Makes one finding of those that several nodes report in the same words.
+pub(crate) fn merged(all: Vec<Finding>) -> Vec<Finding> {
+    let words = |found: &Finding| {
+        Some((found.cost, found.text.split_once(&format!("node {}: ", found.node_ids.last()?))?.1.to_owned()))
+    };
+    let mut merged = Vec::<Finding>::new();
+    for found in all {
+        match words(&found).and_then(|own| merged.iter_mut().find(|it| words(it).as_ref() == Some(&own))) {
+            Some(known) if known.node_ids.ends_with(&found.node_ids) => {}
+            Some(known) => {
+                let earlier: String = known.node_ids.iter().map(|id| format!("node {id}, ")).collect();
+                known.text = earlier + &found.text;
+                known.node_ids.extend(found.node_ids);
+            }
+            None => merged.push(found),
+        }
+    }
+    merged
+}
