@@ -1,4 +1,4 @@
-# What a developer runs. `make check` is the gate. It writes nothing outside target/.
+# What a developer runs. `make check` is CI. It writes nothing outside target/.
 # The tests need cargo-nextest: cargo install --locked cargo-nextest
 
 .PHONY: quick check lint test test-readme test-long test-production fix fuzz planted-bugs evidence docs demo

@@ -1,4 +1,4 @@
-# The gate: what every change has to pass.
+# CI: what every change has to pass.
 name: CI
 
 on:
@@ -14,7 +14,7 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  gate:
+  ci:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     # Debian 12, for its Samba. Rust is pinned, so that a new lint does not fail an unrelated change. The tests

@@ -1,4 +1,4 @@
-# What takes too long for the gate, and what can fail without a change.
+# What takes too long for CI, and what can fail without a change.
 name: Nightly
 
 on:

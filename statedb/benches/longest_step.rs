@@ -92,10 +92,10 @@ fn main() {
     }
     steps.print("a part of a listing");
 
-    let verdict = Command::NodeDown { node: NodeId(2), incarnation: Incarnation(1), silence: None };
+    let declaration = Command::NodeDown { node: NodeId(2), incarnation: Incarnation(1), silence: None };
     let mut steps = Steps::default();
-    steps.time(|| population.apply(&verdict));
-    steps.print("the verdict on a node");
+    steps.time(|| population.apply(&declaration));
+    steps.print("the declaration about a node");
     let mut steps = Steps::default();
     loop {
         let opens = population.state.opens_to_orphan(population.state.limits().opens_per_entry_max as usize);

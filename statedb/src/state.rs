@@ -207,10 +207,10 @@ impl State {
             Command::NodeDown { node, incarnation, silence } => {
                 // The `clusterd` of a silent node is taken for dead too, so a failover needs only one entry.
                 if silence.is_some() && self.is_up(Owner { node: *node, incarnation: *incarnation }) {
-                    self.evict_from_databases(*node);
+                    self.expel_from_databases(*node);
                 }
                 let outcome = self.node_down(*node, *incarnation);
-                self.remove_evicted();
+                self.remove_expelled();
                 Ok(outcome)
             }
             Command::ChangeDatabases(change) => Ok(self.change_databases(change)),

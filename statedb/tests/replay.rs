@@ -129,7 +129,7 @@ proptest! {
     }
 }
 
-/// The control: there are entries between the verdict and the last orphan.
+/// The control: there are entries between the declaration and the last orphan.
 #[test]
 fn random_logs_have_entries_before_all_opens_of_a_dead_node_are_handled() {
     use proptest::strategy::ValueTree;

@@ -61,7 +61,7 @@ fn timing() -> impl Strategy<Value = Timing> {
         .prop_map(|(fence, lease)| timing_of(fence, (fence * lease / 10).max(1)))
 }
 
-/// Times with the minimum distance between the end of a service lease and a verdict.
+/// Times with the minimum distance between the end of a service lease and a declaration.
 fn timing_of(fence: u64, leader_lease: u64) -> Timing {
     Timing {
         heartbeat_interval: Millis(1),

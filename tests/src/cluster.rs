@@ -895,7 +895,7 @@ impl Cluster {
         // The cluster may not know yet that the previous `smbd` has ended.
         let wanted = if smbd.is_running() { newest } else { newest + 1 };
         match smbd.start().await {
-            // Its `clusterd` was evicted meanwhile.
+            // Its `clusterd` was expelled meanwhile.
             Err(_) if clusterd.is_some() => return Ok(false),
             started => started?,
         }
@@ -918,7 +918,7 @@ impl Cluster {
     /// Starts every `smbd` again that has ended by itself while its sidecar runs, as a service manager does
     /// after a fence. Paused nodes are left alone. Does not wait until the cluster counts the `smbd` as up.
     pub async fn restart_fenced(&mut self) {
-        self.restart_evicted().expect("it has been started before");
+        self.restart_expelled().expect("it has been started before");
         for Node { smbd, sidecar, is_paused, clusterd, .. } in &mut self.nodes {
             if let Some(smbd) = smbd
                 && smbd.has_ended()
@@ -1308,9 +1308,9 @@ impl Cluster {
         until!(self, self.sidecar_log(node).contains(text), "{text:?} in the log of node {node}")
     }
 
-    /// Restarts each evicted `clusterd`, as a service manager does. Fails if a sidecar has ended.
+    /// Restarts each expelled `clusterd`, as a service manager does. Fails if a sidecar has ended.
     fn supervise(&mut self) -> Result<(), ClusterError> {
-        self.restart_evicted()?;
+        self.restart_expelled()?;
         for (node, Node { sidecar, log, .. }) in self.nodes.iter_mut().enumerate() {
             if let Some(status) = sidecar.as_mut().and_then(ProcessGroup::try_exit_status) {
                 return Err(ClusterError::SidecarEnded { node, status, log: last_lines(&[log]) });

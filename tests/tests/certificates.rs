@@ -46,7 +46,7 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const READ_AGAIN: &str = "the certificates were read again";
 
 /// One cluster for all steps, because it takes longer to start than to ask.
-#[test(Gate)]
+#[test(Ci)]
 async fn only_valid_certificates_are_accepted_and_they_change_while_the_nodes_run() {
     let options = ClusterOptions::without_samba(PROGRAM).with_tls();
     let mut cluster = Cluster::start(options).await.unwrap();

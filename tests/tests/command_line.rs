@@ -111,7 +111,7 @@ fn leaves(command: &clap::Command, prefix: &str) -> BTreeSet<String> {
     verbs.iter().flat_map(|verb| leaves(verb, &format!("{prefix} {}", verb.get_name()))).collect()
 }
 
-#[test(Gate, Alone)]
+#[test(Ci, Alone)]
 async fn every_command_answers_its_question() {
     let mut cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM)).await.unwrap();
     let servers = cluster.attach_servers().await.unwrap();

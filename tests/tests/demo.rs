@@ -36,14 +36,14 @@ fn assert_all_kept(document: &serde_json::Value) {
     assert_ne!(document["victim"], document["survivor"]);
 }
 
-#[test(Gate, Alone)]
+#[test(Ci, Alone)]
 fn without_samba_the_demo_simulates_the_smb_servers() {
     let (printed, document) = demo(&["--without-samba"]);
     assert!(printed.contains("3 of 3 handles survived their node."), "{printed}");
     assert_all_kept(&document);
 }
 
-#[test(Samba, Gate, Alone)]
+#[test(Samba, Ci, Alone)]
 fn with_samba_the_demo_kills_a_real_smbd() {
     let (printed, document) = demo(&[]);
     assert!(printed.contains("a real smbd") && printed.contains("Timeout: default (3 s)"), "{printed}");

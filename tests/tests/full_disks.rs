@@ -89,7 +89,7 @@ async fn fill_all_disks(options: ClusterOptions) {
     wait::until!(client.open(&servers[0], "file").await, "a new open");
 }
 
-#[test(Mounts, Gate)]
+#[test(Mounts, Ci)]
 async fn a_cluster_with_full_disks_loses_nothing_and_recovers_when_there_is_space() {
     // With a `memory_dir`, only the memory may have the newest entries.
     for disks in [Disks::awaited(Duration::ZERO), Disks::USUAL] {

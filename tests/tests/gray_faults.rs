@@ -63,7 +63,7 @@ async fn assert_first_incarnations(cluster: &Cluster, nodes: &[usize]) {
     }
 }
 
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn a_leader_whose_link_drops_large_packets_is_replaced_and_the_others_keep_their_leases() {
     let (mut cluster, [leader, serving, other]) = start().await;
     let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), serving).await.unwrap();
@@ -113,7 +113,7 @@ async fn if_all_links_drop_large_packets_the_leader_stays_and_no_node_loses_its_
 }
 
 /// No client does anything, so only the canaries can show it.
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn a_follower_whose_disk_hangs_is_no_spare() {
     let (cluster, [leader, hung, _]) = start().await;
 

@@ -26,7 +26,7 @@ use crate::{
     samba,
 };
 
-#[test(Samba, Smbclient, Networks, Systemd, Gate, Alone)]
+#[test(Samba, Smbclient, Networks, Systemd, Ci, Alone)]
 fn the_guides_lead_from_the_package_to_a_protected_file_and_back() {
     with_addresses(install_and_use(samba()));
 }

@@ -38,7 +38,7 @@ async fn join(cluster: &mut Cluster, node: usize) {
 }
 
 /// The new node first only votes, and then becomes a file server.
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn a_handle_moves_to_a_node_that_was_added_after_it_was_opened() {
     let mut cluster = start(ClusterOptions::with_samba(PROGRAM, samba()).with_tls(), 4, 1).await;
     let client = Client::new(cluster.credentials());

@@ -66,7 +66,7 @@ async fn assert_serves_nothing(cluster: &Cluster, node: usize) {
     assert!(time::timeout(LEASE_IS_OVER, open).await.is_err(), "node {node} has granted the open again");
 }
 
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn the_last_file_server_keeps_its_clients_when_the_others_shut_down() {
     let mut cluster = Cluster::start(options()).await.unwrap();
     let client = Client::new(cluster.credentials());
@@ -166,7 +166,7 @@ async fn after_a_shutdown_of_all_nodes_the_others_wait_for_the_last_one() {
     reclaim(&share, &open).await.unwrap();
 }
 
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn nodes_that_return_never_serve_beside_a_forced_node() {
     let mut cluster = Cluster::start(options().with_wires().with_tls()).await.unwrap();
     let client = Client::new(cluster.credentials());

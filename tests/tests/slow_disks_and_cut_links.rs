@@ -61,7 +61,7 @@ async fn lose_the_leader_on_disks_with(sync_delay: Duration) {
     }
 }
 
-#[test(Gate, Alone)]
+#[test(Ci, Alone)]
 async fn a_new_leader_is_elected_on_slow_disks_and_no_server_is_fenced() {
     lose_the_leader_on_disks_with(Duration::from_millis(100)).await;
 }

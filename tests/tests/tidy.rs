@@ -537,14 +537,14 @@ fn wrong_patch(patch: &str) -> Option<String> {
     (!git.status.success()).then(|| format!("does not fit the sources any more: {error}"))
 }
 
-/// Whether a row of the table of promises names acceptance tests, and the gate runs none of them.
-fn is_left_out_of_the_gate(row: &str, sources: &BTreeMap<String, String>) -> bool {
+/// Whether a row of the table of promises names acceptance tests, and CI runs none of them.
+fn is_left_out_of_the_ci(row: &str, sources: &BTreeMap<String, String>) -> bool {
     let names = Document::parse(row).code;
     let is_named = |path: &str| names.iter().any(|name| format!("/{path}").ends_with(&format!("/{name}")));
     let is_acceptance = |path: &str| path.starts_with("tests/tests/") && !path.contains("/production/");
     let named: Vec<_> = sources.iter().filter(|(path, _)| is_acceptance(path) && is_named(path)).collect();
-    let is_in_gate = |line: &str| matches!(line, "#[test]" | "#[test(Samba)]") || line.contains("Gate");
-    let has_one = |text: &str| text.lines().any(|line| line.starts_with("#[test") && is_in_gate(line));
+    let is_in_ci = |line: &str| matches!(line, "#[test]" | "#[test(Samba)]") || line.contains("Ci");
+    let has_one = |text: &str| text.lines().any(|line| line.starts_with("#[test") && is_in_ci(line));
     !named.is_empty() && !named.iter().any(|(_, text)| has_one(text))
 }
 
@@ -554,11 +554,8 @@ fn the_gate_has_a_test_of_each_promise() {
     let rows = evidence.lines().skip_while(|line| *line != "| promise | tests |");
     let rows: Vec<_> = rows.take_while(|line| !line.is_empty()).collect();
     assert!(rows.len() > 20, "the table of promises has moved");
-    assert_eq!(
-        Vec::from_iter(rows.into_iter().filter(|row| is_left_out_of_the_gate(row, &sources))),
-        [""; 0]
-    );
-    assert!(is_left_out_of_the_gate("| A promise. | `linux_client.rs` |", &sources));
+    assert_eq!(Vec::from_iter(rows.into_iter().filter(|row| is_left_out_of_the_ci(row, &sources))), [""; 0]);
+    assert!(is_left_out_of_the_ci("| A promise. | `linux_client.rs` |", &sources));
 }
 
 #[test(Git)]

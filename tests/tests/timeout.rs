@@ -83,7 +83,7 @@ async fn survives(options: ClusterOptions, pauses: &[(Paused, bool)]) -> bool {
     true
 }
 
-#[test(Samba, Gate, Alone)]
+#[test(Samba, Ci, Alone)]
 async fn a_pause_of_two_seconds_fences_a_node_only_with_the_fast_profile() {
     let options = ClusterOptions::with_samba(PROGRAM, samba());
     let pauses = [(Paused::Sidecar, true), (Paused::Node, false), (Paused::AllLinks, true)];

@@ -23,8 +23,8 @@ const READ_INTERVAL_MIN: Duration = Duration::from_millis(20);
 /// How often the leader checks whether it is drained, and retries a transfer of the leadership.
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How many times per heartbeat interval the leader checks for overdue nodes. So a verdict is late by at most
-/// half an interval.
+/// How many times per heartbeat interval the leader checks for overdue nodes. So a declaration is late by at
+/// most half an interval.
 const CHECKS_PER_HEARTBEAT: u32 = 2;
 
 /// The load is measured over this time. A node must have it in two windows in a row, so that a burst moves
@@ -217,14 +217,15 @@ fn overdue(raft: &RaftNode) -> Option<(Leading, Vec<Owner>)> {
 async fn declare_down(raft: &RaftNode, leading: &Leading, Owner { node, incarnation }: Owner) {
     let silence = silence(raft, leading, node);
     warn!(node_id = %node, %incarnation, silent_for = %silence.lasted, "the SMB service of a node has not renewed its lease; declaring it down");
-    let verdict = Command::NodeDown { node, incarnation, silence: Some(silence) };
-    // A leader that was paused finds all nodes silent. So the verdict is only valid in this leader's term.
-    match raft.propose_in_term(leading.term, verdict).await {
+    let declaration = Command::NodeDown { node, incarnation, silence: Some(silence) };
+    // A leader that was paused finds all nodes silent. So the declaration is only valid in this leader's
+    // term.
+    match raft.propose_in_term(leading.term, declaration).await {
         Ok((_, Outcome::NodeDown { disconnected, closed })) => info!(
             node_id = %node, %incarnation, disconnected = disconnected.len(), closed = closed.len(),
             "a node is down; its clients can reclaim their opens"
         ),
-        Ok((_, outcome)) => debug!(%outcome, "unexpected outcome of a verdict"),
+        Ok((_, outcome)) => debug!(%outcome, "unexpected outcome of a declaration"),
         Err(error) => info!(%error, "failed to commit NodeDown; retrying"),
     }
 }

@@ -33,12 +33,12 @@
 //! - Heartbeats do not prove that a node works, so they also carry its [`Stalls`]. A leader that commits
 //!   nothing steps down, and a node gives up its service lease if only its own commits are stalled.
 
+mod declarations;
 mod detector;
 mod heartbeats;
 mod interim;
 mod listening;
 mod table;
-mod verdicts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -58,10 +58,10 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
+use self::declarations::{Declarations, LeaseResponse};
 use self::interim::Interim;
 use self::listening::LISTEN_MAX;
 use self::table::{PeerState, StepAside, Table};
-use self::verdicts::{LeaseResponse, Verdicts};
 use crate::generation::{Entry, Generation};
 use crate::identity::Identity;
 use crate::net::transport::{Arrival, Transport};
@@ -210,7 +210,7 @@ struct Shared {
     identity: Identity,
     lease: Arc<ServiceLease>,
     table: Mutex<Table>,
-    verdicts: Verdicts,
+    declarations: Declarations,
     interim: Mutex<Interim>,
     /// Set when Raft has loaded its stores. Until then this node neither votes nor follows a leader.
     raft: OnceLock<Weak<dyn Consensus>>,
@@ -263,7 +263,7 @@ impl Liveness {
             identity,
             lease,
             table: Mutex::new(table),
-            verdicts: Verdicts::default(),
+            declarations: Declarations::default(),
             interim: Mutex::new(interim),
             raft: OnceLock::new(),
             progress_at: AtomicU64::new(0),
@@ -477,7 +477,7 @@ impl Liveness {
             false => (owner.node, self.shared.interim().unendorsed_at(owner.node.0, now, timeouts)),
         };
         let as_of: BTreeMap<_, _> = up.iter().map(as_of).collect();
-        self.shared.verdicts.overdue(leading, up, timeouts, |node| as_of[&node])
+        self.shared.declarations.overdue(leading, up, timeouts, |node| as_of[&node])
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
@@ -680,9 +680,9 @@ impl Shared {
         };
         match followed_at {
             // A leader grants no lease until it has applied all entries of earlier leaders. These may contain
-            // a verdict, or new timeouts.
+            // a declaration, or new timeouts.
             Some(followed_at) if leading.caught_up && self.identity.timeouts.are_agreed() => self
-                .verdicts
+                .declarations
                 .respond(&*raft, &leading, owner, now.since(followed_at), &self.identity.timeouts.now()),
             _ => LeaseResponse::RetryLater,
         }

@@ -195,8 +195,8 @@ impl Members {
         is_settled: bool,
         is_up: impl Fn(u64) -> bool,
     ) {
-        // A removed node stays listed until its verdict, because followers report only the endorsements of
-        // listed nodes, and because its slot must not be reused while its smbd may run.
+        // A removed node stays listed until its declaration, because followers report only the endorsements
+        // of listed nodes, and because its slot must not be reused while its smbd may run.
         let gone = self.with_standing(Standing::Retiring).find(|id| self.get(*id).is_none() && !is_up(*id));
         let is_steady =
             |id: &u64| matches!(presences.get(id), Some(Presence::Staying { is_steady: true, .. }));
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn the_slot_of_a_removed_node_is_reused_after_its_verdict_and_its_id_never() {
+    fn the_slot_of_a_removed_node_is_reused_after_its_declaration_and_its_id_never() {
         let (mut members, all) = (three(), healthy(&[1, 2, 3]));
         members.remove(3, &all, true).unwrap();
         assert!(!members.is_removed(3), "it is one of the joint voters");

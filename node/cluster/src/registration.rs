@@ -56,8 +56,8 @@ pub async fn register(
 
 /// Declares an incarnation of this node down. The caller must ensure that none of its processes still serves.
 pub async fn declare_down(raft: &RaftNode, owner: Owner) {
-    let verdict = Command::NodeDown { node: owner.node, incarnation: owner.incarnation, silence: None };
-    if let Some((_, outcome)) = raft.propose_until_answered(verdict).await {
+    let declaration = Command::NodeDown { node: owner.node, incarnation: owner.incarnation, silence: None };
+    if let Some((_, outcome)) = raft.propose_until_answered(declaration).await {
         info!(%outcome, "the SMB service of this node has ended; declared it down");
     }
 }

@@ -168,9 +168,9 @@ impl Timeouts {
     }
 
     /// The longest time until a silent node is declared down. The worst case: the leader dies just before its
-    /// verdict, and the next leader waits again.
+    /// declaration, and the next leader waits again.
     #[must_use]
-    pub fn verdict_within(&self) -> Duration {
+    pub fn declaration_within(&self) -> Duration {
         self.node_down_after() + self.leaderless_at_most() + self.node_down_after_election()
     }
 }

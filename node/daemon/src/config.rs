@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fence_after_the_verdict_is_refused_with_the_inequality() {
+    fn a_fence_after_the_declaration_is_refused_with_the_inequality() {
         let problems =
             config(|config| config.cluster.timing = toml::from_str("self_fence_after_ms = 2950").unwrap());
         assert_eq!(problems.len(), 1, "{problems:?}");

@@ -115,7 +115,7 @@ pub fn run(config: Config, newest_version: ClusterVersion) -> anyhow::Result<()>
 ///
 /// # Errors
 ///
-/// If it cannot start, cannot continue, or is evicted.
+/// If it cannot start, cannot continue, or is expelled.
 pub fn run_clusterd(config: &Config) -> anyhow::Result<()> {
     let (paths, key) = config.clusterd()?;
     let (transport, socket) = (transport(config)?, paths.peers_socket());

@@ -150,7 +150,7 @@ impl Services {
     fn in_state(state: &State, dfs: &DfsConfig) -> Self {
         let is_up = |node: &u64| {
             let node = state.node(NodeId(*node));
-            // In observe mode, all nodes count as up, so that no verdict changes the order.
+            // In observe mode, all nodes count as up, so that no declaration changes the order.
             !state.protects() || node.is_some_and(|node| node.can_serve() && node.drained_at.is_none())
         };
         let serving = |link: &DfsLink| {

@@ -34,7 +34,7 @@ fn an_answer_in_another_protocol_is_reported_with_the_address() {
     }
 }
 
-#[test(Gate)]
+#[test(Ci)]
 fn a_node_that_does_not_answer_is_reported_after_a_timeout() {
     for verb in VERBS {
         let address = serve(b"");
@@ -103,7 +103,7 @@ async fn control_characters_of_names_do_not_reach_the_terminal() {
     assert_eq!(site.status()["shares"][0]["share"], "data");
 }
 
-#[test(Gate)]
+#[test(Ci)]
 async fn events_can_be_followed_and_continued() {
     let site = Site::alone();
     let sidecar = Sidecar::spawn(site.run());

@@ -122,7 +122,7 @@ fn a_changed_byte_of_the_log_is_reported() {
 /// The log is undamaged here, and the stored state may lag behind it. So if sled drops data with a wrong
 /// checksum, it is applied again from the log. Some bytes do not matter, such as the checksum of sled's own
 /// parameters. But the node must never serve a different state than before.
-#[test(Libtdb, Gate)]
+#[test(Libtdb, Ci)]
 fn a_changed_byte_of_the_stored_state_is_reported_or_has_no_effect() {
     let stopped = Stopped::with_some_entries();
     let mut refused = 0;

@@ -137,7 +137,7 @@ impl Drop for Sleeping {
     }
 }
 
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 fn an_unprotected_smbd_is_reported() {
     let site = site("");
     let found = || findings(&report(&check(&site, &library())), "running smbd").concat();
@@ -161,7 +161,7 @@ fn an_unprotected_smbd_is_reported() {
 
 /// As long as a node was never protected, its `smbd` may continue without Holdfast. After that, an
 /// unprotected `smbd` is ended, unless the configuration forbids it.
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 fn an_unprotected_smbd_is_ended_only_if_the_node_was_protected_before() {
     let mut site = site("");
     let smb_conf = site.samba.as_ref().expect("it has a Samba").smb_conf.clone();

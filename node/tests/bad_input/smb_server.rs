@@ -48,7 +48,7 @@ fn request(incarnation: u64, request_id: u64, request: Option<Request>) -> pb::H
 }
 
 // Two threads: waiting for the log blocks one, and the connection needs the other.
-#[test(Gate)]
+#[test(Ci)]
 async fn an_smb_server_that_may_not_attach_or_ask_is_told_why() {
     let site = Site::alone();
     let mut sidecar = Sidecar::spawn(site.run());

@@ -83,7 +83,7 @@ oneofs! {
         one: Initialize { member } = Initialize, Leave { node } = Leave;
         message:
             Join = pb::JoinDatabases { instance, view, key_id; node = node_id }
-            Evict = pb::EvictMember { by, view; node = node_id }
+            Expel = pb::ExpelMember { by, view; node = node_id }
             Commit = pb::CommitTransaction { member, transaction }
             Stage = pb::StagePart { member, part, missing, is_first }
             ChangeKey = pb::ChangeKey { key_id, view }
@@ -103,7 +103,7 @@ oneof_messages! { Command = pb::Command { command } DatabaseChange = pb::Databas
 messages! {
     DatabaseCluster = pb::DatabaseCluster { view, revision, key_id, origin, members, staged }
     Staged = pb::Staged { writer, database, id, missing, growth }
-    DatabaseMember = pb::DatabaseMember { instance, joined_at, is_evicted; node = node_id }
+    DatabaseMember = pb::DatabaseMember { instance, joined_at, is_expelled; node = node_id }
     Transaction = pb::Transaction { database, sequence, id, rows }
     SealedRow = pb::SealedRow { id, sealed, is_deleted }
     Origin = pb::Origin { owner, sequence, first_outstanding }

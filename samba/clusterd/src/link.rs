@@ -22,7 +22,7 @@ pub(crate) struct Link {
     is_peer_idle: bool,
     received: u64,
     acknowledged: u64,
-    /// The messages after the acknowledged ones. Bounded, because a silent peer is evicted.
+    /// The messages after the acknowledged ones. Bounded, because a silent peer is expelled.
     outbox: VecDeque<PeerMessage>,
     /// How many of them the current connection has carried.
     sent: usize,

@@ -161,7 +161,7 @@ fn control(opcode: u32, srvid: u64, mut data: &[u8]) -> anyhow::Result<Request<'
         24 => Request::Deregister(srvid),
         119 => Request::Commit { database: data.try_get_u32_ne()?, records: data },
         // ENABLE_SEQNUM: it always is. SET_DB_READONLY: copies are optional. TCP_CLIENT and its counterparts:
-        // the sidecar sends the tickle ACKs. PUSH_RECORD: a claim reads the persistent backup instead.
+        // the sidecar sends the tickle ACKs. PUSH_RECORD: a pull reads the persistent backup instead.
         26 | 129 | 44 | 159 | 160 | 162 => Request::Ignored,
         // Holdfast's own.
         0x4846_0001 => Request::ChangeKey(data),

@@ -1,11 +1,11 @@
 //! The ownership of one volatile record, as one member sees it. No clock, no I/O and no timeouts.
 //!
-//! A member that lacks a record *claims* it from all others. Each gives up its ownership, keeps its copy, and
-//! returns it. The claimant stores the newest copy as its own. Competing claims are ordered as in Ricart and
+//! A member that lacks a record *pulls* it from all others. Each gives up its ownership, keeps its copy, and
+//! returns it. The requester stores the newest copy as its own. Competing pulls are ordered as in Ricart and
 //! Agrawala's mutual exclusion (1981).
 //!
-//! A member that only reads makes a *shared* claim. Then the owner and the claimant both keep a readable
-//! copy, until the next ordinary claim. An empty record is not shared, because only an owner vacuums.
+//! A member that only reads makes a *shared* pull. Then the owner and the requester both keep a readable
+//! copy, until the next ordinary pull. An empty record is not shared, because only an owner vacuums.
 //!
 //! The caller provides ordered channels. It holds a message back until it has the sender's view, and drops
 //! the messages of removed members.
@@ -39,7 +39,7 @@ pub(crate) struct Record<V> {
     pub(crate) value: V,
 }
 
-/// Whether this member owns a record, and what other members had when it claimed the record.
+/// Whether this member owns a record, and what other members had when it pulled the record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Role {
     Copy,
@@ -49,15 +49,15 @@ pub(crate) enum Role {
     SoleOwner,
     /// All copies are empty.
     Owner,
-    /// Other members may use the record, so changes are written through to their copies.
+    /// Other members may use the record, so changes are mirrored to their copies.
     SharingOwner,
 }
 
 /// A request to all peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Request {
-    /// Give up the record. Claims are ordered by view, clock and member.
-    Claim { view: u64, clock: u64, is_shared: bool },
+    /// Give up the record. Pulls are ordered by view, clock and member.
+    Pull { view: u64, clock: u64, is_shared: bool },
     /// The first round of vacuuming: empty a copy that is older than this number.
     Clear(u64),
     /// The second round: delete such a copy.
@@ -71,7 +71,7 @@ pub(crate) enum Message<V> {
         round: u64,
         request: Request,
     },
-    /// For a claim, `copy` has the sequence number and the value of the sender's copy.
+    /// For a pull, `copy` has the sequence number and the value of the sender's copy.
     Done {
         round: u64,
         copy: Option<(u64, V)>,
@@ -87,11 +87,11 @@ pub(crate) enum Message<V> {
 pub(crate) enum Input<V> {
     /// A process needs the record.
     Want,
-    /// A process needs its value. A [`Self::Want`] during this claim has to be repeated after it.
+    /// A process needs its value. A [`Self::Want`] during this pull has to be repeated after it.
     Read,
     /// Remove the record from all members, if it is owned and empty.
     Vacuum,
-    /// The view has changed, or the record has been used after a claim.
+    /// The view has changed, or the record has been used after a pull.
     Poll,
     Receive(MemberId, Message<V>),
 }
@@ -109,7 +109,7 @@ pub(crate) struct Step<'a, V> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Machine<V> {
     round: Option<Round<V>>,
-    /// The claims of peers that come after this member's own, with their rounds, and whether they are shared.
+    /// The pulls of peers that come after this member's own, with their rounds, and whether they are shared.
     deferred: Vec<(MemberId, u64, bool)>,
 }
 
@@ -135,23 +135,23 @@ impl<V: Clone + Default + PartialEq> Machine<V> {
         self.round.is_none() && self.deferred.is_empty()
     }
 
-    /// Takes one step. If it completes a claim, returns the sequence number of the newest copy, or 0. The
+    /// Takes one step. If it completes a pull, returns the sequence number of the newest copy, or 0. The
     /// caller then lets its process use the record, and follows with [`Input::Poll`].
     pub(crate) fn step(&mut self, input: Input<V>, step: &mut Step<'_, V>) -> Option<u64> {
         // A member may have taken the record from a dead one after it responded. So all are asked again.
         if let Some(round) = self.round.take_if(|round| round.view != step.view.number) {
             self.ask(round.request, step);
         }
-        if self.claim().is_none() {
+        if self.pull().is_none() {
             self.deferred.drain(..).for_each(|(peer, round, is_shared)| step.give_up(peer, round, is_shared));
         }
         match input {
             Input::Read if step.record.as_ref().is_some_and(|record| record.role == Role::Reader) => {}
             Input::Want | Input::Read
-                if self.claim().is_none() && !step.record.as_ref().is_some_and(Record::is_owned) =>
+                if self.pull().is_none() && !step.record.as_ref().is_some_and(Record::is_owned) =>
             {
                 let is_shared = matches!(input, Input::Read);
-                self.ask(Request::Claim { view: step.view.number, clock: *step.clock + 1, is_shared }, step);
+                self.ask(Request::Pull { view: step.view.number, clock: *step.clock + 1, is_shared }, step);
             }
             Input::Vacuum if self.round.is_none() => match step.owned_and_empty() {
                 Some((_, Role::SoleOwner)) => *step.record = None,
@@ -165,10 +165,10 @@ impl<V: Clone + Default + PartialEq> Machine<V> {
         self.finish(step)
     }
 
-    /// The view and the clock of this member's claim.
-    fn claim(&self) -> Option<(u64, u64)> {
+    /// The view and the clock of this member's pull.
+    fn pull(&self) -> Option<(u64, u64)> {
         match self.round.as_ref()?.request {
-            Request::Claim { view, clock, .. } => Some((view, clock)),
+            Request::Pull { view, clock, .. } => Some((view, clock)),
             Request::Clear(_) | Request::Delete(_) => None,
         }
     }
@@ -183,9 +183,9 @@ impl<V: Clone + Default + PartialEq> Machine<V> {
 
     fn receive(&mut self, peer: MemberId, message: Message<V>, step: &mut Step<'_, V>) {
         match message {
-            Message::Request { round, request: Request::Claim { view, clock, is_shared } } => {
+            Message::Request { round, request: Request::Pull { view, clock, is_shared } } => {
                 *step.clock = clock.max(*step.clock);
-                match self.claim() {
+                match self.pull() {
                     Some(own) if (own, step.view.own) < ((view, clock), peer) => {
                         self.deferred.push((peer, round, is_shared))
                     }
@@ -215,7 +215,7 @@ impl<V: Clone + Default + PartialEq> Machine<V> {
             let Round { request, newest, role, .. } = self.round.take_if(|round| round.waiting.is_empty())?;
             let still_empty = step.owned_and_empty().map(|(rsn, _)| rsn);
             match request {
-                Request::Claim { is_shared, .. } => {
+                Request::Pull { is_shared, .. } => {
                     let own = step.record.take().filter(|own| own.rsn > newest.0);
                     let (newest, value) = own.map_or(newest, |own| (own.rsn, own.value));
                     // Higher than any number that a dead member has assigned. The number below is left free
@@ -240,7 +240,7 @@ impl<V: Clone + Default + PartialEq> Step<'_, V> {
         record.map(|record| (record.rsn, record.role))
     }
 
-    /// Responds to a claim. The copy stays, because the claimant may die with the record.
+    /// Responds to a pull. The copy stays, because the requester may die with the record.
     fn give_up(&mut self, peer: MemberId, round: u64, is_shared: bool) {
         let copy = self.record.as_ref().map(|record| (record.rsn, record.value.clone()));
         if let Some(record) = self.record {

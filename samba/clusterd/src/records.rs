@@ -51,7 +51,7 @@ pub(crate) struct Waiter {
     pub(crate) hold: Option<Hold>,
 }
 
-/// How long a claimed record stays here, at most until it is [released](Records::release).
+/// How long a pulled record stays here, at most until it is [released](Records::release).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Hold {
     UntilChanged,
@@ -85,8 +85,8 @@ pub(crate) enum Purpose {
 #[derive(Default)]
 pub(crate) struct Records {
     pub(crate) outputs: VecDeque<Output>,
-    /// How many claims have completed.
-    pub(crate) claims: u64,
+    /// How many pulls have completed.
+    pub(crate) pulls: u64,
     pnn: u32,
     clock: u64,
     view: Arc<View>,
@@ -123,7 +123,7 @@ struct Active {
     /// Until when the record stays here if it keeps this value. Otherwise competing members could take it
     /// from each other for ever, each before the other's process has run.
     hold: Option<(Instant, Option<Value>)>,
-    /// The sequence number of the claimed copy, while that is in progress. Its writer may still be removed.
+    /// The sequence number of the pulled copy, while that is in progress. Its writer may still be removed.
     in_progress: Option<u64>,
 }
 
@@ -296,7 +296,7 @@ impl Records {
     }
 
     fn run(&mut self, key: RecordKey, mut active: Active) -> Result<(), LibtdbError> {
-        // Most claims of peers are for records that this node lacks. They must not wait for a locked chain.
+        // Most pulls of peers are for records that this node lacks. They must not wait for a locked chain.
         let stays_missing = !self.has(&key)
             && active.machine.is_idle()
             && active.queue.iter().all(|(_, input, _)| matches!(input, Input::Receive(..)));
@@ -338,7 +338,7 @@ impl Records {
                 file.keys.insert(Arc::clone(&key.1));
                 let Err(error) = lock.store(&encode(&record, self.pnn)) else { return Ok(()) };
                 self.store_error = Some(error);
-                // To the protocol, this is as if a member had claimed the record, and had died.
+                // To the protocol, this is as if a member had pulled the record, and had died.
                 lock.delete()?;
                 drop(lock);
                 file.tdb.invalidate_caches();
@@ -371,16 +371,16 @@ impl Records {
         {
             active.waiters.extend(waiter);
             let mut step = Step { view: &view, clock: &mut self.clock, record, outgoing: &mut outgoing };
-            let claimed = active.machine.step(input, &mut step);
+            let pulled = active.machine.step(input, &mut step);
             let in_progress = active.in_progress.take();
             let Some(current) = record.as_mut().filter(|record| record.role != Role::Copy) else { continue };
             let is_owned = current.is_owned();
-            if let Some(newest) = claimed.or(in_progress.filter(|_| current.value.is_in_progress())) {
+            if let Some(newest) = pulled.or(in_progress.filter(|_| current.value.is_in_progress())) {
                 self.restore(key, newest, &mut current.value);
                 active.in_progress = current.value.is_in_progress().then_some(newest);
             }
-            if claimed.is_some() {
-                self.claims += 1;
+            if pulled.is_some() {
+                self.pulls += 1;
                 // Samba reports only the records that it has emptied.
                 if current.value.bytes.is_empty() {
                     self.input_later(key.clone(), Input::Vacuum);
@@ -407,8 +407,8 @@ impl Records {
             .extend(outgoing.into_iter().map(|(peer, message)| Output::Send(peer, key.clone(), message)));
     }
 
-    /// Makes a claimed record agree with its backup. `newest` is the sequence number of the claimed copy. A
-    /// copy that is not empty is current, because the changes of persistent handles are written through.
+    /// Makes a pulled record agree with its backup. `newest` is the sequence number of the pulled copy. A
+    /// copy that is not empty is current, because the changes of persistent handles are mirrored.
     fn restore(&self, key: &RecordKey, newest: u64, value: &mut Value) {
         let writer = value.bytes.first_chunk().filter(|_| value.is_in_progress());
         let writer = writer.map(|id| u64::from(ServerId::from_bytes(*id).vnn));

@@ -121,7 +121,7 @@ struct Caller {
 enum Question {
     Exists(Caller, bool),
     Query(Caller),
-    WriteThrough(u64),
+    Mirror(u64),
     Traverse {
         client: u64,
         database: DatabaseId,
@@ -164,8 +164,8 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// After an eviction, or if a file or a socket cannot be used. The process must then exit, which ends all
-    /// processes of Samba on this node.
+    /// After an expulsion, or if a file or a socket cannot be used. The process must then exit, which ends
+    /// all processes of Samba on this node.
     pub async fn run(
         node: NodeId,
         key_file: PathBuf,

@@ -16,7 +16,7 @@ use samba::tdb::{OpenFlags, RawRecord, Tdb, TdbFile};
 use crate::persistent::{self, Contents};
 use crate::{Paths, packet};
 
-/// The timeout of one transaction. It may have to wait for the eviction of a member.
+/// The timeout of one transaction. It may have to wait for the expulsion of a member.
 const TIMEOUT: Duration = Duration::from_secs(150);
 
 /// How long it takes until each member has read its key file, and has told the others.

@@ -305,7 +305,7 @@ pub enum Request {
     },
     /// Asks to update the copies that other nodes have of a record, before it is stored here. So the change
     /// survives this node. See [`crate::CtdbFlags::IS_SHARED`].
-    WriteThrough {
+    Mirror {
         /// The database.
         database: Database,
         /// The key.
@@ -504,7 +504,7 @@ messages!(Request {
     0x16 => Rehearse { port, result },
     0x17 => NotGranted { tree_id },
     0x20 => Unreported { database, key },
-    0x21 => WriteThrough { database, key, stored },
+    0x21 => Mirror { database, key, stored },
     0x30 => TreeConnect { tree_id, share, is_home, is_smb1 },
     0x31 => EnterShare { tree_id, directory, device, grants_durable_handles, follows_wide_links },
     0x32 => LeaveShare { tree_id },
@@ -846,7 +846,7 @@ mod tests {
             Request::ReclaimRefused { open: 9, tree_id: 7, refusal: Refusal::NotTriedReadOnly },
             Request::Opening { file: [7; 24], path: b"a/b".to_vec(), may_write: true },
             Request::NextDeletion,
-            Request::WriteThrough { database: Database::Leases, key: vec![1; 32], stored: vec![2; 40] },
+            Request::Mirror { database: Database::Leases, key: vec![1; 32], stored: vec![2; 40] },
             Request::Unreported { database: Database::Locking, key: vec![1; 24] },
             Request::Deleted { file: [7; 24], result: Deleted::Failed, status: 0xC000_0022 },
             Request::Records { records: Vec::new() },

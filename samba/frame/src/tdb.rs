@@ -77,7 +77,7 @@ impl CtdbFlags {
     pub const IN_PROGRESS: u32 = 2;
     /// Other nodes have copies of the record.
     pub const HAS_COPIES: u32 = 0x0001_0000;
-    /// Some of these copies are not empty, so changes are written through to them. Only Holdfast sets this.
+    /// Some of these copies are not empty, so changes are mirrored to them. Only Holdfast sets this.
     pub const IS_SHARED: u32 = 0x0080_0000;
     /// CTDB_REC_RO_HAVE_READONLY: this copy is current, so Samba reads it without asking.
     pub const IS_READABLE: u32 = 0x0200_0000;

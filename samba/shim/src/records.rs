@@ -338,20 +338,20 @@ unsafe fn instead_of_store(tdb: *mut Context, key: Data, pieces: &[Data]) -> Opt
         0 if file.is_clustered => instead_of_deleting(database, key),
         value_len => instead_of_storing(database, key, value_len, || copy_from(offset)),
     };
-    if result.is_none() && file.is_clustered && concern::must_write_through(database, CtdbFlags::of(header)) {
-        keeping_errno(|| write_through(database, key, copy_from(0)?, offset));
+    if result.is_none() && file.is_clustered && concern::must_mirror(database, CtdbFlags::of(header)) {
+        keeping_errno(|| mirror(database, key, copy_from(0)?, offset));
     }
     result
 }
 
 /// Sends a record's new value, which begins at `offset` in `new`, to the other nodes that use the record.
-fn write_through(database: Database, key: &[u8], new: Vec<u8>, offset: usize) -> Option<Reply> {
+fn mirror(database: Database, key: &[u8], new: Vec<u8>, offset: usize) -> Option<Reply> {
     let prelude = fence::page()?.locking_prelude().filter(|_| database == Database::Locking);
     let (old, value) = (stored(database, key)?.unwrap_or_default(), new.get(offset..)?);
     if prelude.map_or(old == value, |prelude| concern::describes_same_opens(prelude, &old, value)) {
         return None;
     }
-    connection::ask(&Request::WriteThrough { database, key: copy_of(key)?, stored: new }, Vec::new())
+    connection::ask(&Request::Mirror { database, key: copy_of(key)?, stored: new }, Vec::new())
 }
 
 fn instead_of_storing(

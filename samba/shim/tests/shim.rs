@@ -351,7 +351,7 @@ fn a_process_started_before_its_sidecar_finds_it() {
     assert_eq!(program.answer(), "ok");
 }
 
-#[test(Libtdb, Gate)]
+#[test(Libtdb, Ci)]
 fn a_process_that_is_not_bound_gives_up_after_a_while_and_then_at_once() {
     let mut rig = Rig::start();
     rig.sidecar.stop();

@@ -34,8 +34,8 @@ pub enum Command {
         node: NodeId,
         /// The dead incarnation. Later ones are not affected.
         incarnation: Incarnation,
-        /// The missed heartbeats that led to this verdict. `None` if the node's own sidecar has reported the
-        /// end of its SMB service. No rule depends on this field.
+        /// The missed heartbeats that led to this declaration. `None` if the node's own sidecar has reported
+        /// the end of its SMB service. No rule depends on this field.
         silence: Option<Silence>,
     },
     /// Closes the disconnected opens whose deadline has passed. One entry handles at most

@@ -7,7 +7,7 @@
 //! - A member is removed only while the SMB service of its node is down. `smbd` uses the records of its node
 //!   without asking, so it must be fenced before other members take these records.
 //! - A member joins only while the SMB service of its node is down. So an incarnation belongs to one member,
-//!   and its `NodeDown` cannot evict a later one.
+//!   and its `NodeDown` cannot expel a later one.
 //! - A transaction is applied only to the sequence number that its writer has read.
 
 use std::collections::BTreeMap;
@@ -56,7 +56,7 @@ pub struct DatabaseMember {
     /// The view that its join began. No other member has the same.
     pub joined_at: u64,
     /// Whether it is removed as soon as the SMB service of its node is down.
-    pub is_evicted: bool,
+    pub is_expelled: bool,
 }
 
 /// A change of one persistent database.
@@ -116,10 +116,10 @@ pub enum DatabaseChange {
         /// Identifies its key, which must be the cluster's.
         key_id: Vec<u8>,
     },
-    /// Evicts the member of a node. If the SMB service of that node is up, `by` must have a member that is
-    /// not evicted. So two members that cannot reach each other do not both end.
-    #[display("evict-from-databases {node} by={by} view={view}")]
-    Evict {
+    /// Expels the member of a node. If the SMB service of that node is up, `by` must have a member that is
+    /// not expelled. So two members that cannot reach each other do not both end.
+    #[display("expel-from-databases {node} by={by} view={view}")]
+    Expel {
         /// The member's node.
         node: NodeId,
         /// The node that proposes this.
@@ -148,7 +148,7 @@ pub enum DatabaseChange {
         /// Whether no part precedes this one.
         is_first: bool,
     },
-    /// Evicts the member of a node, if [`State::is_drained_from_databases`].
+    /// Expels the member of a node, if [`State::is_drained_from_databases`].
     #[display("leave-databases {node}")]
     Leave {
         /// That node.
@@ -181,14 +181,14 @@ pub struct Databases {
 }
 
 impl DatabaseCluster {
-    /// The member of a node, unless it is evicted.
+    /// The member of a node, unless it is expelled.
     #[must_use]
     pub fn member(&self, node: NodeId) -> Option<&DatabaseMember> {
-        self.members.iter().find(|member| member.node == node && !member.is_evicted)
+        self.members.iter().find(|member| member.node == node && !member.is_expelled)
     }
 
     pub(super) fn has(&self, instance: Instance) -> bool {
-        self.members.iter().any(|member| member.instance == instance && !member.is_evicted)
+        self.members.iter().any(|member| member.instance == instance && !member.is_expelled)
     }
 }
 
@@ -299,10 +299,10 @@ impl State {
                     self.join_databases(*node, *instance, key_id);
                 }
             }
-            DatabaseChange::Evict { node, by, view } => {
+            DatabaseChange::Expel { node, by, view } => {
                 if cluster.view == *view && (cluster.member(*by).is_some() || !self.is_service_up(*node)) {
-                    self.evict_from_databases(*node);
-                    self.remove_evicted();
+                    self.expel_from_databases(*node);
+                    self.remove_expelled();
                 }
             }
             DatabaseChange::Commit { member, transaction } => {
@@ -319,8 +319,8 @@ impl State {
             }
             DatabaseChange::Leave { node } => {
                 if self.is_drained_from_databases(*node) {
-                    self.evict_from_databases(*node);
-                    self.remove_evicted();
+                    self.expel_from_databases(*node);
+                    self.remove_expelled();
                 }
             }
             DatabaseChange::ChangeKey { key_id, view } => {
@@ -345,21 +345,21 @@ impl State {
         }
         let cluster = self.revise();
         cluster.view += 1;
-        cluster.members.push(DatabaseMember { node, instance, joined_at: cluster.view, is_evicted: false });
+        cluster.members.push(DatabaseMember { node, instance, joined_at: cluster.view, is_expelled: false });
     }
 
-    pub(super) fn evict_from_databases(&mut self, node: NodeId) {
+    pub(super) fn expel_from_databases(&mut self, node: NodeId) {
         if self.databases.cluster.member(node).is_some() {
-            self.revise().members.iter_mut().for_each(|member| member.is_evicted |= member.node == node);
+            self.revise().members.iter_mut().for_each(|member| member.is_expelled |= member.node == node);
         }
     }
 
-    /// Removes the evicted members whose SMB services are down, and fenced at the storage.
-    pub(super) fn remove_evicted(&mut self) {
+    /// Removes the expelled members whose SMB services are down, and fenced at the storage.
+    pub(super) fn remove_expelled(&mut self) {
         let mut members = self.databases.cluster.members.clone();
         let may_write =
             |node| self.is_service_up(node) || self.awaiting_fence().any(|dead| dead.node == node);
-        members.retain(|member| !member.is_evicted || may_write(member.node));
+        members.retain(|member| !member.is_expelled || may_write(member.node));
         if members != self.databases.cluster.members {
             let cluster = self.revise();
             (cluster.members, cluster.view) = (members, cluster.view + 1);
@@ -432,9 +432,9 @@ mod tests {
             });
         }
 
-        fn evict(&mut self, node: u64, by: u64) {
+        fn expel(&mut self, node: u64, by: u64) {
             let view = self.0.databases.cluster.view;
-            self.change(DatabaseChange::Evict { node: NodeId(node), by: NodeId(by), view });
+            self.change(DatabaseChange::Expel { node: NodeId(node), by: NodeId(by), view });
         }
 
         fn down(&mut self, node: u64, is_silent: bool) {
@@ -454,15 +454,15 @@ mod tests {
         }
 
         fn members(&self) -> Vec<(u64, bool)> {
-            self.0.databases.cluster.members.iter().map(|it| (it.node.0, it.is_evicted)).collect()
+            self.0.databases.cluster.members.iter().map(|it| (it.node.0, it.is_expelled)).collect()
         }
     }
 
     #[test]
-    fn an_evicted_member_stays_until_its_smbd_is_fenced_and_can_evict_nobody() {
+    fn an_expelled_member_stays_until_its_smbd_is_fenced_and_can_expel_nobody() {
         let mut log = Log::serving();
-        log.evict(2, 1);
-        log.evict(1, 2);
+        log.expel(2, 1);
+        log.expel(1, 2);
         log.join(2, b"key");
         assert_eq!(log.members(), [(1, false), (2, true)]);
         assert!(!log.commit(2, 1, 1, 10));
@@ -474,7 +474,7 @@ mod tests {
     fn a_member_outlives_its_smbd_but_not_its_node() {
         let mut log = Log::serving();
         log.down(1, false);
-        // A late verdict about the same incarnation.
+        // A late declaration about the same incarnation.
         log.down(1, true);
         log.down(2, true);
         assert_eq!(log.members(), [(1, false)]);
@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn no_late_decision_evicts_a_member() {
+    fn no_late_decision_expels_a_member() {
         let (mut log, node) = (Log::serving(), NodeId(3));
         let [
             heartbeat_interval,
@@ -560,7 +560,7 @@ mod tests {
         }
         log.apply(&Command::RegisterNode { node, instance: Instance([9; 16]), arbiter: Arbiter::SmbCluster });
         log.join(3, b"key");
-        assert_eq!(log.members().len(), 2, "the end of that incarnation would evict it");
+        assert_eq!(log.members().len(), 2, "the end of that incarnation would expel it");
         log.down(3, true);
         log.join(3, b"key");
         for (command, members) in [
@@ -581,7 +581,7 @@ mod tests {
         assert!(log.commit(1, 1, 1, 10));
         log.join(2, b"key");
         assert_eq!(log.members(), [(1, false)]);
-        log.evict(1, 2);
+        log.expel(1, 2);
         log.join(2, b"key");
         assert_eq!((log.members(), log.0.databases.bytes()), (vec![(2, false)], 0));
     }

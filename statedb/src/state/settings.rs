@@ -63,7 +63,7 @@ use derive_more::Display;
 
 use crate::state::{ClusterVersion, Limits, Millis, Outcome, Rejection, State};
 
-/// The timeouts for heartbeats, leases and verdicts. The sample configuration explains what each of them
+/// The timeouts for heartbeats, leases and declarations. The sample configuration explains what each of them
 /// costs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
 #[display(

@@ -109,7 +109,7 @@ impl State {
         self.assign_unassigned_deletes();
         let Some(dead) = dead.filter(|dead| !self.may_write(*dead)) else { return Outcome::Updated };
         let (disconnected, closed) = self.hand_over(dead);
-        self.remove_evicted();
+        self.remove_expelled();
         Outcome::NodeDown { disconnected, closed }
     }
 

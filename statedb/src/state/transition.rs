@@ -134,8 +134,8 @@ mod tests {
         let by_its_client = log.ask(0, OWNER, Request::Close(DurableFileId(3)));
         assert_eq!(by_its_client, [(3, closed(None, Loss::Nothing))]);
 
-        let verdict = Command::NodeDown { node: NodeId(1), incarnation: Incarnation(1), silence: None };
-        let mut after_death = log.apply(0, verdict);
+        let declaration = Command::NodeDown { node: NodeId(1), incarnation: Incarnation(1), silence: None };
+        let mut after_death = log.apply(0, declaration);
         after_death.sort_by_key(|(open, _)| *open);
         let orphaned = TransitionKind::Orphaned { from: OWNER };
         let not_durable = closed(None, Loss::SmbService(OWNER));

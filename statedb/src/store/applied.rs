@@ -1,9 +1,9 @@
-//! The *checkpoint*: the applied state after one log entry, in sled. It is read only at a start, and the log is
-//! replayed from there. Only committed entries are applied, but after a power loss the checkpoint may be ahead
-//! of the synced part of the log.
+//! The *checkpoint*: the applied state after one log entry, in sled. It is read only at a start, and the log
+//! is replayed from there. Only committed entries are applied, but after a power loss the checkpoint may be
+//! ahead of the synced part of the log.
 //!
-//! Each checkpoint is a new database, because sled may be unable to read a database after a failed write. It is
-//! synced, and then takes the place of the old one. So a crash or a full disk leaves one of the two.
+//! Each checkpoint is a new database, because sled may be unable to read a database after a failed write. It
+//! is synced, and then takes the place of the old one. So a crash or a full disk leaves one of the two.
 //!
 //! # Damage
 //!
@@ -25,8 +25,8 @@ use super::error::StoreError;
 use super::format::{self, Kind};
 use super::{free_bytes, open_unlocked};
 
-/// The directories in a data directory: of the checkpoint, of a complete one that replaces it, and of one that
-/// is being written.
+/// The directories in a data directory: of the checkpoint, of a complete one that replaces it, and of one
+/// that is being written.
 const DIRECTORIES: [&str; 3] = ["applied", "applied.next", "applied.new"];
 
 /// The key of the number of the tree with the records. Only release 0.1.0 has used another number than 0.

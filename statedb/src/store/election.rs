@@ -38,8 +38,8 @@ const ELECTION_FILE: &str = "election";
 /// before the reserved terms run out.
 const TERMS_AHEAD: u64 = 1000;
 
-/// How far [`ElectionStore::evict`] advances a peer's start number. To rejoin without a rebuild, the evicted
-/// peer would need this many starts, which takes half a year at one start a second.
+/// How far [`ElectionStore::exclude`] advances a peer's start number. To rejoin without a rebuild, the
+/// excluded peer would need this many starts, which takes half a year at one start a second.
 const STARTS_AWAY: u64 = 1 << 24;
 
 /// The maximum number of peers whose starts are stored. A cluster has at most 8 nodes.
@@ -395,12 +395,12 @@ impl ElectionStore {
         self.change(|record| record.oldest_log = None)
     }
 
-    /// Records that a peer is evicted. When that peer returns, it learns that it has to be rebuilt.
+    /// Records that a peer is excluded. When that peer returns, it learns that it has to be rebuilt.
     ///
     /// # Errors
     ///
     /// If the file cannot be written or synced.
-    pub fn evict(&self, peer: u64) -> Result<(), StoreError> {
+    pub fn exclude(&self, peer: u64) -> Result<(), StoreError> {
         self.change(|record| {
             let nonce = record.start.nonce();
             if let Some(known) = record.start_of(peer) {

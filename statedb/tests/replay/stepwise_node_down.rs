@@ -3,9 +3,9 @@
 //! Goal: while the opens of a dead node become orphans one after the other, every request gets the same
 //! answer as if all of them were orphans already.
 //!
-//! Method: two states apply random logs. One handles all opens of a dead node in the entry of the verdict,
-//! the other handles none. The answers are compared. When the second state has handled all opens too, the
-//! states are compared.
+//! Method: two states apply random logs. One handles all opens of a dead node in the entry of the
+//! declaration, the other handles none. The answers are compared. When the second state has handled all opens
+//! too, the states are compared.
 
 use proptest::test_runner::TestCaseError;
 use statedb::{Command, DeletePending, DeleteState, Limits, Open, Outcome, Request, State, Timestamp};

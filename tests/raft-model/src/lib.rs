@@ -18,7 +18,7 @@
 //!
 //! The model has its own text for what is not in that file: Raft itself, that a recovering node is
 //! non-voting, reserved terms, and the rejected alternative below. Only table tests and the simulator check
-//! eviction, restarts between two rounds, the newest entry over several rounds, `check_snapshot`,
+//! exclusion, restarts between two rounds, the newest entry over several rounds, `check_snapshot`,
 //! `stalled_election` and `is_stale`: they need a clock, start numbers, an applied index or many more states.
 //!
 //! # Why a leader has to commit an entry

@@ -227,7 +227,7 @@ impl Node {
         !matches!(self.role, Role::Recovering { .. })
     }
 
-    /// What the rule needs to know of this node. Its id and the voters matter only for an eviction.
+    /// What the rule needs to know of this node. Its id and the voters matter only for an exclusion.
     pub(crate) fn own(&self) -> Own {
         let forgotten = match self.role {
             Role::Recovering { reports, .. } if reports.has_log => LostState::NewestEntries,

@@ -1,13 +1,13 @@
 //! Runs `clusterd`'s protocol for one volatile record under a model checker, and with random schedules.
 //!
-//! Members claim, change and vacuum the record. They die at any step, and any suffix of their messages is
-//! lost. Verdicts and joins reach each member at any later time. A record has one bit for each member, which
-//! stands for that member's opens, and a mark that stands for a rename.
+//! Members pull, change and vacuum the record. They die at any step, and any suffix of their messages is
+//! lost. Declarations and joins reach each member at any later time. A record has one bit for each member,
+//! which stands for that member's opens, and a mark that stands for a rename.
 //!
 //! A writer also sends a lease break to another member, asks whether the reader exists, and acknowledges its
 //! write when it has the answer, or when that member is removed.
 //!
-//! Left out: fencing (a member is dead before its verdict), and several records.
+//! Left out: fencing (a member is dead before its declaration), and several records.
 
 #![cfg(test)]
 
@@ -46,7 +46,7 @@ struct Write {
 /// How often each event may still happen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Budget {
-    claims: u8,
+    pulls: u8,
     changes: u8,
     vacuums: u8,
     deaths: u8,
@@ -59,7 +59,7 @@ struct Cluster {
     /// These members, one after the other, have added or removed their entry before the search begins.
     history: &'static [MemberId],
     budget: Budget,
-    writes_through: bool,
+    mirrors: bool,
     /// Whether a writer waits for its break. `None` if nobody writes.
     waits_for_break: Option<bool>,
 }
@@ -72,7 +72,7 @@ struct Member {
     record: Option<Record<Value>>,
     wants: bool,
     must_poll: bool,
-    /// A process holds the chain lock, and waits until this value is written through.
+    /// A process holds the chain lock, and waits until this value is mirrored.
     storing: Option<Value>,
 }
 
@@ -96,7 +96,7 @@ enum Action {
     Learn(MemberId, u64),
     Poll(MemberId),
     FinishStore(MemberId),
-    Verdict(MemberId),
+    Declaration(MemberId),
     Want(MemberId),
     Read(MemberId),
     /// Flips these bits.
@@ -136,7 +136,7 @@ impl World {
     /// The actions that happen sooner or later.
     fn progress(&self) -> Vec<Action> {
         let (newest, members) = self.newest_view();
-        let mut actions: Vec<_> = ids(members & !self.alive()).map(Action::Verdict).collect();
+        let mut actions: Vec<_> = ids(members & !self.alive()).map(Action::Declaration).collect();
         for (&id, member) in &self.living {
             if member.storing.is_some() {
                 let sent = self.channels.range((id, 0)..(id + 1, 0)).flat_map(|(_, messages)| messages);
@@ -165,13 +165,13 @@ impl World {
     fn step(&mut self, id: MemberId, input: Input<Value>) {
         let (view, mut outgoing) = (self.view_of(id), Vec::new());
         let Member { clock, machine, record, wants, must_poll, .. } = self.member(id);
-        let is_claimed =
+        let is_pulled =
             machine.step(input, &mut Step { view: &view, clock, record, outgoing: &mut outgoing }).is_some();
-        (*wants, *must_poll) = (*wants && !is_claimed, is_claimed && !machine.is_idle());
+        (*wants, *must_poll) = (*wants && !is_pulled, is_pulled && !machine.is_idle());
         self.send(&view, outgoing);
     }
 
-    fn change(&mut self, id: MemberId, bits: Value, writes_through: bool) {
+    fn change(&mut self, id: MemberId, bits: Value, mirrors: bool) {
         let (view, Record { rsn, role, value }) =
             (self.view_of(id), self.living[&id].record.clone().unwrap());
         // Samba removes the entries of dead processes, and deletes the record with its last entry.
@@ -179,7 +179,7 @@ impl World {
             & !self.views[view.number as usize];
         let value = Some((value ^ bits) & !removed).filter(|value| *value != MARK).unwrap_or(0);
         self.member(id).storing = Some(value);
-        if writes_through && role == Role::SharingOwner {
+        if mirrors && role == Role::SharingOwner {
             self.send(
                 &view,
                 view.peers.iter().map(|peer| (*peer, Message::Overwrite { rsn, value })).collect(),
@@ -196,7 +196,7 @@ impl World {
         self.truth = self.truth ^ (changed & 1 << id) | (changed & value & MARK);
     }
 
-    fn apply(&mut self, action: Action, writes_through: bool) {
+    fn apply(&mut self, action: Action, mirrors: bool) {
         let (newest, members) = self.newest_view();
         match action {
             Action::Deliver(from, to) => {
@@ -222,12 +222,12 @@ impl World {
             }
             Action::Poll(id) => self.step(id, Input::Poll),
             Action::FinishStore(id) => self.finish_store(id),
-            Action::Verdict(id) => self.views.push(members & !(1 << id)),
+            Action::Declaration(id) => self.views.push(members & !(1 << id)),
             Action::Want(id) | Action::Read(id) => {
                 self.member(id).wants = true;
                 self.step(id, if action == Action::Want(id) { Input::Want } else { Input::Read });
             }
-            Action::Change(id, bits) => self.change(id, bits, writes_through),
+            Action::Change(id, bits) => self.change(id, bits, mirrors),
             Action::Vacuum(id) => self.step(id, Input::Vacuum),
             Action::Die(id) => {
                 self.living.remove(&id);
@@ -252,9 +252,9 @@ impl Model for Cluster {
         let mut world = World { views: vec![0], living, channels, truth: 0, write: None, left: self.budget };
         let history = self.history.iter().flat_map(|id| [Action::Want(*id), Action::Change(*id, 1 << id)]);
         for action in (0..self.members).map(|_| Action::Join).chain(history) {
-            world.apply(action, self.writes_through);
+            world.apply(action, self.mirrors);
             while let Some(next) = world.progress().pop() {
-                world.apply(next, self.writes_through);
+                world.apply(next, self.mirrors);
             }
         }
         world.living.values_mut().for_each(|member| member.wants = false);
@@ -263,23 +263,23 @@ impl Model for Cluster {
 
     fn actions(&self, world: &World, actions: &mut Vec<Action>) {
         actions.extend(world.progress());
-        let Budget { claims, changes, vacuums, deaths, joins } = world.left;
+        let Budget { pulls, changes, vacuums, deaths, joins } = world.left;
         let mut allow = |is_possible: bool, action| actions.extend(is_possible.then_some(action));
         // In a long run, deaths and joins are spread out. Otherwise a random schedule would begin with them.
-        allow(joins > 0 && claims <= 4 * joins, Action::Join);
+        allow(joins > 0 && pulls <= 4 * joins, Action::Join);
         for (&id, member) in &world.living {
-            allow(deaths > 0 && claims <= 4 * deaths && world.living.len() > 1, Action::Die(id));
+            allow(deaths > 0 && pulls <= 4 * deaths && world.living.len() > 1, Action::Die(id));
             match member.record.as_ref().filter(|record| record.is_owned()).map(|record| record.value) {
                 _ if member.storing.is_some() => {}
                 None => {
-                    allow(claims > 0 && !member.wants, Action::Want(id));
+                    allow(pulls > 0 && !member.wants, Action::Want(id));
                     let is_stale = member.record.as_ref().is_none_or(|it| it.role == Role::Copy);
-                    // Shared records are not written through, so the exhaustive search leaves that out.
+                    // Shared records are not mirrored, so the exhaustive search leaves that out.
                     allow(
-                        claims > 0
+                        pulls > 0
                             && !member.wants
                             && is_stale
-                            && (!self.writes_through || self.waits_for_break.is_some()),
+                            && (!self.mirrors || self.waits_for_break.is_some()),
                         Action::Read(id),
                     );
                 }
@@ -291,7 +291,7 @@ impl Model for Cluster {
                     }
                     allow(changes > 0, Action::Change(id, 1 << id));
                     allow(
-                        changes > 0 && self.writes_through && value != 0 && value & MARK == 0,
+                        changes > 0 && self.mirrors && value != 0 && value & MARK == 0,
                         Action::Change(id, MARK),
                     );
                     allow(vacuums > 0 && value == 0 && member.machine.is_idle(), Action::Vacuum(id));
@@ -303,14 +303,14 @@ impl Model for Cluster {
     fn next_state(&self, world: &World, action: Action) -> Option<World> {
         let mut world = world.clone();
         match action {
-            Action::Want(_) | Action::Read(_) => world.left.claims -= 1,
+            Action::Want(_) | Action::Read(_) => world.left.pulls -= 1,
             Action::Change(..) => world.left.changes -= 1,
             Action::Vacuum(_) => world.left.vacuums -= 1,
             Action::Die(_) => world.left.deaths -= 1,
             Action::Join => world.left.joins -= 1,
             _ => {}
         }
-        world.apply(action, self.writes_through);
+        world.apply(action, self.mirrors);
         Some(world)
     }
 
@@ -342,14 +342,14 @@ impl Model for Cluster {
     }
 }
 
-/// Tries every schedule within the bounds. The budget is claims, changes, vacuums, deaths and joins.
-fn check_all(members: u64, history: &'static [MemberId], [claims, changes, vacuums, deaths, joins]: [u8; 5]) {
-    for writes_through in [false, true] {
+/// Tries every schedule within the bounds. The budget is pulls, changes, vacuums, deaths and joins.
+fn check_all(members: u64, history: &'static [MemberId], [pulls, changes, vacuums, deaths, joins]: [u8; 5]) {
+    for mirrors in [false, true] {
         let cluster = Cluster {
             members,
             history,
-            budget: Budget { claims, changes, vacuums, deaths, joins },
-            writes_through,
+            budget: Budget { pulls, changes, vacuums, deaths, joins },
+            mirrors,
             waits_for_break: None,
         };
         let checker = cluster.checker().finish_when(HasDiscoveries::AnyFailures).spawn_dfs().join();
@@ -361,22 +361,22 @@ fn check_all(members: u64, history: &'static [MemberId], [claims, changes, vacuu
 /// Tries random schedules with larger bounds. `HOLDFAST_SEED` chooses others.
 fn simulate(steps: usize) {
     let seed = std::env::var("HOLDFAST_SEED").map_or(0, |seed| seed.parse().expect("a number"));
-    for (members, writes_through) in [(2, false), (3, false), (3, true), (4, false), (5, true)] {
-        let budget = Budget { claims: 20, changes: 60, vacuums: 20, deaths: 4, joins: 3 };
+    for (members, mirrors) in [(2, false), (3, false), (3, true), (4, false), (5, true)] {
+        let budget = Budget { pulls: 20, changes: 60, vacuums: 20, deaths: 4, joins: 3 };
         let checker =
-            Cluster { members, history: &[], budget, writes_through, waits_for_break: Some(true) }.checker();
+            Cluster { members, history: &[], budget, mirrors, waits_for_break: Some(true) }.checker();
         let checker = checker.finish_when(HasDiscoveries::AnyFailures).target_state_count(steps);
         checker.spawn_simulation(seed, UniformChooser).join().assert_properties();
     }
 }
 
 #[test]
-fn claims_compete_while_a_member_dies() {
+fn pulls_compete_while_a_member_dies() {
     check_all(3, &[1], [3, 1, 0, 1, 0]);
 }
 
 #[test]
-fn claims_compete_while_a_member_joins() {
+fn pulls_compete_while_a_member_joins() {
     check_all(2, &[1, 2], [2, 1, 0, 1, 1]);
 }
 
@@ -387,15 +387,10 @@ fn a_death_during_vacuuming_uncovers_no_older_copy() {
 
 #[test]
 fn a_cache_is_stale_unless_the_writer_waits_for_its_break() {
-    let budget = Budget { claims: 1, changes: 0, vacuums: 0, deaths: 1, joins: 1 };
+    let budget = Budget { pulls: 1, changes: 0, vacuums: 0, deaths: 1, joins: 1 };
     for (waits, expected) in [(true, None), (false, Some("no stale cache"))] {
-        let cluster = Cluster {
-            members: 2,
-            history: &[1, 2],
-            budget,
-            writes_through: true,
-            waits_for_break: Some(waits),
-        };
+        let cluster =
+            Cluster { members: 2, history: &[1, 2], budget, mirrors: true, waits_for_break: Some(waits) };
         assert!(cluster.checker().spawn_dfs().join().discoveries().into_keys().eq(expected));
     }
 }

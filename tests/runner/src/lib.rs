@@ -8,7 +8,7 @@
 //! async fn a_handle_survives_a_power_cut() { … }
 //! ```
 //!
-//! [`Need`] lists the arguments. They also give the test a label, such as `[gate]` or `[long, alone]`, which
+//! [`Need`] lists the arguments. They also give the test a label, such as `[ci]` or `[long, alone]`, which
 //! stands before its name. `cargo test` runs the tests without a label, and the others with `--ignored` or
 //! `--include-ignored`. cargo-nextest chooses by the labels, and adds timeouts and times: see
 //! `.config/nextest.toml`.

@@ -10,8 +10,8 @@ use std::{
 
 use crate::report::LeftOut;
 
-/// The versions of Samba that tests look for in root directories: all known ones but the oldest, which the
-/// gate has installed.
+/// The versions of Samba that tests look for in root directories: all known ones but the oldest, which
+/// CI has installed.
 pub fn root_versions() -> impl Iterator<Item = &'static str> {
     static VERSIONS: LazyLock<Vec<String>> =
         LazyLock::new(|| frame::Release::ALL.iter().skip(1).map(ToString::to_string).collect());
@@ -25,11 +25,11 @@ const REQUIRE_SAMBA: &str = "HOLDFAST_REQUIRE_SAMBA";
 const REQUIRE_SAMBA_ROOTS: &str = "HOLDFAST_REQUIRE_SAMBA_ROOTS";
 
 /// An argument of `#[test(…)]`. A plain `cargo test` runs only the tests without the first four and without a
-/// privileged need. The gate runs these too.
+/// privileged need. CI runs these too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// The gate runs the test: a promise needs it there, in this topology.
-    Gate,
+    /// CI runs the test: a promise needs it there, in this topology.
+    Ci,
     /// The test starts a cluster for a special case, or takes more than about ten seconds. `make test-long`
     /// runs it, and every privileged or exclusive test that is not marked otherwise.
     Long,
@@ -105,7 +105,7 @@ pub(crate) fn label(needs: &[Need]) -> String {
     let is_other_samba = needs.iter().any(|need| matches!(need, Need::SambaVersion(_)));
     let suite = match needs {
         _ if needs.contains(&Need::Manual) => "manual",
-        _ if needs.contains(&Need::Gate) && !is_other_samba => "gate",
+        _ if needs.contains(&Need::Ci) && !is_other_samba => "ci",
         _ if needs.iter().any(is_long) => "long",
         _ => "",
     };
@@ -262,7 +262,7 @@ pub(crate) fn verdict(needs: &[Need], selection: Selection, machine: &impl Machi
             Some("takes minutes: name it, and add `-- --ignored`")
         }
         Some("long") if !selection.labelled => Some("long or privileged: `make test-long` runs it, as root"),
-        Some("gate") if !selection.labelled => Some("long or privileged: `make test` runs it, as root"),
+        Some("ci") if !selection.labelled => Some("long or privileged: `make test` runs it, as root"),
         _ => None,
     };
     let lacks_privilege = |need: Need| {
@@ -313,8 +313,8 @@ mod tests {
         let table: [(&[Need], _, _, _, _); 17] = [
             (&[Samba], short, all, "", "runs"),
             (&[Samba, Alone], short, all, "", "ignored, long or privileged: `make test-long`"),
-            (&[Samba, Ext4, Gate], short, all, "", "ignored, long or privileged: `make test` "),
-            (&[old, Gate], short, all, "", "ignored, long or privileged: `make test-long`"),
+            (&[Samba, Ext4, Ci], short, all, "", "ignored, long or privileged: `make test` "),
+            (&[old, Ci], short, all, "", "ignored, long or privileged: `make test-long`"),
             (&[Samba], short, "smbd", "", "ignored, needs samba"),
             (&[Samba], short, "smbd", REQUIRE_SAMBA, "fails"),
             (&[Samba, Long], short, all, REQUIRE_SAMBA, "ignored, long"),

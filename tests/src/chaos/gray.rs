@@ -103,10 +103,10 @@ impl Chaos {
         let victim = serving.chain(0..self.cluster.len()).find(|node| *node != gray).unwrap_or(gray);
         self.say(format!("             node {asked} says that one more node may fail: node {victim} does"));
         self.shared.oracle.count(|account| account.verdicts_tested += 1);
-        let (at, evicted) = self.inject(Round { fault: Fault::Node, ..round }, &[victim]).await?;
+        let (at, displaced) = self.inject(Round { fault: Fault::Node, ..round }, &[victim]).await?;
         loop {
             let is_down = self.cluster.status(gray).await.is_ok_and(|status| !status.nodes[victim].up);
-            if is_down && self.shared.client_states(|states| has_come_back(states, at, &evicted)) {
+            if is_down && self.shared.client_states(|states| has_come_back(states, at, &displaced)) {
                 self.say(format!("             all are back after {:.3} s", at.elapsed().as_secs_f64()));
                 return Ok(());
             }

@@ -84,7 +84,7 @@ const WORK_BEFORE_MOVE: Duration = Duration::from_secs(1);
 /// Time limit for a node to stop serving after a pause.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longer than an eviction takes.
+/// Longer than an expulsion takes.
 const ONE_WAY_FOR: Duration = Duration::from_secs(8);
 
 /// Claims that one client has in flight while it claims opens that are held.
@@ -493,8 +493,8 @@ impl Chaos {
             }
             _ => {}
         }
-        let (at, evicted) = injected;
-        self.all("all clients back", |states| has_come_back(states, at, &evicted)).await;
+        let (at, displaced) = injected;
+        self.all("all clients back", |states| has_come_back(states, at, &displaced)).await;
         self.say(format!("             all are back after {:.3} s", at.elapsed().as_secs_f64()));
         Ok(())
     }
@@ -536,7 +536,7 @@ impl Chaos {
         let stays =
             matches!(round.fault, Fault::Child | Fault::Restart | Fault::SidecarForAMoment | Fault::Upgrade);
         self.move_addresses(round, if stays { &[] } else { victims });
-        let mut evicted: Vec<usize> = there.iter().map(|(client, _)| *client).collect();
+        let mut displaced: Vec<usize> = there.iter().map(|(client, _)| *client).collect();
         // Recorded before the fault, so that no later answer counts as an earlier one.
         let at = Instant::now();
         self.shared.oracle.count(|account| {
@@ -554,29 +554,29 @@ impl Chaos {
         match round.fault {
             Fault::Smbd => self.cluster.kill_smbd(victims[0])?,
             Fault::Child => {
-                evicted.clear();
+                displaced.clear();
                 if let Some((client, address)) = there.get(round.aim % there.len().max(1)) {
                     self.say(format!("             the child of client {client}"));
                     self.cluster.smbd(victims[0]).kill_child(*address).await?;
-                    evicted.push(*client);
+                    displaced.push(*client);
                 }
             }
             Fault::Restart => self.cluster.restart_smbd(victims[0]).await?,
             Fault::Sidecar => self.cluster.kill_sidecar(victims[0])?,
             Fault::SidecarForAMoment => {
                 self.cluster.kill_sidecar(victims[0])?;
-                evicted.clear();
+                displaced.clear();
             }
             Fault::Upgrade => {
                 if let Some(release) = self.options.upgrade_to.clone() {
                     self.cluster.install(victims[0], release).await?;
                 }
-                evicted.clear();
+                displaced.clear();
             }
             Fault::OneWay => {
                 self.cluster.drop_packets(victims[0], victims[1], true);
-                // Either node may be evicted.
-                evicted.clear();
+                // Either node may be expelled.
+                displaced.clear();
             }
             Fault::Pause => self.cluster.pause(victims[0]),
             Fault::CutOff => self.cluster.cut_off(victims[0]),
@@ -609,7 +609,7 @@ impl Chaos {
                 unreachable!("a gray fault has a round of its own")
             }
         }
-        Ok((at, evicted))
+        Ok((at, displaced))
     }
 
     /// Kills a node, and with it the page cache of the shares that it serves.
@@ -764,11 +764,11 @@ impl Chaos {
     }
 }
 
-/// Whether all clients have their opens, the `evicted` ones through a connection that they made after `at`.
+/// Whether all clients have their opens, the `displaced` ones through a connection that they made after `at`.
 /// The late clients keep leaving, so only [`Phase::Gather`] waits for their opens.
-fn has_come_back(states: &[ClientState], at: Instant, evicted: &[usize]) -> bool {
+fn has_come_back(states: &[ClientState], at: Instant, displaced: &[usize]) -> bool {
     let has_come_anew = |client: &usize| states[*client].connected.as_ref().is_some_and(|now| now.at > at);
-    states.iter().all(|state| state.settled || state.comes_late) && evicted.iter().all(has_come_anew)
+    states.iter().all(|state| state.settled || state.comes_late) && displaced.iter().all(has_come_anew)
 }
 
 /// Puts all changes so far on stable storage, if a power cut may come. No client may be at work.

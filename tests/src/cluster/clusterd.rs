@@ -91,7 +91,7 @@ impl Cluster {
         Ok(())
     }
 
-    pub(super) fn restart_evicted(&mut self) -> Result<(), ClusterError> {
+    pub(super) fn restart_expelled(&mut self) -> Result<(), ClusterError> {
         for node in 0..self.len() {
             if self.nodes[node].clusterd_process().is_some() && !self.nodes[node].is_paused {
                 self.start_clusterd(node)?;

@@ -39,7 +39,7 @@ async fn keeps_its_lease(options: ClusterOptions, dies: bool) -> bool {
         && reader.session.echo().await.is_ok()
 }
 
-#[test(EverySamba, Gate)]
+#[test(EverySamba, Ci)]
 async fn no_write_is_acknowledged_whose_break_dies_with_its_node() {
     assert!(!keeps_its_lease(options(), true).await);
 }

@@ -35,7 +35,7 @@ async fn assert_password_is_changed(cluster: &Cluster, node: usize) {
     assert_refused(Client::new(old).connect(address).await, NtStatus::LOGON_FAILURE);
 }
 
-#[test(EverySamba, Gate)]
+#[test(EverySamba, Ci)]
 async fn a_change_counts_on_all_nodes_when_its_command_returns() {
     let mut cluster = Cluster::start(options().with_time_for_sidecars()).await.unwrap();
     let lagging = (cluster.leader().await.unwrap() + 1) % 3;
@@ -184,7 +184,7 @@ async fn large_transactions(options: ClusterOptions, shares: usize, mappings: us
     assert_eq!(net(1, &["idmap", "dump"], String::new()).await, mappings);
 }
 
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn a_transaction_may_exceed_a_log_entry() {
     large_transactions(options(), 400, 6000).await;
 }

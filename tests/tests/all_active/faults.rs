@@ -24,7 +24,7 @@ async fn until_members(cluster: &Cluster, count: u8) {
     wait::until!(cluster.metric(0, "holdfast_clusterd_members").await == f64::from(count), "{count} members");
 }
 
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn a_drained_or_removed_node_is_no_member() {
     let mut cluster = Cluster::start(options()).await.unwrap();
     let mut owner = ConnectedClient::connect(&cluster, 2).await;
@@ -95,7 +95,7 @@ async fn reclaim_slowly(node_dies: bool) {
     open.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
 }
 
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn a_drained_node_keeps_its_records_until_the_reclaim_is_granted() {
     reclaim_slowly(false).await;
 }
@@ -164,7 +164,7 @@ async fn a_restart_of_the_sidecar_ends_no_client() {
 }
 
 /// The steps of `docs/operating/all-active.md`. The client is always at the node that is upgraded.
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn a_rolling_upgrade_of_sidecars_and_clusterds_loses_no_handle() {
     let mut cluster = Cluster::start(options().with_time_for_sidecars()).await.unwrap();
     let mut owner = ConnectedClient::connect(&cluster, 0).await;
@@ -191,7 +191,7 @@ async fn a_rolling_upgrade_of_sidecars_and_clusterds_loses_no_handle() {
     assert_eq!(open.read(0, 9).await.unwrap(), b"xxx");
 }
 
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn a_clusterd_that_hangs_dies_or_has_the_wrong_key_costs_only_its_node() {
     let mut cluster = Cluster::start(options()).await.unwrap();
     let mut owner = ConnectedClient::connect(&cluster, 2).await;
@@ -241,16 +241,16 @@ async fn one_of_two_nodes_that_cannot_reach_each_other_leaves_until_they_can() {
     cluster.cut_link(1, 2);
 
     let ended = futures::future::select_all(clients.iter().map(|client| Box::pin(client.session.ended())));
-    let evicted = timeout(wait::LIMIT, ended).await.unwrap().1;
-    clients[evicted].reconnect(&cluster, 0).await;
-    clients[evicted].reclaim(&opens[evicted]).await;
+    let expelled = timeout(wait::LIMIT, ended).await.unwrap().1;
+    clients[expelled].reconnect(&cluster, 0).await;
+    clients[expelled].reclaim(&opens[expelled]).await;
     until_warning(&mut cluster, "its clusterd waits for that of node").await;
-    clients[1 - evicted].open("new").await;
+    clients[1 - expelled].open("new").await;
 
     cluster.mend_link(1, 2);
 
     cluster.start_all().await.unwrap();
-    opens[1 - evicted].write(0, b"still mine").await.unwrap();
+    opens[1 - expelled].write(0, b"still mine").await.unwrap();
 }
 
 #[test(Samba, Long)]
@@ -303,7 +303,7 @@ async fn a_missing_smb_conf_is_reported_until_it_is_back() {
     cluster.wait_for_protection(0).await.unwrap();
 }
 
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn an_smbd_with_share_modes_of_its_own_is_refused_and_a_stopped_one_is_no_spare() {
     let mut cluster = Cluster::start(options()).await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();

@@ -136,7 +136,7 @@ async fn the_ctdb_command_reads_as_with_ctdbd_and_changes_nothing() {
     }
 }
 
-#[test(Samba, Ctdb, Networks, Gate)]
+#[test(Samba, Ctdb, Networks, Ci)]
 fn an_address_moves_with_its_handle_to_a_chosen_node_and_another_interface() {
     in_network(async {
         let mut site = Site::start(options()).await;

@@ -8,7 +8,7 @@ use harness::{
 use super::{assert_refused, options, records, tool, until_vacuumed};
 use crate::ctdb::failover::{self, ConnectedClient, alone};
 
-#[test(EverySamba, Gate)]
+#[test(EverySamba, Ci)]
 async fn share_modes_leases_locks_and_tools_work_across_nodes() {
     let mut cluster = Cluster::start(options().with_tls()).await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();
@@ -61,7 +61,7 @@ async fn share_modes_leases_locks_and_tools_work_across_nodes() {
     until_vacuumed(&cluster).await;
 }
 
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn clients_find_their_files_as_they_should_after_the_death_of_a_node() {
     failover::clients_find_their_files(Cluster::start(options()).await.unwrap()).await;
 }
@@ -90,7 +90,7 @@ async fn changes_of_a_dead_node(options: ClusterOptions) -> [bool; 2] {
     [!cluster.site().share_dir().join("marked").exists(), is_renamed]
 }
 
-#[test(EverySamba, Gate)]
+#[test(EverySamba, Ci)]
 async fn a_delete_mark_and_a_rename_outlive_their_node() {
     assert_eq!(changes_of_a_dead_node(options()).await, [true; 2]);
 }

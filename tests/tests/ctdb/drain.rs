@@ -11,7 +11,7 @@ use crate::{PROGRAM, samba};
 /// CTDB moves the addresses away from the drained node, and takes it into account again afterwards. The
 /// client reclaims its opens at another node, and at the first one when that is drained. `ctdb enable` is
 /// repeated if it fails.
-#[test(Samba, Ctdb, Gate)]
+#[test(Samba, Ctdb, Ci)]
 async fn a_client_has_its_opens_back_when_its_node_is_drained() {
     let tools = samba();
     let mut cluster = Cluster::start(ClusterOptions::with_ctdb(PROGRAM, tools)).await.unwrap();

@@ -104,7 +104,7 @@ pub(crate) fn stat(path: &str) -> CreateRequest {
     CreateRequest { desired_access: AccessMask::READ_ATTRIBUTES, ..CreateRequest::new(path) }
 }
 
-#[test(Samba, Ctdb, Gate)]
+#[test(Samba, Ctdb, Ci)]
 async fn clients_find_their_files_as_they_should_after_the_death_of_a_node() {
     let cluster = cluster().await;
     assert_ctdb_settings_are_judged(&cluster, "ok");
@@ -474,7 +474,7 @@ async fn a_node_that_has_hung_brings_no_record_back() {
 
 /// A node that hangs or loses power does not close its connections. CTDB alone would wait for minutes, but
 /// the cluster knows earlier that the node is down.
-#[test(Samba, Ctdb, Root, Gate)]
+#[test(Samba, Ctdb, Root, Ci)]
 async fn ctdb_does_not_wait_for_a_node_that_has_died_without_a_word() {
     let tools = samba();
     let tunables = vec![("KeepaliveInterval", 60), ("KeepaliveLimit", 5)];
@@ -567,7 +567,7 @@ async fn an_older_copy_of_a_record_does_not_replace_the_write_time_that_a_client
 }
 
 /// The copy also has the entry of an open that has died with the node.
-#[test(Samba, Ctdb, Gate)]
+#[test(Samba, Ctdb, Ci)]
 async fn an_older_copy_of_a_record_does_not_bring_back_a_cancelled_deletion() {
     let mut cluster = cluster().await;
     let mut owner = ConnectedClient::connect(&cluster, 0).await;

@@ -103,7 +103,7 @@ async fn nothing_but_an_exclusive_open_of_an_existing_file_is_answered_before_it
     }
 }
 
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn a_death_before_the_commit_or_after_an_early_write_loses_the_handle_with_an_error() {
     let mut scene = Scene::start(Mode::Relaxed, &samba()).await;
     let (reader, writer) = (client_with(&scene, "read").await, client_with(&scene, "written").await);

@@ -36,7 +36,7 @@ async fn save(client: &Visitor, path: &str) -> Result<(), SmbError> {
 
 /// Alice's open deletes the file at its close, and Bob's open delays that. Carol either cannot save under
 /// that name until Bob's open has ended, or her file stays.
-#[test(EverySamba, Gate)]
+#[test(EverySamba, Ci)]
 async fn a_pending_deletion_never_hits_a_file_that_was_saved_afterwards() {
     const BOBS_TIMEOUT: Duration = Duration::from_secs(3);
     const FILES: [&str; 2] = ["Bob returns", "Bob stays away"];

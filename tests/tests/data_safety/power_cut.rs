@@ -289,7 +289,7 @@ async fn wrong_outcomes(
 
 const BOTH: [FileSystem; 2] = [FileSystem::Ext4, FileSystem::Xfs];
 
-#[test(Samba, VfsModules, Ext4, Xfs, Gate)]
+#[test(Samba, VfsModules, Ext4, Xfs, Ci)]
 async fn every_acknowledged_change_and_its_handle_survive_a_power_cut() {
     let tools = samba();
     assert_none(

@@ -32,7 +32,7 @@ async fn make_dirty(scene: &Scene, open: &Opened) {
 }
 
 /// The page cache survives here, so nothing about the file can be the reason for the refusal.
-#[test(Samba, Ext4, Gate)]
+#[test(Samba, Ext4, Ci)]
 async fn a_dirty_open_is_shown_as_such_and_refused_after_a_death() {
     let mut scene = scene(Mode::Relaxed).await;
     let client = scene.client().await;

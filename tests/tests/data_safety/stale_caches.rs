@@ -194,7 +194,7 @@ fn truncate(file: &Path) {
     fs::write(file, "").unwrap();
 }
 
-#[test(EverySamba, Gate)]
+#[test(EverySamba, Ci)]
 async fn a_change_by_a_program_on_the_server_costs_the_handle() {
     let changes = [
         ("overwritten", overwrite as fn(&Path)),

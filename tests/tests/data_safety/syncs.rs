@@ -15,7 +15,7 @@ use crate::{
     samba,
 };
 
-#[test(Samba, Ext4, Gate)]
+#[test(Samba, Ext4, Ci)]
 async fn a_sync_that_fails_is_an_error_for_the_client() {
     let (tools, ext4) = (samba(), FileSystem::Ext4);
     // A file system gives up after its first error, so each request has its own.

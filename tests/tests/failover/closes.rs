@@ -25,7 +25,7 @@ async fn cluster_on_slow_disks() -> Cluster {
 }
 
 /// Each answer of the sidecar costs the client time, so no SMB request may need more than one.
-#[test(Samba, Gate, Alone)]
+#[test(Samba, Ci, Alone)]
 async fn smbd_asks_once_for_each_request_of_a_client() {
     const ROUNDS: u32 = 10;
     const REQUESTS: u32 = 4;

@@ -81,7 +81,7 @@ impl Site {
     }
 }
 
-#[test(Samba, Smbclient, Networks, Gate)]
+#[test(Samba, Smbclient, Networks, Ci)]
 fn smbclient_follows_the_links_to_the_serving_node_through_a_failover_and_back() {
     let samba = samba();
     // This thread, and everything that it starts, gets a network of its own, in which the port is free.

@@ -112,7 +112,7 @@ async fn hooks_have_run(cluster: &Cluster, node: usize, events: &[&str]) {
 ///
 /// Clients open, lock and write files on a node until it is drained, and reclaim all of them at another node.
 /// The same works while the leader dies, and while the drained node dies.
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn no_handle_is_lost_when_a_node_is_drained() {
     let mut cluster = cluster().await;
     let (one, other, third) = (0, 1, 2);

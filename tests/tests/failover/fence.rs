@@ -97,7 +97,8 @@ async fn a_dead_service_with_a_process_that_hangs_is_declared_down() {
 
     kill(Pid::from_raw(cluster.smbd(0).pid().unwrap()), Signal::SIGKILL).unwrap();
 
-    let (_session, share) = wait::until!(cluster.connect(&client, 1).await, "the verdict on the service");
+    let (_session, share) =
+        wait::until!(cluster.connect(&client, 1).await, "the declaration about the service");
     let reclaimed = share.create(open.reconnect_request()).await.unwrap();
     assert_eq!(reclaimed.file_id().persistent, open.file_id().persistent);
     assert!(!creating.is_finished() && kill(Pid::from_raw(stuck), None).is_ok(), "nothing hangs");

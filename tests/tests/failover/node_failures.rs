@@ -34,7 +34,7 @@ fn another(cluster: &Cluster, not: &[usize]) -> usize {
     (0..cluster.len()).find(|node| !not.contains(node)).unwrap()
 }
 
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn the_owner_may_die_while_it_leads() {
     let mut cluster = cluster().await;
     let owner = cluster.leader().await.unwrap();
@@ -49,7 +49,7 @@ async fn the_owner_may_die_while_it_leads() {
 }
 
 /// Without the supervisor, the node would keep its lease and its share.
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn the_panic_or_the_end_of_a_task_ends_the_sidecar_and_another_node_takes_over() {
     for (signal, message) in [
         (Signal::SIGUSR1, "task planted panicked: a planted panic"),
@@ -106,7 +106,7 @@ async fn the_owner_may_die_while_it_follows() {
 
 /// While another node dies, the owner continues to grant opens, and these survive its own death. The nodes
 /// have certificates, as in production.
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn the_owner_goes_on_when_the_leader_dies() {
     let samba = samba();
     let options = ClusterOptions::with_samba(PROGRAM, samba).with_tls();
@@ -130,7 +130,7 @@ async fn the_owner_goes_on_when_the_leader_dies() {
 
 /// A sidecar that is killed and restarted continues to protect its `smbd`. Clients do not notice it, and
 /// nothing is lost when the node dies later.
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn a_restarted_sidecar_takes_up_its_smbd() {
     let mut cluster = cluster_whose_sidecars_may_restart().await;
     let client = Client::new(cluster.credentials());
@@ -184,7 +184,7 @@ async fn a_cache_that_has_gone_stale_while_the_sidecar_was_away_is_not_given_bac
 
 /// A node was paused so long that its opens were reclaimed elsewhere. When it continues, it must not serve
 /// its clients.
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn a_paused_node_wakes_up_fenced() {
     let mut cluster = cluster().await;
     let client = Client::new(cluster.credentials());
@@ -214,10 +214,10 @@ async fn a_leader_that_continues_after_a_pause_declares_no_node_down() {
 
     cluster.pause(leader);
     let down = |status: &StatusResponse| !is_up(status, leader);
-    cluster.wait_until("the leader's verdict", witness, down).await.unwrap();
+    cluster.wait_until("the leader's declaration", witness, down).await.unwrap();
     cluster.resume(leader);
 
-    // When the old leader follows, no verdict of its own can be committed any more.
+    // When the old leader follows, no declaration of its own can be committed any more.
     let term = cluster.status(witness).await.unwrap().term;
     let follows =
         |status: &StatusResponse| status.term >= term && status.leader.is_some() && !is_up(status, leader);

@@ -165,7 +165,7 @@ async fn another_client_has_the_file_at_once_and_the_owner_is_refused() {
 }
 
 /// An orphan expires after the timeout that its client was given, counted from the death of its node.
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn an_orphan_expires_at_its_deadline() {
     const TIMEOUT: Duration = Duration::from_secs(5);
     let tools = samba();
@@ -193,7 +193,7 @@ async fn an_orphan_expires_at_its_deadline() {
 }
 
 /// The client cannot reclaim its open anywhere meanwhile: first the quorum is lost, then every `smbd`.
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn time_without_service_does_not_count_against_an_open_and_is_reported_in_full() {
     const TIMEOUT: Duration = Duration::from_secs(7);
     const OUTAGE: Duration = TIMEOUT.saturating_add(TOLERANCE);

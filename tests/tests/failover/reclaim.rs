@@ -147,7 +147,7 @@ async fn every_acknowledged_open_survives_the_kill_of_its_node() {
 
 /// Until the old process has stored an open as disconnected, `smbd` refuses to reclaim it. So the client has
 /// to wait for that. Here the old process is stopped for a moment.
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn a_client_that_reconnects_before_its_old_process_ends_reclaims_its_opens() {
     let cluster = cluster().await;
     let owner = Client::new(cluster.credentials());
@@ -175,7 +175,7 @@ async fn a_client_that_reconnects_before_its_old_process_ends_reclaims_its_opens
 }
 
 /// A client that reconnects at once, several times, is never too early.
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn a_client_that_reconnects_at_once_to_the_same_node_reclaims_its_opens() {
     const TIMES: usize = 10;
     let cluster = cluster().await;
@@ -235,7 +235,7 @@ async fn an_open_survives_the_loss_of_its_connection_while_a_new_leader_is_elect
 
 /// While a client is connected, its second connection cannot reclaim an open of the first. The attempt does
 /// not harm the open, neither then nor after a later loss of the connection.
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn a_reclaim_of_a_connected_open_is_refused_and_harmless() {
     let cluster = cluster().await;
     let owner = Client::new(cluster.credentials());

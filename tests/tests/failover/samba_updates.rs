@@ -141,7 +141,8 @@ async fn a_patched_samba_is_named_and_the_orphans_are_closed_before_it_serves() 
     cluster.wait_for_protection(2).await.unwrap();
 }
 
-/// Imitates a Samba with one more member in the first handle that it makes, which is the one that the shim checks.
+/// Imitates a Samba with one more member in the first handle that it makes, which is the one that the shim
+/// checks.
 const BACKPORT: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>

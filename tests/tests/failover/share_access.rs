@@ -44,7 +44,7 @@ async fn an_early_client_waits_and_then_purges_the_orphan() {
     let status = cluster.status(1).await.unwrap();
     assert!(
         status.nodes.iter().any(|node| node.node_id == node_id(0) && !node.up),
-        "let in before the verdict"
+        "let in before the declaration"
     );
     share.create(CreateRequest::new("file")).await.unwrap().close().await.unwrap();
 
@@ -149,7 +149,7 @@ async fn an_open_whose_break_was_lost_with_the_process_cannot_be_reclaimed() {
 }
 
 /// The same if the whole node dies.
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn an_open_whose_break_was_lost_with_the_node_cannot_be_reclaimed() {
     let mut cached = Cached::start().await;
     cached.stop_process();
@@ -203,7 +203,7 @@ async fn a_second_node_does_not_serve_a_share_until_the_first_is_unused() {
 /// A file with two names can be in two shares that have no directory in common. Two `smbd`s each grant a
 /// client a write cache. The cluster does not protect the second open, and reports it. It is too late to
 /// refuse that open: Samba has truncated the file.
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn two_nodes_do_not_both_grant_a_durable_open_of_a_file_with_two_names() {
     use harness::smb_client::CreateDisposition::{Open, Overwrite, OverwriteIf, Supersede};
     let tools = samba();

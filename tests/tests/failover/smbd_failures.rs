@@ -34,7 +34,7 @@ fn runs(process: i32, program: &str) -> bool {
 
 /// The process of one client dies. The client reconnects to the same node before the death is noticed, and
 /// reclaims all its durable opens. It has also opened one of the files without a durable handle.
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn the_client_of_a_process_that_dies_alone_has_its_opens_back_at_once() {
     let cluster = cluster().await;
     let (owner, bystander) = (Client::new(cluster.credentials()), Client::new(cluster.credentials()));

@@ -33,7 +33,7 @@ async fn work(share: Tree, stop: Arc<AtomicBool>) -> Result<usize, SmbError> {
 
 /// The nodes get the next release one after the other. What is new takes effect when all have it, and then
 /// the old release is refused.
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn clients_notice_nothing_while_the_nodes_are_upgraded() {
     let tools = samba();
     let options = ClusterOptions::with_samba(PROGRAM, tools).with_time_for_sidecars();

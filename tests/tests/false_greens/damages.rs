@@ -171,7 +171,7 @@ fn try_all(options: &ClusterOptions, wanted: &str) {
     assert!(wrong.is_empty() && !ways.is_empty(), "of {} ways: {wrong:?}", ways.len());
 }
 
-#[test(Samba, Networks, Gate)]
+#[test(Samba, Networks, Ci)]
 fn the_status_is_right_about_an_account_and_a_mount() {
     try_all(&options(), "other-uid unmounted");
 }

@@ -19,7 +19,7 @@ fn doctor(cluster: &Cluster, node: usize) -> (String, bool) {
 }
 
 /// The node that is asked is not the one that differs, and no client has connected.
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn another_sid_or_share_is_found_while_the_cluster_runs() {
     let mut cluster = Cluster::start(options()).await.unwrap();
     until_green(&mut cluster, 0).await;

@@ -38,7 +38,7 @@ async fn hand_over(options: ClusterOptions, fault: &str) -> Duration {
     time
 }
 
-#[test(Samba, Networks, Gate)]
+#[test(Samba, Networks, Ci)]
 fn a_node_whose_cable_is_pulled_hands_its_client_over_with_the_handle() {
     in_network(async { _ = hand_over(options(), FAULTS[1]).await });
 }
@@ -90,7 +90,8 @@ fn time_with_children(pid: i32) -> Duration {
     Duration::from_millis(ticks.map(|it| 10 * it.parse::<u64>().unwrap()).sum())
 }
 
-/// Run it with `--release`, on an idle machine. The third node is the control: it has no `smbd` to rehearse with.
+/// Run it with `--release`, on an idle machine. The third node is the control: it has no `smbd` to rehearse
+/// with.
 #[test(Samba, Manual)]
 async fn rehearsals_cost_an_idle_node_less_than_a_percent_of_a_core() {
     const PERIOD: Duration = Duration::from_secs(60);

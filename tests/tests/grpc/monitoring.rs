@@ -27,7 +27,7 @@ async fn grpc_health(cluster: &Cluster, node: usize) -> ServingStatus {
     checked.into_inner().status()
 }
 
-#[test(Gate)]
+#[test(Ci)]
 async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
     let mut cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM)).await.unwrap();
     let servers = time::timeout(wait::LIMIT, cluster.attach_servers()).await.unwrap().unwrap();

@@ -34,7 +34,7 @@ use crate::{
 /// How soon the client notices that its address has moved. Without Holdfast it notices nothing in this time.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(8);
 
-#[test(Samba, Networks, Gate)]
+#[test(Samba, Networks, Ci)]
 fn an_idle_client_has_its_handle_back_when_its_address_has_moved() {
     let samba = samba();
     on_machines(4, async |machines| lose_the_server_of_an_idle_client(samba, machines).await);

@@ -50,7 +50,7 @@ async fn assert_ended(channels: &[Session], cluster: &Cluster) {
 
 /// As at keepalived's failback. In plain Samba the newcomer gets in at once, and a short absence of the
 /// address costs nothing.
-#[test(Samba, Networks, Gate)]
+#[test(Samba, Networks, Ci)]
 fn a_share_follows_an_address_that_leaves_a_living_node() {
     on_machines(3, async |machines| {
         for options in options(machines).plain_and_protected() {

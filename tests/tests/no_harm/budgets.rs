@@ -72,7 +72,7 @@ fn peak_memory(cluster: &Cluster, node: usize) -> u64 {
     cluster.sidecar_processes(node).iter().filter_map(of_process).max().unwrap() * 1024
 }
 
-#[test(EverySamba, Root, Gate)]
+#[test(EverySamba, Root, Ci)]
 async fn an_open_beyond_the_budget_works_and_is_not_durable() {
     let mut cluster = Cluster::start(options(&[("user_bytes_max", 12_000)])).await.unwrap();
     let [greedy, other] = two_users(&cluster);

@@ -103,7 +103,7 @@ async fn the_status_is_not_green_while_two_nodes_still_have_a_writer_from_observ
     assert!(!both_are_served().await);
 }
 
-#[test(EverySamba, Gate)]
+#[test(EverySamba, Ci)]
 async fn protection_ends_and_begins_under_a_client_and_covers_only_later_opens() {
     let (mut cluster, client) = cluster(false).await;
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();

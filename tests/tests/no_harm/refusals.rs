@@ -24,7 +24,7 @@ fn deleting(path: &str) -> CreateRequest {
 }
 
 /// Alice's node has died with her delete-on-close. Carol's save purges Bob's orphan, the last open.
-#[test(EverySamba, Gate)]
+#[test(EverySamba, Ci)]
 async fn an_overwrite_of_a_file_whose_deletion_waits_for_an_orphan_succeeds() {
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start(mode, &samba()).await;

@@ -101,7 +101,7 @@ async fn run_scripts(options: ClusterOptions, dir: &Path, logons: usize) -> BTre
     seen.lines().map(str::to_owned).collect()
 }
 
-#[test(EverySamba, Gate)]
+#[test(EverySamba, Ci)]
 async fn a_script_of_smbd_has_the_same_process_as_without_holdfast() {
     compare_scripts(8).await;
 }
@@ -141,7 +141,7 @@ async fn compare_scripts(logons: usize) {
 }
 
 /// The child is stopped and the sidecar too, so only its own timer can end it.
-#[test(EverySamba, VfsModules, Gate)]
+#[test(EverySamba, VfsModules, Ci)]
 async fn a_child_that_writes_for_its_parent_ends_with_the_lease() {
     let options = ClusterOptions::with_samba(PROGRAM, samba()).with_share_option("vfs objects", "aio_fork");
     let mut cluster = Cluster::start(options).await.unwrap();

@@ -45,7 +45,7 @@ async fn assert_undisturbed(cluster: &Cluster, share: &Tree) {
     }
 }
 
-#[test(EverySamba, Gate)]
+#[test(EverySamba, Ci)]
 async fn other_programs_with_the_library_change_nothing() {
     for options in options().plain_and_protected() {
         run_other_programs(Cluster::start(options).await.unwrap()).await;
@@ -85,7 +85,7 @@ async fn run_other_programs(mut cluster: Cluster) {
 
 /// An `smbd` with another `smb.conf` serves as a plain one, also with the library. It matters only if it has
 /// the files of a protected share.
-#[test(EverySamba, Gate)]
+#[test(EverySamba, Ci)]
 async fn another_smbd_of_a_protected_share_is_found_and_ends_nothing() {
     let mut cluster = Cluster::start(options()).await.unwrap();
     let (site, client) = (cluster.site(), Client::new(cluster.credentials()));
@@ -118,7 +118,7 @@ async fn another_smbd_of_a_protected_share_is_found_and_ends_nothing() {
     assert_undisturbed(&cluster, &share).await;
 }
 
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn handles_fail_over_while_no_log_is_read() {
     fail_over_with_blocked_logs(20).await;
 }

@@ -57,7 +57,7 @@ fn reconfigure(cluster: &Cluster, node: usize, name: &str, path: &Path) {
     fs::write(cluster.config_file(node), config).unwrap();
 }
 
-#[test(EverySamba, Gate)]
+#[test(EverySamba, Ci)]
 async fn a_client_that_samba_refuses_moves_no_share_and_runs_no_hook() {
     let closed = [
         ("users", "valid users = nobody"),
@@ -111,7 +111,7 @@ async fn a_failing_hook_runs_seldom_and_keeps_no_other_node_from_the_share() {
 }
 
 /// Windows retries after this status. macOS unmounts a volume after any status during a reconnect.
-#[test(EverySamba, Gate)]
+#[test(EverySamba, Ci)]
 async fn a_node_that_does_not_serve_a_share_refuses_in_a_way_that_clients_retry() {
     let mut options = options();
     options.smbd.shares_apart.push("other".to_owned());
@@ -266,7 +266,7 @@ fn thousands_of_tree_connects_need_no_space_in_a_full_run_directory() {
 
 /// `testparm` hangs, so the sidecar never learns of the share. By the options that it knows, the name would
 /// be that of a home share, which is not protected.
-#[test(Samba, Gate)]
+#[test(Samba, Ci)]
 async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
     let smbd = SmbdOptions { more_lines: "[homes]\n".to_owned(), ..SmbdOptions::default() };
     let options =
@@ -350,7 +350,7 @@ async fn a_tree_connect_does_not_wait_until_thousands_of_registry_shares_are_rea
 }
 
 /// The recovery has made another node the master of the tree connect's record.
-#[test(Samba, Ctdb, Gate)]
+#[test(Samba, Ctdb, Ci)]
 async fn a_restarted_sidecar_knows_the_tree_connects_in_a_ctdb_cluster() {
     let options = ClusterOptions::with_ctdb(PROGRAM, samba()).with_time_for_sidecars();
     let mut cluster = Cluster::start(options).await.unwrap();

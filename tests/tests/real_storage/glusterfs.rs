@@ -9,7 +9,7 @@ fn distributed() -> FsOptions {
     FsOptions { volume_type: "", ..Glusterfs.into() }
 }
 
-#[test(Samba, Gluster, Gate, Alone)]
+#[test(Samba, Gluster, Ci, Alone)]
 fn a_late_write_overwrites_nothing_and_its_node_comes_back_by_itself() {
     on(distributed(), separate(), a_node_is_cut_off_and_returns);
 }

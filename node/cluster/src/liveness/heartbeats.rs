@@ -13,8 +13,8 @@ use support::error_chain::chain;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{debug, info, warn};
 
+use super::declarations::LeaseResponse;
 use super::listening::OPEN_TIMEOUT;
-use super::verdicts::LeaseResponse;
 use super::{Forwarded, Shared};
 use crate::config::{NODE_DOWN_AFTER_MAX, NODES_MAX};
 use crate::generation::Entry;

@@ -170,7 +170,7 @@ mod tests {
     use super::*;
     use crate::config::Profile;
 
-    /// Heartbeats every 40 ms, leases of 530 ms, verdicts after 600 ms.
+    /// Heartbeats every 40 ms, leases of 530 ms, declarations after 600 ms.
     fn timeouts() -> Timeouts {
         statedb::Timing::from(Profile::Fast.timing()).into()
     }

@@ -86,8 +86,9 @@ pub(super) fn len_of(state: &State) -> u64 {
     state.held_bytes() + state.databases().bytes()
 }
 
-/// `None` for the meta record, which is stored separately. Tables and keys are part of the disk format; release
-/// 0.1.0 has also used the tables 4 and 5. Numbers are big-endian, so that keys have the order of the state.
+/// `None` for the meta record, which is stored separately. Tables and keys are part of the disk format;
+/// release 0.1.0 has also used the tables 4 and 5. Numbers are big-endian, so that keys have the order of the
+/// state.
 fn stored_record(record: Record) -> Option<StoredRecord> {
     let (table, key) = match &record {
         Record::Meta { .. } => return None,

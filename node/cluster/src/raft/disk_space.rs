@@ -66,8 +66,8 @@ impl RaftNode {
     }
 }
 
-/// The free bytes that a disk of this size needs for new opens. The log grows to the size of the state, and the
-/// next checkpoint is written beside the last one.
+/// The free bytes that a disk of this size needs for new opens. The log grows to the size of the state, and
+/// the next checkpoint is written beside the last one.
 fn needed(disk_len: u64, state_len: u64) -> u64 {
     const MARGIN: u64 = 128 * 1024 * 1024;
     MARGIN.min(disk_len / 4) + 3 * state_len

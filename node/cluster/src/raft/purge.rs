@@ -1,7 +1,7 @@
 //! Decides when the log is purged. openraft's own policy ignores the size in bytes, and is disabled.
 //!
-//! Entries are purged only after a checkpoint has their effects. A short log makes a restart fast. But a purge
-//! waits in two cases:
+//! Entries are purged only after a checkpoint has their effects. A short log makes a restart fast. But a
+//! purge waits in two cases:
 //!
 //! - The log is smaller than the state, so that a checkpoint would cost more than the entries did.
 //! - A reachable peer needs the entries, because it lags or is receiving a snapshot. After a purge it would

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tracing::{info, warn};
 
-use self::rule::{Decision, EVICT_AFTER, Own, Recovery, Response, Unusable};
+use self::rule::{Decision, EXCLUDE_AFTER, Own, Recovery, Response, Unusable};
 use super::RaftNode;
 use super::log_storage::{log_id, position};
 use super::network::{self, Peers};
@@ -198,7 +198,7 @@ impl RaftNode {
         let recovered = match decision {
             Decision::Wait | Decision::Confirm => return Err(waiting(&round)),
             Decision::Rebuild { leader, barrier } => self.rebuild(leader, barrier, applied).await,
-            Decision::Resume { evict, oldest_log } => self.resume(evict, oldest_log).await,
+            Decision::Resume { exclude, oldest_log } => self.resume(exclude, oldest_log).await,
         };
         recovered.map_err(|reason| RecoveryStatus::Failed { reason })
     }
@@ -236,9 +236,13 @@ impl RaftNode {
     }
 
     /// Carries out [`Decision::Resume`].
-    pub(super) async fn resume(&self, evicted: Vec<u64>, oldest_log: Option<Position>) -> Result<(), String> {
-        for peer in evicted.iter().copied() {
-            let written = self.voting.write(move |store| store.evict(peer)).await;
+    pub(super) async fn resume(
+        &self,
+        excluded: Vec<u64>,
+        oldest_log: Option<Position>,
+    ) -> Result<(), String> {
+        for peer in excluded.iter().copied() {
+            let written = self.voting.write(move |store| store.exclude(peer)).await;
             written.map_err(|error| error.to_string())?;
         }
         // Vote in the new term, which rules out further votes in earlier terms. The vote must name this node:
@@ -251,7 +255,7 @@ impl RaftNode {
         }
         self.voting.elect_from(oldest_log).await.map_err(|error| error.to_string())?;
         let newest = oldest_log.map_or(0, |newest| newest.index);
-        info!(newest, ?evicted, "recovered without a leader; voting only for up-to-date candidates");
+        info!(newest, ?excluded, "recovered without a leader; voting only for up-to-date candidates");
         Ok(())
     }
 
@@ -290,19 +294,19 @@ impl RaftNode {
         let mut since = Instant::now();
         loop {
             tokio::time::sleep(STALL_CHECK_INTERVAL).await;
-            let Some(evicted) = self.stalled_election() else {
+            let Some(excluded) = self.stalled_election() else {
                 since = Instant::now();
                 continue;
             };
-            if since.elapsed() < EVICT_AFTER {
+            if since.elapsed() < EXCLUDE_AFTER {
                 continue;
             }
             warn!(
-                ?evicted,
+                ?excluded,
                 "no up-to-date candidate is electable; accepting older logs, unsynced entries may be lost"
             );
             let written = self.voting.write(move |store| {
-                evicted.into_iter().try_for_each(|peer| store.evict(peer))?;
+                excluded.into_iter().try_for_each(|peer| store.exclude(peer))?;
                 store.elect_any()
             });
             if let Err(error) = written.await {

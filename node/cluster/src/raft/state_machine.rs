@@ -1,8 +1,8 @@
 //! Raft's state machine: [`State`] and its history in memory, and their checkpoint on disk.
 //!
 //! An entry is applied in memory, then published to listeners, and then its proposer gets the response. A
-//! reader of the state sees all entries up to one index and none after it. So a listener that receives an entry
-//! or event finds its effects in the state.
+//! reader of the state sees all entries up to one index and none after it. So a listener that receives an
+//! entry or event finds its effects in the state.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;

@@ -687,7 +687,7 @@ async fn a_node_that_has_recovered_from_a_power_failure_is_not_taken_for_an_old_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_was_left_behind_does_not_make_the_others_forget() {
     let mut cluster = Cluster::new().await;
-    let recover = |store: &ElectionStore, leader, _| store.evict(leader).expect("written");
+    let recover = |store: &ElectionStore, leader, _| store.exclude(leader).expect("written");
     let (leader, node) = lose_newest_entries(&mut cluster, recover).await;
     assert!(remembers_after_recall(cluster.node(node), leader).await);
     assert!(!remembers_after_recall(cluster.node(leader), node).await);
@@ -977,9 +977,9 @@ async fn cluster_time_stands_still_while_all_nodes_are_down() {
 
     // The SMB service has died with its node. The client still has the full timeout to reclaim its open.
     let owner = owner(57);
-    let verdict = Command::NodeDown { node: owner.node, incarnation: owner.incarnation, silence: None };
+    let declaration = Command::NodeDown { node: owner.node, incarnation: owner.incarnation, silence: None };
     let (log_id, outcome) =
-        within(async || cluster.node(leader).propose(verdict).await).await.expect("a quorum");
+        within(async || cluster.node(leader).propose(declaration).await).await.expect("a quorum");
     let disconnected = vec![open.durable_file_id];
     assert_eq!(outcome, Outcome::NodeDown { disconnected, closed: Vec::new() });
     cluster.applied_everywhere(log_id).await;
@@ -1261,7 +1261,8 @@ async fn a_data_directory_in_use_is_named() {
     assert!(matches!(second, StartError::Log(StoreError::Locked { .. })), "{second}");
 }
 
-/// `cargo test --release -p holdfast-cluster --lib -- --ignored --nocapture proposals_per` prints the figures.
+/// `cargo test --release -p holdfast-cluster --lib -- --ignored --nocapture proposals_per` prints the
+/// figures.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a measurement"]
 #[expect(clippy::print_stdout, reason = "its output is its purpose")]

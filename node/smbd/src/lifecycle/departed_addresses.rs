@@ -51,7 +51,7 @@ pub(crate) async fn run(registrar: Arc<Registrar>, stop: CancellationToken) {
         if stop.run_until_cancelled(timeout(pause, newly_wanted)).await.is_none() {
             return;
         }
-        let held_for = registrar.context.replica.timeouts().now().verdict_within();
+        let held_for = registrar.context.replica.timeouts().now().declaration_within();
         is_wanted = wanted_from.borrow_and_update().get(&node).is_some_and(|at| at.elapsed() < held_for);
         let Some(incarnation) = registrar.running() else { continue };
         let gate = Arc::clone(&incarnation.gate);

@@ -54,8 +54,8 @@ const WITHOUT_STORAGE_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long killed processes may take to exit. One that is stuck in the kernel may still write to a file.
 const KILLED_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long an empty node waits for the next reclaim before its `clusterd` leaves. Afterwards another node has
-/// to place the remaining opens.
+/// How long an empty node waits for the next reclaim before its `clusterd` leaves. Afterwards another node
+/// has to place the remaining opens.
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The task that empties this node. A drain is identified by its [`drained_at`](statedb::Node::drained_at).
@@ -96,7 +96,8 @@ struct Progress {
     is_prepared: bool,
     /// Whether the hooks for [`HookEvent::Released`] have run.
     is_released: bool,
-    /// The lowest number of opens that have waited for their clients since this node is empty, and since when.
+    /// The lowest number of opens that have waited for their clients since this node is empty, and since
+    /// when.
     waiting: Option<(u64, Instant)>,
 }
 
@@ -268,8 +269,8 @@ impl Drainer {
         }
     }
 
-    /// Whether no returning client needs this node's records. An open has its new owner from its claim on, but
-    /// its share modes and locks move only before the grant. Until then, it waits in its failover.
+    /// Whether no returning client needs this node's records. An open has its new owner from its claim on,
+    /// but its share modes and locks move only before the grant. Until then, it waits in its failover.
     fn are_reclaims_over(&mut self, owner: Option<Owner>) -> bool {
         let own = owner.map_or(0, |owner| self.replica.read(|state| state.open_counts(owner).len() as u64));
         let waiting = own + self.replica.history().failovers().map(|it| it.waiting).sum::<u64>();

@@ -146,8 +146,8 @@ impl Incarnation {
                 }
             }
             ShimRequest::LeaveShare(tree_id) => self.gate.leave(&TreeConnect { process, tree_id }).await?,
-            ShimRequest::WriteThrough(record, stored) => {
-                return Ok(self.ctdb.write_through(record, stored).await);
+            ShimRequest::Mirror(record, stored) => {
+                return Ok(self.ctdb.mirror(record, stored).await);
             }
             ShimRequest::BeforeShareModes(file) => {
                 // No other error is passed on: `smbd` would panic if it could not unlock the share modes.

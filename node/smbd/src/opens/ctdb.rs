@@ -145,11 +145,9 @@ impl Ctdb {
     }
 
     /// Holds `smbd` until the other nodes have a new value of a record.
-    pub(crate) async fn write_through(&self, record: frame::RecordKey, stored: Vec<u8>) -> Reply {
+    pub(crate) async fn mirror(&self, record: frame::RecordKey, stored: Vec<u8>) -> Reply {
         match self.0.as_ref().and_then(|member| member.clusterd.as_ref()) {
-            Some(clusterd) if !clusterd.write_through(record.database, record.key, stored).await => {
-                Reply::Fence
-            }
+            Some(clusterd) if !clusterd.mirror(record.database, record.key, stored).await => Reply::Fence,
             _ => Reply::Proceed,
         }
     }
@@ -159,9 +157,9 @@ impl Ctdb {
     }
 
     /// Holds a tree connect while it is unknown whether a node with a delete-on-close open is alive.
-    pub(crate) async fn wait_for_verdict(&self) {
+    pub(crate) async fn wait_for_declaration(&self) {
         if let Some(member) = &self.0 {
-            member.open_lookup.wait_for_verdict().await;
+            member.open_lookup.wait_for_declaration().await;
         }
     }
 

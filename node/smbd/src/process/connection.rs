@@ -158,7 +158,7 @@ pub(crate) enum ShimRequest {
     /// May the share modes of a file be locked?
     BeforeShareModes(FileKey),
     /// Asks to send this stored value of a record to the other nodes.
-    WriteThrough(RecordKey, Vec<u8>),
+    Mirror(RecordKey, Vec<u8>),
     /// May another process be asked to break an oplock or a lease?
     Break {
         /// The process that is asked.
@@ -262,8 +262,8 @@ impl ShimRequest {
             Request::Look { database: Database::Locking, key } => {
                 file_of_key(&key).map(Self::BeforeShareModes)
             }
-            Request::WriteThrough { database, key, stored } => {
-                Some(Self::WriteThrough(RecordKey { database, key }, stored))
+            Request::Mirror { database, key, stored } => {
+                Some(Self::Mirror(RecordKey { database, key }, stored))
             }
             Request::Break { receiver, message } => {
                 Some(Self::Break { receiver: ServerId::from_bytes(receiver), message })
@@ -400,7 +400,7 @@ fn name_of(request: &Request) -> &'static str {
         Request::Store { .. }
         | Request::StoreOpen { .. }
         | Request::Unreported { .. }
-        | Request::WriteThrough { .. } => "a store",
+        | Request::Mirror { .. } => "a store",
         Request::Locks { .. } => "a change of locks",
         Request::TreeConnect { .. }
         | Request::EnterShare { .. }

@@ -1,4 +1,4 @@
-//! The sidecar's side of `clusterd`: sends it the replicated state, commits its proposals, and evicts members
+//! The sidecar's side of `clusterd`: sends it the replicated state, commits its proposals, and expels members
 //! that the others would wait for. See `docs/internals/clusterd.md`.
 
 pub mod network;
@@ -41,7 +41,7 @@ use super::key_filter::KeyFilter;
 const INTERVAL: Duration = Duration::from_millis(100);
 
 /// How much longer than `node_down_after` a member with clients may be silent. A dead node is declared down
-/// before that, and a member without clients is evicted first.
+/// before that, and a member without clients is expelled first.
 const SILENT_GRACE: Duration = Duration::from_secs(2);
 
 /// How much longer than `node_down_after` a member with clients may lag: while its sidecar restarts, or its
@@ -54,7 +54,7 @@ const REPORTED_AFTER_MS: u64 = 1000;
 /// How often the names of new nodes are resolved.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
 
-type Request = (pb::WriteThrough, oneshot::Sender<()>);
+type Request = (pb::Mirror, oneshot::Sender<()>);
 
 /// This node's `clusterd`.
 #[derive(Debug)]
@@ -110,15 +110,10 @@ impl Clusterd {
     }
 
     /// Waits until all other members have a new value for their copies. False if `clusterd` has ended.
-    pub(crate) async fn write_through(
-        &self,
-        database: frame::Database,
-        key: Vec<u8>,
-        stored: Vec<u8>,
-    ) -> bool {
+    pub(crate) async fn mirror(&self, database: frame::Database, key: Vec<u8>, stored: Vec<u8>) -> bool {
         // The id is random, because `clusterd` may still answer the requests of the previous sidecar.
         let request =
-            pb::WriteThrough { id: rand::random(), database: database.file_name().to_owned(), key, stored };
+            pb::Mirror { id: rand::random(), database: database.file_name().to_owned(), key, stored };
         let (done, is_done) = oneshot::channel();
         self.requests.0.send((request, done)).is_ok() && is_done.await.is_ok()
     }
@@ -141,10 +136,10 @@ impl Clusterd {
                 sleep(INTERVAL).await;
             }
         };
-        tokio::join!(self.stay_connected(), self.evict_members(), self.resolve_names(), watch);
+        tokio::join!(self.stay_connected(), self.expel_members(), self.resolve_names(), watch);
     }
 
-    /// Evicts this node's member if an operator has drained the node. Returns whether it has done so.
+    /// Expels this node's member if an operator has drained the node. Returns whether it has done so.
     pub(crate) async fn leave(&self) -> bool {
         let node = self.replica.id();
         if !self.is_member() || !self.replica.read(|state| state.is_drained_from_databases(node)) {
@@ -184,7 +179,7 @@ impl Clusterd {
         };
         let nodes = replica.members().entries().filter_map(describe).collect();
         replica.read(|state| {
-            let oldest = state.databases().cluster().members.iter().find(|it| !it.is_evicted);
+            let oldest = state.databases().cluster().members.iter().find(|it| !it.is_expelled);
             let holders =
                 state.public_addresses().map(|(it, owner)| (it.to_string(), owner.node.0)).collect();
             pb::Overview { nodes, holders, leader: oldest.filter(|_| has_quorum).map(|it| it.node.0) }
@@ -248,13 +243,13 @@ impl Clusterd {
                         ToSidecar::Proposal(pb::Proposal { id, change }) => {
                             proposals.push(self.decide(id, change.unwrap_or_default().try_into()?));
                         }
-                        ToSidecar::WrittenThrough(id) => drop(writing.remove(&id).map(|done| done.send(()))),
+                        ToSidecar::Mirrored(id) => drop(writing.remove(&id).map(|done| done.send(()))),
                     }
                 }
                 Some(decision) = proposals.next() => message = Some(FromSidecar::Decision(decision)),
                 Some((request, done)) = requests.recv() => {
                     writing.insert(request.id, done);
-                    message = Some(FromSidecar::WriteThrough(request));
+                    message = Some(FromSidecar::Mirror(request));
                 }
                 () = self.replica.until(|state| state.databases().cluster().revision != revision) => {}
                 // Ticks are counted, so that a pause of this sidecar is not taken for one of `clusterd`.
@@ -326,32 +321,33 @@ impl Clusterd {
         pb::Decision { id, refusal: proposals::decide(&self.replica, change).await.err() }
     }
 
-    async fn evict_members(&self) {
+    async fn expel_members(&self) {
         let mut condition = self.condition.subscribe();
         loop {
             let _ = timeout(INTERVAL, condition.changed()).await;
             let nodes = self.replica.members();
             let (view, due) = self.replica.read(|state| {
                 let cluster = state.databases().cluster();
-                let removed = cluster.members.iter().find(|it| !it.is_evicted && nodes.is_removed(it.node.0));
+                let removed =
+                    cluster.members.iter().find(|it| !it.is_expelled && nodes.is_removed(it.node.0));
                 let removed = removed.filter(|it| {
                     cluster.member(self.replica.id()).is_some() || !state.is_service_up(it.node)
                 });
                 (
                     cluster.view,
-                    removed.map(|it| (it.node, "its node was removed")).or_else(|| self.to_evict(state)),
+                    removed.map(|it| (it.node, "its node was removed")).or_else(|| self.to_expel(state)),
                 )
             });
             let Some((node, reason)) = due.filter(|_| self.replica.has_quorum()) else { continue };
-            warn!(node_id = %node, reason, "evicting the clusterd of a node; Samba restarts there");
-            let evict = DatabaseChange::Evict { node, by: self.replica.id(), view };
-            if let Ok((log_id, _)) = self.replica.propose(Command::ChangeDatabases(evict)).await {
+            warn!(node_id = %node, reason, "expelling the clusterd of a node; Samba restarts there");
+            let expel = DatabaseChange::Expel { node, by: self.replica.id(), view };
+            if let Ok((log_id, _)) = self.replica.propose(Command::ChangeDatabases(expel)).await {
                 self.replica.applied_through(log_id.index).await;
             }
         }
     }
 
-    fn to_evict(&self, state: &State) -> Option<(NodeId, &'static str)> {
+    fn to_expel(&self, state: &State) -> Option<(NodeId, &'static str)> {
         let (cluster, condition) = (state.databases().cluster(), self.condition.borrow());
         let own = cluster.member(self.replica.id());
         let status = match &*condition {
@@ -360,7 +356,7 @@ impl Clusterd {
             Condition::Running(_) | Condition::Dead => return own.map(|own| (own.node, "it has ended")),
         };
         let node_down_after = self.replica.timeouts().now().node_down_after();
-        // If several members seem to fail at once, the fault may be here. Then they evict this one first.
+        // If several members seem to fail at once, the fault may be here. Then they expel this one first.
         let factor =
             status.peers.iter().filter(|peer| peer.silent_ms >= REPORTED_AFTER_MS).count().max(1) as u32;
         status.peers.iter().filter(|_| status.view == cluster.view).find_map(|peer| {
@@ -446,9 +442,9 @@ impl Clusterd {
             let help = "Volatile records on this node, including empty ones and copies";
             registry.register("clusterd_records", help, gauge(status.records));
             registry.register(
-                "clusterd_claims",
+                "clusterd_pulls",
                 "Records that have moved to this node",
-                ConstCounter::new(status.claims),
+                ConstCounter::new(status.pulls),
             );
         }
     }

@@ -1,8 +1,8 @@
 //! How the `smbd`s of the nodes are related: separate, or one CTDB cluster. Here, as in the rest of the
 //! sidecar, "CTDB" includes `clusterd`, which serves the same socket.
 //!
-//! Only this module and [`crate::opens::ctdb`] know the difference. Other modules ask `Topology` for the rule that
-//! they need.
+//! Only this module and [`crate::opens::ctdb`] know the difference. Other modules ask `Topology` for the rule
+//! that they need.
 
 use std::collections::BTreeSet;
 use std::path::Path;

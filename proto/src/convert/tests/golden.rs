@@ -44,7 +44,7 @@ fn transaction() -> Transaction {
 }
 
 fn database_cluster() -> DatabaseCluster {
-    let members = vec![DatabaseMember { node: NodeId(2), instance: MEMBER, joined_at: 3, is_evicted: true }];
+    let members = vec![DatabaseMember { node: NodeId(2), instance: MEMBER, joined_at: 3, is_expelled: true }];
     DatabaseCluster { view: 4, revision: 5, key_id: vec![6], origin: Some(MEMBER), members, staged: None }
 }
 
@@ -251,7 +251,7 @@ fn commands() -> Named<Command> {
         ),
         (
             "evict-member",
-            Command::ChangeDatabases(DatabaseChange::Evict { node: NodeId(2), by: NodeId(1), view: 3 }),
+            Command::ChangeDatabases(DatabaseChange::Expel { node: NodeId(2), by: NodeId(1), view: 3 }),
         ),
         (
             "commit",

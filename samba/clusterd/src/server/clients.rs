@@ -25,7 +25,7 @@ use crate::records::{Hold, RecordKey, Waiter};
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a process waits without any reply. Samba has no timeout, and would hang for ever without a
-/// quorum. This is longer than an eviction takes with its storage fence.
+/// quorum. This is longer than an expulsion takes with its storage fence.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The bytes of messages that a process may leave unread.
@@ -213,7 +213,7 @@ impl Server {
             && self.records.is_attached(brlock)
             && (is_new || known.locks.as_ref() == Some(&locks))
         {
-            // A first open and a LOCK need the locks next, so both claims share one round trip. A LOCK
+            // A first open and a LOCK need the locks next, so both pulls share one round trip. A LOCK
             // changes the share modes twice, and another node could only wait in between.
             waiter.hold = waiter.hold.and(Some(Hold::UntilReleased));
             known.held.extend(waiter.hold.map(|_| locks.clone()));

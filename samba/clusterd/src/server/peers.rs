@@ -218,8 +218,8 @@ impl Server {
         let request = |request| Message::Request { round: id, request };
         let numbered = |copy: pb::RecordCopy| (copy.rsn, Value { flags: copy.flags, bytes: copy.value });
         match kind {
-            Some(Kind::Claim(pb::Stamp { view, clock, is_shared })) => {
-                receive(request(Request::Claim { view, clock, is_shared }))?
+            Some(Kind::Pull(pb::Stamp { view, clock, is_shared })) => {
+                receive(request(Request::Pull { view, clock, is_shared }))?
             }
             Some(Kind::Clear(rsn)) => receive(request(Request::Clear(rsn)))?,
             Some(Kind::Delete(rsn)) => receive(request(Request::Delete(rsn)))?,
@@ -282,7 +282,7 @@ impl Server {
             _ if !waiting.is_empty() => drop(self.questions.insert(id, (waiting, question))),
             Question::Exists(caller, exists) => self.reply(caller, exists.then_some(&[])),
             Question::Query(caller) => self.reply(caller, None),
-            Question::WriteThrough(id) => self.tell_sidecar(ToSidecar::WrittenThrough(id)),
+            Question::Mirror(id) => self.tell_sidecar(ToSidecar::Mirrored(id)),
             Question::Traverse { client, database, id, srvid, mut newest } => {
                 for (key, backup) in self.records.backups(database) {
                     let copy = newest.entry(key.to_vec()).or_default();
@@ -302,12 +302,12 @@ impl Server {
     }
 
     /// Updates the copies of a record that a process of this node has locked.
-    pub(super) fn write_through(&mut self, pb::WriteThrough { id, database, key, stored }: pb::WriteThrough) {
+    pub(super) fn mirror(&mut self, pb::Mirror { id, database, key, stored }: pb::Mirror) {
         let (rsn, bytes) =
             RecordHeader::split(&stored).map_or((0, None), |(header, value)| (header.rsn(), value));
         let value = Value { flags: 0, bytes: bytes.unwrap_or_default().to_vec() };
         let request = encode(&(database_id(&database), key.into()), Message::Overwrite { rsn, value });
-        self.ask(self.records.view().peers.clone(), request, Question::WriteThrough(id));
+        self.ask(self.records.view().peers.clone(), request, Question::Mirror(id));
     }
 
     fn on_output(&mut self, output: Output) {
@@ -363,8 +363,8 @@ impl Server {
 fn encode((database, key): &RecordKey, message: Message<Value>) -> PeerMessage {
     let copy = |(rsn, Value { flags, bytes })| pb::RecordCopy { key: Vec::new(), rsn, flags, value: bytes };
     let (id, kind) = match message {
-        Message::Request { round, request: Request::Claim { view, clock, is_shared } } => {
-            (round, Kind::Claim(pb::Stamp { view, clock, is_shared }))
+        Message::Request { round, request: Request::Pull { view, clock, is_shared } } => {
+            (round, Kind::Pull(pb::Stamp { view, clock, is_shared }))
         }
         Message::Request { round, request: Request::Clear(rsn) } => (round, Kind::Clear(rsn)),
         Message::Request { round, request: Request::Delete(rsn) } => (round, Kind::Delete(rsn)),

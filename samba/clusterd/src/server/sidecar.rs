@@ -1,5 +1,5 @@
-//! The replicated state, which comes from the sidecar. While the sidecar restarts, only transactions, writes
-//! through and changes of the view wait.
+//! The replicated state, which comes from the sidecar. While the sidecar restarts, only transactions,
+//! mirrored changes and changes of the view wait.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
@@ -22,7 +22,7 @@ use crate::packet::database_id;
 use crate::persistent::{self, Contents, Write, Written};
 use crate::protocol::View;
 
-/// How long a transaction waits for a reader. The whole cluster waits too, and would soon evict this member.
+/// How long a transaction waits for a reader. The whole cluster waits too, and would soon expel this member.
 const READER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Sidecar {
@@ -101,7 +101,7 @@ impl Server {
             is_serving: self.is_serving(),
             peers: self.peer_statuses(),
             records: self.records.len() as u64,
-            claims: self.records.claims,
+            pulls: self.records.pulls,
             modified_file: self.sidecar.modified_file.clone(),
             resources: Some(self.resources()),
             key_ids: self.identity.key.ids(),
@@ -133,7 +133,7 @@ impl Server {
             Some(Some(FromSidecar::Update(update))) => self.write_update(update)?,
             // It must not overtake the update with its effect.
             Some(Some(FromSidecar::Decision(decision))) => self.sidecar.run(|| Ok(Event::Decided(decision))),
-            Some(Some(FromSidecar::WriteThrough(request))) => self.write_through(request),
+            Some(Some(FromSidecar::Mirror(request))) => self.mirror(request),
             Some(Some(FromSidecar::Overview(overview))) => self.on_overview(overview),
             Some(None) => bail!("the sidecar is too new for this clusterd"),
         }
@@ -193,10 +193,10 @@ impl Server {
         let own = cluster.members.iter().find(|member| member.instance == self.identity.instance).copied();
         // An update may skip both the join and the removal.
         let was_member = self.has_joined() || self.was_addressed_until(cluster.view);
-        // An evicted member goes on until its `smbd` is fenced, so that the others need not wait for that.
+        // An expelled member goes on until its `smbd` is fenced, so that the others need not wait for that.
         ensure!(
             own.is_some() || !was_member,
-            "this clusterd was evicted or drained, and must be started again; the sidecars' logs say why"
+            "this clusterd was expelled or drained, and must be started again; the sidecars' logs say why"
         );
         for Written { database, contents: Contents { records, .. }, replaces_all } in written {
             if let Some(volatile) = persistent::backed_up(&database) {

@@ -1,7 +1,7 @@
 //! The structures of `smbd` that a VFS module gets, and the functions of `smbd` that this library calls.
 //!
-//! The pointer types have safe methods. Each pointer has the lifetime of the callback or the [`Frame`] that it
-//! comes from, and keeping it longer is `unsafe`. [`layout`] verifies the offsets before their first use.
+//! The pointer types have safe methods. Each pointer has the lifetime of the callback or the [`Frame`] that
+//! it comes from, and keeping it longer is `unsafe`. [`layout`] verifies the offsets before their first use.
 //! `docs/internals/samba-versions.md` names the source of each structure and function.
 
 pub(super) mod layout;

@@ -102,8 +102,8 @@ fn fields() -> String {
 
 fn fields_of(structure: &str) -> Option<String> {
     let (print, zeros) = (address_of(&format!("ndr_print_{structure}"))?, vec![0_u64; STRUCTURE_LEN_MAX]);
-    // SAFETY: the function only reads the structure, and accepts null pointers in it. The result is a C string
-    // from talloc, or null.
+    // SAFETY: the function only reads the structure, and accepts null pointers in it. The result is a C
+    // string from talloc, or null.
     unsafe {
         let text = ndr_print_struct_string(std::ptr::null_mut(), print, c"".as_ptr(), zeros.as_ptr());
         let printed = (!text.is_null()).then(|| CStr::from_ptr(text).to_string_lossy())?;

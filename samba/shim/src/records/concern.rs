@@ -67,7 +67,7 @@ pub(crate) fn must_ask_before_read(
 /// Whether other nodes must get a change of a clustered record, because they could not do without it after
 /// the death of this node. Share modes and leases have names and marks that all opens of a file share. The
 /// entries of a persistent handle outlive their process.
-pub(crate) fn must_write_through(database: Database, flags: CtdbFlags) -> bool {
+pub(crate) fn must_mirror(database: Database, flags: CtdbFlags) -> bool {
     let concerns_others = matches!(database, Database::Locking | Database::Leases)
         || flags.has(CtdbFlags::PERSISTENT | CtdbFlags::IN_PROGRESS);
     concerns_others && flags.has(CtdbFlags::IS_SHARED)

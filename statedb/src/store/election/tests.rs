@@ -180,7 +180,7 @@ fn a_node_that_was_left_behind_has_an_old_start() {
     let dir = tempfile::tempdir().expect("a directory");
     let store = open(dir.path(), BOOT, &log(4)).expect("opens");
     store.peer_started(2, start(5)).expect("written");
-    store.evict(2).expect("written");
+    store.exclude(2).expect("written");
     for of_peer in [start(5), Start::new(6, 1)] {
         assert!(of_peer.is_superseded_by(store.start_of(2)), "also after its next start");
     }

@@ -24,8 +24,8 @@
 //! - If *e* is committed later, the leader of *e* is still running, and did not restart between the rounds.
 //!   That leader had *e* before this node did, so it reports *e*.
 //!
-//! A peer that is unreachable for [`EVICT_AFTER`] is evicted, if the others can elect a leader. Entries that
-//! only this peer has were never synced on a quorum, and are discarded.
+//! A peer that is unreachable for [`EXCLUDE_AFTER`] is excluded, if the others can elect a leader. Entries
+//! that only this peer has were never synced on a quorum, and are discarded.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,7 +34,7 @@ use super::{LostState, Position};
 
 /// How long a quorum waits for an unreachable peer, or for an up-to-date candidate. The value is the default
 /// timeout of a durable open: most clients have stopped reconnecting by then.
-pub(crate) const EVICT_AFTER: Duration = Duration::from_secs(60);
+pub(crate) const EXCLUDE_AFTER: Duration = Duration::from_secs(60);
 
 /// The state of the recovering node itself.
 #[derive(Clone, Copy, Debug)]
@@ -78,8 +78,8 @@ pub(crate) enum Decision {
     Confirm,
     /// Install a snapshot of `leader`, if [`check_snapshot`] accepts it, and participate.
     Rebuild { leader: u64, barrier: Position },
-    /// Evict these peers, skip all reserved terms, and participate with this [`Own::oldest_log`].
-    Resume { evict: Vec<u64>, oldest_log: Option<Position> },
+    /// Exclude these peers, skip all reserved terms, and participate with this [`Own::oldest_log`].
+    Resume { exclude: Vec<u64>, oldest_log: Option<Position> },
 }
 
 /// What a recovering node remembers between rounds.
@@ -104,7 +104,7 @@ impl Recovery {
         now: Duration,
     ) -> Decision {
         let (mut starts, mut unreachable) = (BTreeMap::new(), Vec::new());
-        let (mut newest, mut voters, mut has_leader, mut all_evictable) = (None, 0, false, true);
+        let (mut newest, mut voters, mut has_leader, mut all_excludeable) = (None, 0, false, true);
         for (&peer, response) in round {
             match *response {
                 // This node has applied entries that the cluster has since discarded. Wait until a barrier is
@@ -119,21 +119,22 @@ impl Recovery {
                 }
                 Response::Unreachable { by_all } => {
                     unreachable.push(peer);
-                    all_evictable &= may_evict(own, peer, by_all);
+                    all_excludeable &= may_exclude(own, peer, by_all);
                 }
             }
         }
         if own.forgotten != LostState::NewestEntries {
             return Decision::Wait;
         }
-        // An evicted peer needs a leader to rebuild it. So no peer is evicted unless a quorum can elect one.
+        // An excluded peer needs a leader to rebuild it. So no peer is excluded unless a quorum can elect
+        // one.
         if !form_quorum(voters, round.len()) {
             self.unreachable = None;
         } else if self.unreachable.as_ref().is_none_or(|(known, _)| *known != unreachable) {
             self.unreachable = Some((unreachable.clone(), now));
         }
-        let is_overdue = self.unreachable.as_ref().is_some_and(|(_, since)| now >= *since + EVICT_AFTER);
-        if has_leader || !(unreachable.is_empty() || (is_overdue && all_evictable)) {
+        let is_overdue = self.unreachable.as_ref().is_some_and(|(_, since)| now >= *since + EXCLUDE_AFTER);
+        if has_leader || !(unreachable.is_empty() || (is_overdue && all_excludeable)) {
             self.starts.clear();
             return Decision::Wait;
         }
@@ -142,7 +143,7 @@ impl Recovery {
             self.starts = starts;
             return Decision::Confirm;
         }
-        Decision::Resume { evict: unreachable, oldest_log: self.newest.max(own.last) }
+        Decision::Resume { exclude: unreachable, oldest_log: self.newest.max(own.last) }
     }
 }
 
@@ -151,10 +152,10 @@ fn form_quorum(voters: usize, peers: usize) -> bool {
     voters >= peers.div_ceil(2)
 }
 
-/// Whether `peer` may be evicted. If a third node still reaches the peer, only the node with the lower id may
-/// evict the other. If not all nodes vote, no peer is evicted: the peer may have been a quorum by itself, and
-/// may have synced its commits.
-fn may_evict(own: &Own, peer: u64, is_unreachable_by_all: bool) -> bool {
+/// Whether `peer` may be excluded. If a third node still reaches the peer, only the node with the lower id
+/// may exclude the other. If not all nodes vote, no peer is excluded: the peer may have been a quorum by
+/// itself, and may have synced its commits.
+fn may_exclude(own: &Own, peer: u64, is_unreachable_by_all: bool) -> bool {
     !own.knows_fewer_voters && (is_unreachable_by_all || own.id < peer)
 }
 
@@ -206,19 +207,19 @@ pub(crate) enum Peer {
 }
 
 /// Detects that no up-to-date candidate is electable: the node with the newest log may have died or been
-/// evicted. Returns the peers to evict if the stall lasts for [`EVICT_AFTER`]. This node then votes for older
-/// logs too.
+/// excluded. Returns the peers to exclude if the stall lasts for [`EXCLUDE_AFTER`]. This node then votes for
+/// older logs too.
 pub(crate) fn stalled_election(own: &Own, peers: &BTreeMap<u64, Peer>) -> Option<Vec<u64>> {
     let voters = peers.values().filter(|peer| **peer == Peer::Voting).count();
-    // Without a quorum, evict no peer: the unreachable peers may have a leader, or be needed to elect one.
+    // Without a quorum, exclude no peer: the unreachable peers may have a leader, or be needed to elect one.
     if !form_quorum(voters, peers.len()) || may_elect(own, own.last) {
         return None;
     }
-    let evictable = peers.iter().filter_map(|(&id, peer)| match *peer {
-        Peer::Unreachable { by_all } => Some(may_evict(own, id, by_all).then_some(id)),
+    let excludeable = peers.iter().filter_map(|(&id, peer)| match *peer {
+        Peer::Unreachable { by_all } => Some(may_exclude(own, id, by_all).then_some(id)),
         Peer::Voting | Peer::Recovering => None,
     });
-    evictable.collect()
+    excludeable.collect()
 }
 
 /// What a peer remembers of this node.
@@ -228,15 +229,15 @@ pub(crate) struct Recalled {
     pub(crate) knows_later_start: bool,
     /// The index of the newest committed entry that this node has acknowledged to the peer.
     pub(crate) acknowledged: Option<u64>,
-    /// Whether this node has evicted the peer, or knows a later start of the peer than the peer reports.
-    pub(crate) is_evicted: bool,
+    /// Whether this node has excluded the peer, or knows a later start of the peer than the peer reports.
+    pub(crate) is_excluded: bool,
 }
 
 /// Whether the data directory is stale, so that a leader must rebuild the node. Raft's log ends at
 /// `last_index`.
 pub(crate) fn is_stale(own: &Own, last_index: Option<u64>, recalled: &Recalled) -> bool {
-    // Ignore what an evicted peer remembers: the cluster may have discarded those entries.
-    let acknowledged = recalled.acknowledged.filter(|_| !recalled.is_evicted);
+    // Ignore what an excluded peer remembers: the cluster may have discarded those entries.
+    let acknowledged = recalled.acknowledged.filter(|_| !recalled.is_excluded);
     // Entries that a crash has lost do not make the directory stale. They are expected to be missing until
     // the log catches up.
     let is_known_loss = |index| {

@@ -50,7 +50,7 @@ impl RaftNode {
         let recalled = Recalled {
             knows_later_start: store.start().is_superseded_by(known),
             acknowledged: response.acknowledged,
-            is_evicted: start.is_superseded_by(store.start_of(peer)),
+            is_excluded: start.is_superseded_by(store.start_of(peer)),
         };
         let is_stale = rule::is_stale(&self.own_state(), last_log_index, &recalled);
         let mut written = self.voting.write(move |store| store.peer_started(peer, start)).await;
@@ -59,7 +59,7 @@ impl RaftNode {
                 peer,
                 acknowledged = recalled.acknowledged,
                 last_log_index,
-                "stale data directory (restored from a backup, or evicted?); resyncing from the leader"
+                "stale data directory (restored from a backup, or excluded?); resyncing from the leader"
             );
             self.peers.forget_acknowledged();
             written = written.and(self.voting.forget(known).await);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::rule::Decision::{Confirm, Rebuild, Resume, Wait};
-use super::rule::{self, Decision, EVICT_AFTER, Own, Peer, Recalled, Recovery, Response, Unusable};
+use super::rule::{self, Decision, EXCLUDE_AFTER, Own, Peer, Recalled, Recovery, Response, Unusable};
 use super::{LostState, Position};
 
 /// After a crash, with a log up to entry 5.
@@ -23,7 +23,7 @@ const PARTITIONED: Response = Response::Unreachable { by_all: false };
 const LEADER: Response = Response::Report { start: 1, last: entry(9), leads: true, needs_leader: false };
 const EMPTY: Response = Response::Report { start: 1, last: None, leads: false, needs_leader: true };
 const PEER: Response = report(1, 9);
-const LATE: u64 = EVICT_AFTER.as_secs();
+const LATE: u64 = EXCLUDE_AFTER.as_secs();
 
 const fn entry(index: u64) -> Option<Position> {
     Some(Position { term: 3, index })
@@ -33,8 +33,8 @@ const fn report(start: u64, last: u64) -> Response {
     Response::Report { start, last: entry(last), leads: false, needs_leader: false }
 }
 
-fn resume(evict: &[u64], oldest_log: u64) -> Decision {
-    Resume { evict: evict.to_vec(), oldest_log: entry(oldest_log) }
+fn resume(exclude: &[u64], oldest_log: u64) -> Decision {
+    Resume { exclude: exclude.to_vec(), oldest_log: entry(oldest_log) }
 }
 
 /// Runs rounds: the time in seconds, the responses of nodes 1 and 3, and the expected decision.
@@ -91,15 +91,15 @@ fn a_node_without_its_log_waits_for_a_leader() {
 }
 
 #[test]
-fn an_unreachable_peer_is_evicted_after_the_timeout() {
-    let evicted = resume(&[3], 9);
+fn an_unreachable_peer_is_excluded_after_the_timeout() {
+    let excluded = resume(&[3], 9);
     check(
         CRASHED,
         &[
             (0, PEER, DEAD, Wait),
             (LATE - 1, PEER, DEAD, Wait),
             (LATE, PEER, DEAD, Confirm),
-            (LATE, PEER, DEAD, evicted),
+            (LATE, PEER, DEAD, excluded),
         ],
     );
     // The timeout starts again for another peer.
@@ -107,7 +107,7 @@ fn an_unreachable_peer_is_evicted_after_the_timeout() {
 }
 
 #[test]
-fn of_two_partitioned_nodes_only_the_lower_id_evicts() {
+fn of_two_partitioned_nodes_only_the_lower_id_excludes() {
     check(CRASHED, &[(0, PEER, PARTITIONED, Wait), (LATE, PEER, PARTITIONED, Confirm)]);
     check(
         CRASHED,
@@ -117,7 +117,7 @@ fn of_two_partitioned_nodes_only_the_lower_id_evicts() {
 
 /// Node 3 may have gone on as the only voter, so only it has the newest commits.
 #[test]
-fn no_peer_is_evicted_after_the_voters_have_changed() {
+fn no_peer_is_excluded_after_the_voters_have_changed() {
     check(Own { knows_fewer_voters: true, ..CRASHED }, &[(0, PEER, DEAD, Wait), (LATE, PEER, DEAD, Wait)]);
     let peers = [(1, Peer::Voting), (3, Peer::Unreachable { by_all: true })].into();
     assert_eq!(rule::stalled_election(&Own { knows_fewer_voters: true, ..RESUMED }, &peers), None);
@@ -125,7 +125,7 @@ fn no_peer_is_evicted_after_the_voters_have_changed() {
 
 /// Node 3 would have to be rebuilt, too, and no quorum would ever vote again.
 #[test]
-fn no_peer_is_evicted_if_the_others_cannot_elect_a_leader() {
+fn no_peer_is_excluded_if_the_others_cannot_elect_a_leader() {
     for first in [EMPTY, DEAD] {
         let (back, again) = ((LATE, EMPTY, PEER, Confirm), (LATE, EMPTY, PEER, resume(&[], 9)));
         check(CRASHED, &[(0, first, DEAD, Wait), (LATE, first, DEAD, Wait), back, again]);
@@ -178,7 +178,7 @@ fn an_election_is_stalled_only_for_a_quorum_that_lacks_the_newest_log() {
 fn a_data_directory_is_stale_if_a_peer_remembers_more_than_a_crash_explains() {
     let intact = Own { oldest_log: None, ..RESUMED };
     let caught_up = Own { last: Some(Position { term: 4, index: 7 }), ..RESUMED };
-    for (own, knows_later_start, acknowledged, is_evicted, expected) in [
+    for (own, knows_later_start, acknowledged, is_excluded, expected) in [
         (intact, false, None, false, false),
         (intact, false, Some(5), false, false),
         (intact, false, Some(6), false, true),
@@ -190,7 +190,7 @@ fn a_data_directory_is_stale_if_a_peer_remembers_more_than_a_crash_explains() {
         (RESUMED, false, Some(10), false, true),
         (caught_up, false, Some(9), false, true),
     ] {
-        let recalled = Recalled { knows_later_start, acknowledged, is_evicted };
+        let recalled = Recalled { knows_later_start, acknowledged, is_excluded };
         let is_stale = rule::is_stale(&own, own.last.map(|last| last.index), &recalled);
         assert_eq!(is_stale, expected, "{own:?} {recalled:?}");
     }

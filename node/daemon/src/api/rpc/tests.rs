@@ -379,8 +379,9 @@ async fn a_server_that_is_lost_right_after_a_restart_is_not_declared_down_at_onc
     let owner = sidecar.point.attached(server.incarnation).expect("it is").owner;
     let (_restarted, stream) = sidecar.attach_again(server.incarnation).await;
     drop(stream);
-    // Far longer than a verdict takes, and far shorter than a lease.
-    wait::let_pass("the time of a verdict", Duration::from_millis(20 * TIMING.heartbeat_interval_ms)).await;
+    // Far longer than a declaration takes, and far shorter than a lease.
+    wait::let_pass("the time of a declaration", Duration::from_millis(20 * TIMING.heartbeat_interval_ms))
+        .await;
     assert!(sidecar.raft.read(|state| state.is_up(owner)));
 }
 
@@ -421,7 +422,7 @@ async fn all_opens_of_a_dead_server_become_disconnected_by_several_entries() {
     sidecar.raft.read(|state| {
         let mut deadlines: Vec<_> = state.opens().map(Open::deadline).collect();
         deadlines.dedup();
-        assert_eq!(deadlines.len(), 1, "all count from the verdict: {deadlines:?}");
+        assert_eq!(deadlines.len(), 1, "all count from the declaration: {deadlines:?}");
     });
 }
 

@@ -53,7 +53,7 @@ impl Incarnation {
         if !self.gate.wait_for_storage().await {
             return Ok(GateDecision::Undecided);
         }
-        self.ctdb.wait_for_verdict().await;
+        self.ctdb.wait_for_declaration().await;
         Ok(match self.gate.take_over(share).await? {
             GateDecision::Enter => self.gate.admit(connect, share),
             refusal => refusal,

@@ -69,8 +69,9 @@ impl Capture {
         Ok(())
     }
 
-    /// Whether a process is in a reclaim whose records may have been lost with another node. Samba would refuse
-    /// the reclaim, or grant it without its locks. So the process has to end, and the open is placed again.
+    /// Whether a process is in a reclaim whose records may have been lost with another node. Samba would
+    /// refuse the reclaim, or grant it without its locks. So the process has to end, and the open is placed
+    /// again.
     pub(crate) fn may_have_lost_records(&self, process: u32) -> bool {
         let mut claims = self.claims();
         // An open may be closed during its reclaim.

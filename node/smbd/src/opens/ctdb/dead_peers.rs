@@ -81,7 +81,7 @@ pub(super) async fn watch(replica: Replica, socket: PathBuf, stop: CancellationT
                     tasks::spawn("ctdb-disconnect", os::run_blocking(disconnect));
                 }
             }
-            // Verdicts may have been missed. CTDB then detects the death itself, only later.
+            // Declarations may have been missed. CTDB then detects the death itself, only later.
             Ok(StateChange::Replaced) | Err(RecvError::Lagged(_)) => {}
             Err(RecvError::Closed) => return,
         }

@@ -170,9 +170,9 @@ impl OpenLookup {
     }
 
     /// Waits until each node with a delete-on-close open has responded or is declared down.
-    pub(crate) async fn wait_for_verdict(&self) {
-        let waits_for_verdict = self.replica.timeouts().now().verdict_within().min(HELD_MAX);
-        if timeout(waits_for_verdict, self.wait_for_living_deleters()).await.is_err() {
+    pub(crate) async fn wait_for_declaration(&self) {
+        let waits_for_declaration = self.replica.timeouts().now().declaration_within().min(HELD_MAX);
+        if timeout(waits_for_declaration, self.wait_for_living_deleters()).await.is_err() {
             warn!(
                 "admitting a client before all pending deletions are confirmed; it may still see deleted files"
             );

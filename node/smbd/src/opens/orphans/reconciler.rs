@@ -490,7 +490,7 @@ impl Reconciler {
     }
 
     /// Removes the entries of a dead node from some files, because `smbd` refuses a reclaim beside them.
-    /// `clusterd` has written them through. A file with orphans is cleaned when they are placed.
+    /// `clusterd` has mirrored them. A file with orphans is cleaned when they are placed.
     async fn clean_some(&mut self) {
         const FILES_MAX: usize = 100;
         if self.current.to_clean.is_empty() {

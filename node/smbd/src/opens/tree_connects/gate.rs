@@ -135,7 +135,7 @@ struct Held {
     /// The node that serves the share, and the time since which the client has waited for that node.
     owner: Option<(Owner, Instant)>,
     /// Whether the share has moved to another node while the client was waiting. The client was not connected
-    /// to the new node, so it does not wait for a verdict on that node.
+    /// to the new node, so it does not wait for a declaration about that node.
     has_moved: bool,
 }
 
@@ -213,7 +213,7 @@ impl Gate {
     /// a blocked `smbd` process here still serves that client.
     pub(crate) async fn wait_while_drained(&self, share: &ShareName) {
         if self.keeps_clients_out() && self.smbd.topology.has_serving_nodes() {
-            let within = self.replica.timeouts().now().verdict_within().min(HELD_MAX);
+            let within = self.replica.timeouts().now().declaration_within().min(HELD_MAX);
             let here = self.proposer.owner();
             let is_over =
                 |state: &State| !state.is_drained(here.node) || state.used_elsewhere(here, share).is_some();
@@ -470,8 +470,8 @@ impl Gate {
             }
             // Wait as long as it takes to declare a silent node down. A client that arrives here has more
             // likely lost its node than used a wrong address.
-            let verdict_within = self.replica.timeouts().now().verdict_within();
-            let timeout = if held.has_moved { PASSING_CLIENT_TIMEOUT } else { verdict_within };
+            let declaration_within = self.replica.timeouts().now().declaration_within();
+            let timeout = if held.has_moved { PASSING_CLIENT_TIMEOUT } else { declaration_within };
             if is_up && !is_drained && waits_since.elapsed() >= timeout {
                 return GateDecision::ServedBy(owner);
             }
@@ -601,7 +601,7 @@ impl Gate {
     }
 
     /// Records that a tree connect has no write-through. Returns false if that is not possible. The tree
-    /// connect must then use write-through, because the verdict assumes it.
+    /// connect must then use write-through, because the declaration assumes it.
     pub(crate) fn note_relaxed(&self, connect: TreeConnect) -> bool {
         let mut tree_connects = self.tree_connects();
         let Some(share) = tree_connects.share_of(&connect) else { return false };

@@ -22,7 +22,7 @@ pub(super) async fn decide(replica: &Replica, change: DatabaseChange) -> Result<
                     Err("conflicts with another one; repeat it")
                 }
                 _ if state.databases().cluster().member(replica.id()).is_none() => {
-                    Err("comes from an evicted node")
+                    Err("comes from an expelled node")
                 }
                 _ => Err("exceeds the budget of the persistent databases; delete records"),
             });

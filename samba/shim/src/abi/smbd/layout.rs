@@ -72,8 +72,8 @@ pub(crate) fn verify(release: &Release) -> Result<(), &'static str> {
     }
     let (_frame, mut server, mut module) = (Frame::new(), zeros(), zeros());
     let module = module.as_mut_ptr().cast::<HandleStruct>();
-    // SAFETY: Samba only links the connection into the server. The one offset at which this function writes is
-    // verified before. Samba's destructor of a connection calls `free_data` of each module.
+    // SAFETY: Samba only links the connection into the server. The one offset at which this function writes
+    // is verified before. Samba's destructor of a connection calls `free_data` of each module.
     unsafe {
         let conn = Object(conn_new(server.as_mut_ptr().cast()));
         // After an error the connection stays, so its server has to stay too.
@@ -100,8 +100,8 @@ fn verify_handle(conn: Object, root: Object, release: &Release) -> Result<(), &'
     root.child(offset_of!(FspStart, fd_handle), c"struct fd_handle").ok_or("files_struct.fh")?;
     root.child(release.fsp_name_at, c"struct smb_filename").ok_or("files_struct.fsp_name")?;
     let (name, mut stored) = (verified_name(conn, release)?, null_mut());
-    // SAFETY: all are Samba's own objects, and are freed with the connection. Newer versions of `fsp_new` swap
-    // the first two arguments, and return the handle.
+    // SAFETY: all are Samba's own objects, and are freed with the connection. Newer versions of `fsp_new`
+    // swap the first two arguments, and return the handle.
     let fsp = unsafe {
         let made = [fsp_new(conn.0, conn.0, &mut stored), stored];
         let fsp = made

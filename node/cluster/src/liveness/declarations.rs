@@ -1,4 +1,4 @@
-//! The leader's verdicts: which nodes are down.
+//! The leader's declarations: which nodes are down.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -29,12 +29,12 @@ pub(super) enum LeaseResponse {
 
 /// What the leader knows about the liveness of the SMB services.
 #[derive(Debug, Default)]
-pub(super) struct Verdicts {
+pub(super) struct Declarations {
     /// The term in which this node leads, and the detector of that term.
     detector: Mutex<Option<(u64, Detector)>>,
 }
 
-impl Verdicts {
+impl Declarations {
     /// Responds to the lease request of `owner`. `quorum_age` is the time since a quorum last confirmed this
     /// leader.
     pub(super) fn respond(
@@ -48,8 +48,8 @@ impl Verdicts {
         let mut detector = self.detector();
         let detector = of_term(&mut detector, leading, timeouts);
         let may_go_on = detector.heard(owner, LeaseInstant::now(), timeouts.node_down_after());
-        // `is_up` is read under the detector's lock, so no verdict can race with this grant. A verdict is
-        // only proposed after `overdue` has marked the incarnation.
+        // `is_up` is read under the detector's lock, so no declaration can race with this grant. A
+        // declaration is only proposed after `overdue` has marked the incarnation.
         match raft.is_up(owner) {
             true if may_go_on => {
                 LeaseResponse::LeaseGranted { quorum_age, lease: timeouts.self_fence_after() }
