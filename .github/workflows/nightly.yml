@@ -34,6 +34,7 @@ jobs:
       - run: tests/linux/make
       # This also runs the tests of the Samba root and of the Linux client, now that they exist.
       - run: .ci/run test-long
+      - run: tests/sanitizer
       - run: cargo run --bin conformance -- --samba ${{ matrix.version }} --logs /tmp/conformance
       - run: cargo run --bin conformance -- --samba ${{ matrix.version }} --symbolic --short
       - uses: actions/upload-artifact@v4

@@ -1451,6 +1451,8 @@ fn certificate_of(authority: &Authority, node: usize) -> Result<PathBuf, Cluster
 /// The environment with which `smbd` preloads the shim and finds its sidecar.
 fn protecting(run_dir: &Path) -> Result<[(String, String); 2], ClusterError> {
     let shim = holdfast_tdb::built_library_path().map_err(ClusterError::Shim)?;
+    // `tests/sanitizer` names an instrumented shim and its runtime.
+    let shim = std::env::var_os("HOLDFAST_TEST_PRELOAD").map_or(shim, PathBuf::from);
     let variable = |name: &str, path: &Path| (name.to_owned(), path.display().to_string());
     Ok([variable("LD_PRELOAD", &shim), variable("HOLDFAST_RUN_DIR", run_dir)])
 }

@@ -34,7 +34,7 @@ const FAILOVERS_MAX: usize = 128;
 /// How many lost opens are retained, besides those in the failovers.
 const LOST_MAX: usize = 4096;
 
-/// The number of rows for the waiting opens. With a million opens, a change rewrites a few KiB. The number is
+/// The number of rows for the waiting opens. With a million opens, a change copies a few KiB. The number is
 /// prime, so that regular ids spread evenly.
 const WAITING_ROWS: u64 = 4093;
 

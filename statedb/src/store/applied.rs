@@ -44,6 +44,10 @@ const CACHE_CAPACITY: u64 = 16 * 1024 * 1024;
 /// The free bytes that sled needs besides the records, even to open a database.
 const FREE_MIN: u64 = 8 * 1024 * 1024;
 
+/// How many times as large as its records a checkpoint can be. sled writes a record again when it splits a
+/// page.
+pub const SPACE_FACTOR: u64 = 3;
+
 /// The table of a record. 0 is reserved for the meta record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Table(u8);
@@ -153,7 +157,7 @@ impl AppliedStore {
     /// Whether the disk has space for a checkpoint whose records have about `bytes` bytes.
     #[must_use]
     pub fn has_room_for(&self, bytes: u64) -> bool {
-        self.dir().parent().is_none_or(|data_dir| free_bytes(data_dir) >= FREE_MIN + 2 * bytes)
+        self.dir().parent().is_none_or(|data_dir| free_bytes(data_dir) >= FREE_MIN + SPACE_FACTOR * bytes)
     }
 
     /// Replaces the checkpoint, and syncs the new one. That is fastest if the records are sorted by key.
@@ -190,6 +194,12 @@ impl AppliedStore {
         remove(new)?;
         self.data_dir.sync_all()
     }
+}
+
+/// About how many bytes the checkpoint in a data directory takes.
+#[must_use]
+pub fn len_in(data_dir: &Path) -> u64 {
+    data_dir.join(DIRECTORIES[0]).join("db").metadata().map_or(0, |file| file.len())
 }
 
 fn read(dir: &Path, db: &Db) -> Result<Option<Applied>, StoreError> {

@@ -45,6 +45,7 @@ pub enum Kind {
     Election = 6,
     /// A change of the log, in the tail on tmpfs.
     TailChange = 7,
+    // Release 0.1.0 has used 8.
 }
 
 /// Why bytes are not a frame of the expected kind.

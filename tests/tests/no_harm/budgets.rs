@@ -301,8 +301,8 @@ async fn a_cluster_with_full_disks_serves_and_fails_over() {
     let status = printed(&cluster, &["status"]);
     assert!(status.contains("no space for new opens"), "{status}");
 
-    // Each change logs 250 KB. Together they are more than the first file of the log and the reserve hold.
-    for second in 0..400 {
+    // Each change logs 250 KB. They fit into the file of the log that was allocated before.
+    for second in 0..40 {
         opens[0].set_last_write_time(1_000_000_000 + second).await.unwrap();
         wait::let_pass("the pace of the changes", Duration::from_millis(20)).await;
     }

@@ -26,8 +26,6 @@ pub(super) struct Checkpoint {
     pub(super) meta: pb::AppliedMeta,
     pub(super) state: Snapshot,
     pub(super) history: ReplicatedHistory,
-    /// See [`len_of`].
-    pub(super) len: u64,
 }
 
 /// The checkpoints of a node.
@@ -53,19 +51,24 @@ impl Checkpoints {
         index < self.next_index.load(Ordering::Acquire)
     }
 
-    /// Waits until no other checkpoint is being written.
-    pub(super) async fn turn(&self) -> Turn {
-        Arc::clone(&self.store).lock_owned().await
-    }
-
-    /// Returns when the checkpoint is synced. On a full disk, it waits for space.
-    pub(super) async fn write(&self, mut store: Turn, checkpoint: Checkpoint) -> io::Result<Turn> {
-        let Checkpoint { meta, state, history, len } = checkpoint;
-        let next_index = meta.applied.map_or(0, |applied| applied.index + 1);
-        self.status.check()?;
-        while !store.has_room_for(len) {
+    /// Waits until no other checkpoint is being written, and the disk has space for a state of `len` bytes.
+    /// The state may shrink meanwhile.
+    pub(super) async fn turn(&self, len: impl Fn() -> u64) -> Turn {
+        loop {
+            let store = Arc::clone(&self.store).lock_owned().await;
+            if store.has_room_for(len()) {
+                return store;
+            }
+            drop(store);
             tokio::time::sleep(SPACE_POLL_INTERVAL).await;
         }
+    }
+
+    /// Returns when the checkpoint is synced.
+    pub(super) async fn write(&self, mut store: Turn, checkpoint: Checkpoint) -> io::Result<Turn> {
+        let Checkpoint { meta, state, history } = checkpoint;
+        let next_index = meta.applied.map_or(0, |applied| applied.index + 1);
+        self.status.check()?;
         let write = move || {
             let row = |(key, row): (_, pb::HistoryRecord)| StoredRecord {
                 table: HISTORY,

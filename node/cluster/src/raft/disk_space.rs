@@ -3,11 +3,13 @@
 //! While space is short, new opens are refused, so the state does not grow. Disconnects, reclaims, closes and
 //! expiry still work, until the log cannot be written. New opens are accepted once there is space.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rustix::fs::statvfs;
+use statedb::store::applied;
 use support::tasks;
 use tracing::{info, warn};
 
@@ -26,12 +28,8 @@ impl RaftNode {
 
     async fn poll_disk_space(self: Arc<Self>) {
         loop {
-            let data_dir = self.storage.data_dir.clone();
-            let disk = os::run_blocking(move || statvfs(&data_dir)).await;
-            let space =
-                disk.map(|it| [it.f_bavail, it.f_blocks].map(|blocks| blocks.saturating_mul(it.f_frsize)));
-            let is_short =
-                !space.is_ok_and(|[free, size]| free >= needed(size, self.read(checkpoint::len_of)));
+            let (data_dir, state_len) = (self.storage.data_dir.clone(), self.read(checkpoint::len_of));
+            let is_short = !os::run_blocking(move || has_space(&data_dir, state_len)).await;
             match (self.storage.status.lacks_space.swap(is_short, Ordering::Relaxed), is_short) {
                 (false, true) => warn!(
                     data_dir = %self.storage.data_dir.display(),
@@ -66,9 +64,11 @@ impl RaftNode {
     }
 }
 
-/// The free bytes that a disk of this size needs for new opens. The log grows to the size of the state, and
-/// the next checkpoint is written beside the last one.
-fn needed(disk_len: u64, state_len: u64) -> u64 {
-    const MARGIN: u64 = 128 * 1024 * 1024;
-    MARGIN.min(disk_len / 4) + 3 * state_len
+/// Whether a disk has space for the log and for two checkpoints, because the next is written beside the last.
+fn has_space(data_dir: &Path, state_len: u64) -> bool {
+    const FOR_LOG: u64 = 128 * 1024 * 1024;
+    let Ok(disk) = statvfs(data_dir) else { return false };
+    let [free, size] = [disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize));
+    let checkpoint = applied::SPACE_FACTOR * state_len;
+    free >= FOR_LOG.min(size / 4) + 2 * checkpoint - applied::len_in(data_dir).min(checkpoint)
 }

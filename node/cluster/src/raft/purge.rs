@@ -32,8 +32,11 @@ const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
 /// A checkpoint of a state up to this size in bytes costs little more than its syncs.
 const SMALL_STATE_LEN: u64 = 4 * 1024 * 1024;
 
-/// The size limits of the log. The log can exceed a limit by the entries that are appended while the state is
-/// stored, plus one file of 16 MiB.
+/// With so many entries the log is purged however large the state is, because a restart replays them.
+const REPLAYED_MAX: u64 = 100_000;
+
+/// The size limits of the log beside a small state. The log can exceed a limit by the entries that are
+/// appended while the state is stored, plus one file of 16 MiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogLimits {
     /// How many entries stay after a purge, so that a follower needs no snapshot after a short outage.
@@ -55,7 +58,7 @@ impl LogLimits {
     /// How many entries to keep in a purge, or `None` if no purge is due. `needed` is the number of newest
     /// entries that a peer still needs, and `state_len` the size of the state in bytes.
     fn entries_to_keep(&self, log: Size, state_len: u64, needed: u64) -> Option<u64> {
-        if state_len > SMALL_STATE_LEN.max(log.len) {
+        if state_len > SMALL_STATE_LEN.max(log.len) && log.entries < REPLAYED_MAX {
             return None;
         }
         // An estimate that assumes entries of equal length.
@@ -117,7 +120,9 @@ impl RaftNode {
         let [purged, last] = [state.purged, state.last].map(|position| position.map_or(0, |at| at.index));
         let needed = self.needed_after(purged).map_or(0, |index| last.saturating_sub(index));
         let size = Size { entries: last - purged, len };
-        let Some(kept) = limits.entries_to_keep(size, self.read(checkpoint::len_of), needed) else {
+        // A long log must not take the space of the next checkpoint.
+        let state_len = if self.lacks_space() { 0 } else { self.read(checkpoint::len_of) };
+        let Some(kept) = limits.entries_to_keep(size, state_len, needed) else {
             return Ok(());
         };
         // Entries that are not applied yet cannot be purged.
@@ -187,6 +192,7 @@ mod tests {
         assert_eq!(kept(21, 210), [Some(10), None]);
         assert_eq!(kept(200, 2000), [Some(25), None]);
         assert_eq!(kept(4, 1 << 30), [Some(0), Some(0)], "long entries");
+        assert_eq!(kept(REPLAYED_MAX, 500), [Some(10), Some(10)], "many entries");
     }
 
     #[test]

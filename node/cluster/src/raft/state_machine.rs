@@ -339,7 +339,7 @@ impl StateMachine {
         if self.checkpoints.cover(index) {
             return Ok(());
         }
-        let turn = self.checkpoints.turn().await;
+        let turn = self.checkpoints.turn(|| self.shared.read(checkpoint::len_of)).await;
         if !self.checkpoints.cover(index) {
             // After a panic, the state may contain a half-applied entry, which a restart would not replay.
             let checkpoint = self.shared.machine.read().expect("no entry has panicked").checkpoint();
@@ -592,8 +592,7 @@ impl Machine {
             membership: Some(convert::stored_membership_to_pb(&self.membership)),
             unix_origin_ms: self.unix_origin_ms,
         };
-        let len = checkpoint::len_of(&self.state);
-        Checkpoint { meta, state: self.state.snapshot(), history: self.history.clone(), len }
+        Checkpoint { meta, state: self.state.snapshot(), history: self.history.clone() }
     }
 }
 
@@ -634,8 +633,6 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMetaOf<TypeConfig>,
         snapshot: SnapshotState,
     ) -> io::Result<()> {
-        // No checkpoint of the old state may follow that of the snapshot.
-        let turn = self.checkpoints.turn().await;
         let limits = self.shared.read(State::limits);
         let state_machine = self.clone();
         // Runs on a blocking thread, because it visits all opens of the cluster.
@@ -647,6 +644,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let (state, history) = tasks::supervised("install-snapshot", building).await?;
         let (applied, next_event) = (state.applied(), state.next_event());
         let machine = Machine::new(*state, history, meta.last_membership.clone());
+        // The turn lasts until the state is replaced: no checkpoint of the old state may follow this one.
+        let turn = self.checkpoints.turn(|| checkpoint::len_of(&machine.state)).await;
         let turn = self.checkpoints.write(turn, machine.checkpoint()).await?;
         machine
             .state

@@ -96,8 +96,7 @@ struct Progress {
     is_prepared: bool,
     /// Whether the hooks for [`HookEvent::Released`] have run.
     is_released: bool,
-    /// The lowest number of opens that have waited for their clients since this node is empty, and since
-    /// when.
+    /// Once this node is empty: how many opens wait for their clients, and when that number last fell.
     waiting: Option<(u64, Instant)>,
 }
 
@@ -275,7 +274,8 @@ impl Drainer {
         let own = owner.map_or(0, |owner| self.replica.read(|state| state.open_counts(owner).len() as u64));
         let waiting = own + self.replica.history().failovers().map(|it| it.waiting).sum::<u64>();
         self.progress.waiting.take_if(|(before, _)| waiting < *before);
-        let (_, since) = self.progress.waiting.get_or_insert((waiting, Instant::now()));
+        let (known, since) = self.progress.waiting.get_or_insert((waiting, Instant::now()));
+        *known = waiting;
         waiting == 0 || since.elapsed() >= RECLAIM_TIMEOUT
     }
 
