@@ -153,6 +153,6 @@ impl HealthWarning {
 
 #[test]
 fn the_runbook_explains_each_finding() {
-    let runbook = std::fs::read_to_string("../docs/operating/runbook.md").expect("the runbook");
+    let runbook = std::fs::read_to_string("../../docs/operating/runbook.md").expect("the runbook");
     Topic::ALL.iter().for_each(|it| assert!(runbook.contains(&format!("`{}`", it.id())), "{it:?}"));
 }

@@ -8,7 +8,9 @@
 pub(crate) mod bindings;
 pub(crate) mod cookie;
 pub(crate) mod databases;
+mod layout;
 pub(crate) mod libtdb;
+pub(crate) mod release;
 pub(crate) mod smbd;
 pub(crate) mod syslog;
 pub(crate) mod tevent;

@@ -141,23 +141,23 @@ async fn a_patched_samba_is_named_and_the_orphans_are_closed_before_it_serves() 
     cluster.wait_for_protection(2).await.unwrap();
 }
 
-/// Imitates a Samba with one more member in the first handle that it makes, which is the one that the shim
-/// checks.
+/// Imitates a Samba with one more member, in the first two handles. Those are the ones that the shim checks.
 const BACKPORT: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <string.h>
-static int is_done;
-void fsp_set_base_fsp(char *fsp, char *base) {
-    ((typeof(fsp_set_base_fsp) *)dlsym(RTLD_NEXT, "fsp_set_base_fsp"))(fsp, base);
-    if (!is_done++) SHIFT;
+static int calls;
+void fsp_set_fd(char *fsp, int fd) {
+    ((typeof(fsp_set_fd) *)dlsym(RTLD_NEXT, "fsp_set_fd"))(fsp, fd);
+    calls++;
+    SHIFT;
 }"#;
 
 #[test(EverySamba, Long)]
 async fn a_samba_with_one_more_private_member_serves_without_protection() {
     for (shift, finding) in [
-        ("memmove(fsp + 232, fsp + 224, 48)", "files_struct.base_fsp has moved"),
-        ("*(unsigned *)(fsp + 124) <<= 1", "files_struct.fsp_flags has moved"),
+        ("if (calls == 1) memmove(fsp + 136, fsp + 128, 128)", "files_struct.fsp_name has moved"),
+        ("if (calls == 2) *(unsigned *)(fsp + 124) <<= 1", "files_struct.fsp_flags has moved"),
     ] {
         let preload = Preload::compile(&BACKPORT.replace("SHIFT", shift)).unwrap();
         let mut options = ClusterOptions::with_samba(PROGRAM, samba());

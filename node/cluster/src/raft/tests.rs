@@ -1228,7 +1228,7 @@ fn a_full_disk_ends_the_node_with_a_message() {
         .arg("-c")
         .arg("trap '' XFSZ; ulimit -f 1100; exec \"$0\" --ignored --exact --nocapture \"$1\"")
         .arg(std::env::current_exe().expect("this test binary"))
-        .arg("cluster::raft::tests::child_that_proposes_until_it_fails")
+        .arg("raft::tests::child_that_proposes_until_it_fails")
         .output()
         .expect("it ends by itself");
     let text = String::from_utf8_lossy(&child.stderr);

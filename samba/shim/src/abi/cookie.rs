@@ -5,8 +5,8 @@ use std::ffi::{CStr, c_char, c_int};
 use std::marker::PhantomData;
 use std::ptr::NonNull;
 
+use super::release;
 use super::smbd::{FileId, Stat, StatEnd};
-use super::version;
 use super::{Opaque, real};
 
 /// NDR_ERR_VALIDATE: a decoded value is invalid.
@@ -53,7 +53,7 @@ impl DurableFlag {
     /// The open exists.
     pub(crate) unsafe fn is_persistent(self) -> bool {
         // SAFETY: promised by the caller.
-        super::version::current().layout.has_version_1 && unsafe { (*self.0)[1] } != 0
+        super::release::current().layout.has_version_1 && unsafe { (*self.0)[1] } != 0
     }
 
     /// Makes the open non-durable. Returns false, and changes nothing, if it is persistent or not durable.
@@ -127,7 +127,7 @@ impl<'a> Cookie<'a> {
     }
 
     fn stat(self) -> *mut CookieStat {
-        self.0.as_ptr().wrapping_byte_add(version::current().cookie_stat_at).cast()
+        self.0.as_ptr().wrapping_byte_add(release::current().cookie_stat_at).cast()
     }
 }
 

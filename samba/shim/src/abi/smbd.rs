@@ -1,10 +1,8 @@
 //! The structures of `smbd` that a VFS module gets, and the functions of `smbd` that this library calls.
 //!
 //! The pointer types have safe methods. Each pointer has the lifetime of the callback or the [`Frame`] that
-//! it comes from, and keeping it longer is `unsafe`. [`layout`] verifies the offsets before their first use.
+//! it comes from, and keeping it longer is `unsafe`. `layout` verifies the offsets before their first use.
 //! `docs/internals/samba-versions.md` names the source of each structure and function.
-
-pub(super) mod layout;
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::fs;
@@ -12,12 +10,10 @@ use std::marker::PhantomData;
 use std::os::fd::BorrowedFd;
 use std::ptr::{self, NonNull};
 
-use frame::Release;
-
 use super::libtdb::Data;
+use super::release;
 use super::status::{INTERNAL_ERROR, Status, checked};
 use super::tevent::{self, Events, Frame, Request};
-use super::version;
 use super::{Opaque, Symbol, real};
 
 /// `struct file_id`. Its bytes are the key of the file in `locking.tdb`.
@@ -76,19 +72,14 @@ impl Stat {
         unsafe { std::mem::zeroed() }
     }
 
-    /// The length of the structure in a version.
-    fn len(release: &Release) -> usize {
-        size_of::<Self>() - if release.caches_dos_attributes { 0 } else { size_of::<u64>() }
+    /// The length of the structure in this version.
+    pub(super) fn len() -> usize {
+        size_of::<Self>() - if release::current().caches_dos_attributes { 0 } else { size_of::<u64>() }
     }
 
     pub(crate) fn end(&self) -> StatEnd {
         // SAFETY: it is within `self`, and aligned.
-        unsafe {
-            (&raw const *self)
-                .byte_add(Self::len(version::current()) - size_of::<StatEnd>())
-                .cast::<StatEnd>()
-                .read()
-        }
+        unsafe { (&raw const *self).byte_add(Self::len() - size_of::<StatEnd>()).cast::<StatEnd>().read() }
     }
 }
 
@@ -106,17 +97,17 @@ pub(crate) const TIME_OMITTED: i64 = (1 << 30) - 2;
 
 /// The first members of `struct smb_filename`. `twrp` and `fsp` come after them.
 #[repr(C)]
-struct NameStart {
-    base_name: *const c_char,
-    stream_name: *const c_char,
+pub(super) struct NameStart {
+    pub(super) base_name: *const c_char,
+    pub(super) stream_name: *const c_char,
     flags: u32,
-    stat: [u64; 0],
+    pub(super) stat: [u64; 0],
 }
 
 /// A `struct smb_filename`: a path, with the metadata and perhaps a handle of its file.
 #[repr(transparent)]
 #[derive(Clone, Copy)]
-pub(crate) struct Name<'a>(NonNull<NameStart>, PhantomData<&'a ()>);
+pub(crate) struct Name<'a>(pub(super) NonNull<NameStart>, PhantomData<&'a ()>);
 
 impl<'a> Name<'a> {
     /// A name without metadata, which lives as long as `frame`.
@@ -140,11 +131,7 @@ impl<'a> Name<'a> {
     pub(crate) fn stat(self) -> Stat {
         let mut stat = Stat::zeroed();
         // SAFETY: both have at least this length.
-        unsafe {
-            (&raw mut stat)
-                .cast::<u8>()
-                .copy_from_nonoverlapping(self.stat_at(), Stat::len(version::current()))
-        };
+        unsafe { (&raw mut stat).cast::<u8>().copy_from_nonoverlapping(self.stat_at(), Stat::len()) };
         stat
     }
 
@@ -157,9 +144,7 @@ impl<'a> Name<'a> {
     /// The handle that Samba has opened for the metadata of the file (a *pathref*).
     pub(crate) fn handle(self) -> Option<Fsp<'a>> {
         // SAFETY: the member `fsp` follows the metadata and `twrp`.
-        unsafe {
-            self.stat_at().add(Stat::len(version::current()) + size_of::<u64>()).cast::<Option<Fsp>>().read()
-        }
+        unsafe { self.stat_at().add(Stat::len() + size_of::<u64>()).cast::<Option<Fsp>>().read() }
     }
 
     fn stat_at(self) -> *const u8 {
@@ -170,12 +155,12 @@ impl<'a> Name<'a> {
 
 /// The first members of `struct connection_struct`.
 #[repr(C)]
-struct ConnStart {
+pub(super) struct ConnStart {
     list: [Opaque; 2],
     server: Opaque,
     tcon: *const TconStart,
     tree_id: u32,
-    share_number: *const c_int,
+    pub(super) share_number: *const c_int,
     force_user: bool,
     vuid_cache: Opaque,
     printer: bool,
@@ -185,12 +170,12 @@ struct ConnStart {
     open_how_resolve: u64,
     share_access: u32,
     ts_res: c_int,
-    connectpath: *const c_char,
-    cwd_fsp: Fsp<'static>,
+    pub(super) connectpath: *const c_char,
+    pub(super) cwd_fsp: Fsp<'static>,
     tcon_done: bool,
-    vfs_handles: NonNull<c_void>,
+    pub(super) vfs_handles: NonNull<c_void>,
     session_info: Opaque,
-    force_group_gid: libc::gid_t,
+    pub(super) force_group_gid: libc::gid_t,
 }
 
 /// The first members of `struct smbXsrv_tcon`.
@@ -365,12 +350,12 @@ pub(crate) unsafe fn modules_of<'a>(share: c_int) -> impl Iterator<Item = &'a CS
 
 /// The first members of `struct files_struct`.
 #[repr(C)]
-struct FspStart {
+pub(super) struct FspStart {
     list: [Opaque; 2],
     fnum: u64,
     open: Opaque,
-    conn: Conn<'static>,
-    fd_handle: Opaque,
+    pub(super) conn: Conn<'static>,
+    pub(super) fd_handle: Opaque,
     num_smb_operations: u32,
     file_id: FileId,
     initial_allocation_size: u64,
@@ -378,7 +363,7 @@ struct FspStart {
     vuid: u64,
     open_time: libc::timeval,
     access_mask: u32,
-    flags: [u8; 4],
+    pub(super) flags: [u8; 4],
 }
 
 /// Bits of `fsp_flags`, numbered as in the versions of Samba that delay write time updates.
@@ -404,9 +389,9 @@ pub(crate) enum Flag {
 
 impl Flag {
     /// The index of the flag's byte, and its mask in that byte.
-    fn place(self, release: &Release) -> (usize, u8) {
+    pub(super) fn place(self) -> (usize, u8) {
         const WRITE_TIME_BITS: usize = 2;
-        let is_moved = !matches!(self, Self::Pathref) && !release.layout.delays_write_time;
+        let is_moved = !matches!(self, Self::Pathref) && !release::current().layout.delays_write_time;
         let number = self as usize - if is_moved { WRITE_TIME_BITS } else { 0 };
         (number / 8, 1 << (number % 8))
     }
@@ -419,7 +404,7 @@ pub(crate) struct Fsp<'a>(NonNull<FspStart>, PhantomData<&'a ()>);
 
 impl<'a> Fsp<'a> {
     /// The distance from `fsp_name` to `base_fsp`.
-    const BASE_AFTER_NAME: usize = 48;
+    pub(super) const BASE_AFTER_NAME: usize = 48;
 
     /// # Safety
     ///
@@ -523,12 +508,12 @@ impl<'a> Fsp<'a> {
     }
 
     pub(crate) fn has(self, flag: Flag) -> bool {
-        let (byte, bit) = flag.place(version::current());
+        let (byte, bit) = flag.place();
         self.get(|fsp| fsp.flags[byte] & bit != 0)
     }
 
     pub(crate) fn set(self, flag: Flag) {
-        let (byte, bit) = flag.place(version::current());
+        let (byte, bit) = flag.place();
         // SAFETY: the file is open.
         unsafe { (*self.0.as_ptr()).flags[byte] |= bit };
     }
@@ -536,12 +521,12 @@ impl<'a> Fsp<'a> {
     /// The file's path, relative to the share's root.
     pub(crate) fn name(self) -> Name<'a> {
         // SAFETY: the member is there in this version, and an open file has a name.
-        unsafe { self.0.byte_add(version::current().fsp_name_at).cast::<Name>().read() }
+        unsafe { self.0.byte_add(release::current().fsp_name_at).cast::<Name>().read() }
     }
 
     /// The handle of the base file, if this is a handle of a named stream.
     pub(crate) fn base(self) -> Option<Self> {
-        let at = version::current().fsp_name_at + Self::BASE_AFTER_NAME;
+        let at = release::current().fsp_name_at + Self::BASE_AFTER_NAME;
         // SAFETY: the member is there in this version.
         unsafe { self.0.byte_add(at).cast::<Option<Self>>().read() }
     }

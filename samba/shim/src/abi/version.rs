@@ -7,7 +7,8 @@ use std::sync::OnceLock;
 
 use frame::Release;
 
-use super::smbd::layout;
+use super::layout::{self, STRUCTURE_LEN_MAX};
+use super::release::name;
 use super::{Opaque, real};
 
 /// The stored structures, and the message of a break. Samba 4.25 has dropped the suffix `0`.
@@ -28,11 +29,7 @@ const STRUCTURES: [&str; 11] = [
 /// The first members of `struct smbXsrv_tcon`, which is not stored.
 const TCON_START: &str = "table db_rec local_id/4 global";
 
-/// An upper bound on the length of each of these structures in memory, in words.
-pub(super) const STRUCTURE_LEN_MAX: usize = 1024;
-
 real! {
-    fn samba_version_string() -> *const c_char, else c"".as_ptr();
     fn ndr_print_struct_string(
         parent: Opaque, print: *mut c_void, name: *const c_char, structure: *const u64
     ) -> *const c_char, else std::ptr::null();
@@ -71,20 +68,10 @@ pub(crate) fn is_unknown() -> bool {
     running().is_unknown
 }
 
-/// The row of the running Samba, for code that only the VFS module calls. The module needs a known version.
-pub(crate) fn current() -> &'static Release {
-    known().unwrap_or(&Release::ALL[0])
-}
-
 fn address_of(name: &str) -> Option<*mut c_void> {
     let name = CString::new(name).ok()?;
     // SAFETY: takes a C string.
     Some(unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) }).filter(|address| !address.is_null())
-}
-
-fn name() -> String {
-    // SAFETY: takes nothing, and returns a C string that is never freed.
-    unsafe { CStr::from_ptr(samba_version_string()) }.to_string_lossy().into_owned()
 }
 
 /// Samba's own description of its structures, for [`Release::differences`].

@@ -13,7 +13,7 @@ use crate::abi::smbd::{FileId, FileTimes, Flag, Fsp, Name, TIME_OMITTED};
 use crate::abi::status::{INTERNAL_ERROR, Status};
 use crate::abi::tevent::{Events, Request};
 use crate::abi::vfs::{self, AioState, Handle, Table, Word};
-use crate::abi::{Opaque, keeping_errno, real, set_errno, version};
+use crate::abi::{Opaque, keeping_errno, real, release, set_errno};
 
 /// Defines the operations that need no special handling. `;` marks the place of the file argument.
 macro_rules! operations {
@@ -66,7 +66,7 @@ pub(super) fn add_to(table: &mut Table) -> Option<()> {
     table.set("renameat", &[renameat as _])?;
     table.set("linkat", &[linkat as _])?;
     table.set("unlinkat", &[unlinkat as _])?;
-    if version::current().renames_streams {
+    if release::current().renames_streams {
         table.set("rename_stream", &[rename_stream as _])?;
     }
     add_simple_ones(table)

@@ -7,7 +7,7 @@ use std::ptr;
 use crate::abi::smbd::{self, Conn, Sid};
 use crate::abi::status::{self, Status, checked};
 use crate::abi::tevent::Frame;
-use crate::abi::{Opaque, errno, version};
+use crate::abi::{Opaque, errno, release};
 
 const FILE_READ_DATA: u32 = 0x1;
 
@@ -33,7 +33,7 @@ pub(super) fn connect<'a>(
     // SAFETY: the path is a C string, and there is room for each result.
     unsafe {
         let (messaging, path, parent) = (smbd::global_messaging_context(), root.as_ptr(), frame.as_parent());
-        if version::current().wraps_connections {
+        if release::current().wraps_connections {
             let mut wrapped = ptr::null_mut();
             checked(smbd::create_conn_struct_chdir(parent, messaging, share, path, session, &mut wrapped))?;
             return smbd::conn_wrap_connection(wrapped).ok_or(status::INTERNAL_ERROR);

@@ -9,20 +9,20 @@ use super::stamp::Found;
 use super::{files, sync};
 use crate::abi::smbd::{FileTimes, Flag, Fsp, TIME_OMITTED};
 use crate::abi::syslog::Problem;
-use crate::abi::{version, vfs};
+use crate::abi::{release, vfs};
 
 const NS_PER_S: i64 = 1_000_000_000;
 
 /// The write time of a sticky handle's file, and whether a write was the file's last change.
 fn write_time(fsp: Fsp) -> Option<(i64, bool)> {
-    let is_sticky = !version::current().layout.delays_write_time && fsp.has(Flag::WriteTimeForced);
+    let is_sticky = !release::current().layout.delays_write_time && fsp.has(Flag::WriteTimeForced);
     let stamp = is_sticky.then(|| Found::of(fsp)).flatten()?.stamp;
     Some((stamp.write_time_ns, stamp.write_time_ns == stamp.change_time_ns))
 }
 
 /// Reports the time that Samba will set again after a write, unless the cluster knows it.
 pub(super) fn before_write(fsp: Fsp) {
-    if version::current().layout.delays_write_time {
+    if release::current().layout.delays_write_time {
         return;
     }
     let Some((time_ns, _)) = write_time(fsp) else {

@@ -10,13 +10,16 @@ use std::ptr::null_mut;
 
 use frame::Release;
 
-use super::{ConnStart, Flag, Fsp, FspStart, NameStart, Stat, StatEnd, synthetic_smb_fname};
-use crate::abi::tevent::{_talloc_free, Frame, talloc_get_name};
-use crate::abi::vfs::HandleStruct;
-use crate::abi::{Opaque, real};
+use super::smbd::{ConnStart, Flag, Fsp, FspStart, NameStart, Stat, StatEnd, synthetic_smb_fname};
+use super::tevent::{_talloc_free, Frame, talloc_get_name};
+use super::vfs::HandleStruct;
+use super::{Opaque, real};
 
 /// A value that Samba stores nowhere by itself.
 const MARK: u32 = 0x1234_5678;
+
+/// An upper bound on the length of each of Samba's structures in memory, in words.
+pub(super) const STRUCTURE_LEN_MAX: usize = 1024;
 
 type Visitor = extern "C" fn(Opaque, c_int, c_int, c_int, &mut Vec<Opaque>);
 
@@ -99,7 +102,7 @@ fn verify_handle(conn: Object, root: Object, release: &Release) -> Result<(), &'
     expect(root.member(offset_of!(FspStart, conn)) == Some(conn.0), "files_struct.conn")?;
     root.child(offset_of!(FspStart, fd_handle), c"struct fd_handle").ok_or("files_struct.fh")?;
     root.child(release.fsp_name_at, c"struct smb_filename").ok_or("files_struct.fsp_name")?;
-    let (name, mut stored) = (verified_name(conn, release)?, null_mut());
+    let (name, mut stored) = (verified_name(conn)?, null_mut());
     // SAFETY: all are Samba's own objects, and are freed with the connection. Newer versions of `fsp_new`
     // swap the first two arguments, and return the handle.
     let fsp = unsafe {
@@ -115,16 +118,16 @@ fn verify_handle(conn: Object, root: Object, release: &Release) -> Result<(), &'
     let base = fsp.member(release.fsp_name_at + Fsp::BASE_AFTER_NAME);
     expect(base == Some(root.0), "files_struct.base_fsp")?;
     let name = fsp.child(release.fsp_name_at, c"struct smb_filename");
-    let handle_at = offset_of!(NameStart, stat) + Stat::len(release) + size_of::<u64>();
+    let handle_at = offset_of!(NameStart, stat) + Stat::len() + size_of::<u64>();
     expect(name.and_then(|name| name.member(handle_at)) == Some(fsp.0), "smb_filename.fsp")?;
     // With `smbd force process locks`, no flag is set.
     let ((byte, bit), flags) =
-        (Flag::UsesOfdLocks.place(release), fsp.member::<[u8; 4]>(offset_of!(FspStart, flags)));
+        (Flag::UsesOfdLocks.place(), fsp.member::<[u8; 4]>(offset_of!(FspStart, flags)));
     expect(flags.is_some_and(|flags| flags[byte] == bit || flags == [0; 4]), "files_struct.fsp_flags")
 }
 
 /// Makes a name with metadata, as a child of `parent`.
-fn verified_name(parent: Object, release: &Release) -> Result<Object, &'static str> {
+fn verified_name(parent: Object) -> Result<Object, &'static str> {
     let (mut stat, stream) = (zeros(), c":stream");
     // SAFETY: all-zero bytes are a valid `stat`, and there is room for Samba's form of it.
     let name = unsafe {
@@ -136,14 +139,14 @@ fn verified_name(parent: Object, release: &Release) -> Result<Object, &'static s
     let name = Object(name.ok_or("smb_filename")?.0.as_ptr().cast());
     name.child(offset_of!(NameStart, base_name), c"file").ok_or("smb_filename.base_name")?;
     name.child(offset_of!(NameStart, stream_name), stream).ok_or("smb_filename.stream_name")?;
-    let blocks_at = Stat::len(release) - size_of::<StatEnd>() + offset_of!(StatEnd, blocks);
+    let blocks_at = Stat::len() - size_of::<StatEnd>() + offset_of!(StatEnd, blocks);
     let is_marked = |at| name.member(offset_of!(NameStart, stat) + at) == Some(u64::from(MARK));
     expect(is_marked(offset_of!(Stat, mtime)) && is_marked(blocks_at), "smb_filename.st").map(|()| name)
 }
 
 /// Room for any of Samba's structures.
 fn zeros() -> Vec<u64> {
-    vec![0; crate::abi::version::STRUCTURE_LEN_MAX]
+    vec![0; STRUCTURE_LEN_MAX]
 }
 
 fn expect(is_there: bool, member: &'static str) -> Result<(), &'static str> {
