@@ -216,8 +216,8 @@ impl Server {
             // A first open and a LOCK need the locks next, so both pulls share one round trip. A LOCK
             // changes the share modes twice, and another node could only wait in between.
             waiter.hold = waiter.hold.and(Some(Hold::UntilReleased));
-            known.held.extend(waiter.hold.map(|_| locks.clone()));
-            self.records.input(locks, Input::Want, Some(Waiter { request: None, ..waiter }))?;
+            // No hold on the locks: two nodes could each hold one of the records, and wait for the other.
+            self.records.input(locks, Input::Want, Some(Waiter { request: None, hold: None, ..waiter }))?;
         }
         Ok(self.records.input(key, Input::Want, Some(waiter))?)
     }
