@@ -99,7 +99,7 @@ async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4
     site.cluster.0.drain(2).await.unwrap();
     // Without public addresses, only the first client shows which network matters.
     if site.cluster.0.ctdbd(0).is_some() && script.contains("ip ") {
-        wait::let_pass("a rehearsal", Duration::from_secs(3)).await;
+        wait::let_pass("a rehearsal", Duration::from_secs(6)).await;
     }
     site.sh(1, script);
     let cluster = &mut site.cluster.0;

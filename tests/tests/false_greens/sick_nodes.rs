@@ -17,6 +17,9 @@ const FAULTS: [&str; 3] = [
     "kill -9 $SMBD",
 ];
 
+/// After this time, rehearsals have their longest interval.
+const AT_REST_AFTER: Duration = Duration::from_secs(20);
+
 /// How long after a fault the public address is on another machine.
 async fn moves_after(site: &Site, fault: &str) -> Duration {
     let holder = |but| {
@@ -29,9 +32,10 @@ async fn moves_after(site: &Site, fault: &str) -> Duration {
     began.elapsed()
 }
 
-async fn hand_over(options: ClusterOptions, fault: &str) -> Duration {
+async fn hand_over(options: ClusterOptions, fault: &str, after: Duration) -> Duration {
     let mut site = Site::start(options).await;
     let mut client = site.client().await;
+    wait::let_pass("the time before the fault", after).await;
     let time = moves_after(&site, fault).await;
     client.follow(&site.cluster.0).await;
     assert_eq!(client.open.read(0, 4).await.unwrap(), b"data");
@@ -40,7 +44,7 @@ async fn hand_over(options: ClusterOptions, fault: &str) -> Duration {
 
 #[test(Samba, Networks, Ci)]
 fn a_node_whose_cable_is_pulled_hands_its_client_over_with_the_handle() {
-    in_network(async { _ = hand_over(options(), FAULTS[1]).await });
+    in_network(async { _ = hand_over(options(), FAULTS[1], Duration::ZERO).await });
 }
 
 /// The script for Samba is enabled late, because at its start it would kill every smbd of this machine.
@@ -76,7 +80,9 @@ async fn with_event_scripts(fault: &str) -> Duration {
 fn an_address_leaves_a_sick_node_at_least_as_fast_as_with_ctdb() {
     for fault in FAULTS {
         let mut times = [Duration::ZERO; 2];
-        in_network(async { times[0] = hand_over(ClusterOptions::all_active(PROGRAM, samba()), fault).await });
+        in_network(async {
+            times[0] = hand_over(ClusterOptions::all_active(PROGRAM, samba()), fault, AT_REST_AFTER).await
+        });
         in_network(async { times[1] = with_event_scripts(fault).await });
         eprintln!("Holdfast and CTDB: {times:.1?} after `{fault}`");
         assert!(times[0] <= times[1]);
@@ -90,27 +96,34 @@ fn time_with_children(pid: i32) -> Duration {
     Duration::from_millis(ticks.map(|it| 10 * it.parse::<u64>().unwrap()).sum())
 }
 
-/// Run it with `--release`, on an idle machine. The third node is the control: it has no `smbd` to rehearse
-/// with.
-#[test(Samba, Manual)]
-async fn rehearsals_cost_an_idle_node_less_than_a_percent_of_a_core() {
-    const PERIOD: Duration = Duration::from_secs(60);
-    let mut cluster = harness::cluster::Cluster::start(options()).await.unwrap();
-    let _open = crate::ctdb::failover::ConnectedClient::connect(&cluster, 0).await.open("file").await;
-    cluster.lead(0).await.unwrap();
-    cluster.kill_smbd(2).unwrap();
-    let pids =
-        [cluster.smbd(1).pid().unwrap(), cluster.sidecar_processes(1)[0], cluster.sidecar_processes(2)[0]];
-    let before = pids.map(|pid| (pid, time_with_children(pid)));
-
-    wait::let_pass("the measurement", PERIOD).await;
-
-    let [smbd, sidecar, control] =
-        before.map(|(pid, time)| (time_with_children(pid) - time).div_duration_f64(PERIOD) * 100.0);
-    eprintln!(
-        "of a core: smbd {smbd:.2} %, its sidecar {sidecar:.2} %, a sidecar without smbd {control:.2} %"
-    );
-    assert!(smbd + (sidecar - control).max(0.0) < 1.0);
+/// Run it with `--release`, on an idle machine. The control observes, and so does not rehearse. Each node has
+/// a network of its own, because a new connection makes a sidecar read the TCP table.
+#[test(Samba, Networks, Manual)]
+fn rehearsals_cost_an_idle_node_less_than_a_percent_of_a_core() {
+    const PERIOD: Duration = Duration::from_secs(40);
+    let measure = |observes: bool| {
+        let mut percent = 0.0;
+        in_network(async {
+            let mut site = Site::start(options()).await;
+            let (_client, cluster) = (site.client().await, &site.cluster.0);
+            cluster.run(0, &["settings", "set", &format!("observe={observes}")]).await.unwrap();
+            let pids = (0..3)
+                .flat_map(|node| [cluster.smbd(node).pid().unwrap(), cluster.sidecar_processes(node)[0]]);
+            let (pids, used) = (Vec::from_iter(pids), |pids: &[i32]| {
+                pids.iter().copied().map(time_with_children).sum::<Duration>()
+            });
+            wait::let_pass("the short intervals", AT_REST_AFTER).await;
+            let before = used(&pids);
+            wait::let_pass("the measurement", PERIOD).await;
+            percent = (used(&pids) - before).div_duration_f64(3 * PERIOD) * 100.0;
+        });
+        percent
+    };
+    let [with, without] = std::thread::scope(|scope| {
+        [false, true].map(|it| scope.spawn(move || measure(it))).map(|it| it.join().unwrap())
+    });
+    eprintln!("an idle node takes {with:.2} % of a core, and {without:.2} % without rehearsals");
+    assert!(with - without < 1.0);
 }
 
 #[test(Samba, Networks)]

@@ -32,8 +32,9 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum pause between two exchanges, so that frequent status requests cannot overload the nodes.
 const INTERVAL_MIN: Duration = Duration::from_millis(200);
 
-/// The pause before this node connects to the next peer's `smbd`, and the timeout for that.
-const REACH_INTERVAL: Duration = Duration::from_secs(4);
+/// The pause before this node connects to the next peer's `smbd`, which then forks, and the timeout for that.
+const REACH_INTERVAL: Duration = Duration::from_secs(6);
+const REACH_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Keeps the reports current, and drains this node while it is sick. Never returns.
 pub(crate) async fn run(parts: Arc<Parts>) {
@@ -78,7 +79,7 @@ impl Parts {
             for (index, (node, address)) in peers.iter().enumerate() {
                 if index == turn % peers.len() || shared.borrow().reaches.get(node) != Some(&true) {
                     let works =
-                        matches!(timeout(REACH_INTERVAL, TcpStream::connect(address)).await, Ok(Ok(_)));
+                        matches!(timeout(REACH_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)));
                     have_worked.extend(works.then_some(*address));
                     // By then, the peer has reported an smbd that has stopped.
                     sleep(if works { Duration::ZERO } else { 2 * INTERVAL }).await;
@@ -106,7 +107,8 @@ impl Parts {
         self.own_addresses.set_last_resort(self.config.samba.is_some() && verdict.is_last_resort(own));
         let reports = || verdict.nodes.iter().filter(|it| it.up).filter_map(|it| it.report.as_ref());
         let suspects = reports().flat_map(|it| it.failed_shares.clone()).collect();
-        self.smbd.rehearsals.shared.send_modify(|it| it.suspects = suspects);
+        let has_fault = verdict.nodes.iter().flat_map(|it| &it.steps).any(|step| step.result == "failed");
+        self.smbd.rehearsals.shared.send_modify(|it| (it.suspects, it.has_fault) = (suspects, has_fault));
         if let Some(clusterd) = &self.smbd.clusterd {
             let failed = verdict.nodes.iter().filter(|it| it.steps.iter().any(|step| step.faults > 0));
             clusterd.unhealthy.send_replace(failed.map(|it| it.node_id).collect());

@@ -49,6 +49,9 @@ const NEGOTIATE: Kind = Kind {
 const INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
+/// While no node has a fault, the pause grows to this. A round costs `smbd` and the sidecar about 30 ms.
+const INTERVAL_MAX: Duration = Duration::from_secs(5);
+
 /// How often a new sample of handles is drawn.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -117,6 +120,7 @@ pub(crate) async fn run(registrar: Arc<Registrar>, site: Site) {
             silent: BTreeMap::new(),
             has_databases: false,
             unanswered: 0,
+            backoff: Duration::ZERO,
             had_files: BTreeSet::new(),
         };
         smbd.ended().run_until_cancelled(rehearser.repeat()).await;
@@ -140,6 +144,8 @@ struct Rehearser<'a> {
     retries: (u32, Instant, Vec<u8>),
     /// How many processes in a row have not asked for a job.
     unanswered: u32,
+    /// What is added to the next pause.
+    backoff: Duration,
     /// For shares, and for handles.
     jobs_due_at: [Instant; 2],
     sample_due_at: Instant,
@@ -182,7 +188,10 @@ impl Rehearser<'_> {
                     let found = Found { facts: vec![NEGOTIATE.facts([("", response)])], ..Found::default() };
                     self.context.survey.prove(Topic::Reach, began_at, found);
                     (counts_at, has_failed) = (began_at, false);
-                    sleep(if self.round(process).await { RETRY_INTERVAL } else { INTERVAL }).await;
+                    match self.round(process).await {
+                        true => sleep(RETRY_INTERVAL).await,
+                        false => self.pause().await,
+                    }
                     continue;
                 }
                 Ok(Err(error)) => (format!("{error:#}"), false),
@@ -207,6 +216,19 @@ impl Rehearser<'_> {
             }
             sleep(if counts { INTERVAL } else { RETRY_INTERVAL }).await;
         }
+    }
+
+    /// Waits for the next round. A fault on any node shortens the wait: a sick node leaves only after a
+    /// better one has tried the step again.
+    async fn pause(&mut self) {
+        sleep(INTERVAL).await;
+        let mut shared = self.context.rehearsals.shared.subscribe();
+        let has_fault = timeout(self.backoff, shared.wait_for(|it| it.has_fault)).await.is_ok();
+        self.backoff = if has_fault {
+            Duration::ZERO
+        } else {
+            (self.backoff + INTERVAL / 4).min(INTERVAL_MAX - INTERVAL)
+        };
     }
 
     /// Whether a step may hang because another node has died, and not because of this one.
@@ -397,7 +419,7 @@ impl Rehearser<'_> {
         let are_first: bool = rand::random();
         let is_first = |key: &Key| is_among(key, suspects) && are_first;
         // A round may end before the handles, if it takes long to leave a share.
-        let is_overdue = |job: &Job| job.tried_at.max(self.jobs_due_at[1]) + 2 * INTERVAL < round_at;
+        let is_overdue = |job: &Job| job.tried_at.max(self.jobs_due_at[1]) + 2 * INTERVAL_MAX < round_at;
         if !are_first && due.iter().any(|(key, job)| key.1.is_some() && is_overdue(job)) {
             due.retain(|(key, job)| key.1.is_some() || job.is_urgent());
         }

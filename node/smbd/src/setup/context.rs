@@ -135,6 +135,8 @@ pub struct Shared {
     pub failed_shares: Vec<String>,
     /// The `failed_shares` of all nodes.
     pub suspects: Vec<String>,
+    /// Whether a step has failed on any node.
+    pub has_fault: bool,
     pub smb_address: Option<std::net::SocketAddr>,
     pub reaches: BTreeMap<u64, bool>,
 }
