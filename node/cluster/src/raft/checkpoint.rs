@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use prost::Message;
 use proto::pb::storage::v1 as pb;
+use statedb::store::StoreError;
 use statedb::store::applied::{AppliedStore, StoredRecord, Table};
 use statedb::{Record, Snapshot, State};
 use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::time::Instant;
 
 use super::store_status::StoreStatus;
 use crate::history::ReplicatedHistory;
@@ -51,36 +53,42 @@ impl Checkpoints {
         index < self.next_index.load(Ordering::Acquire)
     }
 
-    /// Waits until no other checkpoint is being written, and the disk has space for a state of `len` bytes.
-    /// The state may shrink meanwhile.
-    pub(super) async fn turn(&self, len: impl Fn() -> u64) -> Turn {
+    /// Writes and syncs what `take` returns, if anything. On a full disk it waits for space, and calls `take`
+    /// again, because the state may have shrunk. No other checkpoint is written until the result is dropped.
+    pub(super) async fn write(&self, take: impl Fn() -> Option<Checkpoint>) -> io::Result<Turn> {
         loop {
-            let store = Arc::clone(&self.store).lock_owned().await;
-            if store.has_room_for(len()) {
-                return store;
+            let mut store = Arc::clone(&self.store).lock_owned().await;
+            self.status.check()?;
+            let (Some(checkpoint), began) = (take(), Instant::now()) else { return Ok(store) };
+            let next_index = checkpoint.meta.applied.map_or(0, |applied| applied.index + 1);
+            let write = move || Ok(checkpoint.write_to(&mut store)?.then_some(store));
+            if let Some(store) = os::run_blocking(write).await.map_err(|error| self.status.fail(error))? {
+                self.next_index.store(next_index, Ordering::Release);
+                return Ok(store);
             }
-            drop(store);
-            tokio::time::sleep(SPACE_POLL_INTERVAL).await;
+            // Measuring a large state takes seconds.
+            tokio::time::sleep(SPACE_POLL_INTERVAL + 10 * began.elapsed()).await;
         }
     }
+}
 
-    /// Returns when the checkpoint is synced.
-    pub(super) async fn write(&self, mut store: Turn, checkpoint: Checkpoint) -> io::Result<Turn> {
-        let Checkpoint { meta, state, history } = checkpoint;
-        let next_index = meta.applied.map_or(0, |applied| applied.index + 1);
-        self.status.check()?;
-        let write = move || {
-            let row = |(key, row): (_, pb::HistoryRecord)| StoredRecord {
+impl Checkpoint {
+    /// Blocks. Returns false, and writes nothing, if the disk lacks the space.
+    fn write_to(self, store: &mut AppliedStore) -> Result<bool, StoreError> {
+        let Self { meta, state, history } = self;
+        let rows = || {
+            history.records().map(|(key, row)| StoredRecord {
                 table: HISTORY,
                 key,
                 value: row.encode_to_vec(),
-            };
-            let records = state.into_records().filter_map(stored_record).chain(history.records().map(row));
-            store.replace(&meta.encode_to_vec(), records).map(|()| store)
+            })
         };
-        let store = os::run_blocking(write).await.map_err(|error| self.status.fail(error))?;
-        self.next_index.store(next_index, Ordering::Release);
-        Ok(store)
+        let all = state.unordered_records().filter_map(stored_record).chain(rows());
+        if !store.has_room_for(all.map(|it| (it.key.len() + it.value.len()) as u64).sum()) {
+            return Ok(false);
+        }
+        store.replace(&meta.encode_to_vec(), state.into_records().filter_map(stored_record).chain(rows()))?;
+        Ok(true)
     }
 }
 

@@ -29,7 +29,7 @@ use tokio::sync::{broadcast, watch};
 use tracing::trace;
 
 use super::acknowledge;
-use super::checkpoint::{self, Checkpoint, Checkpoints, HISTORY};
+use super::checkpoint::{Checkpoint, Checkpoints, HISTORY};
 use super::clock::AppliedTime;
 use super::convert::{self, state_log_id};
 use super::own_requests::{OwnRequests, Responder};
@@ -339,13 +339,9 @@ impl StateMachine {
         if self.checkpoints.cover(index) {
             return Ok(());
         }
-        let turn = self.checkpoints.turn(|| self.shared.read(checkpoint::len_of)).await;
-        if !self.checkpoints.cover(index) {
-            // After a panic, the state may contain a half-applied entry, which a restart would not replay.
-            let checkpoint = self.shared.machine.read().expect("no entry has panicked").checkpoint();
-            self.checkpoints.write(turn, checkpoint).await?;
-        }
-        Ok(())
+        // After a panic, the state may contain a half-applied entry, which a restart would not replay.
+        let take = || self.shared.machine.read().expect("no entry has panicked").checkpoint();
+        self.checkpoints.write(|| (!self.checkpoints.cover(index)).then(take)).await.map(drop)
     }
 
     /// Tells the log whether there are persistent opens, whose changes must be on disk.
@@ -645,8 +641,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let (applied, next_event) = (state.applied(), state.next_event());
         let machine = Machine::new(*state, history, meta.last_membership.clone());
         // The turn lasts until the state is replaced: no checkpoint of the old state may follow this one.
-        let turn = self.checkpoints.turn(|| checkpoint::len_of(&machine.state)).await;
-        let turn = self.checkpoints.write(turn, machine.checkpoint()).await?;
+        let turn = self.checkpoints.write(|| Some(machine.checkpoint())).await?;
         machine
             .state
             .settings()
