@@ -100,8 +100,11 @@ impl Pair {
         for server in self.servers() {
             wait::blocking_until!(
                 {
-                    let status = server.output(&format!("{} >&2 && holdfast status", self.is_eligible));
-                    status.stdout.starts_with(b"Every durable handle is protected")
+                    let status =
+                        server.output(&format!("{} >&2 && holdfast status --output json", self.is_eligible));
+                    let status: serde_json::Value =
+                        serde_json::from_slice(&status.stdout).unwrap_or_default();
+                    status["failure_tolerance"] == 1
                 },
                 "a failover would work"
             );
@@ -159,7 +162,8 @@ impl Pair {
         file.open.close().await.expect("in observe mode, smbd needs no sidecar");
         active.run("systemctl start holdfast");
         wait::blocking_until!(active.output("holdfast settings show").status.success(), "it answers");
-        self.follow(&steps("install.md", "Protect"));
+        // The last step only shows the status, which warns of a standby that has never taken over.
+        self.follow(&steps("install.md", "Protect")[..2]);
 
         active.run(RESTART);
         self.wait_for_protection();

@@ -10,7 +10,12 @@ use harness::{
 };
 
 use super::browser::Browser;
-use crate::{PROGRAM, command_line::Page, moved_addresses::on_machines, samba};
+use crate::{
+    PROGRAM,
+    command_line::Page,
+    moved_addresses::{at_all_addresses, on_machines},
+    samba,
+};
 
 /// SMB forbids `<` in names. An entity also shows whether a name is parsed as HTML. U+202E reverses the text.
 const HOSTILE: &str = "&lt;b&gt; ' invoice\u{202e}fdp.exe";
@@ -33,7 +38,10 @@ async fn follow(machines: &[Arc<Machine>]) {
     let address = Machine::free_address().to_string();
     let public_addresses = format!("{{ address = \"{address}\", preferred_node = {} }}", node_id(0));
     let options = ClusterOptions::with_samba(PROGRAM, samba()).on(machines);
-    let mut cluster = Cluster::start(ClusterOptions { public_addresses, users: 2, ..options }).await.unwrap();
+    let mut cluster =
+        Cluster::start(ClusterOptions { public_addresses, users: 2, smbd: at_all_addresses(), ..options })
+            .await
+            .unwrap();
     let users: Vec<_> = cluster.site().users().collect();
     let (client, other) = (Client::new(users[0].clone()), Client::new(users[1].clone()));
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
@@ -63,7 +71,7 @@ async fn follow(machines: &[Arc<Machine>]) {
 
     cluster.kill(0).unwrap();
     browser.shows(NEWEST, &[&format!("{first} was unreachable"), "2 waiting"]).await;
-    browser.shows("#verdict", &["NOT EVERY"]).await;
+    browser.shows("#verdict", &["without a spare"]).await;
     let (session, share) = cluster.connect(&client, 1).await.unwrap();
     let kept = reclaim(&share, &kept).await.unwrap();
     let (_session, share) = cluster.connect(&other, 1).await.unwrap();
@@ -111,7 +119,7 @@ fn the_page_names_a_missing_clusterd() {
 
         cluster.kill_clusterd(0);
 
-        browser.shows("#verdict", &["NOT EVERY"]).await;
+        browser.shows("#verdict", &["A FAILOVER WOULD FAIL"]).await;
         browser.shows("body", &["its clusterd is not running"]).await;
     });
 }
