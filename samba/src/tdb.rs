@@ -377,7 +377,10 @@ impl TdbFile {
         let _list = lock(&libtdb.0.list);
         // SAFETY: `name` is a terminated string that outlives the call.
         let context = unsafe { (libtdb.0.open)(name.as_ptr(), HASH_SIZE, flags, access, 0o600) };
-        let context = NonNull::new(context).ok_or_else(|| failed(io::Error::last_os_error()))?;
+        let context = NonNull::new(context).ok_or_else(|| match io::Error::last_os_error() {
+            error if error.raw_os_error() == Some(0) => failed(io::Error::other("the file is damaged")),
+            error => failed(error),
+        })?;
         Ok(Self { libtdb: *libtdb, context, path: path.to_owned() })
     }
 

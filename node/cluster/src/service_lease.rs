@@ -146,11 +146,15 @@ impl Resumed {
         if let Some(since) = since.map(LeaseInstant).filter(|since| *since <= now) {
             return now.since(since) < RESUMED_FOR_MAX;
         }
+        self.begin(now);
+        true
+    }
+
+    fn begin(&self, since: LeaseInstant) {
         self.end();
-        if let Err(error) = std::os::unix::fs::symlink(now.0.to_string(), &self.0) {
+        if let Err(error) = std::os::unix::fs::symlink(since.0.to_string(), &self.0) {
             warn!(path = %self.0.display(), %error, "cannot write the lease-resume marker; a crash-looping sidecar could block failover");
         }
-        true
     }
 
     fn end(&self) {
@@ -254,7 +258,7 @@ impl ServiceLease {
             true
         } else if lives && !resumed.may_continue(LeaseInstant::now()) {
             error!(
-                "giving up the lease of the SMB service so that another node takes over: the sidecar has failed to start for {RESUMED_FOR_MAX:?}; see the errors above"
+                "giving up the lease of the SMB service so that another node takes over: the sidecar has failed to start; see the errors above"
             );
             true
         } else {
@@ -274,6 +278,11 @@ impl ServiceLease {
         self.owner.send_replace(Some(owner));
         info!(incarnation = %owner.incarnation, "resumed the lease of an SMB service that outlived the previous sidecar");
         Some((owner, lease.main_process))
+    }
+
+    /// Keeps the next start from resuming the lease, because it will fail as this one has.
+    pub fn resume_no_more(&self) {
+        self.resumed.get().into_iter().for_each(|it| it.begin(LeaseInstant::now() - RESUMED_FOR_MAX));
     }
 
     /// Removes the resume marker, because this sidecar now handles the requests of the SMB service again.

@@ -274,6 +274,12 @@ async fn start_parts(
         observers: vec![Arc::clone(&history) as _],
     })
     .await
+    // Otherwise the restarts would keep the clients waiting at this node.
+    .inspect_err(|error| {
+        if error.is_lasting() {
+            lease.resume_no_more()
+        }
+    })
     .with_context(|| format!("cannot start on {}", config.node.data_dir.display()))?;
     raft.watch_disk_space();
     let replica = Replica::of(&raft);

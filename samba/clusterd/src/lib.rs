@@ -41,8 +41,7 @@ pub const NODE_ID_MAX: u64 = 0xEFFF_FFFF;
 
 /// The free space that a transaction may need, for a database of this size in bytes. libtdb enlarges a file
 /// by a quarter or by a hundred records, and keeps the old contents until the commit.
-#[must_use]
-pub fn space_for(database_len: u64) -> u64 {
+fn space_for(database_len: u64) -> u64 {
     3 * database_len + (16 << 20)
 }
 

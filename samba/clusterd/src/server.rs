@@ -56,6 +56,8 @@ pub struct Server {
     started_at: SystemTime,
     view_began_at: SystemTime,
     key_file: PathBuf,
+    /// Whether that file has lost the version that the cluster uses.
+    lacks_key: bool,
     libtdb: Tdb,
     events: mpsc::Sender<Event>,
     last_id: u64,
@@ -193,6 +195,7 @@ impl Server {
             started_at: SystemTime::now(),
             view_began_at: SystemTime::now(),
             key_file,
+            lacks_key: false,
             libtdb: Tdb::load()?,
             events,
             last_id: 0,
@@ -309,9 +312,11 @@ impl Server {
 
     /// Follows the key file, and the version that the cluster uses. A file without that version is ignored.
     fn reload_key(&mut self) {
-        let mut keys = Key::load(&self.key_file).into_iter().chain([Key::clone(&self.identity.key)]);
         let id = &self.cluster.key_id;
-        if let Some(key) = keys.find_map(|key| if id.is_empty() { Some(key) } else { key.with_current(id) }) {
+        let current = |key: Key| if id.is_empty() { Some(key) } else { key.with_current(id) };
+        let of_file = Key::load(&self.key_file).ok().and_then(current);
+        self.lacks_key = of_file.is_none();
+        if let Some(key) = of_file.or_else(|| current(Key::clone(&self.identity.key))) {
             self.identity.key = Arc::new(key);
         }
     }

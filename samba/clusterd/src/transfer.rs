@@ -169,7 +169,7 @@ pub fn rekey(paths: &Paths, key: &crate::Key) -> anyhow::Result<Vec<Transferred>
     for (name, _) in &databases {
         let contents = read_live(&libtdb, &mut clusterd, name)?;
         commit(&mut clusterd, name, contents)
-            .context("some rows still have the old key: repeat this command")?;
+            .context("some rows still have the old key: see `holdfast status`, and repeat this command")?;
     }
     Ok(databases)
 }

@@ -105,6 +105,26 @@ async fn a_reclaim_whose_records_die_with_their_node_is_repeated() {
     reclaim_slowly(true).await;
 }
 
+#[test(Samba, Long)]
+async fn a_lost_key_and_an_ignored_hook_are_named_and_a_damaged_node_gives_up_its_lease() {
+    let mut cluster = Cluster::start(options().with_time_for_sidecars()).await.unwrap();
+    fs::write(&cluster.clusterd(1).key, [8; 32]).unwrap();
+    fs::create_dir_all(cluster.hooks_dir(1)).unwrap();
+    std::os::unix::fs::symlink("/bin/false", cluster.hooks_dir(1).join("50.site.script")).unwrap();
+    for text in ["lacks the key", "50.site.script never runs"] {
+        cluster.wait_until(text, 0, |it| it.warnings.concat().contains(text)).await.unwrap();
+    }
+
+    cluster.kill_sidecar(2).unwrap();
+    fs::write(cluster.config_file(2).with_file_name("data").join("differs"), "entry 1").unwrap();
+    for _ in 0..2 {
+        cluster.start_sidecar(2).unwrap();
+        wait::until!(!cluster.sidecar_is_running(2), "a failed start");
+    }
+
+    wait::until!(cluster.sidecar_log(2).contains("giving up the lease"), "{}", cluster.sidecar_log(2));
+}
+
 #[test(Samba, Mounts)]
 async fn a_full_file_system_fails_only_the_requests_that_need_space() {
     let mut cluster = Cluster::start(options()).await.unwrap();

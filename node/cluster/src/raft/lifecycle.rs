@@ -139,6 +139,19 @@ pub enum StartError {
     Raft(String),
 }
 
+impl StartError {
+    /// Whether the next start will fail too, unless an operator acts.
+    #[must_use]
+    pub fn is_lasting(&self) -> bool {
+        !matches!(
+            self,
+            Self::Liveness(_)
+                | Self::Log(StoreError::Locked { .. })
+                | Self::State(LoadError::Store(StoreError::Locked { .. }))
+        )
+    }
+}
+
 impl RaftNodeConfig {
     async fn identity(&self, generation: Generation) -> Result<Identity, StartError> {
         let (id, data_dir) = (self.id.0, self.data_dir.clone());

@@ -411,15 +411,8 @@ impl Clusterd {
                 "users, passwords or shares may have gone back: {path} has changes that the cluster lacks. To restore them, run `holdfast databases import --replace {path}` there, which discards the later changes of these databases. Then, or instead, remove that directory"
             );
             finding(Cost::Attention, text)
-        } else if status
-            .resources
-            .as_ref()
-            .is_some_and(|it| it.free_bytes < clusterd::space_for(state.databases().bytes()))
-        {
-            finding(
-                Cost::Attention,
-                "users and shares cannot be changed: make space in its [samba.clusterd] data_dir",
-            )
+        } else if let Some(warning) = &status.warning {
+            finding(Cost::Attention, warning)
         } else if state.databases().bytes() > DATABASE_BYTES_MAX / 5 * 4 {
             finding(Cost::Attention, "the persistent databases are 80 % full: delete users or id mappings")
         } else if status.version != self.version {

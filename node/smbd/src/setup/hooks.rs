@@ -151,7 +151,7 @@ impl Hooks {
     pub async fn monitor(self: Arc<Self>, survey: Arc<Survey>) {
         loop {
             let (began_at, dir, mut failure) = (Instant::now(), self.dir.clone(), None);
-            let programs = os::run_blocking(move || programs(&dir)).await;
+            let (programs, others) = os::run_blocking(move || executables(&dir)).await;
             for program in programs.iter().filter(|_| self.replica.read(statedb::State::protects)) {
                 let ran = async {
                     check_mode(program).map_err(|why| (why, String::new()))?;
@@ -164,8 +164,15 @@ impl Hooks {
                     break;
                 }
             }
-            if !programs.is_empty() || survey.has(Topic::Monitor) {
-                let found = Found { faults: failure.is_some().into(), ..failure.into() };
+            let ignored = others.first().map(|path| {
+                let text = format!(
+                    "{} never runs: name a hook only with letters, digits, - and _, or remove it",
+                    path.display()
+                );
+                finding(Cost::Attention, text)
+            });
+            if !programs.is_empty() || ignored.is_some() || survey.has(Topic::Monitor) {
+                let found = Found { faults: failure.is_some().into(), ..failure.or(ignored).into() };
                 survey.prove(Topic::Monitor, began_at.into(), found);
             }
             sleep(MONITOR_INTERVAL).await;
@@ -366,18 +373,24 @@ fn note(path: &Path, number: Option<u64>) {
     }
 }
 
-/// The executable files in a directory, ordered by name. As in run-parts(8), a name may only contain letters,
-/// digits, `-` and `_`. That skips the backup copies of editors and of `dpkg`.
+/// The hooks in a directory, in the order in which they run.
 fn programs(dir: &Path) -> Vec<PathBuf> {
-    let is_program = |path: &PathBuf| {
+    executables(dir).0
+}
+
+/// The hooks, and the other executable files. As with `run-parts`, a backup such as `drbd.dpkg-old` is no
+/// hook.
+fn executables(dir: &Path) -> (Vec<PathBuf>, Vec<PathBuf>) {
+    let mut paths =
+        Vec::from_iter(fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()));
+    paths.retain(|path| {
+        fs::metadata(path).is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
+    });
+    paths.sort();
+    paths.into_iter().partition(|path| {
         let name = path.file_name().unwrap_or_default().as_encoded_bytes();
         name.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte))
-            && fs::metadata(path).is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
-    };
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut programs: Vec<_> = entries.map(|entry| entry.path()).filter(is_program).collect();
-    programs.sort();
-    programs
+    })
 }
 
 /// Checks that only root or the user of this process may change a hook.

@@ -25,6 +25,9 @@ use crate::protocol::View;
 /// How long a transaction waits for a reader. The whole cluster waits too, and would soon expel this member.
 const READER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The status warns unless there is space for a transaction of this many bytes.
+const USUAL_TRANSACTION_LEN: u64 = 1 << 20;
+
 pub(super) struct Sidecar {
     connection: Option<Connection>,
     /// Whether an update has been applied.
@@ -105,8 +108,27 @@ impl Server {
             modified_file: self.sidecar.modified_file.clone(),
             resources: Some(self.resources()),
             key_ids: self.identity.key.ids(),
+            warning: self.warning(),
             newer_copy: persistent::newer_copy(&self.paths),
         }));
+    }
+
+    fn warning(&self) -> Option<String> {
+        let files = self.databases.values().filter(|it| it.path.starts_with(&self.paths.data_dir));
+        let largest = files.filter_map(|it| Some(it.path.metadata().ok()?.len())).max();
+        let needed = crate::space_for(largest.unwrap_or(0) + USUAL_TRANSACTION_LEN);
+        if self.resources().free_bytes < needed {
+            let mebibytes = needed.div_ceil(1 << 20);
+            return Some(format!(
+                "changes of users and shares need {mebibytes} MiB: make space in its [samba.clusterd] data_dir"
+            ));
+        }
+        self.lacks_key.then(|| {
+            format!(
+                "its clusterd could not restart: {} lacks the key; copy that file from another file server",
+                self.key_file.display()
+            )
+        })
     }
 
     pub(super) fn propose(&mut self, change: DatabaseChange, caller: Option<Caller>) {

@@ -75,7 +75,6 @@ fn receive(socket: &impl AsRawFd) -> io::Result<TcpStream> {
     }
 }
 
-#[cfg_attr(not(test), expect(clippy::useless_conversion, reason = "the simulator has its own streams"))]
 async fn accept(
     transport: Transport,
     mut stream: TcpStream,
@@ -83,7 +82,7 @@ async fn accept(
 ) -> io::Result<(Box<dyn Stream>, Option<NodeId>)> {
     stream.read_u8().await?;
     let (stream, caller) = tokio::select! {
-        accepted = transport.accept(stream.into()) => accepted?,
+        accepted = transport.accept(stream) => accepted?,
         () = permit.lost() => return Err(io::Error::other("too many unauthenticated connections")),
     };
     if !caller.may_open_peer_streams() {
