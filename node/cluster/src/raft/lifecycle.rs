@@ -143,12 +143,13 @@ impl StartError {
     /// Whether the next start will fail too, unless an operator acts.
     #[must_use]
     pub fn is_lasting(&self) -> bool {
-        !matches!(
-            self,
-            Self::Liveness(_)
-                | Self::Log(StoreError::Locked { .. })
-                | Self::State(LoadError::Store(StoreError::Locked { .. }))
-        )
+        match self {
+            Self::Log(error) | Self::State(LoadError::Store(error)) => {
+                matches!(error, StoreError::Damaged { .. })
+            }
+            Self::State(_) | Self::TooOld(_) | Self::NoMember(_) | Self::OtherCluster(_) => true,
+            Self::DataDir { .. } | Self::Liveness(_) | Self::Raft(_) => false,
+        }
     }
 }
 

@@ -428,7 +428,7 @@ impl Rehearser<'_> {
         let mut is_new = true;
         for (key, job) in due.into_iter().take_while(|_| round_at.elapsed() < INTERVAL) {
             let due_at = &mut self.jobs_due_at[usize::from(key.1.is_some())];
-            if !job.is_urgent() && *due_at > round_at + INTERVAL {
+            if !job.is_urgent() && *due_at > round_at + INTERVAL + self.backoff {
                 continue;
             }
             // The process may still be leaving the previous share.

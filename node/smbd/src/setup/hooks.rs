@@ -17,7 +17,7 @@ use cluster::replica::Replica;
 use proto::pb::ops::v1::Cost;
 use rustix::process::geteuid;
 use statedb::{Command, EventKind, HookReport, Incarnation, NodeId, ShareName};
-use support::health_warning::{Topic, finding};
+use support::health_warning::{HealthWarning, Topic, finding};
 use support::os;
 use support::program::{self, end_of};
 use support::survey::{Found, Survey};
@@ -116,6 +116,7 @@ pub struct Hooks {
     drained: PathBuf,
     /// The last failure of each kind of event.
     failures: watch::Sender<BTreeMap<String, (Instant, String)>>,
+    ignored: HealthWarning,
 }
 
 impl Hooks {
@@ -133,13 +134,19 @@ impl Hooks {
             has_storage,
             drained: data_dir.join("drained"),
             failures: watch::Sender::default(),
+            ignored: HealthWarning::default(),
         }
     }
 
-    /// A sentence for each hook that has failed lately.
+    /// A sentence for each hook that has failed lately, or is ignored.
     pub fn warnings(&self) -> Vec<String> {
         let failures = self.failures.borrow();
-        failures.values().filter(|(at, _)| at.elapsed() < WARNS_FOR).map(|(_, text)| text.clone()).collect()
+        failures
+            .values()
+            .filter(|(at, _)| at.elapsed() < WARNS_FOR)
+            .map(|(_, text)| text.clone())
+            .chain(self.ignored.get())
+            .collect()
     }
 
     /// Delays the `released` hooks, which unmount the storage. `None` while they run.
@@ -164,15 +171,14 @@ impl Hooks {
                     break;
                 }
             }
-            let ignored = others.first().map(|path| {
-                let text = format!(
+            self.ignored.set(others.first().map(|path| {
+                format!(
                     "{} never runs: name a hook only with letters, digits, - and _, or remove it",
                     path.display()
-                );
-                finding(Cost::Attention, text)
-            });
-            if !programs.is_empty() || ignored.is_some() || survey.has(Topic::Monitor) {
-                let found = Found { faults: failure.is_some().into(), ..failure.or(ignored).into() };
+                )
+            }));
+            if !programs.is_empty() || survey.has(Topic::Monitor) {
+                let found = Found { faults: failure.is_some().into(), ..failure.into() };
                 survey.prove(Topic::Monitor, began_at.into(), found);
             }
             sleep(MONITOR_INTERVAL).await;
