@@ -17,7 +17,7 @@
 //! before then. Meanwhile the server can reattach and continue.
 //!
 //! The server gets its lease from this stream, or from the shared page beside the unix socket
-//! ([`Config::lease_page`](daemon::config::Config::lease_page)). The liveness thread writes that page, so the
+//! (`Config::lease_page`). The liveness thread writes that page, so the
 //! lease is renewed there even while this process is busy or loading its state after a restart.
 
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -38,7 +38,7 @@ pub struct Member {
     pub name: String,
     /// `host:port`
     pub address: String,
-    /// The node's range of Samba's persistent ids, below [`NODES_MAX`]. It never changes.
+    /// The node's range of Samba's persistent ids, below `NODES_MAX`. It never changes.
     pub slot: u8,
     /// Whether the node joins, is regular, or retires.
     pub standing: Standing,

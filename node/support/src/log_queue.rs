@@ -62,7 +62,7 @@ impl LogQueue {
     }
 
     /// Queues the last message of this process, and drops older lines if it needs room. Then waits up to
-    /// [`FLUSH_TIMEOUT`] until everything is written.
+    /// `FLUSH_TIMEOUT` until everything is written.
     pub fn finish(&self, last: Option<String>) {
         let mut state = self.state();
         if let Some(last) = last {

@@ -80,7 +80,7 @@ impl MountTable {
         (mounts, included >= changes)
     }
 
-    /// See [`Mounts::ways_to`]. Also returns whether the copy was current.
+    /// See `Mounts::ways_to`. Also returns whether the copy was current.
     pub async fn ways_to(&self, directory: &Directory) -> (BTreeSet<Directory>, bool) {
         let ((mounts, is_current), directory) = (self.current().await, directory.clone());
         // On another thread, because there may be thousands of mounts.

@@ -3,7 +3,7 @@
 //! Only this module computes the verdict, as a pure function of the nodes' reports. `status`, `doctor`, the
 //! check before a drain, `/readyz`, gRPC health, the metrics and `holdfast ui` all show its result.
 //!
-//! A file server counts only while each step of a takeover has a recent success there ([`steps`]). A
+//! A file server counts only while each step of a takeover has a recent success there (`steps`). A
 //! *finding* says why a step has failed, or names another problem, with a `Cost` that says what it impairs.
 //! *Facts* are values that must be equal on the nodes ([`facts`]). A node without a current report proves
 //! nothing.

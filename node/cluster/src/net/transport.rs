@@ -50,7 +50,7 @@ impl Transport {
         self.connect_after(&[], address, id).await
     }
 
-    /// Like [`Self::connect`], but first sends `prefix` in plain text.
+    /// Like `Self::connect`, but first sends `prefix` in plain text.
     ///
     /// # Errors
     ///
@@ -66,12 +66,12 @@ impl Transport {
         })
     }
 
-    /// A gRPC connection to a node, which is opened when it is needed. See [`Self::connect`].
+    /// A gRPC connection to a node, which is opened when it is needed. See `Self::connect`.
     pub fn channel(&self, endpoint: &Endpoint, address: &str, id: Option<u64>) -> Channel {
         endpoint.connect_with_connector_lazy(self.connector(address, id))
     }
 
-    /// Opens the connections of a gRPC client. See [`Self::connect`].
+    /// Opens the connections of a gRPC client. See `Self::connect`.
     pub fn connector(
         &self,
         address: &str,

@@ -77,7 +77,7 @@ pub struct Site {
     pub has_dfs: bool,
     /// Whether `[storage]` says that all nodes have the storage at once.
     pub shares_storage: bool,
-    /// The file for [`Roots`].
+    /// The file for `Roots`.
     pub roots: PathBuf,
 }
 

@@ -53,7 +53,7 @@ impl Processes {
     /// # Errors
     ///
     /// If there is no such process, or it does not belong to this `smbd`. The id may have been reused for an
-    /// unrelated process, which [`Self::kill_all`] must not kill.
+    /// unrelated process, which `Self::kill_all` must not kill.
     pub fn watch(self: &Arc<Self>, pid: u32) -> io::Result<Option<impl Future<Output = ()> + use<>>> {
         let mut living = self.living();
         if living.contains_key(&pid) {
