@@ -412,12 +412,14 @@ fn serve(mut stream: UnixStream, page: &Mutex<PageWriter>, stores: &Mutex<Vec<St
         while let Some(frame) = buffer.take_frame().expect("the shim sends sound frames") {
             let (request_id, request) = Request::decode(&frame).expect("the shim sends sound frames");
             let stored = match &request {
-                Request::Store { database, key, value } => Some((*database, key, value)),
-                Request::StoreOpen { key, value, .. } => Some((Database::OpenGlobal, key, value)),
+                Request::Store { database, key, value } => Some((*database, key.clone(), value)),
+                Request::StoreOpen { open, value, .. } => {
+                    Some((Database::OpenGlobal, open.to_be_bytes().into(), value))
+                }
                 _ => None,
             };
             if let Some((database, key, value)) = stored {
-                let stored = Stored { database, key: key.clone(), value: value.clone() };
+                let stored = Stored { database, key, value: value.clone() };
                 stores.lock().expect("no thread panicked").push(stored);
             }
             let reply = match request {
@@ -433,8 +435,8 @@ fn serve(mut stream: UnixStream, page: &Mutex<PageWriter>, stores: &Mutex<Vec<St
                     Reply::Welcome
                 }
                 // Every change counts as announced.
-                Request::Reclaiming { .. } => Reply::Compare {
-                    known: FileState { changing_until_ns: i64::MAX, ..FileState::default() },
+                Request::StoreOpen { intent: frame::Intent::Claim, .. } => Reply::Claimed {
+                    known: Some(FileState { changing_until_ns: i64::MAX, ..FileState::default() }),
                 },
                 _ => Reply::Proceed,
             };

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use frame::{PageWriter, Reply, TdbError};
+use frame::{Database, PageWriter, Reply, Request, TdbError};
 use samba::databases::{LocalDatabases, NonDurableOpen, PlaceError};
 use statedb::{DurableFileId, NodeState, Owner, ShareName, State};
 use steering::public_addresses::OwnAddresses;
@@ -31,7 +31,7 @@ use crate::lifecycle::registrar::Registrar;
 use crate::lifecycle::{departed_addresses, storage};
 use crate::opens::orphans::databases::with_databases;
 use crate::opens::tree_connects::Journal;
-use crate::process::connection::{ConnectionError, Decision, Hello, ShimRequest, SmbdConnection};
+use crate::process::connection::{ConnectionError, Decision, Hello, SmbdConnection};
 use crate::process::processes::is_ending;
 use crate::process::{admission, strangers, unprotected};
 use crate::setup::config::SambaConfig;
@@ -267,7 +267,7 @@ impl SmbService {
         smbd.shares.relaxed(&match self.registrar.running() {
             Some(running) => {
                 earlier.clear();
-                running.gate.relaxed_shares()
+                running.gate.tree_connects().relaxed_shares()
             }
             // `smbd` may serve before it has connected to a restarted sidecar.
             None if node == Some(NodeState::Up) => earlier.clone(),
@@ -358,8 +358,9 @@ impl SmbService {
         pending_hello: OwnedSemaphorePermit,
         mut routes: watch::Receiver<Route>,
     ) -> Result<(), ConnectionError> {
-        let mut connection = SmbdConnection::new(stream)?;
-        let (pid, uid) = (connection.pid(), connection.uid());
+        let peer = stream.peer_cred()?;
+        let (pid, uid) = (peer.pid().and_then(|pid| u32::try_from(pid).ok()).unwrap_or(0), peer.uid());
+        let mut connection = SmbdConnection::new(stream, pid)?;
         // Close the connection at once, so that it does not count against `PENDING_HELLO_MAX`.
         if !admission::is_trusted(uid) {
             warn!(pid, uid, run_dir = %self.config.run_dir.display(), "rejecting a connection from a process of another user; the directory {} must not be accessible to other users", frame::PRIVATE_DIR);
@@ -374,7 +375,8 @@ impl SmbService {
         let served = async {
             match route {
                 Ok(Route::Registrar { armed_at }) => {
-                    self.protect(&mut connection, hello.since(armed_at), pending_hello).await
+                    protect(&self.registrar, &mut connection, hello.since(armed_at), Some(pending_hello))
+                        .await
                 }
                 Ok(Route::Observer(observer)) => {
                     drop(pending_hello);
@@ -391,35 +393,35 @@ impl SmbService {
             served = served => served,
         }
     }
+}
 
-    /// Registers a process, and serves its requests.
-    async fn protect(
-        &self,
-        connection: &mut SmbdConnection,
-        hello: Hello,
-        pending_hello: OwnedSemaphorePermit,
-    ) -> Result<(), ConnectionError> {
-        let pid = connection.pid();
-        let incarnation = match self.registrar.join(&hello, pid).await {
-            Ok(Some(incarnation)) => incarnation,
-            Ok(None) => return connection.reply(&Reply::Fence).await,
-            Err(refusal) => {
-                self.registrar.context.problems.report(refusal.to_string());
-                return connection.reply(&Reply::Refuse { tdb_error: TdbError::Io }).await;
-            }
-        };
-        connection.reply(&Reply::Welcome).await?;
-        drop(pending_hello);
-        incarnation.unconnected.connected(pid);
-        let served = serve_requests(&incarnation, connection, &self.registrar.context).await;
-        incarnation.unconnected.closed(pid);
-        // If the process has already exited, clean up again: its last request may have added an open after
-        // the first cleanup. A process that is still exiting is cleaned up when it has exited.
-        if !incarnation.processes.has(pid) {
-            incarnation.process_has_ended(pid).await;
+/// Registers a process, and serves its requests.
+pub(crate) async fn protect(
+    registrar: &Arc<Registrar>,
+    connection: &mut SmbdConnection,
+    hello: Hello,
+    pending_hello: Option<OwnedSemaphorePermit>,
+) -> Result<(), ConnectionError> {
+    let pid = connection.pid();
+    let incarnation = match registrar.join(&hello, pid).await {
+        Ok(Some(incarnation)) => incarnation,
+        Ok(None) => return connection.reply(&Reply::Fence).await,
+        Err(refusal) => {
+            registrar.context.problems.report(refusal.to_string());
+            return connection.reply(&Reply::Refuse { tdb_error: TdbError::Io }).await;
         }
-        served
+    };
+    connection.reply(&Reply::Welcome).await?;
+    drop(pending_hello);
+    incarnation.unconnected.connected(pid);
+    let served = serve_requests(&incarnation, connection, &registrar.context).await;
+    incarnation.unconnected.closed(pid);
+    // If the process has already exited, clean up again: its last request may have added an open after
+    // the first cleanup. A process that is still exiting is cleaned up when it has exited.
+    if !incarnation.processes.has(pid) {
+        incarnation.process_has_ended(pid).await;
     }
+    served
 }
 
 /// Serves the requests of a process until it closes its connection.
@@ -432,14 +434,14 @@ async fn serve_requests(
     while let Some(request) = connection.next_request().await? {
         let (started_at, _pending) = (Instant::now(), context.requests.begin());
         let mut set_waiting = |waits: bool| waiting = waits.then(|| context.waiting_clients.begin());
-        set_waiting(matches!(request, ShimRequest::BeforeOpenLookup(_)));
-        let is_tree_connect = matches!(request, ShimRequest::TreeConnect(_));
-        let has_client = !matches!(request, ShimRequest::Rehearse(..));
-        let decision = incarnation.decide(request, connection).await?;
+        set_waiting(matches!(request, Request::Look { database: Database::OpenGlobal, .. }));
+        let is_tree_connect = matches!(request, Request::TreeConnect { .. });
+        let has_client = !matches!(request, Request::Rehearse { .. });
+        let decision = incarnation.decide(&request, connection).await?;
         // After these replies, `smbd` goes to the storage, and asks again before its client gets a response.
         set_waiting(match decision {
             Decision::Reply(Reply::Proceed) => is_tree_connect,
-            Decision::Reply(Reply::Compare { .. }) => true,
+            Decision::Reply(Reply::Claimed { known: Some(_) }) => true,
             _ => false,
         });
         if has_client {
@@ -451,7 +453,7 @@ async fn serve_requests(
 }
 
 /// Opens the page that `smbd` shares with this sidecar, and publishes the service lease there.
-fn open_page(run_dir: &Path, context: &Context) -> Result<KeyFilter, SmbServiceError> {
+pub(crate) fn open_page(run_dir: &Path, context: &Context) -> Result<KeyFilter, SmbServiceError> {
     let limits = frame::Limits { fence_tick_ns: FENCE_TICK_NS };
     let page = PageWriter::open(&run_dir.join(frame::PAGE_FILE), limits)?;
     context.lease.show_in(page.lease());

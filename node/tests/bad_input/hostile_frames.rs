@@ -151,7 +151,7 @@ fn messages_in_the_wrong_order_only_end_their_connection() {
         smbd.send(&encoded(&records, 0)).expect("the connection is open");
         assert_eq!(smbd.ask(&unasked).expect("an end of the connection"), None, "{unasked:?}");
     }
-    sidecar.wait_for_log("sent records where a request was expected");
+    sidecar.wait_for_log("sent Records where a request was expected");
     assert_serves(&mut sidecar, &site);
 }
 
@@ -232,9 +232,9 @@ fn a_durable_open_without_a_tree_connect_is_counted_as_not_protected() {
     let open = open_global(include_str!("../../../samba/testdata/v4_17/rwh_v2_locks.txt"));
     let value = open.value.expect("it is there");
     let file_state = frame::FileState::default();
-    let store = Request::StoreOpen { key: open.key, value, tree_id: 0, deletes_file: false, file_state };
-    assert!(matches!(smbd.ask(&store).expect("an answer"), Some(Reply::Need { .. })));
-    assert_eq!(smbd.give(Vec::new()).expect("an answer"), Some(Reply::NotDurable));
+    let intent = frame::Intent::Claim;
+    let store = Request::StoreOpen { open: 1, intent, value, tree_id: 0, deletes_file: false, file_state };
+    assert_eq!(smbd.ask(&store).expect("an answer"), Some(Reply::NotDurable));
     sidecar.wait_for_log("without the VFS module");
     assert_serves(&mut sidecar, &site);
 }

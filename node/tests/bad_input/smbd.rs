@@ -20,8 +20,9 @@ pub(crate) struct Smbd {
 /// The request to store a record.
 pub(crate) fn store(database: Database, key: Vec<u8>, value: Vec<u8>) -> Request {
     match database {
-        Database::OpenGlobal => Request::StoreOpen {
-            key,
+        Database::OpenGlobal if key.len() == 4 => Request::StoreOpen {
+            open: u32::from_be_bytes(key.try_into().expect("four bytes")),
+            intent: frame::Intent::New,
             value,
             tree_id: 1,
             deletes_file: false,
@@ -65,7 +66,6 @@ impl Smbd {
             tree_id,
             directory: b"/srv/data".to_vec(),
             device: 0,
-            grants_durable_handles: true,
             follows_wide_links: false,
         })
     }

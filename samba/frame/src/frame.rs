@@ -42,10 +42,7 @@ use crate::file::{Deleted, Deletion, FileStamp, FileState, HandleState, Refusal,
 use crate::tdb::{Database, TdbError};
 
 /// The version of this protocol, checked in [`Request::Hello`].
-pub const PROTOCOL: u16 = 9;
-
-/// The id of the messages that the shim of release 0.1.0 sends in observe mode. They are ignored.
-pub const NOTICE_ID: u32 = u32::MAX;
+pub const PROTOCOL: u16 = 10;
 
 /// A key that no file has. It counts as due for deletion while any file does.
 pub const ANY_FILE: [u8; 24] = [0; 24];
@@ -77,6 +74,28 @@ pub struct Record {
     pub key: Vec<u8>,
     /// The value, or `None` if there is no such record.
     pub value: Option<Vec<u8>>,
+}
+
+/// What `smbd` is doing when it stores the record of a durable open. The numbers are part of the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum Intent {
+    /// A CREATE has made its open durable.
+    New = 0,
+    /// The process does not have the open, and begins a reclaim. The reply is [`Reply::Claimed`], or
+    /// [`Reply::Proceed`] in an unprotected share.
+    Claim = 1,
+    /// Samba has opened the file of a claimed open, and gives the open to its client.
+    Grant = 2,
+    /// The process changes an open that it has.
+    Change = 3,
+    /// The process gives an open up and leaves it reclaimable: its client is lost, or its reclaim has failed.
+    Disconnect = 4,
+}
+
+impl Intent {
+    /// All variants, in numerical order.
+    pub const ALL: [Self; 5] = [Self::New, Self::Claim, Self::Grant, Self::Change, Self::Disconnect];
 }
 
 /// A message from an `smbd` process to the sidecar.
@@ -116,11 +135,13 @@ pub enum Request {
         /// The complete new value.
         value: Vec<u8>,
     },
-    /// Asks whether the record of this open may be stored. It is stored only after [`Reply::Proceed`]. The
-    /// fields after `value` matter only for a new open; no record contains them.
+    /// Asks whether the record of this open may be stored. The last two fields matter only for a new open; no
+    /// record contains them.
     StoreOpen {
-        /// The key.
-        key: Vec<u8>,
+        /// The open: the low half of its persistent id.
+        open: u32,
+        /// What the store means, if the open is durable.
+        intent: Intent,
         /// The complete new value.
         value: Vec<u8>,
         /// The TreeId of the current SMB request. It is also the key of the tree connect's record.
@@ -153,8 +174,6 @@ pub enum Request {
         directory: Vec<u8>,
         /// The device of the directory, as in Samba's file ids; zero if it is unknown.
         device: u64,
-        /// Always true. With false, the first release let a client in without a serving node.
-        grants_durable_handles: bool,
         /// Whether clients can follow links out of the directory without a further request.
         follows_wide_links: bool,
     },
@@ -244,12 +263,6 @@ pub enum Request {
         until_ns: i64,
         /// The file as it is on stable storage.
         synced: FileStamp,
-    },
-    /// Asks for the expected file state of a claimed open. The reply is [`Reply::Compare`], or
-    /// [`Reply::Proceed`] if the open is not protected, or [`Reply::Skip`] if it is persistent.
-    Reclaiming {
-        /// The open.
-        open: u32,
     },
     /// Reports that `smbd` has refused a reclaim, and has stored the open as disconnected again.
     ReclaimRefused {
@@ -361,10 +374,11 @@ pub enum Reply {
         /// Whether another living node serves the share.
         is_served_elsewhere: bool,
     },
-    /// The reclaim is refused unless the file is in one of these states.
-    Compare {
-        /// The states of the file that the client may have seen.
-        known: FileState,
+    /// The open now belongs to the process, which stores the record and compares the file.
+    Claimed {
+        /// The states of the file that the client may have seen. `None` for a persistent handle, whose file
+        /// other clients may have changed.
+        known: Option<FileState>,
     },
     /// Delete this file, and report the result.
     Delete(Box<Deletion>),
@@ -447,6 +461,14 @@ impl std::error::Error for FrameError {}
 macro_rules! messages {
     ($type:ident { $($kind:literal => $variant:ident $({ $($field:ident),* })? $(($inner:ident))?,)* }) => {
         impl $type {
+            /// The name of the variant, for error messages.
+            #[must_use]
+            pub fn name(&self) -> &'static str {
+                match self {
+                    $(Self::$variant { .. } => stringify!($variant),)*
+                }
+            }
+
             /// Appends the frame of this message to `out`. On an error, `out` is unchanged.
             ///
             /// # Errors
@@ -492,11 +514,10 @@ messages!(Request {
     0x06 => Look { database, key },
     0x08 => Break { receiver, message },
     0x0B => Locks { key, released, taken },
-    0x0C => StoreOpen { key, value, tree_id, deletes_file, file_state },
+    0x0C => StoreOpen { open, intent, value, tree_id, deletes_file, file_state },
     0x0E => Handle { open, state },
     0x0F => Changing { file, opens, until_ns, changes_data, is_dirty },
     0x10 => Synced { file, opens, until_ns, synced },
-    0x11 => Reclaiming { open },
     0x12 => ReclaimRefused { open, tree_id, refusal },
     0x13 => Opening { file, path, may_write },
     0x14 => NextDeletion,
@@ -506,7 +527,7 @@ messages!(Request {
     0x20 => Unreported { database, key },
     0x21 => Mirror { database, key, stored },
     0x30 => TreeConnect { tree_id, share, is_home, is_smb1 },
-    0x31 => EnterShare { tree_id, directory, device, grants_durable_handles, follows_wide_links },
+    0x31 => EnterShare { tree_id, directory, device, follows_wide_links },
     0x32 => LeaveShare { tree_id },
     0x33 => Relaxed { tree_id },
 });
@@ -521,7 +542,7 @@ messages!(Reply {
     0x86 => Skip,
     0x87 => Retry,
     0xB0 => Unavailable { is_served_elsewhere },
-    0x88 => Compare { known },
+    0x88 => Claimed { known },
     0x89 => Delete(deletion),
     0x8A => Rehearse(rehearsal),
     0xA0 => NotDurable,
@@ -650,7 +671,7 @@ macro_rules! fields {
 
 fields!(integers: u16, u32, u64, i64);
 fields!(one_of: bool = [false, true], Database = Database::ALL, TdbError = TdbError::ALL);
-fields!(one_of: Refusal = Refusal::ALL, Deleted = Deleted::ALL);
+fields!(one_of: Refusal = Refusal::ALL, Deleted = Deleted::ALL, Intent = Intent::ALL);
 fields!(structures:
     RecordKey { database, key }
     Record { database, key, value }
@@ -806,7 +827,8 @@ mod tests {
             Request::Store { database: Database::Locking, key: Vec::new(), value: Vec::new() },
             Request::Locks { key: vec![1; 24], released: vec![2; 72], taken: Vec::new() },
             Request::StoreOpen {
-                key: vec![0, 0, 0, 9],
+                open: 9,
+                intent: Intent::New,
                 value: vec![3; 648],
                 tree_id: 7,
                 deletes_file: true,
@@ -817,7 +839,6 @@ mod tests {
                 tree_id: 9,
                 directory: b"/srv/data".to_vec(),
                 device: 0xFD01,
-                grants_durable_handles: true,
                 follows_wide_links: false,
             },
             Request::Relaxed { tree_id: 9 },
@@ -842,7 +863,6 @@ mod tests {
                 is_dirty: false,
             },
             Request::Synced { file: [7; 24], opens: Vec::new(), until_ns: 8, synced: FILE_STATE.synced },
-            Request::Reclaiming { open: 9 },
             Request::ReclaimRefused { open: 9, tree_id: 7, refusal: Refusal::NotTriedReadOnly },
             Request::Opening { file: [7; 24], path: b"a/b".to_vec(), may_write: true },
             Request::NextDeletion,
@@ -868,7 +888,7 @@ mod tests {
             Reply::Retry,
             Reply::Unavailable { is_served_elsewhere: true },
             Reply::NotDurable,
-            Reply::Compare { known: FILE_STATE },
+            Reply::Claimed { known: Some(FILE_STATE) },
             Reply::Delete(Box::new(Deletion {
                 share: b"data".to_vec(),
                 directory: b"/srv/data".to_vec(),

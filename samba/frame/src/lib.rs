@@ -39,7 +39,7 @@ mod version;
 pub use file::{
     Deleted, Deletion, FileStamp, FileState, HandleState, Refusal, Rehearsal, Rehearsed, time_of_day_ns,
 };
-pub use frame::{ANY_FILE, FrameBuffer, FrameError, Record, RecordKey, Reply, Request};
+pub use frame::{ANY_FILE, FrameBuffer, FrameError, Intent, Record, RecordKey, Reply, Request};
 pub use page::{
     BoundService, LeaseWriter, Limits, Mode, NodeSlot, PageError, PageLease, PageReader, PageWriter, Prelude,
 };

@@ -31,7 +31,7 @@ use std::ffi::c_int;
 use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use frame::frame::{HEADER_LEN, NOTICE_ID, PROTOCOL};
+use frame::frame::{HEADER_LEN, PROTOCOL};
 use frame::page::now_ns;
 use frame::{FrameBuffer, Record, RecordKey, Reply, Request, TdbError};
 
@@ -69,16 +69,17 @@ const DESCRIPTOR_MIN: c_int = 500;
 /// The request id of Hello. Other requests have higher ones.
 const HELLO_ID: u32 = 0;
 
-/// Sends a request and waits for the reply. Does not return if this process is fenced. `expected` are records
-/// that the sidecar will probably need. Returns `None` if an unbound process times out.
+/// Sends a request and waits for the reply. Does not return if this process is fenced.
+/// Returns `None` if an unbound process times out.
 ///
 /// A [passive](fence::is_passive) process sends no request, and always gets `Proceed`.
-pub(crate) fn ask(request: &Request, expected: Vec<Record>) -> Option<Reply> {
+pub(crate) fn ask(request: &Request) -> Option<Reply> {
     fence::child::adopt();
     deferred::send_all();
-    ask_now(request, expected)
+    ask_now(request, Vec::new())
 }
 
+/// `expected` are records that the sidecar will probably need.
 fn ask_now(request: &Request, expected: Vec<Record>) -> Option<Reply> {
     if !fence::is_passive() {
         let reply = ask_sidecar(request, expected);
@@ -237,7 +238,7 @@ enum Failure {
 impl Connection {
     /// Gives a request its id, and returns the id and the frame; `None` if there is not enough memory.
     fn encode(&mut self, request: &Request, expected: Vec<Record>) -> Option<(u32, Vec<u8>)> {
-        self.request_id = Some(self.request_id + 1).filter(|id| *id != NOTICE_ID).unwrap_or(HELLO_ID + 1);
+        self.request_id = self.request_id.checked_add(1).unwrap_or(HELLO_ID + 1);
         Some((self.request_id, frame_of(request, expected, self.request_id)?))
     }
 

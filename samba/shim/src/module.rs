@@ -8,6 +8,7 @@
 //! | `tree_connect` | the gate, and the options of a share |
 //! | `without_module` | the gate in an unknown Samba, which gets no module |
 //! | `create_file` | an open from its CREATE to its close, and how it becomes durable |
+//! | `own_opens` | what the next store of an open's record means |
 //! | `changes` | the operations that change a file |
 //! | `response` | what has to happen before a client gets a response |
 //! | `reclaim`, `moved_file`, `create_contexts` | a reclaim, and the comparison of its file |
@@ -37,6 +38,7 @@ mod files;
 mod impersonation;
 mod moved_file;
 mod other_mounts;
+mod own_opens;
 mod persistent_locks;
 mod reclaim;
 mod rehearsal;
@@ -57,10 +59,10 @@ use std::sync::{Once, OnceLock};
 
 pub(crate) use self::create_contexts::is_reclaim;
 pub(crate) use self::create_file::{
-    NewOpen, has_changed_nothing, is_in_progress as create_is_in_progress, may_defer, new_open,
-    open_is_stored, withhold_durability,
+    NewOpen, has_changed_nothing, is_claiming, may_defer, new_open, withhold_durability,
 };
 pub(crate) use self::files::closes_only_open;
+pub(crate) use self::own_opens::own_opens;
 pub(crate) use self::persistent_locks::locks_are_read;
 use crate::abi::smbd;
 use crate::abi::syslog::Problem;

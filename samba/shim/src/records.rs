@@ -9,19 +9,19 @@ mod concern;
 mod messages;
 mod migrations;
 mod nt_status;
-mod own_opens;
 mod recent;
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 
 use frame::page::IN_USE_RECORD_MAX;
-use frame::{CtdbFlags, Database, DatabaseFile, Record, RecordKey, Reply, Request, TdbError};
+use frame::{CtdbFlags, Database, DatabaseFile, Intent, Record, RecordKey, Reply, Request, TdbError};
 
 use self::concern::TdbWrite;
 use crate::abi::libtdb::{self, Context, Data, Parser};
 use crate::abi::{databases, keeping_errno, version};
 use crate::connection::deferred;
 use crate::fence::instance;
+use crate::module::own_opens;
 use crate::{connection, fence, module};
 
 /// The number of hash chains of a new database if Samba specifies none. Samba uses the same number for
@@ -78,7 +78,7 @@ unsafe extern "C" fn tdb_open_ex(
 /// Initialises a process of an instance.
 fn begin() {
     chain_locks::begin();
-    own_opens::begin();
+    own_opens(|own| *own = Default::default());
     connection::begin();
     fence::begin(connection::keep_connected);
 }
@@ -291,7 +291,7 @@ unsafe extern "C" fn tdb_fetch(tdb: *mut Context, key: Data) -> Data {
     }
 }
 
-/// The fake record for an id that this node must not allocate. A reclaim allocates nothing, and gets none:
+/// The fake record for an id that this node must not allocate. `None` during a reclaim, in which
 /// newer versions of Samba would check the owner of the fake record, and answer ACCESS_DENIED.
 fn in_use_record<'a>(key: &[u8], copy: &'a mut [u8; IN_USE_RECORD_MAX]) -> Option<&'a [u8]> {
     concern::in_use_record(fence::page().filter(|_| !module::is_reclaim()), key, copy)
@@ -351,7 +351,7 @@ fn mirror(database: Database, key: &[u8], new: Vec<u8>, offset: usize) -> Option
     if prelude.map_or(old == value, |prelude| concern::describes_same_opens(prelude, &old, value)) {
         return None;
     }
-    connection::ask(&Request::Mirror { database, key: copy_of(key)?, stored: new }, Vec::new())
+    connection::ask(&Request::Mirror { database, key: copy_of(key)?, stored: new })
 }
 
 fn instead_of_storing(
@@ -361,24 +361,27 @@ fn instead_of_storing(
     value: impl FnOnce() -> Option<Vec<u8>>,
 ) -> Option<c_int> {
     recent::note(database, key);
-    if let Some(open) = concern::global_id(key).filter(|_| database == Database::OpenGlobal) {
-        own_opens::add(open);
-        module::open_is_stored(open);
-        // A Samba with directory leases has stored the share modes of a new file's parent last.
-        if let Some(file) = module::new_open().file.filter(|_| module::create_is_in_progress()) {
-            recent::note(Database::Locking, &file.key());
-        }
+    let open =
+        open_of(database, key).map(|open| (open, own_opens(|own| own.store(open, module::is_claiming()))));
+    let module::NewOpen { tree_id, deletes_file, file_state, file } = module::new_open();
+    // A Samba with directory leases has stored the share modes of a new file's parent last.
+    if let (Some((_, Intent::New)), Some(file)) = (open, file) {
+        recent::note(Database::Locking, &file.key());
     }
     instead_of(database, key, TdbWrite::Store { value_len }, |key| {
         let value = value()?;
-        Some(match database {
-            Database::OpenGlobal => {
-                let module::NewOpen { tree_id, deletes_file, file_state, .. } = module::new_open();
-                Request::StoreOpen { key, value, tree_id, deletes_file, file_state }
+        Some(match open {
+            Some((open, intent)) => {
+                Request::StoreOpen { open, intent, value, tree_id, deletes_file, file_state }
             }
-            database => Request::Store { database, key, value },
+            None => Request::Store { database, key, value },
         })
     })
+}
+
+/// The open whose own record has this key.
+fn open_of(database: Database, key: &[u8]) -> Option<u32> {
+    concern::global_id(key).filter(|_| database == Database::OpenGlobal)
 }
 
 /// Like [`instead_of_store`], for a delete.
@@ -392,6 +395,7 @@ unsafe fn instead_of_delete(tdb: *mut Context, key: Data) -> Option<c_int> {
 }
 
 fn instead_of_deleting(database: Database, key: &[u8]) -> Option<c_int> {
+    open_of(database, key).into_iter().for_each(|open| own_opens(|own| own.remove(open)));
     instead_of(database, key, TdbWrite::Delete, |key| Some(Request::Delete { database, key }))
 }
 
@@ -406,7 +410,8 @@ unsafe fn refuses_read(tdb: *mut Context, key: Data) -> bool {
     databases::set_refused(file.database, None);
     // SAFETY: promised by the caller.
     let key = unsafe { key.as_slice() };
-    if !concern::must_ask_before_read(fence::page(), file, key, own_opens::contain) || chain_locks::any() {
+    let is_own = |open| own_opens(|own| own.contain(open));
+    if !concern::must_ask_before_read(fence::page(), file, key, is_own) || chain_locks::any() {
         return false;
     }
     keeping_errno(|| {
@@ -419,13 +424,12 @@ unsafe fn refuses_read(tdb: *mut Context, key: Data) -> bool {
         if !file.is_clustered && !is_there(database, key) {
             return false;
         }
-        let error =
-            match copy_of(key).map(|key| connection::ask(&Request::Look { database, key }, Vec::new())) {
-                Some(Some(Reply::Proceed | Reply::Skip)) => return false,
-                Some(Some(Reply::Refuse { tdb_error })) => tdb_error,
-                Some(_) => TdbError::Io,
-                None => TdbError::Oom,
-            };
+        let error = match copy_of(key).map(|key| connection::ask(&Request::Look { database, key })) {
+            Some(Some(Reply::Proceed | Reply::Skip)) => return false,
+            Some(Some(Reply::Refuse { tdb_error })) => tdb_error,
+            Some(_) => TdbError::Io,
+            None => TdbError::Oom,
+        };
         refuse(database, error);
         true
     })
@@ -452,20 +456,20 @@ fn instead_of(
     }
     keeping_errno(|| {
         let reply = match copy_of(key).and_then(request).ok_or(TdbError::Oom).and_then(relevant_change) {
-            Ok(Some(request @ Request::StoreOpen { .. })) if module::create_is_in_progress() => {
-                let records = expected_records(database, key, change);
+            Ok(Some(request @ Request::StoreOpen { intent: Intent::New, .. })) => {
+                let records = records_of_new_open(key);
                 let may_defer =
                     records.iter().any(|it| it.database == Database::Locking && module::may_defer(&it.key));
                 deferred::grant(request, records, may_defer)
             }
-            Ok(Some(request)) => connection::ask(&request, expected_records(database, key, change)),
+            Ok(Some(request)) => connection::ask(&request),
             Ok(None) => return None,
             Err(tdb_error) => Some(Reply::Refuse { tdb_error }),
         };
         // A change that is too large to send must not fail: `smbd` panics if it cannot store share modes or
         // locks. So the shim sends only the record's key.
         let reply = match reply == Some(Reply::Refuse { tdb_error: TdbError::Oom }) {
-            true => connection::ask(&Request::Unreported { database, key: key.to_vec() }, Vec::new()),
+            true => connection::ask(&Request::Unreported { database, key: key.to_vec() }),
             false => reply,
         };
         let error = match (reply, database, change) {
@@ -474,6 +478,10 @@ fn instead_of(
                 return concern::global_id(key).is_some_and(module::withhold_durability).then_some(DONE);
             }
             (Some(Reply::Proceed), _, _) => return None,
+            (Some(Reply::Claimed { known }), _, _) => {
+                own_opens(|own| own.claimed = Some(known));
+                return None;
+            }
             (Some(Reply::Skip), _, _) => return Some(DONE),
             // The record of a tree connect that was never admitted may be deleted after a timeout. If the
             // delete failed, `smbd` would close the connection instead of sending its client an error.
@@ -501,17 +509,12 @@ fn refuse(database: Database, error: TdbError) {
     databases::set_refused(database, Some(error));
 }
 
-/// The records that the sidecar will need if this is the store that makes an open durable.
-fn expected_records(database: Database, key: &[u8], change: TdbWrite) -> Vec<Record> {
-    if database != Database::OpenGlobal || change == TdbWrite::Delete {
-        return Vec::new();
-    }
+/// The records that the sidecar will need for the new open with this key.
+fn records_of_new_open(key: &[u8]) -> Vec<Record> {
     let mut keys = recent::keys();
-    if module::create_is_in_progress() {
-        keys.push(RecordKey { database, key: key.to_vec() });
-        // A module such as `fruit` takes locks before the open becomes durable.
-        keys.extend(recent::take_locks());
-    }
+    keys.push(RecordKey { database: Database::OpenGlobal, key: key.to_vec() });
+    // A module such as `fruit` takes locks before the open becomes durable.
+    keys.extend(recent::take_locks());
     connection::records_of(keys).unwrap_or_default()
 }
 

@@ -94,7 +94,8 @@ pub fn seeds() -> Vec<Seed> {
         (
             "store_open",
             Request::StoreOpen {
-                key: vec![0, 0, 0, 9],
+                open: 9,
+                intent: frame::Intent::New,
                 value: vec![3; 64],
                 tree_id: 7,
                 deletes_file: true,
@@ -116,7 +117,6 @@ pub fn seeds() -> Vec<Seed> {
                 tree_id: 9,
                 directory: b"/srv/data".to_vec(),
                 device: 0xFD01,
-                grants_durable_handles: true,
                 follows_wide_links: false,
             },
         ),
@@ -132,7 +132,7 @@ pub fn seeds() -> Vec<Seed> {
         ("refuse", Reply::Refuse { tdb_error: TdbError::Lock }),
         ("need", Reply::Need { keys: vec![wanted(Database::Locking), wanted(Database::Brlock)] }),
         ("fence", Reply::Fence),
-        ("compare", Reply::Compare { known: file_state }),
+        ("claimed", Reply::Claimed { known: Some(file_state) }),
     ];
 
     let mut frames = Vec::new();

@@ -6,8 +6,9 @@ mod tree_connect;
 use std::sync::Arc;
 use std::time::Duration;
 
-use frame::{Reply, TdbError};
-use statedb::{DurableFileId, Instance, Owner, ShareName};
+use frame::{Database, RecordKey, Reply, Request, TdbError};
+use samba::records::{file_of_key, open_of_key};
+use statedb::{Directory, DurableFileId, FileSynced, Instance, Owner, ShareName};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info};
@@ -15,13 +16,16 @@ use tracing::{debug, error, info};
 use crate::CLIENT_POLL_INTERVAL;
 use crate::history::{self, History};
 use crate::opens::capture::Capture;
+use crate::opens::capture::degrade::{Scope, degrade};
+use crate::opens::capture::file_changes::{file_synced, renew_announcements};
 use crate::opens::ctdb::Ctdb;
 use crate::opens::local_opens::LocalOpens;
 use crate::opens::orphans::deletions::Deletions;
 use crate::opens::orphans::progress::Reconciled;
 use crate::opens::tree_connects::TreeConnect;
-use crate::opens::tree_connects::gate::Gate;
-use crate::process::connection::{ConnectionError, Decision, ShimRequest, SmbdConnection};
+use crate::opens::tree_connects::gate::{Gate, Root};
+use crate::process::connection::{ConnectionError, Decision, SmbdConnection};
+use crate::process::file_state::{file_of, open_of, stamp_of};
 use crate::process::processes::{Processes, is_ending, is_ending_or_killed};
 use crate::process::refused::Refused;
 use crate::process::unconnected_processes::UnconnectedProcesses;
@@ -68,100 +72,94 @@ impl Incarnation {
     /// Decides about a step for which a process asks permission.
     pub(crate) async fn decide(
         &self,
-        request: ShimRequest,
+        request: &Request,
         connection: &mut SmbdConnection,
     ) -> Result<Decision, ConnectionError> {
-        let consequence = request.consequence_if_unknown();
-        let scope = request.scope();
-        let replied = match (self.reply_to(request, connection).await, scope) {
-            (Err(refused), Some(scope)) => self.opens.degrade(scope, refused, connection.pid()).await,
-            (replied, _) => replied,
-        };
-        match replied {
-            Ok(reply) => Ok(Decision::Reply(reply)),
-            Err(refused) => refused.into_decision(connection.pid(), consequence),
+        let process = connection.pid();
+        if self.capture.may_have_lost_records(connection) {
+            info!(process, "disconnecting a client so that it retries: a node has left during its reclaim");
+            return Ok(Decision::Reply(Reply::Fence));
         }
+        let replied = match Scope::of(request) {
+            Some(scope) => match self.capture.replicate(request, scope, connection).await {
+                Err(refused) => degrade(&self.opens, scope, refused, process).await,
+                replied => replied,
+            },
+            None => self.reply_to(request, connection).await,
+        };
+        replied.map(Decision::Reply).or_else(|refused| refused.into_decision(process, request))
     }
 
-    async fn reply_to(
-        &self,
-        request: ShimRequest,
-        connection: &mut SmbdConnection,
-    ) -> Result<Reply, Refused> {
-        let (opens, process) = (&self.opens, connection.pid());
-        if request.may_end_open() && connection.is_scavenger() && opens.ends_open_too_early(&request)? {
-            return Ok(Reply::Skip);
-        }
-        if self.capture.may_have_lost_records(process) {
-            info!(process, "disconnecting a client so that it retries: a node has left during its reclaim");
-            return Ok(Reply::Fence);
-        }
-        match request {
-            ShimRequest::StoreOpen { value, new_open, .. } => {
-                return self.capture.open_stored(&value, new_open, connection).await;
+    /// Handles a request whose failure costs no open its protection.
+    async fn reply_to(&self, request: &Request, connection: &mut SmbdConnection) -> Result<Reply, Refused> {
+        let process = connection.pid();
+        let connect = |tree_id| TreeConnect { process, tree_id };
+        let share_of = |name| ShareName::new(&String::from_utf8_lossy(name));
+        match *request {
+            Request::TreeConnect { tree_id, ref share, is_home, is_smb1 } => {
+                return Ok(self.tree_connect(connect(tree_id), &share_of(share), is_home, is_smb1).await?);
             }
-            ShimRequest::Unreported(_) => return Err(Refused::Unreported),
-            ShimRequest::DeleteOpen(open) => self.capture.open_deleted(open, connection).await?,
-            ShimRequest::ChangeShared { record, value } => {
-                opens.shared_record_changed(record, value.as_deref(), connection).await?;
+            Request::EnterShare { tree_id, ref directory, device, follows_wide_links } => {
+                let directory = Directory::new(&String::from_utf8_lossy(directory));
+                let root = Root { directory, device: Some(device).filter(|it| *it != 0), follows_wide_links };
+                return Ok(self.enter_share(connect(tree_id), &root).await?);
             }
-            ShimRequest::ChangeLocks { file, released, taken } => {
-                opens.locks_changed(file, &released, &taken, connection.is_first_request()).await?;
-            }
-            ShimRequest::Break { receiver, message } => {
-                opens.before_break(receiver, &message, connection).await?;
-            }
-            ShimRequest::Handle(open, state) => opens.handle_changed(open, &state).await?,
-            ShimRequest::FileChanging(report) => {
-                if !opens.file_changing(report).await? {
+            Request::Relaxed { tree_id } => {
+                if !self.gate.tree_connects().note_relaxed(connect(tree_id), &self.opens.smbd) {
                     return Ok(Reply::Skip);
                 }
             }
-            ShimRequest::FileSynced(report) => opens.file_synced(report).await?,
-            ShimRequest::Reclaiming(open) => return self.capture.reclaiming(open, connection).await,
-            ShimRequest::ReclaimRefused { open, tree_id, refusal } => {
-                self.capture.reclaim_is_refused(open, tree_id, refusal, connection).await?;
-            }
-            ShimRequest::Opening { file, path, may_write } => {
-                if !self.deletions.may_open(file, &path, may_write).await? {
-                    return Ok(Reply::Refuse { tdb_error: TdbError::Exists });
+            Request::LeaveShare { tree_id } => self.gate.leave(&connect(tree_id)).await?,
+            Request::Look { database: Database::OpenGlobal, ref key } => {
+                // The scavenger reads the record of an open only to delete it, so it does not wait.
+                if let Some(open) = open_of_key(key).filter(|_| !connection.is_scavenger()) {
+                    return Ok(self.before_open_lookup(open, connection).await);
                 }
             }
-            ShimRequest::FirstOpen(share) => {
-                tokio::join!(self.ctdb.wait_for_deletions(), self.deletions.finish_in(&share));
-            }
-            ShimRequest::Rehearse(port, result) => return Ok(self.rehearsals.reply(port, result).await),
-            ShimRequest::NotGranted(tree_id) => self.gate.note_not_granted(&TreeConnect { process, tree_id }),
-            ShimRequest::NextDeletion => return Ok(self.deletions.next(process).await),
-            ShimRequest::Deleted { file, result, status } => {
-                self.deletions.ended(file, result, status).await?
-            }
-            ShimRequest::TreeConnect(admitted) => return Ok(self.tree_connect(process, &admitted).await?),
-            ShimRequest::EnterShare { tree_id, root } => {
-                return Ok(self.enter_share(TreeConnect { process, tree_id }, &root).await?);
-            }
-            ShimRequest::Relaxed(tree_id) => {
-                if !self.gate.note_relaxed(TreeConnect { process, tree_id }) {
-                    return Ok(Reply::Skip);
-                }
-            }
-            ShimRequest::LeaveShare(tree_id) => self.gate.leave(&TreeConnect { process, tree_id }).await?,
-            ShimRequest::Mirror(record, stored) => {
-                return Ok(self.ctdb.mirror(record, stored).await);
-            }
-            ShimRequest::BeforeShareModes(file) => {
+            Request::Look { database: Database::Locking, ref key } => {
                 // No other error is passed on: `smbd` would panic if it could not unlock the share modes.
-                if let Err(lost @ Refused::Connection(_)) =
-                    self.ctdb.before_share_modes(file, connection).await
+                if let Some(file) = file_of_key(key)
+                    && let Err(lost @ Refused::Connection(_)) =
+                        self.ctdb.before_share_modes(file, connection).await
                 {
                     return Err(lost);
                 }
             }
-            // The scavenger reads the record of an open only to delete it, so it does not wait.
-            ShimRequest::BeforeOpenLookup(_) if connection.is_scavenger() => {}
-            ShimRequest::BeforeOpenLookup(open) => {
-                return Ok(self.before_open_lookup(open, connection).await);
+            Request::ReclaimRefused { open, tree_id, refusal } => {
+                self.capture.reclaim_is_refused(open_of(open), tree_id, refusal, connection).await?;
             }
+            Request::Synced { file, ref opens, until_ns, synced } => {
+                let opens = opens.iter().copied().map(open_of).collect();
+                let report = FileSynced { file: file_of(file), opens, until_ns, synced: stamp_of(synced) };
+                file_synced(&self.opens, report).await?;
+            }
+            Request::Mirror { database, ref key, ref stored } => {
+                return Ok(self.ctdb.mirror(RecordKey { database, key: key.clone() }, stored.clone()).await);
+            }
+            Request::Opening { file: frame::ANY_FILE, ref path, .. } => {
+                let share = share_of(path);
+                tokio::join!(self.ctdb.wait_for_deletions(), self.deletions.finish_in(&share));
+            }
+            Request::Opening { file, ref path, may_write } => {
+                if !self.deletions.may_open(file_of(file), path, may_write).await? {
+                    return Ok(Reply::Refuse { tdb_error: TdbError::Exists });
+                }
+            }
+            Request::NextDeletion => return Ok(self.deletions.next(process).await),
+            Request::Deleted { file, result, status } => {
+                self.deletions.ended(file_of(file), result, status).await?
+            }
+            Request::Rehearse { port, ref result } => {
+                return Ok(self.rehearsals.reply(port, result.clone()).await);
+            }
+            Request::NotGranted { tree_id } => self.gate.note_not_granted(&connect(tree_id)),
+            Request::Break { .. } => return Err(Refused::Message),
+            // The key belongs to no open.
+            Request::Store { .. }
+            | Request::Delete { .. }
+            | Request::Locks { .. }
+            | Request::Unreported { .. } => {}
+            _ => return Err(connection.unexpected(request.name(), "a request").into()),
         }
         Ok(Reply::Proceed)
     }
@@ -182,7 +180,7 @@ impl Incarnation {
             self.processes.kill_all();
             let covered = async {
                 let _ = tokio::time::timeout(LAST_CHANGE_TIMEOUT, self.processes.all_ended()).await;
-                tokio::time::timeout(SERVICE_EXIT_TIMEOUT, self.opens.renew_announcements(None)).await
+                tokio::time::timeout(SERVICE_EXIT_TIMEOUT, renew_announcements(&self.opens, None)).await
             };
             self.ended().run_until_cancelled(covered).await;
         }
@@ -205,7 +203,7 @@ impl Incarnation {
         }
         // Its opens and shares must not move while its last write may still arrive.
         if let Some(crashes) = self.crashes.as_ref().filter(|_| !self.gate.entered(pid).is_empty()) {
-            self.opens.renew_announcements(Some(pid)).await;
+            renew_announcements(&self.opens, Some(pid)).await;
             crashes.send_modify(|crashes| crashes.reported += 1);
             let number = crashes.borrow().reported;
             let _ = crashes.subscribe().wait_for(|crashes| crashes.released >= number).await;

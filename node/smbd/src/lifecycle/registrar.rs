@@ -27,6 +27,7 @@ use tracing::{debug, error, info, warn};
 
 use super::incarnation::Incarnation;
 use crate::opens::capture::Capture;
+use crate::opens::capture::degrade::forget_unprotected;
 use crate::opens::ctdb::Ctdb;
 use crate::opens::local_opens::LocalOpens;
 use crate::opens::orphans::crashed_processes::CrashedProcesses;
@@ -441,7 +442,7 @@ impl Registrar {
             self.crashed_processes.clear();
         }
         self.ctdb.begin(main_process, Arc::clone(&incarnation.opens));
-        let forget = Arc::clone(&incarnation.opens).forget_unprotected(incarnation.processes.main_process);
+        let forget = forget_unprotected(Arc::clone(&incarnation.opens), main_process);
         tasks::spawn("forget-unprotected", forget);
         tasks::spawn("forget-closed", Arc::clone(&incarnation.opens).forget_closed());
         self.proposer.send_replace(Some(proposer));
@@ -531,6 +532,7 @@ impl Registrar {
             () = incarnation.ended().cancelled() => return,
         };
         let (found, missing) = found.map(|found| (found.opens, found.missing)).unwrap_or_default();
+        incarnation.capture.report_missed_grants(&found).await;
         let opens = Arc::clone(&incarnation.opens);
         let mut processes = os::run_blocking(move || opens.learn_processes(found)).await;
         for open in missing {

@@ -1,7 +1,7 @@
 //! Turns the records that `smbd` is about to store into requests to the cluster.
 //!
 //! **Commit before response.** `smbd` blocks in its store until the sidecar replies, and only then responds
-//! to its client. The sidecar replies after the commit, except for a CLOSE, whose response promises nothing
+//! to its client. The sidecar replies after the commit, except for a CLOSE and for the end of a reclaim, which promise nothing
 //! that a failure could break. In a `relaxed` share, the shim may defer the request for a new open.
 //!
 //! This module handles the open's own record: a new open, a claim, the loss of a client, a close. Its
@@ -10,8 +10,9 @@
 
 mod breaks;
 mod claims;
-mod degrade;
-mod file_changes;
+mod decision;
+pub(crate) mod degrade;
+pub(crate) mod file_changes;
 mod handle_state;
 mod locks;
 mod previous_process;
@@ -24,24 +25,28 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use cluster::proposer::RequestError;
-use frame::{Database, RecordKey, Reply};
+use frame::{Database, Intent, RecordKey, Reply};
 use futures::{StreamExt, TryStreamExt, stream};
-use samba::records::{BrlockEntry, OpenGlobal, open_global_key};
+use samba::records::{BrlockEntry, OpenGlobal, ServerId, SharedRecord, open_global_key};
 use samba::{CaptureResult, OpenImage};
 use statedb::{
-    CreateOptions, DurableFileId, OpenDescription, Outcome, Rejection, Request, ShareName, Subject,
+    CreateOptions, DurableFileId, FileChanging, OpenDescription, Outcome, Rejection, Request, ShareName,
+    Subject,
 };
 use support::error_chain::chain;
 use support::tasks;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
-use super::local_opens::{LocalOpen, LocalOpens, UNKNOWN_PROCESS, described, process_of};
+use self::decision::{Action, Standing, decide};
+use self::degrade::Scope;
+use self::shared_records::shared_record_changed;
+use super::local_opens::{LocalOpen, LocalOpens, UNKNOWN_PROCESS, process_of};
 use super::orphans::crashed_processes::CrashedProcesses;
 use super::tree_connects::TreeConnect;
 use super::tree_connects::gate::Gate;
-use crate::process::connection::{ConnectionError, NewOpen, SmbdConnection};
-use crate::process::file_state;
+use crate::process::connection::{ConnectionError, SmbdConnection};
+use crate::process::file_state::{self, file_of, open_of};
 use crate::process::processes::is_ending_or_killed;
 use crate::process::refused::Refused;
 use crate::setup::degraded::Unprotected;
@@ -62,15 +67,12 @@ const DELETED_FILE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause before a grant that conflicts with a deleted file is retried. Each refusal is a cluster event.
 const GRANT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What it means when a process stores a connected durable open that the cluster does not know.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum UnknownOpen {
-    /// The process makes a new open durable.
-    New,
-    /// The process claims an open that is closed, or that was never protected.
-    Claimed,
-    /// The process changes an open that it serves without protection.
-    Changed,
+/// What the records do not say about the last CREATE of a process: see [`frame::Request::StoreOpen`].
+#[derive(Clone, Copy, Debug)]
+struct Create {
+    tree_id: u32,
+    deletes_file: bool,
+    file_state: frame::FileState,
 }
 
 /// Turns changes of the opens' own records into requests.
@@ -86,7 +88,6 @@ pub(crate) struct Capture {
     /// For each process, the last open that it was allowed to store as disconnected. The entry is removed
     /// when the exit of the process has been handled.
     last_disconnected: Mutex<BTreeMap<u32, DurableFileId>>,
-    claims: Mutex<BTreeMap<DurableFileId, claims::Claim>>,
 }
 
 impl Capture {
@@ -98,15 +99,7 @@ impl Capture {
         has_all_hooks: bool,
     ) -> Self {
         let (dead_process_index, last_disconnected) = (AtomicU64::new(0), Mutex::default());
-        Self {
-            opens,
-            gate,
-            crashed_processes,
-            has_all_hooks,
-            dead_process_index,
-            last_disconnected,
-            claims: Mutex::default(),
-        }
+        Self { opens, gate, crashed_processes, has_all_hooks, dead_process_index, last_disconnected }
     }
 
     /// Disconnects the opens of a process that has exited while the rest of `smbd` lives, as after a clean
@@ -170,129 +163,146 @@ impl Capture {
         Ok(())
     }
 
-    /// Decides whether the record of an open may be stored.
-    pub(crate) async fn open_stored(
+    /// Replicates a step that changes the opens in `scope`.
+    pub(crate) async fn replicate(
         &self,
+        request: &frame::Request,
+        scope: Scope,
+        connection: &mut SmbdConnection,
+    ) -> Result<Reply, Refused> {
+        use frame::Request::*;
+        let opens = &*self.opens;
+        if matches!(request, Store { .. } | Delete { .. } | Locks { .. })
+            && connection.is_scavenger()
+            && scavenger::ends_open_too_early(opens, request)?
+        {
+            return Ok(Reply::Skip);
+        }
+        match (request, scope) {
+            (&StoreOpen { intent, ref value, tree_id, deletes_file, file_state, .. }, _) => {
+                let create = Create { tree_id, deletes_file, file_state };
+                return self.open_stored(intent, value, create, connection).await;
+            }
+            (Delete { .. }, Scope::Open(open)) => self.open_deleted(open, connection).await?,
+            (Handle { state, .. }, Scope::Open(open)) => {
+                handle_state::handle_changed(opens, open, state).await?
+            }
+            (Store { value, .. }, Scope::Record(record)) => {
+                shared_record_changed(opens, record, Some(value), connection).await?
+            }
+            (Delete { .. }, Scope::Record(record)) => {
+                shared_record_changed(opens, record, None, connection).await?
+            }
+            (Locks { released, taken, .. }, Scope::Record(SharedRecord::Locks(file))) => {
+                locks::locks_changed(opens, file, released, taken, connection.is_first_request()).await?;
+            }
+            (Break { receiver, message }, _) => {
+                breaks::before_break(opens, ServerId::from_bytes(*receiver), message, connection).await?;
+            }
+            (&Changing { file, opens: ref own, until_ns, changes_data, is_dirty }, _) => {
+                let own = own.iter().copied().map(open_of).collect();
+                let report =
+                    FileChanging { file: file_of(file), opens: own, until_ns, changes_data, is_dirty };
+                if !file_changes::file_changing(opens, report).await? {
+                    return Ok(Reply::Skip);
+                }
+            }
+            (Unreported { .. }, _) => return Err(Refused::Unreported),
+            _ => return Err(connection.unexpected(request.name(), "StoreOpen").into()),
+        }
+        Ok(Reply::Proceed)
+    }
+
+    /// Decides whether the record of an open may be stored.
+    async fn open_stored(
+        &self,
+        intent: Intent,
         value: &[u8],
-        new_open: NewOpen,
+        create: Create,
         connection: &mut SmbdConnection,
     ) -> Result<Reply, Refused> {
         let record = OpenGlobal::decode(self.opens.smbd.layout()?, value)?;
-        let id = record.open_persistent_id;
+        let (id, process) = (record.open_persistent_id, connection.pid());
+        let claim = connection.claim.take();
         // Samba keeps a persistent handle itself, through the persistent databases.
         if record.persistent {
-            return Ok(Reply::Proceed);
+            return Ok(if intent == Intent::Claim { Reply::Claimed { known: None } } else { Reply::Proceed });
         }
         let Some(cookie) = record.backend_cookie.as_ref().filter(|_| record.durable) else {
             // Not durable, or no longer durable. If smbd is about to delete the file, the open is closed only
             // when its record is deleted: if smbd dies before that, another node must delete the file.
             let is_tracked = self.opens.index().get(id).is_some();
-            if is_tracked && !self.opens.deletes_its_file(id).await? {
+            if is_tracked && !handle_state::deletes_its_file(&self.opens, id).await? {
                 self.opens.close(id).await?;
             }
             return Ok(Reply::Proceed);
         };
-        let is_local = self.opens.index().get(id).is_some();
-        let is_known = is_local || self.opens.replica.read(|state| state.open(id).is_some());
-        if !is_known && let Some(process) = process_of(record.holder()) {
-            return self.unknown_stored(&record, value, process, new_open, connection).await;
+        let is_connected = process_of(record.holder()).is_some();
+        if intent == Intent::Claim && is_connected && create.tree_id == NO_TREE_CONNECT {
+            // Without the VFS module, a new open looks like a claim, and no file would be compared.
+            return Err(if cookie.allow_reconnect { Refused::not_found(id) } else { Refused::NoTreeConnect });
         }
+        let share = self.gate.share_of(&TreeConnect { process, tree_id: create.tree_id });
         let in_order = self.opens.lock_file(cookie.file).await;
-        let local = self.opens.index().get(id).cloned();
-        if let Some(local) = &local
-            && self.is_second_claim(local, &record)?
-        {
-            return Err(Refused::NotOwned(id));
-        }
-        match (local, process_of(record.holder())) {
-            (Some(local), Some(process)) => self.update_or_reclaim(local, value, process).await?,
-            (Some(local), None) => self.disconnected(local, value, connection.pid()).await?,
-            (None, Some(process)) => {
-                let known = self.opens.replica.read(|state| state.open(id).cloned());
-                let Some(open) = known else {
-                    drop(in_order);
-                    return self.unknown_stored(&record, value, process, new_open, connection).await;
-                };
-                // The open may have been granted by a sidecar that was restarted before it could respond.
-                let is_granted = open.connected_through() == Some(self.opens.proposer.owner());
-                let local = LocalOpen::committed(open.description, is_granted.then_some(process));
-                self.update_or_reclaim(local, value, process).await?;
+        let (standing, local) = self.standing(intent, &record, connection).await?;
+        match (decide(intent, standing, share.is_some(), is_connected), local, share) {
+            (Action::Protect, _, Some(share)) => {
+                drop(in_order);
+                let reply = self.protect_new(share, value, create, connection).await;
+                if !matches!(reply, Ok(Reply::Proceed) | Err(Refused::Connection(_))) {
+                    // If the request was deferred, the client already has the open, and takes it for durable.
+                    connection.forget_records();
+                    if self.stored_open(id, connection).await?.is_some_and(|stored| stored.durable) {
+                        self.opens.degraded.found(vec![id]);
+                    }
+                }
+                return reply;
             }
-            // After a refused claim, smbd stores the record as disconnected. That would overwrite the record
-            // of the open's owner if the nodes share it.
-            (None, None) if self.overwrites_other_holder(id) => return Err(Refused::NotOwned(id)),
-            // The open is not protected, or has expired meanwhile.
-            (None, None) => {}
+            (Action::Claim, Some(local), _) => return self.claim(local, value, in_order, connection).await,
+            (Action::Grant, Some(local), _) => self.reclaim_is_granted(local, value, claim, in_order)?,
+            (Action::Update, Some(local), _) => self.opens.report_record(local, value).await?,
+            (Action::Disconnect, Some(local), _) => self.disconnected(local, value, process).await?,
+            (Action::Proceed, ..) => {}
+            (Action::NotDurable, ..) => return Ok(Reply::NotDurable),
+            (Action::Skip, ..) => return Err(Refused::NotOwned(id)),
+            _ => return Err(Refused::not_found(id)),
         }
         Ok(Reply::Proceed)
     }
 
-    /// Whether a record comes from a second claim of an open that is connected.
-    ///
-    /// For each claim, `smbd` first stores the record with the new process. It then checks the share modes,
-    /// and refuses a second claim. When the refused process exits, `smbd` stores the record as not
-    /// reclaimable. Both stores would overwrite changes that the open's real process makes meanwhile.
-    fn is_second_claim(&self, local: &LocalOpen, record: &OpenGlobal) -> Result<bool, Refused> {
-        let is_first_claim = local.process.is_none() && process_of(record.holder()).is_some();
-        if is_first_claim {
-            return Ok(false);
-        }
-        let known = OpenImage::decode(&local.description.image)?;
-        // After a restart of this sidecar, the image may be older than the last claim. It can be trusted only
-        // if its process is still alive.
-        let holder = process_of(known.open_global().holder());
-        if local.process == Some(UNKNOWN_PROCESS)
-            && holder.is_none_or(crate::process::processes::is_ending_or_killed)
-        {
-            return Ok(false);
-        }
-        // Each claim gives the open a new volatile id.
-        Ok(known.open_global().open_volatile_id != record.open_volatile_id)
-    }
-
-    fn overwrites_other_holder(&self, id: DurableFileId) -> bool {
-        let LocalOpens { replica, smbd, proposer, .. } = &*self.opens;
-        replica.read(|state| smbd.topology.overwrites_other_holder(state, id, proposer.owner()))
-    }
-
-    /// Decides whether to allow the store of a connected durable open that the cluster does not know.
-    async fn unknown_stored(
+    /// Who has the open of `record`, and what is known about it.
+    async fn standing(
         &self,
+        intent: Intent,
         record: &OpenGlobal,
-        value: &[u8],
-        process: u32,
-        new_open: NewOpen,
         connection: &mut SmbdConnection,
-    ) -> Result<Reply, Refused> {
-        let id = record.open_persistent_id;
-        let closed = || Refused::Rejected(Outcome::Rejected(Rejection::OpenNotFound(id)));
-        let unknown = self.compare_with_stored(record, connection).await?;
-        match (unknown, new_open.tree_id) {
-            (UnknownOpen::Changed, _) => return Ok(Reply::Proceed),
-            (UnknownOpen::New, NO_TREE_CONNECT) => return Err(Refused::NoTreeConnect),
-            (UnknownOpen::Claimed, NO_TREE_CONNECT) => return Err(closed()),
-            _ => {}
-        }
-        let connect = TreeConnect { process: connection.pid(), tree_id: new_open.tree_id };
-        let Some(share) = self.gate.share_of(&connect) else {
-            debug!(tree_id = new_open.tree_id, "ignoring a durable open in an unprotected share");
-            return Ok(Reply::Proceed);
-        };
-        if unknown == UnknownOpen::Claimed {
-            // The cluster has closed the open, but its record is still there: the removal is pending, or smbd
-            // has purged only the share-mode entry.
-            debug!(durable_file_id = %id, "refusing the reclaim of an open that the cluster has closed");
-            return Err(closed());
-        }
-        let reply = self.protect_new(share, value, process, new_open, connection).await;
-        if !matches!(reply, Ok(Reply::Proceed) | Err(Refused::Connection(_))) {
-            // If the request was deferred, the client already has the open, and takes it for durable.
-            connection.forget_records();
-            if self.stored_open(id, connection).await?.is_some_and(|stored| stored.durable) {
-                self.opens.degraded.found(vec![id]);
+    ) -> Result<(Standing, Option<LocalOpen>), Refused> {
+        let (id, process) = (record.open_persistent_id, connection.pid());
+        let local = self.opens.index().get(id).cloned();
+        let local = match local.ok_or_else(|| self.opens.replica.read(|state| state.open(id).cloned())) {
+            Ok(local) => local,
+            Err(None) => return Ok((Standing::Unknown, None)),
+            // The last request of an earlier run of this sidecar was committed after the start of this run.
+            Err(Some(open)) if open.connected_through() == Some(self.opens.proposer.owner()) => {
+                LocalOpen::committed(open.description, Some(UNKNOWN_PROCESS))
             }
-        }
-        reply
+            Err(Some(open)) => {
+                return Ok((Standing::Elsewhere, Some(LocalOpen::committed(open.description, None))));
+            }
+        };
+        let is_own = match local.process {
+            None => return Ok((Standing::Kept, Some(local))),
+            Some(holder) if ![process, UNKNOWN_PROCESS].contains(&holder) => false,
+            // Only the stored record tells a repeated request from a second claim.
+            Some(_) if intent == Intent::Claim => {
+                self.stored_open(id, connection).await?.is_some_and(|it| process_of(it.holder()).is_none())
+            }
+            Some(_) => true,
+        };
+        Ok(match is_own {
+            true => (Standing::Own, Some(LocalOpen { process: Some(process), ..local })),
+            false => (Standing::OtherProcess, None),
+        })
     }
 
     /// Commits a new open, or replies that it cannot be durable.
@@ -300,21 +310,22 @@ impl Capture {
         &self,
         share: ShareName,
         value: &[u8],
-        process: u32,
-        new_open: NewOpen,
+        create: Create,
         connection: &mut SmbdConnection,
     ) -> Result<Reply, Refused> {
         // A process cannot read a record that another process has locked, and that process may be waiting for
         // this file. So the records are fetched before the file is locked.
         let image = self.image_of_new(value, connection).await?;
         let create_options =
-            CreateOptions(if new_open.deletes_file { CreateOptions::DELETE_ON_CLOSE } else { 0 });
+            CreateOptions(if create.deletes_file { CreateOptions::DELETE_ON_CLOSE } else { 0 });
         let client_address = Arc::clone(connection.client_address());
-        let file_state = Some(file_state::from_smbd(new_open.file_state));
+        let file_state = Some(file_state::from_smbd(create.file_state));
         let description =
             OpenDescription { create_options, client_address, file_state, ..image.describe(share) };
         let (id, subject) = (description.durable_file_id, Some(Subject::from(&description)));
-        let Err(refused) = self.granted(description, process).await else { return Ok(Reply::Proceed) };
+        let Err(refused) = self.granted(description, connection.pid()).await else {
+            return Ok(Reply::Proceed);
+        };
         let Some(reason) = refused.cannot_protect() else { return Err(refused) };
         self.opens
             .degraded
@@ -331,26 +342,6 @@ impl Capture {
         let stored = connection.fetch_one(Database::OpenGlobal, &open_global_key(id)).await?;
         let layout = self.opens.smbd.layout()?;
         Ok(stored.map(|stored| OpenGlobal::decode(layout, &stored)).transpose()?)
-    }
-
-    /// Classifies the store of `record` by comparing it with the record that is currently stored.
-    async fn compare_with_stored(
-        &self,
-        record: &OpenGlobal,
-        connection: &mut SmbdConnection,
-    ) -> Result<UnknownOpen, Refused> {
-        let stored = self.stored_open(record.open_persistent_id, connection).await?;
-        Ok(match stored.filter(|stored| stored.durable) {
-            None => UnknownOpen::New,
-            // Each claim gives the open a new volatile id.
-            Some(stored)
-                if (stored.server_id, stored.open_volatile_id)
-                    == (record.server_id, record.open_volatile_id) =>
-            {
-                UnknownOpen::Changed
-            }
-            Some(_) => UnknownOpen::Claimed,
-        })
     }
 
     /// Has the cluster protect a new open of `process`.
@@ -441,47 +432,6 @@ impl Capture {
         Err(ConnectionError::Abandoned.into())
     }
 
-    /// Reports a change of an open, or its reclaim if it was disconnected.
-    async fn update_or_reclaim(&self, local: LocalOpen, value: &[u8], process: u32) -> Result<(), Refused> {
-        let is_back = local.process.is_none();
-        let local = LocalOpen { process: Some(process), ..local };
-        if is_back {
-            self.claim(&local).await?;
-        }
-        let before = OpenImage::of(&local.description, self.opens.smbd.layout()?)?;
-        let mut image = before.clone();
-        image.update_open_global(value)?;
-        let local = if is_back && self.opens.smbd.topology.is_only_writer() {
-            // Only the open's process has changed. That needs no commit: a survivor overwrites the field.
-            LocalOpen { description: described(&image, &local.description), ..local }
-        } else {
-            let granted = async {
-                match claims::grants_reclaim(&before, &image) {
-                    true => self.reclaim_is_granted(&local).await,
-                    false => Ok(()),
-                }
-            };
-            let report = self.opens.report(local.clone(), |image| image.update_open_global(value));
-            let (granted, reported) = tokio::join!(granted, report);
-            match granted.and(reported) {
-                // A claim must fail if the open has lost its protection.
-                Err(Refused::Unprotected(id)) if is_back => {
-                    return Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenNotFound(id))));
-                }
-                // Another node has unprotected the open. The client keeps its handle, so the store proceeds.
-                Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenNotFound(id))))
-                    if !is_back && !claims::grants_reclaim(&before, &image) =>
-                {
-                    self.opens.index().remove(id);
-                    return Ok(());
-                }
-                reported => reported?,
-            }
-        };
-        self.opens.index().insert(local);
-        Ok(())
-    }
-
     /// Reports a clean loss of the connection: `smbd` keeps the open for its client.
     async fn disconnected(&self, local: LocalOpen, value: &[u8], process: u32) -> Result<(), Refused> {
         let id = local.description.durable_file_id;
@@ -516,7 +466,6 @@ impl Capture {
     }
 
     fn mark_disconnected(&self, id: DurableFileId, outcome: &Outcome) {
-        self.claims().remove(&id);
         let mut opens = self.opens.index();
         match outcome {
             Outcome::Disconnected { .. } => opens.set_disconnected(id),
@@ -533,12 +482,9 @@ impl Capture {
     /// open becomes an orphan until it times out or another client wants the file. If only this sidecar
     /// exits, the next one sees from the missing record that the open is closed
     /// ([`Self::record_is_missing`]).
-    pub(crate) async fn open_deleted(
-        &self,
-        id: DurableFileId,
-        connection: &mut SmbdConnection,
-    ) -> Result<(), Refused> {
+    async fn open_deleted(&self, id: DurableFileId, connection: &mut SmbdConnection) -> Result<(), Refused> {
         let process = connection.pid();
+        connection.claim.take_if(|claim| claim.open == id);
         let served_by = self.opens.index().get(id).and_then(|local| local.process);
         let is_dead = |served_by: &u32| {
             ![process, UNKNOWN_PROCESS].contains(served_by) && is_ending_or_killed(*served_by)

@@ -237,12 +237,23 @@ impl LocalOpens {
                 Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenChanged(id)))) => {
                     let known =
                         self.replica.read(|state| state.open(id).map(|open| open.description.clone()));
-                    let gone = Refused::Rejected(Outcome::Rejected(Rejection::OpenNotFound(id)));
-                    local = LocalOpen::committed(known.ok_or(gone)?, local.process);
+                    local = LocalOpen::committed(known.ok_or(Refused::not_found(id))?, local.process);
                 }
                 Err(refused) => return Err(refused),
             }
         }
+    }
+
+    /// Reports the new value of a connected open's own record.
+    pub(crate) async fn report_record(&self, local: LocalOpen, value: &[u8]) -> Result<(), Refused> {
+        match self.report(local, |image| image.update_open_global(value)).await {
+            // Another node has unprotected the open. The client keeps its handle, so the store proceeds.
+            Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenNotFound(id)))) => {
+                drop(self.index().remove(id))
+            }
+            reported => self.index().insert(reported?),
+        }
+        Ok(())
     }
 
     /// Like [`Self::update`], for one open. [`Refused::Unprotected`] if it has lost its protection.

@@ -119,7 +119,37 @@ impl TreeConnects {
         self.shares.get(connect)
     }
 
-    fn relaxed_shares(&self) -> BTreeSet<ShareName> {
+    /// Records that a tree connect has no write-through. Returns false if that is not possible. The tree
+    /// connect must then use write-through, because the verdict assumes it.
+    pub(crate) fn note_relaxed(&mut self, connect: TreeConnect, smbd: &SmbdSetup) -> bool {
+        let Some(share) = self.share_of(&connect) else { return false };
+        let key = (connect.process, share.clone());
+        if self.relaxed.contains_key(&key) {
+            return true;
+        }
+        let journal = Journal::of_relaxed(smbd);
+        if let Err(error) = journal.add(connect, share) {
+            journal.remove(connect);
+            warn!(%share, %error, run_dir = %smbd.run_dir.display(), "a tree connect is strict instead of relaxed: cannot record it in the run directory");
+            return false;
+        }
+        self.relaxed.insert(key, connect);
+        true
+    }
+
+    /// Undoes [`Self::note_relaxed`] if a process has no tree connect to a share any more.
+    fn forget_relaxed(&mut self, process: u32, share: &ShareName, smbd: &SmbdSetup) {
+        let key = (process, share.clone());
+        if let Some(&first) = self.relaxed.get(&key)
+            && !self.has_entered(process, share)
+        {
+            self.relaxed.remove(&key);
+            Journal::of_relaxed(smbd).remove(first);
+        }
+    }
+
+    /// The shares that have tree connects without write-through.
+    pub(crate) fn relaxed_shares(&self) -> BTreeSet<ShareName> {
         self.relaxed.keys().map(|(_, share)| share.clone()).collect()
     }
 

@@ -3,6 +3,7 @@
 //! A process sends one request at a time, so a connection is a plain loop. While a request is being decided,
 //! the sidecar may ask for records ([`SmbdConnection::fetch`]). The process sends them before anything else.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -12,18 +13,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use frame::frame::NOTICE_ID;
-use frame::{
-    Database, Deleted, FrameBuffer, FrameError, HandleState, Record, RecordKey, Refusal, Reply, Request,
-};
-use samba::records::{ServerId, SharedRecord, file_of_key, open_of_key};
-use statedb::{Directory, DurableFileId, FileChanging, FileKey, FileSynced, ShareName};
+use frame::{Database, FrameBuffer, FrameError, Record, RecordKey, Reply, Request};
+use statedb::{DurableFileId, FileKey, Instance, Millis};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
-use tokio::net::unix::UCred;
-
-use super::file_state::stamp_of;
 
 /// How long a process may take to read one of its own records. That takes microseconds, unless the process is
 /// stopped, or another process that waits for the cluster has locked the record. After the timeout the
@@ -110,244 +104,6 @@ impl Hello {
     }
 }
 
-/// A step for which a process asks permission.
-#[derive(Debug)]
-pub(crate) enum ShimRequest {
-    /// May the record of an open be stored?
-    StoreOpen {
-        /// The open. `None` if the key is not that of an open.
-        open: Option<DurableFileId>,
-        /// The new value.
-        value: Vec<u8>,
-        /// Properties of a new open that the record does not contain.
-        new_open: NewOpen,
-    },
-    /// May the record of an open be deleted?
-    DeleteOpen(DurableFileId),
-    /// May a record that several opens share be stored or deleted?
-    ChangeShared {
-        /// The record.
-        record: SharedRecord,
-        /// The new value. `None` if the record is deleted.
-        value: Option<Vec<u8>>,
-    },
-    /// May byte-range locks of a file be released and taken?
-    ChangeLocks {
-        /// The file.
-        file: FileKey,
-        /// The locks to release, as they are in the record.
-        released: Vec<u8>,
-        /// The locks to take.
-        taken: Vec<u8>,
-    },
-    /// May `smbd` use the storage of a share, for a client that Samba has admitted?
-    TreeConnect(Admitted),
-    /// May a client enter the share of a tree connect?
-    EnterShare {
-        /// Its TreeId.
-        tree_id: u32,
-        /// Where the files of the share are.
-        root: Root,
-    },
-    /// Reports that the tree connect with this TreeId has no write-through.
-    Relaxed(u32),
-    /// Reports that the tree connect with this TreeId has ended.
-    LeaveShare(u32),
-    /// May the record of an open be read?
-    BeforeOpenLookup(DurableFileId),
-    /// May the share modes of a file be locked?
-    BeforeShareModes(FileKey),
-    /// Asks to send this stored value of a record to the other nodes.
-    Mirror(RecordKey, Vec<u8>),
-    /// May another process be asked to break an oplock or a lease?
-    Break {
-        /// The process that is asked.
-        receiver: ServerId,
-        /// The break message.
-        message: Vec<u8>,
-    },
-    /// Reports state that a client has set on its handle.
-    Handle(DurableFileId, HandleState),
-    /// May a file be changed?
-    FileChanging(FileChanging),
-    /// Reports that the changes of a file are on stable storage.
-    FileSynced(FileSynced),
-    /// Asks for the file state that `smbd` must compare with the file of a claimed open.
-    Reclaiming(DurableFileId),
-    /// Reports that `smbd` has refused a reclaim.
-    ReclaimRefused {
-        /// The open.
-        open: DurableFileId,
-        /// The TreeId of the request.
-        tree_id: u32,
-        /// The reason for the refusal.
-        refusal: Refusal,
-    },
-    /// May a client open this file, whose deletion may be pending?
-    Opening {
-        /// The file.
-        file: FileKey,
-        /// The path by which the client opens it.
-        path: Vec<u8>,
-        /// Whether the client may change its data.
-        may_write: bool,
-    },
-    /// May a client begin to open files in this share, where deletions may be due?
-    FirstOpen(ShareName),
-    /// See [`Request::Rehearse`].
-    Rehearse(u16, Option<frame::Rehearsed>),
-    /// Reports that Samba has granted no durable handle in the tree connect with this TreeId.
-    NotGranted(u32),
-    /// Which file is to be deleted next?
-    NextDeletion,
-    /// Reports the result of a deletion.
-    Deleted {
-        /// The file.
-        file: FileKey,
-        /// The result of the deletion.
-        result: Deleted,
-        /// The NTSTATUS with which Samba has refused, or 0.
-        status: u32,
-    },
-    /// Asks permission for a change that the process cannot report.
-    Unreported(Scope),
-}
-
-/// The opens whose images become outdated if a step is not replicated.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Scope {
-    /// One open.
-    Open(DurableFileId),
-    /// The opens that share a record.
-    Record(SharedRecord),
-}
-
-impl ShimRequest {
-    /// Converts a decoded request. `None` if it concerns no open and no tree connect. If the message is not a
-    /// request, the error is the name of the message.
-    fn of(request: Request) -> Result<Option<Self>, &'static str> {
-        Ok(match request {
-            Request::Store { database, key, value } if database != Database::OpenGlobal => {
-                Self::about_record(database, &key, Some(value))
-            }
-            Request::Delete { database, key } => Self::about_record(database, &key, None),
-            Request::StoreOpen { key, value, tree_id, deletes_file, file_state } => {
-                let new_open = NewOpen { tree_id, deletes_file, file_state };
-                Some(Self::StoreOpen { open: open_of_key(&key), value, new_open })
-            }
-            Request::Unreported { database: Database::OpenGlobal, key } => {
-                open_of_key(&key).map(Scope::Open).map(Self::Unreported)
-            }
-            Request::Unreported { database, key } => {
-                SharedRecord::of_key(database, &key).map(Scope::Record).map(Self::Unreported)
-            }
-            Request::Locks { key, released, taken } => {
-                file_of_key(&key).map(|file| Self::ChangeLocks { file, released, taken })
-            }
-            Request::TreeConnect { tree_id, share, is_home, is_smb1 } => {
-                let share = ShareName::new(&String::from_utf8_lossy(&share));
-                Some(Self::TreeConnect(Admitted { tree_id, share, is_home, is_smb1 }))
-            }
-            Request::EnterShare { tree_id, directory, device, follows_wide_links, .. } => {
-                let directory = Directory::new(&String::from_utf8_lossy(&directory));
-                let device = Some(device).filter(|device| *device != 0);
-                let root = Root { directory, device, follows_wide_links };
-                Some(Self::EnterShare { tree_id, root })
-            }
-            Request::Relaxed { tree_id } => Some(Self::Relaxed(tree_id)),
-            Request::LeaveShare { tree_id } => Some(Self::LeaveShare(tree_id)),
-            Request::Look { database: Database::OpenGlobal, key } => {
-                open_of_key(&key).map(Self::BeforeOpenLookup)
-            }
-            Request::Look { database: Database::Locking, key } => {
-                file_of_key(&key).map(Self::BeforeShareModes)
-            }
-            Request::Mirror { database, key, stored } => {
-                Some(Self::Mirror(RecordKey { database, key }, stored))
-            }
-            Request::Break { receiver, message } => {
-                Some(Self::Break { receiver: ServerId::from_bytes(receiver), message })
-            }
-            Request::Handle { open, state } => Some(Self::Handle(open_of(open), state)),
-            Request::Changing { file, opens, until_ns, changes_data, is_dirty } => {
-                file_of_key(&file).map(|file| {
-                    let opens = opens.into_iter().map(open_of).collect();
-                    Self::FileChanging(FileChanging { file, opens, until_ns, changes_data, is_dirty })
-                })
-            }
-            Request::Synced { file, opens, until_ns, synced } => file_of_key(&file).map(|file| {
-                let opens = opens.into_iter().map(open_of).collect();
-                Self::FileSynced(FileSynced { file, opens, until_ns, synced: stamp_of(synced) })
-            }),
-            Request::Reclaiming { open } => Some(Self::Reclaiming(open_of(open))),
-            Request::ReclaimRefused { open, tree_id, refusal } => {
-                Some(Self::ReclaimRefused { open: open_of(open), tree_id, refusal })
-            }
-            Request::Opening { file: frame::ANY_FILE, path, .. } => {
-                Some(Self::FirstOpen(ShareName::new(&String::from_utf8_lossy(&path))))
-            }
-            Request::Opening { file, path, may_write } => {
-                file_of_key(&file).map(|file| Self::Opening { file, path, may_write })
-            }
-            Request::Rehearse { port, result } => Some(Self::Rehearse(port, result)),
-            Request::NotGranted { tree_id } => Some(Self::NotGranted(tree_id)),
-            Request::NextDeletion => Some(Self::NextDeletion),
-            Request::Deleted { file, result, status } => {
-                file_of_key(&file).map(|file| Self::Deleted { file, result, status })
-            }
-            other => return Err(name_of(&other)),
-        })
-    }
-
-    /// The request to store or delete a record. `None` if the key belongs to no open: Samba keeps its replay
-    /// cache in the same databases.
-    fn about_record(database: Database, key: &[u8], value: Option<Vec<u8>>) -> Option<Self> {
-        Some(match (database, value) {
-            (Database::OpenGlobal, _) => Self::DeleteOpen(open_of_key(key)?),
-            (_, value) => Self::ChangeShared { record: SharedRecord::of_key(database, key)?, value },
-        })
-    }
-
-    /// Whether an open may end with this step.
-    pub(crate) fn may_end_open(&self) -> bool {
-        matches!(self, Self::DeleteOpen(_) | Self::ChangeShared { .. } | Self::ChangeLocks { .. })
-    }
-
-    /// The opens that lose their protection if this step cannot be replicated.
-    pub(crate) fn scope(&self) -> Option<Scope> {
-        let of_file = |file| Scope::Record(SharedRecord::ShareModes(file));
-        match self {
-            Self::StoreOpen { open, .. } => open.map(Scope::Open),
-            Self::DeleteOpen(open) | Self::Handle(open, _) => Some(Scope::Open(*open)),
-            Self::ChangeShared { record, .. } => Some(Scope::Record(*record)),
-            Self::ChangeLocks { file, .. } | Self::FileChanging(FileChanging { file, .. }) => {
-                Some(of_file(*file))
-            }
-            // The message begins with the key of its file.
-            Self::Break { message, .. } => file_of_key(message.first_chunk::<24>()?).map(of_file),
-            Self::Unreported(scope) => Some(*scope),
-            _ => None,
-        }
-    }
-
-    /// The warning to log if this step cannot be replicated, for steps that `smbd` takes regardless of the
-    /// reply. `None` if the step can be refused.
-    pub(crate) fn consequence_if_unknown(&self) -> Option<&'static str> {
-        match self {
-            Self::Break { .. } => Some(
-                "cannot replicate a lease break; if the node dies now, the client may keep a stale cache",
-            ),
-            Self::Handle(..) => Some(
-                "cannot replicate a change of a handle's state; if this node dies, the client gets the previous state",
-            ),
-            Self::FileSynced(_) => {
-                Some("cannot replicate that a file is synced; if this node dies, its handles may be lost")
-            }
-            _ => None,
-        }
-    }
-}
-
 /// The decision about a request.
 #[derive(Debug)]
 pub(crate) enum Decision {
@@ -357,70 +113,6 @@ pub(crate) enum Decision {
     NoReply,
     /// The incarnation is over: the process must not respond to its client.
     IncarnationOver,
-}
-
-/// A tree connect that has passed Samba's access checks.
-#[derive(Clone, Debug)]
-pub(crate) struct Admitted {
-    /// Its TreeId.
-    pub tree_id: u32,
-    /// Its share.
-    pub share: ShareName,
-    /// Whether `smbd` has made the share from `[homes]`.
-    pub is_home: bool,
-    /// Whether the client speaks SMB1.
-    pub is_smb1: bool,
-}
-
-/// Where the files of a share are, and its options for this client, as `smbd` reports them.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Root {
-    /// The share's root directory.
-    pub directory: Directory,
-    /// The directory's device number, as in Samba's file ids. `None` if it is unknown.
-    pub device: Option<u64>,
-    /// Whether clients can follow links out of the directory.
-    pub follows_wide_links: bool,
-}
-
-/// Properties of a new open that its record does not contain.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct NewOpen {
-    /// The TreeId of its tree connect.
-    pub tree_id: u32,
-    /// Whether it was created with FILE_DELETE_ON_CLOSE.
-    pub deletes_file: bool,
-    /// The state of its file.
-    pub file_state: frame::FileState,
-}
-
-fn name_of(request: &Request) -> &'static str {
-    match request {
-        Request::Hello { .. } => "a hello",
-        Request::Store { .. }
-        | Request::StoreOpen { .. }
-        | Request::Unreported { .. }
-        | Request::Mirror { .. } => "a store",
-        Request::Locks { .. } => "a change of locks",
-        Request::TreeConnect { .. }
-        | Request::EnterShare { .. }
-        | Request::Relaxed { .. }
-        | Request::LeaveShare { .. } => "a tree connect",
-        Request::Delete { .. } => "a delete",
-        Request::Look { .. } => "a lookup",
-        Request::Break { .. } => "a break",
-        Request::Handle { .. } => "the state of a handle",
-        Request::Changing { .. } | Request::Synced { .. } => "a change of a file",
-        Request::Reclaiming { .. } | Request::ReclaimRefused { .. } => "a reclaim",
-        Request::Opening { .. } | Request::NextDeletion | Request::Deleted { .. } => "a deletion",
-        Request::Rehearse { .. } | Request::NotGranted { .. } => "the result of a step",
-        Request::Records { .. } => "records",
-        Request::Abandon { .. } => "a refusal",
-    }
-}
-
-fn open_of(id: u32) -> DurableFileId {
-    DurableFileId(id.into())
 }
 
 /// The address of a client in text form. A dual-stack socket reports IPv4 addresses as `::ffff:10.1.2.3`.
@@ -435,8 +127,7 @@ fn text_of_address(bytes: &[u8]) -> String {
 pub(crate) struct SmbdConnection {
     socket: Socket,
     received: FrameBuffer,
-    /// The process and user at the other end, as the kernel reports them.
-    peer: UCred,
+    pid: u32,
     /// The request that is being decided.
     request_id: u32,
     /// How many requests the process has sent.
@@ -448,17 +139,29 @@ pub(crate) struct SmbdConnection {
     is_scavenger: Option<bool>,
     /// The file of the last open that the process has closed.
     pub(crate) last_closed: Option<FileKey>,
+    /// The reclaim in progress. A process makes one at a time.
+    pub(crate) claim: Option<Claim>,
+}
+
+/// A claim that Samba has not decided yet.
+#[derive(Debug)]
+pub(crate) struct Claim {
+    pub open: DurableFileId,
+    /// The nodes that could have the records of the open at the claim.
+    pub record_holders: BTreeSet<Instance>,
+    /// How much of the open's timeout was left at the claim.
+    pub left: Millis,
 }
 
 impl SmbdConnection {
-    /// Wraps an accepted socket.
-    pub(crate) fn new(stream: UnixStream) -> io::Result<Self> {
-        let peer = stream.peer_cred()?;
+    /// Wraps an accepted socket. `pid` is the process at the other end, as the kernel reports it.
+    pub(crate) fn new(stream: UnixStream, pid: u32) -> io::Result<Self> {
         let (received, expected) = (FrameBuffer::new(), Vec::new());
         Ok(Self {
             socket: Socket::new(stream)?,
             received,
-            peer,
+            pid,
+            claim: None,
             request_id: 0,
             requests: 0,
             expected,
@@ -470,12 +173,7 @@ impl SmbdConnection {
 
     /// The process at the other end.
     pub(crate) fn pid(&self) -> u32 {
-        self.peer.pid().and_then(|pid| u32::try_from(pid).ok()).unwrap_or(0)
-    }
-
-    /// The user id that the process had when it connected.
-    pub(crate) fn uid(&self) -> u32 {
-        self.peer.uid()
+        self.pid
     }
 
     /// Whether the current request is the first on this connection. If so, it may be a retry: a previous
@@ -531,34 +229,28 @@ impl SmbdConnection {
                     differences,
                 })
             }
-            (_, other) => Err(self.unexpected(name_of(&other), "a hello")),
+            (_, other) => Err(self.unexpected(other.name(), "a hello")),
         }
     }
 
     /// Waits for the next request of the process; `None` when it has closed the connection.
-    pub(crate) async fn next_request(&mut self) -> Result<Option<ShimRequest>, ConnectionError> {
+    pub(crate) async fn next_request(&mut self) -> Result<Option<Request>, ConnectionError> {
         let mut ahead = None;
         while let Some((request_id, request)) = self.receive().await? {
             let request = match request {
-                _ if request_id == NOTICE_ID => continue,
                 Request::Records { records } if ahead.is_none() => {
                     ahead = Some((request_id, records));
                     continue;
                 }
                 // The shim has already cancelled its request.
                 Request::Abandon { .. } => continue,
-                other => ShimRequest::of(other).map_err(|what| self.unexpected(what, "a request"))?,
+                other => other,
             };
             self.request_id = request_id;
             let expected = ahead.take().filter(|(of_request, _)| *of_request == request_id);
             self.expected = expected.map_or_else(Vec::new, |(_, records)| records);
-            match request {
-                Some(request) => {
-                    self.requests += 1;
-                    return Ok(Some(request));
-                }
-                None => self.reply(&Reply::Proceed).await?,
-            }
+            self.requests += 1;
+            return Ok(Some(request));
         }
         Ok(None)
     }
@@ -594,7 +286,7 @@ impl SmbdConnection {
         match self.receive_within(PEER_TIMEOUT).await? {
             (request_id, Request::Records { records }) if request_id == self.request_id => Ok(records),
             (_, Request::Abandon { .. }) => Err(ConnectionError::Abandoned),
-            (_, other) => Err(self.unexpected(name_of(&other), "records")),
+            (_, other) => Err(self.unexpected(other.name(), "records")),
         }
     }
 
@@ -646,7 +338,7 @@ impl SmbdConnection {
         ConnectionError::Frame { pid: self.pid(), source }
     }
 
-    fn unexpected(&self, what: &'static str, expected: &'static str) -> ConnectionError {
+    pub(crate) fn unexpected(&self, what: &'static str, expected: &'static str) -> ConnectionError {
         ConnectionError::Unexpected { pid: self.pid(), what, expected }
     }
 }

@@ -1,6 +1,16 @@
-//! Converts the states of files between the frames of the shim and the replicated state.
+//! Converts ids and the states of files between the frames of the shim and the replicated state.
 
-use statedb::{FileStamp, FileState};
+use statedb::{DurableFileId, FileKey, FileStamp, FileState};
+
+/// The open with this low half of a persistent id. Samba does not use the high half.
+pub(crate) fn open_of(id: u32) -> DurableFileId {
+    DurableFileId(id.into())
+}
+
+/// The file with this key in `locking.tdb`.
+pub(crate) fn file_of(key: [u8; 24]) -> FileKey {
+    samba::records::file_of_key(&key).expect("the key has the right length")
+}
 
 /// Converts a file's size and times as `smbd` has reported them.
 pub(crate) fn stamp_of(

@@ -5,7 +5,7 @@
 //! into an error only for a claim. Otherwise it ends the process, because Samba may have changed the file.
 
 use cluster::proposer::RequestError;
-use frame::{Reply, TdbError};
+use frame::{Reply, Request, TdbError};
 use samba::ImageError;
 use statedb::{CloseReason, DurableFileId, Outcome, Rejection};
 use support::error_chain::chain;
@@ -58,6 +58,11 @@ pub(crate) enum Refused {
 }
 
 impl Refused {
+    /// There is no such open to reclaim or to change.
+    pub(crate) fn not_found(open: DurableFileId) -> Self {
+        Self::Rejected(Outcome::Rejected(Rejection::OpenNotFound(open)))
+    }
+
     /// Why the opens of the step cannot be protected. `None` if the step has to be refused or retried.
     pub(crate) fn cannot_protect(&self) -> Option<CloseReason> {
         Some(match self {
@@ -112,13 +117,8 @@ impl Refused {
         }
     }
 
-    /// Turns the error into the decision for process `pid`. `consequence` is set if `smbd` takes the step
-    /// regardless of the reply. It is the warning that is logged, because the step is not replicated.
-    pub(crate) fn into_decision(
-        self,
-        pid: u32,
-        consequence: Option<&str>,
-    ) -> Result<Decision, ConnectionError> {
+    /// Turns the error into the decision about a request of process `pid`.
+    pub(crate) fn into_decision(self, pid: u32, request: &Request) -> Result<Decision, ConnectionError> {
         match self {
             // After a shutdown, the process retries the request with the next sidecar.
             Self::Connection(ConnectionError::Abandoned) | Self::Request(RequestError::ShuttingDown) => {
@@ -129,7 +129,7 @@ impl Refused {
             Self::Unprotected(_) => return Ok(Decision::Reply(Reply::Proceed)),
             _ => {}
         }
-        Ok(Decision::Reply(match (consequence, self.tdb_error()) {
+        Ok(Decision::Reply(match (consequence_if_unknown(request), self.tdb_error()) {
             (Some(consequence), _) => {
                 warn!(pid, reason = %chain(&self), "{consequence}");
                 Reply::Proceed
@@ -149,4 +149,21 @@ impl Refused {
             }
         }))
     }
+}
+
+/// The warning to log if a step cannot be replicated, for steps that `smbd` takes regardless of the reply.
+/// `None` if the step can be refused.
+fn consequence_if_unknown(request: &Request) -> Option<&'static str> {
+    Some(match request {
+        Request::Break { .. } => {
+            "cannot replicate a lease break; if the node dies now, the client may keep a stale cache"
+        }
+        Request::Handle { .. } => {
+            "cannot replicate a change of a handle's state; if this node dies, the client gets the previous state"
+        }
+        Request::Synced { .. } => {
+            "cannot replicate that a file is synced; if this node dies, its handles may be lost"
+        }
+        _ => return None,
+    })
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use samba::databases::Location;
-use statedb::{Arbiter, DurableFileId, Instance, NodeId, NodeState, Open, Owner, ShareName, State};
+use statedb::{Arbiter, Instance, NodeId, NodeState, Open, Owner, ShareName, State};
 
 /// How the `smbd` of this node is related to those of the other nodes. Contains where its databases are.
 #[derive(Clone, Debug)]
@@ -89,11 +89,6 @@ impl Topology {
     /// this node must apply all committed entries before it edits records.
     pub(crate) fn drops_unknown_entries(&self) -> bool {
         self.is_ctdb()
-    }
-
-    /// Whether a store of an open's record by `here` would overwrite the record of another holder.
-    pub(crate) fn overwrites_other_holder(&self, state: &State, id: DurableFileId, here: Owner) -> bool {
-        self.is_ctdb() && state.open(id).and_then(Open::holder).is_some_and(|holder| holder != here)
     }
 
     /// Whether a store by `here` can affect an open that it does not hold. Under CTDB it can affect the opens

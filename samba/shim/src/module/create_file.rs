@@ -13,8 +13,9 @@
 use std::cell::Cell;
 use std::ffi::{CStr, c_int};
 
-use frame::FileState;
+use frame::{FileState, Intent};
 
+use super::own_opens::own_opens;
 use super::unsynced::{self, Part};
 use super::{deletion, durability, files, stamp, sticky_time, storage_clock, tree_connect};
 use crate::abi::cookie::DurableFlag;
@@ -44,8 +45,6 @@ pub(crate) struct NewOpen {
 }
 
 thread_local! {
-    /// The id of the open whose record this process stored most recently.
-    static STORED: Cell<u32> = const { Cell::new(0) };
     /// The handle of the last CREATE, and its CreateAction.
     static ACTION: Cell<Option<(Fsp<'static>, c_int)>> = const { Cell::new(None) };
     /// The time of day at which the last CREATE began, in ns.
@@ -60,16 +59,6 @@ thread_local! {
     static IS_CLAIMING: Cell<bool> = const { Cell::new(false) };
     /// Whether Samba is opening a file for a client, other than in a reclaim.
     static IS_OPENING: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Notes the id of the open that is about to be stored. The VFS module has no other source for the id.
-pub(crate) fn open_is_stored(open: u32) {
-    STORED.set(open);
-}
-
-/// The id of the open that the current CREATE makes or reclaims.
-pub(super) fn open_in_progress() -> u32 {
-    STORED.get()
 }
 
 /// Notes the tree connect of a CREATE. The VFS operations would be too late for this, because a reclaim
@@ -90,6 +79,11 @@ pub(crate) fn new_open() -> NewOpen {
 /// open: the request is a claim, or the process has no share with files.
 pub(crate) fn has_changed_nothing() -> bool {
     IS_CLAIMING.get() || !tree_connect::any()
+}
+
+/// Whether the current CREATE is a reclaim for which Samba has not touched the file yet.
+pub(crate) fn is_claiming() -> bool {
+    IS_CLAIMING.get()
 }
 
 /// Notes that Samba has stored the claim, and goes on to the file.
@@ -229,14 +223,11 @@ unsafe fn is_denied_handle_caching(fsp: Fsp, oplock: u32, lease: Word, contexts:
     }
 }
 
-/// Tells the sidecar, if it is of a release that wants to know. Only regular files can have durable handles.
+/// Tells the sidecar. Only regular files can have durable handles.
 fn report_not_granted(fsp: Fsp) {
     let is_regular = fsp.base().is_none() && fsp.name().stat().mode & libc::S_IFMT == libc::S_IFREG;
-    if is_regular
-        && matches!(tree_connect::entered(fsp.conn()), Ok(Some(_)))
-        && fence::page().is_some_and(|page| page.rehearsal_port() != 0)
-    {
-        connection::ask(&frame::Request::NotGranted { tree_id: fsp.conn().tree_id() }, Vec::new());
+    if is_regular && matches!(tree_connect::entered(fsp.conn()), Ok(Some(_))) {
+        connection::ask(&frame::Request::NotGranted { tree_id: fsp.conn().tree_id() });
     }
 }
 
@@ -274,6 +265,7 @@ pub(super) unsafe extern "C" fn durable_cookie(
         return status;
     }
     let (tree_id, deletes_file) = (fsp.conn().tree_id(), fsp.has(Flag::InitialDeleteOnClose));
+    let id = own_opens(|own| own.last);
     DEFERRABLE.set(None);
     let file_state = match tree_connect::entered(fsp.conn()) {
         Ok(Some(mut share)) => {
@@ -286,7 +278,7 @@ pub(super) unsafe extern "C" fn durable_cookie(
                 DEFERRABLE.set(Some(fsp.file_id()));
             }
             let created_after_ns = (ACTION.get() == Some((fsp, CREATED))).then(|| BEGAN_NS.get());
-            durability::protect(fsp, STORED.get(), share, created_after_ns).ok()
+            durability::protect(fsp, id, share, created_after_ns).ok()
         }
         Ok(None) => Some(FileState::default()),
         Err(_) => None,
@@ -296,7 +288,8 @@ pub(super) unsafe extern "C" fn durable_cookie(
     // SAFETY: `end_create` removes it.
     let fsp = unsafe { fsp.kept() };
     NEW_OPEN.set(Some((NewOpen { tree_id, deletes_file, file_state, file: Some(fsp.file_id()) }, Some(fsp))));
-    DURABLE.set(Some((STORED.get(), DurableFlag::before(cookie as _))));
+    DURABLE.set(Some((id, DurableFlag::before(cookie as _))));
+    own_opens(|own| own.expect(id, Intent::New));
     SUCCESS
 }
 
@@ -325,6 +318,7 @@ pub(super) unsafe extern "C" fn durable_disconnect(
     };
     // If Samba does not keep the open, an ordinary close follows.
     set_disconnecting(false);
+    own_opens(|own| own.disconnects = status == SUCCESS);
     status
 }
 

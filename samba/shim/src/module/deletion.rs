@@ -58,7 +58,7 @@ pub(super) fn before_open(conn: Conn) {
     if let Some(share) = tree_connect::note_open(conn)
         && fence::page().is_some_and(|page| page.may_delete_file(&ANY_FILE))
     {
-        connection::ask(&Request::Opening { file: ANY_FILE, path: share, may_write: false }, Vec::new());
+        connection::ask(&Request::Opening { file: ANY_FILE, path: share, may_write: false });
     }
 }
 
@@ -71,10 +71,7 @@ pub(super) fn check_open(conn: Conn, name: Name, may_write: bool) -> Result<(), 
     else {
         return Ok(());
     };
-    match connection::ask(
-        &Request::Opening { file, path: name.path().to_bytes().into(), may_write },
-        Vec::new(),
-    ) {
+    match connection::ask(&Request::Opening { file, path: name.path().to_bytes().into(), may_write }) {
         Some(Reply::Proceed) => Ok(()),
         _ => Err(status::DELETE_PENDING),
     }
@@ -112,7 +109,7 @@ fn run_deleter() {
     // The listeners cannot be closed earlier, because the event loop has used them until now.
     connection::client::close_listeners();
     while status == status::SUCCESS
-        && let Some(Reply::Delete(deletion)) = connection::ask(&Request::NextDeletion, Vec::new())
+        && let Some(Reply::Delete(deletion)) = connection::ask(&Request::NextDeletion)
     {
         // Dropping this talloc frame closes the connection to the share. With libgfapi that takes seconds, so
         // the result is reported first.
@@ -122,7 +119,7 @@ fn run_deleter() {
             Err(status @ status::SHARING_VIOLATION) => (Deleted::InUse, status),
             Err(status) => (Deleted::Failed, status),
         };
-        connection::ask(&Request::Deleted { file: deletion.file, result, status }, Vec::new());
+        connection::ask(&Request::Deleted { file: deletion.file, result, status });
     }
 }
 

@@ -174,7 +174,7 @@ fn withdraw(file: FileId, until_ns: i64) {
     let own = files::with(file, |known| (known.reported, mem::take(&mut known.announced.until_ns)));
     let Some((synced, own_until_ns)) = own else { return };
     // The report names no open, so dirty ones stay dirty.
-    connection::ask(&Request::Synced { file: file.key(), opens: Vec::new(), until_ns, synced }, Vec::new());
+    connection::ask(&Request::Synced { file: file.key(), opens: Vec::new(), until_ns, synced });
     if own_until_ns != 0 {
         announce(file, Change::WriteTime, 0);
     }
@@ -422,7 +422,7 @@ fn announce_for(file: FileId, change: Change, within_ns: i64, valid_for_ns: i64)
         changes_data,
         is_dirty: is_dirty && !before.is_dirty,
     };
-    let is_known = connection::ask(&request, Vec::new()) == Some(Reply::Proceed);
+    let is_known = connection::ask(&request) == Some(Reply::Proceed);
     let announced = Announced { until_ns, changes_data, is_dirty: before.is_dirty || (is_dirty && is_known) };
     let is_own = files::with(file, |known| {
         known.announced = announced;
@@ -618,7 +618,7 @@ fn report(file: FileId, changes: u64, mut synced: FileStamp) {
     });
     if let Some(Some(request)) = request {
         // If this request fails, the cluster still considers the opens dirty, which is safe.
-        connection::ask(&request, Vec::new());
+        connection::ask(&request);
     }
 }
 

@@ -18,8 +18,9 @@
 use std::cell::Cell;
 use std::ffi::{CStr, CString, c_int};
 
-use frame::{FileState, Refusal, Reply, Request, time_of_day_ns};
+use frame::{FileState, Intent, Refusal, Request, time_of_day_ns};
 
+use super::own_opens::own_opens;
 use super::stamp::Found;
 use super::{create_file, durability, moved_file, response, sticky_time, tree_connect};
 use crate::abi::cookie::{self, Cookie, NDR_INVALID};
@@ -70,17 +71,23 @@ pub(super) unsafe extern "C" fn durable_reconnect(
     a8: Word,
     a9: Word,
 ) -> Status {
-    // SAFETY: passed through.
-    let reconnect = || unsafe {
-        vfs::smb_vfs_call_durable_reconnect(handle.next(), request, open, a4, a5, a6, a7, a8, a9)
-    };
     create_file::end_claim();
-    let id = create_file::open_in_progress();
-    let (conn, known) = match (handle.conn(), connection::ask(&Request::Reclaiming { open: id }, Vec::new()))
-    {
-        (Some(conn), Some(Reply::Compare { known })) => (conn, Some(known)),
-        (Some(conn), _) if matches!(tree_connect::entered(conn), Ok(None)) => return reconnect(),
-        (Some(conn), Some(Reply::Skip)) => (conn, None),
+    let (id, claimed) = own_opens(|own| (own.last, own.claimed.take()));
+    let reconnect = || {
+        // SAFETY: passed through.
+        let status = unsafe {
+            vfs::smb_vfs_call_durable_reconnect(handle.next(), request, open, a4, a5, a6, a7, a8, a9)
+        };
+        if status == SUCCESS {
+            own_opens(|own| own.expect(id, Intent::Grant));
+        }
+        status
+    };
+    let (conn, known) = match (handle.conn(), claimed) {
+        (Some(conn), None | Some(None)) if matches!(tree_connect::entered(conn), Ok(None)) => {
+            return reconnect();
+        }
+        (Some(conn), Some(known)) => (conn, known),
         // Kill the process: otherwise the open would continue without write-through. The client reconnects.
         _ => fence::end_process(),
     };
@@ -117,11 +124,13 @@ pub(super) unsafe extern "C" fn durable_reconnect(
         sticky_time::restore(fsp, known.synced.write_time_ns, by_storage);
     } else if known.is_some() {
         let now = UNIX_EPOCH_NT + time_of_day_ns().cast_unsigned() / 100;
+        own_opens(|own| own.expect(id, Intent::Disconnect));
         // SAFETY: the open has no file. Samba would make the same call when this process exits, and a second
         // call is a no-op.
         unsafe { smbd::smbXsrv_open_close(open, now) };
+        own_opens(|own| own.remove(id));
         let refusal = ended.refusal.unwrap_or(ended.refusal_of_samba(status));
-        connection::ask(&Request::ReclaimRefused { open: id, tree_id: conn.tree_id(), refusal }, Vec::new());
+        connection::ask(&Request::ReclaimRefused { open: id, tree_id: conn.tree_id(), refusal });
     }
     status
 }

@@ -46,7 +46,7 @@ unsafe extern "C" fn _tevent_loop_wait(events: Events, location: *const c_char) 
 
 fn run() {
     let port = client::local_port().unwrap_or_default();
-    let ask = |result| connection::ask(&Request::Rehearse { port, result }, Vec::new());
+    let ask = |result| connection::ask(&Request::Rehearse { port, result });
     loop {
         let job = match ask(None) {
             Some(Reply::Rehearse(job)) => job,

@@ -129,6 +129,6 @@ fn report_handles() {
     }
     for (fsp, request) in changed {
         sticky_time::after_set_info(fsp);
-        connection::ask(&request, Vec::new());
+        connection::ask(&request);
     }
 }

@@ -90,7 +90,7 @@ impl TreeConnect {
         let (tree_id, share, was_passive) = (self.tree_id, self.share.clone(), fence::is_passive());
         let request =
             Request::TreeConnect { tree_id, share, is_home: conn.is_home(), is_smb1: conn.is_smb1() };
-        self.gate.set(match connection::ask(&request, Vec::new()) {
+        self.gate.set(match connection::ask(&request) {
             Some(Reply::Proceed) => Gate::Connected,
             Some(Reply::Skip) => Gate::Unprotected,
             refusal => return Err(Unavailable::of(refusal.as_ref())),
@@ -109,7 +109,7 @@ impl Drop for TreeConnect {
     fn drop(&mut self) {
         TREE_CONNECTS.with(|all| all.borrow_mut().remove(&self.tree_id));
         if !matches!(self.gate.get(), Gate::Unprotected) && !self.is_unknown() {
-            keeping_errno(|| connection::ask(&Request::LeaveShare { tree_id: self.tree_id }, Vec::new()));
+            keeping_errno(|| connection::ask(&Request::LeaveShare { tree_id: self.tree_id }));
         }
     }
 }
@@ -274,10 +274,9 @@ fn ask_for(conn: Conn, directory: &[u8], device: u64) -> Option<Reply> {
         tree_id: conn.tree_id(),
         directory: directory.into(),
         device,
-        grants_durable_handles: true,
         follows_wide_links: conn.follows_wide_links() && bypasses_kernel(conn),
     };
-    connection::ask(&request, Vec::new())
+    connection::ask(&request)
 }
 
 pub(super) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, user: Word) -> c_int {
@@ -344,7 +343,7 @@ fn enter(conn: Conn, gate: &Cell<Gate>, directory: &CStr) -> Result<Protected, U
     };
     // An unknown value counts as `strict`, which is safe. `holdfast status` reports such a value.
     let is_relaxed = conn.option(c"durability").to_bytes().eq_ignore_ascii_case(b"relaxed")
-        && connection::ask(&Request::Relaxed { tree_id: conn.tree_id() }, Vec::new()) == Some(Reply::Proceed);
+        && connection::ask(&Request::Relaxed { tree_id: conn.tree_id() }) == Some(Reply::Proceed);
     let share = Protected { is_relaxed, is_persistent: false, root_device };
     gate.set(Gate::Entered(share));
     Ok(share)

@@ -83,7 +83,7 @@ pub(super) fn end_request(has_connected: bool) {
             (shares.pop(), shares.len())
         });
         if left.is_some_and(|share| share.is_protected) {
-            connection::ask(&Request::LeaveShare { tree_id: tree_id_of(index) }, Vec::new());
+            connection::ask(&Request::LeaveShare { tree_id: tree_id_of(index) });
         }
     }
 }
@@ -117,7 +117,7 @@ impl Share {
     /// Asks the sidecar to let the client in. The error is the reply that refuses.
     fn enter(&mut self, index: usize) -> Result<(), Option<Reply>> {
         let (tree_id, was_passive) = (tree_id_of(index), fence::is_passive());
-        let ask = |request| connection::ask(&request, Vec::new());
+        let ask = |request| connection::ask(&request);
         let (share, is_home) = (self.name.clone(), self.is_home);
         self.is_protected = match ask(Request::TreeConnect { tree_id, share, is_home, is_smb1: false }) {
             Some(Reply::Proceed) => true,
@@ -129,7 +129,6 @@ impl Share {
                 tree_id,
                 directory: b"/".into(),
                 device: 0,
-                grants_durable_handles: true,
                 follows_wide_links: true,
             });
             if reply != Some(Reply::Proceed) {

@@ -44,7 +44,7 @@ pub(crate) fn must_ask(page: Option<&PageReader>, database: Database, key: &[u8]
 ///
 /// - Under CTDB, the shim asks about opens that may have belonged to another node, and about share modes in
 ///   which orphans may be missing.
-/// - Without CTDB, it asks about tracked opens, except for those that this process has stored itself
+/// - Without CTDB, it asks about tracked opens, except for those of this process
 ///   (`is_own`).
 ///
 /// Without a page, no client is connected to a share yet, so there is nothing to reclaim.

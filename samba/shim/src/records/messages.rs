@@ -58,6 +58,6 @@ fn report_break(receiver: ServerId, message: &[u8]) {
     keeping_errno(|| {
         let Some(message) = copy_of(message) else { return };
         // The reply is ignored: `smbd` would change the file in any case.
-        let _ = connection::ask(&Request::Break { receiver: receiver.bytes(), message }, Vec::new());
+        let _ = connection::ask(&Request::Break { receiver: receiver.bytes(), message });
     });
 }

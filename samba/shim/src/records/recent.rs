@@ -1,8 +1,7 @@
 //! The keys of the share-mode record and the lease record that this process stored most recently.
 //!
 //! These records almost always belong to the next open that becomes durable, and the sidecar needs them. So
-//! they are sent with the request, which saves a round trip. A wrong guess costs that round trip. In observe
-//! mode, the sidecar cannot ask, and misses the open.
+//! they are sent with the request, which saves a round trip. A wrong guess costs that round trip.
 
 use std::cell::RefCell;
 

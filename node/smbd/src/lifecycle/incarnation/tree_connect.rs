@@ -10,21 +10,21 @@ use tracing::{info, warn};
 use super::Incarnation;
 use crate::HELD_MAX;
 use crate::opens::tree_connects::TreeConnect;
-use crate::opens::tree_connects::gate::GateDecision;
-use crate::process::connection::{Admitted, Root};
+use crate::opens::tree_connects::gate::{GateDecision, Root};
 
 impl Incarnation {
     /// Holds a tree connect until the storage of its share is available on this node.
     pub(super) async fn tree_connect(
         &self,
-        process: u32,
-        admitted: &Admitted,
+        connect: TreeConnect,
+        share: &ShareName,
+        is_home: bool,
+        is_smb1: bool,
     ) -> Result<Reply, RequestError> {
-        let (connect, share) = (TreeConnect { process, tree_id: admitted.tree_id }, &admitted.share);
-        let shares = &self.opens.smbd.shares;
-        let reply = if shares.is_unprotected(share, admitted.is_home) {
+        let (process, shares) = (connect.process, &self.opens.smbd.shares);
+        let reply = if shares.is_unprotected(share, is_home) {
             Reply::Skip
-        } else if admitted.is_smb1 {
+        } else if is_smb1 {
             // The requests of SMB1 bypass the functions that the shim intercepts.
             warn!(%share, pid = process, "refusing an SMB1 client, which could see outdated files; to admit it, add the share to unprotected_shares");
             Reply::Refuse { tdb_error: TdbError::Io }

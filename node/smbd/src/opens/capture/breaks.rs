@@ -20,85 +20,83 @@ use crate::opens::local_opens::{LocalOpens, described};
 use crate::process::connection::SmbdConnection;
 use crate::process::refused::Refused;
 
-impl LocalOpens {
-    /// Reports that a process of `smbd` is about to ask `receiver` to break an oplock or a lease.
-    pub(crate) async fn before_break(
-        &self,
-        receiver: ServerId,
-        message: &[u8],
-        connection: &mut SmbdConnection,
-    ) -> Result<(), Refused> {
-        let request = OplockBreak::decode(message).ok_or(Refused::Message)?;
-        // `smbd` waits for this break. Its result is reported when the receiver stores it, or when `smbd`
-        // continues without an acknowledgement.
-        if request.break_to.has_read_caching() {
-            return Ok(());
+/// Reports that a process of `smbd` is about to ask `receiver` to break an oplock or a lease.
+pub(crate) async fn before_break(
+    opens: &LocalOpens,
+    receiver: ServerId,
+    message: &[u8],
+    connection: &mut SmbdConnection,
+) -> Result<(), Refused> {
+    let request = OplockBreak::decode(message).ok_or(Refused::Message)?;
+    // `smbd` waits for this break. Its result is reported when the receiver stores it, or when `smbd`
+    // continues without an acknowledgement.
+    if request.break_to.has_read_caching() {
+        return Ok(());
+    }
+    let record = opens.share_modes_of(request.file, connection).await?;
+    let lease = request.entry_in(&record, receiver).and_then(|entry| entry.lease());
+    let Some((client_guid, key)) = lease else { return Ok(()) };
+    let record = SharedRecord::Lease(LeaseId { client_guid, key });
+    let _in_order = opens.lock_sharing(record, connection.pid()).await;
+    let sharing: Vec<_> = opens.index().concerned(record, connection.pid()).cloned().collect();
+    for local in sharing {
+        let id = local.description.durable_file_id;
+        if local.process.is_none() {
+            close_outdated(opens, &local.description, request).await?;
+            continue;
         }
-        let record = self.share_modes_of(request.file, connection).await?;
-        let lease = request.entry_in(&record, receiver).and_then(|entry| entry.lease());
-        let Some((client_guid, key)) = lease else { return Ok(()) };
-        let record = SharedRecord::Lease(LeaseId { client_guid, key });
-        let _in_order = self.lock_sharing(record, connection.pid()).await;
-        let sharing: Vec<_> = self.index().concerned(record, connection.pid()).cloned().collect();
-        for local in sharing {
-            let id = local.description.durable_file_id;
-            if local.process.is_none() {
-                self.close_outdated(&local.description, request).await?;
+        match opens.report(local, |image| break_lease(image, request)).await {
+            Ok(local) => opens.index().insert(local),
+            // The open was closed meanwhile, or has moved to another node.
+            Err(Refused::Rejected(outcome)) => {
+                debug!(durable_file_id = %id, %outcome, "skipping a lease break: the open is closed or on another node");
+            }
+            Err(Refused::Unprotected(_)) => {}
+            Err(refused) => return Err(refused),
+        }
+    }
+    report_break_of_others(opens, record, request).await
+}
+
+/// Reports the break for the other opens under the same lease: opens on other nodes, and orphans.
+async fn report_break_of_others(
+    opens: &LocalOpens,
+    record: SharedRecord,
+    request: OplockBreak,
+) -> Result<(), Refused> {
+    loop {
+        let mut changed = Update::default();
+        for open in opens.others_sharing(record, |_| true) {
+            let is_away = open.deadline().is_some();
+            let description = open.description;
+            if is_away {
+                close_outdated(opens, &description, request).await?;
                 continue;
             }
-            match self.report(local, |image| break_lease(image, request)).await {
-                Ok(local) => self.index().insert(local),
-                // The open was closed meanwhile, or has moved to another node.
-                Err(Refused::Rejected(outcome)) => {
-                    debug!(durable_file_id = %id, %outcome, "skipping a lease break: the open is closed or on another node");
-                }
-                Err(Refused::Unprotected(_)) => {}
-                Err(refused) => return Err(refused),
+            let mut image = OpenImage::of(&description, opens.smbd.layout()?)?;
+            if break_lease(&mut image, request)? == ImageChange::Changed {
+                changed.replaces.push(ImageDigest::of(&description.image));
+                changed.opens.push(described(&image, &description));
             }
         }
-        self.report_break_of_others(record, request).await
+        if opens.update_others(changed).await? {
+            return Ok(());
+        }
     }
+}
 
-    /// Reports the break for the other opens under the same lease: opens on other nodes, and orphans.
-    async fn report_break_of_others(
-        &self,
-        record: SharedRecord,
-        request: OplockBreak,
-    ) -> Result<(), Refused> {
-        loop {
-            let mut changed = Update::default();
-            for open in self.others_sharing(record, |_| true) {
-                let is_away = open.deadline().is_some();
-                let description = open.description;
-                if is_away {
-                    self.close_outdated(&description, request).await?;
-                    continue;
-                }
-                let mut image = OpenImage::of(&description, self.smbd.layout()?)?;
-                if break_lease(&mut image, request)? == ImageChange::Changed {
-                    changed.replaces.push(ImageDigest::of(&description.image));
-                    changed.opens.push(described(&image, &description));
-                }
-            }
-            if self.update_others(changed).await? {
-                return Ok(());
-            }
-        }
+async fn close_outdated(
+    opens: &LocalOpens,
+    description: &OpenDescription,
+    request: OplockBreak,
+) -> Result<(), Refused> {
+    let id = description.durable_file_id;
+    let mut image = OpenImage::of(description, opens.smbd.layout()?)?;
+    if break_lease(&mut image, request)? == ImageChange::Changed {
+        info!(durable_file_id = %id, "closing a disconnected open: another client is changing the file");
+        opens.purge(id).await?;
     }
-
-    async fn close_outdated(
-        &self,
-        description: &OpenDescription,
-        request: OplockBreak,
-    ) -> Result<(), Refused> {
-        let id = description.durable_file_id;
-        let mut image = OpenImage::of(description, self.smbd.layout()?)?;
-        if break_lease(&mut image, request)? == ImageChange::Changed {
-            info!(durable_file_id = %id, "closing a disconnected open: another client is changing the file");
-            self.purge(id).await?;
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 /// Applies a break to an image. If `smbd` awaits an acknowledgement, the holder's process reports the result.

@@ -4,52 +4,47 @@
 //! is the *claim*: the cluster gives the open to this node, so that no other node can take it meanwhile. The
 //! reclaim is complete when Samba stores the open with a new cookie. If Samba refuses, the open is closed,
 //! unless a corrected request could still reclaim it.
+//!
+//! The client waits only for the commit of the claim. What follows changes nothing that a survivor needs: it
+//! would replace the process and the cookie anyway.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::MutexGuard;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use frame::{Refusal, Reply};
 use samba::OpenImage;
-use statedb::{
-    AccessMask, CloseReason, DurableFileId, Instance, Millis, Outcome, Reclaim, Rejection, Request,
-};
+use samba::records::OpenGlobal;
+use statedb::{AccessMask, CloseReason, DurableFileId, Instance, Outcome, Reclaim, Rejection, Request};
 use support::error_chain::chain;
+use support::tasks;
+use tokio::sync::OwnedMutexGuard;
 use tracing::{info, warn};
 
 use super::Capture;
-use crate::opens::local_opens::LocalOpen;
+use super::degrade::{Scope, degrade};
+use crate::opens::local_opens::{LocalOpen, described};
 use crate::opens::orphans::databases::with_databases;
 use crate::opens::tree_connects::TreeConnect;
-use crate::process::connection::SmbdConnection;
+use crate::process::connection::{Claim, SmbdConnection};
 use crate::process::file_state;
 use crate::process::refused::Refused;
 
-/// A claim that Samba has not decided yet.
-#[derive(Debug)]
-pub(super) struct Claim {
-    process: Option<u32>,
-    /// The nodes that could have the records of the open at the claim.
-    record_holders: BTreeSet<Instance>,
-    /// How much of the open's timeout was left at the claim.
-    left: Millis,
-    /// For how long the open was disconnected.
-    away: Millis,
-}
-
 impl Capture {
-    pub(super) fn claims(&self) -> MutexGuard<'_, BTreeMap<DurableFileId, Claim>> {
-        self.claims.lock().expect("no holder of this lock can panic")
-    }
-
-    /// Claims a disconnected open in the cluster for a process of this node.
-    pub(super) async fn claim(&self, local: &LocalOpen) -> Result<(), Refused> {
+    /// Claims a disconnected open in the cluster for a process, which is about to store `value`.
+    pub(super) async fn claim(
+        &self,
+        local: LocalOpen,
+        value: &[u8],
+        in_order: OwnedMutexGuard<()>,
+        connection: &mut SmbdConnection,
+    ) -> Result<Reply, Refused> {
         let (opens, id) = (&self.opens, local.description.durable_file_id);
         let reclaim = Reclaim { durable_file_id: id, create_guid: local.description.create_guid };
         let deadline = opens.replica.read(|state| state.open(id).and_then(|open| open.deadline()));
         let record_holders = self.record_holders();
-        let (log_id, outcome) = opens.proposer.propose(Request::Claim(reclaim)).await?;
+        let (log_id, outcome) = opens.propose(Request::Claim(reclaim)).await?;
         match outcome {
-            Outcome::Reclaimed => self.crashed_processes.remove(id),
+            Outcome::Reclaimed => {}
             // This is a retry after a restart of this sidecar. The first response was lost, but the
             // open was claimed.
             Outcome::Rejected(Rejection::OpenConnected { owner, .. }) if owner == opens.proposer.owner() => {}
@@ -60,56 +55,98 @@ impl Capture {
                 return Err(Refused::Rejected(outcome));
             }
         }
+        self.crashed_processes.remove(id);
         opens.replica.applied_through(log_id.index).await;
+        let found = opens.replica.read(|state| Some((state.open(id)?.description.file_state, state.now())));
+        let (known, now) = found.ok_or(Refused::not_found(id))?;
         let timeout = local.description.durable_open_timeout;
-        let left =
-            deadline.map_or(timeout, |deadline| deadline.since(opens.replica.read(|state| state.now())));
-        let away = Millis(timeout.0.saturating_sub(left.0));
-        self.claims().insert(id, Claim { process: local.process, record_holders, left, away });
-        Ok(())
+        let left = deadline.map_or(timeout, |deadline| deadline.since(now));
+        connection.claim = Some(Claim { open: id, record_holders, left });
+
+        let local = LocalOpen { process: Some(connection.pid()), ..local };
+        self.note_record(&local, value)?;
+        // Other nodes find the open's entry in the share modes by its process.
+        if !opens.smbd.topology.is_only_writer() {
+            self.report_later(local, value.to_vec(), None, in_order);
+        }
+        let away_ns = timeout.0.saturating_sub(left.0).saturating_mul(1_000_000);
+        let lost_at_ns = frame::time_of_day_ns().saturating_sub_unsigned(away_ns);
+        Ok(Reply::Claimed { known: Some(file_state::for_smbd(known, lost_at_ns)) })
     }
 
     /// Whether a process is in a reclaim whose records may have been lost with another node. Samba would
     /// refuse the reclaim, or grant it without its locks. So the process has to end, and the open is placed
     /// again.
-    pub(crate) fn may_have_lost_records(&self, process: u32) -> bool {
-        let mut claims = self.claims();
+    pub(crate) fn may_have_lost_records(&self, connection: &SmbdConnection) -> bool {
         // An open may be closed during its reclaim.
-        claims.retain(|id, claim| claim.process != Some(process) || self.opens.index().get(*id).is_some());
-        let mut own = claims.values().filter(|claim| claim.process == Some(process));
-        own.any(|claim| !claim.record_holders.is_subset(&self.record_holders()))
+        let claim = connection.claim.as_ref().filter(|claim| self.opens.index().get(claim.open).is_some());
+        claim.is_some_and(|claim| !claim.record_holders.is_subset(&self.record_holders()))
     }
 
     fn record_holders(&self) -> BTreeSet<Instance> {
         self.opens.replica.read(|state| self.opens.smbd.topology.record_holders(state))
     }
 
-    /// The file state that `smbd` must compare with the file of a claimed open.
-    pub(crate) async fn reclaiming(
+    /// Reports that Samba gives a claimed open to its client. `claim` is `None` if an earlier run of this
+    /// sidecar has made it.
+    pub(super) fn reclaim_is_granted(
         &self,
-        id: DurableFileId,
-        connection: &mut SmbdConnection,
-    ) -> Result<Reply, Refused> {
-        let Some(known) =
-            self.opens.replica.read(|state| state.open(id).map(|open| open.description.file_state))
-        else {
-            let is_persistent = self.stored_open(id, connection).await?.is_some_and(|open| open.persistent);
-            return Ok(if is_persistent { Reply::Skip } else { Reply::Proceed });
-        };
-        let away = self.claims().get(&id).map_or(0, |claim| claim.away.0);
-        let lost_at_ns = frame::time_of_day_ns().saturating_sub_unsigned(away.saturating_mul(1_000_000));
-        Ok(Reply::Compare { known: file_state::for_smbd(known, lost_at_ns) })
+        local: LocalOpen,
+        value: &[u8],
+        claim: Option<Claim>,
+        in_order: OwnedMutexGuard<()>,
+    ) -> Result<(), Refused> {
+        let open = local.description.durable_file_id;
+        let left = claim.map_or(local.description.durable_open_timeout, |claim| claim.left);
+        self.note_record(&local, value)?;
+        info!(durable_file_id = %open, share = %local.description.share, "a client has reclaimed its open");
+        self.report_later(local, value.to_vec(), Some(Request::GrantClaim { open, left }), in_order);
+        Ok(())
     }
 
-    /// Reports that Samba gives a claimed open to its client.
-    pub(super) async fn reclaim_is_granted(&self, local: &LocalOpen) -> Result<(), Refused> {
-        let open = local.description.durable_file_id;
-        // An earlier run of this sidecar may have made the claim.
-        let claim = self.claims().remove(&open);
-        let left = claim.map_or(local.description.durable_open_timeout, |claim| claim.left);
-        self.opens.proposer.propose(Request::GrantClaim { open, left }).await?;
-        info!(durable_file_id = %open, share = %local.description.share, "a client has reclaimed its open");
+    /// Reports the grants that an earlier run of this sidecar has allowed, but not committed. `records` are
+    /// those of this node's connected opens. Only the cookie of a disconnected open allows a reconnect.
+    pub(crate) async fn report_missed_grants(&self, records: &[OpenGlobal]) {
+        let history = self.opens.replica.history();
+        let missed = records.iter().filter(|record| {
+            history.failover_of(record.open_persistent_id).is_some()
+                && record.backend_cookie.as_ref().is_some_and(|cookie| !cookie.allow_reconnect)
+        });
+        let grants =
+            missed.map(|it| Request::GrantClaim { open: it.open_persistent_id, left: it.durable_timeout });
+        // After an error, the incarnation is over.
+        let _ = self.opens.proposer.propose_all(grants.collect()).await;
+    }
+
+    /// Updates this node's image of an open, without a commit.
+    fn note_record(&self, local: &LocalOpen, value: &[u8]) -> Result<(), Refused> {
+        let mut image = OpenImage::of(&local.description, self.opens.smbd.layout()?)?;
+        image.update_open_global(value)?;
+        self.opens.index().insert(LocalOpen { description: described(&image, &local.description), ..*local });
         Ok(())
+    }
+
+    /// Commits the record of an open, and perhaps its grant, after the reply. The file's next change waits.
+    fn report_later(
+        &self,
+        local: LocalOpen,
+        value: Vec<u8>,
+        grant: Option<Request>,
+        in_order: OwnedMutexGuard<()>,
+    ) {
+        let (opens, id) = (Arc::clone(&self.opens), local.description.durable_file_id);
+        tasks::spawn("capture-reclaim", async move {
+            // The client's next claim is likely to follow.
+            if grant.is_some() {
+                opens.until_next_change().await;
+            }
+            let (process, granted) = (local.process, opens.proposer.propose_all(Vec::from_iter(grant)));
+            if let (_, Err(refused)) = tokio::join!(granted, opens.report_record(local, &value)) {
+                // After another error, this node no longer has the open.
+                let _ = degrade(&opens, Scope::Open(id), refused, process.unwrap_or_default()).await;
+            }
+            drop(in_order);
+        });
     }
 
     /// Handles a reclaim that `smbd` has refused: closes the open and removes its records, unless the client
@@ -188,10 +225,4 @@ impl Capture {
             }
         }))
     }
-}
-
-/// Whether the store that changes an open from `before` to `now` grants a reclaim. Only the cookie of a
-/// disconnected open allows a reconnect.
-pub(super) fn grants_reclaim(before: &OpenImage, now: &OpenImage) -> bool {
-    before.cookie().allow_reconnect && !now.cookie().allow_reconnect
 }

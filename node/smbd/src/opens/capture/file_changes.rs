@@ -8,40 +8,38 @@ use statedb::{FileChanging, FileSynced, Outcome, Request};
 use crate::opens::local_opens::LocalOpens;
 use crate::process::refused::Refused;
 
-impl LocalOpens {
-    /// Reports changes that a process is about to make. Returns false if the cluster does not record the
-    /// announcement. The process then syncs each change before it acknowledges the change.
-    pub(crate) async fn file_changing(&self, report: FileChanging) -> Result<bool, Refused> {
-        // The shared page has false positives.
-        if !self.key_filter.has_file(report.file) {
-            return Ok(true);
-        }
-        for id in &report.opens {
-            self.index().set_announced(*id, Some((report.until_ns, Some(Instant::now()))));
-        }
-        let (_, outcome) = self.proposer.propose(Request::FileChanging(report)).await?;
-        Ok(outcome == Outcome::Updated)
+/// Reports changes that a process is about to make. Returns false if the cluster does not record the
+/// announcement. The process then syncs each change before it acknowledges the change.
+pub(crate) async fn file_changing(opens: &LocalOpens, report: FileChanging) -> Result<bool, Refused> {
+    // The shared page has false positives.
+    if !opens.key_filter.has_file(report.file) {
+        return Ok(true);
     }
+    for id in &report.opens {
+        opens.index().set_announced(*id, Some((report.until_ns, Some(Instant::now()))));
+    }
+    let (_, outcome) = opens.proposer.propose(Request::FileChanging(report)).await?;
+    Ok(outcome == Outcome::Updated)
+}
 
-    /// Renews the announcements of one process, or of all, that no report has followed.
-    pub(crate) async fn renew_announcements(&self, process: Option<u32>) {
-        let renewed = self.index().last_announced(process).into_iter().map(|(id, file, until_ns)| {
-            Request::FileChanging(FileChanging {
-                file,
-                opens: vec![id],
-                until_ns,
-                changes_data: false,
-                is_dirty: false,
-            })
-        });
-        // Without a renewal, a reclaim may be refused, which is safe.
-        let _ = self.proposer.propose_all(renewed.collect()).await;
-    }
+/// Renews the announcements of one process, or of all, that no report has followed.
+pub(crate) async fn renew_announcements(opens: &LocalOpens, process: Option<u32>) {
+    let renewed = opens.index().last_announced(process).into_iter().map(|(id, file, until_ns)| {
+        Request::FileChanging(FileChanging {
+            file,
+            opens: vec![id],
+            until_ns,
+            changes_data: false,
+            is_dirty: false,
+        })
+    });
+    // Without a renewal, a reclaim may be refused, which is safe.
+    let _ = opens.proposer.propose_all(renewed.collect()).await;
+}
 
-    /// Reports that the changes of a process are on stable storage.
-    pub(crate) async fn file_synced(&self, report: FileSynced) -> Result<(), Refused> {
-        report.opens.iter().for_each(|id| self.index().set_announced(*id, None));
-        self.proposer.propose(Request::FileSynced(report)).await?;
-        Ok(())
-    }
+/// Reports that the changes of a process are on stable storage.
+pub(crate) async fn file_synced(opens: &LocalOpens, report: FileSynced) -> Result<(), Refused> {
+    report.opens.iter().for_each(|id| opens.index().set_announced(*id, None));
+    opens.proposer.propose(Request::FileSynced(report)).await?;
+    Ok(())
 }

@@ -13,45 +13,47 @@ use statedb::{DurableFileId, OpenDescription, Outcome, Rejection};
 use crate::opens::local_opens::{LocalOpen, LocalOpens};
 use crate::process::refused::Refused;
 
-impl LocalOpens {
-    /// Reports the new state of a handle, before its process responds to the client.
-    pub(crate) async fn handle_changed(&self, id: DurableFileId, state: &HandleState) -> Result<(), Refused> {
-        let Some(file) = self.index().get(id).map(|local| local.description.file) else { return Ok(()) };
-        let _in_order = self.lock_file(file).await;
-        let Some(local) = self.index().get(id).cloned() else { return Ok(()) };
-        let local = self.report(local, |image| image.set_handle_state(state)).await?;
-        self.index().insert(local);
-        if state.has_marked_file { self.report_mark(id).await } else { Ok(()) }
-    }
+/// Reports the new state of a handle, before its process responds to the client.
+pub(crate) async fn handle_changed(
+    opens: &LocalOpens,
+    id: DurableFileId,
+    state: &HandleState,
+) -> Result<(), Refused> {
+    let Some(file) = opens.index().get(id).map(|local| local.description.file) else { return Ok(()) };
+    let _in_order = opens.lock_file(file).await;
+    let Some(local) = opens.index().get(id).cloned() else { return Ok(()) };
+    let local = opens.report(local, |image| image.set_handle_state(state)).await?;
+    opens.index().insert(local);
+    if state.has_marked_file { report_mark(opens, id).await } else { Ok(()) }
+}
 
-    /// Whether the file of an open will be deleted after its last CLOSE. If so, this call ensures that the
-    /// cluster knows it, so that the file is deleted even if the open's process dies.
-    pub(super) async fn deletes_its_file(&self, id: DurableFileId) -> Result<bool, Refused> {
-        let Some(file) = self.index().get(id).map(|local| local.description.file) else { return Ok(false) };
-        let _in_order = self.lock_file(file).await;
-        let Some(local) = self.index().get(id).cloned() else { return Ok(false) };
-        if OpenImage::decode(&local.description.image)?.is_marked_for_deletion() {
-            self.report_mark(id).await?;
-            return Ok(true);
+/// Whether the file of an open will be deleted after its last CLOSE. If so, this call ensures that the
+/// cluster knows it, so that the file is deleted even if the open's process dies.
+pub(super) async fn deletes_its_file(opens: &LocalOpens, id: DurableFileId) -> Result<bool, Refused> {
+    let Some(file) = opens.index().get(id).map(|local| local.description.file) else { return Ok(false) };
+    let _in_order = opens.lock_file(file).await;
+    let Some(local) = opens.index().get(id).cloned() else { return Ok(false) };
+    if OpenImage::decode(&local.description.image)?.is_marked_for_deletion() {
+        report_mark(opens, id).await?;
+        return Ok(true);
+    }
+    Ok(local.description.deletes_its_file())
+}
+
+/// Reports that an open has marked its file for deletion. Retries after an update by another node.
+async fn report_mark(opens: &LocalOpens, id: DurableFileId) -> Result<(), Refused> {
+    loop {
+        let Some(local) = opens.index().get(id).cloned() else { return Ok(()) };
+        if local.description.delete_on_close {
+            return Ok(());
         }
-        Ok(local.description.deletes_its_file())
-    }
-
-    /// Reports that an open has marked its file for deletion. Retries after an update by another node.
-    async fn report_mark(&self, id: DurableFileId) -> Result<(), Refused> {
-        loop {
-            let Some(local) = self.index().get(id).cloned() else { return Ok(()) };
-            if local.description.delete_on_close {
-                return Ok(());
+        let description = OpenDescription { delete_on_close: true, ..local.description };
+        match opens.update_one(local.committed, description.clone()).await {
+            Ok(()) => opens.index().insert(LocalOpen::committed(description, local.process)),
+            Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenChanged(_)))) => {
+                opens.refresh(id);
             }
-            let description = OpenDescription { delete_on_close: true, ..local.description };
-            match self.update_one(local.committed, description.clone()).await {
-                Ok(()) => self.index().insert(LocalOpen::committed(description, local.process)),
-                Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenChanged(_)))) => {
-                    self.refresh(id);
-                }
-                Err(refused) => return Err(refused),
-            }
+            Err(refused) => return Err(refused),
         }
     }
 }

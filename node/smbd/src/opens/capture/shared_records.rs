@@ -39,169 +39,169 @@ impl Effects {
     }
 }
 
-impl LocalOpens {
-    /// Decides whether a record may be changed. `value` is `None` if it is deleted.
-    pub(crate) async fn shared_record_changed(
-        &self,
-        record: SharedRecord,
-        value: Option<&[u8]>,
-        connection: &mut SmbdConnection,
-    ) -> Result<(), Refused> {
-        let process = connection.pid();
-        match record {
-            SharedRecord::ShareModes(file) => {
-                self.report_effects(record, process, || self.effects_of_share_modes(file, value, process))
-                    .await?;
-            }
-            SharedRecord::Lease(lease) => {
-                self.report_effects(record, process, || self.effects_of_lease(lease, value, process)).await?;
-            }
-            SharedRecord::Locks(file) => self.locks_stored(file, value).await?,
+/// Decides whether a record may be changed. `value` is `None` if it is deleted.
+pub(crate) async fn shared_record_changed(
+    opens: &LocalOpens,
+    record: SharedRecord,
+    value: Option<&[u8]>,
+    connection: &mut SmbdConnection,
+) -> Result<(), Refused> {
+    let process = connection.pid();
+    match record {
+        SharedRecord::ShareModes(file) => {
+            report_effects(opens, record, process, || effects_of_share_modes(opens, file, value, process))
+                .await?;
         }
-        ctdb::record_changed(self, record, value, connection).await
+        SharedRecord::Lease(lease) => {
+            report_effects(opens, record, process, || effects_of_lease(opens, lease, value, process)).await?;
+        }
+        SharedRecord::Locks(file) => super::locks::locks_stored(opens, file, value).await?,
     }
+    ctdb::record_changed(opens, record, value, connection).await
+}
 
-    async fn report_effects(
-        &self,
-        record: SharedRecord,
-        process: u32,
-        effects: impl Fn() -> Result<Effects, Refused>,
-    ) -> Result<(), Refused> {
-        let _in_order = self.lock_sharing(record, process).await;
-        loop {
-            let Effects { changed, moved, purged, failed } = effects()?;
-            self.unprotect(failed).await?;
-            debug!(
-                ?record,
-                changed = changed.len(),
-                moved = moved.len(),
-                purged = purged.len(),
-                "smbd is changing a shared record"
-            );
-            for id in purged {
-                info!(durable_file_id = %id, "purging a disconnected open: another client wants the file");
-                self.purge(id).await?;
-            }
-            moved.into_iter().for_each(|open| self.index().insert(open));
-            match self.report_changed(changed).await {
-                Ok(()) => return Ok(()),
-                Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenChanged(id)))) => self.refresh(id),
-                // One of the opens has expired or moved with its share. The others are still reported.
-                Err(Refused::Rejected(Outcome::Rejected(
-                    Rejection::OpenNotFound(id) | Rejection::NotOwner { open: id, .. },
-                ))) => drop(self.index().remove(id)),
-                Err(refused) => return Err(refused),
-            }
+async fn report_effects(
+    opens: &LocalOpens,
+    record: SharedRecord,
+    process: u32,
+    effects: impl Fn() -> Result<Effects, Refused>,
+) -> Result<(), Refused> {
+    let _in_order = opens.lock_sharing(record, process).await;
+    loop {
+        let Effects { changed, moved, purged, failed } = effects()?;
+        opens.unprotect(failed).await?;
+        debug!(
+            ?record,
+            changed = changed.len(),
+            moved = moved.len(),
+            purged = purged.len(),
+            "smbd is changing a shared record"
+        );
+        for id in purged {
+            info!(durable_file_id = %id, "purging a disconnected open: another client wants the file");
+            opens.purge(id).await?;
+        }
+        moved.into_iter().for_each(|open| opens.index().insert(open));
+        match report_changed(opens, changed).await {
+            Ok(()) => return Ok(()),
+            Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenChanged(id)))) => opens.refresh(id),
+            // One of the opens has expired or moved with its share. The others are still reported.
+            Err(Refused::Rejected(Outcome::Rejected(
+                Rejection::OpenNotFound(id) | Rejection::NotOwner { open: id, .. },
+            ))) => drop(opens.index().remove(id)),
+            Err(refused) => return Err(refused),
         }
     }
+}
 
-    async fn report_changed(&self, changed: Vec<(ImageDigest, OpenDescription)>) -> Result<(), Refused> {
-        let lost = self.update(changed.clone()).await?;
-        let mut index = self.index();
-        for (_, description) in changed.into_iter().filter(|(_, open)| !lost.contains(&open.durable_file_id))
-        {
-            let process = index.get(description.durable_file_id).and_then(|local| local.process);
-            index.insert(LocalOpen::committed(description, process));
-        }
-        Ok(())
+async fn report_changed(
+    opens: &LocalOpens,
+    changed: Vec<(ImageDigest, OpenDescription)>,
+) -> Result<(), Refused> {
+    let lost = opens.update(changed.clone()).await?;
+    let mut index = opens.index();
+    for (_, description) in changed.into_iter().filter(|(_, open)| !lost.contains(&open.durable_file_id)) {
+        let process = index.get(description.durable_file_id).and_then(|local| local.process);
+        index.insert(LocalOpen::committed(description, process));
     }
+    Ok(())
+}
 
-    /// Determines how the opens of a file are affected when `process` stores new share modes.
-    fn effects_of_share_modes(
-        &self,
-        file: FileKey,
-        value: Option<&[u8]>,
-        process: u32,
-    ) -> Result<Effects, Refused> {
-        let record = SharedRecord::ShareModes(file);
-        // Under CTDB, any node may have removed an entry from the record. `remote_opens` handles that case.
-        let is_only_ours = self.smbd.topology.is_only_writer();
-        let mut effects = Effects::default();
-        let layout = self.smbd.layout()?;
-        // Decoded lazily: an undecodable record is no error if it concerns no protected open.
-        let locking = LazyCell::new(|| LockingRecord::decode(layout, value.unwrap_or_default()));
-        let affected = if self.index().sharing(record).next().is_some() {
-            let share_modes = locking.as_ref().ok().and_then(LockingRecord::share_modes);
-            self.index().affected(file, share_modes, process, layout)
-        } else {
-            Vec::new()
-        };
-        let is_missing = |open: &Open| {
-            !locking.as_ref().is_ok_and(|record| record.has_disconnected(open.description.durable_file_id))
-        };
-        let orphans = if is_only_ours { self.others_sharing(record, is_missing) } else { Vec::new() };
-        if affected.is_empty() && orphans.is_empty() {
-            return Ok(effects);
-        }
-        let locking = LazyCell::force(&locking).as_ref().map_err(Clone::clone)?;
-        let share_modes = locking.share_modes();
-        for local in affected {
-            let before = OpenImage::of(&local.description, self.smbd.layout()?)?;
-            let mut image = before.clone();
-            let updated = self.update_share_modes(&mut image, share_modes);
-            let Some(change) = effects.unless_failed(&local.description, updated) else { continue };
-            match change {
-                ImageChange::Same => {}
-                // The open has only lost its caching, which is reported later. smbd starts a CLOSE this way,
-                // and the CLOSE is reported when the open's own record is deleted. Another client may also
-                // have broken an oplock (not a lease). That client's smbd stores its own entry before it
-                // responds, and that store reports the break. Under CTDB the report is unreliable, because
-                // that smbd's node may not know the open yet.
-                ImageChange::Changed
-                    if (is_only_ours || before.lease_record_key().is_some())
-                        && local.process == Some(process)
-                        && image.has_only_lost_caching_since(&before, share_modes) => {}
-                // Under CTDB, another node may change the open meanwhile. Then this node retries from the
-                // cluster's image, which must contain the new process.
-                ImageChange::Changed
-                    if image.has_only_moved_since(&before)
-                        && (is_only_ours || image.entry().server_id == ServerId::DISCONNECTED) =>
-                {
-                    let description = described(&image, &local.description);
-                    effects.moved.push(LocalOpen { description, ..local });
-                }
-                ImageChange::Changed => {
-                    effects.changed.push((local.committed, described(&image, &local.description)));
-                }
-                // To purge an open that is disconnected or has a dead process, smbd removes its share-mode
-                // entry but not its own record. If the open survived in the cluster, its client would reclaim
-                // a stale cache. Only its own process removes the entry of a connected open.
-                ImageChange::Gone if is_only_ours && is_purged_by(process, &local, &before) => {
-                    effects.purged.push(local.description.durable_file_id);
-                }
-                // The open is being closed. The delete of its own record follows.
-                ImageChange::Gone => {}
-            }
-        }
-        for orphan in orphans {
-            // The entry of a placed orphan always differs from its image, so only a missing entry matters.
-            let mut image = OpenImage::of(&orphan.description, self.smbd.layout()?)?;
-            if image.update_share_modes(share_modes)? == ImageChange::Gone {
-                effects.purged.push(orphan.description.durable_file_id);
-            }
-        }
-        Ok(effects)
+/// Determines how the opens of a file are affected when `process` stores new share modes.
+fn effects_of_share_modes(
+    opens: &LocalOpens,
+    file: FileKey,
+    value: Option<&[u8]>,
+    process: u32,
+) -> Result<Effects, Refused> {
+    let record = SharedRecord::ShareModes(file);
+    // Under CTDB, any node may have removed an entry from the record. `remote_opens` handles that case.
+    let is_only_ours = opens.smbd.topology.is_only_writer();
+    let mut effects = Effects::default();
+    let layout = opens.smbd.layout()?;
+    // Decoded lazily: an undecodable record is no error if it concerns no protected open.
+    let locking = LazyCell::new(|| LockingRecord::decode(layout, value.unwrap_or_default()));
+    let affected = if opens.index().sharing(record).next().is_some() {
+        let share_modes = locking.as_ref().ok().and_then(LockingRecord::share_modes);
+        opens.index().affected(file, share_modes, process, layout)
+    } else {
+        Vec::new()
+    };
+    let is_missing = |open: &Open| {
+        !locking.as_ref().is_ok_and(|record| record.has_disconnected(open.description.durable_file_id))
+    };
+    let orphans = if is_only_ours { opens.others_sharing(record, is_missing) } else { Vec::new() };
+    if affected.is_empty() && orphans.is_empty() {
+        return Ok(effects);
     }
-
-    /// Determines how the opens under a lease are affected when the lease's record changes.
-    fn effects_of_lease(
-        &self,
-        lease: LeaseId,
-        value: Option<&[u8]>,
-        process: u32,
-    ) -> Result<Effects, Refused> {
-        let key = lease_record_key(lease.client_guid, lease.key);
-        let mut effects = Effects::default();
-        let sharing: Vec<_> = self.index().concerned(SharedRecord::Lease(lease), process).cloned().collect();
-        for local in sharing {
-            let mut image = OpenImage::of(&local.description, self.smbd.layout()?)?;
-            // If the lease is gone, the open is being closed. The delete of its own record follows.
-            if image.update_lease(&key, value)? == ImageChange::Changed {
+    let locking = LazyCell::force(&locking).as_ref().map_err(Clone::clone)?;
+    let share_modes = locking.share_modes();
+    for local in affected {
+        let before = OpenImage::of(&local.description, opens.smbd.layout()?)?;
+        let mut image = before.clone();
+        let updated = opens.update_share_modes(&mut image, share_modes);
+        let Some(change) = effects.unless_failed(&local.description, updated) else { continue };
+        match change {
+            ImageChange::Same => {}
+            // The open has only lost its caching, which is reported later. smbd starts a CLOSE this way,
+            // and the CLOSE is reported when the open's own record is deleted. Another client may also
+            // have broken an oplock (not a lease). That client's smbd stores its own entry before it
+            // responds, and that store reports the break. Under CTDB the report is unreliable, because
+            // that smbd's node may not know the open yet.
+            ImageChange::Changed
+                if (is_only_ours || before.lease_record_key().is_some())
+                    && local.process == Some(process)
+                    && image.has_only_lost_caching_since(&before, share_modes) => {}
+            // Under CTDB, another node may change the open meanwhile. Then this node retries from the
+            // cluster's image, which must contain the new process.
+            ImageChange::Changed
+                if image.has_only_moved_since(&before)
+                    && (is_only_ours || image.entry().server_id == ServerId::DISCONNECTED) =>
+            {
+                let description = described(&image, &local.description);
+                effects.moved.push(LocalOpen { description, ..local });
+            }
+            ImageChange::Changed => {
                 effects.changed.push((local.committed, described(&image, &local.description)));
             }
+            // To purge an open that is disconnected or has a dead process, smbd removes its share-mode
+            // entry but not its own record. If the open survived in the cluster, its client would reclaim
+            // a stale cache. Only its own process removes the entry of a connected open.
+            ImageChange::Gone if is_only_ours && is_purged_by(process, &local, &before) => {
+                effects.purged.push(local.description.durable_file_id);
+            }
+            // The open is being closed. The delete of its own record follows.
+            ImageChange::Gone => {}
         }
-        Ok(effects)
     }
+    for orphan in orphans {
+        // The entry of a placed orphan always differs from its image, so only a missing entry matters.
+        let mut image = OpenImage::of(&orphan.description, opens.smbd.layout()?)?;
+        if image.update_share_modes(share_modes)? == ImageChange::Gone {
+            effects.purged.push(orphan.description.durable_file_id);
+        }
+    }
+    Ok(effects)
+}
+
+/// Determines how the opens under a lease are affected when the lease's record changes.
+fn effects_of_lease(
+    opens: &LocalOpens,
+    lease: LeaseId,
+    value: Option<&[u8]>,
+    process: u32,
+) -> Result<Effects, Refused> {
+    let key = lease_record_key(lease.client_guid, lease.key);
+    let mut effects = Effects::default();
+    let sharing: Vec<_> = opens.index().concerned(SharedRecord::Lease(lease), process).cloned().collect();
+    for local in sharing {
+        let mut image = OpenImage::of(&local.description, opens.smbd.layout()?)?;
+        // If the lease is gone, the open is being closed. The delete of its own record follows.
+        if image.update_lease(&key, value)? == ImageChange::Changed {
+            effects.changed.push((local.committed, described(&image, &local.description)));
+        }
+    }
+    Ok(effects)
 }
 
 /// Whether `process` is purging the open whose share-mode entry it removes, as opposed to closing one of its

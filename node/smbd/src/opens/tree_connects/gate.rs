@@ -40,7 +40,6 @@ use super::{Journal, TreeConnect, TreeConnects};
 use crate::HELD_MAX;
 use crate::opens::local_opens::LocalOpens;
 use crate::opens::orphans::progress::Reconciled;
-use crate::process::connection::Root;
 use crate::setup::context::Context;
 use crate::setup::hooks::{HookEvent, Hooks};
 use crate::setup::installation::SmbdSetup;
@@ -64,6 +63,35 @@ const ORPHANS_CHECKED_MAX: usize = 1000;
 
 /// Pause before the hooks that take over the storage of a share are retried.
 const TAKE_OVER_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Where the files of a share are, and its options for this client, as `smbd` reports them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Root {
+    /// The share's root directory.
+    pub directory: Directory,
+    /// The directory's device number, as in Samba's file ids. `None` if it is unknown.
+    pub device: Option<u64>,
+    /// Whether clients can follow links out of the directory.
+    pub follows_wide_links: bool,
+}
+
+impl Root {
+    /// Whether a share has orphans or pending deletions, and all of them recorded a different root device.
+    fn was_on_other_device(&self, share: &ShareName, replica: &Replica) -> bool {
+        let Some(device) = self.device else { return false };
+        replica.read(|state| {
+            let ids = state.has_orphans(share).then(|| state.ids_in_share(share)).into_iter().flatten();
+            let orphans = ids.filter_map(|id| state.open(id)).filter(|open| open.holder().is_none());
+            let deletes = state.deletes_pending().filter(|(_, pending)| pending.share == *share);
+            let known = orphans
+                .map(|open| open.description.file_state)
+                .chain(deletes.map(|(_, pending)| pending.file_state));
+            let devices = known.take(ORPHANS_CHECKED_MAX).flatten().map(|known| known.root_device);
+            let mut devices = devices.filter(|seen| *seen != 0).peekable();
+            devices.peek().is_some() && devices.all(|seen| seen != device)
+        })
+    }
+}
 
 /// The decision about a tree connect.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -142,6 +170,36 @@ struct Held {
 impl Held {
     fn new() -> Self {
         Self { since: Instant::now(), owner: None, has_moved: false }
+    }
+
+    /// Resolves with a refusal when the client has waited long enough for `owner`.
+    async fn wait_for_refusal(&self, owner: Owner, replica: &Replica) -> GateDecision {
+        let mut waits_since = self.owner.map_or(self.since, |(_, since)| since);
+        let mut fewest_opens = None;
+        loop {
+            let (is_up, is_drained, opens) = replica.read(|state| {
+                (state.is_up(owner), state.is_drained(owner.node), state.open_counts(owner).connected)
+            });
+            let loses_clients = fewest_opens.is_some_and(|fewest| opens < fewest);
+            fewest_opens = Some(opens.min(fewest_opens.unwrap_or(opens)));
+            if self.since.elapsed() >= HELD_MAX {
+                return if is_up { GateDecision::ServedBy(owner) } else { GateDecision::Undecided };
+            }
+            // Keep waiting if the serving node is likely to release the share soon: because it is drained
+            // (even if the drain ends meanwhile), or because it is losing clients after its address has moved
+            // here.
+            if is_drained || loses_clients {
+                waits_since = Instant::now();
+            }
+            // Wait as long as it takes to declare a silent node down. A client that arrives here has more
+            // likely lost its node than used a wrong address.
+            let declaration_within = replica.timeouts().now().declaration_within();
+            let timeout = if self.has_moved { PASSING_CLIENT_TIMEOUT } else { declaration_within };
+            if is_up && !is_drained && waits_since.elapsed() >= timeout {
+                return GateDecision::ServedBy(owner);
+            }
+            sleep(OWNER_CHECK_INTERVAL).await;
+        }
     }
 
     /// Notes which node serves the share now.
@@ -367,7 +425,7 @@ impl Gate {
                     // Another node may have had these shares meanwhile, and changed their opens.
                     let disconnected = self.opens.index().disconnected_in(&together);
                     self.opens.forget_moved(disconnected.into_iter());
-                    if self.was_on_other_device(share, root)
+                    if root.was_on_other_device(share, &self.replica)
                         && share_gate.not_mounted_since.get_or_insert_with(Instant::now).elapsed()
                             < MOUNT_TIMEOUT
                     {
@@ -434,7 +492,7 @@ impl Gate {
         held.is_for(owner);
         tokio::select! {
             () = self.replica.until(is_released) => None,
-            refusal = self.wait_for_refusal(owner, held) => {
+            refusal = held.wait_for_refusal(owner, &self.replica) => {
                 warn!(%share, %used, served_by = %owner, "refusing a tree connect: another node serves the share, or another share with the same files");
                 // One idle client at another node's own address is enough to lock out all other clients.
                 let why = format!(
@@ -447,52 +505,6 @@ impl Gate {
                 Some(refusal)
             }
         }
-    }
-
-    /// Resolves with a refusal when the client has waited long enough for `owner`.
-    async fn wait_for_refusal(&self, owner: Owner, held: &Held) -> GateDecision {
-        let mut waits_since = held.owner.map_or(held.since, |(_, since)| since);
-        let mut fewest_opens = None;
-        loop {
-            let (is_up, is_drained, opens) = self.replica.read(|state| {
-                (state.is_up(owner), state.is_drained(owner.node), state.open_counts(owner).connected)
-            });
-            let loses_clients = fewest_opens.is_some_and(|fewest| opens < fewest);
-            fewest_opens = Some(opens.min(fewest_opens.unwrap_or(opens)));
-            if held.since.elapsed() >= HELD_MAX {
-                return if is_up { GateDecision::ServedBy(owner) } else { GateDecision::Undecided };
-            }
-            // Keep waiting if the serving node is likely to release the share soon: because it is drained
-            // (even if the drain ends meanwhile), or because it is losing clients after its address has moved
-            // here.
-            if is_drained || loses_clients {
-                waits_since = Instant::now();
-            }
-            // Wait as long as it takes to declare a silent node down. A client that arrives here has more
-            // likely lost its node than used a wrong address.
-            let declaration_within = self.replica.timeouts().now().declaration_within();
-            let timeout = if held.has_moved { PASSING_CLIENT_TIMEOUT } else { declaration_within };
-            if is_up && !is_drained && waits_since.elapsed() >= timeout {
-                return GateDecision::ServedBy(owner);
-            }
-            sleep(OWNER_CHECK_INTERVAL).await;
-        }
-    }
-
-    /// Whether a share has orphans or pending deletions, and all of them recorded a different root device.
-    fn was_on_other_device(&self, share: &ShareName, root: &Root) -> bool {
-        let Some(device) = root.device else { return false };
-        self.replica.read(|state| {
-            let ids = state.has_orphans(share).then(|| state.ids_in_share(share)).into_iter().flatten();
-            let orphans = ids.filter_map(|id| state.open(id)).filter(|open| open.holder().is_none());
-            let deletes = state.deletes_pending().filter(|(_, pending)| pending.share == *share);
-            let known = orphans
-                .map(|open| open.description.file_state)
-                .chain(deletes.map(|(_, pending)| pending.file_state));
-            let devices = known.take(ORPHANS_CHECKED_MAX).flatten().map(|known| known.root_device);
-            let mut devices = devices.filter(|seen| *seen != 0).peekable();
-            devices.peek().is_some() && devices.all(|seen| seen != device)
-        })
     }
 
     /// Waits until the orphans of these shares are placed. Returns false after a timeout.
@@ -551,12 +563,7 @@ impl Gate {
     pub(crate) async fn leave(&self, connect: &TreeConnect) -> Result<(), RequestError> {
         self.journal.iter().for_each(|journal| journal.remove(*connect));
         let left = self.tree_connects().remove(connect);
-        left.iter().for_each(|share| self.forget_relaxed(connect.process, share));
-        if self.is_drained() {
-            self.has_left_shares.send_replace(true);
-            return Ok(());
-        }
-        self.release(left.into_iter().collect()).await
+        self.has_left(connect.process, left.into_iter().collect()).await
     }
 
     /// Ends all tree connects of a process that has exited.
@@ -565,7 +572,11 @@ impl Gate {
             self.tree_connects().of_process(process).for_each(|(connect, _)| journal.remove(*connect));
         }
         let left = self.tree_connects().remove_all(process);
-        left.iter().for_each(|share| self.forget_relaxed(process, share));
+        self.has_left(process, left).await
+    }
+
+    async fn has_left(&self, process: u32, left: BTreeSet<ShareName>) -> Result<(), RequestError> {
+        left.iter().for_each(|share| self.tree_connects().forget_relaxed(process, share, &self.smbd));
         if self.is_drained() {
             self.has_left_shares.send_replace(true);
             return Ok(());
@@ -598,41 +609,6 @@ impl Gate {
     /// The share of a tree connect; `None` if the share is not protected.
     pub(crate) fn share_of(&self, connect: &TreeConnect) -> Option<ShareName> {
         self.tree_connects().share_of(connect).cloned()
-    }
-
-    /// Records that a tree connect has no write-through. Returns false if that is not possible. The tree
-    /// connect must then use write-through, because the declaration assumes it.
-    pub(crate) fn note_relaxed(&self, connect: TreeConnect) -> bool {
-        let mut tree_connects = self.tree_connects();
-        let Some(share) = tree_connects.share_of(&connect) else { return false };
-        let key = (connect.process, share.clone());
-        if tree_connects.relaxed.contains_key(&key) {
-            return true;
-        }
-        let journal = Journal::of_relaxed(&self.smbd);
-        if let Err(error) = journal.add(connect, share) {
-            journal.remove(connect);
-            warn!(%share, %error, run_dir = %self.smbd.run_dir.display(), "a tree connect is strict instead of relaxed: cannot record it in the run directory");
-            return false;
-        }
-        tree_connects.relaxed.insert(key, connect);
-        true
-    }
-
-    /// Undoes [`Self::note_relaxed`] if a process has no tree connect to a share any more.
-    fn forget_relaxed(&self, process: u32, share: &ShareName) {
-        let (mut tree_connects, key) = (self.tree_connects(), (process, share.clone()));
-        if let Some(&first) = tree_connects.relaxed.get(&key)
-            && !tree_connects.has_entered(process, share)
-        {
-            tree_connects.relaxed.remove(&key);
-            Journal::of_relaxed(&self.smbd).remove(first);
-        }
-    }
-
-    /// The shares that have tree connects without write-through.
-    pub(crate) fn relaxed_shares(&self) -> BTreeSet<ShareName> {
-        self.tree_connects().relaxed_shares()
     }
 
     /// The shares that a process has entered.
@@ -694,7 +670,7 @@ impl Gate {
         self.held.lock().expect("no holder of this lock can panic")
     }
 
-    fn tree_connects(&self) -> MutexGuard<'_, TreeConnects> {
+    pub(crate) fn tree_connects(&self) -> MutexGuard<'_, TreeConnects> {
         self.tree_connects.lock().expect("no holder of this lock can panic")
     }
 }
