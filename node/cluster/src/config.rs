@@ -10,10 +10,10 @@ use support::config::{is_host, is_host_and_port};
 
 /// The upper limit of a byte budget. An open counts as at least 1 KiB, and a snapshot has at most 16 million
 /// records.
-const BYTES_MAX_MAX: u64 = 12 << 30;
+const BYTES_MAX_MAX: (u64, &str) = (12 << 30, "no node has the memory for more");
 
 /// The upper limit of `locks_max`. These locks take up to 0.9 MB of a log entry, whose limit is 1 MiB.
-const LOCKS_MAX_MAX: u64 = 32_768;
+const LOCKS_MAX_MAX: (u64, &str) = (32_768, "more would not fit into a message between nodes");
 
 /// The largest `node_down_after_ms`. No service lease is longer.
 pub const NODE_DOWN_AFTER_MAX: Duration = Duration::from_secs(60);
@@ -82,16 +82,46 @@ pub struct TimingConfig {
     pub node_down_after_ms: u64,
 }
 
-/// Limits of the replicated state. See [`Limits`]. These are the initial limits of a new cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct LimitsConfig {
+/// Defines the fields of [`Limits`] that are settings. Each has an upper limit, with the reason for it.
+macro_rules! settable_limits {
+    ($($(#[$doc:meta])+ $name:ident <= $max:expr,)+) => {
+        /// Limits of the replicated state. See [`Limits`]. These are the initial limits of a new cluster.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+        #[serde(deny_unknown_fields, default)]
+        pub struct LimitsConfig {
+            $($(#[$doc])+ pub $name: u64,)+
+        }
+
+        impl LimitsConfig {
+            pub(crate) fn fields(&mut self) -> Vec<(&'static str, &mut u64)> {
+                vec![$((stringify!($name), &mut self.$name)),+]
+            }
+
+            fn with_bounds(&self) -> Vec<(&'static str, u64, (u64, &'static str))> {
+                vec![$((stringify!($name), self.$name, $max)),+]
+            }
+        }
+
+        impl From<LimitsConfig> for Limits {
+            fn from(limits: LimitsConfig) -> Self {
+                Self { $($name: limits.$name,)+ ..Self::DEFAULT }
+            }
+        }
+
+        impl From<Limits> for LimitsConfig {
+            fn from(limits: Limits) -> Self {
+                Self { $($name: limits.$name),+ }
+            }
+        }
+    };
+}
+settable_limits! {
     /// The budget in bytes for all opens in the cluster. New opens may fill three quarters of it.
-    pub state_bytes_max: u64,
+    state_bytes_max <= BYTES_MAX_MAX,
     /// The budget in bytes for the opens of one user.
-    pub user_bytes_max: u64,
+    user_bytes_max <= BYTES_MAX_MAX,
     /// How many byte-range locks one open may have.
-    pub locks_max: u64,
+    locks_max <= LOCKS_MAX_MAX,
 }
 
 impl Peer {
@@ -268,12 +298,7 @@ impl LimitsConfig {
 
     /// Appends one message for each invalid value.
     pub fn problems(&self, problems: &mut Vec<String>) {
-        let memory = "no node has the memory for more";
-        for (name, value, (max, why)) in [
-            ("state_bytes_max", self.state_bytes_max, (BYTES_MAX_MAX, memory)),
-            ("user_bytes_max", self.user_bytes_max, (BYTES_MAX_MAX, memory)),
-            ("locks_max", self.locks_max, (LOCKS_MAX_MAX, "more would not fit into a message between nodes")),
-        ] {
+        for (name, value, (max, why)) in self.with_bounds() {
             if !(1..=max).contains(&value) {
                 problems.push(format!("[cluster.limits] {name} = {value}: must be 1 to {max}; {why}"));
             }
@@ -373,27 +398,6 @@ impl From<statedb::Timing> for TimingConfig {
             self_fence_after_ms: timing.self_fence_after.0,
             clock_skew_max_ms: timing.clock_skew_max.0,
             node_down_after_ms: timing.node_down_after.0,
-        }
-    }
-}
-
-impl From<LimitsConfig> for Limits {
-    fn from(limits: LimitsConfig) -> Self {
-        Self {
-            state_bytes_max: limits.state_bytes_max,
-            user_bytes_max: limits.user_bytes_max,
-            locks_max: limits.locks_max,
-            ..Self::DEFAULT
-        }
-    }
-}
-
-impl From<Limits> for LimitsConfig {
-    fn from(limits: Limits) -> Self {
-        Self {
-            state_bytes_max: limits.state_bytes_max,
-            user_bytes_max: limits.user_bytes_max,
-            locks_max: limits.locks_max,
         }
     }
 }

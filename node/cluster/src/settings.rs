@@ -38,9 +38,9 @@ impl Values {
         }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 10] {
+    fn fields(&mut self) -> impl Iterator<Item = (&'static str, &mut u64)> {
         let Self { timing, limits, observe } = self;
-        [
+        let others = [
             ("observe", observe),
             ("heartbeat_interval_ms", &mut timing.heartbeat_interval_ms),
             ("leader_lease_ms", &mut timing.leader_lease_ms),
@@ -48,16 +48,14 @@ impl Values {
             ("self_fence_after_ms", &mut timing.self_fence_after_ms),
             ("clock_skew_max_ms", &mut timing.clock_skew_max_ms),
             ("node_down_after_ms", &mut timing.node_down_after_ms),
-            ("state_bytes_max", &mut limits.state_bytes_max),
-            ("user_bytes_max", &mut limits.user_bytes_max),
-            ("locks_max", &mut limits.locks_max),
-        ]
+        ];
+        others.into_iter().chain(limits.fields())
     }
 
     /// All values with their names, in the order of the sample configuration.
     #[must_use]
     pub fn named(mut self) -> Vec<(&'static str, u64)> {
-        self.fields().map(|(name, value)| (name, *value)).into()
+        self.fields().map(|(name, value)| (name, *value)).collect()
     }
 
     /// Returns a copy of these values, with the named ones changed. If `node_down_after_ms` is named, the
@@ -70,7 +68,7 @@ impl Values {
         let (mut problems, mut timing) = (Vec::new(), WrittenTiming::default());
         for (name, value) in changed {
             timing.field(name).into_iter().for_each(|field| *field = Some(value));
-            match self.fields().into_iter().find(|(known, _)| *known == name) {
+            match self.fields().find(|(known, _)| *known == name) {
                 Some((_, field)) => *field = value,
                 None => problems
                     .push(format!("{name}: there is no such setting; `holdfast settings show` lists them")),

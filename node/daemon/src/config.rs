@@ -293,7 +293,7 @@ mod tests {
     #[test]
     fn limits_out_of_range_are_refused_with_their_range() {
         let problems = config(|config| {
-            config.cluster.limits = LimitsConfig { state_bytes_max: 0, user_bytes_max: 1, locks_max: 32_769 }
+            config.cluster.limits = LimitsConfig { state_bytes_max: 0, locks_max: 32_769, ..<_>::default() }
         });
         for expected in ["state_bytes_max = 0: must be 1 to", "locks_max = 32769: must be 1 to 32768"] {
             assert!(problems.iter().any(|problem| problem.contains(expected)), "{expected}: {problems:?}");
