@@ -536,7 +536,7 @@ impl Shared {
             if table.may_lead(leading.term, now) {
                 table.leads(leading.term);
                 let steps_aside = table.should_step_aside(leading.since.elapsed(), now);
-                if let Some(until) = table.aside_until().filter(|_| steps_aside.is_some()) {
+                if let Some(until) = table.aside_until.filter(|_| steps_aside.is_some()) {
                     self.aside_until.store(until.as_ns(), Ordering::Relaxed);
                 }
                 match steps_aside {

@@ -116,6 +116,39 @@ struct Promise {
     since: LeaseInstant,
 }
 
+/// The elections since this node last had a leader.
+#[derive(Debug)]
+struct Candidacy {
+    /// Since when a quorum is ready to vote.
+    electable_since: Option<LeaseInstant>,
+    /// How many elections this node has seen since it last had a leader, including its own.
+    elections: u32,
+    /// When the newest of these elections began.
+    newest_election_at: Option<LeaseInstant>,
+    /// The random part of the timeout of that election, in `0.0..1.0`.
+    jitter: f64,
+    /// Seeded with the id, because its numbers only have to differ from those of the peers.
+    random: StdRng,
+    /// Whether this node has decided to campaign, but has not asked for votes yet.
+    campaigns: bool,
+}
+
+impl Candidacy {
+    fn begin(&mut self, now: LeaseInstant) {
+        self.elections = self.elections.saturating_add(1);
+        self.newest_election_at = Some(now);
+        self.jitter = self.random.random();
+    }
+
+    /// Resets everything that belongs to an election.
+    fn end(&mut self) {
+        self.elections = 0;
+        self.newest_election_at = None;
+        self.campaigns = false;
+        self.electable_since = None;
+    }
+}
+
 /// What one node knows about its peers. This type has all inputs of an election, so it decides synchronously
 /// and its tests are table-driven.
 #[derive(Debug)]
@@ -133,18 +166,7 @@ pub(super) struct Table {
     /// The newest term in which this node has followed a leader or may have voted. The node follows no leader
     /// of an earlier term. `None` until the node has loaded its vote.
     term_min: Option<u64>,
-    /// Since when a quorum is ready to vote.
-    electable_since: Option<LeaseInstant>,
-    /// How many elections this node has seen since it last had a leader, including its own.
-    elections: u32,
-    /// When the newest of these elections began.
-    newest_election_at: Option<LeaseInstant>,
-    /// The random part of the timeout of that election, in `0.0..1.0`.
-    jitter: f64,
-    /// Seeded with the id, because its numbers only have to differ from those of the peers.
-    random: StdRng,
-    /// Whether this node has decided to campaign, but has not asked for votes yet.
-    campaigns: bool,
+    candidacy: Candidacy,
     /// The stalled operations of this node.
     pub(super) stalls: Stalls,
     /// Since when this leader has a reason to step down.
@@ -154,7 +176,7 @@ pub(super) struct Table {
     /// Since when this node's commits are stalled while the other nodes commit.
     left_behind_since: Option<LeaseInstant>,
     /// After this node has stepped down: until when it neither leads nor campaigns.
-    aside_until: Option<LeaseInstant>,
+    pub(super) aside_until: Option<LeaseInstant>,
     /// Whether this node last stepped down on request, and not because it was unfit.
     has_handed_over: bool,
     /// A requested transfer of the leadership: the successor, if one is named, and the time of the request.
@@ -175,12 +197,14 @@ impl Table {
             quorum_seen_at: None,
             promise: None,
             term_min: None,
-            electable_since: None,
-            elections: 0,
-            newest_election_at: None,
-            jitter: 0.0,
-            random: StdRng::seed_from_u64(id),
-            campaigns: false,
+            candidacy: Candidacy {
+                electable_since: None,
+                elections: 0,
+                newest_election_at: None,
+                jitter: 0.0,
+                random: StdRng::seed_from_u64(id),
+                campaigns: false,
+            },
             stalls: Stalls::default(),
             unfit_since: None,
             failed_at: None,
@@ -300,13 +324,13 @@ impl Table {
     /// Otherwise this node votes for no other node until the leader lease expires.
     pub(super) fn follow(&mut self, leader: u64, term: u64, now: LeaseInstant) -> bool {
         // A sole voter elects itself without calling `may_vote`, so its campaign must be checked here.
-        let elects_itself = self.campaigns && self.voters.is_quorum(|node| node == self.id);
+        let elects_itself = self.candidacy.campaigns && self.voters.is_quorum(|node| node == self.id);
         if elects_itself || self.term_min.is_none_or(|term_min| term < term_min) {
             return false;
         }
         self.term_min = Some(term);
         self.promise = Some(Promise { leader, since: now });
-        self.has_leader();
+        self.candidacy.end();
         true
     }
 
@@ -335,17 +359,11 @@ impl Table {
         if Some(term) > self.term_min {
             self.term_min = Some(term);
             // If this node is the candidate, `should_campaign` has already counted the election.
-            if !std::mem::take(&mut self.campaigns) {
-                self.election_begins(now);
+            if !std::mem::take(&mut self.candidacy.campaigns) {
+                self.candidacy.begin(now);
             }
         }
         true
-    }
-
-    fn election_begins(&mut self, now: LeaseInstant) {
-        self.elections = self.elections.saturating_add(1);
-        self.newest_election_at = Some(now);
-        self.jitter = self.random.random();
     }
 
     /// Notes that a peer has accepted a heartbeat of this leader, which was sent at `sent_at`.
@@ -362,23 +380,10 @@ impl Table {
             && self.aside_until.is_none_or(|until| now >= until)
     }
 
-    /// Until when this node neither leads nor campaigns.
-    pub(super) fn aside_until(&self) -> Option<LeaseInstant> {
-        self.aside_until
-    }
-
     /// Notes that this node leads in this term.
     pub(super) fn leads(&mut self, term: u64) {
         self.note_term(term);
-        self.has_leader();
-    }
-
-    /// Resets everything that belongs to an election.
-    fn has_leader(&mut self) {
-        self.elections = 0;
-        self.newest_election_at = None;
-        self.campaigns = false;
-        self.electable_since = None;
+        self.candidacy.end();
     }
 
     /// The send time of this leader's newest heartbeat in `term` that a quorum has accepted.
@@ -420,26 +425,26 @@ impl Table {
         });
         let ranks: Vec<_> = ranks.collect();
         if !is_electable || self.aside_until.is_some_and(|until| now < until) {
-            self.electable_since = None;
+            self.candidacy.electable_since = None;
             return false;
         }
         let better = ranks.iter().filter(|rank| **rank > own_rank).count();
         let better = u32::try_from(better).unwrap_or(u32::MAX);
         let timeout = ELECTION_LEASES * self.timeouts.leader_lease();
-        let turn = match self.newest_election_at {
-            None => *self.electable_since.get_or_insert(now) + timeout * better,
-            Some(newest_election_at) => match self.elections.saturating_sub(1) / 2 {
+        let turn = match self.candidacy.newest_election_at {
+            None => *self.candidacy.electable_since.get_or_insert(now) + timeout * better,
+            Some(newest_election_at) => match self.candidacy.elections.saturating_sub(1) / 2 {
                 0 => newest_election_at + timeout * (better + 1),
                 doublings => {
                     let timeout = timeout * (1 << doublings.min(DOUBLINGS_MAX));
-                    newest_election_at + timeout + (timeout * (better + 1)).mul_f64(self.jitter)
+                    newest_election_at + timeout + (timeout * (better + 1)).mul_f64(self.candidacy.jitter)
                 }
             },
         };
         let is_due = now >= turn;
         if is_due {
-            self.campaigns = true;
-            self.election_begins(now);
+            self.candidacy.campaigns = true;
+            self.candidacy.begin(now);
         }
         is_due
     }
