@@ -7,7 +7,6 @@
 
 #![expect(clippy::disallowed_types, reason = "wrapped, so that it cannot be iterated")]
 
-use std::borrow::Borrow;
 use std::collections::HashMap;
 use std::hash::Hash;
 
@@ -26,17 +25,11 @@ impl<K: Eq + Hash, V> UnorderedMap<K, V> {
         self.0.len()
     }
 
-    pub(super) fn get<Q: Eq + Hash + ?Sized>(&self, key: &Q) -> Option<&V>
-    where
-        K: Borrow<Q>,
-    {
+    pub(super) fn get(&self, key: &K) -> Option<&V> {
         self.0.get(key)
     }
 
-    pub(super) fn get_mut<Q: Eq + Hash + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
-    where
-        K: Borrow<Q>,
-    {
+    pub(super) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         self.0.get_mut(key)
     }
 
@@ -44,10 +37,7 @@ impl<K: Eq + Hash, V> UnorderedMap<K, V> {
         self.0.insert(key, value)
     }
 
-    pub(super) fn remove<Q: Eq + Hash + ?Sized>(&mut self, key: &Q) -> Option<V>
-    where
-        K: Borrow<Q>,
-    {
+    pub(super) fn remove(&mut self, key: &K) -> Option<V> {
         self.0.remove(key)
     }
 }
