@@ -17,7 +17,6 @@ mod cluster_version;
 mod command;
 mod databases;
 mod delete_on_close;
-mod display;
 mod drain;
 mod event;
 mod file_state;

@@ -1,9 +1,10 @@
 //! Why the cluster closes an open.
 
-use crate::state::display::display_names;
+use derive_more::Display;
 
 /// Why an open was closed although its client did not request it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
+#[display(rename_all = "kebab-case")]
 pub enum CloseReason {
     /// Its client did not reclaim it in time.
     Expired,
@@ -52,24 +53,4 @@ impl CloseReason {
     pub fn is_refusal(self) -> bool {
         !matches!(self, Self::Expired | Self::Purged | Self::Operator) && !Self::UNPROTECTED.contains(&self)
     }
-}
-
-display_names! { CloseReason:
-    Expired => "expired",
-    Purged => "purged",
-    Operator => "operator",
-    Dirty => "dirty",
-    FileChanged => "file-changed",
-    FileRolledBack => "file-rolled-back",
-    FileMissing => "file-missing",
-    OtherDevice => "other-device",
-    OtherSharePath => "other-share-path",
-    SeveralOpens => "several-opens",
-    SambaRefused => "samba-refused",
-    FenceFailed => "fence-failed",
-    UserBudget => "user-budget",
-    ClusterBudget => "cluster-budget",
-    TooLarge => "too-large",
-    DiskFull => "disk-full",
-    NotReplicated => "not-replicated",
 }

@@ -1,6 +1,6 @@
 //! The cluster version, which lets nodes of different releases work in one cluster.
 
-use crate::state::display::display_inner;
+use derive_more::Display;
 
 /// The commands, rules and fields that the cluster uses: those of this version and of all earlier ones.
 ///
@@ -10,7 +10,7 @@ use crate::state::display::display_inner;
 ///
 /// Every release supports all earlier versions. Versions 0 to 3 are identical, and the first release uses
 /// version 3.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 pub struct ClusterVersion(pub u32);
 
 impl ClusterVersion {
@@ -20,5 +20,3 @@ impl ClusterVersion {
     /// The newest version that this release supports.
     pub const NEWEST: Self = Self::STORAGE_FENCE;
 }
-
-display_inner!(ClusterVersion);

@@ -7,8 +7,6 @@ use std::sync::Arc;
 
 use derive_more::Display;
 
-use crate::state::display::display_inner;
-
 /// The position of an entry in the Raft log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 #[display("{term}/{index}")]
@@ -20,12 +18,12 @@ pub struct LogId {
 }
 
 /// A Holdfast node: one sidecar and the SMB service beside it. Chosen by the operator, and never changed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 pub struct NodeId(pub u64);
 
 /// The number of one start of a node's SMB service. It increases with each start, and is the fencing token:
 /// all requests of a superseded or dead incarnation are refused.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 pub struct Incarnation(pub u64);
 
 /// The random id of one start of an SMB service. If only the sidecar restarts, instance and incarnation stay
@@ -44,8 +42,9 @@ pub struct Owner {
 }
 
 /// The persistent half of an SMB2 FileId (MS-SMB2 3.3.1.10, `Open.DurableFileId`): unique in the
-/// cluster, and the same before and after a reconnect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// cluster, and the same before and after a reconnect. All commands and logs show it in hexadecimal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
+#[display("{_0:x}")]
 pub struct DurableFileId(pub u64);
 
 /// The CreateGuid of a durable v2 request (MS-SMB2 2.2.13.2.11). All zero for a v1 handle.
@@ -73,7 +72,7 @@ pub struct FileKey {
 }
 
 /// The name of a share, in lower case: SMB compares share names without regard to case.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 pub struct ShareName(Arc<str>);
 
 impl ShareName {
@@ -92,7 +91,7 @@ impl ShareName {
 
 /// A directory that contains files of a share. The path is absolute, has no links, and is the same for the
 /// SMB servers of all nodes.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 pub struct Directory(Arc<str>);
 
 impl Directory {
@@ -127,7 +126,7 @@ impl Directory {
 }
 
 /// A security identifier in its string form, `S-1-5-21-…`: the `DurableOwner` of an open.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 pub struct Sid(pub Arc<str>);
 
 /// The identity of a clustered application. It lets a new instance of the application take over the files of
@@ -157,15 +156,6 @@ pub struct LeaseId {
     pub client_guid: ClientGuid,
     /// The lease key.
     pub key: LeaseKey,
-}
-
-display_inner!(NodeId, Incarnation, ShareName, Directory, Sid);
-
-/// In hexadecimal digits, as in all commands and logs.
-impl fmt::Display for DurableFileId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::LowerHex::fmt(&self.0, f)
-    }
 }
 
 impl FromStr for DurableFileId {

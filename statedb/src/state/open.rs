@@ -10,7 +10,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use crate::state::display::display_names;
+use derive_more::Display;
+
 use crate::state::{
     AppInstance, Arbiter, ByteRangeLock, ClientGuid, CreateGuid, DurableFileId, FileKey, FileState, LeaseId,
     Millis, Oplock, OplockState, Owner, ShareName, Sid, Timestamp, fnv_1a,
@@ -53,11 +54,14 @@ pub enum CreateAction {
 }
 
 /// What the client was promised about its open.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
+#[display(rename_all = "kebab-case")]
 pub enum Durability {
     /// Durable handle, version 1 (MS-SMB2 3.3.5.9.6).
+    #[display("durable-v1")]
     DurableV1,
     /// Durable handle, version 2 (MS-SMB2 3.3.5.9.10).
+    #[display("durable-v2")]
     DurableV2,
     /// Resilient handle (MS-SMB2 3.3.5.15.9).
     Resilient,
@@ -279,13 +283,6 @@ impl Open {
             OpenState::Disconnected { .. } => None,
         }
     }
-}
-
-display_names! { Durability:
-    DurableV1 => "durable-v1",
-    DurableV2 => "durable-v2",
-    Resilient => "resilient",
-    Persistent => "persistent",
 }
 
 impl fmt::Display for OpenState {

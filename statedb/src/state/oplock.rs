@@ -2,8 +2,9 @@
 
 use std::fmt;
 
+use derive_more::Display;
+
 use crate::state::LeaseKey;
-use crate::state::display::display_names;
 
 /// What a lease allows its holder to cache (MS-SMB2 2.2.13.2.8).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -86,17 +87,20 @@ pub struct Lease {
 }
 
 /// What the open may cache: `Open.OplockLevel` (MS-SMB2 3.3.1.10).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
+#[display(rename_all = "kebab-case")]
 pub enum Oplock {
     /// Nothing.
     None,
     /// Read caching, shared.
+    #[display("level2")]
     LevelII,
     /// Read and write caching.
     Exclusive,
     /// Read, write and handle caching.
     Batch,
     /// What the lease allows.
+    #[display("{}", _0.state)]
     Lease(Lease),
 }
 
@@ -131,7 +135,8 @@ impl Oplock {
 }
 
 /// `Open.OplockState` (MS-SMB2 3.3.1.10).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
+#[display(rename_all = "kebab-case")]
 pub enum OplockState {
     /// No break is in progress.
     Held,
@@ -152,23 +157,6 @@ impl fmt::Display for LeaseState {
         }
         Ok(())
     }
-}
-
-impl fmt::Display for Oplock {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Lease(lease) => lease.state.fmt(f),
-            Self::None => f.write_str("none"),
-            Self::LevelII => f.write_str("level2"),
-            Self::Exclusive => f.write_str("exclusive"),
-            Self::Batch => f.write_str("batch"),
-        }
-    }
-}
-
-display_names! { OplockState:
-    Held => "held",
-    Breaking => "breaking",
 }
 
 #[cfg(test)]

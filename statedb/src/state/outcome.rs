@@ -2,12 +2,16 @@
 
 use std::fmt;
 
+use derive_more::Display;
+
 use crate::state::{DurableFileId, Incarnation, Rejection, Timestamp};
 
 /// The result of an applied command. The same on every replica.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Display)]
+#[display(rename_all = "kebab-case")]
 pub enum Outcome {
     /// The SMB service may act, as this incarnation.
+    #[display("registered incarnation={incarnation} first_sequence={first_sequence}")]
     Registered {
         /// A new incarnation for a new instance. An instance that registers again keeps its incarnation.
         incarnation: Incarnation,
@@ -17,6 +21,7 @@ pub enum Outcome {
     },
     /// The incarnation is fenced. If it was already fenced, nothing has changed. Opens that are not listed
     /// here are listed in the responses to later `OrphanOpens` commands.
+    #[display("node-down disconnected={} closed={}", List(disconnected), List(closed))]
     NodeDown {
         /// The opens that are orphans now.
         disconnected: Vec<DurableFileId>,
@@ -24,6 +29,7 @@ pub enum Outcome {
         closed: Vec<DurableFileId>,
     },
     /// Disconnected opens have expired.
+    #[display("expired closed={}", List(closed))]
     Expired {
         /// The closed opens, ordered by deadline.
         closed: Vec<DurableFileId>,
@@ -33,6 +39,7 @@ pub enum Outcome {
     /// The changes, or the observation, are recorded.
     Updated,
     /// The open is disconnected.
+    #[display("disconnected until={until}")]
     Disconnected {
         /// Until when it can be reclaimed (`Open.DurableOpenScavengerTimeout`).
         until: Timestamp,
@@ -49,30 +56,8 @@ pub enum Outcome {
     /// The settings have changed.
     SettingsChanged,
     /// The request is refused.
+    #[display("rejected: {_0}")]
     Rejected(Rejection),
-}
-
-impl fmt::Display for Outcome {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Registered { incarnation, first_sequence } => {
-                write!(f, "registered incarnation={incarnation} first_sequence={first_sequence}")
-            }
-            Self::NodeDown { disconnected, closed } => {
-                write!(f, "node-down disconnected={} closed={}", List(disconnected), List(closed))
-            }
-            Self::Expired { closed } => write!(f, "expired closed={}", List(closed)),
-            Self::Granted => f.write_str("granted"),
-            Self::Updated => f.write_str("updated"),
-            Self::Disconnected { until } => write!(f, "disconnected until={until}"),
-            Self::Reclaimed => f.write_str("reclaimed"),
-            Self::Closed => f.write_str("closed"),
-            Self::ShareServed => f.write_str("share-served"),
-            Self::ShareReleased => f.write_str("share-released"),
-            Self::SettingsChanged => f.write_str("settings-changed"),
-            Self::Rejected(rejection) => write!(f, "rejected: {rejection}"),
-        }
-    }
 }
 
 /// Ids with commas between them, `-` for none.

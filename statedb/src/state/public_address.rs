@@ -6,11 +6,12 @@
 
 use std::sync::Arc;
 
-use crate::state::display::display_inner;
+use derive_more::Display;
+
 use crate::state::{Outcome, Owner, State};
 
 /// An IP address to which clients connect. The state treats it as an opaque string.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 pub struct PublicAddress(Arc<str>);
 
 impl PublicAddress {
@@ -29,8 +30,6 @@ impl PublicAddress {
         &self.0
     }
 }
-
-display_inner!(PublicAddress);
 
 impl State {
     /// The owner of a public address. `None` if it is free.

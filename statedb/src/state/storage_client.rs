@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use derive_more::Display;
 
-use crate::state::display::display_names;
 use crate::state::{Incarnation, NodeId};
 
 /// A node's client of storage that needs a fence.
@@ -25,7 +24,8 @@ pub struct StorageClient {
 }
 
 /// Whether a node's client of the storage may write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
+#[display(rename_all = "kebab-case")]
 pub enum StorageState {
     /// It has no writes of an SMB service in flight. The node admits no client.
     Released,
@@ -39,15 +39,6 @@ pub enum StorageState {
     Fenced,
     /// The fence has failed for good, and the opens are closed. The node has to replace it.
     Unfenced,
-}
-
-display_names! { StorageState:
-    Released => "released",
-    Attached => "attached",
-    Due => "due",
-    Fencing => "fencing",
-    Fenced => "fenced",
-    Unfenced => "unfenced",
 }
 
 /// A change of a [`StorageClient`]. One that its state does not allow has no effect.

@@ -3,10 +3,13 @@
 use std::fmt;
 use std::time::Duration;
 
+use derive_more::Display;
+
 /// An instant of cluster time, in milliseconds since the cluster began.
 ///
 /// Cluster time is carried in the log and never goes back. It says nothing about the wall clock.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
+#[display("{}", Millis(*_0))]
 pub struct Timestamp(pub u64);
 
 /// A length of time in milliseconds.
@@ -31,12 +34,6 @@ impl From<Duration> for Millis {
     /// Rounds down. Saturates.
     fn from(length: Duration) -> Self {
         Self(u64::try_from(length.as_millis()).unwrap_or(u64::MAX))
-    }
-}
-
-impl fmt::Display for Timestamp {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Millis(self.0).fmt(f)
     }
 }
 
