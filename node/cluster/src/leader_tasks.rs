@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use crate::liveness::{Leading, PeerStatus};
-use crate::raft::RaftNode;
+use crate::raft::{RaftNode, hand_over, propose};
 
 /// The leader checks the state for due work at most this often, however many entries it applies.
 const READ_INTERVAL_MIN: Duration = Duration::from_millis(20);
@@ -66,7 +66,7 @@ async fn commit_due_work(raft: &RaftNode) -> Option<Duration> {
             Ok(command) => command,
             Err(idle_for) => break idle_for,
         };
-        match raft.propose_local(command).await {
+        match propose::as_leader(raft, command).await {
             Ok((_, Outcome::NodeDown { disconnected: more, closed: gone })) => {
                 disconnected += more.len();
                 closed += gone.len();
@@ -98,7 +98,7 @@ fn next_command(raft: &RaftNode) -> Result<Command, Option<Duration>> {
     let expiry_in = deadline.map_or(Duration::MAX, |deadline| {
         Duration::from_millis(deadline.0.saturating_sub(raft.cluster_now().0))
     });
-    let digest_in = raft.digest_due_in();
+    let digest_in = raft.applied.digests().due_in();
     if expiry_in.is_zero() {
         Ok(Command::ExpireOpens)
     } else if !opens.is_empty() {
@@ -121,8 +121,10 @@ pub async fn hand_over_while_drained(raft: Arc<RaftNode>, stop: CancellationToke
         }
         // The leadership goes only to a named successor. An open election could elect another drained node,
         // or split the vote, and a cluster without a leader soon fences all its SMB services.
-        let Some(successor) = raft.leading().and_then(|_| raft.successor(|_| true)) else { return };
-        if let Err(error) = raft.transfer_leadership(Some(successor)).await {
+        let Some(successor) = raft.leading().and_then(|_| hand_over::successor(&raft, |_| true)) else {
+            return;
+        };
+        if let Err(error) = hand_over::transfer(&raft, Some(successor)).await {
             debug!(%error, "failed to transfer the leadership of this drained node");
         }
     })
@@ -137,9 +139,9 @@ pub async fn follow_load(raft: Arc<RaftNode>, stop: CancellationToken) {
         if busiest.is_none() || busiest_in_next_window(&raft).await != busiest {
             return;
         }
-        let Some(successor) = raft.successor(|node| Some(node) == busiest) else { return };
+        let Some(successor) = hand_over::successor(&raft, |node| Some(node) == busiest) else { return };
         info!(node_id = %successor, "transferring Raft leadership to the node with the highest request rate");
-        if let Err(error) = raft.transfer_leadership(Some(successor)).await {
+        if let Err(error) = hand_over::transfer(&raft, Some(successor)).await {
             debug!(%error, "failed to transfer the leadership");
         }
     })
@@ -211,7 +213,7 @@ fn overdue(raft: &RaftNode) -> Option<(Leading, Vec<Owner>)> {
         let up = state.nodes().filter(|(_, node)| node.state == NodeState::Up);
         up.map(|(id, node)| Owner { node: id, incarnation: node.incarnation }).collect()
     });
-    Some((leading, raft.liveness().overdue(&leading, up, raft.is_forced(), &timeouts)))
+    Some((leading, raft.liveness().overdue(&leading, up, raft.membership().is_forced(), &timeouts)))
 }
 
 async fn declare_down(raft: &RaftNode, leading: &Leading, Owner { node, incarnation }: Owner) {
@@ -220,7 +222,7 @@ async fn declare_down(raft: &RaftNode, leading: &Leading, Owner { node, incarnat
     let declaration = Command::NodeDown { node, incarnation, silence: Some(silence) };
     // A leader that was paused finds all nodes silent. So the declaration is only valid in this leader's
     // term.
-    match raft.propose_in_term(leading.term, declaration).await {
+    match propose::in_term(raft, leading.term, declaration).await {
         Ok((_, Outcome::NodeDown { disconnected, closed })) => info!(
             node_id = %node, %incarnation, disconnected = disconnected.len(), closed = closed.len(),
             "a node is down; its clients can reclaim their opens"

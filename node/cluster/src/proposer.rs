@@ -13,7 +13,7 @@ use statedb::{Command, FileChanging, LogId, Origin, Outcome, Owner, Rejection, R
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use crate::raft::{ProposeError, RaftNode};
+use crate::raft::{ProposeError, RaftNode, disk_space, propose, revocations};
 
 /// How many requests of one task are in progress at the same time.
 const AT_ONCE_MAX: usize = 64;
@@ -85,7 +85,7 @@ impl Proposer {
     /// committed. If the request is too large for the log. If the response is lost
     /// ([`RequestError::AnswerLost`]).
     pub async fn propose(&self, request: Request) -> Result<Decided, RequestError> {
-        if matches!(request, Request::Grant(_)) && !self.raft.has_space_for_opens() {
+        if matches!(request, Request::Grant(_)) && !disk_space::has_space_for_opens(&self.raft) {
             let applied = self.raft.read(State::applied).unwrap_or_default();
             return Ok((applied, Outcome::Rejected(Rejection::DiskFull)));
         }
@@ -102,9 +102,9 @@ impl Proposer {
             request,
             Request::FileChanging(FileChanging { is_dirty: true, .. }) | Request::KeepFile(_)
         ) {
-            self.wait_for_disks(self.raft.synced_through(decided.0.index)).await?;
+            self.wait_for_disks(revocations::synced_through(&self.raft, decided.0.index)).await?;
         }
-        self.wait_for_disks(self.raft.revocations_synced(decided.0, file)).await?;
+        self.wait_for_disks(revocations::synced(&self.raft, decided.0, file)).await?;
         Ok(decided)
     }
 
@@ -116,7 +116,7 @@ impl Proposer {
     /// As [`Self::propose`].
     pub async fn propose_synced(&self, request: Request) -> Result<Decided, RequestError> {
         let decided = self.propose(request).await?;
-        self.wait_for_disks(self.raft.synced_through(decided.0.index)).await?;
+        self.wait_for_disks(revocations::synced_through(&self.raft, decided.0.index)).await?;
         Ok(decided)
     }
 
@@ -162,8 +162,8 @@ impl Proposer {
             Err(_) => None,
         };
         let asked_at = Instant::now();
-        let response = self.raft.propose_until(command, definite).await;
-        self.raft.commit_times().observe(asked_at.elapsed().as_secs_f64());
+        let response = propose::propose_until(&self.raft, command, definite).await;
+        self.raft.proposals.commits.observe(asked_at.elapsed().as_secs_f64());
         response
     }
 

@@ -40,38 +40,37 @@ mod voting;
 // `RaftNode`, which owns the parts above.
 mod node;
 
-// What a node does: each module adds methods to `RaftNode`.
-mod canary;
+// What a node does: tasks and operations that use a `RaftNode`.
+pub mod canary;
 mod discovery;
-mod disk_space;
-mod hand_over;
-mod health;
+pub mod disk_space;
+pub mod hand_over;
+pub mod health;
 mod lifecycle;
-mod membership;
-mod propose;
+pub mod membership;
+pub(crate) mod propose;
 mod purge;
 mod recovery;
-mod revocations;
+pub(crate) mod revocations;
 mod server;
-mod settings_changes;
+pub mod settings_changes;
 mod snapshot;
-mod stream_server;
+pub mod stream_server;
 
 #[cfg(test)]
 mod tests;
 
 pub use self::hand_over::HandOverError;
-pub use self::health::RaftFailed;
 pub use self::lifecycle::{RaftNodeConfig, StartError};
 pub use self::membership::QuorumError;
-pub use self::node::{RaftNode, RaftStatus};
+pub use self::node::{Canaries, RaftNode, RaftStatus, Storage};
 pub use self::peer_client::{PeerClient, REPORT_ON_OPENS_TIMEOUT};
 pub use self::propose::ProposeError;
 pub use self::purge::LogLimits;
 #[cfg(test)]
 pub(crate) use self::server::NoPeerRequests;
 pub use self::server::{PeerRequestHandler, RaftService};
-pub use self::state_machine::{AppliedEntry, LoadError, Observer, StateChange};
+pub use self::state_machine::{AppliedEntry, AppliedState, LoadError, Observer, StateChange};
 pub use self::voting::RecoveryStatus;
 
 /// The size limit of an encoded command, in bytes. An open takes at most 64 KiB plus its locks, and larger

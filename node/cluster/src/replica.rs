@@ -55,7 +55,7 @@ impl Replica {
     /// A copy of the history, as far as this node has applied the log.
     #[must_use]
     pub fn history(&self) -> ReplicatedHistory {
-        self.0.history()
+        self.0.applied.history()
     }
 
     /// The opens that an SMB server owns or keeps, ordered by id. This works on a copy of the opens, so it
@@ -142,13 +142,13 @@ impl Replica {
     /// and must read the whole state.
     #[must_use]
     pub fn state_changes(&self) -> broadcast::Receiver<Arc<StateChange>> {
-        self.0.state_changes()
+        self.0.applied.state_changes()
     }
 
     /// All events of the cluster from now on.
     #[must_use]
     pub fn events(&self) -> Subscription {
-        self.0.events().subscribe(self.read(State::next_event))
+        self.0.applied.events().subscribe(self.read(State::next_event))
     }
 }
 

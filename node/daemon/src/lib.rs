@@ -20,7 +20,10 @@ use cluster::net::access::{CertificateName, Role};
 use cluster::net::listen::{self, Sorted};
 use cluster::net::tls::Tls;
 use cluster::net::transport::Transport;
-use cluster::raft::{LogLimits, PeerRequestHandler, RaftNode, RaftNodeConfig};
+use cluster::raft::{
+    LogLimits, PeerRequestHandler, RaftNode, RaftNodeConfig, RaftService, canary, disk_space, health,
+    membership, stream_server,
+};
 use cluster::renewal;
 use cluster::replica::Replica;
 use cluster::service_lease::ServiceLease;
@@ -148,7 +151,7 @@ pub fn run_clusterd(config: &Config) -> anyhow::Result<()> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ended {
     BySignal(&'static str),
-    /// See [`RaftNode::next_generation`].
+    /// See [`membership::next_generation`].
     ForNextGeneration,
 }
 
@@ -209,11 +212,15 @@ async fn run_until_stopped(
     let ended = tokio::select! {
         biased;
         // Check Raft first: its failure also ends some tasks, and is the root cause to report.
-        failure = parts.raft.failed() => Err(anyhow::Error::new(failure).context("this node cannot continue")),
-        failure = tasks::failed() => Err(anyhow::Error::new(failure).context("this node cannot continue")),
+        failure = health::failed(&parts.raft) => {
+            Err(anyhow::Error::new(failure).context("this node cannot continue"))
+        }
+        failure = tasks::failed() => {
+            Err(anyhow::Error::new(failure).context("this node cannot continue"))
+        }
         _ = terminate.recv() => Ok(Ended::BySignal("SIGTERM")),
         _ = interrupt.recv() => Ok(Ended::BySignal("SIGINT")),
-        saved = parts.raft.next_generation() => {
+        saved = membership::next_generation(&parts.raft) => {
             saved.map(|()| Ended::ForNextGeneration).context("cannot record the new generation of the cluster")
         }
         error = serve_smb(&parts, &point, switch, &stop) => Err(error),
@@ -222,7 +229,7 @@ async fn run_until_stopped(
     if let Ok(Ended::BySignal(reason)) = &ended {
         info!(reason, "shutting down");
         parts.storage.settle().await;
-        parts.raft.leave().await;
+        membership::leave(&parts.raft).await;
     }
     stop.cancel();
     if let Some(service) = parts.smb_service.get() {
@@ -281,7 +288,7 @@ async fn start_parts(
         }
     })
     .with_context(|| format!("cannot start on {}", config.node.data_dir.display()))?;
-    raft.watch_disk_space();
+    disk_space::watch(&raft);
     let replica = Replica::of(&raft);
     let addresses = config.cluster.public_addresses.clone();
     let texts = addresses.iter().map(|it| it.address.to_string()).collect();
@@ -371,10 +378,10 @@ async fn serve_grpc(
     let Sorted { calls, outside_calls, peer_streams, beats } =
         listen::sorted(listener, transport.clone(), clusterd).context("cannot start the listener thread")?;
     raft.liveness().serve(beats);
-    let serve_peer_streams = Arc::clone(raft).serve_peer_streams(peer_streams);
+    let serve_peer_streams = stream_server::serve_peer_streams(Arc::clone(raft), peer_streams);
     spawn_lasting("peer-streams", stop.clone().run_until_cancelled_owned(serve_peer_streams));
     let process_nonce = rand::random();
-    let peers = raft.server(Arc::clone(parts));
+    let peers = RaftService::server(Arc::clone(raft), Arc::clone(parts));
     let handles = HandleService::server(Arc::clone(raft), point.clone());
     let events = EventService::server(Arc::clone(raft), stop.clone());
     let ops = OpsService::new(Arc::clone(parts), process_nonce).server();
@@ -417,7 +424,7 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     let raft = || Arc::clone(&parts.raft);
     let service::Context { replica, lease, history, hooks, .. } = parts.smbd.clone();
     spawn_lasting("leader-tasks", leader_tasks::run(raft(), stop.clone()));
-    spawn_lasting("canaries", stop.clone().run_until_cancelled_owned(raft().send_canaries()));
+    spawn_lasting("canaries", stop.clone().run_until_cancelled_owned(canary::send_canaries(raft())));
     spawn_lasting("leader-follows-load", leader_tasks::follow_load(raft(), stop.clone()));
     spawn_lasting("drained-leader", leader_tasks::hand_over_while_drained(raft(), stop.clone()));
     spawn_lasting("reports", stop.clone().run_until_cancelled_owned(exchange::run(Arc::clone(parts))));

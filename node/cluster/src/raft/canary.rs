@@ -9,7 +9,7 @@
 //! - sends a padded *probe* to each peer, because a link between two followers carries no entries until one
 //!   of them leads.
 //!
-//! A canary, sync or probe that is still pending after `stalled_after` is reported in the node's [`Stalls`].
+//! A canary, sync or probe that is still pending after `stalled_after` is reported in the node's `Stalls`.
 
 use std::convert::Infallible;
 use std::sync::{Arc, PoisonError};
@@ -35,124 +35,116 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a failed attempt.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-impl RaftNode {
-    /// Sends canaries and probes. Never returns.
-    pub async fn send_canaries(self: Arc<Self>) {
-        let probes = self.identity.members.for_each_peer(|peer, _| self.probe(peer));
-        future::join(self.commit_canaries(), probes).await;
-    }
+/// Sends canaries and probes. Never returns.
+pub async fn send_canaries(raft: Arc<RaftNode>) {
+    let probes = raft.identity.members.for_each_peer(|peer, _| probe(&raft, peer));
+    future::join(commit_canaries(&raft), probes).await;
+}
 
-    async fn commit_canaries(&self) {
-        loop {
-            let canary = self.canaries.commit.begin();
-            let log_id = loop {
-                // Without a quorum, canaries cannot commit, and would only fill the leader's log.
-                if self.liveness.has_quorum()
-                    && let Ok((log_id, _)) = self.propose(Command::Canary).await
-                {
-                    break log_id;
-                }
-                sleep(RETRY_INTERVAL).await;
-            };
-            self.applied_through(log_id.index).await;
-            drop(canary);
-            *self.canaries.applied_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
-            sleep(INTERVAL).await;
-        }
-    }
-
-    async fn probe(&self, peer: u64) {
-        let pending = &Pending::default();
-        self.canaries.probes.lock().unwrap_or_else(PoisonError::into_inner).insert(peer, pending.clone());
-        // Declared outside the loop, so that a reconnect does not reset the probe's age.
-        let mut unanswered = None;
-        loop {
-            unanswered.get_or_insert_with(|| pending.begin());
-            if self.liveness.peers().iter().any(|status| status.node.0 == peer && status.is_reachable) {
-                let Err(error) = self.probe_on_one_stream(peer, pending, &mut unanswered).await;
-                debug!(node_id = peer, error = %chain(&error), "failed to probe a peer; retrying");
+async fn commit_canaries(raft: &RaftNode) {
+    loop {
+        let canary = raft.canaries.commit.begin();
+        let log_id = loop {
+            // Without a quorum, canaries cannot commit, and would only fill the leader's log.
+            if raft.liveness.has_quorum()
+                && let Ok((log_id, _)) = raft.propose(Command::Canary).await
+            {
+                break log_id;
             }
             sleep(RETRY_INTERVAL).await;
-        }
-    }
-
-    async fn probe_on_one_stream(
-        &self,
-        peer: u64,
-        pending: &Pending,
-        unanswered: &mut Option<Operation>,
-    ) -> Result<Infallible, PeerStreamError> {
-        let mut probes = self.peers.open_probes(peer).await?;
-        loop {
-            probes.send(pb::Probe { padding: peer_stream::padding() }).await?;
-            probes.next().await.ok_or(PeerStreamError::Closed)??;
-            *unanswered = None;
-            sleep(INTERVAL).await;
-            *unanswered = Some(pending.begin());
-        }
-    }
-
-    /// The checks that are overdue. The liveness thread calls this, so it waits for nothing.
-    pub(super) fn stalls(&self) -> Stalls {
-        let stalled_after = self.timeouts().now().stalled_after();
-        let probes = self.canaries.probes.lock().unwrap_or_else(PoisonError::into_inner);
-        let probes = probes.iter().filter(|(_, probe)| probe.age() >= stalled_after);
-        Stalls {
-            commit: self.canaries.commit.age() >= stalled_after,
-            sync: self.storage.acknowledgements.syncs.age() >= stalled_after,
-            probes: probes.map(|(peer, _)| *peer).collect(),
-        }
-    }
-
-    /// The time since this node has last applied a canary of its own. `None` before the first.
-    #[must_use]
-    pub fn canary_age(&self) -> Option<Duration> {
-        self.canaries.applied_at.lock().unwrap_or_else(PoisonError::into_inner).map(|at| at.elapsed())
-    }
-
-    /// Why this node cannot commit reliably now, in one sentence. `None` if it is not stalled.
-    #[must_use]
-    pub fn stalled_because(&self) -> Option<String> {
-        let stalls = self.stalls();
-        let seconds = |pending: &Pending| pending.age().as_secs();
-        if stalls.sync {
-            let seconds = seconds(&self.storage.acknowledgements.syncs);
-            let dir = self.storage.data_dir.display();
-            Some(format!("a sync of its log has not returned for {seconds} s: check the disk of {dir}"))
-        } else if !self.liveness.has_quorum() || self.recovery().is_some() {
-            // A lost quorum and a recovery are reported separately, and explain the missing canary.
-            None
-        } else if stalls.commit {
-            Some(format!(
-                "its test commit has not returned for {} s although heartbeats arrive: check the disks of the nodes, and the MTU of the network between them",
-                seconds(&self.canaries.commit)
-            ))
-        } else {
-            self.canary_age().is_none().then(|| "its first test commit has not returned yet".to_owned())
-        }
-    }
-
-    /// One warning for each running peer that this node's probes do not reach.
-    #[must_use]
-    pub fn broken_links(&self) -> Vec<String> {
-        let stalled = self.stalls().probes;
-        let runs = |peer: NodeId| self.liveness.is_reachable_from_some_node(peer);
-        let peers = self.liveness.peers().into_iter();
-        let broken =
-            peers.filter(|peer| stalled.contains(&peer.node.0) && !peer.is_recovering && runs(peer.node));
-        let sentence = |peer: NodeId| {
-            format!(
-                "its full-size packets do not reach node {peer}, so these two cannot go on without the others: check that the firewall admits the sidecar's port, then the MTU"
-            )
         };
-        broken.map(|peer| sentence(peer.node)).collect()
+        raft.applied_through(log_id.index).await;
+        drop(canary);
+        *raft.canaries.applied_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        sleep(INTERVAL).await;
     }
+}
 
-    pub(super) fn register_canary_metrics(&self, registry: &mut Registry) {
-        let age = |pending: &Pending| ConstGauge::new(pending.age().as_secs_f64());
-        let help = "How long this node has waited for its current test commit. It makes one each second";
-        registry.register("canary_pending_seconds", help, age(&self.canaries.commit));
-        let help = "The age of the oldest entry that the log of this node has not synced";
-        registry.register("log_sync_pending_seconds", help, age(&self.storage.acknowledgements.syncs));
+async fn probe(raft: &RaftNode, peer: u64) {
+    let pending = &Pending::default();
+    raft.canaries.probes.lock().unwrap_or_else(PoisonError::into_inner).insert(peer, pending.clone());
+    // Declared outside the loop, so that a reconnect does not reset the probe's age.
+    let mut unanswered = None;
+    loop {
+        unanswered.get_or_insert_with(|| pending.begin());
+        if raft.liveness.peers().iter().any(|status| status.node.0 == peer && status.is_reachable) {
+            let Err(error) = probe_on_one_stream(raft, peer, pending, &mut unanswered).await;
+            debug!(node_id = peer, error = %chain(&error), "failed to probe a peer; retrying");
+        }
+        sleep(RETRY_INTERVAL).await;
     }
+}
+
+async fn probe_on_one_stream(
+    raft: &RaftNode,
+    peer: u64,
+    pending: &Pending,
+    unanswered: &mut Option<Operation>,
+) -> Result<Infallible, PeerStreamError> {
+    let mut probes = raft.peers.open_probes(peer).await?;
+    loop {
+        probes.send(pb::Probe { padding: peer_stream::padding() }).await?;
+        probes.next().await.ok_or(PeerStreamError::Closed)??;
+        *unanswered = None;
+        sleep(INTERVAL).await;
+        *unanswered = Some(pending.begin());
+    }
+}
+
+/// The checks that are overdue. The liveness thread calls this, so it waits for nothing.
+pub(super) fn stalls(raft: &RaftNode) -> Stalls {
+    let stalled_after = raft.timeouts().now().stalled_after();
+    let probes = raft.canaries.probes.lock().unwrap_or_else(PoisonError::into_inner);
+    let probes = probes.iter().filter(|(_, probe)| probe.age() >= stalled_after);
+    Stalls {
+        commit: raft.canaries.commit.age() >= stalled_after,
+        sync: raft.storage.acknowledgements.syncs.age() >= stalled_after,
+        probes: probes.map(|(peer, _)| *peer).collect(),
+    }
+}
+
+/// Why this node cannot commit reliably now, in one sentence. `None` if it is not stalled.
+#[must_use]
+pub(super) fn stalled_because(raft: &RaftNode) -> Option<String> {
+    let stalls = stalls(raft);
+    let seconds = |pending: &Pending| pending.age().as_secs();
+    if stalls.sync {
+        let seconds = seconds(&raft.storage.acknowledgements.syncs);
+        let dir = raft.storage.data_dir.display();
+        Some(format!("a sync of its log has not returned for {seconds} s: check the disk of {dir}"))
+    } else if !raft.liveness.has_quorum() || raft.recovery().is_some() {
+        // A lost quorum and a recovery are reported separately, and explain the missing canary.
+        None
+    } else if stalls.commit {
+        Some(format!(
+            "its test commit has not returned for {} s although heartbeats arrive: check the disks of the nodes, and the MTU of the network between them",
+            seconds(&raft.canaries.commit)
+        ))
+    } else {
+        raft.canaries.age().is_none().then(|| "its first test commit has not returned yet".to_owned())
+    }
+}
+
+/// One warning for each running peer that this node's probes do not reach.
+#[must_use]
+pub(super) fn broken_links(raft: &RaftNode) -> Vec<String> {
+    let stalled = stalls(raft).probes;
+    let runs = |peer: NodeId| raft.liveness.is_reachable_from_some_node(peer);
+    let peers = raft.liveness.peers().into_iter();
+    let broken =
+        peers.filter(|peer| stalled.contains(&peer.node.0) && !peer.is_recovering && runs(peer.node));
+    let sentence = |peer: NodeId| {
+        format!(
+            "its full-size packets do not reach node {peer}, so these two cannot go on without the others: check that the firewall admits the sidecar's port, then the MTU"
+        )
+    };
+    broken.map(|peer| sentence(peer.node)).collect()
+}
+
+pub(super) fn register_metrics(raft: &RaftNode, registry: &mut Registry) {
+    let age = |pending: &Pending| ConstGauge::new(pending.age().as_secs_f64());
+    let help = "How long this node has waited for its current test commit. It makes one each second";
+    registry.register("canary_pending_seconds", help, age(&raft.canaries.commit));
+    let help = "The age of the oldest entry that the log of this node has not synced";
+    registry.register("log_sync_pending_seconds", help, age(&raft.storage.acknowledgements.syncs));
 }

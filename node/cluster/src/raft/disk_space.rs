@@ -19,49 +19,36 @@ use crate::os;
 /// How often the free space is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-impl RaftNode {
-    /// Watches the disk until [`Self::shutdown`].
-    pub fn watch_disk_space(self: &Arc<Self>) {
-        let watch = Arc::clone(self).poll_disk_space();
-        tasks::spawn_lasting("disk-space", self.stop.clone().run_until_cancelled_owned(watch));
-    }
+/// Watches the disk until [`RaftNode::shutdown`].
+pub fn watch(raft: &Arc<RaftNode>) {
+    let watch = poll_disk_space(Arc::clone(raft));
+    tasks::spawn_lasting("disk-space", raft.stop.clone().run_until_cancelled_owned(watch));
+}
 
-    async fn poll_disk_space(self: Arc<Self>) {
-        loop {
-            let (data_dir, state_len) = (self.storage.data_dir.clone(), self.read(checkpoint::len_of));
-            let is_short = !os::run_blocking(move || has_space(&data_dir, state_len)).await;
-            match (self.storage.status.lacks_space.swap(is_short, Ordering::Relaxed), is_short) {
-                (false, true) => warn!(
-                    data_dir = %self.storage.data_dir.display(),
-                    "the data directory has no space for new opens; they are not durable until you make space"
-                ),
-                (true, false) => info!("the data directory has space for new opens again"),
-                _ => {}
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+async fn poll_disk_space(raft: Arc<RaftNode>) {
+    loop {
+        let (data_dir, state_len) = (raft.storage.data_dir.clone(), raft.read(checkpoint::len_of));
+        let is_short = !os::run_blocking(move || has_space(&data_dir, state_len)).await;
+        match (raft.storage.status.lacks_space.swap(is_short, Ordering::Relaxed), is_short) {
+            (false, true) => warn!(
+                data_dir = %raft.storage.data_dir.display(),
+                "the data directory has no space for new opens; they are not durable until you make space"
+            ),
+            (true, false) => info!("the data directory has space for new opens again"),
+            _ => {}
         }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
 
-    /// Whether the disk of this node has too little space for new opens.
-    pub(super) fn lacks_space(&self) -> bool {
-        self.storage.status.lacks_space.load(Ordering::Relaxed)
-    }
-
-    /// Whether new opens may be proposed here: both this node and a quorum have disk space. So one peer with
-    /// a full disk does not block new durable opens in the whole cluster.
-    pub(crate) fn has_space_for_opens(&self) -> bool {
-        let peers = self.liveness.peers();
-        let has_space =
-            |id| peers.iter().all(|peer| peer.node.0 != id || (peer.is_reachable && !peer.lacks_space));
-        !self.lacks_space()
-            && (peers.iter().all(|peer| !peer.lacks_space) || self.voters().is_quorum(has_space))
-    }
-
-    /// A sentence for the status of this node, while its disk lacks space.
-    pub fn space_problem(&self) -> Option<String> {
-        let data_dir = self.storage.data_dir.display();
-        self.lacks_space().then(|| format!("{data_dir} has no space for new opens: make space there"))
-    }
+/// Whether new opens may be proposed here: both this node and a quorum have disk space. So one peer with
+/// a full disk does not block new durable opens in the whole cluster.
+pub(crate) fn has_space_for_opens(raft: &RaftNode) -> bool {
+    let peers = raft.liveness.peers();
+    let has_space =
+        |id| peers.iter().all(|peer| peer.node.0 != id || (peer.is_reachable && !peer.lacks_space));
+    !raft.storage.lacks_space()
+        && (peers.iter().all(|peer| !peer.lacks_space) || raft.membership().voters().is_quorum(has_space))
 }
 
 /// Whether a disk has space for the log and for two checkpoints, because the next is written beside the last.

@@ -50,60 +50,58 @@ pub enum HandOverError {
     NotElected,
 }
 
-impl RaftNode {
-    /// The best successor of this leader among the wanted nodes: a voter that is neither drained nor stalled,
-    /// and has nearly the whole log.
-    pub(crate) fn successor(&self, is_wanted: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-        let newest = self.read(State::applied)?.index;
-        let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable && !peer.is_stalled);
-        let voters = self.voters().ids();
-        let heard = heard.map(|peer| peer.node).filter(|node| voters.contains(&node.0) && is_wanted(*node));
-        let heard: Vec<_> = self.read(|state| heard.filter(|node| !state.is_drained(*node)).collect());
-        best_successor(heard.into_iter().map(|node| (node, self.acknowledged_by(node.0))), newest)
-    }
+/// The best successor of this leader among the wanted nodes: a voter that is neither drained nor stalled,
+/// and has nearly the whole log.
+pub(crate) fn successor(raft: &RaftNode, is_wanted: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+    let newest = raft.read(State::applied)?.index;
+    let heard = raft.liveness.peers().into_iter().filter(|peer| peer.is_reachable && !peer.is_stalled);
+    let voters = raft.membership().voters().ids();
+    let heard = heard.map(|peer| peer.node).filter(|node| voters.contains(&node.0) && is_wanted(*node));
+    let heard: Vec<_> = raft.read(|state| heard.filter(|node| !state.is_drained(*node)).collect());
+    best_successor(heard.into_iter().map(|node| (node, raft.acknowledged_by(node.0))), newest)
+}
 
-    /// Makes this leader step down in favour of `to`, or of any other node if `to` is `None`.
-    pub(super) fn hand_over(&self, to: Option<NodeId>) -> Result<(), HandOverError> {
-        if self.leading().is_none() {
-            return Err(HandOverError::NotLeader(self.identity.id));
-        }
-        let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable);
-        let heard: Vec<_> = heard.map(|peer| peer.node).collect();
-        match to {
-            Some(to) if to.0 == self.identity.id => return Err(HandOverError::LeadsAlready(to)),
-            Some(to) if !heard.contains(&to) || !self.voters().ids().contains(&to.0) => {
-                return Err(HandOverError::CannotLead(to));
-            }
-            _ => {}
-        }
-        let to = to.or_else(|| self.successor(|_| true));
-        // The peers need a quorum of their own, because this node abstains from the next election.
-        if !self.liveness.others_form_quorum() {
-            return Err(HandOverError::NoMajority);
-        }
-        self.liveness.hand_over(to);
-        Ok(())
+/// Makes this leader step down in favour of `to`, or of any other node if `to` is `None`.
+pub(super) fn hand_over(raft: &RaftNode, to: Option<NodeId>) -> Result<(), HandOverError> {
+    if raft.leading().is_none() {
+        return Err(HandOverError::NotLeader(raft.identity.id));
     }
+    let heard = raft.liveness.peers().into_iter().filter(|peer| peer.is_reachable);
+    let heard: Vec<_> = heard.map(|peer| peer.node).collect();
+    match to {
+        Some(to) if to.0 == raft.identity.id => return Err(HandOverError::LeadsAlready(to)),
+        Some(to) if !heard.contains(&to) || !raft.membership().voters().ids().contains(&to.0) => {
+            return Err(HandOverError::CannotLead(to));
+        }
+        _ => {}
+    }
+    let to = to.or_else(|| successor(raft, |_| true));
+    // The peers need a quorum of their own, because this node abstains from the next election.
+    if !raft.liveness.others_form_quorum() {
+        return Err(HandOverError::NoMajority);
+    }
+    raft.liveness.hand_over(to);
+    Ok(())
+}
 
-    /// Makes another node the leader. Returns the old leader and the new one.
-    ///
-    /// # Errors
-    ///
-    /// If there is no leader, if the named node cannot lead now, or if no other node is elected.
-    pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<(NodeId, NodeId), HandOverError> {
-        let before = self.leader().ok_or(HandOverError::NoLeader)?;
-        if before.0 == self.identity.id {
-            self.hand_over(to)?;
-        } else {
-            let mut leader = self.peers.control(before.0).ok_or(HandOverError::NoLeader)?;
-            let request = pb::HandOverRequest { envelope: Some(leader.envelope), to: to.map(|to| to.0) };
-            let response = network::within(RESPONSE_TIMEOUT, leader.client.hand_over(request)).await;
-            response.map_err(|status| HandOverError::Refused(status.message().to_owned()))?;
-        }
-        let elected = self.until_leader(|leader| leader != before);
-        let leader = timeout(ELECTION_TIMEOUT, elected).await.map_err(|_| HandOverError::NotElected)?;
-        Ok((before, leader))
+/// Makes another node the leader. Returns the old leader and the new one.
+///
+/// # Errors
+///
+/// If there is no leader, if the named node cannot lead now, or if no other node is elected.
+pub async fn transfer(raft: &RaftNode, to: Option<NodeId>) -> Result<(NodeId, NodeId), HandOverError> {
+    let before = raft.leader().ok_or(HandOverError::NoLeader)?;
+    if before.0 == raft.identity.id {
+        hand_over(raft, to)?;
+    } else {
+        let mut leader = raft.peers.control(before.0).ok_or(HandOverError::NoLeader)?;
+        let request = pb::HandOverRequest { envelope: Some(leader.envelope), to: to.map(|to| to.0) };
+        let response = network::within(RESPONSE_TIMEOUT, leader.client.hand_over(request)).await;
+        response.map_err(|status| HandOverError::Refused(status.message().to_owned()))?;
     }
+    let elected = raft.watched.until_leader(|leader| leader != before);
+    let leader = timeout(ELECTION_TIMEOUT, elected).await.map_err(|_| HandOverError::NotElected)?;
+    Ok((before, leader))
 }
 
 /// The node whose log lags least behind `newest`. `nodes` gives the newest entry that each node has

@@ -26,14 +26,13 @@ use tracing::{debug, warn};
 use super::bounds::Known;
 use super::convert::{self, encode_payload};
 use super::log_storage::LogStorage;
-use super::membership::adopt_committed;
 use super::network::Peers;
 use super::node::{Canaries, Proposals, RaftNode, Storage, Watched};
-use super::purge::LogLimits;
-use super::recovery;
+use super::purge::{self, LogLimits};
 use super::state_machine::{LoadError, Observer, Raft, StateMachine};
 use super::types::Payload;
 use super::voting::Voting;
+use super::{canary, discovery, membership, recovery, settings_changes};
 use crate::config::{Peer, TimingConfig};
 use crate::generation::{Entry, Generation, StoredGeneration};
 use crate::identity::{Identity, TooOld, checksum};
@@ -223,7 +222,7 @@ impl RaftNodeConfig {
 
 impl RaftNode {
     /// Opens the stores and starts Raft. Peers can reach this node when a gRPC server serves
-    /// [`Self::server`].
+    /// [`RaftService`](super::RaftService).
     ///
     /// # Errors
     ///
@@ -257,17 +256,17 @@ impl RaftNode {
             sync_times: log_storage.sync_times(),
             acknowledgements: log_storage.acknowledgements(),
         };
-        let raft =
+        let openraft =
             start_openraft(&config, &identity, peers.clone(), log_storage, state_machine.clone()).await?;
 
-        let watched = watch_metrics(&raft, identity.members.clone(), Arc::clone(&liveness));
+        let watched = watch_metrics(&openraft, identity.members.clone(), Arc::clone(&liveness));
         let proposals = Proposals { clock: Mutex::default(), newest_barrier: 0.into(), commits: latencies() };
         let stop = CancellationToken::new();
         let node = Arc::new(Self {
             canaries: Canaries::default(),
             unchanged: Mutex::default(),
             identity,
-            raft,
+            openraft,
             watched,
             applied,
             storage,
@@ -277,7 +276,7 @@ impl RaftNode {
             liveness,
             stop,
         });
-        node.start_tasks(&config, state_machine);
+        start_tasks(&node, &config, state_machine);
         Ok(node)
     }
 
@@ -286,49 +285,17 @@ impl RaftNode {
         self.identity.generation == Generation::default()
     }
 
-    /// Starts the node's tasks. They keep running if Raft fails, so that [`Self::failed`] reports the cause.
-    fn start_tasks(self: &Arc<Self>, config: &RaftNodeConfig, state_machine: StateMachine) {
-        let node = || Arc::clone(self);
-        self.liveness.participate(Arc::<Self>::downgrade(self));
-        tasks::spawn_lasting("progress", self.liveness.report_progress());
-        let first = SettingsChange::Set {
-            timing: config.timing.into(),
-            limits: config.limits,
-            observes: config.observes,
-        };
-        self.spawn_lasting("settings", node().propose_settings(first));
-        self.spawn_lasting("recovery", node().participate());
-        self.spawn_lasting("compare-starts", node().compare_starts());
-        self.spawn_lasting("early-acknowledgement", node().acknowledge_early());
-        self.spawn_lasting("stalled-elections", node().end_stalled_elections());
-        self.spawn_lasting("purge-log", node().keep_log_short(config.log_limits, state_machine));
-        self.spawn_lasting("membership", node().advance_membership());
-        self.spawn_lasting("discovery", node().discover(config.nodes.clone()));
-        self.spawn_lasting("store-members", node().store_members());
-        // Only the first generation is formed here. A forced node begins each later generation.
-        let is_first = self.is_of_first_generation();
-        if is_first && self.identity.nodes().first() == Some(&config.id.0) && self.may_form() {
-            let form = node().form_cluster();
-            tasks::spawn("form-cluster", self.stop.clone().run_until_cancelled_owned(form));
-        }
-    }
-
-    /// Starts a task that runs until [`Self::shutdown`].
-    fn spawn_lasting(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        tasks::spawn_lasting(name, self.stop.clone().run_until_cancelled_owned(task));
-    }
-
     /// Stops Raft on this node. Proposals in progress fail with
     /// [`ShuttingDown`](super::ProposeError::ShuttingDown) or [`Unknown`](super::ProposeError::Unknown).
     pub async fn shutdown(&self) {
         self.stop.cancel();
-        if let Err(error) = self.raft.shutdown().await {
+        if let Err(error) = self.openraft.shutdown().await {
             return warn!(%error, "Raft did not stop cleanly");
         }
         // From now on this node neither votes nor acknowledges, so a later crash of the machine loses
         // nothing.
         let stopped = async {
-            self.stop_early_acknowledgements().await?;
+            recovery::stop_early_acknowledgements(self).await?;
             self.voting.write(ElectionStore::stop).await
         };
         if let Err(error) = stopped.await {
@@ -337,17 +304,49 @@ impl RaftNode {
     }
 }
 
+/// Starts the node's tasks. They keep running if Raft fails, so that `health::failed` reports the cause.
+fn start_tasks(raft: &Arc<RaftNode>, config: &RaftNodeConfig, state_machine: StateMachine) {
+    let node = || Arc::clone(raft);
+    raft.liveness.participate(Arc::<RaftNode>::downgrade(raft));
+    tasks::spawn_lasting("progress", raft.liveness.report_progress());
+    let first = SettingsChange::Set {
+        timing: config.timing.into(),
+        limits: config.limits,
+        observes: config.observes,
+    };
+    spawn_lasting(raft, "settings", settings_changes::propose_settings(node(), first));
+    spawn_lasting(raft, "recovery", recovery::participate(node()));
+    spawn_lasting(raft, "compare-starts", recovery::starts::compare_starts(node()));
+    spawn_lasting(raft, "early-acknowledgement", recovery::acknowledge_early(node()));
+    spawn_lasting(raft, "stalled-elections", recovery::end_stalled_elections(node()));
+    spawn_lasting(raft, "purge-log", purge::keep_log_short(node(), config.log_limits, state_machine));
+    spawn_lasting(raft, "membership", membership::advance_membership(node()));
+    spawn_lasting(raft, "discovery", discovery::discover(node(), config.nodes.clone()));
+    spawn_lasting(raft, "store-members", discovery::store_members(node()));
+    // Only the first generation is formed here. A forced node begins each later generation.
+    let is_first = raft.is_of_first_generation();
+    if is_first && raft.identity.nodes().first() == Some(&config.id.0) && raft.may_form() {
+        let form = recovery::form_cluster(node());
+        tasks::spawn("form-cluster", raft.stop.clone().run_until_cancelled_owned(form));
+    }
+}
+
+/// Starts a task that runs until [`RaftNode::shutdown`].
+fn spawn_lasting(raft: &RaftNode, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+    tasks::spawn_lasting(name, raft.stop.clone().run_until_cancelled_owned(task));
+}
+
 impl Consensus for RaftNode {
     fn leading(&self) -> Option<Leading> {
         Self::leading(self)
     }
 
     fn term(&self) -> u64 {
-        self.vote().leader_id.term
+        self.watched.vote().leader_id.term
     }
 
     fn accepts_term(&self, term: u64) -> bool {
-        Known::from(&self.vote()).check_term("Heartbeat", "leads_in", term).is_ok()
+        Known::from(&self.watched.vote()).check_term("Heartbeat", "leads_in", term).is_ok()
     }
 
     fn state_is_intact(&self) -> bool {
@@ -359,15 +358,15 @@ impl Consensus for RaftNode {
     }
 
     fn voters(&self) -> Voters {
-        Self::voters(self)
+        self.membership().voters()
     }
 
     fn regular_nodes(&self) -> BTreeSet<u64> {
-        self.logged_members().regular()
+        self.membership().members().regular()
     }
 
     fn may_campaign(&self) -> bool {
-        Self::may_campaign(self)
+        self.membership().may_campaign()
     }
 
     fn last_position(&self) -> Option<Position> {
@@ -375,15 +374,15 @@ impl Consensus for RaftNode {
     }
 
     fn sync_time(&self) -> Duration {
-        Self::sync_time(self)
+        self.storage.sync_time()
     }
 
     fn stalls(&self) -> Stalls {
-        Self::stalls(self)
+        canary::stalls(self)
     }
 
     fn lacks_space(&self) -> bool {
-        Self::lacks_space(self)
+        self.storage.lacks_space()
     }
 
     fn state_digest(&self) -> Option<StateDigest> {
@@ -396,9 +395,9 @@ impl Consensus for RaftNode {
 
     fn campaign(self: Arc<Self>) {
         tasks::spawn("campaign", async move {
-            if !self.may_elect(self.last_position()) {
+            if !recovery::may_elect(&self, self.last_position()) {
                 debug!("not campaigning: a peer has newer entries, which this node may have lost");
-            } else if let Err(error) = self.raft.trigger().elect(false).await {
+            } else if let Err(error) = self.openraft.trigger().elect(false).await {
                 debug!(%error, "failed to campaign");
             }
         });
@@ -445,7 +444,7 @@ fn watch_metrics(raft: &Raft, members: KnownMembers, liveness: Arc<Liveness>) ->
         loop {
             let (newest, fatal) = {
                 let metrics = metrics.borrow_watched();
-                adopt_committed(&members, &metrics.committed_membership_config);
+                membership::adopt_committed(&members, &metrics.committed_membership_config);
                 let fatal = match &metrics.running_state {
                     Err(Fatal::Stopped) | Ok(()) => None,
                     Err(fatal) => Some(fatal.to_string()),

@@ -656,7 +656,7 @@ mod tests {
 
         /// Sends a request without entries. Returns the error, if there is one.
         async fn heartbeat(&mut self) -> Result<(), String> {
-            let (vote, prev_log_id) = (self.leader.vote(), Some(convert::log_id(self.newest)));
+            let (vote, prev_log_id) = (self.leader.watched.vote(), Some(convert::log_id(self.newest)));
             let request =
                 AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
             let option = RPCOption::new(self.connection.silence_max);

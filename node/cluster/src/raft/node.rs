@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
@@ -17,7 +18,7 @@ use statedb::store::StoreError;
 use statedb::store::election::Start;
 use statedb::{Limits, LogId, NodeId, State, Timestamp};
 use support::pending::Pending;
-use tokio::sync::{broadcast, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::acknowledge::Acknowledgements;
@@ -26,13 +27,11 @@ use super::clock::LeaderClock;
 use super::log_storage::LastPosition;
 use super::network::Peers;
 use super::peer_client::PeerClient;
-use super::state_machine::{AppliedState, Raft, StateChange};
+use super::state_machine::{AppliedState, Raft};
 use super::sync_time::SyncTimes;
 use super::types::TypeConfig;
 use super::voting::Voting;
 use super::{store_status, types, voting};
-use crate::events::EventRing;
-use crate::history::ReplicatedHistory;
 use crate::identity::{Identity, RefusedSender};
 use crate::liveness::{Leading, Liveness};
 use crate::net::access::Caller;
@@ -57,12 +56,15 @@ pub struct RaftStatus {
 /// One node of the Raft group.
 pub struct RaftNode {
     pub(super) identity: Identity,
-    pub(super) raft: Raft,
+    pub(super) openraft: Raft,
     pub(super) watched: Watched,
-    pub(super) applied: Arc<AppliedState>,
-    pub(super) storage: Storage,
-    pub(super) proposals: Proposals,
-    pub(super) canaries: Canaries,
+    /// The replicated state, with its history and events.
+    pub applied: Arc<AppliedState>,
+    /// The disk of this node.
+    pub storage: Storage,
+    pub(crate) proposals: Proposals,
+    /// Whether this node makes progress.
+    pub canaries: Canaries,
     pub(super) peers: Peers,
     pub(super) voting: Voting,
     pub(super) liveness: Arc<Liveness>,
@@ -84,8 +86,26 @@ pub(super) struct Watched {
     pub(super) failure: watch::Receiver<Option<String>>,
 }
 
+impl Watched {
+    /// Waits until this node knows a leader for which `is_wanted` returns true, and returns it.
+    pub(super) async fn until_leader(&self, is_wanted: impl Fn(NodeId) -> bool) -> NodeId {
+        let mut leader = self.leader.clone();
+        let found =
+            leader.wait_for(|leader| leader.is_some_and(&is_wanted)).await.ok().and_then(|found| *found);
+        match found {
+            Some(leader) => leader,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// This node's vote.
+    pub(super) fn vote(&self) -> types::Vote {
+        self.metrics.borrow_watched().vote
+    }
+}
+
 /// References to the log and the stored state. openraft owns both stores.
-pub(super) struct Storage {
+pub struct Storage {
     pub(super) data_dir: PathBuf,
     /// The limits of a state that has no settings yet.
     pub(super) first_limits: Limits,
@@ -96,25 +116,75 @@ pub(super) struct Storage {
     pub(super) acknowledgements: Arc<Acknowledgements>,
 }
 
+impl Storage {
+    /// Waits until all entries are on disk. After a failure, the sidecar exits.
+    pub(super) async fn sync_log(&self) -> Result<(), StoreError> {
+        // A closed log is already synced, unless it had failed.
+        let Some(log) = self.log.upgrade() else {
+            return self.status.failure().map_or(Ok(()), |failure| Err(failure.clone()));
+        };
+        let (done, synced) = oneshot::channel();
+        log.sync(Box::new(move |result| drop(done.send(result))))?;
+        drop(log);
+        let synced = synced.await.expect("the log calls each callback");
+        synced.map(drop).inspect_err(|error| _ = self.status.fail(error.clone()))
+    }
+
+    /// The duration of the longest recent sync of the log. A sync in progress counts with its age so far.
+    pub fn sync_time(&self) -> Duration {
+        self.sync_times.longest().max(self.acknowledgements.syncs.age())
+    }
+
+    /// Whether the disk of this node has too little space for new opens.
+    pub(super) fn lacks_space(&self) -> bool {
+        self.status.lacks_space.load(Ordering::Relaxed)
+    }
+
+    /// A sentence for the status of this node, while its disk lacks space.
+    pub fn space_problem(&self) -> Option<String> {
+        let data_dir = self.data_dir.display();
+        self.lacks_space().then(|| format!("{data_dir} has no space for new opens: make space there"))
+    }
+}
+
 /// The state that all proposals of this node share.
-pub(super) struct Proposals {
+pub(crate) struct Proposals {
     pub(super) clock: Mutex<LeaderClock>,
     /// The index of this node's newest barrier. Locked while a barrier is proposed, so that concurrent
     /// requests share one barrier.
     pub(super) newest_barrier: tokio::sync::Mutex<u64>,
     /// The commit latency of the requests of this node's SMB service.
-    pub(super) commits: Histogram,
+    pub(crate) commits: Histogram,
+}
+
+impl Proposals {
+    fn clock(&self) -> std::sync::MutexGuard<'_, LeaderClock> {
+        self.clock.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn stamp(&self, leading: Leading, applied: &AppliedState) -> Timestamp {
+        let newest_applied = applied.newest_time();
+        self.clock().stamp(leading, newest_applied, Instant::now())
+    }
 }
 
 /// The health checks in progress, which show whether this node makes progress.
 #[derive(Default)]
-pub(super) struct Canaries {
+pub struct Canaries {
     /// The canary that this node has not applied yet.
     pub(super) commit: Pending,
     /// When this node has last applied a canary of its own.
     pub(super) applied_at: Mutex<Option<Instant>>,
     /// The unanswered probe to each peer.
     pub(super) probes: Mutex<BTreeMap<u64, Pending>>,
+}
+
+impl Canaries {
+    /// The time since this node has last applied a canary of its own. `None` before the first.
+    #[must_use]
+    pub fn age(&self) -> Option<Duration> {
+        self.applied_at.lock().unwrap_or_else(PoisonError::into_inner).map(|at| at.elapsed())
+    }
 }
 
 impl fmt::Debug for RaftNode {
@@ -128,12 +198,6 @@ impl RaftNode {
     /// is applied meanwhile.
     pub fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         self.applied.read(read)
-    }
-
-    /// A copy of the history, as far as this node has applied the log.
-    #[must_use]
-    pub fn history(&self) -> ReplicatedHistory {
-        self.applied.history()
     }
 
     /// Watches the newest applied entry. After a notification, [`Self::read`] sees that entry's effects.
@@ -166,24 +230,6 @@ impl RaftNode {
         }
     }
 
-    /// All entries that are applied from now on, in order. A listener that falls far behind gets `Lagged`,
-    /// and must read the whole state.
-    #[must_use]
-    pub fn state_changes(&self) -> broadcast::Receiver<Arc<StateChange>> {
-        self.applied.state_changes()
-    }
-
-    /// The newest events of the cluster.
-    #[must_use]
-    pub fn events(&self) -> &Arc<EventRing> {
-        self.applied.events()
-    }
-
-    /// How long the requests of this node's SMB service take until they are decided, in seconds.
-    pub(crate) fn commit_times(&self) -> &Histogram {
-        &self.proposals.commits
-    }
-
     /// Sends requests that do not concern Raft to the other nodes.
     #[must_use]
     pub fn peer_client(&self) -> PeerClient<'_> {
@@ -194,14 +240,6 @@ impl RaftNode {
     #[must_use]
     pub fn id(&self) -> NodeId {
         NodeId(self.identity.id)
-    }
-
-    /// The time of day at cluster time 0, in ms since 1970 (UTC), or 0 if unknown. Used to show cluster times
-    /// to operators. The origin shifts with each outage of the whole cluster, so the conversion is inexact
-    /// for times before an outage.
-    #[must_use]
-    pub fn unix_origin_ms(&self) -> u64 {
-        self.applied.unix_origin_ms()
     }
 
     /// The state of Raft, for operators.
@@ -251,7 +289,7 @@ impl RaftNode {
             // commits.
             (term, metrics.last_applied.is_some_and(|applied| applied.leader_id.term == term))
         };
-        let since = self.clock().leads_in(term, Instant::now());
+        let since = self.proposals.clock().leads_in(term, Instant::now());
         Some(Leading { term, since, caught_up })
     }
 
@@ -273,39 +311,14 @@ impl RaftNode {
     #[must_use]
     pub fn cluster_now(&self) -> Timestamp {
         match self.leading() {
-            Some(leading) => self.stamp(leading),
+            Some(leading) => self.proposals.stamp(leading, &self.applied),
             None => self.read(State::now),
-        }
-    }
-
-    fn clock(&self) -> std::sync::MutexGuard<'_, LeaderClock> {
-        self.proposals.clock.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn stamp(&self, leading: Leading) -> Timestamp {
-        let newest_applied = self.applied.newest_time();
-        self.clock().stamp(leading, newest_applied, Instant::now())
-    }
-
-    /// Waits until this node knows a leader for which `is_wanted` returns true, and returns it.
-    pub(super) async fn until_leader(&self, is_wanted: impl Fn(NodeId) -> bool) -> NodeId {
-        let mut leader = self.watched.leader.clone();
-        let found =
-            leader.wait_for(|leader| leader.is_some_and(&is_wanted)).await.ok().and_then(|found| *found);
-        match found {
-            Some(leader) => leader,
-            None => std::future::pending().await,
         }
     }
 
     /// Waits until this node is the leader. It may not have caught up yet.
     pub(crate) async fn until_elected(&self) {
-        self.until_leader(|leader| leader == self.id()).await;
-    }
-
-    /// This node's vote.
-    pub(super) fn vote(&self) -> types::Vote {
-        self.watched.metrics.borrow_watched().vote
+        self.watched.until_leader(|leader| leader == self.id()).await;
     }
 
     /// Whether this node has never participated in a cluster, and knows of none.
@@ -319,19 +332,6 @@ impl RaftNode {
         // Cap at the applied index: another leader may since have replaced uncommitted entries.
         let applied = self.read(State::applied)?.index;
         self.peers.acknowledged_by(peer).map(|acknowledged| acknowledged.min(applied))
-    }
-
-    /// Waits until all entries are on disk. After a failure, the sidecar exits.
-    pub(super) async fn sync_log(&self) -> Result<(), StoreError> {
-        // A closed log is already synced, unless it had failed.
-        let Some(log) = self.storage.log.upgrade() else {
-            return self.storage.status.failure().map_or(Ok(()), |failure| Err(failure.clone()));
-        };
-        let (done, synced) = oneshot::channel();
-        log.sync(Box::new(move |result| drop(done.send(result))))?;
-        drop(log);
-        let synced = synced.await.expect("the log calls each callback");
-        synced.map(drop).inspect_err(|error| _ = self.storage.status.fail(error.clone()))
     }
 
     /// Returns the sender of a message. Refuses a message that is from another cluster or an unknown node, is
@@ -365,6 +365,6 @@ impl RaftNode {
     pub(super) fn known(&self) -> Known {
         let (index, now) =
             self.read(|state| (state.applied().map_or(0, |applied| applied.index), state.now()));
-        Known { term: self.vote().leader_id.term, index, now }
+        Known { term: self.watched.vote().leader_id.term, index, now }
     }
 }

@@ -64,56 +64,7 @@ impl RaftNode {
             Err(ProposeError::NotLeader { .. }) => Some(Err(ProposeError::NoLeader)),
             answered => Some(answered),
         };
-        self.propose_until(|| command.clone(), definite).await
-    }
-
-    /// Retries a proposal, however long it takes, until `definite` returns a result for its response.
-    /// `command` is called for each attempt.
-    pub async fn propose_until<T>(
-        &self,
-        command: impl Fn() -> Command,
-        definite: impl Fn(Result<(LogId, Outcome), ProposeError>) -> Option<T>,
-    ) -> T {
-        let mut newest_leader = self.watched.leader.clone();
-        loop {
-            let leader = *newest_leader.borrow_and_update();
-            if let Some(result) = definite(self.propose_to(leader, command()).await) {
-                return result;
-            }
-            // Also retry without a leader change: the leader may have been unready, unreachable or slow.
-            let _ = tokio::time::timeout(RETRY_INTERVAL, newest_leader.changed()).await;
-        }
-    }
-
-    async fn propose_to(
-        &self,
-        leader: Option<NodeId>,
-        command: Command,
-    ) -> Result<(LogId, Outcome), ProposeError> {
-        match leader {
-            _ if self.watched.metrics.borrow_watched().running_state.is_err() => {
-                Err(ProposeError::ShuttingDown)
-            }
-            _ if self.holds_back(&command) => Err(ProposeError::NotLeader { leader: None }),
-            Some(leader) if leader.0 == self.identity.id => self.propose_local(command).await,
-            Some(leader) => tokio::select! {
-                biased;
-                // This node usually applies the entry before the leader's response arrives.
-                decided = self.applied.own_requests().decided(&command) => Ok(decided),
-                answer = self.propose_remote(leader, &command) => answer,
-                // A leader that hangs may never respond.
-                _ = self.until_leader(|newest| newest != leader) => Err(ProposeError::Unknown),
-            },
-            None => Err(ProposeError::NotLeader { leader: None }),
-        }
-    }
-
-    /// Whether a command must wait, to prevent split brain with a node that was forced to serve alone.
-    fn holds_back(&self, command: &Command) -> bool {
-        !self.liveness.has_listened()
-            || (matches!(command, Command::RegisterNode { .. } | Command::ChangeDatabases(_))
-                && self.is_forced()
-                && self.is_learner())
+        propose_until(self, || command.clone(), definite).await
     }
 
     /// Retries a proposal until it has an outcome. `None` if this node is shutting down.
@@ -123,97 +74,7 @@ impl RaftNode {
             Err(ProposeError::ShuttingDown) => Some(None),
             Err(_) => None,
         };
-        self.propose_until(|| command.clone(), definite).await
-    }
-
-    /// Proposes a command as the leader, and waits for its outcome.
-    ///
-    /// # Errors
-    ///
-    /// [`ProposeError::NotLeader`] if this node does not lead; never [`ProposeError::NoLeader`].
-    pub async fn propose_local(&self, command: Command) -> Result<(LogId, Outcome), ProposeError> {
-        self.propose_leading(|_| true, command).await
-    }
-
-    /// Proposes a command only if this node leads in `term`. Use this for a decision that is based on what
-    /// this node has observed as the leader of that term.
-    ///
-    /// # Errors
-    ///
-    /// [`ProposeError::NotLeader`] if this node is not, or is no longer, the leader of `term`; never
-    /// [`ProposeError::NoLeader`].
-    pub async fn propose_in_term(
-        &self,
-        term: u64,
-        command: Command,
-    ) -> Result<(LogId, Outcome), ProposeError> {
-        self.propose_leading(|leading| leading.term == term, command).await
-    }
-
-    async fn propose_leading(
-        &self,
-        is_wanted: impl FnOnce(&Leading) -> bool,
-        command: Command,
-    ) -> Result<(LogId, Outcome), ProposeError> {
-        let not_leader = || ProposeError::NotLeader { leader: self.leader() };
-        // All replicas must apply commands with the same limits, so the first command of a cluster sets them.
-        if !self.identity.timeouts.are_agreed() && !matches!(command, Command::ChangeSettings(_)) {
-            return Err(not_leader());
-        }
-        let leads = self.leading().filter(|_| !self.liveness.is_aside() && self.liveness.has_listened());
-        let leading = leads.filter(is_wanted).ok_or_else(not_leader)?;
-        let proposed = convert::proposed(self.stamp(leading), unix_ms(), command);
-        let len = proposed.encoded.len();
-        if len > COMMAND_LEN_MAX {
-            let reason = format!("it has {len} bytes, more than {COMMAND_LEN_MAX}");
-            return Err(ProposeError::Refused { reason });
-        }
-        let (responder, answer) = ProgressResponder::complete_only();
-        // The timestamp is valid only in this term, so the write is bound to the term ([`super::clock`]).
-        let write = self.raft.write(Arc::new(proposed)).responder(responder).with_leader(leading.term);
-        write.await.map_err(|_| ProposeError::ShuttingDown)?;
-        match tokio::time::timeout(PROPOSE_TIMEOUT, answer).await {
-            Ok(Ok(Ok(response))) => {
-                let outcome = response.data.ok_or(ProposeError::Unknown)?;
-                Ok((convert::state_log_id(&response.log_id), outcome))
-            }
-            Ok(Ok(Err(ClientWriteError::ForwardToLeader(_) | ClientWriteError::PreconditionFailed(_)))) => {
-                Err(not_leader())
-            }
-            // The entry may have been replaced by a new leader, Raft has stopped, or there was no quorum in
-            // time.
-            Ok(Ok(Err(_)) | Err(_)) | Err(_) => Err(ProposeError::Unknown),
-        }
-    }
-
-    async fn propose_remote(
-        &self,
-        leader: NodeId,
-        command: &Command,
-    ) -> Result<(LogId, Outcome), ProposeError> {
-        use pb::propose_response::Result as PbResult;
-        let nobody = || ProposeError::NotLeader { leader: None };
-        let forwarder = self.peers.forwarder(leader.0).ok_or_else(nobody)?;
-        let response = tokio::time::timeout(PROPOSE_TIMEOUT, forwarder.propose(command.into())).await;
-        let result = match response {
-            Ok(Ok(response)) => response.result,
-            Ok(Err(ForwardError::NotSent)) => return Err(nobody()),
-            Ok(Err(ForwardError::Lost)) | Err(_) => return Err(ProposeError::Unknown),
-        };
-        match result {
-            Some(PbResult::Applied(pb::Applied { log_id: Some(log_id), outcome: Some(outcome) })) => {
-                let outcome = outcome.try_into().map_err(|error| {
-                    warn!(%error, node_id = %leader, "invalid response from the leader");
-                    ProposeError::Unknown
-                })?;
-                Ok((log_id.into(), outcome))
-            }
-            Some(PbResult::NotLeader(not_leader)) => {
-                Err(ProposeError::NotLeader { leader: not_leader.leader.map(NodeId) })
-            }
-            Some(PbResult::Refused(refused)) => Err(ProposeError::Refused { reason: refused.reason }),
-            Some(PbResult::Applied(_) | PbResult::Unknown(_)) | None => Err(ProposeError::Unknown),
-        }
+        propose_until(self, || command.clone(), definite).await
     }
 
     /// Waits until this node has applied every entry that was committed before this call. That includes all
@@ -226,5 +87,142 @@ impl RaftNode {
             Some((log_id, _)) => self.applied_through(log_id.index).await,
             None => std::future::pending().await,
         }
+    }
+}
+
+/// Retries a proposal, however long it takes, until `definite` returns a result for its response.
+/// `command` is called for each attempt.
+pub(crate) async fn propose_until<T>(
+    raft: &RaftNode,
+    command: impl Fn() -> Command,
+    definite: impl Fn(Result<(LogId, Outcome), ProposeError>) -> Option<T>,
+) -> T {
+    let mut newest_leader = raft.watched.leader.clone();
+    loop {
+        let leader = *newest_leader.borrow_and_update();
+        if let Some(result) = definite(propose_to(raft, leader, command()).await) {
+            return result;
+        }
+        // Also retry without a leader change: the leader may have been unready, unreachable or slow.
+        let _ = tokio::time::timeout(RETRY_INTERVAL, newest_leader.changed()).await;
+    }
+}
+
+async fn propose_to(
+    raft: &RaftNode,
+    leader: Option<NodeId>,
+    command: Command,
+) -> Result<(LogId, Outcome), ProposeError> {
+    match leader {
+        _ if raft.watched.metrics.borrow_watched().running_state.is_err() => Err(ProposeError::ShuttingDown),
+        _ if holds_back(raft, &command) => Err(ProposeError::NotLeader { leader: None }),
+        Some(leader) if leader.0 == raft.identity.id => as_leader(raft, command).await,
+        Some(leader) => tokio::select! {
+            biased;
+            // This node usually applies the entry before the leader's response arrives.
+            decided = raft.applied.own_requests().decided(&command) => Ok(decided),
+            answer = propose_remote(raft, leader, &command) => answer,
+            // A leader that hangs may never respond.
+            _ = raft.watched.until_leader(|newest| newest != leader) => Err(ProposeError::Unknown),
+        },
+        None => Err(ProposeError::NotLeader { leader: None }),
+    }
+}
+
+/// Whether a command must wait, to prevent split brain with a node that was forced to serve alone.
+fn holds_back(raft: &RaftNode, command: &Command) -> bool {
+    !raft.liveness.has_listened()
+        || (matches!(command, Command::RegisterNode { .. } | Command::ChangeDatabases(_))
+            && raft.membership().is_forced()
+            && raft.membership().is_learner())
+}
+
+/// Proposes a command as the leader, and waits for its outcome.
+///
+/// # Errors
+///
+/// [`ProposeError::NotLeader`] if this node does not lead; never [`ProposeError::NoLeader`].
+pub(crate) async fn as_leader(raft: &RaftNode, command: Command) -> Result<(LogId, Outcome), ProposeError> {
+    propose_leading(raft, |_| true, command).await
+}
+
+/// Proposes a command only if this node leads in `term`. Use this for a decision that is based on what
+/// this node has observed as the leader of that term.
+///
+/// # Errors
+///
+/// [`ProposeError::NotLeader`] if this node is not, or is no longer, the leader of `term`; never
+/// [`ProposeError::NoLeader`].
+pub(crate) async fn in_term(
+    raft: &RaftNode,
+    term: u64,
+    command: Command,
+) -> Result<(LogId, Outcome), ProposeError> {
+    propose_leading(raft, |leading| leading.term == term, command).await
+}
+
+async fn propose_leading(
+    raft: &RaftNode,
+    is_wanted: impl FnOnce(&Leading) -> bool,
+    command: Command,
+) -> Result<(LogId, Outcome), ProposeError> {
+    let not_leader = || ProposeError::NotLeader { leader: raft.leader() };
+    // All replicas must apply commands with the same limits, so the first command of a cluster sets them.
+    if !raft.identity.timeouts.are_agreed() && !matches!(command, Command::ChangeSettings(_)) {
+        return Err(not_leader());
+    }
+    let leads = raft.leading().filter(|_| !raft.liveness.is_aside() && raft.liveness.has_listened());
+    let leading = leads.filter(is_wanted).ok_or_else(not_leader)?;
+    let proposed = convert::proposed(raft.proposals.stamp(leading, &raft.applied), unix_ms(), command);
+    let len = proposed.encoded.len();
+    if len > COMMAND_LEN_MAX {
+        let reason = format!("it has {len} bytes, more than {COMMAND_LEN_MAX}");
+        return Err(ProposeError::Refused { reason });
+    }
+    let (responder, answer) = ProgressResponder::complete_only();
+    // The timestamp is valid only in this term, so the write is bound to the term ([`super::clock`]).
+    let write = raft.openraft.write(Arc::new(proposed)).responder(responder).with_leader(leading.term);
+    write.await.map_err(|_| ProposeError::ShuttingDown)?;
+    match tokio::time::timeout(PROPOSE_TIMEOUT, answer).await {
+        Ok(Ok(Ok(response))) => {
+            let outcome = response.data.ok_or(ProposeError::Unknown)?;
+            Ok((convert::state_log_id(&response.log_id), outcome))
+        }
+        Ok(Ok(Err(ClientWriteError::ForwardToLeader(_) | ClientWriteError::PreconditionFailed(_)))) => {
+            Err(not_leader())
+        }
+        // The entry may have been replaced by a new leader, Raft has stopped, or there was no quorum in
+        // time.
+        Ok(Ok(Err(_)) | Err(_)) | Err(_) => Err(ProposeError::Unknown),
+    }
+}
+
+async fn propose_remote(
+    raft: &RaftNode,
+    leader: NodeId,
+    command: &Command,
+) -> Result<(LogId, Outcome), ProposeError> {
+    use pb::propose_response::Result as PbResult;
+    let nobody = || ProposeError::NotLeader { leader: None };
+    let forwarder = raft.peers.forwarder(leader.0).ok_or_else(nobody)?;
+    let response = tokio::time::timeout(PROPOSE_TIMEOUT, forwarder.propose(command.into())).await;
+    let result = match response {
+        Ok(Ok(response)) => response.result,
+        Ok(Err(ForwardError::NotSent)) => return Err(nobody()),
+        Ok(Err(ForwardError::Lost)) | Err(_) => return Err(ProposeError::Unknown),
+    };
+    match result {
+        Some(PbResult::Applied(pb::Applied { log_id: Some(log_id), outcome: Some(outcome) })) => {
+            let outcome = outcome.try_into().map_err(|error| {
+                warn!(%error, node_id = %leader, "invalid response from the leader");
+                ProposeError::Unknown
+            })?;
+            Ok((log_id.into(), outcome))
+        }
+        Some(PbResult::NotLeader(not_leader)) => {
+            Err(ProposeError::NotLeader { leader: not_leader.leader.map(NodeId) })
+        }
+        Some(PbResult::Refused(refused)) => Err(ProposeError::Refused { reason: refused.reason }),
+        Some(PbResult::Applied(_) | PbResult::Unknown(_)) | None => Err(ProposeError::Unknown),
     }
 }

@@ -97,80 +97,82 @@ enum Ended {
     Raft(#[from] Fatal<TypeConfig>),
 }
 
-impl RaftNode {
-    /// Purges the log whenever it is too long. Never returns.
-    pub(super) async fn keep_log_short(self: Arc<Self>, limits: LogLimits, state_machine: StateMachine) {
-        let error = loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            if let Err(error) = self.purge_if_due(&limits, &state_machine).await {
-                break error;
-            }
-        };
-        debug!(%error, "stopped purging the log");
-        // `Self::failed` reports the cause.
-        std::future::pending().await
-    }
-
-    async fn purge_if_due(&self, limits: &LogLimits, state_machine: &StateMachine) -> Result<(), Ended> {
-        state_machine.store_settings().await?;
-        let (state, len) = {
-            let log = self.storage.log.upgrade().ok_or(Ended::Closed)?;
-            (log.state()?, log.size_on_disk()?)
-        };
-        let [purged, last] = [state.purged, state.last].map(|position| position.map_or(0, |at| at.index));
-        let needed = self.needed_after(purged).map_or(0, |index| last.saturating_sub(index));
-        let size = Size { entries: last - purged, len };
-        // A long log must not take the space of the next checkpoint.
-        let state_len = if self.lacks_space() { 0 } else { self.read(checkpoint::len_of) };
-        let Some(kept) = limits.entries_to_keep(size, state_len, needed) else {
-            return Ok(());
-        };
-        // Entries that are not applied yet cannot be purged.
-        let applied = index(&self.watched.metrics.borrow_watched().last_applied).unwrap_or_default();
-        let upto = applied.min(last - kept);
-        if upto <= purged {
-            return Ok(());
+/// Purges the log whenever it is too long. Never returns.
+pub(super) async fn keep_log_short(raft: Arc<RaftNode>, limits: LogLimits, state_machine: StateMachine) {
+    let error = loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if let Err(error) = purge_if_due(&raft, &limits, &state_machine).await {
+            break error;
         }
+    };
+    debug!(%error, "stopped purging the log");
+    // `health::failed` reports the cause.
+    std::future::pending().await
+}
 
-        // Otherwise the purge would have to write the checkpoint, and would block Raft.
-        state_machine.store_through(upto).await?;
-        // A timeout is not an error: the next round retries.
-        let wait = || self.raft.wait(Some(COMPLETION_TIMEOUT));
-        self.raft.trigger().snapshot().await?;
-        if wait().metrics(|now| index(&now.snapshot) >= Some(upto), "snapshot").await.is_ok() {
-            self.raft.trigger().purge_log(upto).await?;
-            if kept < needed {
-                let behind = self.matching().filter(|(_, index)| *index < upto);
-                warn!(
-                    node_ids = ?behind.map(|(id, _)| id).collect::<Vec<_>>(),
-                    behind = needed,
-                    "a follower lags behind the purged log, and gets a snapshot; if this happens again, \
-                     check its disk and its network"
-                );
-                self.peers.retention().give_up(upto);
-            }
-            let _ = wait().metrics(|now| index(&now.purged) >= Some(upto), "purged").await;
+async fn purge_if_due(
+    raft: &RaftNode,
+    limits: &LogLimits,
+    state_machine: &StateMachine,
+) -> Result<(), Ended> {
+    state_machine.store_settings().await?;
+    let (state, len) = {
+        let log = raft.storage.log.upgrade().ok_or(Ended::Closed)?;
+        (log.state()?, log.size_on_disk()?)
+    };
+    let [purged, last] = [state.purged, state.last].map(|position| position.map_or(0, |at| at.index));
+    let needed = needed_after(raft, purged).map_or(0, |index| last.saturating_sub(index));
+    let size = Size { entries: last - purged, len };
+    // A long log must not take the space of the next checkpoint.
+    let state_len = if raft.storage.lacks_space() { 0 } else { raft.read(checkpoint::len_of) };
+    let Some(kept) = limits.entries_to_keep(size, state_len, needed) else {
+        return Ok(());
+    };
+    // Entries that are not applied yet cannot be purged.
+    let applied = index(&raft.watched.metrics.borrow_watched().last_applied).unwrap_or_default();
+    let upto = applied.min(last - kept);
+    if upto <= purged {
+        return Ok(());
+    }
+
+    // Otherwise the purge would have to write the checkpoint, and would block Raft.
+    state_machine.store_through(upto).await?;
+    // A timeout is not an error: the next round retries.
+    let wait = || raft.openraft.wait(Some(COMPLETION_TIMEOUT));
+    raft.openraft.trigger().snapshot().await?;
+    if wait().metrics(|now| index(&now.snapshot) >= Some(upto), "snapshot").await.is_ok() {
+        raft.openraft.trigger().purge_log(upto).await?;
+        if kept < needed {
+            let behind = matching(raft).filter(|(_, index)| *index < upto);
+            warn!(
+                node_ids = ?behind.map(|(id, _)| id).collect::<Vec<_>>(),
+                behind = needed,
+                "a follower lags behind the purged log, and gets a snapshot; if this happens again, \
+                 check its disk and its network"
+            );
+            raft.peers.retention().give_up(upto);
         }
-        Ok(())
+        let _ = wait().metrics(|now| index(&now.purged) >= Some(upto), "purged").await;
     }
+    Ok(())
+}
 
-    /// The lowest index up to which a reachable follower has replicated. `None` if there is no such follower.
-    /// A follower that needs purged entries is ignored, except while it is receiving a snapshot.
-    fn needed_after(&self, purged: u64) -> Option<u64> {
-        if self.peers.retention().is_sending_snapshot() {
-            return Some(purged);
-        }
-        self.matching().map(|(_, index)| index).filter(|index| *index >= purged).min()
+/// The lowest index up to which a reachable follower has replicated. `None` if there is no such follower.
+/// A follower that needs purged entries is ignored, except while it is receiving a snapshot.
+fn needed_after(raft: &RaftNode, purged: u64) -> Option<u64> {
+    if raft.peers.retention().is_sending_snapshot() {
+        return Some(purged);
     }
+    matching(raft).map(|(_, index)| index).filter(|index| *index >= purged).min()
+}
 
-    /// The reachable followers of this leader, each with its match index.
-    fn matching(&self) -> impl Iterator<Item = (u64, u64)> {
-        let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable);
-        heard.filter_map(|peer| {
-            let metrics = self.watched.metrics.borrow_watched();
-            Some((peer.node.0, index(metrics.replication.as_ref()?.get(&peer.node.0)?)?))
-        })
-    }
+/// The reachable followers of this leader, each with its match index.
+fn matching(raft: &RaftNode) -> impl Iterator<Item = (u64, u64)> {
+    let heard = raft.liveness.peers().into_iter().filter(|peer| peer.is_reachable);
+    heard.filter_map(|peer| {
+        let metrics = raft.watched.metrics.borrow_watched();
+        Some((peer.node.0, index(metrics.replication.as_ref()?.get(&peer.node.0)?)?))
+    })
 }
 
 fn index(log_id: &Option<LogId>) -> Option<u64> {

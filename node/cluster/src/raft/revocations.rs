@@ -19,32 +19,30 @@ use super::RaftNode;
 /// shows whether a barrier is needed. On a timeout, the node commits a barrier anyway.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(20);
 
-impl RaftNode {
-    /// Waits until a quorum has synced the cache revocations of a file, or of all files, up to the entry
-    /// `decided`. Usually none is unsynced. Returns false if this node is shutting down.
-    pub async fn revocations_synced(&self, decided: LogId, file: Option<FileKey>) -> bool {
-        let unsynced = || self.applied.unsynced_revocation(decided.index, file);
-        let sync = async || {
-            let _ = tokio::time::timeout(APPLY_TIMEOUT, self.applied_through(decided.index)).await;
-            match unsynced() {
-                Some(index) => self.synced_through(index).await,
-                None => true,
-            }
-        };
-        // The slow path is boxed, because it is rare and would enlarge the future of every request.
-        unsynced().is_none() || Box::pin(sync()).await
-    }
-
-    /// Waits until a quorum has synced the committed entry at `index`. Returns false if this node is
-    /// shutting down.
-    pub async fn synced_through(&self, index: u64) -> bool {
-        let mut newest = self.proposals.newest_barrier.lock().await;
-        if *newest < index {
-            let Some((barrier, _)) = self.propose_until_answered(Command::Barrier).await else {
-                return false;
-            };
-            *newest = barrier.index;
+/// Waits until a quorum has synced the cache revocations of a file, or of all files, up to the entry
+/// `decided`. Usually none is unsynced. Returns false if this node is shutting down.
+pub(crate) async fn synced(raft: &RaftNode, decided: LogId, file: Option<FileKey>) -> bool {
+    let unsynced = || raft.applied.unsynced_revocation(decided.index, file);
+    let sync = async || {
+        let _ = tokio::time::timeout(APPLY_TIMEOUT, raft.applied_through(decided.index)).await;
+        match unsynced() {
+            Some(index) => synced_through(raft, index).await,
+            None => true,
         }
-        true
+    };
+    // The slow path is boxed, because it is rare and would enlarge the future of every request.
+    unsynced().is_none() || Box::pin(sync()).await
+}
+
+/// Waits until a quorum has synced the committed entry at `index`. Returns false if this node is
+/// shutting down.
+pub(crate) async fn synced_through(raft: &RaftNode, index: u64) -> bool {
+    let mut newest = raft.proposals.newest_barrier.lock().await;
+    if *newest < index {
+        let Some((barrier, _)) = raft.propose_until_answered(Command::Barrier).await else {
+            return false;
+        };
+        *newest = barrier.index;
     }
+    true
 }

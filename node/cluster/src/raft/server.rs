@@ -16,9 +16,10 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::bounds::Known;
 use super::network::{self, invalid};
+use super::recovery::{self, starts};
 use super::types::{TypeConfig, Vote, vote_request};
 use super::voting::IS_RECOVERING;
-use super::{RaftNode, convert, log_storage};
+use super::{RaftNode, convert, discovery, hand_over, log_storage, membership, snapshot};
 use crate::identity::RefusedSender;
 use crate::liveness::Consensus;
 use crate::net::access::Caller;
@@ -84,6 +85,14 @@ impl<A> fmt::Debug for RaftService<A> {
 }
 
 impl<A: PeerRequestHandler> RaftService<A> {
+    /// The service for peers, to be added to a gRPC server. `handler` gets the requests that do not concern
+    /// Raft.
+    pub fn server(node: Arc<RaftNode>, handler: Arc<A>) -> RaftServer<Self> {
+        RaftServer::new(Self { node, handler })
+            .max_decoding_message_size(MESSAGE_LEN_MAX)
+            .max_encoding_message_size(MESSAGE_LEN_MAX)
+    }
+
     fn check(&self, caller: &Caller, envelope: Option<pb::Envelope>) -> Result<u64, Status> {
         Ok(self.node.check(caller, envelope)?)
     }
@@ -91,7 +100,7 @@ impl<A: PeerRequestHandler> RaftService<A> {
     fn vote_request(&self, request: Request<pb::VoteRequest>) -> Result<VoteRequest<TypeConfig>, Status> {
         let (caller, request) = of(request)?;
         let from = self.check(&caller, request.envelope)?;
-        let known = Known::from(&self.node.vote());
+        let known = Known::from(&self.node.watched.vote());
         let vote = convert::vote_of_sender("VoteRequest", request.vote, from, &known).map_err(invalid)?;
         let last_log_id = request.last_log_id.map(convert::log_id_from_pb);
         Ok(vote_request(vote, last_log_id))
@@ -99,7 +108,7 @@ impl<A: PeerRequestHandler> RaftService<A> {
 
     /// The response of a node that must not vote. It refuses, and does not change its own vote.
     fn abstention(&self) -> pb::VoteResponse {
-        let vote = self.node.vote();
+        let vote = self.node.watched.vote();
         pb::VoteResponse { vote: Some(convert::vote_to_pb(&vote)), granted: false, last_log_id: None }
     }
 }
@@ -117,16 +126,6 @@ impl From<RefusedSender> for Status {
             | RefusedSender::Outdated { .. } => Self::failed_precondition(refused.to_string()),
             RefusedSender::Forged { .. } => Self::permission_denied(refused.to_string()),
         }
-    }
-}
-
-impl RaftNode {
-    /// The service for peers, to be added to a gRPC server. `handler` gets the requests that do not concern
-    /// Raft.
-    pub fn server<A: PeerRequestHandler>(self: &Arc<Self>, handler: Arc<A>) -> RaftServer<RaftService<A>> {
-        RaftServer::new(RaftService { node: Arc::clone(self), handler })
-            .max_decoding_message_size(MESSAGE_LEN_MAX)
-            .max_encoding_message_size(MESSAGE_LEN_MAX)
     }
 }
 
@@ -153,11 +152,11 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteResponse>, Status> {
         let request = self.vote_request(request)?;
         let last = request.last_log_id.as_ref().map(log_storage::position);
-        let may_elect = self.node.votes() && self.node.may_elect(last);
+        let may_elect = self.node.votes() && recovery::may_elect(&self.node, last);
         if !may_elect || !self.node.liveness.may_vote(request.vote.leader_id.term) {
             return Ok(Response::new(self.abstention()));
         }
-        let response = self.node.raft.vote(request).await.map_err(stopped)?;
+        let response = self.node.openraft.vote(request).await.map_err(stopped)?;
         Ok(Response::new(vote_response(&response)))
     }
 
@@ -169,8 +168,8 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
             return Err(Status::unavailable(IS_RECOVERING));
         }
         let (caller, mut chunks) = of(request)?;
-        let (vote, snapshot) = self.node.receive_snapshot(&caller, &mut chunks, |_| {}).await?;
-        let response = self.node.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
+        let (vote, snapshot) = snapshot::receive_snapshot(&self.node, &caller, &mut chunks, |_| {}).await?;
+        let response = self.node.openraft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
         Ok(Response::new(pb::SnapshotResponse { vote: Some(convert::vote_to_pb(&response.vote)) }))
     }
 
@@ -200,7 +199,7 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
         request: Request<pb::DiscoverRequest>,
     ) -> Result<Response<pb::KnownMembership>, Status> {
         let (caller, request) = of(request)?;
-        self.node.respond_to_discover(&caller, request).map(Response::new)
+        discovery::respond_to_discover(&self.node, &caller, request).map(Response::new)
     }
 
     async fn change_members(
@@ -209,7 +208,7 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
     ) -> Result<Response<ChangeNodesResponse>, Status> {
         let (caller, request) = of(request)?;
         self.check(&caller, request.envelope)?;
-        self.node.change_nodes_here(request.request.unwrap_or_default()).await.map(Response::new)
+        membership::change_here(&self.node, request.request.unwrap_or_default()).await.map(Response::new)
     }
 
     async fn hand_over(
@@ -218,8 +217,7 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
     ) -> Result<Response<pb::HandOverResponse>, Status> {
         let (caller, request) = of(request)?;
         self.check(&caller, request.envelope)?;
-        self.node
-            .hand_over(request.to.map(NodeId))
+        hand_over::hand_over(&self.node, request.to.map(NodeId))
             .map_err(|error| Status::failed_precondition(error.to_string()))?;
         Ok(Response::new(pb::HandOverResponse {}))
     }
@@ -267,7 +265,7 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
         let from = self.node.identity.check(&caller, Some(envelope))?;
         // Called only for its side effect: if the peer has restarted, this node sends it a `Recall`, too.
         let _ = self.node.check(&caller, Some(envelope));
-        self.node.respond_to_recall(from, envelope.known_start.into()).await.map(Response::new)
+        starts::respond_to_recall(&self.node, from, envelope.known_start.into()).await.map(Response::new)
     }
 
     async fn confirm(
@@ -276,7 +274,7 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
     ) -> Result<Response<pb::ConfirmResponse>, Status> {
         let (caller, request) = of(request)?;
         let from = self.check(&caller, request.envelope)?;
-        self.node.respond_to_confirm(from, request.term).await.map(Response::new)
+        recovery::respond_to_confirm(&self.node, from, request.term).await.map(Response::new)
     }
 
     type CopyStateStream = BoxStream<'static, Result<pb::SnapshotChunk, Status>>;
@@ -290,7 +288,7 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
         let unavailable = || Status::unavailable("this node is not the leader, or has no snapshot yet");
         let leading = self.node.leading().ok_or_else(unavailable)?;
         let peer = self.node.peers.bulk(from).ok_or_else(unavailable)?;
-        let snapshot = self.node.raft.get_snapshot().await.map_err(stopped)?.ok_or_else(unavailable)?;
+        let snapshot = self.node.openraft.get_snapshot().await.map_err(stopped)?.ok_or_else(unavailable)?;
         let vote = Vote::new_committed(leading.term, self.node.identity.id);
         let chunks = network::send_snapshot(peer.envelope, &vote, snapshot);
         let chunks = chunks.map_err(|error| Status::internal(error.to_string()))?;

@@ -33,121 +33,119 @@ const HISTORY_LEN_MAX: usize = 512 * 1024 * 1024;
 /// How long the next message of a snapshot may take.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
-impl RaftNode {
-    /// Receives a snapshot of the leader `caller`, with the leader's vote. Calls `progress` with the number
-    /// of received records.
-    pub(super) async fn receive_snapshot(
-        &self,
-        caller: &Caller,
-        chunks: &mut Streaming<pb::SnapshotChunk>,
-        progress: impl Fn(u64),
-    ) -> Result<(Vote, SnapshotOf<TypeConfig, SnapshotState>), Status> {
-        use pb::snapshot_chunk::Chunk;
-        const MESSAGE: &str = "SnapshotChunk";
-        // Each message has a timeout, because the peer may hang.
-        let mut next = async || {
-            let chunk = network::within(CHUNK_TIMEOUT, chunks.message()).await?;
-            Ok::<_, Status>(chunk.and_then(|chunk| chunk.chunk))
-        };
-        let Some(Chunk::Head(head)) = next().await? else {
-            return Err(invalid(WireError::missing(MESSAGE, "head")));
-        };
-        let from = self.check(caller, head.envelope)?;
-        let known = self.known();
-        let vote = convert::vote_of_sender("SnapshotHead", head.vote, from, &known).map_err(invalid)?;
-        let membership = required("SnapshotHead", "membership", head.membership)
-            .and_then(convert::stored_membership_from_pb)
-            .map_err(invalid)?;
-        self.check_snapshot_head(&vote, head.last_log_id, &membership, &known).map_err(invalid)?;
+/// Receives a snapshot of the leader `caller`, with the leader's vote. Calls `progress` with the number
+/// of received records.
+pub(super) async fn receive_snapshot(
+    raft: &RaftNode,
+    caller: &Caller,
+    chunks: &mut Streaming<pb::SnapshotChunk>,
+    progress: impl Fn(u64),
+) -> Result<(Vote, SnapshotOf<TypeConfig, SnapshotState>), Status> {
+    use pb::snapshot_chunk::Chunk;
+    const MESSAGE: &str = "SnapshotChunk";
+    // Each message has a timeout, because the peer may hang.
+    let mut next = async || {
+        let chunk = network::within(CHUNK_TIMEOUT, chunks.message()).await?;
+        Ok::<_, Status>(chunk.and_then(|chunk| chunk.chunk))
+    };
+    let Some(Chunk::Head(head)) = next().await? else {
+        return Err(invalid(WireError::missing(MESSAGE, "head")));
+    };
+    let from = raft.check(caller, head.envelope)?;
+    let known = raft.known();
+    let vote = convert::vote_of_sender("SnapshotHead", head.vote, from, &known).map_err(invalid)?;
+    let membership = required("SnapshotHead", "membership", head.membership)
+        .and_then(convert::stored_membership_from_pb)
+        .map_err(invalid)?;
+    check_snapshot_head(raft, &vote, head.last_log_id, &membership, &known).map_err(invalid)?;
 
-        let mut records: Vec<Record> = Vec::new();
-        let (mut history, mut history_len) = (ReplicatedHistory::default(), 0);
-        loop {
-            match required(MESSAGE, "chunk", next().await?).map_err(invalid)? {
-                Chunk::Head(_) => return Err(invalid(WireError::invalid(MESSAGE, "head", "is sent twice"))),
-                Chunk::Records(more) => {
-                    for record in more.records {
-                        records.push(record.try_into().map_err(invalid)?);
-                    }
-                    if records.len() > SNAPSHOT_RECORDS_MAX {
-                        return Err(invalid(WireError::invalid(MESSAGE, "records", "are too many")));
-                    }
-                    progress(records.len() as u64);
+    let mut records: Vec<Record> = Vec::new();
+    let (mut history, mut history_len) = (ReplicatedHistory::default(), 0);
+    loop {
+        match required(MESSAGE, "chunk", next().await?).map_err(invalid)? {
+            Chunk::Head(_) => return Err(invalid(WireError::invalid(MESSAGE, "head", "is sent twice"))),
+            Chunk::Records(more) => {
+                for record in more.records {
+                    records.push(record.try_into().map_err(invalid)?);
                 }
-                Chunk::History(more) => {
-                    history_len += more.encoded_len();
-                    if history_len > HISTORY_LEN_MAX {
-                        return Err(invalid(WireError::invalid(MESSAGE, "history", "is too large")));
-                    }
-                    more.records.into_iter().for_each(|record| history.restore(record));
+                if records.len() > SNAPSHOT_RECORDS_MAX {
+                    return Err(invalid(WireError::invalid(MESSAGE, "records", "are too many")));
                 }
-                Chunk::End(end) if end.records == records.len() as u64 => break,
-                Chunk::End(end) => {
-                    let what = format!("{}, but {} were received", end.records, records.len());
-                    return Err(invalid(WireError::invalid("SnapshotEnd", "records", what)));
+                progress(records.len() as u64);
+            }
+            Chunk::History(more) => {
+                history_len += more.encoded_len();
+                if history_len > HISTORY_LEN_MAX {
+                    return Err(invalid(WireError::invalid(MESSAGE, "history", "is too large")));
                 }
+                more.records.into_iter().for_each(|record| history.restore(record));
+            }
+            Chunk::End(end) if end.records == records.len() as u64 => break,
+            Chunk::End(end) => {
+                let what = format!("{}, but {} were received", end.records, records.len());
+                return Err(invalid(WireError::invalid("SnapshotEnd", "records", what)));
             }
         }
-        let snapshot =
-            self.snapshot(head.last_log_id, membership, records, history, &known).await.map_err(invalid)?;
-        Ok((vote, snapshot))
     }
+    let snapshot =
+        snapshot(raft, head.last_log_id, membership, records, history, &known).await.map_err(invalid)?;
+    Ok((vote, snapshot))
+}
 
-    /// Builds the state from the received records, and checks its numbers against `known`.
-    async fn snapshot(
-        &self,
-        last_log_id: Option<stored::LogId>,
-        last_membership: StoredMembership,
-        records: Vec<Record>,
-        history: ReplicatedHistory,
-        known: &Known,
-    ) -> Result<SnapshotOf<TypeConfig, SnapshotState>, WireError> {
-        let invalid = |error: String| WireError::invalid("SnapshotChunk", "records", error);
-        let limits = self.storage.first_limits;
-        // On a blocking thread, because this takes long if there are many opens.
-        let state = os::run_blocking(move || State::from_records(limits, records));
-        let state =
-            tasks::supervised("decode-snapshot", state).await.map_err(|error| invalid(error.to_string()))?;
-        let applied = state.applied();
-        if applied != last_log_id.map(Into::into) {
-            let found = format!("{last_log_id:?}, but the records are of {applied:?}");
-            return Err(WireError::invalid("SnapshotHead", "last_log_id", found));
-        }
-        known.check_time("StateMeta", "now_ms", state.now())?;
-        if let Some(settings) = state.settings() {
-            self.identity.supports(settings.version).map_err(|error| invalid(error.to_string()))?;
-        }
-        bounds::check_counters(&state)?;
-        let meta = SnapshotMeta { last_log_id: last_log_id.map(convert::log_id_from_pb), last_membership };
-        Ok(SnapshotOf::<TypeConfig, _> { meta, snapshot: SnapshotState::Whole(Box::new(state), history) })
+/// Builds the state from the received records, and checks its numbers against `known`.
+async fn snapshot(
+    raft: &RaftNode,
+    last_log_id: Option<stored::LogId>,
+    last_membership: StoredMembership,
+    records: Vec<Record>,
+    history: ReplicatedHistory,
+    known: &Known,
+) -> Result<SnapshotOf<TypeConfig, SnapshotState>, WireError> {
+    let invalid = |error: String| WireError::invalid("SnapshotChunk", "records", error);
+    let limits = raft.storage.first_limits;
+    // On a blocking thread, because this takes long if there are many opens.
+    let state = os::run_blocking(move || State::from_records(limits, records));
+    let state =
+        tasks::supervised("decode-snapshot", state).await.map_err(|error| invalid(error.to_string()))?;
+    let applied = state.applied();
+    if applied != last_log_id.map(Into::into) {
+        let found = format!("{last_log_id:?}, but the records are of {applied:?}");
+        return Err(WireError::invalid("SnapshotHead", "last_log_id", found));
     }
+    known.check_time("StateMeta", "now_ms", state.now())?;
+    if let Some(settings) = state.settings() {
+        raft.identity.supports(settings.version).map_err(|error| invalid(error.to_string()))?;
+    }
+    bounds::check_counters(&state)?;
+    let meta = SnapshotMeta { last_log_id: last_log_id.map(convert::log_id_from_pb), last_membership };
+    Ok(SnapshotOf::<TypeConfig, _> { meta, snapshot: SnapshotState::Whole(Box::new(state), history) })
+}
 
-    /// Refuses a snapshot that no correct leader sends. openraft would stop this node if it got one.
-    fn check_snapshot_head(
-        &self,
-        vote: &Vote,
-        last_log_id: Option<stored::LogId>,
-        membership: &StoredMembership,
-        known: &Known,
-    ) -> Result<(), WireError> {
-        let invalid = |field, what: String| Err(WireError::invalid("SnapshotHead", field, what));
-        let last_log_id = last_log_id.map(convert::log_id_from_pb);
-        if membership.log_id() > &last_log_id {
-            return invalid("membership", "is newer than the snapshot".to_owned());
-        }
-        let Some(last) = last_log_id else { return Ok(()) };
-        known.check_index("SnapshotHead", "last_log_id", last.index)?;
-        let (term, leaders) = (last.leader_id.term, vote.leader_id.term);
-        if term > leaders {
-            return invalid(
-                "last_log_id",
-                format!("is of term {term}, which is after the leader's term {leaders}"),
-            );
-        }
-        let applied = self.watched.metrics.borrow_watched().last_applied;
-        if applied.is_some_and(|applied| last > applied && last.index <= applied.index) {
-            return invalid("last_log_id", format!("{last} contradicts the entry that is applied here"));
-        }
-        Ok(())
+/// Refuses a snapshot that no correct leader sends. openraft would stop this node if it got one.
+fn check_snapshot_head(
+    raft: &RaftNode,
+    vote: &Vote,
+    last_log_id: Option<stored::LogId>,
+    membership: &StoredMembership,
+    known: &Known,
+) -> Result<(), WireError> {
+    let invalid = |field, what: String| Err(WireError::invalid("SnapshotHead", field, what));
+    let last_log_id = last_log_id.map(convert::log_id_from_pb);
+    if membership.log_id() > &last_log_id {
+        return invalid("membership", "is newer than the snapshot".to_owned());
     }
+    let Some(last) = last_log_id else { return Ok(()) };
+    known.check_index("SnapshotHead", "last_log_id", last.index)?;
+    let (term, leaders) = (last.leader_id.term, vote.leader_id.term);
+    if term > leaders {
+        return invalid(
+            "last_log_id",
+            format!("is of term {term}, which is after the leader's term {leaders}"),
+        );
+    }
+    let applied = raft.watched.metrics.borrow_watched().last_applied;
+    if applied.is_some_and(|applied| last > applied && last.index <= applied.index) {
+        return invalid("last_log_id", format!("{last} contradicts the entry that is applied here"));
+    }
+    Ok(())
 }

@@ -104,7 +104,7 @@ pub(super) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// The applied state, shared by all readers.
 #[derive(Debug)]
-pub(super) struct AppliedState {
+pub struct AppliedState {
     machine: RwLock<Machine>,
     applied: watch::Sender<Option<statedb::LogId>>,
     /// The incarnations that are up. Kept outside `machine`, so that the liveness thread never waits for the
@@ -182,7 +182,9 @@ impl AppliedState {
         read(&self.machine.read().unwrap_or_else(PoisonError::into_inner).state)
     }
 
-    pub(super) fn history(&self) -> ReplicatedHistory {
+    /// A copy of the history, as far as this node has applied the log.
+    #[must_use]
+    pub fn history(&self) -> ReplicatedHistory {
         self.machine.read().unwrap_or_else(PoisonError::into_inner).history.clone()
     }
 
@@ -233,11 +235,16 @@ impl AppliedState {
         self.applied.subscribe()
     }
 
-    pub(super) fn state_changes(&self) -> broadcast::Receiver<Arc<StateChange>> {
+    /// All entries that are applied from now on, in order. A listener that falls far behind gets `Lagged`,
+    /// and must read the whole state.
+    #[must_use]
+    pub fn state_changes(&self) -> broadcast::Receiver<Arc<StateChange>> {
         self.published.subscribe()
     }
 
-    pub(super) fn events(&self) -> &Arc<EventRing> {
+    /// The newest events of the cluster.
+    #[must_use]
+    pub fn events(&self) -> &Arc<EventRing> {
         &self.events
     }
 
@@ -245,12 +252,15 @@ impl AppliedState {
         &self.own_requests
     }
 
-    pub(super) fn digests(&self) -> &Digests {
+    pub(crate) fn digests(&self) -> &Digests {
         &self.digests
     }
 
-    /// The time of day at cluster time 0, in ms since 1970. 0 if unknown.
-    pub(super) fn unix_origin_ms(&self) -> u64 {
+    /// The time of day at cluster time 0, in ms since 1970 (UTC), or 0 if unknown. Used to show cluster times
+    /// to operators. The origin shifts with each outage of the whole cluster, so the conversion is inexact
+    /// for times before an outage.
+    #[must_use]
+    pub fn unix_origin_ms(&self) -> u64 {
         self.machine.read().unwrap_or_else(PoisonError::into_inner).unix_origin_ms
     }
 

@@ -20,7 +20,7 @@ use tracing::warn;
 use super::bounds::Known;
 use super::types::TypeConfig;
 use super::voting::IS_RECOVERING;
-use super::{ProposeError, RaftNode, convert, own_requests};
+use super::{ProposeError, RaftNode, convert, own_requests, propose};
 use crate::net::access::Caller;
 use crate::net::peer_stream::{self, Frames, PeerStream, PeerStreamError};
 use crate::net::transport::{Arrival, Stream as Connection};
@@ -40,21 +40,19 @@ struct Response<M> {
     is_awaited: bool,
 }
 
-impl RaftNode {
-    /// Serves the peer streams that peers open, until `peer_streams` is closed.
-    pub async fn serve_peer_streams(self: Arc<Self>, mut peer_streams: mpsc::Receiver<Arrival>) {
-        let mut served = JoinSet::new();
-        loop {
-            tokio::select! {
-                peer_stream = peer_streams.recv() => {
-                    let Some((stream, caller)) = peer_stream else { return };
-                    // A connection that is already broken is dropped.
-                    if let Ok(stream) = stream.resume() {
-                        served.spawn(tasks::supervised("peer-stream", serve(Arc::clone(&self), stream, caller)));
-                    }
+/// Serves the peer streams that peers open, until `peer_streams` is closed.
+pub async fn serve_peer_streams(raft: Arc<RaftNode>, mut peer_streams: mpsc::Receiver<Arrival>) {
+    let mut served = JoinSet::new();
+    loop {
+        tokio::select! {
+            peer_stream = peer_streams.recv() => {
+                let Some((stream, caller)) = peer_stream else { return };
+                // A connection that is already broken is dropped.
+                if let Ok(stream) = stream.resume() {
+                    served.spawn(tasks::supervised("peer-stream", serve(Arc::clone(&raft), stream, caller)));
                 }
-                Some(_) = served.join_next() => {}
             }
+            Some(_) = served.join_next() => {}
         }
     }
 }
@@ -117,7 +115,7 @@ async fn take_entries(
     peer_stream: PeerStream<pb::AppendRequest>,
 ) -> Result<(), PeerStreamError> {
     let (mut outgoing, incoming) = peer_stream.split();
-    let results = Box::pin(node.raft.stream_append(requests(from, node.known(), incoming)));
+    let results = Box::pin(node.openraft.stream_append(requests(from, node.known(), incoming)));
     let responses = stream::unfold((results, None), |(mut results, mut before)| async move {
         // An error means that Raft has stopped.
         let result = results.next().await?.ok()?;
@@ -179,7 +177,7 @@ async fn respond(node: &RaftNode, request: pb::ProposeRequest) -> Response<pb::P
     let command = required("ProposeRequest", "command", request.command).and_then(Command::try_from);
     let is_decided_by_peer = command.as_ref().is_ok_and(own_requests::is_decided_by_sender);
     let proposed = match command {
-        Ok(command) => node.propose_local(command).await,
+        Ok(command) => propose::as_leader(node, command).await,
         Err(error) => Err(ProposeError::Refused { reason: error.to_string() }),
     };
     // The peer computes the outcome when it applies the entry, and needs this response only if it lags.

@@ -63,7 +63,7 @@ pub(super) const TIMING: TimingConfig = TimingConfig {
 impl RaftNode {
     /// Whether the voters in this node's log are changing.
     pub(crate) fn has_joint_voters(&self) -> bool {
-        self.voters().is_joint()
+        self.membership().voters().is_joint()
     }
 
     /// The newest start of a peer that this node knows.
@@ -236,11 +236,11 @@ impl Cluster {
         });
         let started = runtime.spawn(async move {
             let node = RaftNode::start(config).await.expect("starts");
-            let service = node.server(Arc::new(NoPeerRequests));
+            let service = RaftService::server(Arc::clone(&node), Arc::new(NoPeerRequests));
             let Sorted { calls, peer_streams, beats, .. } =
                 listen::sorted(listener, Transport::PlainText, None).expect("a thread");
             node.liveness().serve(beats);
-            tokio::spawn(Arc::clone(&node).serve_peer_streams(peer_streams));
+            tokio::spawn(stream_server::serve_peer_streams(Arc::clone(&node), peer_streams));
             let calls = listen::calls(calls);
             tokio::spawn(listen::server().layer(admit).add_service(service).serve_with_incoming(calls));
             node
@@ -349,7 +349,7 @@ fn register(instance: u8) -> Command {
 
 /// Makes a node take a snapshot and purge its log.
 async fn purge(node: &RaftNode, upto: LogId) {
-    let raft = &node.raft;
+    let raft = &node.openraft;
     raft.trigger().snapshot().await.expect("Raft runs");
     let built = |metrics: &RaftMetrics<TypeConfig>| metrics.snapshot.is_some_and(|at| at.index >= upto.index);
     raft.wait(Some(wait::LIMIT)).metrics(built, "a snapshot is built").await.expect("it is");
@@ -373,7 +373,7 @@ async fn a_cluster_forms_elects_and_answers_through_every_node() {
     let cluster = Cluster::new().await;
     for id in 1..=3 {
         let instance = u8::try_from(10 + id).expect("small");
-        let mut changes = cluster.node(id).state_changes();
+        let mut changes = cluster.node(id).applied.state_changes();
         cluster.register(id, instance).await;
         // Entries without a command are published, too.
         let command = loop {
@@ -664,7 +664,7 @@ async fn lose_newest_entries(
 
 /// Waits until a node has heard what a peer remembers of it. Returns whether it still participates.
 async fn remembers_after_recall(node: &RaftNode, peer: u64) -> bool {
-    wait::until!(node.recall(peer).await, "an answer of node {peer}");
+    wait::until!(recovery::starts::recall(node, peer).await, "an answer of node {peer}");
     node.voting.state_is_intact()
 }
 
@@ -711,7 +711,7 @@ async fn a_node_that_recovers_without_a_leader_votes_only_for_itself() {
     let term = node.term();
 
     // Raft refuses the vote until the lease of the last leader is over.
-    wait::until!(node.resume(Vec::new(), node.last_position()).await.is_ok(), "its own vote");
+    wait::until!(recovery::resume(node, Vec::new(), node.last_position()).await.is_ok(), "its own vote");
 
     let vote = node.voting.store().vote().expect("it has voted");
     assert!(vote.term > term && vote.voted_for == id, "{vote:?} of node {id}, after term {term}");
@@ -733,7 +733,7 @@ async fn after_a_crash_of_the_machine_a_node_does_not_vote_twice_in_a_term() {
     }
     let vote = async |cluster: &Cluster, term, candidate| {
         wait::until!(cluster.node(voter).voting.is_allowed(), "a node that may vote");
-        within(async || cluster.node(voter).raft.vote(ask_for_vote(term, candidate)).await)
+        within(async || cluster.node(voter).openraft.vote(ask_for_vote(term, candidate)).await)
             .await
             .expect("Raft runs")
     };
@@ -886,7 +886,7 @@ async fn after_a_break_no_request_for_its_file_is_answered_until_a_majority_has_
 
     let proposer = Proposer::new(Arc::clone(node), owner(1), 4, CancellationToken::new());
     let applied = leader.read(State::applied).expect("it has entries");
-    assert!(leader.revocations_synced(applied, Some(FileKey { inode: FILE.inode + 1, ..FILE })).await);
+    assert!(revocations::synced(leader, applied, Some(FileKey { inode: FILE.inode + 1, ..FILE })).await);
     assert!(has_unsynced_break(), "a request for another file has waited for the disks");
     let (_, outcome) = within(async || proposer.propose(write()).await).await.expect("it is answered");
     assert_eq!(outcome, Outcome::Updated);
@@ -932,7 +932,7 @@ async fn opens_shares_and_deletions_are_in_snapshots_and_on_disk() {
     cluster.restart_empty(lost).await;
     cluster.rejoins(lost).await;
     assert_eq!(tables(cluster.node(lost)), kept);
-    let mut events = cluster.node(lost).events().subscribe(0);
+    let mut events = cluster.node(lost).applied.events().subscribe(0);
     let missed = events.read().await.expect_err("it has no earlier events");
     assert_eq!(missed.first, cluster.node(lost).read(State::next_event), "all are in the state that came");
 
@@ -1111,18 +1111,18 @@ async fn a_replica_with_another_state_than_the_majority_stops_until_it_is_rebuil
     };
     compare(&cluster).await;
     for id in [leader, wrong] {
-        let problem = wait::until!(cluster.node(id).contradicting_states(), "the contradiction");
+        let problem = wait::until!(health::contradicting_states(cluster.node(id)), "the contradiction");
         assert!(problem.contains("no majority of the nodes has the same state"), "{problem}");
     }
 
     cluster.restart(late).await;
     cluster.rejoins(late).await;
     compare(&cluster).await;
-    let failure = within(async || cluster.node(wrong).failed().await).await.to_string();
+    let failure = within(async || health::failed(cluster.node(wrong)).await).await.to_string();
     for part in ["the state differs from that of a majority", "move the node's data directory away"] {
         assert!(failure.contains(part), "{failure}");
     }
-    wait::until!(cluster.node(leader).contradicting_states().is_none(), "the agreement of the others");
+    wait::until!(health::contradicting_states(cluster.node(leader)).is_none(), "the agreement of the others");
 
     cluster.kill(wrong).await;
     let refused = RaftNode::start(cluster.config(wrong, cluster.dirs[&wrong].path())).await;
@@ -1167,13 +1167,14 @@ async fn a_node_stops_before_it_applies_entries_of_a_newer_release() {
     let upgrade = Command::ChangeSettings(Box::new(ChangeSettings { after, change }));
     // The registration is usually applied in the same batch.
     let node = cluster.node(1);
-    let (_, refused) = tokio::join!(node.propose_local(register(86)), node.propose_local(upgrade));
+    let (_, refused) =
+        tokio::join!(propose::as_leader(node, register(86)), propose::as_leader(node, upgrade));
     assert!(refused.is_err(), "{refused:?}");
-    let first = within(async || cluster.node(1).failed().await).await.to_string();
+    let first = within(async || health::failed(cluster.node(1)).await).await.to_string();
     cluster.kill(1).await;
     // The entry is still in the log.
     let again = within(async || match RaftNode::start(cluster.config(1, cluster.dirs[&1].path())).await {
-        Ok(node) => node.failed().await.to_string(),
+        Ok(node) => health::failed(&node).await.to_string(),
         Err(error) => error.to_string(),
     });
     for failure in [first, again.await] {
@@ -1211,7 +1212,7 @@ async fn child_that_proposes_until_it_fails() {
         }
     };
     let failure = tokio::select! {
-        failure = node.failed() => failure,
+        failure = health::failed(node) => failure,
         () = propose => unreachable!("it proposes for ever"),
     };
     eprintln!("failed {failure}");
@@ -1248,7 +1249,7 @@ async fn a_failed_sync_ends_a_node_that_waits_for_others() {
     let node = cluster.node(waiting);
     let source = Arc::new(std::io::Error::from_raw_os_error(libc::EIO));
     let _ = node.storage.status.fail(StoreError::Io { operation: "sync", path: "log".into(), source });
-    let failure = within(async || node.failed().await).await.to_string();
+    let failure = within(async || health::failed(node).await).await.to_string();
     assert!(failure.contains("Input/output error"), "{failure}");
 }
 
@@ -1410,7 +1411,7 @@ async fn the_log_is_purged_at_its_limit_although_a_peer_never_stores_its_snapsho
 async fn a_panic_inside_openraft_is_a_failure_of_the_node() {
     let cluster = Cluster::of(1).await;
     let node = cluster.node(cluster.leader().await);
-    node.raft.external_request(|_| panic!("a planted panic")).await.expect("Raft still runs");
-    let failure = within(async || node.failed().await).await;
+    node.openraft.external_request(|_| panic!("a planted panic")).await.expect("Raft still runs");
+    let failure = within(async || health::failed(node).await).await;
     assert!(failure.to_string().contains("panicked"), "{failure}");
 }

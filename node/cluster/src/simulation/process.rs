@@ -21,7 +21,10 @@ use crate::config::{Peer, Profile};
 use crate::leader_tasks;
 use crate::net::listen::{self, Sorted};
 use crate::net::transport::Transport;
-use crate::raft::{LogLimits, NoPeerRequests, RaftNode, RaftNodeConfig};
+use crate::raft::{
+    LogLimits, NoPeerRequests, RaftNode, RaftNodeConfig, RaftService, canary, health, membership,
+    stream_server,
+};
 use crate::service_lease::ServiceLease;
 
 /// What is the same on all nodes of a cluster.
@@ -144,7 +147,8 @@ impl Process {
     /// Sends the request of an operator, and ignores the response.
     pub(super) fn change_nodes(&self, change: Change) {
         let Some((raft, runtime)) = self.raft().cloned().zip(self.runtime.as_ref()) else { return };
-        let request = async move { raft.change_nodes(ChangeNodesRequest { change: Some(change) }).await };
+        let request =
+            async move { membership::change_nodes(&raft, ChangeNodesRequest { change: Some(change) }).await };
         self.machine.run(self.ran_until_ms, || drop(runtime.spawn(request)));
     }
 
@@ -205,20 +209,21 @@ async fn run(
         listen::sort_all(listener, Transport::PlainText, None);
     tokio::spawn(sort);
     raft.liveness().serve(beats);
-    tokio::spawn(Arc::clone(&raft).serve_peer_streams(peer_streams));
-    let server = listen::server().add_service(raft.server(Arc::new(NoPeerRequests)));
+    tokio::spawn(stream_server::serve_peer_streams(Arc::clone(&raft), peer_streams));
+    let server =
+        listen::server().add_service(RaftService::server(Arc::clone(&raft), Arc::new(NoPeerRequests)));
     tokio::spawn(server.serve_with_incoming(listen::calls(calls)));
     let stop = CancellationToken::new();
-    tokio::spawn(Arc::clone(&raft).send_canaries());
+    tokio::spawn(canary::send_canaries(Arc::clone(&raft)));
     tokio::spawn(leader_tasks::run(Arc::clone(&raft), stop.clone()));
     tokio::spawn(leader_tasks::declare_nodes_down(Arc::clone(&raft), stop));
     tokio::spawn(smb_server::run(Arc::clone(&raft), lease, Arc::clone(&shared.smb_server), asked));
     let _ = shared.raft.set(Arc::clone(&raft));
-    if let Some(failure) = shared.terminate.run_until_cancelled(raft.failed()).await {
+    if let Some(failure) = shared.terminate.run_until_cancelled(health::failed(&raft)).await {
         let _ = shared.failure.set(failure.to_string());
         return;
     }
-    raft.leave().await;
+    membership::leave(&raft).await;
     raft.shutdown().await;
     let _ = shared.has_shut_down.set(());
 }

@@ -332,7 +332,7 @@ impl World {
             return Err(format!("{when}, the nodes have different states"));
         }
         let rafts = self.nodes.values().filter_map(|node| node.process.as_ref()?.raft());
-        let histories: Vec<_> = rafts.map(|raft| raft.history()).collect();
+        let histories: Vec<_> = rafts.map(|raft| raft.applied.history()).collect();
         if histories.iter().any(|history| *history != histories[0]) {
             return Err(format!("{when}, the nodes have different histories"));
         }
@@ -349,7 +349,7 @@ impl World {
             if let Some(recovery) = raft.recovery() {
                 return Some(format!("node {id}: {recovery}"));
             }
-            if !raft.all_nodes_vote() {
+            if !raft.membership().all_nodes_vote() {
                 return Some(format!("node {id}: not all nodes vote"));
             }
             if !node.machine.run(self.now_ms, || raft.members()).nodes.keys().eq(self.nodes.keys()) {
@@ -463,7 +463,8 @@ impl World {
                 self.repairs.entry(at_ms).or_default().push(Later::Start(*id));
             }
             let staying = node.process.as_ref().filter(|process| !process.is_terminated());
-            all_vote &= staying.and_then(Process::raft).is_some_and(|raft| raft.all_nodes_vote());
+            all_vote &=
+                staying.and_then(Process::raft).is_some_and(|raft| raft.membership().all_nodes_vote());
         }
         let is_planned = || self.repairs.values().flatten().any(|later| matches!(later, Later::ShutDown(_)));
         self.may_have_fewer_voters = self.may_have_fewer_voters && (!all_vote || is_planned());

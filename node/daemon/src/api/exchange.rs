@@ -181,7 +181,7 @@ impl Parts {
         if let Some(own) = nodes.iter_mut().find(|node| node.node_id == self.config.node.id) {
             own.report = Some(self.report(None));
         }
-        for failover in self.raft.history().failovers().filter(|it| it.reclaimed == opens_of(it)) {
+        for failover in self.raft.applied.history().failovers().filter(|it| it.reclaimed == opens_of(it)) {
             let from = failover.died.unwrap_or_default().node_id;
             for step in failover.steps.iter().filter(|it| it.kind() == pb::FailoverStepKind::LastReclaimed) {
                 let to = nodes.iter_mut().filter(|it| Some(it.node_id) == step.node_id && it.node_id != from);
@@ -214,7 +214,7 @@ impl Parts {
             Some(NodeState::Down { since }) => Some(since.0),
             Some(NodeState::Up) | None => None,
         };
-        let sync = peer.map_or(self.raft.sync_time(), |peer| peer.sync);
+        let sync = peer.map_or(self.raft.storage.sync_time(), |peer| peer.sync);
         let is_reachable = peer.is_none_or(|peer| peer.is_reachable);
         pb::NodeStatus {
             node_id: id.0,

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 
 use cluster::net::transport::Transport;
-use cluster::raft::RaftNode;
+use cluster::raft::{RaftNode, health};
 use prometheus_client::encoding::prometheus_text;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
@@ -69,9 +69,9 @@ impl Parts {
         }
         LOG.register_metrics(registry);
         self.register_verdict(registry);
-        self.raft.register_metrics(registry);
+        health::register_metrics(&self.raft, registry);
         self.smbd.lease.register_metrics(registry);
-        self.smbd.history.register_metrics(registry, &self.raft.history());
+        self.smbd.history.register_metrics(registry, &self.raft.applied.history());
         self.smbd.register_metrics(registry);
         self.idle_clients.register_metrics(registry);
         self.own_addresses.register_metrics(registry);

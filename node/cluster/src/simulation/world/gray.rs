@@ -16,7 +16,7 @@ use verdict::{Evidence, Verdict};
 
 use super::faults::Fault;
 use super::{ACKNOWLEDGED_EARLY_AFTER_MS, Node, Summary, World};
-use crate::raft::RaftNode;
+use crate::raft::{RaftNode, health};
 use crate::simulation::clients::Violation;
 use crate::simulation::network::Link;
 
@@ -219,8 +219,8 @@ impl World {
 fn report(raft: &RaftNode) -> NodeReport {
     NodeReport {
         applied_index: raft.applied().borrow().map(|applied| applied.index),
-        findings: raft.findings(),
-        is_learner: raft.is_learner(),
+        findings: health::findings(raft),
+        is_learner: raft.membership().is_learner(),
         ..NodeReport::default()
     }
 }

@@ -53,7 +53,7 @@ impl EventService {
             // The send fails only if the stream is closed, which ends `serve`.
             let _ = responses.send(Ok(response)).await;
         };
-        let mut events = self.raft.events().subscribe(first);
+        let mut events = self.raft.applied.events().subscribe(first);
         let mut is_first = true;
         loop {
             match events.read().await {

@@ -156,7 +156,8 @@ async fn list(
             }
             (state.now(), opens)
         });
-        let message = pb::HandlesResponse { opens, now_ms: now.0, unix_origin_ms: raft.unix_origin_ms() };
+        let message =
+            pb::HandlesResponse { opens, now_ms: now.0, unix_origin_ms: raft.applied.unix_origin_ms() };
         let Ok(is_sent) = timeout(read_within, messages.send(Ok(message))).await.map(|sent| sent.is_ok())
         else {
             debug!("aborting a listing: the caller stopped reading");

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use cluster::history::SAMPLE_MS;
 use cluster::net::access::Caller;
 use cluster::net::audit::Changed;
-use cluster::raft::{HandOverError, QuorumError, REPORT_ON_OPENS_TIMEOUT, RaftNode};
+use cluster::raft::{
+    HandOverError, QuorumError, REPORT_ON_OPENS_TIMEOUT, RaftNode, hand_over, membership, settings_changes,
+};
 use cluster::settings::Values;
 use proto::pb::events::v1 as events;
 use proto::pb::ops::v1 as pb;
@@ -94,10 +96,11 @@ impl OpsService {
     /// A note on the nodes that still need the upgrade. `None` if no upgrade is in progress.
     fn upgrade_in_progress(&self, nodes: &[pb::NodeStatus]) -> Option<String> {
         let report = |id: NodeId| nodes.iter().find(|node| node.node_id == id.0)?.report.as_ref();
-        let nodes = self.raft.nodes_to_upgrade().into_iter().map(|node| match report(node) {
-            Some(report) => format!("node {node} still has version {}", report.version),
-            None => format!("node {node} does not answer"),
-        });
+        let nodes =
+            settings_changes::nodes_to_upgrade(&self.raft).into_iter().map(|node| match report(node) {
+                Some(report) => format!("node {node} still has version {}", report.version),
+                None => format!("node {node} does not answer"),
+            });
         let nodes: Vec<_> = nodes.collect();
         (!nodes.is_empty()).then(|| {
             format!(
@@ -195,7 +198,7 @@ impl Ops for OpsService {
         let findings = Vec::from_iter(notes.chain(verdict.findings));
         let raft = self.raft.status();
         let quorum_age_ms = self.raft.last_quorum_acked().map(|acked| Millis::from(acked.elapsed()).0);
-        let troubles = self.raft.events().troubles();
+        let troubles = self.raft.applied.events().troubles();
         let response = self.raft.read(|state| pb::StatusResponse {
             node_id: self.config.node.id,
             version: crate::VERSION.to_owned(),
@@ -280,7 +283,7 @@ impl Ops for OpsService {
         request: Request<pb::TransferLeadershipRequest>,
     ) -> Result<Response<pb::TransferLeadershipResponse>, Status> {
         let to = request.into_inner().node_id.map(NodeId);
-        let transferred = self.raft.transfer_leadership(to).await;
+        let transferred = hand_over::transfer(&self.raft, to).await;
         let (before, leader) = transferred.map_err(|error| match error {
             HandOverError::NoLeader | HandOverError::NotElected => Status::unavailable(error.to_string()),
             error => Status::failed_precondition(error.to_string()),
@@ -299,10 +302,10 @@ impl Ops for OpsService {
             ));
         }
         if request.into_inner().dry_run {
-            self.raft.check_force().map_err(quorum_refusal)?;
+            membership::check_force(&self.raft).map_err(quorum_refusal)?;
             return Ok(Response::new(pb::ForceQuorumResponse {}));
         }
-        self.raft.force().map_err(quorum_refusal)?;
+        membership::force(&self.raft).map_err(quorum_refusal)?;
         Ok(audited(pb::ForceQuorumResponse {}, "forced=true".to_owned()))
     }
 
@@ -310,7 +313,7 @@ impl Ops for OpsService {
         &self,
         _: Request<pb::RestoreQuorumRequest>,
     ) -> Result<Response<pb::RestoreQuorumResponse>, Status> {
-        self.raft.restore_quorum().await.map_err(quorum_refusal)?;
+        membership::restore_quorum(&self.raft).await.map_err(quorum_refusal)?;
         Ok(audited(pb::RestoreQuorumResponse {}, "forced=false".to_owned()))
     }
 
@@ -371,7 +374,7 @@ impl Ops for OpsService {
             Some(Change::Add(_)) => "added",
             Some(Change::Remove(_)) => "removed",
         };
-        let response = self.raft.change_nodes(request).await?;
+        let response = membership::change_nodes(&self.raft, request).await?;
         Ok(audited(response, format!("node_id={} {changed}=true", response.node_id)))
     }
 
@@ -462,7 +465,7 @@ impl Ops for OpsService {
     ) -> Result<Response<pb::ExplainHandleResponse>, Status> {
         let id = DurableFileId(request.into_inner().durable_file_id);
         let (now, open) = self.raft.read(|state| (state.now(), state.open(id).map(without_image)));
-        let events = newest(self.raft.events().find(|event| event.kind.is_about(id)));
+        let events = newest(self.raft.applied.events().find(|event| event.kind.is_about(id)));
         let attempts = newest(self.parts.smbd.history.opens.asked_for(id)).map(|asked| pb::ReclaimAttempt {
             unix_ms: asked.unix_ms,
             client_address: asked.client_address.to_string(),
@@ -473,7 +476,7 @@ impl Ops for OpsService {
             unix_ms: closed.unix_ms,
             subject: Some((&closed.subject).into()),
         });
-        let lost = self.raft.history().loss_of(id).map(|lost| pb::ClosedHandle {
+        let lost = self.raft.applied.history().loss_of(id).map(|lost| pb::ClosedHandle {
             reason: lost.reason,
             unix_ms: lost.unix_ms,
             subject: lost.subject.clone(),
@@ -482,7 +485,7 @@ impl Ops for OpsService {
         Ok(Response::new(pb::ExplainHandleResponse {
             open: open.map(Into::into),
             now_ms: now.0,
-            unix_origin_ms: self.raft.unix_origin_ms(),
+            unix_origin_ms: self.raft.applied.unix_origin_ms(),
             events: events.map(|dated| (&*dated).into()).collect(),
             attempts: attempts.collect(),
             closed: closed.into_iter().chain(lost).max_by_key(|closed| closed.unix_ms).filter(|_| is_closed),
@@ -510,7 +513,7 @@ impl Ops for OpsService {
         &self,
         request: Request<pb::FailoversRequest>,
     ) -> Result<Response<pb::FailoversResponse>, Status> {
-        let history = self.raft.history();
+        let history = self.raft.applied.history();
         let failovers = match request.into_inner().id {
             Some(id) => history.failover(id).into_iter().collect(),
             None => history.failovers().collect(),
@@ -522,7 +525,7 @@ impl Ops for OpsService {
         &self,
         _: Request<pb::ActivityRequest>,
     ) -> Result<Response<pb::ActivityResponse>, Status> {
-        let samples = self.raft.history().samples();
+        let samples = self.raft.applied.history().samples();
         Ok(Response::new(pb::ActivityResponse { samples, sample_ms: SAMPLE_MS, unix_ms: unix_ms() }))
     }
 

@@ -6,6 +6,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use cluster::net::transport::Transport;
+use cluster::raft::{health, settings_changes};
 use nix::sys::statvfs::statvfs;
 use proto::pb::ops::v1::{self as ops, Cost, Finding, NodeReport, NonDurableOpens};
 use samba::databases::NonDurableOpen;
@@ -82,8 +83,8 @@ impl Parts {
                 .unwrap_or_default(),
             is_recovering: self.raft.recovery().is_some(),
             non_durable_opens: None,
-            canary_age_ms: self.raft.canary_age().map(|age| Millis::from(age).0),
-            is_learner: self.raft.is_learner(),
+            canary_age_ms: self.raft.canaries.age().map(|age| Millis::from(age).0),
+            is_learner: self.raft.membership().is_learner(),
             emptied_for: self.smb_service.get().map(|service| service.emptied_for()),
             proofs: self.proofs(),
             storage_moves: shared.storage_moves,
@@ -96,7 +97,7 @@ impl Parts {
     fn proofs(&self) -> Vec<ops::Proof> {
         let topics = [Topic::Reach, Topic::Winbindd, Topic::Share, Topic::Reclaim, Topic::Monitor];
         let topics = topics.into_iter().chain(self.config.storage.as_ref().map(|_| Topic::Fence));
-        let canary = self.raft.canary_age().map(|age| Millis::from(age).0).map(|ms| ops::Proof {
+        let canary = self.raft.canaries.age().map(|age| Millis::from(age).0).map(|ms| ops::Proof {
             step: Topic::Commit.step().into(),
             tried_ms_ago: ms,
             worked_ms_ago: Some(ms),
@@ -126,7 +127,7 @@ impl Parts {
             (Topic::NotDurable, Protection, smbd.degraded.problems()),
             (Topic::NotDurable, Protection, of(smbd.problems.not_granted(has_opens))),
             (Topic::NotDurable, Attention, smbd.degraded.warnings()),
-            (Topic::Disk, Protection, of(self.raft.space_problem())),
+            (Topic::Disk, Protection, of(self.raft.storage.space_problem())),
             (Topic::Addresses, Attention, self.idle_clients.warnings()),
             (Topic::Addresses, Attention, self.dfs_warning.get()),
             (Topic::Addresses, Attention, self.own_addresses.warnings()),
@@ -135,7 +136,7 @@ impl Parts {
         ];
         let of_tls = if let Transport::Tls(tls) = &self.transport { tls.findings() } else { Vec::new() };
         let others = [
-            (Topic::Commit, self.raft.findings()),
+            (Topic::Commit, health::findings(&self.raft)),
             (Topic::Certificate, of_tls),
             (Topic::Fence, self.storage.findings()),
             (Topic::Clients, smbd.problems.recent_refusals()),
@@ -175,7 +176,7 @@ impl Parts {
 
     fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::from_iter(self.wrong_list_of_nodes());
-        let old = self.raft.nodes_to_upgrade();
+        let old = settings_changes::nodes_to_upgrade(&self.raft);
         let is_new = !old.is_empty() && !old.contains(&NodeId(self.config.node.id));
         if is_new && self.started_at.elapsed() >= UPGRADE_TIMEOUT {
             let old = old.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");

@@ -302,7 +302,7 @@ async fn a_late_watch_is_told_where_the_events_begin() {
     sidecar.until(|state| state.next_event() > 1).await;
     // As after a snapshot from another node: the events before it are unknown here.
     let next_event = sidecar.raft.read(State::next_event);
-    sidecar.raft.events().restart(next_event);
+    sidecar.raft.applied.events().restart(next_event);
 
     let mut watch = sidecar.watch(Some(0)).await;
     assert!(matches!(watch.hear().await, Told::Resync(resync) if resync.next_sequence == next_event));
