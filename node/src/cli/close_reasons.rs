@@ -1,31 +1,6 @@
 //! Explanations of why a handle was closed, for `holdfast handles explain`, `events` and `failovers`.
 
-use proto::pb::events::v1 as events;
 use statedb::CloseReason;
-
-/// Converts a close reason from the wire format. `None` if the client itself closed the handle.
-pub(super) fn close_reason(reason: events::CloseReason) -> Option<CloseReason> {
-    Some(match reason {
-        events::CloseReason::Unspecified => return None,
-        events::CloseReason::Expired => CloseReason::Expired,
-        events::CloseReason::Purged => CloseReason::Purged,
-        events::CloseReason::Operator => CloseReason::Operator,
-        events::CloseReason::Dirty => CloseReason::Dirty,
-        events::CloseReason::FileChanged => CloseReason::FileChanged,
-        events::CloseReason::FileRolledBack => CloseReason::FileRolledBack,
-        events::CloseReason::FileMissing => CloseReason::FileMissing,
-        events::CloseReason::OtherDevice => CloseReason::OtherDevice,
-        events::CloseReason::OtherSharePath => CloseReason::OtherSharePath,
-        events::CloseReason::SeveralOpens => CloseReason::SeveralOpens,
-        events::CloseReason::SambaRefused => CloseReason::SambaRefused,
-        events::CloseReason::FenceFailed => CloseReason::FenceFailed,
-        events::CloseReason::UserBudget => CloseReason::UserBudget,
-        events::CloseReason::ClusterBudget => CloseReason::ClusterBudget,
-        events::CloseReason::TooLarge => CloseReason::TooLarge,
-        events::CloseReason::DiskFull => CloseReason::DiskFull,
-        events::CloseReason::NotReplicated => CloseReason::NotReplicated,
-    })
-}
 
 /// Explains why a handle was closed. The text is a clause, to be embedded in a sentence.
 pub(super) fn explained(reason: CloseReason) -> &'static str {

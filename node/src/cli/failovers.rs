@@ -3,13 +3,14 @@
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use cluster::history::opens_of;
+use proto::convert::close_reason;
 use proto::pb::ops::v1::{
     Failover, FailoverCause, FailoverOpen, FailoverStep, FailoverStepKind, FailoversRequest,
 };
 use serde_json::{Value, json};
 use statedb::{DurableFileId, Subject};
 
-use super::close_reasons::{close_reason, explained};
+use super::close_reasons::explained;
 use super::names;
 use super::output::{Rows, local_time, number_of_handles, printable, rfc3339};
 use super::query::Query;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use daemon::config::Config;
+use proto::convert::close_reason;
 use proto::pb::ops::v1::{
     CloseHandleRequest, ClosedHandle, ExplainHandleRequest, ExplainHandleResponse, Found, HandlesRequest,
     HandlesResponse, ReclaimAttempt,
@@ -15,7 +16,7 @@ use serde_json::{Value, json};
 use statedb::{DurableFileId, Event, Open, OpenState, OplockState, Timestamp};
 use tonic::Code;
 
-use super::close_reasons::{close_reason, explained};
+use super::close_reasons::explained;
 use super::events::sentence;
 use super::names;
 use super::output::{

@@ -53,6 +53,12 @@ enumerations! {
     OplockState = pb::OplockState { Held, Breaking }
 }
 
+/// Converts a close reason from the wire format. `None` if the client itself closed the handle.
+#[must_use]
+pub fn close_reason(reason: events::CloseReason) -> Option<CloseReason> {
+    <CloseReason as Field<i32>>::decode(reason.into(), ("ClosedHandle", "reason")).ok()
+}
+
 /// `ARBITER_CLUSTER` of release 0.1.0: the cluster decided the conflicts of a gRPC server.
 pub(super) const ARBITER_CLUSTER: i32 = 1;
 
