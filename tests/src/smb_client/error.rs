@@ -163,13 +163,6 @@ statuses! {
     SHARE_UNAVAILABLE = 0xC000_0480;
 }
 
-impl NtStatus {
-    /// Whether the severity bits say "error" (MS-ERREF 2.3).
-    pub fn is_error(self) -> bool {
-        self.0 >> 30 == 0b11
-    }
-}
-
 impl fmt::Display for NtStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.name() {

@@ -15,9 +15,6 @@ use proto::pb::ops::v1::{Failover, FailoverStep, FailoverStepKind, StatusRespons
 
 use crate::{PROGRAM, failover::cluster, samba};
 
-/// How long a client's connection may last after its node's service lease has ended.
-const FENCE_TIMEOUT: Duration = Duration::from_secs(5);
-
 async fn cluster_whose_sidecars_may_restart() -> Cluster {
     let options = ClusterOptions::with_samba(PROGRAM, samba()).with_time_for_sidecars();
     Cluster::start(options).await.unwrap()
@@ -226,24 +223,6 @@ async fn a_leader_that_continues_after_a_pause_declares_no_node_down() {
     let status = cluster.status(witness).await.unwrap();
     let mut others = (0..cluster.len()).filter(|&node| node != leader);
     assert!(others.all(|node| is_up(&status, node)), "{:?}", status.nodes);
-}
-
-/// If a sidecar dies and is not restarted, its `smbd` is fenced, and its opens can be reclaimed at another
-/// node.
-#[test(Samba, Long)]
-async fn an_smbd_does_not_outlive_its_sidecar_for_long() {
-    let mut cluster = cluster().await;
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
-    let open = open(&share, "file").await;
-
-    cluster.kill_sidecar(0).unwrap();
-
-    tokio::time::timeout(FENCE_TIMEOUT, session.ended()).await.expect("smbd serves without its sidecar");
-    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-    let status = cluster.status(1).await.unwrap();
-    assert!(status.nodes.iter().any(|node| node.node_id == node_id(0) && !node.up), "{:?}", status.nodes);
-    reclaim(&share, &open).await.unwrap();
 }
 
 /// A hook could end a server that works again.

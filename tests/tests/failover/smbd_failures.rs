@@ -22,6 +22,9 @@ use statedb::Open;
 
 use crate::{PROGRAM, failover::cluster, samba};
 
+/// How long a client's connection may last after its node's service lease has ended.
+const FENCE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The `smbd` process that serves a session.
 fn process_of(smbd: &Smbd, session: &Session) -> Pid {
     Pid::from_raw(smbd.child_of(session.client_address()).unwrap())
@@ -226,13 +229,15 @@ async fn nothing_is_served_longer_after_the_end_of_the_sidecar_than_its_lease() 
 
     cluster.kill_sidecar(0).unwrap();
     let dead_at = Instant::now();
-    session.ended().await;
+    tokio::time::timeout(FENCE_TIMEOUT, session.ended()).await.expect("smbd serves without its sidecar");
 
     writer.await.unwrap();
     let last_asked_at = *last_asked_at.borrow();
     let outlived = last_asked_at.saturating_duration_since(dead_at);
     assert!(outlived <= self_fence_after, "served for {outlived:?} without a lease");
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    let status = cluster.status(1).await.unwrap();
+    assert!(status.nodes.iter().any(|node| node.node_id == node_id(0) && !node.up), "{:?}", status.nodes);
     reclaim(&share, &open).await.unwrap();
 }
 

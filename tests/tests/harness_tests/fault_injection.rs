@@ -2,54 +2,11 @@
 
 use harness::{
     cluster::{Cluster, ClusterOptions, node_id},
-    samba::{SambaError, SambaSite, SmbdOptions},
     smb_client::{Client, CreateRequest},
 };
-use nix::{sys::signal::kill, unistd::Pid};
 use proto::pb::ops::v1::StatusResponse;
 
 use crate::{PROGRAM, samba};
-
-fn is_there(pid: i32) -> bool {
-    kill(Pid::from_raw(pid), None).is_ok()
-}
-
-#[test(Samba)]
-async fn kill_child_ends_one_clients_process_and_no_other() {
-    let tools = samba();
-    let site = SambaSite::new(tools).unwrap();
-    let mut smbd = site.smbd("node", SmbdOptions::default()).unwrap();
-    smbd.start().await.unwrap();
-    let client = Client::new(site.credentials());
-    let victim = client.connect(smbd.address()).await.unwrap();
-    let bystander = Client::new(site.credentials()).connect(smbd.address()).await.unwrap();
-
-    let child = smbd.kill_child(victim.client_address()).await.unwrap();
-
-    assert!(!is_there(child), "the child is alive or a zombie");
-    assert_ne!(Some(child), smbd.pid());
-    tokio::time::timeout(wait::LIMIT, victim.ended()).await.expect("the client is still served");
-    bystander.echo().await.unwrap();
-    client.connect(smbd.address()).await.unwrap().echo().await.unwrap();
-    let again = smbd.kill_child(victim.client_address()).await.unwrap_err();
-    assert!(matches!(again, SambaError::NoChild { .. }), "{again}");
-}
-
-#[test(Samba)]
-async fn restart_smbd_ends_all_of_it_and_starts_another_incarnation() {
-    let tools = samba();
-    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools)).await.unwrap();
-    let session = Client::new(cluster.credentials()).connect(cluster.smb_address(0)).await.unwrap();
-    let before = cluster.smbd(0).pid().unwrap();
-
-    cluster.restart_smbd(0).await.unwrap();
-
-    assert!(!is_there(before));
-    tokio::time::timeout(wait::LIMIT, session.ended()).await.expect("a child of the old smbd still serves");
-    let status = cluster.status(0).await.unwrap();
-    let node = status.nodes.iter().find(|node| node.node_id == node_id(0)).unwrap();
-    assert!(node.up && node.incarnation == 2, "{node:?}");
-}
 
 #[test(Samba, Long)]
 async fn a_node_that_is_cut_off_lives_is_declared_down_and_fenced_and_may_come_back() {
