@@ -55,6 +55,7 @@ use crate::{
     log_pipe::LogPipe,
     machines::Machine,
     net,
+    preload::Preload,
     process::{ProcessError, ProcessGroup, last_lines},
     relay::{Callers, RelayNetwork},
     samba::{SHARE, SambaError, SambaSite, SambaTools, Smbd, SmbdOptions},
@@ -291,6 +292,13 @@ impl ClusterOptions {
     #[must_use]
     pub fn with_share_option(mut self, name: &str, value: &str) -> Self {
         self.smbd.share_options.push((name.to_owned(), value.to_owned()));
+        self
+    }
+
+    /// The same with a library that each `smbd` preloads. The library has to outlive the cluster.
+    #[must_use]
+    pub fn with_preload(mut self, library: &Preload) -> Self {
+        self.smbd.env.push(library.variable());
         self
     }
 
@@ -614,9 +622,7 @@ impl Cluster {
 
     /// Connects a client to a node and to the share.
     pub async fn connect(&self, client: &Client, node: usize) -> Result<(Session, Tree), SmbError> {
-        let session = client.connect(self.smb_address(node)).await?;
-        let share = session.tree_connect(&self.share(node)).await?;
-        Ok((session, share))
+        self.smbd(node).connect(client).await
     }
 
     /// The file system of a share.
@@ -1292,6 +1298,15 @@ impl Cluster {
         let has_samba = self.site.is_some();
         let is_green = |it: &StatusResponse| it.is_protected || (!has_samba && it.failure_tolerance > 0);
         self.wait_until("every handle protected", node, is_green).await
+    }
+
+    /// Waits until a warning in the status of a node contains a text, and returns that status.
+    pub async fn wait_for_warning(
+        &mut self,
+        node: usize,
+        text: &str,
+    ) -> Result<StatusResponse, ClusterError> {
+        self.wait_until(text, node, |status| status.warnings.iter().any(|it| it.contains(text))).await
     }
 
     /// Waits until the cluster has a version.

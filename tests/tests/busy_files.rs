@@ -2,13 +2,15 @@
 //! a message to the sidecar. `smbd` survives that, and so does the durable open beside them.
 
 use harness::{
-    cluster::{Cluster, ClusterOptions},
-    samba::{SambaSite, SmbdOptions},
+    samba::SmbdOptions,
     smb_client::{Client, CreateRequest, Lease, LeaseState, LockElement, Opened, Tree},
     workload::reclaim,
 };
 
-use crate::{PROGRAM, samba};
+use crate::{
+    common::{single_smbd, start_cluster},
+    samba,
+};
 
 /// Their entries in the file's share modes have more than 64 KiB together.
 const OPENS: usize = 520;
@@ -43,8 +45,7 @@ async fn use_database(share: &Tree) -> Opened {
 
 #[test(Samba, Long)]
 async fn a_durable_open_survives_beside_hundreds_of_opens_and_thousands_of_locks() {
-    let tools = samba();
-    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools)).await.unwrap();
+    let mut cluster = start_cluster().await;
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let durable = use_database(&share).await;
@@ -59,8 +60,7 @@ async fn a_durable_open_survives_beside_hundreds_of_opens_and_thousands_of_locks
 #[test(SambaVersion("4.22"))]
 async fn all_clients_of_a_popular_file_get_their_handles_back() {
     // Older versions refuse to give a handle back while the file has another one.
-    let tools = samba();
-    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools)).await.unwrap();
+    let mut cluster = start_cluster().await;
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let mut opens = Vec::new();
@@ -82,17 +82,12 @@ async fn all_clients_of_a_popular_file_get_their_handles_back() {
 /// The control: a single smbd without Holdfast.
 #[test(Samba, Long)]
 async fn without_holdfast_it_survives_the_loss_of_its_connection() {
-    let tools = samba();
-    let site = SambaSite::new(tools).unwrap();
-    let mut smbd = site.smbd("alone", SmbdOptions::default()).unwrap();
-    smbd.start().await.unwrap();
+    let (site, smbd) = single_smbd(samba(), SmbdOptions::default()).await;
     let client = Client::new(site.credentials());
-    let session = client.connect(smbd.address()).await.unwrap();
-    let share = session.tree_connect(&smbd.share()).await.unwrap();
+    let (session, share) = smbd.connect(&client).await.unwrap();
     let durable = use_database(&share).await;
     smbd.lose_client(&session).await.unwrap();
 
-    let session = client.connect(smbd.address()).await.unwrap();
-    let share = session.tree_connect(&smbd.share()).await.unwrap();
+    let (_session, share) = smbd.connect(&client).await.unwrap();
     reclaim(&share, &durable).await.unwrap();
 }

@@ -6,7 +6,7 @@ use harness::{
     samba::{DurabilityMode, SambaTools},
 };
 
-use crate::{PROGRAM, samba};
+use crate::{PROGRAM, common::separate, samba};
 
 /// Fixed, so that a failure can be reproduced.
 const SEED: u64 = 4;
@@ -18,7 +18,6 @@ async fn assert_no_promise_is_broken(
     clients: usize,
     opens: usize,
 ) {
-    let tools = samba();
     let evidence = format!("holdfast-chaos-test-{}-{shares}", std::process::id());
     let report = chaos::run(Options {
         seed: SEED,
@@ -29,7 +28,7 @@ async fn assert_no_promise_is_broken(
         opens,
         shares,
         durability: vec![DurabilityMode::Strict, DurabilityMode::Relaxed],
-        cluster: options(tools),
+        cluster: options(samba()),
         evidence: std::env::temp_dir().join(evidence),
         verbose: false,
     })
@@ -73,7 +72,7 @@ async fn assert_no_false_green(faults: &[Fault]) {
         opens: 20,
         shares: 1,
         durability: vec![DurabilityMode::Strict],
-        cluster: ClusterOptions::with_samba(PROGRAM, samba()),
+        cluster: separate(),
         evidence: std::env::temp_dir().join(format!("holdfast-chaos-test-{}-gray", std::process::id())),
         verbose: true,
     })

@@ -4,11 +4,11 @@
 use harness::{
     cluster::{Cluster, ClusterOptions},
     samba::{SambaSite, Smbd, SmbdOptions},
-    smb_client::{Client, ClientSystem, CreateRequest, Credentials, LockElement, Opened, Session, Tree},
+    smb_client::{Client, ClientSystem, CreateRequest, Credentials, LockElement, Opened, Session},
     workload::reclaim,
 };
 
-use crate::{PROGRAM, samba};
+use crate::{common::separate, samba};
 
 /// How often one user loses the connection while the others work.
 const TIMES: usize = 5;
@@ -18,12 +18,6 @@ struct User {
     client: Client,
     session: Session,
     open: Opened,
-}
-
-async fn enter(client: &Client, smbd: &Smbd) -> (Session, Tree) {
-    let session = client.connect(smbd.address()).await.unwrap();
-    let share = session.tree_connect(&smbd.share()).await.unwrap();
-    (session, share)
 }
 
 /// Users without an account are guests.
@@ -42,7 +36,7 @@ async fn come(site: &SambaSite, smbd: &Smbd) -> Vec<User> {
     let mut users = Vec::new();
     for credentials in site.users().chain([Credentials::new("visitor", "")]) {
         let client = Client { credentials, ..machine.clone() };
-        let (session, share) = enter(&client, smbd).await;
+        let (session, share) = smbd.connect(&client).await.unwrap();
         let request = CreateRequest::durable_v2_with_lease(format!("of {}", client.credentials.user));
         let open = share.create(CreateRequest { system: ClientSystem::Windows, ..request }).await.unwrap();
         assert!(open.is_durable(), "{open:?}");
@@ -62,7 +56,7 @@ async fn lose_connections(users: &mut [User], smbd: &Smbd) {
         let number = time % users.len();
         let user = &mut users[number];
         user.session.drop_connection().await;
-        let (session, share) = enter(&user.client, smbd).await;
+        let (session, share) = smbd.connect(&user.client).await.unwrap();
         user.open = reclaim(&share, &user.open).await.unwrap();
         user.session = session;
         for user in &*users {
@@ -73,15 +67,14 @@ async fn lose_connections(users: &mut [User], smbd: &Smbd) {
 
 #[test(EverySamba, Root)]
 async fn all_users_of_a_machine_have_their_opens_back() {
-    let tools = samba();
-    let cluster = ClusterOptions { users: 2, ..ClusterOptions::with_samba(PROGRAM, tools) };
+    let cluster = ClusterOptions { users: 2, ..separate() };
     let mut cluster = Cluster::start(ClusterOptions { smbd: options(), ..cluster }).await.unwrap();
     let mut users = come(&cluster.site(), cluster.smbd(0)).await;
     lose_connections(&mut users, cluster.smbd(0)).await;
     cluster.kill(0).unwrap();
 
     for user in &users {
-        let (_session, share) = enter(&user.client, cluster.smbd(1)).await;
+        let (_session, share) = cluster.smbd(1).connect(&user.client).await.unwrap();
         let open = reclaim(&share, &user.open).await.unwrap();
         open.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
     }
@@ -90,8 +83,7 @@ async fn all_users_of_a_machine_have_their_opens_back() {
 /// The control: a single smbd without Holdfast.
 #[test(EverySamba, Root)]
 async fn without_holdfast_they_have_their_opens_back_after_the_loss_of_their_connections() {
-    let tools = samba();
-    let site = SambaSite::with_users(tools, 2).unwrap();
+    let site = SambaSite::with_users(samba(), 2).unwrap();
     let mut smbd = site.smbd("alone", options()).unwrap();
     smbd.start().await.unwrap();
     let mut users = come(&site, &smbd).await;

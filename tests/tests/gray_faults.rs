@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use harness::{
-    cluster::{Cluster, ClusterOptions, node_id},
+    cluster::{Cluster, node_id},
     net,
     smb_client::{Client, CreateRequest, Opened, Tree},
     storage::Storage,
@@ -12,13 +12,12 @@ use harness::{
 use proto::pb::ops::v1::{StatusRequest, StatusResponse};
 use tokio::time::timeout;
 
-use crate::{PROGRAM, samba};
+use crate::common::{separate, start_cluster};
 
 /// A cluster, its leader, and its followers. The control of each test: without the fault, one more node may
 /// fail.
 async fn start() -> (Cluster, [usize; 3]) {
-    let options = ClusterOptions::with_samba(PROGRAM, samba()).with_wires();
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = Cluster::start(separate().with_wires()).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     until_tolerance(&cluster, leader, 1).await;
     (cluster, [0, 1, 2].map(|next| (leader + next) % 3))
@@ -130,7 +129,7 @@ async fn a_follower_whose_disk_hangs_is_no_spare() {
 /// A frozen file system blocks writes, and not only syncs.
 #[test(Samba, Ext4)]
 async fn a_follower_whose_data_directory_is_frozen_is_no_spare() {
-    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, samba())).await.unwrap();
+    let mut cluster = start_cluster().await;
     cluster.kill(2).unwrap();
     let mut disk = Storage::mount_large(&cluster.config_file(2).with_file_name("data")).unwrap();
     cluster.start_node(2).await.unwrap();

@@ -4,13 +4,13 @@
 use std::{fs, os::unix::fs::PermissionsExt, time::Duration};
 
 use harness::{
-    cluster::{Cluster, ClusterOptions},
+    cluster::Cluster,
     smb_client::{Client, CreateRequest},
     storage::{Mounted, Storage},
     workload::reclaim,
 };
 
-use crate::{PROGRAM, samba};
+use crate::common::separate;
 
 const SHARE: &str = "data";
 
@@ -19,8 +19,7 @@ const MOUNTED_AFTER: [Duration; 2] = [Duration::from_secs(1), Duration::from_sec
 
 #[test(Samba, Mounts, Ext4)]
 async fn opens_survive_if_the_storage_follows_after_the_first_clients() {
-    let tools = samba();
-    let mut options = ClusterOptions::with_samba(PROGRAM, tools);
+    let mut options = separate();
     options.smbd.shares_apart.push(SHARE.to_owned());
     let mut cluster = Cluster::start(options).await.unwrap();
     let (storage, point) = (cluster.site().dir().join("storage"), cluster.site().dir_of_share_apart(SHARE));

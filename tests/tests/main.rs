@@ -13,6 +13,7 @@ mod certificates;
 mod chaos;
 mod client_machines;
 mod command_line;
+mod common;
 mod conformance;
 mod ctdb;
 mod data_safety;

@@ -4,11 +4,11 @@
 use std::{process::Command, time::Duration};
 
 use harness::{
-    cluster::{Cluster, ClusterOptions},
+    cluster::Cluster,
     many_clients::{self, Options},
 };
 
-use crate::{PROGRAM, samba};
+use crate::common::separate;
 
 #[test(Samba, Long, Alone)]
 async fn a_node_dies_with_all_its_clients_and_no_other_node_loses_its_lease() {
@@ -23,7 +23,7 @@ async fn two_nodes_die_in_turn_with_a_thousand_clients_and_no_other_node_loses_i
 
 /// The clients of the control open their files anew. The timeout is short, so that a late renewal shows.
 async fn lose_nodes(clients: usize, deaths: usize) {
-    for cluster in ClusterOptions::with_samba(PROGRAM, samba()).fast().plain_and_protected() {
+    for cluster in separate().fast().plain_and_protected() {
         let report = many_clients::run(Options {
             clients,
             opens_each: 3,
@@ -44,7 +44,7 @@ async fn lose_nodes(clients: usize, deaths: usize) {
 #[test(Samba, Networks)]
 async fn the_accept_queue_of_smbd_is_as_long_as_the_kernel_allows() {
     let allowed = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
-    for options in ClusterOptions::with_samba(PROGRAM, samba()).plain_and_protected() {
+    for options in separate().plain_and_protected() {
         let expected = if options.protected { allowed.trim() } else { "50" };
         let cluster = Cluster::start(options).await.unwrap();
         let address = cluster.smb_address(0).to_string();

@@ -10,7 +10,10 @@ use harness::{
 };
 use proto::pb::ops::v1::StatusResponse;
 
-use crate::{PROGRAM, samba};
+use crate::{
+    PROGRAM,
+    common::{open_durable, separate},
+};
 
 async fn start(options: ClusterOptions, nodes: usize, spares: usize) -> Cluster {
     let mut cluster = Cluster::start(ClusterOptions { nodes, spares, ..options }).await.unwrap();
@@ -24,11 +27,6 @@ fn edit(cluster: &Cluster, node: usize, from: &str, to: &str) {
     fs::write(cluster.config_file(node), text.replace(from, to)).unwrap();
 }
 
-async fn until_warned(cluster: &mut Cluster, node: usize, text: &str) -> StatusResponse {
-    let warns = |status: &StatusResponse| status.warnings.iter().any(|warning| warning.contains(text));
-    cluster.wait_until(text, node, warns).await.unwrap()
-}
-
 async fn join(cluster: &mut Cluster, node: usize) {
     cluster.add_node(node).await.unwrap();
     cluster.start_node(node).await.unwrap();
@@ -40,7 +38,7 @@ async fn join(cluster: &mut Cluster, node: usize) {
 /// The new node first only votes, and then becomes a file server.
 #[test(Samba, Ci)]
 async fn a_handle_moves_to_a_node_that_was_added_after_it_was_opened() {
-    let mut cluster = start(ClusterOptions::with_samba(PROGRAM, samba()).with_tls(), 4, 1).await;
+    let mut cluster = start(separate().with_tls(), 4, 1).await;
     let client = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
@@ -49,7 +47,7 @@ async fn a_handle_moves_to_a_node_that_was_added_after_it_was_opened() {
     assert!(refused.contains("holdfast nodes drain 1"), "{refused}");
 
     cluster.add_node(3).await.unwrap();
-    until_warned(&mut cluster, 0, "node 4 was added, and has not joined").await;
+    cluster.wait_for_warning(0, "node 4 was added, and has not joined").await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();
     let whole = fs::read_to_string(cluster.config_file(3)).unwrap();
     fs::write(cluster.config_file(3), whole.split_once("[samba]").unwrap().0).unwrap();
@@ -63,8 +61,7 @@ async fn a_handle_moves_to_a_node_that_was_added_after_it_was_opened() {
     cluster.kill(0).unwrap();
     let (_session, share) = cluster.connect(&client, 3).await.unwrap();
     assert_eq!(reclaim(&share, &open).await.unwrap().read(0, 4).await.unwrap(), b"data");
-    let new = share.create(CreateRequest::durable_v2_with_lease("new")).await.unwrap();
-    assert!(new.is_durable());
+    let _new = open_durable(&share, "new").await;
     cluster.wait_until("both opens", 3, |status| status.opens == 2).await.unwrap();
     let opens = cluster.opens(3).await.unwrap();
     let mut slots: Vec<_> = opens.iter().map(|open| open.description.durable_file_id.0 % 8).collect();
@@ -98,7 +95,7 @@ async fn a_node_that_was_away_finds_its_new_peers_or_learns_of_its_removal() {
     assert!(cluster.sidecar_log(1).contains("was removed from the cluster"), "{ended}");
     cluster.kill(1).unwrap();
     cluster.wait_for_members().await.unwrap();
-    until_warned(&mut cluster, 0, "could form a second cluster").await;
+    cluster.wait_for_warning(0, "could form a second cluster").await.unwrap();
 }
 
 #[test(Long)]
@@ -136,7 +133,7 @@ async fn an_edited_list_adds_no_node_and_status_says_so() {
     let more = r#"nodes = [{ id = 44, address = "127.0.0.1:1" }, { id = 55, address = "127.0.0.1:2" },"#;
     edit(&cluster, 0, "nodes = [", more);
     cluster.start_sidecar(0).unwrap();
-    until_warned(&mut cluster, 1, "only `holdfast nodes add` adds a node").await;
+    cluster.wait_for_warning(1, "only `holdfast nodes add` adds a node").await.unwrap();
     cluster.wait_for_members().await.unwrap();
 
     cluster.kill(0).unwrap();

@@ -1,25 +1,21 @@
 //! Service without a majority of the nodes: after clean shutdowns, and by an administrator's command.
 
-use std::{fs, process::Stdio, time::Duration};
+use std::{fs, time::Duration};
 
 use harness::{
-    cluster::{Cluster, ClusterOptions, node_id},
-    smb_client::{Client, CreateRequest, NtStatus, Opened, ShareAccess, Tree},
+    cluster::{Cluster, node_id},
+    smb_client::{Client, CreateRequest, Opened, ShareAccess, Tree},
     workload::reclaim,
 };
 use proto::pb::ops::v1::{Failover, FailoverStepKind, StatusResponse};
 use tokio::time;
 
-use crate::{PROGRAM, samba};
+use crate::common::{assert_no_reclaim, separate, start_cluster};
 
 /// Longer than the default service lease, and than an election.
 const LEASE_IS_OVER: Duration = Duration::from_millis(3500);
 
 const FORCE: [&str; 3] = ["quorum", "force", "--others-are-off"];
-
-fn options() -> ClusterOptions {
-    ClusterOptions::with_samba(PROGRAM, samba())
-}
 
 /// A durable open that shares its file with nobody.
 fn exclusive(path: &str) -> CreateRequest {
@@ -36,18 +32,6 @@ async fn open(share: &Tree, path: &str) -> Opened {
 async fn shut_down(cluster: &mut Cluster, node: usize) {
     cluster.smbd_mut(node).stop().await.unwrap();
     cluster.stop_sidecar(node).await.unwrap();
-}
-
-async fn wait_for_warning(cluster: &mut Cluster, node: usize, text: &str) -> StatusResponse {
-    cluster.wait_until(text, node, |status| status.warnings.concat().contains(text)).await.unwrap()
-}
-
-/// Runs a command of `holdfast` without input. `Err` has its standard error.
-pub(crate) async fn holdfast(cluster: &Cluster, node: usize, verb: &[&str]) -> Result<(), String> {
-    let mut command = cluster.holdfast(node, verb);
-    let output = tokio::task::spawn_blocking(move || command.stdin(Stdio::null()).output());
-    let output = output.await.unwrap().unwrap();
-    if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
 }
 
 /// Asserts that a client gets no open of "file" through a node, whose `smbd` may be running or not.
@@ -68,7 +52,7 @@ async fn assert_serves_nothing(cluster: &Cluster, node: usize) {
 
 #[test(Samba, Ci)]
 async fn the_last_file_server_keeps_its_clients_when_the_others_shut_down() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = start_cluster().await;
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let mut opens = vec![open(&share, "before").await];
@@ -86,7 +70,7 @@ async fn the_last_file_server_keeps_its_clients_when_the_others_shut_down() {
 
         opens[0].write(0, b"still mine").await.unwrap();
         opens.push(open(&share, &format!("alone {leader}")).await);
-        let status = wait_for_warning(&mut cluster, 0, &format!("only node {} votes", node_id(0))).await;
+        let status = cluster.wait_for_warning(0, &format!("only node {} votes", node_id(0))).await.unwrap();
         assert!(!status.is_protected && status.failure_tolerance == 0, "{status:?}");
 
         cluster.start_all().await.unwrap();
@@ -104,7 +88,7 @@ async fn the_last_file_server_keeps_its_clients_when_the_others_shut_down() {
 /// The control of this module. Plain Samba needs no quorum, and nothing prevents a split brain.
 #[test(Samba, Long)]
 async fn plain_samba_serves_without_the_others_and_beside_them_when_they_return() {
-    let mut cluster = Cluster::start(options().unprotected()).await.unwrap();
+    let mut cluster = Cluster::start(separate().unprotected()).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     let before = open(&share, "before").await;
@@ -125,7 +109,7 @@ async fn the_report_of_a_failover_includes_the_time_without_a_quorum() {
     let time_of = |failover: &Failover, kind| {
         failover.steps.iter().find(|step| step.kind() == kind).map(|step| step.unix_ms)
     };
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = start_cluster().await;
     cluster.kill_smbd(1).unwrap();
     let control = cluster.wait_for_failover(0, |_| true).await.unwrap();
     assert_eq!(time_of(&control, FailoverStepKind::QuorumLost), None, "{control:?}");
@@ -146,7 +130,7 @@ async fn the_report_of_a_failover_includes_the_time_without_a_quorum() {
 /// The two others are a majority of the nodes, but lack what the last one has committed alone.
 #[test(Samba, Long)]
 async fn after_a_shutdown_of_all_nodes_the_others_wait_for_the_last_one() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = start_cluster().await;
     shut_down(&mut cluster, 2).await;
     shut_down(&mut cluster, 1).await;
     let client = Client::new(cluster.credentials());
@@ -157,7 +141,7 @@ async fn after_a_shutdown_of_all_nodes_the_others_wait_for_the_last_one() {
     for node in [1, 2] {
         cluster.start_sidecar(node).unwrap();
     }
-    wait_for_warning(&mut cluster, 1, "the cluster cannot continue without it").await;
+    cluster.wait_for_warning(1, "the cluster cannot continue without it").await.unwrap();
     cluster.smbd_mut(1).start().await.unwrap();
     assert_serves_nothing(&cluster, 1).await;
 
@@ -168,11 +152,11 @@ async fn after_a_shutdown_of_all_nodes_the_others_wait_for_the_last_one() {
 
 #[test(Samba, Ci)]
 async fn nodes_that_return_never_serve_beside_a_forced_node() {
-    let mut cluster = Cluster::start(options().with_wires().with_tls()).await.unwrap();
+    let mut cluster = Cluster::start(separate().with_wires().with_tls()).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     let old = open(&share, "old").await;
-    assert!(holdfast(&cluster, 0, &FORCE).await.unwrap_err().contains("a quorum is reachable"));
+    assert!(cluster.run(0, &FORCE).await.unwrap_err().to_string().contains("a quorum is reachable"));
 
     // The others go on, so they have a longer log. Node 0 never learns what happens to the handle.
     cluster.cut_off(0);
@@ -185,19 +169,18 @@ async fn nodes_that_return_never_serve_beside_a_forced_node() {
     let is_alone = |status: &StatusResponse| status.nodes[1..].iter().all(|node| !node.is_reachable);
     cluster.wait_until("the loss of both", 0, is_alone).await.unwrap();
 
-    let unconfirmed = holdfast(&cluster, 0, &FORCE[..2]).await.unwrap_err();
+    let unconfirmed = cluster.run(0, &FORCE[..2]).await.unwrap_err().to_string();
     assert!(unconfirmed.contains("powered off") && unconfirmed.contains("not confirmed"), "{unconfirmed}");
     // As systemd does after the fence.
     cluster.restart_fenced().await;
-    holdfast(&cluster, 0, &FORCE).await.unwrap();
+    cluster.run(0, &FORCE).await.unwrap();
     cluster.wait_until("the waiting smbd", 0, |status| status.nodes[0].up).await.unwrap();
     cluster.kill(0).unwrap();
     cluster.start_node(0).await.unwrap();
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
-    let refusal = share.create(old.reconnect_request()).await.unwrap_err();
-    assert_eq!(refusal.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{refusal}");
+    assert_no_reclaim(&share, &old).await;
     let open = open(&share, "file").await;
-    assert!(holdfast(&cluster, 0, &["quorum", "restore"]).await.unwrap_err().contains("too few nodes"));
+    assert!(cluster.run(0, &["quorum", "restore"]).await.unwrap_err().to_string().contains("too few nodes"));
 
     for node in [1, 2] {
         cluster.start_sidecar(node).unwrap();
@@ -211,10 +194,10 @@ async fn nodes_that_return_never_serve_beside_a_forced_node() {
     for node in [1, 2] {
         cluster.wait_until("the state of the forced node", node, follows).await.unwrap();
     }
-    let status = wait_for_warning(&mut cluster, 0, "forced to serve alone").await;
+    let status = cluster.wait_for_warning(0, "forced to serve alone").await.unwrap();
     assert!(!status.is_protected && status.failure_tolerance == 0 && !status.nodes[1].up, "{status:?}");
 
-    holdfast(&cluster, 0, &["quorum", "restore"]).await.unwrap();
+    cluster.run(0, &["quorum", "restore"]).await.unwrap();
     cluster.start_all().await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();
     session.echo().await.unwrap();
@@ -228,7 +211,7 @@ async fn nodes_that_return_never_serve_beside_a_forced_node() {
 /// The administrator was wrong twice. The second forced node has lost its data, and is still recovering.
 #[test(Samba, Long)]
 async fn of_two_forced_nodes_the_earlier_one_is_fenced_when_they_meet() {
-    let mut cluster = Cluster::start(options().with_wires()).await.unwrap();
+    let mut cluster = Cluster::start(separate().with_wires()).await.unwrap();
     cluster.kill_all().unwrap();
     fs::remove_dir_all(cluster.config_file(1).with_file_name("data")).unwrap();
     cluster.cut_off(0);
@@ -239,7 +222,7 @@ async fn of_two_forced_nodes_the_earlier_one_is_fenced_when_they_meet() {
     }
     for node in [0, 1] {
         cluster.wait_until("the sidecar", node, |_| true).await.unwrap();
-        holdfast(&cluster, node, &FORCE).await.unwrap();
+        cluster.run(node, &FORCE).await.unwrap();
         cluster.start_smbd(node).await.unwrap();
         connections.push(cluster.connect(&client, node).await.unwrap());
     }

@@ -4,13 +4,13 @@
 use std::fs;
 
 use harness::{
-    cluster::{Cluster, ClusterOptions, node_id},
+    cluster::{Cluster, node_id},
     smb_client::{Client, CreateRequest},
     workload::reclaim,
 };
 use proto::pb::ops::v1::StatusResponse;
 
-use crate::{PROGRAM, samba};
+use crate::common::separate;
 
 fn warns_of(status: &StatusResponse, what: &str) -> bool {
     status.warnings.iter().any(|warning| warning.contains(what))
@@ -19,9 +19,7 @@ fn warns_of(status: &StatusResponse, what: &str) -> bool {
 /// The first round is the control: the node has its directory.
 #[test(Samba, Long)]
 async fn a_node_with_an_empty_directory_is_rebuilt_and_counts_for_the_majority() {
-    let tools = samba();
-    let options = ClusterOptions::with_samba(PROGRAM, tools).with_wires();
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = Cluster::start(separate().with_wires()).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     let mut opens = Vec::new();
@@ -43,8 +41,7 @@ async fn a_node_with_an_empty_directory_is_rebuilt_and_counts_for_the_majority()
         };
         cluster.wait_until("a warning that it is not rebuilt", 1, says_why).await.unwrap();
         let missing = format!("the sidecar of node {} has not answered", node_id(1));
-        let names_it = |status: &StatusResponse| warns_of(status, &missing);
-        cluster.wait_until("a warning that names the missing node", 0, names_it).await.unwrap();
+        cluster.wait_for_warning(0, &missing).await.unwrap();
         opens.push(open("meanwhile").await);
 
         cluster.rejoin(1);

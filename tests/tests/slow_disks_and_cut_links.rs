@@ -112,8 +112,7 @@ async fn a_node_without_a_quorum_names_the_missing_nodes_and_waits_quietly() {
 
     cluster.kill_sidecar(first).unwrap();
     for node in [alone, second] {
-        let named = |status: &StatusResponse| warns_of(status, &names(first));
-        cluster.wait_until("a warning that names the missing node", node, named).await.unwrap();
+        cluster.wait_for_warning(node, &names(first)).await.unwrap();
     }
     cluster.kill_sidecar(second).unwrap();
     let named = |status: &StatusResponse| {

@@ -10,7 +10,7 @@ use harness::{
 use node::cluster::config::TimingConfig;
 use tokio::time::timeout;
 
-use crate::{PROGRAM, moved_addresses::on_machines, samba};
+use crate::{PROGRAM, common::separate, moved_addresses::on_machines, samba};
 
 /// The pause that the default timeout survives.
 const PAUSE: Duration = Duration::from_secs(2);
@@ -85,7 +85,7 @@ async fn survives(options: ClusterOptions, pauses: &[(Paused, bool)]) -> bool {
 
 #[test(Samba, Ci, Alone)]
 async fn a_pause_of_two_seconds_fences_a_node_only_with_the_fast_profile() {
-    let options = ClusterOptions::with_samba(PROGRAM, samba());
+    let options = separate();
     let pauses = [(Paused::Sidecar, true), (Paused::Node, false), (Paused::AllLinks, true)];
     assert!(survives(options.clone(), &pauses).await);
     assert!(!survives(options.fast(), &pauses).await);
@@ -100,7 +100,7 @@ async fn a_pause_of_two_seconds_fences_no_node_of_a_samba_cluster() {
 /// Unlike the wires, a network loses packets. So the nodes have to connect again.
 #[test(Samba, Networks, Long, Alone)]
 fn a_network_that_fails_for_two_seconds_fences_no_node() {
-    let options = ClusterOptions::with_samba(PROGRAM, samba());
+    let options = separate();
     on_machines(3, async |machines: &[Arc<Machine>]| {
         let mut cluster = Cluster::start(options.on(machines)).await.unwrap();
         let holder = Holder::at(&cluster, 0).await;
@@ -132,7 +132,7 @@ async fn fails_over_without_the_timeout(options: ClusterOptions, kill: impl FnOn
 
 #[test(Samba)]
 async fn the_exit_of_smbd_waits_for_no_timeout() {
-    let options = ClusterOptions::with_samba(PROGRAM, samba());
+    let options = separate();
     fails_over_without_the_timeout(options, |cluster| cluster.kill_smbd(0).unwrap()).await;
 }
 

@@ -18,7 +18,10 @@ use harness::{
     workload::reclaim,
 };
 
-use crate::{PROGRAM, samba};
+use crate::{
+    common::{separate, single_smbd},
+    samba,
+};
 
 /// Much longer than a client waits for its share after the verdict, and shorter than the 15 s after which a
 /// tree connect is refused.
@@ -175,9 +178,7 @@ async fn reclaim_all(session: &Session, smbd: &Smbd, opens: &[Opens]) {
 
 #[test(EverySamba, VfsModules, Root)]
 async fn opens_survive_the_death_of_their_node_whatever_modules_their_share_has() {
-    let tools = samba();
-    let cluster = ClusterOptions::with_samba(PROGRAM, tools);
-    let mut cluster = Cluster::start(ClusterOptions { smbd: options(), ..cluster }).await.unwrap();
+    let mut cluster = Cluster::start(ClusterOptions { smbd: options(), ..separate() }).await.unwrap();
     let site = cluster.site();
     CASES.iter().for_each(|case| case.make_folder(&site));
     let client = Client::new(cluster.credentials());
@@ -210,10 +211,7 @@ async fn assert_one_serving_node(cluster: &Cluster, share: &str) {
 /// The control: a single smbd without Holdfast.
 #[test(EverySamba, VfsModules, Root)]
 async fn without_holdfast_such_opens_survive_the_loss_of_their_connection() {
-    let tools = samba();
-    let site = SambaSite::new(tools).unwrap();
-    let mut smbd = site.smbd("alone", options()).unwrap();
-    smbd.start().await.unwrap();
+    let (site, smbd) = single_smbd(samba(), options()).await;
     CASES.iter().for_each(|case| case.make_folder(&site));
     let client = Client::new(site.credentials());
     let session = client.connect(smbd.address()).await.unwrap();
@@ -227,8 +225,7 @@ async fn without_holdfast_such_opens_survive_the_loss_of_their_connection() {
 
 #[test(Samba, Long)]
 async fn locks_that_a_module_takes_within_a_create_come_back() {
-    let options =
-        ClusterOptions::with_samba(PROGRAM, samba()).with_share_option("vfs objects", "fruit streams_xattr");
+    let options = separate().with_share_option("vfs objects", "fruit streams_xattr");
     let mut cluster = Cluster::start(options.with_share_option("fruit:locking", "netatalk")).await.unwrap();
     let locks = |cluster: &Cluster, node| {
         let mut list = std::process::Command::new(samba().program("smbstatus").unwrap());

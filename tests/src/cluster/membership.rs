@@ -1,6 +1,6 @@
 //! Adds and removes nodes with the commands of an operator.
 
-use std::fs;
+use std::{fs, process::Stdio};
 
 use proto::pb::ops::v1::StatusResponse;
 
@@ -66,10 +66,10 @@ impl Cluster {
         self.run(other.expect("another node runs"), verb).await.map(drop)
     }
 
-    /// Runs a command of `holdfast` on a node, and returns what it has printed.
+    /// Runs a command of `holdfast` on a node without input, and returns what it has printed.
     pub async fn run(&self, node: usize, verb: &[&str]) -> Result<String, ClusterError> {
         let mut command = tokio::process::Command::from(self.holdfast(node, verb));
-        let output = command.output().await.map_err(prepare(&self.program))?;
+        let output = command.stdin(Stdio::null()).output().await.map_err(prepare(&self.program))?;
         let error = || ClusterError::Command(String::from_utf8_lossy(&output.stderr).into_owned());
         output
             .status

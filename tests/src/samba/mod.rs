@@ -34,7 +34,7 @@ use crate::{
     net,
     preload::LD_PRELOAD,
     process::{ProcessError, ProcessGroup, last_lines},
-    smb_client::{Credentials, Session},
+    smb_client::{Client, Credentials, Session, SmbError, Tree},
 };
 
 /// The share that every node serves.
@@ -438,6 +438,13 @@ impl Smbd {
     /// Replaces its version of Samba from the next start on.
     pub fn install(&mut self, tools: SambaTools) {
         self.tools = tools;
+    }
+
+    /// Connects a client to it and to the share.
+    pub async fn connect(&self, client: &Client) -> Result<(Session, Tree), SmbError> {
+        let session = client.connect(self.address()).await?;
+        let share = session.tree_connect(&self.share()).await?;
+        Ok((session, share))
     }
 
     /// Starts it unless it is running, and returns when it accepts connections.

@@ -152,7 +152,7 @@ async fn the_key_changes_under_a_client_and_keeps_the_old_one_out() {
     assert!(cluster.run(0, &["databases", "rekey"]).await.unwrap().contains("passdb.tdb"));
 
     cluster.start_clusterd(2).unwrap();
-    cluster.wait_until("a refusal", 0, |it| it.warnings.concat().contains("wrong key")).await.unwrap();
+    cluster.wait_for_warning(0, "wrong key").await.unwrap();
     append(&cluster, 2);
     cluster.start_all().await.unwrap();
     assert_password_is_changed(&cluster, 2).await;

@@ -16,8 +16,7 @@ use super::{assert_refused, options};
 use crate::ctdb::failover::{ConnectedClient, alone};
 
 async fn until_warning(cluster: &mut Cluster, text: &str) {
-    let has_it = |status: &StatusResponse| status.warnings.concat().contains(text);
-    assert!(!cluster.wait_until(text, 0, has_it).await.unwrap().is_protected);
+    assert!(!cluster.wait_for_warning(0, text).await.unwrap().is_protected);
 }
 
 async fn until_members(cluster: &Cluster, count: u8) {
@@ -112,7 +111,7 @@ async fn a_lost_key_and_an_ignored_hook_are_named_and_a_damaged_node_gives_up_it
     fs::create_dir_all(cluster.hooks_dir(1)).unwrap();
     std::os::unix::fs::symlink("/bin/false", cluster.hooks_dir(1).join("50.site.script")).unwrap();
     for text in ["lacks the key", "50.site.script never runs"] {
-        cluster.wait_until(text, 0, |it| it.warnings.concat().contains(text)).await.unwrap();
+        cluster.wait_for_warning(0, text).await.unwrap();
     }
 
     cluster.kill_sidecar(2).unwrap();

@@ -13,8 +13,7 @@ use crate::{PROGRAM, samba};
 /// repeated if it fails.
 #[test(Samba, Ctdb, Ci)]
 async fn a_client_has_its_opens_back_when_its_node_is_drained() {
-    let tools = samba();
-    let mut cluster = Cluster::start(ClusterOptions::with_ctdb(PROGRAM, tools)).await.unwrap();
+    let mut cluster = Cluster::start(ClusterOptions::with_ctdb(PROGRAM, samba())).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (mut session, share) = cluster.connect(&client, 0).await.unwrap();
     let mut opens = Vec::new();

@@ -4,7 +4,6 @@ use std::os::unix::fs::MetadataExt;
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
-    samba::SambaTools,
     smb_client::{
         AccessMask, Client, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened, OplockLevel,
         Session, ShareAccess, SmbError, Tree,
@@ -17,7 +16,7 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::{PROGRAM, samba};
+use crate::{PROGRAM, common::assert_no_reclaim, samba};
 
 async fn cluster() -> Cluster {
     let options = ClusterOptions::with_ctdb(PROGRAM, samba());
@@ -87,11 +86,6 @@ impl ConnectedClient {
     pub(crate) async fn reclaim(&self, open: &Opened) -> Opened {
         reclaim(&self.share, open).await.unwrap()
     }
-
-    async fn assert_refused(&self, open: &Opened) {
-        let refusal = self.share.create(open.reconnect_request()).await.unwrap_err();
-        assert_eq!(refusal.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{refusal}");
-    }
 }
 
 /// An open without any sharing.
@@ -99,7 +93,8 @@ pub(crate) fn alone(path: &str) -> CreateRequest {
     CreateRequest { share_access: ShareAccess::NONE, ..CreateRequest::new(path) }
 }
 
-/// An open that only reads attributes.
+/// An open that only reads attributes, and so breaks no lease. It moves the share modes of the file to its
+/// node, which keeps a copy.
 pub(crate) fn stat(path: &str) -> CreateRequest {
     CreateRequest { desired_access: AccessMask::READ_ATTRIBUTES, ..CreateRequest::new(path) }
 }
@@ -254,7 +249,7 @@ async fn a_conflicting_open_before_the_recovery_is_granted_and_the_reclaim_refus
     async move |cluster: &Cluster| {
         let theirs = intruder.share.create(alone("early conflict")).await.unwrap();
         owner.reconnect(cluster, 2).await;
-        owner.assert_refused(&open).await;
+        assert_no_reclaim(&owner.share, &open).await;
         theirs.write(0, b"mine").await.unwrap();
     }
 }
@@ -278,7 +273,7 @@ async fn conflicting_opens_after_the_recovery_are_granted_and_the_reclaims_refus
         let intruder = ConnectedClient::connect(cluster, 2).await;
         for open in purged {
             intruder.share.create(CreateRequest::new(open.path())).await.unwrap();
-            owner.assert_refused(&open).await;
+            assert_no_reclaim(&owner.share, &open).await;
         }
         kept.write(0, b"still mine").await.unwrap();
         owner.session.echo().await.unwrap();
@@ -320,7 +315,7 @@ async fn a_cache_whose_break_has_died_with_the_node_is_not_given_back(
     theirs.close().await.unwrap();
     async move |cluster: &Cluster| {
         owner.reconnect(cluster, 2).await;
-        owner.assert_refused(&changed).await;
+        assert_no_reclaim(&owner.share, &changed).await;
         owner.reclaim(&unchanged).await;
     }
 }
@@ -370,8 +365,7 @@ fn assert_ctdb_settings_are_judged(cluster: &Cluster, verdict: &str) {
 
 #[test(Samba, Ctdb, Long)]
 async fn samba_check_warns_if_ctdb_has_no_cluster_lock_and_no_bans() {
-    let tools = samba();
-    let options = ClusterOptions::with_ctdb(PROGRAM, tools).with_wires();
+    let options = ClusterOptions::with_ctdb(PROGRAM, samba()).with_wires();
     let options = ClusterOptions { ctdb_tunables: vec![("EnableBans", 0)], ..options };
     assert_ctdb_settings_are_judged(&Cluster::start(options).await.unwrap(), "warning");
 }
@@ -427,11 +421,8 @@ async fn a_client_has_its_opens_back_from_records_of_different_ages() {
 /// A cluster, CTDB's leader, and another node, which may hang. A leader that hangs would keep the cluster
 /// lock, and CTDB could not recover. With short keepalives, a busy machine makes a healthy ctdbd count as
 /// hung, so these tests run alone.
-async fn cluster_with_a_node_that_may_hang(
-    tools: SambaTools,
-    ctdb_tunables: Vec<(&'static str, u32)>,
-) -> (Cluster, [usize; 2]) {
-    let options = ClusterOptions { ctdb_tunables, ..ClusterOptions::with_ctdb(PROGRAM, tools) };
+async fn cluster_with_a_node_that_may_hang(ctdb_tunables: Vec<(&'static str, u32)>) -> (Cluster, [usize; 2]) {
+    let options = ClusterOptions { ctdb_tunables, ..ClusterOptions::with_ctdb(PROGRAM, samba()) };
     let cluster = Cluster::start(options).await.unwrap();
     let leader = cluster.ctdbd(0).unwrap().status().await.unwrap().leader.unwrap();
     let other = (leader + 1) % cluster.len();
@@ -442,9 +433,8 @@ async fn cluster_with_a_node_that_may_hang(
 /// might take for the newest ones.
 #[test(Samba, Ctdb, Long, Alone)]
 async fn a_node_that_has_hung_brings_no_record_back() {
-    let tools = samba();
     let tunables = vec![("KeepaliveInterval", 1), ("KeepaliveLimit", 3)];
-    let (mut cluster, [living, hung]) = cluster_with_a_node_that_may_hang(tools, tunables).await;
+    let (mut cluster, [living, hung]) = cluster_with_a_node_that_may_hang(tunables).await;
     let third = (hung + 1) % 3;
     let (client, others) = (Client::new(cluster.credentials()), Client::new(cluster.credentials()));
     let (_session, share) = cluster.connect(&client, living).await.unwrap();
@@ -476,9 +466,8 @@ async fn a_node_that_has_hung_brings_no_record_back() {
 /// the cluster knows earlier that the node is down.
 #[test(Samba, Ctdb, Root, Ci)]
 async fn ctdb_does_not_wait_for_a_node_that_has_died_without_a_word() {
-    let tools = samba();
     let tunables = vec![("KeepaliveInterval", 60), ("KeepaliveLimit", 5)];
-    let (mut cluster, [living, hung]) = cluster_with_a_node_that_may_hang(tools, tunables).await;
+    let (mut cluster, [living, hung]) = cluster_with_a_node_that_may_hang(tunables).await;
     let mut owner = ConnectedClient::connect(&cluster, hung).await;
     let opens = owner.open_all_kinds("file").await;
 
@@ -497,9 +486,8 @@ async fn ctdb_does_not_wait_for_a_node_that_has_died_without_a_word() {
 /// with old records, so it has to be fenced before.
 #[test(Samba, Ctdb, Long, Alone)]
 async fn a_ctdbd_that_hangs_alone_takes_its_smbd_along() {
-    let tools = samba();
     let tunables = vec![("KeepaliveInterval", 1), ("KeepaliveLimit", 6)];
-    let (mut cluster, [living, hung]) = cluster_with_a_node_that_may_hang(tools, tunables).await;
+    let (mut cluster, [living, hung]) = cluster_with_a_node_that_may_hang(tunables).await;
     let mut owner = ConnectedClient::connect(&cluster, hung).await;
     let opens = owner.open_all_kinds("file").await;
     // An smbd that has all its records does not ask ctdbd.
@@ -524,14 +512,8 @@ async fn a_ctdbd_that_hangs_alone_takes_its_smbd_along() {
 
 #[test(Samba, Ctdb, Long, Alone)]
 async fn a_close_that_was_never_committed_leaves_nothing_behind() {
-    let tools = samba();
-    let options = ClusterOptions::with_ctdb(PROGRAM, tools).with_time_for_sidecars();
+    let options = ClusterOptions::with_ctdb(PROGRAM, samba()).with_time_for_sidecars();
     uncommitted_closes::check(Cluster::start(options).await.unwrap()).await;
-}
-
-/// An open that breaks no lease. It moves the share modes of the file to its node, which keeps a copy.
-fn examining(path: &str) -> CreateRequest {
-    CreateRequest { desired_access: AccessMask::READ_ATTRIBUTES, ..CreateRequest::new(path) }
 }
 
 /// The first recovery brings back the share modes of a closed file, with its former name and write time.
@@ -545,7 +527,7 @@ async fn an_older_copy_of_a_record_does_not_replace_the_write_time_that_a_client
     let mut second = ConnectedClient::connect(&cluster, 1).await;
     let open = first.open("former name").await;
     open.set_last_write_time(EARLIER).await.unwrap();
-    second.share.create(examining("former name")).await.unwrap().close().await.unwrap();
+    second.share.create(stat("former name")).await.unwrap().close().await.unwrap();
     open.rename("file", false).await.unwrap();
     open.close().await.unwrap();
     // A CLOSE does not wait for its commit. An orphan would replace the older copy.
@@ -573,9 +555,9 @@ async fn an_older_copy_of_a_record_does_not_bring_back_a_cancelled_deletion() {
     let mut owner = ConnectedClient::connect(&cluster, 0).await;
     let other = ConnectedClient::connect(&cluster, 1).await;
     let open = owner.open("file").await;
-    let _dies = owner.share.create(examining("file")).await.unwrap();
+    let _dies = owner.share.create(stat("file")).await.unwrap();
     open.set_delete_pending(true).await.unwrap();
-    let refused = other.share.create(examining("file")).await.unwrap_err();
+    let refused = other.share.create(stat("file")).await.unwrap_err();
     assert_eq!(refused.status(), Some(NtStatus::DELETE_PENDING));
     open.set_delete_pending(false).await.unwrap();
 

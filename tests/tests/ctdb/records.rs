@@ -90,8 +90,7 @@ fn databases_that_no_smbd_has_attached_are_not_made(ctdbds: &Ctdbds, tools: &Sam
 
 #[test(Samba, Ctdb, Long)]
 fn records_move_between_nodes_and_outlive_them() {
-    let tools = samba();
-    let mut ctdbds = Ctdbds::start(&tools, 3, "");
+    let mut ctdbds = Ctdbds::start(&samba(), 3, "");
     let (mut here, there) = (ctdbds.connect(0), ctdbds.connect(1));
     a_process_of_another_node_exists_while_it_is_connected(&mut here);
     let mut nodes = [0, 1, 2].map(|node| ctdbds.attach(node, DATABASE));
@@ -185,8 +184,7 @@ fn a_process_of_another_node_exists_while_it_is_connected(here: &mut Connection)
 /// and a process that expects mutexes cannot open such a file.
 #[test(Samba, Ctdb, Long)]
 fn node_that_was_banned_forgets_its_records() {
-    let tools = samba();
-    let ctdbds = Ctdbds::start(&tools, 2, "[database]\n\ttdb mutexes = false\n");
+    let ctdbds = Ctdbds::start(&samba(), 2, "[database]\n\ttdb mutexes = false\n");
     let (mut node, mut other) = (ctdbds.attach(1, DATABASE), ctdbds.attach(0, DATABASE));
     assert_eq!(store(&mut node, b"key", b"known to this node only"), None);
     assert_eq!(fetch(&mut node, b"key").as_deref(), Some(&b"known to this node only"[..]));

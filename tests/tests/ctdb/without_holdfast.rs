@@ -3,19 +3,18 @@
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
-    samba::SambaTools,
-    smb_client::{Client, CreateRequest, NtStatus, Opened, ShareAccess, SmbError, Tree},
+    smb_client::{Client, CreateRequest, NtStatus, Opened, SmbError, Tree},
 };
 
-use crate::{PROGRAM, samba};
+use crate::{
+    PROGRAM,
+    common::{assert_no_reclaim, open_durable},
+    ctdb::failover::alone,
+    samba,
+};
 
-fn options(tools: SambaTools) -> ClusterOptions {
-    ClusterOptions::with_ctdb(PROGRAM, tools).unprotected()
-}
-
-/// An open without any sharing.
-fn alone(path: &str) -> CreateRequest {
-    CreateRequest { share_access: ShareAccess(0), ..CreateRequest::new(path) }
+fn options() -> ClusterOptions {
+    ClusterOptions::with_ctdb(PROGRAM, samba()).unprotected()
 }
 
 /// Repeats a refused CREATE until CTDB has recovered. Each attempt may have to wait for the recovery.
@@ -27,9 +26,8 @@ async fn create_after_recovery(share: &Tree, request: CreateRequest) -> Result<O
 
 #[test(EverySamba, Ctdb, Long)]
 async fn clustered_smbds_see_each_others_opens_lose_a_node_with_its_opens_and_get_it_back() {
-    let tools = samba();
-    let version = tools.version();
-    let mut cluster = Cluster::start(options(tools)).await.unwrap();
+    let version = samba().version();
+    let mut cluster = Cluster::start(options()).await.unwrap();
     // Two clients, because a clustered Samba ends a client's connection to one node when the client
     // connects to another.
     let [client, other] = [(); 2].map(|()| Client::new(cluster.credentials()));
@@ -38,8 +36,7 @@ async fn clustered_smbds_see_each_others_opens_lose_a_node_with_its_opens_and_ge
     let open = share_0.create(alone("file")).await.unwrap();
     let refusal = share_1.create(alone("file")).await.unwrap_err();
     assert_eq!(refusal.status(), Some(NtStatus::SHARING_VIOLATION), "{version:?}: {refusal}");
-    let durable = share_0.create(CreateRequest::durable_v2_with_lease("durable")).await.unwrap();
-    assert!(durable.is_durable());
+    let durable = open_durable(&share_0, "durable").await;
 
     let generation = cluster.ctdbd(1).unwrap().status().await.unwrap().generation;
     cluster.kill(0).unwrap();
@@ -63,8 +60,7 @@ async fn clustered_smbds_see_each_others_opens_lose_a_node_with_its_opens_and_ge
 /// The persistent handles of Samba 4.25 itself, for comparison.
 #[test(SambaVersion("4.25"))]
 async fn a_persistent_handle_of_samba_itself_survives_its_node() {
-    let tools = samba();
-    let mut options = options(tools);
+    let mut options = options();
     options.smbd = options.smbd.continuously_available();
     let mut cluster = Cluster::start(options).await.unwrap();
     let client = Client::new(cluster.credentials());
@@ -82,8 +78,7 @@ async fn a_persistent_handle_of_samba_itself_survives_its_node() {
 /// CTDB notices a node that is cut off by its missing keepalives.
 #[test(Samba, Ctdb, Long)]
 async fn a_ctdbd_that_is_cut_off_is_given_up_by_the_others_and_taken_back() {
-    let tools = samba();
-    let mut options = options(tools).with_wires();
+    let mut options = options().with_wires();
     options.ctdb_tunables = vec![("KeepaliveInterval", 1), ("KeepaliveLimit", 3)];
     let mut cluster = Cluster::start(options).await.unwrap();
     // The most difficult case: the others have to elect a new leader first.
@@ -103,8 +98,7 @@ async fn a_ctdbd_that_is_cut_off_is_given_up_by_the_others_and_taken_back() {
 /// The persistent databases of CTDB contain the users and identities, but not the opens.
 #[test(Samba, Ctdb, Long)]
 async fn all_nodes_may_be_lost_and_started_again() {
-    let tools = samba();
-    let mut cluster = Cluster::start(options(tools)).await.unwrap();
+    let mut cluster = Cluster::start(options()).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let durable = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
@@ -114,7 +108,6 @@ async fn all_nodes_may_be_lost_and_started_again() {
     cluster.start_all().await.unwrap();
 
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-    let lost = share.create(durable.reconnect_request()).await.unwrap_err();
-    assert_eq!(lost.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{lost}");
+    assert_no_reclaim(&share, &durable).await;
     share.create(alone("file")).await.unwrap();
 }

@@ -82,9 +82,8 @@ async fn a_pending_deletion_never_hits_a_file_that_was_saved_afterwards() {
 /// The file keeps its inode, because the program writes before any client is back.
 #[test(Samba, Long)]
 async fn a_pending_deletion_never_hits_what_a_program_on_the_server_has_saved() {
-    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &tools).await;
+        let mut scene = Scene::start(mode, &samba()).await;
         let client = scene.client().await;
         mark(&client, "saved").await;
         mark(&client, "untouched").await;
@@ -103,9 +102,8 @@ async fn a_pending_deletion_never_hits_what_a_program_on_the_server_has_saved() 
 
 #[test(Samba, VfsModules, Long)]
 async fn a_pending_deletion_goes_through_the_recycle_bin_and_the_audit_log() {
-    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start_with(mode, &tools, |mut options| {
+        let mut scene = Scene::start_with(mode, &samba(), |mut options| {
             options.smbd.log_level = 1;
             options
                 .with_share_option("vfs objects", "full_audit recycle")
@@ -142,10 +140,9 @@ async fn a_pending_deletion_takes_the_streams_of_the_file_with_it() {
         let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
         paths.map(|path| if path.is_dir() { count_files(&path) } else { 1 }).sum()
     }
-    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
         let with_depot = |options: ClusterOptions| options.with_share_option("vfs objects", "streams_depot");
-        let mut scene = Scene::start_with(mode, &tools, with_depot).await;
+        let mut scene = Scene::start_with(mode, &samba(), with_depot).await;
         let client = scene.client().await;
         client.write("file:secret", OLD).await;
         mark(&client, "file").await;
@@ -160,9 +157,8 @@ async fn a_pending_deletion_takes_the_streams_of_the_file_with_it() {
 
 #[test(Samba, Long)]
 async fn a_pending_deletion_has_only_the_rights_of_its_user() {
-    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &tools).await;
+        let mut scene = Scene::start(mode, &samba()).await;
         let client = scene.client().await;
         fs::create_dir(scene.path("archive")).unwrap();
         set_mode(&scene.path("archive"), 0o777);
@@ -183,9 +179,8 @@ async fn a_pending_deletion_has_only_the_rights_of_its_user() {
 /// Only the forced user may delete the file, and only the user who logs on may enter the share.
 #[test(Samba, Root)]
 async fn a_pending_deletion_has_the_rights_of_the_forced_user() {
-    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start_with(mode, &tools, |options| {
+        let mut scene = Scene::start_with(mode, &samba(), |options| {
             options.with_share_option("force user", "root").with_share_option("invalid users", "root")
         })
         .await;
@@ -205,8 +200,7 @@ async fn a_pending_deletion_has_the_rights_of_the_forced_user() {
 /// Only an open that may really write keeps the file.
 #[test(Samba, Long)]
 async fn a_refused_open_does_not_cancel_a_pending_deletion() {
-    let tools = samba();
-    let mut scene = Scene::start(Mode::Strict, &tools).await;
+    let mut scene = Scene::start(Mode::Strict, &samba()).await;
     let (alice, bob) = (scene.client().await, scene.client().await);
     alice.write("file", OLD).await;
     let of_bob = bob.durable(reading("file")).await;
@@ -223,10 +217,9 @@ async fn a_refused_open_does_not_cancel_a_pending_deletion() {
 
 #[test(Samba, Mounts, Fuse)]
 async fn a_deletion_that_hangs_delays_no_other_handle() {
-    let tools = samba();
     private_mounts().unwrap();
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start_with(mode, &tools, |mut options| {
+        let mut scene = Scene::start_with(mode, &samba(), |mut options| {
             options.smbd.shares_apart.push("other".to_owned());
             options
         })

@@ -72,10 +72,9 @@ async fn files_on_other_devices_than_the_root_of_their_share_keep_their_handles(
 #[test(Samba, Mounts)]
 async fn a_thousand_bind_mounts_of_a_share_delay_no_tree_connect() {
     const ENTER_TIMEOUT: Duration = Duration::from_secs(2);
-    let tools = samba();
     private_mounts().unwrap();
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &tools).await;
+        let mut scene = Scene::start(mode, &samba()).await;
         let mounts = scene.cluster.site().dir().join("mounts");
         fs::create_dir(&mounts).unwrap();
         run("mount", &["-t", "tmpfs", "tmpfs"], &[&mounts]);

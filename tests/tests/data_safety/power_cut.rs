@@ -291,10 +291,9 @@ const BOTH: [FileSystem; 2] = [FileSystem::Ext4, FileSystem::Xfs];
 
 #[test(Samba, VfsModules, Ext4, Xfs, Ci)]
 async fn every_acknowledged_change_and_its_handle_survive_a_power_cut() {
-    let tools = samba();
     assert_none(
         "lost",
-        &wrong_outcomes(Mode::Strict, &tools, &BOTH, Outcome::breaks_strict_durability).await,
+        &wrong_outcomes(Mode::Strict, &samba(), &BOTH, Outcome::breaks_strict_durability).await,
     );
 }
 
@@ -307,16 +306,14 @@ async fn they_survive_with_other_versions_of_samba_too() {
 
 #[test(Samba, VfsModules, Ext4, Xfs)]
 async fn with_relaxed_durability_no_handle_comes_back_without_its_changes() {
-    let tools = samba();
-    assert_none("silent", &wrong_outcomes(Mode::Relaxed, &tools, &BOTH, Outcome::is_silent_loss).await);
+    assert_none("silent", &wrong_outcomes(Mode::Relaxed, &samba(), &BOTH, Outcome::is_silent_loss).await);
 }
 
 /// The control. It also shows that the power cut takes each of these changes unless it is synced.
 #[test(Samba, VfsModules, Ext4, Xfs)]
 async fn without_holdfast_a_power_cut_takes_each_change_and_the_reclaim_is_refused() {
-    let tools = samba();
     // Samba compares only metadata, so it can miss a loss of data alone.
     let is_wrong =
         |outcome: &Outcome| outcome.is_kept || (outcome.is_silent_loss() && !outcome.change.commits_times());
-    assert_none("kept or reclaimed", &wrong_outcomes(Mode::Plain, &tools, &BOTH, is_wrong).await);
+    assert_none("kept or reclaimed", &wrong_outcomes(Mode::Plain, &samba(), &BOTH, is_wrong).await);
 }

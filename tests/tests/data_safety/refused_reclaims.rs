@@ -111,9 +111,8 @@ async fn assert_reported(scene: &mut Scene, granted: &[&str], refused: &[&Opened
 
 #[test(Samba, Long)]
 async fn a_refused_open_costs_no_later_handle_of_its_file() {
-    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &tools).await;
+        let mut scene = Scene::start(mode, &samba()).await;
         let mut readers = two_readers(&scene).await;
         scene.fail(readers.iter().map(|(client, _)| client)).await;
         for (client, open) in &mut readers {
@@ -141,9 +140,8 @@ async fn a_refused_open_costs_no_later_handle_of_its_file() {
 /// No node dies here.
 #[test(Samba, Long)]
 async fn a_client_with_two_opens_of_a_file_causes_no_contradiction_by_a_lost_connection() {
-    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
-        let scene = Scene::start(mode, &tools).await;
+        let scene = Scene::start(mode, &samba()).await;
         let client = scene.client().await;
         let request = CreateRequest::durable_v2_with_lease("file");
         let opens = [client.durable(request.clone()).await, client.durable(request.durable_v2()).await];
@@ -167,9 +165,8 @@ async fn a_client_with_two_opens_of_a_file_causes_no_contradiction_by_a_lost_con
 
 #[test(Samba, Long)]
 async fn a_refused_open_keeps_neither_its_file_nor_its_share() {
-    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &tools).await;
+        let mut scene = Scene::start(mode, &samba()).await;
         let client = scene.client().await;
         let open = forbidden(&scene, &client).await;
         scene.fail([&client]).await;
@@ -192,9 +189,8 @@ async fn a_refused_open_keeps_neither_its_file_nor_its_share() {
 /// With a lease, `smbd` refuses a reclaim by a wrong name and keeps the open.
 #[test(Samba, Long)]
 async fn an_attempt_after_which_samba_keeps_the_open_is_neither_a_reclaim_nor_a_loss() {
-    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &tools).await;
+        let mut scene = Scene::start(mode, &samba()).await;
         let client = scene.client().await;
         let open = client.open("file").await;
         scene.fail([&client]).await;

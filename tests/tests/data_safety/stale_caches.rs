@@ -13,7 +13,6 @@ use harness::{
     smb_client::{AccessMask, CreateRequest, NtStatus, Opened},
     volume::FileSystem,
 };
-use proto::pb::ops::v1::StatusResponse;
 
 use crate::{
     data_safety::scene::{Mode, NEW, OLD, Scene, Visitor, assert_none, close_reason, sharing},
@@ -47,9 +46,8 @@ async fn assert_all_refused(scene: &Scene, client: &Visitor, opens: &[Opened]) {
 /// The other client writes at a third node, which does not serve the first share.
 #[test(Samba, Long)]
 async fn a_write_through_a_hard_link_in_another_share_costs_the_handle() {
-    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start_with(mode, &tools, |mut options| {
+        let mut scene = Scene::start_with(mode, &samba(), |mut options| {
             options.smbd.shares_apart.push("other".to_owned());
             options
         })
@@ -79,9 +77,8 @@ async fn a_write_through_a_hard_link_in_another_share_costs_the_handle() {
 
 #[test(Samba, Long)]
 async fn a_write_through_an_unprotected_share_costs_the_handle() {
-    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start_with(mode, &tools, |mut options| {
+        let mut scene = Scene::start_with(mode, &samba(), |mut options| {
             options.smbd.global_options.push(("smb1 unix extensions".to_owned(), "no".to_owned()));
             ClusterOptions { unprotected_shares: vec!["above".to_owned(), "wide".to_owned()], ..options }
         })
@@ -92,8 +89,7 @@ async fn a_write_through_an_unprotected_share_costs_the_handle() {
         (0..scene.cluster.len()).for_each(|node| scene.cluster.smbd(node).configure(&lines).unwrap());
         if mode != Mode::Plain {
             let warning = format!("the unprotected share [above] may have files in common with [{SHARE}]");
-            let warns = |status: &StatusResponse| status.warnings.concat().contains(&warning);
-            scene.cluster.wait_until("the warning", 0, warns).await.unwrap();
+            scene.cluster.wait_for_warning(0, &warning).await.unwrap();
             let checked = scene.cluster.samba_check(0).unwrap().to_string();
             assert!(checked.contains(&warning), "{checked}");
         }
@@ -119,9 +115,8 @@ async fn a_write_through_an_unprotected_share_costs_the_handle() {
 /// Older versions of Samba refuse a reclaim while the file has two opens.
 #[test(SambaVersion("4.22"))]
 async fn a_change_by_a_client_that_was_back_first_costs_the_other_one_its_handle() {
-    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &tools).await;
+        let mut scene = Scene::start(mode, &samba()).await;
         let (early, late) = (scene.client().await, scene.client().await);
         let (mut of_early, mut of_late) = (Vec::new(), Vec::new());
         for path in ["copied", "zeroed", "written", "truncated", "untouched"] {
@@ -202,9 +197,8 @@ async fn a_change_by_a_program_on_the_server_costs_the_handle() {
         ("appended", append),
         ("truncated", truncate),
     ];
-    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &tools).await;
+        let mut scene = Scene::start(mode, &samba()).await;
         let client = scene.client().await;
         let mut opens = Vec::new();
         for (name, _) in changes {

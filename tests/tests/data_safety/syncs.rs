@@ -96,9 +96,8 @@ fn slow_syncs(delay: Duration) -> Preload {
 #[test(Samba, VfsModules, Long)]
 async fn syncs_of_files_and_directories_go_through_the_modules_of_the_share() {
     const WRITES: usize = 32;
-    let tools = samba();
     let slow = slow_syncs(Duration::from_millis(200));
-    let scene = Scene::start_with(Mode::Strict, &tools, |mut options| {
+    let scene = Scene::start_with(Mode::Strict, &samba(), |mut options| {
         options.smbd.log_level = 1;
         options.smbd.env.push(slow.variable());
         options
@@ -138,13 +137,8 @@ async fn syncs_of_files_and_directories_go_through_the_modules_of_the_share() {
 /// Samba panics if a tree connect ends while one of its files has an operation in progress.
 #[test(Samba, Long)]
 async fn a_client_can_leave_its_share_during_a_sync_in_the_background() {
-    let tools = samba();
     let slow = slow_syncs(Duration::from_secs(3));
-    let scene = Scene::start_with(Mode::Relaxed, &tools, |mut options| {
-        options.smbd.env.push(slow.variable());
-        options
-    })
-    .await;
+    let scene = Scene::start_with(Mode::Relaxed, &samba(), |it| it.with_preload(&slow)).await;
     let client = scene.client().await;
     client.open("file").await.write(0, NEW).await.unwrap();
     wait::let_pass("the idle time before a background sync", Duration::from_secs(2)).await;
@@ -177,10 +171,9 @@ async fn changes_are_synced_in_a_share_with_io_uring() {
 /// macOS writes this stream for almost every file. Samba panics at a sync of it with these options.
 #[test(Samba, VfsModules, Long)]
 async fn finder_info_can_be_written_beside_a_durable_open() {
-    let tools = samba();
     let finder_info = [&b"AFP\0\0\0\x01\0"[..], &[0; 8], b"TEXTabcd", &[0; 36]].concat();
     let modules = ["fruit streams_xattr", "fruit streams_depot"];
-    let scene = Scene::start_with(Mode::Strict, &tools, |mut options| {
+    let scene = Scene::start_with(Mode::Strict, &samba(), |mut options| {
         for (share, modules) in modules.iter().enumerate() {
             options.smbd.shares_apart.push(format!("mac{share}"));
             options.smbd.more_lines +=
@@ -236,11 +229,7 @@ async fn begin_write(scene: &Scene, open: &Opened) {
 #[test(EverySamba, Long)]
 async fn an_interrupted_write_does_not_replace_a_sticky_write_time() {
     let endless = endless_write(Duration::ZERO);
-    let mut scene = Scene::start_with(Mode::Strict, &samba(), |mut options| {
-        options.smbd.env.push(endless.variable());
-        options
-    })
-    .await;
+    let mut scene = Scene::start_with(Mode::Strict, &samba(), |it| it.with_preload(&endless)).await;
     for (path, node_dies) in [("disconnected", false), ("orphaned", true)] {
         let client = scene.client().await;
         let open = client.open(path).await;
@@ -266,11 +255,7 @@ async fn an_interrupted_write_does_not_replace_a_sticky_write_time() {
 #[test(Samba, Long, Alone)]
 async fn a_slow_write_that_is_in_flight_at_the_death_costs_no_handle() {
     let late = endless_write(Duration::from_secs(1));
-    let mut scene = Scene::start_with(Mode::Strict, &samba(), |mut options| {
-        options.smbd.env.push(late.variable());
-        options
-    })
-    .await;
+    let mut scene = Scene::start_with(Mode::Strict, &samba(), |it| it.with_preload(&late)).await;
     let client = scene.client().await;
     let open = open_with_write_in_flight(&scene, &client).await;
 
@@ -302,9 +287,8 @@ async fn a_write_waits_for_a_valid_announcement_even_if_all_commits_are_slow() {
 #[test(Samba, Ext4)]
 async fn a_cancelled_write_is_synced_and_costs_no_handle() {
     let endless = endless_write(Duration::ZERO);
-    let mut scene = Scene::start_with(Mode::Strict, &samba(), |mut options| {
-        options.smbd.env.push(endless.variable());
-        options.with_volume(SHARE, FileSystem::Ext4)
+    let mut scene = Scene::start_with(Mode::Strict, &samba(), |it| {
+        it.with_preload(&endless).with_volume(SHARE, FileSystem::Ext4)
     })
     .await;
     let client = scene.client().await;
@@ -321,13 +305,8 @@ async fn a_cancelled_write_is_synced_and_costs_no_handle() {
 /// Samba sets a sticky write time once more when it loses the client. No client is told of that.
 #[test(Samba, Long)]
 async fn a_clean_open_with_a_sticky_write_time_stays_clean_while_it_is_disconnected() {
-    let tools = samba();
     let slow = slow_syncs(Duration::from_secs(2));
-    let mut scene = Scene::start_with(Mode::Relaxed, &tools, |mut options| {
-        options.smbd.env.push(slow.variable());
-        options
-    })
-    .await;
+    let mut scene = Scene::start_with(Mode::Relaxed, &samba(), |it| it.with_preload(&slow)).await;
     let client = scene.client().await;
     let open = client.open("file").await;
     open.set_last_write_time(LONG_AGO).await.unwrap();
@@ -346,11 +325,7 @@ async fn a_clean_open_with_a_sticky_write_time_stays_clean_while_it_is_disconnec
 #[test(Samba, Long)]
 async fn a_drain_waits_for_the_slow_sync_of_a_dirty_open() {
     let slow = slow_syncs(Duration::from_secs(4));
-    let mut scene = Scene::start_with(Mode::Relaxed, &samba(), |mut options| {
-        options.smbd.env.push(slow.variable());
-        options
-    })
-    .await;
+    let mut scene = Scene::start_with(Mode::Relaxed, &samba(), |it| it.with_preload(&slow)).await;
     let client = scene.client().await;
     let open = client.open("file").await;
     open.write(0, NEW).await.unwrap();

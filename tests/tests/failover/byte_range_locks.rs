@@ -4,12 +4,12 @@
 use std::{fs, ops::Range};
 
 use harness::{
-    cluster::{Cluster, ClusterOptions},
+    cluster::Cluster,
     smb_client::{Client, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened},
     workload::reclaim,
 };
 
-use crate::{PROGRAM, failover::cluster, samba};
+use crate::common::{separate, start_cluster};
 
 /// More than fit into the description of an open.
 const LOCKS: u64 = 1000;
@@ -36,7 +36,7 @@ fn log_len(cluster: &Cluster, node: usize) -> u64 {
 /// nodes.
 #[test(Samba, Long)]
 async fn thousands_of_locks_survive_the_death_of_their_node() {
-    let mut cluster = cluster().await;
+    let mut cluster = start_cluster().await;
     let client = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     let request = CreateRequest::new("database").with_lease(Lease::request(LeaseState::READ_WRITE_HANDLE));
@@ -69,8 +69,7 @@ async fn thousands_of_locks_survive_the_death_of_their_node() {
 /// it.
 #[test(Samba, Long)]
 async fn an_open_with_too_many_locks_goes_on_and_is_not_durable_any_more() {
-    let tools = samba();
-    let mut options = ClusterOptions::with_samba(PROGRAM, tools);
+    let mut options = separate();
     options.limits.push(("locks_max", 20));
     let cluster = Cluster::start(options).await.unwrap();
     let client = Client::new(cluster.credentials());

@@ -15,17 +15,19 @@ use std::{
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
-    samba::{SambaSite, SambaTools, Smbd, SmbdOptions},
+    samba::{SambaSite, Smbd, SmbdOptions},
     smb_client::{
-        Client, ClientSystem, CreateOptions, CreateRequest, LeaseState, LockElement, NtStatus, Opened,
-        Session, Tree,
+        Client, ClientSystem, CreateOptions, CreateRequest, LeaseState, LockElement, NtStatus, Opened, Tree,
     },
     workload::reclaim,
 };
 use rustix::fs::{XattrFlags, setxattr};
 use statedb::ClusterVersion;
 
-use crate::{PROGRAM, failover::cluster, samba};
+use crate::{
+    common::{assert_no_reclaim, separate, single_smbd, start_cluster},
+    samba,
+};
 
 /// Much longer than smbd takes for a CREATE without a break, and much less than the 35 s that it waits for
 /// one.
@@ -158,9 +160,7 @@ async fn assert_no_contradiction(cluster: &Cluster, node: usize) {
 
 #[test(EverySamba, Long)]
 async fn an_open_survives_what_usually_happens_to_its_file() {
-    let tools = samba();
-    let options = ClusterOptions::with_samba(PROGRAM, tools);
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = start_cluster().await;
     let directory = cluster.site().share_dir();
     let client = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
@@ -207,7 +207,7 @@ async fn an_open_survives_what_usually_happens_to_its_file() {
 /// the metadata of the file with those at the disconnection.
 #[test(Samba, Long)]
 async fn an_open_survives_what_happens_to_its_file_during_a_drain() {
-    let mut cluster = cluster().await;
+    let mut cluster = start_cluster().await;
     cluster.wait_for_version(ClusterVersion::NEWEST).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
@@ -236,9 +236,7 @@ async fn open_files_of_another_program(share: &Tree, directory: &Path) -> [Opene
 
 #[test(EverySamba, VfsModules, Long)]
 async fn an_open_survives_if_its_file_has_another_name_or_other_attributes_on_the_disk() {
-    let tools = samba();
-    let options = ClusterOptions::with_samba(PROGRAM, tools);
-    let options = ClusterOptions { smbd: unusual_options(), ..options };
+    let options = ClusterOptions { smbd: unusual_options(), ..separate() };
     let mut cluster = Cluster::start(options).await.unwrap();
     let cases = unusual_cases(&cluster.site().share_dir());
     let client = Client::new(cluster.credentials());
@@ -249,28 +247,13 @@ async fn an_open_survives_if_its_file_has_another_name_or_other_attributes_on_th
     reclaim_all(&share, &cases, opens).await;
 }
 
-async fn enter(client: &Client, smbd: &Smbd) -> (Session, Tree) {
-    let session = client.connect(smbd.address()).await.unwrap();
-    let share = session.tree_connect(&smbd.share()).await.unwrap();
-    (session, share)
-}
-
-/// An smbd without Holdfast.
-async fn alone(tools: SambaTools, options: SmbdOptions) -> (SambaSite, Smbd) {
-    let site = SambaSite::new(tools).unwrap();
-    let mut smbd = site.smbd("alone", options).unwrap();
-    smbd.start().await.unwrap();
-    (site, smbd)
-}
-
 /// The control: Samba alone, after the loss of the connection.
 #[test(EverySamba, VfsModules, Long)]
 async fn without_holdfast_such_opens_survive_the_loss_of_their_connection() {
-    let tools = samba();
-    let (site, smbd) = alone(tools, unusual_options()).await;
+    let (site, smbd) = single_smbd(samba(), unusual_options()).await;
     let directory = site.share_dir();
     let client = Client::new(site.credentials());
-    let (session, share) = enter(&client, &smbd).await;
+    let (session, share) = smbd.connect(&client).await.unwrap();
     let mut cases = unusual_cases(&directory);
     cases.extend(usual_cases(&directory).into_iter().map(|case| Case { meanwhile: nothing, ..case }));
     let opens = open_all(&share, &cases).await;
@@ -280,11 +263,11 @@ async fn without_holdfast_such_opens_survive_the_loss_of_their_connection() {
     let deleted = open_and_delete(&share).await;
     smbd.lose_client(&session).await.unwrap();
 
-    let (_session, share) = enter(&client, &smbd).await;
+    let (_session, share) = smbd.connect(&client).await.unwrap();
     reclaim_all(&share, &cases, opens).await;
     assert_only_others_deletions_are_survived(&share, deleted, &directory).await;
     for open in of_linux {
-        assert_refused(&share, &open).await;
+        assert_no_reclaim(&share, &open).await;
     }
 }
 
@@ -315,7 +298,7 @@ async fn assert_only_others_deletions_are_survived(share: &Tree, opens: [Opened;
         open.close().await.unwrap();
         assert!(!directory.join(open.path()).exists(), "{}", open.path());
     }
-    assert_refused(share, &own).await;
+    assert_no_reclaim(share, &own).await;
     share.create(CreateRequest::new("first open")).await.unwrap();
     assert!(!directory.join("own").exists());
 }
@@ -324,22 +307,17 @@ async fn assert_only_others_deletions_are_survived(share: &Tree, opens: [Opened;
 /// of the file, or `None` if that client has to wait.
 async fn open_after_a_refusal(site: &SambaSite, smbd: &Smbd) -> Option<Opened> {
     let [owner, other] = [(); 2].map(|()| Client::new(site.credentials()));
-    let (session, share) = enter(&owner, smbd).await;
+    let (session, share) = smbd.connect(&owner).await.unwrap();
     let open = share.create(CreateRequest::durable_v2_with_lease("grown")).await.unwrap();
     open.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
     smbd.lose_client(&session).await.unwrap();
     fs::write(site.share_dir().join("grown"), "by another program").unwrap();
 
-    let (_session, share) = enter(&owner, smbd).await;
-    assert_refused(&share, &open).await;
-    let (_session, share) = enter(&other, smbd).await;
+    let (_session, share) = smbd.connect(&owner).await.unwrap();
+    assert_no_reclaim(&share, &open).await;
+    let (_session, share) = smbd.connect(&other).await.unwrap();
     let opened = share.create(CreateRequest::durable_v2_with_batch("grown"));
     tokio::time::timeout(CREATE_TIMEOUT, opened).await.ok().map(Result::unwrap)
-}
-
-async fn assert_refused(share: &Tree, open: &Opened) {
-    let refusal = share.create(open.reconnect_request()).await.unwrap_err();
-    assert_eq!(refusal.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{refusal}");
 }
 
 /// Linux clients use one lease for all opens of a file, and close the first open soon after the second
@@ -359,9 +337,7 @@ async fn close_beside_another_of_its_lease(share: &Tree) {
 /// waits.
 #[test(EverySamba, Long)]
 async fn a_file_can_be_opened_after_a_refused_reclaim() {
-    let tools = samba();
-    let options = ClusterOptions::with_samba(PROGRAM, tools);
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = start_cluster().await;
     let open = open_after_a_refusal(&cluster.site(), cluster.smbd(0)).await.expect("the CREATE has to wait");
     assert!(open.is_durable(), "something is left of the open that was refused: {open:?}");
 
@@ -382,7 +358,7 @@ async fn a_file_can_be_opened_after_a_refused_reclaim() {
     fs::remove_file(directory.join("replaced")).unwrap();
     fs::write(directory.join("replaced"), "").unwrap();
     fs::set_permissions(directory.join("replaced"), Permissions::from_mode(0o666)).unwrap();
-    assert_refused(&share, &replaced).await;
+    assert_no_reclaim(&share, &replaced).await;
     let other = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&other, 1).await.unwrap();
     let opened = share.create(CreateRequest::durable_v2_with_batch("replaced"));
@@ -396,7 +372,7 @@ async fn a_file_can_be_opened_after_a_refused_reclaim() {
 async fn without_holdfast_a_refused_reclaim_locks_the_file_before_samba_4_19_9() {
     let tools = samba();
     let has_bug = tools.release() < (19, 9);
-    let (site, smbd) = alone(tools, SmbdOptions::default()).await;
+    let (site, smbd) = single_smbd(tools, SmbdOptions::default()).await;
     assert_eq!(open_after_a_refusal(&site, &smbd).await.is_none(), has_bug);
 }
 
@@ -404,7 +380,7 @@ async fn without_holdfast_a_refused_reclaim_locks_the_file_before_samba_4_19_9()
 /// its node. The client reclaims its opens by the new names, and never gets another file.
 #[test(Samba, Long)]
 async fn an_open_survives_a_death_in_the_middle_of_a_rename() {
-    let mut cluster = cluster().await;
+    let mut cluster = start_cluster().await;
     let directory = cluster.site().share_dir();
     fs::create_dir(directory.join("folder")).unwrap();
     let owner = Client::new(cluster.credentials());

@@ -8,20 +8,17 @@ use harness::{
     uncommitted_closes,
 };
 
-use crate::{PROGRAM, samba};
+use crate::common::{separate, start_cluster};
 
 #[test(Samba, Long, Alone)]
 async fn a_close_that_was_never_committed_leaves_nothing_behind() {
-    let tools = samba();
-    let options = ClusterOptions::with_samba(PROGRAM, tools).with_time_for_sidecars();
-    uncommitted_closes::check(Cluster::start(options).await.unwrap()).await;
+    uncommitted_closes::check(Cluster::start(separate().with_time_for_sidecars()).await.unwrap()).await;
 }
 
-/// A cluster in which each commit waits for slow disks. `None` without Samba.
+/// A cluster in which each commit waits for slow disks.
 async fn cluster_on_slow_disks() -> Cluster {
     let disks = Disks::awaited(Duration::from_millis(100));
-    let options = ClusterOptions::with_samba(PROGRAM, samba());
-    Cluster::start(ClusterOptions { disks, ..options }).await.unwrap()
+    Cluster::start(ClusterOptions { disks, ..separate() }).await.unwrap()
 }
 
 /// Each answer of the sidecar costs the client time, so no SMB request may need more than one.
@@ -30,7 +27,7 @@ async fn smbd_asks_once_for_each_request_of_a_client() {
     const ROUNDS: u32 = 10;
     const REQUESTS: u32 = 4;
 
-    let cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, samba())).await.unwrap();
+    let cluster = start_cluster().await;
     let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     // With the first request, smbd stores the tree connect again.
     for path in ["file-0", "file-1"] {
@@ -59,7 +56,7 @@ async fn smbd_asks_once_for_each_request_of_a_client() {
 
 #[test(Samba, Long, Alone)]
 async fn the_leadership_follows_the_load_and_no_request_fails() {
-    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, samba())).await.unwrap();
+    let mut cluster = start_cluster().await;
     let follower = (cluster.leader().await.unwrap() + 1) % 3;
     // On a slow machine, one client makes too few requests to be worth a transfer.
     let mut clients = Vec::new();

@@ -21,7 +21,7 @@ use proto::pb::ops::v1::DrainNodeRequest;
 use serde_json::Value;
 use statedb::ClusterVersion;
 
-use crate::failover::reclaim::fill_and_lose;
+use crate::{common::start_cluster, failover::reclaim::fill_and_lose};
 
 /// Runs `holdfast nodes VERB NODE` on another node, and returns its output.
 fn nodes(cluster: &Cluster, on: usize, verb: &str, node: usize) -> Command {
@@ -38,7 +38,7 @@ fn document(output: &Output) -> Value {
 
 /// Three nodes that have all heard each other.
 async fn cluster() -> Cluster {
-    let mut cluster = crate::failover::cluster().await;
+    let mut cluster = start_cluster().await;
     cluster.wait_for_version(ClusterVersion::NEWEST).await.unwrap();
     cluster
 }

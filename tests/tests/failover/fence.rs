@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use harness::{
-    cluster::{Cluster, ClusterOptions, node_id},
-    samba::SambaTools,
+    cluster::{Cluster, node_id},
     smb_client::{Client, CreateRequest},
     storage::Storage,
 };
@@ -14,7 +13,7 @@ use nix::{
 };
 use tokio::time;
 
-use crate::{PROGRAM, samba};
+use crate::common::separate;
 
 /// The share whose storage hangs.
 const SHARE_THAT_HANGS: &str = "hanging";
@@ -22,8 +21,8 @@ const SHARE_THAT_HANGS: &str = "hanging";
 /// Longer than the default service lease.
 const HANGS_FOR: Duration = Duration::from_secs(4);
 
-async fn cluster(tools: SambaTools) -> Cluster {
-    let mut options = ClusterOptions::with_samba(PROGRAM, tools);
+async fn cluster() -> Cluster {
+    let mut options = separate();
     options.smbd.shares_apart.push(SHARE_THAT_HANGS.to_owned());
     Cluster::start(options).await.unwrap()
 }
@@ -40,8 +39,7 @@ fn storage(cluster: &Cluster) -> Storage {
 /// works again, as it does without Holdfast.
 #[test(Samba, Ext4)]
 async fn a_client_whose_storage_hangs_for_longer_than_the_lease_is_served_when_it_goes_on() {
-    let tools = samba();
-    let cluster = cluster(tools).await;
+    let cluster = cluster().await;
     let mut storage = storage(&cluster);
     let client = Client::new(cluster.credentials());
     let session = client.connect(cluster.smb_address(0)).await.unwrap();
@@ -63,7 +61,7 @@ async fn a_client_whose_storage_hangs_for_longer_than_the_lease_is_served_when_i
 /// While a thousand clients connect, a fork can hold up all threads of the main process for seconds.
 #[test(Samba, Long)]
 async fn a_main_process_that_pauses_for_longer_than_the_lease_costs_no_connection_unless_it_hangs() {
-    let cluster = cluster(samba()).await;
+    let cluster = cluster().await;
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
@@ -83,8 +81,7 @@ async fn a_main_process_that_pauses_for_longer_than_the_lease_costs_no_connectio
 /// its lease has ended.
 #[test(Samba, Ext4)]
 async fn a_dead_service_with_a_process_that_hangs_is_declared_down() {
-    let tools = samba();
-    let mut cluster = cluster(tools).await;
+    let mut cluster = cluster().await;
     let mut storage = storage(&cluster);
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
@@ -113,8 +110,7 @@ async fn a_dead_service_with_a_process_that_hangs_is_declared_down() {
 /// the sidecar does.
 #[test(Samba, Long)]
 async fn an_smbd_that_cannot_be_protected_serves_no_client() {
-    let tools = samba();
-    let mut cluster = cluster(tools).await;
+    let mut cluster = cluster().await;
     let client = Client::new(cluster.credentials());
     // Other warnings may concern slow disks.
     let warnings = async |cluster: &Cluster| {
@@ -151,7 +147,7 @@ async fn an_smbd_that_cannot_be_protected_serves_no_client() {
         smbd.start().await.unwrap();
         assert!(cluster.connect(&client, 0).await.is_err(), "served with {value:?}");
         let said = format!("HOLDFAST_RUN_DIR={value},");
-        cluster.wait_until(&said, 0, |status| status.warnings.concat().contains(&said)).await.unwrap();
+        cluster.wait_for_warning(0, &said).await.unwrap();
         cluster.smbd_mut(0).stop().await.unwrap();
     }
 

@@ -8,20 +8,20 @@ use std::{
 
 use futures::future::join_all;
 use harness::{
-    cluster::{Cluster, ClusterOptions},
+    cluster::Cluster,
     smb_client::{Client, CreateRequest, NtStatus, Session, SmbError, Tree},
     storage::{Mounted, Storage},
     workload::reclaim,
 };
 
-use crate::{PROGRAM, samba};
+use crate::common::{assert_no_reclaim, separate};
 
 /// Shares that contain `files/x/data`, and the path from their root to its files.
 const WAYS: [(&str, &str); 5] =
     [("above", r"data\"), ("linked", ""), ("again", ""), ("users", r"x\data\"), ("wide", r"link\")];
 
 async fn cluster() -> Cluster {
-    let mut options = ClusterOptions::with_samba(PROGRAM, samba());
+    let mut options = separate();
     let needed = [("kernel share modes", "no"), ("posix locking", "no"), ("smb1 unix extensions", "no")];
     options.smbd.global_options = needed.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
     let cluster = Cluster::start(options).await.unwrap();
@@ -184,8 +184,7 @@ async fn a_node_with_another_device_number_closes_the_orphan() {
 
     let session = owner.connect(cluster.smb_address(2)).await.unwrap();
     let share = enter(&cluster, &session, 2, "apart").await.unwrap();
-    let refusal = share.create(lost.reconnect_request()).await.unwrap_err();
-    assert_eq!(refusal.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{refusal}");
+    assert_no_reclaim(&share, &lost).await;
     let share = enter(&cluster, &session, 2, "mounted").await.unwrap();
     reclaim(&share, &kept).await.unwrap();
 }

@@ -17,7 +17,7 @@ use harness::{
 };
 use nix::unistd::User;
 
-use crate::{PROGRAM, samba};
+use crate::{PROGRAM, common::single_smbd, samba};
 
 /// A client connects to all of them on one connection.
 const SHARES: [&str; 8] = ["homes", "user", "machine", "linked", "direct", "included", "personal", "data"];
@@ -155,9 +155,7 @@ async fn opens_in_shares_of_all_kinds_survive_the_death_of_their_node() {
 async fn opens_in_shares_of_all_kinds_survive_a_lost_connection_to_one_smbd() {
     let tools = samba();
     let usershares = tempfile::tempdir().unwrap();
-    let site = SambaSite::new(tools.clone()).unwrap();
-    let mut smbd = site.smbd("alone", options(usershares.path())).unwrap();
-    smbd.start().await.unwrap();
+    let (site, smbd) = single_smbd(tools.clone(), options(usershares.path())).await;
     add_shares(&tools, &site, &smbd, usershares.path());
     let client = Client::new(site.credentials());
     let session = client.connect(smbd.address()).await.unwrap();

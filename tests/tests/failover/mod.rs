@@ -21,13 +21,3 @@ mod smb_conf;
 mod smbd_failures;
 mod symbolic;
 mod upgrade;
-
-use harness::cluster::{Cluster, ClusterOptions};
-
-use crate::{PROGRAM, samba};
-
-/// Three nodes.
-async fn cluster() -> Cluster {
-    let options = ClusterOptions::with_samba(PROGRAM, samba());
-    Cluster::start(options).await.unwrap()
-}

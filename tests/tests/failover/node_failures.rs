@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use harness::{
-    cluster::{Cluster, ClusterOptions, node_id},
-    smb_client::{Client, CreateRequest, NtStatus, Opened, Tree},
+    cluster::{Cluster, node_id},
+    smb_client::{Client, CreateRequest},
     workload::reclaim,
 };
 use nix::{
@@ -13,17 +13,10 @@ use nix::{
 };
 use proto::pb::ops::v1::{Failover, FailoverStep, FailoverStepKind, StatusResponse};
 
-use crate::{PROGRAM, failover::cluster, samba};
+use crate::common::{assert_no_reclaim, open_durable, separate, start_cluster};
 
 async fn cluster_whose_sidecars_may_restart() -> Cluster {
-    let options = ClusterOptions::with_samba(PROGRAM, samba()).with_time_for_sidecars();
-    Cluster::start(options).await.unwrap()
-}
-
-async fn open(share: &Tree, path: &str) -> Opened {
-    let open = share.create(CreateRequest::durable_v2_with_lease(path)).await.unwrap();
-    assert!(open.is_durable());
-    open
+    Cluster::start(separate().with_time_for_sidecars()).await.unwrap()
 }
 
 /// Any other node.
@@ -33,11 +26,11 @@ fn another(cluster: &Cluster, not: &[usize]) -> usize {
 
 #[test(Samba, Ci)]
 async fn the_owner_may_die_while_it_leads() {
-    let mut cluster = cluster().await;
+    let mut cluster = start_cluster().await;
     let owner = cluster.leader().await.unwrap();
     let client = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, owner).await.unwrap();
-    let open = open(&share, "file").await;
+    let open = open_durable(&share, "file").await;
 
     cluster.kill(owner).unwrap();
 
@@ -52,10 +45,10 @@ async fn the_panic_or_the_end_of_a_task_ends_the_sidecar_and_another_node_takes_
         (Signal::SIGUSR1, "task planted panicked: a planted panic"),
         (Signal::SIGUSR2, "task planted ended unexpectedly"),
     ] {
-        let mut cluster = cluster().await;
+        let mut cluster = start_cluster().await;
         let client = Client::new(cluster.credentials());
         let (session, share) = cluster.connect(&client, 0).await.unwrap();
-        let open = open(&share, "file").await;
+        let open = open_durable(&share, "file").await;
         // The control.
         cluster.wait_for_protection(0).await.unwrap();
 
@@ -72,12 +65,12 @@ async fn the_panic_or_the_end_of_a_task_ends_the_sidecar_and_another_node_takes_
 
 #[test(Samba, Long)]
 async fn the_owner_may_die_while_it_follows() {
-    let mut cluster = cluster().await;
+    let mut cluster = start_cluster().await;
     let leader = cluster.leader().await.unwrap();
     let owner = another(&cluster, &[leader]);
     let client = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, owner).await.unwrap();
-    let open = open(&share, "file").await;
+    let open = open_durable(&share, "file").await;
 
     cluster.kill(owner).unwrap();
 
@@ -105,17 +98,15 @@ async fn the_owner_may_die_while_it_follows() {
 /// have certificates, as in production.
 #[test(Samba, Ci)]
 async fn the_owner_goes_on_when_the_leader_dies() {
-    let samba = samba();
-    let options = ClusterOptions::with_samba(PROGRAM, samba).with_tls();
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = Cluster::start(separate().with_tls()).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     let owner = another(&cluster, &[leader]);
     let client = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, owner).await.unwrap();
-    let before = open(&share, "before").await;
+    let before = open_durable(&share, "before").await;
 
     cluster.kill(leader).unwrap();
-    let after = open(&share, "after").await;
+    let after = open_durable(&share, "after").await;
     before.write(0, b"still mine").await.unwrap();
 
     cluster.start_node(leader).await.unwrap();
@@ -132,12 +123,12 @@ async fn a_restarted_sidecar_takes_up_its_smbd() {
     let mut cluster = cluster_whose_sidecars_may_restart().await;
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
-    let before = open(&share, "before").await;
+    let before = open_durable(&share, "before").await;
 
     cluster.kill_sidecar(0).unwrap();
     cluster.start_sidecar(0).unwrap();
 
-    let after = open(&share, "after").await;
+    let after = open_durable(&share, "after").await;
     before.write(0, b"still mine").await.unwrap();
     session.echo().await.unwrap();
     let status = cluster.status(0).await.unwrap();
@@ -158,9 +149,9 @@ async fn a_cache_that_has_gone_stale_while_the_sidecar_was_away_is_not_given_bac
     let mut cluster = cluster_whose_sidecars_may_restart().await;
     let [owner, other] = [(); 2].map(|()| Client::new(cluster.credentials()));
     let (session, share) = cluster.connect(&owner, 0).await.unwrap();
-    let cached = open(&share, "file").await;
+    let cached = open_durable(&share, "file").await;
     for number in 0..OTHERS {
-        open(&share, &format!("other {number}")).await;
+        open_durable(&share, &format!("other {number}")).await;
     }
     let (_session, others_share) = cluster.connect(&other, 0).await.unwrap();
 
@@ -175,18 +166,17 @@ async fn a_cache_that_has_gone_stale_while_the_sidecar_was_away_is_not_given_bac
     writing.await.unwrap().unwrap();
 
     let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
-    let refusal = share.create(cached.reconnect_request()).await.unwrap_err();
-    assert_eq!(refusal.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{refusal}");
+    assert_no_reclaim(&share, &cached).await;
 }
 
 /// A node was paused so long that its opens were reclaimed elsewhere. When it continues, it must not serve
 /// its clients.
 #[test(Samba, Ci)]
 async fn a_paused_node_wakes_up_fenced() {
-    let mut cluster = cluster().await;
+    let mut cluster = start_cluster().await;
     let client = Client::new(cluster.credentials());
     let (stale_session, share) = cluster.connect(&client, 0).await.unwrap();
-    let stale = open(&share, "file").await;
+    let stale = open_durable(&share, "file").await;
     stale.write(0, b"before").await.unwrap();
 
     cluster.pause(0);
@@ -202,7 +192,7 @@ async fn a_paused_node_wakes_up_fenced() {
 /// A leader that was paused has missed the heartbeats of all nodes. It must not declare them down.
 #[test(Samba, Long)]
 async fn a_leader_that_continues_after_a_pause_declares_no_node_down() {
-    let mut cluster = cluster().await;
+    let mut cluster = start_cluster().await;
     let leader = cluster.leader().await.unwrap();
     let witness = another(&cluster, &[leader]);
     let is_up = |status: &StatusResponse, node| {
@@ -228,7 +218,7 @@ async fn a_leader_that_continues_after_a_pause_declares_no_node_down() {
 /// A hook could end a server that works again.
 #[test(Samba, Long)]
 async fn hooks_do_not_run_for_what_a_node_has_missed() {
-    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, samba())).await.unwrap();
+    let mut cluster = start_cluster().await;
     cluster.kill(2).unwrap();
     cluster.restart_smbd(1).await.unwrap();
     let (hook, log) = (cluster.hooks_dir(2).join("record"), cluster.site().dir().join("heard"));

@@ -10,8 +10,7 @@ use std::{
 
 use frame::Database;
 use harness::{
-    cluster::{Cluster, ClusterOptions, node_id},
-    samba::SambaTools,
+    cluster::{Cluster, node_id},
     smb_client::{
         AccessMask, Client, CreateOptions, CreateRequest, Durability, Lease, LeaseState, LockElement,
         NtStatus, Opened, OplockLevel, ShareAccess, Tree,
@@ -23,7 +22,7 @@ use proto::pb::ops::v1::{Failover, FailoversRequest};
 use samba::tdb::{ChangeCount, Tdb, TdbFile};
 use statedb::{DurableFileId, OpenState, Timestamp};
 
-use crate::{PROGRAM, samba};
+use crate::common::{separate, start_cluster};
 
 /// No client that may open a file has to wait until an orphan expires. This is much less than the 35 s after
 /// which an unacknowledged break ends, and the 300 s of the opens here.
@@ -37,10 +36,6 @@ const IN_TIME: Duration = Duration::from_secs(2);
 
 /// The limit for the cluster to declare a node down.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(20);
-
-async fn cluster(tools: SambaTools) -> Cluster {
-    Cluster::start(ClusterOptions::with_samba(PROGRAM, tools)).await.unwrap()
-}
 
 fn with_timeout(request: CreateRequest, timeout: Duration) -> CreateRequest {
     let Durability::RequestV2 { create_guid, persistent, .. } = request.durability else {
@@ -90,8 +85,7 @@ pub(crate) async fn disconnected(cluster: &Cluster, node: usize, open: &Opened) 
 async fn an_open_has_its_whole_time_after_each_lost_connection() {
     const TIMEOUT: Duration = Duration::from_secs(12);
 
-    let tools = samba();
-    let cluster = cluster(tools).await;
+    let cluster = start_cluster().await;
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let open = open_for(&share, "file", TIMEOUT).await;
@@ -109,8 +103,7 @@ async fn an_open_has_its_whole_time_after_each_lost_connection() {
 /// closed, whether or not that client keeps the file open. An open that breaks nothing purges nothing.
 #[test(Samba, Long)]
 async fn another_client_has_the_file_at_once_and_the_owner_is_refused() {
-    let tools = samba();
-    let mut cluster = cluster(tools).await;
+    let mut cluster = start_cluster().await;
     let owner = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
     let lease = |path, state, share_access| CreateRequest {
@@ -168,8 +161,7 @@ async fn another_client_has_the_file_at_once_and_the_owner_is_refused() {
 #[test(Samba, Ci)]
 async fn an_orphan_expires_at_its_deadline() {
     const TIMEOUT: Duration = Duration::from_secs(5);
-    let tools = samba();
-    let mut cluster = cluster(tools).await;
+    let mut cluster = start_cluster().await;
     let owner = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
     let in_time = open_for(&share, "in time", TIMEOUT).await;
@@ -197,7 +189,7 @@ async fn an_orphan_expires_at_its_deadline() {
 async fn time_without_service_does_not_count_against_an_open_and_is_reported_in_full() {
     const TIMEOUT: Duration = Duration::from_secs(7);
     const OUTAGE: Duration = TIMEOUT.saturating_add(TOLERANCE);
-    let mut cluster = cluster(samba()).await;
+    let mut cluster = start_cluster().await;
     let leader = cluster.leader().await.unwrap();
     let [owner, survivor] = [1, 2].map(|next| (leader + next) % 3);
     let client = Client::new(cluster.credentials());
@@ -230,8 +222,7 @@ async fn time_without_service_does_not_count_against_an_open_and_is_reported_in_
 #[test(Samba, Long)]
 async fn an_expired_orphan_with_a_locked_record_is_removed_after_the_unlock() {
     const COMPLAINT: &str = "cannot remove the records of an orphan yet";
-    let tools = samba();
-    let mut cluster = cluster(tools).await;
+    let mut cluster = start_cluster().await;
     let owner = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
     open_for(&share, "file", Duration::from_secs(4)).await;
@@ -253,8 +244,7 @@ async fn an_expired_orphan_with_a_locked_record_is_removed_after_the_unlock() {
 async fn the_death_of_its_keeper_does_not_extend_the_deadline_of_an_open() {
     const TIMEOUT: Duration = Duration::from_secs(10);
     const LOST_BEFORE: Duration = Duration::from_secs(2);
-    let tools = samba();
-    let mut cluster = cluster(tools).await;
+    let mut cluster = start_cluster().await;
     let owner = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&owner, 0).await.unwrap();
     let in_time = open_for(&share, "in time", TIMEOUT).await;
@@ -278,9 +268,7 @@ async fn the_death_of_its_keeper_does_not_extend_the_deadline_of_an_open() {
 #[test(Samba, Long)]
 async fn an_orphan_expires_at_its_deadline_after_a_restart_of_the_sidecar() {
     const TIMEOUT: Duration = Duration::from_secs(9);
-    let tools = samba();
-    let options = ClusterOptions::with_samba(PROGRAM, tools).with_time_for_sidecars();
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = Cluster::start(separate().with_time_for_sidecars()).await.unwrap();
     let owner = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&owner, 0).await.unwrap();
     let kept_by_smbd = open_for(&share, "kept by smbd", TIMEOUT).await;
@@ -363,8 +351,7 @@ async fn files_left_after_loss(
 /// itself deletes such a file when it loses the client.
 #[test(Samba, Long)]
 async fn a_crash_deletes_the_same_files_as_a_clean_loss() {
-    let tools = samba();
-    let mut cluster = cluster(tools).await;
+    let mut cluster = start_cluster().await;
     let after_a_clean_loss = files_left_after_loss(&mut cluster, 0, 1, Loss::Clean).await;
     assert_eq!(after_a_clean_loss, ["forgiven", "kept"]);
     assert_eq!(files_left_after_loss(&mut cluster, 0, 1, Loss::Crash).await, after_a_clean_loss);
@@ -373,8 +360,7 @@ async fn a_crash_deletes_the_same_files_as_a_clean_loss() {
 /// Another file that has got the name in the meantime must not be deleted.
 #[test(Samba, Long)]
 async fn a_file_that_has_replaced_one_to_be_deleted_stays() {
-    let tools = samba();
-    let mut cluster = cluster(tools).await;
+    let mut cluster = start_cluster().await;
     let owner = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
     let marked = share.create(CreateRequest::durable_v2_with_lease("marked")).await.unwrap();
@@ -398,8 +384,7 @@ async fn a_file_that_has_replaced_one_to_be_deleted_stays() {
 /// process in these records must not cost the new file its oplock, and so its durability.
 #[test(Samba, Long)]
 async fn a_deleted_file_leaves_no_lock_for_a_new_one_with_its_inode() {
-    let tools = samba();
-    let cluster = cluster(tools).await;
+    let cluster = start_cluster().await;
     let [owner, other] = [(); 2].map(|()| Client::new(cluster.credentials()));
     let (session, share) = cluster.connect(&owner, 0).await.unwrap();
     // This link stands for the new file, because it certainly has the same inode. It is made before the open,
@@ -425,8 +410,7 @@ const REFUSED_BY_THEN: Duration = Duration::from_secs(14);
 /// If the records of an orphan cannot be stored, only its own client loses a handle.
 #[test(Samba, Long)]
 async fn an_orphan_that_cannot_be_placed_does_not_block_its_share() {
-    let tools = samba();
-    let mut cluster = cluster(tools).await;
+    let mut cluster = start_cluster().await;
     let owner = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
     let lost = share.create(CreateRequest::durable_v2_with_lease("lost")).await.unwrap();
@@ -454,8 +438,7 @@ async fn an_orphan_that_cannot_be_placed_does_not_block_its_share() {
 /// mount. Files that the dead node should have deleted are deleted where they can be found.
 #[test(Samba, Ext4)]
 async fn orphans_whose_files_are_missing_do_not_block_their_shares() {
-    let tools = samba();
-    let mut cluster = cluster(tools).await;
+    let mut cluster = start_cluster().await;
     let (site, directory) = (cluster.site(), cluster.site().share_dir());
     let [storage, prepared] = ["storage", "prepared"].map(|name| site.dir().join(name));
     let [inside, stays] = ["inside", "stays"].map(|name| directory.join(name));
@@ -504,8 +487,7 @@ async fn orphans_whose_files_are_missing_do_not_block_their_shares() {
 #[test(Samba, Mounts)]
 async fn a_full_lock_directory_does_not_block_a_share() {
     const OPENS: usize = 1500;
-    let tools = samba();
-    let mut cluster = cluster(tools).await;
+    let mut cluster = start_cluster().await;
     cluster.smbd_mut(1).stop().await.unwrap();
     let _small = Storage::mount_small(&cluster.smbd(1).lock_dir(), 4).unwrap();
     cluster.start_smbd(1).await.unwrap();
@@ -532,8 +514,7 @@ async fn a_full_lock_directory_does_not_block_a_share() {
 #[test(SambaVersion("4.22"))]
 async fn a_restarted_sidecar_leaves_orphans_where_they_are() {
     // Older versions refuse to give a handle back while the file has another one.
-    let tools = samba();
-    let mut cluster = cluster(tools).await;
+    let mut cluster = start_cluster().await;
     let [writer, reader] = [(); 2].map(|()| Client::new(cluster.credentials()));
     let request = |access| CreateRequest {
         desired_access: access,

@@ -22,7 +22,7 @@ use samba::{
 };
 use statedb::LeaseState;
 
-use crate::samba;
+use crate::{common::single_smbd, samba};
 
 /// Time limit for the lock of a record.
 const LOCKED_AT_MOST: Duration = Duration::from_secs(2);
@@ -37,16 +37,12 @@ struct Server {
 impl Server {
     async fn start(tools: SambaTools) -> Self {
         let layout = tools.layout();
-        let site = SambaSite::new(tools).unwrap();
-        let mut smbd = site.smbd("alone", SmbdOptions::default()).unwrap();
-        smbd.start().await.unwrap();
+        let (site, smbd) = single_smbd(tools, SmbdOptions::default()).await;
         Self { site, smbd, layout }
     }
 
     async fn connect(&self) -> (Session, Tree) {
-        let session = Client::new(self.site.credentials()).connect(self.smbd.address()).await.unwrap();
-        let share = session.tree_connect(&self.smbd.share()).await.unwrap();
-        (session, share)
+        self.smbd.connect(&Client::new(self.site.credentials())).await.unwrap()
     }
 
     /// Images of opens that exist no more.
@@ -100,8 +96,7 @@ fn leased(path: &str) -> CreateRequest {
 
 #[test(EverySamba)]
 async fn orphans_are_placed_found_purged_and_removed() {
-    let tools = samba();
-    let mut server = Server::start(tools).await;
+    let mut server = Server::start(samba()).await;
     an_orphan_is_placed_found_and_removed_without_a_trace(&server).await;
     smbd_purges_an_orphan_for_another_client(&server).await;
     orphans_of_two_files_are_independent(&server).await;
@@ -181,16 +176,14 @@ async fn another_open_under_the_same_id_is_a_conflict_and_leaves_no_trace(server
 
 #[test(EverySamba)]
 async fn names_are_hashed_as_smbd_hashes_them() {
-    let tools = samba();
-    let [image] = Server::start(tools).await.images([leased("report.docx")]).await;
+    let [image] = Server::start(samba()).await.images([leased("report.docx")]).await;
     let hash = Tdb::load().unwrap().name_hash(&image.cookie().service_path, image.path());
     assert_eq!(hash, image.entry().name_hash);
 }
 
 #[test(Samba)]
 async fn orphans_that_have_ended_or_may_have_a_stale_cache_are_not_placed() {
-    let tools = samba();
-    let server = Server::start(tools).await;
+    let server = Server::start(samba()).await;
     // Before it was the orphan's turn, another client has opened its file.
     let [ended, mut image] = server.images(["ended", "report"].map(leased)).await;
     let id = ended.durable_file_id();
@@ -220,8 +213,7 @@ async fn orphans_that_have_ended_or_may_have_a_stale_cache_are_not_placed() {
 /// 4.20, Samba gives an open back only if the file has no other entry.
 #[test(Samba)]
 async fn an_open_that_only_smbd_knows_is_removed_when_another_one_of_the_file_is_placed() {
-    let tools = samba();
-    let server = Server::start(tools).await;
+    let server = Server::start(samba()).await;
     let request = || {
         CreateRequest::new("report")
             .with_lease(Lease::request(smb_client::LeaseState::READ_HANDLE))
@@ -242,8 +234,7 @@ async fn an_open_that_only_smbd_knows_is_removed_when_another_one_of_the_file_is
 
 #[test(Samba)]
 async fn locks_of_dead_processes_are_removed_beside_damaged_records() {
-    let tools = samba();
-    let server = Server::start(tools).await;
+    let server = Server::start(samba()).await;
     let lock = |pid| BrlockEntry {
         smblctx: 1,
         tid: 1,

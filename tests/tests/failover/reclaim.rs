@@ -10,6 +10,7 @@ use std::{
 };
 
 use harness::{
+    cluster::Cluster,
     proxy::{InjectFault, Mode, Proxy},
     samba::{SambaSite, SambaTools, Smbd, SmbdOptions},
     smb_client::{AccessMask, Client, CreateRequest, Credentials, LeaseState, NtStatus},
@@ -21,7 +22,10 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::{PROGRAM, failover::cluster, samba};
+use crate::{
+    common::{assert_no_reclaim, separate, start_cluster},
+    samba,
+};
 
 /// Tests of `smbtorture` in which durable opens of several clients conflict, and which pass on a single
 /// Samba.
@@ -95,8 +99,7 @@ pub(crate) async fn fill_and_lose(
 /// The control: without Holdfast, all durable opens die with their node.
 #[test(Samba)]
 async fn without_holdfast_all_durable_opens_die_with_their_node() {
-    let tools = samba();
-    let (site, mut nodes) = plain_nodes(tools, 2).await;
+    let (site, mut nodes) = plain_nodes(samba(), 2).await;
     let [dying, survivor] = &mut nodes[..] else { unreachable!("two were asked for") };
     let (address, share) = (dying.address(), dying.share());
     let clients = fill_and_lose(site.credentials(), address, &share, async || dying.kill().unwrap()).await;
@@ -119,7 +122,7 @@ async fn without_holdfast_all_durable_opens_die_with_their_node() {
 /// node, once.
 #[test(Samba)]
 async fn every_acknowledged_open_survives_the_kill_of_its_node() {
-    let mut cluster = cluster().await;
+    let mut cluster = start_cluster().await;
     let (owner, survivor, bystander) = (0, 1, 2);
     let credentials = cluster.credentials();
     let (address, share) = (cluster.smb_address(owner), cluster.share(owner));
@@ -149,7 +152,7 @@ async fn every_acknowledged_open_survives_the_kill_of_its_node() {
 /// to wait for that. Here the old process is stopped for a moment.
 #[test(Samba, Ci)]
 async fn a_client_that_reconnects_before_its_old_process_ends_reclaims_its_opens() {
-    let cluster = cluster().await;
+    let cluster = start_cluster().await;
     let owner = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&owner, 0).await.unwrap();
     let leased = share.create(CreateRequest::durable_v2_with_lease("leased")).await.unwrap();
@@ -178,7 +181,7 @@ async fn a_client_that_reconnects_before_its_old_process_ends_reclaims_its_opens
 #[test(Samba, Ci)]
 async fn a_client_that_reconnects_at_once_to_the_same_node_reclaims_its_opens() {
     const TIMES: usize = 10;
-    let cluster = cluster().await;
+    let cluster = start_cluster().await;
     let owner = Client::new(cluster.credentials());
     let (mut session, share) = cluster.connect(&owner, 0).await.unwrap();
     let mut opens = Vec::new();
@@ -202,7 +205,7 @@ async fn a_client_that_reconnects_at_once_to_the_same_node_reclaims_its_opens() 
 /// opens survive.
 #[test(Samba, Long)]
 async fn an_open_survives_the_loss_of_its_connection_while_a_new_leader_is_elected() {
-    let mut cluster = cluster().await;
+    let mut cluster = start_cluster().await;
     let leader = cluster.leader().await.unwrap();
     let node = (leader + 1) % cluster.len();
     let owner = Client::new(cluster.credentials());
@@ -227,8 +230,7 @@ async fn an_open_survives_the_loss_of_its_connection_while_a_new_leader_is_elect
         let open = share.create(open.reconnect_request()).await.unwrap();
         open.write(0, b"still mine").await.unwrap();
     }
-    let refusal = share.create(going.reconnect_request()).await.unwrap_err();
-    assert_eq!(refusal.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{refusal}");
+    assert_no_reclaim(&share, &going).await;
     share.create(CreateRequest::new("first open")).await.unwrap();
     assert!(!cluster.site().share_dir().join("going").exists());
 }
@@ -237,14 +239,13 @@ async fn an_open_survives_the_loss_of_its_connection_while_a_new_leader_is_elect
 /// not harm the open, neither then nor after a later loss of the connection.
 #[test(Samba, Ci)]
 async fn a_reclaim_of_a_connected_open_is_refused_and_harmless() {
-    let cluster = cluster().await;
+    let cluster = start_cluster().await;
     let owner = Client::new(cluster.credentials());
     let (mut session, mut share) = cluster.connect(&owner, 0).await.unwrap();
     let mut open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
     for _ in 0..3 {
         let (second_session, second_share) = cluster.connect(&owner, 0).await.unwrap();
-        let refusal = second_share.create(open.reconnect_request()).await.unwrap_err();
-        assert_eq!(refusal.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{refusal}");
+        assert_no_reclaim(&second_share, &open).await;
         open.write(0, b"still mine").await.unwrap();
         second_session.drop_connection().await;
         session.drop_connection().await;
@@ -257,9 +258,7 @@ async fn a_reclaim_of_a_connected_open_is_refused_and_harmless() {
 /// The same if the attempt is the first thing that a restarted sidecar hears of the open.
 #[test(Samba, Long)]
 async fn a_reclaim_of_a_connected_open_is_harmless_during_a_restart_of_the_sidecar() {
-    let tools = samba();
-    let options = harness::cluster::ClusterOptions::with_samba(PROGRAM, tools).with_time_for_sidecars();
-    let mut cluster = harness::cluster::Cluster::start(options).await.unwrap();
+    let mut cluster = Cluster::start(separate().with_time_for_sidecars()).await.unwrap();
     let owner = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
@@ -278,7 +277,7 @@ async fn a_reclaim_of_a_connected_open_is_harmless_during_a_restart_of_the_sidec
 /// state, these never contain two opens that exclude each other.
 #[test(Samba, Smbtorture, Long)]
 async fn opens_that_smbd_grants_never_contradict_each_other() {
-    let cluster = cluster().await;
+    let cluster = start_cluster().await;
     let no_fault: InjectFault = Box::new(|_, _| Box::pin(async { Ok(()) }));
     let proxy = Proxy::start(Mode::Pin, vec![cluster.smb_address(0)], no_fault).await.unwrap();
     for test in SHARING_TESTS {
@@ -293,7 +292,7 @@ async fn opens_that_smbd_grants_never_contradict_each_other() {
 /// Samba gives an open that reaches only attributes any lease, beside those of other clients.
 #[test(Samba, Long)]
 async fn an_open_that_reaches_only_attributes_takes_no_handle_from_others() {
-    let mut cluster = cluster().await;
+    let mut cluster = start_cluster().await;
     let [owner, other] = [(); 2].map(|()| Client::new(cluster.credentials()));
     let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();

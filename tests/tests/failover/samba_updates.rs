@@ -21,7 +21,11 @@ use harness::{
 use proto::pb::ops::v1::StatusResponse;
 use tokio::time::timeout;
 
-use crate::{PROGRAM, samba};
+use crate::{
+    PROGRAM,
+    common::{open_durable, separate},
+    samba,
+};
 
 /// Only a test that hangs takes this long.
 const HUNG_AFTER: Duration = Duration::from_secs(300);
@@ -127,8 +131,7 @@ async fn a_patched_samba_is_named_and_the_orphans_are_closed_before_it_serves() 
 
     let client = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
-    let orphan = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
-    assert!(orphan.is_durable());
+    let orphan = open_durable(&share, "file").await;
     cluster.kill_smbd(0).unwrap();
     let (other, _share) = cluster.connect(&Client::new(cluster.credentials()), 1).await.unwrap();
     assert!(cluster.opens(1).await.unwrap().is_empty());
@@ -160,9 +163,7 @@ async fn a_samba_with_one_more_private_member_serves_without_protection() {
         ("if (calls == 2) *(unsigned *)(fsp + 124) <<= 1", "files_struct.fsp_flags has moved"),
     ] {
         let preload = Preload::compile(&BACKPORT.replace("SHIFT", shift)).unwrap();
-        let mut options = ClusterOptions::with_samba(PROGRAM, samba());
-        options.smbd.env.push(preload.variable());
-        let mut cluster = Cluster::start(options).await.unwrap();
+        let mut cluster = Cluster::start(separate().with_preload(&preload)).await.unwrap();
 
         until_unprotected(&mut cluster, finding).await;
 
@@ -181,7 +182,7 @@ async fn a_client_of_an_unknown_samba_keeps_its_share_when_protection_begins() {
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
     assert!(open.is_durable(), "in observe mode, Samba works as without Holdfast");
 
-    crate::quorum::holdfast(&cluster, 0, &["settings", "set", "observe=false"]).await.unwrap();
+    cluster.run(0, &["settings", "set", "observe=false"]).await.unwrap();
     cluster.wait_until("the share served", 0, |status| !status.shares.is_empty()).await.unwrap();
     assert!(!enters(&cluster, 1).await, "two nodes serve the share");
     open.write(0, b"data").await.unwrap();

@@ -16,7 +16,7 @@ use harness::{
 };
 use samba::{LocalDatabases, Location, OpenImage, Orphan, tdb::Tdb};
 
-use crate::{PROGRAM, samba};
+use crate::{PROGRAM, common::single_smbd, samba};
 
 /// Time limit for the lock of a record.
 const LOCKED_AT_MOST: Duration = Duration::from_secs(5);
@@ -40,15 +40,12 @@ async fn without_a_sidecar_smbd_works_as_if_the_shim_were_not_there() {
     let tools = samba();
     let version = tools.version().expect("smbd says its version");
     assert!(runner::samba_version().is_none_or(|root| version.starts_with(&format!("{root}."))), "{version}");
-    let site = SambaSite::new(tools).unwrap();
-    let mut smbd = site.smbd("node", with_shim()).unwrap();
-    smbd.start().await.unwrap();
+    let (site, smbd) = single_smbd(tools, with_shim()).await;
     let maps = fs::read_to_string(format!("/proc/{}/maps", smbd.pid().unwrap())).unwrap();
     assert!(maps.contains("libholdfast_tdb.so"), "the shim is not loaded");
 
     let client = Client::new(site.credentials());
-    let session = client.connect(smbd.address()).await.unwrap();
-    let share = session.tree_connect(&smbd.share()).await.unwrap();
+    let (session, share) = smbd.connect(&client).await.unwrap();
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
     assert!(open.is_durable(), "Samba {version}");
     open.write(0, version.as_bytes()).await.unwrap();
@@ -81,13 +78,10 @@ async fn open_of_each_version_is_given_back_by_each_version() {
 
 async fn give_back(from: &SambaTools, to: &SambaTools) {
     let context = format!("from {} to {}", from.layout(), to.layout());
-    let site = SambaSite::new(from.clone()).unwrap();
-    let mut dead = site.smbd("dead", SmbdOptions::default()).unwrap();
-    dead.start().await.unwrap();
+    let (site, mut dead) = single_smbd(from.clone(), SmbdOptions::default()).await;
 
     let client = Client::new(site.credentials());
-    let session = client.connect(dead.address()).await.unwrap();
-    let share = session.tree_connect(&dead.share()).await.unwrap();
+    let (session, share) = dead.connect(&client).await.unwrap();
     let requests = [
         CreateRequest::durable_v2_with_lease("report.docx"),
         CreateRequest::durable_v2_with_batch("plan.xlsx"),
@@ -114,8 +108,7 @@ async fn give_back(from: &SambaTools, to: &SambaTools) {
 
     let (_site, survivor) = survivor(&site, &dead, to).await;
     place(to, &survivor, &images);
-    let session = client.connect(survivor.address()).await.unwrap();
-    let share = session.tree_connect(&survivor.share()).await.unwrap();
+    let (session, share) = survivor.connect(&client).await.unwrap();
     for open in opens {
         let again = reclaim(&share, &open).await.unwrap_or_else(|lost| panic!("{context}: {lost:?}"));
         assert!(

@@ -4,21 +4,23 @@ use std::{fs, time::Duration, time::Instant};
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
-    samba::SambaTools,
-    smb_client::{Client, CreateRequest, Opened, Tree},
+    smb_client::Client,
 };
 use node::cluster::config::TimingConfig;
 use proto::pb::ops::v1::{ChangeSettingsRequest, Setting, SettingsRequest, SettingsResponse, StatusResponse};
 
-use crate::{PROGRAM, samba};
+use crate::{
+    PROGRAM,
+    common::{open_durable, separate},
+};
 
 /// The default timeout, and a longer one.
 const SHORT: [(&str, u64); 1] = [("node_down_after_ms", 3_000)];
 const LONG: [(&str, u64); 1] = [("node_down_after_ms", 9_000)];
 
 /// A cluster with the timeout [`LONG`].
-async fn cluster(tools: SambaTools) -> Cluster {
-    let options = ClusterOptions::with_samba(PROGRAM, tools).with_wires();
+async fn cluster() -> Cluster {
+    let options = separate().with_wires();
     Cluster::start(ClusterOptions { timing: TimingConfig::following(LONG[0].1), ..options }).await.unwrap()
 }
 
@@ -28,12 +30,6 @@ fn write_timing(cluster: &Cluster, node: usize, lines: &str) {
     let (before, rest) = text.split_once("[cluster.timing]\n").unwrap();
     let after = &rest[rest.find('[').unwrap()..];
     fs::write(cluster.config_file(node), format!("{before}[cluster.timing]\n{lines}\n{after}")).unwrap();
-}
-
-async fn open(share: &Tree, path: &str) -> Opened {
-    let open = share.create(CreateRequest::durable_v2_with_lease(path)).await.unwrap();
-    assert!(open.is_durable());
-    open
 }
 
 /// Changes settings at one node, like `holdfast settings set`, and waits until the earlier times no longer
@@ -73,11 +69,10 @@ fn assert_handle_names_its_client(cluster: &Cluster, node: usize) {
 
 #[test(Samba, Long)]
 async fn times_become_shorter_and_longer_and_no_node_loses_its_lease() {
-    let tools = samba();
-    let mut cluster = cluster(tools).await;
+    let mut cluster = cluster().await;
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
-    let held = open(&share, "file").await;
+    let held = open_durable(&share, "file").await;
     cluster.wait_until("the open", 1, |status| status.opens == 1).await.unwrap();
     assert_handle_names_its_client(&cluster, 1);
 
@@ -114,8 +109,7 @@ async fn times_become_shorter_and_longer_and_no_node_loses_its_lease() {
 /// off. If their files counted, they would declare it down long before it is fenced.
 #[test(Samba, Long)]
 async fn nodes_with_different_files_give_no_open_two_owners() {
-    let tools = samba();
-    let mut cluster = cluster(tools).await;
+    let mut cluster = cluster().await;
     for node in [0, 1] {
         write_timing(&cluster, node, "node_down_after_ms = 3000");
         cluster.kill_sidecar(node).unwrap();
@@ -124,7 +118,7 @@ async fn nodes_with_different_files_give_no_open_two_owners() {
     }
     let client = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, 2).await.unwrap();
-    let held = open(&share, "file").await;
+    let held = open_durable(&share, "file").await;
     let reconnect = held.reconnect_request();
 
     cluster.cut_off(2);

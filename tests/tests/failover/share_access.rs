@@ -4,7 +4,7 @@
 use std::os::unix::fs::PermissionsExt;
 
 use harness::{
-    cluster::{Cluster, ClusterOptions, node_id},
+    cluster::{Cluster, node_id},
     samba::SHARE,
     smb_client::{AccessMask, Client, CreateRequest, Lease, LeaseState, NtStatus, Opened, Session, Tree},
     workload::reclaim,
@@ -14,7 +14,7 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::{PROGRAM, failover::cluster, samba};
+use crate::common::{assert_no_reclaim, separate, start_cluster};
 
 /// Another share.
 const SECOND_SHARE: &str = "second";
@@ -22,10 +22,9 @@ const SECOND_SHARE: &str = "second";
 /// A cluster whose node 0 is killed while a client holds a durable open of `file` there. Returns the client
 /// and the request that reclaims the open, immediately after the kill and before the cluster notices it.
 async fn cluster_with_an_orphan() -> (Cluster, Client, CreateRequest) {
-    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, samba())).await.unwrap();
+    let mut cluster = start_cluster().await;
     let owner = Client::new(cluster.credentials());
-    let session = owner.connect(cluster.smb_address(0)).await.unwrap();
-    let share = session.tree_connect(&cluster.share(0)).await.unwrap();
+    let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
     cluster.kill(0).unwrap();
     let status = cluster.status(1).await.unwrap();
@@ -39,8 +38,7 @@ async fn cluster_with_an_orphan() -> (Cluster, Client, CreateRequest) {
 #[test(Samba, Long)]
 async fn an_early_client_waits_and_then_purges_the_orphan() {
     let (cluster, owner, reconnect) = cluster_with_an_orphan().await;
-    let other = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
-    let share = other.tree_connect(&cluster.share(1)).await.unwrap();
+    let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 1).await.unwrap();
     let status = cluster.status(1).await.unwrap();
     assert!(
         status.nodes.iter().any(|node| node.node_id == node_id(0) && !node.up),
@@ -48,8 +46,7 @@ async fn an_early_client_waits_and_then_purges_the_orphan() {
     );
     share.create(CreateRequest::new("file")).await.unwrap().close().await.unwrap();
 
-    let session = owner.connect(cluster.smb_address(1)).await.unwrap();
-    let share = session.tree_connect(&cluster.share(1)).await.unwrap();
+    let (_session, share) = cluster.connect(&owner, 1).await.unwrap();
     let refusal = share.create(reconnect).await.unwrap_err();
     assert_eq!(refusal.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{refusal}");
 }
@@ -59,13 +56,11 @@ async fn an_early_client_waits_and_then_purges_the_orphan() {
 #[test(Samba, Long)]
 async fn a_purged_orphan_does_not_come_back_on_a_third_node() {
     let (cluster, owner, reconnect) = cluster_with_an_orphan().await;
-    let other = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
-    let share = other.tree_connect(&cluster.share(1)).await.unwrap();
+    let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 1).await.unwrap();
     share.create(CreateRequest::new("file")).await.unwrap().close().await.unwrap();
     share.disconnect().await.unwrap();
 
-    let session = owner.connect(cluster.smb_address(2)).await.unwrap();
-    let share = session.tree_connect(&cluster.share(2)).await.unwrap();
+    let (_session, share) = cluster.connect(&owner, 2).await.unwrap();
     let refusal = share.create(reconnect).await.unwrap_err();
     assert_eq!(refusal.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{refusal}");
 }
@@ -74,13 +69,11 @@ async fn a_purged_orphan_does_not_come_back_on_a_third_node() {
 #[test(Samba, Long)]
 async fn an_early_client_that_breaks_nothing_leaves_the_orphan() {
     let (cluster, owner, reconnect) = cluster_with_an_orphan().await;
-    let reader = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
-    let share = reader.tree_connect(&cluster.share(1)).await.unwrap();
+    let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 1).await.unwrap();
     let look = CreateRequest { desired_access: AccessMask::READ_ATTRIBUTES, ..CreateRequest::new("file") };
     share.create(look).await.unwrap().close().await.unwrap();
 
-    let session = owner.connect(cluster.smb_address(1)).await.unwrap();
-    let share = session.tree_connect(&cluster.share(1)).await.unwrap();
+    let (_session, share) = cluster.connect(&owner, 1).await.unwrap();
     share.create(reconnect).await.unwrap();
 }
 
@@ -97,8 +90,7 @@ struct Cached {
 
 impl Cached {
     async fn start() -> Self {
-        let options = ClusterOptions::with_samba(PROGRAM, samba());
-        let cluster = Cluster::start(options).await.unwrap();
+        let cluster = start_cluster().await;
         let owner = Client::new(cluster.credentials());
         let (session, share) = cluster.connect(&owner, 0).await.unwrap();
         let (_, others) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
@@ -130,8 +122,7 @@ impl Cached {
         let address = self.cluster.smb_address(node);
         let session = self.owner.reconnect(address, self.session.id()).await.unwrap();
         let share = session.tree_connect(&self.cluster.share(node)).await.unwrap();
-        let refusal = share.create(self.changed.reconnect_request()).await.unwrap_err();
-        assert_eq!(refusal.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{refusal}");
+        assert_no_reclaim(&share, &self.changed).await;
         reclaim(&share, &self.unchanged).await.unwrap();
     }
 }
@@ -182,10 +173,9 @@ async fn enter_when_free(session: &Session, share: &str) -> Tree {
 /// the first node any more, the second one serves the share, with its disconnected opens.
 #[test(Samba, Long)]
 async fn a_second_node_does_not_serve_a_share_until_the_first_is_unused() {
-    let cluster = cluster().await;
+    let cluster = start_cluster().await;
     let client = Client::new(cluster.credentials());
-    let first = client.connect(cluster.smb_address(0)).await.unwrap();
-    let share = first.tree_connect(&cluster.share(0)).await.unwrap();
+    let (first, share) = cluster.connect(&client, 0).await.unwrap();
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
 
     let second = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
@@ -194,8 +184,7 @@ async fn a_second_node_does_not_serve_a_share_until_the_first_is_unused() {
 
     first.drop_connection().await;
     enter_when_free(&second, &cluster.share(1)).await;
-    let moved = client.connect(cluster.smb_address(1)).await.unwrap();
-    let share = moved.tree_connect(&cluster.share(1)).await.unwrap();
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
     let reclaimed = share.create(open.reconnect_request()).await.unwrap();
     assert_eq!(reclaimed.file_id().persistent, open.file_id().persistent);
 }
@@ -206,8 +195,7 @@ async fn a_second_node_does_not_serve_a_share_until_the_first_is_unused() {
 #[test(Samba, Ci)]
 async fn two_nodes_do_not_both_grant_a_durable_open_of_a_file_with_two_names() {
     use harness::smb_client::CreateDisposition::{Open, Overwrite, OverwriteIf, Supersede};
-    let tools = samba();
-    let mut options = ClusterOptions::with_samba(PROGRAM, tools);
+    let mut options = separate();
     options.smbd.shares_apart.push(SECOND_SHARE.to_owned());
     let cluster = Cluster::start(options).await.unwrap();
     let (site, file) = (cluster.site(), "file");
@@ -215,8 +203,7 @@ async fn two_nodes_do_not_both_grant_a_durable_open_of_a_file_with_two_names() {
     std::fs::set_permissions(site.share_dir().join(file), std::fs::Permissions::from_mode(0o666)).unwrap();
     std::fs::hard_link(site.share_dir().join(file), site.dir_of_share_apart(SECOND_SHARE).join(file))
         .unwrap();
-    let first = Client::new(cluster.credentials()).connect(cluster.smb_address(0)).await.unwrap();
-    let first = first.tree_connect(&cluster.share(0)).await.unwrap();
+    let (_session, first) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     let second = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
     let second = second.tree_connect(&second_share(&cluster, 1)).await.unwrap();
 
@@ -243,7 +230,7 @@ async fn two_nodes_do_not_both_grant_a_durable_open_of_a_file_with_two_names() {
 
 /// A cluster with two shares. Its sidecars may be away for a moment, even on a busy machine.
 async fn cluster_with_two_shares(have_one_directory: bool) -> Cluster {
-    let mut options = ClusterOptions::with_samba(PROGRAM, samba()).with_time_for_sidecars();
+    let mut options = separate().with_time_for_sidecars();
     let smbd = &mut options.smbd;
     let shares = if have_one_directory { &mut smbd.more_shares } else { &mut smbd.shares_apart };
     shares.push(SECOND_SHARE.to_owned());
@@ -296,8 +283,7 @@ async fn a_restarted_sidecar_knows_through_which_of_two_shares_a_file_is_opened(
 async fn a_restarted_sidecar_knows_the_clients_of_a_share() {
     let mut cluster = cluster_with_two_shares(false).await;
     let silent = Client::new(cluster.credentials());
-    let silent = silent.connect(cluster.smb_address(0)).await.unwrap();
-    let _stays = silent.tree_connect(&cluster.share(0)).await.unwrap();
+    let (silent, _stays) = cluster.connect(&silent, 0).await.unwrap();
     let leaving = Client::new(cluster.credentials()).connect(cluster.smb_address(0)).await.unwrap();
     leaving.tree_connect(&second_share(&cluster, 0)).await.unwrap();
 

@@ -7,7 +7,7 @@ use harness::{
     smb_client::{Client, CreateRequest, Lease, LeaseState},
 };
 
-use crate::{PROGRAM, samba};
+use crate::common::separate;
 
 /// How long each sync takes at least. So no request that waits for one is faster.
 const SYNC: Duration = Duration::from_millis(200);
@@ -15,9 +15,8 @@ const SYNC: Duration = Duration::from_millis(200);
 /// If a power failure could undo the break, the reader would reclaim a stale cache.
 #[test(Samba, Long)]
 async fn a_write_that_breaks_a_lease_waits_for_the_disks_and_a_create_or_a_close_does_not() {
-    let tools = samba();
     let disks = Disks { sync_delay: SYNC, ..Disks::USUAL };
-    let options = ClusterOptions { disks, ..ClusterOptions::with_samba(PROGRAM, tools) };
+    let options = ClusterOptions { disks, ..separate() };
     let cluster = Cluster::start(options).await.unwrap();
     let (_reader, readers) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     let (_writer, writers) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();

@@ -11,8 +11,7 @@ use crate::samba;
 
 #[test(Samba)]
 fn sound_configuration_is_read() {
-    let tools = samba();
-    let site = SambaSite::new(tools).unwrap();
+    let site = SambaSite::new(samba()).unwrap();
     let smbd = site.smbd("not started", SmbdOptions::default()).unwrap();
     let config = SambaConfig::read(site.tools().testparm(), &smbd.config_file()).unwrap();
     assert_eq!(config.lock_directory, smbd.lock_dir());

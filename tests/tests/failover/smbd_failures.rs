@@ -9,7 +9,7 @@ use futures::{StreamExt, stream};
 use harness::{
     cluster::{Cluster, ClusterOptions, Disks, node_id},
     process::{is_zombie, open_files},
-    samba::{SambaSite, Smbd, SmbdOptions},
+    samba::{Smbd, SmbdOptions},
     smb_client::{Client, CreateRequest, Credentials, Lease, LeaseState, LockElement, NtStatus, Session},
     workload::{GrantedOpen, PlannedOpen, reclaim, until_durable},
 };
@@ -20,7 +20,11 @@ use nix::{
 use node::cluster::config::TimingConfig;
 use statedb::Open;
 
-use crate::{PROGRAM, failover::cluster, samba};
+use crate::{
+    PROGRAM,
+    common::{assert_no_reclaim, open_durable, separate, single_smbd, start_cluster},
+    samba,
+};
 
 /// How long a client's connection may last after its node's service lease has ended.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,7 +43,7 @@ fn runs(process: i32, program: &str) -> bool {
 /// reclaims all its durable opens. It has also opened one of the files without a durable handle.
 #[test(Samba, Ci)]
 async fn the_client_of_a_process_that_dies_alone_has_its_opens_back_at_once() {
-    let cluster = cluster().await;
+    let cluster = start_cluster().await;
     let (owner, bystander) = (Client::new(cluster.credentials()), Client::new(cluster.credentials()));
     let (other_session, other_share) = cluster.connect(&bystander, 0).await.unwrap();
     let others = other_share.create(CreateRequest::durable_v2_with_lease("others")).await.unwrap();
@@ -76,10 +80,9 @@ async fn the_client_of_a_process_that_dies_alone_has_its_opens_back_at_once() {
 /// last change, and the process has not stored it.
 #[test(Samba, Long)]
 async fn a_process_that_dies_while_it_disconnects_opens_loses_none() {
-    let tools = samba();
     // Each change takes so long that the process is killed in the middle of one.
     let disks = Disks::awaited(Duration::from_millis(30));
-    let options = ClusterOptions { disks, ..ClusterOptions::with_samba(PROGRAM, tools) };
+    let options = ClusterOptions { disks, ..separate() };
     let cluster = Cluster::start(options).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (mut session, share) = cluster.connect(&client, 0).await.unwrap();
@@ -106,7 +109,7 @@ async fn a_process_that_dies_while_it_disconnects_opens_loses_none() {
 /// oplock for the next client.
 #[test(Samba, Long)]
 async fn the_locks_of_a_process_that_dies_alone_go_with_it() {
-    let cluster = cluster().await;
+    let cluster = start_cluster().await;
     let [owner, other] = [(); 2].map(|()| Client::new(cluster.credentials()));
     let (_others, others_share) = cluster.connect(&other, 0).await.unwrap();
     // The order in which the kernel ends a process varies, so this is repeated.
@@ -126,30 +129,24 @@ async fn the_locks_of_a_process_that_dies_alone_go_with_it() {
 /// The control: without Holdfast, Samba keeps a durable open only if its process ends normally.
 #[test(Samba, Long)]
 async fn without_holdfast_the_opens_of_a_process_that_dies_alone_are_lost() {
-    let tools = samba();
-    let site = SambaSite::new(tools).unwrap();
-    let mut smbd = site.smbd("alone", SmbdOptions::default()).unwrap();
-    smbd.start().await.unwrap();
+    let (site, smbd) = single_smbd(samba(), SmbdOptions::default()).await;
     let client = Client::new(site.credentials());
-    let session = client.connect(smbd.address()).await.unwrap();
-    let share = session.tree_connect(&smbd.share()).await.unwrap();
-    let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
-    assert!(open.is_durable());
+    let (session, share) = smbd.connect(&client).await.unwrap();
+    let open = open_durable(&share, "file").await;
 
     kill(process_of(&smbd, &session), Signal::SIGKILL).unwrap();
     session.ended().await;
 
     let session = client.reconnect(smbd.address(), session.id()).await.unwrap();
     let share = session.tree_connect(&smbd.share()).await.unwrap();
-    let refusal = share.create(open.reconnect_request()).await.unwrap_err();
-    assert_eq!(refusal.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{refusal}");
+    assert_no_reclaim(&share, &open).await;
 }
 
 /// An administrator restarts `smbd`, which clears its databases. Its clients can still reclaim their opens,
 /// there and at another node.
 #[test(Samba, Long)]
 async fn the_clients_of_an_smbd_that_is_restarted_have_their_opens_back() {
-    let mut cluster = cluster().await;
+    let mut cluster = start_cluster().await;
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
@@ -176,8 +173,7 @@ async fn the_clients_of_an_smbd_that_is_restarted_have_their_opens_back() {
 /// cannot connect to this node any more, so it must not keep the share from the others.
 #[test(Samba, Long)]
 async fn a_child_that_hangs_does_not_keep_up_a_service_whose_main_process_has_died() {
-    let tools = samba();
-    let mut options = ClusterOptions::with_samba(PROGRAM, tools);
+    let mut options = separate();
     let script = tempfile::NamedTempFile::new().unwrap();
     let preexec = format!("/bin/sh {}", script.path().display());
     options.smbd.share_options = vec![("root preexec".to_owned(), preexec)];
@@ -211,7 +207,7 @@ async fn a_child_that_hangs_does_not_keep_up_a_service_whose_main_process_has_di
 async fn nothing_is_served_longer_after_the_end_of_the_sidecar_than_its_lease() {
     // The lease ends at most this long after the sidecar.
     let self_fence_after = Duration::from_millis(TimingConfig::default().self_fence_after_ms);
-    let mut cluster = cluster().await;
+    let mut cluster = start_cluster().await;
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
@@ -245,7 +241,7 @@ async fn nothing_is_served_longer_after_the_end_of_the_sidecar_than_its_lease() 
 /// Opens are not affected.
 #[test(Samba, Long)]
 async fn the_logs_of_smbd_may_be_rotated_and_its_configuration_be_read_again() {
-    let mut cluster = cluster().await;
+    let mut cluster = start_cluster().await;
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let before = share.create(CreateRequest::durable_v2_with_lease("before")).await.unwrap();
@@ -258,8 +254,7 @@ async fn the_logs_of_smbd_may_be_rotated_and_its_configuration_be_read_again() {
     }
 
     before.write(0, b"still mine").await.unwrap();
-    let after = share.create(CreateRequest::durable_v2_with_lease("after")).await.unwrap();
-    assert!(after.is_durable());
+    let after = open_durable(&share, "after").await;
     cluster.kill(0).unwrap();
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
     for open in [&before, &after] {
@@ -274,8 +269,7 @@ async fn an_unprotected_share_is_left_alone_beside_a_protected_one() {
     const SCRATCH: &str = "scratch";
     /// Far longer than a CREATE takes while the sidecar runs.
     const NOT_ANSWERED_WITHIN: Duration = Duration::from_millis(500);
-    let tools = samba();
-    let mut options = ClusterOptions::with_samba(PROGRAM, tools);
+    let mut options = separate();
     options.unprotected_shares = vec![SCRATCH.to_owned()];
     // The sidecar is paused for some seconds below, which must not fence any node.
     options.timing = TimingConfig::following(22_000);
@@ -323,8 +317,7 @@ async fn an_unprotected_share_is_left_alone_beside_a_protected_one() {
         reclaim(&share, open).await.unwrap();
     }
     let scratch = session.tree_connect(&cluster.smbd(1).share_called(SCRATCH)).await.unwrap();
-    let refusal = scratch.create(left_alone.reconnect_request()).await.unwrap_err();
-    assert_eq!(refusal.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{refusal}");
+    assert_no_reclaim(&scratch, &left_alone).await;
 }
 
 /// A client machine with a durable open.
@@ -396,8 +389,7 @@ async fn hundreds_of_processes_of_several_users_leave_nothing_behind_but_their_o
     const CLIENTS: usize = 240;
     const RETURNING: usize = 36;
     const AT_A_TIME: usize = 6;
-    let tools = samba();
-    let options = ClusterOptions { users: 3, ..ClusterOptions::with_samba(PROGRAM, tools) };
+    let options = ClusterOptions { users: 3, ..separate() };
     let mut cluster = Cluster::start(options).await.unwrap();
     let users: Vec<Credentials> = cluster.site().users().collect();
     let alone = Footprint::of(&cluster, 0);

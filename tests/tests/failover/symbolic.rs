@@ -5,22 +5,20 @@ use std::time::Duration;
 use harness::{
     cluster::{Cluster, ClusterOptions},
     preload::Preload,
-    samba::{SambaSite, SambaTools, SmbdOptions},
+    samba::{SambaTools, SmbdOptions},
     smb_client::{Client, CreateRequest, SmbError},
     workload::PlannedOpen,
 };
 use tokio::time::timeout;
 
-use crate::{PROGRAM, samba};
+use crate::{PROGRAM, common::single_smbd, samba};
 
 /// Ends `smbd` at a tree connect. Samba defines and calls this function within one library.
 const EXIT_AT_TREE_CONNECT: &str = "#include <unistd.h>\nvoid make_connection_smb2(void) { _exit(1); }\n";
 
 /// Connects to the share of a single `smbd`.
 async fn tree_connect(tools: SambaTools, options: SmbdOptions) -> Result<(), SmbError> {
-    let site = SambaSite::new(tools).unwrap();
-    let mut smbd = site.smbd("alone", options).unwrap();
-    smbd.start().await.unwrap();
+    let (site, smbd) = single_smbd(tools, options).await;
     let session = Client::new(site.credentials()).connect(smbd.address()).await.unwrap();
     session.tree_connect(&smbd.share()).await.map(drop)
 }

@@ -9,12 +9,12 @@ use std::{
 };
 
 use harness::{
-    cluster::{Cluster, ClusterOptions, Release, node_id},
+    cluster::{Cluster, Release, node_id},
     smb_client::{Client, CreateRequest, SmbError, Tree},
 };
 use proto::pb::ops::v1::StatusResponse;
 
-use crate::{PROGRAM, samba};
+use crate::common::separate;
 
 /// After this time without a majority, a client that always works has a request that waits.
 const REQUEST_WAITS_AFTER: Duration = Duration::from_millis(100);
@@ -35,9 +35,7 @@ async fn work(share: Tree, stop: Arc<AtomicBool>) -> Result<usize, SmbError> {
 /// the old release is refused.
 #[test(Samba, Ci)]
 async fn clients_notice_nothing_while_the_nodes_are_upgraded() {
-    let tools = samba();
-    let options = ClusterOptions::with_samba(PROGRAM, tools).with_time_for_sidecars();
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = Cluster::start(separate().with_time_for_sidecars()).await.unwrap();
     let [old, new] = [Release::Current, Release::Next].map(|release| release.newest_version().unwrap());
     cluster.wait_for_version(old).await.unwrap();
     let client = Client::new(cluster.credentials());

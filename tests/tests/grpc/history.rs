@@ -13,7 +13,7 @@ use harness::{
 use serde_json::Value;
 use statedb::Instance;
 
-use crate::{PROGRAM, quorum::holdfast};
+use crate::PROGRAM;
 
 /// The JSON output of a command. The SMB servers keep their leases meanwhile.
 async fn ask(cluster: &Cluster, node: usize, verb: &[&str]) -> Value {
@@ -44,7 +44,7 @@ async fn a_failover_outlasts_a_rebuild_and_a_restart_of_all_nodes() {
     drop(server);
     let killed = Instant::now();
     cluster.wait_for_failover(1, |failover| failover.waiting == 2).await.unwrap();
-    holdfast(&cluster, 1, &["handles", "close", &lost]).await.unwrap();
+    cluster.run(1, &["handles", "close", &lost]).await.unwrap();
     let failover = cluster.wait_for_failover(1, |failover| failover.purged == 1).await.unwrap();
     assert!(ask(&cluster, 1, &["failovers", "show"]).await["outage_ms"].is_null(), "it has not ended");
     assert!(ask(&cluster, 1, &["handles", "explain", &closed]).await["closed_at"].is_string());

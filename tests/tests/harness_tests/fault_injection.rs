@@ -1,20 +1,17 @@
 //! The faults that the harness injects do what they should, and nothing else.
 
 use harness::{
-    cluster::{Cluster, ClusterOptions, node_id},
+    cluster::{Cluster, node_id},
     smb_client::{Client, CreateRequest},
 };
 use proto::pb::ops::v1::StatusResponse;
 
-use crate::{PROGRAM, samba};
+use crate::common::separate;
 
 #[test(Samba, Long)]
 async fn a_node_that_is_cut_off_lives_is_declared_down_and_fenced_and_may_come_back() {
-    let tools = samba();
-    let options = ClusterOptions::with_samba(PROGRAM, tools).with_wires();
-    let mut cluster = Cluster::start(options).await.unwrap();
-    let session = Client::new(cluster.credentials()).connect(cluster.smb_address(0)).await.unwrap();
-    let share = session.tree_connect(&cluster.share(0)).await.unwrap();
+    let mut cluster = Cluster::start(separate().with_wires()).await.unwrap();
+    let (session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
 
     cluster.cut_off(0);
@@ -36,9 +33,7 @@ async fn a_node_that_is_cut_off_lives_is_declared_down_and_fenced_and_may_come_b
 /// It gets no heartbeats, and might declare all other nodes down.
 #[test(Samba, Long)]
 async fn a_leader_that_is_cut_off_declares_no_node_down() {
-    let tools = samba();
-    let options = ClusterOptions::with_samba(PROGRAM, tools).with_wires();
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = Cluster::start(separate().with_wires()).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     let successor = (leader + 1) % cluster.len();
 

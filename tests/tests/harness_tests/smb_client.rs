@@ -5,41 +5,26 @@
 use std::time::Duration;
 
 use harness::{
-    samba::{SambaSite, Smbd, SmbdOptions},
+    samba::SmbdOptions,
     smb_client::{
-        Break, Client, CreateRequest, LeaseState, LockElement, LockSequence, NtStatus, OplockLevel, Session,
-        Tree,
+        Break, Client, CreateRequest, LeaseState, LockElement, LockSequence, NtStatus, OplockLevel,
     },
     workload::reclaim,
 };
 
-use crate::samba;
-
-/// One running node; `None` without Samba.
-async fn one_node() -> (SambaSite, Smbd) {
-    let site = SambaSite::new(samba()).unwrap();
-    let mut smbd = site.smbd("node", SmbdOptions::default()).unwrap();
-    smbd.start().await.unwrap();
-    (site, smbd)
-}
-
-async fn connect(client: &Client, smbd: &Smbd) -> (Session, Tree) {
-    let session = client.connect(smbd.address()).await.unwrap();
-    let share = session.tree_connect(&smbd.share()).await.unwrap();
-    (session, share)
-}
+use crate::{common::single_smbd, samba};
 
 #[test(Samba)]
 async fn data_and_locks_are_there_after_the_reclaim() {
-    let (site, smbd) = one_node().await;
+    let (site, smbd) = single_smbd(samba(), SmbdOptions::default()).await;
     let client = Client::new(site.credentials());
-    let (session, share) = connect(&client, &smbd).await;
+    let (session, share) = smbd.connect(&client).await.unwrap();
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
     assert_eq!(open.write(0, b"hold fast").await.unwrap(), 9);
     open.lock(&[LockElement::exclusive(0, 4), LockElement::shared(100, 1)]).await.unwrap();
 
     smbd.lose_client(&session).await.unwrap();
-    let (_session, share) = connect(&client, &smbd).await;
+    let (_session, share) = smbd.connect(&client).await.unwrap();
     let open = reclaim(&share, &open).await.unwrap();
     assert_eq!(open.read(5, 100).await.unwrap(), b"fast");
     let unlock = [LockElement::unlock(0, 4)];
@@ -50,9 +35,9 @@ async fn data_and_locks_are_there_after_the_reclaim() {
 
 #[test(Samba)]
 async fn a_lock_that_is_sent_again_is_recognised_by_its_sequence() {
-    let (site, smbd) = one_node().await;
+    let (site, smbd) = single_smbd(samba(), SmbdOptions::default()).await;
     let client = Client::new(site.credentials());
-    let (_session, share) = connect(&client, &smbd).await;
+    let (_session, share) = smbd.connect(&client).await.unwrap();
     let open = share.create(CreateRequest::durable_v2_with_batch("file")).await.unwrap();
     let lock = [LockElement::exclusive(0, 1)];
     let sequence = LockSequence { index: 1, number: 1 };
@@ -67,8 +52,8 @@ async fn a_lock_that_is_sent_again_is_recognised_by_its_sequence() {
 
 #[test(Samba)]
 async fn a_waiting_lock_is_granted_when_the_other_one_goes() {
-    let (site, smbd) = one_node().await;
-    let (_session, share) = connect(&Client::new(site.credentials()), &smbd).await;
+    let (site, smbd) = single_smbd(samba(), SmbdOptions::default()).await;
+    let (_session, share) = smbd.connect(&Client::new(site.credentials())).await.unwrap();
     let holder = share.create(CreateRequest::new("file")).await.unwrap();
     let waiter = share.create(CreateRequest::new("file")).await.unwrap();
     holder.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
@@ -87,10 +72,10 @@ async fn a_waiting_lock_is_granted_when_the_other_one_goes() {
 
 #[test(Samba)]
 async fn lease_and_oplock_breaks_arrive_and_can_be_acknowledged() {
-    let (site, smbd) = one_node().await;
-    let (session, share) = connect(&Client::new(site.credentials()), &smbd).await;
+    let (site, smbd) = single_smbd(samba(), SmbdOptions::default()).await;
+    let (session, share) = smbd.connect(&Client::new(site.credentials())).await.unwrap();
     let mut breaks = session.breaks();
-    let (_other_session, other_share) = connect(&Client::new(site.credentials()), &smbd).await;
+    let (_other_session, other_share) = smbd.connect(&Client::new(site.credentials())).await.unwrap();
 
     let leased = share.create(CreateRequest::durable_v2_with_lease("leased")).await.unwrap();
     let key = leased.response().lease.unwrap().key;

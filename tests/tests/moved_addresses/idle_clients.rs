@@ -16,7 +16,7 @@ use harness::{
     cluster::{Cluster, ClusterOptions, Release},
     machines::Machine,
     samba::{SHARE, SMB_PORT, SambaTools},
-    smb_client::{Client, CreateGuid, CreateRequest, Durability, NtStatus, Opened, SmbError},
+    smb_client::{Client, CreateGuid, CreateRequest, Durability, Opened, SmbError},
     workload::{ClientWithOpens, idle_time, reclaim},
 };
 use statedb::{ClusterVersion, Open};
@@ -24,6 +24,7 @@ use tokio::{join, time::timeout};
 
 use crate::{
     PROGRAM,
+    common::assert_no_reclaim,
     moved_addresses::{
         FaithfulClient, at_all_addresses, connect, on_machines, public_addresses::node_with_address,
         share_at, started_by,
@@ -252,8 +253,7 @@ fn idle_clients_lose_their_handles_if_they_are_not_told_to_reconnect() {
             let lost = open.read(0, 1).await.unwrap_err();
             assert!(matches!(lost, SmbError::Disconnected { .. }), "something else has told it: {lost}");
             let (_session, share) = connect(&client, address, SHARE).await.unwrap();
-            let refusal = share.create(open.reconnect_request()).await.unwrap_err();
-            assert_eq!(refusal.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{refusal}");
+            assert_no_reclaim(&share, &open).await;
         }
     });
 }

@@ -16,18 +16,17 @@ use harness::{
 use tokio::time::timeout;
 
 use crate::{
-    PROGRAM,
+    common::separate,
     moved_addresses::{
         LOG_CLIENTS, at_all_addresses, connect, on_machines, share_at, started_by, until_known,
     },
-    samba,
 };
 
 /// Shorter than the time for which a tree connect is held at most.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(12);
 
 fn options(machines: &[Arc<Machine>]) -> ClusterOptions {
-    let options = ClusterOptions::with_samba(PROGRAM, samba()).on(machines);
+    let options = separate().on(machines);
     ClusterOptions { smbd: at_all_addresses(), log: LOG_CLIENTS.to_owned(), ..options }
 }
 

@@ -5,14 +5,15 @@ use std::{fs, os::unix::fs::MetadataExt, os::unix::fs::PermissionsExt, path::Pat
 use futures::{StreamExt, stream};
 use harness::{
     cluster::{Cluster, ClusterOptions},
+    process,
     samba::SambaSite,
-    smb_client::{AccessMask, Client, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened, Tree},
+    smb_client::{AccessMask, Client, CreateRequest, Lease, LeaseState, LockElement, Opened, Tree},
     storage::Storage,
     workload::{reclaim, until_durable},
 };
 use tokio::time::Instant;
 
-use crate::{PROGRAM, samba};
+use crate::common::{assert_no_reclaim, open_durable, separate};
 
 const MIB: u64 = 1024 * 1024;
 
@@ -31,8 +32,7 @@ pub(super) fn deep_directory(site: &SambaSite) -> String {
 }
 
 fn options(limits: &[(&'static str, u64)]) -> ClusterOptions {
-    let options = ClusterOptions::with_samba(PROGRAM, samba());
-    ClusterOptions { users: 2, limits: limits.to_vec(), ..options }
+    ClusterOptions { users: 2, limits: limits.to_vec(), ..separate() }
 }
 
 /// Only an `smbd` that runs as root has two.
@@ -64,12 +64,7 @@ pub(super) fn bytes_on_disk(path: &Path) -> u64 {
 
 /// The most memory that the sidecar of a node has used.
 fn peak_memory(cluster: &Cluster, node: usize) -> u64 {
-    let of_process = |pid: &i32| {
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
-        line.trim().trim_end_matches(" kB").parse::<u64>().ok()
-    };
-    cluster.sidecar_processes(node).iter().filter_map(of_process).max().unwrap() * 1024
+    cluster.sidecar_processes(node).into_iter().map(process::peak_memory).max().unwrap()
 }
 
 #[test(EverySamba, Root, Ci)]
@@ -134,8 +129,7 @@ async fn open_the_longest_paths(opens: u64) {
         open_and_disconnect(&cluster, opens).await;
         let [_, other] = two_users(&cluster);
         let (_session, share) = cluster.connect(&other, 0).await.unwrap();
-        let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();
-        assert!(kept.is_durable());
+        let kept = open_durable(&share, "kept").await;
         kept.write(0, b"the others go on").await.unwrap();
         if cluster.has_holdfast() {
             fail_over_within_the_guide(&mut cluster, &other, &kept, budget).await;
@@ -273,8 +267,7 @@ async fn an_open_that_outgrows_the_budget_goes_on_and_is_never_reclaimed() {
     cluster.kill(0).unwrap();
     let (_session, share) = cluster.connect(&greedy, 1).await.unwrap();
     reclaim(&share, &kept).await.unwrap();
-    let refused = share.create(locked.reconnect_request()).await.unwrap_err();
-    assert_eq!(refused.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND));
+    assert_no_reclaim(&share, &locked).await;
 }
 
 #[test(Samba, Mounts, Long)]

@@ -9,13 +9,13 @@ use harness::{
 };
 use proto::pb::ops::v1::StatusResponse;
 
-use crate::{PROGRAM, samba};
+use crate::common::separate;
 
 /// Longer than a cluster takes by default to fence a node and to declare it down.
 const LONGER_THAN_A_LEASE: Duration = Duration::from_millis(3500);
 
 async fn cluster(observe: bool) -> (Cluster, Client) {
-    let options = ClusterOptions { observe, ..ClusterOptions::with_samba(PROGRAM, samba()) };
+    let options = ClusterOptions { observe, ..separate() };
     let cluster = Cluster::start(options).await.unwrap();
     let client = Client::new(cluster.credentials());
     (cluster, client)

@@ -20,7 +20,7 @@ use harness::{
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 use super::budgets::{CONNECTED_OPENS, deep_directory, wait_for_metric};
-use crate::{PROGRAM, samba};
+use crate::common::separate;
 
 const SEEDS: Range<u64> = 0..4;
 const STEPS: usize = 250;
@@ -343,8 +343,7 @@ fn seeds() -> Range<u64> {
 #[test(EverySamba, Long)]
 async fn random_requests_get_the_answers_of_plain_samba() {
     let options = || {
-        let options = ClusterOptions::with_samba(PROGRAM, samba());
-        let options = options.with_share_option("vfs objects", "streams_xattr");
+        let options = separate().with_share_option("vfs objects", "streams_xattr");
         ClusterOptions { users: 3, limits: LIMITS.into(), ..options }
     };
     let (mut plain, mut protected) =

@@ -127,11 +127,7 @@ async fn a_sync_that_cannot_be_started_costs_the_protection_and_fails_no_request
         }"#;
     let library = Preload::compile(NO_DESCRIPTORS).unwrap();
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start_with(mode, &samba(), |mut options| {
-            options.smbd.env.push(library.variable());
-            options
-        })
-        .await;
+        let mut scene = Scene::start_with(mode, &samba(), |it| it.with_preload(&library)).await;
         fs::write(scene.path("file"), OLD).unwrap();
         set_mode(&scene.path("file"), 0o666);
         let client = scene.client().await;

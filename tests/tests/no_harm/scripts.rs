@@ -14,9 +14,8 @@ use nix::{
 };
 
 use crate::{
-    PROGRAM,
+    common::separate,
     data_safety::scene::{NEW, set_mode},
-    samba,
 };
 
 /// Adds what a child has at its last moment as `smbd` to the environment of its program. An exec would remove
@@ -121,7 +120,7 @@ async fn compare_scripts(logons: usize) {
         set_mode(&script, 0o755);
         script.display().to_string()
     };
-    let mut options = ClusterOptions::with_samba(PROGRAM, samba())
+    let mut options = separate()
         .with_share_option("root preexec", &command("root-preexec"))
         .with_share_option("preexec", &command("preexec"))
         .with_share_option("postexec", &command("postexec"))
@@ -143,7 +142,7 @@ async fn compare_scripts(logons: usize) {
 /// The child is stopped and the sidecar too, so only its own timer can end it.
 #[test(EverySamba, VfsModules, Ci)]
 async fn a_child_that_writes_for_its_parent_ends_with_the_lease() {
-    let options = ClusterOptions::with_samba(PROGRAM, samba()).with_share_option("vfs objects", "aio_fork");
+    let options = separate().with_share_option("vfs objects", "aio_fork");
     let mut cluster = Cluster::start(options).await.unwrap();
     let client = Client { request_timeout: Duration::from_secs(30), ..Client::new(cluster.credentials()) };
     let (session, share) = cluster.connect(&client, 0).await.unwrap();

@@ -18,14 +18,13 @@ use node::cli::connect::Target;
 use proto::pb::ops::v1::{StatusRequest, StatusResponse};
 use tokio::time::timeout;
 
-use crate::{PROGRAM, samba};
+use crate::{
+    common::{open_durable, separate, start_cluster},
+    samba,
+};
 
 /// Longer than the default service lease.
 const LONGER_THAN_A_LEASE: Duration = Duration::from_secs(3);
-
-fn options() -> ClusterOptions {
-    ClusterOptions::with_samba(PROGRAM, samba())
-}
 
 /// The environment of the `smbd` of node 0.
 fn environment(cluster: &mut Cluster) -> Vec<(String, String)> {
@@ -36,8 +35,7 @@ fn environment(cluster: &mut Cluster) -> Vec<(String, String)> {
 
 /// Asserts that no `smbd` was replaced, and that a client is still served.
 async fn assert_undisturbed(cluster: &Cluster, share: &Tree) {
-    let open = share.create(CreateRequest::durable_v2_with_lease("last")).await.unwrap();
-    assert!(open.is_durable());
+    let open = open_durable(share, "last").await;
     open.close().await.unwrap();
     if cluster.has_holdfast() {
         let nodes = cluster.status(0).await.unwrap().nodes;
@@ -47,7 +45,7 @@ async fn assert_undisturbed(cluster: &Cluster, share: &Tree) {
 
 #[test(EverySamba, Ci)]
 async fn other_programs_with_the_library_change_nothing() {
-    for options in options().plain_and_protected() {
+    for options in separate().plain_and_protected() {
         run_other_programs(Cluster::start(options).await.unwrap()).await;
     }
 }
@@ -87,7 +85,7 @@ async fn run_other_programs(mut cluster: Cluster) {
 /// the files of a protected share.
 #[test(EverySamba, Ci)]
 async fn another_smbd_of_a_protected_share_is_found_and_ends_nothing() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = start_cluster().await;
     let (site, client) = (cluster.site(), Client::new(cluster.credentials()));
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     let names_it = |status: &StatusResponse| status.warnings.concat().contains("another smbd");
@@ -99,9 +97,8 @@ async fn another_smbd_of_a_protected_share_is_found_and_ends_nothing() {
         other.start().await.unwrap();
         let status = cluster.wait_until("a report of the other smbd", 0, names_it).await.unwrap();
         assert!(!status.is_protected, "{name} the library");
-        let session = client.connect(other.address()).await.unwrap();
-        let its_share = session.tree_connect(&other.share()).await.unwrap();
-        assert!(its_share.create(CreateRequest::durable_v2_with_lease(name)).await.unwrap().is_durable());
+        let (_session, its_share) = other.connect(&client).await.unwrap();
+        open_durable(&its_share, name).await;
         other.kill().unwrap();
         cluster.wait_until("no such report", 0, |status| !names_it(status)).await.unwrap();
     }
@@ -131,7 +128,7 @@ async fn over_a_thousand_handles_fail_over_with_blocked_logs() {
 /// Each orphan gets a line in the log. In the control, the logs are read.
 async fn fail_over_with_blocked_logs(opens: usize) {
     for is_blocked in [false, true] {
-        let mut cluster = Cluster::start(ClusterOptions { log_pipes: true, ..options() }).await.unwrap();
+        let mut cluster = Cluster::start(ClusterOptions { log_pipes: true, ..separate() }).await.unwrap();
         let client = Client::new(cluster.credentials());
         let (_session, share) = cluster.connect(&client, 0).await.unwrap();
         let open = |number: usize| share.create(CreateRequest::durable_v2_with_lease(number.to_string()));
@@ -161,7 +158,7 @@ async fn hundreds_of_connections_with_thousands_of_calls_each_cost_little_memory
 }
 
 async fn flood(connections: usize, calls_each: usize) {
-    let cluster = Cluster::start(options().with_tls()).await.unwrap();
+    let cluster = Cluster::start(separate().with_tls()).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     // The control.
@@ -199,7 +196,7 @@ async fn flood(connections: usize, calls_each: usize) {
 
 #[test(Samba, Root, Long)]
 async fn an_smbd_in_a_container_whose_loader_has_dropped_the_library_is_ended() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = start_cluster().await;
     cluster.kill_smbd(0).unwrap();
     let mut command = Command::new("unshare");
     command.args(["--pid", "--fork"]).arg(samba().program("smbd").unwrap()).args([

@@ -20,14 +20,14 @@ use harness::{
 use tokio::time::timeout;
 
 use super::budgets::{bytes_on_disk, two_users};
-use crate::{PROGRAM, samba};
+use crate::{
+    PROGRAM,
+    common::{separate, start_cluster},
+    samba,
+};
 
 /// Shorter than the 15 s for which a tree connect is held at most.
 const AT_ONCE: Duration = Duration::from_secs(10);
-
-fn options() -> ClusterOptions {
-    ClusterOptions::with_samba(PROGRAM, samba())
-}
 
 fn write_program(path: &Path, script: &str) {
     fs::write(path, format!("#!/bin/sh\n{script}\n")).unwrap();
@@ -65,7 +65,7 @@ async fn a_client_that_samba_refuses_moves_no_share_and_runs_no_hook() {
         ("encrypted", "server smb encrypt = required"),
         ("invalid", "invalid users = %U"),
     ];
-    let mut options = options();
+    let mut options = separate();
     options.smbd.shares_apart = closed.map(|(name, _)| name.to_owned()).into();
     options.smbd.more_lines = closed.map(|(name, option)| format!("[{name}]\n{option}\n")).concat();
     for options in options.plain_and_protected() {
@@ -90,7 +90,7 @@ async fn a_client_that_samba_refuses_moves_no_share_and_runs_no_hook() {
 #[test(Samba, Long)]
 async fn a_failing_hook_runs_seldom_and_keeps_no_other_node_from_the_share() {
     const CLIENTS: usize = 8;
-    let cluster = Cluster::start(options()).await.unwrap();
+    let cluster = start_cluster().await;
     let takeovers = count_takeovers(&cluster, 1, 1);
     let began = Instant::now();
     let connect = async |node| cluster.connect(&Client::new(cluster.credentials()), node).await;
@@ -113,7 +113,7 @@ async fn a_failing_hook_runs_seldom_and_keeps_no_other_node_from_the_share() {
 /// Windows retries after this status. macOS unmounts a volume after any status during a reconnect.
 #[test(EverySamba, Ci)]
 async fn a_node_that_does_not_serve_a_share_refuses_in_a_way_that_clients_retry() {
-    let mut options = options();
+    let mut options = separate();
     options.smbd.shares_apart.push("other".to_owned());
     for options in options.plain_and_protected() {
         enter_a_share_that_is_in_use_elsewhere(&mut Cluster::start(options).await.unwrap()).await;
@@ -140,13 +140,13 @@ async fn enter_a_share_that_is_in_use_elsewhere(cluster: &mut Cluster) {
     assert_eq!([new.status(), busy.status()], [Some(NtStatus::SHARE_UNAVAILABLE); 2], "{new}; {busy}");
     assert!(matches!(reconnecting, SmbError::Disconnected { .. }), "{reconnecting}");
     let warning = format!("it has refused a client because node 1 serves the share {SHARE}");
-    cluster.wait_until(&warning, 0, |status| status.warnings.concat().contains(&warning)).await.unwrap();
+    cluster.wait_for_warning(0, &warning).await.unwrap();
 }
 
 /// The fence has ended `smbd`, and its service manager has started it again.
 #[test(Samba, Long)]
 async fn an_smbd_whose_sidecar_hangs_resets_connections_at_once() {
-    for options in options().plain_and_protected() {
+    for options in separate().plain_and_protected() {
         let mut cluster = Cluster::start(options).await.unwrap();
         let client = Client::new(cluster.credentials());
         let (session, share) = cluster.connect(&client, 0).await.unwrap();
@@ -174,7 +174,7 @@ async fn an_smbd_whose_sidecar_hangs_resets_connections_at_once() {
 /// up its three retries meanwhile.
 #[test(Samba, Long)]
 async fn an_smbd_that_is_being_registered_holds_its_clients() {
-    let options = ClusterOptions { nodes: 1, ..options() };
+    let options = ClusterOptions { nodes: 1, ..separate() };
     let mut cluster = Cluster::start(options).await.unwrap();
     cluster.kill(0).unwrap();
     cluster.start_sidecar(0).unwrap();
@@ -197,7 +197,7 @@ async fn tens_of_thousands_of_tree_connects_take_no_more_space_than_in_plain_sam
 async fn compare_the_space_of_tree_connects(connections: usize, of_connection: usize) {
     let mut used = Vec::new();
     // The sidecar records more of a relaxed share.
-    let relaxed = options().with_share_option("holdfast:durability", "relaxed");
+    let relaxed = separate().with_share_option("holdfast:durability", "relaxed");
     for options in (ClusterOptions { users: 2, ..relaxed }).plain_and_protected() {
         let cluster = Cluster::start(options).await.unwrap();
         let ([greedy, other], path) = (two_users(&cluster), cluster.share(0));
@@ -227,8 +227,7 @@ fn thousands_of_tree_connects_need_no_space_in_a_full_run_directory() {
     private_mounts().unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let options = ClusterOptions::with_samba(PROGRAM, samba()).with_time_for_sidecars();
-        let mut cluster = Cluster::start(options).await.unwrap();
+        let mut cluster = Cluster::start(separate().with_time_for_sidecars()).await.unwrap();
         cluster.kill_smbd(0).unwrap();
         cluster.wait_until("its smbd is down", 1, |status| !status.nodes[0].up).await.unwrap();
         cluster.kill_sidecar(0).unwrap();
@@ -269,8 +268,7 @@ fn thousands_of_tree_connects_need_no_space_in_a_full_run_directory() {
 #[test(Samba, Ci)]
 async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
     let smbd = SmbdOptions { more_lines: "[homes]\n".to_owned(), ..SmbdOptions::default() };
-    let options =
-        ClusterOptions { smbd, ..ClusterOptions::with_samba(PROGRAM, samba()).with_time_for_sidecars() };
+    let options = ClusterOptions { smbd, ..separate().with_time_for_sidecars() };
     let mut cluster = Cluster::start(options).await.unwrap();
     let (site, testparm) = (cluster.site(), configured(&cluster, 0, "testparm"));
     let slow = site.dir().join("testparm");
@@ -317,7 +315,7 @@ async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
 /// A tree connect that waits for `testparm` takes longer than `testparm`, however fast the machine is.
 #[test(Samba, Root, Manual)]
 async fn a_tree_connect_does_not_wait_until_thousands_of_registry_shares_are_read() {
-    let mut options = ClusterOptions { nodes: 1, ..options() };
+    let mut options = ClusterOptions { nodes: 1, ..separate() };
     options.smbd.global_options.push(("registry shares".to_owned(), "yes".to_owned()));
     for options in options.plain_and_protected() {
         let cluster = Cluster::start(options).await.unwrap();
@@ -371,7 +369,7 @@ async fn a_restarted_sidecar_knows_the_tree_connects_in_a_ctdb_cluster() {
 /// The requests of SMB1 bypass the shim.
 #[test(Samba, Smbclient, Long)]
 async fn smb1_is_served_only_in_unprotected_shares() {
-    let mut options = ClusterOptions { unprotected_shares: vec!["old".to_owned()], ..options() };
+    let mut options = ClusterOptions { unprotected_shares: vec!["old".to_owned()], ..separate() };
     options.smbd.global_options.push(("server min protocol".to_owned(), "NT1".to_owned()));
     let cluster = Cluster::start(options).await.unwrap();
     let lists = |share: &str, protocol: &str| {

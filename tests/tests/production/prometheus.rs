@@ -2,14 +2,10 @@
 
 use std::{collections::BTreeSet, fs, net::SocketAddr, process::Command};
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    net,
-    process::ProcessGroup,
-};
+use harness::{net, process::ProcessGroup};
 use serde_json::{Value, json};
 
-use crate::{PROGRAM, samba};
+use crate::common::start_cluster;
 
 const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/monitoring/prometheus-alerts.yml");
 const DASHBOARD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/monitoring/grafana-dashboard.json");
@@ -90,7 +86,7 @@ fn query(prometheus: SocketAddr, expression: &str) -> Option<usize> {
 
 #[test(Samba, Manual, Packages(&["prometheus"]))]
 async fn prometheus_only_asks_for_a_drill_of_a_standby_and_reports_an_outage_and_its_fence() {
-    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, samba())).await.unwrap();
+    let mut cluster = start_cluster().await;
     for standby in [1, 2] {
         cluster.kill_smbd(standby).unwrap();
     }

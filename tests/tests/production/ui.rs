@@ -13,6 +13,7 @@ use super::browser::Browser;
 use crate::{
     PROGRAM,
     command_line::Page,
+    common::separate,
     moved_addresses::{at_all_addresses, on_machines},
     samba,
 };
@@ -37,7 +38,7 @@ async fn follow(machines: &[Arc<Machine>]) {
     let mut browser = Browser::start().await;
     let address = Machine::free_address().to_string();
     let public_addresses = format!("{{ address = \"{address}\", preferred_node = {} }}", node_id(0));
-    let options = ClusterOptions::with_samba(PROGRAM, samba()).on(machines);
+    let options = separate().on(machines);
     let mut cluster =
         Cluster::start(ClusterOptions { public_addresses, users: 2, smbd: at_all_addresses(), ..options })
             .await

@@ -21,11 +21,7 @@ use nix::sys::signal::Signal;
 use proto::pb::ops::v1::{FailoverStepKind as Step, StatusResponse};
 use tokio::runtime;
 
-use crate::{PROGRAM, samba};
-
-fn separate() -> ClusterOptions {
-    ClusterOptions::with_samba(PROGRAM, samba())
-}
+use crate::{PROGRAM, common::separate, samba};
 
 fn all_active() -> ClusterOptions {
     ClusterOptions::all_active(PROGRAM, samba())

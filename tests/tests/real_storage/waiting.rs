@@ -1,12 +1,12 @@
 //! Storage that is late. This needs no cluster file system.
 
 use super::*;
-use crate::moved_addresses::write_program;
+use crate::{common::start_cluster, moved_addresses::write_program};
 
 /// The control is `failover::orphans::an_orphan_expires_at_its_deadline`.
 #[test(Samba, Long)]
 async fn no_handle_expires_while_its_client_waits_for_a_failing_hook_which_is_a_warning() {
-    let (mut cluster, timeout) = (Cluster::start(separate()).await.unwrap(), Duration::from_secs(8));
+    let (mut cluster, timeout) = (start_cluster().await, Duration::from_secs(8));
     let (client, hook) = (Client::new(cluster.credentials()), cluster.hooks_dir(1).join("mount"));
     fs::create_dir(cluster.hooks_dir(1)).unwrap();
     write_program(&hook, "test $1 != takeover -o -e $0.works");
