@@ -8,17 +8,10 @@ use nix::sys::signal::{Signal, kill};
 
 use crate::sidecar::{Sidecar, Site, assert_says, free_endpoint, refused};
 
-/// Starts a node and waits until its cluster is formed.
-fn running(site: &Site) -> Sidecar {
-    let sidecar = Sidecar::spawn(site.run());
-    sidecar.wait_for_log("a new cluster is formed");
-    sidecar
-}
-
 #[test]
 fn a_data_directory_in_use_is_refused() {
     let first = Site::alone();
-    let mut running = running(&first);
+    let mut running = first.form_cluster();
     let mut second = Site::alone();
     second.data_dir = first.data_dir.clone();
     let error = refused(second.run());
@@ -35,14 +28,14 @@ fn other_users_lose_their_access_to_a_data_directory_that_exists() {
     let site = Site::alone();
     fs::create_dir(&site.data_dir).expect("a directory");
     fs::set_permissions(&site.data_dir, Permissions::from_mode(0o755)).expect("it is ours");
-    let _running = running(&site);
+    let _running = site.form_cluster();
     assert_eq!(fs::metadata(&site.data_dir).expect("it exists").permissions().mode() & 0o777, 0o700);
 }
 
 #[test]
 fn a_second_sidecar_with_the_same_configuration_cannot_listen() {
     let site = Site::alone();
-    let mut running = running(&site);
+    let mut running = site.form_cluster();
     let error = refused(site.run());
     let address = site.address().to_string();
     assert_says(&error, &["cannot listen on", &address, "is another holdfast running as node 1?"]);
@@ -67,7 +60,7 @@ fn a_port_that_the_service_manager_holds_is_used() {
 #[test]
 fn a_second_sidecar_with_the_same_id_is_refused() {
     let first = Site::alone();
-    let mut running = running(&first);
+    let mut running = first.form_cluster();
     let mut second = Site::alone();
     second.members = first.members.clone();
     second.listen = Some(free_endpoint());
@@ -108,7 +101,7 @@ fn the_error_for_an_unusable_run_directory_names_it() {
 #[test]
 fn sighup_is_ignored_with_a_log_line() {
     let site = Site::alone();
-    let mut running = running(&site);
+    let mut running = site.form_cluster();
     for _ in 0..2 {
         kill(running.pid(), Signal::SIGHUP).expect("it runs");
     }

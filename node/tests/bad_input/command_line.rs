@@ -83,8 +83,7 @@ fn a_node_is_found_by_its_configuration() {
 #[test]
 async fn control_characters_of_names_do_not_reach_the_terminal() {
     let site = Site::alone();
-    let sidecar = Sidecar::spawn(site.run());
-    sidecar.wait_for_log("a new cluster is formed");
+    let _sidecar = site.form_cluster();
     let address = site.address().to_string();
     let mut client = HandleServiceClient::new(site.connect().await);
     let (incarnation, _events) = attached(&mut client, attach(7)).await;
@@ -106,8 +105,7 @@ async fn control_characters_of_names_do_not_reach_the_terminal() {
 #[test(Ci)]
 async fn events_can_be_followed_and_continued() {
     let site = Site::alone();
-    let sidecar = Sidecar::spawn(site.run());
-    sidecar.wait_for_log("a new cluster is formed");
+    let sidecar = site.form_cluster();
     let address = site.address().to_string();
     let nothing = end(holdfast(["events", "--address", &address]));
     assert!(nothing.success && nothing.stdout.is_empty(), "{} {}", nothing.stdout, nothing.stderr);

@@ -167,6 +167,13 @@ impl Site {
         sidecar
     }
 
+    /// Runs this node until it has formed its cluster.
+    pub(crate) fn form_cluster(&self) -> Sidecar {
+        let sidecar = Sidecar::spawn(self.run());
+        sidecar.wait_for_log("a new cluster is formed");
+        sidecar
+    }
+
     /// A gRPC connection to this node.
     pub(crate) async fn connect(&self) -> Channel {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.address())).expect("an address");

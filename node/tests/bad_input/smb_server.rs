@@ -51,8 +51,7 @@ fn request(incarnation: u64, request_id: u64, request: Option<Request>) -> pb::H
 #[test(Ci)]
 async fn an_smb_server_that_may_not_attach_or_ask_is_told_why() {
     let site = Site::alone();
-    let mut sidecar = Sidecar::spawn(site.run());
-    sidecar.wait_for_log("a new cluster is formed");
+    let mut sidecar = site.form_cluster();
     let mut client = HandleServiceClient::new(site.connect().await);
 
     let short = pb::AttachRequest { instance: vec![1, 2, 3] };
@@ -79,8 +78,7 @@ async fn an_smb_server_that_may_not_attach_or_ask_is_told_why() {
 #[test]
 async fn a_stream_continues_after_an_invalid_request() {
     let site = Site::alone();
-    let mut sidecar = Sidecar::spawn(site.run());
-    sidecar.wait_for_log("a new cluster is formed");
+    let mut sidecar = site.form_cluster();
     let mut client = HandleServiceClient::new(site.connect().await);
     let (incarnation, _events) = attached(&mut client, attach(1)).await;
     let requests = [
@@ -114,8 +112,7 @@ async fn a_stream_continues_after_an_invalid_request() {
 #[test]
 async fn some_errors_end_the_stream_with_the_reason() {
     let site = Site::alone();
-    let mut sidecar = Sidecar::spawn(site.run());
-    sidecar.wait_for_log("a new cluster is formed");
+    let mut sidecar = site.form_cluster();
     let mut client = HandleServiceClient::new(site.connect().await);
     let (incarnation, _events) = attached(&mut client, attach(1)).await;
     let close = || Some(Request::Close(1));
