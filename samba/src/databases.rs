@@ -27,8 +27,8 @@ use thiserror::Error;
 use crate::Layout;
 use crate::image::OpenImage;
 use crate::placing::{self, Edit, EditError, LiveHolders, Removed, Traces};
-pub use crate::record_store::StoreError;
-use crate::record_store::{ClusterStore, PlainStore, RecordStore, Table};
+use crate::record_store::{ClusterStore, PlainStore};
+pub use crate::record_store::{RecordStore, StoreError, Table};
 use crate::records::{
     BrlockEntry, Holder, LeaseRecord, LockingRecord, OpenGlobal, RecordError, ServerId, ShareModes,
     UnixMicros, file_key, lease_record_key, open_global_key, open_of_key,
@@ -125,9 +125,15 @@ impl LocalDatabases {
             }
             Location::Clustered { socket } => Box::new(ClusterStore::open(libtdb, socket, lock_timeout)?),
         };
+        Ok(Self::of(store, layout, lock_timeout))
+    }
+
+    /// Like [`Self::open`], for databases that are open.
+    #[must_use]
+    pub fn of(store: Box<dyn RecordStore>, layout: Layout, lock_timeout: Duration) -> Self {
         let (is_known, may_exist): (IsKnown, MayExist) = (Arc::new(|_| true), Arc::new(|_, _| false));
         let (alive, leases) = (HashMap::new(), HashMap::new());
-        Ok(Self { layout, store, lock_timeout, alive, leases, is_known, may_exist })
+        Self { layout, store, lock_timeout, alive, leases, is_known, may_exist }
     }
 
     /// Sets how stale entries are recognised (see [`placing::LiveHolders`]). A disconnected open is stale

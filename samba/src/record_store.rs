@@ -26,11 +26,23 @@ use crate::tdb::{ChangeCount, LibtdbError, RawRecord, Tdb, TdbFile};
 
 /// A database with records of opens. The discriminants are indices of [`Table::ALL`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Table {
+#[expect(missing_docs, reason = "`Database` describes them")]
+pub enum Table {
     OpenGlobal = 0,
     Locking = 1,
     Leases = 2,
     Brlock = 3,
+}
+
+impl From<Table> for Database {
+    fn from(table: Table) -> Self {
+        match table {
+            Table::OpenGlobal => Self::OpenGlobal,
+            Table::Locking => Self::Locking,
+            Table::Leases => Self::Leases,
+            Table::Brlock => Self::Brlock,
+        }
+    }
 }
 
 impl Table {
@@ -38,13 +50,7 @@ impl Table {
 
     /// The database's name, which is also the name of its file.
     pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::OpenGlobal => Database::OpenGlobal,
-            Self::Locking => Database::Locking,
-            Self::Leases => Database::Leases,
-            Self::Brlock => Database::Brlock,
-        }
-        .file_name()
+        Database::from(self).file_name()
     }
 
     fn change_count(self) -> ChangeCount {
@@ -61,7 +67,8 @@ impl Table {
 }
 
 /// The records of a running smbd's opens, in either kind of database.
-pub(crate) trait RecordStore: Send {
+#[allow(clippy::missing_errors_doc, reason = "each fails if the database does")]
+pub trait RecordStore: Send {
     /// The current value of a record.
     fn fetch(&mut self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError>;
 

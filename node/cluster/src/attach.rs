@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use proto::pb::handles::v1 as pb;
 use proto::pb::handles::v1::attach_event::Event;
-use statedb::{Arbiter, Instance, Millis, NodeId, Owner};
+use statedb::{Arbiter, Instance, Millis, Owner};
 use support::tasks;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -35,7 +35,7 @@ use tracing::{info, warn};
 
 use crate::proposer::Proposer;
 use crate::raft::RaftNode;
-use crate::registration::{self, Registered};
+use crate::replica::{Registered, Replica};
 use crate::service_lease::{LeaseInstant, ServiceLease};
 
 /// Capacity of the event queue of an SMB server. One event is sent per heartbeat. If the queue is full, the
@@ -62,7 +62,6 @@ type Events = mpsc::Sender<Result<pb::AttachEvent, Status>>;
 pub struct AttachPoint {
     raft: Arc<RaftNode>,
     lease: Arc<ServiceLease>,
-    node: NodeId,
     /// False if this sidecar serves a Samba, because a node has only one SMB service.
     accepts: bool,
     stop: CancellationToken,
@@ -136,11 +135,10 @@ impl AttachPoint {
     pub fn new(
         raft: Arc<RaftNode>,
         lease: Arc<ServiceLease>,
-        node: NodeId,
         accepts: bool,
         stop: CancellationToken,
     ) -> Self {
-        Self { raft, lease, node, accepts, stop, place: Arc::default() }
+        Self { raft, lease, accepts, stop, place: Arc::default() }
     }
 
     /// Attaches or reattaches a server. `process` is the server's pid. If the pid is known, the server keeps
@@ -234,7 +232,7 @@ impl AttachPoint {
     async fn serve(self, server: Server, events: Events, streams: mpsc::Receiver<Events>) {
         let owner = self.serve_until_over(server, events, streams).await;
         if let Some(owner) = owner {
-            registration::declare_down(&self.raft, owner).await;
+            Replica::of(&self.raft).declare_down(owner).await;
             warn!(incarnation = %owner.incarnation, "SMB server detached");
         }
         *self.place() = None;
@@ -287,7 +285,8 @@ impl AttachPoint {
         events: &mut Events,
         streams: &mut mpsc::Receiver<Events>,
     ) -> Option<Option<Registered>> {
-        let registering = registration::register(&self.raft, self.node, server.instance, Arbiter::SmbServer);
+        let replica = Replica::of(&self.raft);
+        let registering = replica.register(server.instance, Arbiter::SmbServer);
         let mut registering = std::pin::pin!(registering);
         loop {
             tokio::select! {

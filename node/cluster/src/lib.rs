@@ -5,6 +5,7 @@
 
 pub mod attach;
 pub mod config;
+pub mod consensus;
 pub mod events;
 pub(crate) mod generation;
 pub mod history;
@@ -18,7 +19,6 @@ mod os;
 pub mod pauses;
 pub mod proposer;
 pub mod raft;
-pub mod registration;
 pub mod renewal;
 pub mod replica;
 pub mod service_lease;

@@ -13,7 +13,8 @@ use statedb::{Command, FileChanging, LogId, Origin, Outcome, Owner, Rejection, R
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use crate::raft::{ProposeError, RaftNode, disk_space, propose, revocations};
+use crate::consensus::{Answer, Consensus};
+use crate::raft::ProposeError;
 
 /// How many requests of one task are in progress at the same time.
 const AT_ONCE_MAX: usize = 64;
@@ -46,7 +47,7 @@ pub type Decided = (LogId, Outcome);
 /// Makes requests for one incarnation.
 #[derive(Debug)]
 pub struct Proposer {
-    raft: Arc<RaftNode>,
+    raft: Arc<dyn Consensus>,
     owner: Owner,
     /// Cancelled when the incarnation is over.
     ended: CancellationToken,
@@ -57,7 +58,7 @@ impl Proposer {
     /// The proposer of `owner`. `first_sequence` comes from its registration.
     #[must_use]
     pub fn new(
-        raft: Arc<RaftNode>,
+        raft: Arc<dyn Consensus>,
         owner: Owner,
         first_sequence: u64,
         ended: CancellationToken,
@@ -85,7 +86,7 @@ impl Proposer {
     /// committed. If the request is too large for the log. If the response is lost
     /// ([`RequestError::AnswerLost`]).
     pub async fn propose(&self, request: Request) -> Result<Decided, RequestError> {
-        if matches!(request, Request::Grant(_)) && !disk_space::has_space_for_opens(&self.raft) {
+        if matches!(request, Request::Grant(_)) && !self.raft.has_space_for_opens() {
             let applied = self.raft.read(State::applied).unwrap_or_default();
             return Ok((applied, Outcome::Rejected(Rejection::DiskFull)));
         }
@@ -102,9 +103,9 @@ impl Proposer {
             request,
             Request::FileChanging(FileChanging { is_dirty: true, .. }) | Request::KeepFile(_)
         ) {
-            self.wait_for_disks(revocations::synced_through(&self.raft, decided.0.index)).await?;
+            self.wait_for_disks(self.raft.synced_through(decided.0.index)).await?;
         }
-        self.wait_for_disks(revocations::synced(&self.raft, decided.0, file)).await?;
+        self.wait_for_disks(self.raft.revocations_synced(decided.0, file)).await?;
         Ok(decided)
     }
 
@@ -116,7 +117,7 @@ impl Proposer {
     /// As [`Self::propose`].
     pub async fn propose_synced(&self, request: Request) -> Result<Decided, RequestError> {
         let decided = self.propose(request).await?;
-        self.wait_for_disks(revocations::synced_through(&self.raft, decided.0.index)).await?;
+        self.wait_for_disks(self.raft.synced_through(decided.0.index)).await?;
         Ok(decided)
     }
 
@@ -146,25 +147,24 @@ impl Proposer {
             let origin = Origin { owner: self.owner, sequence, first_outstanding };
             Command::FromSmbServer { origin, request: request.clone() }
         };
-        let definite = |response| match response {
+        let is_definite = |answer: &Answer| match answer {
+            Ok((_, outcome)) => !matches!(outcome, Outcome::Rejected(Rejection::TooManyOutstanding { .. })),
+            Err(error) => matches!(error, ProposeError::ShuttingDown | ProposeError::Refused { .. }),
+        };
+        let asked_at = Instant::now();
+        let answer = self.raft.propose_until(&command, is_definite).await;
+        self.raft.note_commit(asked_at.elapsed());
+        match answer {
             Ok((_, Outcome::Rejected(rejection @ Rejection::Fenced { .. }))) => {
                 debug!(%rejection, "the incarnation is fenced");
                 self.ended.cancel();
-                Some(Err(RequestError::Ended))
+                Err(RequestError::Ended)
             }
-            Ok((_, Outcome::Rejected(Rejection::TooManyOutstanding { .. }))) => None,
-            Ok((_, Outcome::Rejected(Rejection::ResponseEvicted { .. }))) => {
-                Some(Err(RequestError::AnswerLost))
-            }
-            Ok(response) => Some(Ok(response)),
-            Err(ProposeError::ShuttingDown) => Some(Err(RequestError::ShuttingDown)),
-            Err(ProposeError::Refused { reason }) => Some(Err(RequestError::Refused { reason })),
-            Err(_) => None,
-        };
-        let asked_at = Instant::now();
-        let response = propose::propose_until(&self.raft, command, definite).await;
-        self.raft.proposals.commits.observe(asked_at.elapsed().as_secs_f64());
-        response
+            Ok((_, Outcome::Rejected(Rejection::ResponseEvicted { .. }))) => Err(RequestError::AnswerLost),
+            Ok(decided) => Ok(decided),
+            Err(ProposeError::Refused { reason }) => Err(RequestError::Refused { reason }),
+            Err(_) => Err(RequestError::ShuttingDown),
+        }
     }
 
     fn sequences(&self) -> MutexGuard<'_, Sequences> {

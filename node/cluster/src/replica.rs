@@ -1,61 +1,58 @@
 //! The replicated state as the other parts of the sidecar see it.
 
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use statedb::{Arbiter, Command, Instance, LogId, NodeId, Open, Outcome, Owner, State};
-use tokio::sync::broadcast;
+use statedb::{Arbiter, Command, Instance, LogId, Open, Outcome, Owner, State};
+use support::os;
+use tokio_util::sync::CancellationToken;
+use tracing::{error, info, warn};
 
+use crate::consensus::{Answer, Consensus};
 use crate::events::Subscription;
-use crate::history::ReplicatedHistory;
 use crate::members::Members;
-use crate::os;
-use crate::raft::{PeerClient, ProposeError, RaftNode, StateChange};
-use crate::registration::{self, Registered};
+use crate::proposer::Proposer;
+use crate::raft::{PeerClient, ProposeError};
 use crate::service_lease::LeaseInstant;
-use crate::settings::CurrentTimeouts;
 
 /// [`Replica::changed`] reads the state at most this often, so that it costs a busy node nothing.
 const READ_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
 /// This node's copy of the state: read it, wait for it, subscribe to it, propose changes. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Replica(Arc<RaftNode>);
+pub struct Replica(Arc<dyn Consensus>);
+
+impl Deref for Replica {
+    type Target = dyn Consensus;
+
+    fn deref(&self) -> &Self::Target {
+        &*self.0
+    }
+}
+
+/// A registered incarnation.
+#[derive(Debug)]
+pub struct Registered {
+    /// The incarnation and its node.
+    pub owner: Owner,
+    /// Makes requests for this incarnation.
+    pub proposer: Arc<Proposer>,
+    /// Cancelled when the incarnation is over.
+    pub ended: CancellationToken,
+}
 
 /// Reading.
 impl Replica {
     /// The replica of a node.
     #[must_use]
-    pub fn of(raft: &Arc<RaftNode>) -> Self {
-        Self(Arc::clone(raft))
-    }
-
-    /// The id of this node.
-    #[must_use]
-    pub fn id(&self) -> NodeId {
-        self.0.id()
+    pub fn of<C: Consensus + 'static>(node: &Arc<C>) -> Self {
+        Self(Arc::<C>::clone(node))
     }
 
     /// The nodes of the cluster.
     pub fn members(&self) -> Arc<Members> {
-        self.0.members()
-    }
-
-    /// This node's range of persistent ids. It is final once this node has applied an entry. `None` after
-    /// this node was removed.
-    pub fn slot(&self) -> Option<u8> {
-        self.members().nodes.get(&self.id().0).map(|own| own.slot)
-    }
-
-    /// Reads the state as far as this node has applied it. No entry is applied until `read` returns.
-    pub fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
-        self.0.read(read)
-    }
-
-    /// A copy of the history, as far as this node has applied the log.
-    #[must_use]
-    pub fn history(&self) -> ReplicatedHistory {
-        self.0.applied.history()
+        self.node().members()
     }
 
     /// The opens that an SMB server owns or keeps, ordered by id. This works on a copy of the opens, so it
@@ -75,39 +72,16 @@ impl Replica {
         os::run_blocking(list).await
     }
 
-    /// The timeouts in effect. Does not take the lock of the state.
-    #[must_use]
-    pub fn timeouts(&self) -> &CurrentTimeouts {
-        self.0.timeouts()
-    }
-
-    /// Whether this node is the leader, as far as it knows.
-    #[must_use]
-    pub fn is_leader(&self) -> bool {
-        self.0.leading().is_some()
-    }
-
-    /// Whether a quorum follows this node or its leader.
-    #[must_use]
-    pub fn has_quorum(&self) -> bool {
-        self.0.liveness().has_quorum()
-    }
-
-    /// Whether this node or one of its reachable peers hears the sidecar of a node.
-    pub fn is_reachable(&self, node: NodeId) -> bool {
-        self.0.liveness().is_reachable_from_some_node(node)
-    }
-
     /// When this node last had a heartbeat of its leader.
     #[must_use]
     pub fn heard_leader_at(&self) -> Option<LeaseInstant> {
-        self.0.liveness().heard_leader_at()
+        self.node().liveness().heard_leader_at()
     }
 
     /// The other nodes, for requests that do not concern Raft.
     #[must_use]
     pub fn peers(&self) -> PeerClient<'_> {
-        self.0.peer_client()
+        self.node().peer_client()
     }
 }
 
@@ -115,17 +89,24 @@ impl Replica {
 impl Replica {
     /// Waits until the entry at `index` is applied here.
     pub async fn applied_through(&self, index: u64) {
-        self.0.applied_through(index).await;
+        let reached = |applied: &Option<LogId>| applied.is_some_and(|applied| applied.index >= index);
+        self.applied().wait_for(reached).await.expect("the node has the sender");
     }
 
     /// Waits until this node has applied all entries that were committed before this call.
     pub async fn caught_up(&self) {
-        self.0.caught_up().await;
+        match self.propose_until_answered(Command::Barrier).await {
+            Some((log_id, _)) => self.applied_through(log_id.index).await,
+            None => std::future::pending().await,
+        }
     }
 
     /// Waits until the state fulfils `wanted`, which is called after each batch of entries.
     pub async fn until(&self, wanted: impl Fn(&State) -> bool) {
-        self.0.until(wanted).await;
+        let mut applied = self.applied();
+        while !self.read(&wanted) {
+            applied.changed().await.expect("the node has the sender");
+        }
     }
 
     /// Waits until `read` returns another value than `known`. This may return some milliseconds late, so it
@@ -138,44 +119,56 @@ impl Replica {
         }
     }
 
-    /// All entries that are applied from now on, in order. A listener that falls far behind gets `Lagged`,
-    /// and must read the whole state.
-    #[must_use]
-    pub fn state_changes(&self) -> broadcast::Receiver<Arc<StateChange>> {
-        self.0.applied.state_changes()
-    }
-
     /// All events of the cluster from now on.
     #[must_use]
     pub fn events(&self) -> Subscription {
-        self.0.applied.events().subscribe(self.read(State::next_event))
+        self.node().applied.events().subscribe(self.read(State::next_event))
     }
 }
 
 /// Proposing.
 impl Replica {
-    /// Proposes a command through the leader, and waits some seconds for its outcome.
-    ///
-    /// # Errors
-    ///
-    /// After [`ProposeError::Unknown`] the command may still be committed. After any other error it never is.
-    pub async fn propose(&self, command: Command) -> Result<(LogId, Outcome), ProposeError> {
-        self.0.propose(command).await
-    }
-
     /// Retries an idempotent command until it has an outcome. `None` if this node is shutting down.
     pub async fn propose_until_answered(&self, command: Command) -> Option<(LogId, Outcome)> {
-        self.0.propose_until_answered(command).await
+        let is_definite = |answer: &Answer| matches!(answer, Ok(_) | Err(ProposeError::ShuttingDown));
+        self.propose_until(&|| command.clone(), is_definite).await.ok()
     }
 
-    /// Registers an instance of this node's SMB service: see [`registration::register`].
+    /// Registers an instance of this node's SMB service, and waits until this node has applied the
+    /// registration. Returns `None` if the cluster refuses the instance, which must then exit. An instance that
+    /// is already registered keeps its arbiter.
+    ///
+    /// While this process is shutting down, this does not return: the instance registers with the next sidecar.
     pub async fn register(&self, instance: Instance, arbiter: Arbiter) -> Option<Registered> {
-        registration::register(&self.0, self.id(), instance, arbiter).await
+        let node = self.id();
+        let registration = Command::RegisterNode { node, instance, arbiter };
+        let Some((log_id, outcome)) = self.propose_until_answered(registration).await else {
+            return std::future::pending().await;
+        };
+        let (incarnation, first_sequence) = match outcome {
+            Outcome::Registered { incarnation, first_sequence } => (incarnation, first_sequence),
+            Outcome::Rejected(rejection) => {
+                warn!(%rejection, "an SMB service that was declared down is still running, and must end");
+                return None;
+            }
+            other => {
+                error!(outcome = %other, "the SMB service cannot be registered");
+                return None;
+            }
+        };
+        self.applied_through(log_id.index).await;
+        let owner = Owner { node, incarnation };
+        let ended = CancellationToken::new();
+        let proposer = Proposer::new(Arc::clone(&self.0), owner, first_sequence, ended.clone());
+        Some(Registered { owner, proposer, ended })
     }
 
-    /// Declares an incarnation of this node down. The caller must ensure that none of its processes still
-    /// serves.
+    /// Declares an incarnation of this node down. The caller must ensure that none of its processes still serves.
     pub async fn declare_down(&self, owner: Owner) {
-        registration::declare_down(&self.0, owner).await;
+        let declaration =
+            Command::NodeDown { node: owner.node, incarnation: owner.incarnation, silence: None };
+        if let Some((_, outcome)) = self.propose_until_answered(declaration).await {
+            info!(%outcome, "the SMB service of this node has ended; declared it down");
+        }
     }
 }

@@ -234,7 +234,7 @@ impl CurrentTimeouts {
     }
 
     /// Publishes the timeouts and the version from settings that this node has applied.
-    pub(crate) fn adopt(&self, settings: &Settings) {
+    pub fn adopt(&self, settings: &Settings) {
         let timeouts = Timeouts::from(settings);
         let version = settings.version;
         let before = self.0.send_replace(Newest { timeouts, version, is_agreed: true });

@@ -37,14 +37,14 @@
 //!
 //! The nodes run the code of `holdfast run` from the stores to the SMB server's requests, with the default
 //! or the short timeout. [`crate::os`] gives them connections, threads and the log. Functions of
-//! libc are replaced for their clocks and random numbers (`os.rs`). Each node has a tokio runtime of its own,
+//! libc are replaced for their clocks and random numbers (`tests/seeds`). Each node has a tokio runtime of its own,
 //! whose time only passes when the world says so. A second of a cluster takes about a second of processor
 //! time.
 //!
 //! # What a seed reproduces
 //!
 //! Everything that the nodes do: each message, each decision and the order of all tasks. The test compares
-//! two runs of one seed. Each seed has a process of its own, because tokio numbers its runtimes.
+//! two runs of one seed.
 //!
 //! # What is left out
 //!
@@ -55,8 +55,7 @@
 //! - A log file that has lost synced entries at its end. If the leader is lost too, nobody can notice that
 //!   (`docs/operating/limits.md`), and random faults can take the leader at any time. A node that has lost
 //!   entries beside a living leader is tested in `cluster/raft/tests.rs`.
-//! - Samba, its shim and TLS. The chaos tests (`tests/src/chaos`) have them, without a seed that reproduces a
-//!   run.
+//! - TLS, and Samba's path, which the crate `smbd` simulates.
 
 mod clients;
 mod network;
@@ -65,10 +64,7 @@ mod process;
 mod smb_server;
 mod world;
 
-use std::collections::BTreeSet;
-use std::process::Command;
-use std::sync::{Mutex, PoisonError};
-use std::{env, iter, panic, thread};
+use seeds::{assert_all_pass, first_panic, run};
 
 use self::world::{GRAY_SEEDS, RESIZE_SEEDS, World};
 
@@ -82,54 +78,9 @@ const LONG_SEEDS: [u64; 5] = [8, 49, 50, 152, 2_001_839];
 /// How long a simulated cluster has faults, in seconds of its own time.
 const FAULTS_FOR_S: u64 = 10;
 
-/// Names other seeds: `17`, or `1000..2000`.
-const SEEDS_VARIABLE: &str = "HOLDFAST_SEEDS";
-
-/// With this filter of the log, everything is printed that the nodes and the simulator do.
-const LOG_VARIABLE: &str = "RUST_LOG";
-
-/// Tells [`one_seed`] its seed.
-const SEED_VARIABLE: &str = "HOLDFAST_SEED";
-
-/// The first panic of this process. tokio catches the panics of tasks.
-static PANIC: Mutex<Option<String>> = Mutex::new(None);
-
-fn first_panic() -> Option<String> {
-    PANIC.lock().unwrap_or_else(PoisonError::into_inner).clone()
-}
-
-/// The seeds to run.
-fn seeds() -> Vec<u64> {
-    let Ok(named) = env::var(SEEDS_VARIABLE) else {
-        return SEEDS.to_vec();
-    };
-    let parse = |seed: &str| -> u64 {
-        seed.parse().unwrap_or_else(|_| panic!("{SEEDS_VARIABLE}: {named:?} is no seed"))
-    };
-    match named.split_once("..") {
-        Some((first, end)) => (parse(first)..parse(end)).collect(),
-        None => vec![parse(&named)],
-    }
-}
-
-/// Runs a seed in a process of its own. Returns its summary, or everything that it has printed if it fails.
-fn run(seed: u64) -> Result<String, String> {
-    let program = env::current_exe().expect("it runs");
-    let test = ["--exact", "simulation::one_seed", "--ignored", "--nocapture"];
-    let output = Command::new(program).args(test).env(SEED_VARIABLE, seed.to_string()).output();
-    let output = output.expect("it can be started again");
-    let text = String::from_utf8_lossy(&output.stderr).into_owned();
-    let summary = text.lines().find(|line| line.starts_with("seed ")).map(str::to_owned);
-    let Some(summary) = summary.filter(|_| output.status.success()) else { return Err(text) };
-    if env::var_os(LOG_VARIABLE).is_some() {
-        eprintln!("{text}");
-    }
-    Ok(summary)
-}
-
 #[test]
 fn no_promise_is_broken_by_faults_and_every_cluster_recovers() {
-    assert_all_pass(seeds());
+    assert_all_pass(seeds::named_or(SEEDS));
 }
 
 #[test]
@@ -149,67 +100,23 @@ fn long_run_with_each_kind_of_fault() {
     assert_all_pass(LONG_SEEDS.into_iter().chain(GRAY_SEEDS.skip(2)).collect());
 }
 
-fn assert_all_pass(seeds: Vec<u64>) {
-    let seeds = Mutex::new(seeds.into_iter());
-    let next = || seeds.lock().unwrap_or_else(PoisonError::into_inner).next();
-    let fails = |seed: &u64| {
-        let result = run(*seed);
-        let (Ok(report) | Err(report)) = &result;
-        eprintln!("{report}");
-        result.is_err()
-    };
-    // A long run takes all processors. Otherwise other tests need them.
-    let is_long = env::var_os(SEEDS_VARIABLE).is_some();
-    let threads = thread::available_parallelism().ok().filter(|_| is_long).map_or(1, usize::from);
-    let failed: BTreeSet<u64> = thread::scope(|scope| {
-        let work = || iter::from_fn(next).filter(fails).collect::<Vec<_>>();
-        let threads: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
-        threads.into_iter().flat_map(|thread| thread.join().expect("it does not panic")).collect()
-    });
-    assert!(failed.is_empty(), "these seeds fail, for the reasons above: {failed:?}");
-}
-
 #[test]
 fn a_seed_does_the_same_in_each_run() {
     let [first, second] = [(); 2].map(|()| run(48).expect("it breaks no promise"));
     assert_eq!(first, second);
 }
 
-/// Runs the seed in `HOLDFAST_SEED`.
 #[test]
 #[ignore = "the other tests start it, each time in a new process"]
-fn one_seed() {
-    let Ok(seed) = env::var(SEED_VARIABLE) else { return };
+fn one_case() {
+    let Some(seed) = seeds::case() else { return };
     let seed = seed.parse().expect("the other tests set a number");
-    if let Ok(filter) = env::var(LOG_VARIABLE) {
-        let filter = format!("{},{filter}", crate::raft::NOISY_TARGETS_FILTER);
-        tracing_subscriber::fmt()
-            .with_env_filter(filter)
-            .with_writer(std::io::stderr)
-            .with_ansi(false)
-            .init();
-    }
-    let report = panic::take_hook();
-    panic::set_hook(Box::new(move |panic| {
-        // sled panics on some damaged files. The node catches that, and ends with a message.
-        if !panic.location().is_some_and(|place| place.file().contains("/sled-")) {
-            PANIC.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(|| panic.to_string());
-        }
-        report(panic);
-    }));
     // Its name is random, so that no other run has the same. The simulation draws names from its seed.
     let dir = world::directory();
-    let path = dir.path().to_owned();
-    // The thread of a test has used random numbers already.
-    let simulation = thread::spawn(move || {
-        os::simulate(seed);
-        World::run(seed, &path, 1000 * FAULTS_FOR_S)
-    });
-    match simulation.join().expect("it does not panic") {
-        Ok(summary) => eprintln!("seed {seed}: {summary}"),
-        Err((violation, events)) => {
-            eprintln!("{}", events.join("\n"));
-            panic!("seed {seed}: {violation}");
+    seeds::simulate(seed, crate::raft::NOISY_TARGETS_FILTER, || {
+        match World::run(seed, dir.path(), 1000 * FAULTS_FOR_S) {
+            Ok(summary) => summary.to_string(),
+            Err((violation, events)) => panic!("{}\nseed {seed}: {violation}", events.join("\n")),
         }
-    }
+    });
 }

@@ -39,8 +39,6 @@ use smbd::lifecycle::mode::{ModeFiles, Switch};
 use smbd::process::processes::Processes;
 use smbd::service::{self, SmbService};
 use smbd::setup::clusterd::Clusterd;
-use smbd::setup::hooks::Hooks;
-use smbd::setup::observed::Observed;
 use statedb::{ClusterVersion, DurableFileId, NodeId, Owner};
 use steering::dfs;
 use steering::public_addresses::{self, OwnAddresses};
@@ -49,10 +47,9 @@ use storage::config::StorageKind;
 use support::config::is_loopback;
 use support::health_warning::HealthWarning;
 use support::log_queue::LOG;
-use support::pending::Pending;
+use support::os;
 use support::ports::Ports;
 use support::tasks::{self, spawn_lasting};
-use support::{metrics, os};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -298,28 +295,11 @@ async fn start_parts(
         .map(|(paths, _)| Arc::new(Clusterd::new(paths, VERSION, texts, replica.clone())));
     let own_addresses =
         OwnAddresses::new(addresses, config.samba.is_some(), replica.clone(), Arc::clone(&lease));
-    let hooks = Arc::new(Hooks::new(config.node.hooks_dir.clone(), &config.node.data_dir, replica.clone()));
-    let observed = Arc::new(Observed::load(&config.node.data_dir));
-    let (problems, waits, requests) = (Arc::default(), metrics::latencies(), Pending::default());
-    let (survey, rehearsals) = Default::default();
-    let degraded = Arc::new(service::Degraded::new(Arc::clone(&history)));
     let smbd = service::Context {
-        replica,
-        lease,
-        history,
-        hooks,
-        observed,
-        problems,
-        survey,
-        rehearsals,
-        waits,
-        requests,
-        degraded,
         clusterd,
         fences_storage: config.storage.as_ref().is_some_and(|storage| storage.kind.needs_fence()),
-        waiting_clients: Pending::default(),
         storage_mounts: config.storage.iter().flat_map(|storage| storage.mounts.clone()).collect(),
-        crashes: <_>::default(),
+        ..service::Context::new(replica, lease, history, config.node.hooks_dir.clone(), &config.node.data_dir)
     };
     let smb_service = Arc::new(OnceLock::new());
     Ok(Parts {
@@ -352,7 +332,7 @@ fn attach_point(
 ) -> anyhow::Result<AttachPoint> {
     let Parts { config, raft, smbd: service::Context { lease, .. }, .. } = parts;
     let is_open = config.samba.is_none();
-    let point = AttachPoint::new(Arc::clone(raft), Arc::clone(lease), raft.id(), is_open, stop.clone());
+    let point = AttachPoint::new(Arc::clone(raft), Arc::clone(lease), is_open, stop.clone());
     if let Some(page) = config.lease_page().filter(|_| is_open) {
         lease.show_in(LeaseWriter::create(&page, LEASE_PAGE_MODE)?);
         match resumed {

@@ -25,6 +25,8 @@ pub(crate) mod opens;
 pub mod process;
 pub mod service;
 pub mod setup;
+#[cfg(test)]
+mod simulation;
 
 use std::time::Duration;
 

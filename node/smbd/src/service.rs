@@ -32,11 +32,10 @@ use crate::lifecycle::{departed_addresses, storage};
 use crate::opens::orphans::databases::with_databases;
 use crate::opens::tree_connects::Journal;
 use crate::process::connection::{ConnectionError, Decision, Hello, SmbdConnection};
-use crate::process::processes::is_ending;
+use crate::process::processes::{Linux, is_ending};
 use crate::process::{admission, strangers, unprotected};
 use crate::setup::config::SambaConfig;
 pub use crate::setup::context::Context;
-pub use crate::setup::degraded::Degraded;
 use crate::setup::installation::{SmbServiceError, SmbdSetup};
 use crate::setup::key_filter::KeyFilter;
 
@@ -104,7 +103,7 @@ impl SmbService {
     ) -> Result<(Arc<Self>, UnixListener), SmbServiceError> {
         // smbd may respond slowly. Other tasks of this thread, such as Raft's, must not wait for it.
         let (of_samba, reported) = (samba.clone(), Arc::clone(&context.problems));
-        let smbd = Arc::new(os::run_blocking(move || SmbdSetup::read(&of_samba, reported)).await?);
+        let smbd = Arc::new(os::run_blocking(move || SmbdSetup::read(&of_samba, reported, &Linux)).await?);
         let was_open = frame::make_private_dir(&samba.run_dir).map_err(|source| SmbServiceError::RunDir {
             operation: "make a private directory in",
             path: samba.run_dir.clone(),

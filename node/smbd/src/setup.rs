@@ -5,6 +5,7 @@ pub mod config;
 pub(crate) mod context;
 pub(crate) mod degraded;
 pub mod hooks;
+pub(crate) mod host;
 pub mod installation;
 pub(crate) mod key_filter;
 pub mod observed;

@@ -44,7 +44,7 @@ impl Storage {
         replica.read(|state| {
             let others = state.nodes().filter(|(id, _)| is_leader && members.get(id.0).is_some());
             findings.extend(others.filter_map(|(id, _)| about_fence_of(state, id)));
-            if self.driver.is_none() || !state.protects() || state.is_drained(here) {
+            if self.fencer.driver.is_none() || !state.protects() || state.is_drained(here) {
                 return;
             }
             findings
@@ -79,7 +79,7 @@ impl Storage {
                             vec![finding(Cost::Protection, format!("cannot read the mount table: {error}"))]
                         }
                     };
-                let works = self.driver.is_some() && findings.is_empty();
+                let works = self.fencer.driver.is_some() && findings.is_empty();
                 due_at = Instant::now() + if works { INTERVAL_OF_WORKING_FENCE } else { INTERVAL };
                 let kind = self.config.as_ref().map_or("none".to_owned(), |config| config.kind.to_string());
                 self.context
@@ -110,8 +110,8 @@ impl Storage {
         if config.kind == StorageKind::Drbd {
             texts.extend(about_drbd(stdout_of(&["drbdadm", "dstate", "all"], "", PROGRAM_TIMEOUT).await));
         }
-        if let Some(driver) = &self.driver {
-            let (host, own) = (host_name(), self.client(self.context.replica.id()));
+        if let Some(driver) = &self.fencer.driver {
+            let (host, own) = (host_name(), self.fencer.client(self.context.replica.id()));
             if others.contains(&host) {
                 texts.push(format!(
                     "another node has the host name {host}, so neither can be fenced: rename one"

@@ -9,6 +9,7 @@ use proto::pb::ops::v1::Finding;
 use crate::agent::Agents;
 use crate::ceph::Ceph;
 use crate::config::{Recognised, StorageConfig, StorageKind};
+use crate::fencer::Fence;
 use crate::gluster::Gluster;
 
 /// How a kind of storage is fenced. All steps are idempotent, and may be cancelled.
@@ -26,24 +27,6 @@ impl Driver {
             StorageKind::Glusterfs => Some(Self::Gluster(Gluster::new(data_dir))),
             StorageKind::FenceAgent => Some(Self::Agents(Agents(config.agents_dir.clone()))),
             StorageKind::Drbd | StorageKind::SelfFencing => None,
-        }
-    }
-
-    /// Returns when no write of another machine can reach the storage any more, with the receipt for
-    /// [`Self::lift`].
-    pub(crate) async fn fence(&self, host: &str) -> Result<String> {
-        match self {
-            Self::Ceph(_) => Ceph::fence(host).await,
-            Self::Gluster(gluster) => gluster.fence().await.map(|()| String::new()),
-            Self::Agents(agents) => agents.fence(host).await.map(|()| String::new()),
-        }
-    }
-
-    /// How long a fence waits by design. The timeout of the fence begins after that.
-    pub(crate) fn delay(&self) -> Duration {
-        match self {
-            Self::Gluster(gluster) => gluster.delay().unwrap_or(Gluster::DEFAULT_DELAY),
-            Self::Ceph(_) | Self::Agents(_) => Duration::ZERO,
         }
     }
 
@@ -72,6 +55,23 @@ impl Driver {
             Self::Ceph(ceph) => ceph.check(shares).await,
             Self::Gluster(gluster) => gluster.check(shares).await,
             Self::Agents(agents) => agents.check(others).await.map(|()| Vec::new()),
+        }
+    }
+}
+
+impl Fence for Driver {
+    async fn fence(&self, host: &str) -> Result<String> {
+        match self {
+            Self::Ceph(_) => Ceph::fence(host).await,
+            Self::Gluster(gluster) => gluster.fence().await.map(|()| String::new()),
+            Self::Agents(agents) => agents.fence(host).await.map(|()| String::new()),
+        }
+    }
+
+    fn delay(&self) -> Duration {
+        match self {
+            Self::Gluster(gluster) => gluster.delay().unwrap_or(Gluster::DEFAULT_DELAY),
+            Self::Ceph(_) | Self::Agents(_) => Duration::ZERO,
         }
     }
 }

@@ -5,22 +5,44 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use cluster::replica::Replica;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use statedb::{Command, HookReport, Owner, State, StorageChange, StorageClient, StorageState};
+use statedb::{Command, HookReport, NodeId, Owner, State, StorageChange, StorageClient, StorageState};
 use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
 use crate::config::FENCE_TIMEOUT_MAX_MS;
-use crate::driver::Driver;
-use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, RETRY_INTERVAL, Storage};
+use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, RETRY_INTERVAL};
 
 /// When a node that cannot fence gives up. That matters only if no other node is left to do so.
 pub(crate) const LAST_TIMEOUT: Duration = Duration::from_millis(2 * FENCE_TIMEOUT_MAX_MS);
 
-impl Storage {
-    pub(crate) async fn fence_others(&self) {
-        let replica = &self.context.replica;
+/// Cuts machines off from one kind of storage.
+pub trait Fence {
+    /// Returns when no write of another machine can reach the storage any more, with a receipt by which the
+    /// fence is lifted. Idempotent, and may be cancelled.
+    fn fence(&self, host: &str) -> impl Future<Output = Result<String>> + Send;
+
+    /// How long a fence waits by design. The timeout of the fence begins after that.
+    fn delay(&self) -> Duration;
+}
+
+/// This node's part in the fences of others.
+#[derive(Debug)]
+pub struct Fencer<D> {
+    /// The replicated state.
+    pub replica: Replica,
+    /// `None` if this node's storage needs no fence.
+    pub driver: Option<D>,
+    /// `[storage] fence_timeout_ms`.
+    pub timeout: Duration,
+}
+
+impl<D: Fence> Fencer<D> {
+    /// Never returns.
+    pub async fn fence_others(&self) {
+        let replica = &self.replica;
         let awaiting =
             |state: &State| BTreeSet::from_iter(state.awaiting_fence().filter(|it| it.node != replica.id()));
         let (mut known, mut fences) = (BTreeSet::new(), FuturesUnordered::new());
@@ -37,7 +59,7 @@ impl Storage {
 
     /// Returns when an incarnation awaits no fence any more.
     async fn fence(&self, Owner { node, incarnation }: Owner) {
-        let (replica, here) = (&self.context.replica, self.context.replica.id());
+        let (replica, here) = (&self.replica, self.replica.id());
         let (mut since, mut heard_at, mut state) = (Instant::now(), Instant::now(), StorageState::Due);
         while let Some(client) =
             self.client(node).filter(|it| it.awaits_fence() && it.incarnation == incarnation)
@@ -77,22 +99,22 @@ impl Storage {
     }
 
     pub(crate) fn fence_timeout(&self, state: StorageState) -> Duration {
-        match self.config.as_ref().zip(self.driver.as_ref()).filter(|_| state == StorageState::Fencing) {
-            Some((config, driver)) => driver.delay() + Duration::from_millis(config.fence_timeout_ms),
+        match self.driver.as_ref().filter(|_| state == StorageState::Fencing) {
+            Some(driver) => driver.delay() + self.timeout,
             None => LAST_TIMEOUT,
         }
     }
 
     async fn until_no_quorum(&self) {
-        while self.context.replica.has_quorum() {
+        while self.replica.has_quorum() {
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn attempt(&self, driver: &Driver, client: &StorageClient) -> Result<String> {
+    async fn attempt(&self, driver: &D, client: &StorageClient) -> Result<String> {
         let host = &client.host;
         info!(%host, "fencing a dead node at the storage");
-        let is_ambiguous = self.context.replica.read(|state| {
+        let is_ambiguous = self.replica.read(|state| {
             let mut clients = state.nodes().filter_map(|(_, node)| node.storage.as_ref());
             clients.any(|other| other.host == *host && other.state == StorageState::Attached)
         });
@@ -102,7 +124,7 @@ impl Storage {
         timeout(limit, driver.fence(host)).await.with_context(|| format!("no result within {limit:?}"))?
     }
 
-    async fn report(&self, node: statedb::NodeId, client: &StorageClient, result: Result<String>) {
+    async fn report(&self, node: NodeId, client: &StorageClient, result: Result<String>) {
         let error = match result {
             Ok(receipt) => {
                 info!(node_id = %node, "fenced a dead node at the storage");
@@ -115,13 +137,32 @@ impl Storage {
         warn!(node_id = %node, error, "an attempt at the storage fence has failed");
         self.change(node, Some(client), StorageChange::RequestFence).await;
         let report = HookReport {
-            node: self.context.replica.id(),
+            node: self.replica.id(),
             program: "storage".into(),
             event: format!("fence {node}").into(),
             failure: Some(error.into()),
             output: "".into(),
         };
-        self.context.replica.propose_until_answered(Command::ReportHook(report)).await;
+        self.replica.propose_until_answered(Command::ReportHook(report)).await;
         sleep(RETRY_INTERVAL).await;
+    }
+
+    pub(crate) fn client(&self, node: NodeId) -> Option<StorageClient> {
+        self.replica.read(|state| state.storage(node).cloned())
+    }
+
+    /// Commits a change of a node's client, if that is still `known`, and applies it here.
+    pub(crate) async fn change(&self, node: NodeId, known: Option<&StorageClient>, change: StorageChange) {
+        let (replica, after) = (&self.replica, known.map_or(0, |client| client.changed_at));
+        match replica.propose_until_answered(Command::ChangeStorage { node, after, change }).await {
+            Some((log_id, _)) => replica.applied_through(log_id.index).await,
+            // This node is shutting down.
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Resolves when a node's client is not `known` any more.
+    pub(crate) async fn changed(&self, node: NodeId, known: Option<&StorageClient>) {
+        self.replica.changed(&true, |state| state.storage(node) == known).await;
     }
 }

@@ -20,7 +20,7 @@ mod ceph;
 mod checks;
 pub mod config;
 mod driver;
-mod fencer;
+pub mod fencer;
 mod gluster;
 mod mounts;
 mod own_client;
@@ -30,13 +30,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use smbd::service::{Context, SmbService};
-use statedb::{Command, NodeId, StorageChange, StorageClient, StorageState};
+use statedb::{NodeId, StorageClient, StorageState};
 use support::os;
 use support::tcp_table::{TcpSocket, TcpState, TcpTable};
 use tokio::time::timeout;
 
 use self::config::{StorageConfig, StorageKind};
 use self::driver::Driver;
+use self::fencer::Fencer;
 use self::mounts::OwnMounts;
 
 /// How long a program may take that asks the storage something, or mounts it.
@@ -55,8 +56,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub struct Storage {
     config: Option<StorageConfig>,
-    /// `None` if the storage needs no fence.
-    driver: Option<Driver>,
+    fencer: Fencer<Driver>,
     mounts: OwnMounts,
     context: Context,
     service: Arc<OnceLock<Arc<SmbService>>>,
@@ -73,7 +73,11 @@ impl Storage {
         let points = context.storage_mounts.to_vec();
         let mounts = OwnMounts::new(points, config.as_ref().is_some_and(|it| it.kind == StorageKind::Cephfs));
         Self {
-            driver: config.as_ref().and_then(|it| Driver::of(it, data_dir)),
+            fencer: Fencer {
+                replica: context.replica.clone(),
+                driver: config.as_ref().and_then(|it| Driver::of(it, data_dir)),
+                timeout: Duration::from_millis(config.as_ref().map_or(0, |it| it.fence_timeout_ms)),
+            },
             config,
             mounts,
             context,
@@ -85,7 +89,7 @@ impl Storage {
     pub async fn run(&self, able: impl Fn() -> Vec<NodeId>) {
         self.context.replica.caught_up().await;
         tokio::join!(
-            self.fence_others(),
+            self.fencer.fence_others(),
             self.follow_own_client(able),
             self.follow_crashes(),
             self.check_repeatedly(),
@@ -102,30 +106,11 @@ impl Storage {
             client.state == StorageState::Due || (client.state == StorageState::Attached && has_ended())
         };
         let settled = async {
-            while replica.has_quorum() && self.client(replica.id()).is_some_and(is_unsettled) {
+            while replica.has_quorum() && self.fencer.client(replica.id()).is_some_and(is_unsettled) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         let _ = timeout(RELEASE_TIMEOUT, settled).await;
-    }
-
-    fn client(&self, node: NodeId) -> Option<StorageClient> {
-        self.context.replica.read(|state| state.storage(node).cloned())
-    }
-
-    /// Commits a change of a node's client, if that is still `known`, and applies it here.
-    async fn change(&self, node: NodeId, known: Option<&StorageClient>, change: StorageChange) {
-        let (replica, after) = (&self.context.replica, known.map_or(0, |client| client.changed_at));
-        match replica.propose_until_answered(Command::ChangeStorage { node, after, change }).await {
-            Some((log_id, _)) => replica.applied_through(log_id.index).await,
-            // This node is shutting down.
-            None => std::future::pending().await,
-        }
-    }
-
-    /// Resolves when a node's client is not `known` any more.
-    async fn changed(&self, node: NodeId, known: Option<&StorageClient>) {
-        self.context.replica.changed(&true, |state| state.storage(node) == known).await;
     }
 }
 

@@ -43,10 +43,10 @@ impl Storage {
         let is_active = |state: &State| is_active(state) || state.storage(id).is_some_and(is_fenced);
         loop {
             replica.changed(&false, is_active).await;
-            let own = self.client(id);
+            let own = self.fencer.client(id);
             let result = tokio::select! {
                 result = self.step(own.as_ref(), &able) => result,
-                () = self.changed(id, own.as_ref()) => Ok(None),
+                () = self.fencer.changed(id, own.as_ref()) => Ok(None),
                 () = replica.changed(&true, is_active) => Ok(None),
             };
             let failure =
@@ -55,8 +55,8 @@ impl Storage {
             match result {
                 Ok(Some(change)) => {
                     info!(%change, "reporting the state of this node's storage");
-                    self.change(id, own.as_ref(), change).await;
-                    let _ = timeout(POLL_INTERVAL, self.changed(id, own.as_ref())).await;
+                    self.fencer.change(id, own.as_ref(), change).await;
+                    let _ = timeout(POLL_INTERVAL, self.fencer.changed(id, own.as_ref())).await;
                 }
                 Ok(None) => {}
                 Err(_) => sleep(RETRY_INTERVAL).await,
@@ -70,7 +70,7 @@ impl Storage {
         own: Option<&StorageClient>,
         able: &impl Fn() -> Vec<NodeId>,
     ) -> Result<Option<StorageChange>> {
-        let (driver, own) = match (&self.driver, own) {
+        let (driver, own) = match (&self.fencer.driver, own) {
             (Some(driver), Some(own)) => (driver, own),
             (Some(driver), None) => return self.attach(driver, able).await,
             (None, Some(own)) if own.state != StorageState::Fencing => {
@@ -112,7 +112,8 @@ impl Storage {
                     .await
                     .unwrap_or_else(|error| warn!(%error, "cannot unmount the storage"));
                 // No other node may be left to fence this one. Each of their attempts ends this wait.
-                sleep(if own.fencer.is_some() { LAST_TIMEOUT } else { self.fence_timeout(own.state) }).await;
+                sleep(if own.fencer.is_some() { LAST_TIMEOUT } else { self.fencer.fence_timeout(own.state) })
+                    .await;
                 StorageChange::AbandonFence
             }
             StorageState::Fenced | StorageState::Unfenced => {
@@ -196,7 +197,7 @@ impl Storage {
             // The others only wait for GlusterFS, and a node without a quorum does not learn of that. So it
             // ends a client that still has a request of its fenced `smbd`.
             let is_cut_off = || !replica.has_quorum() && !self.context.lease.runs();
-            if matches!(self.driver, Some(Driver::Gluster(_)))
+            if matches!(self.fencer.driver, Some(Driver::Gluster(_)))
                 && is_cut_off()
                 && timeout(LAST_WRITE_TIMEOUT, until_no_smbd_is_dying()).await.is_err()
                 && let Err(error) = self.mounts.unmount(self.mounts.points()).await
@@ -250,7 +251,7 @@ impl Storage {
 
     /// Cleans up after single processes of `smbd` that have crashed.
     pub(crate) async fn follow_crashes(&self) {
-        while let Some(driver) = &self.driver {
+        while let Some(driver) = &self.fencer.driver {
             let crashes = &self.context.crashes;
             let _ = crashes.subscribe().wait_for(|crashes| crashes.reported > crashes.released).await;
             let reported = crashes.borrow().reported;

@@ -44,6 +44,13 @@ pub struct MountTable {
 }
 
 impl MountTable {
+    /// The table of a simulated machine, which has no mounts. `unchanging` stands for the kernel's list.
+    #[must_use]
+    pub fn empty(unchanging: File) -> Self {
+        let copy = watch::Sender::new((0, Arc::new(Mounts(Vec::new()))));
+        Self { watched: unchanging, changes: AtomicU64::new(0), copy, is_wanted: Notify::new() }
+    }
+
     /// Reads the list for the first time. Blocks.
     ///
     /// # Errors

@@ -1,12 +1,27 @@
 //! Blocking calls, and the time of day.
 
-use std::time::SystemTime;
+use std::cell::Cell;
+use std::time::{Duration, SystemTime};
 
 use tokio::task::{JoinHandle, spawn_blocking};
 
+thread_local! {
+    /// Set by a simulator. Blocking work then runs on this thread, after the pause that the function returns.
+    pub static SIMULATED_PAUSE: Cell<Option<fn() -> Duration>> = const { Cell::new(None) };
+}
+
 /// Runs `work` on a blocking thread, and propagates its panic.
 pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    joined(spawn_blocking(work)).await
+    let (sender, mut result) = tokio::sync::oneshot::channel();
+    // Not generic, because tokio compiles its whole task for each type.
+    run_boxed(Box::new(move || drop(sender.send(work())))).await;
+    result.try_recv().expect("the work is done")
+}
+
+async fn run_boxed(work: Box<dyn FnOnce() + Send>) {
+    let Some(pause) = SIMULATED_PAUSE.get() else { return joined(spawn_blocking(work)).await };
+    tokio::time::sleep(pause()).await;
+    work();
 }
 
 /// Waits for a task that is never aborted, and propagates its panic.

@@ -46,14 +46,15 @@ pub fn spawn<T: Send + 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
-    tokio::spawn(supervised(name, task))
+    // Boxed, because tokio compiles its whole task for each type of future.
+    tokio::spawn(supervised(name, task.boxed()))
 }
 
 /// Starts a read-only task for one outside caller. A panic is logged, and ends only this connection or call.
 /// If it ended the sidecar, a caller who can trigger the panic could stop `smbd`.
 #[expect(clippy::disallowed_methods, reason = "nothing else depends on the task")]
 pub fn spawn_reader(task: impl Future<Output = ()> + Send + 'static) {
-    tokio::spawn(task);
+    tokio::spawn(task.boxed());
 }
 
 /// Supervises a future that the caller spawns itself, in a `JoinSet` or on another runtime. Only a panic

@@ -87,6 +87,18 @@ pub struct AppliedEntry {
 }
 
 impl AppliedEntry {
+    /// Applies a command outside of Raft, and without a history.
+    pub fn apply(
+        state: &mut State,
+        log_id: statedb::LogId,
+        at: statedb::Timestamp,
+        command: Command,
+    ) -> Self {
+        let outcome = state.apply(log_id, at, &command);
+        let (proposed, transitions) = (Arc::new(convert::proposed(at, 0, command)), state.take_transitions());
+        Self { log_id, proposed, outcome, transitions, unix_ms: 0, failovers: Vec::new() }
+    }
+
     /// The command.
     #[must_use]
     pub fn command(&self) -> &Command {

@@ -1,9 +1,9 @@
 //! The simulated operating system: what [`crate::os`] gives to a simulated node, and its clocks.
 //!
-//! A thread simulates if it has called [`simulate`]. All other threads of this process get the real things,
+//! A thread simulates inside [`seeds::simulate`]. All other threads of this process get the real things,
 //! so that the other unit tests work as ever.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
@@ -16,6 +16,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
+use seeds::{CLOCK, Clock};
 use statedb::LogId;
 use statedb::store::StoreError;
 use statedb::store::log::{Entry, OnSynced, Position, Vote};
@@ -28,21 +29,8 @@ pub(crate) use super::network::{StdTcpStream, TcpStream};
 use crate::os::real;
 
 thread_local! {
-    /// What the clocks of this thread show. `None` if it does not simulate.
-    static CLOCK: Cell<Option<Clock>> = const { Cell::new(None) };
-    /// The state of the generator behind `getrandom`.
-    static RANDOM: Cell<u64> = const { Cell::new(0) };
     /// The machine whose code runs now.
     static MACHINE: RefCell<Option<Machine>> = const { RefCell::new(None) };
-}
-
-/// What the clocks of a machine show.
-#[derive(Clone, Copy, Debug)]
-struct Clock {
-    /// The monotonic ones, in milliseconds since the beginning of the simulation.
-    now_ms: u64,
-    /// How many seconds the time of day is wrong.
-    wrong_s: i64,
 }
 
 /// What the code of a simulated process can reach of its machine.
@@ -80,72 +68,6 @@ impl Machine {
         HOST.set(None);
         MACHINE.set(None);
         result
-    }
-}
-
-/// Makes this thread simulate. To be called before it uses any clock or random number.
-pub(super) fn simulate(seed: u64) {
-    RANDOM.set(seed);
-    CLOCK.set(Some(Clock { now_ms: 0, wrong_s: 0 }));
-}
-
-/// The system calls that `std` and all crates make for the time and for random numbers. The linker prefers
-/// these functions to those of libc.
-#[expect(unsafe_code, reason = "they replace functions of libc")]
-mod calls {
-    use libc::{c_int, c_uint, c_void, clockid_t, size_t, ssize_t, timespec};
-
-    use super::{CLOCK, RANDOM};
-
-    /// What the monotonic clocks show at the beginning of each simulation. Earlier than now on any real
-    /// machine: a thread that waits until an instant asks the kernel, which returns at once if the instant
-    /// has passed.
-    const BEGIN_S: i64 = 10;
-
-    /// The time of day at the beginning of each simulation: in the year 2033.
-    const EPOCH_S: i64 = 2_000_000_000;
-
-    #[unsafe(no_mangle)]
-    extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
-        let is_time_of_day = match clock {
-            libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => Some(true),
-            libc::CLOCK_MONOTONIC
-            | libc::CLOCK_MONOTONIC_COARSE
-            | libc::CLOCK_MONOTONIC_RAW
-            | libc::CLOCK_BOOTTIME => Some(false),
-            _ => None,
-        };
-        if let (Some(shown), Some(is_time_of_day)) = (CLOCK.get(), is_time_of_day) {
-            let begin_s = if is_time_of_day { EPOCH_S + shown.wrong_s } else { BEGIN_S };
-            let tv_sec = begin_s + (shown.now_ms / 1000).cast_signed();
-            let tv_nsec = (shown.now_ms % 1000 * 1_000_000).cast_signed();
-            // SAFETY: the caller passes a place for the time, as for the function of libc.
-            unsafe { time.write(timespec { tv_sec, tv_nsec }) };
-            return 0;
-        }
-        // SAFETY: the arguments are those of the caller.
-        let result = unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) };
-        if result == 0 { 0 } else { -1 }
-    }
-
-    #[unsafe(no_mangle)]
-    extern "C" fn getrandom(buffer: *mut c_void, len: size_t, flags: c_uint) -> ssize_t {
-        if CLOCK.get().is_none() {
-            // SAFETY: the arguments are those of the caller.
-            return unsafe { libc::syscall(libc::SYS_getrandom, buffer, len, flags) }
-                .try_into()
-                .expect("both have the length of a pointer");
-        }
-        for at in 0..len {
-            // SplitMix64, of which one byte is taken.
-            RANDOM.set(RANDOM.get().wrapping_add(0x9e37_79b9_7f4a_7c15));
-            let mut mixed = RANDOM.get();
-            mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-            mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-            // SAFETY: the caller passes a buffer of this length.
-            unsafe { buffer.cast::<u8>().add(at).write((mixed >> 56).to_le_bytes()[0]) };
-        }
-        len.cast_signed()
     }
 }
 

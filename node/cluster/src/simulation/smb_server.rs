@@ -93,7 +93,7 @@ pub(super) async fn run(
     mut asked: mpsc::UnboundedReceiver<ClientRequest>,
 ) {
     let node = raft.id();
-    let point = AttachPoint::new(Arc::clone(&raft), Arc::clone(&lease), node, true, CancellationToken::new());
+    let point = AttachPoint::new(Arc::clone(&raft), Arc::clone(&lease), true, CancellationToken::new());
     let fence = point.clone();
     tokio::spawn(async move { lease.run_fencing(|owner| fence.fence(owner)).await });
     loop {

@@ -26,7 +26,7 @@ use crate::opens::tree_connects::TreeConnect;
 use crate::opens::tree_connects::gate::{Gate, Root};
 use crate::process::connection::{ConnectionError, Decision, SmbdConnection};
 use crate::process::file_state::{file_of, open_of, stamp_of};
-use crate::process::processes::{Processes, is_ending, is_ending_or_killed};
+use crate::process::processes::Processes;
 use crate::process::refused::Refused;
 use crate::process::unconnected_processes::UnconnectedProcesses;
 use crate::setup::context::{Crashes, Rehearsals};
@@ -189,7 +189,7 @@ impl Incarnation {
     /// Disconnects the opens and tree connects of a process that has exited. Idempotent.
     pub(crate) async fn process_has_ended(&self, pid: u32) {
         self.opens.index().extend_announced(pid);
-        if is_ending_or_killed(self.processes.main_process) {
+        if self.opens.smbd.host.is_ending_or_killed(self.processes.main_process) {
             // If the whole service is dying, all its opens become orphans and there is nothing to do here.
             // The wait tells the two cases apart: if only this process has died, the main process is still
             // alive afterwards.
@@ -198,7 +198,7 @@ impl Incarnation {
                 () = self.ended().cancelled() => {}
             }
         }
-        if self.ended().is_cancelled() || is_ending(self.processes.main_process) {
+        if self.ended().is_cancelled() || self.opens.smbd.host.is_ending(self.processes.main_process) {
             return;
         }
         // Its opens and shares must not move while its last write may still arrive.
@@ -228,10 +228,9 @@ impl Incarnation {
             // Yield first, so that other tasks on this thread can record the connections that have just
             // closed.
             tokio::task::yield_now().await;
-            while self
-                .unconnected
-                .any(|process| self.opens.index().serves(process, share) && is_ending(process))
-            {
+            while self.unconnected.any(|process| {
+                self.opens.index().serves(process, share) && self.opens.smbd.host.is_ending(process)
+            }) {
                 tokio::time::sleep(CLIENT_POLL_INTERVAL).await;
             }
             self.reconciled.through(share, self.capture.dead_process_index()).await;

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use cluster::registration::Registered;
+use cluster::replica::Registered;
 use frame::Reply;
 use statedb::{Arbiter, Instance};
 use tokio::sync::watch;

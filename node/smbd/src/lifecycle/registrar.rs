@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex as SyncMutex};
 use std::time::Duration;
 
 use cluster::proposer::Proposer;
-use cluster::registration::Registered;
+use cluster::replica::Registered;
 use cluster::service_lease::LeaseInstant;
 use frame::NodeSlot;
 use proto::pb::ops::v1::{Cost, Finding};
@@ -38,7 +38,7 @@ use crate::opens::tree_connects::gate::Gate;
 use crate::opens::tree_connects::{Journal, TreeConnects};
 use crate::process::admission::{self, Refusal};
 use crate::process::connection::Hello;
-use crate::process::processes::{Processes, is_ending};
+use crate::process::processes::Processes;
 use crate::process::unconnected_processes::UnconnectedProcesses;
 use crate::setup::context::Context;
 use crate::setup::installation::{Records, SmbdSetup, VERSION_ADVICE};
@@ -220,7 +220,7 @@ impl Registrar {
         if hello.pid != pid {
             return Err(Refusal::PidNamespace { theirs: hello.pid, ours: pid });
         }
-        let not_descended = || match is_ending(pid) {
+        let not_descended = || match self.smbd.host.is_ending(pid) {
             // A short-lived helper process that has already exited.
             true => Ok(None),
             false => Err(Refusal::NotDescended { pid, main_process: hello.main_process }),
@@ -229,7 +229,7 @@ impl Registrar {
             let _registration = self.registration.lock().await;
             match self.running().filter(|running| running.instance.0 == hello.instance) {
                 Some(incarnation) => incarnation,
-                None if !admission::descends_from(pid, hello.main_process) => return not_descended(),
+                None if !self.smbd.host.descends_from(pid, hello.main_process) => return not_descended(),
                 None => {
                     let register = async {
                         self.check_clustering(hello).await?;
@@ -374,7 +374,7 @@ impl Registrar {
         let fence_timeout = self.context.replica.timeouts().now().node_down_after();
         match self.phase.send_replace(Phase::Registering) {
             Phase::Registered(before) => {
-                if crate::process::processes::is_ending(before.processes.main_process) {
+                if self.smbd.host.is_ending(before.processes.main_process) {
                     let write_back = self.smbd.shares.write_back_timeout();
                     let _ = tokio::time::timeout(write_back, before.processes.all_ended()).await;
                 }
@@ -500,7 +500,7 @@ impl Registrar {
         let gate = Arc::new(Gate::new(Arc::clone(&opens), reconciled, &self.context, mounts, tree_connects));
         Incarnation {
             instance: Instance(hello.instance),
-            processes: Arc::new(Processes::new(hello.main_process)),
+            processes: Arc::new(Processes::on(self.smbd.host, hello.main_process)),
             unconnected: UnconnectedProcesses::default(),
             capture: Capture::new(
                 Arc::clone(&opens),

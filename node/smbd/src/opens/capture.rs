@@ -47,7 +47,6 @@ use super::tree_connects::TreeConnect;
 use super::tree_connects::gate::Gate;
 use crate::process::connection::{ConnectionError, SmbdConnection};
 use crate::process::file_state::{self, file_of, open_of};
-use crate::process::processes::is_ending_or_killed;
 use crate::process::refused::Refused;
 use crate::setup::degraded::Unprotected;
 
@@ -411,9 +410,7 @@ impl Capture {
             match OpenImage::capture(self.opens.smbd.layout()?, value, &records)? {
                 CaptureResult::Complete(mut image) => {
                     let opened_as = image.cookie().base_name.clone();
-                    image.restore_name(&opened_as, |share, path| {
-                        self.opens.smbd.libtdb.name_hash(share, path)
-                    });
+                    image.restore_name(&opened_as, |share, path| self.opens.smbd.host.name_hash(share, path));
                     let locks = connection.sent_ahead(Database::Brlock).unwrap_or_default();
                     let locks = BrlockEntry::decode_all(self.opens.smbd.layout()?, locks)?;
                     let own = BrlockEntry::ranges_of(image.open_global().open_persistent_id, &locks);
@@ -487,7 +484,8 @@ impl Capture {
         connection.claim.take_if(|claim| claim.open == id);
         let served_by = self.opens.index().get(id).and_then(|local| local.process);
         let is_dead = |served_by: &u32| {
-            ![process, UNKNOWN_PROCESS].contains(served_by) && is_ending_or_killed(*served_by)
+            ![process, UNKNOWN_PROCESS].contains(served_by)
+                && self.opens.smbd.host.is_ending_or_killed(*served_by)
         };
         if let Some(dead) = served_by.filter(is_dead) {
             return Ok(self.disconnect_for_dead_process(id, dead).await?);

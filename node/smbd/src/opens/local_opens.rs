@@ -30,7 +30,6 @@ use self::file_locks::FileLocks;
 pub(crate) use self::index::{LocalOpen, OpenIndex};
 use super::group_commit::GroupCommit;
 use crate::process::connection::SmbdConnection;
-use crate::process::processes::{has_lost_client, is_ending_or_killed};
 use crate::process::refused::Refused;
 use crate::setup::degraded::{Degraded, Unprotected};
 use crate::setup::installation::SmbdSetup;
@@ -114,7 +113,8 @@ impl LocalOpens {
     /// Whether this node has an open, connected or disconnected, and its process is not exiting.
     pub(crate) fn has(&self, id: DurableFileId) -> bool {
         let process = self.index().get(id).map(|local| local.process);
-        process.is_some_and(|process| process.is_none_or(|process| !is_ending_or_killed(process)))
+        process
+            .is_some_and(|process| process.is_none_or(|process| !self.smbd.host.is_ending_or_killed(process)))
     }
 
     /// Whether a process serves an open whose changes are not on stable storage, as far as the cluster knows.
@@ -129,7 +129,7 @@ impl LocalOpens {
     pub(crate) async fn is_client_leaving(&self, id: DurableFileId) -> bool {
         let served_by = self.index().get(id).and_then(|local| local.process);
         match served_by {
-            Some(process) => has_lost_client(process).await,
+            Some(process) => self.smbd.host.has_lost_client(process).await,
             None => false,
         }
     }
@@ -399,7 +399,7 @@ impl LocalOpens {
     ) -> Result<ImageChange, ImageError> {
         let known_as = image.path().to_owned();
         let changed = image.update_share_modes(share_modes)?;
-        image.restore_name(&known_as, |share, path| self.smbd.libtdb.name_hash(share, path));
+        image.restore_name(&known_as, |share, path| self.smbd.host.name_hash(share, path));
         Ok(changed)
     }
 

@@ -75,15 +75,14 @@ impl TreeConnects {
         served: &BTreeSet<ShareName>,
     ) -> anyhow::Result<Self> {
         let (mut this, mut lives, mut is_protected) = (Self::default(), BTreeMap::new(), BTreeMap::new());
-        for record in samba::tree_connects::read(&smbd.libtdb, &smbd.topology.0, smbd.layout()?)? {
-            let share = ShareName::new(&record.share_name);
-            let process = u32::try_from(record.server_id.pid).unwrap_or_default();
+        for (process, tree_id, share) in smbd.host.tree_connects(&smbd.topology.0, smbd.layout()?)? {
+            let share = ShareName::new(&share);
             let protects =
                 |share: &ShareName| served.contains(share) || !smbd.shares.may_be_unprotected(share);
-            if *lives.entry(process).or_insert_with(|| descends_from(process, main_process))
+            if *lives.entry(process).or_insert_with(|| smbd.host.descends_from(process, main_process))
                 && *is_protected.entry(share.clone()).or_insert_with_key(protects)
             {
-                this.insert(TreeConnect { process, tree_id: record.tcon_global_id }, &share);
+                this.insert(TreeConnect { process, tree_id }, &share);
             }
         }
         Ok(this)

@@ -12,9 +12,12 @@ use std::time::Duration;
 use std::{fs, io};
 
 use frame::proc_stat::ProcStat;
+use futures::future::BoxFuture;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, Signal, pidfd_getfd, pidfd_open, pidfd_send_signal};
+use samba::tdb::Tdb;
+use samba::{Layout, LocalDatabases, Location, StoreError};
 use socket2::{SockRef, Socket};
 use support::os;
 use support::tcp_table::{TcpTable, sockets_of};
@@ -23,13 +26,15 @@ use tokio::sync::watch;
 use tracing::debug;
 
 use super::admission::descends_from;
+use crate::setup::host::{Host, Process};
 
 /// The living processes of one incarnation of the SMB service.
 #[derive(Debug)]
 pub struct Processes {
     /// The process that accepts clients. All others descend from it.
     pub main_process: u32,
-    living: Mutex<BTreeMap<u32, Arc<OwnedFd>>>,
+    host: &'static dyn Host,
+    living: Mutex<BTreeMap<u32, Arc<dyn Process>>>,
     /// The number of living processes. Changes wake the waiting tasks.
     count: watch::Sender<usize>,
     /// See [`Self::spare`].
@@ -39,7 +44,12 @@ pub struct Processes {
 impl Processes {
     /// Starts without processes, for an `smbd` with this main process.
     pub fn new(main_process: u32) -> Self {
+        Self::on(&Linux, main_process)
+    }
+
+    pub(crate) fn on(host: &'static dyn Host, main_process: u32) -> Self {
         Self {
+            host,
             main_process,
             living: Mutex::default(),
             count: watch::Sender::default(),
@@ -59,32 +69,19 @@ impl Processes {
         if living.contains_key(&pid) {
             return Ok(None);
         }
-        let raw = i32::try_from(pid).ok().and_then(Pid::from_raw);
-        let raw = raw.ok_or_else(|| io::Error::other(format!("{pid} is no process id")))?;
-        let pidfd = Arc::new(pidfd_open(raw, PidfdFlags::NONBLOCK)?);
-        // Open the pidfd before the check, so that a later reuse of the pid cannot redirect a signal.
-        if !descends_from(pid, self.main_process) {
+        // Before the check, so that a later reuse of the pid cannot redirect a signal.
+        let process = self.host.process(pid)?;
+        if !self.host.descends_from(pid, self.main_process) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        living.insert(pid, Arc::clone(&pidfd));
+        living.insert(pid, Arc::clone(&process));
         self.count.send_replace(living.len());
         drop(living);
 
         let processes = Arc::clone(self);
         Ok(Some(async move {
-            // SAFETY: the `Arc` keeps the descriptor open and unchanged for as long as the `AsyncFd` has it.
-            #[expect(
-                unsafe_code,
-                reason = "tokio cannot see that the descriptor of an `Arc<OwnedFd>` never changes"
-            )]
-            let registered = unsafe { AsyncFd::register(pidfd) };
-            match registered {
-                Ok(pidfd) => {
-                    if let Err(error) = pidfd.readable().await {
-                        debug!(pid, %error, "cannot wait for the end of a process");
-                    }
-                }
-                Err(error) => debug!(pid, %error, "cannot watch a process"),
+            if let Err(error) = process.exit().await {
+                debug!(pid, %error, "cannot wait for the end of a process");
             }
             processes.forget(pid);
         }))
@@ -144,8 +141,8 @@ impl Processes {
     /// Sends a signal to the processes for which `is_wanted` is true.
     pub(crate) fn send(&self, signal: Signal, is_wanted: impl Fn(u32) -> bool) {
         let is_spared = self.is_spared.load(Ordering::Relaxed);
-        for (pid, pidfd) in self.living().iter().filter(|(pid, _)| !is_spared && is_wanted(**pid)) {
-            if let Err(error) = pidfd_send_signal(pidfd, signal) {
+        for (pid, process) in self.living().iter().filter(|(pid, _)| !is_spared && is_wanted(**pid)) {
+            if let Err(error) = process.signal(signal) {
                 debug!(pid, %error, "the process has already exited");
             }
         }
@@ -157,8 +154,72 @@ impl Processes {
         self.count.send_replace(living.len());
     }
 
-    fn living(&self) -> MutexGuard<'_, BTreeMap<u32, Arc<OwnedFd>>> {
+    fn living(&self) -> MutexGuard<'_, BTreeMap<u32, Arc<dyn Process>>> {
         self.living.lock().expect("no holder of this lock can panic")
+    }
+}
+
+/// The machine on which this program runs.
+#[derive(Debug)]
+pub(crate) struct Linux;
+
+impl Host for Linux {
+    fn process(&self, pid: u32) -> io::Result<Arc<dyn Process>> {
+        let raw = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::NotFound)?;
+        Ok(Arc::new(pidfd_open(raw, PidfdFlags::NONBLOCK)?))
+    }
+
+    fn descends_from(&self, pid: u32, ancestor: u32) -> bool {
+        descends_from(pid, ancestor)
+    }
+
+    fn is_ending(&self, pid: u32) -> bool {
+        is_ending(pid)
+    }
+
+    fn is_ending_or_killed(&self, pid: u32) -> bool {
+        is_ending_or_killed(pid)
+    }
+
+    fn has_lost_client(&self, pid: u32) -> BoxFuture<'static, bool> {
+        Box::pin(async move { is_ending_or_killed(pid) || !has_client(pid).await })
+    }
+
+    fn databases(
+        &self,
+        location: &Location,
+        layout: Layout,
+        lock_timeout: Duration,
+    ) -> Result<LocalDatabases, StoreError> {
+        LocalDatabases::open(&Tdb::load()?, location, layout, lock_timeout)
+    }
+
+    fn tree_connects(
+        &self,
+        location: &Location,
+        layout: Layout,
+    ) -> Result<Vec<(u32, u32, String)>, StoreError> {
+        let records = samba::tree_connects::read(&Tdb::load()?, location, layout)?.into_iter();
+        Ok(records
+            .map(|it| (it.server_id.pid.try_into().unwrap_or_default(), it.tcon_global_id, it.share_name))
+            .collect())
+    }
+
+    fn name_hash(&self, service_path: &str, path: &str) -> u32 {
+        Tdb::load().expect("it was loaded at the start").name_hash(service_path, path)
+    }
+}
+
+/// A pidfd.
+impl Process for OwnedFd {
+    fn signal(&self, signal: Signal) -> io::Result<()> {
+        Ok(pidfd_send_signal(self, signal)?)
+    }
+
+    #[expect(unsafe_code, reason = "tokio cannot see that the descriptor of an `Arc<OwnedFd>` never changes")]
+    fn exit(self: Arc<Self>) -> BoxFuture<'static, io::Result<()>> {
+        // SAFETY: the `Arc` keeps the descriptor open and unchanged for as long as the `AsyncFd` has it.
+        Box::pin(async move { unsafe { AsyncFd::register(self) }?.readable().await.map(drop) })
     }
 }
 
@@ -273,11 +334,6 @@ fn is_shut_down(socket: &Socket) -> bool {
     let ended = PollFlags::RDHUP | PollFlags::HUP | PollFlags::ERR;
     let mut polled = [PollFd::new(socket, PollFlags::RDHUP)];
     poll(&mut polled, Some(&Timespec::default())).is_ok() && polled[0].revents().intersects(ended)
-}
-
-/// Whether a process has no client any more, or is exiting.
-pub(crate) async fn has_lost_client(pid: u32) -> bool {
-    is_ending_or_killed(pid) || !has_client(pid).await
 }
 
 /// Whether a process has a SIGKILL pending: it still exists, but will do nothing more.

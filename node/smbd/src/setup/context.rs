@@ -1,6 +1,7 @@
 //! What the SMB service gets from the rest of the sidecar.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -67,6 +68,34 @@ pub struct Context {
 }
 
 impl Context {
+    /// The context of a node without `[storage]` and without `clusterd`.
+    pub fn new(
+        replica: Replica,
+        lease: Arc<ServiceLease>,
+        history: Arc<History>,
+        hooks_dir: PathBuf,
+        data_dir: &Path,
+    ) -> Self {
+        Self {
+            hooks: Arc::new(Hooks::new(hooks_dir, data_dir, replica.clone())),
+            observed: Arc::new(Observed::load(data_dir)),
+            degraded: Arc::new(Degraded::new(Arc::clone(&history))),
+            replica,
+            lease,
+            history,
+            problems: Arc::default(),
+            survey: Arc::default(),
+            rehearsals: Arc::default(),
+            waits: support::metrics::latencies(),
+            requests: Pending::default(),
+            waiting_clients: Pending::default(),
+            fences_storage: false,
+            storage_mounts: Arc::default(),
+            crashes: watch::Sender::default(),
+            clusterd: None,
+        }
+    }
+
     /// A message for the operator if a request of `smbd` hangs.
     pub fn hanging_request(&self) -> Option<String> {
         let age = Some(self.requests.age().max(self.waiting_clients.age()))

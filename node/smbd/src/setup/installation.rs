@@ -8,6 +8,7 @@ use samba::Layout;
 use samba::tdb::Tdb;
 use tracing::info;
 
+use super::host::Host;
 use super::problems::Problems;
 use super::shares::Shares;
 use super::topology::Topology;
@@ -77,8 +78,8 @@ pub(crate) struct SmbdSetup {
     pub topology: Topology,
     /// The current share options of smb.conf.
     pub shares: Arc<Shares>,
-    /// libtdb, through which its databases are read and written.
-    pub libtdb: Tdb,
+    /// The machine on which it runs.
+    pub host: &'static dyn Host,
     /// Held while the databases are open: libtdb refuses to open one twice in a process.
     pub databases: Mutex<()>,
 }
@@ -89,15 +90,24 @@ impl SmbdSetup {
     /// # Errors
     ///
     /// If this Samba cannot be served. The error says what to change.
-    pub(crate) fn read(config: &SambaConfig, problems: Arc<Problems>) -> Result<Self, SmbServiceError> {
+    pub(crate) fn read(
+        config: &SambaConfig,
+        problems: Arc<Problems>,
+        host: &'static dyn Host,
+    ) -> Result<Self, SmbServiceError> {
         let shares = Arc::new(Shares::read(config, problems)?);
         if let Some(problem) = config.clustering_problem(&shares.config()) {
             return Err(SmbServiceError::Clustering(problem));
         }
+        Tdb::load()?;
+        Ok(Self::new(config, shares, host))
+    }
+
+    pub(crate) fn new(config: &SambaConfig, shares: Arc<Shares>, host: &'static dyn Host) -> Self {
         let topology = Topology::of(&shares.config());
         info!(databases = ?topology.0, "read the configuration of Samba");
         let (records, run_dir) = (Mutex::new(Records::NotSeen), config.run_dir.clone());
-        Ok(Self { records, run_dir, topology, shares, libtdb: Tdb::load()?, databases: Mutex::default() })
+        Self { records, run_dir, topology, shares, host, databases: Mutex::default() }
     }
 
     pub(crate) fn records(&self) -> Records {

@@ -80,16 +80,23 @@ impl Shares {
         problems: Arc<Problems>,
     ) -> Result<Self, ConfigError> {
         let first = SambaConfig::read_quickly(&config.testparm, &config.smb_conf)?;
-        let known = Known::new(first.with_defaults_of(&config.smbd)?);
-        Ok(Self {
+        Ok(Self::new(config, first.with_defaults_of(&config.smbd)?, problems))
+    }
+
+    pub(crate) fn new(
+        config: &crate::setup::config::SambaConfig,
+        first: SambaConfig,
+        problems: Arc<Problems>,
+    ) -> Self {
+        Self {
             smbd: config.smbd.clone(),
             testparm: config.testparm.clone(),
             smb_conf: config.smb_conf.clone(),
             unprotected: config.unprotected(),
             problems,
-            known: Mutex::new(known),
+            known: Mutex::new(Known::new(first)),
             new_share: Notify::new(),
-        })
+        }
     }
 
     /// The configuration that was read last.

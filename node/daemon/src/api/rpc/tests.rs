@@ -82,7 +82,7 @@ impl Sidecar {
         .await
         .expect("it starts");
         let stop = CancellationToken::new();
-        let point = AttachPoint::new(Arc::clone(&raft), Arc::clone(&lease), NODE, true, stop.clone());
+        let point = AttachPoint::new(Arc::clone(&raft), Arc::clone(&lease), true, stop.clone());
         tokio::spawn(leader_tasks::declare_nodes_down(Arc::clone(&raft), stop.clone()));
         tokio::spawn(leader_tasks::run(Arc::clone(&raft), stop.clone()));
         let fenced = point.clone();
@@ -109,7 +109,7 @@ impl Sidecar {
     /// Returns once the server is registered.
     async fn attach_again(&self, incarnation: u64) -> (AttachPoint, AttachStream) {
         let (raft, stop) = (Arc::clone(&self.raft), self.point.stop().clone());
-        let restarted = AttachPoint::new(raft, Arc::new(ServiceLease::new()), NODE, true, stop);
+        let restarted = AttachPoint::new(raft, Arc::new(ServiceLease::new()), true, stop);
         let stream = restarted.attach(Instance([1; 16]), None).expect("the place is free");
         wait::until!(restarted.attached(incarnation).is_ok(), "the attach");
         (restarted, stream)
@@ -391,7 +391,7 @@ async fn a_fenced_server_gets_an_error_on_all_its_streams() {
     let mut server = sidecar.attach().await;
     let mut requests = server.handle().await;
     let owner = sidecar.point.attached(server.incarnation).expect("it is").owner;
-    cluster::registration::declare_down(&sidecar.raft, owner).await;
+    cluster::replica::Replica::of(&sidecar.raft).declare_down(owner).await;
     let fenced = async {
         while let Some(event) = server.stream.message().await.expect("it ends well") {
             if let Some(Event::Fenced(_)) = event.event {
@@ -417,7 +417,7 @@ async fn all_opens_of_a_dead_server_become_disconnected_by_several_entries() {
         server.grant(id).await;
     }
     let owner = sidecar.point.attached(server.incarnation).expect("it is").owner;
-    cluster::registration::declare_down(&sidecar.raft, owner).await;
+    cluster::replica::Replica::of(&sidecar.raft).declare_down(owner).await;
     sidecar.until(|state| state.disconnected_len() as u64 == OPENS).await;
     sidecar.raft.read(|state| {
         let mut deadlines: Vec<_> = state.opens().map(Open::deadline).collect();

@@ -24,7 +24,6 @@ use tracing::{debug, warn};
 use super::Capture;
 use crate::CLIENT_POLL_INTERVAL;
 use crate::opens::orphans::progress::Reconciled;
-use crate::process::processes::{has_lost_client, is_ending_or_killed};
 
 /// How long a process may take to disconnect the opens of a client that has left. Each open takes one or two
 /// commits, which wait for an election if the leader dies. The value is half of a client's request timeout.
@@ -44,7 +43,7 @@ impl Capture {
             let mut leaving = None;
             while let Some(process) = self.served_by(id).filter(|process| *process != requester) {
                 // A process that has lost its client never gets another, so one check is enough.
-                if leaving != Some(process) && !has_lost_client(process).await {
+                if leaving != Some(process) && !self.opens.smbd.host.has_lost_client(process).await {
                     return;
                 }
                 leaving = Some(process);
@@ -76,7 +75,9 @@ impl Capture {
     /// not dealt with that process yet.
     fn was_killed_after_disconnecting(&self, id: DurableFileId) -> bool {
         let last_disconnected = self.last_disconnected();
-        last_disconnected.iter().any(|(process, last)| *last == id && is_ending_or_killed(*process))
+        last_disconnected
+            .iter()
+            .any(|(process, last)| *last == id && self.opens.smbd.host.is_ending_or_killed(*process))
     }
 
     /// The log index that the reconciler must reach before an open's record is final: the applied index if

@@ -13,7 +13,6 @@ use tracing::{debug, info};
 use crate::opens::ctdb;
 use crate::opens::local_opens::{LocalOpen, LocalOpens, UNKNOWN_PROCESS, described, process_of};
 use crate::process::connection::SmbdConnection;
-use crate::process::processes::is_ending_or_killed;
 use crate::process::refused::Refused;
 
 /// The effects of a change on the opens of this node.
@@ -167,7 +166,7 @@ fn effects_of_share_modes(
             // To purge an open that is disconnected or has a dead process, smbd removes its share-mode
             // entry but not its own record. If the open survived in the cluster, its client would reclaim
             // a stale cache. Only its own process removes the entry of a connected open.
-            ImageChange::Gone if is_only_ours && is_purged_by(process, &local, &before) => {
+            ImageChange::Gone if is_only_ours && is_purged_by(opens, process, &local, &before) => {
                 effects.purged.push(local.description.durable_file_id);
             }
             // The open is being closed. The delete of its own record follows.
@@ -206,12 +205,12 @@ fn effects_of_lease(
 
 /// Whether `process` is purging the open whose share-mode entry it removes, as opposed to closing one of its
 /// own opens.
-fn is_purged_by(process: u32, local: &LocalOpen, image: &OpenImage) -> bool {
+fn is_purged_by(opens: &LocalOpens, process: u32, local: &LocalOpen, image: &OpenImage) -> bool {
     match local.process {
         // After a restart, this sidecar knows the process only from the image, which may be older than the
         // last claim. If that process lives, it still has the open.
         Some(UNKNOWN_PROCESS) => process_of(image.open_global().holder())
-            .is_some_and(|holder| holder != process && is_ending_or_killed(holder)),
+            .is_some_and(|holder| holder != process && opens.smbd.host.is_ending_or_killed(holder)),
         holder => holder != Some(process),
     }
 }

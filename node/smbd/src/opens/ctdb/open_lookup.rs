@@ -37,7 +37,6 @@ use crate::HELD_MAX;
 use crate::opens::local_opens::LocalOpens;
 use crate::opens::orphans::progress::Reconciled;
 use crate::process::connection::SmbdConnection;
-use crate::process::processes::is_ending_or_killed;
 use crate::process::refused::Refused;
 use crate::setup::key_filter::KeyFilter;
 use crate::setup::topology::keeper_of_orphans;
@@ -342,6 +341,6 @@ fn is_due(state: &State, file: FileKey) -> bool {
 impl Smbd {
     /// Whether this `smbd` still has an open with all its records.
     fn has(&self, open: DurableFileId) -> bool {
-        !is_ending_or_killed(self.main_process) && self.opens.has(open)
+        !self.opens.smbd.host.is_ending_or_killed(self.main_process) && self.opens.has(open)
     }
 }

@@ -37,7 +37,7 @@ pub(crate) async fn with_databases<R: Send + 'static>(
         let _one_at_a_time = smbd.databases.lock().unwrap_or_else(PoisonError::into_inner);
         // The databases are closed after each use: while one is open, a new smbd cannot clear the databases
         // of its predecessor.
-        let databases = LocalDatabases::open(&smbd.libtdb, &smbd.topology.0, layout, RECORD_LOCK_TIMEOUT)?;
+        let databases = smbd.host.databases(&smbd.topology.0, layout, RECORD_LOCK_TIMEOUT)?;
         let is_known = move |id| replica.read(|state| state.open(id).is_some());
         let shares = Arc::clone(&smbd.shares);
         // A follower's state may still lack a newly granted open. So this uses the key filter, which has the

@@ -1,0 +1,96 @@
+//! The clients. Each has one file, and at most one handle.
+
+use statedb::ShareName;
+
+use super::smbd::{self, NOT_FOUND, share_of};
+use super::world::{NODES, World, below, pause, world};
+
+/// What a client does with its handle. A *rival* is another client, which opens the same file for a moment.
+/// `reclaim-again` uses a second connection while the first one lasts.
+const REQUESTS: [&str; 10] =
+    ["write", "write", "write", "lock", "lock", "flush", "close", "disconnect", "rival", "reclaim-again"];
+
+pub(super) fn spawn(work: impl Future<Output = ()> + 'static) {
+    let task = async {
+        work.await;
+        world(|world| world.busy_clients -= 1);
+    };
+    world(|world| {
+        world.busy_clients += 1;
+        world.new_tasks.push((None, Box::pin(task)));
+    });
+}
+
+/// Mostly the node that serves the share of a client.
+pub(super) fn node_for(client: u64) -> u64 {
+    let serving =
+        world(|world| Some(world.state.serving_node(&ShareName::new(share_of(client)))?.owner.node.0));
+    serving.filter(|_| below(8) != 0).unwrap_or_else(|| 1 + below(*NODES.end()))
+}
+
+/// Makes random requests until the faults end. Then closes its file, and purges an open that it has given up.
+pub(super) async fn work(client: u64) {
+    loop {
+        let (has_faults, has_handle, is_connected) = world(|world| {
+            (world.has_faults, world.file(client).handle.is_some(), is_connected(world, client))
+        });
+        let name = match (has_handle, is_connected) {
+            (false, _) if has_faults => "open",
+            (false, false) => "rival",
+            (false, true) => "disconnect",
+            (true, false) if below(10) == 0 => "rival",
+            (true, false) => "reclaim",
+            (true, true) if has_faults => REQUESTS[below(REQUESTS.len() as u64) as usize],
+            (true, true) => "close",
+        };
+        let connects = !is_connected || ["rival", "reclaim-again"].contains(&name);
+        if request(client, name, connects.then(|| node_for(client))).await && name == "rival" && !has_handle {
+            return;
+        }
+        pause().await;
+    }
+}
+
+fn is_connected(world: &mut World, client: u64) -> bool {
+    let connection = world.file(client).connection;
+    world.processes.get(&connection).is_some_and(|it| it.has_client)
+}
+
+fn hang_up(world: &mut World, connection: u32) {
+    world.processes.entry(connection).and_modify(|it| it.has_client = false);
+}
+
+/// Sends a request, on a new connection if there is a `node`. Returns whether it has succeeded.
+pub(super) async fn request(client: u64, name: &str, node: Option<u64>) -> bool {
+    let old = world(|world| world.file(client).connection);
+    let pid = node.map_or(old, |node| smbd::accept(node, client).unwrap_or_default());
+    world(|world| {
+        world.file(client).handle.take_if(|_| name == "close");
+        world.processes.entry(pid).and_modify(|it| it.request = Some(name.to_owned()));
+        if name == "disconnect" {
+            hang_up(world, pid);
+        }
+    });
+    let response = loop {
+        match world(|world| world.processes.get_mut(&pid).map(|it| (it.response.take(), it.has_client))) {
+            Some((Some(response), _)) => break response,
+            Some((None, true)) => futures::pending!(),
+            _ => break Err("no connection"),
+        }
+    };
+    world(|world| {
+        world.note(format!("client {client} {name}: {}", response.err().unwrap_or("ok")));
+        let node = world.file(client).node;
+        if name == "reclaim" && response == Err(NOT_FOUND) {
+            let (is_unfenced, file) = (world.machine(node).has_broken_fence, world.file(client));
+            assert!(file.may_be_lost || is_unfenced, "a handle is lost: {file:?}");
+            file.handle = None;
+        }
+        if pid != old {
+            let is_kept = response.is_ok() && name != "rival";
+            world.file(client).connection = if is_kept { pid } else { old };
+            hang_up(world, if is_kept { old } else { pid });
+        }
+    });
+    response.is_ok()
+}

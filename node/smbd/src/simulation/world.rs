@@ -1,0 +1,280 @@
+//! Everything around the sidecars: the log with its leader, the machines with their processes, the storage.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::mem::ManuallyDrop;
+use std::ops::RangeInclusive;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::config::Profile;
+use cluster::service_lease::ServiceLease;
+use cluster::settings::Timeouts;
+use frame::{PageReader, RecordKey};
+use futures::future::LocalBoxFuture;
+use statedb::{
+    ChangeSettings, ClusterVersion, Command, Limits, LogId, NodeId, Outcome, SettingsChange, State,
+    StorageChange, StorageState, Timestamp,
+};
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+
+pub(super) const NODES: RangeInclusive<u64> = 1..=3;
+
+/// Each message takes at least one tick.
+pub(super) const TICK_MS: u64 = 10;
+
+/// Above all ids that Linux gives to real processes.
+const FIRST_PID: u32 = 5_000_000;
+
+/// How long a write of a machine without power stays on its way. The node is declared down earlier.
+const LATE_WRITE_MS: u64 = 1500;
+
+/// Code that is polled in each tick, until its process ends.
+pub(super) type Task = (Option<u32>, LocalBoxFuture<'static, ()>);
+
+thread_local! {
+    // Never dropped: after a panic, other parts of this thread may be gone already.
+    static WORLD: ManuallyDrop<RefCell<Option<World>>> = ManuallyDrop::default();
+}
+
+pub(super) fn world<R>(action: impl FnOnce(&mut World) -> R) -> R {
+    WORLD.with(|world| action(world.borrow_mut().as_mut().expect("it has begun")))
+}
+
+/// A number that follows from the seed.
+pub(super) fn below(end: u64) -> u64 {
+    rand::random_range(0..end)
+}
+
+/// Suspends a [`Task`] until the next tick, and during faults sometimes for longer.
+pub(super) async fn pause() {
+    for _ in 0..=world(|world| world.delay_ms()) / TICK_MS {
+        futures::pending!();
+    }
+}
+
+pub(super) struct World {
+    pub now_ms: u64,
+    pub has_faults: bool,
+    pub log: Vec<(Timestamp, Command)>,
+    /// The state of the leader.
+    pub state: State,
+    /// The commands on their way to the leader, each with the time of its commit.
+    pub proposals: Vec<(u64, Command, oneshot::Sender<(LogId, Outcome)>)>,
+    machines: BTreeMap<u64, Machine>,
+    pub processes: BTreeMap<u32, Process>,
+    next_pid: u32,
+    /// By the number of the client that uses it.
+    files: BTreeMap<u64, File>,
+    pub writes: Vec<Write>,
+    pub new_tasks: Vec<Task>,
+    pub busy_clients: usize,
+    /// What has happened.
+    pub lines: Vec<String>,
+}
+
+#[derive(Default)]
+pub(super) struct Machine {
+    pub dir: PathBuf,
+    /// The main process of its newest `smbd`.
+    pub main: u32,
+    pub records: BTreeMap<RecordKey, Vec<u8>>,
+    /// The process that has locked each record.
+    pub locks: BTreeMap<RecordKey, u32>,
+    pub page: Option<PageReader>,
+    /// The connections that no sidecar has accepted yet, each with its process.
+    pub backlog: Vec<(UnixStream, u32)>,
+    /// A restarted sidecar resumes it.
+    pub lease: Arc<ServiceLease>,
+    /// When the leader has last heard its sidecar, and has last renewed its lease.
+    pub heard_at_ms: u64,
+    pub renewed_at_ms: u64,
+    /// From the other nodes and from the storage, but not from its clients.
+    pub is_cut_off: bool,
+    pub is_fenced: bool,
+    pub has_broken_fence: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Process {
+    pub pid: u32,
+    pub node: u64,
+    pub main: u32,
+    pub exit: CancellationToken,
+    pub has_sigterm: bool,
+    pub has_client: bool,
+    pub share: Option<&'static str>,
+    pub request: Option<String>,
+    pub response: Option<Result<(), &'static str>>,
+}
+
+/// A file on the storage, and what its client was promised.
+#[derive(Debug, Default)]
+pub(super) struct File {
+    /// The number of the newest write that has arrived, that was acknowledged, and that was begun.
+    pub stored: u64,
+    pub acknowledged: u64,
+    pub begun: u64,
+    /// The node that has opened it last, and the process that has it open.
+    pub node: u64,
+    pub holder: Option<u32>,
+    /// The process to which its client is connected.
+    pub connection: u32,
+    /// The open that its client has, and how many it has asked for.
+    pub handle: Option<u32>,
+    pub created: u32,
+    /// Whether that open has a byte-range lock. `None` while a LOCK has no response.
+    pub is_locked: Option<bool>,
+    /// Whether the open is dirty or deferred, or another client is about to take the file.
+    pub may_be_lost: bool,
+    /// Whether another client has opened the file since.
+    pub is_stale: bool,
+}
+
+/// A write on its way to the storage.
+pub(super) struct Write {
+    pub node: u64,
+    pub pid: u32,
+    pub file: u64,
+    pub number: u64,
+    pub arrives_at_ms: u64,
+}
+
+impl World {
+    pub(super) fn begin(dir: &Path) {
+        support::os::SIMULATED_PAUSE.set(Some(|| Duration::from_millis(world(|world| world.delay_ms()))));
+        let machine = |node: u64| (node, Machine { dir: dir.join(node.to_string()), ..Machine::default() });
+        let mut new = Self {
+            now_ms: 0,
+            has_faults: false,
+            log: Vec::new(),
+            state: State::new(Limits::DEFAULT),
+            proposals: Vec::new(),
+            machines: NODES.map(machine).collect(),
+            processes: BTreeMap::new(),
+            next_pid: FIRST_PID,
+            files: BTreeMap::new(),
+            writes: Vec::new(),
+            new_tasks: Vec::new(),
+            busy_clients: 0,
+            lines: Vec::new(),
+        };
+        let set =
+            SettingsChange::Set { timing: Profile::Fast.timing(), limits: Limits::DEFAULT, observes: false };
+        for change in [set, SettingsChange::Upgrade(ClusterVersion::NEWEST)] {
+            let after = new.state.settings().map(|settings| settings.changed_at);
+            new.commit(Command::ChangeSettings(Box::new(ChangeSettings { after, change })));
+        }
+        WORLD.with(|world| world.replace(Some(new)));
+    }
+
+    pub(super) fn machine(&mut self, node: u64) -> &mut Machine {
+        self.machines.get_mut(&node).expect("a node")
+    }
+
+    pub(super) fn file(&mut self, client: u64) -> &mut File {
+        self.files.entry(client).or_default()
+    }
+
+    /// How much longer than usual a step takes.
+    pub(super) fn delay_ms(&self) -> u64 {
+        if self.has_faults && below(8) == 0 { below(10 * TICK_MS) } else { 0 }
+    }
+
+    pub(super) fn note(&mut self, line: String) {
+        tracing::info!("{line}");
+        self.lines.push(line);
+    }
+
+    pub(super) fn commit(&mut self, command: Command) -> (LogId, Outcome) {
+        let (log_id, now) = (LogId { term: 1, index: self.log.len() as u64 }, Timestamp(self.now_ms));
+        let outcome = self.state.apply(log_id, now, &command);
+        self.state.check_invariants();
+        let text = match &command {
+            Command::FromSmbServer { origin, request } => {
+                format!(
+                    "node {} {}",
+                    origin.owner.node,
+                    request.to_string().split(' ').next().unwrap_or_default()
+                )
+            }
+            Command::RegisterNode { node, .. } => {
+                self.machine(node.0).renewed_at_ms = now.0;
+                format!("register-node {node}")
+            }
+            Command::ChangeStorage { node, change, .. } => format!("storage of {node}: {change}"),
+            command => command.to_string(),
+        };
+        self.note(format!("  {text} -> {outcome}"));
+        self.log.push((now, command));
+        (log_id, outcome)
+    }
+
+    /// Starts a child of the node's `smbd` for a client, or a new main process.
+    pub(super) fn fork(&mut self, node: u64, has_client: bool) -> u32 {
+        self.next_pid += 1;
+        let pid = self.next_pid;
+        let main = if has_client { self.machine(node).main } else { pid };
+        self.machine(node).main = main;
+        self.processes.insert(pid, Process { pid, node, main, has_client, ..Process::default() });
+        pid
+    }
+
+    /// Ends processes. A process exits only after its write, unless the storage is out of reach.
+    pub(super) fn kill(&mut self, is_killed: impl Fn(&Process) -> bool) {
+        for (pid, process) in Vec::from_iter(self.processes.extract_if(.., |_, it| is_killed(it))) {
+            self.machine(process.node).locks.retain(|_, holder| *holder != pid);
+            self.writes.iter_mut().filter(|it| it.pid == pid).for_each(|it| it.arrives_at_ms = 0);
+            process.exit.cancel();
+        }
+    }
+
+    pub(super) fn power_off(&mut self, node: u64) {
+        self.kill(|it| it.node == node);
+        let late_ms = self.now_ms + LATE_WRITE_MS;
+        self.writes.iter_mut().filter(|it| it.node == node).for_each(|it| it.arrives_at_ms = late_ms);
+    }
+
+    pub(super) fn tick(&mut self) {
+        self.now_ms += TICK_MS;
+        let now_ms = self.now_ms;
+        seeds::CLOCK.set(Some(seeds::Clock { now_ms, wrong_s: 0 }));
+        let arrives = |it: &mut Write| it.arrives_at_ms <= now_ms && !self.machines[&it.node].is_cut_off;
+        for Write { node, file, number, .. } in Vec::from_iter(self.writes.extract_if(.., arrives)) {
+            if self.machine(node).is_fenced {
+                self.note(format!("the storage rejects a late write of node {node}"));
+            } else {
+                assert_eq!(self.file(file).node, node, "a late write has changed file {file}");
+                self.file(file).stored = number;
+            }
+        }
+        for (_, command, answer) in Vec::from_iter(self.proposals.extract_if(.., |it| it.0 <= now_ms)) {
+            drop(answer.send(self.commit(command)));
+        }
+        NODES.for_each(|node| self.follow(NodeId(node)));
+    }
+
+    /// What the failure detector does about a node, and that node's own client of the storage.
+    fn follow(&mut self, node: NodeId) {
+        let (machine, is_up) = (&self.machines[&node.0], self.state.is_service_up(node));
+        let silence = Duration::from_millis(self.now_ms - machine.renewed_at_ms);
+        if is_up && silence >= Timeouts::from(Profile::Fast.timing()).node_down_after() {
+            let incarnation = self.state.node(node).expect("it is up").incarnation;
+            self.commit(Command::NodeDown { node, incarnation, silence: None });
+        } else if machine.heard_at_ms + TICK_MS == self.now_ms
+            && self.writes.iter().all(|it| it.node != node.0)
+        {
+            let client = self.state.storage(node);
+            let change = match client.map_or(StorageState::Released, |it| it.state) {
+                StorageState::Released if is_up => StorageChange::Attach { host: node.to_string().into() },
+                StorageState::Due | StorageState::Fenced | StorageState::Unfenced => StorageChange::Release,
+                _ => return,
+            };
+            self.commit(Command::ChangeStorage { node, after: client.map_or(0, |it| it.changed_at), change });
+            self.machine(node.0).is_fenced = false;
+        }
+    }
+}

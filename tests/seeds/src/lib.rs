@@ -1,0 +1,180 @@
+//! Runs deterministic simulations. Each case, a seed or a script, has a process of its own, because tokio
+//! numbers its runtimes. That process runs the ignored test `simulation::one_case` of the same program.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::process::Command;
+use std::sync::{Mutex, PoisonError};
+use std::{env, iter, panic, thread};
+
+/// Names other seeds: `17`, or `1000..2000`.
+const SEEDS_VARIABLE: &str = "HOLDFAST_SEEDS";
+
+/// With this filter of the log, everything is printed that the nodes and the simulator do.
+const LOG_VARIABLE: &str = "RUST_LOG";
+
+/// Tells a process its case.
+const CASE_VARIABLE: &str = "HOLDFAST_CASE";
+
+/// The first panic of this process. tokio catches the panics of tasks.
+static PANIC: Mutex<Option<String>> = Mutex::new(None);
+
+/// The message of the first panic in a simulation.
+pub fn first_panic() -> Option<String> {
+    PANIC.lock().unwrap_or_else(PoisonError::into_inner).clone()
+}
+
+thread_local! {
+    /// What the clocks of this thread show. `None` if it does not simulate.
+    pub static CLOCK: Cell<Option<Clock>> = const { Cell::new(None) };
+    /// The state of the generator behind `getrandom`.
+    static RANDOM: Cell<u64> = const { Cell::new(0) };
+}
+
+/// What the clocks of a machine show.
+#[derive(Clone, Copy, Debug)]
+pub struct Clock {
+    /// The monotonic ones, in milliseconds since the beginning of the simulation.
+    pub now_ms: u64,
+    /// How many seconds the time of day is wrong.
+    pub wrong_s: i64,
+}
+
+/// The seeds in `HOLDFAST_SEEDS`, or else `usual`.
+pub fn named_or(usual: impl IntoIterator<Item = u64>) -> Vec<u64> {
+    let Ok(named) = env::var(SEEDS_VARIABLE) else {
+        return usual.into_iter().collect();
+    };
+    let parse = |seed: &str| -> u64 {
+        seed.parse().unwrap_or_else(|_| panic!("{SEEDS_VARIABLE}: {named:?} is no seed"))
+    };
+    match named.split_once("..") {
+        Some((first, end)) => (parse(first)..parse(end)).collect(),
+        None => vec![parse(&named)],
+    }
+}
+
+/// Runs a case in a process of its own. Returns its summary, or everything that it has printed if it fails.
+pub fn run(case: impl ToString) -> Result<String, String> {
+    let program = env::current_exe().expect("it runs");
+    let test = ["--exact", "simulation::one_case", "--ignored", "--nocapture"];
+    let output = Command::new(program).args(test).env(CASE_VARIABLE, case.to_string()).output();
+    let output = output.expect("it can be started again");
+    let text = String::from_utf8_lossy(&output.stderr).into_owned();
+    let summary = text.lines().find(|line| line.starts_with("case ")).map(str::to_owned);
+    let Some(summary) = summary.filter(|_| output.status.success()) else { return Err(text) };
+    if env::var_os(LOG_VARIABLE).is_some() {
+        eprintln!("{text}");
+    }
+    Ok(summary)
+}
+
+/// Runs these seeds, and panics if one fails.
+pub fn assert_all_pass(seeds: Vec<u64>) {
+    let seeds = Mutex::new(seeds.into_iter());
+    let next = || seeds.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let fails = |seed: &u64| {
+        let result = run(*seed);
+        let (Ok(report) | Err(report)) = &result;
+        eprintln!("{report}");
+        result.is_err()
+    };
+    // A long run takes all processors. Otherwise other tests need them.
+    let is_long = env::var_os(SEEDS_VARIABLE).is_some();
+    let threads = thread::available_parallelism().ok().filter(|_| is_long).map_or(1, usize::from);
+    let failed: BTreeSet<u64> = thread::scope(|scope| {
+        let work = || iter::from_fn(next).filter(fails).collect::<Vec<_>>();
+        let threads: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
+        threads.into_iter().flat_map(|thread| thread.join().expect("it does not panic")).collect()
+    });
+    assert!(failed.is_empty(), "these seeds fail, for the reasons above: {failed:?}");
+}
+
+/// The case of this process. `None` unless [`run`] has started it.
+pub fn case() -> Option<String> {
+    env::var(CASE_VARIABLE).ok()
+}
+
+/// Runs `world` with simulated clocks and random numbers, and prints its summary. `quiet` is a log filter.
+pub fn simulate(seed: u64, quiet: &str, world: impl FnOnce() -> String + Send) {
+    if let Ok(filter) = env::var(LOG_VARIABLE) {
+        let log = tracing_subscriber::fmt().with_env_filter(format!("{quiet},{filter}"));
+        log.with_writer(std::io::stderr).with_ansi(false).init();
+    }
+    let report = panic::take_hook();
+    panic::set_hook(Box::new(move |panic| {
+        // sled panics on some damaged files. The node catches that, and ends with a message.
+        if !panic.location().is_some_and(|place| place.file().contains("/sled-")) {
+            PANIC.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(|| panic.to_string());
+        }
+        report(panic);
+    }));
+    let simulation = || {
+        RANDOM.set(seed);
+        CLOCK.set(Some(Clock { now_ms: 0, wrong_s: 0 }));
+        world()
+    };
+    // The thread of a test has used random numbers already.
+    let (summary, case) = (thread::scope(|scope| scope.spawn(simulation).join()), case().unwrap_or_default());
+    eprintln!("case {case}: {}", summary.unwrap_or_else(|_| panic!("case {case} fails")));
+}
+
+/// The system calls that `std` and all crates make for the time and for random numbers. The linker prefers
+/// these functions to those of libc.
+#[expect(unsafe_code, reason = "they replace functions of libc")]
+mod calls {
+    use libc::{c_int, c_uint, c_void, clockid_t, size_t, ssize_t, timespec};
+
+    use super::{CLOCK, RANDOM};
+
+    /// What the monotonic clocks show at the beginning of each simulation. Earlier than now on any real
+    /// machine: a thread that waits until an instant asks the kernel, which returns at once if the instant
+    /// has passed.
+    const BEGIN_S: i64 = 10;
+
+    /// The time of day at the beginning of each simulation: in the year 2033.
+    const EPOCH_S: i64 = 2_000_000_000;
+
+    #[unsafe(no_mangle)]
+    extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
+        let is_time_of_day = match clock {
+            libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => Some(true),
+            libc::CLOCK_MONOTONIC
+            | libc::CLOCK_MONOTONIC_COARSE
+            | libc::CLOCK_MONOTONIC_RAW
+            | libc::CLOCK_BOOTTIME => Some(false),
+            _ => None,
+        };
+        if let (Some(shown), Some(is_time_of_day)) = (CLOCK.get(), is_time_of_day) {
+            let begin_s = if is_time_of_day { EPOCH_S + shown.wrong_s } else { BEGIN_S };
+            let tv_sec = begin_s + (shown.now_ms / 1000).cast_signed();
+            let tv_nsec = (shown.now_ms % 1000 * 1_000_000).cast_signed();
+            // SAFETY: the caller passes a place for the time, as for the function of libc.
+            unsafe { time.write(timespec { tv_sec, tv_nsec }) };
+            return 0;
+        }
+        // SAFETY: the arguments are those of the caller.
+        let result = unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) };
+        if result == 0 { 0 } else { -1 }
+    }
+
+    #[unsafe(no_mangle)]
+    extern "C" fn getrandom(buffer: *mut c_void, len: size_t, flags: c_uint) -> ssize_t {
+        if CLOCK.get().is_none() {
+            // SAFETY: the arguments are those of the caller.
+            return unsafe { libc::syscall(libc::SYS_getrandom, buffer, len, flags) }
+                .try_into()
+                .expect("both have the length of a pointer");
+        }
+        for at in 0..len {
+            // SplitMix64, of which one byte is taken.
+            RANDOM.set(RANDOM.get().wrapping_add(0x9e37_79b9_7f4a_7c15));
+            let mut mixed = RANDOM.get();
+            mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+            mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+            // SAFETY: the caller passes a buffer of this length.
+            unsafe { buffer.cast::<u8>().add(at).write((mixed >> 56).to_le_bytes()[0]) };
+        }
+        len.cast_signed()
+    }
+}
