@@ -373,7 +373,7 @@ struct Recorder {
 impl Recorder {
     fn start(run_directory: &Path) -> Result<Self> {
         // Without a minimum length, the shim reports every store of an open, durable or not.
-        let limits = Limits { fence_tick_ns: 1_000_000_000 };
+        let limits = Limits { fence_tick_ns: 1_000_000_000, opens_max: 0 };
         frame::make_private_dir(run_directory)?;
         let page = Arc::new(Mutex::new(PageWriter::open(&run_directory.join(frame::PAGE_FILE), limits)?));
         let stores = Arc::new(Mutex::new(Vec::new()));

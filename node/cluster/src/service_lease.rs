@@ -555,7 +555,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         frame::make_private_dir(dir.path()).expect("a private directory");
         let path = dir.path().join(frame::PAGE_FILE);
-        let limits = frame::Limits { fence_tick_ns: 1 };
+        let limits = frame::Limits { fence_tick_ns: 1, opens_max: 0 };
         let page = frame::PageWriter::open(&path, limits).expect("a page");
         let before = leased();
         before.show_in(page.lease());
@@ -581,7 +581,7 @@ mod tests {
     fn fencing_clears_the_page_and_reports_the_incarnation() {
         let dir = tempfile::tempdir().expect("a directory");
         frame::make_private_dir(dir.path()).expect("a private directory");
-        let limits = frame::Limits { fence_tick_ns: 1 };
+        let limits = frame::Limits { fence_tick_ns: 1, opens_max: 0 };
         let page = frame::PageWriter::open(&dir.path().join(frame::PAGE_FILE), limits).expect("a page");
         let lease = leased();
         lease.show_in(page.lease());

@@ -453,7 +453,10 @@ async fn serve_requests(
 
 /// Opens the page that `smbd` shares with this sidecar, and publishes the service lease there.
 pub(crate) fn open_page(run_dir: &Path, context: &Context) -> Result<KeyFilter, SmbServiceError> {
-    let limits = frame::Limits { fence_tick_ns: FENCE_TICK_NS };
+    /// What a small open counts against the budget.
+    const OPEN_BYTES: u64 = 2048;
+    let opens_max = (context.replica.read(|state| state.limits().state_bytes_max) / OPEN_BYTES) as usize;
+    let limits = frame::Limits { fence_tick_ns: FENCE_TICK_NS, opens_max };
     let page = PageWriter::open(&run_dir.join(frame::PAGE_FILE), limits)?;
     context.lease.show_in(page.lease());
     Ok(KeyFilter::new(page))

@@ -1,6 +1,6 @@
 //! The shared page: state that every `smbd` process can read without a request to the sidecar.
 //!
-//! It is a file of fixed size in the run directory. The sidecar writes it ([`PageWriter`]). Every `smbd`
+//! It is a file in the run directory. The sidecar writes it ([`PageWriter`]). Every `smbd`
 //! process maps it read-only ([`PageReader`]), and reads it during its database calls with single atomic
 //! loads.
 //!
@@ -8,7 +8,7 @@
 //!  offset     size  field                        meaning
 //!       0        8  magic                        "HOLDFAST", as a little-endian number
 //!       8        4  layout_version               LAYOUT_VERSION
-//!      12        4  page_len                     PAGE_LEN
+//!      12        4  page_len                     the length of the file
 //!      16        8  instance_tag                 first 8 bytes of the bound instance; 0 none
 //!      24        8  lease_deadline_ns            when the service lease ends (CLOCK)
 //!      32        8  fence_tick_ns                how often a process checks the two fields above
@@ -28,13 +28,7 @@
 //!    1128        4  rehearsal_port               the source port of the sidecar's last SMB connection
 //!    2048        4  mode                         see Mode; 0 until it is known
 //!    4088        8  times_fenced                 how often an instance was fenced, for restarted sidecars
-//!    4096   131072  ids                          2^20 bits; bit (id xor id / 2^20) mod 2^20 per tracked id
-//!  135168    32768  files                        2^18 bits; bit (key_hash mod 2^18) per tracked file id,
-//!                                              one more if several tracked opens have it,
-//!                                              and one more if it is to be deleted
-//!  167936    32768  leases                       2^18 bits; bit (key_hash mod 2^18) per tracked lease key
-//!  200704   131072  elsewhere                    2^20 bits; like `ids`, for the opens of other nodes
-//!  331776           PAGE_LEN: 81 pages of 4 KiB
+//!    4096     rest  filter                       a Bloom filter with two bits for each tracked key
 //! ```
 //!
 //! # What must stay true
@@ -59,7 +53,6 @@
 use std::collections::{HashMap, HashSet};
 use std::ffi::{CStr, CString};
 use std::fs::File;
-use std::hash::Hash;
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -69,10 +62,10 @@ use std::sync::{Arc, OnceLock};
 use std::{fmt, io, mem, ptr};
 
 /// The version of the layout above.
-pub const LAYOUT_VERSION: u32 = 5;
+pub const LAYOUT_VERSION: u32 = 6;
 
-/// The length of the file.
-pub const PAGE_LEN: usize = mem::size_of::<PageLayout>();
+/// The bytes before the filter.
+const HEADER_LEN: usize = mem::size_of::<PageLayout>();
 
 /// The maximum length of the record for [`PageWriter::set_allocator`]. An `open_global` record that is not
 /// durable has about 260 bytes in all supported versions of Samba.
@@ -88,10 +81,10 @@ pub const NODE_SLOTS: u32 = 8;
 const MAGIC: u64 = u64::from_le_bytes(*b"HOLDFAST");
 const NO_SLOT: u32 = 0xFF;
 
-// 2^20 bits for ids: with 100,000 tracked opens, one untracked id in ten causes an unnecessary request. There
-// are fewer files and leases, and they are stored less often, so 2^18 bits are enough.
-const ID_BITS: usize = 1 << 20;
-const KEY_BITS: usize = 1 << 18;
+/// The filter has one word for each open of the budget, within these bounds. An open has up to four keys, so a
+/// used-up budget causes 1.4 % false positives.
+const FILTER_WORDS_MIN: usize = 1 << 12;
+const FILTER_WORDS_MAX: usize = 1 << 22;
 
 /// The layout of the page. All fields are atomic, because another process accesses them too.
 #[repr(C)]
@@ -120,10 +113,6 @@ struct PageLayout {
     mode: AtomicU32,
     zero_to_page_end: [u8; 2036],
     times_fenced: AtomicU64,
-    ids: [AtomicU64; ID_BITS / 64],
-    files: [AtomicU64; KEY_BITS / 64],
-    leases: [AtomicU64; KEY_BITS / 64],
-    elsewhere: [AtomicU64; ID_BITS / 64],
 }
 
 const _: () = {
@@ -132,11 +121,7 @@ const _: () = {
     assert!(mem::offset_of!(PageLayout, locking_prelude) == 60);
     assert!(mem::offset_of!(PageLayout, in_use_record) == 64);
     assert!(mem::offset_of!(PageLayout, incarnation) == 1088);
-    assert!(mem::offset_of!(PageLayout, ids) == 4096);
-    assert!(mem::offset_of!(PageLayout, files) == 135_168);
-    assert!(mem::offset_of!(PageLayout, leases) == 167_936);
-    assert!(mem::offset_of!(PageLayout, elsewhere) == 200_704);
-    assert!(PAGE_LEN == 331_776);
+    assert!(HEADER_LEN == 4096);
 };
 
 /// The operating mode of the `smbd` processes.
@@ -162,6 +147,8 @@ impl PageLayout {
 pub struct Limits {
     /// How often a process checks whether it may continue to serve.
     pub fence_tick_ns: u64,
+    /// How many opens the budget of the cluster allows. It sets the size of a new page.
+    pub opens_max: usize,
 }
 
 /// The first part of a value in `locking.tdb`. It lists the processes that wait for the record or hold its
@@ -258,33 +245,37 @@ pub fn key_hash(key: &[u8]) -> u64 {
     key.iter().fold(OFFSET_BASIS, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(PRIME))
 }
 
-/// The bit of a persistent id. All ids of a node have the same low bits ([`NodeSlot::owns`]), so the high
-/// bits are mixed in to use the whole bitmap. smbd draws ids until it finds an id whose bit is clear.
-fn id_bit(persistent_id: u32) -> usize {
-    let id = persistent_id as usize;
-    (id ^ (id / ID_BITS)) % ID_BITS
+/// What a key in the filter stands for.
+#[derive(Clone, Copy)]
+enum Kind {
+    Open,
+    RemoteOpen,
+    File,
+    SharedFile,
+    DeletedFile,
+    Lease,
 }
 
-fn key_bit(key: &[u8]) -> usize {
-    // The high bits of FNV are mixed best, so they are folded into the low ones.
-    let hash = key_hash(key);
-    (hash ^ (hash >> 32)) as usize % KEY_BITS
+/// A [`Kind`], followed by the key of a record. The longest is that of a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Key([u8; 33]);
+
+impl Kind {
+    fn key(self, bytes: impl AsRef<[u8]>) -> Key {
+        let mut key = [self as u8; 33];
+        key.iter_mut().skip(1).zip(bytes.as_ref()).for_each(|(to, byte)| *to = *byte);
+        Key(key)
+    }
 }
 
-/// The key in the `files` bitmap that marks a file with several tracked opens.
-fn shared(file_id: &[u8]) -> Vec<u8> {
-    const SHARED: &[u8] = b"shared";
-    [file_id, SHARED].concat()
-}
-
-/// The key in the `files` bitmap that marks a file as due for deletion.
-fn deleted(file_id: &[u8]) -> Vec<u8> {
-    const DELETED: &[u8] = b"deleted";
-    [file_id, DELETED].concat()
-}
-
-fn is_set(bitmap: &[AtomicU64], bit: usize) -> bool {
-    bitmap[bit / 64].load(Ordering::SeqCst) & (1 << (bit % 64)) != 0
+impl Key {
+    /// Its bits in a filter.
+    fn bits(self, filter: &[AtomicU64]) -> [usize; 2] {
+        // The low bits of FNV are mixed badly.
+        let hash = key_hash(&self.0);
+        let hash = (hash ^ (hash >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        [hash ^ (hash >> 32), hash >> 32].map(|half| half as usize % (filter.len() * 64))
+    }
 }
 
 /// Why the page cannot be used.
@@ -334,10 +325,9 @@ impl std::error::Error for PageError {
 #[derive(Debug)]
 pub struct PageWriter {
     mapping: Arc<Mapping>,
-    ids: KeyBits<u32>,
-    files: KeyBits<Vec<u8>>,
-    leases: KeyBits<Vec<u8>>,
-    elsewhere: KeyBits<u32>,
+    keys: HashSet<Key>,
+    /// For each bit, the number of `keys` that share it; never zero.
+    keys_of_bit: HashMap<usize, u32>,
 }
 
 impl PageWriter {
@@ -350,16 +340,10 @@ impl PageWriter {
     pub fn open(path: &Path, limits: Limits) -> Result<Self, PageError> {
         // Only the owner may read the page: it contains part of the instance id, which authenticates
         // processes.
-        let mapping = Mapping::open_or_create(path, 0o600)?;
+        let mapping = Mapping::open_or_create(path, 0o600, limits.opens_max)?;
         let layout = mapping.layout();
         layout.fence_tick_ns.store(limits.fence_tick_ns, Ordering::SeqCst);
-        Ok(Self {
-            mapping: Arc::new(mapping),
-            ids: KeyBits::default(),
-            files: KeyBits::default(),
-            leases: KeyBits::default(),
-            elsewhere: KeyBits::default(),
-        })
+        Ok(Self { mapping: Arc::new(mapping), keys: HashSet::new(), keys_of_bit: HashMap::new() })
     }
 
     /// A writer of the service lease in this page, for another thread.
@@ -400,37 +384,41 @@ impl PageWriter {
     /// Tracks a persistent id: processes ask before they store or delete its record, and no new open on this
     /// node gets the id. Idempotent.
     pub fn set_id(&mut self, persistent_id: u32) {
-        self.ids.insert(&self.mapping.layout().ids, persistent_id, id_bit(persistent_id));
+        self.insert(Kind::Open.key(persistent_id.to_be_bytes()));
     }
 
     /// Stops tracking a persistent id. An untracked id is ignored.
     pub fn clear_id(&mut self, persistent_id: u32) {
-        self.ids.remove(&self.mapping.layout().ids, &persistent_id, id_bit(persistent_id));
+        self.remove(Kind::Open.key(persistent_id.to_be_bytes()));
     }
 
     /// Tracks a file id: processes ask before they change its `locking` and `brlock` records.
     pub fn set_file(&mut self, file_id: &[u8]) {
-        self.files.insert(&self.mapping.layout().files, file_id.to_vec(), key_bit(file_id));
+        self.insert(Kind::File.key(file_id));
     }
 
     /// Stops tracking a file id, when no tracked open of the file is left.
     pub fn clear_file(&mut self, file_id: &[u8]) {
-        self.files.remove(&self.mapping.layout().files, file_id, key_bit(file_id));
+        self.remove(Kind::File.key(file_id));
     }
 
     /// Marks a file as having several tracked opens.
     pub fn set_shared_file(&mut self, file_id: &[u8]) {
-        self.set_file(&shared(file_id));
+        self.insert(Kind::SharedFile.key(file_id));
     }
 
     /// Removes the mark, when at most one tracked open of the file is left.
     pub fn clear_shared_file(&mut self, file_id: &[u8]) {
-        self.clear_file(&shared(file_id));
+        self.remove(Kind::SharedFile.key(file_id));
     }
 
     /// Sets whether a file is to be deleted: processes then ask before they open it.
     pub fn set_deleted_file(&mut self, file_id: &[u8], is_deleted: bool) {
-        if is_deleted { self.set_file(&deleted(file_id)) } else { self.clear_file(&deleted(file_id)) }
+        if is_deleted {
+            self.insert(Kind::DeletedFile.key(file_id))
+        } else {
+            self.remove(Kind::DeletedFile.key(file_id))
+        }
     }
 
     /// Makes the main process of `smbd` fork a process that asks for files to delete.
@@ -451,18 +439,18 @@ impl PageWriter {
 
     /// Tracks a lease by its key in `leases.tdb` (client guid and lease key).
     pub fn set_lease(&mut self, lease: &[u8]) {
-        self.leases.insert(&self.mapping.layout().leases, lease.to_vec(), key_bit(lease));
+        self.insert(Kind::Lease.key(lease));
     }
 
     /// Stops tracking a lease, when no tracked open uses the lease any more.
     pub fn clear_lease(&mut self, lease: &[u8]) {
-        self.leases.remove(&self.mapping.layout().leases, lease, key_bit(lease));
+        self.remove(Kind::Lease.key(lease));
     }
 
     /// Marks an open as possibly belonging to another node, now or earlier. Under CTDB, processes ask before
     /// they read its record ([`PageReader::must_ask_before_read`]).
     pub fn mark_remote_open(&mut self, persistent_id: u32) {
-        self.elsewhere.insert(&self.mapping.layout().elsewhere, persistent_id, id_bit(persistent_id));
+        self.insert(Kind::RemoteOpen.key(persistent_id.to_be_bytes()));
     }
 
     /// Sets the form of the prelude in `locking.tdb`, so that processes need not ask about stores that only
@@ -487,7 +475,7 @@ impl PageWriter {
     /// Removes the mark of [`Self::mark_remote_open`]: the open belongs to this node, or does not exist any
     /// more.
     pub fn unmark_remote_open(&mut self, persistent_id: u32) {
-        self.elsewhere.remove(&self.mapping.layout().elsewhere, &persistent_id, id_bit(persistent_id));
+        self.remove(Kind::RemoteOpen.key(persistent_id.to_be_bytes()));
     }
 
     /// Sets whether processes must ask before they read the record of any open. This is needed while this
@@ -519,12 +507,41 @@ impl PageWriter {
         leases: impl IntoIterator<Item = Vec<u8>>,
         elsewhere: impl IntoIterator<Item = u32>,
     ) {
-        let layout = self.mapping.layout();
-        self.elsewhere.replace(&layout.elsewhere, elsewhere.into_iter().map(|id| (id_bit(id), id)));
-        self.ids.replace(&layout.ids, ids.into_iter().map(|id| (id_bit(id), id)));
-        let files = files.into_iter().chain(shared_files.into_iter().map(|file| shared(&file)));
-        self.files.replace(&layout.files, files.map(|file| (key_bit(&file), file)));
-        self.leases.replace(&layout.leases, leases.into_iter().map(|lease| (key_bit(&lease), lease)));
+        (self.keys, self.keys_of_bit) = Default::default();
+        ids.into_iter().for_each(|id| self.set_id(id));
+        elsewhere.into_iter().for_each(|id| self.mark_remote_open(id));
+        files.into_iter().for_each(|file| self.set_file(&file));
+        shared_files.into_iter().for_each(|file| self.set_shared_file(&file));
+        leases.into_iter().for_each(|lease| self.set_lease(&lease));
+        // All bits of tracked keys are set now. The others are stale, and are cleared.
+        let mut wanted = vec![0_u64; self.mapping.filter().len()];
+        self.keys_of_bit.keys().for_each(|bit| wanted[bit / 64] |= 1 << (bit % 64));
+        for (word, wanted) in self.mapping.filter().iter().zip(wanted) {
+            word.fetch_and(wanted, Ordering::SeqCst);
+        }
+    }
+
+    fn insert(&mut self, key: Key) {
+        let filter = self.mapping.filter();
+        if self.keys.insert(key) {
+            for bit in key.bits(filter) {
+                *self.keys_of_bit.entry(bit).or_default() += 1;
+                filter[bit / 64].fetch_or(1 << (bit % 64), Ordering::SeqCst);
+            }
+        }
+    }
+
+    /// A bit is cleared when its last key is removed.
+    fn remove(&mut self, key: Key) {
+        let filter = self.mapping.filter();
+        if self.keys.remove(&key) {
+            for bit in key.bits(filter) {
+                match self.keys_of_bit.remove(&bit) {
+                    Some(count @ 2..) => _ = self.keys_of_bit.insert(bit, count - 1),
+                    _ => _ = filter[bit / 64].fetch_and(!(1 << (bit % 64)), Ordering::SeqCst),
+                }
+            }
+        }
     }
 }
 
@@ -569,7 +586,7 @@ impl LeaseWriter {
     ///
     /// [`PageError::Io`] if the file can be neither opened nor created.
     pub fn create(path: &Path, mode: u32) -> Result<Self, PageError> {
-        Ok(Self { mapping: Arc::new(Mapping::open_or_create(path, mode)?) })
+        Ok(Self { mapping: Arc::new(Mapping::open_or_create(path, mode, 0)?) })
     }
 
     /// Opens the page of an earlier run of the sidecar. `None` if there is none with this layout.
@@ -647,61 +664,6 @@ impl LeaseWriter {
             deadline_ns: layout.lease_deadline_ns.load(Ordering::SeqCst),
         };
         (layout.instance_tag.load(Ordering::SeqCst) != 0).then_some(lease)
-    }
-}
-
-/// The tracked keys of one bitmap. A bit can be cleared when its last key is removed.
-#[derive(Debug)]
-struct KeyBits<K> {
-    keys: HashSet<K>,
-    /// For each bit, the number of `keys` that share it; never zero.
-    keys_of_bit: HashMap<usize, u32>,
-}
-
-impl<K> Default for KeyBits<K> {
-    fn default() -> Self {
-        Self { keys: HashSet::new(), keys_of_bit: HashMap::new() }
-    }
-}
-
-impl<K: Hash + Eq> KeyBits<K> {
-    fn insert(&mut self, bitmap: &[AtomicU64], key: K, bit: usize) {
-        if self.keys.insert(key) {
-            *self.keys_of_bit.entry(bit).or_default() += 1;
-            bitmap[bit / 64].fetch_or(1 << (bit % 64), Ordering::SeqCst);
-        }
-    }
-
-    fn remove<Q>(&mut self, bitmap: &[AtomicU64], key: &Q, bit: usize)
-    where
-        K: std::borrow::Borrow<Q>,
-        Q: Hash + Eq + ?Sized,
-    {
-        if !self.keys.remove(key) {
-            return;
-        }
-        if let Some(count) = self.keys_of_bit.get_mut(&bit) {
-            *count -= 1;
-            if *count == 0 {
-                self.keys_of_bit.remove(&bit);
-                bitmap[bit / 64].fetch_and(!(1 << (bit % 64)), Ordering::SeqCst);
-            }
-        }
-    }
-
-    fn replace(&mut self, bitmap: &[AtomicU64], keys: impl Iterator<Item = (usize, K)>) {
-        *self = Self::default();
-        for (bit, key) in keys {
-            self.insert(bitmap, key, bit);
-        }
-        // All bits of tracked keys are set now. The others are stale, and are cleared.
-        let mut wanted = vec![0_u64; bitmap.len()];
-        for bit in self.keys_of_bit.keys() {
-            wanted[bit / 64] |= 1 << (bit % 64);
-        }
-        for (word, wanted) in bitmap.iter().zip(wanted) {
-            word.fetch_and(wanted, Ordering::SeqCst);
-        }
     }
 }
 
@@ -804,13 +766,13 @@ impl PageReader {
 
     /// Whether this persistent id may be tracked. Never a false negative.
     pub fn may_track_id(&self, persistent_id: u32) -> bool {
-        is_set(&self.mapping.layout().ids, id_bit(persistent_id))
+        self.may_have(Kind::Open.key(persistent_id.to_be_bytes()))
     }
 
     /// Whether this open may belong, or may have belonged, to another node. Never a false negative.
     pub fn must_ask_before_read(&self, persistent_id: u32) -> bool {
         let layout = self.mapping.layout();
-        is_set(&layout.elsewhere, id_bit(persistent_id))
+        self.may_have(Kind::RemoteOpen.key(persistent_id.to_be_bytes()))
             || layout.look_at_all.load(Ordering::SeqCst) & ALL_OPENS != 0
     }
 
@@ -822,17 +784,17 @@ impl PageReader {
 
     /// Whether this file id may be tracked. Never a false negative.
     pub fn may_track_file(&self, file_id: &[u8]) -> bool {
-        is_set(&self.mapping.layout().files, key_bit(file_id))
+        self.may_have(Kind::File.key(file_id))
     }
 
     /// Whether this file may have several tracked opens. Never a false negative.
     pub fn may_share_file(&self, file_id: &[u8]) -> bool {
-        self.may_track_file(&shared(file_id))
+        self.may_have(Kind::SharedFile.key(file_id))
     }
 
     /// Whether this file may have to be deleted for a dead process. Never a false negative.
     pub fn may_delete_file(&self, file_id: &[u8]) -> bool {
-        self.may_track_file(file_id) && self.may_track_file(&deleted(file_id))
+        self.may_track_file(file_id) && self.may_have(Kind::DeletedFile.key(file_id))
     }
 
     /// See [`PageWriter::set_rehearsal_port`]. 0 if the sidecar is of a release without rehearsals.
@@ -847,7 +809,12 @@ impl PageReader {
 
     /// Whether this lease may be tracked. Never a false negative.
     pub fn may_track_lease(&self, lease: &[u8]) -> bool {
-        is_set(&self.mapping.layout().leases, key_bit(lease))
+        self.may_have(Kind::Lease.key(lease))
+    }
+
+    fn may_have(&self, key: Key) -> bool {
+        let filter = self.mapping.filter();
+        key.bits(filter).iter().all(|bit| filter[bit / 64].load(Ordering::SeqCst) & (1 << (bit % 64)) != 0)
     }
 }
 
@@ -863,6 +830,8 @@ fn c_path(path: &Path) -> Result<CString, PageError> {
 #[derive(Debug)]
 struct Mapping {
     layout: NonNull<PageLayout>,
+    /// In bytes, with the filter.
+    len: usize,
     /// Device and inode.
     file: (libc::dev_t, libc::ino_t),
 }
@@ -873,12 +842,12 @@ unsafe impl Send for Mapping {}
 unsafe impl Sync for Mapping {}
 
 impl Mapping {
-    fn open_or_create(path: &Path, mode: u32) -> Result<Self, PageError> {
+    fn open_or_create(path: &Path, mode: u32, opens_max: usize) -> Result<Self, PageError> {
         match Self::open(&c_path(path)?, libc::O_RDWR) {
             Ok(mapping) => Ok(mapping),
             // With these two errors, there is no page to keep. Any other error may be temporary.
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData) => {
-                Self::create(path, mode)
+                Self::create(path, mode, HEADER_LEN + 8 * opens_max.clamp(FILTER_WORDS_MIN, FILTER_WORDS_MAX))
             }
             Err(source) => Err(PageError::Io { operation: "open", path: path.to_owned(), source }),
         }
@@ -886,19 +855,19 @@ impl Mapping {
 
     /// Creates a new page under a temporary name and then renames it. So no process maps an incomplete page,
     /// and a page in use is never overwritten.
-    fn create(path: &Path, mode: u32) -> Result<Self, PageError> {
+    fn create(path: &Path, mode: u32, len: usize) -> Result<Self, PageError> {
         let failed = |operation| move |source| PageError::Io { operation, path: path.to_owned(), source };
         let mut new_path = path.as_os_str().to_owned();
         new_path.push(".new");
         let new_path = PathBuf::from(new_path);
 
-        let mut header = Vec::with_capacity(PAGE_LEN);
+        let mut header = Vec::with_capacity(len);
         header.extend_from_slice(&MAGIC.to_le_bytes());
         header.extend_from_slice(&LAYOUT_VERSION.to_le_bytes());
-        header.extend_from_slice(&(PAGE_LEN as u32).to_le_bytes());
+        header.extend_from_slice(&(len as u32).to_le_bytes());
         header.resize(mem::offset_of!(PageLayout, node_slot), 0);
         header.extend_from_slice(&NO_SLOT.to_le_bytes());
-        header.resize(PAGE_LEN, 0);
+        header.resize(len, 0);
         match std::fs::remove_file(&new_path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed("remove")(error)),
             _ => {}
@@ -935,36 +904,43 @@ impl Mapping {
         let is_own = stat.st_uid == unsafe { libc::geteuid() };
         // Check the size before mapping: reading beyond the end of the file would raise SIGBUS. A writer also
         // checks the owner, because another user could truncate the file later.
-        if stat.st_size != PAGE_LEN as libc::off_t || (writable && !is_own) {
+        let len = usize::try_from(stat.st_size).unwrap_or_default();
+        if len < HEADER_LEN + 8 * FILTER_WORDS_MIN || (writable && !is_own) {
             return Err(io::ErrorKind::InvalidData.into());
         }
         let protection = if writable { libc::PROT_READ | libc::PROT_WRITE } else { libc::PROT_READ };
         // SAFETY: a new shared mapping at an address of the kernel's choice touches nothing that exists.
-        let address = unsafe { libc::mmap(ptr::null_mut(), PAGE_LEN, protection, libc::MAP_SHARED, fd, 0) };
+        let address = unsafe { libc::mmap(ptr::null_mut(), len, protection, libc::MAP_SHARED, fd, 0) };
         if address == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
         let layout = NonNull::new(address.cast::<PageLayout>()).ok_or(io::ErrorKind::InvalidData)?;
-        let mapping = Self { layout, file: (stat.st_dev, stat.st_ino) };
+        let mapping = Self { layout, len, file: (stat.st_dev, stat.st_ino) };
         let header = mapping.layout();
         let sound = header.magic.load(Ordering::SeqCst) == MAGIC
             && header.layout_version.load(Ordering::SeqCst) == LAYOUT_VERSION
-            && header.page_len.load(Ordering::SeqCst) == PAGE_LEN as u32;
+            && header.page_len.load(Ordering::SeqCst) == len as u32;
         if sound { Ok(mapping) } else { Err(io::ErrorKind::InvalidData.into()) }
     }
 
     fn layout(&self) -> &PageLayout {
-        // SAFETY: the mapping is PAGE_LEN = size_of::<PageLayout>() bytes long, page-aligned, and lives as
+        // SAFETY: the mapping is longer than a `PageLayout`, page-aligned, and lives as
         // long as `self`. All fields are atomic, so writes by the other process are no data race. A reader
         // only loads, which is allowed on a read-only mapping.
         unsafe { self.layout.as_ref() }
+    }
+
+    /// Never empty.
+    fn filter(&self) -> &[AtomicU64] {
+        // SAFETY: as above, for the rest of the mapping.
+        unsafe { std::slice::from_raw_parts(self.layout.add(1).cast().as_ptr(), (self.len - HEADER_LEN) / 8) }
     }
 }
 
 impl Drop for Mapping {
     fn drop(&mut self) {
         // SAFETY: mapped with this address and length in `map`, and no reference into it outlives `self`.
-        unsafe { libc::munmap(self.layout.as_ptr().cast(), PAGE_LEN) };
+        unsafe { libc::munmap(self.layout.as_ptr().cast(), self.len) };
     }
 }
 
@@ -972,7 +948,7 @@ impl Drop for Mapping {
 mod tests {
     use super::*;
 
-    const LIMITS: Limits = Limits { fence_tick_ns: 50_000_000 };
+    const LIMITS: Limits = Limits { fence_tick_ns: 50_000_000, opens_max: 10_000 };
 
     struct TestDir(tempfile::TempDir);
 
@@ -1071,34 +1047,24 @@ mod tests {
         }
     }
 
-    /// If a node used only part of the bitmap, smbd would run out of ids long before the limit of opens.
     #[test]
-    fn the_ids_of_each_node_use_the_whole_bitmap() {
-        for slot in 0..NODE_SLOTS {
-            let mut used = vec![false; ID_BITS];
-            (slot..=u32::MAX)
-                .step_by(NODE_SLOTS as usize)
-                .take(ID_BITS)
-                .for_each(|id| used[id_bit(id)] = true);
-            assert!(used.iter().all(|used| *used), "slot {slot}");
+    fn a_used_up_budget_causes_few_false_positives_and_no_false_negative() {
+        let (dir, opens) = (TestDir::new(), 0..LIMITS.opens_max as u32);
+        let (mut writer, reader) = (dir.writer(), dir.reader());
+        for number in opens.clone().chain(opens.clone()) {
+            writer.set_id(number * NODE_SLOTS);
+            writer.mark_remote_open(number * NODE_SLOTS);
+            writer.set_file(&number.to_le_bytes());
+            writer.set_lease(&number.to_le_bytes());
         }
-    }
-
-    #[test]
-    fn a_bit_is_cleared_when_the_last_of_its_keys_goes() {
-        let dir = TestDir::new();
-        let mut writer = dir.writer();
-        let reader = dir.reader();
-        let (first, second) = (17, 16 + ID_BITS as u32);
-        assert_eq!(id_bit(first), id_bit(second));
-        writer.set_id(first);
-        writer.set_id(first);
-        writer.set_id(second);
-        writer.clear_id(first);
-        writer.clear_id(first);
-        assert!(reader.may_track_id(second));
-        writer.clear_id(second);
-        assert!(!reader.may_track_id(second));
+        let others = opens.end..opens.end + 10_000;
+        let ids = others.clone().filter(|number| reader.may_track_id(number * NODE_SLOTS)).count();
+        let files = others.filter(|number| reader.may_track_file(&number.to_le_bytes())).count();
+        assert!(ids < 200 && files < 200, "{ids} and {files} of 10,000");
+        // Many bits belong to several keys.
+        opens.clone().chain(opens.clone()).for_each(|number| writer.clear_id(number * NODE_SLOTS));
+        assert!(opens.clone().all(|number| reader.may_track_file(&number.to_le_bytes())));
+        assert!(opens.filter(|number| reader.may_track_id(number * NODE_SLOTS)).count() < 200);
     }
 
     #[test]
@@ -1174,7 +1140,7 @@ mod tests {
     fn a_foreign_file_is_replaced_and_its_readers_notice() {
         let dir = TestDir::new();
         let path = c_path(&dir.page()).expect("path");
-        std::fs::write(dir.page(), vec![0x5A; PAGE_LEN]).expect("write");
+        std::fs::write(dir.page(), vec![0x5A; 1 << 16]).expect("write");
         assert_eq!(PageReader::open(&path).expect_err("no magic").kind(), io::ErrorKind::InvalidData);
         std::fs::write(dir.page(), b"short").expect("write");
         assert_eq!(PageReader::open(&path).expect_err("too short").kind(), io::ErrorKind::InvalidData);

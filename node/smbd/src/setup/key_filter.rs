@@ -265,7 +265,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         frame::make_private_dir(directory.path()).expect("a private directory");
         let path = directory.path().join(frame::PAGE_FILE);
-        let limits = Limits { fence_tick_ns: 1 };
+        let limits = Limits { fence_tick_ns: 1, opens_max: 0 };
         let key_filter = KeyFilter::new(PageWriter::open(&path, limits).expect("a page"));
         let page =
             PageReader::open(&CString::new(path.as_os_str().as_bytes()).expect("a path")).expect("a page");

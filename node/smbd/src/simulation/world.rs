@@ -162,8 +162,9 @@ impl World {
             busy_clients: 0,
             lines: Vec::new(),
         };
-        let set =
-            SettingsChange::Set { timing: Profile::Fast.timing(), limits: Limits::DEFAULT, observes: false };
+        // A small budget gives a small shared page.
+        let limits = Limits { state_bytes_max: 1 << 20, user_bytes_max: 1 << 20, ..Limits::DEFAULT };
+        let set = SettingsChange::Set { timing: Profile::Fast.timing(), limits, observes: false };
         for change in [set, SettingsChange::Upgrade(ClusterVersion::NEWEST)] {
             let after = new.state.settings().map(|settings| settings.changed_at);
             new.commit(Command::ChangeSettings(Box::new(ChangeSettings { after, change })));

@@ -165,7 +165,7 @@ mod tests {
             let directory = tempfile::tempdir().expect("temporary directory");
             frame::make_private_dir(directory.path()).expect("private directory");
             let path = directory.path().join(frame::PAGE_FILE);
-            let limits = Limits { fence_tick_ns: 1 };
+            let limits = Limits { fence_tick_ns: 1, opens_max: 0 };
             let mut writer = PageWriter::open(&path, limits).expect("page");
             writer.set_open_global_durable_min_len(DURABLE_LEN as u32);
             let path = CString::new(path.as_os_str().as_bytes()).expect("path");

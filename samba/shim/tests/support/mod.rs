@@ -163,7 +163,7 @@ impl Connection {
 
 impl FakeSidecar {
     fn start(run_dir: &Path) -> Self {
-        let limits = Limits { fence_tick_ns: nanos(FENCE_TICK) };
+        let limits = Limits { fence_tick_ns: nanos(FENCE_TICK), opens_max: 0 };
         frame::make_private_dir(run_dir).expect("private directory");
         let mut page = PageWriter::open(&run_dir.join(frame::PAGE_FILE), limits).expect("page");
         page.set_open_global_durable_min_len(DURABLE_LEN);
