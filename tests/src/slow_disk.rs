@@ -46,10 +46,22 @@ pub(crate) fn delay_syncs(command: &mut Command, delay: Duration, hang_while: &P
 /// # Errors
 /// If it cannot be compiled.
 pub fn for_smbd(delay: Duration) -> io::Result<Preload> {
-    let mut source = "#include <sys/syscall.h>\n#include <unistd.h>\n".to_owned();
+    counting_for_smbd(delay, Path::new("/dev/null"))
+}
+
+/// The same, and each sync appends one byte to the file `counter`, which all users must be able to write.
+pub(crate) fn counting_for_smbd(delay: Duration, counter: &Path) -> io::Result<Preload> {
     let micros = delay.as_micros();
+    let mut source = format!(
+        "#include <fcntl.h>\n#include <sys/syscall.h>\n#include <unistd.h>\n\
+         static void before(void) {{
+             int counter = open({counter:?}, O_WRONLY | O_APPEND);
+             if (write(counter, \"\", 1) == 1) close(counter);
+             if ({micros}) usleep({micros});
+         }}\n"
+    );
     for sync in ["fsync", "fdatasync", "syncfs"] {
-        source += &format!("int {sync}(int fd) {{ usleep({micros}); return syscall(SYS_{sync}, fd); }}\n");
+        source += &format!("int {sync}(int fd) {{ before(); return syscall(SYS_{sync}, fd); }}\n");
     }
     Preload::compile(&source)
 }

@@ -135,10 +135,11 @@ impl Replica {
     }
 
     /// Registers an instance of this node's SMB service, and waits until this node has applied the
-    /// registration. Returns `None` if the cluster refuses the instance, which must then exit. An instance that
-    /// is already registered keeps its arbiter.
+    /// registration. Returns `None` if the cluster refuses the instance, which must then exit. An instance
+    /// that is already registered keeps its arbiter.
     ///
-    /// While this process is shutting down, this does not return: the instance registers with the next sidecar.
+    /// While this process is shutting down, this does not return: the instance registers with the next
+    /// sidecar.
     pub async fn register(&self, instance: Instance, arbiter: Arbiter) -> Option<Registered> {
         let node = self.id();
         let registration = Command::RegisterNode { node, instance, arbiter };
@@ -163,7 +164,8 @@ impl Replica {
         Some(Registered { owner, proposer, ended })
     }
 
-    /// Declares an incarnation of this node down. The caller must ensure that none of its processes still serves.
+    /// Declares an incarnation of this node down. The caller must ensure that none of its processes still
+    /// serves.
     pub async fn declare_down(&self, owner: Owner) {
         let declaration =
             Command::NodeDown { node: owner.node, incarnation: owner.incarnation, silence: None };

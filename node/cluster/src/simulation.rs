@@ -37,9 +37,9 @@
 //!
 //! The nodes run the code of `holdfast run` from the stores to the SMB server's requests, with the default
 //! or the short timeout. [`crate::os`] gives them connections, threads and the log. Functions of
-//! libc are replaced for their clocks and random numbers (`tests/seeds`). Each node has a tokio runtime of its own,
-//! whose time only passes when the world says so. A second of a cluster takes about a second of processor
-//! time.
+//! libc are replaced for their clocks and random numbers (`tests/seeds`). Each node has a tokio runtime of
+//! its own, whose time only passes when the world says so. A second of a cluster takes about a second of
+//! processor time.
 //!
 //! # What a seed reproduces
 //!

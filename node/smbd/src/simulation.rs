@@ -120,7 +120,7 @@ impl Simulation<'_> {
     fn run_seed(&mut self) {
         world(|world| world.has_faults = true);
         (1..=CLIENTS).for_each(|client| clients::spawn(clients::work(client)));
-        let mut repairs = Vec::new();
+        let mut repairs: Vec<(u64, &str, u64)> = Vec::new();
         let mut faults = 0..FAULTS;
         while !faults.is_empty() || !repairs.is_empty() {
             let now_ms = world(|world| world.now_ms);
@@ -147,8 +147,8 @@ impl Simulation<'_> {
     }
 }
 
-/// A command is an event with its node, a request with its client and perhaps a node, or `wait`. It runs until
-/// all is quiet, or `until` a line of its output has that text.
+/// A command is an event with its node, a request with its client and perhaps a node, or `wait`. It runs
+/// until all is quiet, or `until` a line of its output has that text.
 impl goldenscript::Runner for Simulation<'_> {
     type Command = goldenscript::Command;
 

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use frame::frame::{MAX_FRAME, PROTOCOL};
-use frame::{Database, Record, RecordKey, Reply, Request, TdbError};
+use frame::{Database, Record, Reply, Request, TdbError};
 
 use crate::sidecar::{Sidecar, Site, assert_says};
 use crate::smbd::{INSTANCE, Smbd, encoded, hello, store};
@@ -66,7 +66,7 @@ fn an_invalid_frame_only_ends_its_connection() {
     for text in [
         &format!("cannot decode a frame from process {pid}"),
         "frame length 0 is outside",
-        "sent a store where a hello was",
+        "sent Store where a hello was",
     ] {
         sidecar.wait_for_log(text);
     }
@@ -202,22 +202,10 @@ fn a_claim_of_a_purged_open_is_refused() {
     assert_eq!(smbd.tree_connect("data").expect("an answer"), Some(Reply::Proceed));
 
     let claimed = open_global(include_str!("../../../samba/testdata/v4_17/rwh_v2_locks_reclaimed.txt"));
-    let away = open_global(include_str!("../../../samba/testdata/v4_17/rwh_v2_locks_disconnected.txt"));
-    assert_eq!(claimed.key, away.key, "one open");
-    let value = claimed.value.expect("it is there");
-    let mut reply = smbd.ask(&store(Database::OpenGlobal, claimed.key, value));
-    let mut asked_for = Vec::new();
-    while let Ok(Some(Reply::Need { keys })) = reply {
-        let records = keys.into_iter().map(|RecordKey { database, key }| {
-            asked_for.push(database);
-            // Only this record is left.
-            let value = away.value.clone().filter(|_| database == Database::OpenGlobal);
-            Record { database, key, value }
-        });
-        reply = smbd.give(records.collect());
-    }
-    assert_eq!(reply.expect("an answer"), Some(Reply::Refuse { tdb_error: TdbError::NoExist }));
-    assert!(asked_for.contains(&Database::OpenGlobal), "refused without a look: {asked_for:?}");
+    let (value, intent, file_state) =
+        (claimed.value.expect("it is there"), frame::Intent::Claim, <_>::default());
+    let claim = Request::StoreOpen { open: 1, intent, value, tree_id: 1, deletes_file: false, file_state };
+    assert_eq!(smbd.ask(&claim).expect("an answer"), Some(Reply::Refuse { tdb_error: TdbError::NoExist }));
     assert_serves(&mut sidecar, &site);
 }
 

@@ -239,6 +239,12 @@ pub enum Request {
         /// The new state.
         state: HandleState,
     },
+    /// Reports changes of an open's share modes, lease and locks that the process has stored without asking.
+    /// These records come ahead of the request. Only what they say about this open counts.
+    CatchUp {
+        /// The open.
+        open: u32,
+    },
     /// Announces changes of a tracked file. `smbd` makes the changes regardless of the reply. Unless the
     /// reply is [`Reply::Proceed`], `smbd` syncs each change before acknowledging it.
     Changing {
@@ -524,6 +530,7 @@ messages!(Request {
     0x15 => Deleted { file, result, status },
     0x16 => Rehearse { port, result },
     0x17 => NotGranted { tree_id },
+    0x18 => CatchUp { open },
     0x20 => Unreported { database, key },
     0x21 => Mirror { database, key, stored },
     0x30 => TreeConnect { tree_id, share, is_home, is_smb1 },
@@ -866,6 +873,7 @@ mod tests {
             Request::ReclaimRefused { open: 9, tree_id: 7, refusal: Refusal::NotTriedReadOnly },
             Request::Opening { file: [7; 24], path: b"a/b".to_vec(), may_write: true },
             Request::NextDeletion,
+            Request::CatchUp { open: 9 },
             Request::Mirror { database: Database::Leases, key: vec![1; 32], stored: vec![2; 40] },
             Request::Unreported { database: Database::Locking, key: vec![1; 24] },
             Request::Deleted { file: [7; 24], result: Deleted::Failed, status: 0xC000_0022 },

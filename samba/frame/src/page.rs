@@ -81,8 +81,8 @@ pub const NODE_SLOTS: u32 = 8;
 const MAGIC: u64 = u64::from_le_bytes(*b"HOLDFAST");
 const NO_SLOT: u32 = 0xFF;
 
-/// The filter has one word for each open of the budget, within these bounds. An open has up to four keys, so a
-/// used-up budget causes 1.4 % false positives.
+/// The filter has one word for each open of the budget, within these bounds. An open has up to four keys, so
+/// a used-up budget causes 1.4 % false positives.
 const FILTER_WORDS_MIN: usize = 1 << 12;
 const FILTER_WORDS_MAX: usize = 1 << 22;
 

@@ -75,8 +75,7 @@ const HELLO_ID: u32 = 0;
 /// A [passive](fence::is_passive) process sends no request, and always gets `Proceed`.
 pub(crate) fn ask(request: &Request) -> Option<Reply> {
     fence::child::adopt();
-    deferred::send_all();
-    ask_now(request, Vec::new())
+    if deferred::before_request(request) { Some(Reply::Proceed) } else { ask_now(request, Vec::new()) }
 }
 
 /// `expected` are records that the sidecar will probably need.

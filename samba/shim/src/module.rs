@@ -59,9 +59,10 @@ use std::sync::{Once, OnceLock};
 
 pub(crate) use self::create_contexts::is_reclaim;
 pub(crate) use self::create_file::{
-    NewOpen, has_changed_nothing, is_claiming, may_defer, new_open, withhold_durability,
+    NewOpen, deferrable, has_changed_nothing, is_claiming, new_open, sync_new_open_during,
+    withhold_durability,
 };
-pub(crate) use self::files::closes_only_open;
+pub(crate) use self::files::{closes_only_open, may_postpone};
 pub(crate) use self::own_opens::own_opens;
 pub(crate) use self::persistent_locks::locks_are_read;
 use crate::abi::smbd;

@@ -32,6 +32,9 @@ use crate::{connection, fence, module};
 /// for that lock.
 const HASH_SIZE: c_int = 10007;
 
+/// The longest record whose report is postponed. All records of a report must fit into one frame.
+const POSTPONED_LEN_MAX: usize = frame::frame::MAX_FRAME / 8;
+
 /// Remembers which database was opened. Opening any of the five watched databases starts the instance.
 ///
 /// # Safety
@@ -358,9 +361,12 @@ fn instead_of_storing(
     database: Database,
     key: &[u8],
     value_len: usize,
-    value: impl FnOnce() -> Option<Vec<u8>>,
+    value: impl Fn() -> Option<Vec<u8>>,
 ) -> Option<c_int> {
     recent::note(database, key);
+    if value_len <= POSTPONED_LEN_MAX && is_postponed(database, key, &value) {
+        return None;
+    }
     let open =
         open_of(database, key).map(|open| (open, own_opens(|own| own.store(open, module::is_claiming()))));
     let module::NewOpen { tree_id, deletes_file, file_state, file } = module::new_open();
@@ -379,6 +385,14 @@ fn instead_of_storing(
     })
 }
 
+/// Whether a record may get this value now, and the sidecar learns of it later: see [`deferred`].
+fn is_postponed(database: Database, key: &[u8], value: impl FnOnce() -> Option<Vec<u8>>) -> bool {
+    let Some((open, file)) = module::may_postpone(database, key) else { return false };
+    databases::set_refused(database, None);
+    let changed = |value| Record { database, key: key.to_vec(), value: Some(value) };
+    keeping_errno(|| value().is_some_and(|value| deferred::postpone(open, file.key(), changed(value))))
+}
+
 /// The open whose own record has this key.
 fn open_of(database: Database, key: &[u8]) -> Option<u32> {
     concern::global_id(key).filter(|_| database == Database::OpenGlobal)
@@ -395,6 +409,9 @@ unsafe fn instead_of_delete(tdb: *mut Context, key: Data) -> Option<c_int> {
 }
 
 fn instead_of_deleting(database: Database, key: &[u8]) -> Option<c_int> {
+    if database == Database::Brlock && is_postponed(database, key, || Some(Vec::new())) {
+        return None;
+    }
     open_of(database, key).into_iter().for_each(|open| own_opens(|own| own.remove(open)));
     instead_of(database, key, TdbWrite::Delete, |key| Some(Request::Delete { database, key }))
 }
@@ -456,11 +473,15 @@ fn instead_of(
     }
     keeping_errno(|| {
         let reply = match copy_of(key).and_then(request).ok_or(TdbError::Oom).and_then(relevant_change) {
-            Ok(Some(request @ Request::StoreOpen { intent: Intent::New, .. })) => {
-                let records = records_of_new_open(key);
-                let may_defer =
-                    records.iter().any(|it| it.database == Database::Locking && module::may_defer(&it.key));
-                deferred::grant(request, records, may_defer)
+            Ok(Some(request @ Request::StoreOpen { open, intent: Intent::New, .. })) => {
+                let grant = || deferred::grant(open, request, records_of_new_open(), module::deferrable());
+                match module::sync_new_open_during(grant) {
+                    (Some(Reply::Proceed), Err(_)) => {
+                        connection::ask(&Request::Delete { database, key: key.to_vec() })
+                            .and(Some(Reply::NotDurable))
+                    }
+                    (reply, _) => reply,
+                }
             }
             Ok(Some(request)) => connection::ask(&request),
             Ok(None) => return None,
@@ -509,10 +530,9 @@ fn refuse(database: Database, error: TdbError) {
     databases::set_refused(database, Some(error));
 }
 
-/// The records that the sidecar will need for the new open with this key.
-fn records_of_new_open(key: &[u8]) -> Vec<Record> {
+/// The records that the sidecar will need for a new open.
+fn records_of_new_open() -> Vec<Record> {
     let mut keys = recent::keys();
-    keys.push(RecordKey { database: Database::OpenGlobal, key: key.to_vec() });
     // A module such as `fruit` takes locks before the open becomes durable.
     keys.extend(recent::take_locks());
     connection::records_of(keys).unwrap_or_default()

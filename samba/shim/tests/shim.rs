@@ -176,33 +176,6 @@ fn needed_records_are_sent_as_they_are_stored() {
 }
 
 #[test(Libtdb)]
-fn the_shared_records_stored_last_are_sent_ahead_of_an_open() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(LONG);
-    let (file_id, lease_key): (Vec<u8>, Vec<u8>) = ((1..=24).collect(), vec![0x11; 32]);
-    for (database, key, value) in [
-        (Database::Locking, "00".repeat(24), "0bad"),
-        (Database::Locking, FILE_ID.to_owned(), "c0ffee"),
-        (Database::Leases, "11".repeat(32), "ea5e"),
-    ] {
-        assert_eq!(program.call(&store(database, &key, value)), "ok");
-    }
-    program.begin(&store(OPEN, "00000007", &"ab".repeat(100)));
-    let ahead = rig.sidecar.next();
-    let record = |database, key: &Vec<u8>, value| Record { database, key: key.clone(), value };
-    let expected = vec![
-        record(Database::Locking, &file_id, Some(vec![0xc0, 0xff, 0xee])),
-        record(Database::Leases, &lease_key, Some(vec![0xea, 0x5e])),
-    ];
-    assert_eq!(ahead.request, Request::Records { records: expected });
-    let asked = rig.sidecar.next();
-    assert_eq!(asked.request_id, ahead.request_id);
-    assert!(matches!(asked.request, Request::StoreOpen { .. }));
-    asked.connection.reply(asked.request_id, Reply::Proceed);
-    assert_eq!(program.answer(), "ok");
-}
-
-#[test(Libtdb)]
 fn share_modes_that_stay_the_same_are_stored_without_a_question() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
@@ -719,17 +692,13 @@ fn a_process_asks_before_it_locks_the_record_of_an_open_that_another_one_has_mad
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     let mut another = rig.observer();
-    for key in ["00000007", "00000008"] {
-        let process = if key == "00000007" { &mut another } else { &mut program };
-        assert_eq!(process.call(&store(OPEN, key, "aa")), "ok");
-    }
+    assert_eq!(another.call(&store(OPEN, "00000007", "aa")), "ok");
     let locked = |program: &mut Program, key: &str| {
         assert_eq!(program.call(&format!("lock {OPEN} {key}")), "ok");
         assert_eq!(program.call(&format!("unlock {OPEN} {key}")), "ok");
     };
     locked(&mut program, "00000007");
     (7..=9).for_each(|id| rig.sidecar.page.set_id(id));
-    locked(&mut program, "00000008");
     locked(&mut program, "00000009");
 
     program.begin(&format!("lock {OPEN} 00000007"));
@@ -739,17 +708,6 @@ fn a_process_asks_before_it_locks_the_record_of_an_open_that_another_one_has_mad
     asked.connection.reply(asked.request_id, Reply::Proceed);
     assert_eq!(program.answer(), "ok");
     assert_eq!(program.call(&format!("unlock {OPEN} 00000007")), "ok");
-
-    // The opens of its parent are not its own.
-    program.call("fork");
-    assert_eq!(program.call("reopen"), "ok");
-    let child = rig.sidecar.welcome().connection;
-    program.begin(&format!("lock {OPEN} 00000008"));
-    let asked = rig.sidecar.next();
-    assert!(asked.connection.is(&child));
-    assert_eq!(asked.request, Request::Look { database: OPEN, key: vec![0, 0, 0, 8] });
-    asked.connection.reply(asked.request_id, Reply::Proceed);
-    assert_eq!(program.answer(), "ok");
 }
 
 #[test(Libtdb)]

@@ -51,6 +51,8 @@ pub enum Workload {
     ReadFiles,
     /// Creates, writes and closes them.
     WriteFiles,
+    /// Reads files that the same client has just written.
+    ReadWritten,
     /// Opens and closes one file again and again.
     CreateClose,
     /// Saves as an office program does: writes and flushes a new file of 256 KiB, renames both versions, and
@@ -66,7 +68,7 @@ impl Workload {
     /// How many files, opens, saves, MiB or pages belong to a tree with this many files.
     fn units(self, files: u32) -> u32 {
         match self {
-            Self::ReadFiles | Self::WriteFiles | Self::CreateClose => files,
+            Self::ReadFiles | Self::WriteFiles | Self::ReadWritten | Self::CreateClose => files,
             Self::Copy | Self::Database => files / 10,
             Self::SaveDocument => files / 25,
         }
@@ -93,12 +95,12 @@ impl Workload {
             Ok(open.is_durable().then_some(open).ok_or("the server granted no durable handle")?)
         };
         match self {
-            Self::ReadFiles | Self::WriteFiles => {
+            Self::ReadFiles | Self::WriteFiles | Self::ReadWritten => {
                 for number in 0..units {
                     let open = create(&format!(r"{}\{number}", number / PER_DIRECTORY)).await?;
                     match self {
-                        Self::ReadFiles => read(&open).await?,
-                        _ => write(&open, 0, &SMALL).await?,
+                        Self::WriteFiles => write(&open, 0, &SMALL).await?,
+                        _ => read(&open).await?,
                     }
                     open.close().await?;
                 }
@@ -164,7 +166,9 @@ pub struct EverydayBenchmark {
     /// Each with the address at which clients reach it.
     servers: Vec<(Server, SocketAddr)>,
     _network: RelayNetwork,
-    _slow_syncs: Option<Preload>,
+    _slow_syncs: Preload,
+    /// One byte for each sync of an `smbd`.
+    syncs: tempfile::NamedTempFile,
 }
 
 impl EverydayBenchmark {
@@ -183,11 +187,12 @@ impl EverydayBenchmark {
         // A relay takes time of its own.
         let excess = measure_round_trip(round_trip / 2).await?.saturating_sub(round_trip);
         let delay = (round_trip.saturating_sub(excess) / 2).max(round_trip / 10);
-        let is_slow = !disks.sync_delay.is_zero();
-        let slow_syncs = is_slow.then(|| slow_disk::for_smbd(disks.sync_delay)).transpose()?;
+        let syncs = tempfile::NamedTempFile::new_in("/dev/shm")?;
+        syncs.as_file().set_permissions(PermissionsExt::from_mode(0o666))?;
+        let slow_syncs = slow_disk::counting_for_smbd(disks.sync_delay, syncs.path())?;
         let smbd = |shares: [&str; 2], more_lines| SmbdOptions {
-            env: slow_syncs.iter().map(Preload::variable).collect(),
-            shares_apart: shares.map(str::to_owned).to_vec(),
+            env: [slow_syncs.variable()].into(),
+            shares_apart: shares.into_iter().chain(["held"]).map(str::to_owned).collect(),
             more_lines,
             ..SmbdOptions::default()
         };
@@ -197,14 +202,15 @@ impl EverydayBenchmark {
         // A copy keeps all processors busy, and no node is to be declared down for that.
         let cluster = ClusterOptions::with_samba(program, tools.clone()).with_profile(profile);
         let (smbd, wires) = (smbd([strict, relaxed], modes), !delay.is_zero());
-        let cluster = ClusterOptions { disks, smbd, wires, wire_delay: delay, ..cluster };
+        let mut cluster = ClusterOptions { disks, smbd, wires, wire_delay: delay, ..cluster };
+        cluster.limits.extend([("user_bytes_max", statedb::Limits::DEFAULT.state_bytes_max)]);
         let (mut network, mut servers) = (RelayNetwork::with_delay(delay), Vec::new());
         for server in [Server::one(tools.clone(), alone).await?, Server::cluster(cluster).await?] {
             let address = reach(&mut network, server.endpoint().1, delay)?;
             servers.push((server, address));
         }
         let round_trip = measure_round_trip(delay).await?;
-        Ok(Self { round_trip, servers, _network: network, _slow_syncs: slow_syncs })
+        Ok(Self { round_trip, servers, syncs, _network: network, _slow_syncs: slow_syncs })
     }
 
     /// Divides a workload among at least one client. Returns for each share the elapsed time divided by the
@@ -214,9 +220,9 @@ impl EverydayBenchmark {
         workload: Workload,
         files: u32,
         clients: u32,
-    ) -> Result<[Duration; 4], Box<dyn Error>> {
+    ) -> Result<[Cost; 4], Box<dyn Error>> {
         let units = (workload.units(files) / TURNS / clients).max(1);
-        let (mut shares, mut times) = (Vec::new(), <[Vec<Duration>; 4]>::default());
+        let (mut shares, mut times) = (Vec::new(), <[Vec<Cost>; 4]>::default());
         for (number, name) in Self::SHARES.into_iter().enumerate() {
             let (server, address) = &self.servers[number / 2];
             let connect = async |_| {
@@ -232,22 +238,73 @@ impl EverydayBenchmark {
                 homes.clone().try_for_each(|home| workload.prepare(&dir.join(home.to_string()), units))?;
                 // No share pays for what the previous one has left in the page cache.
                 syncfs(fs::File::open(dir)?)?;
-                let started = Instant::now();
+                for (tree, home) in
+                    trees.iter().zip(homes.clone()).filter(|_| workload == Workload::ReadWritten)
+                {
+                    Workload::WriteFiles.run(tree, home, units).await?;
+                }
+                let (before, started) = (self.counts(number / 2).await?, Instant::now());
                 try_join_all(trees.iter().zip(homes).map(|(tree, home)| workload.run(tree, home, units)))
                     .await?;
-                times[number].push(started.elapsed() / (units * clients));
+                let (time, after) = (started.elapsed() / (units * clients), self.counts(number / 2).await?);
+                let [entries, syncs] =
+                    [0, 1].map(|at| (after[at] - before[at]) as f64 / f64::from(units * clients));
+                times[number].push(Cost { time, entries, syncs });
             }
         }
         for (_, dir) in shares {
             fs::read_dir(dir)?.try_for_each(|home| fs::remove_dir_all(home?.path()))?;
         }
-        Ok(times.map(median))
+        Ok(times.map(|costs| median(costs, |cost| cost.time)))
+    }
+
+    /// Makes durable opens in the cluster, which last as long as the result.
+    ///
+    /// # Errors
+    /// If one is not durable.
+    pub async fn hold(&self, opens: u32) -> Result<Vec<Vec<Opened>>, Box<dyn Error>> {
+        let (server, address) = &self.servers[1];
+        // Samba allows a connection 16,384 opens.
+        let of_client = async |first: u32| -> Result<_, Box<dyn Error>> {
+            let (home, mut held) = (format!("held-{first}"), Vec::new());
+            let count = (opens - first).min(10_000);
+            Workload::ReadFiles.prepare(&server.dir_of("held").join(&home), count)?;
+            let share =
+                Client::new(server.endpoint().0).connect(*address).await?.tree_connect("held").await?;
+            for number in 0..count {
+                let path = format!(r"{home}\{}\{number}", number / PER_DIRECTORY);
+                let open = share.create(CreateRequest::durable_v2_with_lease(path)).await?;
+                held.push(open.is_durable().then_some(open).ok_or("the budget is used up")?);
+            }
+            Ok(held)
+        };
+        try_join_all((0..opens).step_by(10_000).map(of_client)).await
+    }
+
+    /// The log entries of a server so far, and the syncs of all.
+    async fn counts(&self, server: usize) -> Result<[u64; 2], Box<dyn Error>> {
+        let entries = match &self.servers[server].0 {
+            Server::Cluster { cluster, node } => cluster.status(*node).await?.applied_index,
+            Server::One(_) => None,
+        };
+        Ok([entries.unwrap_or_default(), self.syncs.as_file().metadata()?.len()])
     }
 }
 
-fn median(mut times: Vec<Duration>) -> Duration {
-    times.sort();
-    times[times.len() / 2]
+/// What one unit of work takes.
+#[derive(Clone, Copy, Debug)]
+pub struct Cost {
+    /// For its client.
+    pub time: Duration,
+    /// The committed log entries, also those for which no client waits.
+    pub entries: f64,
+    /// The syncs of files and directories by `smbd`.
+    pub syncs: f64,
+}
+
+fn median<T>(mut all: Vec<T>, time: fn(&T) -> Duration) -> T {
+    all.sort_by_key(time);
+    all.swap_remove(all.len() / 2)
 }
 
 /// The address through which `target` is reached with the delay of `network`.
@@ -273,5 +330,5 @@ async fn measure_round_trip(delay: Duration) -> io::Result<Duration> {
         near.read_exact(&mut message).await?;
         times.push(started.elapsed());
     }
-    Ok(median(times))
+    Ok(median(times, |time| *time))
 }

@@ -69,6 +69,9 @@ struct Arguments {
     /// Number of small files in everyday work, whose other sizes follow from it; 0 skips this part.
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     files: u32,
+    /// Number of other durable opens in the cluster during everyday work.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    beside: u32,
     /// The kinds of everyday work.
     #[arg(long, value_name = "WORK", value_enum, value_delimiter = ',', default_values_t = Workload::value_variants().to_vec())]
     workloads: Vec<Workload>,
@@ -497,20 +500,25 @@ async fn everyday(
         round_trip,
     )
     .await?;
+    let _held = benchmark.hold(arguments.beside).await?;
     let (files, round_trip_ms) = (arguments.files, benchmark.round_trip.as_secs_f64() * 1000.0);
-    println!("Everyday work with {files} files: ms for each file, open, save, MiB or page, and ÷ plain.");
+    println!(
+        "Everyday work with {files} files. For each file, open, save, MiB or page: ms, ÷ plain, log entries, syncs."
+    );
     println!("One round trip takes {round_trip_ms:.3} ms. That is the lower bound of a commit.\n");
-    println!("    {:<15}clients{}", "", EverydayBenchmark::SHARES.map(|name| format!("{name:>17}")).concat());
+    println!("    {:<15}clients{}", "", EverydayBenchmark::SHARES.map(|name| format!("{name:>23}")).concat());
     let mut document = json!({ "files": files, "round_trip_ms": round_trip_ms });
     for &workload in &arguments.workloads {
         let name = workload.to_possible_value().expect("none is hidden").get_name().to_owned();
         for clients in &arguments.clients {
             let times = benchmark.times(workload, files, clients.get()).await?;
             print!("    {name:<15}{clients:>7}");
-            for (share, time) in EverydayBenchmark::SHARES.into_iter().zip(times) {
-                let (ms, ratio) = (time.as_secs_f64() * 1000.0, time.div_duration_f64(times[0]));
-                print!("{ms:>10.3}{ratio:>7.2}");
-                document[&name][clients.to_string()][share] = json!({ "ms": ms, "to_plain": ratio });
+            for (share, cost) in EverydayBenchmark::SHARES.into_iter().zip(times) {
+                let (ms, ratio) =
+                    (cost.time.as_secs_f64() * 1000.0, cost.time.div_duration_f64(times[0].time));
+                print!("{ms:>8.3}{ratio:>6.2}{:>5.1}{:>4.1}", cost.entries, cost.syncs);
+                document[&name][clients.to_string()][share] =
+                    json!({ "ms": ms, "to_plain": ratio, "log_entries": cost.entries, "syncs": cost.syncs });
             }
             println!();
         }

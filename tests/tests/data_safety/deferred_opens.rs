@@ -1,4 +1,4 @@
-//! In a `relaxed` share, an open that has changed nothing is replicated after its response.
+//! In a `relaxed` share, an open that has changed nothing, or is dirty, is replicated after its response.
 
 use std::{
     fs,
@@ -74,7 +74,7 @@ async fn an_idle_a_locked_and_a_disconnected_open_survive() {
 }
 
 #[test(Samba, Long, Alone)]
-async fn nothing_but_an_exclusive_open_of_an_existing_file_is_answered_before_its_commit() {
+async fn only_an_exclusive_open_and_its_dirty_changes_are_answered_before_a_commit() {
     let scene = Scene::start(Mode::Relaxed, &samba()).await;
     for step in ["open", "create", "share", "write", "lock", "flush", "rename", "delete"] {
         let client = client_with(&scene, step).await;
@@ -96,8 +96,9 @@ async fn nothing_but_an_exclusive_open_of_an_existing_file_is_answered_before_it
         };
         scene.cluster.pause_sidecar(0);
         // An answer that must come gets most of the service lease.
-        let limit = if step == "open" { 4 * BLOCKED_AFTER } else { BLOCKED_AFTER };
-        assert_eq!(timeout(limit, take_step).await.map(Result::unwrap).is_ok(), step == "open", "{step}");
+        let is_early = ["open", "create", "write", "rename"].contains(&step);
+        let limit = if is_early { 4 * BLOCKED_AFTER } else { BLOCKED_AFTER };
+        assert_eq!(timeout(limit, take_step).await.map(Result::unwrap).is_ok(), is_early, "{step}");
         scene.cluster.resume_sidecar(0);
         wait::let_pass("a renewal of the service lease", BLOCKED_AFTER).await;
     }
@@ -108,9 +109,12 @@ async fn a_death_before_the_commit_or_after_an_early_write_loses_the_handle_with
     let mut scene = Scene::start(Mode::Relaxed, &samba()).await;
     let (reader, writer) = (client_with(&scene, "read").await, client_with(&scene, "written").await);
     let written = writer.open("written").await;
-    written.write(0, NEW).await.unwrap();
-    // Longer than the delay, and shorter than the time until the background sync.
-    wait::let_pass("the delay of the commit", Duration::from_millis(50)).await;
+    // A file that keeps changing is replicated after two seconds, as dirty.
+    let began_at = Instant::now();
+    while began_at.elapsed() < Duration::from_secs(3) {
+        written.write(0, NEW).await.unwrap();
+        wait::let_pass("less than the time until the background sync", Duration::from_millis(50)).await;
+    }
     scene.cluster.pause_sidecar(0);
     let read = reader.open("read").await;
 
@@ -123,6 +127,38 @@ async fn a_death_before_the_commit_or_after_an_early_write_loses_the_handle_with
     }
     // Not only because the file has changed: after a power cut, it would look as before.
     assert_eq!(close_reason(&scene.finished_failover().await, &written), "dirty");
+}
+
+/// One open is known to the cluster before it becomes dirty, and one is not. Plain Samba is the control.
+#[test(EverySamba, Ci)]
+async fn the_locks_and_the_name_of_a_dirty_open_are_replicated_when_it_is_clean() {
+    for mode in [Mode::Plain, Mode::Relaxed] {
+        let mut scene = Scene::start(mode, &samba()).await;
+        let (client, mut opens) = (scene.client().await, Vec::new());
+        for path in ["known", "deferred"] {
+            let (open, name) = (client.open(path).await, format!("renamed {path}"));
+            open.write(0, NEW).await.unwrap();
+            open.lock(&[LockElement::exclusive(0, 1), LockElement::exclusive(1, 1)]).await.unwrap();
+            open.rename(&name, false).await.unwrap();
+            open.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
+            open.flush().await.unwrap();
+            opens.push((open, name));
+        }
+        wait::until!(
+            mode == Mode::Plain || scene.handles() == ["renamed deferred", "renamed known"],
+            "the names"
+        );
+
+        scene.fail([&client]).await;
+
+        let client = scene.again(&client).await;
+        for (open, name) in opens {
+            let open = client.reclaim_as(&open, &name).await.unwrap();
+            assert_eq!(open.read(0, 100).await.unwrap(), NEW);
+            assert!(open.lock(&[LockElement::unlock(0, 1)]).await.is_err());
+            open.lock(&[LockElement::unlock(1, 1)]).await.unwrap();
+        }
+    }
 }
 
 #[test(Samba, Long)]

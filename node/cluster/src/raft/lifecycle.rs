@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use openraft::SnapshotPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
@@ -227,7 +228,12 @@ impl RaftNode {
     /// # Errors
     ///
     /// If the data directory is in use, damaged, or cannot be written.
-    pub async fn start(mut config: RaftNodeConfig) -> Result<Arc<Self>, StartError> {
+    pub fn start(config: RaftNodeConfig) -> BoxFuture<'static, Result<Arc<Self>, StartError>> {
+        // Otherwise each crate that calls this would compile all of openraft's generic code again.
+        Box::pin(Self::load_and_start(config))
+    }
+
+    async fn load_and_start(mut config: RaftNodeConfig) -> Result<Arc<Self>, StartError> {
         let stored = config.open_generation().await?;
         let identity = config.identity(stored.generation).await?;
         // The liveness thread starts first, because loading the state may take as long as a service lease. So

@@ -1,8 +1,9 @@
 //! Turns the records that `smbd` is about to store into requests to the cluster.
 //!
 //! **Commit before response.** `smbd` blocks in its store until the sidecar replies, and only then responds
-//! to its client. The sidecar replies after the commit, except for a CLOSE and for the end of a reclaim, which promise nothing
-//! that a failure could break. In a `relaxed` share, the shim may defer the request for a new open.
+//! to its client. The sidecar replies after the commit, except for a CLOSE and for the end of a reclaim,
+//! which promise nothing that a failure could break. In a `relaxed` share, the shim may defer the request for
+//! a new open.
 //!
 //! This module handles the open's own record: a new open, a claim, the loss of a client, a close. Its
 //! submodules handle the records that several opens share, and the state that is in no record. Changes that
@@ -186,6 +187,7 @@ impl Capture {
             (Handle { state, .. }, Scope::Open(open)) => {
                 handle_state::handle_changed(opens, open, state).await?
             }
+            (CatchUp { .. }, Scope::Open(open)) => shared_records::catch_up(opens, open, connection).await?,
             (Store { value, .. }, Scope::Record(record)) => {
                 shared_record_changed(opens, record, Some(value), connection).await?
             }
@@ -250,7 +252,6 @@ impl Capture {
                 let reply = self.protect_new(share, value, create, connection).await;
                 if !matches!(reply, Ok(Reply::Proceed) | Err(Refused::Connection(_))) {
                     // If the request was deferred, the client already has the open, and takes it for durable.
-                    connection.forget_records();
                     if self.stored_open(id, connection).await?.is_some_and(|stored| stored.durable) {
                         self.opens.degraded.found(vec![id]);
                     }
@@ -261,6 +262,10 @@ impl Capture {
             (Action::Grant, Some(local), _) => self.reclaim_is_granted(local, value, claim, in_order)?,
             (Action::Update, Some(local), _) => self.opens.report_record(local, value).await?,
             (Action::Disconnect, Some(local), _) => self.disconnected(local, value, process).await?,
+            (Action::Reset, ..) => {
+                info!(durable_file_id = %id, "disconnecting a client so that it retries: its previous process still has the open");
+                return Ok(Reply::Fence);
+            }
             (Action::Proceed, ..) => {}
             (Action::NotDurable, ..) => return Ok(Reply::NotDurable),
             (Action::Skip, ..) => return Err(Refused::NotOwned(id)),
@@ -291,7 +296,10 @@ impl Capture {
         };
         let is_own = match local.process {
             None => return Ok((Standing::Kept, Some(local))),
-            Some(holder) if ![process, UNKNOWN_PROCESS].contains(&holder) => false,
+            Some(holder) if ![process, UNKNOWN_PROCESS].contains(&holder) => {
+                let leaves = self.opens.smbd.host.has_lost_client(holder).await;
+                return Ok((if leaves { Standing::Leaving } else { Standing::OtherProcess }, None));
+            }
             // Only the stored record tells a repeated request from a second claim.
             Some(_) if intent == Intent::Claim => {
                 self.stored_open(id, connection).await?.is_some_and(|it| process_of(it.holder()).is_none())

@@ -255,11 +255,6 @@ impl SmbdConnection {
         Ok(None)
     }
 
-    /// Drops the records that came with the request. Those of a deferred request are not current.
-    pub(crate) fn forget_records(&mut self) {
-        self.expected.clear();
-    }
-
     /// Like [`Self::fetch`], for the value of one record.
     pub(crate) async fn fetch_one(
         &mut self,

@@ -56,7 +56,7 @@ impl Sidecar {
         let log = Arc::new(Log {
             node,
             state: RwLock::new(State::new(Limits::DEFAULT)),
-            timeouts: CurrentTimeouts::of_file(Profile::Fast.timing()),
+            timeouts: CurrentTimeouts::of_file(statedb::Timing::from(Profile::Fast.timing())),
             applied: watch::Sender::default(),
             changes: broadcast::Sender::new(1024),
         });

@@ -312,8 +312,7 @@ impl Smbd {
         } else if was_changing {
             let (file, opens) = (file_key(self.file_id()), vec![self.id]);
             if self.is_relaxed() {
-                let value = self.stored(Brlock).unwrap_or_default();
-                self.ask(Request::Store { database: Brlock, key: file.into(), value }).await;
+                self.ask(Request::CatchUp { open: self.id }).await;
             }
             self.ask(Request::Synced { file, opens, until_ns: 1, synced: FileStamp::default() }).await;
         }
@@ -377,7 +376,10 @@ impl Smbd {
                 Some(Reply::Fence) => world(|world| world.kill(|it| it.pid == self.pid)),
                 Some(reply) => return reply,
                 None if !std::mem::replace(&mut is_sent, true) => {
-                    if matches!(request, Request::StoreOpen { intent: Intent::New, .. }) {
+                    if matches!(
+                        request,
+                        Request::StoreOpen { intent: Intent::New, .. } | Request::CatchUp { .. }
+                    ) {
                         self.send_records([Locking, Leases, Brlock].map(|it| self.key(it)).into());
                     }
                     self.send(&request);

@@ -164,7 +164,11 @@ impl World {
         };
         // A small budget gives a small shared page.
         let limits = Limits { state_bytes_max: 1 << 20, user_bytes_max: 1 << 20, ..Limits::DEFAULT };
-        let set = SettingsChange::Set { timing: Profile::Fast.timing(), limits, observes: false };
+        let set = SettingsChange::Set {
+            timing: statedb::Timing::from(Profile::Fast.timing()),
+            limits,
+            observes: false,
+        };
         for change in [set, SettingsChange::Upgrade(ClusterVersion::NEWEST)] {
             let after = new.state.settings().map(|settings| settings.changed_at);
             new.commit(Command::ChangeSettings(Box::new(ChangeSettings { after, change })));
@@ -262,7 +266,8 @@ impl World {
     fn follow(&mut self, node: NodeId) {
         let (machine, is_up) = (&self.machines[&node.0], self.state.is_service_up(node));
         let silence = Duration::from_millis(self.now_ms - machine.renewed_at_ms);
-        if is_up && silence >= Timeouts::from(Profile::Fast.timing()).node_down_after() {
+        if is_up && silence >= Timeouts::from(statedb::Timing::from(Profile::Fast.timing())).node_down_after()
+        {
             let incarnation = self.state.node(node).expect("it is up").incarnation;
             self.commit(Command::NodeDown { node, incarnation, silence: None });
         } else if machine.heard_at_ms + TICK_MS == self.now_ms

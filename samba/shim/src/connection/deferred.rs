@@ -1,114 +1,225 @@
-//! The opens of a `relaxed` share that are granted before the cluster knows them.
+//! Reports about an open that are sent after the changes that they describe.
 //!
-//! The request that would report such an open waits here for [`DELAY`]. If the client closes the open by
-//! then, the request is dropped, and the sidecar was never woken. If the process dies meanwhile, no node
-//! knows the open, so its reclaim is refused.
+//! | what | waits until | if the node dies before |
+//! |---|---|---|
+//! | a new open of a `relaxed` share | [`DELAY`] has passed | no node knows the open |
+//! | the same, if it is dirty | it is clean, or [`DIRTY_DELAY`] has passed | the same |
+//! | the locks and the name of a dirty open | the same | the cluster closes the open anyway |
+//! | a rename in a `strict` share | its sync, before the response | the client has no response |
+//!
+//! If the client closes the open by then, the report is dropped, and the sidecar was never woken.
 //!
 //! # What must stay true
 //!
-//! - A deferred open has write caching. So no other client gets at the file's data before this process has
-//!   handled a break, which stores one of the open's records.
-//! - The request is sent before this process changes one of these records, and before any other request. So
-//!   this process sends the same requests in the same order as without the delay.
+//! - Such an open is the only durable one of its file.
+//! - Unless it is dirty, it has write caching. So no other client gets at the file's data before this process
+//!   has handled a break, which stores one of the open's records.
+//! - The report is sent before any other request about its file, and before its open counts as clean.
 
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
 use std::mem::ManuallyDrop;
 use std::time::{Duration, Instant};
 
-use frame::{Database, Record, Reply, Request};
+use frame::{Database, FileState, Record, RecordKey, Reply, Request};
 
 use crate::abi::tevent::Events;
+use crate::fence;
 
 /// Long enough for a client on a LAN to read a small file and to close it.
 const DELAY: Duration = Duration::from_millis(5);
 
-/// The most opens that one process defers. Each waits for the commits of the earlier ones.
-const QUEUE_LEN_MAX: usize = 4;
+/// Longer than the background sync of a file that was written once. A file that keeps changing is reported
+/// all the same, so that operators see its handle.
+const DIRTY_DELAY: Duration = Duration::from_secs(2);
+
+/// The most clean opens that one process defers. Each waits for the commits of the earlier ones.
+const CLEAN_MAX: usize = 4;
+
+/// The most reports of one process. Each store looks at all of them.
+const QUEUE_LEN_MAX: usize = 64;
 
 struct Deferred {
+    open: u32,
+    file: [u8; 24],
+    /// [`Request::StoreOpen`] or [`Request::CatchUp`].
     request: Request,
-    /// The open's records, as they were at its CREATE.
+    /// The open's records, as this process has last stored them. In a Samba cluster, they may have moved to
+    /// another node when the report is due.
     records: Vec<Record>,
-    due_at: Instant,
+    since: Instant,
 }
 
 thread_local! {
     /// The oldest first. Never dropped: Samba may close files while the process exits.
-    static QUEUE: ManuallyDrop<RefCell<VecDeque<Deferred>>> =
-        const { ManuallyDrop::new(RefCell::new(VecDeque::new())) };
+    static QUEUE: ManuallyDrop<RefCell<Vec<Deferred>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
     static HAS_TIMER: Cell<bool> = const { Cell::new(false) };
     /// Whether the cluster has accepted the last new open. If not, it will probably refuse the next one too,
     /// whose client must then learn that it is not durable.
     static IS_ACCEPTING: Cell<bool> = const { Cell::new(false) };
 }
 
+impl Deferred {
+    fn is_new(&self) -> bool {
+        matches!(self.request, Request::StoreOpen { .. })
+    }
+
+    fn is_clean(&self) -> bool {
+        matches!(self.request, Request::StoreOpen { file_state: FileState { is_dirty: false, .. }, .. })
+    }
+
+    fn is_alone(&self) -> bool {
+        has_no_other_open(&self.file, self.is_new())
+    }
+}
+
+/// Whether the cluster knows no open of the file with this key, except for the one that this process has.
+pub(crate) fn is_alone(file: &[u8]) -> bool {
+    has_no_other_open(file, has_file(file))
+}
+
+fn has_no_other_open(file: &[u8], is_new: bool) -> bool {
+    fence::page()
+        .is_some_and(|page| !if is_new { page.may_track_file(file) } else { page.may_share_file(file) })
+}
+
+fn queue<R>(action: impl FnOnce(&mut Vec<Deferred>) -> R) -> R {
+    QUEUE.with(|queue| action(&mut queue.borrow_mut()))
+}
+
 /// Forgets the opens of the parent in a forked process.
 pub(super) fn begin() {
-    QUEUE.with(|queue| queue.borrow_mut().clear());
+    queue(Vec::clear);
     HAS_TIMER.set(false);
     IS_ACCEPTING.set(false);
 }
 
-/// Like [`super::ask`], for the store that makes an open durable. If `may_defer` is set, the reply may be
-/// `Proceed` although the request has not been sent yet.
-pub(crate) fn grant(request: Request, records: Vec<Record>, may_defer: bool) -> Option<Reply> {
-    let has_room = QUEUE.with(|queue| queue.borrow().len() < QUEUE_LEN_MAX);
-    if may_defer && has_room && IS_ACCEPTING.get() && start_timer(DELAY) {
-        let due_at = Instant::now() + DELAY;
-        QUEUE.with(|queue| queue.borrow_mut().push_back(Deferred { request, records, due_at }));
+/// Like [`super::ask`], for the store that makes an open durable. With the key of a `deferrable` file, the
+/// reply may be `Proceed` although the request has not been sent yet.
+pub(crate) fn grant(
+    open: u32,
+    request: Request,
+    records: Vec<Record>,
+    deferrable: Option<[u8; 24]>,
+) -> Option<Reply> {
+    let new =
+        Deferred { open, file: deferrable.unwrap_or_default(), request, records, since: Instant::now() };
+    let has_room =
+        queue(|all| all.len() < QUEUE_LEN_MAX && all.iter().filter(|it| it.is_clean()).count() < CLEAN_MAX);
+    if deferrable.is_some() && new.is_alone() && has_room && IS_ACCEPTING.get() && start_timer() {
+        queue(|all| all.push(new));
         return Some(Reply::Proceed);
     }
-    send_all();
-    send(&request, records)
+    send_if(|it| it.is_clean() || new.records.iter().any(|record| record.key == it.file));
+    send(new)
 }
 
-/// Prepares the change of a record that may belong to a deferred open. `is_closing` gets the key of that
-/// open's file, and says whether its client is closing the open.
+/// Adds a changed record of `open` to its report. False if the change has to be reported now.
+pub(crate) fn postpone(open: u32, file: [u8; 24], changed: Record) -> bool {
+    if queue(|all| all.len() < QUEUE_LEN_MAX && all.iter().all(|it| it.open != open)) {
+        let keys =
+            [Database::Locking, Database::Brlock].map(|database| RecordKey { database, key: file.into() });
+        let Ok(records) = super::records_of(keys.into()) else { return false };
+        let new = Deferred { open, file, request: Request::CatchUp { open }, records, since: Instant::now() };
+        queue(|all| all.extend(Some(new).filter(Deferred::is_alone)));
+    }
+    queue(|all| {
+        let Some(own) = all.iter_mut().find(|it| it.open == open && it.is_alone()) else { return false };
+        own.records.retain(|it| it.database != changed.database);
+        own.records.push(changed);
+        true
+    })
+}
+
+/// Prepares a change of a record that is not postponed. `is_closing` gets the key of a file, and says whether
+/// its client is closing its open.
 pub(crate) fn before_change(database: Database, key: &[u8], is_closing: impl Fn(&[u8]) -> bool) {
-    // The byte-range locks of a file have the key of its share modes.
-    let database = if database == Database::Brlock { Database::Locking } else { database };
-    let is_affected =
-        |open: &Deferred| open.records.iter().any(|it| it.database == database && it.key == key);
-    let is_closed = |open: &Deferred| {
-        open.records.iter().any(|it| it.database == Database::Locking && is_closing(&it.key))
+    let is_affected = |it: &Deferred| match database {
+        Database::OpenGlobal => key == it.open.to_be_bytes(),
+        // A CatchUp has the record of the lease only if that has changed.
+        Database::Leases => it.records.iter().any(|record| record.key == key),
+        Database::Locking | Database::Brlock => key == it.file,
+        Database::TconGlobal => false,
     };
-    let must_send = QUEUE.with(|queue| {
-        let mut queue = queue.borrow_mut();
-        queue.retain(|open| !(is_affected(open) && is_closed(open)));
-        queue.iter().any(is_affected)
-    });
-    if must_send {
-        send_all();
-    }
+    queue(|all| all.retain(|it| !(is_affected(it) && is_closing(&it.file))));
+    send_if(is_affected);
 }
 
-/// Whether the file with this key has a deferred open.
+/// Sends the reports that must precede a request. Returns true if the request has become a part of the report
+/// of a new open, and so is done.
+pub(super) fn before_request(request: &Request) -> bool {
+    let is_affected = |it: &Deferred| match request {
+        Request::Changing { file, .. } | Request::Synced { file, .. } => *file == it.file,
+        Request::Break { message, .. } => message.starts_with(&it.file),
+        Request::Handle { open, .. } => *open == it.open,
+        _ => false,
+    };
+    let is_merged =
+        queue(|all| all.iter_mut().find(|it| is_affected(it)).is_some_and(|it| merge(request, it)));
+    send_if(|it| it.is_clean() || (is_affected(it) && !is_merged));
+    is_merged
+}
+
+/// Does to the file state of a new open what the cluster would do. False if the cluster is needed.
+fn merge(request: &Request, deferred: &mut Deferred) -> bool {
+    let (own, is_alone) = ([deferred.open], deferred.is_alone());
+    let (Request::StoreOpen { file_state: state, .. }, true) = (&mut deferred.request, is_alone) else {
+        return false;
+    };
+    match request {
+        Request::Changing { opens, until_ns, is_dirty: true, .. } if *opens == own => {
+            (state.is_dirty, state.changing_until_ns) = (true, state.changing_until_ns.max(*until_ns));
+        }
+        Request::Synced { opens, until_ns, synced, .. } if *opens == own => {
+            (state.is_dirty, state.synced) = (false, *synced);
+            if state.changing_until_ns <= *until_ns {
+                state.changing_until_ns = 0;
+            }
+        }
+        _ => return false,
+    }
+    true
+}
+
+/// Whether the file with this key has an open that the cluster does not know yet.
 pub(crate) fn has_file(key: &[u8]) -> bool {
-    QUEUE.with(|queue| queue.borrow().iter().flat_map(|open| &open.records).any(|record| record.key == key))
+    queue(|all| all.iter().any(|it| it.is_new() && it.file == key))
 }
 
-/// Sends all deferred requests, and waits for their commits.
-pub(crate) fn send_all() {
-    send_while(|_| true);
+/// Sends the reports about the file with this key, and waits for their commits.
+pub(crate) fn send_for(key: &[u8]) {
+    send_if(|it| it.file == key);
 }
 
-fn send_while(is_due: impl Fn(&mut Deferred) -> bool) {
-    while let Some(open) = QUEUE.with(|queue| queue.borrow_mut().pop_front_if(&is_due)) {
-        // It is too late to fail the CREATE. The sidecar reports a refused open as unprotected.
-        send(&open.request, open.records);
+/// Sends the reports whose time is up. For dirty opens, the caller has the timer.
+pub(crate) fn send_due() {
+    send_if(|it| it.since.elapsed() >= if it.is_clean() { DELAY } else { DIRTY_DELAY } || !it.is_alone());
+}
+
+fn send_if(is_due: impl Fn(&Deferred) -> bool) {
+    while let Some(mut due) = queue(|all| all.extract_if(.., |it| is_due(it)).next()) {
+        // Another process may have changed the share modes meanwhile, for example their write time.
+        let key = RecordKey { database: Database::Locking, key: due.file.into() };
+        let newer = super::records_of(vec![key]).into_iter().flatten().filter(|it| it.value.is_some());
+        due.records.splice(..0, newer);
+        // It is too late to fail a request. The sidecar reports a refused open as unprotected.
+        send(due);
     }
 }
 
-fn send(request: &Request, records: Vec<Record>) -> Option<Reply> {
-    let reply = super::ask_now(request, records);
-    IS_ACCEPTING.set(reply == Some(Reply::Proceed));
+fn send(deferred: Deferred) -> Option<Reply> {
+    let is_new = deferred.is_new();
+    let reply = super::ask_now(&deferred.request, deferred.records);
+    if is_new {
+        IS_ACCEPTING.set(reply == Some(Reply::Proceed));
+    }
     reply
 }
 
-/// Returns whether a timer is running.
-fn start_timer(delay: Duration) -> bool {
+/// Starts the timer for the oldest clean open, and returns whether it runs.
+fn start_timer() -> bool {
     if !HAS_TIMER.get() {
+        let age = queue(|all| Some(all.iter().find(|it| it.is_clean())?.since.elapsed()));
+        let delay = DELAY.saturating_sub(age.unwrap_or_default());
         HAS_TIMER.set(Events::main().is_some_and(|events| events.after(delay, on_timer)));
     }
     HAS_TIMER.get()
@@ -116,10 +227,8 @@ fn start_timer(delay: Duration) -> bool {
 
 fn on_timer() {
     HAS_TIMER.set(false);
-    let now = Instant::now();
-    send_while(|open| open.due_at <= now);
-    let next = QUEUE.with(|queue| queue.borrow().front().map(|open| open.due_at));
-    if next.is_some_and(|due_at| !start_timer(due_at - Instant::now())) {
-        send_all();
+    send_due();
+    if queue(|all| all.iter().any(Deferred::is_clean)) && !start_timer() {
+        send_if(Deferred::is_clean);
     }
 }

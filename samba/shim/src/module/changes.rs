@@ -147,6 +147,9 @@ unsafe extern "C" fn renameat(
         return -1;
     }
     super::deletion::before_open(from_in.conn());
+    // Samba also renames in other requests than SET_INFO, but then no open that is exclusive.
+    let file = (from.stat().nlink != 0).then(|| from_in.conn().file_id(&from.stat()));
+    files::RENAMED.set(file.filter(|file| files::is_exclusive(*file)));
     // SAFETY: passed through.
     change_entry(from_in, from, || unsafe {
         vfs::smb_vfs_call_renameat(handle.next(), from_in, from, to_in, to, how)

@@ -3,8 +3,8 @@
 //! ```text
 //!   create_file       the last moment for a refusal: the gate, and pending deletions
 //!     openat          Samba has checked the access; next it breaks leases, purges orphans and truncates
-//!   durable_cookie    the open becomes durable: its file is synced, or the open is dirty
-//!   tdb_store         Samba stores the open as durable, and the cluster commits it with [`NewOpen`]
+//!   durable_cookie    the open becomes durable, and in a `relaxed` share perhaps dirty
+//!   tdb_store         Samba stores the open as durable, and the cluster commits it while its file is synced
 //! ```
 //!
 //! If the cluster cannot protect the open, the module makes the open non-durable again during `tdb_store`.
@@ -23,10 +23,9 @@ use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Name};
 use crate::abi::status::{SUCCESS, Status, UNEXPECTED_IO_ERROR};
 use crate::abi::vfs::{self, Handle, OpenHow, Word};
 use crate::abi::{Opaque, set_errno};
-use crate::{connection, fence};
+use crate::connection;
 
-/// FILE_OPENED and FILE_CREATED, two CreateActions (MS-SMB2 2.2.14).
-const OPENED: c_int = 1;
+/// FILE_CREATED, a CreateAction (MS-SMB2 2.2.14).
 const CREATED: c_int = 2;
 
 /// DELETE, MAXIMUM_ALLOWED and GENERIC_ALL (MS-SMB2 2.2.13.1.2).
@@ -108,11 +107,14 @@ pub(crate) fn is_in_progress() -> bool {
     NEW_OPEN.get().is_some_and(|(_, fsp)| fsp.is_some())
 }
 
-/// Whether the current CREATE may respond before the cluster knows its open, of the file with this key.
-pub(crate) fn may_defer(key: &[u8]) -> bool {
-    // Only the cluster can tell whether the open conflicts with a tracked one.
-    DEFERRABLE.get().is_some_and(|file| file.key() == key)
-        && fence::page().is_some_and(|page| !page.may_track_file(key))
+/// The key of the current CREATE's file, if the CREATE may respond before the cluster knows its open.
+pub(crate) fn deferrable() -> Option<[u8; 24]> {
+    DEFERRABLE.get().map(|file| file.key())
+}
+
+/// Syncs the file of a new `strict` open while `commit` runs. Its client waits for both.
+pub(crate) fn sync_new_open_during<R>(commit: impl FnOnce() -> R) -> (R, Result<(), c_int>) {
+    durability::sync_during(new_open().file.filter(|file| durability::needs_first_sync(*file)), commit)
 }
 
 /// Notes the end of a CREATE that has failed, or whose open has become durable.
@@ -273,8 +275,7 @@ pub(super) unsafe extern "C" fn durable_cookie(
             // SAFETY: the open is being made.
             share.is_persistent = unsafe { DurableFlag::before(cookie as _).is_persistent() };
             share.is_relaxed &= !share.is_persistent;
-            let only_opens = ACTION.get() == Some((fsp, OPENED)) && !deletes_file;
-            if share.is_relaxed && only_opens && fsp.has_write_caching() {
+            if share.is_relaxed && !deletes_file && fsp.has_write_caching() {
                 DEFERRABLE.set(Some(fsp.file_id()));
             }
             let created_after_ns = (ACTION.get() == Some((fsp, CREATED))).then(|| BEGAN_NS.get());

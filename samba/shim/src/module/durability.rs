@@ -9,7 +9,7 @@
 //! An announcement covers the changes of the next [`ANNOUNCED_FOR_NS`], so a WRITE rarely waits for the
 //! cluster. If the file is tracked, every process announces its changes, even one that has no durable open of
 //! the file. So the cluster knows which clients have stale caches, regardless of the share or node through
-//! which the file is changed.
+//! which the file is changed. A dirty open that has its file to itself needs no further announcement.
 //!
 //! # What must stay true
 //!
@@ -105,7 +105,8 @@ pub(super) fn protect(
     if files::with(file, |known| known.is_dirty() && known.opens.len() > 1) == Some(true) {
         announce(file, Change::Metadata, 0);
     }
-    if files::with(file, |known| known.is_strict && known.changes != known.synced) == Some(true) {
+    // Other opens are synced during their commit. A persistent one has none here.
+    if share.is_persistent && needs_first_sync(file) {
         sync_now(file).inspect_err(|_| forget(fsp, file))?;
     }
     let announced = files::with(file, |known| {
@@ -135,6 +136,11 @@ pub(super) fn protect(
         files::with(file, |known| known.note_stamp(state.synced));
     }
     Ok(state)
+}
+
+/// Whether the client of a new open must wait for a sync of its file.
+pub(super) fn needs_first_sync(file: FileId) -> bool {
+    files::with(file, |known| known.is_strict && known.changes != known.synced) == Some(true)
 }
 
 /// Like [`protect`], for a reclaimed open. The cluster has `known`, and the file is in state `found`.
@@ -409,7 +415,8 @@ fn announce_for(file: FileId, change: Change, within_ns: i64, valid_for_ns: i64)
     let is_covered = before.until_ns >= time_ns.saturating_add(within_ns)
         && (before.changes_data || !changes_data)
         && (before.is_dirty || !is_dirty);
-    if is_covered || (!changes_data && files::closes_only_open(&key)) {
+    let concerns_nobody = before.is_dirty && files::is_exclusive(file);
+    if is_covered || concerns_nobody || (!changes_data && files::closes_only_open(&key)) {
         return false;
     }
     let until_ns = time_ns.saturating_add(valid_for_ns);
@@ -521,7 +528,14 @@ fn end_sync(file: FileId, changes: u64, synced: Synced) -> Synced {
 }
 
 fn sync_now(file: FileId) -> Synced {
-    begin_sync(file, None, true).map_or(Ok(()), |(plan, changes)| end_sync(file, changes, plan.run()))
+    sync_during(Some(file), || connection::deferred::send_for(&file.key())).1
+}
+
+/// Syncs a file, if there is one, and runs `meanwhile`. So a request waits once for its sync and its commit.
+pub(super) fn sync_during<R>(file: Option<FileId>, meanwhile: impl FnOnce() -> R) -> (R, Synced) {
+    let begun = file.and_then(|file| Some((file, begin_sync(file, None, true)?)));
+    let begun = begun.map(|(file, (plan, changes))| (file, plan.begin(), changes));
+    (meanwhile(), begun.map_or(Ok(()), |(file, wait, changes)| end_sync(file, changes, wait())))
 }
 
 fn any_open(file: FileId) -> Option<Fsp<'static>> {
@@ -563,11 +577,13 @@ fn sync_waiting(file: FileId) {
 /// Starts the sync for a FLUSH, as a talloc child of `parent`. After the sync, the opens of the file are
 /// clean. Returns `flush` to the caller if the file is not protected.
 pub(super) fn flush(parent: Opaque, events: Events, flush: Waiter) -> Option<Waiter> {
-    // A flushed handle must survive its node.
-    connection::deferred::send_all();
     let base = flush.fsp.base().unwrap_or(flush.fsp);
     let file = base.file_id();
     let is_dirty = files::with(file, |known| known.announced.is_dirty) == Some(true);
+    // A flushed handle must survive its node. A dirty one is reported after the sync.
+    if !is_dirty {
+        connection::deferred::send_for(&file.key());
+    }
     let stamp = is_dirty.then(|| Found::of(base)).flatten().map(|found| found.stamp);
     let Some((mut plan, changes)) = begin_sync(file, Some(flush.fsp), false) else { return Some(flush) };
     // Never start an empty plan: the request must not complete before it has been returned to Samba.
@@ -650,7 +666,7 @@ fn settle(file: FileId) {
     let Some((changes, stamp, is_unsynced)) = unreported(fsp) else { return };
     match is_unsynced.then(|| begin_sync(file, None, false)).flatten().map(|(plan, _)| plan.detach()) {
         Some(Ok(sync)) => drop(files::with(file, |known| known.background = Some((sync, changes, stamp)))),
-        Some(Err(plan)) => end_settling(file, changes, stamp, plan.run()),
+        Some(Err(plan)) => end_settling(file, changes, stamp, plan.begin()()),
         None => report(file, changes, stamp),
     }
 }
@@ -700,6 +716,7 @@ fn poll_later() {
 
 fn poll() {
     IS_POLLING.set(false);
+    connection::deferred::send_due();
     adopt_untracked_changes();
     let changed: Vec<_> = files::all(|files| {
         let is_changed =

@@ -3,15 +3,16 @@
 //! State is kept per file and not per open, because a client writes back its cache through any of its
 //! handles, durable or not. The table is never borrowed while Samba runs, because Samba re-enters the module.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ffi::{CString, c_int};
 use std::mem::ManuallyDrop;
 
-use frame::{FileStamp, HandleState};
+use frame::{Database, FileStamp, HandleState};
 
 use super::sync::{Detached, Waiter};
 use crate::abi::smbd::{FileId, Flag, Fsp};
+use crate::connection::deferred;
 use crate::fence;
 
 /// A durable open.
@@ -87,6 +88,8 @@ thread_local! {
     // Never dropped: Samba may still close files while the process exits.
     static FILES: ManuallyDrop<RefCell<BTreeMap<FileId, File>>> =
         const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
+    /// The file that the current request has renamed.
+    pub(super) static RENAMED: Cell<Option<FileId>> = const { Cell::new(None) };
 }
 
 /// Runs `action` on the table of files. `action` must not call the VFS.
@@ -118,6 +121,44 @@ pub(crate) fn closes_only_open(key: &[u8]) -> bool {
     };
     key.try_into().ok().and_then(|key| with(FileId::of_key(key), is_closed)) == Some(true)
         && fence::page().is_some_and(|page| !page.may_share_file(key))
+}
+
+/// Whether the changes of a file concern no other client, and no deletion. This reads Samba's leases, so it
+/// must not be called during a store.
+pub(super) fn is_exclusive(file: FileId) -> bool {
+    only_open(file).is_some_and(|(fsp, _)| fsp.has_write_caching())
+}
+
+/// The only durable open of a file in the cluster, unless it is ending or is to delete the file.
+fn only_open(file: FileId) -> Option<(Fsp<'static>, u32)> {
+    let (fsp, id) = with(file, |known| match known.opens[..] {
+        [Open { fsp, id, is_disconnecting: false, .. }] if !known.is_persistent => Some((fsp, id)),
+        _ => None,
+    })??;
+    let ends =
+        [Flag::Closing, Flag::InitialDeleteOnClose, Flag::DeleteOnClose].into_iter().any(|it| fsp.has(it));
+    (!ends && deferred::is_alone(&file.key())).then_some((fsp, id))
+}
+
+/// The open whose report may include a change of this record later, and its file.
+pub(crate) fn may_postpone(database: Database, key: &[u8]) -> Option<(u32, FileId)> {
+    let file = match database {
+        // Any other change of a lease may be a break.
+        Database::Leases => RENAMED.get()?,
+        Database::Locking | Database::Brlock => FileId::of_key(key.try_into().ok()?),
+        Database::OpenGlobal | Database::TconGlobal => return None,
+    };
+    (with(file, |known| known.announced.is_dirty)? || RENAMED.get() == Some(file)).then_some(())?;
+    Some((only_open(file)?.1, file))
+}
+
+/// Ends a SET_INFO. The new name of an open that is not dirty is committed before the response.
+pub(super) fn end_rename() {
+    if let Some(file) =
+        RENAMED.take().filter(|file| with(*file, |known| known.announced.is_dirty) != Some(true))
+    {
+        deferred::send_for(&file.key());
+    }
 }
 
 /// Whether the handle's connection is lost, and Samba is about to store the open as disconnected.

@@ -64,6 +64,7 @@ unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const
     if kind == CREATE {
         create_file::end_create();
     } else if kind == SET_INFO {
+        files::end_rename();
         report_handles();
     }
     if let Err(error) = synced {
@@ -88,6 +89,8 @@ unsafe extern "C" fn _tevent_req_nterror(
     let kind = if status == SUCCESS { c"" } else { request.kind() };
     if kind == CREATE {
         create_file::end_create();
+    } else if kind == SET_INFO {
+        files::end_rename();
     }
     end_without_module(kind, false);
     let has_shares = || tree_connect::any() || without_module::has_shares();

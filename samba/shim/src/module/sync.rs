@@ -190,29 +190,30 @@ impl Plan {
         Ok(Detached { thread, changes: self.changes })
     }
 
-    /// Syncs and waits. No other request of the client is handled meanwhile.
-    pub(super) fn run(self) -> Synced {
-        match self.handles.iter().chain(&self.opened).any(|fsp| needs_main_loop(*fsp)) {
-            true => self.detach().map_or_else(Self::abandon, Detached::wait),
-            false => self.run_in_separate_loop(),
+    /// Starts the sync, and returns the function that waits for it. No other request of the client is handled
+    /// until then.
+    pub(super) fn begin(self) -> Box<dyn FnOnce() -> Synced> {
+        thread_local! {
+            static EVENTS: OnceCell<Option<Events>> = const { OnceCell::new() };
         }
+        let needs_thread = self.handles.iter().chain(&self.opened).any(|fsp| needs_main_loop(*fsp));
+        let Some(events) = EVENTS.with(|it| *it.get_or_init(Events::separate)).filter(|_| !needs_thread)
+        else {
+            let detached = self.detach();
+            return Box::new(|| detached.map_or_else(Self::abandon, Detached::wait));
+        };
+        let result = Rc::new(Cell::new(None));
+        let set = Rc::clone(&result);
+        self.start(ptr::null_mut(), events, move |synced| set.set(Some(synced)));
+        Box::new(move || {
+            while result.get().is_none() && events.run_once() {}
+            result.get().unwrap_or(Err(libc::EIO))
+        })
     }
 
     fn abandon(self) -> Synced {
         self.opened.into_iter().for_each(close);
         Err(self.error.unwrap_or(NOT_STARTED))
-    }
-
-    fn run_in_separate_loop(self) -> Synced {
-        thread_local! {
-            static EVENTS: OnceCell<Option<Events>> = const { OnceCell::new() };
-        }
-        let events = EVENTS.with(|events| *events.get_or_init(Events::separate)).ok_or(NOT_STARTED)?;
-        let result = Rc::new(Cell::new(None));
-        let set = Rc::clone(&result);
-        self.start(ptr::null_mut(), events, move |synced| set.set(Some(synced)));
-        while result.get().is_none() && events.run_once() {}
-        result.get().unwrap_or(Err(libc::EIO))
     }
 }
 

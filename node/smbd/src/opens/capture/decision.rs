@@ -11,6 +11,8 @@ pub(super) enum Standing {
     Own,
     /// Another process of this node. For a claim, also another handle of the same process.
     OtherProcess,
+    /// Another process of this node that is dead, or has lost its client.
+    Leaving,
     /// It is disconnected, and this node keeps it.
     Kept,
     /// Another node, or none.
@@ -28,6 +30,8 @@ pub(super) enum Action {
     Claim,
     /// Fail the reclaim.
     Refuse,
+    /// End the connection, so that the client retries. After a refusal it would give its handle up.
+    Reset,
     /// Report the end of a reclaim.
     Grant,
     /// Commit the changed record.
@@ -61,6 +65,8 @@ pub(super) fn decide(intent: Intent, standing: Standing, is_protected: bool, is_
         (Intent::Grant, Own) => Action::Grant,
         (Intent::Disconnect, Own | Kept) => Action::Disconnect,
 
+        // The lookup has not waited for that process, because its last request was not committed yet.
+        (Intent::Claim, Leaving) => Action::Reset,
         (Intent::New, _) => Action::NotDurable,
         (Intent::Claim | Intent::Grant, _) => Action::Refuse,
         (Intent::Change | Intent::Disconnect, _) => Action::Skip,

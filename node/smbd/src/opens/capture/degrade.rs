@@ -40,7 +40,7 @@ impl Scope {
             database => SharedRecord::of_key(database, key).map(Self::Record),
         };
         match request {
-            Request::StoreOpen { open, .. } | Request::Handle { open, .. } => {
+            Request::StoreOpen { open, .. } | Request::Handle { open, .. } | Request::CatchUp { open } => {
                 Some(Self::Open(DurableFileId((*open).into())))
             }
             Request::Store { database, key, .. }

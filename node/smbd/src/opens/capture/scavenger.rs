@@ -14,7 +14,8 @@ use super::degrade::Scope;
 use crate::opens::local_opens::{LocalOpens, opens_sharing};
 use crate::process::refused::Refused;
 
-/// Whether this store or delete of the scavenger would end an open that is connected or can still be reclaimed.
+/// Whether this store or delete of the scavenger would end an open that is connected or can still be
+/// reclaimed.
 pub(crate) fn ends_open_too_early(opens: &LocalOpens, request: &Request) -> Result<bool, Refused> {
     let has_time_left = |state: &State, open: &Open| open.deadline().is_none_or(|end| end > state.now());
     let record = match Scope::of(request) {

@@ -2,7 +2,8 @@
 
 use std::cell::LazyCell;
 
-use samba::records::{LockingRecord, ServerId, SharedRecord, lease_record_key};
+use frame::Database;
+use samba::records::{BrlockEntry, LockingRecord, ServerId, SharedRecord, lease_record_key};
 use samba::{ImageChange, ImageError, OpenImage};
 use statedb::{
     CloseReason, DurableFileId, FileKey, ImageDigest, LeaseId, Open, OpenDescription, Outcome, Rejection,
@@ -57,6 +58,32 @@ pub(crate) async fn shared_record_changed(
         SharedRecord::Locks(file) => super::locks::locks_stored(opens, file, value).await?,
     }
     ctdb::record_changed(opens, record, value, connection).await
+}
+
+/// Handles [`frame::Request::CatchUp`], in one commit. If a record is missing, the open loses its protection.
+pub(super) async fn catch_up(
+    opens: &LocalOpens,
+    id: DurableFileId,
+    connection: &SmbdConnection,
+) -> Result<(), Refused> {
+    let Some(file) = opens.index().get(id).map(|local| local.description.file) else { return Ok(()) };
+    let (layout, sent) = (opens.smbd.layout()?, |database| connection.sent_ahead(database));
+    let locking = LockingRecord::decode(layout, sent(Database::Locking).ok_or(Refused::Unreported)?)?;
+    let locks = BrlockEntry::decode_all(layout, sent(Database::Brlock).unwrap_or_default())?;
+    let _in_order = opens.lock_file(file).await;
+    let Some(local) = opens.index().get(id).cloned() else { return Ok(()) };
+    let change = |image: &mut OpenImage| {
+        let before = image.clone();
+        opens.update_share_modes(image, locking.share_modes())?;
+        if let Some(key) = image.lease_record_key() {
+            image.update_lease(&key, sent(Database::Leases))?;
+        }
+        *image = image.clone().with_byte_range_locks(BrlockEntry::ranges_of(id, &locks));
+        Ok(if *image == before { ImageChange::Same } else { ImageChange::Changed })
+    };
+    let local = opens.report(local, change).await?;
+    opens.index().insert(local);
+    Ok(())
 }
 
 async fn report_effects(
