@@ -114,7 +114,7 @@ pub enum Release {
     /// The one under test, except that it also supports the next cluster version. So a test has two releases,
     /// and the project is built once.
     Next,
-    /// Another build: its program `holdfast`.
+    /// Another build: its program `holdfast`. If its library is beside it, `smbd` preloads that.
     Build(PathBuf),
 }
 
@@ -1037,6 +1037,15 @@ impl Cluster {
         self.start_sidecar(node)
     }
 
+    /// Like [`Self::install`], and restarts `smbd` and `clusterd` too, as the guide to upgrades says.
+    pub async fn upgrade(&mut self, node: usize, release: Release) -> Result<(), ClusterError> {
+        let env = protecting(&self.nodes[node].config.with_file_name("run"), &release)?;
+        self.smbd_mut(node).stop().await?;
+        self.smbd_mut(node).replace_env(env.into());
+        self.kill_clusterd(node);
+        self.install(node, release).await
+    }
+
     /// Stops a node's sidecar with SIGTERM, and waits until it has ended.
     pub async fn stop_sidecar(&mut self, node: usize) -> Result<(), ClusterError> {
         if let Some(mut sidecar) = self.nodes[node].sidecar.take() {
@@ -1378,7 +1387,7 @@ impl Node {
         smbd_options.machine.clone_from(&machine);
         smbd_options.shares_apart.extend(options.unprotected_shares.iter().cloned());
         if options.protected {
-            smbd_options.env.extend(protecting(&run_dir)?);
+            smbd_options.env.extend(protecting(&run_dir, &options.release)?);
             let data_dir = (frame::DATA_DIR_ENV.to_owned(), dir.join("data").display().to_string());
             smbd_options.env.extend(options.observe.then_some(data_dir));
         }
@@ -1464,8 +1473,10 @@ fn certificate_of(authority: &Authority, node: usize) -> Result<PathBuf, Cluster
 }
 
 /// The environment with which `smbd` preloads the shim and finds its sidecar.
-fn protecting(run_dir: &Path) -> Result<[(String, String); 2], ClusterError> {
+fn protecting(run_dir: &Path, release: &Release) -> Result<[(String, String); 2], ClusterError> {
     let shim = holdfast_tdb::built_library_path().map_err(ClusterError::Shim)?;
+    let beside = release.program(&shim).0.with_file_name("libholdfast_tdb.so");
+    let shim = if beside.exists() { beside } else { shim };
     // `tests/sanitizer` names an instrumented shim and its runtime.
     let shim = std::env::var_os("HOLDFAST_TEST_PRELOAD").map_or(shim, PathBuf::from);
     let variable = |name: &str, path: &Path| (name.to_owned(), path.display().to_string());

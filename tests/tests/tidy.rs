@@ -145,12 +145,13 @@ fn code_contains_no_words_that_are_forbidden_there() {
 }
 
 /// The crates, each with all that it may depend on. `None`: anything.
-const LAYERS: [(&str, Option<&[&str]>); 21] = [
+const LAYERS: [(&str, Option<&[&str]>); 22] = [
     ("statedb", Some(&[])),
     ("tests/raft-model", Some(&[])),
     ("tests/record-model", Some(&[])),
     ("tests/runner", Some(&["frame"])),
     ("tests/runner/macros", Some(&[])),
+    ("tests/seeds", Some(&[])),
     ("tests/wait", Some(&[])),
     ("samba/frame", Some(&[])),
     // Whatever smbd preloads must not surprise it.

@@ -369,6 +369,12 @@ impl SmbService {
         if let Some(reply) = self.reply_to_stranger(&hello).await {
             return connection.reply(&reply).await;
         }
+        if hello.protocol != frame::frame::PROTOCOL {
+            let refusal =
+                admission::Refusal::Protocol { theirs: hello.protocol, ours: frame::frame::PROTOCOL };
+            self.registrar.context.problems.report(refusal.to_string());
+            return connection.reply(&Reply::Refuse { tdb_error: TdbError::Io }).await;
+        }
         let route =
             routes.wait_for(|route| !matches!(route, Route::Nowhere)).await.map(|route| route.clone());
         let served = async {

@@ -205,7 +205,11 @@ fn a_claim_of_a_purged_open_is_refused() {
     let (value, intent, file_state) =
         (claimed.value.expect("it is there"), frame::Intent::Claim, <_>::default());
     let claim = Request::StoreOpen { open: 1, intent, value, tree_id: 1, deletes_file: false, file_state };
-    assert_eq!(smbd.ask(&claim).expect("an answer"), Some(Reply::Refuse { tdb_error: TdbError::NoExist }));
+    assert!(matches!(smbd.ask(&claim), Ok(Some(Reply::Need { .. }))));
+    assert_eq!(
+        smbd.give(Vec::new()).expect("an answer"),
+        Some(Reply::Refuse { tdb_error: TdbError::NoExist })
+    );
     assert_serves(&mut sidecar, &site);
 }
 

@@ -240,7 +240,7 @@ pub enum Request {
         state: HandleState,
     },
     /// Reports changes of an open's share modes, lease and locks that the process has stored without asking.
-    /// These records come ahead of the request. Only what they say about this open counts.
+    /// The changed records come ahead of the request. Only what they say about this open counts.
     CatchUp {
         /// The open.
         open: u32,

@@ -52,7 +52,7 @@ struct Arguments {
     #[arg(long, conflicts_with_all = ["only", "drain", "gray", "unprotected", "ctdb", "upgrade", "upgrade_from"])]
     resize: bool,
     /// Upgrade the nodes one after the other, between the other faults. They begin with this build of
-    /// `holdfast`, and end with the one under test.
+    /// `holdfast` and the library beside it, and end with the one under test.
     #[arg(long, value_name = "PROGRAM", conflicts_with = "unprotected")]
     upgrade_from: Option<PathBuf>,
     /// The same from the build under test to one that also supports the next cluster version.

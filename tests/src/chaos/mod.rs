@@ -533,8 +533,7 @@ impl Chaos {
                 states.iter().enumerate().filter_map(|(client, state)| Some((client, at_victims(state)?)));
             there.collect::<Vec<_>>()
         });
-        let stays =
-            matches!(round.fault, Fault::Child | Fault::Restart | Fault::SidecarForAMoment | Fault::Upgrade);
+        let stays = matches!(round.fault, Fault::Child | Fault::Restart | Fault::SidecarForAMoment);
         self.move_addresses(round, if stays { &[] } else { victims });
         let mut displaced: Vec<usize> = there.iter().map(|(client, _)| *client).collect();
         // Recorded before the fault, so that no later answer counts as an earlier one.
@@ -567,12 +566,6 @@ impl Chaos {
                 self.cluster.kill_sidecar(victims[0])?;
                 displaced.clear();
             }
-            Fault::Upgrade => {
-                if let Some(release) = self.options.upgrade_to.clone() {
-                    self.cluster.install(victims[0], release).await?;
-                }
-                displaced.clear();
-            }
             Fault::OneWay => {
                 self.cluster.drop_packets(victims[0], victims[1], true);
                 // Either node may be expelled.
@@ -597,7 +590,11 @@ impl Chaos {
                 self.shared.set_homes(vec![node; self.shares.len()]);
                 self.shared.set_suspects(victims);
             }
-            Fault::Drain | Fault::DrainTwice | Fault::DrainThenLeader | Fault::DrainThenNode => {
+            Fault::Drain
+            | Fault::DrainTwice
+            | Fault::DrainThenLeader
+            | Fault::DrainThenNode
+            | Fault::Upgrade => {
                 self.cluster.drain(victims[0]).await?;
             }
             Fault::Node | Fault::Leader | Fault::Aftershock | Fault::TwoNodes => {
@@ -704,6 +701,9 @@ impl Chaos {
         if round.fault.is_of_storage() {
             self.cluster.rejoin(victims[0]);
             self.shared.set_suspects(&[]);
+        }
+        if let (Fault::Upgrade, Some(release)) = (round.fault, &self.options.upgrade_to) {
+            self.cluster.upgrade(victims[0], release.clone()).await?;
         }
         self.cluster.start_all().await?;
         if round.fault.is_a_drain() {

@@ -70,7 +70,7 @@ pub enum Fault {
     SkewedClock,
     /// The death of a node, while the MDS of CephFS fails over.
     NodeAndMds,
-    /// SIGTERM of the sidecar, which is started again at once with another release. Only part of an upgrade
+    /// A drain, and a restart of the node's processes with another release. Only part of an upgrade
     /// ([`Options::upgrade_to`](super::Options::upgrade_to)).
     #[value(skip)]
     Upgrade,
@@ -142,17 +142,17 @@ impl Fault {
 
     /// Whether an operator drains a node.
     pub(super) fn is_a_drain(self) -> bool {
-        Self::DRAINS.contains(&self)
+        Self::DRAINS.contains(&self) || self == Self::Upgrade
     }
 
     /// Whether a process of `smbd` may be killed, by the fault or by the fence.
     pub(super) fn may_kill_smbd(self) -> bool {
-        !matches!(self, Self::Drain | Self::DrainTwice | Self::Move)
+        !matches!(self, Self::Drain | Self::DrainTwice | Self::Move | Self::Upgrade)
     }
 
     /// Whether only the sidecar fails.
     pub(super) fn is_of_a_sidecar(self) -> bool {
-        matches!(self, Self::Sidecar | Self::SidecarForAMoment | Self::Upgrade)
+        matches!(self, Self::Sidecar | Self::SidecarForAMoment)
     }
 }
 
@@ -185,7 +185,7 @@ impl fmt::Display for Fault {
             Self::CrashedMount => "mount crashed",
             Self::SkewedClock => "node, with another clock",
             Self::NodeAndMds => "node and MDS",
-            Self::Upgrade => "sidecar upgraded",
+            Self::Upgrade => "node upgraded",
             Self::Move => "clients move to one node",
         })
     }

@@ -19,9 +19,10 @@ async fn scene(mode: Mode) -> Scene {
     Scene::start_with(mode, &tools, |options| options.with_volume(SHARE, ext4)).await
 }
 
-/// What `holdfast handles` says.
+/// What `holdfast handles` says, once the cluster knows the open.
 fn is_dirty(scene: &Scene, open: &Opened) -> bool {
-    let handle = scene.ask(&["handles", "show", &id_of(open)]).remove(0);
+    let find = || scene.ask(&["handles"]).into_iter().find(|handle| handle["id"] == id_of(open));
+    let handle = wait::blocking_until!(find(), "the report of the open");
     handle["dirty"].as_bool().unwrap_or_else(|| panic!("neither dirty nor clean: {handle}"))
 }
 
@@ -191,11 +192,13 @@ async fn a_drain_loses_no_handle_and_no_change_in_either_mode() {
     for mode in [Mode::Strict, Mode::Relaxed] {
         let mut scene = scene(mode).await;
         let client = scene.client().await;
+        // The first open of a process is never deferred.
+        client.open("first").await.close().await.unwrap();
         let open = client.open("file").await;
         open.write(0, NEW).await.unwrap();
         scene.cluster.drain(0).await.unwrap();
         client.tree.session().ended().await;
-        let is_disconnected = async || scene.ask(&["handles"])[0]["state"] == "disconnected";
+        let is_disconnected = async || scene.ask(&["handles"]).iter().any(|it| it["state"] == "disconnected");
         wait::until!(is_disconnected().await, "a disconnected open");
 
         scene.cut_power([&client]).await;

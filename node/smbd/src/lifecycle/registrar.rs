@@ -214,9 +214,6 @@ impl Registrar {
         hello: &Hello,
         pid: u32,
     ) -> Result<Option<Arc<Incarnation>>, Refusal> {
-        if hello.protocol != frame::frame::PROTOCOL {
-            return Err(Refusal::Protocol { theirs: hello.protocol, ours: frame::frame::PROTOCOL });
-        }
         if hello.pid != pid {
             return Err(Refusal::PidNamespace { theirs: hello.pid, ours: pid });
         }

@@ -28,7 +28,7 @@ use std::time::Duration;
 use cluster::proposer::RequestError;
 use frame::{Database, Intent, RecordKey, Reply};
 use futures::{StreamExt, TryStreamExt, stream};
-use samba::records::{BrlockEntry, OpenGlobal, ServerId, SharedRecord, open_global_key};
+use samba::records::{BrlockEntry, OpenGlobal, ServerId, SharedRecord};
 use samba::{CaptureResult, OpenImage};
 use statedb::{
     CreateOptions, DurableFileId, FileChanging, OpenDescription, Outcome, Rejection, Request, ShareName,
@@ -252,7 +252,7 @@ impl Capture {
                 let reply = self.protect_new(share, value, create, connection).await;
                 if !matches!(reply, Ok(Reply::Proceed) | Err(Refused::Connection(_))) {
                     // If the request was deferred, the client already has the open, and takes it for durable.
-                    if self.stored_open(id, connection).await?.is_some_and(|stored| stored.durable) {
+                    if self.opens.stored_open(id, connection).await?.is_some_and(|stored| stored.durable) {
                         self.opens.degraded.found(vec![id]);
                     }
                 }
@@ -285,6 +285,16 @@ impl Capture {
         let local = self.opens.index().get(id).cloned();
         let local = match local.ok_or_else(|| self.opens.replica.read(|state| state.open(id).cloned())) {
             Ok(local) => local,
+            // A deferred open is reported only when its process disconnects it.
+            Err(None) if intent == Intent::Claim => {
+                let holder =
+                    self.opens.stored_open(id, connection).await?.and_then(|it| process_of(it.holder()));
+                let leaves = match holder.filter(|it| *it != process && !self.gate.entered(*it).is_empty()) {
+                    Some(holder) => self.opens.smbd.host.has_lost_client(holder).await,
+                    None => false,
+                };
+                return Ok((if leaves { Standing::Leaving } else { Standing::Unknown }, None));
+            }
             Err(None) => return Ok((Standing::Unknown, None)),
             // The last request of an earlier run of this sidecar was committed after the start of this run.
             Err(Some(open)) if open.connected_through() == Some(self.opens.proposer.owner()) => {
@@ -301,9 +311,11 @@ impl Capture {
                 return Ok((if leaves { Standing::Leaving } else { Standing::OtherProcess }, None));
             }
             // Only the stored record tells a repeated request from a second claim.
-            Some(_) if intent == Intent::Claim => {
-                self.stored_open(id, connection).await?.is_some_and(|it| process_of(it.holder()).is_none())
-            }
+            Some(_) if intent == Intent::Claim => self
+                .opens
+                .stored_open(id, connection)
+                .await?
+                .is_some_and(|it| process_of(it.holder()).is_none()),
             Some(_) => true,
         };
         Ok(match is_own {
@@ -338,17 +350,6 @@ impl Capture {
             .degraded
             .not_durable(Unprotected { open: id, reason, subject }, &chain(&refused).to_string());
         Ok(Reply::NotDurable)
-    }
-
-    /// The record of an open, as a process has it now.
-    async fn stored_open(
-        &self,
-        id: DurableFileId,
-        connection: &mut SmbdConnection,
-    ) -> Result<Option<OpenGlobal>, Refused> {
-        let stored = connection.fetch_one(Database::OpenGlobal, &open_global_key(id)).await?;
-        let layout = self.opens.smbd.layout()?;
-        Ok(stored.map(|stored| OpenGlobal::decode(layout, &stored)).transpose()?)
     }
 
     /// Has the cluster protect a new open of `process`.
@@ -419,7 +420,8 @@ impl Capture {
                 CaptureResult::Complete(mut image) => {
                     let opened_as = image.cookie().base_name.clone();
                     image.restore_name(&opened_as, |share, path| self.opens.smbd.host.name_hash(share, path));
-                    let locks = connection.sent_ahead(Database::Brlock).unwrap_or_default();
+                    let locks = connection.sent_ahead().iter().find(|it| it.database == Database::Brlock);
+                    let locks = locks.and_then(|it| it.value.as_deref()).unwrap_or_default();
                     let locks = BrlockEntry::decode_all(self.opens.smbd.layout()?, locks)?;
                     let own = BrlockEntry::ranges_of(image.open_global().open_persistent_id, &locks);
                     return Ok(image.with_byte_range_locks(own));

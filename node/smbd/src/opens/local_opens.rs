@@ -15,7 +15,9 @@ use cluster::raft::{COMMAND_LEN_MAX, StateChange};
 use cluster::replica::Replica;
 use frame::{Database, RecordKey};
 use futures::{StreamExt, stream};
-use samba::records::{Holder, LockingRecord, OpenGlobal, ShareModes, SharedRecord, file_key};
+use samba::records::{
+    Holder, LockingRecord, OpenGlobal, ShareModes, SharedRecord, file_key, open_global_key,
+};
 use samba::{ImageChange, ImageError, OpenImage};
 use statedb::{
     CloseReason, DurableFileId, FileKey, ImageDigest, Open, OpenDescription, OpenState, Outcome, Rejection,
@@ -143,6 +145,7 @@ impl LocalOpens {
             let Some(process) = process_of(record.holder()) else { continue };
             let mut index = self.index();
             let Some(local) = index.get(record.open_persistent_id) else { continue };
+            processes.insert(process);
             if local.process != Some(UNKNOWN_PROCESS) {
                 continue;
             }
@@ -158,7 +161,6 @@ impl LocalOpens {
                 }
             }
             index.insert(local);
-            processes.insert(process);
         }
         processes
     }
@@ -401,6 +403,17 @@ impl LocalOpens {
         let changed = image.update_share_modes(share_modes)?;
         image.restore_name(&known_as, |share, path| self.smbd.host.name_hash(share, path));
         Ok(changed)
+    }
+
+    /// The record of an open, as a process has it now.
+    pub(crate) async fn stored_open(
+        &self,
+        id: DurableFileId,
+        connection: &mut SmbdConnection,
+    ) -> Result<Option<OpenGlobal>, Refused> {
+        let stored = connection.fetch_one(Database::OpenGlobal, &open_global_key(id)).await?;
+        let layout = self.smbd.layout()?;
+        Ok(stored.map(|stored| OpenGlobal::decode(layout, &stored)).transpose()?)
     }
 
     /// Asks a process for the share modes of a file.

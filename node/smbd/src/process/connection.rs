@@ -285,9 +285,9 @@ impl SmbdConnection {
         }
     }
 
-    /// The value of the record of this database that the process has sent ahead of its request, if any.
-    pub(crate) fn sent_ahead(&self, database: Database) -> Option<&[u8]> {
-        self.expected.iter().find(|record| record.database == database)?.value.as_deref()
+    /// The records that the process has sent ahead of its request.
+    pub(crate) fn sent_ahead(&self) -> &[Record] {
+        &self.expected
     }
 
     /// Sends the decision about the last request.

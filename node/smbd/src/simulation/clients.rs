@@ -62,8 +62,7 @@ fn hang_up(world: &mut World, connection: u32) {
 
 /// Sends a request, on a new connection if there is a `node`. Returns whether it has succeeded.
 pub(super) async fn request(client: u64, name: &str, node: Option<u64>) -> bool {
-    // As in plain Samba, a reclaim may overtake the disconnect of an open that the sidecar does not know.
-    let (old, was_at_risk) = world(|world| (world.file(client).connection, world.file(client).may_be_lost));
+    let old = world(|world| world.file(client).connection);
     let pid = node.map_or(old, |node| smbd::accept(node, client).unwrap_or_default());
     world(|world| {
         world.file(client).handle.take_if(|_| name == "close");
@@ -84,7 +83,7 @@ pub(super) async fn request(client: u64, name: &str, node: Option<u64>) -> bool 
         let node = world.file(client).node;
         if name == "reclaim" && response == Err(NOT_FOUND) {
             let (is_unfenced, file) = (world.machine(node).has_broken_fence, world.file(client));
-            assert!(was_at_risk || file.may_be_lost || is_unfenced, "a handle is lost: {file:?}");
+            assert!(file.may_be_lost || is_unfenced, "a handle is lost: {file:?}");
             file.handle = None;
         }
         if pid != old {

@@ -20,7 +20,7 @@ use std::cell::{Cell, RefCell};
 use std::mem::ManuallyDrop;
 use std::time::{Duration, Instant};
 
-use frame::{Database, FileState, Record, RecordKey, Reply, Request};
+use frame::{Database, FileState, Record, Reply, Request};
 
 use crate::abi::tevent::Events;
 use crate::fence;
@@ -43,8 +43,8 @@ struct Deferred {
     file: [u8; 24],
     /// [`Request::StoreOpen`] or [`Request::CatchUp`].
     request: Request,
-    /// The open's records, as this process has last stored them. In a Samba cluster, they may have moved to
-    /// another node when the report is due.
+    /// The records that it reports, as this process has last stored them. They are not read again, because
+    /// that could deadlock with the lock of another record.
     records: Vec<Record>,
     since: Instant,
 }
@@ -68,18 +68,20 @@ impl Deferred {
     }
 
     fn is_alone(&self) -> bool {
-        has_no_other_open(&self.file, self.is_new())
+        has_no_other_open(self.open, &self.file, self.is_new())
     }
 }
 
-/// Whether the cluster knows no open of the file with this key, except for the one that this process has.
-pub(crate) fn is_alone(file: &[u8]) -> bool {
-    has_no_other_open(file, has_file(file))
+/// Whether the cluster knows no open of the file with this key, except for `open`.
+pub(crate) fn is_alone(open: u32, file: &[u8]) -> bool {
+    has_no_other_open(open, file, has_file(file))
 }
 
-fn has_no_other_open(file: &[u8], is_new: bool) -> bool {
-    fence::page()
-        .is_some_and(|page| !if is_new { page.may_track_file(file) } else { page.may_share_file(file) })
+fn has_no_other_open(open: u32, file: &[u8], is_new: bool) -> bool {
+    fence::page().is_some_and(|page| match !is_new && page.may_track_id(open) {
+        true => !page.may_share_file(file),
+        false => !page.may_track_file(file),
+    })
 }
 
 fn queue<R>(action: impl FnOnce(&mut Vec<Deferred>) -> R) -> R {
@@ -114,33 +116,36 @@ pub(crate) fn grant(
 }
 
 /// Adds a changed record of `open` to its report. False if the change has to be reported now.
-pub(crate) fn postpone(open: u32, file: [u8; 24], changed: Record) -> bool {
-    if queue(|all| all.len() < QUEUE_LEN_MAX && all.iter().all(|it| it.open != open)) {
-        let keys =
-            [Database::Locking, Database::Brlock].map(|database| RecordKey { database, key: file.into() });
-        let Ok(records) = super::records_of(keys.into()) else { return false };
-        let new = Deferred { open, file, request: Request::CatchUp { open }, records, since: Instant::now() };
-        queue(|all| all.extend(Some(new).filter(Deferred::is_alone)));
-    }
-    queue(|all| {
-        let Some(own) = all.iter_mut().find(|it| it.open == open && it.is_alone()) else { return false };
-        own.records.retain(|it| it.database != changed.database);
-        own.records.push(changed);
-        true
-    })
+pub(crate) fn postpone(open: u32, file: [u8; 24], changed: Record, is_rename: bool) -> bool {
+    let is_earlier = |it: &Record| (it.database, &it.key) == (changed.database, &changed.key);
+    // A mark for deletion or another open makes the share modes longer, and must not wait. A write time can.
+    let len_of = |it: &Record| Some(fence::page()?.locking_prelude()?.rest_of(it.value.as_ref()?).len());
+    let is_minor = |it: &Record| is_earlier(it) && len_of(it) == len_of(&changed);
+    let may_wait = is_rename
+        || changed.database == Database::Brlock
+        || queue(|all| all.iter().any(|it| it.open == open && it.records.iter().any(is_minor)));
+    may_wait
+        && queue(|all| {
+            if all.len() < QUEUE_LEN_MAX && all.iter().all(|it| it.open != open) {
+                let request = Request::CatchUp { open };
+                all.push(Deferred { open, file, request, records: Vec::new(), since: Instant::now() });
+            }
+            let Some(own) = all.iter_mut().find(|it| it.open == open) else { return false };
+            own.records.retain(|it| (it.database, &it.key) != (changed.database, &changed.key));
+            own.records.push(changed);
+            true
+        })
 }
 
 /// Prepares a change of a record that is not postponed. `is_closing` gets the key of a file, and says whether
 /// its client is closing its open.
 pub(crate) fn before_change(database: Database, key: &[u8], is_closing: impl Fn(&[u8]) -> bool) {
-    let is_affected = |it: &Deferred| match database {
-        Database::OpenGlobal => key == it.open.to_be_bytes(),
-        // A CatchUp has the record of the lease only if that has changed.
-        Database::Leases => it.records.iter().any(|record| record.key == key),
-        Database::Locking | Database::Brlock => key == it.file,
-        Database::TconGlobal => false,
+    let is_affected = |it: &Deferred| {
+        key == it.open.to_be_bytes()
+            || (it.is_new() && key == it.file)
+            || it.records.iter().any(|record| record.database == database && record.key == key)
     };
-    queue(|all| all.retain(|it| !(is_affected(it) && is_closing(&it.file))));
+    queue(|all| all.retain(|it| !((key == it.file || is_affected(it)) && is_closing(&it.file))));
     send_if(is_affected);
 }
 
@@ -196,11 +201,7 @@ pub(crate) fn send_due() {
 }
 
 fn send_if(is_due: impl Fn(&Deferred) -> bool) {
-    while let Some(mut due) = queue(|all| all.extract_if(.., |it| is_due(it)).next()) {
-        // Another process may have changed the share modes meanwhile, for example their write time.
-        let key = RecordKey { database: Database::Locking, key: due.file.into() };
-        let newer = super::records_of(vec![key]).into_iter().flatten().filter(|it| it.value.is_some());
-        due.records.splice(..0, newer);
+    while let Some(due) = queue(|all| all.extract_if(.., |it| is_due(it)).next()) {
         // It is too late to fail a request. The sidecar reports a refused open as unprotected.
         send(due);
     }

@@ -268,6 +268,10 @@ pub(super) unsafe extern "C" fn durable_cookie(
     }
     let (tree_id, deletes_file) = (fsp.conn().tree_id(), fsp.has(Flag::InitialDeleteOnClose));
     let id = own_opens(|own| own.last);
+    // A reclaim may ask for durability again (MS-SMB2 3.3.5.9.7).
+    if own_opens(|own| own.next.get(&id) == Some(&Intent::Grant)) {
+        return SUCCESS;
+    }
     DEFERRABLE.set(None);
     let file_state = match tree_connect::entered(fsp.conn()) {
         Ok(Some(mut share)) => {

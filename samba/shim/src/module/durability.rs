@@ -415,7 +415,10 @@ fn announce_for(file: FileId, change: Change, within_ns: i64, valid_for_ns: i64)
     let is_covered = before.until_ns >= time_ns.saturating_add(within_ns)
         && (before.changes_data || !changes_data)
         && (before.is_dirty || !is_dirty);
-    let concerns_nobody = before.is_dirty && files::is_exclusive(file);
+    // A file with two times needs its announcements also when it is clean: see `report`.
+    let concerns_nobody = before.is_dirty
+        && files::with(file, |known| known.is_behind) == Some(false)
+        && files::is_exclusive(file);
     if is_covered || concerns_nobody || (!changes_data && files::closes_only_open(&key)) {
         return false;
     }
@@ -522,6 +525,7 @@ fn end_sync(file: FileId, changes: u64, synced: Synced) -> Synced {
     });
     if synced.is_err() {
         Problem::SyncFailed.log_once();
+        connection::deferred::send_for(&file.key());
         announce(file, Change::Metadata, 0);
     }
     synced
@@ -615,27 +619,31 @@ fn report(file: FileId, changes: u64, mut synced: FileStamp) {
     // A handle that is being closed counts, because Samba sets the write time when it disconnects one.
     let behind = files::with(file, |known| Some(known.opens.first().filter(|_| known.is_behind)?.fsp));
     let has_two_times = behind.flatten().is_some_and(Fsp::may_be_on_cephfs);
-    let request = files::with(file, |known| {
+    let is_at_rest = files::with(file, |known| {
         known.note_stamp(synced);
         if has_two_times {
             synced.change_time_ns = known.highest_change_time_ns;
         }
         (known.of_clients <= changes && !known.has_failed).then(|| {
             (known.announced.is_dirty, known.write_time_ns) = (false, Some(synced.write_time_ns));
-            // Keep the announcement if a write is in flight, or if Samba has updated the write time
-            // meanwhile.
-            let is_at_rest = known.changes == changes && !known.is_writing();
-            let until_ns = if is_at_rest { mem::take(&mut known.announced).until_ns } else { 0 };
-            let until_ns = if has_two_times { 0 } else { until_ns };
-            known.before_change_ns.take_if(|_| is_at_rest);
-            known.reported = synced;
-            Request::Synced { file: file.key(), opens: known.open_ids(), until_ns, synced }
+            known.changes == changes && !known.is_writing()
         })
     });
-    if let Some(Some(request)) = request {
-        // If this request fails, the cluster still considers the opens dirty, which is safe.
-        connection::ask(&request);
+    let Some(is_at_rest) = is_at_rest.flatten() else { return };
+    // A write is in flight, or Samba has updated the write time meanwhile. That needs an announcement, which
+    // a dirty open may not have renewed.
+    if !is_at_rest {
+        announce(file, Change::WriteTime, CHANGE_DURATION_MAX_NS);
     }
+    let request = files::with(file, |known| {
+        let until_ns = if is_at_rest { mem::take(&mut known.announced).until_ns } else { 0 };
+        let until_ns = if has_two_times { 0 } else { until_ns };
+        known.before_change_ns.take_if(|_| is_at_rest);
+        known.reported = synced;
+        Request::Synced { file: file.key(), opens: known.open_ids(), until_ns, synced }
+    });
+    // If this request fails, the cluster still considers the opens dirty, which is safe.
+    request.iter().for_each(|request| drop(connection::ask(request)));
 }
 
 /// Returns the file's change count, its current state, and whether that state may be unsynced. `None` if the

@@ -132,24 +132,30 @@ pub(super) fn is_exclusive(file: FileId) -> bool {
 /// The only durable open of a file in the cluster, unless it is ending or is to delete the file.
 fn only_open(file: FileId) -> Option<(Fsp<'static>, u32)> {
     let (fsp, id) = with(file, |known| match known.opens[..] {
-        [Open { fsp, id, is_disconnecting: false, .. }] if !known.is_persistent => Some((fsp, id)),
+        [Open { fsp, id, is_disconnecting: false, .. }] if !known.is_persistent && !known.has_failed => {
+            Some((fsp, id))
+        }
         _ => None,
     })??;
     let ends =
         [Flag::Closing, Flag::InitialDeleteOnClose, Flag::DeleteOnClose].into_iter().any(|it| fsp.has(it));
-    (!ends && deferred::is_alone(&file.key())).then_some((fsp, id))
+    (!ends && deferred::is_alone(id, &file.key())).then_some((fsp, id))
 }
 
-/// The open whose report may include a change of this record later, and its file.
-pub(crate) fn may_postpone(database: Database, key: &[u8]) -> Option<(u32, FileId)> {
+/// The open whose report may include a change of this record later, its file, and whether that is being
+/// renamed.
+pub(crate) fn may_postpone(database: Database, key: &[u8]) -> Option<(u32, FileId, bool)> {
     let file = match database {
         // Any other change of a lease may be a break.
         Database::Leases => RENAMED.get()?,
         Database::Locking | Database::Brlock => FileId::of_key(key.try_into().ok()?),
         Database::OpenGlobal | Database::TconGlobal => return None,
     };
-    (with(file, |known| known.announced.is_dirty)? || RENAMED.get() == Some(file)).then_some(())?;
-    Some((only_open(file)?.1, file))
+    let is_rename = RENAMED.get() == Some(file);
+    if !is_rename && !with(file, |known| known.announced.is_dirty)? {
+        return None;
+    }
+    Some((only_open(file)?.1, file, is_rename))
 }
 
 /// Ends a SET_INFO. The new name of an open that is not dirty is committed before the response.

@@ -12,7 +12,7 @@ use frame::{FileState, Intent};
 /// The state of one process. An open is named by the low half of its persistent id.
 #[derive(Default)]
 pub(crate) struct OwnOpens {
-    next: BTreeMap<u32, Intent>,
+    pub(super) next: BTreeMap<u32, Intent>,
     /// The open whose record was stored last. The VFS module has no other source for an id.
     pub(super) last: u32,
     /// Whether the next store is a disconnect. Samba does not tell the module of which open.

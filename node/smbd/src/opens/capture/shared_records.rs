@@ -2,7 +2,7 @@
 
 use std::cell::LazyCell;
 
-use frame::Database;
+use frame::{Database, Record};
 use samba::records::{BrlockEntry, LockingRecord, ServerId, SharedRecord, lease_record_key};
 use samba::{ImageChange, ImageError, OpenImage};
 use statedb::{
@@ -49,6 +49,15 @@ pub(crate) async fn shared_record_changed(
     let process = connection.pid();
     match record {
         SharedRecord::ShareModes(file) => {
+            // An open's entry is found by its process. After a restart of this sidecar, the image may still
+            // name the process before the last reclaim.
+            let id_of = |it: &LocalOpen| {
+                (it.process == Some(UNKNOWN_PROCESS)).then_some(it.description.durable_file_id)
+            };
+            let unknown = Vec::from_iter(opens.index().sharing(record).filter_map(id_of));
+            for id in unknown {
+                opens.learn_processes(Vec::from_iter(opens.stored_open(id, connection).await?));
+            }
             report_effects(opens, record, process, || effects_of_share_modes(opens, file, value, process))
                 .await?;
         }
@@ -60,25 +69,36 @@ pub(crate) async fn shared_record_changed(
     ctdb::record_changed(opens, record, value, connection).await
 }
 
-/// Handles [`frame::Request::CatchUp`], in one commit. If a record is missing, the open loses its protection.
+/// Handles [`frame::Request::CatchUp`], in one commit. If its records were too large, the open loses its
+/// protection.
 pub(super) async fn catch_up(
     opens: &LocalOpens,
     id: DurableFileId,
     connection: &SmbdConnection,
 ) -> Result<(), Refused> {
     let Some(file) = opens.index().get(id).map(|local| local.description.file) else { return Ok(()) };
-    let (layout, sent) = (opens.smbd.layout()?, |database| connection.sent_ahead(database));
-    let locking = LockingRecord::decode(layout, sent(Database::Locking).ok_or(Refused::Unreported)?)?;
-    let locks = BrlockEntry::decode_all(layout, sent(Database::Brlock).unwrap_or_default())?;
+    let (layout, changed) = (opens.smbd.layout()?, connection.sent_ahead());
+    if changed.is_empty() {
+        return Err(Refused::Unreported);
+    }
     let _in_order = opens.lock_file(file).await;
     let Some(local) = opens.index().get(id).cloned() else { return Ok(()) };
     let change = |image: &mut OpenImage| {
         let before = image.clone();
-        opens.update_share_modes(image, locking.share_modes())?;
-        if let Some(key) = image.lease_record_key() {
-            image.update_lease(&key, sent(Database::Leases))?;
+        for Record { database, key, value } in changed {
+            let value = value.as_deref().unwrap_or_default();
+            match database {
+                Database::Locking => {
+                    _ = opens
+                        .update_share_modes(image, LockingRecord::decode(layout, value)?.share_modes())?
+                }
+                Database::Leases => _ = image.update_lease(key, Some(value))?,
+                _ => {
+                    let locks = BrlockEntry::ranges_of(id, &BrlockEntry::decode_all(layout, value)?);
+                    *image = image.clone().with_byte_range_locks(locks);
+                }
+            }
         }
-        *image = image.clone().with_byte_range_locks(BrlockEntry::ranges_of(id, &locks));
         Ok(if *image == before { ImageChange::Same } else { ImageChange::Changed })
     };
     let local = opens.report(local, change).await?;
