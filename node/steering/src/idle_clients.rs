@@ -18,6 +18,8 @@
 //! | `channels` | connections of one client to several addresses |
 //! | `arrivals` | addresses that have moved here, and their lost connections |
 //! | `tickle` | the packets |
+//!
+//! Limit: a client's other channel is not reset if the server sent data on it in its last two seconds.
 
 mod arrivals;
 mod channels;

@@ -1,4 +1,6 @@
 //! Which log entries the peers still need.
+//!
+//! Limit: a peer needs another snapshot if the log outgrows both 256 MiB and the state during the first one.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 

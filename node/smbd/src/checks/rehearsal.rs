@@ -5,6 +5,8 @@
 //!
 //! A process that hangs is not killed: it may be unable to exit, and with libcephfs it would leave a session
 //! behind. Its job counts as failed until it answers, and the other jobs go on in new processes.
+//!
+//! Limit: users and `[homes]` are tried only through their handles. Thousands of shares take many minutes.
 
 mod jobs;
 mod reach;

@@ -8,6 +8,8 @@
 //! This module handles the open's own record: a new open, a claim, the loss of a client, a close. Its
 //! submodules handle the records that several opens share, and the state that is in no record. Changes that
 //! concern no durable open of a protected share need no commit.
+//!
+//! Limit: if the node dies during a CLOSE, the open may stay reclaimable; under CTDB, without its locks.
 
 mod breaks;
 mod claims;

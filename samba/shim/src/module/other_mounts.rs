@@ -4,6 +4,8 @@
 //! the machine, and search again whenever a device is new to them. So they get the same file ids from a mount
 //! table without those cluster file systems on which this process has seen no file since its last tree
 //! connect.
+//!
+//! Limit: a frozen GPFS or Lustre still blocks all shares with `fileid`, as in plain Samba.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;

@@ -5,6 +5,10 @@
 //! can set. Every process announces its changes before it makes them, and reports the state of the file after
 //! syncing them. So any other change time means a foreign change or a rollback. The check does not depend on
 //! the gate, on share names or on paths.
+//!
+//! Limit: it misses a write of the same size whose program resets the write time and reads the file within 10
+//! ms. On CephFS, an eviction can bring back the change time of a node with a later clock, which costs the
+//! open.
 
 use frame::{FileStamp, FileState, Refusal};
 

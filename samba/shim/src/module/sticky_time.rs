@@ -3,6 +3,9 @@
 //! Since 4.23, Samba has a sticky write time only in the file, and sets it again after each write. If the
 //! node dies or the connection ends in between, the file keeps the time of that write. So the time is
 //! reported to the cluster before such a write, and restored afterwards.
+//!
+//! Limit: the restored time can replace one that came through another handle in the last second before a
+//! failover.
 
 use super::durability::{self, Change};
 use super::stamp::Found;

@@ -3,6 +3,8 @@
 //! All parts of a sync run concurrently in Samba's thread pool. A background sync, for which no request
 //! waits, cannot run there: Samba panics if the tree connect ends first. Such a sync uses duplicated
 //! descriptors and a thread of its own ([`Detached`]).
+//!
+//! Limit: with `vfs_ceph` and `vfs_glusterfs`, a background sync blocks the client.
 
 use std::cell::{Cell, OnceCell};
 use std::ffi::{CStr, CString, c_int};

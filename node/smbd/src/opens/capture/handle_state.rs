@@ -5,6 +5,8 @@
 //! marked the file, Samba keeps the open: a program on Linux can go on using a file that it has unlinked. The
 //! share modes do not say which open has set the mark, so `delete_on_close` is set in the description of that
 //! open.
+//!
+//! Limit: the lock sequence, and CreateOptions other than FILE_DELETE_ON_CLOSE, are not replicated.
 
 use frame::HandleState;
 use samba::OpenImage;

@@ -12,6 +12,9 @@
 //! - A pending deletion never removes data that a client saves later: the client's CREATE either fails or
 //!   cancels the deletion.
 //! - A deletion that hangs blocks neither other files nor clients.
+//!
+//! Limit: a file remains if its user is unknown here or may not delete it, or if the storage is not mounted.
+//! A writer cancels the deletion even if Samba then refuses its open.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
