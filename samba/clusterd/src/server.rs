@@ -10,17 +10,16 @@ mod queries;
 mod sidecar;
 mod transactions;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::fs::{self, DirBuilder, File, Permissions};
-use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 use std::{io, thread};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, Result, ensure};
 use prost::bytes::BytesMut;
 use proto::pb::clusterd::v1 as pb;
 use samba::tdb::{OpenFlags, RawRecord, Tdb, TdbFile};
@@ -30,6 +29,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::error;
 
+use self::peers::Members;
 use crate::Paths;
 use crate::connection::{Connection, Frames, Task, codec};
 use crate::handshake::{Identity, Network};
@@ -48,50 +48,119 @@ const RETRY_INTERVAL: Duration = Duration::from_micros(100);
 /// How many events may wait. Beyond that, no connection is read.
 const EVENTS_MAX: usize = 256;
 
-/// A `clusterd`.
+/// The status warns unless there is space for a transaction of this many bytes.
+const USUAL_TRANSACTION_LEN: u64 = 1 << 20;
+
+/// A `clusterd`. It routes each event to the parts that own the state.
 pub struct Server {
-    identity: Identity,
-    paths: Paths,
     version: &'static str,
     started_at: SystemTime,
     view_began_at: SystemTime,
-    key_file: PathBuf,
-    /// Whether that file has lost the version that the cluster uses.
-    lacks_key: bool,
-    libtdb: Tdb,
-    events: mpsc::Sender<Event>,
-    last_id: u64,
-
-    /// The replicated state whose transactions are in the files.
-    cluster: DatabaseCluster,
-    addresses: BTreeMap<u64, String>,
-    public_addresses: Vec<IpAddr>,
-    overview: pb::Overview,
-    databases: BTreeMap<DatabaseId, Database>,
-    /// Where the persistent databases are. `None` until the cluster has its initial contents.
-    directory: Option<PathBuf>,
+    events: Events,
+    overview: queries::Overview,
+    databases: Databases,
     records: Records,
-
-    clients: HashMap<u64, clients::Client>,
-    /// Pairs of a srvid and a client that has registered it.
-    registered: BTreeSet<(u64, u64)>,
-    /// The connections that wait for this process to join, and since when.
-    early: VecDeque<(Instant, UnixStream)>,
-
-    peers: BTreeMap<Instance, peers::Peer>,
-    /// The messages that this member has sent to itself.
-    loopback: VecDeque<pb::PeerMessage>,
+    clients: clients::Clients,
+    members: Members,
     questions: BTreeMap<u64, (Vec<u64>, Question)>,
-
     sidecar: sidecar::Sidecar,
     /// The transactions that wait for a chain lock before they are proposed.
     sealed: Vec<(Caller, Transaction)>,
-    /// The proposals without a decision. Those without a caller are this process's own.
-    proposals: BTreeMap<u64, (DatabaseChange, Option<Caller>)>,
-    /// Whether there was a proposal since the last tick. More are likely to follow.
-    has_proposed: bool,
-    /// The committed transactions, each with the revision that all members must reach before the reply.
-    committed: VecDeque<(u64, Caller)>,
+}
+
+/// The way into the event loop, and the ids that match an event to its connection or request.
+struct Events {
+    sender: mpsc::Sender<Event>,
+    last_id: u64,
+}
+
+impl Events {
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    fn connection(&mut self, stream: UnixStream, event: fn(u64, Option<BytesMut>) -> Event) -> Connection {
+        Connection::new(self.next_id(), Frames::new(Box::new(stream), codec()), self.sender.clone(), event)
+    }
+}
+
+/// This node's files, and the thread that may wait for them.
+struct Databases {
+    pnn: u32,
+    paths: Paths,
+    libtdb: Tdb,
+    jobs: std::sync::mpsc::Sender<Job>,
+    attached: BTreeMap<DatabaseId, Database>,
+    /// Where the persistent databases are. `None` until the cluster has its initial contents.
+    directory: Option<PathBuf>,
+}
+
+impl Databases {
+    /// Creates this node's file of a database, unless it exists.
+    fn attach(&mut self, records: &mut Records, name: &str, is_persistent: bool) -> Result<&Database> {
+        let id = database_id(check_name(name)?);
+        if !self.attached.contains_key(&id) {
+            let (directory, flags) = match (is_persistent, persistent::backed_up(name)) {
+                (false, _) => (self.paths.volatile(), OpenFlags::volatile(&self.libtdb)),
+                // Handles must not outlive the replicated state, so their backups need no disk here.
+                (true, Some(_)) => (self.paths.volatile(), OpenFlags::UNSYNCED),
+                (true, None) => {
+                    (self.directory.clone().context("there are no contents yet")?, OpenFlags::PERSISTENT)
+                }
+            };
+            let path = directory.join(format!("{name}.{}", self.pnn));
+            let own_flags = if is_persistent { flags.unmapped() } else { flags };
+            let (file, mut persistent) = (TdbFile::create(&self.libtdb, &path, own_flags)?, None);
+            match is_persistent {
+                true => persistent = Some(Arc::new(Mutex::new(LocalCopy::new(file, path.clone())))),
+                false => records.attach(id, file),
+            }
+            self.attached.insert(id, Database { name: name.to_owned(), path, flags, persistent });
+        }
+        let database = &self.attached[&id];
+        let is_same = database.name == name && database.persistent.is_some() == is_persistent;
+        ensure!(is_same, "{name} conflicts with the attached database {}", database.path.display());
+        Ok(database)
+    }
+
+    /// A member that cannot write a committed transaction must end, so it is refused beforehand.
+    fn check_space(&self, Transaction { database, rows, .. }: &Transaction, members: &Members) -> Result<()> {
+        if persistent::backed_up(database).is_some() {
+            return Ok(());
+        }
+        let file_len = self.attached[&database_id(database)].path.metadata().map_or(0, |it| it.len());
+        let needed = crate::space_for(file_len + rows.iter().map(|it| it.sealed.len() as u64).sum::<u64>());
+        for (node, resources) in members.resources_of_all(&self.paths) {
+            ensure!(
+                resources.is_none_or(|it| it.free_bytes >= needed),
+                "its transaction in {database} needs {} MiB of free space in [samba.clusterd] data_dir \
+                 of node {node}",
+                needed >> 20
+            );
+        }
+        Ok(())
+    }
+
+    fn warning(&self, members: &Members) -> Option<String> {
+        let files = self.attached.values().filter(|it| it.path.starts_with(&self.paths.data_dir));
+        let largest = files.filter_map(|it| Some(it.path.metadata().ok()?.len())).max();
+        let needed = crate::space_for(largest.unwrap_or(0) + USUAL_TRANSACTION_LEN);
+        if members.resources(&self.paths).free_bytes < needed {
+            let mib = needed.div_ceil(1 << 20);
+            return Some(format!(
+                "changes of users and shares need {mib} MiB: make space in its [samba.clusterd] data_dir"
+            ));
+        }
+        let file = members.lacks_key.then(|| members.key_file.display())?;
+        Some(format!(
+            "its clusterd could not restart: {file} lacks the key; copy that file from another file server"
+        ))
+    }
+
+    fn run(&self, job: impl FnOnce() -> Result<Event> + Send + 'static) {
+        self.jobs.send(Box::new(job)).expect("the thread runs as long as the server");
+    }
 }
 
 struct Database {
@@ -119,18 +188,19 @@ struct Caller {
     locked: Option<DatabaseId>,
 }
 
+/// Where the records of a traverse go.
+struct Traversal {
+    client: u64,
+    id: u32,
+    srvid: u64,
+}
+
 /// A request that is complete when each asked member has answered, or is removed. There is no timeout.
 enum Question {
     Exists(Caller, bool),
     Query(Caller),
     Mirror(u64),
-    Traverse {
-        client: u64,
-        database: DatabaseId,
-        id: u32,
-        srvid: u64,
-        newest: BTreeMap<Vec<u8>, pb::RecordCopy>,
-    },
+    Traverse(Traversal, DatabaseId, BTreeMap<Vec<u8>, pb::RecordCopy>),
 }
 
 enum Event {
@@ -144,21 +214,16 @@ enum Event {
     /// The transactions of an update are in the files.
     Updated(Box<pb::Update>, DatabaseCluster, Vec<Written>),
     Decided(pb::Decision),
-    Sealed(Caller, anyhow::Result<Transaction>),
+    Sealed(Caller, Result<Transaction>),
     /// The records of a persistent database, for a traverse.
-    Traversed {
-        client: u64,
-        id: u32,
-        srvid: u64,
-        records: Result<Vec<RawRecord>, samba::LibtdbError>,
-    },
+    Traversed(Traversal, Result<Vec<RawRecord>>),
     /// The files that this node had before, for a cluster without contents.
     InitialContents(VecDeque<DatabaseChange>),
     Failed(anyhow::Error),
 }
 
 /// Work that may block. Jobs run in order, on a thread of their own.
-type Job = Box<dyn FnOnce() -> anyhow::Result<Event> + Send>;
+type Job = Box<dyn FnOnce() -> Result<Event> + Send>;
 
 impl Server {
     /// Serves Samba until this member is removed. `network` is called when Samba can connect. The caller
@@ -174,78 +239,65 @@ impl Server {
         paths: Paths,
         version: &'static str,
         network: impl FnOnce() -> io::Result<Network>,
-    ) -> anyhow::Result<Infallible> {
+    ) -> Result<Infallible> {
         let key = Key::load(&key_file)?;
         let _lock = prepare_directories(&paths)?;
-        let (events, inbox) = mpsc::channel(EVENTS_MAX);
+        let (sender, inbox) = mpsc::channel(EVENTS_MAX);
+        let events = Events { sender, last_id: 0 };
         let _listeners = [
             listen(&paths, &paths.control_socket(), &events, Event::NewSidecar)?,
             listen(&paths, &paths.samba_socket(), &events, Event::NewClient)?,
         ];
         let network = network().context("cannot listen for other members")?;
-        let ((jobs, queued), results) = (std::sync::mpsc::channel::<Job>(), events.clone());
+        let ((jobs, queued), results) = (std::sync::mpsc::channel::<Job>(), events.sender.clone());
         let work = move || {
             queued.iter().all(|job| results.blocking_send(job().unwrap_or_else(Event::Failed)).is_ok())
         };
         thread::Builder::new().name("databases".to_owned()).spawn(work)?;
+        let identity = Identity { node, instance: Instance(rand::random()), key: Arc::new(key) };
+        let (started_at, libtdb, pnn) = (SystemTime::now(), Tdb::load()?, node.0.try_into()?);
         let server = Self {
-            identity: Identity { node, instance: Instance(rand::random()), key: Arc::new(key) },
-            paths,
             version,
-            started_at: SystemTime::now(),
-            view_began_at: SystemTime::now(),
-            key_file,
-            lacks_key: false,
-            libtdb: Tdb::load()?,
+            started_at,
+            view_began_at: started_at,
             events,
-            last_id: 0,
-            cluster: DatabaseCluster::default(),
-            addresses: BTreeMap::new(),
-            public_addresses: Vec::new(),
-            overview: pb::Overview::default(),
-            databases: BTreeMap::new(),
-            directory: None,
-            records: Records::new(node.0.try_into()?),
-            clients: HashMap::new(),
-            registered: BTreeSet::new(),
-            early: VecDeque::new(),
-            peers: BTreeMap::new(),
-            loopback: VecDeque::new(),
+            overview: queries::Overview::default(),
+            databases: Databases { pnn, paths, libtdb, jobs, attached: BTreeMap::new(), directory: None },
+            records: Records::new(pnn),
+            clients: clients::Clients::default(),
+            members: Members::new(identity, key_file),
             questions: BTreeMap::new(),
-            sidecar: sidecar::Sidecar::new(jobs),
+            sidecar: sidecar::Sidecar::default(),
             sealed: Vec::new(),
-            proposals: BTreeMap::new(),
-            has_proposed: false,
-            committed: VecDeque::new(),
         };
         server.serve(inbox, network).await
     }
 
-    async fn serve(
-        mut self,
-        mut inbox: mpsc::Receiver<Event>,
-        mut network: Network,
-    ) -> anyhow::Result<Infallible> {
+    async fn serve(mut self, mut inbox: mpsc::Receiver<Event>, mut network: Network) -> Result<Infallible> {
         let (mut events, mut tick_at) = (Vec::new(), Instant::now());
-        let socket = self.paths.samba_socket();
+        let socket = self.databases.paths.samba_socket();
         let inode = || socket.metadata().ok().map(|file| file.ino());
         let own = inode().unwrap_or_default();
         let mut timer = std::pin::pin!(sleep_until(tick_at));
         loop {
             tokio::select! {
-                _ = inbox.recv_many(&mut events, EVENTS_MAX) => events.drain(..).try_for_each(|event| self.handle(event))?,
+                _ = inbox.recv_many(&mut events, EVENTS_MAX) => {
+                    events.drain(..).try_for_each(|event| self.handle(event))?;
+                }
                 Some((stream, node)) = network.incoming.recv() => {
-                    tokio::spawn(self.greet(async { Ok(stream) }, node, None));
+                    tokio::spawn(self.members.greet(&self.events, async { Ok(stream) }, node, None));
                 }
                 () = &mut timer => {
                     if Instant::now() >= tick_at {
                         tick_at = Instant::now() + TICK;
                         // No new client could connect. The next start creates the socket again.
-                        ensure!(inode() == Some(own), "another program has removed or replaced {}", socket.display());
+                        let is_own = inode() == Some(own);
+                        ensure!(is_own, "another program has removed or replaced {}", socket.display());
                         self.records.tick()?;
-                        self.reload_key();
-                        self.tick_clients();
-                        self.tick_peers(&network);
+                        self.members.reload_key();
+                        self.announce_leader();
+                        self.clients.tick(&mut self.records);
+                        self.members.tick(&network, &self.events);
                         self.tick_sidecar();
                     } else {
                         self.records.background_step()?;
@@ -264,102 +316,40 @@ impl Server {
         }
     }
 
-    fn handle(&mut self, event: Event) -> anyhow::Result<()> {
+    fn handle(&mut self, event: Event) -> Result<()> {
         match event {
-            Event::NewClient(stream) => self.accept_client(stream),
+            Event::NewClient(stream) => self.clients.accept(stream, self.is_serving(), &mut self.events),
             Event::NewSidecar(stream) => self.accept_sidecar(stream),
-            Event::NewPeer(instance, frames) => self.accept_peer(instance, *frames),
+            Event::NewPeer(instance, frames) => self.members.accept(instance, *frames, &mut self.events),
             Event::Client(client, Some(packet)) => self.on_packet(client, &packet)?,
-            Event::Client(client, None) => self.remove_client(client),
+            Event::Client(client, None) => self.clients.remove(&mut self.records, client),
             Event::Sidecar(connection, frame) => self.on_sidecar_frame(connection, frame)?,
-            Event::Peer(connection, frame) => self.on_peer_frame(connection, frame),
+            Event::Peer(connection, frame) => self.members.on_frame(connection, frame),
             Event::Updated(update, cluster, written) => self.on_updated(*update, cluster, written)?,
             Event::Decided(decision) => self.on_decided(decision)?,
-            Event::Sealed(caller, transaction) => self.on_sealed(caller, transaction),
-            Event::Traversed { client, records: Err(error), .. } => {
-                self.disconnect(client, &error.to_string())
+            Event::Sealed(caller, Ok(sealed)) => match self.databases.check_space(&sealed, &self.members) {
+                Ok(()) => self.sealed.push((caller, sealed)),
+                Err(error) => self.clients.disconnect(&mut self.records, caller.client, &error.to_string()),
+            },
+            Event::Sealed(Caller { client, .. }, Err(error))
+            | Event::Traversed(Traversal { client, .. }, Err(error)) => {
+                self.clients.disconnect(&mut self.records, client, &error.to_string())
             }
-            Event::Traversed { client, id, srvid, records: Ok(records) } => {
-                self.send_traverse(client, id, srvid, records.into_iter())
-            }
+            Event::Traversed(to, Ok(records)) => self.clients.send_traverse(to, records.into_iter()),
             Event::InitialContents(changes) => self.initialize(changes),
             Event::Failed(error) => return Err(error),
         }
         Ok(())
     }
 
-    /// Samba's number of this node.
-    fn pnn(&self) -> u32 {
-        self.identity.node.0 as u32
-    }
-
-    fn has_joined(&self) -> bool {
-        self.records.view().own != 0
-    }
-
     fn is_serving(&self) -> bool {
-        self.has_joined()
-            && self.cluster.origin.is_some()
-            && self.cluster.member(self.identity.node).is_some()
-    }
-
-    fn resources(&self) -> pb::Resources {
-        // A file system without a size has no limit.
-        let space = rustix::fs::statvfs(&self.paths.data_dir).ok().filter(|it| it.f_blocks != 0);
-        let free_bytes = space.map_or(u64::MAX, |it| it.f_bavail.saturating_mul(it.f_frsize));
-        pb::Resources { free_bytes, newest_key_id: self.identity.key.ids().pop().unwrap_or_default() }
-    }
-
-    /// Follows the key file, and the version that the cluster uses. A file without that version is ignored.
-    fn reload_key(&mut self) {
-        let id = &self.cluster.key_id;
-        let current = |key: Key| if id.is_empty() { Some(key) } else { key.with_current(id) };
-        let of_file = Key::load(&self.key_file).ok().and_then(current);
-        self.lacks_key = of_file.is_none();
-        if let Some(key) = of_file.or_else(|| current(Key::clone(&self.identity.key))) {
-            self.identity.key = Arc::new(key);
-        }
-    }
-
-    fn next_id(&mut self) -> u64 {
-        self.last_id += 1;
-        self.last_id
-    }
-
-    fn connection(&mut self, stream: UnixStream, event: fn(u64, Option<BytesMut>) -> Event) -> Connection {
-        Connection::new(self.next_id(), Frames::new(Box::new(stream), codec()), self.events.clone(), event)
-    }
-
-    /// Creates this node's file of a database, unless it exists.
-    fn attach(&mut self, name: &str, is_persistent: bool) -> anyhow::Result<&Database> {
-        let id = database_id(check_name(name)?);
-        if !self.databases.contains_key(&id) {
-            let (directory, flags) = match (is_persistent, persistent::backed_up(name)) {
-                (false, _) => (self.paths.volatile(), OpenFlags::volatile(&self.libtdb)),
-                // Handles must not outlive the replicated state, so their backups need no disk here.
-                (true, Some(_)) => (self.paths.volatile(), OpenFlags::UNSYNCED),
-                (true, None) => {
-                    (self.directory.clone().context("there are no contents yet")?, OpenFlags::PERSISTENT)
-                }
-            };
-            let path = directory.join(format!("{name}.{}", self.pnn()));
-            let own_flags = if is_persistent { flags.unmapped() } else { flags };
-            let (file, mut persistent) = (TdbFile::create(&self.libtdb, &path, own_flags)?, None);
-            match is_persistent {
-                true => persistent = Some(Arc::new(Mutex::new(LocalCopy::new(file, path.clone())))),
-                false => self.records.attach(id, file),
-            }
-            self.databases.insert(id, Database { name: name.to_owned(), path, flags, persistent });
-        }
-        let database = &self.databases[&id];
-        let is_same = database.name == name && database.persistent.is_some() == is_persistent;
-        ensure!(is_same, "{name} conflicts with the attached database {}", database.path.display());
-        Ok(database)
+        let Members { cluster, identity, .. } = &self.members;
+        self.records.view().own != 0 && cluster.origin.is_some() && cluster.member(identity.node).is_some()
     }
 }
 
 /// Empties the directory of the volatile databases. Returns the lock that keeps a second `clusterd` out.
-fn prepare_directories(paths: &Paths) -> anyhow::Result<File> {
+fn prepare_directories(paths: &Paths) -> Result<File> {
     let create = |path: &Path, mode| {
         let created = DirBuilder::new().recursive(true).mode(mode).create(path);
         created.with_context(|| format!("cannot create {}", path.display()))
@@ -378,13 +368,8 @@ fn prepare_directories(paths: &Paths) -> anyhow::Result<File> {
 }
 
 /// Accepts connections at a socket that no other user could ever reach.
-fn listen(
-    paths: &Paths,
-    path: &Path,
-    events: &mpsc::Sender<Event>,
-    event: fn(UnixStream) -> Event,
-) -> anyhow::Result<Task> {
-    let (private, events) = (paths.volatile().join("new"), events.clone());
+fn listen(paths: &Paths, path: &Path, events: &Events, event: fn(UnixStream) -> Event) -> Result<Task> {
+    let (private, events) = (paths.volatile().join("new"), events.sender.clone());
     let listener = UnixListener::bind(&private).and_then(|listener| {
         fs::set_permissions(&private, Permissions::from_mode(0o600))?;
         fs::rename(&private, path).map(|()| listener)

@@ -1,6 +1,8 @@
 //! The messages between members.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,16 +15,17 @@ use proto::pb::clusterd::v1::{self as pb, PeerMessage};
 use samba::ctdb::{Pnn, RecordHeader};
 use samba::records::ServerId;
 use samba::tdb::RawRecord;
-use statedb::{DatabaseMember, Instance, Millis, NodeId};
+use statedb::{DatabaseCluster, DatabaseMember, Instance, Millis, NodeId};
 use tracing::debug;
 
-use super::{Event, Question, Server, TICK};
+use super::{Event, Events, Question, Server, TICK, sidecar};
 use crate::connection::{Connection, Frames, Stream, Task};
-use crate::handshake::Network;
+use crate::handshake::{Identity, Network};
 use crate::link::Link;
-use crate::packet::{self, DatabaseId, Packet, database_id};
+use crate::packet::{self, CURRENT_NODE, DatabaseId, NO_NODE, Packet, database_id};
 use crate::protocol::{Input, MemberId, Message, Record, Request};
-use crate::records::{Output, Purpose, RecordKey, Value};
+use crate::records::{Output, Purpose, RecordKey, Value, Waiter};
+use crate::{Key, Paths};
 
 /// The databases whose records begin with the processes that wait for their g_lock.
 const WATCHED: [&str; 2] = ["locking.tdb", "g_lock.tdb"];
@@ -32,7 +35,7 @@ const MSG_DBWRAP_MODIFIED: u32 = 4003;
 
 /// Another member, or a `clusterd` that is about to join.
 #[derive(Default)]
-pub(super) struct Peer {
+struct Peer {
     link: Link,
     connection: Option<Connection>,
     dialing: Option<Task>,
@@ -41,15 +44,65 @@ pub(super) struct Peer {
     behind: Duration,
 }
 
-/// The connections.
-impl Server {
-    fn other_members(&self) -> impl Iterator<Item = (&DatabaseMember, &Peer)> {
+/// This member, the view, and the channels to the other members.
+pub(super) struct Members {
+    pub(super) identity: Identity,
+    pub(super) key_file: PathBuf,
+    /// Whether that file has lost the version that the cluster uses.
+    pub(super) lacks_key: bool,
+    /// The replicated state whose transactions are in the files.
+    pub(super) cluster: DatabaseCluster,
+    pub(super) addresses: BTreeMap<u64, String>,
+    peers: BTreeMap<Instance, Peer>,
+    /// The messages that this member has sent to itself.
+    loopback: VecDeque<PeerMessage>,
+}
+
+impl Members {
+    pub(super) fn new(identity: Identity, key_file: PathBuf) -> Self {
+        let (cluster, addresses, peers, loopback) = Default::default();
+        Self { identity, key_file, lacks_key: false, cluster, addresses, peers, loopback }
+    }
+
+    /// Samba's number of this node.
+    pub(super) fn pnn(&self) -> u32 {
+        self.identity.node.0 as u32
+    }
+
+    pub(super) fn resources(&self, paths: &Paths) -> pb::Resources {
+        // A file system without a size has no limit.
+        let space = rustix::fs::statvfs(&paths.data_dir).ok().filter(|it| it.f_blocks != 0);
+        let free_bytes = space.map_or(u64::MAX, |it| it.f_bavail.saturating_mul(it.f_frsize));
+        pb::Resources { free_bytes, newest_key_id: self.identity.key.ids().pop().unwrap_or_default() }
+    }
+
+    /// Follows the key file, and the version that the cluster uses. A file without that version is ignored.
+    pub(super) fn reload_key(&mut self) {
+        let id = &self.cluster.key_id;
+        let current = |key: Key| if id.is_empty() { Some(key) } else { key.with_current(id) };
+        let of_file = Key::load(&self.key_file).ok().and_then(current);
+        self.lacks_key = of_file.is_none();
+        if let Some(key) = of_file.or_else(|| current(Key::clone(&self.identity.key))) {
+            self.identity.key = Arc::new(key);
+        }
+    }
+
+    pub(super) fn at(&self, destination: u32) -> Vec<MemberId> {
+        let is_meant = |node: u64| match destination {
+            NO_NODE => false,
+            CURRENT_NODE => node == self.identity.node.0,
+            other => other > CURRENT_NODE || node == u64::from(other),
+        };
+        self.cluster.members.iter().filter(|it| is_meant(it.node.0)).map(|it| it.joined_at).collect()
+    }
+
+    fn others(&self) -> impl Iterator<Item = (&DatabaseMember, &Peer)> {
         self.cluster.members.iter().filter_map(|member| Some((member, self.peers.get(&member.instance)?)))
     }
 
     /// Whether this process could join without making the members wait.
-    pub(super) fn reaches_all_members(&self) -> bool {
-        self.other_members().all(|(_, peer)| peer.connection.is_some() && peer.silent <= 2 * TICK)
+    pub(super) fn reaches_all(&self) -> bool {
+        self.others().all(|(_, peer)| peer.connection.is_some() && peer.silent <= 2 * TICK)
     }
 
     /// Whether a peer has taken this process for a member, in this view or an earlier one.
@@ -59,13 +112,13 @@ impl Server {
 
     /// The newest revision that is in the files of all members.
     pub(super) fn revision_of_all(&self) -> u64 {
-        self.other_members().map(|(_, peer)| peer.link.revision).fold(self.cluster.revision, u64::min)
+        self.others().map(|(_, peer)| peer.link.revision).fold(self.cluster.revision, u64::min)
     }
 
     /// The resources of each member, if it has reported them.
-    pub(super) fn resources_of_all(&self) -> Vec<(NodeId, Option<pb::Resources>)> {
-        let others = self.other_members().map(|(member, peer)| (member.node, peer.resources.clone()));
-        others.chain([(self.identity.node, Some(self.resources()))]).collect()
+    pub(super) fn resources_of_all(&self, paths: &Paths) -> Vec<(NodeId, Option<pb::Resources>)> {
+        let others = self.others().map(|(member, peer)| (member.node, peer.resources.clone()));
+        others.chain([(self.identity.node, Some(self.resources(paths)))]).collect()
     }
 
     pub(super) fn peer_statuses(&self) -> Vec<pb::PeerStatus> {
@@ -74,35 +127,19 @@ impl Server {
             silent_ms: Millis::from(peer.silent).0,
             behind_ms: Millis::from(peer.behind).0,
         };
-        self.other_members().map(status).collect()
+        self.others().map(status).collect()
     }
 
-    /// Follows a new revision. `before` are the previous members.
-    pub(super) fn update_peers(&mut self, before: &[DatabaseMember]) {
-        for member in self.cluster.members.iter().filter(|member| member.instance != self.identity.instance) {
-            self.peers.entry(member.instance).or_default();
-        }
-        for member in before {
-            if self.cluster.members.iter().all(|other| other.instance != member.instance) {
-                self.peers.remove(&member.instance);
-                for id in self.questions.keys().copied().collect::<Vec<_>>() {
-                    self.on_answer(Some(member.joined_at), id, false);
-                }
-            }
-        }
-    }
-
-    pub(super) fn tick_peers(&mut self, network: &Network) {
+    pub(super) fn tick(&mut self, network: &Network, events: &Events) {
         // The newer member connects.
-        let older =
-            self.cluster.members.iter().take_while(|member| member.instance != self.identity.instance);
+        let older = self.cluster.members.iter().take_while(|it| it.instance != self.identity.instance);
         for DatabaseMember { node, instance, .. } in older {
             let is_idle =
-                |peer: &Peer| peer.connection.is_none() && peer.dialing.as_ref().is_none_or(Task::has_ended);
-            if let Some(address) =
-                self.addresses.get(&node.0).filter(|_| self.peers.get(instance).is_some_and(is_idle))
-            {
-                let dial = self.greet((network.dial)(*node, address.clone()), Some(*node), Some(*instance));
+                |it: &Peer| it.connection.is_none() && it.dialing.as_ref().is_none_or(Task::has_ended);
+            let address = self.addresses.get(&node.0);
+            if let Some(address) = address.filter(|_| self.peers.get(instance).is_some_and(is_idle)) {
+                let dial =
+                    self.greet(events, (network.dial)(*node, address.clone()), Some(*node), Some(*instance));
                 self.peers.entry(*instance).or_default().dialing = Some(Task::spawn(dial));
             }
         }
@@ -119,11 +156,12 @@ impl Server {
     /// The task that turns a stream into [`Event::NewPeer`].
     pub(super) fn greet<F: Future<Output = io::Result<Box<dyn Stream>>>>(
         &self,
+        events: &Events,
         stream: F,
         node: Option<NodeId>,
         dialed: Option<Instance>,
     ) -> impl Future<Output = ()> + use<F> {
-        let (identity, events) = (self.identity.clone(), self.events.clone());
+        let (identity, events) = (self.identity.clone(), events.sender.clone());
         async move {
             match identity.greet(stream, node, dialed).await {
                 Ok((instance, frames)) => drop(events.send(Event::NewPeer(instance, Box::new(frames))).await),
@@ -132,14 +170,14 @@ impl Server {
         }
     }
 
-    pub(super) fn accept_peer(&mut self, instance: Instance, frames: Frames) {
-        let connection = Connection::new(self.next_id(), frames, self.events.clone(), Event::Peer);
+    pub(super) fn accept(&mut self, instance: Instance, frames: Frames, events: &mut Events) {
+        let connection = Connection::new(events.next_id(), frames, events.sender.clone(), Event::Peer);
         let peer = self.peers.entry(instance).or_default();
         peer.connection = Some(connection);
         peer.link.reconnected();
     }
 
-    pub(super) fn on_peer_frame(&mut self, connection: u64, frame: Option<BytesMut>) {
+    pub(super) fn on_frame(&mut self, connection: u64, frame: Option<BytesMut>) {
         let is_sender = |peer: &&mut Peer| peer.connection.as_ref().is_some_and(|it| it.id == connection);
         let Some(peer) = self.peers.values_mut().find(is_sender) else { return };
         let revision = peer.link.revision;
@@ -152,33 +190,6 @@ impl Server {
         if peer.link.revision > revision {
             peer.behind = Duration::ZERO;
         }
-    }
-}
-
-/// The messages.
-impl Server {
-    /// Handles all messages that can be handled, and then sends one batch to each peer.
-    pub(super) fn exchange_messages(&mut self) -> anyhow::Result<()> {
-        loop {
-            while let Some(output) = self.records.outputs.pop_front() {
-                self.on_output(output);
-            }
-            let Some((sender, message)) = self.next_message() else { break };
-            if let Some(sender) = self.cluster.members.iter().find(|member| member.instance == sender) {
-                self.on_message(*sender, message)?;
-            }
-        }
-        let is_idle = !self.has_proposed && self.proposals.is_empty() && self.committed.is_empty();
-        let is_due = self.peers.values().any(|peer| peer.link.is_heartbeat_due && peer.connection.is_some());
-        let resources = is_due.then(|| self.resources());
-        for Peer { link, connection, .. } in self.peers.values_mut() {
-            while let Some(connection) = connection
-                && let Some(batch) = link.next_batch(self.cluster.revision, is_idle)
-            {
-                connection.send(pb::Batch { resources: resources.clone(), ..batch }.encode_to_vec());
-            }
-        }
-        Ok(())
     }
 
     fn next_message(&mut self) -> Option<(Instance, PeerMessage)> {
@@ -200,19 +211,68 @@ impl Server {
         }
     }
 
-    pub(super) fn ask(&mut self, members: Vec<MemberId>, request: PeerMessage, question: Question) {
-        let id = self.next_id();
-        members.iter().for_each(|member| self.send(*member, PeerMessage { id, ..request.clone() }));
-        self.questions.insert(id, (members, question));
-        self.on_answer(None, id, false);
-    }
-
     fn answer(&mut self, to: MemberId, id: u64, kind: Kind) {
         self.send(to, PeerMessage { id, kind: Some(kind), ..PeerMessage::default() });
     }
 
+    /// Sends the batches that are due.
+    fn flush(&mut self, is_idle: bool, paths: &Paths) {
+        let is_due = self.peers.values().any(|peer| peer.link.is_heartbeat_due && peer.connection.is_some());
+        let resources = is_due.then(|| self.resources(paths));
+        for Peer { link, connection, .. } in self.peers.values_mut() {
+            while let Some(connection) = connection
+                && let Some(batch) = link.next_batch(self.cluster.revision, is_idle)
+            {
+                connection.send(pb::Batch { resources: resources.clone(), ..batch }.encode_to_vec());
+            }
+        }
+    }
+}
+
+impl Server {
+    /// Follows a new revision. `before` are the previous members.
+    pub(super) fn update_peers(&mut self, before: &[DatabaseMember]) {
+        let Members { cluster, identity, peers, .. } = &mut self.members;
+        for member in cluster.members.iter().filter(|member| member.instance != identity.instance) {
+            peers.entry(member.instance).or_default();
+        }
+        for member in before {
+            if self.members.cluster.members.iter().all(|other| other.instance != member.instance) {
+                self.members.peers.remove(&member.instance);
+                for id in self.questions.keys().copied().collect::<Vec<_>>() {
+                    self.on_answer(Some(member.joined_at), id, false);
+                }
+            }
+        }
+    }
+
+    /// Handles all messages that can be handled, and then sends one batch to each peer.
+    pub(super) fn exchange_messages(&mut self) -> anyhow::Result<()> {
+        loop {
+            while let Some(output) = self.records.outputs.pop_front() {
+                self.on_output(output);
+            }
+            let Some((sender, message)) = self.members.next_message() else { break };
+            if let Some(sender) = self.members.cluster.members.iter().find(|it| it.instance == sender) {
+                self.on_message(*sender, message)?;
+            }
+        }
+        let sidecar::Sidecar { has_proposed, proposals, committed, .. } = &self.sidecar;
+        self.members
+            .flush(!has_proposed && proposals.is_empty() && committed.is_empty(), &self.databases.paths);
+        Ok(())
+    }
+
+    pub(super) fn ask(&mut self, members: Vec<MemberId>, request: PeerMessage, question: Question) {
+        let id = self.events.next_id();
+        members.iter().for_each(|member| self.members.send(*member, PeerMessage { id, ..request.clone() }));
+        self.questions.insert(id, (members, question));
+        self.on_answer(None, id, false);
+    }
+
     fn on_message(&mut self, sender: DatabaseMember, message: PeerMessage) -> anyhow::Result<()> {
-        let (from, PeerMessage { id, database, key, kind, .. }) = (sender.joined_at, message);
+        let DatabaseMember { joined_at: from, node, .. } = sender;
+        let PeerMessage { id, database, key, kind, .. } = message;
         let mut receive =
             |message| self.records.input((database, key[..].into()), Input::Receive(from, message), None);
         let request = |request| Message::Request { round: id, request };
@@ -231,15 +291,16 @@ impl Server {
                 receive(Message::Overwrite { rsn, value })?;
                 // The writer holds a chain lock, so this must not wait for one. No later input can overtake
                 // the queued change.
-                self.answer(from, id, Kind::Answer(true));
+                self.members.answer(from, id, Kind::Answer(true));
             }
-            Some(Kind::Deliver(pb::Delivery { srvid, data })) => {
-                self.deliver(sender.node.0 as u32, srvid, &data)
+            Some(Kind::Deliver(it)) => self.clients.deliver(node.0 as u32, it.srvid, &it.data),
+            Some(Kind::Exists(process)) => {
+                let exists = self.sidecar.is_committing(process.pid) || self.clients.process_exists(process);
+                self.members.answer(from, id, Kind::Answer(exists));
             }
-            Some(Kind::Exists(process)) => self.answer(from, id, Kind::Answer(self.process_exists(process))),
             Some(Kind::Traverse(_)) => self.records.scan(database, Purpose::Traverse(from, id)),
             Some(Kind::Copies(pb::Copies { copies })) => {
-                let Some((_, Question::Traverse { newest, .. })) = self.questions.get_mut(&id) else {
+                let Some((_, Question::Traverse(.., newest))) = self.questions.get_mut(&id) else {
                     return Ok(());
                 };
                 for mut copy in copies {
@@ -256,18 +317,15 @@ impl Server {
                     }
                     _ => Kind::Answer(false),
                 };
-                self.answer(from, id, reply);
+                self.members.answer(from, id, reply);
             }
             Some(Kind::Reply(packet)) => {
                 if let Some((_, Question::Query(caller))) = self.questions.remove(&id) {
-                    self.respond(caller.client, packet);
+                    self.clients.respond(caller.client, packet);
                 }
             }
             Some(Kind::Answer(answer)) => self.on_answer(Some(from), id, answer),
-            None => anyhow::bail!(
-                "the clusterd of node {} is too new for this one: upgrade Holdfast",
-                sender.node
-            ),
+            None => anyhow::bail!("the clusterd of node {node} is too new for this one: upgrade Holdfast"),
         }
         Ok(())
     }
@@ -280,23 +338,23 @@ impl Server {
         }
         match question {
             _ if !waiting.is_empty() => drop(self.questions.insert(id, (waiting, question))),
-            Question::Exists(caller, exists) => self.reply(caller, exists.then_some(&[])),
-            Question::Query(caller) => self.reply(caller, None),
-            Question::Mirror(id) => self.tell_sidecar(ToSidecar::Mirrored(id)),
-            Question::Traverse { client, database, id, srvid, mut newest } => {
+            Question::Exists(caller, exists) => self.clients.reply(caller, exists.then_some(&[])),
+            Question::Query(caller) => self.clients.reply(caller, None),
+            Question::Mirror(id) => self.sidecar.tell(ToSidecar::Mirrored(id)),
+            Question::Traverse(to, database, mut newest) => {
                 for (key, backup) in self.records.backups(database) {
                     let copy = newest.entry(key.to_vec()).or_default();
                     if copy.value.is_empty() {
                         (copy.flags, copy.value) = (CtdbFlags::PERSISTENT, backup.to_vec());
                     }
                 }
-                let pnn = Pnn(self.pnn());
+                let pnn = Pnn(self.members.pnn());
                 let records =
                     newest.into_iter().filter(|(_, copy)| !copy.value.is_empty()).map(|(key, copy)| {
                         let header = RecordHeader::new(copy.rsn, pnn, CtdbFlags(copy.flags));
                         RawRecord { key, value: [header.as_bytes(), &copy.value].concat() }
                     });
-                self.send_traverse(client, id, srvid, records);
+                self.clients.send_traverse(to, records);
             }
         }
     }
@@ -312,12 +370,13 @@ impl Server {
 
     fn on_output(&mut self, output: Output) {
         match output {
-            Output::Send(peer, key, message) => self.send(peer, encode(&key, message)),
-            Output::NoSpace(waiter) => self.disconnect(waiter.client, "there is no space for its record"),
-            Output::Reply(waiter, data) => self.respond(
-                waiter.client,
-                packet::call_reply(waiter.request.unwrap_or_default(), data.as_deref()),
-            ),
+            Output::Send(peer, key, message) => self.members.send(peer, encode(&key, message)),
+            Output::NoSpace(waiter) => {
+                self.clients.disconnect(&mut self.records, waiter.client, "there is no space for its record")
+            }
+            Output::Reply(Waiter { client, request, .. }, data) => {
+                self.clients.respond(client, packet::call_reply(request.unwrap_or(0), data.as_deref()))
+            }
             Output::Scanned { purpose: Purpose::Traverse(member, id), records, is_last, .. } => {
                 let copies = records.into_iter().map(|(key, Record { rsn, value, .. })| pb::RecordCopy {
                     key: key.to_vec(),
@@ -327,10 +386,10 @@ impl Server {
                 });
                 let copies: Vec<_> = copies.collect();
                 if !copies.is_empty() {
-                    self.answer(member, id, Kind::Copies(pb::Copies { copies }));
+                    self.members.answer(member, id, Kind::Copies(pb::Copies { copies }));
                 }
                 if is_last {
-                    self.answer(member, id, Kind::Answer(true));
+                    self.members.answer(member, id, Kind::Answer(true));
                 }
             }
             Output::Scanned { purpose: Purpose::Departure, database, records, .. } => {
@@ -353,8 +412,9 @@ impl Server {
         for watcher in rest.chunks_exact(32).take(u32::from_le_bytes(*count) as usize) {
             let Some((id, instance)) = watcher.split_first_chunk() else { continue };
             let ServerId { pid, vnn, .. } = ServerId::from_bytes(*id);
-            if vnn == self.pnn() {
-                self.deliver(vnn, pid, &[&id[..], id, &MSG_DBWRAP_MODIFIED.to_le_bytes(), instance].concat());
+            if vnn == self.members.pnn() {
+                let data = [&id[..], id, &MSG_DBWRAP_MODIFIED.to_le_bytes(), instance].concat();
+                self.clients.deliver(vnn, pid, &data);
             }
         }
     }

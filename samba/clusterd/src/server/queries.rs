@@ -8,6 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::SystemTime;
 
 use proto::pb::clusterd::v1 as pb;
+use statedb::NodeId;
 use tracing::warn;
 
 use super::Server;
@@ -31,35 +32,19 @@ const DELETED_MAX: u32 = 1024;
 
 const NOWHERE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
-impl Server {
-    pub(super) fn on_overview(&mut self, overview: pb::Overview) {
-        self.overview = overview;
-        // No RELEASE_IP: it fails the request for which an `smbd` waits, and a living process would count as
-        // dead. The sidecar ends the clients of an address that has left.
-        self.deliver(self.pnn(), IPREALLOCATED, &[]);
-        let line =
-            |(flags, address)| if flags == DELETED { "#\n".to_owned() } else { format!("{address}\n") };
-        let (lines, new) =
-            (String::from_iter(self.nodes().into_values().map(line)), self.paths.volatile().join("nodes"));
-        if let Err(error) =
-            fs::write(&new, lines).and_then(|()| fs::rename(new, self.paths.run_dir.join("nodes")))
-        {
-            warn!(%error, "cannot write the list of nodes for `ctdb listnodes`");
-        }
-    }
+/// The nodes and the public addresses, as the sidecar has reported them.
+#[derive(Default)]
+pub(super) struct Overview {
+    reported: pb::Overview,
+    pub(super) public_addresses: Vec<IpAddr>,
+}
 
-    /// Names the oldest member as the leader. Raft's leader may have no Samba, and changes more often.
-    pub(super) fn announce_leader(&self) {
-        if let Some(leader) = self.overview.leader.filter(|_| self.sidecar.is_connected()) {
-            self.deliver(self.pnn(), LEADER, &(leader as u32).to_ne_bytes());
-        }
-    }
-
+impl Overview {
     /// The flags and the address of each node, by its number.
-    fn nodes(&self) -> BTreeMap<u32, (u32, IpAddr)> {
-        let mut known = self.overview.nodes.clone();
-        let own = known.entry(self.identity.node.0).or_default();
-        (own.is_member, own.is_reachable) = (self.is_serving(), true);
+    fn nodes(&self, own: NodeId, is_serving: bool) -> BTreeMap<u32, (u32, IpAddr)> {
+        let mut known = self.reported.nodes.clone();
+        let own = known.entry(own.0).or_default();
+        (own.is_member, own.is_reachable) = (is_serving, true);
         let describe = |(id, node): (u64, pb::NodeOverview)| {
             let flags = match (node.is_member, node.is_drained) {
                 (true, true) => DISABLED,
@@ -78,9 +63,33 @@ impl Server {
     /// A `struct ctdb_public_ip` for each address. `smbd` offers no further channel to them.
     fn public_ips(&self) -> impl Iterator<Item = Vec<u8>> {
         let held =
-            self.overview.holders.iter().filter_map(|(it, node)| Some((it.parse().ok()?, *node as u32)));
+            self.reported.holders.iter().filter_map(|(it, node)| Some((it.parse().ok()?, *node as u32)));
         let all: BTreeMap<_, _> = self.public_addresses.iter().map(|it| (*it, NO_NODE)).chain(held).collect();
         all.into_iter().map(|(address, holder)| joined(&[holder], &[&packet::socket_address(address)]))
+    }
+}
+
+impl Server {
+    pub(super) fn on_overview(&mut self, overview: pb::Overview) {
+        self.overview.reported = overview;
+        // No RELEASE_IP: it fails the request for which an `smbd` waits, and a living process would count as
+        // dead. The sidecar ends the clients of an address that has left.
+        self.clients.deliver(self.members.pnn(), IPREALLOCATED, &[]);
+        let line =
+            |(flags, address)| if flags == DELETED { "#\n".to_owned() } else { format!("{address}\n") };
+        let nodes = self.overview.nodes(self.members.identity.node, self.is_serving());
+        let (lines, paths) = (String::from_iter(nodes.into_values().map(line)), &self.databases.paths);
+        let (new, path) = (paths.volatile().join("nodes"), paths.run_dir.join("nodes"));
+        if let Err(error) = fs::write(&new, lines).and_then(|()| fs::rename(new, path)) {
+            warn!(%error, "cannot write the list of nodes for `ctdb listnodes`");
+        }
+    }
+
+    /// Names the oldest member as the leader. Raft's leader may have no Samba, and changes more often.
+    pub(super) fn announce_leader(&self) {
+        if let Some(leader) = self.overview.reported.leader.filter(|_| self.sidecar.is_connected()) {
+            self.clients.deliver(self.members.pnn(), LEADER, &(leader as u32).to_ne_bytes());
+        }
     }
 
     /// The reply to a query with this id. `is_command` says that `ctdb` asks.
@@ -92,47 +101,46 @@ impl Server {
     /// The status and the data. `None` for an unknown database, address or control.
     fn query(&self, query: Query<'_>, is_command: bool) -> Option<(i32, Vec<u8>)> {
         let status = |status: u32| Some((status.cast_signed(), Vec::new()));
+        let (databases, has_leader) = (&self.databases.attached, self.overview.reported.leader.is_some());
         let data = match query {
-            Query::Pnn => return status(self.pnn()),
+            Query::Pnn => return status(self.members.pnn()),
             Query::Pid => return status(std::process::id()),
-            Query::Ping => return status(self.clients.len() as u32),
-            Query::Path(id) => [self.databases.get(&id)?.path.as_os_str().as_bytes(), &[0]].concat(),
-            Query::Name(id) => [self.databases.get(&id)?.name.as_bytes(), &[0]].concat(),
-            Query::OpenFlags(id) => self.databases.get(&id)?.flags.0.to_ne_bytes().into(),
-            Query::Health(id) => match self.databases.get(&id)?.is_modified() {
+            Query::Ping => return status(self.clients.connected.len() as u32),
+            Query::Path(id) => [databases.get(&id)?.path.as_os_str().as_bytes(), &[0]].concat(),
+            Query::Name(id) => [databases.get(&id)?.name.as_bytes(), &[0]].concat(),
+            Query::OpenFlags(id) => databases.get(&id)?.flags.0.to_ne_bytes().into(),
+            Query::Health(id) => match databases.get(&id)?.is_modified() {
                 true => b"another program has changed the file\0".into(),
                 false => Vec::new(),
             },
-            Query::Databases => list(
-                self.databases.iter().map(|(id, it)| joined(&[*id, it.persistent.is_some().into()], &[])),
-            ),
+            Query::Databases => {
+                list(databases.iter().map(|(id, it)| joined(&[*id, it.persistent.is_some().into()], &[])))
+            }
             // Now, the start, and the start and the end of the last recovery.
             Query::Uptime => [SystemTime::now(), self.started_at, self.view_began_at, self.view_began_at]
                 .map(timeval)
                 .concat(),
-            Query::RunState => {
-                if self.is_serving() || self.overview.leader.is_some() { RUNNING } else { STARTUP }
-                    .to_ne_bytes()
-                    .into()
-            }
+            Query::RunState if self.is_serving() || has_leader => RUNNING.to_ne_bytes().into(),
+            Query::RunState => STARTUP.to_ne_bytes().into(),
             Query::NodeMap => {
                 // The witness service would send clients away for a restart of the sidecar, or an election.
-                let is_unknown =
-                    is_command && !(self.sidecar.is_connected() && self.overview.leader.is_some());
-                list(self.nodes().into_iter().map(|(number, (flags, address))| {
+                let is_unknown = is_command && !(self.sidecar.is_connected() && has_leader);
+                let nodes = self.overview.nodes(self.members.identity.node, self.is_serving());
+                list(nodes.into_iter().map(|(number, (flags, address))| {
                     let flags = if is_unknown && flags == 0 { UNHEALTHY } else { flags };
                     joined(&[number, flags], &[&packet::socket_address(address)])
                 }))
             }
             // The generations 0 and 1 are invalid.
             Query::VnnMap => joined(
-                &[self.cluster.view as u32 + 1],
-                &[&list(self.cluster.members.iter().map(|it| joined(&[it.node.0 as u32], &[])))],
+                &[self.members.cluster.view as u32 + 1],
+                &[&list(self.members.cluster.members.iter().map(|it| joined(&[it.node.0 as u32], &[])))],
             ),
-            Query::PublicAddresses => list(self.public_ips()),
+            Query::PublicAddresses => list(self.overview.public_ips()),
             // No interface is configured, so none is active.
             Query::PublicAddress(address) => {
-                [self.public_ips().find(|it| it.ends_with(address))?, joined(&[u32::MAX, 0], &[])].concat()
+                [self.overview.public_ips().find(|it| it.ends_with(address))?, joined(&[u32::MAX, 0], &[])]
+                    .concat()
             }
             Query::Interfaces => list([]),
             Query::RecoveryMode => Vec::new(),

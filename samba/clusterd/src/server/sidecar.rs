@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -12,12 +12,15 @@ use prost::bytes::BytesMut;
 use proto::pb::clusterd::v1 as pb;
 use proto::pb::clusterd::v1::from_sidecar::Message as FromSidecar;
 use proto::pb::clusterd::v1::to_sidecar::Message as ToSidecar;
-use statedb::{DatabaseChange, DatabaseCluster, Instance};
+use samba::tdb::Tdb;
+use statedb::{DatabaseChange, DatabaseCluster, Instance, Transaction};
 use tokio::net::UnixStream;
 use tracing::info;
 
-use super::{Caller, Event, Job, Server, TICK};
+use super::{Caller, Databases, Event, Server, TICK};
+use crate::Paths;
 use crate::connection::Connection;
+use crate::handshake::Identity;
 use crate::packet::database_id;
 use crate::persistent::{self, Contents, Write, Written};
 use crate::protocol::View;
@@ -25,9 +28,7 @@ use crate::protocol::View;
 /// How long a transaction waits for a reader. The whole cluster waits too, and would soon expel this member.
 const READER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The status warns unless there is space for a transaction of this many bytes.
-const USUAL_TRANSACTION_LEN: u64 = 1 << 20;
-
+#[derive(Default)]
 pub(super) struct Sidecar {
     connection: Option<Connection>,
     /// Whether an update has been applied.
@@ -35,44 +36,56 @@ pub(super) struct Sidecar {
     /// The origin and the sequence numbers of the received updates, which may not be in the files yet.
     origin: Option<Instance>,
     sequences: BTreeMap<String, u64>,
-    jobs: mpsc::Sender<Job>,
     /// How many updates are being written, and for how long none has ended.
     writing: (usize, Duration),
     /// The rest of the initial contents.
     initial: VecDeque<DatabaseChange>,
     /// A persistent database that another program has changed.
     modified_file: Option<String>,
+    /// The proposals without a decision. Those without a caller are this process's own.
+    pub(super) proposals: BTreeMap<u64, (DatabaseChange, Option<Caller>)>,
+    /// Whether there was a proposal since the last tick. More are likely to follow.
+    pub(super) has_proposed: bool,
+    /// The committed transactions, each with the revision that all members must reach before the reply.
+    pub(super) committed: VecDeque<(u64, Caller)>,
 }
 
 impl Sidecar {
-    pub(super) fn new(jobs: mpsc::Sender<Job>) -> Self {
-        let (connection, has_updated, origin, sequences, writing, initial) = Default::default();
-        Self { connection, has_updated, origin, sequences, jobs, writing, initial, modified_file: None }
-    }
-
     pub(super) fn is_connected(&self) -> bool {
         self.connection.is_some()
     }
 
-    pub(super) fn run(&self, job: impl FnOnce() -> anyhow::Result<Event> + Send + 'static) {
-        self.jobs.send(Box::new(job)).expect("the thread runs as long as the server");
+    pub(super) fn tell(&self, message: ToSidecar) {
+        let Some(connection) = &self.connection else { return };
+        connection.send(pb::ToSidecar { message: Some(message) }.encode_to_vec());
+    }
+
+    pub(super) fn propose(&mut self, id: u64, change: DatabaseChange, caller: Option<Caller>) {
+        self.send_proposal(id, &change);
+        self.proposals.insert(id, (change, caller));
+        self.has_proposed = true;
+    }
+
+    fn send_proposal(&self, id: u64, change: &DatabaseChange) {
+        self.tell(ToSidecar::Proposal(pb::Proposal { id, change: Some(change.into()) }));
+    }
+
+    /// The next writer must not get the lock of a dead one before it can read that one's transaction.
+    pub(super) fn is_committing(&self, pid: u32) -> bool {
+        let proposers = self.proposals.values().filter_map(|(_, caller)| caller.as_ref());
+        proposers.chain(self.committed.iter().map(|(_, caller)| caller)).any(|writer| writer.pid == pid)
     }
 }
 
 impl Server {
     pub(super) fn accept_sidecar(&mut self, stream: UnixStream) {
-        self.sidecar.connection = Some(self.connection(stream, Event::Sidecar));
+        self.sidecar.connection = Some(self.events.connection(stream, Event::Sidecar));
         self.report();
-        self.proposals.iter().for_each(|(id, (change, _))| self.send_proposal(*id, change));
-    }
-
-    pub(super) fn tell_sidecar(&self, message: ToSidecar) {
-        let Some(connection) = &self.sidecar.connection else { return };
-        connection.send(pb::ToSidecar { message: Some(message) }.encode_to_vec());
+        self.sidecar.proposals.iter().for_each(|(id, (change, _))| self.sidecar.send_proposal(*id, change));
     }
 
     pub(super) fn tick_sidecar(&mut self) {
-        self.has_proposed = false;
+        self.sidecar.has_proposed = false;
         if self.sidecar.connection.as_ref().is_some_and(|connection| connection.queued() == 0) {
             self.report();
         }
@@ -83,78 +96,47 @@ impl Server {
                 tokio::task::spawn_blocking(persistent::kill_blocking_reader);
             }
         }
-        let (cluster, node) = (&self.cluster, self.identity.node);
+        let (cluster, node) = (&self.members.cluster, self.members.identity.node);
         let has_room = cluster.members.iter().all(|member| member.node != node && cluster.origin.is_some());
-        if has_room && self.sidecar.has_updated && self.proposals.is_empty() && self.reaches_all_members() {
-            let (instance, key_id) = (self.identity.instance, self.identity.key.id());
-            self.propose(DatabaseChange::Join { node, instance, view: cluster.view, key_id }, None);
+        let is_ready = self.sidecar.has_updated && self.sidecar.proposals.is_empty();
+        if has_room && is_ready && self.members.reaches_all() {
+            let (instance, key_id) = (self.members.identity.instance, self.members.identity.key.id());
+            let join = DatabaseChange::Join { node, instance, view: cluster.view, key_id };
+            self.sidecar.propose(self.events.next_id(), join, None);
         }
     }
 
     fn report(&mut self) {
-        if let Some(database) = self.databases.values().find(|it| it.is_modified()) {
+        if let Some(database) = self.databases.attached.values().find(|it| it.is_modified()) {
             self.sidecar.modified_file = Some(database.path.display().to_string());
         }
-        self.tell_sidecar(ToSidecar::Status(pb::Status {
-            instance: self.identity.instance.0.into(),
-            key_id: self.identity.key.id(),
+        self.sidecar.tell(ToSidecar::Status(pb::Status {
+            instance: self.members.identity.instance.0.into(),
+            key_id: self.members.identity.key.id(),
             version: self.version.to_owned(),
             sequences: self.sidecar.sequences.clone(),
-            view: self.cluster.view,
+            view: self.members.cluster.view,
             is_serving: self.is_serving(),
-            peers: self.peer_statuses(),
+            peers: self.members.peer_statuses(),
             records: self.records.len() as u64,
             pulls: self.records.pulls,
             modified_file: self.sidecar.modified_file.clone(),
-            resources: Some(self.resources()),
-            key_ids: self.identity.key.ids(),
-            warning: self.warning(),
-            newer_copy: persistent::newer_copy(&self.paths),
+            resources: Some(self.members.resources(&self.databases.paths)),
+            key_ids: self.members.identity.key.ids(),
+            warning: self.databases.warning(&self.members),
+            newer_copy: persistent::newer_copy(&self.databases.paths),
         }));
     }
 
-    fn warning(&self) -> Option<String> {
-        let files = self.databases.values().filter(|it| it.path.starts_with(&self.paths.data_dir));
-        let largest = files.filter_map(|it| Some(it.path.metadata().ok()?.len())).max();
-        let needed = crate::space_for(largest.unwrap_or(0) + USUAL_TRANSACTION_LEN);
-        if self.resources().free_bytes < needed {
-            let mebibytes = needed.div_ceil(1 << 20);
-            return Some(format!(
-                "changes of users and shares need {mebibytes} MiB: make space in its [samba.clusterd] data_dir"
-            ));
-        }
-        self.lacks_key.then(|| {
-            format!(
-                "its clusterd could not restart: {} lacks the key; copy that file from another file server",
-                self.key_file.display()
-            )
-        })
-    }
-
-    pub(super) fn propose(&mut self, change: DatabaseChange, caller: Option<Caller>) {
-        let id = self.next_id();
-        self.send_proposal(id, &change);
-        self.proposals.insert(id, (change, caller));
-        self.has_proposed = true;
-    }
-
-    fn send_proposal(&self, id: u64, change: &DatabaseChange) {
-        self.tell_sidecar(ToSidecar::Proposal(pb::Proposal { id, change: Some(change.into()) }));
-    }
-
-    pub(super) fn on_sidecar_frame(
-        &mut self,
-        connection: u64,
-        frame: Option<BytesMut>,
-    ) -> anyhow::Result<()> {
-        if self.sidecar.connection.as_ref().is_none_or(|current| current.id != connection) {
+    pub(super) fn on_sidecar_frame(&mut self, id: u64, frame: Option<BytesMut>) -> anyhow::Result<()> {
+        if self.sidecar.connection.as_ref().is_none_or(|current| current.id != id) {
             return Ok(());
         }
         match frame.map(pb::FromSidecar::decode).transpose()?.map(|frame| frame.message) {
             None => self.sidecar.connection = None,
             Some(Some(FromSidecar::Update(update))) => self.write_update(update)?,
             // It must not overtake the update with its effect.
-            Some(Some(FromSidecar::Decision(decision))) => self.sidecar.run(|| Ok(Event::Decided(decision))),
+            Some(Some(FromSidecar::Decision(it))) => self.databases.run(|| Ok(Event::Decided(it))),
             Some(Some(FromSidecar::Mirror(request))) => self.mirror(request),
             Some(Some(FromSidecar::Overview(overview))) => self.on_overview(overview),
             Some(None) => bail!("the sidecar is too new for this clusterd"),
@@ -170,10 +152,9 @@ impl Server {
         ensure!(origin.is_none() || origin == cluster.origin, "the cluster has discarded its state");
         let is_first = origin != cluster.origin;
         if let Some(origin) = cluster.origin.filter(|_| is_first) {
-            let path =
-                self.directory.insert(persistent::directory(&self.paths, origin, self.identity.instance));
-            persistent::create(&self.paths, path)
-                .with_context(|| format!("cannot create {}", path.display()))?;
+            let Databases { paths, directory, .. } = &mut self.databases;
+            let path = directory.insert(persistent::directory(paths, origin, self.members.identity.instance));
+            persistent::create(paths, path).with_context(|| format!("cannot create {}", path.display()))?;
         }
         let (mut writes, mut has_new_files) = (Vec::new(), false);
         let transactions = update.transactions.drain(..).map(|transaction| (transaction, false));
@@ -182,13 +163,15 @@ impl Server {
         {
             has_new_files |=
                 self.sidecar.sequences.insert(transaction.database.clone(), transaction.sequence).is_none();
-            let file = self.attach(&transaction.database, true)?.persistent.clone();
+            let file =
+                self.databases.attach(&mut self.records, &transaction.database, true)?.persistent.clone();
             writes.extend(file.map(|file| Write { file, transaction, replaces_all }));
         }
-        let directory = self.directory.clone().filter(|_| is_first || has_new_files);
-        let (key, paths, libtdb) = (Arc::clone(&self.identity.key), self.paths.clone(), self.libtdb);
+        let directory = self.databases.directory.clone().filter(|_| is_first || has_new_files);
+        let (key, paths, libtdb) =
+            (Arc::clone(&self.members.identity.key), self.databases.paths.clone(), self.databases.libtdb);
         self.sidecar.writing.0 += 1;
-        self.sidecar.run(move || {
+        self.databases.run(move || {
             let written = writes.into_iter().map(|write| write.run(&key)).collect::<Result<Vec<_>, _>>()?;
             if let Some(directory) = directory {
                 let save = || {
@@ -212,9 +195,9 @@ impl Server {
         cluster: DatabaseCluster,
         written: Vec<Written>,
     ) -> anyhow::Result<()> {
-        let own = cluster.members.iter().find(|member| member.instance == self.identity.instance).copied();
+        let own = cluster.members.iter().find(|it| it.instance == self.members.identity.instance).copied();
         // An update may skip both the join and the removal.
-        let was_member = self.has_joined() || self.was_addressed_until(cluster.view);
+        let was_member = self.records.view().own != 0 || self.members.was_addressed_until(cluster.view);
         // An expelled member goes on until its `smbd` is fenced, so that the others need not wait for that.
         ensure!(
             own.is_some() || !was_member,
@@ -227,59 +210,63 @@ impl Server {
         }
         self.sidecar.has_updated = true;
         self.sidecar.writing = (self.sidecar.writing.0 - 1, Duration::ZERO);
-        self.addresses = update.addresses;
-        self.public_addresses = update.public_addresses.iter().filter_map(|it| it.parse().ok()).collect();
-        let before = std::mem::replace(&mut self.cluster, cluster);
-        if before.key_id != self.cluster.key_id {
-            self.reload_key();
+        self.members.addresses = update.addresses;
+        self.overview.public_addresses =
+            update.public_addresses.iter().filter_map(|it| it.parse().ok()).collect();
+        let before = std::mem::replace(&mut self.members.cluster, cluster);
+        if before.key_id != self.members.cluster.key_id {
+            self.members.reload_key();
         }
         self.update_peers(&before.members);
-        let DatabaseCluster { view, members, origin, .. } = &self.cluster;
+        let DatabaseCluster { view, members, origin, .. } = &self.members.cluster;
         if let Some(own) = own.filter(|_| *view != before.view) {
-            info!(view, nodes = ?members.iter().map(|it| it.node.0).collect::<Vec<_>>(), "clusterd membership changed");
+            let nodes: Vec<_> = members.iter().map(|it| it.node.0).collect();
+            info!(view, ?nodes, "clusterd membership changed");
             self.view_began_at = std::time::SystemTime::now();
             let peers = members.iter().map(|it| it.joined_at).filter(|it| *it != own.joined_at).collect();
             self.records.set_view(View { number: *view, own: own.joined_at, peers }, members.clone())?;
             if origin.is_none() {
-                self.read_initial_contents();
+                let (libtdb, paths) = (self.databases.libtdb, self.databases.paths.clone());
+                let identity = self.members.identity.clone();
+                self.databases.run(move || read_initial_contents(&libtdb, &paths, &identity));
             }
         }
         while self.is_serving()
-            && let Some((_, stream)) = self.early.pop_front()
+            && let Some((_, stream)) = self.clients.early.pop_front()
         {
-            self.accept_client(stream);
+            self.clients.accept(stream, self.is_serving(), &mut self.events);
         }
         Ok(())
-    }
-
-    fn read_initial_contents(&self) {
-        let (libtdb, paths, identity) = (self.libtdb, self.paths.clone(), self.identity.clone());
-        self.sidecar.run(move || {
-            let (member, mut changes) = (identity.instance, VecDeque::new());
-            let databases = persistent::initial_contents(&libtdb, &paths).context(
-                "cannot restore the databases from this node's copy: start clusterd on another node first, or move the damaged file away",
-            )?;
-            for (name, contents) in databases {
-                info!(database = name, records = contents.records.len(), "restoring a database from this node's copy");
-                // In small transactions, because a forced node may have a cluster version without large ones.
-                let (mut whole, mut sequence) = (contents.seal(&name, &identity.key), 0);
-                let mut rest = &std::mem::take(&mut whole.rows)[..];
-                while let rows @ [_, ..] = statedb::first_part(rest) {
-                    (rest, sequence) = (&rest[rows.len()..], sequence + 1);
-                    let transaction = statedb::Transaction { sequence, id: rand::random(), rows: rows.into(), ..whole.clone() };
-                    changes.push_back(DatabaseChange::Commit { member, transaction });
-                }
-            }
-            changes.push_back(DatabaseChange::Initialize { member });
-            Ok(Event::InitialContents(changes))
-        });
     }
 
     /// Adds changes to the initial contents, and proposes them one at a time.
     pub(super) fn initialize(&mut self, changes: VecDeque<DatabaseChange>) {
         self.sidecar.initial.extend(changes);
-        if let Some(next) = self.sidecar.initial.pop_front_if(|_| self.proposals.is_empty()) {
-            self.propose(next, None);
+        if let Some(next) = self.sidecar.initial.pop_front_if(|_| self.sidecar.proposals.is_empty()) {
+            self.sidecar.propose(self.events.next_id(), next, None);
         }
     }
+}
+
+fn read_initial_contents(libtdb: &Tdb, paths: &Paths, identity: &Identity) -> anyhow::Result<Event> {
+    let (member, mut changes) = (identity.instance, VecDeque::new());
+    let databases = persistent::initial_contents(libtdb, paths).context(
+        "cannot restore the databases from this node's copy: start clusterd on another node first, \
+         or move the damaged file away",
+    )?;
+    for (name, contents) in databases {
+        let records = contents.records.len();
+        info!(database = name, records, "restoring a database from this node's copy");
+        // In small transactions, because a forced node may have a cluster version without large ones.
+        let (mut whole, mut sequence) = (contents.seal(&name, &identity.key), 0);
+        let mut rest = &std::mem::take(&mut whole.rows)[..];
+        while let rows @ [_, ..] = statedb::first_part(rest) {
+            (rest, sequence) = (&rest[rows.len()..], sequence + 1);
+            let transaction =
+                Transaction { sequence, id: rand::random(), rows: rows.into(), ..whole.clone() };
+            changes.push_back(DatabaseChange::Commit { member, transaction });
+        }
+    }
+    changes.push_back(DatabaseChange::Initialize { member });
+    Ok(Event::InitialContents(changes))
 }
