@@ -190,6 +190,17 @@ pub(crate) fn has_file(key: &[u8]) -> bool {
     queue(|all| all.iter().any(|it| it.is_new() && it.file == key))
 }
 
+/// Whether a store of share modes only takes or releases Samba's lock on those of a deferred open.
+pub(crate) fn is_unchanged(file: &[u8], value: impl FnOnce() -> Option<Vec<u8>>) -> bool {
+    let compare = |all: &mut Vec<Deferred>| {
+        let mut records = all.iter().flat_map(|it| &it.records);
+        let known = records.find(|it| it.database == Database::Locking && it.key == file)?.value.as_ref()?;
+        let prelude = fence::page()?.locking_prelude()?;
+        Some(prelude.rest_of(known) == prelude.rest_of(&value()?))
+    };
+    queue(compare) == Some(true)
+}
+
 /// Sends the reports about the file with this key, and waits for their commits.
 pub(crate) fn send_for(key: &[u8]) {
     send_if(|it| it.file == key);
