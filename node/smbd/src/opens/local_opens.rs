@@ -330,7 +330,7 @@ impl LocalOpens {
             replaces.clear();
         }
         let update = Update { opens, replaces, locks: Vec::new() };
-        let (log_id, outcome) = self.proposer.propose(Request::Update(update)).await?;
+        let (log_id, outcome) = self.propose(Request::Update(update)).await?;
         if outcome == Outcome::Updated {
             return Ok(());
         }
