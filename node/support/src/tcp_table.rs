@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::RawFd;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fs, io};
 
 /// The TCP states that matter here.
@@ -81,12 +82,20 @@ fn address(text: &str) -> Option<SocketAddr> {
 /// of sockets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TcpCounters {
-    accepted: String,
+    accepted: u64,
     established: String,
     in_use: String,
 }
 
+static OWN_CONNECTIONS: AtomicU64 = AtomicU64::new(0);
+
 impl TcpCounters {
+    /// Notes that this process has connected to its own machine. Once that connection has ended, the
+    /// counters are as before.
+    pub fn ignore_own_connection() {
+        OWN_CONNECTIONS.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// The counters of the network namespace of this process, from `/proc/self/net/snmp` and `sockstat`.
     ///
     /// # Errors
@@ -107,7 +116,8 @@ impl TcpCounters {
         };
         let in_use = sockstat.lines().filter(|line| line.starts_with("TCP"));
         let in_use: Vec<_> = in_use.filter_map(|line| line.split_whitespace().nth(2)).collect();
-        let (accepted, established) = (value("PassiveOpens")?, value("CurrEstab")?);
+        let (accepted, established) = (value("PassiveOpens")?.parse::<u64>().ok()?, value("CurrEstab")?);
+        let accepted = accepted.wrapping_sub(OWN_CONNECTIONS.load(Ordering::Relaxed));
         Some(Self { accepted, established, in_use: in_use.join(" ") })
     }
 }

@@ -26,6 +26,7 @@ use statedb::{ShareName, State, StorageState};
 use support::health_warning::{Kind, Topic, finding};
 use support::os;
 use support::survey::Found;
+use support::tcp_table::TcpCounters;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -252,6 +253,7 @@ impl Rehearser<'_> {
         self.smbd.opens.key_filter.set_rehearsal_port(port);
         let negotiated = async {
             let mut stream = socket.connect(to).await?;
+            TcpCounters::ignore_own_connection();
             anyhow::Ok((reach::negotiate(&mut stream).await?, stream))
         };
         let (mut lines, stream) = negotiated.await.with_context(|| {
