@@ -21,7 +21,7 @@ async fn two_nodes_die_in_turn_with_a_thousand_clients_and_no_other_node_loses_i
     lose_nodes(1000, 2).await;
 }
 
-/// The clients of the control open their files anew. The timeout is short, so that a late renewal shows.
+/// The timeout is short, so that a late renewal shows.
 async fn lose_nodes(clients: usize, deaths: usize) {
     for cluster in separate().fast().plain_and_protected() {
         let report = many_clients::run(Options {

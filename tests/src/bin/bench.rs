@@ -516,7 +516,7 @@ async fn everyday(
             for (share, cost) in EverydayBenchmark::SHARES.into_iter().zip(times) {
                 let (ms, ratio) =
                     (cost.time.as_secs_f64() * 1000.0, cost.time.div_duration_f64(times[0].time));
-                print!("{ms:>8.3}{ratio:>6.2}{:>5.1}{:>4.1}", cost.entries, cost.syncs);
+                print!("{ms:>8.3}{ratio:>5.2}{:>5.1}{:>5.1}", cost.entries, cost.syncs);
                 document[&name][clients.to_string()][share] =
                     json!({ "ms": ms, "to_plain": ratio, "log_entries": cost.entries, "syncs": cost.syncs });
             }

@@ -26,8 +26,8 @@ use serde_json::{Value, json};
 #[command(name = "chaos")]
 struct Arguments {
     /// Instead of random faults: this many clients, each with its own connection and smbd process. Their node
-    /// dies, and all of them reconnect to the next one at once. This runs on plain smbds, where they open
-    /// their files anew, and then with each --durability.
+    /// dies, and all of them reconnect to the next one at once. This runs on a plain smbd, which only loses
+    /// their connections, and then with each --durability.
     #[arg(long, value_name = "N", conflicts_with_all = RANDOM_ONLY)]
     clients: Option<usize>,
     /// Instead of random faults: this many opens, created over gRPC without Samba. They are listed, loaded by
@@ -193,18 +193,17 @@ async fn reconnecting_clients(
         report.await.inspect(|report| println!("{name}: {report}"))
     };
     let plain = storm("plain", arguments.cluster()?.unprotected()).await?;
-    // In its slower rounds, plain smbd is idle while the clients beyond its backlog wait to retransmit.
-    let fastest = plain.back_p99_ms().reduce(f64::min).ok_or("no client has returned to the plain smbd")?;
-    let (mut all_kept, mut document) = (true, json!({ "plain": plain.json() }));
+    let fastest = plain.back_p50_ms().reduce(f64::min).ok_or("no client has returned to the plain smbd")?;
+    let (mut all_kept, mut document) = (plain.all_kept(), json!({ "plain": plain.json() }));
     for mode in &arguments.durability {
         let name = format!("{mode:?}").to_lowercase();
         let report =
             storm(&name, arguments.cluster()?.with_share_option("holdfast:durability", &name)).await?;
-        let ratios: Vec<_> = report.back_p99_ms().map(|ms| ms / fastest).collect();
-        println!("{name}: all files back, p99 ÷ that of the fastest plain round: {ratios:.2?}\n");
+        let ratios: Vec<_> = report.back_p50_ms().map(|ms| ms / fastest).collect();
+        println!("{name}: all files back, p50 ÷ that of the fastest plain round: {ratios:.2?}\n");
         all_kept &= report.all_kept();
         document[&name] = report.json();
-        document[&name]["p99_to_plain"] = json!(ratios);
+        document[&name]["p50_to_plain"] = json!(ratios);
     }
     Ok((all_kept, document))
 }

@@ -26,12 +26,10 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(100);
 /// A client machine with one connection.
 pub(super) struct Machine {
     client: Client,
-    session: Session,
+    pub(super) session: Session,
     /// `\\ADDRESS\share`.
     share: String,
     opens: Vec<GrantedOpen>,
-    /// Without Holdfast, the opens that it makes anew after a death, instead of reclaiming them.
-    reopens: Option<Vec<PlannedOpen>>,
 }
 
 impl Machine {
@@ -42,22 +40,16 @@ impl Machine {
         opens_each: usize,
         server: SocketAddr,
         share: &str,
-        is_protected: bool,
     ) -> Result<Self, SmbError> {
         let session = client.connect(server).await?;
         let tree = session.tree_connect(share).await?;
         // The numbers continue from client to client, so that clients with a single file have different kinds
         // of opens.
-        let planned: Vec<_> =
-            (0..opens_each).map(|open| PlannedOpen::numbered("file", number * opens_each + open)).collect();
-        let opens = open_all(&planned, &tree).await?;
-        Ok(Self {
-            client,
-            session,
-            share: share.to_owned(),
-            opens,
-            reopens: (!is_protected).then_some(planned),
-        })
+        let mut opens = Vec::new();
+        for open in 0..opens_each {
+            opens.push(PlannedOpen::numbered("file", number * opens_each + open).open(&tree).await?);
+        }
+        Ok(Self { client, session, share: share.to_owned(), opens })
     }
 
     /// Whether the server has ended the connection.
@@ -121,10 +113,7 @@ impl Machine {
             }
         };
         reconnect.connected.get_or_insert(killed_at.elapsed());
-        match &self.reopens {
-            Some(planned) => open_all(planned, &tree).await.map(|opens| self.opens = opens).map_err(reason),
-            None => self.reclaim(&tree, reconnect).await,
-        }
+        self.reclaim(&tree, reconnect).await
     }
 
     async fn reclaim(&mut self, tree: &Tree, reconnect: &mut Reconnect) -> Result<(), String> {
@@ -150,12 +139,4 @@ impl Machine {
     async fn was_cut_off(&self) -> bool {
         time::timeout(PROPAGATION_TIMEOUT, self.session.ended()).await.is_ok()
     }
-}
-
-async fn open_all(planned: &[PlannedOpen], tree: &Tree) -> Result<Vec<GrantedOpen>, SmbError> {
-    let mut opens = Vec::with_capacity(planned.len());
-    for open in planned {
-        opens.push(open.clone().open(tree).await?);
-    }
-    Ok(opens)
 }

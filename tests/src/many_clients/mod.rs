@@ -7,9 +7,9 @@
 //! that: they have files open in a share that only their node serves.
 //!
 //! How soon the clients are back depends on this machine, and on Samba: each session setup takes `smbd`
-//! several milliseconds of processor time. So the report contains the processor times, and the same test
-//! without Holdfast ([`ClusterOptions::unprotected`]) shows what plain `smbd` needs for the same logons and
-//! opens.
+//! several milliseconds of processor time. So the report contains the processor times. The control
+//! ([`ClusterOptions::unprotected`]) is a plain `smbd` with the same backlog. It does not die: its clients
+//! drop their connections, and reclaim their opens when its children have exited.
 
 mod machine;
 mod report;
@@ -21,7 +21,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::{FutureExt, StreamExt, TryStreamExt, stream};
+use futures::{FutureExt, StreamExt, TryStreamExt, future::join_all, stream};
 use tokio::{
     task::{JoinSet, block_in_place},
     time,
@@ -32,6 +32,7 @@ pub use report::{NodeDeath, Reconnect, Report};
 use self::machine::Machine;
 use crate::{
     cluster::{Cluster, ClusterError, ClusterOptions, node_id},
+    preload::Preload,
     process::{ProcessError, processor_time},
     smb_client::{Client, CreateRequest, Opened, Session, SmbError},
 };
@@ -49,6 +50,10 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 /// noticed.
 const STAY: Duration = Duration::from_secs(1);
 
+/// Gives a plain `smbd` the backlog that the shim sets.
+const LONG_BACKLOG: &str = "#include <sys/syscall.h>\n#include <unistd.h>\n\
+    int listen(int socket, int backlog) { return syscall(SYS_listen, socket, 1 << 30); }";
+
 /// Parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -63,7 +68,7 @@ pub struct Options {
     pub deaths: usize,
     /// The cluster and its Samba.
     pub cluster: ClusterOptions,
-    /// Directory for the logs of all nodes, created if a open is broken.
+    /// Directory for the logs of all nodes, created if an open is lost.
     pub evidence: PathBuf,
     /// Print progress to standard error.
     pub verbose: bool,
@@ -78,6 +83,9 @@ pub enum ManyClientsError {
     /// A process could not be killed.
     #[error(transparent)]
     Process(#[from] ProcessError),
+    /// There is no C compiler.
+    #[error(transparent)]
+    Preload(#[from] std::io::Error),
     /// A client got an error before the first fault.
     #[error("a client cannot {what}")]
     Client {
@@ -102,6 +110,8 @@ pub async fn run(mut options: Options) -> Result<Report, ManyClientsError> {
     };
     let nodes = options.cluster.nodes;
     options.cluster.smbd.shares_apart.extend((0..nodes).map(share_of_watchers));
+    let (is_control, backlog) = (!options.cluster.protected, Preload::compile(LONG_BACKLOG)?);
+    options.cluster.smbd.env.extend(is_control.then(|| backlog.variable()));
     let mut cluster = Cluster::start(options.cluster.clone()).await?;
     let leader = if options.cluster.protected { cluster.leader().await? } else { 0 };
     let mut home = (leader + nodes - 1) % nodes;
@@ -110,14 +120,19 @@ pub async fn run(mut options: Options) -> Result<Report, ManyClientsError> {
     say(&format!("{} clients hold {} files at node {home}", machines.len(), report.opens));
 
     for _ in 0..options.deaths {
-        let next = (home + 1) % nodes;
+        let next = if is_control { home } else { (home + 1) % nodes };
         let survivors: Vec<usize> = (0..nodes).filter(|&node| node != home).collect();
         let mut watch = Watch::begin(&cluster, &survivors).await?;
 
         let cut_off = enter_again(&mut machines, options.entering).await;
         say(&format!("clients that lost their connection to node {home} before the kill: {cut_off}"));
-        let leads = options.cluster.protected && cluster.leader().await? == home;
+        let leads = if is_control { None } else { Some(cluster.leader().await? == home) };
 
+        if is_control {
+            let others = cluster.smbd(home).processes().len() - machines.len();
+            join_all(machines.iter().map(|machine| machine.session.drop_connection())).await;
+            wait::until!(cluster.smbd(home).processes().len() <= others, "the exit of smbd's children");
+        }
         let killed_at = Instant::now();
         let mut reconnecting = JoinSet::new();
         for machine in machines.drain(..) {
@@ -129,7 +144,9 @@ pub async fn run(mut options: Options) -> Result<Report, ManyClientsError> {
         }
         let worked_before = processor_times(&cluster, next, &survivors);
         // Reaping hundreds of processes takes a while. The clients continue meanwhile.
-        block_in_place(|| cluster.kill(home))?;
+        if !is_control {
+            block_in_place(|| cluster.kill(home))?;
+        }
         let mut reconnects = Vec::new();
         while !reconnecting.is_empty() {
             if let Ok(Some(reconnect)) = time::timeout(LOOK_INTERVAL, reconnecting.join_next()).await {
@@ -179,7 +196,7 @@ async fn gather(cluster: &Cluster, home: usize, options: &Options) -> Result<Vec
     let credentials = Arc::new(cluster.credentials());
     let machines = (0..options.clients).map(|number| {
         let client = Client::new((*credentials).clone());
-        Machine::arrive(client, number, options.opens_each, address, &share, options.cluster.protected)
+        Machine::arrive(client, number, options.opens_each, address, &share)
     });
     stream::iter(machines)
         .buffer_unordered(LOGINS_AT_A_TIME)

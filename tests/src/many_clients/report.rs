@@ -32,8 +32,8 @@ pub struct Reconnect {
 /// The death of one node, and how its clients reconnected.
 #[derive(Clone, Debug)]
 pub struct NodeDeath {
-    /// Whether the node led the cluster.
-    pub leads: bool,
+    /// Whether the node led the cluster. `None` in the control.
+    pub leads: Option<bool>,
     /// Clients that lost their connections before the kill.
     pub cut_off_before: usize,
     /// Clients that lost their connections again after they were back.
@@ -110,11 +110,11 @@ impl Report {
         self.deaths.iter().all(NodeDeath::all_kept)
     }
 
-    /// For each death, the ms from the signal until 99 % of the returning clients had all their files.
-    pub fn back_p99_ms(&self) -> impl Iterator<Item = f64> {
+    /// For each death, the ms from the signal until the median client had all its files.
+    pub fn back_p50_ms(&self) -> impl Iterator<Item = f64> {
         self.deaths.iter().filter_map(|death| {
             let [.., (_, back)] = death.times();
-            quantiles(&back).map(|[_, p99, _]| p99)
+            quantiles(&back).map(|[p50, ..]| p50)
         })
     }
 
@@ -152,9 +152,13 @@ impl Report {
 
 impl fmt::Display for NodeDeath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let whom = if self.leads { "the leader" } else { "a follower" };
-        writeln!(f, "{whom} died with {} clients", self.reconnects.len())?;
-        writeln!(f, "    {:<42} {:>8} {:>8} {:>8}", "ms after SIGKILL", "p50", "p99", "max")?;
+        let what = match self.leads {
+            Some(true) => "the leader died with",
+            Some(false) => "a follower died with",
+            None => "smbd lost the connections of",
+        };
+        writeln!(f, "{what} {} clients", self.reconnects.len())?;
+        writeln!(f, "    {:<42} {:>8} {:>8} {:>8}", "ms after that", "p50", "p99", "max")?;
         for (what, times) in self.times() {
             if let Some([p50, p99, max]) = quantiles(&times) {
                 writeln!(f, "    {what:<42} {p50:>8.0} {p99:>8.0} {max:>8.0}")?;
