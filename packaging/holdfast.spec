@@ -7,7 +7,7 @@
 %global __provides_exclude_from ^/usr/lib/holdfast/
 
 Name:           holdfast
-Version:        0.1.0
+Version:        0.2.0
 Release:        1
 Summary:        Durable SMB handles that survive the death of their file server
 License:        MIT OR Apache-2.0
@@ -78,5 +78,8 @@ fi
 %config(noreplace) /etc/dnf/protected.d/holdfast.conf
 
 %changelog
+* Wed Dec 30 2026 The Holdfast developers <holdfast@users.noreply.github.com> - 0.2.0-1
+- Read CHANGELOG.md before the upgrade.
+
 * Mon Dec 28 2026 The Holdfast developers <holdfast@users.noreply.github.com> - 0.1.0-1
 - The first version. CHANGELOG.md says what it does.
