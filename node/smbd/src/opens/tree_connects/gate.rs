@@ -195,7 +195,8 @@ impl Held {
             // likely lost its node than used a wrong address.
             let declaration_within = replica.timeouts().now().declaration_within();
             let timeout = if self.has_moved { PASSING_CLIENT_TIMEOUT } else { declaration_within };
-            if is_up && !is_drained && waits_since.elapsed() >= timeout {
+            // On busy machines, the declaration about a silent node may be late.
+            if is_up && !is_drained && waits_since.elapsed() >= timeout && replica.is_reachable(owner.node) {
                 return GateDecision::ServedBy(owner);
             }
             sleep(OWNER_CHECK_INTERVAL).await;
