@@ -133,7 +133,7 @@ pub(super) fn sentence(event: &Event) -> String {
             CloseReason::Operator => format!("{open} is closed by an operator"),
             refusal => format!("{open} is lost: {}", super::close_reasons::explained(*refusal)),
         },
-        EventKind::DeleteFile { share, path, .. } => format!("a file is deleted: {share}/{path}"),
+        EventKind::DeleteFile { share, path, .. } => format!("a file is due for deletion: {share}/{path}"),
         EventKind::NodeUp { owner } => format!("{}: its SMB service is up", names::of(owner.node.0)),
         EventKind::NodeDown { owner, disconnected, closed, left } => {
             let handles = match left {

@@ -155,6 +155,25 @@ async fn a_pending_deletion_takes_the_streams_of_the_file_with_it() {
     }
 }
 
+#[test(EverySamba, Long)]
+async fn a_pending_deletion_finds_a_share_that_was_added_without_a_reload() {
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start(mode, &samba()).await;
+        wait::let_pass("Samba's resolution of the time of smb.conf", Duration::from_secs(1)).await;
+        for smb_conf in (0..scene.cluster.len()).map(|node| scene.cluster.smbd(node).config_file()) {
+            let text = fs::read_to_string(&smb_conf).unwrap();
+            fs::write(smb_conf, format!("{text}[new]\ncopy = {SHARE}\n")).unwrap();
+        }
+        let client = scene.client_of("new").await;
+        mark(&client, "file").await;
+
+        scene.fail([&client]).await;
+
+        let _client = scene.again(&client).await;
+        wait::until!(!scene.path("file").exists(), "{mode:?}: the deletion");
+    }
+}
+
 #[test(Samba, Long)]
 async fn a_pending_deletion_has_only_the_rights_of_its_user() {
     for mode in [Mode::Plain, Mode::Strict] {
