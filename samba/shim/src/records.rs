@@ -4,7 +4,7 @@
 
 #![expect(unsafe_code, reason = "these are C functions")]
 
-mod chain_locks;
+pub(crate) mod chain_locks;
 mod concern;
 mod messages;
 mod migrations;

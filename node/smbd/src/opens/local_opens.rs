@@ -61,7 +61,7 @@ pub(crate) struct LocalOpens {
     pub(crate) degraded: Arc<Degraded>,
     index: SyncMutex<OpenIndex>,
     file_locks: FileLocks,
-    group_commit: GroupCommit,
+    pub(super) group_commit: GroupCommit,
     /// Notified when a change of any file begins.
     change_begins: Notify,
 }
@@ -330,7 +330,7 @@ impl LocalOpens {
             replaces.clear();
         }
         let update = Update { opens, replaces, locks: Vec::new() };
-        let (log_id, outcome) = self.propose(Request::Update(update)).await?;
+        let (log_id, outcome) = self.proposer.propose(Request::Update(update)).await?;
         if outcome == Outcome::Updated {
             return Ok(());
         }

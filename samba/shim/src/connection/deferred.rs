@@ -20,10 +20,11 @@ use std::cell::{Cell, RefCell};
 use std::mem::ManuallyDrop;
 use std::time::{Duration, Instant};
 
-use frame::{Database, FileState, Record, Reply, Request};
+use frame::{Database, FileState, Record, RecordKey, Reply, Request};
 
 use crate::abi::tevent::Events;
 use crate::fence;
+use crate::records::chain_locks;
 
 /// Long enough for a client on a LAN to read a small file and to close it.
 const DELAY: Duration = Duration::from_millis(5);
@@ -43,8 +44,7 @@ struct Deferred {
     file: [u8; 24],
     /// [`Request::StoreOpen`] or [`Request::CatchUp`].
     request: Request,
-    /// The records that it reports, as this process has last stored them. They are not read again, because
-    /// that could deadlock with the lock of another record.
+    /// The records that it reports, as this process has last stored them.
     records: Vec<Record>,
     since: Instant,
 }
@@ -212,7 +212,13 @@ pub(crate) fn send_due() {
 }
 
 fn send_if(is_due: impl Fn(&Deferred) -> bool) {
-    while let Some(due) = queue(|all| all.extract_if(.., |it| is_due(it)).next()) {
+    while let Some(mut due) = queue(|all| all.extract_if(.., |it| is_due(it)).next()) {
+        // Another process may have set the write time. While a record is locked, the read could deadlock.
+        for own in due.records.iter_mut().filter(|it| it.database == Database::Locking && !chain_locks::any())
+        {
+            let stored = super::records_of(vec![RecordKey { database: own.database, key: own.key.clone() }]);
+            own.value = stored.ok().and_then(|mut it| it.pop()?.value).or(own.value.take());
+        }
         // It is too late to fail a request. The sidecar reports a refused open as unprotected.
         send(due);
     }

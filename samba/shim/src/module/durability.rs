@@ -13,7 +13,7 @@
 //!
 //! # What must stay true
 //!
-//! - No change is acknowledged unless it is synced, or a quorum knows that its opens are dirty.
+//! - No change is acknowledged unless it is synced, a quorum knows its opens as dirty, or no node knows them.
 //! - The file state that is reported as synced was read before the sync began.
 //! - After a failed sync the opens of the file stay dirty, in both modes.
 //! - Only an error of the storage reaches the client, and only in a response about data: see [`sync_owed`].

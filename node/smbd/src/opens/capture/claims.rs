@@ -12,7 +12,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use frame::{Refusal, Reply};
-use futures::future::OptionFuture;
 use samba::OpenImage;
 use samba::records::OpenGlobal;
 use statedb::{AccessMask, CloseReason, DurableFileId, Instance, Outcome, Reclaim, Rejection, Request};
@@ -141,7 +140,8 @@ impl Capture {
             if grant.is_some() {
                 opens.until_next_change().await;
             }
-            let (process, granted) = (local.process, OptionFuture::from(grant.map(|it| opens.propose(it))));
+            opens.group_commit.run(async || ()).await;
+            let (process, granted) = (local.process, opens.proposer.propose_all(Vec::from_iter(grant)));
             if let (_, Err(refused)) = tokio::join!(granted, opens.report_record(local, &value)) {
                 // After another error, this node no longer has the open.
                 let _ = degrade(&opens, Scope::Open(id), refused, process.unwrap_or_default()).await;
