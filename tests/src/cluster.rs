@@ -1037,7 +1037,8 @@ impl Cluster {
         self.start_sidecar(node)
     }
 
-    /// Like [`Self::install`], and restarts `smbd` and `clusterd` too, as the guide to upgrades says.
+    /// Like [`Self::install`], and restarts `smbd` and `clusterd` too, as the guide to upgrades says. `smbd`
+    /// loses the environment from its options.
     pub async fn upgrade(&mut self, node: usize, release: Release) -> Result<(), ClusterError> {
         let env = protecting(&self.nodes[node].config.with_file_name("run"), &release)?;
         self.smbd_mut(node).stop().await?;

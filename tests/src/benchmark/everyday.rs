@@ -21,6 +21,7 @@ use tokio::{
 use super::Server;
 use crate::{
     cluster::{ClusterOptions, Disks},
+    cluster_fs::FsKind,
     net,
     preload::Preload,
     relay::{Callers, RelayNetwork},
@@ -176,13 +177,15 @@ impl EverydayBenchmark {
     pub const SHARES: [&str; 4] = ["plain", "sync_always", "strict", "relaxed"];
 
     /// Starts the servers. The syncs of the `smbd`s are delayed like those of the sidecars. Unless
-    /// `round_trip` is zero, relays delay all traffic between clients and nodes, and between nodes.
+    /// `round_trip` is zero, relays delay all traffic between clients and nodes, and between nodes. On a
+    /// `storage`, all nodes are active, and the plain `smbd` runs with CTDB.
     pub async fn start(
         program: PathBuf,
         tools: &SambaTools,
         disks: Disks,
         profile: Profile,
         round_trip: Duration,
+        storage: Option<FsKind>,
     ) -> Result<Self, Box<dyn Error>> {
         // A relay takes time of its own.
         let excess = measure_round_trip(round_trip / 2).await?.saturating_sub(round_trip);
@@ -200,12 +203,23 @@ impl EverydayBenchmark {
         let alone = smbd([plain, sync_always], format!("[{sync_always}]\n\tsync always = yes\n"));
         let modes = DurabilityMode::Strict.section(strict) + &DurabilityMode::Relaxed.section(relaxed);
         // A copy keeps all processors busy, and no node is to be declared down for that.
-        let cluster = ClusterOptions::with_samba(program, tools.clone()).with_profile(profile);
+        let topology =
+            if storage.is_some() { ClusterOptions::all_active } else { ClusterOptions::with_samba };
+        let cluster = ClusterOptions {
+            fs: storage.map(Into::into),
+            ..topology(program, tools.clone()).with_profile(profile)
+        };
+        let control = match storage {
+            Some(_) => {
+                Server::cluster(ClusterOptions { smbd: alone, ..cluster.clone().unprotected() }).await?
+            }
+            None => Server::one(tools.clone(), alone).await?,
+        };
         let (smbd, wires) = (smbd([strict, relaxed], modes), !delay.is_zero());
         let mut cluster = ClusterOptions { disks, smbd, wires, wire_delay: delay, ..cluster };
         cluster.limits.extend([("user_bytes_max", statedb::Limits::DEFAULT.state_bytes_max)]);
         let (mut network, mut servers) = (RelayNetwork::with_delay(delay), Vec::new());
-        for server in [Server::one(tools.clone(), alone).await?, Server::cluster(cluster).await?] {
+        for server in [control, Server::cluster(cluster).await?] {
             let address = reach(&mut network, server.endpoint().1, delay)?;
             servers.push((server, address));
         }
@@ -284,8 +298,10 @@ impl EverydayBenchmark {
     /// The log entries of a server so far, and the syncs of all.
     async fn counts(&self, server: usize) -> Result<[u64; 2], Box<dyn Error>> {
         let entries = match &self.servers[server].0 {
-            Server::Cluster { cluster, node } => cluster.status(*node).await?.applied_index,
-            Server::One(_) => None,
+            Server::Cluster { cluster, node } if cluster.has_holdfast() => {
+                cluster.status(*node).await?.applied_index
+            }
+            _ => None,
         };
         Ok([entries.unwrap_or_default(), self.syncs.as_file().metadata()?.len()])
     }

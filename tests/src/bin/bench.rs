@@ -112,8 +112,8 @@ struct Arguments {
     /// path of any root directory with Samba.
     #[arg(long, value_name = "ROOT")]
     samba: Option<String>,
-    /// Instead, compare --deaths of a node with CTDB on this storage. Needs root, and its packages.
-    #[arg(long, value_enum, conflicts_with_all = ["comparisons", "side_by_side", "only", "peers"])]
+    /// Instead, compare everyday work and deaths with CTDB on this storage. Needs root, and its packages.
+    #[arg(long, value_enum, conflicts_with_all = ["comparisons", "side_by_side", "peers"])]
     storage: Option<FsKind>,
     /// The timeout of the cluster, as for `holdfast init`.
     #[arg(long, value_enum, default_value_t)]
@@ -213,12 +213,19 @@ async fn measure(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
     Ok(if all_is_well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Kills nodes with all nodes active, and with CTDB alone. A handle that Holdfast loses is an error.
+/// Compares all nodes active with CTDB alone. A handle that Holdfast loses is an error.
 async fn on_storage(arguments: &Arguments, kind: FsKind) -> Result<Value, Box<dyn Error>> {
     let tools = arguments.samba.as_deref().map_or_else(SambaTools::find, SambaTools::in_root)?;
-    let options = ClusterOptions::all_active(std::env::current_exe()?, tools).with_profile(arguments.profile);
+    let options =
+        ClusterOptions::all_active(std::env::current_exe()?, tools.clone()).with_profile(arguments.profile);
     let options = ClusterOptions { fs: Some(kind.into()), ..options };
     let mut document = json!({});
+    if arguments.wants(Part::Everyday) && arguments.files > 0 {
+        document["everyday"] = everyday(arguments, &tools, Duration::ZERO).await?;
+    }
+    if !arguments.wants(Part::Deaths) {
+        return Ok(document);
+    }
     println!("From the death of a node until its client has written to its ten files again:\n");
     for (name, options) in ["CTDB", "Holdfast"].into_iter().zip(options.plain_and_protected()) {
         let (mut cluster, mut handles, mut seconds) = (Cluster::start(options).await?, 0, Vec::new());
@@ -498,6 +505,7 @@ async fn everyday(
         arguments.disks(),
         arguments.profile,
         round_trip,
+        arguments.storage,
     )
     .await?;
     let _held = benchmark.hold(arguments.beside).await?;

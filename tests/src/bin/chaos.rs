@@ -149,7 +149,7 @@ impl Arguments {
             (cluster.nodes, cluster.spares) = (8, 5);
         }
         if let Some(program) = &self.upgrade_from {
-            cluster.release = Release::Build(program.clone());
+            cluster.release = Release::Build(std::path::absolute(program)?);
         }
         cluster.fs = self.storage.map(Into::into);
         cluster.log.clone_from(&self.log);

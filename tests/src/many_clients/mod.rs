@@ -129,7 +129,7 @@ pub async fn run(mut options: Options) -> Result<Report, ManyClientsError> {
         let leads = if is_control { None } else { Some(cluster.leader().await? == home) };
 
         if is_control {
-            let others = cluster.smbd(home).processes().len() - machines.len();
+            let others = cluster.smbd(home).processes().len() + cut_off - machines.len();
             join_all(machines.iter().map(|machine| machine.session.drop_connection())).await;
             wait::until!(cluster.smbd(home).processes().len() <= others, "the exit of smbd's children");
         }

@@ -232,7 +232,8 @@ fn thousands_of_tree_connects_need_no_space_in_a_full_run_directory() {
         cluster.wait_until("its smbd is down", 1, |status| !status.nodes[0].up).await.unwrap();
         cluster.kill_sidecar(0).unwrap();
         let run_dir = configured(&cluster, 0, "run_dir");
-        let run = Storage::mount_small(&run_dir, 1).unwrap();
+        // The shared page takes 2 MiB.
+        let run = Storage::mount_small(&run_dir, 3).unwrap();
         reconfigure(&cluster, 0, "memory_dir", &run_dir.join("log"));
         cluster.start_node(0).await.unwrap();
         run.fill().unwrap();
