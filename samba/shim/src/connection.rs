@@ -24,6 +24,7 @@
 
 #![expect(unsafe_code, reason = "sockets are C interfaces")]
 
+pub(crate) mod chain_locks;
 pub(crate) mod client;
 pub(crate) mod deferred;
 

@@ -4,7 +4,6 @@
 
 #![expect(unsafe_code, reason = "these are C functions")]
 
-pub(crate) mod chain_locks;
 mod concern;
 mod messages;
 mod migrations;
@@ -19,7 +18,7 @@ use frame::{CtdbFlags, Database, DatabaseFile, Intent, Record, RecordKey, Reply,
 use self::concern::TdbWrite;
 use crate::abi::libtdb::{self, Context, Data, Parser};
 use crate::abi::{databases, keeping_errno, version};
-use crate::connection::deferred;
+use crate::connection::{chain_locks, deferred};
 use crate::fence::instance;
 use crate::module::own_opens;
 use crate::{connection, fence, module};

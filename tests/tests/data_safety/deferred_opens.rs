@@ -81,7 +81,7 @@ async fn only_an_exclusive_open_and_its_dirty_changes_are_answered_before_a_comm
         let take_step = async {
             let request = match step {
                 // A clean open would be sent if the next request came a few milliseconds late.
-                "create" | "write" | "rename" => CreateRequest::durable_v2_with_lease(&format!("new {step}")),
+                "create" | "write" | "rename" => CreateRequest::durable_v2_with_lease(format!("new {step}")),
                 "share" => sharing(step),
                 _ => CreateRequest::durable_v2_with_lease(step),
             };

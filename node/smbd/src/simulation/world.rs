@@ -56,6 +56,8 @@ pub(super) async fn pause() {
     }
 }
 
+type Responder = oneshot::Sender<(LogId, Outcome)>;
+
 pub(super) struct World {
     pub now_ms: u64,
     pub has_faults: bool,
@@ -63,7 +65,7 @@ pub(super) struct World {
     /// The state of the leader.
     pub state: State,
     /// The commands on their way to the leader, each with the time of its commit.
-    pub proposals: Vec<(u64, Command, oneshot::Sender<(LogId, Outcome)>)>,
+    pub proposals: Vec<(u64, Command, Responder)>,
     machines: BTreeMap<u64, Machine>,
     pub processes: BTreeMap<u32, Process>,
     next_pid: u32,

@@ -22,9 +22,9 @@ use std::time::{Duration, Instant};
 
 use frame::{Database, FileState, Record, RecordKey, Reply, Request};
 
+use super::chain_locks;
 use crate::abi::tevent::Events;
 use crate::fence;
-use crate::records::chain_locks;
 
 /// Long enough for a client on a LAN to read a small file and to close it.
 const DELAY: Duration = Duration::from_millis(5);
