@@ -24,7 +24,7 @@ use crate::placing::{Decide, Edit};
 use crate::records::ServerId;
 use crate::tdb::{ChangeCount, LibtdbError, RawRecord, Tdb, TdbFile};
 
-/// A database with records of opens. The discriminants are indices of [`Table::ALL`].
+/// A database with records of opens. The discriminants are indices of `Table::ALL`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "`Database` describes them")]
 pub enum Table {
