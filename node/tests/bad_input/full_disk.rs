@@ -94,7 +94,8 @@ fn a_full_disk_ends_the_node_and_loses_no_acknowledged_entry() {
 fn a_limit_of_the_file_size_ends_the_node_and_loses_no_acknowledged_entry() {
     let site = Site::with_scripted_samba();
     // The unit is 512 bytes. SIGXFSZ is ignored, so that the node gets an error instead of being killed.
-    let sidecar = Sidecar::spawn(site.run_after("trap '' XFSZ; ulimit -f 2048"));
+    // The shared page of 2 MiB has to fit.
+    let sidecar = Sidecar::spawn(site.run_after("trap '' XFSZ; ulimit -f 5120"));
     sidecar.wait_for_log("waiting for smbd");
     let acknowledged = fill_log(&site, 8000);
     assert_says_full(&site, &sidecar.wait_for_end(), "File too large");
