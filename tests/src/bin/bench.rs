@@ -130,7 +130,7 @@ enum Part {
     Latency,
     /// Many connections.
     Throughput,
-    /// A file with locks from three nodes. Only for the comparison all-active.
+    /// A file with locks from three nodes. Only for the comparisons all-active and holdfast-ctdb.
     SharedFile,
     /// Everyday work with each holdfast:durability.
     Everyday,
@@ -272,11 +272,13 @@ async fn measure_comparison(
         let time = Duration::from_secs(arguments.seconds);
         figures["per_second"] = throughput(&pair, arguments.connections, time).await?;
     }
-    if arguments.wants(Part::SharedFile) && arguments.seconds > 0 && comparison == Comparison::AllActive {
+    // Beside ctdbd, the shim keeps the readers' caches valid. So that comparison shows what valid caches cost.
+    let shares_locks = matches!(comparison, Comparison::AllActive | Comparison::HoldfastCtdb);
+    if arguments.wants(Part::SharedFile) && arguments.seconds > 0 && shares_locks {
         let times = start().await?.shared_file(arguments.seconds.try_into()?).await?;
         println!(
             "{:<44}{:>8}{:>10}{:>8}  turns with a stale cache",
-            "A file with locks from three nodes, ms", "ctdbd", "clusterd", "ratio"
+            "A file with locks from three nodes, ms", "ctdbd", "Holdfast", "ratio"
         );
         for (work, [(without, stale), (with, own)]) in SHARED_FILE_WORK.into_iter().zip(times) {
             println!("{work:<44}{without:>8.3}{with:>10.3}{:>8.2}  {stale} and {own}", with / without);
