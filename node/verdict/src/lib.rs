@@ -265,12 +265,10 @@ fn gather(nodes: &mut [NodeStatus], evidence: &Evidence<'_>, needs_smbd: bool) -
     let about = |node: &NodeStatus, found| Finding { node_ids: vec![node.node_id], ..found };
     for node in &*nodes {
         all.extend(
-            findings_about(node, newest, evidence.disk_sync_max)
-                .into_iter()
-                .chain(steps::unreached(node, nodes))
-                .map(|it| about(node, it)),
+            findings_about(node, newest, evidence.disk_sync_max).into_iter().map(|it| about(node, it)),
         );
     }
+    steps::add_unreached(nodes, &mut all);
     steps::add_differences(nodes, evidence.differences, &mut all);
     for node in nodes.iter_mut().filter(|_| !evidence.observes) {
         node.steps = steps::results(node, &all);

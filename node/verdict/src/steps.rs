@@ -65,14 +65,26 @@ pub(crate) fn compare(node: &NodeStatus, other: &NodeStatus, with_shares: bool) 
     (ages.collect(), pairs.iter().any(|(own, theirs)| theirs.faults > own.faults))
 }
 
-/// The finding for a node that none of the peers reaches any more.
-pub(crate) fn unreached(node: &NodeStatus, nodes: &[NodeStatus]) -> Option<Finding> {
-    let (id, address) = (node.node_id, Some(&node.report.as_ref()?.smb_address).filter(|it| !it.is_empty())?);
-    let peers = nodes.iter().filter_map(|it| it.report.as_ref()).filter(|it| !it.smb_address.is_empty());
-    let is_reached = *peers.filter_map(|peer| peer.reaches.get(&id)).max()?;
-    let text =
-        format!("node {id}: no other node can connect to {address}: check its firewall, and the switch");
-    (!is_reached).then(|| Topic::Network.finding(Cost::Protection, text))
+/// Adds a finding for each node that none of its peers reaches any more. It is that node's fault if such a
+/// peer reaches another node. Otherwise the peers, or the whole network, may have failed.
+pub(crate) fn add_unreached(nodes: &mut [NodeStatus], all: &mut Vec<Finding>) {
+    let listening = nodes.iter().filter_map(|it| it.report.as_ref()).filter(|it| !it.smb_address.is_empty());
+    let results = Vec::from_iter(listening.map(|report| report.reaches.clone()));
+    for node in nodes {
+        let (id, Some(report)) = (node.node_id, node.report.as_mut()) else { continue };
+        let of_peers = || results.iter().filter(|it| it.contains_key(&id));
+        if report.smb_address.is_empty() || of_peers().map(|it| it[&id]).max() != Some(false) {
+            continue;
+        }
+        let text = format!(
+            "node {id}: no other node can connect to {}: check its firewall, its MTU, and its port of the switch",
+            report.smb_address
+        );
+        all.push(Finding { node_ids: vec![id], ..Topic::Network.finding(Cost::Protection, text) });
+        if of_peers().any(|it| it.values().any(|works| *works)) {
+            report.proofs.iter_mut().filter(|it| it.step() == Step::Reach).for_each(|it| it.faults += 1);
+        }
+    }
 }
 
 /// Turns differences into findings. A node with an empty directory in the place of the others' storage is a

@@ -216,6 +216,12 @@ fn failing(node_id: u64, faults: &[(Topic, u32)]) -> NodeStatus {
     NodeStatus { report: Some(report), ..node(node_id) }
 }
 
+/// A node that reaches these peers through the network of the clients, or does not.
+fn reaching(node_id: u64, peers: &[(u64, bool)]) -> NodeStatus {
+    let (smb_address, reaches) = (format!("192.0.2.{node_id}:445"), peers.iter().copied().collect());
+    reporting(node_id, NodeReport { smb_address, reaches, ..NodeReport::default() })
+}
+
 #[test]
 fn the_condition_follows_from_the_proofs_and_each_cause_has_one_finding() {
     use Condition::*;
@@ -250,6 +256,15 @@ fn the_condition_follows_from_the_proofs_and_each_cause_has_one_finding() {
             "reach share",
             1,
         ),
+        // A node is cut off from the clients. Two nodes cannot tell which one is.
+        (
+            [reaching(1, &[(2, false), (3, true)]), reaching(2, &[]), reaching(3, &[(1, true), (2, false)])],
+            WouldFail,
+            "network",
+            2,
+        ),
+        ([reaching(1, &[(2, false)]), reaching(2, &[(1, true)]), voter(3)], WouldFail, "network", 0),
+        ([reaching(1, &[(2, false)]), reaching(2, &[]), reaching(3, &[(2, true)])], Protected, "", 0),
         // No handle moves to a node that would lose it.
         (
             [failing(1, &[(Topic::Monitor, 1)]), failing(2, &[(Topic::Reclaim, 0)]), voter(3)],

@@ -47,6 +47,14 @@ fn a_node_whose_cable_is_pulled_hands_its_client_over_with_the_handle() {
     in_network(async { _ = hand_over(options(), FAULTS[1], Duration::ZERO).await });
 }
 
+/// The link stays up, so only the peers can notice it. CTDB does not.
+#[test(Samba, Networks, Long)]
+fn a_node_whose_switch_port_forwards_nothing_hands_its_client_over() {
+    in_network(async {
+        _ = hand_over(options(), "switch link set client$NODE nomaster", Duration::ZERO).await
+    });
+}
+
 /// The script for Samba is enabled late, because at its start it would kill every smbd of this machine.
 async fn with_event_scripts(fault: &str) -> Duration {
     let mut site = Site::start(ClusterOptions::with_ctdb(PROGRAM, samba()).unprotected()).await;

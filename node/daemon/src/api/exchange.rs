@@ -12,12 +12,12 @@ use cluster::history::opens_of;
 use cluster::liveness::PeerStatus;
 use cluster::members::{Member, Standing};
 use proto::pb::ops::v1 as pb;
+use smbd::checks::rehearsal;
 use statedb::{ClusterVersion, Command, Millis, Node, NodeId, NodeState, Owner, State};
 use steering::public_addresses::are_all_active;
 use steering::public_addresses::config::key;
 use support::health_warning::Topic;
 use support::os;
-use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 use verdict::sickness::{Health, Sickness};
@@ -32,9 +32,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum pause between two exchanges, so that frequent status requests cannot overload the nodes.
 const INTERVAL_MIN: Duration = Duration::from_millis(200);
 
-/// The pause before this node connects to the next peer's `smbd`, which then forks, and the timeout for that.
-const REACH_INTERVAL: Duration = Duration::from_secs(6);
-const REACH_TIMEOUT: Duration = Duration::from_secs(4);
+/// How often one of its peers connects to a node's `smbd`, which then forks.
+const REACH_INTERVAL: Duration = Duration::from_secs(7);
 
 /// Keeps the reports current, and drains this node while it is sick. Never returns.
 pub(crate) async fn run(parts: Arc<Parts>) {
@@ -65,40 +64,56 @@ impl Parts {
 
     /// Connects to the peers through the network of the clients, which no node can try for itself. A firewall
     /// may keep servers apart, so a way can fail only if it has worked, or another one works within one site.
+    ///
+    /// All peers are tried at once, so a report also shows whether this node's own link has worked.
     async fn reach_peers(&self) {
-        let (shared, mut have_worked) = (&self.smbd.rehearsals.shared, BTreeSet::new());
-        let addresses = || {
-            let reports =
-                self.reports.current().0.into_iter().filter(|_| shared.borrow().smb_address.is_some());
-            let peers = reports.filter(|(node, _)| *node != self.raft.id());
-            Vec::from_iter(peers.filter_map(|(node, it)| Some((node.0, it.report.smb_address.parse().ok()?))))
-        };
-        for turn in 0_usize.. {
-            let peers: Vec<(u64, SocketAddr)> = addresses();
-            shared.send_modify(|it| it.reaches.retain(|node, _| peers.iter().any(|(peer, _)| peer == node)));
-            for (index, (node, address)) in peers.iter().enumerate() {
-                if index == turn % peers.len() || shared.borrow().reaches.get(node) != Some(&true) {
-                    let works =
-                        matches!(timeout(REACH_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)));
-                    have_worked.extend(works.then_some(*address));
-                    // By then, the peer has reported an smbd that has stopped.
-                    sleep(if works { Duration::ZERO } else { 2 * INTERVAL }).await;
-                    let are_connected = self.config.samba.as_ref().is_some_and(|it| it.dfs.is_none())
-                        && self
-                            .reports
-                            .current()
-                            .0
-                            .values()
-                            .any(|it| it.report.reaches.values().any(|it| *it));
-                    if (are_connected || have_worked.contains(address))
-                        && addresses().contains(&(*node, *address))
-                    {
-                        shared.send_modify(|it| _ = it.reaches.insert(*node, works));
-                    }
+        let mut have_worked = BTreeSet::new();
+        loop {
+            let (peers, failures) = (self.peer_addresses(), self.failures_of_peers());
+            let tried = peers.iter().map(async |peer| (*peer, rehearsal::is_reachable(peer.1).await));
+            let results = futures::future::join_all(tried).await;
+            have_worked.extend(results.iter().filter(|(_, works)| *works).map(|((_, address), _)| *address));
+            if results.iter().any(|(_, works)| !works) {
+                // By then, the peer has reported an smbd that has stopped.
+                sleep(2 * INTERVAL).await;
+            }
+            let works_anywhere = results.iter().any(|(_, works)| *works)
+                || self.reports.current().0.values().any(|it| it.report.reaches.values().any(|it| *it));
+            let is_one_site = self.config.samba.as_ref().is_some_and(|it| it.dfs.is_none());
+            let current = self.peer_addresses();
+            let results = results.into_iter().filter(|(peer, _)| {
+                current.contains(peer) && ((works_anywhere && is_one_site) || have_worked.contains(&peer.1))
+            });
+            let reaches = results.map(|((node, _), works)| (node, works)).collect();
+            self.smbd.rehearsals.shared.send_modify(|it| it.reaches = reaches);
+            // A failure counts only when all peers have confirmed it, so it is tried at once.
+            let due_at = Instant::now() + REACH_INTERVAL * peers.len().max(1) as u32;
+            loop {
+                sleep(INTERVAL).await;
+                let has_news = self.peer_addresses() != peers || self.failures_of_peers() != failures;
+                if has_news || Instant::now() >= due_at {
+                    break;
                 }
             }
-            sleep(if peers.is_empty() { INTERVAL } else { REACH_INTERVAL }).await;
         }
+    }
+
+    /// Where the `smbd` of each peer answers. Empty while this node's own does not.
+    fn peer_addresses(&self) -> Vec<(u64, SocketAddr)> {
+        let answers = self.smbd.rehearsals.shared.borrow().smb_address.is_some();
+        let peers =
+            self.reports.current().0.into_iter().filter(|(node, _)| answers && *node != self.raft.id());
+        peers.filter_map(|(node, it)| Some((node.0, it.report.smb_address.parse().ok()?))).collect()
+    }
+
+    /// The nodes that a peer has failed to reach.
+    fn failures_of_peers(&self) -> BTreeSet<u64> {
+        let peers = self.reports.current().0.into_iter().filter(|(node, _)| *node != self.raft.id());
+        peers
+            .flat_map(|(_, it)| it.report.reaches)
+            .filter(|(_, works)| !works)
+            .map(|(node, _)| node)
+            .collect()
     }
 
     async fn follow_health(&self, sickness: &mut Sickness) {

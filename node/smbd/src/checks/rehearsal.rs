@@ -34,6 +34,7 @@ use tokio::time::{sleep, timeout};
 
 use self::jobs::{Circumstances, FAULTS_MAX, Job, Key, Roots, SAMPLE_LEN};
 use self::reach::Reach;
+pub use self::reach::is_reachable;
 use crate::lifecycle::incarnation::Incarnation;
 use crate::lifecycle::registrar::Registrar;
 use crate::opens::orphans::databases::with_databases;

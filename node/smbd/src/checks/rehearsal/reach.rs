@@ -1,6 +1,8 @@
-//! Reaches this node's `smbd` as a client does: over a link that is up, with a NEGOTIATE.
+//! Reaches an `smbd` as a client does: over a link that is up, with a NEGOTIATE.
 
+use std::io::ErrorKind::{BrokenPipe, ConnectionReset};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use steering::idle_clients::own_addresses;
@@ -9,6 +11,13 @@ use support::os;
 use support::tcp_table::{TcpState, TcpTable, sockets_of};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
+use tokio::time::timeout;
+
+/// How long a peer's kernel may take to acknowledge. Two retransmissions of a SYN fit.
+const ACKNOWLEDGED_WITHIN: Duration = Duration::from_millis(3500);
+
+/// The padding of a NEGOTIATE for a peer, in bytes. It fills a jumbo frame, so a wrong MTU shows.
+const PADDING: usize = 9000;
 
 /// The Capabilities of MS-SMB2 2.2.4, from the lowest bit.
 const CAPABILITIES: [&str; 8] = [
@@ -105,9 +114,28 @@ impl Reach {
     }
 }
 
+/// Whether a peer's kernel acknowledges a NEGOTIATE with packets of the full size.
+///
+/// The response does not count. The peer may admit only clients, and checks its own `smbd` itself.
+pub async fn is_reachable(peer: SocketAddr) -> bool {
+    let Ok(Ok(mut stream)) = timeout(ACKNOWLEDGED_WITHIN, TcpStream::connect(peer)).await else {
+        return false;
+    };
+    let exchange = async {
+        socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(ACKNOWLEDGED_WITHIN / 2))?;
+        stream.write_all(&request(PADDING)).await?;
+        // All of the response is read, so that `smbd` sees an orderly close.
+        stream.read(&mut [0; 1024]).await
+    };
+    match timeout(ACKNOWLEDGED_WITHIN, exchange).await {
+        Ok(Err(error)) => [ConnectionReset, BrokenPipe].contains(&error.kind()),
+        Ok(Ok(_)) | Err(_) => true,
+    }
+}
+
 /// Returns, as lines, what a reconnecting client compares (MS-SMB2 3.2.5.2). The ServerGuid comes first.
 pub(super) async fn negotiate(stream: &mut TcpStream) -> Result<Vec<String>> {
-    stream.write_all(&request()).await?;
+    stream.write_all(&request(0)).await?;
     let len = stream.read_u32().await.context("it closes the connection")?;
     ensure!((64..1 << 16).contains(&len), "it refuses the connection");
     let mut response = vec![0; len as usize];
@@ -123,8 +151,8 @@ pub(super) async fn negotiate(stream: &mut TcpStream) -> Result<Vec<String>> {
     Ok(lines.into_iter().chain(flags).collect())
 }
 
-/// A NEGOTIATE that offers every dialect, capability and algorithm (MS-SMB2 2.2.3).
-fn request() -> Vec<u8> {
+/// A NEGOTIATE that offers every dialect, capability and algorithm (MS-SMB2 2.2.3). `padding` zeros follow it.
+fn request(padding: usize) -> Vec<u8> {
     let mut header = [0_u16; 32];
     header[..3].copy_from_slice(&[0x53FE, 0x424D, 64]);
     let words: [&[u16]; 8] = [
@@ -140,6 +168,7 @@ fn request() -> Vec<u8> {
         &[2, 10, 0, 0, 4, 2, 1, 4, 3, 0, 0, 0],
         &[8, 8, 0, 0, 3, 2, 1, 0],
     ];
-    let message = Vec::from_iter(words.concat().into_iter().flat_map(u16::to_le_bytes));
+    let message =
+        Vec::from_iter(words.concat().into_iter().flat_map(u16::to_le_bytes).chain(vec![0; padding]));
     [&(message.len() as u32).to_be_bytes(), &message[..]].concat()
 }
