@@ -186,8 +186,8 @@ pub struct ShareSection {
     pub is_available: bool,
     /// Whether a `root preexec` may create or mount its root when a client connects.
     pub has_preexec: bool,
-    /// The scripts that can refuse a client, as lines. No rehearsal may run them.
-    pub refusing_scripts: String,
+    /// The options that can refuse a tree connect and that no rehearsal tries, as lines.
+    pub refusals: String,
     /// Its `vfs objects`.
     modules: Vec<String>,
     /// `SERVERS:VOLUME` for the module `glusterfs`. Without servers, that asks `localhost`.
@@ -468,9 +468,10 @@ impl TestparmOutput {
             path: self.parameter(section, "path").into(),
             maps_file_ids: modules.iter().any(|name| FILE_ID_MODULES.contains(&name.as_str())),
             is_available: self.parameter(section, "available") != yes_or_no(false),
-            refusing_scripts: ["preexec", "root preexec"]
-                .iter()
+            refusals: ["preexec", "root preexec"]
+                .into_iter()
                 .filter(|it| self.is_set(section, &format!("{it} close")))
+                .chain(Some("msdfs proxy").filter(|it| !self.parameter(section, it).is_empty()))
                 .map(|it| format!("{it} = {}\n", self.parameter(section, it)))
                 .collect(),
             has_preexec: !self.parameter(section, "root preexec").is_empty(),

@@ -13,6 +13,9 @@ use crate::tdb::{LibtdbError, Tdb, TdbFile};
 /// The timeout for each tool. They take some 10 ms, or seconds if there are many users.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The fields of `pdbedit` that restrict where and when a user may log on.
+const RESTRICTIONS: [&str; 2] = ["Workstations", "Logon hours"];
+
 /// The command-line tools of one Samba installation. Each method blocks while its tool runs.
 #[derive(Clone, Debug)]
 pub struct Tools {
@@ -78,18 +81,25 @@ impl Tools {
     ///
     /// As for [`Self::users`].
     pub fn accounts(&self) -> Result<Vec<(String, Option<u32>, String)>, CommandError> {
-        let sids = self.users()?;
+        let printed = self.ask("pdbedit", &["--list", "--verbose"])?;
+        let (sids, restrictions) = (users_in(&printed), RESTRICTIONS.map(|it| (it, field_in(&printed, it))));
         let account = |line: &str| {
-            let [name, uid, _, hash, flags, ..] = Vec::from_iter(line.split(':'))[..] else { return None };
+            let [name, uid, _, hash, flags, changed, ..] = Vec::from_iter(line.split(':'))[..] else {
+                return None;
+            };
             let uid = uid.parse().ok().filter(|uid| *uid < u32::MAX);
             let (sid, check) = (sids.get(name)?, hash.get(..2)?);
-            let logon = if flags.contains('D') { "disabled" } else { "enabled" };
+            let logon = match () {
+                () if flags.contains('D') => "disabled",
+                () if changed == "LCT-00000000" && !flags.contains('X') => "an expired password",
+                () => "enabled",
+            };
             let unix = if uid.is_some() { "a" } else { "no" };
-            Some((
-                name.to_owned(),
-                uid,
-                format!("{sid}\n{logon}\n{unix} Unix account\npassword checksum {check}"),
-            ))
+            let mut lines = format!("{sid}\n{logon}\n{unix} Unix account\npassword checksum {check}");
+            for (field, values) in &restrictions {
+                lines.extend(values.get(name).map(|value| format!("\n{} {value:?}", field.to_lowercase())));
+            }
+            Some((name.to_owned(), uid, lines))
         };
         Ok(self.ask("pdbedit", &["--list", "--smbpasswd-style"])?.lines().filter_map(account).collect())
     }
@@ -168,14 +178,19 @@ fn sid_in(printed: &str) -> String {
     sid.map(|(_, sid)| sid.trim().to_owned()).unwrap_or_default()
 }
 
-/// The users in the output of `pdbedit`: a block of lines for each, with `Unix username:` before `User SID:`.
+/// The SID of each user in the output of `pdbedit`.
 pub(crate) fn users_in(printed: &str) -> BTreeMap<String, String> {
+    field_in(printed, "User SID")
+}
+
+/// One field of each user in the output of `pdbedit`: a block of lines that begins with `Unix username:`.
+fn field_in(printed: &str, wanted: &str) -> BTreeMap<String, String> {
     let mut users = BTreeMap::new();
     let mut name = None;
     for (field, value) in printed.lines().filter_map(|line| line.split_once(':')) {
         match field.trim() {
             "Unix username" => name = Some(value.trim().to_owned()),
-            "User SID" => users.extend(name.take().map(|name| (name, value.trim().to_owned()))),
+            field if field == wanted => users.extend(name.take().map(|name| (name, value.trim().to_owned()))),
             _ => {}
         }
     }

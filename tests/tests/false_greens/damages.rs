@@ -20,7 +20,8 @@ use crate::moved_addresses::{FaithfulClient, LOG_CLIENTS, at_all_addresses, conn
 use crate::real_storage::{Logged, in_network};
 use crate::{PROGRAM, samba};
 
-/// The time for the status to turn red, and the time for which a harmless damage must leave it green.
+/// The time for the status to turn red. The time for which a harmless damage must leave it green, and for
+/// which a failover must fail under a red status.
 const NOTICED_WITHIN: Duration = Duration::from_secs(25);
 const WATCHED_FOR: Duration = Duration::from_secs(9);
 
@@ -138,7 +139,7 @@ async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4
         reclaim(&share, &client.open).await.ok()?.write(1 << 20, b"more").await.ok()?;
         share.create(CreateRequest::durable_v2_with_lease("new")).await.ok().filter(|it| it.is_durable())
     };
-    let within = if status.is_protected { NOTICED_WITHIN } else { Duration::from_secs(4) };
+    let within = if status.is_protected { NOTICED_WITHIN } else { WATCHED_FOR };
     let works = matches!(timeout(within, failover).await, Ok(Some(_))) && !flags.contains("strict");
     let is_right = status.is_protected == works && (works || (named != "-" && is_named(&status)));
     eprintln!(

@@ -128,7 +128,7 @@ fn options(
     let of_shares = protected.clone().map(|share| (&share.name, &share.options));
     let names = shares
         .is_complete()
-        .then(|| SHARE.facts(protected.map(|share| (&share.name, format!("\n{}", share.refusing_scripts)))));
+        .then(|| SHARE.facts(protected.map(|share| (&share.name, format!("\n{}", share.refusals)))));
     let opens = config.clustering.as_ref().map(|it| match (it.shares_opens, it.has_persistent_handles) {
         (false, _) => "separate",
         (true, false) => "shared",
