@@ -7,6 +7,9 @@
 //! Two shares may contain the same files, because they are nested, or through links or mounts. So a node
 //! reports the directories of each share. Shares with a common directory are never served by different nodes.
 //!
+//! Equal names are one share, even with different directories, as with virtual servers. The name is all that
+//! a `takeover` hook gets, so two nodes would mount one volume. And two paths may lead to the same files.
+//!
 //! SMB servers that agree among themselves need no serving node, and never ask for one. Their opens are in
 //! the same tables.
 

@@ -1,8 +1,6 @@
 //! Probes of what no rehearsal can try: a logon needs a password, and an installed `smbd` does not run yet.
 //!
 //! The other settings are compared only to explain a failed step.
-//!
-//! Limit: two virtual servers with separate `smbd`s cannot have different shares of the same name.
 
 mod domain;
 

@@ -494,10 +494,10 @@ impl Gate {
         tokio::select! {
             () = self.replica.until(is_released) => None,
             refusal = held.wait_for_refusal(owner, &self.replica) => {
-                warn!(%share, %used, served_by = %owner, "refusing a tree connect: another node serves the share, or another share with the same files");
+                warn!(%share, %used, node_id = %owner.node, "refusing a tree connect: another node serves the share, or another share with the same files");
                 // One idle client at another node's own address is enough to lock out all other clients.
                 let why = format!(
-                    "node {} serves the share {used}: lead all clients of a share to one address, or drain that node",
+                    "node {} serves the share {used}: lead all clients of a share to one address, or drain that node; shares of virtual servers need different names",
                     owner.node
                 );
                 if refusal == GateDecision::ServedBy(owner) {
