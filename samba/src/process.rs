@@ -100,7 +100,7 @@ pub(crate) fn printed(
         }
     };
     let both = read(stdout).and_then(|stdout| Ok((stdout, read(stderr)?)));
-    let ended = wait_until(&mut child, deadline);
+    let ended = wait_until(child, deadline);
     let (stdout, stderr) = both?;
     match ended {
         Ok(true) => Ok(Printed { stdout, stderr }),
@@ -123,7 +123,7 @@ fn read_to_end(pipe: impl Read + Send + 'static) -> mpsc::Receiver<io::Result<Ve
 }
 
 /// Waits for the process, and returns whether it succeeded. `Err(None)`: it was killed at the deadline.
-fn wait_until(child: &mut Child, deadline: Instant) -> Result<bool, Option<io::Error>> {
+fn wait_until(mut child: Child, deadline: Instant) -> Result<bool, Option<io::Error>> {
     loop {
         match child.try_wait() {
             Ok(Some(status)) => return Ok(status.success()),
@@ -131,7 +131,8 @@ fn wait_until(child: &mut Child, deadline: Instant) -> Result<bool, Option<io::E
             Ok(None) => {
                 // Errors are ignored, because the process may have just exited.
                 let _ = child.kill();
-                let _ = child.wait();
+                // A process that hangs in the storage may not exit for a long time.
+                thread::spawn(move || child.wait());
                 return Err(None);
             }
             Err(error) => return Err(Some(error)),

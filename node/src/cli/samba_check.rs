@@ -11,13 +11,13 @@ use daemon::config::ClusterConfig;
 use daemon::config::Config;
 use daemon::telemetry::chain;
 use nix::sys::statfs::{FsType, TMPFS_MAGIC, statfs};
-use samba::VersionError;
-use samba::config::Overlap;
+use samba::config::{ConfigError, Overlap};
 use samba::ctdb::Connection;
 use samba::identity::Tools;
 use samba::preload::Preload;
 use samba::running::{self, RunningSmbd};
 use samba::tdb::Tdb;
+use samba::{CommandError, VersionError};
 use serde_json::json;
 use smbd::process::unprotected::Flaw;
 use smbd::setup::config::SambaConfig;
@@ -162,21 +162,21 @@ impl Findings {
     }
 
     fn smb_conf(&mut self, cluster: &ClusterConfig, samba: &SambaConfig) {
-        if !samba.smb_conf.try_exists().unwrap_or(true) {
-            let advice =
-                "expected if it is on storage that another node has now; otherwise correct [samba] smb_conf";
-            return self.warning(
-                "smb.conf",
-                format!("{} does not exist now", samba.smb_conf.display()),
-                advice,
-            );
-        }
         let unprotected = samba.unprotected();
         // The quick reading does not wait for minutes if the file is on storage that hangs.
         let read = samba::config::SambaConfig::read_quickly(&samba.testparm, &samba.smb_conf)
             .and_then(|_| samba::config::SambaConfig::read(&samba.testparm, &samba.smb_conf));
         let conf = match read.and_then(|conf| conf.with_defaults_of(&samba.smbd)) {
             Ok(conf) => conf,
+            // Not after a timeout: this process would hang in the storage, too.
+            Err(ConfigError::Testparm(CommandError::Failed { .. }))
+                if !samba.smb_conf.try_exists().unwrap_or(true) =>
+            {
+                let advice = "expected if it is on storage that another node has now; \
+                              otherwise correct [samba] smb_conf";
+                let found = format!("{} does not exist now", samba.smb_conf.display());
+                return self.warning("smb.conf", found, advice);
+            }
             Err(error) => {
                 return self.problem("smb.conf", chain(&error), "check [samba] smb_conf and testparm");
             }
