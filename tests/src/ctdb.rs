@@ -31,6 +31,9 @@ use crate::{
 /// Where distributions install the helpers of `ctdbd`. In test mode, 4.25 needs to be told.
 const HELPER_DIR: &str = "/usr/libexec/ctdb";
 
+/// The distribution's `ctdb.conf`. Each node appends to a copy.
+const SHIPPED_CONFIG: &str = "/etc/ctdb/ctdb.conf";
+
 /// The directory of a node in which its sidecar looks for programs first.
 const PROGRAM_DIR: &str = "programs";
 
@@ -173,8 +176,9 @@ impl Ctdbd {
             fs::create_dir_all(&dir).map_err(prepare(&dir))?;
         }
         let lock = cluster_lock.map(|lock| format!("\tcluster lock = {}\n", lock.display()));
+        let shipped = fs::read_to_string(SHIPPED_CONFIG).map_err(prepare(Path::new(SHIPPED_CONFIG)))?;
         let config = format!(
-            "[cluster]\n\
+            "{shipped}\n[cluster]\n\
              \tnode address = {address}\n\
              {lock}\
              [database]\n\
