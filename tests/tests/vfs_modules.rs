@@ -20,6 +20,7 @@ use harness::{
 
 use crate::{
     common::{separate, single_smbd},
+    data_safety::scene::{Mode, Scene},
     samba,
 };
 
@@ -225,22 +226,26 @@ async fn without_holdfast_such_opens_survive_the_loss_of_their_connection() {
 
 #[test(Samba, Long)]
 async fn locks_that_a_module_takes_within_a_create_come_back() {
-    let options = separate().with_share_option("vfs objects", "fruit streams_xattr");
-    let mut cluster = Cluster::start(options.with_share_option("fruit:locking", "netatalk")).await.unwrap();
-    let locks = |cluster: &Cluster, node| {
+    let locks = |scene: &Scene| {
         let mut list = std::process::Command::new(samba().program("smbstatus").unwrap());
-        let listed = list.args(["--byterange", "-s"]).arg(cluster.smbd(node).config_file()).output().unwrap();
-        String::from_utf8_lossy(&listed.stdout).matches(" 92233720368547").count()
+        list.args(["--byterange", "-s"]).arg(scene.cluster.smbd(scene.node).config_file());
+        String::from_utf8_lossy(&list.output().unwrap().stdout).matches(" 92233720368547").count()
     };
-    let client = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
-    // The module does not map generic rights to FILE_READ_DATA and FILE_WRITE_DATA.
-    let request =
-        CreateRequest { desired_access: AccessMask(0x3), ..CreateRequest::durable_v2_with_lease("file") };
-    let open = share.create(request).await.unwrap();
-    let before = locks(&cluster, 0);
-    cluster.kill_smbd(0).unwrap();
-    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-    reclaim(&share, &open).await.unwrap();
-    assert!(before > 0 && locks(&cluster, 1) == before, "{before}");
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start_with(mode, &samba(), |options| {
+            let options = options.with_share_option("vfs objects", "fruit streams_xattr");
+            options.with_share_option("fruit:locking", "netatalk")
+        })
+        .await;
+        let client = scene.client().await;
+        // The module does not map generic rights to FILE_READ_DATA and FILE_WRITE_DATA.
+        let request =
+            CreateRequest { desired_access: AccessMask(0x3), ..CreateRequest::durable_v2_with_lease("file") };
+        let open = client.durable(request).await;
+        let before = locks(&scene);
+        assert!(before > 0);
+        scene.fail([&client]).await;
+        let _open = scene.again(&client).await.reclaim(&open).await.unwrap();
+        assert_eq!(locks(&scene), before, "{mode:?}");
+    }
 }

@@ -214,22 +214,20 @@ async fn an_attempt_after_which_samba_keeps_the_open_is_neither_a_reclaim_nor_a_
 
 #[test(Samba, Long)]
 async fn a_reclaim_that_another_share_refuses_leaves_the_handle() {
-    let mut scene = Scene::start_with(Mode::Strict, &samba(), |mut options| {
-        options.smbd.more_shares.push("view".to_owned());
-        options.smbd.more_lines += "[view]\nread only = yes\n";
-        options
-    })
-    .await;
-    let client = scene.client().await;
-    let open = client.open("file").await;
-    scene.fail([&client]).await;
-    let client = scene.again(&client).await;
-    let view = client
-        .tree
-        .session()
-        .tree_connect(&scene.cluster.smbd(scene.node).share_called("view"))
-        .await
-        .unwrap();
-    view.create(open.reconnect_request()).await.unwrap_err();
-    client.reclaim(&open).await.unwrap();
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start_with(mode, &samba(), |mut options| {
+            options.smbd.more_shares.push("view".to_owned());
+            options.smbd.more_lines += "[view]\nread only = yes\n";
+            options
+        })
+        .await;
+        let client = scene.client().await;
+        let open = client.open("file").await;
+        scene.fail([&client]).await;
+        let client = scene.again(&client).await;
+        let view = scene.cluster.smbd(scene.node).share_called("view");
+        let view = client.tree.session().tree_connect(&view).await.unwrap();
+        view.create(open.reconnect_request()).await.unwrap_err();
+        client.reclaim(&open).await.unwrap_or_else(|status| panic!("{mode:?}: {status}"));
+    }
 }

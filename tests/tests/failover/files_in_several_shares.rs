@@ -4,6 +4,7 @@
 use std::{
     fs,
     os::unix::fs::{PermissionsExt, symlink},
+    time::Duration,
 };
 
 use futures::future::join_all;
@@ -14,7 +15,7 @@ use harness::{
     workload::reclaim,
 };
 
-use crate::common::{assert_no_reclaim, separate};
+use crate::common::{assert_no_reclaim, open_durable, separate};
 
 /// Shares that contain `files/x/data`, and the path from their root to its files.
 const WAYS: [(&str, &str); 5] =
@@ -150,6 +151,48 @@ async fn shares_with_the_same_files_have_one_serving_node() {
         }
     }
     enter(&cluster, &first, 0, "data").await.unwrap();
+}
+
+#[test(Samba, Long)]
+async fn a_share_with_wide_links_keeps_no_other_node_from_an_unrelated_share() {
+    let mut options = separate();
+    options.smbd.global_options.push(("smb1 unix extensions".to_owned(), "no".to_owned()));
+    options.smbd.shares_apart.push("wide".to_owned());
+    options.smbd.more_lines += "[wide]\nwide links = yes\n";
+    for options in options.plain_and_protected() {
+        let cluster = Cluster::start(options).await.unwrap();
+        let session = Client::new(cluster.credentials()).connect(cluster.smb_address(0)).await.unwrap();
+        let _open = open_durable(&enter(&cluster, &session, 0, "wide").await.unwrap(), "file").await;
+        let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 1).await.unwrap();
+        open_durable(&share, "file").await;
+    }
+}
+
+/// Only the `smbd` that has granted a lease can break it, so the other nodes refuse the share.
+#[test(Samba, Long)]
+async fn a_client_of_a_share_without_durable_handles_breaks_the_leases_of_other_shares() {
+    let mut options = separate();
+    options.smbd.more_shares.push("brief".to_owned());
+    options.smbd.more_lines += "[brief]\ndurable handles = no\n";
+    for options in options.plain_and_protected() {
+        let cluster = Cluster::start(options).await.unwrap();
+        let (holder, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
+        let (mut breaks, open) = (holder.breaks(), open_durable(&share, "file").await);
+        let enter_at = async |node| {
+            let session = Client::new(cluster.credentials()).connect(cluster.smb_address(node)).await;
+            enter(&cluster, &session.unwrap(), node, "brief").await
+        };
+        if cluster.has_holdfast() {
+            let refusal = enter_at(1).await.expect_err("two nodes serve the file");
+            assert_eq!(refusal.status(), Some(NtStatus::SHARE_UNAVAILABLE), "{refusal}");
+        }
+        let brief = enter_at(0).await.unwrap();
+        let (written, ()) = tokio::join!(brief.create(CreateRequest::new("file")), async {
+            breaks.next(Duration::from_secs(10)).await.expect("a lease break");
+            open.close().await.unwrap();
+        });
+        written.unwrap();
+    }
 }
 
 /// A node on which the storage has another device number cannot protect an orphan's file. So the orphan is

@@ -3,13 +3,15 @@
 use std::{fs, os::unix::fs::MetadataExt, process::Command};
 
 use harness::{
-    cluster::Cluster,
+    cluster::{Cluster, ClusterOptions},
+    samba::SambaTools,
     smb_client::{Client, CreateRequest},
     storage::{Mounted, Storage},
 };
 use serde_json::Value;
 
 use super::{options, readiness, until_green, until_red};
+use crate::{PROGRAM, samba};
 
 /// The output of `holdfast doctor` on a node, and whether it has succeeded.
 fn doctor(cluster: &Cluster, node: usize) -> (String, bool) {
@@ -64,6 +66,60 @@ async fn options_with_which_nothing_is_durable_are_named() {
         let open = tree.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
         assert_eq!(open.is_durable(), is_durable, "{share}");
     }
+}
+
+/// `testparm` does not read the file of a user.
+#[test(Samba, Long)]
+async fn a_client_that_asks_for_a_durable_handle_and_gets_none_is_reported() {
+    let mut options = options();
+    options.users = 2;
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let site = cluster.site();
+    let users = Vec::from_iter(site.users());
+    fs::write(site.dir().join(format!("{}.conf", users[1].user)), "[share]\noplocks = no\n").unwrap();
+    for node in 0..cluster.len() {
+        cluster.smbd(node).configure(&format!("include = {}/%U.conf\n", site.dir().display())).unwrap();
+    }
+    for (user, is_durable) in users.into_iter().zip([true, false]) {
+        until_green(&mut cluster, 0).await;
+        let request = CreateRequest::durable_v2_with_lease(&user.user);
+        let (_session, share) = cluster.connect(&Client::new(user), 0).await.unwrap();
+        let open = share.create(request).await.unwrap();
+        assert_eq!(open.is_durable(), is_durable);
+        let warnings = cluster.status(0).await.unwrap().warnings;
+        assert_eq!(warnings.concat().contains("and got none"), !is_durable, "{warnings:?}");
+        open.close().await.unwrap();
+    }
+    until_red(&mut cluster, 0, &["a client of share share has asked for a durable handle"]).await;
+}
+
+#[test(Samba, VfsModules, Long)]
+async fn modules_that_keep_a_database_on_each_node_are_named() {
+    let modules = ["acl_xattr", "acl_tdb", "xattr_tdb"];
+    let mut options = options();
+    options.smbd.shares_apart = modules.map(str::to_owned).into();
+    options.smbd.more_lines = modules.map(|it| format!("[{it}]\nvfs objects = {it}\n")).concat();
+    let mut cluster = Cluster::start(options).await.unwrap();
+    for module in &modules[1..] {
+        cluster.wait_for_warning(0, &format!("[{module}] has the module {module}")).await.unwrap();
+    }
+    assert!(!cluster.status(0).await.unwrap().warnings.concat().contains(modules[0]));
+}
+
+/// A client does not reconnect to a server with other capabilities (MS-SMB2 3.2.5.2). The control is the
+/// option that the guide gives for an update.
+#[test(SambaVersion("4.22"), Samba)]
+async fn a_newer_samba_with_another_capability_is_named() {
+    let installed = ClusterOptions::with_samba(PROGRAM, SambaTools::find().unwrap());
+    let mut cluster = Cluster::start(installed).await.unwrap();
+    cluster.smbd_mut(1).install(samba());
+    cluster.restart_smbd(1).await.unwrap();
+    until_red(&mut cluster, 0, &[r#"node 1 has "no directory leases", and node 2 has "directory leases""#])
+        .await;
+
+    cluster.smbd(1).configure("[global]\nsmb3 directory leases = no\n").unwrap();
+    cluster.restart_smbd(1).await.unwrap();
+    until_green(&mut cluster, 0).await;
 }
 
 /// All nodes of a test see one mount. So the storage changes its device number while the first node is dead,

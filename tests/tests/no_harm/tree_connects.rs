@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use super::budgets::{bytes_on_disk, two_users};
 use crate::{
     PROGRAM,
-    common::{separate, start_cluster},
+    common::{open_durable, separate, start_cluster},
     samba,
 };
 
@@ -264,6 +264,33 @@ fn thousands_of_tree_connects_need_no_space_in_a_full_run_directory() {
     });
 }
 
+/// From the next start of node 0, its `testparm` reads the registry's shares only while the returned file
+/// does not exist.
+fn slow_testparm(cluster: &Cluster) -> PathBuf {
+    let (slow, real) = (cluster.site().dir().join("testparm"), configured(cluster, 0, "testparm"));
+    let wait = "case $* in *'registry shares=no'*) ;; *) while test -e $0.hangs; do sleep 0.1; done; esac";
+    write_program(&slow, &format!("{wait}\nexec {} \"$@\"", real.display()));
+    reconfigure(cluster, 0, "testparm", &slow);
+    slow.with_extension("hangs")
+}
+
+#[test(Samba, Long)]
+async fn a_node_serves_at_once_however_long_testparm_needs_for_the_registry() {
+    let mut cluster = Cluster::start(separate()).await.unwrap();
+    let hangs = slow_testparm(&cluster);
+    fs::write(&hangs, "").unwrap();
+    cluster.kill(0).unwrap();
+    cluster.start_node(0).await.unwrap();
+    let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
+    open_durable(&share, "file").await;
+
+    wait::let_pass("more than the limit for a quick testparm", Duration::from_secs(11)).await;
+    assert!(!cluster.status(0).await.unwrap().is_protected, "its shares are not known yet");
+    fs::remove_file(hangs).unwrap();
+    cluster.wait_for_protection(0).await.unwrap();
+    assert!(!cluster.sidecar_log(0).contains("cannot reload smb.conf"), "{}", cluster.sidecar_log(0));
+}
+
 /// `testparm` hangs, so the sidecar never learns of the share. By the options that it knows, the name would
 /// be that of a home share, which is not protected.
 #[test(Samba, Ci)]
@@ -271,11 +298,7 @@ async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
     let smbd = SmbdOptions { more_lines: "[homes]\n".to_owned(), ..SmbdOptions::default() };
     let options = ClusterOptions { smbd, ..separate().with_time_for_sidecars() };
     let mut cluster = Cluster::start(options).await.unwrap();
-    let (site, testparm) = (cluster.site(), configured(&cluster, 0, "testparm"));
-    let slow = site.dir().join("testparm");
-    let script = format!("while test -e $0.hangs; do sleep 0.1; done\nexec {} \"$@\"", testparm.display());
-    write_program(&slow, &script);
-    reconfigure(&cluster, 0, "testparm", &slow);
+    let hangs = slow_testparm(&cluster);
     let config = fs::read_to_string(cluster.config_file(0)).unwrap();
     let config = config.replace("unprotected_shares = []", r#"unprotected_shares = ["homes"]"#);
     fs::write(cluster.config_file(0), config).unwrap();
@@ -283,7 +306,7 @@ async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
     cluster.start_sidecar(0).unwrap();
     let client = Client::new(cluster.credentials());
     let (session, _share) = cluster.connect(&client, 0).await.unwrap();
-    fs::write(slow.with_extension("hangs"), "").unwrap();
+    fs::write(&hangs, "").unwrap();
 
     let names: Vec<_> = (0..5).map(|number| format!("new{number}")).collect();
     let section = |name| format!("[{name}]\ncopy = {SHARE}\n");
@@ -310,7 +333,7 @@ async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
         .wait_until("the opens are protected", 0, |status| status.opens == names.len() as u64)
         .await
         .unwrap();
-    fs::remove_file(slow.with_extension("hangs")).unwrap();
+    fs::remove_file(hangs).unwrap();
 }
 
 /// A tree connect that waits for `testparm` takes longer than `testparm`, however fast the machine is.
