@@ -184,6 +184,7 @@ async fn run_until_stopped(
     let mut interrupt = signal(SignalKind::interrupt())?;
     spawn_lasting("sighup", ignore_hang_ups(signal(SignalKind::hangup())?));
     let transport = transport(&config)?;
+    telemetry::learn_names(config.cluster.nodes.iter().cloned());
     info!(node_id = config.node.id, address = %listener.local_addr()?, version = VERSION, "starting");
     let http_listener = http_listener.map(tokio::net::TcpListener::from_std).transpose()?;
 

@@ -1,12 +1,16 @@
 //! Logging.
 //!
 //! Each log field has the same name everywhere: `node_id`, `term`, `log_index`, `incarnation`, and for opens
-//! `durable_file_id`, `create_guid`, `client_guid`, `lease_key`, `share`.
+//! `durable_file_id`, `create_guid`, `client_guid`, `lease_key`, `share`. A message with a `node_id` gets
+//! the field `node_name` here.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
+use std::collections::BTreeMap;
 use std::io::{self, Write};
+use std::sync::{Mutex, PoisonError};
 use std::{panic, thread};
 
+use cluster::config::Peer;
 use cluster::net::audit;
 use cluster::raft::NOISY_TARGETS_FILTER;
 use serde::{Deserialize, Serialize};
@@ -17,6 +21,9 @@ use tracing::error;
 use tracing::field::display;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;
+
+/// The names of the nodes by id. A copy, because a message may be logged while the membership is locked.
+static NAMES: Mutex<BTreeMap<u64, String>> = Mutex::new(BTreeMap::new());
 
 /// The log format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -78,6 +85,24 @@ pub fn filter(text: &str) -> Result<EnvFilter, ParseError> {
     EnvFilter::try_new(format!("{NOISY_TARGETS_FILTER},{text},{}=info", audit::TARGET))
 }
 
+/// Remembers the names of these nodes for the log. A removed node keeps its name, because no id is reused.
+pub(crate) fn learn_names(nodes: impl IntoIterator<Item = Peer>) {
+    let named = nodes.into_iter().filter(|node| !node.name.is_empty());
+    NAMES.lock().unwrap_or_else(PoisonError::into_inner).extend(named.map(|node| (node.id, node.name)));
+}
+
+/// A line in either format, with the name of its node as the last field. `None` if it has no named node.
+fn with_node_name(line: &str) -> Option<String> {
+    let object = line.strip_suffix('}').filter(|_| line.starts_with('{'));
+    let (_, value) = line.split_once(if object.is_some() { r#""node_id":"# } else { " node_id=" })?;
+    let id = value.trim_start_matches('"').split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()?;
+    let name = NAMES.lock().unwrap_or_else(PoisonError::into_inner).get(&id)?.clone();
+    Some(match object {
+        Some(fields) => format!(r#"{fields},"node_name":{name:?}}}"#),
+        None => format!("{line} node_name={name}"),
+    })
+}
+
 /// Writes each message as one line. Escapes control characters, so that a file name cannot forge log lines.
 struct OneLine<W>(W);
 
@@ -86,8 +111,9 @@ impl<W: Write> Write for OneLine<W> {
     fn write(&mut self, message: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(message);
         let line = text.strip_suffix('\n').unwrap_or(&text);
-        if line.contains(char::is_control) {
-            let escaped = line.chars().map(|c| match c {
+        let named = with_node_name(line);
+        if named.is_some() || line.contains(char::is_control) {
+            let escaped = named.as_deref().unwrap_or(line).chars().map(|c| match c {
                 // Use JSON's escape syntax, because the JSON format leaves some control characters unescaped.
                 c if c.is_control() => format!("\\u{:04x}", u32::from(c)),
                 c => c.to_string(),
@@ -116,5 +142,20 @@ mod tests {
         }
         let expected = "path=a\\u000ab\\u001b[2J\\u009b\u{e4}\npath=c d\n";
         assert_eq!(String::from_utf8(log).expect("text"), expected);
+    }
+
+    #[test]
+    fn a_message_about_a_node_gets_its_name() {
+        learn_names([Peer { id: 71, name: "files".to_owned(), address: String::new() }]);
+        for (message, expected) in [
+            ("down node_id=71 term=2", "down node_id=71 term=2 node_name=files"),
+            ("down node_id=712", "down node_id=712"),
+            (r#"{"node_id":71}"#, r#"{"node_id":71,"node_name":"files"}"#),
+            (r#"{"node_id":"71"}"#, r#"{"node_id":"71","node_name":"files"}"#),
+        ] {
+            let mut log = Vec::new();
+            OneLine(&mut log).write_all(format!("{message}\n").as_bytes()).expect("memory");
+            assert_eq!(String::from_utf8(log).expect("text").trim_end(), expected);
+        }
     }
 }

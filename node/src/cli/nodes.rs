@@ -178,10 +178,9 @@ fn plan(id: u64, checked: &DrainNodeResponse, target: &Target) -> String {
     let handles = number_of_handles(*opens);
     let shares =
         if shares.is_empty() { String::new() } else { format!(" in {}", printable(&shares.join(", "))) };
-    let targets: Vec<_> = targets.iter().map(ToString::to_string).collect();
-    let targets =
-        if targets.is_empty() { "no node".to_owned() } else { format!("node {}", targets.join(" or ")) };
-    let mut text = format!("Node {id} has {handles}{shares}. Its clients can go to {targets}.\n");
+    let targets: Vec<_> = targets.iter().copied().map(names::of).collect();
+    let targets = if targets.is_empty() { "no node".to_owned() } else { targets.join(" or ") };
+    let mut text = format!("{} has {handles}{shares}. Its clients can go to {targets}.\n", names::of(id));
     text += &warning_lines(warnings);
     let not_durable = checked.non_durable_opens.clone().unwrap_or_default();
     if !not_durable.some.is_empty() {
@@ -194,7 +193,7 @@ fn plan(id: u64, checked: &DrainNodeResponse, target: &Target) -> String {
 }
 
 fn warning_lines(warnings: &[String]) -> String {
-    warnings.iter().map(|warning| format!("warning: {}\n", printable(warning))).collect()
+    warnings.iter().map(|warning| format!("warning: {}\n", names::added_to(&printable(warning)))).collect()
 }
 
 /// Waits until the node has no clients and their handles are reclaimed, and shows the progress.

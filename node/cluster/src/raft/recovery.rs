@@ -109,7 +109,7 @@ pub(super) async fn settle_votes(id: u64, voting: &Voting, peers: &Peers) -> Res
     let term = voting.store().vote().map_or(0, |vote| vote.term);
     let round = tokio::time::timeout(CONFIRM_AT_START_TIMEOUT, request_barrier(peers, term)).await;
     match round.unwrap_or_default().into_iter().find(|(_, response)| has_barrier(response)) {
-        Some((leader, _)) => info!(leader, "the machine has crashed; following the current leader"),
+        Some((leader, _)) => info!(node_id = leader, "the machine has crashed; following the current leader"),
         None => {
             let vote = voting.store().vote_beyond_forgotten(id);
             info!(
@@ -226,7 +226,11 @@ async fn rebuild(
         return Err("another leader was elected meanwhile".to_owned());
     }
     raft.voting.remember().await.map_err(|error| error.to_string())?;
-    info!(leader, barrier = barrier.index, "this node was rebuilt from the leader; participating again");
+    info!(
+        node_id = leader,
+        barrier = barrier.index,
+        "this node was rebuilt from the leader; participating again"
+    );
     Ok(())
 }
 
@@ -277,7 +281,11 @@ pub(super) async fn respond_to_confirm(
     let is_recovering = !raft.voting.state_is_intact();
     // The peer has voted in a later term and cannot follow this leader, so force an election.
     if term > raft.term() && raft.leading().is_some() && raft.accepts_term(term) {
-        info!(term, peer, "a recovering node has voted in a later term; stepping down for an election");
+        info!(
+            term,
+            node_id = peer,
+            "a recovering node has voted in a later term; stepping down for an election"
+        );
         let request = vote_request(Vote::new(term, peer), raft.last_position().map(log_id));
         raft.openraft.vote(request).await.map_err(|error| Status::unavailable(error.to_string()))?;
     }

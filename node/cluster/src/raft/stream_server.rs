@@ -150,12 +150,12 @@ fn requests(
     let requests = incoming.map(move |request| match request.map(&mut decode) {
         Ok(Ok(request)) => Some(request),
         Ok(Err(error)) => {
-            warn!(%error, from, "a peer has sent invalid entries");
+            warn!(%error, node_id = from, "a peer has sent invalid entries");
             None
         }
         Err(error) if error.is_disconnect() => None,
         Err(error) => {
-            warn!(error = %chain(&error), from, "closing the replication stream from a peer");
+            warn!(error = %chain(&error), node_id = from, "closing the replication stream from a peer");
             None
         }
     });

@@ -40,6 +40,7 @@ pub(crate) async fn run(parts: Arc<Parts>) {
     let mut sickness = Sickness::default();
     let exchange = async {
         loop {
+            crate::telemetry::learn_names(parts.raft.members().entries());
             parts.exchange_reports().await;
             parts.follow_health(&mut sickness).await;
             sleep(INTERVAL).await;

@@ -55,7 +55,7 @@ pub(in crate::raft) async fn recall(raft: &RaftNode, peer: u64) -> bool {
     let mut written = raft.voting.write(move |store| store.peer_started(peer, start)).await;
     if is_stale {
         warn!(
-            peer,
+            node_id = peer,
             acknowledged = recalled.acknowledged,
             last_log_index,
             "stale data directory (restored from a backup, or excluded?); resyncing from the leader"
@@ -64,7 +64,7 @@ pub(in crate::raft) async fn recall(raft: &RaftNode, peer: u64) -> bool {
         written = written.and(raft.voting.forget(known).await);
     }
     if let Err(error) = written {
-        warn!(%error, peer, "failed to persist start numbers");
+        warn!(%error, node_id = peer, "failed to persist start numbers");
     }
     true
 }
