@@ -176,7 +176,8 @@ impl ReplicatedHistory {
             let (cause, silence) = match input.command {
                 Command::NodeDown { silence: Some(silence), .. } => (Cause::Silent, Some(*silence)),
                 Command::NodeDown { silence: None, .. } => (Cause::Ended, None),
-                Command::DrainNode { .. } | Command::SetSick { .. } => (Cause::Drained, None),
+                Command::DrainNode { .. } => (Cause::Drained, None),
+                Command::SetSick { .. } => (Cause::Sick, None),
                 _ => (Cause::Replaced, None),
             };
             self.begin(input.index, died, cause, silence);
@@ -257,14 +258,15 @@ impl ReplicatedHistory {
         }
         // An SMB service that was fenced during an outage is only declared down afterwards.
         if let Some(outage) = self.position.outage
-            && cause != Cause::Drained
+            && !failover::is_drain(cause)
             && alive_at.saturating_sub(outage.end_ms) < DIED_OF_OUTAGE_WITHIN_MS
             && !self.position.registered.contains(&died.node.0)
         {
             note(StepKind::QuorumLost, outage.start_ms, None);
             note(StepKind::QuorumRestored, outage.end_ms, None);
         }
-        note(if cause == Cause::Drained { StepKind::Drained } else { StepKind::DeclaredDown }, unix_ms, None);
+        let first = if failover::is_drain(cause) { StepKind::Drained } else { StepKind::DeclaredDown };
+        note(first, unix_ms, None);
         *self.failovers.entry(id) = failover;
 
         while self.failovers.keys().len() > FAILOVERS_MAX {

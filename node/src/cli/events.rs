@@ -142,6 +142,9 @@ pub(super) fn sentence(event: &Event) -> String {
             };
             format!("{}: its SMB service is down; {handles}", names::of(owner.node.0))
         }
+        EventKind::NodeSick { owner } => {
+            format!("{} is sick, and has drained itself: see `holdfast status`", names::of(owner.node.0))
+        }
         EventKind::NodeDrained { owner } => {
             format!("{} is drained: its clients go to other nodes", names::of(owner.node.0))
         }
@@ -204,6 +207,7 @@ fn kind_json(kind: &EventKind) -> (&'static str, serde_json::Value) {
             "node-down",
             json!({ "owner": owner(*down), "disconnected": disconnected, "closed": closed, "left": left }),
         ),
+        EventKind::NodeSick { owner: sick } => ("node-sick", json!({ "owner": owner(*sick) })),
         EventKind::NodeDrained { owner: drained } => ("node-drained", json!({ "owner": owner(*drained) })),
         EventKind::NodeUndrained { owner: undrained } => {
             ("node-undrained", json!({ "owner": owner(*undrained) }))

@@ -19,7 +19,7 @@ oneofs! {
     EventKind = Kind {
         value: HookEnded;
         one:
-            NodeUp { owner } = NodeUp,
+            NodeUp { owner } = NodeUp, NodeSick { owner } = NodeSick,
             NodeDrained { owner } = NodeDrained, NodeUndrained { owner } = NodeUndrained;
         message:
             Reclaimed = pb::Reclaimed { owner; open = durable_file_id }

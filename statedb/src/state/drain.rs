@@ -33,7 +33,7 @@ impl State {
             let owner = self.set_drained(id, drained_at)?;
             self.emit(Some(owner).filter(|owner| self.is_up(*owner)), EventKind::NodeDrained { owner });
         }
-        self.mark_sick(id, false);
+        self.mark_sick(id, false)?;
         Ok(Outcome::Updated)
     }
 
@@ -51,26 +51,27 @@ impl State {
             self.nodes().any(|(other, it)| other != id && it.can_serve() && it.drained_at.is_none());
         if is_sick && has_other && !self.is_drained(id) {
             self.drain_node(id)?;
-            self.mark_sick(id, true);
+            let owner = self.mark_sick(id, true)?;
+            self.emit(None, EventKind::NodeSick { owner });
         } else if !is_sick && self.node(id).is_some_and(|node| node.is_sick) {
             self.undrain_node(id)?;
         }
         Ok(Outcome::Updated)
     }
 
-    fn mark_sick(&mut self, id: NodeId, is_sick: bool) {
-        if let Some(node) = self.nodes.get_mut(&id) {
-            node.is_sick = is_sick;
-        }
+    /// Returns the node's newest incarnation.
+    fn mark_sick(&mut self, id: NodeId, is_sick: bool) -> Result<Owner, Rejection> {
+        let node = self.nodes.get_mut(&id).ok_or(Rejection::NodeNotFound(id))?;
+        node.is_sick = is_sick;
+        Ok(Owner { node: id, incarnation: node.incarnation })
     }
 
     /// Sets or clears the drain of a node. Returns the node's newest incarnation.
     fn set_drained(&mut self, id: NodeId, drained_at: Option<u64>) -> Result<Owner, Rejection> {
         // A release of the storage is valid only for the drain that has emptied the node.
         self.restate_attached(id, StorageState::Attached);
-        let node = self.nodes.get_mut(&id).ok_or(Rejection::NodeNotFound(id))?;
-        (node.drained_at, node.is_sick) = (drained_at, false);
-        Ok(Owner { node: id, incarnation: node.incarnation })
+        self.nodes.get_mut(&id).ok_or(Rejection::NodeNotFound(id))?.drained_at = drained_at;
+        self.mark_sick(id, false)
     }
 
     /// Refuses a node that is drained.

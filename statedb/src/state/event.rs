@@ -54,6 +54,7 @@ impl EventKind {
             Self::DeleteFile { .. }
             | Self::NodeUp { .. }
             | Self::NodeDown { .. }
+            | Self::NodeSick { .. }
             | Self::NodeDrained { .. }
             | Self::NodeUndrained { .. }
             | Self::HookEnded(_) => false,
@@ -124,7 +125,12 @@ pub enum EventKind {
         /// are 0.
         left: u64,
     },
-    /// An operator has drained a node. Its SMB service must disconnect its clients and accept no new ones.
+    /// A node cannot serve, and has drained itself. Follows [`Self::NodeDrained`].
+    NodeSick {
+        /// The newest incarnation of the node.
+        owner: Owner,
+    },
+    /// A node is drained. Its SMB service must disconnect its clients and accept no new ones.
     NodeDrained {
         /// The newest incarnation of the node.
         owner: Owner,
@@ -181,6 +187,7 @@ impl State {
             EventKind::DeleteFile { .. }
             | EventKind::NodeUp { .. }
             | EventKind::NodeDown { .. }
+            | EventKind::NodeSick { .. }
             | EventKind::NodeDrained { .. }
             | EventKind::NodeUndrained { .. }
             | EventKind::HookEnded(_) => return None,
@@ -215,6 +222,7 @@ impl fmt::Display for EventKind {
                 write!(f, "node-down {owner} disconnected={disconnected} closed={closed}")
             }
             Self::NodeDown { owner, left, .. } => write!(f, "node-down {owner} left={left}"),
+            Self::NodeSick { owner } => write!(f, "node-sick {owner}"),
             Self::NodeDrained { owner } => write!(f, "node-drained {owner}"),
             Self::NodeUndrained { owner } => write!(f, "node-undrained {owner}"),
             Self::HookEnded(report) => write!(f, "hook-ended {report}"),

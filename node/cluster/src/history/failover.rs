@@ -58,12 +58,17 @@ pub fn opens_of(failover: &Failover) -> u64 {
     [waiting, reclaimed, expired, purged, refused, not_durable].into_iter().fold(0, u64::saturating_add)
 }
 
+/// Whether the SMB service lives on after a failover with this cause.
+pub(super) fn is_drain(cause: FailoverCause) -> bool {
+    matches!(cause, FailoverCause::Drained | FailoverCause::Sick)
+}
+
 /// Whether all opens are reclaimed or closed. They join the failover in batches, so `waiting` lacks those
 /// that the SMB service still has.
 pub(super) fn is_complete(failover: &Failover, state: &State) -> bool {
     let died = Owner::from(failover.died.unwrap_or_default());
-    let is_undrained = failover.cause() == FailoverCause::Drained
-        && state.node(died.node).is_none_or(|node| node.drained_at.is_none());
+    let is_undrained =
+        is_drain(failover.cause()) && state.node(died.node).is_none_or(|node| node.drained_at.is_none());
     failover.waiting == 0 && (is_undrained || state.open_counts(died).is_empty())
 }
 

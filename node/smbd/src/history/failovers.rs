@@ -137,10 +137,11 @@ impl FailoverReports {
             ("ended", Cause::Ended),
             ("replaced", Cause::Replaced),
             ("drained", Cause::Drained),
+            ("sick", Cause::Sick),
         ];
         registry.register(
             "failovers",
-            "Failovers by cause: the node was unreachable, its SMB service ended or was replaced, or it was drained",
+            "Failovers by cause: the node was unreachable, its SMB service ended or was replaced, or it was drained or sick",
             counters("cause", causes.map(|(name, cause)| (name, deaths.get(&cause).copied().unwrap_or(0)))),
         );
         let results = [

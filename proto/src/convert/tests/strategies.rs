@@ -504,6 +504,7 @@ fn event_kind() -> impl Strategy<Value = EventKind> {
             path
         }),
         owner().prop_map(|owner| EventKind::NodeUp { owner }),
+        owner().prop_map(|owner| EventKind::NodeSick { owner }),
         owner().prop_map(|owner| EventKind::NodeDrained { owner }),
         owner().prop_map(|owner| EventKind::NodeUndrained { owner }),
         hook_report().prop_map(EventKind::HookEnded),

@@ -91,7 +91,7 @@ fn reply_to(decision: &GateDecision) -> Reply {
         GateDecision::NotMounted => Reply::Retry,
         GateDecision::ServedBy(_) => Reply::Unavailable { is_served_elsewhere: true },
         GateDecision::Drained => {
-            info!("refusing a tree connect: this node is drained; `holdfast nodes undrain` ends the drain");
+            info!("refusing a tree connect: this node is drained or sick; see `holdfast status`");
             Reply::Unavailable { is_served_elsewhere: false }
         }
         GateDecision::Undecided => Reply::Unavailable { is_served_elsewhere: false },
