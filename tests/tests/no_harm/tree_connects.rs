@@ -3,7 +3,7 @@
 
 use std::{
     fs,
-    os::unix::fs::PermissionsExt,
+    os::unix::fs::{PermissionsExt, symlink},
     path::{Path, PathBuf},
     process::Command,
     time::{Duration, Instant},
@@ -270,6 +270,10 @@ fn slow_testparm(cluster: &Cluster) -> PathBuf {
     let (slow, real) = (cluster.site().dir().join("testparm"), configured(cluster, 0, "testparm"));
     let wait = "case $* in *'registry shares=no'*) ;; *) while test -e $0.hangs; do sleep 0.1; done; esac";
     write_program(&slow, &format!("{wait}\nexec {} \"$@\"", real.display()));
+    // The sidecar expects these beside it.
+    for name in ["net", "pdbedit"] {
+        symlink(real.with_file_name(name), slow.with_file_name(name)).unwrap();
+    }
     reconfigure(cluster, 0, "testparm", &slow);
     slow.with_extension("hangs")
 }
