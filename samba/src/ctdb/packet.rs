@@ -166,11 +166,9 @@ fn encode_control(opcode: Opcode, flags: u32, data: &[u8], bytes: &mut Vec<u8>) 
     Ok(())
 }
 
-/// The length of `bytes`, for a length field. Fails above [`PACKET_MAX`].
+/// The length of `bytes`, for a length field. A transaction may exceed [`PACKET_MAX`].
 pub(super) fn length_of(bytes: &[u8]) -> Result<u32, PacketError> {
-    let length = bytes.len();
-    let fits = u32::try_from(length).ok().filter(|_| length <= PACKET_MAX);
-    fits.ok_or(PacketError::Length { length: length as u64 })
+    u32::try_from(bytes.len()).map_err(|_| PacketError::Length { length: bytes.len() as u64 })
 }
 
 /// A packet from ctdbd, with the fields that all packets have.
@@ -333,10 +331,10 @@ mod tests {
     }
 
     #[test]
-    fn request_that_is_too_long_is_refused() {
+    fn request_may_be_longer_than_any_reply() {
         let data = vec![0; PACKET_MAX];
         let request = Request::Control { opcode: Opcode::GetPnn, node: None, data: &data };
-        assert!(matches!(request.encode(1, &mut Vec::new()), Err(PacketError::Length { .. })));
+        request.encode(1, &mut Vec::new()).unwrap();
     }
 
     proptest! {
