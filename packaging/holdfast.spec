@@ -56,7 +56,7 @@ fi
 %posttrans
 if [ -e /etc/selinux/config ] && command -v semodule >/dev/null; then
     semodule --priority 200 --install /usr/share/holdfast/holdfast.cil &&
-        restorecon -Ri /run/holdfast /var/lib/holdfast ||
+        restorecon -Ri /run/holdfast /var/lib/holdfast* ||
         echo "the SELinux module holdfast could not be installed" >&2
 fi
 
@@ -70,7 +70,7 @@ if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
     systemctl daemon-reload || echo "systemd could not read its units again" >&2
 fi
 if [ "$1" = 0 ] && [ -e /etc/selinux/config ] && command -v semodule >/dev/null; then
-    semodule --priority 200 --remove holdfast && restorecon -Ri /run/holdfast /var/lib/holdfast || :
+    semodule --priority 200 --remove holdfast && restorecon -Ri /run/holdfast /var/lib/holdfast* || :
 fi
 
 %files -f %{_topdir}/files
