@@ -55,7 +55,15 @@ pub(super) fn run(command: &Databases) -> anyhow::Result<()> {
         command;
     let (paths, key) = Config::load(&common.config)?.clusterd()?;
     let databases = match command {
-        Databases::Import { replace, sources, .. } => transfer::import(&paths, sources, *replace)?,
+        Databases::Import { replace, sources, .. } => {
+            let imported = transfer::import(&paths, sources, *replace)?;
+            for node in transfer::serving_nodes(&paths) {
+                eprintln!(
+                    "warning: Samba runs on node {node}, and may have cached the old records: restart it"
+                );
+            }
+            imported
+        }
         Databases::Rekey(_) => clusterd::Key::load(&key).and_then(|key| transfer::rekey(&paths, &key))?,
         Databases::Export { ctdb_node, to_ctdb, directory, .. } => {
             if !transfer::has_joined(&paths) {

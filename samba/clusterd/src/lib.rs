@@ -50,7 +50,7 @@ fn space_for(database_len: u64) -> u64 {
 pub struct Paths {
     /// The run directory of the sidecar, in memory.
     pub run_dir: PathBuf,
-    /// The directory for this node's copies of the persistent databases, on a local disk.
+    /// The directory for this node's copies of the databases, on a local disk.
     pub data_dir: PathBuf,
 }
 
@@ -64,18 +64,24 @@ impl Paths {
     /// The socket to which the sidecar connects.
     #[must_use]
     pub fn control_socket(&self) -> PathBuf {
-        self.volatile().join("control")
+        self.private().join("control")
     }
 
     /// The datagram socket through which the sidecar passes the connections of other members.
     #[must_use]
     pub fn peers_socket(&self) -> PathBuf {
-        self.volatile().join("peers")
+        self.private().join("peers")
     }
 
-    /// The directory that each start empties.
-    fn volatile(&self) -> PathBuf {
+    /// The directory of the sockets. Each start empties it.
+    fn private(&self) -> PathBuf {
         self.run_dir.join("clusterd")
+    }
+
+    /// The directory of the volatile databases. Each start empties it. It is on a disk, as with ctdbd,
+    /// because the opens of one user could fill a file system in memory.
+    fn volatile(&self) -> PathBuf {
+        self.data_dir.join("volatile")
     }
 
     /// A symbolic link to the newest complete copy of the persistent databases.

@@ -222,6 +222,15 @@ impl Records {
         self.files.get_mut(database).into_iter().for_each(|file| file.tdb.unlock_chain(key));
     }
 
+    /// This node's copy of a record, without a pull. `None` if there is none, or a process has locked it.
+    pub(crate) fn peek(&mut self, (database, key): &RecordKey) -> Result<Option<Value>, LibtdbError> {
+        let Some(file) = self.files.get_mut(database).filter(|it| it.keys.contains(key)) else {
+            return Ok(None);
+        };
+        let stored = try_lock(&mut file.tdb, key)?.map(|mut lock| lock.fetch()).transpose()?.flatten();
+        Ok(stored.and_then(|it| decode(&it, self.pnn)).map(|record| record.value))
+    }
+
     pub(crate) fn scan(&mut self, database: DatabaseId, purpose: Purpose) {
         let keys = self.files.get(&database).into_iter().flat_map(|file| &file.keys);
         self.scans.push_back((
@@ -285,7 +294,7 @@ impl Records {
     pub(crate) fn tick(&mut self) -> Result<(), LibtdbError> {
         self.background_step()?;
         if let Some(error) = self.store_error.take() {
-            error!(%error, "cannot store a tdb record; is the file system of [samba] run_dir full?");
+            error!(%error, "cannot store a tdb record; is [samba.clusterd] data_dir full?");
         }
         let now = Instant::now();
         self.active.retain(|_, active| {

@@ -201,6 +201,14 @@ pub fn has_joined(paths: &Paths) -> bool {
     Connection::open(&paths.samba_socket(), Duration::from_secs(2)).is_ok()
 }
 
+/// The nodes whose `smbd` serves. None if `clusterd` does not answer within 2 s.
+#[must_use]
+pub fn serving_nodes(paths: &Paths) -> Vec<u32> {
+    let nodes =
+        Connection::open(&paths.samba_socket(), Duration::from_secs(2)).and_then(|mut it| it.node_map());
+    nodes.into_iter().flatten().filter(|it| it.is_healthy()).map(|it| it.pnn.0).collect()
+}
+
 /// Writes this node's copies of the databases into a new directory: for a plain Samba, or for the CTDB node
 /// with the number `ctdb_node`. Needs no running process.
 ///

@@ -17,6 +17,7 @@ pub struct NodeStatus {
 
 impl NodeStatus {
     const DISCONNECTED: u32 = 0x01;
+    const UNHEALTHY: u32 = 0x02;
     const BANNED: u32 = 0x08;
     const DELETED: u32 = 0x10;
     const STOPPED: u32 = 0x20;
@@ -35,6 +36,12 @@ impl NodeStatus {
     #[must_use]
     pub fn is_active(&self) -> bool {
         self.is_connected() && self.flags & (Self::BANNED | Self::STOPPED) == 0
+    }
+
+    /// Whether the node is active, and its SMB service works.
+    #[must_use]
+    pub fn is_healthy(&self) -> bool {
+        self.is_active() && self.flags & Self::UNHEALTHY == 0
     }
 
     /// Reads a node map: a count and the nodes.

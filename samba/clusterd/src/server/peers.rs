@@ -30,6 +30,9 @@ use crate::{Key, Paths};
 /// The databases whose records begin with the processes that wait for their g_lock.
 const WATCHED: [&str; 2] = ["locking.tdb", "g_lock.tdb"];
 
+/// The length of each of these entries: a server id and an instance.
+pub(super) const WATCHER_LEN: usize = 32;
+
 /// The message that makes such a process look again (Samba's `messaging.idl`).
 const MSG_DBWRAP_MODIFIED: u32 = 4003;
 
@@ -409,7 +412,7 @@ impl Server {
         else {
             return;
         };
-        for watcher in rest.chunks_exact(32).take(u32::from_le_bytes(*count) as usize) {
+        for watcher in rest.chunks_exact(WATCHER_LEN).take(u32::from_le_bytes(*count) as usize) {
             let Some((id, instance)) = watcher.split_first_chunk() else { continue };
             let ServerId { pid, vnn, .. } = ServerId::from_bytes(*id);
             if vnn == self.members.pnn() {

@@ -50,7 +50,8 @@ impl Overview {
                 (true, true) => DISABLED,
                 (true, false) if node.is_healthy => 0,
                 (true, false) => UNHEALTHY,
-                (false, true) if node.is_reachable => STOPPED,
+                // Without DISABLED, `ctdb enable` would find nothing to do, and succeed.
+                (false, true) if node.is_reachable => DISABLED | STOPPED,
                 (false, _) => DISCONNECTED | UNHEALTHY,
             };
             (id as u32, (flags, node.ip.parse().unwrap_or(NOWHERE)))
@@ -79,7 +80,7 @@ impl Server {
             |(flags, address)| if flags == DELETED { "#\n".to_owned() } else { format!("{address}\n") };
         let nodes = self.overview.nodes(self.members.identity.node, self.is_serving());
         let (lines, paths) = (String::from_iter(nodes.into_values().map(line)), &self.databases.paths);
-        let (new, path) = (paths.volatile().join("nodes"), paths.run_dir.join("nodes"));
+        let (new, path) = (paths.private().join("nodes"), paths.run_dir.join("nodes"));
         if let Err(error) = fs::write(&new, lines).and_then(|()| fs::rename(new, path)) {
             warn!(%error, "cannot write the list of nodes for `ctdb listnodes`");
         }

@@ -5,16 +5,44 @@
 //! node do not. So this process holds the chain lock of the g_lock's record meanwhile.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use proto::pb::clusterd::v1 as pb;
 use rustix::process::{Pid, test_kill_process};
+use samba::records::ServerId;
 use statedb::DatabaseChange;
 
+use super::peers::WATCHER_LEN;
 use super::{Caller, Event, Server};
 use crate::packet::{self, DatabaseId, database_id};
 use crate::persistent::Contents;
 use crate::records::{RecordKey, Records};
+
+/// How long a process may be within a transaction before the status names it.
+const WRITER_REPORTED_AFTER: Duration = Duration::from_secs(10);
+
+/// A process of this node that has the transaction lock of a database, and has not committed yet.
+pub(super) struct Writer {
+    pid: u32,
+    since: Instant,
+}
+
+impl Writer {
+    pub(super) fn warning(&self, database: &str) -> Option<String> {
+        let Self { pid, since } = self;
+        (since.elapsed() >= WRITER_REPORTED_AFTER).then(|| {
+            format!("all changes of {database} wait for its process {pid}: resume or end it, unless it works")
+        })
+    }
+}
+
+/// The exclusive holder in the record of a g_lock. It follows the list of the processes that wait.
+fn holder(record: &[u8]) -> Option<ServerId> {
+    let (count, rest) = record.split_first_chunk()?;
+    let lock = rest.get(WATCHER_LEN * u32::from_le_bytes(*count) as usize..)?;
+    Some(ServerId::from_bytes(*lock.first_chunk()?))
+}
 
 /// The record of the lock that Samba takes for a transaction (`db_ctdb_transaction_start`).
 fn lock_of(database: DatabaseId) -> RecordKey {
@@ -28,8 +56,25 @@ impl Caller {
 }
 
 impl Server {
+    /// Notes who is within a transaction. A process takes and releases its lock in this node's copy of the
+    /// record, so that copy is right about the processes of this node, unless they have died.
+    pub(super) fn watch_writers(&mut self) -> anyhow::Result<()> {
+        for (id, database) in &mut self.databases.attached {
+            let holder = self.records.peek(&lock_of(*id))?.and_then(|it| holder(&it.bytes));
+            let pid = holder.filter(|it| it.vnn == self.members.pnn()).map(|it| it.pid as u32);
+            let pid = pid.filter(|&pid| {
+                self.clients.process_exists(pb::Process { pid, srvid: None })
+                    && !self.sidecar.is_committing(pid)
+            });
+            let known = database.writer.take().filter(|it| Some(it.pid) == pid);
+            database.writer = known.or(pid.map(|pid| Writer { pid, since: Instant::now() }));
+        }
+        Ok(())
+    }
+
     /// Encrypts a transaction in the background. `records` are as in the packet.
     pub(super) fn seal(&mut self, caller: Caller, database: DatabaseId, records: &[u8]) {
+        self.databases.attached.entry(database).and_modify(|it| it.writer = None);
         let file = self.databases.attached.get(&database).filter(|it| it.persistent.is_some());
         let name = file.map(|it| it.name.clone());
         let (key, records) = (Arc::clone(&self.members.identity.key), records.to_vec());
