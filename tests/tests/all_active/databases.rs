@@ -21,7 +21,7 @@ use samba::{
 };
 use tokio::time::timeout;
 
-use super::{assert_refused, command, options, tool};
+use super::{assert_refused, command, ctdb, options, tool};
 use crate::ctdb::failover::ConnectedClient;
 
 async fn change_password(cluster: &Cluster, node: usize) {
@@ -103,6 +103,7 @@ async fn a_forced_node_that_has_missed_a_change_is_reported_with_the_remedy() {
     cluster.run(2, &["quorum", "force", "--others-are-off"]).await.unwrap();
 
     cluster.start_smbd(2).await.unwrap();
+    ConnectedClient::connect(&cluster, 2).await;
     (0..2).for_each(|node| cluster.start_sidecar(node).unwrap());
     wait::until!(cluster.run(2, &["quorum", "restore"]).await, "the others");
     cluster.start_all().await.unwrap();
@@ -112,10 +113,44 @@ async fn a_forced_node_that_has_missed_a_change_is_reported_with_the_remedy() {
         "only it has more: {warnings:?}"
     );
     let remedy = Vec::from_iter(warnings[0].split('`').nth(1).unwrap().split(' ').skip(1));
-    cluster.run(0, &remedy).await.unwrap();
+    let restored = cluster.holdfast(0, &remedy).output().unwrap();
+    assert!(String::from_utf8_lossy(&restored.stderr).contains("Samba runs on node 3"), "{restored:?}");
     assert_password_is_changed(&cluster, 2).await;
     fs::remove_dir_all(remedy[3]).unwrap();
     cluster.wait_until("no warning", 2, |it| it.warnings.is_empty()).await.unwrap();
+}
+
+#[test(Samba, Ctdb, Long)]
+async fn a_lone_ctdbd_that_has_missed_a_change_is_healthy_and_accepts_the_old_password() {
+    let mut cluster = Cluster::start(options().unprotected()).await.unwrap();
+    cluster.kill(2).unwrap();
+    cluster.ctdb_recovered().await.unwrap();
+    change_password(&cluster, 0).await;
+    cluster.kill_all().unwrap();
+
+    cluster.start_node(2).await.unwrap();
+
+    ConnectedClient::connect(&cluster, 2).await;
+    assert_eq!(ctdb(&cluster, 2, "nodestatus").0, 0);
+    // The copy with the most transactions wins.
+    cluster.start_all().await.unwrap();
+    assert_password_is_changed(&cluster, 2).await;
+}
+
+#[test(EverySamba, Long)]
+async fn a_writer_that_stays_within_its_transaction_is_named() {
+    let mut cluster = Cluster::start(options()).await.unwrap();
+    let restore =
+        || command(&cluster, 1, "net", &["idmap", "restore"]).stdin(Stdio::piped()).spawn().unwrap();
+    // One of them waits for its input, and the other one for the lock.
+    let writers = [restore(), restore()];
+
+    let status = cluster.wait_for_warning(0, "changes of winbindd_idmap.tdb wait").await.unwrap();
+
+    let is_named = |pid| status.warnings.concat().contains(&format!("process {pid}:"));
+    assert!(writers.iter().any(|it| is_named(it.id().unwrap())), "{status:?}");
+    drop(writers);
+    cluster.wait_until("no warning", 0, |it| it.warnings.is_empty()).await.unwrap();
 }
 
 #[test(Samba, Long)]
@@ -194,6 +229,28 @@ async fn five_thousand_shares_and_a_hundred_thousand_id_mappings_beside_ctdbd() 
     for options in options().plain_and_protected().into_iter().rev() {
         large_transactions(options, 5000, 100_000).await;
     }
+}
+
+/// The transaction of `net idmap restore`, without Samba's time.
+#[test(Samba, Long)]
+async fn a_hundred_thousand_id_mappings_are_imported() {
+    let (cluster, dir) = (Cluster::start(options()).await.unwrap(), tempfile::tempdir().unwrap());
+    let both_ways = |number| {
+        let (id, sid) =
+            (format!("UID {number}\0").into_bytes(), format!("S-1-5-21-1-2-3-{number}\0").into_bytes());
+        [RawRecord { key: id.clone(), value: sid.clone() }, RawRecord { key: sid, value: id }]
+    };
+    let (records, file) =
+        (Vec::from_iter((100_000..200_000).flat_map(both_ways)), dir.path().join("winbindd_idmap.tdb"));
+    TdbFile::create(&Tdb::load().unwrap(), &file, OpenFlags::UNSYNCED)
+        .unwrap()
+        .commit(&records, false)
+        .unwrap();
+
+    cluster.run(0, &["databases", "import", &file.to_string_lossy()]).await.unwrap();
+
+    assert_eq!(tool(&cluster, 1, "net", &["idmap", "dump"], "").await.matches("S-1").count(), 100_000);
+    assert_eq!(cluster.metric(0, "holdfast_clusterd_members").await, 3.0);
 }
 
 #[test(Samba, Long)]

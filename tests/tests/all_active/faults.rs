@@ -12,7 +12,7 @@ use proto::pb::ops::v1::StatusResponse;
 use samba::{CtdbError, ctdb::Connection, records::ServerId};
 use tokio::time::timeout;
 
-use super::{assert_refused, options};
+use super::{assert_refused, ctdb, options, socket};
 use crate::ctdb::failover::{ConnectedClient, alone};
 
 async fn until_warning(cluster: &mut Cluster, text: &str) {
@@ -46,6 +46,72 @@ async fn a_drained_or_removed_node_is_no_member() {
     cluster.wait_until("the end of its smbd", 0, |it| !it.nodes[2].up).await.unwrap();
     cluster.run(0, &["nodes", "remove", "3"]).await.unwrap();
     until_members(&cluster, 2).await;
+}
+
+/// Waits until the exit code of `ctdb nodestatus` has one of these flags of a node.
+async fn until_flagged(cluster: &Cluster, flags: i32) {
+    let is_flagged = |(code, text): &(i32, String)| text.contains("pnn:") && code & flags != 0;
+    wait::until!(wait::is(ctdb(cluster, 0, "nodestatus all"), is_flagged), "the flags {flags}");
+}
+
+#[test(Samba, Ctdb, Long)]
+async fn a_drained_node_delays_no_open_like_a_stopped_node_of_ctdb() {
+    const STOPPED: i32 = 0x20;
+    for options in options().with_time_for_sidecars().plain_and_protected() {
+        let mut cluster = Cluster::start(options).await.unwrap();
+        if cluster.has_holdfast() {
+            cluster.drain(2).await.unwrap();
+        } else {
+            assert_eq!(ctdb(&cluster, 2, "stop").0, 0);
+            cluster.ctdb_recovered_without(2).await.unwrap();
+        }
+        until_flagged(&cluster, STOPPED).await;
+        let client = ConnectedClient::connect(&cluster, 0).await;
+
+        cluster.pause(2);
+
+        // The keys are spread over the members. Neither daemon gives a silent one up within this time.
+        for name in 0..20 {
+            let open = client.share.create(alone(&name.to_string()));
+            timeout(Duration::from_secs(7), open).await.unwrap().unwrap();
+        }
+    }
+}
+
+/// A node stalls while its `smbd` starts. Holdfast registers that `smbd` late, and then refuses it. If the
+/// cluster still waited for it, the verdict about its silence would expel the next `clusterd`.
+#[test(Samba, Ctdb, Long)]
+async fn a_node_that_has_returned_from_a_stall_stays_as_with_ctdbd() {
+    const DISCONNECTED: i32 = 0x01;
+    for mut options in options().with_wires().plain_and_protected() {
+        options.ctdb_tunables = vec![("KeepaliveInterval", 1), ("KeepaliveLimit", 3)];
+        let mut cluster = Cluster::start(options).await.unwrap();
+        cluster.kill_smbd(2).unwrap();
+        if cluster.has_holdfast() {
+            cluster.wait_until("the end of its smbd", 0, |it| !it.nodes[2].up).await.unwrap();
+            cluster.pause_sidecar(2);
+        }
+        cluster.smbd_mut(2).start().await.unwrap();
+        cluster.pause(2);
+        until_flagged(&cluster, DISCONNECTED).await;
+
+        if cluster.has_holdfast() {
+            // The expelled `clusterd` continues last, because `smbd` would end with it.
+            cluster.resume_sidecar(2);
+            cluster.smbd(2).resume();
+            cluster.wait_for_log(2, "refusing smbd: the clusterd of this node").await.unwrap();
+            cluster.kill_clusterd(2);
+        }
+        cluster.resume(2);
+
+        cluster.join_databases(2).await.unwrap();
+        cluster.ctdb_recovered().await.unwrap();
+        let mut connection = Connection::open(&socket(&cluster, 2), wait::LIMIT).unwrap();
+        wait::let_pass("any late verdict", Duration::from_secs(10)).await;
+        assert_eq!(connection.node_map().unwrap().iter().filter(|it| it.is_active()).count(), 3);
+        cluster.start_node(2).await.unwrap();
+        ConnectedClient::connect(&cluster, 2).await.open("file").await;
+    }
 }
 
 /// Pauses a process when it is about to fetch the records of a file, while the file `paused` exists.
@@ -124,6 +190,28 @@ async fn a_lost_key_and_an_ignored_hook_are_named_and_a_damaged_node_gives_up_it
     wait::until!(cluster.sidecar_log(2).contains("giving up the lease"), "{}", cluster.sidecar_log(2));
 }
 
+#[test(Samba, Ctdb, Mounts)]
+async fn a_full_run_directory_fails_no_request_as_with_ctdbd() {
+    for options in options().plain_and_protected() {
+        let mut cluster = Cluster::start(options).await.unwrap();
+        cluster.kill(1).unwrap();
+        let run = Storage::mount_small(socket(&cluster, 1).parent().unwrap(), 64).unwrap();
+        cluster.start_all().await.unwrap();
+        run.fill().unwrap();
+
+        let (elsewhere, client) =
+            (ConnectedClient::connect(&cluster, 0).await, ConnectedClient::connect(&cluster, 1).await);
+        let locked = elsewhere.share.create(CreateRequest::new("locked")).await.unwrap();
+        locked.lock(&Vec::from_iter((0..2000).map(|at| LockElement::exclusive(at, 1)))).await.unwrap();
+        let intruder = client.share.create(CreateRequest::new("locked")).await.unwrap();
+        assert_refused(intruder.write(0, b"x").await, NtStatus::FILE_LOCK_CONFLICT);
+        for name in 0..500 {
+            assert!(client.open(&name.to_string()).await.is_durable());
+        }
+        cluster.kill_all().unwrap();
+    }
+}
+
 #[test(Samba, Mounts)]
 async fn a_full_file_system_fails_only_the_requests_that_need_space() {
     let mut cluster = Cluster::start(options()).await.unwrap();
@@ -144,7 +232,7 @@ async fn a_full_file_system_fails_only_the_requests_that_need_space() {
     disks.iter().for_each(|disk| disk.fill().unwrap());
 
     intruder.write(0, b"x").await.expect_err("the locks count although they do not fit");
-    wait::until!(cluster.sidecar_log(1).contains("run_dir full?"), "the reason");
+    wait::until!(cluster.sidecar_log(1).contains("data_dir full?"), "the reason");
     locked.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
     let mut opens = Vec::new();
     while let Ok(open) = greedy.share.create(alone(&opens.len().to_string())).await {

@@ -2,12 +2,12 @@
 
 use std::{
     fs,
-    process::{Command, Stdio},
+    process::Stdio,
     time::{Duration, Instant},
 };
 
 use harness::{
-    cluster::Cluster,
+    cluster::{Cluster, ClusterOptions},
     samba::SambaSite,
     smb_client::{Client, CreateRequest, Credentials},
 };
@@ -16,7 +16,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::options;
+use super::{ctdb, options};
 use crate::booted::{MACHINES, Machine, SHARE, Step, connect, follow, in_own_network, package, steps};
 use crate::false_greens::damages::Site;
 use crate::moved_addresses::until_known;
@@ -75,7 +75,8 @@ fn the_guide_leads_from_a_running_ctdb_and_back() {
 
         assert_eq!(files2.run("ctdb -X listnodes"), "|1|192.0.2.1|\n|2|192.0.2.2|\n");
         files1.run("holdfast nodes drain files2");
-        wait::until!(files2.output("ctdb nodestatus").status.code() == Some(32), "a stopped node");
+        wait::until!(files2.output("ctdb nodestatus").status.code() == Some(36), "a stopped node");
+        assert!(!files2.output("ctdb enable").status.success());
         files1.until_healthy();
         files1.run("holdfast nodes undrain files2; net conf addshare meanwhile /tmp");
         wait::until!(files1.run("holdfast status || true").contains("handle is protected"), "its return");
@@ -83,25 +84,10 @@ fn the_guide_leads_from_a_running_ctdb_and_back() {
         let (client, back) = (with_password("meanwhile"), steps("from-ctdb.md", "Go back"));
         follow(&back[0], &machines);
         let way_back = outage(&back[1..4], &machines, &client).await;
-        follow(&back[4], &machines);
+        back[4..].iter().for_each(|step| follow(step, &machines));
         assert_eq!(files2.run("net getlocalsid; net conf listshares"), format!("{sid}{SHARE}\nmeanwhile\n"));
         eprintln!("no service for {change:.1?}, and for {way_back:.1?} on the way back");
     });
-}
-
-/// The exit code and the output of `ctdb` on a node.
-fn ctdb(cluster: &Cluster, node: usize, arguments: &str) -> (i32, String) {
-    let (socket, base) = match cluster.ctdbd(node) {
-        Some(ctdbd) => (ctdbd.socket(), ctdbd.volatile_dir().join("..")),
-        None => (cluster.clusterd(node).socket.clone(), cluster.config_file(node).with_file_name("run")),
-    };
-    let mut command = Command::new(cluster.site().tools().program("ctdb").unwrap());
-    command.env("CTDB_TEST_MODE", "yes").env("CTDB_SOCKET", socket).env("CTDB_BASE", base);
-    let ended = command.args(arguments.split(' ')).output().unwrap();
-    (
-        ended.status.code().unwrap_or(-1),
-        String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat()).into(),
-    )
 }
 
 #[test(EverySamba, Ctdb, Long)]
@@ -155,63 +141,68 @@ fn an_address_moves_with_its_handle_to_a_chosen_node_and_another_interface() {
     });
 }
 
-#[test(SambaVersion("4.22"), Networks)]
-fn the_witness_tells_its_client_of_a_drain_and_of_a_death() {
-    in_network(async {
-        let mut site = Site::start(options()).await;
-        let (mut client, tools) = (site.client().await, samba());
-        let program = tools.program("samba-dcerpcd").unwrap();
-        site.sh(
-            2,
-            &format!("global rpc start on demand helpers = no; {program:?} -s $CONF --libexec-rpcds -D"),
-        );
-        wait::until!(tokio::net::TcpStream::connect("198.51.100.12:135").await, "the endpoint mapper");
-        let Credentials { user, password } = site.cluster.0.credentials();
-        for node in [0, 1] {
-            let mut command = tokio::process::Command::new(tools.program("rpcclient").unwrap());
-            command.args([
-                "-s/dev/null",
-                &format!("-U{user}%{password}"),
-                "ncacn_ip_tcp:198.51.100.12[sign]",
-            ]);
-            let mut child =
-                command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
-            let (mut input, mut output) =
-                (child.stdin.take().unwrap(), BufReader::new(child.stdout.take().unwrap()).lines());
-            let mut ask = async |command: &str, wanted: &str| {
-                input.write_all(format!("{command}\n").as_bytes()).await.unwrap();
-                loop {
-                    let line = timeout(wait::LIMIT, output.next_line())
-                        .await
-                        .expect(command)
-                        .unwrap()
-                        .expect(command);
-                    eprintln!("{line}");
-                    if line.contains(wanted) {
-                        return line;
-                    }
-                }
-            };
-            assert!(
-                ask("GetInterfaceList", "198.51.100.100").await.contains("*+ "),
-                "available at another node"
-            );
-            let handle = ask("Register -1 -n holdfast -i 198.51.100.100 -c client", "1:").await;
-            let notify = format!("AsyncNotify {}", handle.rsplit(' ').next().unwrap());
-            let mut notified = std::pin::pin!(ask(&notify, "198.51.100.100 -> "));
-            assert!(timeout(Duration::from_secs(2), &mut notified).await.is_err(), "nothing has happened");
+#[test(SambaVersion("4.22"), Ctdb, Networks)]
+fn the_witness_tells_its_client_of_a_drain_and_of_a_death_as_with_ctdbd() {
+    options().plain_and_protected().into_iter().for_each(|options| in_network(ask_the_witness(options)));
+}
 
-            until_known(&site.cluster.0, &client.session).await;
-            match node {
-                0 => site.cluster.0.drain(node).await.unwrap(),
-                _ => {
-                    site.sh(node, "ip link set eth1 down");
-                    site.cluster.0.kill(node).unwrap();
+async fn ask_the_witness(options: ClusterOptions) {
+    let (mut site, tools) = (Site::start(options).await, samba());
+    let mut client = if site.cluster.0.has_holdfast() {
+        Some(site.client().await)
+    } else {
+        site.give_ctdb_the_address().await;
+        None
+    };
+    let program = tools.program("samba-dcerpcd").unwrap();
+    site.sh(2, &format!("global rpc start on demand helpers = no; {program:?} -s $CONF --libexec-rpcds -D"));
+    wait::until!(tokio::net::TcpStream::connect("198.51.100.12:135").await, "the endpoint mapper");
+    let Credentials { user, password } = site.cluster.0.credentials();
+    for node in [0, 1] {
+        if client.is_none() {
+            assert_eq!(
+                ctdb(&site.cluster.0, 2, &format!("moveip 198.51.100.100 {node}")),
+                (0, String::new())
+            );
+        }
+        let mut command = tokio::process::Command::new(tools.program("rpcclient").unwrap());
+        command.args(["-s/dev/null", &format!("-U{user}%{password}"), "ncacn_ip_tcp:198.51.100.12[sign]"]);
+        let mut child =
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+        let (mut input, mut output) =
+            (child.stdin.take().unwrap(), BufReader::new(child.stdout.take().unwrap()).lines());
+        let mut ask = async |command: &str, wanted: &str| {
+            input.write_all(format!("{command}\n").as_bytes()).await.unwrap();
+            loop {
+                let line =
+                    timeout(wait::LIMIT, output.next_line()).await.expect(command).unwrap().expect(command);
+                eprintln!("{line}");
+                if line.contains(wanted) {
+                    return line;
                 }
             }
+        };
+        assert!(ask("GetInterfaceList", "198.51.100.100").await.contains("*+ "), "available at another node");
+        let handle = ask("Register -1 -n holdfast -i 198.51.100.100 -c client", "1:").await;
+        let notify = format!("AsyncNotify {}", handle.rsplit(' ').next().unwrap());
+        let mut notified = std::pin::pin!(ask(&notify, "198.51.100.100 -> "));
+        assert!(timeout(Duration::from_secs(2), &mut notified).await.is_err(), "nothing has happened");
 
-            assert!(notified.await.ends_with("Unavailable"));
+        if let Some(client) = &client {
+            until_known(&site.cluster.0, &client.session).await;
+        }
+        match node {
+            0 if client.is_none() => assert_eq!(ctdb(&site.cluster.0, node, "disable").0, 0),
+            0 => site.cluster.0.drain(node).await.unwrap(),
+            _ => {
+                site.sh(node, "ip link set eth1 down");
+                site.cluster.0.kill(node).unwrap();
+            }
+        }
+
+        assert!(notified.await.ends_with("Unavailable"));
+        if let Some(client) = &mut client {
             client.follow(&site.cluster.0).await;
         }
-    });
+    }
 }

@@ -8,10 +8,11 @@ mod load;
 mod persistent_handles;
 mod records;
 
-use std::process::Stdio;
+use std::{path::PathBuf, process::Stdio};
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
+    ctdb::Ctdbd,
     smb_client::{NtStatus, SmbError},
 };
 use tokio::{io::AsyncWriteExt, process::Command, time};
@@ -42,6 +43,26 @@ async fn tool(
     let output = time::timeout(wait::LIMIT, child.wait_with_output()).await.unwrap().unwrap();
     assert!(output.status.success(), "{program} {arguments:?}: {output:?}\n{}", cluster.sidecar_log(node));
     String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// The socket of a node's ctdbd or `clusterd`.
+fn socket(cluster: &Cluster, node: usize) -> PathBuf {
+    cluster.ctdbd(node).map_or_else(|| cluster.clusterd(node).socket.clone(), Ctdbd::socket)
+}
+
+/// The exit code and the output of `ctdb` on a node.
+fn ctdb(cluster: &Cluster, node: usize, arguments: &str) -> (i32, String) {
+    let base = match cluster.ctdbd(node) {
+        Some(ctdbd) => ctdbd.volatile_dir().join(".."),
+        None => cluster.config_file(node).with_file_name("run"),
+    };
+    let mut command = std::process::Command::new(cluster.site().tools().program("ctdb").unwrap());
+    command.env("CTDB_TEST_MODE", "yes").env("CTDB_SOCKET", socket(cluster, node)).env("CTDB_BASE", base);
+    let ended = command.args(arguments.split(' ')).output().unwrap();
+    (
+        ended.status.code().unwrap_or(-1),
+        String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat()).into(),
+    )
 }
 
 #[track_caller]

@@ -78,6 +78,30 @@ impl Site {
         ))
     }
 
+    /// Runs a script in the directory of each ctdbd.
+    pub(crate) fn on_ctdb_nodes(&self, script: &str) {
+        for node in 0..3 {
+            let volatile = self.cluster.0.ctdbd(node).unwrap().volatile_dir();
+            self.sh(node, &format!("cd {volatile:?}/..; SCRIPTS=/usr/share/ctdb/events/legacy; {script}"));
+        }
+    }
+
+    /// Restarts the ctdbds with a public address, and with their script for it.
+    pub(crate) async fn give_ctdb_the_address(&mut self) {
+        self.cluster.0.kill_all().unwrap();
+        self.on_ctdb_nodes(
+            "sed -i /disabled/d ctdb.conf; echo 198.51.100.100/24 eth1 >public_addresses
+            echo CTDB_SCRIPT_VARDIR=$PWD/var >rc.local; chmod +x rc.local
+            ln -s /etc/ctdb/functions .; ln -s $SCRIPTS/10.interface.script events/legacy",
+        );
+        // The roots of other versions lack ethtool. In test mode, ctdbd adds an address repeatedly.
+        self.on_ctdb_nodes(
+            "echo 'command -v ethtool >/dev/null || ethtool() { echo Link detected: yes; }
+            add_ip_to_iface() { ip address replace $2/$3 dev $1; }' >>rc.local",
+        );
+        self.cluster.0.start_all().await.unwrap();
+    }
+
     /// A client with a handle at the first node.
     pub(crate) async fn client(&mut self) -> FaithfulClient {
         let cluster = &mut self.cluster.0;

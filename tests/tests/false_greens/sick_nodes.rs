@@ -58,26 +58,13 @@ fn a_node_whose_switch_port_forwards_nothing_hands_its_client_over() {
 /// The script for Samba is enabled late, because at its start it would kill every smbd of this machine.
 async fn with_event_scripts(fault: &str) -> Duration {
     let mut site = Site::start(ClusterOptions::with_ctdb(PROGRAM, samba()).unprotected()).await;
-    let on_all = |site: &Site, script: &str| {
-        for node in 0..3 {
-            let volatile = site.cluster.0.ctdbd(node).unwrap().volatile_dir();
-            site.sh(node, &format!("cd {volatile:?}/..; SCRIPTS=/usr/share/ctdb/events/legacy; {script}"));
-        }
-    };
-    site.cluster.0.kill_all().unwrap();
-    on_all(
-        &site,
-        "sed -i /disabled/d ctdb.conf; echo 198.51.100.100/24 eth1 >public_addresses
-        mount --bind $CONF /etc/samba/smb.conf; echo CTDB_SCRIPT_VARDIR=$PWD/var >rc.local; chmod +x rc.local
-        ln -s /etc/ctdb/functions .; ln -s $SCRIPTS/10.interface.script events/legacy",
-    );
-    site.cluster.0.start_all().await.unwrap();
-    on_all(&site, "ln -s $SCRIPTS/50.samba.script events/legacy");
-    on_all(&site, "hook 'touch $CTDB_BASE/$1'; mv $HOOKS/hook events/legacy/99.mark.script");
+    site.on_ctdb_nodes("mount --bind $CONF /etc/samba/smb.conf");
+    site.give_ctdb_the_address().await;
+    site.on_ctdb_nodes("ln -s $SCRIPTS/50.samba.script events/legacy");
+    site.on_ctdb_nodes("hook 'touch $CTDB_BASE/$1'; mv $HOOKS/hook events/legacy/99.mark.script");
     // CTDB monitors after 2, 4 and 8 s, and then every 15 s. A fault in the middle takes the average time.
     wait::let_pass("its short intervals", Duration::from_secs(10)).await;
-    on_all(
-        &site,
+    site.on_ctdb_nodes(
         "if ip address | grep -q 100.100/; then rm -f monitor; until test -e monitor; do sleep 0.1; done; fi",
     );
     wait::let_pass("half of an interval", Duration::from_millis(7500)).await;
