@@ -194,7 +194,7 @@ pub struct ClusterOptions {
     pub public_addresses: String,
     /// The disks of the nodes.
     pub disks: Disks,
-    /// The shares that have a file system of their own, which [`Cluster::cut_power`] needs.
+    /// The shares that have a file system of their own, which [`Cluster::lose_page_cache`] needs.
     pub volumes: Vec<(String, FileSystem)>,
     /// The cluster file system of the shares. It brings the [machines](Self::machines).
     pub fs: Option<FsOptions>,
@@ -966,16 +966,10 @@ impl Cluster {
         self.kill_together(node..=node)
     }
 
-    /// Kills a node, and with it the page cache of all [volumes](ClusterOptions::volumes). Returns when they
-    /// are mounted again. No client may enter their shares meanwhile.
+    /// Drops the page cache of all [volumes](ClusterOptions::volumes), as the power cut of a killed node
+    /// does. Returns when they are mounted again. No client may enter their shares meanwhile.
     ///
     /// The nodes have one page cache, so the processes of other `smbd`s that use a volume are killed too.
-    pub fn cut_power(&mut self, node: usize) -> Result<(), ClusterError> {
-        self.kill(node)?;
-        self.lose_page_cache()
-    }
-
-    /// The second half of [`Cluster::cut_power`], for nodes that were ended in another way.
     pub fn lose_page_cache(&self) -> Result<(), ClusterError> {
         self.lose_page_cache_of(|_| true)
     }

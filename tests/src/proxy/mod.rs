@@ -9,7 +9,7 @@
 //! - All earlier closes are handled before a connection is routed, and before any data from a client is
 //!   forwarded. Otherwise the client could return to the old node, where its test passes for the wrong
 //!   reason, or another client's request could reach a node that should be dead. Even so, each test must
-//!   check the nodes of its connections ([`Proxy::backend_of`]).
+//!   check the nodes of its connections ([`Proxy::log`]).
 
 mod responses;
 
@@ -242,14 +242,6 @@ impl Proxy {
     /// All events so far.
     pub fn log(&self) -> Vec<Event> {
         self.log.events()
-    }
-
-    /// The node of a connection, counted from 1.
-    pub fn backend_of(&self, connection: usize) -> Option<usize> {
-        self.log().into_iter().find_map(|event| match event {
-            Event::Routed { connection: routed, backend } if routed == connection => Some(backend),
-            _ => None,
-        })
     }
 }
 
@@ -603,7 +595,7 @@ mod tests {
         let (stream, first) = connect(&proxy).await;
         let (_stream, second) = reconnect(&proxy, stream).await;
         assert_eq!((first, second), (0, 0));
-        assert_eq!(proxy.backend_of(2), Some(0));
+        assert_eq!(proxy.log().last(), Some(&Event::Routed { connection: 2, backend: 0 }));
     }
 
     #[tokio::test]

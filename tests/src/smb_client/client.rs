@@ -249,15 +249,13 @@ impl Opened {
 
     /// Reads up to `len` bytes.
     pub async fn read(&self, offset: u64, len: u32) -> Result<Vec<u8>, SmbError> {
-        let (session_id, tree_id) = self.ids();
-        let response = self.call(wire::read(session_id, tree_id, self.file_id(), offset, len)).await?;
+        let response = self.call(wire::read(self.id(), offset, len)).await?;
         wire::read_data(&response).map(<[u8]>::to_vec).map_err(malformed(Command::Read))
     }
 
     /// Writes data, and returns the number of bytes written.
     pub async fn write(&self, offset: u64, data: &[u8]) -> Result<u32, SmbError> {
-        let (session_id, tree_id) = self.ids();
-        let response = self.call(wire::write(session_id, tree_id, self.file_id(), offset, data)).await?;
+        let response = self.call(wire::write(self.id(), offset, data)).await?;
         wire::write_count(&response).map_err(malformed(Command::Write))
     }
 
@@ -276,8 +274,7 @@ impl Opened {
 
     /// Asks the server to put the file's changes on stable storage.
     pub async fn flush(&self) -> Result<(), SmbError> {
-        let (session_id, tree_id) = self.ids();
-        self.call(wire::flush(session_id, tree_id, self.file_id())).await.map(drop)
+        self.call(wire::flush(self.id())).await.map(drop)
     }
 
     /// Lets the server copy up to 1 MiB from another open of the same session into this file.
@@ -288,25 +285,20 @@ impl Opened {
         offset: u64,
         len: u32,
     ) -> Result<(), SmbError> {
-        let (session_id, tree_id) = source.ids();
-        let response = source.call(wire::request_resume_key(session_id, tree_id, source.file_id())).await?;
+        let response = source.call(wire::request_resume_key(source.id())).await?;
         let key = wire::resume_key(&response).map_err(malformed(Command::Ioctl))?;
-        let (session_id, tree_id) = self.ids();
-        let request =
-            wire::copy_chunk(session_id, tree_id, self.file_id(), key, [source_offset, offset], len);
+        let request = wire::copy_chunk(self.id(), key, [source_offset, offset], len);
         self.call(request).await.map(drop)
     }
 
     /// Marks the file as sparse.
     pub async fn set_sparse(&self) -> Result<(), SmbError> {
-        let (session_id, tree_id) = self.ids();
-        self.call(wire::set_sparse(session_id, tree_id, self.file_id())).await.map(drop)
+        self.call(wire::set_sparse(self.id())).await.map(drop)
     }
 
     /// Fills a range with zeros. The size of the file stays the same.
     pub async fn set_zero_data(&self, offset: u64, len: u64) -> Result<(), SmbError> {
-        let (session_id, tree_id) = self.ids();
-        self.call(wire::set_zero_data(session_id, tree_id, self.file_id(), offset, len)).await.map(drop)
+        self.call(wire::set_zero_data(self.id(), offset, len)).await.map(drop)
     }
 
     /// Locks or unlocks byte ranges, all or none.
@@ -320,66 +312,57 @@ impl Opened {
         elements: &[LockElement],
         sequence: LockSequence,
     ) -> Result<(), SmbError> {
-        let (session_id, tree_id) = self.ids();
-        self.call(wire::lock(session_id, tree_id, self.file_id(), elements, sequence)).await.map(drop)
+        self.call(wire::lock(self.id(), elements, sequence)).await.map(drop)
     }
 
     /// Renames the file to a path below the share.
     pub async fn rename(&self, new_path: &str, replace: bool) -> Result<(), SmbError> {
-        let (session_id, tree_id) = self.ids();
-        self.call(wire::rename(session_id, tree_id, self.file_id(), new_path, replace)).await.map(drop)
+        self.call(wire::rename(self.id(), new_path, replace)).await.map(drop)
     }
 
     /// Sets whether the file is deleted when its last open is closed.
     pub async fn set_delete_pending(&self, delete_pending: bool) -> Result<(), SmbError> {
-        let (session_id, tree_id) = self.ids();
-        self.call(wire::set_disposition(session_id, tree_id, self.file_id(), delete_pending)).await.map(drop)
+        self.call(wire::set_disposition(self.id(), delete_pending)).await.map(drop)
     }
 
     /// Truncates the file, or extends it with zeros.
     pub async fn set_end_of_file(&self, len: u64) -> Result<(), SmbError> {
-        let (session_id, tree_id) = self.ids();
-        self.call(wire::set_end_of_file(session_id, tree_id, self.file_id(), len)).await.map(drop)
+        self.call(wire::set_end_of_file(self.id(), len)).await.map(drop)
     }
 
     /// Reserves space for the file, or truncates it if it is longer.
     pub async fn set_allocation_size(&self, len: u64) -> Result<(), SmbError> {
-        let (session_id, tree_id) = self.ids();
-        self.call(wire::set_allocation_size(session_id, tree_id, self.file_id(), len)).await.map(drop)
+        self.call(wire::set_allocation_size(self.id(), len)).await.map(drop)
     }
 
     /// Asks for the free space of the file's volume, and drops the result.
     pub async fn query_free_space(&self) -> Result<(), SmbError> {
-        let (session_id, tree_id) = self.ids();
-        self.call(wire::query_free_space(session_id, tree_id, self.file_id())).await.map(drop)
+        self.call(wire::query_free_space(self.id())).await.map(drop)
     }
 
     /// Replaces the file's attributes.
     pub async fn set_attributes(&self, attributes: FileAttributes) -> Result<(), SmbError> {
-        let (session_id, tree_id) = self.ids();
-        self.call(wire::set_basic_info(session_id, tree_id, self.file_id(), 0, attributes)).await.map(drop)
+        self.call(wire::set_basic_info(self.id(), 0, attributes)).await.map(drop)
     }
 
     /// Sets the time of the last write, in seconds since 1970.
     pub async fn set_last_write_time(&self, seconds: u32) -> Result<(), SmbError> {
-        let (session_id, tree_id) = self.ids();
-        self.call(wire::set_last_write_time(session_id, tree_id, self.file_id(), seconds)).await.map(drop)
+        self.call(wire::set_last_write_time(self.id(), seconds)).await.map(drop)
     }
 
     /// Acknowledges an oplock break. The open then has at most `level`.
     pub async fn acknowledge_oplock_break(&self, level: OplockLevel) -> Result<(), SmbError> {
-        let (session_id, tree_id) = self.ids();
-        self.call(wire::acknowledge_oplock_break(session_id, tree_id, self.file_id(), level)).await.map(drop)
+        self.call(wire::acknowledge_oplock_break(self.id(), level)).await.map(drop)
     }
 
     /// Closes the open.
     pub async fn close(&self) -> Result<(), SmbError> {
-        let (session_id, tree_id) = self.ids();
-        self.call(wire::close(session_id, tree_id, self.file_id())).await.map(drop)
+        self.call(wire::close(self.id())).await.map(drop)
     }
 
-    fn ids(&self) -> (u64, u32) {
-        (self.tree.session.session_id, self.tree.tree_id)
+    fn id(&self) -> wire::OpenId {
+        let Tree { session, tree_id } = &self.tree;
+        wire::OpenId { session_id: session.session_id, tree_id: *tree_id, file_id: self.file_id() }
     }
 
     async fn call(&self, request: wire::Request) -> Result<wire::Response, SmbError> {

@@ -483,8 +483,6 @@ pub struct CreateResponse {
     pub action: CreateAction,
     /// LastWriteTime, in units of 100 ns since 1601.
     pub last_write_time: u64,
-    /// AllocationSize in bytes.
-    pub allocation_size: u64,
     /// EndofFile in bytes.
     pub end_of_file: u64,
     /// FileAttributes.
@@ -527,12 +525,6 @@ impl LockElement {
     /// Releases a lock. The range has to be the same as that of the lock.
     pub const fn unlock(offset: u64, length: u64) -> Self {
         Self { offset, length, flags: Self::UNLOCK }
-    }
-
-    /// Waits for conflicting locks instead of failing, up to the time limit of requests.
-    #[must_use]
-    pub fn waiting(self) -> Self {
-        Self { flags: self.flags & !Self::FAIL_IMMEDIATELY, ..self }
     }
 
     /// Flags in the format of the protocol.

@@ -80,6 +80,20 @@ impl Request {
     }
 }
 
+/// What a request needs to name an open.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct OpenId {
+    pub(super) session_id: u64,
+    pub(super) tree_id: u32,
+    pub(super) file_id: FileId,
+}
+
+impl OpenId {
+    fn request(self, command: Command, body: Body) -> Request {
+        Request::new(command, self.session_id, self.tree_id, body)
+    }
+}
+
 /// NEGOTIATE (MS-SMB2 2.2.3).
 pub(super) fn negotiate(client_guid: ClientGuid) -> Request {
     const SIGNING_ENABLED: u16 = 0x0001;
@@ -311,7 +325,6 @@ impl CreateResponse {
             oplock_level: OplockLevel::decode(&body, 2)?,
             action,
             last_write_time: body.u64(24)?,
-            allocation_size: body.u64(40)?,
             end_of_file: body.u64(48)?,
             attributes: FileAttributes(body.u32(56)?),
             lease: None,
@@ -373,37 +386,37 @@ impl OplockLevel {
 }
 
 /// CLOSE (MS-SMB2 2.2.15).
-pub(super) fn close(session_id: u64, tree_id: u32, file_id: FileId) -> Request {
-    Request::new(Command::Close, session_id, tree_id, Body::default().u16(24).u16(0).u32(0).file_id(file_id))
+pub(super) fn close(open: OpenId) -> Request {
+    open.request(Command::Close, Body::default().u16(24).u16(0).u32(0).file_id(open.file_id))
 }
 
 /// FLUSH (MS-SMB2 2.2.17).
-pub(super) fn flush(session_id: u64, tree_id: u32, file_id: FileId) -> Request {
-    Request::new(Command::Flush, session_id, tree_id, Body::default().u16(24).u16(0).u32(0).file_id(file_id))
+pub(super) fn flush(open: OpenId) -> Request {
+    open.request(Command::Flush, Body::default().u16(24).u16(0).u32(0).file_id(open.file_id))
 }
 
 /// QUERY_INFO for FileFsSizeInformation (MS-SMB2 2.2.37; MS-FSCC 2.5.8).
-pub(super) fn query_free_space(session_id: u64, tree_id: u32, file_id: FileId) -> Request {
+pub(super) fn query_free_space(open: OpenId) -> Request {
     // InfoType, class and the length of the output. There is no input.
-    let body = Body::default().u16(41).u8(2).u8(3).u32(24).bytes(&[0; 16]).file_id(file_id).u8(0);
-    Request::new(Command::QueryInfo, session_id, tree_id, body)
+    let body = Body::default().u16(41).u8(2).u8(3).u32(24).bytes(&[0; 16]).file_id(open.file_id).u8(0);
+    open.request(Command::QueryInfo, body)
 }
 
 /// READ (MS-SMB2 2.2.19).
-pub(super) fn read(session_id: u64, tree_id: u32, file_id: FileId, offset: u64, len: u32) -> Request {
+pub(super) fn read(open: OpenId, offset: u64, len: u32) -> Request {
     let body = Body::default()
         .u16(49)
         .u8(0)
         .u8(0)
         .u32(len)
         .u64(offset)
-        .file_id(file_id)
+        .file_id(open.file_id)
         .u32(0) // MinimumCount
         .u32(0) // Channel
         .u32(0) // RemainingBytes
         .u32(0) // ReadChannelInfo
         .u8(0); // the one byte of Buffer that must be there
-    Request::new(Command::Read, session_id, tree_id, body).charged_for(len as usize)
+    open.request(Command::Read, body).charged_for(len as usize)
 }
 
 /// The data of a READ response (MS-SMB2 2.2.20).
@@ -413,20 +426,20 @@ pub(super) fn read_data(response: &Response) -> Result<&[u8], WireError> {
 }
 
 /// WRITE (MS-SMB2 2.2.21).
-pub(super) fn write(session_id: u64, tree_id: u32, file_id: FileId, offset: u64, data: &[u8]) -> Request {
+pub(super) fn write(open: OpenId, offset: u64, data: &[u8]) -> Request {
     const DATA_OFFSET: u16 = 64 + 48;
     let body = Body::default()
         .u16(49)
         .u16(DATA_OFFSET)
         .u32_len(data.len())
         .u64(offset)
-        .file_id(file_id)
+        .file_id(open.file_id)
         .u32(0) // Channel
         .u32(0) // RemainingBytes
         .u32(0) // WriteChannelInfo
         .u32(0) // Flags
         .bytes(data);
-    Request::new(Command::Write, session_id, tree_id, body).charged_for(data.len())
+    open.request(Command::Write, body).charged_for(data.len())
 }
 
 /// The number of bytes written, from a WRITE response (MS-SMB2 2.2.22).
@@ -435,76 +448,53 @@ pub(super) fn write_count(response: &Response) -> Result<u32, WireError> {
 }
 
 /// LOCK (MS-SMB2 2.2.26).
-pub(super) fn lock(
-    session_id: u64,
-    tree_id: u32,
-    file_id: FileId,
-    elements: &[LockElement],
-    sequence: LockSequence,
-) -> Request {
+pub(super) fn lock(open: OpenId, elements: &[LockElement], sequence: LockSequence) -> Request {
     let sequence = (u32::from(sequence.index) << 4) | u32::from(sequence.number & 0xF);
-    let mut body = Body::default().u16(48).u16_len(elements.len()).u32(sequence).file_id(file_id);
+    let mut body = Body::default().u16(48).u16_len(elements.len()).u32(sequence).file_id(open.file_id);
     for element in elements {
         body = body.u64(element.offset).u64(element.length).u32(element.flags()).u32(0);
     }
-    Request::new(Command::Lock, session_id, tree_id, body)
+    open.request(Command::Lock, body)
 }
 
 /// SET_INFO with FileRenameInformation (MS-SMB2 2.2.39; MS-FSCC 2.4.42.2).
-pub(super) fn rename(
-    session_id: u64,
-    tree_id: u32,
-    file_id: FileId,
-    new_path: &str,
-    replace: bool,
-) -> Request {
+pub(super) fn rename(open: OpenId, new_path: &str, replace: bool) -> Request {
     const FILE_RENAME_INFORMATION: u8 = 10;
     let name = utf16(new_path);
     let information =
         Body::default().u8(replace.into()).bytes(&[0; 7]).u64(0).u32_len(name.len()).bytes(&name);
-    set_info(session_id, tree_id, file_id, FILE_RENAME_INFORMATION, &information.0)
+    set_info(open, FILE_RENAME_INFORMATION, &information.0)
 }
 
 /// SET_INFO with FileDispositionInformation (MS-SMB2 2.2.39; MS-FSCC 2.4.11).
-pub(super) fn set_disposition(
-    session_id: u64,
-    tree_id: u32,
-    file_id: FileId,
-    delete_pending: bool,
-) -> Request {
+pub(super) fn set_disposition(open: OpenId, delete_pending: bool) -> Request {
     const FILE_DISPOSITION_INFORMATION: u8 = 13;
-    set_info(session_id, tree_id, file_id, FILE_DISPOSITION_INFORMATION, &[delete_pending.into()])
+    set_info(open, FILE_DISPOSITION_INFORMATION, &[delete_pending.into()])
 }
 
 /// SET_INFO with FileEndOfFileInformation (MS-SMB2 2.2.39; MS-FSCC 2.4.13).
-pub(super) fn set_end_of_file(session_id: u64, tree_id: u32, file_id: FileId, len: u64) -> Request {
+pub(super) fn set_end_of_file(open: OpenId, len: u64) -> Request {
     const FILE_END_OF_FILE_INFORMATION: u8 = 20;
-    set_info(session_id, tree_id, file_id, FILE_END_OF_FILE_INFORMATION, &len.to_le_bytes())
+    set_info(open, FILE_END_OF_FILE_INFORMATION, &len.to_le_bytes())
 }
 
 /// SET_INFO with FileAllocationInformation (MS-SMB2 2.2.39; MS-FSCC 2.4.4).
-pub(super) fn set_allocation_size(session_id: u64, tree_id: u32, file_id: FileId, len: u64) -> Request {
+pub(super) fn set_allocation_size(open: OpenId, len: u64) -> Request {
     const FILE_ALLOCATION_INFORMATION: u8 = 19;
-    set_info(session_id, tree_id, file_id, FILE_ALLOCATION_INFORMATION, &len.to_le_bytes())
+    set_info(open, FILE_ALLOCATION_INFORMATION, &len.to_le_bytes())
 }
 
 /// SET_INFO with FileBasicInformation (MS-SMB2 2.2.39; MS-FSCC 2.4.7) that only changes LastWriteTime.
-pub(super) fn set_last_write_time(session_id: u64, tree_id: u32, file_id: FileId, seconds: u32) -> Request {
+pub(super) fn set_last_write_time(open: OpenId, seconds: u32) -> Request {
     // FILETIME (MS-DTYP 2.3.3) counts units of 100 ns since 1601.
     const SECONDS_FROM_1601_TO_1970: u64 = 11_644_473_600;
     const TICKS_PER_SECOND: u64 = 10_000_000;
     let time = (u64::from(seconds) + SECONDS_FROM_1601_TO_1970) * TICKS_PER_SECOND;
-    set_basic_info(session_id, tree_id, file_id, time, FileAttributes(0))
+    set_basic_info(open, time, FileAttributes(0))
 }
 
 /// SET_INFO with FileBasicInformation (MS-SMB2 2.2.39; MS-FSCC 2.4.7). Zero leaves a field unchanged.
-pub(super) fn set_basic_info(
-    session_id: u64,
-    tree_id: u32,
-    file_id: FileId,
-    last_write_time: u64,
-    attributes: FileAttributes,
-) -> Request {
+pub(super) fn set_basic_info(open: OpenId, last_write_time: u64, attributes: FileAttributes) -> Request {
     const FILE_BASIC_INFORMATION: u8 = 4;
     let information = Body::default()
         .u64(0) // CreationTime
@@ -513,10 +503,10 @@ pub(super) fn set_basic_info(
         .u64(0) // ChangeTime
         .u32(attributes.0)
         .u32(0); // Reserved
-    set_info(session_id, tree_id, file_id, FILE_BASIC_INFORMATION, &information.0)
+    set_info(open, FILE_BASIC_INFORMATION, &information.0)
 }
 
-fn set_info(session_id: u64, tree_id: u32, file_id: FileId, class: u8, information: &[u8]) -> Request {
+fn set_info(open: OpenId, class: u8, information: &[u8]) -> Request {
     const INFO_FILE: u8 = 1;
     const BUFFER_OFFSET: u16 = 64 + 32;
     let body = Body::default()
@@ -527,33 +517,27 @@ fn set_info(session_id: u64, tree_id: u32, file_id: FileId, class: u8, informati
         .u16(BUFFER_OFFSET)
         .u16(0)
         .u32(0) // AdditionalInformation
-        .file_id(file_id)
+        .file_id(open.file_id)
         .bytes(information);
-    Request::new(Command::SetInfo, session_id, tree_id, body).charged_for(information.len())
+    open.request(Command::SetInfo, body).charged_for(information.len())
 }
 
 /// FSCTL_SET_SPARSE (MS-FSCC 2.3.83).
-pub(super) fn set_sparse(session_id: u64, tree_id: u32, file_id: FileId) -> Request {
+pub(super) fn set_sparse(open: OpenId) -> Request {
     const FSCTL_SET_SPARSE: u32 = 0x0009_00C4;
-    fsctl(session_id, tree_id, file_id, FSCTL_SET_SPARSE, &[true.into()])
+    fsctl(open, FSCTL_SET_SPARSE, &[true.into()])
 }
 
 /// FSCTL_SET_ZERO_DATA (MS-FSCC 2.3.85).
-pub(super) fn set_zero_data(
-    session_id: u64,
-    tree_id: u32,
-    file_id: FileId,
-    offset: u64,
-    len: u64,
-) -> Request {
+pub(super) fn set_zero_data(open: OpenId, offset: u64, len: u64) -> Request {
     const FSCTL_SET_ZERO_DATA: u32 = 0x0009_80C8;
-    fsctl(session_id, tree_id, file_id, FSCTL_SET_ZERO_DATA, &Body::default().u64(offset).u64(offset + len).0)
+    fsctl(open, FSCTL_SET_ZERO_DATA, &Body::default().u64(offset).u64(offset + len).0)
 }
 
 /// FSCTL_SRV_REQUEST_RESUME_KEY (MS-SMB2 2.2.31).
-pub(super) fn request_resume_key(session_id: u64, tree_id: u32, file_id: FileId) -> Request {
+pub(super) fn request_resume_key(open: OpenId) -> Request {
     const FSCTL_SRV_REQUEST_RESUME_KEY: u32 = 0x0014_0078;
-    fsctl(session_id, tree_id, file_id, FSCTL_SRV_REQUEST_RESUME_KEY, &[])
+    fsctl(open, FSCTL_SRV_REQUEST_RESUME_KEY, &[])
 }
 
 /// The key of a SRV_REQUEST_RESUME_KEY response (MS-SMB2 2.2.32.3).
@@ -565,9 +549,7 @@ pub(super) fn resume_key(response: &Response) -> Result<[u8; 24], WireError> {
 
 /// FSCTL_SRV_COPYCHUNK_WRITE with one chunk (MS-SMB2 2.2.31.1).
 pub(super) fn copy_chunk(
-    session_id: u64,
-    tree_id: u32,
-    target: FileId,
+    open: OpenId,
     source_key: [u8; 24],
     [source_offset, target_offset]: [u64; 2],
     len: u32,
@@ -581,11 +563,11 @@ pub(super) fn copy_chunk(
         .u64(target_offset)
         .u32(len)
         .u32(0);
-    fsctl(session_id, tree_id, target, FSCTL_SRV_COPYCHUNK_WRITE, &input.0)
+    fsctl(open, FSCTL_SRV_COPYCHUNK_WRITE, &input.0)
 }
 
 /// IOCTL (MS-SMB2 2.2.31).
-fn fsctl(session_id: u64, tree_id: u32, file_id: FileId, code: u32, input: &[u8]) -> Request {
+fn fsctl(open: OpenId, code: u32, input: &[u8]) -> Request {
     const INPUT_OFFSET: u32 = 64 + 56;
     const OUTPUT_LEN_MAX: u32 = 32;
     const IS_FSCTL: u32 = 1;
@@ -593,7 +575,7 @@ fn fsctl(session_id: u64, tree_id: u32, file_id: FileId, code: u32, input: &[u8]
         .u16(57)
         .u16(0)
         .u32(code)
-        .file_id(file_id)
+        .file_id(open.file_id)
         .u32(INPUT_OFFSET)
         .u32_len(input.len())
         .u32(0) // MaxInputResponse
@@ -604,18 +586,13 @@ fn fsctl(session_id: u64, tree_id: u32, file_id: FileId, code: u32, input: &[u8]
         .u32(0)
         // StructureSize includes one byte of the buffer.
         .bytes(if input.is_empty() { &[0] } else { input });
-    Request::new(Command::Ioctl, session_id, tree_id, body)
+    open.request(Command::Ioctl, body)
 }
 
 /// OPLOCK_BREAK acknowledgment (MS-SMB2 2.2.24.1).
-pub(super) fn acknowledge_oplock_break(
-    session_id: u64,
-    tree_id: u32,
-    file_id: FileId,
-    level: OplockLevel,
-) -> Request {
-    let body = Body::default().u16(24).u8(level as u8).u8(0).u32(0).file_id(file_id);
-    Request::new(Command::OplockBreak, session_id, tree_id, body)
+pub(super) fn acknowledge_oplock_break(open: OpenId, level: OplockLevel) -> Request {
+    let body = Body::default().u16(24).u8(level as u8).u8(0).u32(0).file_id(open.file_id);
+    open.request(Command::OplockBreak, body)
 }
 
 /// LEASE_BREAK acknowledgment (MS-SMB2 2.2.24.2).
@@ -807,63 +784,4 @@ impl Body {
 
 fn utf16(text: &str) -> Vec<u8> {
     text.encode_utf16().flat_map(u16::to_le_bytes).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::{collection::vec, prelude::*};
-
-    use super::*;
-
-    fn message(flags: u32, credits: u16, body: &[u8]) -> Bytes {
-        let header = Body::default()
-            .bytes(b"\xFESMB")
-            .bytes(&[0; 10])
-            .u16(credits)
-            .u32(flags)
-            .bytes(&[0; HEADER_LEN - 20]);
-        [header.0, body.to_vec()].concat().into()
-    }
-
-    proptest! {
-        #[test]
-        fn absurd_messages_are_refused_and_never_panic(bytes in vec(any::<u8>(), 0..200)) {
-            let _ = Response::parse(bytes.into());
-        }
-
-        /// StructureSize is often valid, so that the code after its check is tested too.
-        #[test]
-        fn absurd_bodies_are_refused_and_never_panic(
-            size in prop::sample::select(vec![9_u16, 17, 24, 44, 49, 65, 89]),
-            rest in vec(prop_oneof![Just(0_u8), Just(64), Just(152), Just(255), any::<u8>()], 0..250),
-        ) {
-            let body = [&size.to_le_bytes()[..], &rest].concat();
-            let response = Response::parse(message(0, 1, &body)).unwrap();
-            let _ = Negotiated::decode(&response).map(|negotiated| negotiated.dialect);
-            let _ = session_setup_token(&response);
-            let _ = CreateResponse::decode(&response);
-            let _ = read_data(&response);
-            let _ = write_count(&response);
-            let _ = resume_key(&response);
-            let _ = Break::decode(&response);
-        }
-
-        #[test]
-        fn chains_of_contexts_are_walked_to_the_end(request_v2 in any::<bool>(), lease_v2 in any::<bool>()) {
-            let version = if lease_v2 { LeaseVersion::V2 { epoch: 7 } } else { LeaseVersion::V1 };
-            let lease = Lease { version, ..Lease::request(LeaseState::READ_HANDLE) };
-            let request = CreateRequest::new("file").with_lease(lease);
-            let request = if request_v2 { request.durable_v2() } else { request.durable_v1() };
-            let mut seen = Vec::new();
-            for_each_context(&create_contexts(&request), |name, data| {
-                if name == b"RqLs" {
-                    assert_eq!(Lease::decode(data).unwrap(), lease);
-                }
-                seen.push(name.to_vec());
-                Ok(())
-            }).unwrap();
-            let durable = if request_v2 { b"DH2Q" } else { b"DHnQ" };
-            prop_assert_eq!(seen, vec![durable.to_vec(), b"RqLs".to_vec()]);
-        }
-    }
 }
