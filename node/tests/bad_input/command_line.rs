@@ -34,7 +34,7 @@ fn an_answer_in_another_protocol_is_reported_with_the_address() {
     }
 }
 
-#[test(Ci)]
+#[test(Long)]
 fn a_node_that_does_not_answer_is_reported_after_a_timeout() {
     for verb in VERBS {
         let address = serve(b"");

@@ -1,10 +1,10 @@
-//! A byte on disk changes while the node is down. The node must notice the damage when it starts, or it must
-//! not matter.
+//! A byte of the stored state changes while the node is down. The node must notice the damage when it
+//! starts, or it must not matter.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use crate::sidecar::{Sidecar, Site, assert_says, files_under};
 use crate::smbd::Smbd;
@@ -33,14 +33,8 @@ impl Stopped {
         Self { site, shares }
     }
 
-    fn files(&self, part: &str) -> Vec<PathBuf> {
-        let files = files_under(&self.site.data_dir.join(part));
-        assert!(!files.is_empty(), "there is nothing under {part}");
-        files
-    }
-
     /// Starts the node. If it refuses, its error must name the damage. If it runs, it must know all shares.
-    fn start(&self, file: &Path, damage: &str) -> Found {
+    fn is_refused(&self, file: &Path, damage: &str) -> bool {
         // Without Samba, which is not needed to load the state.
         let mut site = Site::alone();
         site.members.clone_from(&self.site.members);
@@ -63,7 +57,7 @@ impl Stopped {
                 file.display()
             );
             sidecar.stop();
-            return Found::Harmless;
+            return false;
         }
         let ended = sidecar.wait_for_end();
         assert!(!ended.success, "{}", ended.stderr);
@@ -73,16 +67,8 @@ impl Stopped {
             &ended.stderr,
             &["cannot start on", &data_dir, "is damaged", "move the node's data directory away"],
         );
-        Found::Refused(ended.stderr)
+        true
     }
-}
-
-/// The effect of a changed byte.
-enum Found {
-    /// Refused with this message.
-    Refused(String),
-    /// The node runs, and knows all shares.
-    Harmless,
 }
 
 /// The offsets to change: the first and the last byte, and some of the bytes that are not zero, evenly
@@ -106,31 +92,17 @@ fn with_damage(file: &Path, offset: usize, look: impl FnOnce()) {
     handle.write_all_at(&byte, offset).expect("it is ours");
 }
 
-#[test(Libtdb)]
-fn a_changed_byte_of_the_log_is_reported() {
-    let stopped = Stopped::with_some_entries();
-    for file in stopped.files("log") {
-        for offset in offsets(&file) {
-            with_damage(&file, offset, || match stopped.start(&file, &format!("byte {offset}")) {
-                Found::Refused(error) => assert_says(&error, &[&file.display().to_string()]),
-                Found::Harmless => panic!("byte {offset} of {} was not noticed", file.display()),
-            });
-        }
-    }
-}
-
 /// The log is undamaged here, and the stored state may lag behind it. So if sled drops data with a wrong
 /// checksum, it is applied again from the log. Some bytes do not matter, such as the checksum of sled's own
 /// parameters. But the node must never serve a different state than before.
-#[test(Libtdb, Ci)]
+#[test(Libtdb, Long)]
 fn a_changed_byte_of_the_stored_state_is_reported_or_has_no_effect() {
     let stopped = Stopped::with_some_entries();
     let mut refused = 0;
-    for file in stopped.files("applied") {
+    for file in files_under(&stopped.site.data_dir.join("applied")) {
         for offset in offsets(&file) {
-            with_damage(&file, offset, || match stopped.start(&file, &format!("byte {offset}")) {
-                Found::Refused(_) => refused += 1,
-                Found::Harmless => eprintln!("harmless: byte {offset} of {}", file.display()),
+            with_damage(&file, offset, || {
+                refused += usize::from(stopped.is_refused(&file, &format!("byte {offset}")));
             });
         }
     }

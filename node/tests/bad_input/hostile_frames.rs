@@ -61,6 +61,11 @@ fn an_invalid_frame_only_ends_its_connection() {
         smbd.send(&bytes).expect("it is read");
         assert_closed(&mut smbd, what);
     }
+    // These connections end within a frame.
+    let frame = encoded(&hello(PROTOCOL), 1);
+    for end in [1, 4, frame.len() - 1] {
+        Smbd::connect(&site.run_dir).expect("it listens").send(&frame[..end]).expect("it is read");
+    }
     assert_serves(&mut sidecar, &site);
     let pid = std::process::id();
     for text in [
@@ -70,18 +75,6 @@ fn an_invalid_frame_only_ends_its_connection() {
     ] {
         sidecar.wait_for_log(text);
     }
-}
-
-#[test(Libtdb)]
-fn an_incomplete_frame_is_ignored() {
-    let site = Site::with_scripted_samba();
-    let mut sidecar = site.start();
-    let frame = encoded(&hello(PROTOCOL), 1);
-    for end in [1, 4, frame.len() - 1] {
-        let mut smbd = Smbd::connect(&site.run_dir).expect("it listens");
-        smbd.send(&frame[..end]).expect("it is read");
-    }
-    assert_serves(&mut sidecar, &site);
 }
 
 #[test(Libtdb)]

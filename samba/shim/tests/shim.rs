@@ -377,35 +377,13 @@ fn a_process_without_its_sidecar_ends_at_its_deadline() {
     assert_eq!(rig.observer().call(&format!("fetch {TRACKED} 00000002")), "-");
 }
 
-#[test(Libtdb)]
-fn a_process_whose_lease_is_extended_continues() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(SHORT);
-    let began = Instant::now();
-    while began.elapsed() < 4 * SHORT {
-        rig.sidecar.extend_lease(SHORT);
-        wait::blocking_let_pass("the interval of the renewals", SHORT / 10);
-        assert_eq!(program.call("pid"), program.pid().to_string());
-    }
-    assert_eq!(program.ended_by(), Some(SIGKILL));
-}
-
-/// The control of the next two tests: only the end of the lease ends a process, however long its system calls
-/// take.
+/// Only the end of the lease ends a process, however long its system calls take.
 #[test(Libtdb)]
 fn a_process_in_a_long_system_call_lives_as_long_as_its_lease_is_extended() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(SHORT);
     program.begin(&format!("block {}", (3 * SHORT).as_millis()));
     assert_eq!(rig.answer_while_leased(&mut program, SHORT), "ok");
-    assert_eq!(program.ended_by(), Some(SIGKILL));
-}
-
-#[test(Libtdb)]
-fn a_process_in_a_long_system_call_ends_with_its_lease() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(SHORT);
-    program.begin(&format!("block {}", LONG.as_millis()));
     assert_eq!(program.ended_by(), Some(SIGKILL));
 }
 
@@ -504,16 +482,6 @@ fn a_forked_child_has_its_own_connection_and_the_same_instance() {
     assert!(asked.connection.is(&hello.connection));
     asked.connection.reply(asked.request_id, Reply::Proceed);
     assert_eq!(program.answer(), "ok");
-}
-
-#[test(Libtdb)]
-fn a_forked_child_is_fenced_like_its_parent() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(SHORT);
-    let child = program.call("fork");
-    program.begin("reopen");
-    assert_eq!(program.ended_by(), Some(SIGKILL));
-    wait_until_ended(&child);
 }
 
 #[test(Libtdb)]

@@ -14,7 +14,7 @@ use statedb::{
     Oplock, OplockState, ShareAccess, ShareName,
 };
 
-use crate::situation::Situation;
+use crate::situation::{Situation, share_modes_of};
 
 fn share() -> ShareName {
     ShareName::new("share")
@@ -267,7 +267,7 @@ fn rename_and_removed_entry_are_noticed() {
         let situation = Situation::load(layout, "rwh_v2_locks");
         let mut image = situation.image();
         let mut record = LockingRecord::decode(layout, situation.value(Database::Locking)).unwrap();
-        let modes = record.lock.as_mut().unwrap().share_modes.as_mut().unwrap();
+        let modes = share_modes_of(&mut record);
         modes.data.as_mut().unwrap().base_name = Some("renamed.docx".to_owned());
         assert_eq!(image.update_locking(Some(&record.encode(layout))), Ok(ImageChange::Changed));
         assert_eq!(image.path(), "renamed.docx");
@@ -289,7 +289,7 @@ fn lease_that_was_broken_to_nothing_is_noticed() {
         let mut image = situation.image();
         let key = image.lease_record_key().unwrap();
         let mut record = LockingRecord::decode(layout, situation.value(Database::Locking)).unwrap();
-        record.lock.as_mut().unwrap().share_modes.as_mut().unwrap().entries[0].op_type = 0;
+        share_modes_of(&mut record).entries[0].op_type = 0;
         assert_eq!(image.update_locking(Some(&record.encode(layout))), Ok(ImageChange::Changed));
         assert!(!image.has_only_moved_since(&situation.image()));
         assert_eq!(image.update_lease(&key, None), Ok(ImageChange::Same));
@@ -462,7 +462,7 @@ fn image_of_a_file_with_a_reused_inode_ignores_the_deleted_file() {
             }
         };
         let mut record = LockingRecord::decode(layout, situation.value(Database::Locking)).unwrap();
-        let modes = record.lock.as_mut().unwrap().share_modes.as_mut().unwrap();
+        let modes = share_modes_of(&mut record);
         let data = modes.data.as_mut().unwrap();
         data.base_name = Some("deleted".to_owned());
         data.delete_tokens.marks.push(DeleteMark {
@@ -485,18 +485,18 @@ fn image_of_a_file_with_a_reused_inode_ignores_the_deleted_file() {
 
         // Changes of the file itself are recognised: its own mark, and a rename in two steps, as smbd stores
         // it.
-        let modes = record.lock.as_mut().unwrap().share_modes.as_mut().unwrap();
+        let modes = share_modes_of(&mut record);
         modes.data.as_mut().unwrap().delete_tokens.marks[0].name_hash = own_hash;
         image.update_locking(Some(&record.encode(layout))).unwrap();
         image.restore_name(path, name_hash);
         assert_eq!(image.path(), path);
         assert!(image.describe(share()).delete_on_close);
-        let modes = record.lock.as_mut().unwrap().share_modes.as_mut().unwrap();
+        let modes = share_modes_of(&mut record);
         modes.entries[0].name_hash = OF_RENAMED;
         image.update_locking(Some(&record.encode(layout))).unwrap();
         image.restore_name(path, name_hash);
         assert_eq!(image.path(), path);
-        let modes = record.lock.as_mut().unwrap().share_modes.as_mut().unwrap();
+        let modes = share_modes_of(&mut record);
         modes.data.as_mut().unwrap().base_name = Some("renamed".to_owned());
         image.update_locking(Some(&record.encode(layout))).unwrap();
         image.restore_name(path, name_hash);

@@ -5,7 +5,7 @@ use samba::records::{BrlockEntry, DeleteMark, LockingRecord, ServerId, ShareMode
 use samba::{Layout, OpenImage};
 use statedb::{AccessMask, ByteRangeLock, ClientGuid, DurableFileId, LeaseKey, LeaseState, ShareAccess};
 
-use crate::situation::{Situation, entry_placed};
+use crate::situation::{Situation, entry_placed, share_modes_of, stored};
 
 const RWH: u32 = LeaseState::READ | LeaseState::WRITE | LeaseState::HANDLE;
 const RH: u32 = LeaseState::READ | LeaseState::HANDLE;
@@ -37,7 +37,7 @@ fn with_access(mut image: OpenImage, access: u32) -> OpenImage {
         ..image.entry().clone()
     };
     let mut record = placed(&image);
-    record.lock.as_mut().unwrap().share_modes.as_mut().unwrap().entries = vec![entry];
+    share_modes_of(&mut record).entries = vec![entry];
     image.update_locking(Some(&record.encode(image.layout()))).unwrap();
     image
 }
@@ -45,16 +45,13 @@ fn with_access(mut image: OpenImage, access: u32) -> OpenImage {
 /// The share modes of the orphan's file with only the orphan.
 fn placed(image: &OpenImage) -> LockingRecord {
     let traces = Traces::of_record(image.durable_file_id(), None);
-    match entry_placed(None, image, traces).unwrap() {
-        samba::placing::Edit::Store(record) => record,
-        edit => panic!("{edit:?}"),
-    }
+    stored(entry_placed(None, image, traces).unwrap())
 }
 
 /// The share modes of the orphan's file with only other opens.
 fn record_of(image: &OpenImage, entries: Vec<ShareModeEntry>) -> LockingRecord {
     let mut record = placed(image);
-    record.lock.as_mut().unwrap().share_modes.as_mut().unwrap().entries = entries;
+    share_modes_of(&mut record).entries = entries;
     record
 }
 
@@ -212,7 +209,7 @@ fn nothing_contradicts_an_orphan_that_is_in_the_record() {
 fn mark_contradicts(layout: Layout, for_own_name: bool) -> bool {
     let image = leased_orphan(layout, RH, READS);
     let mut record = record_of(&image, vec![other(&image, STAT)]);
-    let data = record.lock.as_mut().unwrap().share_modes.as_mut().unwrap().data.as_mut().unwrap();
+    let data = share_modes_of(&mut record).data.as_mut().unwrap();
     let own_name = image.entry().name_hash;
     data.delete_tokens.marks.push(DeleteMark {
         name_hash: if for_own_name { own_name } else { own_name ^ 1 },

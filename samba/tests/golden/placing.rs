@@ -11,14 +11,7 @@ use samba::records::{BrlockEntry, LeaseRecord, LockingRecord, NtTime, OpenGlobal
 use samba::{Layout, OpenImage};
 use statedb::{ClientGuid, LeaseKey, LeaseState};
 
-use crate::situation::{Situation, entry_placed};
-
-fn stored<T: std::fmt::Debug>(edit: Edit<T>) -> T {
-    match edit {
-        Edit::Store(value) => value,
-        edit => panic!("nothing is stored: {edit:?}"),
-    }
-}
+use crate::situation::{Situation, entry_placed, share_modes_of, stored};
 
 /// The traces of an open without a record.
 fn none(image: &OpenImage) -> Traces {
@@ -139,7 +132,7 @@ fn renamed_file_is_opened_by_its_new_name() {
         let situation = Situation::load(layout, "rwh_v2_locks");
         let mut image = situation.image();
         let mut record = locking(&situation);
-        let modes = record.lock.as_mut().unwrap().share_modes.as_mut().unwrap();
+        let modes = share_modes_of(&mut record);
         modes.data.as_mut().unwrap().base_name = Some("renamed.docx".to_owned());
         image.update_locking(Some(&record.encode(layout))).unwrap();
         let open = stored(place_open_global(None, &image, NtTime(1), alive).unwrap());
@@ -361,21 +354,11 @@ fn an_older_copy_of_the_share_modes_gets_the_write_time_that_the_client_has_set(
     // It may also have an entry that looks connected, of a deleted file with the same inode.
     let mut stale = image.entry().clone();
     stale.share_file_id += 1;
-    older.lock.as_mut().unwrap().share_modes.as_mut().unwrap().entries.push(stale);
+    share_modes_of(&mut older).entries.push(stale);
     // The copy has no write time at first, and then an earlier one.
     for set in [NtTime(5), NtTime(3)] {
         let mut newer = locking(&situation);
-        newer
-            .lock
-            .as_mut()
-            .unwrap()
-            .share_modes
-            .as_mut()
-            .unwrap()
-            .data
-            .as_mut()
-            .unwrap()
-            .changed_write_time = set;
+        share_modes_of(&mut newer).data.as_mut().unwrap().changed_write_time = set;
         image.update_locking(Some(&newer.encode(layout))).unwrap();
 
         assert_eq!(place_entry(&mut older, &image, none(&image)), Ok(true));

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use frame::{Database, RecordKey};
 use samba::placing::{Edit, EditError, Traces, place_entry};
-use samba::records::{BrlockEntry, LockingRecord, OpenGlobal, file_key};
+use samba::records::{BrlockEntry, LockingRecord, OpenGlobal, ShareModes, file_key};
 use samba::{CaptureResult, Layout, OpenImage};
 
 /// The edit that adds an orphan to the share modes of its file.
@@ -18,6 +18,19 @@ pub(crate) fn entry_placed(
     let mut record = local.unwrap_or_default();
     let is_changed = place_entry(&mut record, image, traces)?;
     Ok(if is_changed { Edit::Store(record) } else { Edit::Keep })
+}
+
+/// The value that an edit stores.
+pub(crate) fn stored<T: std::fmt::Debug>(edit: Edit<T>) -> T {
+    match edit {
+        Edit::Store(value) => value,
+        edit => panic!("nothing is stored: {edit:?}"),
+    }
+}
+
+/// The share modes of a record that has some.
+pub(crate) fn share_modes_of(record: &mut LockingRecord) -> &mut ShareModes {
+    record.lock.as_mut().unwrap().share_modes.as_mut().unwrap()
 }
 
 /// The records of one file of `testdata/`.

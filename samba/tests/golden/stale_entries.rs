@@ -9,7 +9,7 @@ use samba::records::{BrlockEntry, LockingRecord, ServerId, ShareModeEntry, UnixM
 use samba::{Layout, OpenImage};
 use statedb::{ByteRangeLock, ClientGuid, DurableFileId, LeaseKey};
 
-use crate::situation::{Situation, entry_placed};
+use crate::situation::{Situation, entry_placed, share_modes_of, stored};
 
 const LIVING: ServerId = ServerId { pid: 4711, task_id: 0, vnn: 1, unique_id: 4711 };
 const DEAD: ServerId = ServerId { pid: 4712, task_id: 0, vnn: 2, unique_id: 4712 };
@@ -46,19 +46,12 @@ fn others(image: &OpenImage) -> [ShareModeEntry; 4] {
 
 fn record_of(image: &OpenImage, entries: &[ShareModeEntry]) -> LockingRecord {
     let mut record = stored(entry_placed(None, image, Traces::of_record(DurableFileId(0), None)).unwrap());
-    record.lock.as_mut().unwrap().share_modes.as_mut().unwrap().entries = entries.to_vec();
+    share_modes_of(&mut record).entries = entries.to_vec();
     record
 }
 
 fn entries(record: &LockingRecord) -> Vec<ShareModeEntry> {
     record.share_modes().map_or_else(Vec::new, |share_modes| share_modes.entries.clone())
-}
-
-fn stored<T: std::fmt::Debug>(edit: Edit<T>) -> T {
-    match edit {
-        Edit::Store(value) => value,
-        edit => panic!("nothing is stored: {edit:?}"),
-    }
 }
 
 #[test]
@@ -133,7 +126,7 @@ fn name_of_an_orphans_file_is_taken_from_its_image() {
         let situation = Situation::load(layout, "rwh_v2_locks");
         let image = situation.image();
         let mut older = LockingRecord::decode(layout, situation.value(Database::Locking)).unwrap();
-        let data = older.lock.as_mut().unwrap().share_modes.as_mut().unwrap().data.as_mut().unwrap();
+        let data = share_modes_of(&mut older).data.as_mut().unwrap();
         data.base_name = Some("older".to_owned());
         let epoch = data.unique_content_epoch;
         let traces = Traces::of_orphan(&image, None, is_alive);

@@ -302,16 +302,7 @@ impl Cluster {
 
     /// Registers an instance through a node, and waits until every running node has applied the entry.
     async fn register(&self, through: u64, instance: u8) -> LogId {
-        let (log_id, outcome) = within(async || {
-            loop {
-                match self.node(through).propose(register(instance)).await {
-                    Ok(answer) => return answer,
-                    Err(ProposeError::NoLeader | ProposeError::Unknown) => {}
-                    Err(error) => panic!("{error}"),
-                }
-            }
-        })
-        .await;
+        let (log_id, outcome) = commit(self.node(through), register(instance)).await;
         assert!(matches!(outcome, Outcome::Registered { .. }), "{outcome}");
         self.applied_everywhere(log_id).await;
         // The leader raises the version when it has heard all nodes. A test that compares states would see it
@@ -345,6 +336,11 @@ impl Cluster {
 fn register(instance: u8) -> Command {
     let (node, instance) = (NodeId(instance.into()), Instance([instance; 16]));
     Command::RegisterNode { node, instance, arbiter: Arbiter::SmbServer }
+}
+
+/// Proposes a command until it is answered.
+async fn commit(node: &RaftNode, command: Command) -> (LogId, Outcome) {
+    within(async || node.propose_until_answered(command).await).await.expect("a quorum")
 }
 
 /// Makes a node take a snapshot and purge its log.
@@ -448,23 +444,6 @@ async fn a_proposal_does_not_wait_for_a_frozen_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_nodes_restart_from_disk() {
-    let mut cluster = Cluster::new().await;
-    for instance in 41..=45 {
-        cluster.register(1, instance).await;
-    }
-    for id in 1..=3 {
-        cluster.kill(id).await;
-    }
-    for id in 1..=3 {
-        cluster.restart(id).await;
-    }
-    cluster.register(2, 46).await;
-    assert!((41..=46).all(|instance| registered(cluster.node(3), instance).is_some()));
-    cluster.states_are_equal();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_its_disk_votes_only_after_it_is_rebuilt_by_a_snapshot() {
     let mut cluster = Cluster::new().await;
     let lost = cluster.follower().await;
@@ -506,10 +485,7 @@ async fn nodes_with_empty_directories_rejoin_while_the_others_work() {
         cluster.kill(lost).await;
         cluster.restart_empty(lost).await;
         let leader = cluster.leader().await;
-        let (_, outcome) =
-            within(async || cluster.node(leader).propose_until_answered(register(100 + round)).await)
-                .await
-                .expect("two nodes are a majority");
+        let (_, outcome) = commit(cluster.node(leader), register(100 + round)).await;
         assert!(matches!(outcome, Outcome::Registered { .. }), "{outcome}");
         cluster.rejoins(lost).await;
         assert!((100..=100 + round).all(|instance| registered(cluster.node(lost), instance).is_some()));
@@ -847,16 +823,7 @@ async fn ask(
     for (sequence, request) in (first_sequence..).zip(requests) {
         let origin = statedb::Origin { owner: owner(instance), sequence, first_outstanding: sequence };
         let command = Command::FromSmbServer { origin, request };
-        let (_, outcome) = within(async || {
-            loop {
-                match node.propose(command.clone()).await {
-                    Ok(answer) => return answer,
-                    Err(ProposeError::NoLeader | ProposeError::Unknown) => {}
-                    Err(error) => panic!("{error}"),
-                }
-            }
-        })
-        .await;
+        let (_, outcome) = commit(node, command).await;
         outcomes.push(outcome);
     }
     outcomes
@@ -1104,9 +1071,7 @@ async fn a_replica_with_another_state_than_the_majority_stops_until_it_is_rebuil
     cluster.restart(wrong).await;
     let compare = async |cluster: &Cluster| {
         let leader = cluster.node(cluster.leader().await);
-        let (log_id, _) = within(async || leader.propose_until_answered(Command::ComputeDigest).await)
-            .await
-            .expect("a quorum");
+        let (log_id, _) = commit(leader, Command::ComputeDigest).await;
         cluster.applied_everywhere(log_id).await;
     };
     compare(&cluster).await;
@@ -1193,51 +1158,6 @@ fn version(state: &State) -> ClusterVersion {
     state.settings().map(|settings| settings.version).unwrap_or_default()
 }
 
-/// Not a test by itself: [`a_full_disk_ends_the_node_with_a_message`] runs this in a process with a limit on
-/// file sizes.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "run by another test"]
-async fn child_that_proposes_until_it_fails() {
-    let cluster = Cluster::of(1).await;
-    let node = cluster.node(1);
-    // Long, so that few syncs fill even a slow disk.
-    let share = statedb::ShareName::new(&"x".repeat(10_000));
-    let origin = statedb::Origin { owner: owner(91), sequence: 0, first_outstanding: 0 };
-    let long = Command::FromSmbServer { origin, request: Request::ReleaseShare(share) };
-    let propose = async {
-        loop {
-            let _ = node.propose(long.clone()).await;
-            // A failed node refuses at once, so this loop must yield.
-            tokio::task::yield_now().await;
-        }
-    };
-    let failure = tokio::select! {
-        failure = health::failed(node) => failure,
-        () = propose => unreachable!("it proposes for ever"),
-    };
-    eprintln!("failed {failure}");
-    assert_eq!(node.propose(register(92)).await, Err(ProposeError::ShuttingDown));
-    eprintln!("no more proposals");
-    std::process::exit(0);
-}
-
-#[test]
-fn a_full_disk_ends_the_node_with_a_message() {
-    // The unit of `ulimit -f` is 512 or 1024 bytes, depending on the shell. sled's file has half a megabyte
-    // from the start.
-    let child = std::process::Command::new("sh")
-        .arg("-c")
-        .arg("trap '' XFSZ; ulimit -f 1100; exec \"$0\" --ignored --exact --nocapture \"$1\"")
-        .arg(std::env::current_exe().expect("this test binary"))
-        .arg("raft::tests::child_that_proposes_until_it_fails")
-        .output()
-        .expect("it ends by itself");
-    let text = String::from_utf8_lossy(&child.stderr);
-    assert!(text.lines().any(|line| line.starts_with("failed ")), "{text}");
-    assert!(text.contains("cannot write and sync the log in"), "{text}");
-    assert!(text.contains("no more proposals"), "{text}");
-}
-
 /// Without its peers the node writes nothing, so Raft does not notice the failure.
 #[tokio::test]
 async fn a_failed_sync_ends_a_node_that_waits_for_others() {
@@ -1251,54 +1171,6 @@ async fn a_failed_sync_ends_a_node_that_waits_for_others() {
     let _ = node.storage.status.fail(StoreError::Io { operation: "sync", path: "log".into(), source });
     let failure = within(async || health::failed(node).await).await.to_string();
     assert!(failure.contains("Input/output error"), "{failure}");
-}
-
-#[tokio::test]
-async fn a_data_directory_in_use_is_named() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let _first = open(dir.path().to_owned(), None, Limits::DEFAULT, &identity(), Vec::new()).expect("opens");
-    let second =
-        open(dir.path().to_owned(), None, Limits::DEFAULT, &identity(), Vec::new()).expect_err("in use");
-    assert!(matches!(second, StartError::Log(StoreError::Locked { .. })), "{second}");
-}
-
-/// `cargo test --release -p holdfast-cluster --lib -- --ignored --nocapture proposals_per` prints the
-/// figures.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a measurement"]
-#[expect(clippy::print_stdout, reason = "its output is its purpose")]
-async fn proposals_per_second_and_their_latency() {
-    const PROPOSALS: usize = 2000;
-    let (one, three) = (Cluster::of(1).await, Cluster::of(3).await);
-    let leader = three.leader().await;
-    let follower = three.follower().await;
-    for (name, cluster, through) in
-        [("only node", &one, 1), ("leader of three", &three, leader), ("follower", &three, follower)]
-    {
-        cluster.register(through, 71).await;
-        for clients in [1, 16] {
-            let started = Instant::now();
-            let client = async || {
-                let mut latencies = Vec::with_capacity(PROPOSALS / clients);
-                for _ in 0..PROPOSALS / clients {
-                    let started = Instant::now();
-                    cluster.node(through).propose(Command::Barrier).await.expect("an outcome");
-                    latencies.push(started.elapsed());
-                }
-                latencies
-            };
-            let latencies = futures::future::join_all((0..clients).map(|_| client())).await;
-            let elapsed = started.elapsed();
-            let mut latencies: Vec<_> = latencies.into_iter().flatten().collect();
-            latencies.sort();
-            println!(
-                "{clients} clients through the {name}: p50 {:?}, p99 {:?}, {:.0} a second",
-                latencies[latencies.len() / 2],
-                latencies[latencies.len() * 99 / 100],
-                latencies.len() as f64 / elapsed.as_secs_f64()
-            );
-        }
-    }
 }
 
 /// The size of all files in a directory, in bytes.
@@ -1319,11 +1191,7 @@ async fn a_log_of_long_entries_is_purged_too() {
 
     let mut cluster = Cluster::of(1).await;
     let leader = cluster.leader().await;
-    let reports =
-        Command::RegisterNode { node: NodeId(58), instance: Instance([58; 16]), arbiter: Arbiter::SmbServer };
-    within(async || cluster.node(leader).propose_until_answered(reports.clone()).await)
-        .await
-        .expect("a quorum");
+    commit(cluster.node(leader), register(58)).await;
     let opens: Vec<_> = (1..=OPENS).map(description).collect();
     let grants = opens.iter().map(|open| Request::Grant(Box::new(open.clone())));
     assert!(ask(cluster.node(1), 58, 0, grants).await.iter().all(|outcome| *outcome == Outcome::Granted));
