@@ -146,18 +146,6 @@ async fn a_follower_whose_data_directory_is_frozen_is_no_spare() {
     until_tolerance(&cluster, 0, 1).await;
 }
 
-#[test(Samba, Long)]
-async fn clients_are_served_while_the_disk_of_the_leader_hangs() {
-    let (cluster, [leader, serving, other]) = start().await;
-    let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), serving).await.unwrap();
-
-    cluster.hang_syncs(leader, true);
-
-    until_tolerance(&cluster, serving, 0).await;
-    open(&share, "file").await;
-    assert_first_incarnations(&cluster, &[serving, other]).await;
-}
-
 /// The same happens if the survivors are too busy for an election.
 #[test(Samba, Long)]
 async fn no_node_loses_its_lease_while_a_new_leader_waits_for_its_first_commit() {

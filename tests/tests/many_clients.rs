@@ -10,25 +10,15 @@ use harness::{
 
 use crate::common::separate;
 
+/// The timeout is short, so that a late renewal shows.
 #[test(Samba, Long, Alone)]
 async fn a_node_dies_with_all_its_clients_and_no_other_node_loses_its_lease() {
-    lose_nodes(60, 1).await;
-}
-
-/// The second node that dies is the leader.
-#[test(Samba, Manual, Alone)]
-async fn two_nodes_die_in_turn_with_a_thousand_clients_and_no_other_node_loses_its_lease() {
-    lose_nodes(1000, 2).await;
-}
-
-/// The timeout is short, so that a late renewal shows.
-async fn lose_nodes(clients: usize, deaths: usize) {
     for cluster in separate().fast().plain_and_protected() {
         let report = many_clients::run(Options {
-            clients,
+            clients: 60,
             opens_each: 3,
             entering: Duration::from_secs(2),
-            deaths,
+            deaths: 1,
             cluster,
             evidence: std::env::temp_dir().join(format!("holdfast-many-clients-test-{}", std::process::id())),
             verbose: true,

@@ -83,7 +83,7 @@ async fn survives(options: ClusterOptions, pauses: &[(Paused, bool)]) -> bool {
     true
 }
 
-#[test(Samba, Ci, Alone)]
+#[test(Samba, Long, Alone)]
 async fn a_pause_of_two_seconds_fences_a_node_only_with_the_fast_profile() {
     let options = separate();
     let pauses = [(Paused::Sidecar, true), (Paused::Node, false), (Paused::AllLinks, true)];
@@ -130,7 +130,7 @@ async fn fails_over_without_the_timeout(options: ClusterOptions, kill: impl FnOn
     timeout(Duration::from_secs(25), reclaim).await.expect("the failover has waited for the timeout");
 }
 
-#[test(Samba)]
+#[test(Samba, Long)]
 async fn the_exit_of_smbd_waits_for_no_timeout() {
     let options = separate();
     fails_over_without_the_timeout(options, |cluster| cluster.kill_smbd(0).unwrap()).await;

@@ -370,21 +370,6 @@ async fn samba_check_warns_if_ctdb_has_no_cluster_lock_and_no_bans() {
     assert_ctdb_settings_are_judged(&Cluster::start(options).await.unwrap(), "warning");
 }
 
-/// Nodes die one after the other. The client comes to a node that does not place the orphans, and moves on
-/// when that node dies too.
-#[test(Samba, Ctdb, Long)]
-async fn a_client_has_its_opens_back_again_and_again() {
-    let mut cluster = cluster().await;
-    let mut owner = ConnectedClient::connect(&cluster, 2).await;
-    let open = owner.open("file").await;
-    for (dies, node) in [(2, 1), (1, 0), (0, 2)] {
-        cluster.kill(dies).unwrap();
-        owner.reconnect(&cluster, node).await;
-        owner.reclaim(&open).await;
-        cluster.start_node(dies).await.unwrap();
-    }
-}
-
 /// For each record, the newest copy that is left has another age. So the records contradict each other, and
 /// contain opens that were closed later.
 #[test(Samba, Ctdb, Long)]

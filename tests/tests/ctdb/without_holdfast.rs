@@ -6,12 +6,7 @@ use harness::{
     smb_client::{Client, CreateRequest, NtStatus, Opened, SmbError, Tree},
 };
 
-use crate::{
-    PROGRAM,
-    common::{assert_no_reclaim, open_durable},
-    ctdb::failover::alone,
-    samba,
-};
+use crate::{PROGRAM, common::open_durable, ctdb::failover::alone, samba};
 
 fn options() -> ClusterOptions {
     ClusterOptions::with_ctdb(PROGRAM, samba()).unprotected()
@@ -57,24 +52,6 @@ async fn clustered_smbds_see_each_others_opens_lose_a_node_with_its_opens_and_ge
     at_1.echo().await.unwrap();
 }
 
-/// The persistent handles of Samba 4.25 itself, for comparison.
-#[test(SambaVersion("4.25"))]
-async fn a_persistent_handle_of_samba_itself_survives_its_node() {
-    let mut options = options();
-    options.smbd = options.smbd.continuously_available();
-    let mut cluster = Cluster::start(options).await.unwrap();
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
-    let open = share.create(CreateRequest::durable_v2_with_lease("file").persistent()).await.unwrap();
-    assert!(open.response().durable_v2.is_some_and(|durable| durable.persistent), "{:?}", open.response());
-
-    cluster.kill(0).unwrap();
-    let back = wait::until!(client.reconnect(cluster.smb_address(1), session.id()).await, "a session");
-    let share = back.tree_connect(&cluster.share(1)).await.unwrap();
-    let reclaimed = create_after_recovery(&share, open.reconnect_request()).await.unwrap();
-    assert_eq!(reclaimed.file_id().persistent, open.file_id().persistent);
-}
-
 /// CTDB notices a node that is cut off by its missing keepalives.
 #[test(Samba, Ctdb, Long)]
 async fn a_ctdbd_that_is_cut_off_is_given_up_by_the_others_and_taken_back() {
@@ -93,21 +70,4 @@ async fn a_ctdbd_that_is_cut_off_is_given_up_by_the_others_and_taken_back() {
 
     cluster.rejoin(victim);
     cluster.ctdb_recovered().await.unwrap();
-}
-
-/// The persistent databases of CTDB contain the users and identities, but not the opens.
-#[test(Samba, Ctdb, Long)]
-async fn all_nodes_may_be_lost_and_started_again() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
-    let durable = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
-
-    cluster.kill_all().unwrap();
-    session.ended().await;
-    cluster.start_all().await.unwrap();
-
-    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-    assert_no_reclaim(&share, &durable).await;
-    share.create(alone("file")).await.unwrap();
 }

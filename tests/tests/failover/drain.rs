@@ -3,7 +3,6 @@
 use std::{
     fs,
     io::{BufRead, BufReader},
-    os::unix::fs::PermissionsExt,
     path::PathBuf,
     process::{Command, Output, Stdio},
     time::Instant,
@@ -21,7 +20,7 @@ use proto::pb::ops::v1::DrainNodeRequest;
 use serde_json::Value;
 use statedb::ClusterVersion;
 
-use crate::{common::start_cluster, failover::reclaim::fill_and_lose};
+use crate::{common::start_cluster, failover::reclaim::fill_and_lose, moved_addresses::write_program};
 
 /// Runs `holdfast nodes VERB NODE` on another node, and returns its output.
 fn nodes(cluster: &Cluster, on: usize, verb: &str, node: usize) -> Command {
@@ -91,9 +90,7 @@ fn install_hook(cluster: &Cluster, node: usize, fails_for: &str) {
 fn install_script(cluster: &Cluster, node: usize, script: &str) -> PathBuf {
     let hook = cluster.hooks_dir(node).join("record");
     fs::create_dir_all(cluster.hooks_dir(node)).unwrap();
-    fs::write(&hook, format!("#!/bin/sh -e\ntest $1 != monitor || exit 0\necho \"$*\" >>$0.log\n{script}\n"))
-        .unwrap();
-    fs::set_permissions(&hook, fs::Permissions::from_mode(0o755)).unwrap();
+    write_program(&hook, &format!("set -e\ntest $1 != monitor || exit 0\necho \"$*\" >>$0.log\n{script}"));
     hook
 }
 

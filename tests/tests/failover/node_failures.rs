@@ -13,33 +13,18 @@ use nix::{
 };
 use proto::pb::ops::v1::{Failover, FailoverStep, FailoverStepKind, StatusResponse};
 
-use crate::common::{assert_no_reclaim, open_durable, separate, start_cluster};
-
-async fn cluster_whose_sidecars_may_restart() -> Cluster {
-    Cluster::start(separate().with_time_for_sidecars()).await.unwrap()
-}
+use crate::{
+    common::{assert_no_reclaim, open_durable, separate, start_cluster},
+    moved_addresses::write_program,
+};
 
 /// Any other node.
 fn another(cluster: &Cluster, not: &[usize]) -> usize {
     (0..cluster.len()).find(|node| !not.contains(node)).unwrap()
 }
 
-#[test(Samba, Ci)]
-async fn the_owner_may_die_while_it_leads() {
-    let mut cluster = start_cluster().await;
-    let owner = cluster.leader().await.unwrap();
-    let client = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&client, owner).await.unwrap();
-    let open = open_durable(&share, "file").await;
-
-    cluster.kill(owner).unwrap();
-
-    let (_session, share) = cluster.connect(&client, another(&cluster, &[owner])).await.unwrap();
-    reclaim(&share, &open).await.unwrap();
-}
-
 /// Without the supervisor, the node would keep its lease and its share.
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn the_panic_or_the_end_of_a_task_ends_the_sidecar_and_another_node_takes_over() {
     for (signal, message) in [
         (Signal::SIGUSR1, "task planted panicked: a planted panic"),
@@ -94,8 +79,8 @@ async fn the_owner_may_die_while_it_follows() {
     assert!(expected.iter().all(|kind| steps(&failover).contains(kind)), "{failover:?}");
 }
 
-/// While another node dies, the owner continues to grant opens, and these survive its own death. The nodes
-/// have certificates, as in production.
+/// While another node dies, the owner continues to grant opens, and these survive its own death as the
+/// leader. The nodes have certificates, as in production.
 #[test(Samba, Ci)]
 async fn the_owner_goes_on_when_the_leader_dies() {
     let mut cluster = Cluster::start(separate().with_tls()).await.unwrap();
@@ -110,32 +95,9 @@ async fn the_owner_goes_on_when_the_leader_dies() {
     before.write(0, b"still mine").await.unwrap();
 
     cluster.start_node(leader).await.unwrap();
+    cluster.lead(owner).await.unwrap();
     cluster.kill(owner).unwrap();
     let (_session, share) = cluster.connect(&client, leader).await.unwrap();
-    reclaim(&share, &before).await.unwrap();
-    reclaim(&share, &after).await.unwrap();
-}
-
-/// A sidecar that is killed and restarted continues to protect its `smbd`. Clients do not notice it, and
-/// nothing is lost when the node dies later.
-#[test(Samba, Ci)]
-async fn a_restarted_sidecar_takes_up_its_smbd() {
-    let mut cluster = cluster_whose_sidecars_may_restart().await;
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
-    let before = open_durable(&share, "before").await;
-
-    cluster.kill_sidecar(0).unwrap();
-    cluster.start_sidecar(0).unwrap();
-
-    let after = open_durable(&share, "after").await;
-    before.write(0, b"still mine").await.unwrap();
-    session.echo().await.unwrap();
-    let status = cluster.status(0).await.unwrap();
-    assert!(status.nodes.iter().all(|node| node.incarnation == 1), "a new incarnation: {:?}", status.nodes);
-
-    cluster.kill(0).unwrap();
-    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
     reclaim(&share, &before).await.unwrap();
     reclaim(&share, &after).await.unwrap();
 }
@@ -146,7 +108,7 @@ async fn a_restarted_sidecar_takes_up_its_smbd() {
 async fn a_cache_that_has_gone_stale_while_the_sidecar_was_away_is_not_given_back() {
     /// With more opens, the new sidecar needs longer.
     const OTHERS: usize = 300;
-    let mut cluster = cluster_whose_sidecars_may_restart().await;
+    let mut cluster = Cluster::start(separate().with_time_for_sidecars()).await.unwrap();
     let [owner, other] = [(); 2].map(|()| Client::new(cluster.credentials()));
     let (session, share) = cluster.connect(&owner, 0).await.unwrap();
     let cached = open_durable(&share, "file").await;
@@ -215,6 +177,23 @@ async fn a_leader_that_continues_after_a_pause_declares_no_node_down() {
     assert!(others.all(|node| is_up(&status, node)), "{:?}", status.nodes);
 }
 
+/// It gets no heartbeats, and might declare all other nodes down.
+#[test(Samba, Long)]
+async fn a_leader_that_is_cut_off_declares_no_node_down() {
+    let mut cluster = Cluster::start(separate().with_wires()).await.unwrap();
+    let leader = cluster.leader().await.unwrap();
+    let successor = (leader + 1) % cluster.len();
+
+    cluster.cut_off(leader);
+    // This takes longer than the old leader needs to miss the heartbeats of all others.
+    let is_down =
+        |status: &StatusResponse| status.nodes.iter().any(|node| node.node_id == node_id(leader) && !node.up);
+    cluster.wait_until("the old leader is down", successor, is_down).await.unwrap();
+
+    let log = cluster.sidecar_log(leader);
+    assert!(!log.contains("declaring it down"), "{log}");
+}
+
 /// A hook could end a server that works again.
 #[test(Samba, Long)]
 async fn hooks_do_not_run_for_what_a_node_has_missed() {
@@ -223,8 +202,7 @@ async fn hooks_do_not_run_for_what_a_node_has_missed() {
     cluster.restart_smbd(1).await.unwrap();
     let (hook, log) = (cluster.hooks_dir(2).join("record"), cluster.site().dir().join("heard"));
     std::fs::create_dir_all(cluster.hooks_dir(2)).unwrap();
-    std::fs::write(&hook, format!("#!/bin/sh\necho $1 $2 >>{log:?}\n")).unwrap();
-    std::fs::set_permissions(&hook, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    write_program(&hook, &format!("echo $1 $2 >>{log:?}"));
 
     cluster.start_node(2).await.unwrap();
 

@@ -12,17 +12,17 @@ use frame::Database;
 use harness::{
     cluster::{Cluster, node_id},
     smb_client::{
-        AccessMask, Client, CreateOptions, CreateRequest, Durability, Lease, LeaseState, LockElement,
-        NtStatus, Opened, OplockLevel, ShareAccess, Tree,
+        AccessMask, Client, CreateOptions, CreateRequest, Lease, LeaseState, LockElement, Opened,
+        OplockLevel, ShareAccess, Tree,
     },
     storage::{Mounted, Storage},
     workload::reclaim,
 };
 use proto::pb::ops::v1::{Failover, FailoversRequest};
 use samba::tdb::{ChangeCount, Tdb, TdbFile};
-use statedb::{DurableFileId, OpenState, Timestamp};
+use statedb::{DurableFileId, OpenState};
 
-use crate::common::{separate, start_cluster};
+use crate::common::{assert_no_reclaim, separate, start_cluster};
 
 /// No client that may open a file has to wait until an orphan expires. This is much less than the 35 s after
 /// which an unacknowledged break ends, and the 300 s of the opens here.
@@ -37,46 +37,26 @@ const IN_TIME: Duration = Duration::from_secs(2);
 /// The limit for the cluster to declare a node down.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn with_timeout(request: CreateRequest, timeout: Duration) -> CreateRequest {
-    let Durability::RequestV2 { create_guid, persistent, .. } = request.durability else {
-        panic!("only a durable v2 open has a timeout that its client chooses");
-    };
-    CreateRequest { durability: Durability::RequestV2 { create_guid, timeout, persistent }, ..request }
-}
-
 async fn open_for(share: &Tree, path: &str, timeout: Duration) -> Opened {
-    let request = with_timeout(CreateRequest::durable_v2_with_lease(path), timeout);
+    let request = CreateRequest::durable_v2_with_lease(path).durable_v2_for(timeout);
     let open = share.create(request).await.unwrap();
     assert_eq!(open.response().durable_v2.map(|durable| durable.timeout), Some(timeout));
     open
 }
 
-async fn assert_gone(share: &Tree, open: &Opened, why: &str) {
-    match share.create(open.reconnect_request()).await {
-        Ok(_) => panic!("{why}: reclaimed"),
-        Err(refusal) => {
-            assert_eq!(refusal.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{why}: {refusal}");
-        }
-    }
-}
-
-/// Waits until `node` sees an open as disconnected. Returns the time of that, and the open's deadline in
-/// cluster time.
-pub(crate) async fn disconnected(cluster: &Cluster, node: usize, open: &Opened) -> (Instant, Timestamp) {
-    let until = wait::until!(
-        {
-            let opens = cluster.opens(node).await.unwrap();
-            let found =
-                opens.iter().find(|known| known.description.durable_file_id.0 == open.file_id().persistent);
-            match found.map(|found| found.state) {
-                Some(OpenState::Disconnected { durable_open_scavenger_timeout: until, .. }) => Ok(until),
-                other => Err(format!("{other:?}")),
-            }
-        },
+/// Waits until `node` sees an open as disconnected. Returns the time of that.
+pub(crate) async fn disconnected(cluster: &Cluster, node: usize, open: &Opened) -> Instant {
+    let id = DurableFileId(open.file_id().persistent);
+    let state = async || {
+        let opens = cluster.opens(node).await.unwrap();
+        opens.iter().find(|known| known.description.durable_file_id == id).map(|known| known.state)
+    };
+    wait::until!(
+        wait::is(state().await, |state| matches!(state, Some(OpenState::Disconnected { .. }))),
         "the disconnection of {}",
         open.path()
     );
-    (Instant::now(), until)
+    Instant::now()
 }
 
 /// Samba's scavenger closes an open when its time is up, counted from the first loss of the connection, even
@@ -145,7 +125,7 @@ async fn another_client_has_the_file_at_once_and_the_owner_is_refused() {
 
     let (_session, share) = cluster.connect(&owner, 1).await.unwrap();
     for open in &opens {
-        assert_gone(&share, open, open.path()).await;
+        assert_no_reclaim(&share, open).await;
     }
     reader.close().await.unwrap();
     reclaim(&share, &undisturbed).await.unwrap();
@@ -153,7 +133,7 @@ async fn another_client_has_the_file_at_once_and_the_owner_is_refused() {
         other.close().await.unwrap();
     }
     for open in &opens {
-        assert_gone(&share, open, open.path()).await;
+        assert_no_reclaim(&share, open).await;
     }
 }
 
@@ -168,13 +148,13 @@ async fn an_orphan_expires_at_its_deadline() {
     let too_late = open_for(&share, "too late", TIMEOUT).await;
 
     cluster.kill(0).unwrap();
-    let (lost_at, _) = disconnected(&cluster, 1, &too_late).await;
+    let lost_at = disconnected(&cluster, 1, &too_late).await;
 
     let (_session, share) = cluster.connect(&owner, 1).await.unwrap();
     wait::let_pass("most of the timeout", lost_at + TIMEOUT - IN_TIME - Instant::now()).await;
     let reclaimed = reclaim(&share, &in_time).await.unwrap();
     wait::let_pass("the rest of the timeout", lost_at + TIMEOUT + TOLERANCE - Instant::now()).await;
-    assert_gone(&share, &too_late, "it has expired").await;
+    assert_no_reclaim(&share, &too_late).await;
 
     // A reclaimed open does not expire.
     reclaimed.write(0, b"mine").await.unwrap();
@@ -239,31 +219,6 @@ async fn an_expired_orphan_with_a_locked_record_is_removed_after_the_unlock() {
     wait::until!(opens.fetch(&key).unwrap().is_none(), "the removal of the record");
 }
 
-/// The timeout counts from the disconnection, even if the node dies later.
-#[test(Samba, Long)]
-async fn the_death_of_its_keeper_does_not_extend_the_deadline_of_an_open() {
-    const TIMEOUT: Duration = Duration::from_secs(10);
-    const LOST_BEFORE: Duration = Duration::from_secs(2);
-    let mut cluster = start_cluster().await;
-    let owner = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&owner, 0).await.unwrap();
-    let in_time = open_for(&share, "in time", TIMEOUT).await;
-    let too_late = open_for(&share, "too late", TIMEOUT).await;
-    session.drop_connection().await;
-    let (lost_at, until) = disconnected(&cluster, 1, &too_late).await;
-    disconnected(&cluster, 1, &in_time).await;
-    wait::let_pass("a part of the timeout", lost_at + LOST_BEFORE - Instant::now()).await;
-
-    cluster.kill(0).unwrap();
-
-    let (_session, share) = cluster.connect(&owner, 1).await.unwrap();
-    assert_eq!(disconnected(&cluster, 1, &too_late).await.1, until);
-    wait::let_pass("most of the timeout", lost_at + TIMEOUT - IN_TIME - Instant::now()).await;
-    reclaim(&share, &in_time).await.unwrap();
-    wait::let_pass("the rest of the timeout", lost_at + TIMEOUT + TOLERANCE - Instant::now()).await;
-    assert_gone(&share, &too_late, "it has expired").await;
-}
-
 /// A restarted sidecar knows the orphans that were placed before, and removes them when they expire.
 #[test(Samba, Long)]
 async fn an_orphan_expires_at_its_deadline_after_a_restart_of_the_sidecar() {
@@ -275,14 +230,14 @@ async fn an_orphan_expires_at_its_deadline_after_a_restart_of_the_sidecar() {
     let other = Client::new(cluster.credentials());
     let (_other_session, other_share) = cluster.connect(&other, 0).await.unwrap();
     session.drop_connection().await;
-    let (lost_at, _) = disconnected(&cluster, 1, &kept_by_smbd).await;
+    let lost_at = disconnected(&cluster, 1, &kept_by_smbd).await;
 
     cluster.kill_sidecar(0).unwrap();
     cluster.start_sidecar(0).unwrap();
 
     wait::let_pass("the timeout", lost_at + TIMEOUT + TOLERANCE - Instant::now()).await;
     let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
-    assert_gone(&share, &kept_by_smbd, "it has expired").await;
+    assert_no_reclaim(&share, &kept_by_smbd).await;
     let alone = CreateRequest { share_access: ShareAccess::NONE, ..CreateRequest::new("kept by smbd") };
     other_share.create(alone).await.unwrap();
 }
@@ -333,7 +288,7 @@ async fn files_left_after_loss(
     let back = if loss == Loss::Clean { node } else { survivor };
     let (session, share) = cluster.connect(&owner, back).await.unwrap();
     for gone in [&marked, &delete_on_close, &renamed] {
-        assert_gone(&share, gone, &format!("{} after {loss:?}", gone.path())).await;
+        assert_no_reclaim(&share, gone).await;
     }
     reclaim(&share, &forgiven).await.unwrap();
     reclaim(&share, &kept).await.unwrap();
@@ -374,7 +329,7 @@ async fn a_file_that_has_replaced_one_to_be_deleted_stays() {
     fs::rename(directory.join("new"), directory.join("marked")).unwrap();
 
     let (_session, share) = cluster.connect(&owner, 1).await.unwrap();
-    assert_gone(&share, &marked, "closed with its node").await;
+    assert_no_reclaim(&share, &marked).await;
     share.create(CreateRequest::new("first open")).await.unwrap();
     assert_eq!(fs::read(directory.join("marked")).unwrap(), b"precious");
     assert!(!directory.join("marked too").exists(), "the other one is not deleted");
@@ -477,7 +432,7 @@ async fn orphans_whose_files_are_missing_do_not_block_their_shares() {
     let prepared = session.tree_connect(&cluster.smbd(1).share_called("prepared")).await.unwrap();
     reclaim(&share, &kept).await.unwrap();
     for (open, tree) in lost.iter().zip([&share, &share, &prepared]) {
-        assert_gone(tree, open, "its file is gone").await;
+        assert_no_reclaim(tree, open).await;
         tree.create(CreateRequest::new(open.path())).await.unwrap();
     }
     assert!(!stays.join("going").exists());

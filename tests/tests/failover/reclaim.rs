@@ -12,7 +12,6 @@ use std::{
 use harness::{
     cluster::Cluster,
     proxy::{InjectFault, Mode, Proxy},
-    samba::{SambaSite, SambaTools, Smbd, SmbdOptions},
     smb_client::{AccessMask, Client, CreateRequest, Credentials, LeaseState, NtStatus},
     smbtorture::{self, Verdict},
     workload::{ClientWithOpens, reclaim},
@@ -22,10 +21,7 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::{
-    common::{assert_no_reclaim, separate, start_cluster},
-    samba,
-};
+use crate::common::{assert_no_reclaim, separate, start_cluster};
 
 /// Tests of `smbtorture` in which durable opens of several clients conflict, and which pass on a single
 /// Samba.
@@ -50,18 +46,6 @@ const SMBTORTURE_TIMEOUT: Duration = Duration::from_secs(120);
 /// For how long a process is stopped, so that it does not notice the loss of its client. Much shorter than
 /// its service lease.
 const STOPPED_FOR: Duration = Duration::from_millis(500);
-
-/// Running nodes with the same files and without Holdfast.
-async fn plain_nodes(tools: SambaTools, count: usize) -> (SambaSite, Vec<Smbd>) {
-    let site = SambaSite::new(tools).unwrap();
-    let mut nodes = Vec::new();
-    for number in 0..count {
-        let mut node = site.smbd(&format!("node{number}"), SmbdOptions::default()).unwrap();
-        node.start().await.unwrap();
-        nodes.push(node);
-    }
-    (site, nodes)
-}
 
 /// The number of client machines that open files until the node dies.
 const CLIENTS: usize = 5;
@@ -99,15 +83,14 @@ pub(crate) async fn fill_and_lose(
 /// The control: without Holdfast, all durable opens die with their node.
 #[test(Samba)]
 async fn without_holdfast_all_durable_opens_die_with_their_node() {
-    let (site, mut nodes) = plain_nodes(samba(), 2).await;
-    let [dying, survivor] = &mut nodes[..] else { unreachable!("two were asked for") };
-    let (address, share) = (dying.address(), dying.share());
-    let clients = fill_and_lose(site.credentials(), address, &share, async || dying.kill().unwrap()).await;
+    let mut cluster = Cluster::start(separate().unprotected()).await.unwrap();
+    let (credentials, address, share) = (cluster.credentials(), cluster.smb_address(0), cluster.share(0));
+    let clients = fill_and_lose(credentials, address, &share, async || cluster.kill(0).unwrap()).await;
 
     let mut promised = 0;
     for client in &clients {
         promised += client.opens.len();
-        let result = client.reclaim_all(survivor.address(), &survivor.share()).await.unwrap();
+        let result = client.reclaim_all(cluster.smb_address(1), &cluster.share(1)).await.unwrap();
         assert_eq!(result.failed.len(), client.opens.len(), "{:?}", result.reclaimed);
         for error in result.failed {
             assert_eq!(error.what, "reclaim: CREATE was refused with OBJECT_NAME_NOT_FOUND");
@@ -178,7 +161,7 @@ async fn a_client_that_reconnects_before_its_old_process_ends_reclaims_its_opens
 }
 
 /// A client that reconnects at once, several times, is never too early.
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn a_client_that_reconnects_at_once_to_the_same_node_reclaims_its_opens() {
     const TIMES: usize = 10;
     let cluster = start_cluster().await;
@@ -237,7 +220,7 @@ async fn an_open_survives_the_loss_of_its_connection_while_a_new_leader_is_elect
 
 /// While a client is connected, its second connection cannot reclaim an open of the first. The attempt does
 /// not harm the open, neither then nor after a later loss of the connection.
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn a_reclaim_of_a_connected_open_is_refused_and_harmless() {
     let cluster = start_cluster().await;
     let owner = Client::new(cluster.credentials());

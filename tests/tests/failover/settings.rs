@@ -141,7 +141,7 @@ async fn nodes_with_different_files_give_no_open_two_owners() {
 
 /// The cluster stores heartbeats that are too slow for openraft's own. The files say nothing about the
 /// timing, like those of a cluster that is older than the default.
-#[test(Ci)]
+#[test(Long)]
 async fn restarted_sidecars_use_the_stored_timing_and_report_no_difference_from_a_default() {
     let mut cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM)).await.unwrap();
     let values = ["heartbeat_interval_ms=400", "leader_lease_ms=2000", "node_down_after_ms=9000"];

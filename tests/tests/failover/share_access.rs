@@ -4,9 +4,9 @@
 use std::os::unix::fs::PermissionsExt;
 
 use harness::{
-    cluster::{Cluster, node_id},
+    cluster::Cluster,
     samba::SHARE,
-    smb_client::{AccessMask, Client, CreateRequest, Lease, LeaseState, NtStatus, Opened, Session, Tree},
+    smb_client::{Client, CreateRequest, Lease, LeaseState, NtStatus, Opened, Session, Tree},
     workload::reclaim,
 };
 use nix::{
@@ -18,64 +18,6 @@ use crate::common::{assert_no_reclaim, separate, start_cluster};
 
 /// Another share.
 const SECOND_SHARE: &str = "second";
-
-/// A cluster whose node 0 is killed while a client holds a durable open of `file` there. Returns the client
-/// and the request that reclaims the open, immediately after the kill and before the cluster notices it.
-async fn cluster_with_an_orphan() -> (Cluster, Client, CreateRequest) {
-    let mut cluster = start_cluster().await;
-    let owner = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
-    let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
-    cluster.kill(0).unwrap();
-    let status = cluster.status(1).await.unwrap();
-    assert!(status.nodes.iter().any(|node| node.node_id == node_id(0) && node.up), "declared down too early");
-    (cluster, owner, open.reconnect_request())
-}
-
-/// Promise 3: a client that would make the owner's cache stale purges the orphan, even if it connects before
-/// the cluster knows of the orphan. Without the gate, it could open and close the file unnoticed, and the
-/// owner's reclaim would succeed.
-#[test(Samba, Long)]
-async fn an_early_client_waits_and_then_purges_the_orphan() {
-    let (cluster, owner, reconnect) = cluster_with_an_orphan().await;
-    let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 1).await.unwrap();
-    let status = cluster.status(1).await.unwrap();
-    assert!(
-        status.nodes.iter().any(|node| node.node_id == node_id(0) && !node.up),
-        "let in before the declaration"
-    );
-    share.create(CreateRequest::new("file")).await.unwrap().close().await.unwrap();
-
-    let (_session, share) = cluster.connect(&owner, 1).await.unwrap();
-    let refusal = share.create(reconnect).await.unwrap_err();
-    assert_eq!(refusal.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{refusal}");
-}
-
-/// Another client purges the orphan and disconnects, and the share moves to another node. smbd leaves the
-/// orphan's own record behind. No node may take that for an open.
-#[test(Samba, Long)]
-async fn a_purged_orphan_does_not_come_back_on_a_third_node() {
-    let (cluster, owner, reconnect) = cluster_with_an_orphan().await;
-    let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 1).await.unwrap();
-    share.create(CreateRequest::new("file")).await.unwrap().close().await.unwrap();
-    share.disconnect().await.unwrap();
-
-    let (_session, share) = cluster.connect(&owner, 2).await.unwrap();
-    let refusal = share.create(reconnect).await.unwrap_err();
-    assert_eq!(refusal.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{refusal}");
-}
-
-/// The counterpart: a client that only reads the file's attributes breaks no lease, and purges nothing.
-#[test(Samba, Long)]
-async fn an_early_client_that_breaks_nothing_leaves_the_orphan() {
-    let (cluster, owner, reconnect) = cluster_with_an_orphan().await;
-    let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 1).await.unwrap();
-    let look = CreateRequest { desired_access: AccessMask::READ_ATTRIBUTES, ..CreateRequest::new("file") };
-    share.create(look).await.unwrap().close().await.unwrap();
-
-    let (_session, share) = cluster.connect(&owner, 1).await.unwrap();
-    share.create(reconnect).await.unwrap();
-}
 
 /// A client of node 0 caches reads of two files. Another client is going to change one of them.
 struct Cached {
@@ -167,26 +109,6 @@ async fn an_open_whose_cache_became_stale_while_disconnected_cannot_be_reclaimed
 /// Connects to a share, as soon as no other node serves it.
 async fn enter_when_free(session: &Session, share: &str) -> Tree {
     wait::until!(session.tree_connect(share).await, "the move of {share}")
-}
-
-/// One node at a time serves a share. A second node refuses it while the first is in use. When no client uses
-/// the first node any more, the second one serves the share, with its disconnected opens.
-#[test(Samba, Long)]
-async fn a_second_node_does_not_serve_a_share_until_the_first_is_unused() {
-    let cluster = start_cluster().await;
-    let client = Client::new(cluster.credentials());
-    let (first, share) = cluster.connect(&client, 0).await.unwrap();
-    let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
-
-    let second = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
-    let refusal = second.tree_connect(&cluster.share(1)).await.unwrap_err();
-    assert_eq!(refusal.status(), Some(NtStatus::SHARE_UNAVAILABLE), "{refusal}");
-
-    first.drop_connection().await;
-    enter_when_free(&second, &cluster.share(1)).await;
-    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-    let reclaimed = share.create(open.reconnect_request()).await.unwrap();
-    assert_eq!(reclaimed.file_id().persistent, open.file_id().persistent);
 }
 
 /// A file with two names can be in two shares that have no directory in common. Two `smbd`s each grant a

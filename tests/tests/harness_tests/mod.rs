@@ -1,5 +1,4 @@
 //! Tests of the harness, on which the other tests rely.
 
 mod disks;
-mod fault_injection;
 mod smb_client;

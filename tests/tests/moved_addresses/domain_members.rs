@@ -13,7 +13,7 @@ use proto::pb::ops::v1::StatusResponse;
 use super::{at_all_addresses, on_machines, public_addresses::node_with_address, write_program};
 use crate::{PROGRAM, samba};
 
-#[test(Samba, Networks, Ci)]
+#[test(Samba, Networks, Long)]
 fn a_member_that_can_log_nobody_on_is_not_ready_and_takes_no_address() {
     let samba = samba();
     on_machines(3, async |machines| lose_winbindd(samba, machines).await);

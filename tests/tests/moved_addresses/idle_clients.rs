@@ -16,7 +16,7 @@ use harness::{
     cluster::{Cluster, ClusterOptions, Release},
     machines::Machine,
     samba::{SHARE, SMB_PORT, SambaTools},
-    smb_client::{Client, CreateGuid, CreateRequest, Durability, Opened, SmbError},
+    smb_client::{Client, CreateRequest, Opened, SmbError},
     workload::{ClientWithOpens, idle_time, reclaim},
 };
 use statedb::{ClusterVersion, Open};
@@ -128,11 +128,8 @@ impl Site {
         self.serving_node().await;
         let mut clients = Vec::new();
         for number in 0..IDLE_CLIENTS {
-            let timeout = self.idle_for.min(KEPT_MAX);
-            let durability =
-                Durability::RequestV2 { create_guid: CreateGuid::random(), timeout, persistent: false };
             let request = CreateRequest::durable_v2_with_lease(format!("document{number}"));
-            let request = CreateRequest { durability, ..request };
+            let request = request.durable_v2_for(self.idle_for.min(KEPT_MAX));
             clients.push(FaithfulClient::new(self.client(), self.address, SHARE, request).await);
         }
         wait::let_pass("the idle time", self.idle_for).await;

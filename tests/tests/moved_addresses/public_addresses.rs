@@ -123,11 +123,8 @@ async fn observe_with_a_public_address(samba: SambaTools, machines: &[Arc<Machin
     let holder = node_with_address(&mut cluster, 0, address, |_| true).await;
     wait::until!(machines[holder].has_address(address), "the machine has the address");
     let has_stayed = || (0..3).all(|node| machines[node].has_address(address) == (node == holder));
-    let set = |cluster: &Cluster, setting| {
-        assert!(cluster.holdfast(0, &["settings", "set", setting]).output().unwrap().status.success());
-    };
 
-    set(&cluster, "observe=true");
+    cluster.run(0, &["settings", "set", "observe=true"]).await.unwrap();
     cluster.wait_for_log(holder, "observing: no handle").await.unwrap();
     wait::let_pass("the renewal of the address without a lifetime", RESTART_TIMEOUT).await;
     cluster.kill_sidecar(holder).unwrap();
@@ -136,7 +133,7 @@ async fn observe_with_a_public_address(samba: SambaTools, machines: &[Arc<Machin
 
     cluster.start_sidecar(holder).unwrap();
     cluster.wait_until("the restarted sidecar", holder, |_| true).await.unwrap();
-    set(&cluster, "observe=false");
+    cluster.run(0, &["settings", "set", "observe=false"]).await.unwrap();
     let next = node_with_address(&mut cluster, 0, address, |_| true).await;
     assert_eq!(next, holder, "{}\n{}", cluster.sidecar_log(holder), cluster.sidecar_log(next));
     wait::let_pass("the time for a wrong move", RESTART_TIMEOUT).await;

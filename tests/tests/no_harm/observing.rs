@@ -28,10 +28,6 @@ async fn open(share: &Tree, name: &str) -> Opened {
     open
 }
 
-fn set(cluster: &Cluster, node: usize, setting: &str) {
-    assert!(cluster.holdfast(node, &["settings", "set", setting]).output().unwrap().status.success());
-}
-
 fn says(status: &StatusResponse, text: &str) -> bool {
     status.warnings.concat().contains(text)
 }
@@ -98,7 +94,7 @@ async fn the_status_is_not_green_while_two_nodes_still_have_a_writer_from_observ
     let both_are_served =
         async || tokio::try_join!(writers[0].1.write(0, b"1"), writers[1].1.write(0, b"2")).is_ok();
     assert!(both_are_served().await);
-    set(&cluster, 0, "observe=false");
+    cluster.run(0, &["settings", "set", "observe=false"]).await.unwrap();
     wait::until!(cluster.status(2).await.unwrap().is_protected, "a green status");
     assert!(!both_are_served().await);
 }
@@ -109,7 +105,7 @@ async fn protection_ends_and_begins_under_a_client_and_covers_only_later_opens()
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     let before = open(&share, "before").await;
 
-    set(&cluster, 0, "observe=true");
+    cluster.run(0, &["settings", "set", "observe=true"]).await.unwrap();
     cluster.wait_for_log(0, "observing: no handle").await.unwrap();
     let observed = open(&share, "observed").await;
     cluster.pause_sidecar(0);
@@ -117,7 +113,7 @@ async fn protection_ends_and_begins_under_a_client_and_covers_only_later_opens()
     before.write(0, b"more").await.unwrap();
 
     // The paused node may serve without a lease, so nothing is taken over from it.
-    set(&cluster, 1, "observe=false");
+    cluster.run(1, &["settings", "set", "observe=false"]).await.unwrap();
     cluster.wait_until("two armed nodes", 1, |status| says(status, "when node 1 has armed")).await.unwrap();
     let (other, _share) = cluster.connect(&client, 1).await.unwrap();
     assert_eq!(cluster.status(1).await.unwrap().shares, []);

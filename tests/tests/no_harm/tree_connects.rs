@@ -3,7 +3,7 @@
 
 use std::{
     fs,
-    os::unix::fs::{PermissionsExt, symlink},
+    os::unix::fs::symlink,
     path::{Path, PathBuf},
     process::Command,
     time::{Duration, Instant},
@@ -23,16 +23,12 @@ use super::budgets::{bytes_on_disk, two_users};
 use crate::{
     PROGRAM,
     common::{open_durable, separate, start_cluster},
+    moved_addresses::write_program,
     samba,
 };
 
 /// Shorter than the 15 s for which a tree connect is held at most.
 const AT_ONCE: Duration = Duration::from_secs(10);
-
-fn write_program(path: &Path, script: &str) {
-    fs::write(path, format!("#!/bin/sh\n{script}\n")).unwrap();
-    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
-}
 
 /// Installs a hook that ends with `status` at a `takeover`. Returns a function that counts these runs.
 fn count_takeovers(cluster: &Cluster, node: usize, status: u8) -> impl Fn() -> usize + use<> {
@@ -376,7 +372,7 @@ async fn a_tree_connect_does_not_wait_until_thousands_of_registry_shares_are_rea
 }
 
 /// The recovery has made another node the master of the tree connect's record.
-#[test(Samba, Ctdb, Ci)]
+#[test(Samba, Ctdb, Long)]
 async fn a_restarted_sidecar_knows_the_tree_connects_in_a_ctdb_cluster() {
     let options = ClusterOptions::with_ctdb(PROGRAM, samba()).with_time_for_sidecars();
     let mut cluster = Cluster::start(options).await.unwrap();
