@@ -20,9 +20,10 @@
 //! (`Config::lease_page`). The liveness thread writes that page, so the
 //! lease is renewed there even while this process is busy or loading its state after a restart.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use proto::pb::handles::v1 as pb;
 use proto::pb::handles::v1::attach_event::Event;
 use statedb::{Arbiter, Instance, Millis, Owner};
@@ -154,7 +155,7 @@ impl AttachPoint {
             ));
         }
         let (events, stream) = mpsc::channel(EVENTS_LEN);
-        let mut place = self.place();
+        let mut place = self.place.lock();
         match place.as_ref() {
             None => {
                 let (sender, streams) = mpsc::channel(STREAMS_LEN);
@@ -184,7 +185,7 @@ impl AttachPoint {
     ///
     /// If this incarnation is not attached.
     pub fn attached(&self, incarnation: u64) -> Result<Arc<Attached>, Status> {
-        let place = self.place();
+        let place = self.place.lock();
         let attached = place.as_ref().and_then(|occupant| occupant.attached.as_ref());
         let asks = |attached: &&Arc<Attached>| attached.owner.incarnation.0 == incarnation;
         attached.filter(asks).cloned().ok_or_else(|| self.gone())
@@ -213,7 +214,7 @@ impl AttachPoint {
     /// reattached by then, ends its lease.
     pub async fn expect_back(&self, owner: Owner) {
         tokio::time::sleep(RETURN_TIMEOUT).await;
-        if self.place().is_none() {
+        if self.place.lock().is_none() {
             warn!(incarnation = %owner.incarnation, "SMB server did not reattach; ending its service lease");
             self.lease.end(owner);
         }
@@ -221,7 +222,7 @@ impl AttachPoint {
 
     /// Ends an incarnation that the cluster has declared down.
     pub fn fence(&self, owner: Owner) {
-        let place = self.place();
+        let place = self.place.lock();
         let attached = place.as_ref().and_then(|occupant| occupant.attached.as_ref());
         if let Some(attached) = attached.filter(|attached| attached.owner == owner) {
             attached.ended.cancel();
@@ -235,7 +236,7 @@ impl AttachPoint {
             Replica::of(&self.raft).declare_down(owner).await;
             warn!(incarnation = %owner.incarnation, "SMB server detached");
         }
-        *self.place() = None;
+        *self.place.lock() = None;
     }
 
     /// Serves one instance. Returns the incarnation that the caller must declare down, if any.
@@ -393,13 +394,9 @@ impl AttachPoint {
     }
 
     fn set_attached(&self, attached: Option<Arc<Attached>>) {
-        if let Some(occupant) = self.place().as_mut() {
+        if let Some(occupant) = self.place.lock().as_mut() {
             occupant.attached = attached;
         }
-    }
-
-    fn place(&self) -> MutexGuard<'_, Option<AttachedInstance>> {
-        self.place.lock().expect("no holder of this lock can panic")
     }
 }
 

@@ -11,8 +11,9 @@
 //! - A slow listener delays nothing else: events that it does not read in time are dropped.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::registry::Registry;
 use proto::pb::events::v1 as pb;
@@ -96,7 +97,7 @@ impl EventRing {
     /// If the numbers of the events have a gap. A replica that numbers events differently from its peers must
     /// not report them.
     pub fn push(&self, events: Vec<Event>, unix_origin_ms: u64) {
-        self.kept().troubles.note_all(&events);
+        self.kept.lock().troubles.note_all(&events);
         self.replay(events, unix_origin_ms);
     }
 
@@ -110,7 +111,7 @@ impl EventRing {
         if events.is_empty() {
             return;
         }
-        let mut kept = self.kept();
+        let mut kept = self.kept.lock();
         for event in events {
             assert_eq!(event.sequence, kept.next(), "events follow each other");
             kept.bytes += bytes(&event);
@@ -124,7 +125,7 @@ impl EventRing {
     /// Drops all events, after the state was replaced by a snapshot. The events before the snapshot are
     /// unknown here.
     pub fn restart(&self, next: u64) {
-        let mut kept = self.kept();
+        let mut kept = self.kept.lock();
         (kept.first, kept.bytes) = (next, 0);
         kept.events.clear();
         self.next.send_replace(next);
@@ -140,7 +141,7 @@ impl EventRing {
     /// The counts of events that should never happen.
     #[must_use]
     pub fn troubles(&self) -> AnomalyCounts {
-        self.kept().troubles
+        self.kept.lock().troubles
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
@@ -157,20 +158,15 @@ impl EventRing {
     /// The kept events for which `is_wanted` returns true, in order. Blocks the thread that applies entries
     /// for less than a millisecond.
     pub fn find(&self, is_wanted: impl Fn(&Event) -> bool) -> Vec<Arc<DatedEvent>> {
-        self.kept().events.iter().filter(|dated| is_wanted(&dated.event)).cloned().collect()
+        self.kept.lock().events.iter().filter(|dated| is_wanted(&dated.event)).cloned().collect()
     }
 
     fn read(&self, position: u64) -> Result<Vec<Arc<DatedEvent>>, Missed> {
-        let kept = self.kept();
+        let kept = self.kept.lock();
         let first = kept.first;
         let skip = position.checked_sub(first).ok_or(Missed { first })?;
         let skip = usize::try_from(skip).unwrap_or(usize::MAX);
         Ok(kept.events.iter().skip(skip).take(READ_MAX).cloned().collect())
-    }
-
-    fn kept(&self) -> MutexGuard<'_, Kept> {
-        // Poisoning is harmless: the only panic under this lock ends the sidecar, and leaves valid events.
-        self.kept.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 }
 
@@ -359,7 +355,7 @@ mod tests {
         };
         let all = 2 * (EVENT_BYTES_MAX / path.len()) as u64;
         ring.push((0..all).map(delete).collect(), 0);
-        let kept = ring.kept();
+        let kept = ring.kept.lock();
         assert!(kept.bytes <= EVENT_BYTES_MAX && kept.first > 0);
         assert_eq!(
             (kept.next(), kept.bytes),

@@ -43,9 +43,10 @@ mod table;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use proto::pb::raft::v1 as pb;
@@ -692,12 +693,12 @@ impl Shared {
     fn responded(&self, owner: Owner, asked_at: LeaseInstant, response: LeaseResponse) {
         match response {
             LeaseResponse::LeaseGranted { quorum_age, lease } => {
-                *self.responded_at() = Some(LeaseInstant::now());
+                *self.responded_at.lock() = Some(LeaseInstant::now());
                 self.interim().granted(asked_at - quorum_age + lease);
                 self.lease.renewed().extend(owner, asked_at, quorum_age, lease);
             }
             LeaseResponse::Fenced => {
-                *self.responded_at() = Some(LeaseInstant::now());
+                *self.responded_at.lock() = Some(LeaseInstant::now());
                 self.lease.renewed().fence(owner);
             }
             LeaseResponse::RetryLater | LeaseResponse::NotLeader => {}
@@ -707,7 +708,7 @@ impl Shared {
     /// Whether the next heartbeat to `peer` requests a service lease. Only the leader is asked, as
     /// long as it responds. Otherwise all peers are asked, and forward the request.
     fn asks_for_lease(&self, peer: u64, now: LeaseInstant) -> bool {
-        let is_answered = self.responded_at().is_some_and(|responded_at| {
+        let is_answered = self.responded_at.lock().is_some_and(|responded_at| {
             now.since(responded_at)
                 < heartbeats::FORWARD_AFTER_HEARTBEATS * self.identity.timeouts.now().heartbeat_interval()
         });
@@ -797,7 +798,7 @@ impl Shared {
     /// The table, with the newest timeouts, peers and voters.
     fn table(&self) -> MutexGuard<'_, Table> {
         let voters = self.raft().map(|raft| raft.voters());
-        let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.lock();
         table.timeouts = self.identity.timeouts.now();
         table.set_nodes(self.identity.members.now().active().map(|(id, _)| id));
         if let Some(voters) = voters {
@@ -809,17 +810,9 @@ impl Shared {
     /// The endorsements, with the newest endorsers.
     fn interim(&self) -> MutexGuard<'_, Interim> {
         let raft = self.raft();
-        let mut interim = self.interim.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut interim = self.interim.lock();
         interim.set_endorsers(raft.map(|raft| raft.regular_nodes()).unwrap_or_default(), LeaseInstant::now());
         interim
-    }
-
-    fn forwards(&self) -> MutexGuard<'_, BTreeMap<u64, mpsc::Sender<Forwarded>>> {
-        self.forwards.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn responded_at(&self) -> MutexGuard<'_, Option<LeaseInstant>> {
-        self.responded_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

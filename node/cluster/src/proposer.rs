@@ -5,10 +5,11 @@
 //! either the decision, or that this incarnation is over.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Instant;
 
 use futures::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
 use statedb::{Command, FileChanging, LogId, Origin, Outcome, Owner, Rejection, Request, State};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
@@ -91,7 +92,7 @@ impl Proposer {
             return Ok((applied, Outcome::Rejected(Rejection::DiskFull)));
         }
         let file = self.raft.read(|state| state.only_file_of(&request));
-        let outstanding = Outstanding { proposer: self, sequence: self.sequences().begin() };
+        let outstanding = Outstanding { proposer: self, sequence: self.sequences.lock().begin() };
         let decided = tokio::select! {
             response = self.ask_until_answered(outstanding.sequence, &request) => response?,
             () = self.ended.cancelled() => return Err(RequestError::Ended),
@@ -143,7 +144,7 @@ impl Proposer {
     /// Retries a request with the same sequence until it has a response.
     async fn ask_until_answered(&self, sequence: u64, request: &Request) -> Result<Decided, RequestError> {
         let command = || {
-            let first_outstanding = self.sequences().first_outstanding();
+            let first_outstanding = self.sequences.lock().first_outstanding();
             let origin = Origin { owner: self.owner, sequence, first_outstanding };
             Command::FromSmbServer { origin, request: request.clone() }
         };
@@ -166,10 +167,6 @@ impl Proposer {
             Err(_) => Err(RequestError::ShuttingDown),
         }
     }
-
-    fn sequences(&self) -> MutexGuard<'_, Sequences> {
-        self.sequences.lock().expect("no holder of this lock can panic")
-    }
 }
 
 /// A sequence number in use. Dropping this value frees the number, also if the request is abandoned.
@@ -180,7 +177,7 @@ struct Outstanding<'a> {
 
 impl Drop for Outstanding<'_> {
     fn drop(&mut self) {
-        self.proposer.sequences().forget(self.sequence);
+        self.proposer.sequences.lock().forget(self.sequence);
     }
 }
 

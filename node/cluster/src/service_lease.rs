@@ -11,7 +11,7 @@
 
 use std::ops::{Add, Sub};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
@@ -19,6 +19,7 @@ use frame::page::now_ns;
 use frame::proc_stat::ProcStat;
 use frame::{BoundService, LeaseWriter, Mode, PageError};
 use nix::time::{ClockId, clock_gettime};
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
@@ -220,7 +221,7 @@ impl ServiceLease {
 
     /// The pauses between the renewals of this lease.
     pub fn pauses(&self) -> MutexGuard<'_, Pauses> {
-        self.pauses.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pauses.lock()
     }
 
     /// Resumes the lease that an earlier sidecar has left in the page at `path`, if the SMB service is still
@@ -273,7 +274,7 @@ impl ServiceLease {
             return None;
         }
         let owner = Owner { node, incarnation: Incarnation(lease.incarnation) };
-        *self.page() = Some(Page { writer, bound: Some(owner), has_lapsed: false });
+        *self.page.lock() = Some(Page { writer, bound: Some(owner), has_lapsed: false });
         self.until.send_replace(Some(until));
         self.owner.send_replace(Some(owner));
         info!(incarnation = %owner.incarnation, "resumed the lease of an SMB service that outlived the previous sidecar");
@@ -294,7 +295,7 @@ impl ServiceLease {
 
     /// Sets the page from which the SMB service reads its lease.
     pub fn show_in(&self, writer: LeaseWriter) {
-        let mut page = self.page();
+        let mut page = self.page.lock();
         let (bound, has_lapsed) = page.as_ref().map_or((None, false), |page| (page.bound, page.has_lapsed));
         *page = Some(Page { writer, bound, has_lapsed });
     }
@@ -309,7 +310,7 @@ impl ServiceLease {
             main_process,
             main_process_started_at: started_at,
         };
-        let mut page = self.page();
+        let mut page = self.page.lock();
         let until = *self.until.borrow();
         if let (Some(page), Some(until)) = (page.as_mut(), until)
             && *self.owner.borrow() == Some(owner)
@@ -321,7 +322,7 @@ impl ServiceLease {
 
     /// Revokes the lease in the page, which fences every process that serves under it.
     pub fn unbind(&self) {
-        if let Some(page) = self.page().as_mut() {
+        if let Some(page) = self.page.lock().as_mut() {
             page.unbind();
         }
     }
@@ -331,7 +332,8 @@ impl ServiceLease {
     #[must_use]
     pub fn main_process(&self) -> Option<u32> {
         let lease = self
-            .page()
+            .page
+            .lock()
             .as_ref()
             .filter(|page| page.writer.mode() != Some(Mode::Observe))?
             .writer
@@ -343,7 +345,7 @@ impl ServiceLease {
     /// is already the current incarnation.
     pub fn begin(&self, owner: Owner) {
         // The lock keeps an extension for the previous incarnation from racing with these two changes.
-        let _page = self.page();
+        let _page = self.page.lock();
         if *self.owner.borrow() != Some(owner) {
             self.until.send_replace(None);
             self.owner.send_replace(Some(owner));
@@ -358,7 +360,7 @@ impl ServiceLease {
 
     /// Like [`Self::end`]. Counts a fence if `is_declared_down` is true, or if the lease has already expired.
     fn end_as(&self, owner: Owner, is_declared_down: bool) -> Option<LeaseInstant> {
-        let mut page = self.page();
+        let mut page = self.page.lock();
         let ended =
             self.owner.send_if_modified(|current| current.take_if(|current| *current == owner).is_some());
         if !ended {
@@ -433,7 +435,7 @@ impl ServiceLease {
 
     fn offer(&self, owner: Owner, offered: LeaseInstant) {
         // The lock is held until the new expiry is set, so that [`Self::end`] cannot race with this.
-        let mut page = self.page();
+        let mut page = self.page.lock();
         if *self.owner.borrow() != Some(owner) {
             return;
         }
@@ -473,10 +475,6 @@ impl ServiceLease {
             let owner = *fenced.borrow_and_update();
             owner.into_iter().for_each(&fence);
         }
-    }
-
-    fn page(&self) -> MutexGuard<'_, Option<Page>> {
-        self.page.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

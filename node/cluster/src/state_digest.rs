@@ -17,9 +17,10 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use proto::pb::storage::v1 as pb;
 use statedb::store::StoreError;
@@ -106,7 +107,7 @@ impl Default for Digests {
 
 impl Digests {
     fn newest(&self) -> MutexGuard<'_, Newest> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// The newest digest. Only takes a lock that is held for a few instructions.

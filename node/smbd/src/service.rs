@@ -6,11 +6,12 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use frame::{Database, PageWriter, Reply, Request, TdbError};
+use parking_lot::Mutex;
 use samba::databases::{LocalDatabases, NonDurableOpen, PlaceError};
 use statedb::{DurableFileId, NodeState, Owner, ShareName, State};
 use steering::public_addresses::OwnAddresses;
@@ -262,7 +263,7 @@ impl SmbService {
     pub fn relaxed_shares(&self) -> Vec<String> {
         let Registrar { context, smbd, .. } = &*self.registrar;
         let node = context.replica.read(|state| state.node(context.replica.id()).map(|node| node.state));
-        let mut earlier = self.earlier_relaxed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut earlier = self.earlier_relaxed.lock();
         smbd.shares.relaxed(&match self.registrar.running() {
             Some(running) => {
                 earlier.clear();

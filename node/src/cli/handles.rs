@@ -1,11 +1,12 @@
 //! `holdfast handles`: the opens that survive the death of their node.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use daemon::config::Config;
+use parking_lot::Mutex;
 use proto::convert::close_reason;
 use proto::pb::ops::v1::{
     CloseHandleRequest, ClosedHandle, ExplainHandleRequest, ExplainHandleResponse, Found, HandlesRequest,
@@ -170,7 +171,7 @@ pub(super) async fn handles_json(
         let names = Arc::clone(names);
         // Samba's tools may take seconds to resolve a new SID.
         let documents = tokio::task::spawn_blocking(move || {
-            let mut names = names.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut names = names.lock();
             names.learn(opens.iter().map(|open| &*open.description.durable_owner.0));
             opens.iter().map(|open| open_json(open, clock, &names)).collect::<Vec<_>>()
         });

@@ -1,9 +1,9 @@
 //! The names of the nodes, in arguments and in text output. The API and the JSON output use ids.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::Context;
+use parking_lot::Mutex;
 use proto::pb::ops::v1::StatusResponse;
 
 use super::output::printable;
@@ -11,24 +11,20 @@ use super::output::printable;
 /// The names by id. A command talks to one cluster, so the names are not passed to each formatter.
 static NAMES: Mutex<BTreeMap<u64, String>> = Mutex::new(BTreeMap::new());
 
-fn names() -> MutexGuard<'static, BTreeMap<u64, String>> {
-    NAMES.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Remembers the names in a status.
 pub(super) fn learn(status: &StatusResponse) {
     let named = status.nodes.iter().filter(|node| !node.name.is_empty());
-    names().extend(named.map(|node| (node.node_id, printable(&node.name))));
+    NAMES.lock().extend(named.map(|node| (node.node_id, printable(&node.name))));
 }
 
 /// The name of a node, or "node 2" for one that has no name or was removed.
 pub(super) fn of(id: u64) -> String {
-    names().get(&id).cloned().unwrap_or_else(|| format!("node {id}"))
+    NAMES.lock().get(&id).cloned().unwrap_or_else(|| format!("node {id}"))
 }
 
 /// The id of the node that an argument names, by its name or by its id.
 pub(super) fn id(node: &str) -> anyhow::Result<u64> {
-    let named = || names().iter().find(|(_, name)| *name == node).map(|(id, _)| *id);
+    let named = || NAMES.lock().iter().find(|(_, name)| *name == node).map(|(id, _)| *id);
     let id = node.parse().ok().or_else(named);
     id.with_context(|| format!("the cluster has no node called {node:?}: see `holdfast nodes`"))
 }
@@ -37,7 +33,7 @@ pub(super) fn id(node: &str) -> anyhow::Result<u64> {
 pub(super) fn added_to(sentence: &str) -> String {
     let with_name = |(index, part): (usize, &str)| {
         let (id, rest) = part.split_at(part.find(|c: char| !c.is_ascii_digit()).unwrap_or(part.len()));
-        let name = id.parse().ok().filter(|_| index > 0).and_then(|id| names().get(&id).cloned());
+        let name = id.parse().ok().filter(|_| index > 0).and_then(|id| NAMES.lock().get(&id).cloned());
         name.map_or(part.to_owned(), |name| format!("{id} ({name}){rest}"))
     };
     let named = |text: &str| Vec::from_iter(text.split("node ").enumerate().map(with_name)).join("node ");
@@ -50,7 +46,7 @@ mod tests {
 
     #[test]
     fn only_a_whole_id_after_the_word_node_gets_its_name() {
-        names().insert(71, "files".to_owned());
+        NAMES.lock().insert(71, "files".to_owned());
         assert_eq!(
             added_to("71: node 71, node 712, node x, inode 71"),
             "71: node 71 (files), node 712, node x, inode 71"

@@ -8,13 +8,14 @@
 //! a client-supplied name cannot inject code.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::Context;
 use clap::Args;
 use daemon::api::http::{self, Answer, content, text};
 use hyper::header::{CONTENT_SECURITY_POLICY, HeaderValue, REFERRER_POLICY};
 use hyper::{StatusCode, Uri};
+use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use proto::pb::ops::v1::{ActivityRequest, HandlesRequest, Sample};
 use samba::user_names::UserNames;
@@ -155,7 +156,7 @@ impl Page {
         look_up: impl FnOnce(&mut UserNames) -> T + Send + 'static,
     ) -> anyhow::Result<T> {
         let names = Arc::clone(&self.user_names);
-        let look_up = move || look_up(&mut names.lock().unwrap_or_else(PoisonError::into_inner));
+        let look_up = move || look_up(&mut names.lock());
         Ok(tokio::task::spawn_blocking(look_up).await?)
     }
 

@@ -30,13 +30,14 @@ mod tickle;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cluster::replica::Replica;
 use cluster::service_lease::ServiceLease;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::SockaddrStorage;
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use proto::WireError;
@@ -98,7 +99,7 @@ impl IdleClients {
         debug!(node_id = %of, clients = connections.len(), "received client list from peer");
         trace!(node_id = %of, ?connections, "the clients of a peer");
         let channels = clients.iter().filter_map(Channel::decode).collect();
-        self.lists().insert(of, List { arrived_at: Instant::now(), connections, channels });
+        self.lists.lock().insert(of, List { arrived_at: Instant::now(), connections, channels });
         Ok(())
     }
 
@@ -128,10 +129,6 @@ impl IdleClients {
             machine = looked.await;
             list_to_others(&replica, machine.own.list(), &mut listed).await;
         }
-    }
-
-    fn lists(&self) -> MutexGuard<'_, BTreeMap<NodeId, List>> {
-        self.lists.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sends tickle ACKs for these connections, and resets the other channels of their clients.
@@ -219,7 +216,7 @@ impl Machine {
     /// Polls the local sockets, updates this node's client list, and sends the tickle ACKs that are due.
     /// `smb_server` is the main process of this machine's SMB service.
     fn look(&mut self, clients: &IdleClients, smb_server: Option<u32>) -> io::Result<()> {
-        let mut lists = clients.lists();
+        let mut lists = clients.lists.lock();
         lists.retain(|_, list| list.arrived_at.elapsed() < REMEMBERED_FOR && !list.connections.is_empty());
         if smb_server.is_none() && lists.is_empty() && self.own.list().is_empty() {
             return Ok(());

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::pin::pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use frame::proc_stat::ProcStat;
 use futures::future::join_all;
+use parking_lot::Mutex;
 use rustix::process::Signal;
 use smbd::process::processes;
 use support::mounts::{Mount, Mounts};
@@ -77,23 +77,25 @@ impl OwnMounts {
 
     /// The worst fault, if there is any.
     pub(crate) fn fault(&self) -> Option<Fault> {
-        self.faults().values().max_by_key(|fault| fault.may_be_local).cloned()
+        self.faults.lock().values().max_by_key(|fault| fault.may_be_local).cloned()
     }
 
     /// The points at which a new mount may do better.
     pub(crate) fn replaceable(&self) -> Vec<String> {
-        self.faults().values().filter(|fault| fault.may_be_local).map(|fault| fault.point.clone()).collect()
+        let faults = self.faults.lock();
+        faults.values().filter(|fault| fault.may_be_local).map(|fault| fault.point.clone()).collect()
     }
 
     /// Whether some mount has no fault.
     pub(crate) fn does_any_work(&self) -> bool {
-        self.points.iter().any(|point| self.faults().values().all(|fault| fault.point != *point))
+        self.points.iter().any(|point| self.faults.lock().values().all(|fault| fault.point != *point))
     }
 
     /// Whether a probe of each mount has ended with an error.
     pub(crate) fn are_all_dead(&self) -> bool {
         let has_failed = |fault: &&Fault| fault.may_be_local && !fault.text.ends_with(HANGS);
-        self.points.iter().all(|point| self.faults().values().filter(has_failed).any(|it| it.point == *point))
+        let faults = self.faults.lock();
+        self.points.iter().all(|point| faults.values().filter(has_failed).any(|it| it.point == *point))
     }
 
     /// Probes all mounts again and again.
@@ -118,13 +120,13 @@ impl OwnMounts {
                     Err(_) => {
                         let may_be_monitor = self.is_ceph
                             && began.elapsed() < MONITOR_TIMEOUT
-                            && !self.faults().contains_key(&(point.to_owned(), ATTRIBUTES));
+                            && !self.faults.lock().contains_key(&(point.to_owned(), ATTRIBUTES));
                         self.note(point, probe, HANGS, probe == STATFS && !may_be_monitor);
                     }
                 }
             };
             match result {
-                Ok(_) => drop(self.faults().remove(&(point.to_owned(), probe))),
+                Ok(_) => drop(self.faults.lock().remove(&(point.to_owned(), probe))),
                 Err(error) => self.note(point, probe, &error.to_string(), true),
             }
             sleep(PROBE_INTERVAL).await;
@@ -194,12 +196,8 @@ impl OwnMounts {
 
     fn note(&self, point: &str, probe: &'static str, why: &str, may_be_local: bool) {
         let text = format!("it cannot use the storage at {point}: {why}");
-        self.faults()
-            .insert((point.to_owned(), probe), Fault { point: point.to_owned(), text, may_be_local });
-    }
-
-    fn faults(&self) -> MutexGuard<'_, BTreeMap<(String, &'static str), Fault>> {
-        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
+        let fault = Fault { point: point.to_owned(), text, may_be_local };
+        self.faults.lock().insert((point.to_owned(), probe), fault);
     }
 }
 

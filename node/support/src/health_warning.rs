@@ -1,8 +1,8 @@
 //! What a part of this sidecar contributes to the verdict: warnings, findings and facts.
 
 use std::fmt::Display;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use proto::pb::ops::v1::{Cost, Facts, Finding, TakeoverStep};
 use tracing::warn;
 
@@ -140,14 +140,14 @@ impl HealthWarning {
     /// Replaces the conditions. Each is a sentence that names the remedy.
     pub fn set(&self, conditions: impl IntoIterator<Item = String>) {
         let conditions: Vec<_> = conditions.into_iter().collect();
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         conditions.iter().filter(|new| !known.contains(new)).for_each(|new| warn!("{new}"));
         *known = conditions;
     }
 
     /// The current conditions.
     pub fn get(&self) -> Vec<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 }
 

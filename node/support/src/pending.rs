@@ -2,11 +2,12 @@
 //! not reveal a hang.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use frame::page::now_ns;
+use parking_lot::Mutex;
 
 /// The operations of one kind that are in progress. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -48,7 +49,7 @@ impl Pending {
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<u64, u64>) -> T) -> T {
-        let mut began = self.0.began.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut began = self.0.began.lock();
         let result = change(&mut began);
         self.0.oldest.store(began.values().next().copied().unwrap_or(0), Ordering::Relaxed);
         result

@@ -4,9 +4,10 @@
 //! or request waits for a probe. A probe that hangs, or has no result yet, is itself reported as a finding.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use proto::pb::ops::v1::{Cost, Facts, Finding, Proof};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -170,7 +171,7 @@ impl Survey {
     }
 
     fn results(&self) -> MutexGuard<'_, Results> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

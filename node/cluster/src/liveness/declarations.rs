@@ -1,8 +1,8 @@
 //! The leader's declarations: which nodes are down.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use statedb::{NodeId, Owner};
 
 use super::detector::Detector;
@@ -45,7 +45,7 @@ impl Declarations {
         quorum_age: Duration,
         timeouts: &Timeouts,
     ) -> LeaseResponse {
-        let mut detector = self.detector();
+        let mut detector = self.detector.lock();
         let detector = of_term(&mut detector, leading, timeouts);
         let may_go_on = detector.heard(owner, LeaseInstant::now(), timeouts.node_down_after());
         // `is_up` is read under the detector's lock, so no declaration can race with this grant. A
@@ -69,13 +69,9 @@ impl Declarations {
         timeouts: &Timeouts,
         as_of: impl Fn(NodeId) -> LeaseInstant,
     ) -> Vec<Owner> {
-        let mut detector = self.detector();
+        let mut detector = self.detector.lock();
         let detector = of_term(&mut detector, leading, timeouts);
         detector.overdue(up, LeaseInstant::now(), timeouts.node_down_after(), as_of)
-    }
-
-    fn detector(&self) -> MutexGuard<'_, Option<(u64, Detector)>> {
-        self.detector.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

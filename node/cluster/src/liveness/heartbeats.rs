@@ -54,7 +54,7 @@ struct Sent {
 /// Sends heartbeats to one peer. Never returns.
 pub(super) async fn send(shared: Arc<Shared>, transport: Transport, peer: u64, address: String) {
     let (forward, mut forwarded) = mpsc::channel(FORWARDS_MAX);
-    shared.forwards().insert(peer, forward);
+    shared.forwards.lock().insert(peer, forward);
     let mut is_reached = true;
     loop {
         let hello = pb::Hello {
@@ -297,7 +297,7 @@ impl Shared {
         response: pb::HeartbeatResponse,
     ) -> impl Future<Output = pb::HeartbeatResponse> + use<> {
         let leader = self.table().leader(LeaseInstant::now());
-        let queue = leader.and_then(|leader| self.forwards().get(&leader).cloned());
+        let queue = leader.and_then(|leader| self.forwards.lock().get(&leader).cloned());
         // A later response could not extend the lease.
         let timeout = self.identity.timeouts.now().self_fence_after();
         async move {

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tracing::{info, warn};
 
 /// The target of all lines.
@@ -78,7 +78,7 @@ pub fn refused_connection(address: IpAddr, why: &dyn Display) {
 }
 
 fn log(refusals: &Mutex<Refusals>, who: &dyn Display, what: &str, why: &dyn Display) {
-    let mut refusals = refusals.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut refusals = refusals.lock();
     let (is_logged, missed) = refusals.count(who.to_string(), Instant::now());
     drop(refusals);
     if missed > 0 {

@@ -10,8 +10,9 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::access::{CertificateName, Role};
@@ -71,7 +72,7 @@ impl ConnectionLimits {
     #[must_use]
     pub fn admit(&self, remote: IpAddr) -> Permit {
         let (host, leaves) = (host(remote), CancellationToken::new());
-        let mut taken = self.lock();
+        let mut taken = self.0.lock();
         let of_host = taken.strangers.values().filter(|stranger| stranger.host == host).count();
         let leaving = if of_host >= UNAUTHENTICATED_OF_HOST_MAX {
             taken.strangers.iter().find(|(_, stranger)| stranger.host == host).map(|(number, _)| *number)
@@ -88,10 +89,6 @@ impl ConnectionLimits {
         taken.strangers.insert(number, Unauthenticated { host, leaves: leaves.clone() });
         drop(taken);
         Permit { limits: self.clone(), kind: Kind::Unauthenticated { number, leaves } }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Taken> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -147,7 +144,7 @@ impl Permit {
         let certificate = certificate.map(ToString::to_string);
         let limits = self.limits.clone();
         drop(self);
-        let mut taken = limits.lock();
+        let mut taken = limits.0.lock();
         if !is_node && taken.known >= KNOWN_MAX {
             return Err(TooMany::OfAll);
         }
@@ -167,7 +164,7 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut taken = self.limits.lock();
+        let mut taken = self.limits.0.lock();
         match &self.kind {
             // The entry is already gone if the connection was closed to make room for another.
             Kind::Unauthenticated { number, .. } => drop(taken.strangers.remove(number)),
@@ -207,7 +204,7 @@ mod tests {
             all.pop();
             known(&limits, name).expect("room again");
         }
-        assert!(limits.lock().of_certificates.is_empty());
+        assert!(limits.0.lock().of_certificates.is_empty());
     }
 
     fn is_lost(permit: &Permit) -> bool {
@@ -260,7 +257,7 @@ mod tests {
             drop(all);
         }
         drop((0..UNAUTHENTICATED_MAX).map(|_| admit(&limits, "10.1.0.2")).collect::<Vec<_>>());
-        let taken = limits.lock();
+        let taken = limits.0.lock();
         assert!(taken.strangers.is_empty());
         assert_eq!(taken.known, 0);
     }

@@ -7,10 +7,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt, Shared, TryFutureExt};
+use parking_lot::Mutex;
 use tokio::net::lookup_host;
 use tokio::time::Instant;
 
@@ -57,7 +58,7 @@ impl HostNames {
         resolve: impl Future<Output = io::Result<Addresses>> + Send + 'static,
     ) -> io::Result<Addresses> {
         let (known, resolving) = {
-            let mut names = self.lock();
+            let mut names = self.0.lock();
             let name = names.entry(name.to_owned()).or_default();
             name.resolving.take_if(|(since, _)| since.elapsed() > ANSWER_COUNTS_FOR);
             let (_, resolving) = name
@@ -67,7 +68,7 @@ impl HostNames {
         };
         let timeout = if known.is_empty() { Duration::MAX } else { RESOLVE_TIMEOUT };
         let Ok(resolved) = tokio::time::timeout(timeout, resolving.clone()).await else { return Ok(known) };
-        let mut names = self.lock();
+        let mut names = self.0.lock();
         let name = names.entry(name.to_owned()).or_default();
         name.resolving.take_if(|(_, newest)| newest.ptr_eq(&resolving));
         match resolved {
@@ -78,10 +79,6 @@ impl HostNames {
             Err(_) if !known.is_empty() => Ok(known),
             Err(error) => Err(io::Error::new(error.kind(), error)),
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, HostName>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

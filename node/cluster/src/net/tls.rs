@@ -24,10 +24,11 @@ use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, ensure};
+use parking_lot::Mutex;
 use proto::pb::ops::v1::{Cost, Finding};
 use support::error_chain::chain;
 use support::health_warning::{HealthWarning, finding};
@@ -236,7 +237,7 @@ impl Tls {
 
     /// Problems with the files, and an expiry that no renewal has prevented.
     pub fn findings(&self) -> Vec<Finding> {
-        let problem = self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let problem = self.problem.lock().clone();
         let left = self.valid_for();
         let failure = self.serial_to_renew().and(self.renewal_failure.get().pop());
         // A short-lived certificate must get its chance to be renewed first.
@@ -312,7 +313,7 @@ impl Tls {
                 Some(problem)
             }
         };
-        *self.problem.lock().unwrap_or_else(PoisonError::into_inner) = problem;
+        *self.problem.lock() = problem;
     }
 
     fn current(&self) -> Arc<Credentials> {

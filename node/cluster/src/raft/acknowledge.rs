@@ -22,10 +22,10 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft::storage::IOFlushed;
+use parking_lot::Mutex;
 use statedb::{Command, Durability, Request};
 use support::pending::{Operation, Pending};
 use tokio::sync::watch;
@@ -148,7 +148,7 @@ impl Acknowledgements {
         may_be_early: bool,
         callback: IOFlushed<TypeConfig>,
     ) -> (u64, bool) {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         waiting.appended += 1;
         let number = waiting.appended;
         waiting.unsynced.push_back(Unsynced { number, len, _sync: self.syncs.begin() });
@@ -162,14 +162,14 @@ impl Acknowledgements {
 
     /// Notes that all appends are written to the log, and acknowledges those that need not wait for a sync.
     pub(super) fn written(&self) {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         waiting.appends.iter_mut().for_each(|append| append.is_written = true);
         self.release(&mut waiting);
     }
 
     /// Notes that an append is synced, and with it all earlier ones.
     pub(super) fn synced(&self, number: u64) {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         let synced = waiting.appends.iter_mut().take_while(|append| append.number <= number);
         synced.for_each(|append| append.is_synced = true);
         while let Some(Unsynced { len, .. }) = waiting.unsynced.pop_front_if(|oldest| oldest.number <= number)
@@ -181,7 +181,7 @@ impl Acknowledgements {
 
     /// Notes that the log cannot be synced. No entry is acknowledged any more.
     pub(super) fn failed(&self, mut error: impl FnMut() -> std::io::Error) {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         waiting.is_early = false;
         waiting.appends.drain(..).for_each(|append| append.callback.io_completed(Err(error())));
     }
@@ -198,7 +198,7 @@ impl Acknowledgements {
 
     /// Sets whether entries may be acknowledged before they are synced.
     pub(super) fn set_early(&self, is_early: bool) {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         waiting.is_early = is_early;
         self.release(&mut waiting);
     }
@@ -217,10 +217,6 @@ impl Acknowledgements {
 
     fn advance(&self, next: u64) {
         self.next.send_if_modified(|known| std::mem::replace(known, next.max(*known)) < next);
-    }
-
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -12,7 +12,7 @@
 //! A canary, sync or probe that is still pending after `stalled_after` is reported in the node's `Stalls`.
 
 use std::convert::Infallible;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::{SinkExt, StreamExt, future};
@@ -55,14 +55,14 @@ async fn commit_canaries(raft: &RaftNode) {
         };
         raft.applied_through(log_id.index).await;
         drop(canary);
-        *raft.canaries.applied_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *raft.canaries.applied_at.lock() = Some(Instant::now());
         sleep(INTERVAL).await;
     }
 }
 
 async fn probe(raft: &RaftNode, peer: u64) {
     let pending = &Pending::default();
-    raft.canaries.probes.lock().unwrap_or_else(PoisonError::into_inner).insert(peer, pending.clone());
+    raft.canaries.probes.lock().insert(peer, pending.clone());
     // Declared outside the loop, so that a reconnect does not reset the probe's age.
     let mut unanswered = None;
     loop {
@@ -94,7 +94,7 @@ async fn probe_on_one_stream(
 /// The checks that are overdue. The liveness thread calls this, so it waits for nothing.
 pub(super) fn stalls(raft: &RaftNode) -> Stalls {
     let stalled_after = raft.timeouts().now().stalled_after();
-    let probes = raft.canaries.probes.lock().unwrap_or_else(PoisonError::into_inner);
+    let probes = raft.canaries.probes.lock();
     let probes = probes.iter().filter(|(_, probe)| probe.age() >= stalled_after);
     Stalls {
         commit: raft.canaries.commit.age() >= stalled_after,

@@ -1,10 +1,10 @@
 //! Forwards proposals from a follower to the leader over a peer stream.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::{SinkExt, StreamExt};
+use parking_lot::Mutex;
 use proto::pb::raft::v1 as pb;
 use proto::pb::storage::v1 as stored;
 use support::error_chain::chain;
@@ -150,7 +150,7 @@ struct InFlight(Mutex<HashMap<u64, Responder>>);
 
 impl InFlight {
     fn begin(&self, id: u64, responder: Responder) {
-        let mut proposals = self.lock();
+        let mut proposals = self.0.lock();
         if proposals.len() >= IN_FLIGHT_LEN {
             proposals.retain(|_, responder| !responder.is_closed());
         }
@@ -159,12 +159,8 @@ impl InFlight {
 
     fn end(&self, response: pb::ProposeResponse) {
         // The receiver is gone if the caller has given up.
-        if let Some(responder) = self.lock().remove(&response.id) {
+        if let Some(responder) = self.0.lock().remove(&response.id) {
             let _ = responder.send(Ok(response));
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Responder>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

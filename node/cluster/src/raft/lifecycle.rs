@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use openraft::SnapshotPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use statedb::store::StoreError;
 use statedb::store::applied::AppliedStore;

@@ -13,11 +13,12 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
+use parking_lot::Mutex;
 use statedb::store::StoreError;
 use statedb::store::election::ElectionStore;
 use statedb::store::log::{self, OnSynced, Position};
@@ -46,11 +47,11 @@ pub(super) struct LastPosition(Mutex<Option<Position>>);
 impl LastPosition {
     /// `None` if the log is empty.
     pub(super) fn get(&self) -> Option<Position> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 
     fn set(&self, last: Option<Position>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = last;
+        *self.0.lock() = last;
     }
 }
 
@@ -119,10 +120,6 @@ impl LogStorage {
         os::run_blocking(move || write(&election)).await.map_err(|error| self.failed(error))
     }
 
-    fn recent(&self) -> MutexGuard<'_, Recent> {
-        self.recent.lock().expect("no holder of this lock can panic")
-    }
-
     fn read(&self, range: impl RangeBounds<u64>, payload_len_max: usize) -> io::Result<Vec<Entry>> {
         let start = match range.start_bound() {
             Bound::Included(index) => *index,
@@ -134,7 +131,7 @@ impl LogStorage {
             Bound::Excluded(index) => *index,
             Bound::Unbounded => u64::MAX,
         };
-        if let Some(entries) = self.recent().read(start..end, payload_len_max) {
+        if let Some(entries) = self.recent.lock().read(start..end, payload_len_max) {
             return Ok(entries);
         }
         let entries = self.store.read(start..end, payload_len_max).map_err(|error| self.failed(error))?;
@@ -318,7 +315,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         };
         written.map_err(|error| self.failed(error))?;
         self.last.set(last);
-        self.recent().append(entries);
+        self.recent.lock().append(entries);
         self.acknowledgements.written();
         Ok(())
     }
@@ -334,7 +331,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
             );
             return Err(io::Error::other(lost));
         }
-        self.recent().truncate_after(keep.map(|keep| keep.index));
+        self.recent.lock().truncate_after(keep.map(|keep| keep.index));
         let next = next_index(keep);
         self.keep([Change::Truncate { from: next }]);
         self.synced(|store, on_synced| store.truncate_after(keep, on_synced)).await?;
@@ -347,7 +344,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         // purged ≤ applied on disk: the stored state must have the effects of an entry before the log drops
         // it.
         self.applied.store_through(upto.index).await?;
-        self.recent().purge(upto.index);
+        self.recent.lock().purge(upto.index);
         self.acknowledgements.purged(upto.index + 1);
         self.keep([Change::Purge(position(&upto))]);
         // Do not wait for the sync. If a crash undoes the purge, the log only has extra entries.

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::Precondition;
@@ -277,7 +277,7 @@ fn is_settled(raft: &RaftNode, members: &Members) -> bool {
     let are_committed = *raft.membership().committed().membership().get_joint_config() == members.voters.0;
     let leading = leading.filter(|_| are_committed && members.has_regular_voters());
     let now = leading.map(|leading| (leading.term, members.voters.clone()));
-    let mut unchanged = raft.unchanged.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut unchanged = raft.unchanged.lock();
     if unchanged.as_ref().map(|(before, _)| before) != now.as_ref() {
         *unchanged = now.map(|now| (now, std::time::Instant::now()));
     }

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
@@ -20,6 +20,7 @@ use openraft::raft::{
 };
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{OptionalSend, RaftNetworkFactory};
+use parking_lot::Mutex;
 use prost::Message;
 use proto::pb::raft::v1 as pb;
 use proto::pb::raft::v1::raft_client::RaftClient;
@@ -113,11 +114,11 @@ struct Acknowledged(Arc<Mutex<(u64, Option<LogId>)>>);
 
 impl Acknowledged {
     fn newest(&self) -> (u64, Option<LogId>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 
     fn forget(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (0, None);
+        *self.0.lock() = (0, None);
     }
 
     /// Records a follower's response to the leader of `term`. Fails if the follower has lost an entry that it
@@ -131,7 +132,7 @@ impl Acknowledged {
     ) -> Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>> {
         match &answer {
             Ok(upto) => {
-                let mut newest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut newest = self.0.lock();
                 *newest = (*newest).max((term, *upto));
             }
             Err(StreamAppendError::Conflict(expected)) => {
@@ -179,7 +180,7 @@ impl Peers {
     fn connections(&self, peer: u64) -> Option<Arc<Connections>> {
         let Shared { transport, envelopes, connections, runtime, silence_max, .. } = &*self.shared;
         let members = envelopes.identity.members.now();
-        let mut connections = connections.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut connections = connections.lock();
         connections.retain(|id, known| members.get(*id).is_some_and(|node| node.address == known.address));
         if !connections.contains_key(&peer) && peer != envelopes.identity.id {
             let _runtime = runtime.enter();
@@ -196,10 +197,6 @@ impl Peers {
     fn channel(&self, peer: u64, address: &str) -> Option<Channel> {
         let endpoint = endpoint(address, self.shared.silence_max).ok()?;
         Some(self.shared.transport.channel(&endpoint, address, Some(peer)))
-    }
-
-    fn acknowledged(&self) -> MutexGuard<'_, BTreeMap<u64, Acknowledged>> {
-        self.shared.acknowledged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Which entries the peers still need.
@@ -249,13 +246,13 @@ impl Peers {
 
     /// The newest entry that a peer has acknowledged to this node, as far as this process remembers.
     pub(super) fn acknowledged_by(&self, peer: u64) -> Option<u64> {
-        self.acknowledged().get(&peer)?.newest().1.map(|newest| newest.index)
+        self.shared.acknowledged.lock().get(&peer)?.newest().1.map(|newest| newest.index)
     }
 
     /// Discards what all peers have acknowledged, because this node has to be rebuilt. The cluster may have
     /// replaced these entries.
     pub(super) fn forget_acknowledged(&self) {
-        self.acknowledged().values().for_each(Acknowledged::forget);
+        self.shared.acknowledged.lock().values().for_each(Acknowledged::forget);
     }
 
     fn peer(&self, peer: u64, channel: Channel) -> Peer {
@@ -270,7 +267,7 @@ impl Peers {
             target,
             peers: self.clone(),
             peer_stream: ReplicationStream::default(),
-            acknowledged: self.acknowledged().entry(target).or_default().clone(),
+            acknowledged: self.shared.acknowledged.lock().entry(target).or_default().clone(),
             silence_max: self.shared.silence_max,
             is_reached: true,
         }

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{RaftMetrics, ServerState};
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 use proto::convert::required;
@@ -158,13 +159,9 @@ pub(crate) struct Proposals {
 }
 
 impl Proposals {
-    fn clock(&self) -> std::sync::MutexGuard<'_, LeaderClock> {
-        self.clock.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn stamp(&self, leading: Leading, applied: &AppliedState) -> Timestamp {
         let newest_applied = applied.newest_time();
-        self.clock().stamp(leading, newest_applied, Instant::now())
+        self.clock.lock().stamp(leading, newest_applied, Instant::now())
     }
 }
 
@@ -183,7 +180,7 @@ impl Canaries {
     /// The time since this node has last applied a canary of its own. `None` before the first.
     #[must_use]
     pub fn age(&self) -> Option<Duration> {
-        self.applied_at.lock().unwrap_or_else(PoisonError::into_inner).map(|at| at.elapsed())
+        self.applied_at.lock().map(|at| at.elapsed())
     }
 }
 
@@ -289,7 +286,7 @@ impl RaftNode {
             // commits.
             (term, metrics.last_applied.is_some_and(|applied| applied.leader_id.term == term))
         };
-        let since = self.proposals.clock().leads_in(term, Instant::now());
+        let since = self.proposals.clock.lock().leads_in(term, Instant::now());
         Some(Leading { term, since, caught_up })
     }
 

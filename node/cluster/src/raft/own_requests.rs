@@ -5,8 +5,8 @@
 //! the response for a moment.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use statedb::{Command, LogId, Outcome, Owner};
 use tokio::sync::oneshot;
 
@@ -26,7 +26,7 @@ impl OwnRequests {
     pub(super) async fn decided(&self, command: &Command) -> (LogId, Outcome) {
         let Some(key) = key(command) else { return std::future::pending().await };
         let (responder, responded) = oneshot::channel();
-        self.lock().insert(key, responder);
+        self.0.lock().insert(key, responder);
         let _expected = Expected { requests: self, key };
         match responded.await {
             Ok(decided) => decided,
@@ -37,11 +37,7 @@ impl OwnRequests {
 
     /// Removes the waiter for a command's entry, if there is one, and returns its response channel.
     pub(super) fn take(&self, command: &Command) -> Option<Responder> {
-        self.lock().remove(&key(command)?)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Responder>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().remove(&key(command)?)
     }
 }
 
@@ -65,7 +61,7 @@ struct Expected<'a> {
 
 impl Drop for Expected<'_> {
     fn drop(&mut self) {
-        self.requests.lock().remove(&self.key);
+        self.requests.0.lock().remove(&self.key);
     }
 }
 

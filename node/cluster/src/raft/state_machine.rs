@@ -6,13 +6,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError, RwLock, TryLockError};
+use std::sync::{Arc, PoisonError, RwLock, TryLockError};
 use std::time::{Duration, Instant};
 
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
+use parking_lot::Mutex;
 use prost::Message;
 use proto::WireError;
 use proto::convert::{decode_stored, required};
@@ -236,11 +237,11 @@ impl AppliedState {
 
     /// Whether an incarnation is up.
     pub(super) fn is_up(&self, owner: Owner) -> bool {
-        self.up.lock().unwrap_or_else(PoisonError::into_inner).get(&owner.node) == Some(&owner.incarnation)
+        self.up.lock().get(&owner.node) == Some(&owner.incarnation)
     }
 
     fn set_up(&self, up: BTreeMap<NodeId, Incarnation>) {
-        *self.up.lock().unwrap_or_else(PoisonError::into_inner) = up;
+        *self.up.lock() = up;
     }
 
     pub(super) fn watch(&self) -> watch::Receiver<Option<statedb::LogId>> {

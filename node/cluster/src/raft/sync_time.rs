@@ -1,8 +1,8 @@
 //! Measures how long this node's disk takes to sync the log.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
 use support::metrics::latencies;
 
@@ -46,7 +46,7 @@ impl SyncTimes {
     }
 
     fn at<T>(&self, now: Instant, use_halves: impl FnOnce(&mut Halves) -> T) -> T {
-        let mut halves = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut halves = self.recent.lock();
         let age = now.saturating_duration_since(halves.begun_at);
         if age >= REMEMBERED_FOR / 2 {
             let before = if age < REMEMBERED_FOR { halves.longest } else { Duration::ZERO };

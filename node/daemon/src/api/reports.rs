@@ -4,9 +4,10 @@
 //! includes them only if the requester lacks their current version. They are compared only after a change.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use proto::pb::ops::v1::{Facts, NodeReport};
 use statedb::NodeId;
 use support::os;
@@ -42,14 +43,14 @@ pub(super) struct Received {
 impl Reports {
     /// The version of `node`'s facts that is cached here. 0 if none are cached.
     pub(super) fn facts_version(&self, node: NodeId) -> u64 {
-        self.known().of_nodes.get(&node).map_or(0, |received| received.report.facts_version)
+        self.known.lock().of_nodes.get(&node).map_or(0, |received| received.report.facts_version)
     }
 
     /// Replaces all cached reports with `reports`. `asked_at` is when they were requested.
     pub(super) async fn replace(&self, reports: BTreeMap<NodeId, NodeReport>, asked_at: Instant) {
         let now_ms = os::unix_ms();
         let asked_ms = now_ms.saturating_sub(statedb::Millis::from(asked_at.elapsed()).0);
-        let Known { of_nodes: before, mut differences } = self.known().clone();
+        let Known { of_nodes: before, mut differences } = self.known.lock().clone();
         let mut is_changed = !before.keys().eq(reports.keys());
         let received = reports.into_iter().map(|(node, mut report)| {
             let facts = std::mem::take(&mut report.facts);
@@ -68,18 +69,14 @@ impl Reports {
             let compare = move || facts::compare(all.iter().map(|(node, facts)| (*node, &facts[..])));
             differences = os::run_blocking(compare).await.into();
         }
-        *self.known() = Known { of_nodes, differences };
+        *self.known.lock() = Known { of_nodes, differences };
     }
 
     /// The reports that have not expired, and the differences between them.
     pub(super) fn current(&self) -> (BTreeMap<NodeId, Received>, Arc<[Difference]>) {
-        let Known { mut of_nodes, differences } = self.known().clone();
+        let Known { mut of_nodes, differences } = self.known.lock().clone();
         of_nodes.retain(|_, received| received.asked_at.elapsed() < AGE_MAX);
         (of_nodes, differences)
-    }
-
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -130,7 +127,7 @@ mod tests {
             let report =
                 NodeReport { unix_ms: os::unix_ms().saturating_add_signed(ahead_ms), ..report(1, None) };
             reports.replace([(NodeId(1), report)].into(), Instant::now() - Duration::from_secs(2)).await;
-            let measured = reports.known().of_nodes[&NodeId(1)].clock_ahead_ms;
+            let measured = reports.known.lock().of_nodes[&NodeId(1)].clock_ahead_ms;
             // The clocks run on between their readings, and these are rounded.
             let error_max = began.elapsed().as_millis() + 2;
             assert!(u128::from(measured.abs_diff(expected)) <= error_max, "{ahead_ms}: {measured}");

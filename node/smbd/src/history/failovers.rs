@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use cluster::history::{FailoverProgress, OpenResult, ReplicatedHistory};
 use cluster::raft::AppliedEntry;
 use cluster::replica::Replica;
+use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use proto::pb::ops::v1::{Failover, FailoverCause as Cause, FailoverStepKind as StepKind};
@@ -58,9 +58,11 @@ impl FailoverReports {
     pub(super) fn add(&self, entry: &AppliedEntry) {
         for progress in &entry.failovers {
             match progress {
-                FailoverProgress::Began(cause) => *self.kept().counts.deaths.entry(*cause).or_default() += 1,
+                FailoverProgress::Began(cause) => {
+                    *self.kept.lock().counts.deaths.entry(*cause).or_default() += 1
+                }
                 FailoverProgress::Resolved(index, result) => {
-                    *self.kept().counts.opens.entry(*result).or_default() += 1;
+                    *self.kept.lock().counts.opens.entry(*result).or_default() += 1;
                     let Transition { open, kind, subject: Subject { share, path, .. } } =
                         &entry.transitions[*index];
                     if let TransitionKind::Closed { reason: Some(CloseReason::Dirty), .. } = kind {
@@ -89,7 +91,7 @@ impl FailoverReports {
 
     /// Records that this node has placed orphans. `failovers` has the id of each orphan's failover.
     pub fn placed(&self, failovers: impl IntoIterator<Item = u64>) {
-        let here = &mut self.kept().here;
+        let here = &mut self.kept.lock().here;
         failovers.into_iter().for_each(|failover| here.entry(failover).or_default().placed += 1);
         while here.len() > FAILOVERS_MAX {
             here.pop_first();
@@ -98,7 +100,7 @@ impl FailoverReports {
 
     /// Reports the placed orphans to the other nodes. Call it when no orphan is left to place.
     pub fn all_placed(&self) {
-        let mut kept = self.kept();
+        let mut kept = self.kept.lock();
         let Kept { here, unreported, .. } = &mut *kept;
         for (failover, here) in here.iter_mut().filter(|(_, here)| here.placed > here.reported) {
             here.reported = here.placed;
@@ -109,7 +111,7 @@ impl FailoverReports {
 
     /// Records that this node has admitted a client.
     pub fn admitted(&self) {
-        let mut kept = self.kept();
+        let mut kept = self.kept.lock();
         let Kept { here, unreported, .. } = &mut *kept;
         for (failover, here) in here.iter_mut().filter(|(_, here)| !here.has_admitted) {
             here.has_admitted = true;
@@ -131,7 +133,7 @@ impl FailoverReports {
     }
 
     pub(super) fn register_metrics(&self, registry: &mut Registry, history: &ReplicatedHistory) {
-        let FailoverCounts { deaths, opens } = self.kept().counts.clone();
+        let FailoverCounts { deaths, opens } = self.kept.lock().counts.clone();
         let causes = [
             ("silent", Cause::Silent),
             ("ended", Cause::Ended),
@@ -183,12 +185,7 @@ impl FailoverReports {
     }
 
     fn take_unreported(&self) -> Vec<(u64, ObservationKind)> {
-        std::mem::take(&mut self.kept().unreported)
-    }
-
-    fn kept(&self) -> MutexGuard<'_, Kept> {
-        // Poisoning is harmless: the history is only informational.
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        std::mem::take(&mut self.kept.lock().unreported)
     }
 }
 

@@ -7,9 +7,10 @@
 //! Both are kept in memory, and lost at a restart. Lost opens are in [`cluster::history`].
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use cluster::raft::AppliedEntry;
+use parking_lot::{Mutex, MutexGuard};
 use proto::pb::ops::v1::Found;
 use statedb::{CloseReason, DurableFileId, Open, Subject, TransitionKind};
 use support::os::unix_ms;
@@ -129,7 +130,7 @@ impl OpenHistory {
     }
 
     fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

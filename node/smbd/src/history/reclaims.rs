@@ -1,9 +1,9 @@
 //! Counts the outcomes of disconnected opens.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
@@ -42,7 +42,7 @@ impl Default for Reclaims {
 
 impl Reclaims {
     pub(super) fn register_metrics(&self, registry: &mut Registry) {
-        let reclaimed = self.by_node().values().sum();
+        let reclaimed = self.reclaimed.lock().values().sum();
         let results = [
             ("reclaimed", reclaimed),
             ("expired", self.expired.get()),
@@ -61,18 +61,14 @@ impl Reclaims {
     /// How many opens were reclaimed through one node.
     #[must_use]
     pub fn reclaimed_through(&self, node: NodeId) -> u64 {
-        self.by_node().get(&node).copied().unwrap_or(0)
-    }
-
-    fn by_node(&self) -> MutexGuard<'_, BTreeMap<NodeId, u64>> {
-        self.reclaimed.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reclaimed.lock().get(&node).copied().unwrap_or(0)
     }
 
     /// Counts the outcome of a transition.
     pub(super) fn add(&self, transition: &Transition) {
         match transition.kind {
             TransitionKind::Reclaimed { by, left: Millis(left) } => {
-                *self.by_node().entry(by.node).or_default() += 1;
+                *self.reclaimed.lock().entry(by.node).or_default() += 1;
                 self.margin.observe(Duration::from_millis(left).as_secs_f64());
             }
             TransitionKind::Closed { reason: Some(reason), loss: Loss::Client } => match reason {

@@ -8,13 +8,14 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::io;
-use std::sync::{Arc, Mutex as SyncMutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::proposer::Proposer;
 use cluster::replica::Registered;
 use cluster::service_lease::LeaseInstant;
 use frame::NodeSlot;
+use parking_lot::Mutex as SyncMutex;
 use proto::pb::ops::v1::{Cost, Finding};
 use samba::config::ConfigError;
 use statedb::{Instance, NodeState, Owner};
@@ -628,11 +629,11 @@ impl Registrar {
     }
 
     fn has_ended(&self, instance: Instance) -> bool {
-        self.ended.lock().expect("no holder of this lock can panic").contains(&instance)
+        self.ended.lock().contains(&instance)
     }
 
     fn remember_ended(&self, instance: Instance) {
-        let mut ended = self.ended.lock().expect("no holder of this lock can panic");
+        let mut ended = self.ended.lock();
         if ended.len() >= ENDED_INSTANCES_MAX {
             ended.pop_first();
         }

@@ -23,13 +23,14 @@ mod scavenger;
 mod shared_records;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use cluster::proposer::RequestError;
 use frame::{Database, Intent, RecordKey, Reply};
 use futures::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
 use samba::records::{BrlockEntry, OpenGlobal, ServerId, SharedRecord};
 use samba::{CaptureResult, OpenImage};
 use statedb::{
@@ -108,7 +109,7 @@ impl Capture {
     /// loss of the connection. The reconciler rewrites their records. Idempotent.
     pub(crate) async fn process_ended(&self, process: u32) -> Result<(), RequestError> {
         let mut served = self.opens.index().of_process(process);
-        let last_disconnected = self.last_disconnected().get(&process).copied();
+        let last_disconnected = self.last_disconnected.lock().get(&process).copied();
         // A process that exits normally disconnects its tree connects first.
         if !self.gate.entered(process).is_empty() {
             self.crashed_processes.report_stale_locks();
@@ -120,7 +121,7 @@ impl Capture {
         let served = stream::iter(served).map(Ok);
         served.try_for_each_concurrent(DISCONNECT_CONCURRENCY, disconnect).await?;
         // Until this entry is removed, a client that wants to reclaim the open waits.
-        self.last_disconnected().remove(&process);
+        self.last_disconnected.lock().remove(&process);
         Ok(())
     }
 
@@ -132,11 +133,7 @@ impl Capture {
 
     /// Whether a process has begun to disconnect its opens, because its client is gone.
     pub(crate) fn disconnects_opens(&self, process: u32) -> bool {
-        self.last_disconnected().contains_key(&process)
-    }
-
-    fn last_disconnected(&self) -> MutexGuard<'_, BTreeMap<u32, DurableFileId>> {
-        self.last_disconnected.lock().expect("no holder of this lock can panic")
+        self.last_disconnected.lock().contains_key(&process)
     }
 
     /// Disconnects an open of a process that has exited, and has the reconciler rewrite its records. The last
@@ -468,7 +465,7 @@ impl Capture {
         if let Some(disconnected) = disconnected {
             let (_, outcome) = disconnected?;
             debug!(durable_file_id = %id, %outcome, "disconnected an open");
-            self.last_disconnected().insert(process, id);
+            self.last_disconnected.lock().insert(process, id);
             self.mark_disconnected(id, &outcome);
         }
         Ok(())

@@ -8,9 +8,10 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::LazyLock;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::RwLock;
 use tokio::time::{Instant, sleep};
 
@@ -70,16 +71,12 @@ impl GroupCommit {
 
     /// Counts a request as in progress. Also returns whether enough requests are concurrent to form a group.
     fn begin(&self) -> (InProgress<'_>, bool) {
-        let (mut requests, now) = (self.requests(), Instant::now());
+        let (mut requests, now) = (self.requests.lock(), Instant::now());
         requests.in_progress += 1;
         if requests.in_progress >= CONCURRENT_MIN {
             requests.concurrent_until = now + CONCURRENT_FOR;
         }
         (InProgress(self), now < requests.concurrent_until)
-    }
-
-    fn requests(&self) -> MutexGuard<'_, Requests> {
-        self.requests.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -88,7 +85,7 @@ struct InProgress<'a>(&'a GroupCommit);
 
 impl Drop for InProgress<'_> {
     fn drop(&mut self) {
-        self.0.requests().in_progress -= 1;
+        self.0.requests.lock().in_progress -= 1;
     }
 }
 
@@ -174,13 +171,13 @@ mod tests {
         let requests = (0..12).map(|number| {
             let (group, order) = (Arc::clone(&group), Arc::clone(&order));
             let propose = async move || {
-                order.lock().expect("nothing panics").push(number);
+                order.lock().push(number);
                 sleep(COMMIT).await;
             };
             tokio::spawn(async move { group.run(propose).await })
         });
         join_all(requests).await;
-        assert_eq!(*order.lock().expect("nothing panics"), Vec::from_iter(0..12));
+        assert_eq!(*order.lock(), Vec::from_iter(0..12));
     }
 
     #[tokio::test(start_paused = true)]

@@ -7,7 +7,7 @@ mod file_locks;
 mod index;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex as SyncMutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::proposer::{Decided, Proposer, RequestError};
@@ -15,6 +15,7 @@ use cluster::raft::{COMMAND_LEN_MAX, StateChange};
 use cluster::replica::Replica;
 use frame::{Database, RecordKey};
 use futures::{StreamExt, stream};
+use parking_lot::{Mutex as SyncMutex, MutexGuard};
 use samba::records::{
     Holder, LockingRecord, OpenGlobal, ShareModes, SharedRecord, file_key, open_global_key,
 };
@@ -109,7 +110,7 @@ impl LocalOpens {
 
     /// The opens as they are now.
     pub(crate) fn index(&self) -> MutexGuard<'_, OpenIndex> {
-        self.index.lock().expect("no holder of this lock can panic")
+        self.index.lock()
     }
 
     /// Whether this node has an open, connected or disconnected, and its process is not exiting.

@@ -6,13 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use std::{fs, io};
 
 use frame::proc_stat::ProcStat;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, Signal, pidfd_getfd, pidfd_open, pidfd_send_signal};
@@ -65,7 +66,7 @@ impl Processes {
     /// If there is no such process, or it does not belong to this `smbd`. The id may have been reused for an
     /// unrelated process, which `Self::kill_all` must not kill.
     pub fn watch(self: &Arc<Self>, pid: u32) -> io::Result<Option<impl Future<Output = ()> + use<>>> {
-        let mut living = self.living();
+        let mut living = self.living.lock();
         if living.contains_key(&pid) {
             return Ok(None);
         }
@@ -112,12 +113,12 @@ impl Processes {
 
     /// Whether a process is watched and has not exited.
     pub(crate) fn has(&self, pid: u32) -> bool {
-        self.living().contains_key(&pid)
+        self.living.lock().contains_key(&pid)
     }
 
     /// The ids of the living processes.
     pub(crate) fn ids(&self) -> Vec<u32> {
-        self.living().keys().copied().collect()
+        self.living.lock().keys().copied().collect()
     }
 
     /// Resolves when the main process has exited, and then no child has exited for `timeout`.
@@ -141,7 +142,7 @@ impl Processes {
     /// Sends a signal to the processes for which `is_wanted` is true.
     pub(crate) fn send(&self, signal: Signal, is_wanted: impl Fn(u32) -> bool) {
         let is_spared = self.is_spared.load(Ordering::Relaxed);
-        for (pid, process) in self.living().iter().filter(|(pid, _)| !is_spared && is_wanted(**pid)) {
+        for (pid, process) in self.living.lock().iter().filter(|(pid, _)| !is_spared && is_wanted(**pid)) {
             if let Err(error) = process.signal(signal) {
                 debug!(pid, %error, "the process has already exited");
             }
@@ -149,13 +150,9 @@ impl Processes {
     }
 
     fn forget(&self, pid: u32) {
-        let mut living = self.living();
+        let mut living = self.living.lock();
         living.remove(&pid);
         self.count.send_replace(living.len());
-    }
-
-    fn living(&self) -> MutexGuard<'_, BTreeMap<u32, Arc<dyn Process>>> {
-        self.living.lock().expect("no holder of this lock can panic")
     }
 }
 

@@ -12,7 +12,8 @@
 //! ([`Capture::wait_for_previous_process`](crate::opens::capture::Capture::wait_for_previous_process)).
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Mutex, MutexGuard};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// The processes that have no connection to this sidecar.
 #[derive(Debug, Default)]
@@ -66,7 +67,7 @@ impl UnconnectedProcesses {
     }
 
     fn connections(&self) -> MutexGuard<'_, Connections> {
-        self.0.lock().expect("no holder of this lock can panic")
+        self.0.lock()
     }
 }
 

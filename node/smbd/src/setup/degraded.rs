@@ -5,9 +5,10 @@
 //! nobody reclaims an outdated image, and its client goes on using it. This module records both cases.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use statedb::{CloseReason, DurableFileId, Subject};
@@ -74,16 +75,16 @@ impl Degraded {
     /// Notes a durable open that the cluster has closed because a change cannot be replicated.
     pub(crate) fn lost_protection(&self, unprotected: &Unprotected, cause: &str) {
         self.count(unprotected, cause, "an open has lost its protection, and cannot be reclaimed");
-        self.inner().in_use.insert(unprotected.open);
+        self.inner.lock().in_use.insert(unprotected.open);
     }
 
     /// Notes durable opens in use that the cluster does not know.
     pub(crate) fn found(&self, opens: Vec<DurableFileId>) {
-        self.inner().in_use.extend(opens);
+        self.inner.lock().in_use.extend(opens);
     }
 
     fn count(&self, Unprotected { open, reason, subject }: &Unprotected, cause: &str, what: &str) {
-        let (mut inner, now) = (self.inner(), Instant::now());
+        let (mut inner, now) = (self.inner.lock(), Instant::now());
         let mut tallies = CloseReason::UNPROTECTED.iter().zip(&mut inner.by_reason);
         let Some((_, tally)) = tallies.find(|(of, _)| *of == reason) else { return };
         tally.opens += 1;
@@ -100,17 +101,17 @@ impl Degraded {
 
     /// Up to `max` of the unprotected opens that may still be in use, starting at the id `first`.
     pub(crate) fn in_use_from(&self, first: DurableFileId, max: usize) -> Vec<DurableFileId> {
-        self.inner().in_use.range(first..).take(max).copied().collect()
+        self.inner.lock().in_use.range(first..).take(max).copied().collect()
     }
 
     /// The number of unprotected opens that may still be in use.
     pub fn in_use_len(&self) -> usize {
-        self.inner().in_use.len()
+        self.inner.lock().in_use.len()
     }
 
     /// Notes that no client has these opens any more.
     pub(crate) fn ended(&self, opens: &[DurableFileId]) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         opens.iter().for_each(|open| _ = inner.in_use.remove(open));
     }
 
@@ -130,7 +131,7 @@ impl Degraded {
     }
 
     fn recent(&self, of_one_user: bool) -> Vec<String> {
-        let inner = self.inner();
+        let inner = self.inner.lock();
         let is_shown = |(reason, tally): &(CloseReason, &Tally)| {
             matches!(reason, CloseReason::UserBudget | CloseReason::TooLarge) == of_one_user
                 && tally.last_at.is_some_and(|at| at.elapsed() < SHOWN_FOR)
@@ -143,7 +144,7 @@ impl Degraded {
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
-        let (inner, counts) = (self.inner(), Series::<Counter>::default());
+        let (inner, counts) = (self.inner.lock(), Series::<Counter>::default());
         for (reason, tally) in CloseReason::UNPROTECTED.into_iter().zip(&inner.by_reason) {
             counts.get_or_create(&[("reason", reason.to_string())]).inc_by(tally.opens);
         }
@@ -151,10 +152,6 @@ impl Degraded {
         registry.register("degraded_opens", help, counts);
         let help = "Durable handles of this node that have lost their protection, and are still open";
         registry.register("unprotected_opens", help, gauge(inner.in_use.len()));
-    }
-
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().expect("no holder of this lock can panic")
     }
 }
 

@@ -2,8 +2,9 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use samba::Layout;
 use samba::tdb::Tdb;
 use tracing::info;
@@ -111,13 +112,12 @@ impl SmbdSetup {
     }
 
     pub(crate) fn records(&self) -> Records {
-        *self.records.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.records.lock()
     }
 
     /// Returns whether this is a change.
     pub(crate) fn set_records(&self, records: Records) -> bool {
-        std::mem::replace(&mut *self.records.lock().unwrap_or_else(PoisonError::into_inner), records)
-            != records
+        std::mem::replace(&mut *self.records.lock(), records) != records
     }
 
     /// The layout of the records of the running `smbd`.

@@ -5,10 +5,10 @@
 //! closed everywhere. A change of a key that is not tracked would not be replicated.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Mutex, MutexGuard};
 
 use cluster::service_lease::LeaseInstant;
 use frame::{NodeSlot, PageError, PageWriter};
+use parking_lot::Mutex;
 use samba::Layout;
 use samba::records::{BrlockEntry, LOCKING_PRELUDE, file_key, lease_record_key};
 use statedb::{DurableFileId, FileKey, OpenDescription};
@@ -62,7 +62,7 @@ impl KeyFilter {
 
     /// Tracks exactly these opens.
     pub(crate) fn replace_all<'a>(&self, opens: impl Iterator<Item = &'a OpenDescription>) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         inner.elsewhere.clear();
         inner.deleted.clear();
         inner.opens.clear();
@@ -91,7 +91,7 @@ impl KeyFilter {
 
     /// Tells the shim the lengths of the records in this layout.
     pub(crate) fn set_layout(&self, layout: Layout) {
-        let page = &mut self.inner().page;
+        let page = &mut self.inner.lock().page;
         page.set_open_global_durable_min_len(samba::allocator::open_global_durable_min_len(layout));
         page.set_locking_prelude(LOCKING_PRELUDE);
         page.set_lock_len(u32::try_from(BrlockEntry::encoded_len(layout)).unwrap_or_default());
@@ -99,17 +99,17 @@ impl KeyFilter {
 
     /// Whether an open is tracked.
     pub(crate) fn has(&self, id: DurableFileId) -> bool {
-        self.inner().opens.contains_key(&id)
+        self.inner.lock().opens.contains_key(&id)
     }
 
     /// Whether a file has tracked opens, or is to be deleted.
     pub(crate) fn has_file(&self, file: FileKey) -> bool {
-        self.inner().files.contains_key(&file)
+        self.inner.lock().files.contains_key(&file)
     }
 
     /// Sets the files that are to be deleted. `smbd` asks before it opens or changes one.
     pub(crate) fn set_deleted_files(&self, files: BTreeSet<FileKey>) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         let before = std::mem::take(&mut inner.deleted);
         for file in files.difference(&before) {
             inner.count_up(Keys { file: *file, lease: None });
@@ -124,27 +124,27 @@ impl KeyFilter {
 
     /// See [`PageWriter::set_rehearsal_port`].
     pub(crate) fn set_rehearsal_port(&self, port: u16) {
-        self.inner().page.set_rehearsal_port(port);
+        self.inner.lock().page.set_rehearsal_port(port);
     }
 
     /// Makes `smbd` fork a deleter; see [`PageWriter::want_deleter`].
     pub(crate) fn want_deleter(&self) {
-        self.inner().page.want_deleter();
+        self.inner.lock().page.want_deleter();
     }
 
     /// See [`PageWriter::expect_lease_until`].
     pub(crate) fn expect_lease_until(&self, deadline: LeaseInstant) {
-        self.inner().page.expect_lease_until(deadline.as_ns());
+        self.inner.lock().page.expect_lease_until(deadline.as_ns());
     }
 
     /// The opens that are tracked.
     pub(crate) fn opens(&self) -> Vec<DurableFileId> {
-        self.inner().opens.keys().copied().collect()
+        self.inner.lock().opens.keys().copied().collect()
     }
 
     /// Tracks an open, or updates its keys.
     pub(crate) fn track(&self, description: &OpenDescription) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         let (id, keys) = (description.durable_file_id, Keys::of(description));
         if inner.opens.get(&id) == Some(&keys) {
             return;
@@ -163,7 +163,7 @@ impl KeyFilter {
     /// Sets whether a tracked open is outside this node's SMB service. Under CTDB, `smbd` asks before it
     /// reads the record of such an open.
     pub(crate) fn mark_remote_open(&self, id: DurableFileId, is_elsewhere: bool) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         let changed = if is_elsewhere { inner.elsewhere.insert(id) } else { inner.elsewhere.remove(&id) };
         match samba_id(id) {
             Some(id) if changed && is_elsewhere => inner.page.mark_remote_open(id),
@@ -175,18 +175,18 @@ impl KeyFilter {
     /// Sets whether there may be opens that this node does not know yet; see
     /// [`PageWriter::set_ask_before_all_reads`].
     pub(crate) fn set_ask_before_all_reads(&self, look_at_all: bool) {
-        self.inner().page.set_ask_before_all_reads(look_at_all);
+        self.inner.lock().page.set_ask_before_all_reads(look_at_all);
     }
 
     /// Sets whether `smbd` asks before it locks the share modes of a tracked file.
     pub(crate) fn set_ask_before_share_modes(&self, asks: bool) {
-        self.inner().page.set_ask_before_share_modes(asks);
+        self.inner.lock().page.set_ask_before_share_modes(asks);
     }
 
     /// Forgets an open.
     pub(crate) fn forget(&self, id: DurableFileId) {
         self.mark_remote_open(id, false);
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         let Some(keys) = inner.opens.remove(&id) else { return };
         if let Some(id) = samba_id(id) {
             inner.page.clear_id(id);
@@ -196,11 +196,7 @@ impl KeyFilter {
 
     /// Sets the range of persistent ids that this node assigns; see [`PageWriter::set_allocator`].
     pub(crate) fn set_allocator(&self, slot: NodeSlot, in_use_record: &[u8]) -> Result<(), PageError> {
-        self.inner().page.set_allocator(slot, in_use_record)
-    }
-
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().expect("no holder of this lock can panic")
+        self.inner.lock().page.set_allocator(slot, in_use_record)
     }
 }
 

@@ -3,7 +3,6 @@
 //! The counts are saved in the data directory, because an observation lasts for days and spans restarts.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -12,6 +11,7 @@ use cluster::members::Members;
 use cluster::pauses::Found;
 use cluster::replica::Replica;
 use cluster::service_lease::{LeaseInstant, ServiceLease};
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
@@ -90,28 +90,24 @@ impl Observed {
         Self { file, counts: Mutex::new(counts.unwrap_or_default()) }
     }
 
-    fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Updates and saves the counts in observe mode, and resets them when that mode ends. Never returns.
     pub async fn run(&self, replica: &Replica, lease: &ServiceLease) {
-        let mut saved = *self.counts();
+        let mut saved = *self.counts.lock();
         loop {
             replica.changed(&true, State::protects).await;
             while !replica.read(State::protects) {
                 tokio::time::sleep(COUNT_INTERVAL).await;
                 let found = lease.trial().pauses().take(LeaseInstant::now().as_ns());
-                self.counts().add(found, replica.timeouts().now().self_fence_after());
+                self.counts.lock().add(found, replica.timeouts().now().self_fence_after());
                 self.save(&mut saved).await;
             }
-            *self.counts() = Counts::default();
+            *self.counts.lock() = Counts::default();
             self.save(&mut saved).await;
         }
     }
 
     async fn save(&self, saved: &mut Counts) {
-        let (file, counts) = (self.file.clone(), *self.counts());
+        let (file, counts) = (self.file.clone(), *self.counts.lock());
         if std::mem::replace(saved, counts) == counts {
             return;
         }
@@ -131,7 +127,7 @@ impl Observed {
         match settings.mode {
             Mode::Protect => None,
             Mode::Observe if has_samba => {
-                Some(format!("it only observes, and {}", self.counts().sentence(&settings.timing)))
+                Some(format!("it only observes, and {}", self.counts.lock().sentence(&settings.timing)))
             }
             Mode::Observe => Some("it only observes, until `holdfast settings set observe=false`".to_owned()),
             Mode::Arming => {
@@ -147,7 +143,7 @@ impl Observed {
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry, protects: bool) {
         registry.register("observing", "1 while the cluster only observes", gauge(!protects));
-        let Counts { fences, longest_pause_ms, .. } = *self.counts();
+        let Counts { fences, longest_pause_ms, .. } = *self.counts.lock();
         let pause = ConstGauge::new(Duration::from_millis(longest_pause_ms).as_secs_f64());
         registry.register("observed_longest_pause_seconds", "The longest wait for a lease renewal", pause);
         registry.register(

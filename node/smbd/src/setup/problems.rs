@@ -1,9 +1,9 @@
 //! Problems that keep the `smbd` of this node unprotected, for the node's status.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use proto::pb::ops::v1::{Cost, Finding};
 use statedb::ShareName;
 use support::health_warning::finding;
@@ -60,7 +60,7 @@ impl Problems {
 
     /// Replaces the problems of single shares, and logs the new ones.
     pub(crate) fn set_share_problems(&self, problems: ShareProblems) {
-        let mut before = self.in_shares();
+        let mut before = self.in_shares.lock();
         let changed = problems.iter().filter(|(share, problems)| before.get(*share) != Some(*problems));
         changed.flat_map(|(_, problems)| problems).for_each(|problem| warn!("{problem}"));
         *before = problems;
@@ -73,52 +73,44 @@ impl Problems {
 
     /// The problems of single shares.
     pub fn of_shares(&self) -> Vec<String> {
-        self.in_shares().values().flatten().cloned().collect()
+        self.in_shares.lock().values().flatten().cloned().collect()
     }
 
     /// Notes that a tree connect to one of `shares` was refused. `why` completes "it has refused a client
     /// because".
     pub(crate) fn note_refusal(&self, cost: Cost, shares: BTreeSet<ShareName>, why: String) {
-        self.refusals().insert(cost, Refusal { shares, why, at: Instant::now() });
+        self.refusals.lock().insert(cost, Refusal { shares, why, at: Instant::now() });
     }
 
     /// Notes that a client has entered a share, so that the reasons for earlier refusals are gone.
     pub(crate) fn note_entry(&self, share: &ShareName) {
-        self.refusals().retain(|_, refusal| !refusal.shares.contains(share));
+        self.refusals.lock().retain(|_, refusal| !refusal.shares.contains(share));
     }
 
     /// The refusals of the last minute whose reason may still exist.
     pub fn recent_refusals(&self) -> Vec<Finding> {
-        let refusals = self.refusals();
+        let refusals = self.refusals.lock();
         let recent = refusals.iter().filter(|(_, refusal)| refusal.at.elapsed() < SHOWN_FOR);
         let text = |refusal: &Refusal| format!("it has refused a client because {}", refusal.why);
         recent.map(|(cost, refusal)| finding(*cost, text(refusal))).collect()
     }
 
     pub(crate) fn note_not_granted(&self, share: ShareName) {
-        *self.not_granted.lock().expect("no holder of this lock can panic") = Some((share, Instant::now()));
+        *self.not_granted.lock() = Some((share, Instant::now()));
     }
 
     /// A sentence if a client has lately got no durable handle, unless `has_any` is true of its share now.
     pub fn not_granted(&self, has_any: impl Fn(&ShareName) -> bool) -> Option<String> {
-        let mut last = self.not_granted.lock().expect("no holder of this lock can panic");
+        let mut last = self.not_granted.lock();
         last.take_if(|(share, at)| at.elapsed() >= SHOWN_FOR || has_any(share));
         last.as_ref().map(|(share, _)| format!(
             "a client of share {share} has asked for a durable handle, and got none: check the options for oplocks and leases, and each \"include\", with `testparm -sv`"
         ))
     }
 
-    fn refusals(&self) -> MutexGuard<'_, BTreeMap<Cost, Refusal>> {
-        self.refusals.lock().expect("no holder of this lock can panic")
-    }
-
-    fn in_shares(&self) -> MutexGuard<'_, ShareProblems> {
-        self.in_shares.lock().expect("no holder of this lock can panic")
-    }
-
     /// The problems that are still shown.
     fn seen(&self) -> MutexGuard<'_, Vec<(String, Instant)>> {
-        let mut seen = self.seen.lock().expect("no holder of this lock can panic");
+        let mut seen = self.seen.lock();
         seen.retain(|(_, at)| at.elapsed() < SHOWN_FOR);
         seen
     }

@@ -6,10 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use samba::config::{ConfigError, HOMES, Problem, SambaConfig, ShareSection};
 use statedb::ShareName;
 use support::error_chain::chain;
@@ -101,13 +102,13 @@ impl Shares {
 
     /// The configuration that was read last.
     pub(crate) fn config(&self) -> Arc<SambaConfig> {
-        Arc::clone(&self.known().config)
+        Arc::clone(&self.known.lock().config)
     }
 
     /// Why `smb.conf` is unusable now. A missing file is no error on a node that may be a standby without the
     /// storage. If the nodes share their opens, there are no standbys.
     pub(crate) fn error(&self) -> Option<Arc<ConfigError>> {
-        let known = self.known();
+        let known = self.known.lock();
         known.error.clone().filter(|_| !known.is_missing || known.config.shares_opens())
     }
 
@@ -155,7 +156,7 @@ impl Shares {
 
     /// Whether [`Self::config`] has all shares.
     pub(crate) fn is_complete(&self) -> bool {
-        self.known().is_complete
+        self.known.lock().is_complete
     }
 
     /// Whether clients may enter a share, and it is protected.
@@ -175,7 +176,7 @@ impl Shares {
     /// Notes that a client enters a share. Problems of the share are in the node's status until they are
     /// fixed.
     pub(crate) fn note_use(&self, share: &ShareName) {
-        let mut known = self.known();
+        let mut known = self.known.lock();
         if !known.used.insert(share.clone()) {
             return;
         }
@@ -203,7 +204,7 @@ impl Shares {
 
     /// Rereads `smb.conf` periodically, until `stop` is cancelled.
     pub(crate) async fn watch(self: Arc<Self>, stop: CancellationToken) {
-        self.report(&self.known());
+        self.report(&self.known.lock());
         self.new_share.notify_one();
         while stop.run_until_cancelled(timeout(READ_INTERVAL, self.new_share.notified())).await.is_some() {
             let began_at = Instant::now();
@@ -223,7 +224,7 @@ impl Shares {
             return;
         }
         let (result, is_missing) = result.await.expect("the thread has not panicked");
-        let mut known = self.known();
+        let mut known = self.known.lock();
         if let Err(error) = &result
             && (known.error.is_none() || known.is_missing != is_missing)
         {
@@ -237,9 +238,9 @@ impl Shares {
         let config =
             Arc::new(SambaConfig::read(&self.testparm, &self.smb_conf)?.with_defaults_of(&self.smbd)?);
         // The used shares are checked outside the lock, because there may be thousands of them.
-        let used = self.known().used.clone();
+        let used = self.known.lock().used.clone();
         let troubled: Vec<_> = used.iter().filter_map(|share| with_problems(&config, share)).collect();
-        let mut known = self.known();
+        let mut known = self.known.lock();
         (known.config, known.is_complete) = (config, true);
         known.troubled.extend(troubled);
         self.report(&known);
@@ -264,10 +265,6 @@ impl Shares {
             (section.name.clone(), problems.collect())
         });
         self.problems.set_share_problems(unprotected.collect());
-    }
-
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().expect("no holder of this lock can panic")
     }
 }
 

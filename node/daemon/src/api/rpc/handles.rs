@@ -7,12 +7,13 @@
 //! branch. A request's future is several KiB in size. To avoid copies, the future is boxed.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use cluster::attach::{AttachPoint, AttachStream, Attached, Room};
 use cluster::net::access::Caller;
 use cluster::proposer::RequestError;
 use cluster::raft::{COMMAND_LEN_MAX, RaftNode};
+use parking_lot::Mutex;
 use prost::Message;
 use proto::convert::{Attach, ReceivedRequest, final_response};
 use proto::pb::handles::v1 as pb;
@@ -176,18 +177,14 @@ struct Entry {
 impl UnderWay {
     /// Marks a request id as used. `None` if it is already in use.
     fn begin(&self, request_id: u64) -> Option<Entry> {
-        let is_new = self.lock().insert(request_id);
+        let is_new = self.0.lock().insert(request_id);
         is_new.then(|| Entry { request_id, under_way: self.clone() })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashSet<u64>> {
-        self.0.lock().expect("no holder of this lock can panic")
     }
 }
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        self.under_way.lock().remove(&self.request_id);
+        self.under_way.0.lock().remove(&self.request_id);
     }
 }
 

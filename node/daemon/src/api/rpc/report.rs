@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::net::transport::Transport;
@@ -53,7 +53,7 @@ impl Parts {
         let (data_dir, space) = (self.config.node.data_dir.clone(), Arc::clone(&self.disk_space));
         self.smbd.survey.start(Topic::Disk, DISK_SPACE_INTERVAL, stop, move || {
             let measured = disk_space(&data_dir).unwrap_or_default();
-            *space.lock().unwrap_or_else(PoisonError::into_inner) = measured;
+            *space.lock() = measured;
             Found::default()
         });
     }
@@ -63,7 +63,7 @@ impl Parts {
     pub(crate) fn report(&self, known_facts: Option<u64>) -> NodeReport {
         let (facts_version, facts) =
             self.smbd.survey.facts(|now| known_facts.is_some_and(|known| known != now));
-        let (disk_bytes, disk_free_bytes) = *self.disk_space.lock().unwrap_or_else(PoisonError::into_inner);
+        let (disk_bytes, disk_free_bytes) = *self.disk_space.lock();
         let shared = self.smbd.rehearsals.shared.borrow().clone();
         NodeReport {
             version: crate::VERSION.to_owned(),

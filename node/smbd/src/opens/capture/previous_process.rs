@@ -74,7 +74,7 @@ impl Capture {
     /// Whether the last request of a dead process has disconnected an open, and [`Self::process_ended`] has
     /// not dealt with that process yet.
     fn was_killed_after_disconnecting(&self, id: DurableFileId) -> bool {
-        let last_disconnected = self.last_disconnected();
+        let last_disconnected = self.last_disconnected.lock();
         last_disconnected
             .iter()
             .any(|(process, last)| *last == id && self.opens.smbd.host.is_ending_or_killed(*process))

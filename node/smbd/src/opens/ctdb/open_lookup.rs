@@ -19,12 +19,13 @@
 //! - Every wait ends. If there is no confirmation in time, the client is disconnected and retries.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::raft::StateChange;
 use cluster::replica::Replica;
 use frame::{Database, Reply};
+use parking_lot::Mutex;
 use samba::records::{LockingRecord, file_key};
 use statedb::{Arbiter, DeleteState, DurableFileId, FileKey, Open, Owner, State};
 use tokio::sync::broadcast::error::RecvError;
@@ -81,7 +82,7 @@ impl OpenLookup {
 
     /// Sets the opens of a new incarnation of the SMB service, and its main process.
     pub(crate) fn begin(&self, main_process: u32, opens: Arc<LocalOpens>) {
-        *self.smbd() = Some(Smbd { main_process, opens });
+        *self.smbd.lock() = Some(Smbd { main_process, opens });
     }
 
     /// Tells the shim whenever this node may lag behind the log, and forgets the local opens that have moved
@@ -102,7 +103,7 @@ impl OpenLookup {
                 }
                 received = state_changes.recv() => match received.as_deref() {
                     Ok(StateChange::Applied { changes, .. }) => {
-                        let smbd = self.smbd().clone();
+                        let smbd = self.smbd.lock().clone();
                         if let Some(smbd) = smbd {
                             smbd.opens.forget_moved(changes.opens.iter().copied());
                         }
@@ -143,7 +144,7 @@ impl OpenLookup {
                 state.opens_of_file(file).filter(|open| open.holder().is_none_or(|it| !state.is_up(it)));
             orphans.map(|open| open.description.durable_file_id).collect()
         });
-        let Some(smbd) = self.smbd().clone().filter(|_| !orphans.is_empty()) else { return Ok(()) };
+        let Some(smbd) = self.smbd.lock().clone().filter(|_| !orphans.is_empty()) else { return Ok(()) };
         let value = connection.fetch_one(Database::Locking, &file_key(file)).await?;
         let record = LockingRecord::decode(smbd.opens.smbd.layout()?, &value.unwrap_or_default())?;
         // Placing waits for the holder of the lock, so that process must go on.
@@ -188,13 +189,13 @@ impl OpenLookup {
         // This check runs for each waiting client after every applied entry, so it stops at the first
         // remaining file.
         let deleted = self.replica.until(|state| {
-            let in_use = self.in_use();
+            let in_use = self.in_use.lock();
             !due.iter().any(|file| is_due(state, *file) && !in_use.contains(file))
         });
         if timeout(DELETE_TIMEOUT, deleted).await.is_err() {
             let left = self.replica.read(|state| self.due(state));
             debug!(files = left.len(), "admitting a client although files to be deleted are still open");
-            self.in_use().extend(left.intersection(&due));
+            self.in_use.lock().extend(left.intersection(&due));
         }
     }
 
@@ -238,7 +239,7 @@ impl OpenLookup {
     fn due(&self, state: &State) -> BTreeSet<FileKey> {
         let due = state.deletes_pending().map(|(file, _)| file).filter(|file| is_due(state, *file));
         let mut due: BTreeSet<_> = due.collect();
-        let mut in_use = self.in_use();
+        let mut in_use = self.in_use.lock();
         in_use.retain(|file| due.contains(file));
         due.retain(|file| !in_use.contains(file));
         due
@@ -284,7 +285,7 @@ impl OpenLookup {
     pub(crate) async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
         let settled = async {
             self.replica.applied_through(applied).await;
-            let smbd = self.smbd().clone().filter(|smbd| !smbd.opens.proposer.ended().is_cancelled())?;
+            let smbd = self.smbd.lock().clone().filter(|smbd| !smbd.opens.proposer.ended().is_cancelled())?;
             let (found, keeper, index) = self.replica.read(|state| {
                 let found = state.open(open).map(|open| (open.holder(), open.deadline().is_some()));
                 (found, keeper_of_orphans(state), state.applied().map_or(0, |log_id| log_id.index))
@@ -317,17 +318,9 @@ impl OpenLookup {
         })
     }
 
-    fn in_use(&self) -> MutexGuard<'_, BTreeSet<FileKey>> {
-        self.in_use.lock().expect("no holder of this lock can panic")
-    }
-
     /// The incarnation of this node's `smbd`.
     fn running(&self) -> Option<Owner> {
-        self.smbd().as_ref().map(|smbd| smbd.opens.proposer.owner())
-    }
-
-    fn smbd(&self) -> MutexGuard<'_, Option<Smbd>> {
-        self.smbd.lock().expect("no holder of this lock can panic")
+        self.smbd.lock().as_ref().map(|smbd| smbd.opens.proposer.owner())
     }
 }
 

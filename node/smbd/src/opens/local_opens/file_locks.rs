@@ -4,8 +4,9 @@
 //! the users of other files must not wait for it.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex as SyncMutex, MutexGuard, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::{Mutex as SyncMutex, MutexGuard};
 use statedb::FileKey;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
@@ -43,7 +44,7 @@ impl FileLocks {
     }
 
     fn locks(&self) -> MutexGuard<'_, HashMap<FileKey, Weak<Mutex<()>>>> {
-        self.0.lock().expect("no holder of this lock can panic")
+        self.0.lock()
     }
 }
 

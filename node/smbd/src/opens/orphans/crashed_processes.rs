@@ -9,8 +9,8 @@
 //! restart of the sidecar, the list is rebuilt from the records.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard};
 
+use parking_lot::Mutex;
 use statedb::DurableFileId;
 use tokio::sync::{Notify, watch};
 
@@ -36,7 +36,7 @@ impl Drop for Disconnecting<'_> {
 impl CrashedProcesses {
     /// Adds an open.
     pub(crate) fn add(&self, id: DurableFileId) {
-        self.list().insert(id);
+        self.opens.lock().insert(id);
     }
 
     /// Notes that the opens of a process are being disconnected, until the result is dropped.
@@ -55,17 +55,17 @@ impl CrashedProcesses {
 
     /// Removes an open that is reclaimed or closed.
     pub(crate) fn remove(&self, id: DurableFileId) {
-        self.list().remove(&id);
+        self.opens.lock().remove(&id);
     }
 
     /// Whether an open is listed.
     pub(crate) fn contains(&self, id: DurableFileId) -> bool {
-        self.list().contains(&id)
+        self.opens.lock().contains(&id)
     }
 
     /// Removes all opens. A new incarnation starts with empty databases.
     pub(crate) fn clear(&self) {
-        self.list().clear();
+        self.opens.lock().clear();
     }
 
     /// Reports that there may be byte-range locks without an owner. Either a process has crashed, possibly
@@ -77,9 +77,5 @@ impl CrashedProcesses {
     /// Resolves after `report_stale_locks` was called. Several calls are coalesced into one wake-up.
     pub(crate) async fn stale_locks_reported(&self) {
         self.locks.notified().await;
-    }
-
-    fn list(&self) -> MutexGuard<'_, BTreeSet<DurableFileId>> {
-        self.opens.lock().expect("no holder of this lock can panic")
     }
 }

@@ -1,6 +1,6 @@
 //! Opens this node's Samba databases, and places orphans in them.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use cluster::replica::Replica;
@@ -34,7 +34,7 @@ pub(crate) async fn with_databases<R: Send + 'static>(
     let layout = smbd.layout().ok()?;
     let (smbd, replica, key_filter) = (Arc::clone(smbd), replica.clone(), Arc::clone(key_filter));
     let work = move || {
-        let _one_at_a_time = smbd.databases.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = smbd.databases.lock();
         // The databases are closed after each use: while one is open, a new smbd cannot clear the databases
         // of its predecessor.
         let databases = smbd.host.databases(&smbd.topology.0, layout, RECORD_LOCK_TIMEOUT)?;

@@ -17,12 +17,13 @@
 //! A writer cancels the deletion even if Samba then refuses its open.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::proposer::RequestError;
 use cluster::raft::StateChange;
 use frame::{Deleted, Deletion, Reply};
+use parking_lot::Mutex;
 use samba::OpenImage;
 use samba::records::{file_key, file_of_key};
 use statedb::{DeletePending, DeleteState, FileKey, Outcome, Request, ShareName};
@@ -118,7 +119,7 @@ impl Deletions {
                 let _ = self.opens.proposer.propose(Request::FileDeleted(file)).await;
             }
             sleep(POLL_INTERVAL).await;
-            while self.work().jobs.is_empty() {
+            while self.work.lock().jobs.is_empty() {
                 match changes.recv().await.as_deref() {
                     Ok(StateChange::Applied { changes, .. }) if changes.deletes.is_empty() => {}
                     Err(RecvError::Closed) => return,
@@ -132,7 +133,7 @@ impl Deletions {
     /// files whose deleters have died.
     fn refresh(&self) -> Vec<FileKey> {
         self.follow_state();
-        let mut work = self.work();
+        let mut work = self.work.lock();
         let mut abandoned = Vec::new();
         for (file, job) in &mut work.jobs {
             match job.step {
@@ -157,7 +158,7 @@ impl Deletions {
     }
 
     fn follow_state(&self) {
-        let (due_here, mut work) = (DeleteState::Due(Some(self.opens.proposer.owner())), self.work());
+        let (due_here, mut work) = (DeleteState::Due(Some(self.opens.proposer.owner())), self.work.lock());
         let pending: BTreeMap<_, _> = self.opens.replica.read(|state| {
             state
                 .deletes_pending()
@@ -176,7 +177,7 @@ impl Deletions {
     /// Notes that a client has entered a share, so that its storage is mounted.
     pub(crate) fn note_entry(&self, share: &ShareName) {
         self.follow_state();
-        for job in self.work().jobs.values_mut().filter(|job| job.share == *share) {
+        for job in self.work.lock().jobs.values_mut().filter(|job| job.share == *share) {
             job.is_last_attempt = true;
             if job.step == Step::NotMounted {
                 job.step = Step::Queued;
@@ -190,7 +191,7 @@ impl Deletions {
         self.note_entry(share);
         let is_in_progress =
             |job: &Job| !job.hangs() && !matches!(job.step, Step::InUse { .. } | Step::NotMounted);
-        let is_busy = || self.work().jobs.values().any(|job| job.share == *share && is_in_progress(job));
+        let is_busy = || self.work.lock().jobs.values().any(|job| job.share == *share && is_in_progress(job));
         let finished = async {
             while is_busy() {
                 sleep(CLIENT_POLL_INTERVAL).await;
@@ -205,7 +206,7 @@ impl Deletions {
     pub(crate) async fn next(&self, deleter: u32) -> Reply {
         loop {
             let next = {
-                let mut work = self.work();
+                let mut work = self.work.lock();
                 let next =
                     work.jobs.iter_mut().find(|(_, job)| job.step == Step::Queued).map(|(file, job)| {
                         job.step = Step::Running { deleter, since: Instant::now() };
@@ -236,7 +237,7 @@ impl Deletions {
             if let Some(Err(error)) = cleaned.await {
                 debug!(%file, error = %chain(&error), "cannot clean up the records of a file to be deleted");
             }
-            if let Some(job) = self.work().jobs.get_mut(&file) {
+            if let Some(job) = self.work.lock().jobs.get_mut(&file) {
                 job.step = Step::Running { deleter, since: Instant::now() };
             }
             return Reply::Delete(Box::new(deletion));
@@ -251,7 +252,7 @@ impl Deletions {
         status: u32,
     ) -> Result<(), RequestError> {
         let pending = self.opens.replica.read(|state| state.delete_pending(file).cloned());
-        let step = self.work().jobs.get_mut(&file).map(|job| {
+        let step = self.work.lock().jobs.get_mut(&file).map(|job| {
             job.step = match result {
                 Deleted::InUse => Step::InUse { since: Instant::now() },
                 Deleted::NotMounted if !job.is_last_attempt => Step::NotMounted,
@@ -307,10 +308,6 @@ impl Deletions {
             }
             Some(is_refused) => Ok(!is_refused && !may_write),
         }
-    }
-
-    fn work(&self) -> MutexGuard<'_, Work> {
-        self.work.lock().expect("no holder of this lock can panic")
     }
 }
 

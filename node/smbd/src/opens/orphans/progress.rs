@@ -1,8 +1,9 @@
 //! Tracks the reconciler's progress, and the shares and orphans that clients are waiting for.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use statedb::{DurableFileId, ShareName};
 use tokio::sync::{Notify, watch};
 
@@ -63,26 +64,22 @@ struct WaitCounts {
 
 impl Awaited {
     pub(super) fn shares(&self) -> Vec<ShareName> {
-        self.counts().shares.keys().cloned().collect()
+        self.counts.lock().shares.keys().cloned().collect()
     }
 
     pub(super) fn orphans(&self) -> Vec<DurableFileId> {
-        self.counts().orphans.keys().copied().collect()
+        self.counts.lock().orphans.keys().copied().collect()
     }
 
     /// Whether any client waits.
     pub(super) fn any_waits(&self) -> bool {
-        let WaitCounts { all_shares, shares, orphans } = &*self.counts();
+        let WaitCounts { all_shares, shares, orphans } = &*self.counts.lock();
         *all_shares > 0 || !shares.is_empty() || !orphans.is_empty()
     }
 
     /// Resolves when a new client starts to wait.
     pub(super) async fn more(&self) {
         self.more.notified().await;
-    }
-
-    fn counts(&self) -> MutexGuard<'_, WaitCounts> {
-        self.counts.lock().expect("no holder of this lock can panic")
     }
 }
 
@@ -95,7 +92,7 @@ struct WaitGuard<'a> {
 
 impl<'a> WaitGuard<'a> {
     fn new(awaited: &'a Awaited, share: Option<&ShareName>, orphan: Option<DurableFileId>) -> Self {
-        let mut counts = awaited.counts();
+        let mut counts = awaited.counts.lock();
         if let Some(share) = share {
             *counts.shares.entry(share.clone()).or_default() += 1;
         }
@@ -112,7 +109,7 @@ impl<'a> WaitGuard<'a> {
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        let mut counts = self.awaited.counts();
+        let mut counts = self.awaited.counts.lock();
         if let Some(share) = &self.share {
             one_less(&mut counts.shares, share);
         }

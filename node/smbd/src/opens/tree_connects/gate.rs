@@ -19,13 +19,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex as SyncMutex, MutexGuard};
 use std::time::Duration;
 
 use cluster::proposer::{Proposer, RequestError};
 use cluster::replica::Replica;
 use futures::future::join_all;
+use parking_lot::{Mutex as SyncMutex, MutexGuard};
 use proto::pb::ops::v1::Cost;
 use statedb::{
     ClusterVersion, Directory, NodeId, Outcome, Owner, Rejection, Request, ShareName, State, StorageState,
@@ -358,7 +359,7 @@ impl Gate {
     /// Notes that the storage of all shares is about to leave this node.
     pub(crate) async fn lose_storage(&self) {
         let share_gates: Vec<_> = {
-            let share_gates = self.share_gates.lock().expect("no holder of this lock can panic");
+            let share_gates = self.share_gates.lock();
             share_gates.values().cloned().collect()
         };
         for share_gate in share_gates {
@@ -663,16 +664,16 @@ impl Gate {
     }
 
     fn share_gate(&self, share: &ShareName) -> Arc<Mutex<ShareGate>> {
-        let mut share_gates = self.share_gates.lock().expect("no holder of this lock can panic");
+        let mut share_gates = self.share_gates.lock();
         Arc::clone(share_gates.entry(share.clone()).or_default())
     }
 
     fn held(&self) -> MutexGuard<'_, BTreeSet<u32>> {
-        self.held.lock().expect("no holder of this lock can panic")
+        self.held.lock()
     }
 
     pub(crate) fn tree_connects(&self) -> MutexGuard<'_, TreeConnects> {
-        self.tree_connects.lock().expect("no holder of this lock can panic")
+        self.tree_connects.lock()
     }
 }
 
