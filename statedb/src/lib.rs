@@ -38,7 +38,7 @@
 //!
 //! # What must stay true
 //!
-//! Each item is checked by a function in [`state::invariants`]. Tests run these after every command.
+//! Each item is checked by a function in `state::invariants`. Tests run these after every command.
 //!
 //! - An open either belongs to a live incarnation, or is an orphan. The opens of a dead incarnation become
 //!   orphans before they affect any decision.

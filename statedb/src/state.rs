@@ -23,6 +23,7 @@ mod file_state;
 mod hash;
 mod hook;
 mod ids;
+#[cfg(any(test, feature = "fixtures"))]
 pub mod invariants;
 mod limits;
 mod mode;

@@ -227,16 +227,11 @@ fn bytes(event: &Event) -> usize {
 pub struct Subscription {
     ring: Arc<EventRing>,
     next: watch::Receiver<u64>,
+    /// The number of the next event to read.
     position: u64,
 }
 
 impl Subscription {
-    /// The number of the next event to read.
-    #[must_use]
-    pub fn position(&self) -> u64 {
-        self.position
-    }
-
     /// Continues at another event. After [`Missed`], pass the number of the first kept event.
     pub fn continue_at(&mut self, position: u64) {
         self.position = position;
@@ -300,7 +295,7 @@ mod tests {
         assert_eq!(read(&mut subscription).await, Ok(vec![101, 102]));
         ring.push(events(103..104), 0);
         assert_eq!(read(&mut subscription).await, Ok(vec![103]));
-        assert_eq!(subscription.position(), 104);
+        assert_eq!(subscription.position, 104);
     }
 
     #[tokio::test]
@@ -332,7 +327,7 @@ mod tests {
         ring.push(events(0..all), 0);
         let mut late = ring.subscribe(9);
         assert_eq!(read(&mut late).await, Err(Missed { first: 10 }));
-        assert_eq!(late.position(), 9, "its position does not change");
+        assert_eq!(late.position, 9, "its position does not change");
         late.continue_at(10);
         let mut seen = Vec::new();
         while seen.len() < EVENTS_MAX {

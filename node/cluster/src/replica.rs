@@ -93,7 +93,11 @@ impl Replica {
         self.applied().wait_for(reached).await.expect("the node has the sender");
     }
 
-    /// Waits until this node has applied all entries that were committed before this call.
+    /// Waits until this node has applied every entry that was committed before this call. That includes all
+    /// entries that this node acknowledged before a restart.
+    ///
+    /// This is a read barrier: it commits a new entry, and waits until that entry is applied. Asking for the
+    /// leader's commit index would not be enough: the message may have been sent before the restart.
     pub async fn caught_up(&self) {
         match self.propose_until_answered(Command::Barrier).await {
             Some((log_id, _)) => self.applied_through(log_id.index).await,

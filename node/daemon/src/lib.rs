@@ -470,7 +470,7 @@ async fn serve_smb(
         return std::future::pending().await;
     };
     // Catch up first: the state loaded from disk may lack entries that this node acted on before its restart.
-    parts.raft.caught_up().await;
+    parts.smbd.replica.caught_up().await;
     if let service::Context { clusterd: Some(clusterd), lease, survey, .. } = parts.smbd.clone() {
         let serve = async move { clusterd.run(&lease, &survey).await };
         spawn_lasting("clusterd", stop.clone().run_until_cancelled_owned(serve));

@@ -72,12 +72,6 @@ impl Connection {
         self.pnn
     }
 
-    /// The timeout for requests that ctdbd serves locally.
-    #[must_use]
-    pub fn timeout(&self) -> Duration {
-        self.timeout
-    }
-
     /// The nodes of the cluster, as this node's ctdbd sees them.
     ///
     /// # Errors

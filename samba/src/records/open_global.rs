@@ -3,7 +3,6 @@
 use statedb::{AppInstanceVersion, ClientGuid, CreateGuid, DurableFileId, FileKey, Millis};
 
 use super::identity::{Holder, NtTime, SecurityId, ServerId, UnixNanos};
-use super::keys::open_global_key;
 
 /// A record of `smbXsrv_open_global.tdb`: one open, durable or not. Field for field as in Samba.
 ///
@@ -61,12 +60,6 @@ pub struct OpenGlobal {
 }
 
 impl OpenGlobal {
-    /// The key of the record of this open.
-    #[must_use]
-    pub fn key(&self) -> [u8; 4] {
-        open_global_key(self.open_persistent_id)
-    }
-
     /// The holder of the open.
     #[must_use]
     pub fn holder(&self) -> Holder {

@@ -212,21 +212,6 @@ impl RaftNode {
         }
     }
 
-    /// Waits until the applied state fulfils `wanted`.
-    pub async fn until(&self, wanted: impl Fn(&State) -> bool) {
-        let mut applied = self.applied.watch();
-        loop {
-            // Marked as seen before the state is read, so that no later change is missed.
-            applied.mark_unchanged();
-            if self.read(&wanted) {
-                return;
-            }
-            if applied.changed().await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        }
-    }
-
     /// Sends requests that do not concern Raft to the other nodes.
     #[must_use]
     pub fn peer_client(&self) -> PeerClient<'_> {

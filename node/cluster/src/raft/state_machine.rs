@@ -585,7 +585,7 @@ impl Machine {
             records.push(proto::convert::decode::<pb::Record, _>("Record", &stored.value)?);
         }
         let membership = required("AppliedMeta", "membership", meta.membership)?;
-        let state = State::from_records(limits, records).map_err(DecodeError::State)?;
+        let state = State::from_records(limits, records)?;
         let membership = convert::stored_membership_from_pb(membership)?;
         Ok(Self { unix_origin_ms: meta.unix_origin_ms, ..Self::new(state, history, membership) })
     }
@@ -701,15 +701,10 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
 }
 
 /// A [`LoadError`] that does not know the directory yet.
+#[derive(derive_more::From)]
 enum DecodeError {
     Record(WireError),
     State(statedb::SnapshotError),
-}
-
-impl From<WireError> for DecodeError {
-    fn from(error: WireError) -> Self {
-        Self::Record(error)
-    }
 }
 
 impl DecodeError {

@@ -46,6 +46,7 @@ use crate::net::peer_stream::{self, PeerStreamError};
 use crate::net::transport::Transport;
 use crate::os;
 use crate::proposer::Proposer;
+use crate::replica::Replica;
 use crate::service_lease::ServiceLease;
 use crate::settings::CurrentTimeouts;
 
@@ -266,7 +267,7 @@ impl Cluster {
     async fn rejoins(&self, id: u64) {
         let node = self.node(id);
         wait::until!(node.recovery().is_none(), "the end of the recovery");
-        within(async || node.caught_up().await).await;
+        within(async || self.replica(id).caught_up().await).await;
     }
 
     /// Ends a node at any point of its work, and closes its connections.
@@ -281,6 +282,10 @@ impl Cluster {
     /// Keeps all nodes from getting snapshots, until the result is dropped.
     pub(super) async fn hold_snapshots(&self) -> tokio::sync::OwnedMutexGuard<()> {
         Arc::clone(&self.snapshots.stored).lock_owned().await
+    }
+
+    fn replica(&self, id: u64) -> Replica {
+        Replica::of(&self.running[&id].node)
     }
 
     pub(super) fn node(&self, id: u64) -> &RaftNode {
@@ -309,8 +314,10 @@ impl Cluster {
         // on some nodes only.
         if self.running.len() == self.dirs.len() && self.newest_version == ClusterVersion::NEWEST {
             for running in self.running.values() {
-                within(async || running.node.until(|state| version(state) == ClusterVersion::NEWEST).await)
-                    .await;
+                within(async || {
+                    Replica::of(&running.node).until(|state| version(state) == ClusterVersion::NEWEST).await
+                })
+                .await;
             }
         }
         log_id
@@ -405,7 +412,7 @@ async fn no_answered_request_is_lost_when_the_leader_dies() {
 
     cluster.restart(first).await;
     let restarted = cluster.node(first);
-    within(async || restarted.caught_up().await).await;
+    within(async || cluster.replica(first).caught_up().await).await;
     assert!(registered(restarted, 21).is_some() && registered(restarted, 22).is_some());
     cluster.register(first, 23).await;
     cluster.states_are_equal();
@@ -910,7 +917,7 @@ async fn opens_shares_and_deletions_are_in_snapshots_and_on_disk() {
         cluster.restart(id).await;
     }
     for id in 1..=3 {
-        within(async || cluster.node(id).caught_up().await).await;
+        within(async || cluster.replica(id).caught_up().await).await;
         assert_eq!(tables(cluster.node(id)), kept, "node {id}");
     }
 }
@@ -1151,7 +1158,7 @@ async fn a_node_stops_before_it_applies_entries_of_a_newer_release() {
     cluster.restart(1).await;
     let is_registered =
         |state: &State| state.records().any(|record| matches!(record, Record::Node(NodeId(86), _)));
-    within(async || cluster.node(1).until(is_registered).await).await;
+    within(async || cluster.replica(1).until(is_registered).await).await;
 }
 
 fn version(state: &State) -> ClusterVersion {
@@ -1210,7 +1217,7 @@ async fn a_log_of_long_entries_is_purged_too() {
     let kept = tables(cluster.node(1));
     cluster.kill(1).await;
     cluster.restart(1).await;
-    within(async || cluster.node(1).caught_up().await).await;
+    within(async || cluster.replica(1).caught_up().await).await;
     assert_eq!(tables(cluster.node(1)), kept);
 }
 

@@ -13,6 +13,7 @@ use cluster::attach::{AttachPoint, AttachStream, Attached, Room};
 use cluster::net::access::Caller;
 use cluster::proposer::RequestError;
 use cluster::raft::{COMMAND_LEN_MAX, RaftNode};
+use cluster::replica::Replica;
 use parking_lot::Mutex;
 use prost::Message;
 use proto::convert::{Attach, ReceivedRequest, final_response};
@@ -217,7 +218,7 @@ impl Rpc for HandleService {
         &self,
         request: Request<pb::ListShareRequest>,
     ) -> Result<Response<Self::ListShareStream>, Status> {
-        let items = share_listing::begin(Arc::clone(&self.raft), &self.point, request.into_inner());
+        let items = share_listing::begin(Replica::of(&self.raft), &self.point, request.into_inner());
         Ok(Response::new(items.await?))
     }
 }

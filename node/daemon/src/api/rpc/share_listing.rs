@@ -1,10 +1,8 @@
 //! Lists a share for the SMB server that serves it: the opens that clients may reclaim there, and the files
 //! that it has to delete.
 
-use std::sync::Arc;
-
 use cluster::attach::AttachPoint;
-use cluster::raft::RaftNode;
+use cluster::replica::Replica;
 use futures::stream::{self, BoxStream, StreamExt};
 use proto::pb::handles::v1 as pb;
 use proto::pb::handles::v1::list_share_response::Item;
@@ -20,7 +18,7 @@ pub(super) type Items = BoxStream<'static, Result<pb::ListShareResponse, Status>
 ///
 /// If the caller is not attached, or does not serve the share.
 pub(super) async fn begin(
-    raft: Arc<RaftNode>,
+    replica: Replica,
     point: &AttachPoint,
     request: pb::ListShareRequest,
 ) -> Result<Items, Status> {
@@ -28,11 +26,11 @@ pub(super) async fn begin(
     let (owner, share) = (attached.owner, ShareName::new(&request.share));
     // A request is answered when the leader has applied it. This node may be behind.
     tokio::select! {
-        () = raft.caught_up() => {}
+        () = replica.caught_up() => {}
         () = attached.ended.cancelled() => return Err(point.gone()),
         () = point.stop().cancelled() => return Err(point.gone()),
     }
-    let (ids, deletions) = raft.read(|state| {
+    let (ids, deletions) = replica.read(|state| {
         if !state.serves_files_of(owner, &share) {
             let why = format!("this server does not serve share {share}: send serve_share_at first");
             return Err(Status::permission_denied(why));
@@ -50,7 +48,7 @@ pub(super) async fn begin(
         Ok((state.ids_in_share(&share).collect::<Vec<_>>(), deletions.map(deletion).collect::<Vec<_>>()))
     })?;
     let opens = ids.into_iter().filter_map(move |id| {
-        raft.read(|state| {
+        replica.read(|state| {
             let item = Item::Open(Box::new(state.open(id)?.into()));
             Some(pb::ListShareResponse { now_ms: state.now().0, item: Some(item) })
         })

@@ -10,6 +10,7 @@ use cluster::net::access::Role;
 use cluster::net::listen;
 use cluster::net::transport::Transport;
 use cluster::raft::{LogLimits, RaftNode, RaftNodeConfig};
+use cluster::replica::Replica;
 use cluster::service_lease::ServiceLease;
 use prost::Message;
 use proto::pb::events::v1 as events;
@@ -137,13 +138,7 @@ impl Sidecar {
 
     /// Waits until the replicated state fulfils `is_so`.
     async fn until(&self, is_so: impl Fn(&State) -> bool) {
-        let mut applied = self.raft.applied();
-        within(async {
-            while !self.raft.read(&is_so) {
-                applied.changed().await.expect("the node runs");
-            }
-        })
-        .await;
+        within(Replica::of(&self.raft).until(is_so)).await;
     }
 }
 

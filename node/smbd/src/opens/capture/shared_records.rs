@@ -256,7 +256,7 @@ fn is_purged_by(opens: &LocalOpens, process: u32, local: &LocalOpen, image: &Ope
     match local.process {
         // After a restart, this sidecar knows the process only from the image, which may be older than the
         // last claim. If that process lives, it still has the open.
-        Some(UNKNOWN_PROCESS) => process_of(image.open_global().holder())
+        Some(UNKNOWN_PROCESS) => process_of(image.holder())
             .is_some_and(|holder| holder != process && opens.smbd.host.is_ending_or_killed(holder)),
         holder => holder != Some(process),
     }
