@@ -535,11 +535,8 @@ impl Capture {
     /// Closes an open from an earlier run of this sidecar, because `smbd` has deleted the open's record. Does
     /// nothing if a process has stored the record again meanwhile.
     pub(crate) async fn record_is_missing(&self, id: DurableFileId) -> Result<(), RequestError> {
-        let file = self.opens.index().get(id).map(|local| local.description.file);
-        let Some(file) = file else { return Ok(()) };
-        let _in_order = self.opens.lock_file(file).await;
-        let is_unclaimed = |local: &LocalOpen| local.process == Some(UNKNOWN_PROCESS);
-        if self.opens.index().get(id).is_some_and(is_unclaimed) {
+        let Some((local, _in_order)) = self.opens.lock_open(id).await else { return Ok(()) };
+        if local.process == Some(UNKNOWN_PROCESS) {
             self.opens.close(id).await?;
         }
         Ok(())

@@ -435,6 +435,14 @@ impl LocalOpens {
         self.file_locks.lock(file).await
     }
 
+    /// Locks the file of an open, and returns the open as the earlier changes of that file have left it.
+    /// `None` if this node does not have the open, or has lost it during the wait.
+    pub(crate) async fn lock_open(&self, id: DurableFileId) -> Option<(LocalOpen, OwnedMutexGuard<()>)> {
+        let file = self.index().get(id)?.description.file;
+        let in_order = self.lock_file(file).await;
+        Some((self.index().get(id)?.clone(), in_order))
+    }
+
     /// Waits a moment for the next change. What is proposed then shares its messages with that change.
     pub(crate) async fn until_next_change(&self) {
         let _ = tokio::time::timeout(CLOSE_DELAY_MAX, self.change_begins.notified()).await;

@@ -21,9 +21,7 @@ pub(crate) async fn handle_changed(
     id: DurableFileId,
     state: &HandleState,
 ) -> Result<(), Refused> {
-    let Some(file) = opens.index().get(id).map(|local| local.description.file) else { return Ok(()) };
-    let _in_order = opens.lock_file(file).await;
-    let Some(local) = opens.index().get(id).cloned() else { return Ok(()) };
+    let Some((local, _in_order)) = opens.lock_open(id).await else { return Ok(()) };
     let local = opens.report(local, |image| image.set_handle_state(state)).await?;
     opens.index().insert(local);
     if state.has_marked_file { report_mark(opens, id).await } else { Ok(()) }
@@ -32,9 +30,7 @@ pub(crate) async fn handle_changed(
 /// Whether the file of an open will be deleted after its last CLOSE. If so, this call ensures that the
 /// cluster knows it, so that the file is deleted even if the open's process dies.
 pub(super) async fn deletes_its_file(opens: &LocalOpens, id: DurableFileId) -> Result<bool, Refused> {
-    let Some(file) = opens.index().get(id).map(|local| local.description.file) else { return Ok(false) };
-    let _in_order = opens.lock_file(file).await;
-    let Some(local) = opens.index().get(id).cloned() else { return Ok(false) };
+    let Some((local, _in_order)) = opens.lock_open(id).await else { return Ok(false) };
     if OpenImage::decode(&local.description.image)?.is_marked_for_deletion() {
         report_mark(opens, id).await?;
         return Ok(true);

@@ -76,13 +76,11 @@ pub(super) async fn catch_up(
     id: DurableFileId,
     connection: &SmbdConnection,
 ) -> Result<(), Refused> {
-    let Some(file) = opens.index().get(id).map(|local| local.description.file) else { return Ok(()) };
+    let Some((local, _in_order)) = opens.lock_open(id).await else { return Ok(()) };
     let (layout, changed) = (opens.smbd.layout()?, connection.sent_ahead());
     if changed.is_empty() {
         return Err(Refused::Unreported);
     }
-    let _in_order = opens.lock_file(file).await;
-    let Some(local) = opens.index().get(id).cloned() else { return Ok(()) };
     let change = |image: &mut OpenImage| {
         let before = image.clone();
         for Record { database, key, value } in changed {
