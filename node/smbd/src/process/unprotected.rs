@@ -8,7 +8,6 @@
 //! settings, or this node has had a protected `smbd` before. Otherwise Holdfast is still being installed, and
 //! the existing `smbd` goes on until it is restarted.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -26,15 +25,19 @@ use crate::setup::problems::Problems;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why an `smbd` is not protected.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum Flaw {
     /// It was started without the library.
+    #[display("smbd runs without libholdfast_tdb.so")]
     NotPreloaded,
     /// It was started with the library, but the loader has ignored it.
+    #[display("smbd should have loaded libholdfast_tdb.so, but runs without it")]
     NotLoaded,
     /// It has the library, but without HOLDFAST_RUN_DIR the library does nothing.
+    #[display("smbd was started without HOLDFAST_RUN_DIR")]
     NoRunDir,
     /// The library looks for the sidecar in another directory, and refuses all clients.
+    #[display("smbd has HOLDFAST_RUN_DIR={}, and this node's is {}", theirs.display(), ours.display())]
     OtherRunDir {
         /// The directory that the library uses.
         theirs: PathBuf,
@@ -73,24 +76,6 @@ impl Flaw {
         match self {
             Self::NotPreloaded | Self::NotLoaded | Self::NoRunDir => true,
             Self::OtherRunDir { .. } => false,
-        }
-    }
-}
-
-impl fmt::Display for Flaw {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotPreloaded => f.write_str("smbd runs without libholdfast_tdb.so"),
-            Self::NotLoaded => f.write_str("smbd should have loaded libholdfast_tdb.so, but runs without it"),
-            Self::NoRunDir => f.write_str("smbd was started without HOLDFAST_RUN_DIR"),
-            Self::OtherRunDir { theirs, ours } => {
-                write!(
-                    f,
-                    "smbd has HOLDFAST_RUN_DIR={}, and this node's is {}",
-                    theirs.display(),
-                    ours.display()
-                )
-            }
         }
     }
 }
