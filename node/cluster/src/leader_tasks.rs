@@ -31,8 +31,8 @@ const CHECKS_PER_HEARTBEAT: u32 = 2;
 /// nothing.
 const LOAD_WINDOW: Duration = Duration::from_secs(10);
 
-/// The fewest entries in a window that are worth a transfer. A transfer pauses commits for about 0.2 s, and
-/// forwarding costs each request about 0.2 ms.
+/// The fewest entries in a window that are worth a transfer. A transfer pauses commits for a leader lease,
+/// 0.6 s by default, and forwarding costs each request about 0.2 ms.
 const LOAD_MIN: u64 = 1000;
 
 /// Runs `step` again and again while this node is the leader, until `stop` is cancelled.

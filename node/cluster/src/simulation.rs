@@ -66,7 +66,7 @@ mod world;
 
 use seeds::{assert_all_pass, first_panic, run};
 
-use self::world::{GRAY_SEEDS, RESIZE_SEEDS, World};
+use self::world::{GRAY_SEEDS, RESIZE_SEEDS, SLOW_ELECTION_SEED, World};
 
 /// The seeds that `cargo test` runs. An unoptimised seed takes about 15 s, so there are few. Seed 12
 /// catches the planted bugs `entries-not-in-tail` and `purged-before-stored`.
@@ -87,6 +87,11 @@ fn no_promise_is_broken_by_faults_and_every_cluster_recovers() {
 fn a_cluster_goes_on_under_a_gray_fault_and_a_node_may_fail_whenever_status_says_so() {
     // The control, and a leader that commits nothing.
     assert_all_pass(GRAY_SEEDS.take(2).collect());
+}
+
+#[test]
+fn an_election_on_slow_disks_waits_for_no_vote_and_fences_no_node() {
+    assert_all_pass(vec![SLOW_ELECTION_SEED]);
 }
 
 #[test]

@@ -18,7 +18,7 @@ use tempfile::TempDir;
 use tracing::info;
 
 use self::faults::{Fault, Later};
-pub(super) use self::gray::GRAY_SEEDS;
+pub(super) use self::gray::{GRAY_SEEDS, SLOW_ELECTION_SEED};
 pub(super) use self::resize::RESIZE_SEEDS;
 use super::clients::{Clients, Opens, Violation};
 use super::network::Network;
@@ -187,6 +187,7 @@ impl World {
         let summary = match seed.checked_sub(GRAY_SEEDS.start) {
             _ if seed >= RESIZE_SEEDS.start => world.run_resize(),
             Some(number) => world.run_gray(number),
+            None if seed == SLOW_ELECTION_SEED => world.run_slow_election(),
             None => world.run_all(faults_for_ms, seed.is_multiple_of(LONG_FAULTS_EVERY)),
         };
         summary.map_err(|violation| {

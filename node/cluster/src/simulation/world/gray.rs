@@ -23,6 +23,12 @@ use crate::simulation::network::Link;
 /// The first gray seeds: each kind of fault alone. Greater seeds have further faults, at random.
 pub(in crate::simulation) const GRAY_SEEDS: Range<u64> = 1_000_000..1_000_000 + GRAY.len() as u64;
 
+/// The seed of [`World::run_slow_election`]. It has the short timeout.
+pub(in crate::simulation) const SLOW_ELECTION_SEED: u64 = GRAY_SEEDS.start - 1;
+
+/// The longest sync during that election: four times the `disk_sync_max` of the short timeout.
+const SLOW_SYNC_MAX_MS: u64 = 400;
+
 /// How long `holdfast status` may be green after a gray fault, besides the timeout: the pause between two
 /// canaries, the rest of `stalled_after`, and some time for messages and for slow clocks.
 const NOTICED_WITHIN_MS: u64 = 2400;
@@ -107,10 +113,34 @@ impl World {
         self.end(kinds.len() as u64)
     }
 
+    /// The leader dies while all disks are slow. Its successor may wait for the syncs of its first entry, but
+    /// not for those of votes. That outlasts the service leases, so the others need interim leases.
+    pub(super) fn run_slow_election(&mut self) -> Result<Summary, Violation> {
+        self.begin()?;
+        self.run_for(ACKNOWLEDGED_EARLY_AFTER_MS)?;
+        let (mut healthy, leader) = (self.services(), self.leader().ok_or("there is no leader")?);
+        healthy.remove(&leader);
+        for node in healthy.keys().copied() {
+            Fault::SlowDisk { node, sync_max_ms: SLOW_SYNC_MAX_MS, for_ms: FOR_MS }.happen(self);
+        }
+        Fault::LosePower { nodes: vec![leader], for_ms: FOR_MS }.happen(self);
+        self.run_for(3 * SLOW_SYNC_MAX_MS)?;
+        let commits = |raft: &RaftNode| raft.leading().is_some_and(|leading| leading.caught_up);
+        if !self.nodes.values().any(|node| self.read_raft(node, commits) == Some(true)) {
+            return Err("no new leader has committed an entry".to_owned());
+        }
+        self.expect_leases(&healthy)?;
+        self.end(1)
+    }
+
+    fn leader(&self) -> Option<u64> {
+        let leads = |node: &&Node| self.read_raft(node, |raft| raft.leading().is_some()) == Some(true);
+        self.nodes.values().find(leads).map(|node| node.machine.id)
+    }
+
     /// Starts a fault. Returns the nodes that have it.
     fn let_happen(&mut self, kind: Gray) -> BTreeSet<u64> {
-        let leads = |node: &&Node| self.read_raft(node, |raft| raft.leading().is_some()) == Some(true);
-        let leader = self.nodes.values().find(leads).map_or(1, |node| node.machine.id);
+        let leader = self.leader().unwrap_or(1);
         let ids: Vec<u64> = self.nodes.keys().copied().collect();
         let others = |of: u64| ids.iter().copied().filter(move |other| *other != of);
         let [one, other] = others(leader).sample(&mut self.random, 2)[..] else {
@@ -170,6 +200,10 @@ impl World {
             }
             self.step(true)?;
         }
+        self.expect_leases(healthy)
+    }
+
+    fn expect_leases(&self, healthy: &BTreeMap<u64, Owner>) -> Result<(), Violation> {
         let services = self.services();
         match healthy.iter().find(|(id, owner)| services.get(id) != Some(owner)) {
             Some((id, _)) => Err(format!("the healthy node {id} has lost its lease")),
