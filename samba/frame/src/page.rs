@@ -35,8 +35,8 @@
 //!
 //! - *False positives are allowed, false negatives are not.* A false positive costs one unnecessary request.
 //!   A clear bit for a tracked key would let a change pass without a request. So the bits are set before the
-//!   corresponding grant is acknowledged, and [`PageWriter::replace_all`] sets the new bits before it clears
-//!   the old ones.
+//!   corresponding grant is acknowledged, and a restarted sidecar sets its bits before it clears the old
+//!   ones.
 //! - The file is never truncated: a process that has mapped it would crash. A file with another layout is
 //!   replaced by a new file with the same name. Processes that mapped the old file see no more lease
 //!   extensions, and are killed at their deadline. [`PageReader::is_current`] detects the replacement
@@ -332,7 +332,7 @@ pub struct PageWriter {
 
 impl PageWriter {
     /// Opens the page, or creates one if there is none with this layout. An existing page keeps its contents,
-    /// which remain valid for running processes. Its bits stay set until [`Self::replace_all`].
+    /// which remain valid for running processes. Its bits stay set until [`Self::clear_stale_bits`].
     ///
     /// # Errors
     ///
@@ -496,24 +496,8 @@ impl PageWriter {
         flags.store(if is_set { others | flag } else { others }, Ordering::SeqCst);
     }
 
-    /// Replaces all tracked keys, including those of an earlier sidecar. A key in both the old and the new
-    /// set stays tracked throughout. `shared_files` are those of `files` that are marked by
-    /// [`Self::set_shared_file`], and `elsewhere` the ids marked by [`Self::mark_remote_open`].
-    pub fn replace_all(
-        &mut self,
-        ids: impl IntoIterator<Item = u32>,
-        files: impl IntoIterator<Item = Vec<u8>>,
-        shared_files: impl IntoIterator<Item = Vec<u8>>,
-        leases: impl IntoIterator<Item = Vec<u8>>,
-        elsewhere: impl IntoIterator<Item = u32>,
-    ) {
-        (self.keys, self.keys_of_bit) = Default::default();
-        ids.into_iter().for_each(|id| self.set_id(id));
-        elsewhere.into_iter().for_each(|id| self.mark_remote_open(id));
-        files.into_iter().for_each(|file| self.set_file(&file));
-        shared_files.into_iter().for_each(|file| self.set_shared_file(&file));
-        leases.into_iter().for_each(|lease| self.set_lease(&lease));
-        // All bits of tracked keys are set now. The others are stale, and are cleared.
+    /// Clears the bits that an earlier sidecar has left, except those of the keys that this writer tracks.
+    pub fn clear_stale_bits(&mut self) {
         let mut wanted = vec![0_u64; self.mapping.filter().len()];
         self.keys_of_bit.keys().for_each(|bit| wanted[bit / 64] |= 1 << (bit % 64));
         for (word, wanted) in self.mapping.filter().iter().zip(wanted) {
@@ -1103,7 +1087,9 @@ mod tests {
         assert_eq!(reader.serving_until(&[9; 16]), Some(1234));
         assert!(reader.may_track_id(1) && reader.may_track_file(b"stale"));
 
-        writer.replace_all([2, 3], [], [], [b"kept".to_vec()], []);
+        [2, 3].into_iter().for_each(|id| writer.set_id(id));
+        writer.set_lease(b"kept");
+        writer.clear_stale_bits();
         assert!(!reader.may_track_id(1) && reader.may_track_id(2) && reader.may_track_id(3));
         assert!(!reader.may_track_file(b"stale") && reader.may_track_lease(b"kept"));
         writer.clear_id(2);
@@ -1123,7 +1109,10 @@ mod tests {
         assert!(!reader.must_ask_before_read(5) && reader.may_track_id(5));
 
         writer.mark_remote_open(5);
-        writer.replace_all([5, 6, 7], [], [], [], [6]);
+        let mut writer = dir.writer();
+        (5..=7).for_each(|id| writer.set_id(id));
+        writer.mark_remote_open(6);
+        writer.clear_stale_bits();
         assert!(
             !reader.must_ask_before_read(5)
                 && reader.must_ask_before_read(6)

@@ -47,7 +47,7 @@ impl Keys {
 
 impl KeyFilter {
     /// Takes over a page that may still have bits from an earlier run of the sidecar. Those bits stay set
-    /// until [`Self::replace_all`].
+    /// until [`Self::begin_with`].
     pub(crate) fn new(page: PageWriter) -> Self {
         let inner = Inner {
             page,
@@ -60,33 +60,15 @@ impl KeyFilter {
         Self { inner: Mutex::new(inner) }
     }
 
-    /// Tracks exactly these opens.
-    pub(crate) fn replace_all<'a>(&self, opens: impl Iterator<Item = &'a OpenDescription>) {
-        let mut inner = self.inner.lock();
-        inner.elsewhere.clear();
-        inner.deleted.clear();
-        inner.opens.clear();
-        inner.files.clear();
-        inner.leases.clear();
+    /// Tracks the opens that exist at the start of this sidecar, and drops the keys of its earlier run.
+    pub(crate) fn begin_with<'a>(&self, opens: impl Iterator<Item = &'a OpenDescription>) {
         for description in opens {
-            let keys = Keys::of(description);
-            inner.opens.insert(description.durable_file_id, keys);
+            self.track(description);
             // Every open starts as remote, and the reconciler later unmarks this node's opens. Until then the
             // shim asks more often than necessary.
-            inner.elsewhere.insert(description.durable_file_id);
-            *inner.files.entry(keys.file).or_default() += 1;
-            if let Some(lease) = keys.lease {
-                *inner.leases.entry(lease).or_default() += 1;
-            }
+            self.mark_remote_open(description.durable_file_id, true);
         }
-        let Inner { page, opens, files, leases, elsewhere, .. } = &mut *inner;
-        page.replace_all(
-            opens.keys().filter_map(|id| samba_id(*id)),
-            files.keys().map(|file| file_key(*file).to_vec()),
-            files.iter().filter(|(_, opens)| **opens > 1).map(|(file, _)| file_key(*file).to_vec()),
-            leases.keys().map(|lease| lease.to_vec()),
-            elsewhere.iter().filter_map(|id| samba_id(*id)),
-        );
+        self.inner.lock().page.clear_stale_bits();
     }
 
     /// Tells the shim the lengths of the records in this layout.
@@ -276,9 +258,14 @@ mod tests {
         assert_eq!(seen(), (true, true));
         key_filter.forget(one.durable_file_id);
         assert_eq!(seen(), (true, false));
-        key_filter.replace_all([&one, &other].into_iter());
+        let restart_with = |opens: &[&OpenDescription]| {
+            let key_filter = KeyFilter::new(PageWriter::open(&path, limits).expect("a page"));
+            key_filter.begin_with(opens.iter().copied());
+            key_filter
+        };
+        restart_with(&[&one, &other]);
         assert_eq!(seen(), (true, true));
-        key_filter.replace_all([&one].into_iter());
+        let key_filter = restart_with(&[&one]);
         assert_eq!(seen(), (true, false));
         key_filter.forget(one.durable_file_id);
         assert_eq!(seen(), (false, false));
