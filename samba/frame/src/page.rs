@@ -127,7 +127,7 @@ const _: () = {
 /// The operating mode of the `smbd` processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Processes run as if without the shim, ignore the service lease, and only send notices.
+    /// Processes run as if without the shim, and ignore the service lease.
     Observe = 1,
     /// Like `Observe`, but processes need a service lease.
     Arming = 2,
