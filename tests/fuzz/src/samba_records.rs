@@ -230,7 +230,7 @@ fn stores_seed(image: &OpenImage, open_global: &[u8], records: &[Stored]) -> Vec
     let concerns = |database, key: &[u8]| match database {
         Database::Locking | Database::Brlock => *key == file_key(image.file()),
         Database::Leases => image.lease_record_key().is_some_and(|own| *key == own),
-        Database::OpenGlobal => *key == image.open_global().key(),
+        Database::OpenGlobal => *key == samba::records::open_global_key(image.durable_file_id()),
         Database::TconGlobal => false,
     };
     let stores: Vec<_> = records
