@@ -276,7 +276,13 @@ fn slow_testparm(cluster: &Cluster) -> PathBuf {
 
 #[test(Samba, Long)]
 async fn a_node_serves_at_once_however_long_testparm_needs_for_the_registry() {
-    let mut cluster = Cluster::start(separate()).await.unwrap();
+    for options in [separate(), ClusterOptions::all_active(PROGRAM, samba())] {
+        serve_beside_a_slow_testparm(options).await;
+    }
+}
+
+async fn serve_beside_a_slow_testparm(options: ClusterOptions) {
+    let mut cluster = Cluster::start(options).await.unwrap();
     let hangs = slow_testparm(&cluster);
     fs::write(&hangs, "").unwrap();
     cluster.kill(0).unwrap();

@@ -281,7 +281,7 @@ impl Registrar {
         // Nor may a refusal rest on an old reading.
         let instance = Instance(hello.instance);
         if !self.has_ended(instance) && (!topology.has_serving_nodes() || is_changed()) {
-            shares.refresh().await;
+            shares.refresh_clustering().await;
         }
         if is_changed() {
             // It keeps the databases that it has opened, so it must exit even if smb.conf is corrected.

@@ -208,17 +208,28 @@ impl Shares {
         self.new_share.notify_one();
         while stop.run_until_cancelled(timeout(READ_INTERVAL, self.new_share.notified())).await.is_some() {
             let began_at = Instant::now();
-            stop.run_until_cancelled(self.refresh()).await;
+            stop.run_until_cancelled(self.refresh(Self::read_again)).await;
             stop.run_until_cancelled(sleep(began_at.elapsed() * PAUSE_FACTOR)).await;
         }
     }
 
-    /// Reads `smb.conf` now.
-    pub(crate) async fn refresh(self: &Arc<Self>) {
+    /// Reads the clustering options now. That is quick, however many shares the registry has.
+    pub(crate) async fn refresh_clustering(self: &Arc<Self>) {
+        self.refresh(|shares| {
+            let quick = SambaConfig::read_quickly(&shares.testparm, &shares.smb_conf)?;
+            let clustering = quick.with_defaults_of(&shares.smbd)?.clustering;
+            Arc::make_mut(&mut shares.known.lock().config).clustering = clustering;
+            Ok(())
+        })
+        .await;
+        self.new_share.notify_one();
+    }
+
+    /// Runs `read`, which may block, and notes whether it has failed.
+    async fn refresh(self: &Arc<Self>, read: fn(&Self) -> Result<(), ConfigError>) {
         let ((sender, result), shares) = (oneshot::channel(), Arc::clone(self));
-        let read = move || {
-            drop(sender.send((shares.read_again(), matches!(shares.smb_conf.try_exists(), Ok(false)))))
-        };
+        let read =
+            move || drop(sender.send((read(&shares), matches!(shares.smb_conf.try_exists(), Ok(false)))));
         // Not on a thread of the runtime: a restart of the sidecar must not wait for `testparm`.
         if thread::Builder::new().spawn(read).is_err() {
             return;
