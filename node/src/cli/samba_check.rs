@@ -161,13 +161,14 @@ impl Findings {
         }
     }
 
-    fn smb_conf(&mut self, cluster: &ClusterConfig, samba: &SambaConfig) {
-        let unprotected = samba.unprotected();
+    /// `None` if `smb.conf` cannot be read, which is then a finding.
+    fn read_smb_conf(&mut self, samba: &SambaConfig) -> Option<samba::config::SambaConfig> {
+        let awaits_clusterd = samba.clusterd_paths().is_some_and(|paths| !paths.samba_socket().exists());
         // The quick reading does not wait for minutes if the file is on storage that hangs.
         let read = samba::config::SambaConfig::read_quickly(&samba.testparm, &samba.smb_conf)
             .and_then(|_| samba::config::SambaConfig::read(&samba.testparm, &samba.smb_conf));
-        let conf = match read.and_then(|conf| conf.with_defaults_of(&samba.smbd)) {
-            Ok(conf) => conf,
+        match read.and_then(|conf| conf.with_defaults_of(&samba.smbd)) {
+            Ok(conf) => return Some(conf),
             // Not after a timeout: this process would hang in the storage, too.
             Err(ConfigError::Testparm(CommandError::Failed { .. }))
                 if !samba.smb_conf.try_exists().unwrap_or(true) =>
@@ -175,12 +176,21 @@ impl Findings {
                 let advice = "expected if it is on storage that another node has now; \
                               otherwise correct [samba] smb_conf";
                 let found = format!("{} does not exist now", samba.smb_conf.display());
-                return self.warning("smb.conf", found, advice);
+                self.warning("smb.conf", found, advice);
             }
-            Err(error) => {
-                return self.problem("smb.conf", chain(&error), "check [samba] smb_conf and testparm");
+            // A registry in the cluster's databases.
+            Err(error) if awaits_clusterd && chain(&error).to_string().contains("ctdb") => {
+                let advice = "expected until holdfast-clusterd runs: then run `holdfast samba check`";
+                self.warning("smb.conf", chain(&error), advice);
             }
-        };
+            Err(error) => self.problem("smb.conf", chain(&error), "check [samba] smb_conf and testparm"),
+        }
+        None
+    }
+
+    fn smb_conf(&mut self, cluster: &ClusterConfig, samba: &SambaConfig) {
+        let Some(conf) = self.read_smb_conf(samba) else { return };
+        let unprotected = samba.unprotected();
         let protected = conf.shares.iter().filter(|share| !unprotected.contains(&share.name));
         for share in protected.clone().filter(|share| share.is_relaxed) {
             self.warning(

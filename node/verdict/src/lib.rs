@@ -92,7 +92,7 @@ impl Verdict {
             !evidence.free_addresses.is_empty() || nodes.iter().any(|it| !it.public_addresses.is_empty());
         // Otherwise a cluster manager may start smbd on a standby.
         let needs_smbd = moves_addresses || evidence.are_all_active || !nodes.iter().any(|node| node.up);
-        let mut all = gather(&mut nodes, &evidence, needs_smbd);
+        let mut all = steps::merged(gather(&mut nodes, &evidence, needs_smbd));
         let has = |all: &[Finding], node: &_, topic: Topic| {
             all.iter().any(|it| concerns(it, node) && topic.is_of(it))
         };
@@ -138,9 +138,8 @@ impl Verdict {
             () if !is_sound || all.iter().any(|found| Topic::Standby.is_of(found)) => Condition::Unverified,
             () => Condition::Protected,
         };
-        let findings = steps::merged(all);
         let mut verdict =
-            Self { has_quorum, condition, failure_tolerance, relaxed_shares, findings, servers, nodes };
+            Self { has_quorum, condition, failure_tolerance, relaxed_shares, findings: all, servers, nodes };
         for index in 0..verdict.nodes.len() {
             let is_worse = verdict.better_than(&verdict.nodes[index]).any(|(_, age)| age.is_some());
             let node = &mut verdict.nodes[index];

@@ -116,7 +116,8 @@ fn is_in_chain(found: &Finding) -> bool {
 }
 
 /// Keeps, for each node, only the first kind of failure among the steps that depend on each other. A
-/// failure that `counts` for the condition is never dropped for one that does not.
+/// failure that `counts` for the condition is never dropped for one that does not. Nor does a share that fails
+/// on many nodes hide one that fails on fewer.
 pub(crate) fn drop_consequences(all: &mut Vec<Finding>, counts: impl Fn(&&Finding) -> bool) {
     let causes = all.clone();
     let cause = |node: &u64| {
@@ -124,8 +125,8 @@ pub(crate) fn drop_consequences(all: &mut Vec<Finding>, counts: impl Fn(&&Findin
         own.min_by_key(|found| (!counts(found), Topic::ALL.iter().position(|topic| topic.is_of(found))))
     };
     all.retain(|found| {
-        let is_cause =
-            |node| cause(node).is_none_or(|it| it == found || (it.id == found.id && !Topic::Share.is_of(it)));
+        let is_apart = |it: &Finding| !Topic::Share.is_of(it) || it.node_ids.len() > found.node_ids.len();
+        let is_cause = |node| cause(node).is_none_or(|it| it == found || (it.id == found.id && is_apart(it)));
         !(is_in_chain(found) || [Topic::Unverified, Topic::Stopped].iter().any(|it| it.is_of(found)))
             || found.node_ids.iter().any(is_cause)
     });

@@ -280,3 +280,12 @@ fn the_condition_follows_from_the_proofs_and_each_cause_has_one_finding() {
         assert_eq!((verdict.condition, &*found, unready), (condition, ids, sick), "{verdict:#?}");
     }
 }
+
+#[test]
+fn a_share_that_fails_on_all_nodes_hides_no_other_one() {
+    let finding = Finding { node_ids: vec![3], ..Topic::Share.finding(Cost::Protection, "it differs") };
+    let differences = [Difference { nodes: [1, 2, 3].into(), finding, absent: Some("other".to_owned()) }];
+    let nodes = [1, 2, 3].map(|id| failing(id, &[(Topic::Share, 1)]));
+    let verdict = Verdict::of(Evidence { differences: &differences, ..evidence(&nodes) });
+    assert_eq!(texts(&verdict), ["node 1, node 2, node 3: share", "it differs"]);
+}

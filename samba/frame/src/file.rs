@@ -141,6 +141,9 @@ pub struct Rehearsal {
     pub access: u32,
 }
 
+/// The [`Rehearsed::failure`] for a share that `smbd` does not have.
+pub const NOT_OFFERED: &str = "smbd does not offer it: check its section and \"available\" with `testparm`";
+
 /// The result of a [`Rehearsal`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rehearsed {

@@ -37,7 +37,8 @@ mod tdb;
 mod version;
 
 pub use file::{
-    Deleted, Deletion, FileStamp, FileState, HandleState, Refusal, Rehearsal, Rehearsed, time_of_day_ns,
+    Deleted, Deletion, FileStamp, FileState, HandleState, NOT_OFFERED, Refusal, Rehearsal, Rehearsed,
+    time_of_day_ns,
 };
 pub use frame::{ANY_FILE, FrameBuffer, FrameError, Intent, Record, RecordKey, Reply, Request};
 pub use page::{

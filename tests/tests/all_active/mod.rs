@@ -30,7 +30,7 @@ fn command(cluster: &Cluster, node: usize, program: &'static str, arguments: &[&
 }
 
 /// Runs a program of Samba on a node, and returns what it has printed.
-async fn tool(
+pub(crate) async fn tool(
     cluster: &Cluster,
     node: usize,
     program: &'static str,

@@ -2,11 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use harness::cluster::ClusterOptions;
+use harness::cluster::{Cluster, ClusterOptions};
 use proto::pb::ops::v1::StatusResponse;
 use serde_json::Value;
 
 use super::{damages::Site, options};
+use crate::all_active::tool;
 use crate::moved_addresses::{public_addresses::node_with_address, until_known};
 use crate::real_storage::in_network;
 use crate::{PROGRAM, samba};
@@ -140,6 +141,31 @@ fn nothing_moves_while_all_nodes_are_equally_sick_and_a_healthy_node_returns() {
         site.sh(0, "hook true");
         site.cluster.0.wait_until("its return", 2, |it| it.nodes[0].can_take_over).await.unwrap();
     });
+}
+
+/// `smbd` learns of a deletion before the sidecar does, and each sidecar at another time.
+#[test(Samba, Long)]
+async fn a_deleted_share_of_the_registry_is_no_fault() {
+    let mut options = ClusterOptions::all_active(PROGRAM, samba());
+    options.smbd.more_lines = "[global]\nregistry shares = yes\nposix locking = no\n".to_owned();
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let path = cluster.site().share_dir().display().to_string();
+    let names = ["one", "two", "three", "four"];
+    for name in names {
+        tool(&cluster, 0, "net", &["conf", "addshare", name, &path], "").await;
+    }
+    wait::let_pass("two readings of the registry", Duration::from_secs(11)).await;
+    cluster.wait_for_protection(0).await.unwrap();
+
+    for name in names {
+        tool(&cluster, 0, "net", &["conf", "delshare", name], "").await;
+        wait::let_pass("a rehearsal", Duration::from_secs(6)).await;
+    }
+
+    cluster.wait_for_protection(0).await.unwrap();
+    for log in (0..3).map(|node| cluster.sidecar_log(node)) {
+        assert!(!log.contains("cannot enter share") && !log.contains("this node is sick"), "{log}");
+    }
 }
 
 #[test(Samba, Networks)]

@@ -450,7 +450,9 @@ impl Rehearser<'_> {
                 Ok(Some((Some(result), _))) => {
                     let pause = Duration::from_nanos(result.cpu_ns).saturating_mul(PAUSE_FACTOR);
                     *due_at = (round_at.max(*due_at) + pause).min(round_at + PAUSE_MAX);
-                    job.note(began_at, result, false);
+                    if !job.may_be_deleted(&result, &self.smbd.opens.smbd.shares) {
+                        job.note(began_at, result, false);
+                    }
                 }
                 Ok(_) => {
                     // Each panic may write a core and send a mail.

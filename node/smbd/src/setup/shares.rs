@@ -43,8 +43,8 @@ pub(crate) struct Shares {
     unprotected: BTreeSet<ShareName>,
     problems: Arc<Problems>,
     known: Mutex<Known>,
-    /// Notified when a client enters a share for the first time.
-    new_share: Notify,
+    /// Brings the next reading forward.
+    read_soon: Notify,
 }
 
 #[derive(Debug)]
@@ -54,8 +54,8 @@ struct Known {
     error: Option<Arc<ConfigError>>,
     /// Whether the file was missing then.
     is_missing: bool,
-    /// Whether the shares of the registry have been read, too.
-    is_complete: bool,
+    /// When the last reading with the shares of the registry began. `None` before the first has ended.
+    read_at: Option<Instant>,
     /// The shares that clients have used.
     used: BTreeSet<ShareName>,
     /// The sections of `used` shares that have had problems, each with the name of one of its shares.
@@ -65,7 +65,7 @@ struct Known {
 impl Known {
     fn new(config: SambaConfig) -> Self {
         let (error, is_missing, used, troubled) = Default::default();
-        Self { config: Arc::new(config), error, is_missing, is_complete: false, used, troubled }
+        Self { config: Arc::new(config), error, is_missing, read_at: None, used, troubled }
     }
 }
 
@@ -96,7 +96,7 @@ impl Shares {
             unprotected: config.unprotected(),
             problems,
             known: Mutex::new(Known::new(first)),
-            new_share: Notify::new(),
+            read_soon: Notify::new(),
         }
     }
 
@@ -156,7 +156,16 @@ impl Shares {
 
     /// Whether [`Self::config`] has all shares.
     pub(crate) fn is_complete(&self) -> bool {
-        self.known.lock().is_complete
+        self.known.lock().read_at.is_some()
+    }
+
+    /// Whether [`Self::config`] has all edits up to this time. If not, the next reading is brought forward.
+    pub(crate) fn has_caught_up_with(&self, time: Instant) -> bool {
+        let has_caught_up = self.known.lock().read_at >= Some(time);
+        if !has_caught_up {
+            self.read_soon.notify_one();
+        }
+        has_caught_up
     }
 
     /// Whether clients may enter a share, and it is protected.
@@ -180,7 +189,7 @@ impl Shares {
         if !known.used.insert(share.clone()) {
             return;
         }
-        self.new_share.notify_one();
+        self.read_soon.notify_one();
         if let Some((section, share)) = with_problems(&known.config, share)
             && known.troubled.insert(section, share).is_none()
         {
@@ -205,36 +214,40 @@ impl Shares {
     /// Rereads `smb.conf` periodically, until `stop` is cancelled.
     pub(crate) async fn watch(self: Arc<Self>, stop: CancellationToken) {
         self.report(&self.known.lock());
-        self.new_share.notify_one();
-        while stop.run_until_cancelled(timeout(READ_INTERVAL, self.new_share.notified())).await.is_some() {
+        self.read_soon.notify_one();
+        while stop.run_until_cancelled(timeout(READ_INTERVAL, self.read_soon.notified())).await.is_some() {
             let began_at = Instant::now();
-            stop.run_until_cancelled(self.refresh(Self::read_again)).await;
-            stop.run_until_cancelled(sleep(began_at.elapsed() * PAUSE_FACTOR)).await;
+            stop.run_until_cancelled(self.refresh()).await;
+            // A failed run has waited for something, such as `clusterd`, and has used little processor time.
+            let pause_max = if self.known.lock().error.is_some() { READ_INTERVAL } else { Duration::MAX };
+            stop.run_until_cancelled(sleep((began_at.elapsed() * PAUSE_FACTOR).min(pause_max))).await;
         }
     }
 
     /// Reads the clustering options now. That is quick, however many shares the registry has.
     pub(crate) async fn refresh_clustering(self: &Arc<Self>) {
-        self.refresh(|shares| {
-            let quick = SambaConfig::read_quickly(&shares.testparm, &shares.smb_conf)?;
-            let clustering = quick.with_defaults_of(&shares.smbd)?.clustering;
-            Arc::make_mut(&mut shares.known.lock().config).clustering = clustering;
-            Ok(())
-        })
-        .await;
-        self.new_share.notify_one();
+        let read = |shares: &Self| {
+            SambaConfig::read_quickly(&shares.testparm, &shares.smb_conf)?.with_defaults_of(&shares.smbd)
+        };
+        let Some(result) = self.on_a_thread(read).await else { return };
+        let mut known = self.known.lock();
+        match result {
+            Ok(quick) => {
+                Arc::make_mut(&mut known.config).clustering = quick.clustering;
+                // The shares of the registry may still be unreadable.
+                known.error.take_if(|error| !matches!(**error, ConfigError::Testparm(_)));
+            }
+            // The complete reading reports it.
+            Err(ConfigError::Testparm(_)) => {}
+            Err(error) => known.error = Some(Arc::new(error)),
+        }
+        self.read_soon.notify_one();
     }
 
-    /// Runs `read`, which may block, and notes whether it has failed.
-    async fn refresh(self: &Arc<Self>, read: fn(&Self) -> Result<(), ConfigError>) {
-        let ((sender, result), shares) = (oneshot::channel(), Arc::clone(self));
-        let read =
-            move || drop(sender.send((read(&shares), matches!(shares.smb_conf.try_exists(), Ok(false)))));
-        // Not on a thread of the runtime: a restart of the sidecar must not wait for `testparm`.
-        if thread::Builder::new().spawn(read).is_err() {
-            return;
-        }
-        let (result, is_missing) = result.await.expect("the thread has not panicked");
+    /// Reads all of `smb.conf` now.
+    async fn refresh(self: &Arc<Self>) {
+        let read = |shares: &Self| (shares.read_again(), matches!(shares.smb_conf.try_exists(), Ok(false)));
+        let Some((result, is_missing)) = self.on_a_thread(read).await else { return };
         let mut known = self.known.lock();
         if let Err(error) = &result
             && (known.error.is_none() || known.is_missing != is_missing)
@@ -244,15 +257,24 @@ impl Shares {
         (known.error, known.is_missing) = (result.err().map(Arc::new), is_missing);
     }
 
+    /// Runs `read` outside the runtime, because a restart of the sidecar must not wait for `testparm`. `None`
+    /// if no thread can be started.
+    async fn on_a_thread<T: Send + 'static>(self: &Arc<Self>, read: fn(&Self) -> T) -> Option<T> {
+        let ((sender, result), shares) = (oneshot::channel(), Arc::clone(self));
+        thread::Builder::new().spawn(move || drop(sender.send(read(&shares)))).ok()?;
+        Some(result.await.expect("the thread has not panicked"))
+    }
+
     /// Runs `testparm`, and reports the problems of the shares that clients have used. Blocks.
     fn read_again(&self) -> Result<(), ConfigError> {
+        let began_at = Instant::now();
         let config =
             Arc::new(SambaConfig::read(&self.testparm, &self.smb_conf)?.with_defaults_of(&self.smbd)?);
         // The used shares are checked outside the lock, because there may be thousands of them.
         let used = self.known.lock().used.clone();
         let troubled: Vec<_> = used.iter().filter_map(|share| with_problems(&config, share)).collect();
         let mut known = self.known.lock();
-        (known.config, known.is_complete) = (config, true);
+        (known.config, known.read_at) = (config, Some(began_at));
         known.troubled.extend(troubled);
         self.report(&known);
         Ok(())
@@ -306,8 +328,8 @@ mod tests {
             smb_conf: dir.path().to_owned(),
             unprotected: [ShareName::new("IPC$"), ShareName::new("scratch")].into(),
             problems: Arc::default(),
-            known: Mutex::new(Known { is_complete: true, ..known }),
-            new_share: Notify::new(),
+            known: Mutex::new(Known { read_at: Some(Instant::now()), ..known }),
+            read_soon: Notify::new(),
         };
         assert!(shares.protect_path("/srv/data") && !shares.protect_path("/srv/scratch"));
         // The directory of a usershare is not in smb.conf.

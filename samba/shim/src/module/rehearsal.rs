@@ -78,7 +78,7 @@ fn rehearse(frame: &Frame, job: &Rehearsal, result: &mut Rehearsed) -> Result<()
     let session = if job.owner.is_empty() { system } else { log_on(frame, job)? };
     // SAFETY: the function accepts any share number.
     let share = share_named(frame, &job.share).filter(|share| unsafe { smbd::lp_snum_ok(*share) });
-    let share = share.ok_or("smbd does not offer it: check its section and \"available\" with `testparm`")?;
+    let share = share.ok_or(frame::NOT_OFFERED)?;
     let directory = c_string(&job.directory).unwrap_or_default();
     // SAFETY: the result is a C string that lives as long as the frame.
     let configured = || unsafe {

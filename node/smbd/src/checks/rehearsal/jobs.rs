@@ -15,6 +15,7 @@ use support::health_warning::{Kind, Topic, finding};
 use support::survey::Found;
 
 use crate::process::file_state;
+use crate::setup::shares::Shares;
 
 const ROOT: Kind = Kind {
     topic: Topic::Share,
@@ -30,6 +31,9 @@ pub(super) const SAMPLE_LEN: usize = 4;
 /// More failed shares than these are not compared, because the nodes find them at different times.
 pub(super) const FAULTS_MAX: usize = 8;
 
+/// How many shares a finding names.
+const NAMED_MAX: usize = 4;
+
 /// What is rehearsed: a share, or a handle in it.
 pub(super) type Key = (ShareName, Option<DurableFileId>);
 
@@ -44,6 +48,8 @@ pub(super) struct Job {
     pub(super) hangs: bool,
     /// Whether it may hang because of another node. Once a hang has counted, it is never excused.
     pub(super) is_excused: bool,
+    /// Since when `smbd` has not offered the share.
+    missing_since: Option<Instant>,
 }
 
 impl Job {
@@ -51,7 +57,7 @@ impl Job {
         let (tried_at, (result, is_suspect, hangs, is_excused)) = (Instant::now(), Default::default());
         match known {
             Some(known) => Self { rehearsal, ..known },
-            None => Self { rehearsal, tried_at, result, is_suspect, hangs, is_excused },
+            None => Self { rehearsal, tried_at, result, is_suspect, hangs, is_excused, missing_since: None },
         }
     }
 
@@ -63,6 +69,13 @@ impl Job {
     /// Whether it is tried at once, whatever that costs.
     pub(super) fn is_urgent(&self) -> bool {
         self.is_suspect || (self.result.is_none() && self.rehearsal.owner.is_empty())
+    }
+
+    /// Whether this result may only mean that the share was deleted, which `smbd` learns before the sidecar.
+    pub(super) fn may_be_deleted(&mut self, result: &Rehearsed, shares: &Shares) -> bool {
+        let is_missing = result.failure == frame::NOT_OFFERED.as_bytes();
+        self.missing_since = is_missing.then(|| self.missing_since.unwrap_or_else(Instant::now));
+        self.missing_since.is_some_and(|since| !shares.has_caught_up_with(since.into()))
     }
 
     pub(super) fn note(&mut self, began_at: Instant, result: Rehearsed, hangs: bool) {
@@ -176,23 +189,23 @@ pub(super) fn judge(jobs: &BTreeMap<Key, Job>, roots: &mut Roots, here: &Circums
     }
     let works = here.offered > shares.faults as usize;
     shares.faults = shares.faults.min(FAULTS_MAX as u32);
-    if let Some((why, names)) = failed.first_key_value() {
-        let names = listed(names[0], failed.values().map(Vec::len).sum());
+    if let Some(why) = failed.keys().next() {
+        let names = listed(Vec::from_iter(failed.values().flatten().copied()));
         let text = format!("clients cannot enter share {names}: {why}");
         shares.findings.push(finding(if works { Cost::Protection } else { Cost::Service }, text));
     }
-    shares.findings.extend(absent.first().map(|first| {
-        Topic::Standby.finding(
-            Cost::Attention,
-            format!("it lacks the storage of share {}", listed(first, absent.len())),
-        )
-    }));
+    if !absent.is_empty() {
+        let text = format!("it lacks the storage of share {}", listed(Vec::from_iter(absent)));
+        shares.findings.push(Topic::Standby.finding(Cost::Attention, text));
+    }
     let has_fileid = sections.values().any(|it| it.maps_file_ids);
     let module = if has_fileid { "" } else { "; if only device numbers differ, add Samba's module fileid" };
     shares.facts.push(Facts { advice: facts.advice.clone() + module, ..facts });
     [shares, handles]
 }
 
-fn listed(first: &str, count: usize) -> String {
-    if count > 1 { format!("{first} and {} more", count - 1) } else { first.to_owned() }
+/// Several names, so that a share which fails on all nodes does not hide one that fails only here.
+fn listed(mut names: Vec<&str>) -> String {
+    let more = names.split_off(names.len().min(NAMED_MAX)).len();
+    names.join(", ") + &if more > 0 { format!(" and {more} more") } else { String::new() }
 }
