@@ -173,9 +173,12 @@ impl Verdict {
     /// Whether a node should hand its clients over. Only a cluster manager can start a standby's `smbd`.
     pub fn health(&self, node: &NodeStatus) -> Health {
         let better = Vec::from_iter(self.better_than(node).filter(|(other, _)| other.up).map(|(_, age)| age));
+        let was_reached = node.report.as_ref().is_some_and(|report| report.was_reached);
         match better.iter().flatten().min() {
             Some(age) => Health::Worse(*age, node.steps.iter().map(|step| step.faults).sum()),
             None if !better.is_empty() || self.has(node, Topic::Unverified) => Health::Unknown,
+            // It does not return only because one of the peers that have missed it is gone.
+            None if was_reached && self.has(node, Topic::Network) => Health::Unknown,
             None => Health::Good,
         }
     }

@@ -65,8 +65,10 @@ pub(crate) fn compare(node: &NodeStatus, other: &NodeStatus, with_shares: bool) 
     (ages.collect(), pairs.iter().any(|(own, theirs)| theirs.faults > own.faults))
 }
 
-/// Adds a finding for each node that none of its peers reaches any more. It is that node's fault if such a
-/// peer reaches another node. Otherwise the peers, or the whole network, may have failed.
+/// Adds a finding for each node that none of its peers reaches.
+///
+/// It is that node's fault only if it was reached before, and two peers that reach another node agree.
+/// Otherwise its firewall may admit only clients, or the peers or the whole network may have failed.
 pub(crate) fn add_unreached(nodes: &mut [NodeStatus], all: &mut Vec<Finding>) {
     let listening = nodes.iter().filter_map(|it| it.report.as_ref()).filter(|it| !it.smb_address.is_empty());
     let results = Vec::from_iter(listening.map(|report| report.reaches.clone()));
@@ -81,7 +83,7 @@ pub(crate) fn add_unreached(nodes: &mut [NodeStatus], all: &mut Vec<Finding>) {
             report.smb_address
         );
         all.push(Finding { node_ids: vec![id], ..Topic::Network.finding(Cost::Protection, text) });
-        if of_peers().any(|it| it.values().any(|works| *works)) {
+        if report.was_reached && of_peers().filter(|it| it.values().any(|works| *works)).count() > 1 {
             report.proofs.iter_mut().filter(|it| it.step() == Step::Reach).for_each(|it| it.faults += 1);
         }
     }

@@ -219,7 +219,7 @@ fn failing(node_id: u64, faults: &[(Topic, u32)]) -> NodeStatus {
 /// A node that reaches these peers through the network of the clients, or does not.
 fn reaching(node_id: u64, peers: &[(u64, bool)]) -> NodeStatus {
     let (smb_address, reaches) = (format!("192.0.2.{node_id}:445"), peers.iter().copied().collect());
-    reporting(node_id, NodeReport { smb_address, reaches, ..NodeReport::default() })
+    reporting(node_id, NodeReport { smb_address, reaches, was_reached: true, ..NodeReport::default() })
 }
 
 #[test]
@@ -288,4 +288,18 @@ fn a_share_that_fails_on_all_nodes_hides_no_other_one() {
     let nodes = [1, 2, 3].map(|id| failing(id, &[(Topic::Share, 1)]));
     let verdict = Verdict::of(Evidence { differences: &differences, ..evidence(&nodes) });
     assert_eq!(texts(&verdict), ["node 1, node 2, node 3: share", "it differs"]);
+}
+
+#[test]
+fn an_unreached_node_leaves_only_if_it_was_reached_and_stays_away_without_witnesses() {
+    let mut never = reaching(2, &[]);
+    never.report.as_mut().expect("it has one").was_reached = false;
+    let (first, third) = (reaching(1, &[(2, false), (3, true)]), reaching(3, &[(1, true), (2, false)]));
+    for (nodes, health) in [
+        ([first, never, third], Health::Good),
+        ([reaching(1, &[(2, false)]), reaching(2, &[]), dead(3)], Health::Unknown),
+    ] {
+        let verdict = judge(&nodes);
+        assert_eq!(verdict.health(&verdict.nodes[1]), health);
+    }
 }

@@ -20,9 +20,10 @@ use crate::moved_addresses::{FaithfulClient, LOG_CLIENTS, at_all_addresses, conn
 use crate::real_storage::{Logged, in_network};
 use crate::{PROGRAM, samba};
 
-/// The time for the status to turn red. The time for which a harmless damage must leave it green, and for
-/// which a failover must fail under a red status.
-const NOTICED_WITHIN: Duration = Duration::from_secs(25);
+/// The time for the status to turn red. Expensive rehearsals pause for up to 30 s, and then fail twice.
+const NOTICED_WITHIN: Duration = Duration::from_secs(40);
+
+/// The time for which a harmless damage must leave it green, and a failover must fail under a red status.
 const WATCHED_FOR: Duration = Duration::from_secs(9);
 
 /// Three machines with the distribution's `smb.conf`, and with a second network for the clients.

@@ -78,6 +78,10 @@ impl Parts {
                 // By then, the peer has reported an smbd that has stopped.
                 sleep(2 * INTERVAL).await;
             }
+            // An old failure must not move clients.
+            let has_failed =
+                results.iter().any(|((_, address), works)| !works && have_worked.contains(address));
+            let pause = if has_failed { INTERVAL } else { REACH_INTERVAL * peers.len().max(1) as u32 };
             let works_anywhere = results.iter().any(|(_, works)| *works)
                 || self.reports.current().0.values().any(|it| it.report.reaches.values().any(|it| *it));
             let is_one_site = self.config.samba.as_ref().is_some_and(|it| it.dfs.is_none());
@@ -88,7 +92,7 @@ impl Parts {
             let reaches = results.map(|((node, _), works)| (node, works)).collect();
             self.smbd.rehearsals.shared.send_modify(|it| it.reaches = reaches);
             // A failure counts only when all peers have confirmed it, so it is tried at once.
-            let due_at = Instant::now() + REACH_INTERVAL * peers.len().max(1) as u32;
+            let due_at = Instant::now() + pause;
             loop {
                 sleep(INTERVAL).await;
                 let has_news = self.peer_addresses() != peers || self.failures_of_peers() != failures;
@@ -124,7 +128,11 @@ impl Parts {
         let reports = || verdict.nodes.iter().filter(|it| it.up).filter_map(|it| it.report.as_ref());
         let suspects = reports().flat_map(|it| it.failed_shares.clone()).collect();
         let has_fault = verdict.nodes.iter().flat_map(|it| &it.steps).any(|step| step.result == "failed");
-        self.smbd.rehearsals.shared.send_modify(|it| (it.suspects, it.has_fault) = (suspects, has_fault));
+        let is_reached = reports().any(|it| it.reaches.get(&node.0) == Some(&true));
+        self.smbd.rehearsals.shared.send_modify(|it| {
+            (it.suspects, it.has_fault) = (suspects, has_fault);
+            it.was_reached |= is_reached;
+        });
         if let Some(clusterd) = &self.smbd.clusterd {
             let failed = verdict.nodes.iter().filter(|it| it.steps.iter().any(|step| step.faults > 0));
             clusterd.unhealthy.send_replace(failed.map(|it| it.node_id).collect());

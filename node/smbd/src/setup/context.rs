@@ -168,6 +168,7 @@ pub struct Shared {
     pub has_fault: bool,
     pub smb_address: Option<std::net::SocketAddr>,
     pub reaches: BTreeMap<u64, bool>,
+    pub was_reached: bool,
 }
 
 impl Rehearsals {

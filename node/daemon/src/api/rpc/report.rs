@@ -90,6 +90,7 @@ impl Parts {
             storage_moves: shared.storage_moves,
             failed_shares: shared.failed_shares,
             smb_address: shared.smb_address.map(|it| it.to_string()).unwrap_or_default(),
+            was_reached: shared.was_reached,
             reaches: shared.reaches.into_iter().collect(),
         }
     }
