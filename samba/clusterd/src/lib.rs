@@ -50,7 +50,7 @@ fn space_for(database_len: u64) -> u64 {
 pub struct Paths {
     /// The run directory of the sidecar, in memory.
     pub run_dir: PathBuf,
-    /// The directory for this node's copies of the databases, on a local disk.
+    /// The directory for this node's copies of the persistent databases, on a local disk.
     pub data_dir: PathBuf,
 }
 
@@ -64,24 +64,18 @@ impl Paths {
     /// The socket to which the sidecar connects.
     #[must_use]
     pub fn control_socket(&self) -> PathBuf {
-        self.private().join("control")
+        self.volatile().join("control")
     }
 
     /// The datagram socket through which the sidecar passes the connections of other members.
     #[must_use]
     pub fn peers_socket(&self) -> PathBuf {
-        self.private().join("peers")
+        self.volatile().join("peers")
     }
 
-    /// The directory of the sockets. Each start empties it.
-    fn private(&self) -> PathBuf {
-        self.run_dir.join("clusterd")
-    }
-
-    /// The directory of the volatile databases. Each start empties it. It is on a disk, as with ctdbd,
-    /// because the opens of one user could fill a file system in memory.
+    /// The directory that each start empties. It is in memory, so that a disk that stalls stops no open.
     fn volatile(&self) -> PathBuf {
-        self.data_dir.join("volatile")
+        self.run_dir.join("clusterd")
     }
 
     /// A symbolic link to the newest complete copy of the persistent databases.

@@ -294,7 +294,7 @@ impl Records {
     pub(crate) fn tick(&mut self) -> Result<(), LibtdbError> {
         self.background_step()?;
         if let Some(error) = self.store_error.take() {
-            error!(%error, "cannot store a tdb record; is [samba.clusterd] data_dir full?");
+            error!(%error, "cannot store a tdb record; is the file system of [samba] run_dir full?");
         }
         let now = Instant::now();
         self.active.retain(|_, active| {

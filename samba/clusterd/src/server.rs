@@ -1,4 +1,4 @@
-//! The event loop. It never waits for a lock, a sync or a reader: every new open in the cluster waits for it.
+//! The event loop. It never waits for a lock, a disk or a reader: every new open in the cluster waits for it.
 //!
 //! Each submodule handles the events of one party: `clients` are the processes of Samba, `peers` the other
 //! members, and `sidecar` the source of the replicated state. `queries` and `transactions` are two kinds of
@@ -103,7 +103,7 @@ impl Databases {
         if !self.attached.contains_key(&id) {
             let (directory, flags) = match (is_persistent, persistent::backed_up(name)) {
                 (false, _) => (self.paths.volatile(), OpenFlags::volatile(&self.libtdb)),
-                // Handles must not outlive the replicated state, so their backups need no sync here.
+                // Handles must not outlive the replicated state, so their backups need no disk here.
                 (true, Some(_)) => (self.paths.volatile(), OpenFlags::UNSYNCED),
                 (true, None) => {
                     (self.directory.clone().context("there are no contents yet")?, OpenFlags::PERSISTENT)
@@ -127,6 +127,9 @@ impl Databases {
 
     /// A member that cannot write a committed transaction must end, so it is refused beforehand.
     fn check_space(&self, Transaction { database, rows, .. }: &Transaction, members: &Members) -> Result<()> {
+        if persistent::backed_up(database).is_some() {
+            return Ok(());
+        }
         let file_len = self.attached[&database_id(database)].path.metadata().map_or(0, |it| it.len());
         let needed = crate::space_for(file_len + rows.iter().map(|it| it.sealed.len() as u64).sum::<u64>());
         for (node, resources) in members.resources_of_all(&self.paths) {
@@ -141,7 +144,7 @@ impl Databases {
     }
 
     fn warning(&self, members: &Members) -> Option<String> {
-        let files = self.attached.values().filter(|it| it.persistent.is_some());
+        let files = self.attached.values().filter(|it| it.path.starts_with(&self.paths.data_dir));
         let largest = files.filter_map(|it| Some(it.path.metadata().ok()?.len())).max();
         let needed = crate::space_for(largest.unwrap_or(0) + USUAL_TRANSACTION_LEN);
         if members.resources(&self.paths).free_bytes < needed {
@@ -352,30 +355,28 @@ impl Server {
     }
 }
 
-/// Removes the sockets and the volatile databases. Returns the lock that keeps a second `clusterd` out.
+/// Empties the directory of the volatile databases. Returns the lock that keeps a second `clusterd` out.
 fn prepare_directories(paths: &Paths) -> Result<File> {
     let create = |path: &Path, mode| {
         let created = DirBuilder::new().recursive(true).mode(mode).create(path);
         created.with_context(|| format!("cannot create {}", path.display()))
     };
-    let (private, volatile) = (paths.private(), paths.volatile());
+    let volatile = paths.volatile();
     create(&paths.run_dir, 0o755)?;
-    create(&private, 0o700)?;
+    create(&paths.data_dir, 0o700)?;
     create(&volatile, 0o700)?;
-    let lock = File::open(&private).with_context(|| format!("cannot open {}", private.display()))?;
+    let lock = File::open(&volatile).with_context(|| format!("cannot open {}", volatile.display()))?;
     lock.try_lock()
-        .with_context(|| format!("cannot lock {}; is another clusterd running?", private.display()))?;
+        .with_context(|| format!("cannot lock {}; is another clusterd running?", volatile.display()))?;
     lock.set_permissions(Permissions::from_mode(0o700))?;
-    for directory in [private, volatile] {
-        let emptied = fs::read_dir(&directory)?.try_for_each(|file| fs::remove_file(file?.path()));
-        emptied.with_context(|| format!("cannot empty {}", directory.display()))?;
-    }
+    let emptied = fs::read_dir(&volatile)?.try_for_each(|file| fs::remove_file(file?.path()));
+    emptied.with_context(|| format!("cannot empty {}", volatile.display()))?;
     Ok(lock)
 }
 
 /// Accepts connections at a socket that no other user could ever reach.
 fn listen(paths: &Paths, path: &Path, events: &Events, event: fn(UnixStream) -> Event) -> Result<Task> {
-    let (private, events) = (paths.private().join("new"), events.sender.clone());
+    let (private, events) = (paths.volatile().join("new"), events.sender.clone());
     let listener = UnixListener::bind(&private).and_then(|listener| {
         fs::set_permissions(&private, Permissions::from_mode(0o600))?;
         fs::rename(&private, path).map(|()| listener)

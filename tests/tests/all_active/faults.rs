@@ -191,23 +191,23 @@ async fn a_lost_key_and_an_ignored_hook_are_named_and_a_damaged_node_gives_up_it
 }
 
 #[test(Samba, Ctdb, Mounts)]
-async fn a_full_run_directory_fails_no_request_as_with_ctdbd() {
+async fn a_full_run_directory_ends_no_other_client_as_with_ctdbd() {
     for options in options().plain_and_protected() {
         let mut cluster = Cluster::start(options).await.unwrap();
         cluster.kill(1).unwrap();
         let run = Storage::mount_small(socket(&cluster, 1).parent().unwrap(), 64).unwrap();
         cluster.start_all().await.unwrap();
+        let (greedy, other) =
+            (ConnectedClient::connect(&cluster, 1).await, ConnectedClient::connect(&cluster, 1).await);
+        let open = other.share.create(alone("file")).await.unwrap();
+
         run.fill().unwrap();
 
-        let (elsewhere, client) =
-            (ConnectedClient::connect(&cluster, 0).await, ConnectedClient::connect(&cluster, 1).await);
-        let locked = elsewhere.share.create(CreateRequest::new("locked")).await.unwrap();
-        locked.lock(&Vec::from_iter((0..2000).map(|at| LockElement::exclusive(at, 1)))).await.unwrap();
-        let intruder = client.share.create(CreateRequest::new("locked")).await.unwrap();
-        assert_refused(intruder.write(0, b"x").await, NtStatus::FILE_LOCK_CONFLICT);
         for name in 0..500 {
-            assert!(client.open(&name.to_string()).await.is_durable());
+            let created = greedy.share.create(alone(&name.to_string())).await;
+            assert!(created.is_ok() || cluster.has_holdfast(), "ctdbd has its records on a disk");
         }
+        open.write(0, b"still mine").await.unwrap();
         cluster.kill_all().unwrap();
     }
 }
@@ -232,7 +232,7 @@ async fn a_full_file_system_fails_only_the_requests_that_need_space() {
     disks.iter().for_each(|disk| disk.fill().unwrap());
 
     intruder.write(0, b"x").await.expect_err("the locks count although they do not fit");
-    wait::until!(cluster.sidecar_log(1).contains("data_dir full?"), "the reason");
+    wait::until!(cluster.sidecar_log(1).contains("run_dir full?"), "the reason");
     locked.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
     let mut opens = Vec::new();
     while let Ok(open) = greedy.share.create(alone(&opens.len().to_string())).await {

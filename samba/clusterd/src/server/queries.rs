@@ -80,7 +80,7 @@ impl Server {
             |(flags, address)| if flags == DELETED { "#\n".to_owned() } else { format!("{address}\n") };
         let nodes = self.overview.nodes(self.members.identity.node, self.is_serving());
         let (lines, paths) = (String::from_iter(nodes.into_values().map(line)), &self.databases.paths);
-        let (new, path) = (paths.private().join("nodes"), paths.run_dir.join("nodes"));
+        let (new, path) = (paths.volatile().join("nodes"), paths.run_dir.join("nodes"));
         if let Err(error) = fs::write(&new, lines).and_then(|()| fs::rename(new, path)) {
             warn!(%error, "cannot write the list of nodes for `ctdb listnodes`");
         }
