@@ -31,15 +31,16 @@ const NEEDED: [(&str, bool); 4] = [
 /// a lease.
 const NEEDED_FOR_OPLOCKS: [(&str, bool); 2] = [("oplocks", true), ("fake oplocks", false)];
 
-/// The global options that can explain different responses to a NEGOTIATE. Samba derives its ServerGuid from
+/// The global options that can explain a failed step. Samba derives the ServerGuid of a NEGOTIATE from
 /// `netbios name`.
-const OF_SERVER: [&str; 6] = [
+const OF_SERVER: [&str; 7] = [
     "netbios name",
     MAX_PROTOCOL,
     "smb2 leases",
     "server signing",
     ENCRYPTION,
     "server multi channel support",
+    "root directory",
 ];
 
 /// The global options that decide a logon, on every server and on a member of a domain.
