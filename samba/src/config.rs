@@ -322,14 +322,19 @@ impl SambaConfig {
             shares_opens,
             has_persistent_handles,
         };
+        // Samba ignores the case of names, but not that of paths.
+        let compared = |option: &'static str| match global(option) {
+            path if path.starts_with('/') => (option, path.to_owned()),
+            name => (option, name.to_uppercase()),
+        };
         Ok(Self {
             lock_directory: global("lock directory").into(),
             pid_directory: global("pid directory").into(),
             private_dir: global("private dir").into(),
             domain: dump.domain(),
             has_own_passdb: global("passdb backend") == "tdbsam",
-            server_options: OF_SERVER.map(|option| (option, global(option).to_uppercase())).into(),
-            logon_options: (OF_LOGON.map(|option| (option, global(option).to_uppercase())).into_iter())
+            server_options: OF_SERVER.map(compared).into(),
+            logon_options: (OF_LOGON.map(compared).into_iter())
                 .chain(OF_DOMAIN.map(|it| (it, dump.domain().map_or("", |_| global(it)).to_uppercase())))
                 .collect(),
             clustering: is_clustered.then(clustering),
