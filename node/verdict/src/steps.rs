@@ -118,8 +118,8 @@ fn is_in_chain(found: &Finding) -> bool {
 }
 
 /// Keeps, for each node, only the first kind of failure among the steps that depend on each other. A
-/// failure that `counts` for the condition is never dropped for one that does not. Nor does a share that fails
-/// on many nodes hide one that fails on fewer.
+/// failure that `counts` for the condition is never dropped for one that does not. Nor does a share that
+/// fails on many nodes hide one that fails on fewer.
 pub(crate) fn drop_consequences(all: &mut Vec<Finding>, counts: impl Fn(&&Finding) -> bool) {
     let causes = all.clone();
     let cause = |node: &u64| {

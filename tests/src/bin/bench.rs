@@ -272,7 +272,7 @@ async fn measure_comparison(
         let time = Duration::from_secs(arguments.seconds);
         figures["per_second"] = throughput(&pair, arguments.connections, time).await?;
     }
-    // Beside ctdbd, the shim keeps the readers' caches valid. So that comparison shows what valid caches cost.
+    // Beside ctdbd, the shim keeps the readers' caches valid. That comparison shows what they cost.
     let shares_locks = matches!(comparison, Comparison::AllActive | Comparison::HoldfastCtdb);
     if arguments.wants(Part::SharedFile) && arguments.seconds > 0 && shares_locks {
         let times = start().await?.shared_file(arguments.seconds.try_into()?).await?;

@@ -151,7 +151,7 @@ pub(super) async fn negotiate(stream: &mut TcpStream) -> Result<Vec<String>> {
     Ok(lines.into_iter().chain(flags).collect())
 }
 
-/// A NEGOTIATE that offers every dialect, capability and algorithm (MS-SMB2 2.2.3). `padding` zeros follow it.
+/// A NEGOTIATE that offers every dialect, capability and algorithm (MS-SMB2 2.2.3), then `padding` zeros.
 fn request(padding: usize) -> Vec<u8> {
     let mut header = [0_u16; 32];
     header[..3].copy_from_slice(&[0x53FE, 0x424D, 64]);
