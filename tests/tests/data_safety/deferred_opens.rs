@@ -51,6 +51,28 @@ async fn a_short_open_costs_no_request_in_a_relaxed_share_only() {
     }
 }
 
+#[test(EverySamba, Long, Alone)]
+async fn a_new_file_takes_one_request_for_its_flush_and_none_for_its_locks_while_it_is_dirty() {
+    const ROUNDS: u32 = 50;
+    let scene = Scene::start(Mode::Relaxed, &samba()).await;
+    let client = client_with(&scene, "file").await;
+    let asked = || scene.cluster.metric(0, "holdfast_smbd_wait_seconds_count");
+    let before = asked().await;
+    let open = client.open("new").await;
+    open.write(0, NEW).await.unwrap();
+    open.flush().await.unwrap();
+    assert_eq!(asked().await - before, 1.0);
+
+    for _ in 0..ROUNDS {
+        open.write(0, NEW).await.unwrap();
+        open.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
+        open.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
+    }
+    // The dirty mark, and a report every two seconds.
+    let asked = asked().await - before;
+    assert!(asked < f64::from(ROUNDS), "{asked} requests");
+}
+
 /// Plain Samba is the control: it keeps the same opens after a lost connection.
 #[test(EverySamba, Long)]
 async fn an_idle_a_locked_and_a_disconnected_open_survive() {

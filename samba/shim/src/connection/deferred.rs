@@ -115,7 +115,7 @@ pub(crate) fn grant(
     send(new)
 }
 
-/// Adds a changed record of `open` to its report. False if the change has to be reported now.
+/// Adds a changed record of `open` to its report. False if the change needs a request of its own.
 pub(crate) fn postpone(open: u32, file: [u8; 24], changed: Record, is_rename: bool) -> bool {
     let is_earlier = |it: &Record| (it.database, &it.key) == (changed.database, &changed.key);
     // A mark for deletion or another open makes the share modes longer, and must not wait. A write time can.
@@ -124,17 +124,26 @@ pub(crate) fn postpone(open: u32, file: [u8; 24], changed: Record, is_rename: bo
     let may_wait = is_rename
         || changed.database == Database::Brlock
         || queue(|all| all.iter().any(|it| it.open == open && it.records.iter().any(is_minor)));
-    may_wait
-        && queue(|all| {
-            if all.len() < QUEUE_LEN_MAX && all.iter().all(|it| it.open != open) {
-                let request = Request::CatchUp { open };
-                all.push(Deferred { open, file, request, records: Vec::new(), since: Instant::now() });
-            }
-            let Some(own) = all.iter_mut().find(|it| it.open == open) else { return false };
-            own.records.retain(|it| (it.database, &it.key) != (changed.database, &changed.key));
-            own.records.push(changed);
-            true
-        })
+    // A report that has an earlier value would have to be sent first, so it takes the new one along. Not that
+    // of a new open, whose image does not say which open has set a mark.
+    let takes_along = |it: &Deferred| it.open == open && !it.is_new() && it.records.iter().any(is_earlier);
+    if !may_wait && !queue(|all| all.iter().any(takes_along)) {
+        return false;
+    }
+    let is_added = queue(|all| {
+        if all.len() < QUEUE_LEN_MAX && all.iter().all(|it| it.open != open) {
+            let request = Request::CatchUp { open };
+            all.push(Deferred { open, file, request, records: Vec::new(), since: Instant::now() });
+        }
+        let Some(own) = all.iter_mut().find(|it| it.open == open) else { return false };
+        own.records.retain(|it| (it.database, &it.key) != (changed.database, &changed.key));
+        own.records.push(changed);
+        true
+    });
+    if !may_wait {
+        send_for(&file);
+    }
+    is_added
 }
 
 /// Prepares a change of a record that is not postponed. `is_closing` gets the key of a file, and says whether
@@ -171,8 +180,9 @@ fn merge(request: &Request, deferred: &mut Deferred) -> bool {
         return false;
     };
     match request {
-        Request::Changing { opens, until_ns, is_dirty: true, .. } if *opens == own => {
-            (state.is_dirty, state.changing_until_ns) = (true, state.changing_until_ns.max(*until_ns));
+        Request::Changing { opens, until_ns, is_dirty, .. } if *opens == own => {
+            state.is_dirty |= *is_dirty;
+            state.changing_until_ns = state.changing_until_ns.max(*until_ns);
         }
         Request::Synced { opens, until_ns, synced, .. } if *opens == own => {
             (state.is_dirty, state.synced) = (false, *synced);

@@ -84,6 +84,8 @@ thread_local! {
     /// The handles of changed named streams, each with the id of its base file. The id is kept here because
     /// Samba may detach a stream from its base file before it closes the stream.
     static STREAMS: ManuallyDrop<RefCell<Vec<(Fsp<'static>, FileId)>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
+    /// The arguments of [`report`] for the FLUSH whose sync has just ended.
+    static FLUSHED: Cell<Option<(FileId, u64, FileStamp)>> = const { Cell::new(None) };
     static IS_POLLING: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -596,12 +598,19 @@ pub(super) fn flush(parent: Opaque, events: Events, flush: Waiter) -> Option<Wai
     }
     plan.start(parent, events, move |synced| {
         let synced = end_sync(file, changes, synced);
-        if let (Ok(()), Some(stamp)) = (synced, stamp) {
-            report(file, changes, stamp);
-        }
+        FLUSHED.set(stamp.filter(|_| synced.is_ok()).map(|stamp| (file, changes, stamp)));
         flush.finish(take_error(file).and(for_client(file, synced)));
+        end_flush();
     });
     None
+}
+
+/// Reports the sync of a FLUSH, just before its response. By then Samba has updated the write time, which so
+/// needs no commit of its own.
+pub(super) fn end_flush() {
+    if let Some((file, changes, stamp)) = FLUSHED.take() {
+        report(file, changes, stamp);
+    }
 }
 
 /// Takes the error of an earlier sync, to pass it to the client. The kernel reports an error only once, so

@@ -19,6 +19,7 @@ use crate::fence::instance;
 const TREE_CONNECT: &CStr = c"struct smbd_smb2_tree_connect_state";
 const PREVIOUS_SESSION: &CStr = c"struct smb2srv_session_close_previous_state";
 const CREATE: &CStr = c"struct smbd_smb2_create_state";
+const FLUSH: &CStr = c"struct smbd_smb2_flush_state";
 const IOCTL: &CStr = c"struct smbd_smb2_ioctl_state";
 const SET_INFO: &CStr = c"struct smbd_smb2_setinfo_state";
 
@@ -66,6 +67,8 @@ unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const
     } else if kind == SET_INFO {
         files::end_rename();
         report_handles();
+    } else if kind == FLUSH {
+        durability::end_flush();
     }
     if let Err(error) = synced {
         // SAFETY: the function accepts any error number.
