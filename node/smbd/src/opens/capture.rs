@@ -31,7 +31,7 @@ use cluster::proposer::RequestError;
 use frame::{Database, Intent, RecordKey, Reply};
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
-use samba::records::{BrlockEntry, OpenGlobal, ServerId, SharedRecord};
+use samba::records::{BrlockEntry, OpenGlobal, ServerId, SharedRecord, file_key};
 use samba::{CaptureResult, OpenImage};
 use statedb::{
     CreateOptions, DurableFileId, FileChanging, OpenDescription, Outcome, Rejection, Request, ShareName,
@@ -419,9 +419,16 @@ impl Capture {
                 CaptureResult::Complete(mut image) => {
                     let opened_as = image.cookie().base_name.clone();
                     image.restore_name(&opened_as, |share, path| self.opens.smbd.host.name_hash(share, path));
-                    let locks = connection.sent_ahead().iter().find(|it| it.database == Database::Brlock);
-                    let locks = locks.and_then(|it| it.value.as_deref()).unwrap_or_default();
-                    let locks = BrlockEntry::decode_all(self.opens.smbd.layout()?, locks)?;
+                    let locks = match connection.sent_ahead() {
+                        // The process leaves all records out if one cannot be sent.
+                        [] => connection.fetch_one(Database::Brlock, &file_key(image.file())).await?,
+                        sent => sent
+                            .iter()
+                            .find(|it| it.database == Database::Brlock)
+                            .and_then(|it| it.value.clone()),
+                    };
+                    let locks =
+                        BrlockEntry::decode_all(self.opens.smbd.layout()?, &locks.unwrap_or_default())?;
                     let own = BrlockEntry::ranges_of(image.open_global().open_persistent_id, &locks);
                     return Ok(image.with_byte_range_locks(own));
                 }
