@@ -1,7 +1,8 @@
 //! The durable opens of this process, and what the next store of each one's record means.
 //!
 //! Samba calls the VFS module before each store that begins or ends the process's hold on a durable open. So
-//! the module notes the [`Intent`], and the store takes it along. Only a claim comes before any such call.
+//! the module notes the [`Intent`], and the store takes it along. A store without a noted intent gets
+//! `Claim`. The sidecar ignores that intent if the record is not durable.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

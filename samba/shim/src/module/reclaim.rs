@@ -10,7 +10,7 @@
 //!   durable_reconnect
 //!     ndr_pull_vfs_default_durable_cookie   the module finds and compares the file; it may refuse here
 //!     fstat, fget_dos_attributes            Samba has opened the file; its metadata go into the cookie
-//!   tdb_store                               Samba has granted the reclaim; only now it counts
+//!   tdb_store                               Samba has granted the reclaim; the sidecar reports it
 //! ```
 //!
 //! If the file is not found, the node may have died during a rename (see [`super::moved_file`]).
