@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use frame::{Database, PageWriter, Reply, Request, TdbError};
+use frame::{PageWriter, Reply, Request, TdbError};
 use parking_lot::Mutex;
 use samba::databases::{LocalDatabases, NonDurableOpen, PlaceError};
 use statedb::{DurableFileId, NodeState, Owner, ShareName, State};
@@ -436,20 +436,20 @@ async fn serve_requests(
     connection: &mut SmbdConnection,
     context: &Context,
 ) -> Result<(), ConnectionError> {
-    let mut waiting = None;
+    let mut in_storage = None;
     while let Some(request) = connection.next_request().await? {
         let (started_at, _pending) = (Instant::now(), context.requests.begin());
-        let mut set_waiting = |waits: bool| waiting = waits.then(|| context.waiting_clients.begin());
-        set_waiting(matches!(request, Request::Look { database: Database::OpenGlobal, .. }));
+        drop(in_storage.take());
         let is_tree_connect = matches!(request, Request::TreeConnect { .. });
         let has_client = !matches!(request, Request::Rehearse { .. });
         let decision = incarnation.decide(&request, connection).await?;
         // After these replies, `smbd` goes to the storage, and asks again before its client gets a response.
-        set_waiting(match decision {
+        let goes_to_storage = match decision {
             Decision::Reply(Reply::Proceed) => is_tree_connect,
             Decision::Reply(Reply::Claimed { known: Some(_) }) => true,
             _ => false,
-        });
+        };
+        in_storage = goes_to_storage.then(|| context.waiting_clients.begin());
         if has_client {
             context.waits.observe(started_at.elapsed().as_secs_f64());
         }

@@ -1,20 +1,20 @@
 //! One registered start of the SMB service: it serves the requests of its processes, and notices when one
 //! of them has died.
 
-mod tree_connect;
+mod waits;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use frame::{Database, RecordKey, Reply, Request, TdbError};
 use samba::records::{file_of_key, open_of_key};
-use statedb::{Directory, DurableFileId, FileSynced, Instance, Owner, ShareName};
+use statedb::{Directory, FileSynced, Instance, Owner, ShareName};
+use support::pending::Pending;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info};
 
-use crate::CLIENT_POLL_INTERVAL;
-use crate::history::{self, History};
+use crate::history::History;
 use crate::opens::capture::Capture;
 use crate::opens::capture::degrade::{Scope, degrade};
 use crate::opens::capture::file_changes::{file_synced, renew_announcements};
@@ -52,6 +52,7 @@ pub(crate) struct Incarnation {
     pub(crate) ctdb: Ctdb,
     pub(crate) history: Arc<History>,
     pub(crate) rehearsals: Arc<Rehearsals>,
+    pub(crate) waiting_clients: Pending,
     /// `None` if the storage needs no fence.
     pub(crate) crashes: Option<watch::Sender<Crashes>>,
     /// Whether the process of every open is known. After a restart of this sidecar, the processes must first
@@ -113,7 +114,7 @@ impl Incarnation {
             Request::Look { database: Database::OpenGlobal, ref key } => {
                 // The scavenger reads the record of an open only to delete it, so it does not wait.
                 if let Some(open) = open_of_key(key).filter(|_| !connection.is_scavenger()) {
-                    return Ok(self.before_open_lookup(open, connection).await);
+                    return Ok(self.look_up(open, connection).await);
                 }
             }
             Request::Look { database: Database::Locking, ref key } => {
@@ -164,15 +165,6 @@ impl Incarnation {
         Ok(Reply::Proceed)
     }
 
-    /// Holds a process that looks up an open for a reclaim, until the open's record is final.
-    async fn before_open_lookup(&self, open: DurableFileId, connection: &SmbdConnection) -> Reply {
-        let disconnected = self.capture.wait_for_previous_process(open, connection.pid(), &self.reconciled);
-        let reply = self.ctdb.before_open_lookup(open, disconnected).await;
-        let found = self.opens.replica.read(|state| history::opens::found(state.open(open)));
-        self.history.opens.asked(open, connection.client_address(), found);
-        reply
-    }
-
     /// Kills the remaining processes, and covers their last changes. On a cluster file system, a change can
     /// wait for other clients long after its announcement, and its killed process exits only when it is done.
     pub(crate) async fn cover_last_changes(&self) {
@@ -216,26 +208,6 @@ impl Incarnation {
             debug!(pid, "a process has exited after the end of its incarnation");
         }
         self.unconnected.ended(pid);
-    }
-
-    /// Waits until the opens of crashed processes in a share are placed. Returns false if that takes longer
-    /// than `within`. A client that reconnects before the kernel has removed its old process waits here.
-    async fn crashed_opens_ready(&self, share: &ShareName, within: Duration) -> bool {
-        let share = Some(share);
-        let settled = async {
-            // The sender lives in `self`, so the wait cannot fail.
-            let _ = self.is_known.subscribe().wait_for(|is_known| *is_known).await;
-            // Yield first, so that other tasks on this thread can record the connections that have just
-            // closed.
-            tokio::task::yield_now().await;
-            while self.unconnected.any(|process| {
-                self.opens.index().serves(process, share) && self.opens.smbd.host.is_ending(process)
-            }) {
-                tokio::time::sleep(CLIENT_POLL_INTERVAL).await;
-            }
-            self.reconciled.through(share, self.capture.dead_process_index()).await;
-        };
-        tokio::time::timeout(within, settled).await.is_ok()
     }
 
     /// Kills all processes of an incarnation whose lease is no longer extended. Waits until they have exited,

@@ -121,17 +121,12 @@ impl Ctdb {
         member.open_lookup.is_settled(open, applied).await
     }
 
-    /// Holds `smbd` until the record of an open is final. Without CTDB, waits for `locally_settled`.
-    pub(crate) async fn before_open_lookup(
-        &self,
-        open: DurableFileId,
-        locally_settled: impl Future<Output = ()>,
-    ) -> Reply {
-        let Some(member) = &self.0 else {
-            locally_settled.await;
-            return Reply::Proceed;
-        };
-        member.open_lookup.reply_when_settled(open).await
+    /// Resolves when the record of an open is final. Without CTDB, that is `locally_settled`.
+    pub(crate) async fn until_settled(&self, open: DurableFileId, locally_settled: impl Future<Output = ()>) {
+        match &self.0 {
+            Some(member) => member.open_lookup.wait_until_settled(open).await,
+            None => locally_settled.await,
+        }
     }
 
     /// Holds `smbd` until the orphans of a file are in its share modes.

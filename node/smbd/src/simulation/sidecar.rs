@@ -83,6 +83,7 @@ impl Sidecar {
         let page = CString::new(dir.join(frame::PAGE_FILE).display().to_string()).expect("a path");
         world(|world| world.machine(node).page = PageReader::open(&page).ok());
         let mounts = MountTable::empty(tempfile::tempfile().expect("a file"));
+        tokio::spawn(context.clone().report_waiting_clients());
         let (registrar, reconciler) = Registrar::new(context, smbd, key_filter, mounts);
         let (registrar, never) = (Arc::new(registrar), CancellationToken::new);
         let addresses = Arc::new(OwnAddresses::new(Vec::new(), true, replica.clone(), lease));

@@ -11,60 +11,40 @@
 //!
 //! - A client never waits for a process that still has its own client. That process keeps the open, and
 //!   `smbd` correctly refuses the claim.
-//! - No wait is longer than [`PREVIOUS_PROCESS_TIMEOUT`]. After that `smbd` responds according to its
-//!   records.
 //! - The waiting process holds no lock that the old process needs: the shim never asks while holding a lock.
 
-use std::time::Duration;
-
 use statedb::DurableFileId;
-use tokio::time::{Instant, sleep, timeout};
-use tracing::{debug, warn};
+use tokio::time::sleep;
 
 use super::Capture;
 use crate::CLIENT_POLL_INTERVAL;
 use crate::opens::orphans::progress::Reconciled;
 
-/// How long a process may take to disconnect the opens of a client that has left. Each open takes one or two
-/// commits, which wait for an election if the leader dies. The value is half of a client's request timeout.
-const PREVIOUS_PROCESS_TIMEOUT: Duration = Duration::from_secs(10);
-
 impl Capture {
     /// Waits until the process that served an open has disconnected it. Returns at once if that process is
-    /// `requester`, or still has a client.
+    /// `requester`, or still has a client. The caller needs a timeout.
     pub(crate) async fn wait_for_previous_process(
         &self,
         id: DurableFileId,
         requester: u32,
         reconciled: &Reconciled,
     ) {
-        let started_at = Instant::now();
-        let released = async {
-            let mut leaving = None;
-            while let Some(process) = self.served_by(id).filter(|process| *process != requester) {
-                // A process that has lost its client never gets another, so one check is enough.
-                if leaving != Some(process) && !self.opens.smbd.host.has_lost_client(process).await {
-                    return;
-                }
-                leaving = Some(process);
-                sleep(CLIENT_POLL_INTERVAL).await;
+        let mut leaving = None;
+        while let Some(process) = self.served_by(id).filter(|process| *process != requester) {
+            // A process that has lost its client never gets another, so one check is enough.
+            if leaving != Some(process) && !self.opens.smbd.host.has_lost_client(process).await {
+                return;
             }
-            // A process that was killed may not have stored that the open is disconnected. Its record is
-            // rewritten after `process_ended`.
-            while self.was_killed_after_disconnecting(id) {
-                sleep(CLIENT_POLL_INTERVAL).await;
-            }
-            // The record is final unless this sidecar has to rewrite or to remove it.
-            reconciled.placed(id, self.record_changed_at(id)).await;
-        };
-        match timeout(PREVIOUS_PROCESS_TIMEOUT, released).await {
-            Ok(()) => {
-                debug!(durable_file_id = %id, held = ?started_at.elapsed(), "smbd may read the record of an open")
-            }
-            Err(_) => {
-                warn!(durable_file_id = %id, "timed out waiting for the previous process to disconnect an open; its reclaim may fail")
-            }
+            leaving = Some(process);
+            sleep(CLIENT_POLL_INTERVAL).await;
         }
+        // A process that was killed may not have stored that the open is disconnected. Its record is
+        // rewritten after `process_ended`.
+        while self.was_killed_after_disconnecting(id) {
+            sleep(CLIENT_POLL_INTERVAL).await;
+        }
+        // The record is final unless this sidecar has to rewrite or to remove it.
+        reconciled.placed(id, self.record_changed_at(id)).await;
     }
 
     fn served_by(&self, id: DurableFileId) -> Option<u32> {

@@ -24,12 +24,12 @@ use std::time::Duration;
 
 use cluster::raft::StateChange;
 use cluster::replica::Replica;
-use frame::{Database, Reply};
+use frame::Database;
 use parking_lot::Mutex;
 use samba::records::{LockingRecord, file_key};
 use statedb::{Arbiter, DeleteState, DurableFileId, FileKey, Open, Owner, State};
 use tokio::sync::broadcast::error::RecvError;
-use tokio::time::{Instant, MissedTickBehavior, sleep, timeout};
+use tokio::time::{MissedTickBehavior, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
@@ -113,21 +113,6 @@ impl OpenLookup {
                     Err(RecvError::Closed) => return,
                 },
                 () = stop.cancelled() => return,
-            }
-        }
-    }
-
-    /// The reply to `smbd` when it is about to read the record of an open. Waits until the record is final.
-    pub(crate) async fn reply_when_settled(&self, open: DurableFileId) -> Reply {
-        let started_at = Instant::now();
-        match timeout(HELD_MAX, self.wait_until_settled(open)).await {
-            Ok(()) => {
-                debug!(durable_file_id = %open, held = ?started_at.elapsed(), "smbd may read the record of an open");
-                Reply::Proceed
-            }
-            Err(_) => {
-                warn!(durable_file_id = %open, "disconnecting a client so that it retries: timed out confirming the state of its open");
-                Reply::Fence
             }
         }
     }
@@ -246,7 +231,7 @@ impl OpenLookup {
     }
 
     /// Resolves when the records of an open are final.
-    async fn wait_until_settled(&self, open: DurableFileId) {
+    pub(super) async fn wait_until_settled(&self, open: DurableFileId) {
         let mut has_caught_up = false;
         loop {
             let (holder, keeper, applied) = self.replica.read(|state| {

@@ -32,7 +32,7 @@ use statedb::{
     ClusterVersion, Directory, NodeId, Outcome, Owner, Rejection, Request, ShareName, State, StorageState,
 };
 use support::mounts::MountTable;
-use support::pending::Pending;
+use support::pending::{Operation, Pending};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{debug, info, warn};
@@ -161,6 +161,8 @@ impl Drop for HeldProcess<'_> {
 /// A client that waits for its share.
 struct Held {
     since: Instant,
+    /// Counts the client as waiting for this cluster. `None` while it waits for a node that could serve it.
+    waiting: Option<Operation>,
     /// The node that serves the share, and the time since which the client has waited for that node.
     owner: Option<(Owner, Instant)>,
     /// Whether the share has moved to another node while the client was waiting. The client was not connected
@@ -169,18 +171,31 @@ struct Held {
 }
 
 impl Held {
-    fn new() -> Self {
-        Self { since: Instant::now(), owner: None, has_moved: false }
+    fn new(gate: &Gate) -> Self {
+        Self {
+            since: Instant::now(),
+            waiting: Some(gate.waiting_clients.begin()),
+            owner: None,
+            has_moved: false,
+        }
     }
 
     /// Resolves with a refusal when the client has waited long enough for `owner`.
-    async fn wait_for_refusal(&self, owner: Owner, replica: &Replica) -> GateDecision {
+    async fn wait_for_refusal(
+        &mut self,
+        owner: Owner,
+        Gate { replica, waiting_clients, .. }: &Gate,
+    ) -> GateDecision {
         let mut waits_since = self.owner.map_or(self.since, |(_, since)| since);
         let mut fewest_opens = None;
         loop {
             let (is_up, is_drained, opens) = replica.read(|state| {
                 (state.is_up(owner), state.is_drained(owner.node), state.open_counts(owner).connected)
             });
+            // On busy machines, the declaration about a silent node may be late.
+            let could_serve = is_up && !is_drained && replica.is_reachable(owner.node);
+            self.waiting =
+                (!could_serve).then(|| self.waiting.take().unwrap_or_else(|| waiting_clients.begin()));
             let loses_clients = fewest_opens.is_some_and(|fewest| opens < fewest);
             fewest_opens = Some(opens.min(fewest_opens.unwrap_or(opens)));
             if self.since.elapsed() >= HELD_MAX {
@@ -196,8 +211,7 @@ impl Held {
             // likely lost its node than used a wrong address.
             let declaration_within = replica.timeouts().now().declaration_within();
             let timeout = if self.has_moved { PASSING_CLIENT_TIMEOUT } else { declaration_within };
-            // On busy machines, the declaration about a silent node may be late.
-            if is_up && !is_drained && waits_since.elapsed() >= timeout && replica.is_reachable(owner.node) {
+            if could_serve && waits_since.elapsed() >= timeout {
                 return GateDecision::ServedBy(owner);
             }
             sleep(OWNER_CHECK_INTERVAL).await;
@@ -286,9 +300,9 @@ impl Gate {
         }
     }
 
-    /// Holds a tree connect until the cluster knows that it would have to fence this node. Without serving
-    /// nodes, it also waits for all fences: a dead node may have written to any share. False after a timeout.
-    pub(crate) async fn wait_for_storage(&self) -> bool {
+    /// Resolves when the cluster knows that it would have to fence this node. Without serving nodes, it also
+    /// waits for all fences: a dead node may have written to any share.
+    pub(crate) async fn until_storage_is_ready(&self) {
         let is_ready = |state: &State| {
             let is_attached = match state.storage(self.replica.id()) {
                 Some(own) => own.state == StorageState::Attached,
@@ -299,12 +313,7 @@ impl Gate {
             let is_fenced = self.smbd.topology.has_serving_nodes() || state.awaiting_fence().next().is_none();
             (is_attached && is_fenced) || !state.protects()
         };
-        let _waiting = self.waiting_clients.begin();
-        let is_ready = timeout(HELD_MAX, self.replica.until(is_ready)).await.is_ok();
-        if !is_ready {
-            warn!("refusing a tree connect: this node has no storage, or another one is not fenced yet");
-        }
-        is_ready
+        self.replica.until(is_ready).await;
     }
 
     /// Runs the hooks that bring the storage of a share to this node, before `smbd` looks for its directory.
@@ -313,10 +322,8 @@ impl Gate {
         if !self.smbd.topology.has_serving_nodes() || !self.hooks.exist() {
             return Ok(GateDecision::Enter);
         }
-        let (share_gate, mut held) = (self.share_gate(share), Held::new());
-        let mut waiting = None;
+        let (share_gate, mut held) = (self.share_gate(share), Held::new(self));
         loop {
-            waiting.get_or_insert_with(|| self.waiting_clients.begin());
             let mut share_gate = share_gate.lock().await;
             if share_gate.has_storage {
                 return Ok(GateDecision::Enter);
@@ -347,7 +354,7 @@ impl Gate {
                     self.release([share.clone()].into()).await?;
                 }
                 other => {
-                    drop((share_gate, waiting.take()));
+                    drop(share_gate);
                     if let Some(refusal) = self.not_served(share, other, log_id.index, &mut held).await {
                         return Ok(refusal);
                     }
@@ -410,7 +417,7 @@ impl Gate {
         directories: &BTreeSet<Directory>,
         top: Option<Directory>,
     ) -> Result<GateDecision, RequestError> {
-        let (share_gate, mut held) = (self.share_gate(share), Held::new());
+        let (share_gate, mut held) = (self.share_gate(share), Held::new(self));
         // The lock is taken again for each attempt, so that other tree connects can pass while this one
         // waits.
         loop {
@@ -493,8 +500,11 @@ impl Gate {
         };
         held.is_for(owner);
         tokio::select! {
-            () = self.replica.until(is_released) => None,
-            refusal = held.wait_for_refusal(owner, &self.replica) => {
+            () = self.replica.until(is_released) => {
+                held.waiting.get_or_insert_with(|| self.waiting_clients.begin());
+                None
+            }
+            refusal = held.wait_for_refusal(owner, self) => {
                 warn!(%share, %used, node_id = %owner.node, "refusing a tree connect: another node serves the share, or another share with the same files");
                 // One idle client at another node's own address is enough to lock out all other clients.
                 let why = format!(
@@ -518,7 +528,6 @@ impl Gate {
     ) -> bool {
         let left = HELD_MAX.saturating_sub(held_since.elapsed());
         let all = join_all(shares.iter().map(|share| self.reconciled.through(Some(share), index)));
-        let _waiting = self.waiting_clients.begin();
         let are_placed = timeout(left, all).await.is_ok();
         if !are_placed {
             self.note_unplaced(shares);

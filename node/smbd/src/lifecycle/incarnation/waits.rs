@@ -1,16 +1,25 @@
-//! The two steps of a tree connect. The first comes before `smbd` uses the share's storage, the second before
-//! the client gets its response. Both follow Samba's access checks, and neither runs under a record lock.
+//! The steps at which a returning client is held. All follow Samba's access checks, and none runs under a
+//! record lock.
+//!
+//! | step | before | waits for | after [`HELD_MAX`] |
+//! |---|---|---|---|
+//! | `tree_connect` | `smbd` uses the storage | a drain, the storage, its fence | a retryable status |
+//! | `enter_share` | the response | the serving node, the share's orphans | the same |
+//! | `look_up` | a reclaim reads its open | the open's previous process or node | a reset |
+//!
+//! The timeouts of disconnected opens stand still meanwhile, unless the client has come to the wrong node.
 
 use cluster::proposer::RequestError;
 use frame::{Reply, TdbError};
-use statedb::ShareName;
-use tokio::time::Instant;
+use statedb::{DurableFileId, ShareName};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{info, warn};
 
 use super::Incarnation;
-use crate::HELD_MAX;
 use crate::opens::tree_connects::TreeConnect;
 use crate::opens::tree_connects::gate::{GateDecision, Root};
+use crate::process::connection::SmbdConnection;
+use crate::{CLIENT_POLL_INTERVAL, HELD_MAX, history};
 
 impl Incarnation {
     /// Holds a tree connect until the storage of its share is available on this node.
@@ -50,10 +59,13 @@ impl Incarnation {
         if self.gate.keeps_clients_out() {
             return Ok(GateDecision::Drained);
         }
-        if !self.gate.wait_for_storage().await {
+        let waiting = self.waiting_clients.begin();
+        if timeout(HELD_MAX, self.gate.until_storage_is_ready()).await.is_err() {
+            warn!("refusing a tree connect: this node has no storage, or another one is not fenced yet");
             return Ok(GateDecision::Undecided);
         }
         self.ctdb.wait_for_declaration().await;
+        drop(waiting);
         Ok(match self.gate.take_over(share).await? {
             GateDecision::Enter => self.gate.admit(connect, share),
             refusal => refusal,
@@ -63,13 +75,14 @@ impl Incarnation {
     /// Holds a tree connect until this node serves its directory, and has placed the orphans.
     pub(super) async fn enter_share(&self, connect: TreeConnect, root: &Root) -> Result<Reply, RequestError> {
         let Some(share) = self.gate.share_of(&connect) else { return Ok(reply_to(&GateDecision::Undecided)) };
-        let started_at = Instant::now();
+        let deadline = Instant::now() + HELD_MAX;
         // The gate comes first, because only the serving node may close an orphan that it cannot place.
         let decision = self.gate.enter(&share, root).await?;
         if decision != GateDecision::Enter {
             return Ok(reply_to(&decision));
         }
-        if !self.crashed_opens_ready(&share, HELD_MAX.saturating_sub(started_at.elapsed())).await {
+        let _waiting = self.waiting_clients.begin();
+        if timeout_at(deadline, self.until_crashed_opens_are_placed(&share)).await.is_err() {
             self.gate.note_unplaced(&[share].into());
             return Ok(reply_to(&GateDecision::Undecided));
         }
@@ -80,6 +93,36 @@ impl Incarnation {
         }
         self.history.failovers.admitted();
         Ok(Reply::Proceed)
+    }
+
+    /// A client that reconnects before the kernel has removed its old process waits here.
+    async fn until_crashed_opens_are_placed(&self, share: &ShareName) {
+        let share = Some(share);
+        // The sender lives in `self`, so the wait cannot fail.
+        let _ = self.is_known.subscribe().wait_for(|is_known| *is_known).await;
+        // Yield first, so that other tasks on this thread can record the connections that have just closed.
+        tokio::task::yield_now().await;
+        while self.unconnected.any(|process| {
+            self.opens.index().serves(process, share) && self.opens.smbd.host.is_ending(process)
+        }) {
+            sleep(CLIENT_POLL_INTERVAL).await;
+        }
+        self.reconciled.through(share, self.capture.dead_process_index()).await;
+    }
+
+    /// Holds a process that looks up an open for a reclaim, until the open's record is final. Before that,
+    /// Samba would refuse the reclaim, and the client would give up its handle.
+    pub(super) async fn look_up(&self, open: DurableFileId, connection: &SmbdConnection) -> Reply {
+        let _waiting = self.waiting_clients.begin();
+        let disconnected = self.capture.wait_for_previous_process(open, connection.pid(), &self.reconciled);
+        let is_final = timeout(HELD_MAX, self.ctdb.until_settled(open, disconnected)).await.is_ok();
+        let found = self.opens.replica.read(|state| history::opens::found(state.open(open)));
+        self.history.opens.asked(open, connection.client_address(), found);
+        if !is_final {
+            warn!(durable_file_id = %open, "disconnecting a client so that it retries: the previous process or node of its open has not released it");
+            return Reply::Fence;
+        }
+        Reply::Proceed
     }
 }
 
