@@ -21,7 +21,7 @@ use std::thread;
 use std::time::Duration;
 
 use clap::Parser;
-use frame::{BoundService, Database, FileState, FrameBuffer, Limits, PageWriter, Reply, Request};
+use frame::{BoundService, Database, FileState, FilterKey, FrameBuffer, Limits, PageWriter, Reply, Request};
 use harness::samba::{SambaSite, SambaTools, Smbd, SmbdOptions};
 use harness::smb_client::{
     AccessMask, Client, ClientGuid, CreateDisposition, CreateGuid, CreateOptions, CreateRequest, Durability,
@@ -392,9 +392,9 @@ impl Recorder {
     /// From now on, the stores of this file and this lease are recorded too.
     fn watch(&self, file: &[u8], lease: Option<&[u8]>) {
         let mut page = self.page.lock().expect("no thread panicked");
-        page.set_file(file);
+        page.insert(FilterKey::File(file));
         if let Some(lease) = lease {
-            page.set_lease(lease);
+            page.insert(FilterKey::Lease(lease));
         }
     }
 

@@ -42,7 +42,8 @@ pub use file::{
 };
 pub use frame::{ANY_FILE, FrameBuffer, FrameError, Intent, Record, RecordKey, Reply, Request};
 pub use page::{
-    BoundService, LeaseWriter, Limits, Mode, NodeSlot, PageError, PageLease, PageReader, PageWriter, Prelude,
+    BoundService, FilterKey, LeaseWriter, Limits, Mode, NodeSlot, PageError, PageLease, PageReader,
+    PageWriter, Prelude,
 };
 pub use run_dir::make_private_dir;
 pub use tdb::{CTDB_HEADER_LEN, CtdbFlags, Database, DatabaseFile, TdbError};

@@ -245,30 +245,50 @@ pub fn key_hash(key: &[u8]) -> u64 {
     key.iter().fold(OFFSET_BASIS, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(PRIME))
 }
 
-/// What a key in the filter stands for.
-#[derive(Clone, Copy)]
-enum Kind {
-    Open,
-    RemoteOpen,
-    File,
-    SharedFile,
-    DeletedFile,
-    Lease,
+/// What the filter can tell the processes.
+#[derive(Clone, Copy, Debug)]
+pub enum FilterKey<'a> {
+    /// A tracked persistent id: processes ask before they store or delete its record, and no new open on this
+    /// node gets the id.
+    Open(u32),
+    /// An open that may belong to another node, now or earlier. Under CTDB, processes ask before they read
+    /// its record ([`PageReader::must_ask_before_read`]).
+    RemoteOpen(u32),
+    /// A tracked file id: processes ask before they change its `locking` and `brlock` records.
+    File(&'a [u8]),
+    /// A file that has several tracked opens.
+    SharedFile(&'a [u8]),
+    /// A file that is to be deleted: processes ask before they open it.
+    DeletedFile(&'a [u8]),
+    /// A tracked lease, by its key in `leases.tdb` (client guid and lease key).
+    Lease(&'a [u8]),
 }
 
-/// A [`Kind`], followed by the key of a record. The longest is that of a lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Key([u8; 33]);
-
-impl Kind {
-    fn key(self, bytes: impl AsRef<[u8]>) -> Key {
-        let mut key = [self as u8; 33];
-        key.iter_mut().skip(1).zip(bytes.as_ref()).for_each(|(to, byte)| *to = *byte);
-        Key(key)
+impl FilterKey<'_> {
+    /// The numbers are part of the layout.
+    fn encode(self) -> Key {
+        match self {
+            Self::Open(id) => Key::new(0, &id.to_be_bytes()),
+            Self::RemoteOpen(id) => Key::new(1, &id.to_be_bytes()),
+            Self::File(file_id) => Key::new(2, file_id),
+            Self::SharedFile(file_id) => Key::new(3, file_id),
+            Self::DeletedFile(file_id) => Key::new(4, file_id),
+            Self::Lease(lease) => Key::new(5, lease),
+        }
     }
 }
 
+/// The kind of a [`FilterKey`], followed by the key of a record. The longest is that of a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Key([u8; 33]);
+
 impl Key {
+    fn new(kind: u8, bytes: &[u8]) -> Self {
+        let mut key = [kind; 33];
+        key.iter_mut().skip(1).zip(bytes).for_each(|(to, byte)| *to = *byte);
+        Self(key)
+    }
+
     /// Its bits in a filter.
     fn bits(self, filter: &[AtomicU64]) -> [usize; 2] {
         // The low bits of FNV are mixed badly.
@@ -381,46 +401,6 @@ impl PageWriter {
         Ok(())
     }
 
-    /// Tracks a persistent id: processes ask before they store or delete its record, and no new open on this
-    /// node gets the id. Idempotent.
-    pub fn set_id(&mut self, persistent_id: u32) {
-        self.insert(Kind::Open.key(persistent_id.to_be_bytes()));
-    }
-
-    /// Stops tracking a persistent id. An untracked id is ignored.
-    pub fn clear_id(&mut self, persistent_id: u32) {
-        self.remove(Kind::Open.key(persistent_id.to_be_bytes()));
-    }
-
-    /// Tracks a file id: processes ask before they change its `locking` and `brlock` records.
-    pub fn set_file(&mut self, file_id: &[u8]) {
-        self.insert(Kind::File.key(file_id));
-    }
-
-    /// Stops tracking a file id, when no tracked open of the file is left.
-    pub fn clear_file(&mut self, file_id: &[u8]) {
-        self.remove(Kind::File.key(file_id));
-    }
-
-    /// Marks a file as having several tracked opens.
-    pub fn set_shared_file(&mut self, file_id: &[u8]) {
-        self.insert(Kind::SharedFile.key(file_id));
-    }
-
-    /// Removes the mark, when at most one tracked open of the file is left.
-    pub fn clear_shared_file(&mut self, file_id: &[u8]) {
-        self.remove(Kind::SharedFile.key(file_id));
-    }
-
-    /// Sets whether a file is to be deleted: processes then ask before they open it.
-    pub fn set_deleted_file(&mut self, file_id: &[u8], is_deleted: bool) {
-        if is_deleted {
-            self.insert(Kind::DeletedFile.key(file_id))
-        } else {
-            self.remove(Kind::DeletedFile.key(file_id))
-        }
-    }
-
     /// Makes the main process of `smbd` fork a process that asks for files to delete.
     pub fn want_deleter(&mut self) {
         self.mapping.layout().deleters_wanted.fetch_add(1, Ordering::SeqCst);
@@ -435,22 +415,6 @@ impl PageWriter {
     /// deadline, `smbd` keeps its clients waiting; afterwards it resets their connections.
     pub fn expect_lease_until(&mut self, deadline_ns: u64) {
         self.mapping.layout().expected_until_ns.store(deadline_ns, Ordering::SeqCst);
-    }
-
-    /// Tracks a lease by its key in `leases.tdb` (client guid and lease key).
-    pub fn set_lease(&mut self, lease: &[u8]) {
-        self.insert(Kind::Lease.key(lease));
-    }
-
-    /// Stops tracking a lease, when no tracked open uses the lease any more.
-    pub fn clear_lease(&mut self, lease: &[u8]) {
-        self.remove(Kind::Lease.key(lease));
-    }
-
-    /// Marks an open as possibly belonging to another node, now or earlier. Under CTDB, processes ask before
-    /// they read its record ([`PageReader::must_ask_before_read`]).
-    pub fn mark_remote_open(&mut self, persistent_id: u32) {
-        self.insert(Kind::RemoteOpen.key(persistent_id.to_be_bytes()));
     }
 
     /// Sets the form of the prelude in `locking.tdb`, so that processes need not ask about stores that only
@@ -470,12 +434,6 @@ impl PageWriter {
     /// stored without a request, unless their id is tracked. In a new page it is 0.
     pub fn set_open_global_durable_min_len(&mut self, len: u32) {
         self.mapping.layout().open_global_durable_min_len.store(len, Ordering::SeqCst);
-    }
-
-    /// Removes the mark of [`Self::mark_remote_open`]: the open belongs to this node, or does not exist any
-    /// more.
-    pub fn unmark_remote_open(&mut self, persistent_id: u32) {
-        self.remove(Kind::RemoteOpen.key(persistent_id.to_be_bytes()));
     }
 
     /// Sets whether processes must ask before they read the record of any open. This is needed while this
@@ -505,8 +463,9 @@ impl PageWriter {
         }
     }
 
-    fn insert(&mut self, key: Key) {
-        let filter = self.mapping.filter();
+    /// Adds a key to the filter. Idempotent.
+    pub fn insert(&mut self, key: FilterKey<'_>) {
+        let (key, filter) = (key.encode(), self.mapping.filter());
         if self.keys.insert(key) {
             for bit in key.bits(filter) {
                 *self.keys_of_bit.entry(bit).or_default() += 1;
@@ -515,9 +474,9 @@ impl PageWriter {
         }
     }
 
-    /// A bit is cleared when its last key is removed.
-    fn remove(&mut self, key: Key) {
-        let filter = self.mapping.filter();
+    /// Removes a key, if this writer has inserted it. A bit is cleared when its last key is removed.
+    pub fn remove(&mut self, key: FilterKey<'_>) {
+        let (key, filter) = (key.encode(), self.mapping.filter());
         if self.keys.remove(&key) {
             for bit in key.bits(filter) {
                 match self.keys_of_bit.remove(&bit) {
@@ -750,13 +709,13 @@ impl PageReader {
 
     /// Whether this persistent id may be tracked. Never a false negative.
     pub fn may_track_id(&self, persistent_id: u32) -> bool {
-        self.may_have(Kind::Open.key(persistent_id.to_be_bytes()))
+        self.may_have(FilterKey::Open(persistent_id))
     }
 
     /// Whether this open may belong, or may have belonged, to another node. Never a false negative.
     pub fn must_ask_before_read(&self, persistent_id: u32) -> bool {
         let layout = self.mapping.layout();
-        self.may_have(Kind::RemoteOpen.key(persistent_id.to_be_bytes()))
+        self.may_have(FilterKey::RemoteOpen(persistent_id))
             || layout.look_at_all.load(Ordering::SeqCst) & ALL_OPENS != 0
     }
 
@@ -768,17 +727,17 @@ impl PageReader {
 
     /// Whether this file id may be tracked. Never a false negative.
     pub fn may_track_file(&self, file_id: &[u8]) -> bool {
-        self.may_have(Kind::File.key(file_id))
+        self.may_have(FilterKey::File(file_id))
     }
 
     /// Whether this file may have several tracked opens. Never a false negative.
     pub fn may_share_file(&self, file_id: &[u8]) -> bool {
-        self.may_have(Kind::SharedFile.key(file_id))
+        self.may_have(FilterKey::SharedFile(file_id))
     }
 
     /// Whether this file may have to be deleted for a dead process. Never a false negative.
     pub fn may_delete_file(&self, file_id: &[u8]) -> bool {
-        self.may_track_file(file_id) && self.may_have(Kind::DeletedFile.key(file_id))
+        self.may_track_file(file_id) && self.may_have(FilterKey::DeletedFile(file_id))
     }
 
     /// See [`PageWriter::set_rehearsal_port`]. 0 if the sidecar is of a release without rehearsals.
@@ -793,11 +752,11 @@ impl PageReader {
 
     /// Whether this lease may be tracked. Never a false negative.
     pub fn may_track_lease(&self, lease: &[u8]) -> bool {
-        self.may_have(Kind::Lease.key(lease))
+        self.may_have(FilterKey::Lease(lease))
     }
 
-    fn may_have(&self, key: Key) -> bool {
-        let filter = self.mapping.filter();
+    fn may_have(&self, key: FilterKey<'_>) -> bool {
+        let (key, filter) = (key.encode(), self.mapping.filter());
         key.bits(filter).iter().all(|bit| filter[bit / 64].load(Ordering::SeqCst) & (1 << (bit % 64)) != 0)
     }
 }
@@ -1036,17 +995,20 @@ mod tests {
         let (dir, opens) = (TestDir::new(), 0..LIMITS.opens_max as u32);
         let (mut writer, reader) = (dir.writer(), dir.reader());
         for number in opens.clone().chain(opens.clone()) {
-            writer.set_id(number * NODE_SLOTS);
-            writer.mark_remote_open(number * NODE_SLOTS);
-            writer.set_file(&number.to_le_bytes());
-            writer.set_lease(&number.to_le_bytes());
+            writer.insert(FilterKey::Open(number * NODE_SLOTS));
+            writer.insert(FilterKey::RemoteOpen(number * NODE_SLOTS));
+            writer.insert(FilterKey::File(&number.to_le_bytes()));
+            writer.insert(FilterKey::Lease(&number.to_le_bytes()));
         }
         let others = opens.end..opens.end + 10_000;
         let ids = others.clone().filter(|number| reader.may_track_id(number * NODE_SLOTS)).count();
         let files = others.filter(|number| reader.may_track_file(&number.to_le_bytes())).count();
         assert!(ids < 200 && files < 200, "{ids} and {files} of 10,000");
         // Many bits belong to several keys.
-        opens.clone().chain(opens.clone()).for_each(|number| writer.clear_id(number * NODE_SLOTS));
+        opens
+            .clone()
+            .chain(opens.clone())
+            .for_each(|number| writer.remove(FilterKey::Open(number * NODE_SLOTS)));
         assert!(opens.clone().all(|number| reader.may_track_file(&number.to_le_bytes())));
         assert!(opens.filter(|number| reader.may_track_id(number * NODE_SLOTS)).count() < 200);
     }
@@ -1058,15 +1020,15 @@ mod tests {
         let reader = dir.reader();
         let keys: Vec<Vec<u8>> = (0..1000_u32).map(|i| i.to_be_bytes().repeat(6)).collect();
         for key in &keys {
-            writer.set_file(key);
+            writer.insert(FilterKey::File(key));
             assert!(reader.may_track_file(key));
         }
         assert!(!keys.iter().any(|key| reader.may_track_lease(key)));
-        keys.iter().for_each(|key| writer.clear_file(key));
+        keys.iter().for_each(|key| writer.remove(FilterKey::File(key)));
         assert!(!keys.iter().any(|key| reader.may_track_file(key)));
-        writer.set_lease(&keys[0]);
+        writer.insert(FilterKey::Lease(&keys[0]));
         assert!(reader.may_track_lease(&keys[0]));
-        writer.clear_lease(&keys[0]);
+        writer.remove(FilterKey::Lease(&keys[0]));
         assert!(!reader.may_track_lease(&keys[0]));
     }
 
@@ -1076,10 +1038,10 @@ mod tests {
         let mut writer = dir.writer();
         let reader = dir.reader();
         writer.lease().bind(&service([9; 16]), 1234);
-        writer.set_id(1);
-        writer.set_id(2);
-        writer.set_file(b"stale");
-        writer.set_lease(b"kept");
+        writer.insert(FilterKey::Open(1));
+        writer.insert(FilterKey::Open(2));
+        writer.insert(FilterKey::File(b"stale"));
+        writer.insert(FilterKey::Lease(b"kept"));
         drop(writer);
 
         let mut writer = dir.writer();
@@ -1087,12 +1049,12 @@ mod tests {
         assert_eq!(reader.serving_until(&[9; 16]), Some(1234));
         assert!(reader.may_track_id(1) && reader.may_track_file(b"stale"));
 
-        [2, 3].into_iter().for_each(|id| writer.set_id(id));
-        writer.set_lease(b"kept");
+        [2, 3].into_iter().for_each(|id| writer.insert(FilterKey::Open(id)));
+        writer.insert(FilterKey::Lease(b"kept"));
         writer.clear_stale_bits();
         assert!(!reader.may_track_id(1) && reader.may_track_id(2) && reader.may_track_id(3));
         assert!(!reader.may_track_file(b"stale") && reader.may_track_lease(b"kept"));
-        writer.clear_id(2);
+        writer.remove(FilterKey::Open(2));
         assert!(!reader.may_track_id(2));
     }
 
@@ -1101,17 +1063,17 @@ mod tests {
         let dir = TestDir::new();
         let mut writer = dir.writer();
         let reader = dir.reader();
-        writer.set_id(5);
+        writer.insert(FilterKey::Open(5));
         assert!(!reader.must_ask_before_read(5), "this node's own");
-        writer.mark_remote_open(5);
+        writer.insert(FilterKey::RemoteOpen(5));
         assert!(reader.must_ask_before_read(5) && !reader.must_ask_before_read(6));
-        writer.unmark_remote_open(5);
+        writer.remove(FilterKey::RemoteOpen(5));
         assert!(!reader.must_ask_before_read(5) && reader.may_track_id(5));
 
-        writer.mark_remote_open(5);
+        writer.insert(FilterKey::RemoteOpen(5));
         let mut writer = dir.writer();
-        (5..=7).for_each(|id| writer.set_id(id));
-        writer.mark_remote_open(6);
+        (5..=7).for_each(|id| writer.insert(FilterKey::Open(id)));
+        writer.insert(FilterKey::RemoteOpen(6));
         writer.clear_stale_bits();
         assert!(
             !reader.must_ask_before_read(5)

@@ -9,7 +9,7 @@ use std::io::Read;
 use std::time::{Duration, Instant};
 
 use frame::frame::HEADER_LEN;
-use frame::{Database, NodeSlot, Prelude, Record, RecordKey, Reply, Request, TdbError};
+use frame::{Database, FilterKey, NodeSlot, Prelude, Record, RecordKey, Reply, Request, TdbError};
 use support::{CTDB_HEADER, FENCE_TICK, Program, Rig, TRACKED, clustered, service, store};
 
 /// A lease that is longer than any test.
@@ -103,7 +103,7 @@ fn a_change_that_is_skipped_is_not_made_and_succeeds() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     let mut observer = rig.observer();
-    rig.sidecar.page.set_id(7);
+    rig.sidecar.page.insert(FilterKey::Open(7));
     assert_eq!(rig.sidecar.proceed(&mut program, &store(OPEN, "00000007", "aa")), "ok");
     for change in [store(OPEN, "00000007", "bb"), format!("delete {OPEN} 00000007")] {
         program.begin(&change);
@@ -134,9 +134,9 @@ fn tracked_keys_are_asked_about_from_the_moment_they_are_tracked() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     let file_id: Vec<u8> = (1..=24).collect();
-    rig.sidecar.page.set_id(7);
-    rig.sidecar.page.set_file(&file_id);
-    rig.sidecar.page.set_lease(&file_id);
+    rig.sidecar.page.insert(FilterKey::Open(7));
+    rig.sidecar.page.insert(FilterKey::File(&file_id));
+    rig.sidecar.page.insert(FilterKey::Lease(&file_id));
     for (database, key) in [
         (OPEN, "00000007"),
         (Database::Locking, FILE_ID),
@@ -146,7 +146,7 @@ fn tracked_keys_are_asked_about_from_the_moment_they_are_tracked() {
         assert_eq!(rig.sidecar.proceed(&mut program, &store(database, key, "aa")), "ok");
         assert_eq!(rig.sidecar.proceed(&mut program, &format!("delete {database} {key}")), "ok");
     }
-    rig.sidecar.page.clear_file(&file_id);
+    rig.sidecar.page.remove(FilterKey::File(&file_id));
     assert_eq!(program.call(&store(Database::Locking, FILE_ID, "aa")), "ok");
 }
 
@@ -179,7 +179,7 @@ fn needed_records_are_sent_as_they_are_stored() {
 fn share_modes_that_stay_the_same_are_stored_without_a_question() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
-    rig.sidecar.page.set_file(&(1..=24).collect::<Vec<u8>>());
+    rig.sidecar.page.insert(FilterKey::File(&(1..=24).collect::<Vec<u8>>()));
     rig.sidecar.page.set_locking_prelude(Prelude { fixed_len: 6, item_len: 2 });
     let [empty, opened, locked, changed] =
         ["00000000aaaa00", "00000000aaaaff", "010000007777bbbbff", "00000000aaaafe"];
@@ -222,7 +222,7 @@ fn share_modes_that_fit_no_frame_are_stored_after_the_sidecar_knows_that() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     let key: Vec<u8> = (1..=24).collect();
-    rig.sidecar.page.set_file(&key);
+    rig.sidecar.page.insert(FilterKey::File(&key));
     program.begin(&store(Database::Locking, FILE_ID, &"11".repeat(frame::frame::MAX_FRAME)));
     let told = rig.sidecar.next();
     assert_eq!(told.request, Request::Unreported { database: Database::Locking, key });
@@ -513,7 +513,7 @@ fn ids_of_other_nodes_and_ids_in_use_look_taken() {
     let slot = NodeSlot::new(3).expect("slot");
     assert_eq!(program.call(&format!("parse {OPEN} 00000004")), "-");
     rig.sidecar.page.set_allocator(slot, b"\x0a\x0b\x0c").expect("fits");
-    rig.sidecar.page.set_id(0x13);
+    rig.sidecar.page.insert(FilterKey::Open(0x13));
     for lookup in ["parse", "fetch"] {
         assert_eq!(program.call(&format!("{lookup} {OPEN} 00000004")), "0a0b0c", "another node's");
         assert_eq!(program.call(&format!("{lookup} {OPEN} 00000003")), "-", "free");
@@ -544,7 +544,7 @@ fn what_ctdb_puts_before_a_value_is_not_sent() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_clustered_program(LONG);
     let (leases, key) = (clustered(Database::Leases), "11".repeat(32));
-    rig.sidecar.page.set_lease(&[0x11; 32]);
+    rig.sidecar.page.insert(FilterKey::Lease(&[0x11; 32]));
     let (header_begins, header_ends) = CTDB_HEADER.split_at(14);
     for pieces in [
         format!("{CTDB_HEADER} aabbcc"),
@@ -567,7 +567,7 @@ fn a_value_of_nothing_but_what_ctdb_puts_there_is_a_delete() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_clustered_program(LONG);
     let open = clustered(OPEN);
-    rig.sidecar.page.set_id(5);
+    rig.sidecar.page.insert(FilterKey::Open(5));
     for pieces in [CTDB_HEADER.to_owned(), format!("{CTDB_HEADER} -"), "-".to_owned()] {
         program.begin(&format!("storev {open} 00000005 {pieces}"));
         let asked = rig.sidecar.next();
@@ -609,8 +609,8 @@ fn the_record_of_an_open_that_others_may_have_is_locked_only_after_proceed() {
     let open = clustered(OPEN);
     let (lock, unlock) = (format!("lock {open} 00000007"), format!("unlock {open} 00000007"));
     assert_eq!((program.call(&lock), program.call(&unlock)), ("ok".into(), "ok".into()), "not there");
-    rig.sidecar.page.set_id(7);
-    rig.sidecar.page.mark_remote_open(7);
+    rig.sidecar.page.insert(FilterKey::Open(7));
+    rig.sidecar.page.insert(FilterKey::RemoteOpen(7));
     let mut observer = Program::start_unprotected();
     assert_eq!(observer.call(&format!("open {}", rig.path().join(&open).display())), "ok");
     // It asks each time, because the answer may change during the wait for the lock.
@@ -622,7 +622,7 @@ fn the_record_of_an_open_that_others_may_have_is_locked_only_after_proceed() {
         asked.connection.reply(asked.request_id, Reply::Proceed);
         assert_eq!((program.answer(), program.call(&unlock)), ("ok".into(), "ok".into()));
     }
-    rig.sidecar.page.unmark_remote_open(7);
+    rig.sidecar.page.remove(FilterKey::RemoteOpen(7));
     assert_eq!((program.call(&lock), program.call(&unlock)), ("ok".into(), "ok".into()), "its own");
 }
 
@@ -666,7 +666,7 @@ fn a_process_asks_before_it_locks_the_record_of_an_open_that_another_one_has_mad
         assert_eq!(program.call(&format!("unlock {OPEN} {key}")), "ok");
     };
     locked(&mut program, "00000007");
-    (7..=9).for_each(|id| rig.sidecar.page.set_id(id));
+    (7..=9).for_each(|id| rig.sidecar.page.insert(FilterKey::Open(id)));
     locked(&mut program, "00000009");
 
     program.begin(&format!("lock {OPEN} 00000007"));
@@ -683,7 +683,7 @@ fn no_look_is_requested_under_a_lock() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_clustered_program(LONG);
     let (open, locking) = (clustered(OPEN), clustered(Database::Locking));
-    rig.sidecar.page.mark_remote_open(7);
+    rig.sidecar.page.insert(FilterKey::RemoteOpen(7));
     assert_eq!(program.call(&format!("lock {locking} {FILE_ID}")), "ok");
     assert_eq!(program.call(&format!("lock {open} 00000007")), "ok", "not asked");
     assert_eq!(program.call(&format!("unlock {open} 00000007")), "ok");

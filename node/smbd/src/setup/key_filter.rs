@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use cluster::service_lease::LeaseInstant;
-use frame::{NodeSlot, PageError, PageWriter};
+use frame::{FilterKey, NodeSlot, PageError, PageWriter};
 use parking_lot::Mutex;
 use samba::Layout;
 use samba::records::{BrlockEntry, LOCKING_PRELUDE, file_key, lease_record_key};
@@ -25,8 +25,6 @@ struct Inner {
     opens: BTreeMap<DurableFileId, Keys>,
     files: HashMap<FileKey, usize>,
     leases: HashMap<[u8; 32], usize>,
-    /// The opens that this node's SMB service does not have.
-    elsewhere: BTreeSet<DurableFileId>,
     /// The files that are to be deleted. Each counts as one more open in `files`.
     deleted: BTreeSet<FileKey>,
 }
@@ -54,7 +52,6 @@ impl KeyFilter {
             opens: BTreeMap::new(),
             files: HashMap::new(),
             leases: HashMap::new(),
-            elsewhere: BTreeSet::new(),
             deleted: BTreeSet::new(),
         };
         Self { inner: Mutex::new(inner) }
@@ -95,10 +92,10 @@ impl KeyFilter {
         let before = std::mem::take(&mut inner.deleted);
         for file in files.difference(&before) {
             inner.count_up(Keys { file: *file, lease: None });
-            inner.page.set_deleted_file(&file_key(*file), true);
+            inner.page.insert(FilterKey::DeletedFile(&file_key(*file)));
         }
         for file in before.difference(&files) {
-            inner.page.set_deleted_file(&file_key(*file), false);
+            inner.page.remove(FilterKey::DeletedFile(&file_key(*file)));
             inner.count_down(Keys { file: *file, lease: None });
         }
         inner.deleted = files;
@@ -134,7 +131,7 @@ impl KeyFilter {
         // The new keys are added before the old ones are removed: they may be the same.
         let before = inner.opens.insert(id, keys);
         if let Some(id) = samba_id(id) {
-            inner.page.set_id(id);
+            inner.page.insert(FilterKey::Open(id));
         }
         inner.count_up(keys);
         if let Some(before) = before {
@@ -145,13 +142,9 @@ impl KeyFilter {
     /// Sets whether a tracked open is outside this node's SMB service. Under CTDB, `smbd` asks before it
     /// reads the record of such an open.
     pub(crate) fn mark_remote_open(&self, id: DurableFileId, is_elsewhere: bool) {
-        let mut inner = self.inner.lock();
-        let changed = if is_elsewhere { inner.elsewhere.insert(id) } else { inner.elsewhere.remove(&id) };
-        match samba_id(id) {
-            Some(id) if changed && is_elsewhere => inner.page.mark_remote_open(id),
-            Some(id) if changed => inner.page.unmark_remote_open(id),
-            _ => {}
-        }
+        let Some(key) = samba_id(id).map(FilterKey::RemoteOpen) else { return };
+        let page = &mut self.inner.lock().page;
+        if is_elsewhere { page.insert(key) } else { page.remove(key) }
     }
 
     /// Sets whether there may be opens that this node does not know yet; see
@@ -171,7 +164,7 @@ impl KeyFilter {
         let mut inner = self.inner.lock();
         let Some(keys) = inner.opens.remove(&id) else { return };
         if let Some(id) = samba_id(id) {
-            inner.page.clear_id(id);
+            inner.page.remove(FilterKey::Open(id));
         }
         inner.count_down(keys);
     }
@@ -187,26 +180,26 @@ impl Inner {
         let opens = self.files.entry(keys.file).or_default();
         *opens += 1;
         match *opens {
-            1 => self.page.set_file(&file_key(keys.file)),
-            2 => self.page.set_shared_file(&file_key(keys.file)),
+            1 => self.page.insert(FilterKey::File(&file_key(keys.file))),
+            2 => self.page.insert(FilterKey::SharedFile(&file_key(keys.file))),
             _ => {}
         }
         if let Some(lease) = keys.lease {
             *self.leases.entry(lease).or_default() += 1;
-            self.page.set_lease(&lease);
+            self.page.insert(FilterKey::Lease(&lease));
         }
     }
 
     fn count_down(&mut self, keys: Keys) {
         if drop_one(&mut self.files, &keys.file) {
-            self.page.clear_file(&file_key(keys.file));
+            self.page.remove(FilterKey::File(&file_key(keys.file)));
         } else if self.files.get(&keys.file) == Some(&1) {
-            self.page.clear_shared_file(&file_key(keys.file));
+            self.page.remove(FilterKey::SharedFile(&file_key(keys.file)));
         }
         if let Some(lease) = keys.lease
             && drop_one(&mut self.leases, &lease)
         {
-            self.page.clear_lease(&lease);
+            self.page.remove(FilterKey::Lease(&lease));
         }
     }
 }

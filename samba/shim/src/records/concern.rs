@@ -147,7 +147,7 @@ mod tests {
     use std::ffi::CString;
     use std::os::unix::ffi::OsStrExt;
 
-    use frame::{Limits, NodeSlot, PageWriter};
+    use frame::{FilterKey, Limits, NodeSlot, PageWriter};
 
     use super::*;
 
@@ -206,7 +206,7 @@ mod tests {
     #[test]
     fn locks_concern_the_cluster_when_their_open_is_tracked() {
         let mut pages = Pages::new();
-        pages.writer.set_id(77);
+        pages.writer.insert(FilterKey::Open(77));
         let lock = |id: u64| [id.to_ne_bytes().as_slice(), &[0; 64]].concat();
         let locks = |ids: [u64; 2]| ids.map(lock).concat();
         assert!(!may_track_locks(&pages.reader, 72, &locks([78, 79])));
@@ -228,7 +228,7 @@ mod tests {
             );
         }
         assert!(!pages.asks(Database::OpenGlobal, &key, TdbWrite::Delete));
-        pages.writer.set_id(77);
+        pages.writer.insert(FilterKey::Open(77));
         assert!(pages.asks(Database::OpenGlobal, &key, STORE));
         assert!(pages.asks(Database::OpenGlobal, &key, TdbWrite::Delete));
     }
@@ -248,8 +248,8 @@ mod tests {
             assert!(!pages.asks(Database::Brlock, &file, change));
             assert!(!pages.asks(Database::Leases, &lease, change));
         }
-        pages.writer.set_file(&file);
-        pages.writer.set_lease(&lease);
+        pages.writer.insert(FilterKey::File(&file));
+        pages.writer.insert(FilterKey::Lease(&lease));
         for change in [STORE, TdbWrite::Delete] {
             assert!(pages.asks(Database::Locking, &file, change));
             assert!(pages.asks(Database::Brlock, &file, change));
@@ -263,7 +263,7 @@ mod tests {
         let mut pages = Pages::new();
         let message = [[3; 24].as_slice(), &[9; 9]].concat();
         assert!(!must_report_break(Some(&pages.reader), &message));
-        pages.writer.set_file(&[3; 24]);
+        pages.writer.insert(FilterKey::File(&[3; 24]));
         assert!(must_report_break(Some(&pages.reader), &message));
         assert!(!must_report_break(Some(&pages.reader), &message[..23]), "not a break");
         assert!(!must_report_break(None, &message), "no client is connected yet");
@@ -285,9 +285,9 @@ mod tests {
         let looks =
             |pages: &Pages, file, key: &[u8]| must_ask_before_read(Some(&pages.reader), file, key, |_| false);
         assert!(!looks(&pages, clustered, &key));
-        pages.writer.set_id(77);
+        pages.writer.insert(FilterKey::Open(77));
         assert!(!looks(&pages, clustered, &key), "this node's own");
-        pages.writer.mark_remote_open(77);
+        pages.writer.insert(FilterKey::RemoteOpen(77));
         assert!(looks(&pages, clustered, &key));
         assert!(!looks(&pages, clustered, &78_u32.to_be_bytes()));
 
@@ -308,8 +308,8 @@ mod tests {
         };
         let [others, own] = [77_u32, 78].map(u32::to_be_bytes);
         assert!(!looks(&pages, Database::OpenGlobal, &others), "not tracked");
-        pages.writer.set_id(77);
-        pages.writer.set_id(78);
+        pages.writer.insert(FilterKey::Open(77));
+        pages.writer.insert(FilterKey::Open(78));
         assert!(looks(&pages, Database::OpenGlobal, &others));
         assert!(!looks(&pages, Database::OpenGlobal, &own));
         assert!(!looks(&pages, Database::OpenGlobal, &[0; 32]), "a replay cache entry");
@@ -353,7 +353,7 @@ mod tests {
             let expected = (id % 8 != 2).then(|| b"in use".to_vec());
             assert_eq!(shown(&pages, id), expected, "{id}");
         }
-        pages.writer.set_id(10);
+        pages.writer.insert(FilterKey::Open(10));
         assert_eq!(shown(&pages, 10), Some(b"in use".to_vec()));
         let mut copy = [0; IN_USE_RECORD_MAX];
         assert_eq!(in_use_record(Some(&pages.reader), &[0; 32], &mut copy), None, "not an open");

@@ -10,7 +10,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use frame::{BoundService, Database, FrameBuffer, Limits, PageWriter, Reply, Request};
+use frame::{BoundService, Database, FilterKey, FrameBuffer, Limits, PageWriter, Reply, Request};
 
 /// How often the programs check the fence.
 pub(crate) const FENCE_TICK: Duration = Duration::from_millis(20);
@@ -167,7 +167,7 @@ impl FakeSidecar {
         frame::make_private_dir(run_dir).expect("private directory");
         let mut page = PageWriter::open(&run_dir.join(frame::PAGE_FILE), limits).expect("page");
         page.set_open_global_durable_min_len(DURABLE_LEN);
-        (1..=9).for_each(|key| page.set_file(&[0, 0, 0, key]));
+        (1..=9).for_each(|key| page.insert(FilterKey::File(&[0, 0, 0, key])));
         let (sender, asked) = mpsc::channel();
         let socket = run_dir.join(frame::SOCKET_FILE);
         let sidecar = Self { page, socket, sender, asked, open: Arc::default() };
