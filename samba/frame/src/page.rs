@@ -300,43 +300,21 @@ impl Key {
 
 /// Why the page cannot be used.
 #[derive(Debug)]
-#[non_exhaustive]
-pub enum PageError {
-    /// A system call failed.
-    Io {
-        /// The operation.
-        operation: &'static str,
-        /// The file.
-        path: PathBuf,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// The record for [`PageWriter::set_allocator`] is empty or longer than [`IN_USE_RECORD_MAX`].
-    InUseRecord {
-        /// Its length.
-        length: usize,
-    },
+pub struct PageError {
+    operation: &'static str,
+    path: PathBuf,
+    source: io::Error,
 }
 
 impl fmt::Display for PageError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Io { operation, path, .. } => {
-                write!(f, "cannot {operation} the shared page {}", path.display())
-            }
-            Self::InUseRecord { length } => {
-                write!(f, "the in-use record must have 1 to {IN_USE_RECORD_MAX} bytes, not {length}")
-            }
-        }
+        write!(f, "cannot {} the shared page {}", self.operation, self.path.display())
     }
 }
 
 impl std::error::Error for PageError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Io { source, .. } => Some(source),
-            Self::InUseRecord { .. } => None,
-        }
+        Some(&self.source)
     }
 }
 
@@ -356,7 +334,7 @@ impl PageWriter {
     ///
     /// # Errors
     ///
-    /// [`PageError::Io`] if the file can be neither opened nor created.
+    /// If the file can be neither opened nor created.
     pub fn open(path: &Path, limits: Limits) -> Result<Self, PageError> {
         // Only the owner may read the page: it contains part of the instance id, which authenticates
         // processes.
@@ -376,14 +354,12 @@ impl PageWriter {
     /// an open in use. (An invalid value is worse than none: Samba 4.17 dereferences a null pointer when a
     /// client asks for such an id.)
     ///
-    /// # Errors
+    /// # Panics
     ///
-    /// [`PageError::InUseRecord`] if the record is empty or too long. The page is then unchanged.
-    pub fn set_allocator(&mut self, slot: NodeSlot, in_use_record: &[u8]) -> Result<(), PageError> {
+    /// If the record is empty or longer than [`IN_USE_RECORD_MAX`]. The page is then unchanged.
+    pub fn set_allocator(&mut self, slot: NodeSlot, in_use_record: &[u8]) {
         let length = in_use_record.len();
-        if !(1..=IN_USE_RECORD_MAX).contains(&length) {
-            return Err(PageError::InUseRecord { length });
-        }
+        assert!((1..=IN_USE_RECORD_MAX).contains(&length), "the page has room for every layout");
         let layout = self.mapping.layout();
         // A sequence lock: readers retry while the version is odd or has changed. The version may already be
         // odd if an earlier sidecar died during this update.
@@ -398,7 +374,6 @@ impl PageWriter {
         layout.in_use_len.store(length as u32, Ordering::Relaxed);
         layout.in_use_version.store(version.wrapping_add(1), Ordering::Release);
         layout.node_slot.store(u32::from(slot.get()), Ordering::SeqCst);
-        Ok(())
     }
 
     /// Makes the main process of `smbd` fork a process that asks for files to delete.
@@ -527,7 +502,7 @@ impl LeaseWriter {
     ///
     /// # Errors
     ///
-    /// [`PageError::Io`] if the file can be neither opened nor created.
+    /// If the file can be neither opened nor created.
     pub fn create(path: &Path, mode: u32) -> Result<Self, PageError> {
         Ok(Self { mapping: Arc::new(Mapping::open_or_create(path, mode, 0)?) })
     }
@@ -536,7 +511,7 @@ impl LeaseWriter {
     ///
     /// # Errors
     ///
-    /// [`PageError::Io`] if there is a page that cannot be opened.
+    /// If there is a page that cannot be opened.
     pub fn open(path: &Path) -> Result<Option<Self>, PageError> {
         match Mapping::open(&c_path(path)?, libc::O_RDWR) {
             Ok(mapping) => Ok(Some(Self { mapping: Arc::new(mapping) })),
@@ -548,7 +523,7 @@ impl LeaseWriter {
             {
                 Ok(None)
             }
-            Err(source) => Err(PageError::Io { operation: "open", path: path.to_owned(), source }),
+            Err(source) => Err(PageError { operation: "open", path: path.to_owned(), source }),
         }
     }
 
@@ -762,7 +737,7 @@ impl PageReader {
 }
 
 fn c_path(path: &Path) -> Result<CString, PageError> {
-    CString::new(path.as_os_str().as_bytes()).map_err(|error| PageError::Io {
+    CString::new(path.as_os_str().as_bytes()).map_err(|error| PageError {
         operation: "name",
         path: path.to_owned(),
         source: error.into(),
@@ -792,14 +767,14 @@ impl Mapping {
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData) => {
                 Self::create(path, mode, HEADER_LEN + 8 * opens_max.clamp(FILTER_WORDS_MIN, FILTER_WORDS_MAX))
             }
-            Err(source) => Err(PageError::Io { operation: "open", path: path.to_owned(), source }),
+            Err(source) => Err(PageError { operation: "open", path: path.to_owned(), source }),
         }
     }
 
     /// Creates a new page under a temporary name and then renames it. So no process maps an incomplete page,
     /// and a page in use is never overwritten.
     fn create(path: &Path, mode: u32, len: usize) -> Result<Self, PageError> {
-        let failed = |operation| move |source| PageError::Io { operation, path: path.to_owned(), source };
+        let failed = |operation| move |source| PageError { operation, path: path.to_owned(), source };
         let mut new_path = path.as_os_str().to_owned();
         new_path.push(".new");
         let new_path = PathBuf::from(new_path);
@@ -969,14 +944,9 @@ mod tests {
         let mut copy = [0; IN_USE_RECORD_MAX];
         for length in [1, 7, 8, 9, 256, IN_USE_RECORD_MAX] {
             let record: Vec<u8> = (0..length).map(|i| i as u8).collect();
-            writer.set_allocator(NodeSlot::new(3).expect("slot"), &record).expect("fits");
+            writer.set_allocator(NodeSlot::new(3).expect("slot"), &record);
             assert_eq!(reader.in_use_record(&mut copy), Some(length));
             assert_eq!(copy[..length], record);
-        }
-        assert_eq!(reader.node_slot(), NodeSlot::new(3));
-        for length in [0, IN_USE_RECORD_MAX + 1] {
-            let result = writer.set_allocator(NodeSlot::new(5).expect("slot"), &vec![0; length]);
-            assert!(matches!(result, Err(PageError::InUseRecord { .. })));
         }
         assert_eq!(reader.node_slot(), NodeSlot::new(3));
     }

@@ -512,7 +512,7 @@ fn ids_of_other_nodes_and_ids_in_use_look_taken() {
     let (mut program, _connection) = rig.bound_program(LONG);
     let slot = NodeSlot::new(3).expect("slot");
     assert_eq!(program.call(&format!("parse {OPEN} 00000004")), "-");
-    rig.sidecar.page.set_allocator(slot, b"\x0a\x0b\x0c").expect("fits");
+    rig.sidecar.page.set_allocator(slot, b"\x0a\x0b\x0c");
     rig.sidecar.page.insert(FilterKey::Open(0x13));
     for lookup in ["parse", "fetch"] {
         assert_eq!(program.call(&format!("{lookup} {OPEN} 00000004")), "0a0b0c", "another node's");
@@ -529,7 +529,7 @@ fn ids_of_other_nodes_and_ids_in_use_look_taken() {
 fn needed_records_are_the_real_ones() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
-    rig.sidecar.page.set_allocator(NodeSlot::new(3).expect("slot"), b"in use").expect("fits");
+    rig.sidecar.page.set_allocator(NodeSlot::new(3).expect("slot"), b"in use");
     program.begin(&store(TRACKED, "00000002", "bb"));
     let asked = rig.sidecar.next();
     let key = vec![0, 0, 0, 4];

@@ -350,8 +350,7 @@ impl Registrar {
             if self.smbd.topology.needs_id_ranges()
                 && let Some(slot) = self.context.replica.slot().and_then(NodeSlot::new)
             {
-                let in_use = samba::allocator::in_use_record(layout);
-                self.key_filter.set_allocator(slot, &in_use).expect("the page has room for every layout");
+                self.key_filter.set_allocator(slot, &samba::allocator::in_use_record(layout));
             }
         }
     }

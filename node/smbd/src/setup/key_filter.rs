@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use cluster::service_lease::LeaseInstant;
-use frame::{FilterKey, NodeSlot, PageError, PageWriter};
+use frame::{FilterKey, NodeSlot, PageWriter};
 use parking_lot::Mutex;
 use samba::Layout;
 use samba::records::{BrlockEntry, LOCKING_PRELUDE, file_key, lease_record_key};
@@ -170,8 +170,8 @@ impl KeyFilter {
     }
 
     /// Sets the range of persistent ids that this node assigns; see [`PageWriter::set_allocator`].
-    pub(crate) fn set_allocator(&self, slot: NodeSlot, in_use_record: &[u8]) -> Result<(), PageError> {
-        self.inner.lock().page.set_allocator(slot, in_use_record)
+    pub(crate) fn set_allocator(&self, slot: NodeSlot, in_use_record: &[u8]) {
+        self.inner.lock().page.set_allocator(slot, in_use_record);
     }
 }
 

@@ -348,7 +348,7 @@ mod tests {
             in_use_record(Some(&pages.reader), &id.to_be_bytes(), &mut copy).map(<[u8]>::to_vec)
         };
         assert_eq!(shown(&pages, 5), None, "the slot is not known yet");
-        pages.writer.set_allocator(NodeSlot::new(2).expect("slot"), b"in use").expect("fits");
+        pages.writer.set_allocator(NodeSlot::new(2).expect("slot"), b"in use");
         for id in 0..800 {
             let expected = (id % 8 != 2).then(|| b"in use".to_vec());
             assert_eq!(shown(&pages, id), expected, "{id}");
