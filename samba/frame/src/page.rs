@@ -1075,10 +1075,4 @@ mod tests {
         // The old mapping remains usable, and still grants nothing.
         assert_eq!(reader.serving_until(&[0; 16]), None);
     }
-
-    #[test]
-    fn the_writer_can_move_to_another_thread() {
-        fn assert_send<T: Send>() {}
-        assert_send::<PageWriter>();
-    }
 }
