@@ -32,7 +32,7 @@ use crate::lifecycle::registrar::Registrar;
 use crate::lifecycle::{departed_addresses, storage};
 use crate::opens::orphans::databases::with_databases;
 use crate::opens::tree_connects::Journal;
-use crate::process::connection::{ConnectionError, Decision, Hello, SmbdConnection};
+use crate::process::connection::{ConnectionError, Hello, SmbdConnection};
 use crate::process::processes::{Linux, is_ending};
 use crate::process::{admission, strangers, unprotected};
 use crate::setup::config::SambaConfig;
@@ -442,18 +442,20 @@ async fn serve_requests(
         drop(in_storage.take());
         let is_tree_connect = matches!(request, Request::TreeConnect { .. });
         let has_client = !matches!(request, Request::Rehearse { .. });
-        let decision = incarnation.decide(&request, connection).await?;
+        let reply = incarnation.decide(&request, connection).await?;
         // After these replies, `smbd` goes to the storage, and asks again before its client gets a response.
-        let goes_to_storage = match decision {
-            Decision::Reply(Reply::Proceed) => is_tree_connect,
-            Decision::Reply(Reply::Claimed { known: Some(_) }) => true,
+        let goes_to_storage = match reply {
+            Some(Reply::Proceed) => is_tree_connect,
+            Some(Reply::Claimed { known: Some(_) }) => true,
             _ => false,
         };
         in_storage = goes_to_storage.then(|| context.waiting_clients.begin());
         if has_client {
             context.waits.observe(started_at.elapsed().as_secs_f64());
         }
-        connection.respond(decision).await?;
+        if let Some(reply) = reply {
+            connection.reply(&reply).await?;
+        }
     }
     Ok(())
 }

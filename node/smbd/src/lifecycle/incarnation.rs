@@ -24,7 +24,7 @@ use crate::opens::orphans::deletions::Deletions;
 use crate::opens::orphans::progress::Reconciled;
 use crate::opens::tree_connects::TreeConnect;
 use crate::opens::tree_connects::gate::{Gate, Root};
-use crate::process::connection::{ConnectionError, Decision, SmbdConnection};
+use crate::process::connection::{ConnectionError, SmbdConnection};
 use crate::process::file_state::{file_of, open_of, stamp_of};
 use crate::process::processes::Processes;
 use crate::process::refused::Refused;
@@ -70,16 +70,16 @@ impl Incarnation {
         self.opens.proposer.ended()
     }
 
-    /// Decides about a step for which a process asks permission.
+    /// Decides about a step for which a process asks permission. `None` if the process gets no reply.
     pub(crate) async fn decide(
         &self,
         request: &Request,
         connection: &mut SmbdConnection,
-    ) -> Result<Decision, ConnectionError> {
+    ) -> Result<Option<Reply>, ConnectionError> {
         let process = connection.pid();
         if self.capture.may_have_lost_records(connection) {
             info!(process, "disconnecting a client so that it retries: a node has left during its reclaim");
-            return Ok(Decision::Reply(Reply::Fence));
+            return Ok(Some(Reply::Fence));
         }
         let replied = match Scope::of(request) {
             Some(scope) => match self.capture.replicate(request, scope, connection).await {
@@ -88,7 +88,7 @@ impl Incarnation {
             },
             None => self.reply_to(request, connection).await,
         };
-        replied.map(Decision::Reply).or_else(|refused| refused.into_decision(process, request))
+        replied.map(Some).or_else(|refused| refused.into_reply(process, request))
     }
 
     /// Handles a request whose failure costs no open its protection.

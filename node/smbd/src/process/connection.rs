@@ -104,17 +104,6 @@ impl Hello {
     }
 }
 
-/// The decision about a request.
-#[derive(Debug)]
-pub(crate) enum Decision {
-    /// The process gets this reply.
-    Reply(Reply),
-    /// The process gets no reply: it has abandoned the change, or this sidecar is shutting down.
-    NoReply,
-    /// The incarnation is over: the process must not respond to its client.
-    IncarnationOver,
-}
-
 /// The address of a client in text form. A dual-stack socket reports IPv4 addresses as `::ffff:10.1.2.3`.
 fn text_of_address(bytes: &[u8]) -> String {
     let v4 = <[u8; 4]>::try_from(bytes).map(|bytes| Ipv4Addr::from(bytes).to_string());
@@ -288,15 +277,6 @@ impl SmbdConnection {
     /// The records that the process has sent ahead of its request.
     pub(crate) fn sent_ahead(&self) -> &[Record] {
         &self.expected
-    }
-
-    /// Sends the decision about the last request.
-    pub(crate) async fn respond(&mut self, decision: Decision) -> Result<(), ConnectionError> {
-        match decision {
-            Decision::Reply(reply) => self.reply(&reply).await,
-            Decision::IncarnationOver => self.reply(&Reply::Fence).await,
-            Decision::NoReply => Ok(()),
-        }
     }
 
     /// Replies to the request that is being decided.

@@ -11,7 +11,7 @@ use statedb::{CloseReason, DurableFileId, Outcome, Rejection};
 use support::error_chain::chain;
 use tracing::{debug, warn};
 
-use super::connection::{ConnectionError, Decision};
+use super::connection::ConnectionError;
 use crate::setup::installation::UnknownLayout;
 
 /// Why a step is not allowed.
@@ -117,19 +117,20 @@ impl Refused {
         }
     }
 
-    /// Turns the error into the decision about a request of process `pid`.
-    pub(crate) fn into_decision(self, pid: u32, request: &Request) -> Result<Decision, ConnectionError> {
+    /// Turns the error into the reply to a request of process `pid`. `None` if the process gets no reply: it
+    /// has abandoned the change, or this sidecar is shutting down.
+    pub(crate) fn into_reply(self, pid: u32, request: &Request) -> Result<Option<Reply>, ConnectionError> {
         match self {
             // After a shutdown, the process retries the request with the next sidecar.
             Self::Connection(ConnectionError::Abandoned) | Self::Request(RequestError::ShuttingDown) => {
-                return Ok(Decision::NoReply);
+                return Ok(None);
             }
             Self::Connection(error) => return Err(error),
-            Self::Request(RequestError::Ended) => return Ok(Decision::IncarnationOver),
-            Self::Unprotected(_) => return Ok(Decision::Reply(Reply::Proceed)),
+            Self::Request(RequestError::Ended) => return Ok(Some(Reply::Fence)),
+            Self::Unprotected(_) => return Ok(Some(Reply::Proceed)),
             _ => {}
         }
-        Ok(Decision::Reply(match (consequence_if_unknown(request), self.tdb_error()) {
+        Ok(Some(match (consequence_if_unknown(request), self.tdb_error()) {
             (Some(consequence), _) => {
                 warn!(pid, reason = %chain(&self), "{consequence}");
                 Reply::Proceed
