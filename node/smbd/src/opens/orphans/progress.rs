@@ -29,12 +29,7 @@ impl Progress {
     /// Notes that an open no longer has to be placed. Returns its share if it was a missing orphan.
     pub(super) fn settle(&mut self, open: DurableFileId) -> Option<ShareName> {
         let share = self.missing.remove(&open)?;
-        if let Some(count) = self.missing_in_share.get_mut(&share) {
-            *count -= 1;
-            if *count == 0 {
-                self.missing_in_share.remove(&share);
-            }
-        }
+        one_less(&mut self.missing_in_share, &share);
         Some(share)
     }
 
@@ -50,31 +45,39 @@ impl Progress {
 /// The shares and orphans that clients wait for, with the number of waiting tasks. They are placed first.
 #[derive(Debug, Default)]
 pub(super) struct Awaited {
-    counts: Mutex<WaitCounts>,
+    counts: Mutex<BTreeMap<Wanted, usize>>,
     /// Notified when a new task starts to wait.
     more: Notify,
 }
 
-#[derive(Debug, Default)]
-struct WaitCounts {
-    all_shares: usize,
-    shares: BTreeMap<ShareName, usize>,
-    orphans: BTreeMap<DurableFileId, usize>,
+/// What a task waits for.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Wanted {
+    AllShares,
+    Share(ShareName),
+    Orphan(DurableFileId),
 }
 
 impl Awaited {
     pub(super) fn shares(&self) -> Vec<ShareName> {
-        self.counts.lock().shares.keys().cloned().collect()
+        let share = |wanted: &Wanted| match wanted {
+            Wanted::Share(share) => Some(share.clone()),
+            _ => None,
+        };
+        self.counts.lock().keys().filter_map(share).collect()
     }
 
     pub(super) fn orphans(&self) -> Vec<DurableFileId> {
-        self.counts.lock().orphans.keys().copied().collect()
+        let orphan = |wanted: &Wanted| match wanted {
+            Wanted::Orphan(orphan) => Some(*orphan),
+            _ => None,
+        };
+        self.counts.lock().keys().filter_map(orphan).collect()
     }
 
     /// Whether any client waits.
     pub(super) fn any_waits(&self) -> bool {
-        let WaitCounts { all_shares, shares, orphans } = &*self.counts.lock();
-        *all_shares > 0 || !shares.is_empty() || !orphans.is_empty()
+        !self.counts.lock().is_empty()
     }
 
     /// Resolves when a new client starts to wait.
@@ -86,38 +89,20 @@ impl Awaited {
 /// Counts as one waiting task until it is dropped.
 struct WaitGuard<'a> {
     awaited: &'a Awaited,
-    share: Option<ShareName>,
-    orphan: Option<DurableFileId>,
+    wanted: Wanted,
 }
 
 impl<'a> WaitGuard<'a> {
-    fn new(awaited: &'a Awaited, share: Option<&ShareName>, orphan: Option<DurableFileId>) -> Self {
-        let mut counts = awaited.counts.lock();
-        if let Some(share) = share {
-            *counts.shares.entry(share.clone()).or_default() += 1;
-        }
-        match orphan {
-            Some(orphan) => *counts.orphans.entry(orphan).or_default() += 1,
-            None if share.is_none() => counts.all_shares += 1,
-            None => {}
-        }
-        drop(counts);
+    fn new(awaited: &'a Awaited, wanted: Wanted) -> Self {
+        *awaited.counts.lock().entry(wanted.clone()).or_default() += 1;
         awaited.more.notify_one();
-        Self { awaited, share: share.cloned(), orphan }
+        Self { awaited, wanted }
     }
 }
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        let mut counts = self.awaited.counts.lock();
-        if let Some(share) = &self.share {
-            one_less(&mut counts.shares, share);
-        }
-        match &self.orphan {
-            Some(orphan) => one_less(&mut counts.orphans, orphan),
-            None if self.share.is_none() => counts.all_shares -= 1,
-            None => {}
-        }
+        one_less(&mut *self.awaited.counts.lock(), &self.wanted);
     }
 }
 
@@ -145,14 +130,14 @@ impl Reconciled {
     /// Resolves when the orphans of a share, or of all shares, are placed according to the log up to `index`.
     /// If that is impossible it never resolves: the caller needs a timeout.
     pub(crate) async fn through(&self, share: Option<&ShareName>, index: u64) {
-        let _guard = WaitGuard::new(&self.awaited, share, None);
+        let _guard = WaitGuard::new(&self.awaited, share.cloned().map_or(Wanted::AllShares, Wanted::Share));
         self.reached(|progress| progress.is_through(share, index)).await;
     }
 
     /// Resolves when an orphan is placed according to the log up to `index`. If that is impossible it never
     /// resolves: the caller needs a timeout.
     pub(crate) async fn placed(&self, orphan: DurableFileId, index: u64) {
-        let _guard = WaitGuard::new(&self.awaited, None, Some(orphan));
+        let _guard = WaitGuard::new(&self.awaited, Wanted::Orphan(orphan));
         self.reached(|progress| {
             progress.index.is_some_and(|done| done >= index) && !progress.missing.contains_key(&orphan)
         })
