@@ -31,18 +31,14 @@ pub struct FailoverReports {
 
 #[derive(Debug, Default)]
 struct Kept {
-    counts: FailoverCounts,
+    /// The failovers since this process started, by their causes.
+    deaths: BTreeMap<Cause, u64>,
+    /// Their opens, by their results.
+    opens: BTreeMap<OpenResult, u64>,
     /// What this node has done for the orphans of each failover, by the failover's id.
     here: BTreeMap<u64, Here>,
     /// Observations that are not in the log yet.
     unreported: Vec<(u64, ObservationKind)>,
-}
-
-/// Totals over all failovers since this process started.
-#[derive(Clone, Debug, Default)]
-struct FailoverCounts {
-    deaths: BTreeMap<Cause, u64>,
-    opens: BTreeMap<OpenResult, u64>,
 }
 
 /// What this node has done for the orphans of one failover.
@@ -58,11 +54,9 @@ impl FailoverReports {
     pub(super) fn add(&self, entry: &AppliedEntry) {
         for progress in &entry.failovers {
             match progress {
-                FailoverProgress::Began(cause) => {
-                    *self.kept.lock().counts.deaths.entry(*cause).or_default() += 1
-                }
+                FailoverProgress::Began(cause) => *self.kept.lock().deaths.entry(*cause).or_default() += 1,
                 FailoverProgress::Resolved(index, result) => {
-                    *self.kept.lock().counts.opens.entry(*result).or_default() += 1;
+                    *self.kept.lock().opens.entry(*result).or_default() += 1;
                     let Transition { open, kind, subject: Subject { share, path, .. } } =
                         &entry.transitions[*index];
                     if let TransitionKind::Closed { reason: Some(CloseReason::Dirty), .. } = kind {
@@ -133,7 +127,8 @@ impl FailoverReports {
     }
 
     pub(super) fn register_metrics(&self, registry: &mut Registry, history: &ReplicatedHistory) {
-        let FailoverCounts { deaths, opens } = self.kept.lock().counts.clone();
+        let deaths = self.kept.lock().deaths.clone();
+        let opens = self.kept.lock().opens.clone();
         let causes = [
             ("silent", Cause::Silent),
             ("ended", Cause::Ended),

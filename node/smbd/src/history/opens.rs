@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use cluster::raft::AppliedEntry;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use proto::pb::ops::v1::Found;
 use statedb::{CloseReason, DurableFileId, Open, Subject, TransitionKind};
 use support::os::unix_ms;
@@ -95,7 +95,7 @@ impl OpenHistory {
         if closed.peek().is_none() {
             return;
         }
-        let mut kept = self.kept();
+        let mut kept = self.0.lock();
         for closed in closed {
             kept.path_bytes += closed.subject.path.len();
             kept.closed.push_back(closed);
@@ -110,7 +110,7 @@ impl OpenHistory {
     /// Records a reclaim attempt.
     pub(crate) fn asked(&self, open: DurableFileId, client_address: &Arc<str>, found: Found) {
         let asked = Asked { open, client_address: Arc::clone(client_address), found, unix_ms: unix_ms() };
-        let mut kept = self.kept();
+        let mut kept = self.0.lock();
         if kept.asked.len() >= KEPT_MAX {
             kept.asked.pop_front();
         }
@@ -120,17 +120,13 @@ impl OpenHistory {
     /// The latest close of an open. `None` if it is not retained.
     #[must_use]
     pub fn close_of(&self, open: DurableFileId) -> Option<Closed> {
-        self.kept().closed.iter().rev().find(|closed| closed.open == open).cloned()
+        self.0.lock().closed.iter().rev().find(|closed| closed.open == open).cloned()
     }
 
     /// The reclaim attempts for an open at this node, in order.
     #[must_use]
     pub fn asked_for(&self, open: DurableFileId) -> Vec<Asked> {
-        self.kept().asked.iter().filter(|asked| asked.open == open).cloned().collect()
-    }
-
-    fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.0.lock()
+        self.0.lock().asked.iter().filter(|asked| asked.open == open).cloned().collect()
     }
 }
 
@@ -161,7 +157,7 @@ mod tests {
         history.asked(DurableFileId(11), &client, Found::Reclaimable);
         let found: Vec<_> = history.asked_for(DurableFileId(11)).iter().map(|asked| asked.found).collect();
         assert_eq!(found, [Found::Nothing, Found::Reclaimable]);
-        let kept = history.kept();
+        let kept = history.0.lock();
         assert_eq!((kept.closed.len(), kept.asked.len()), (KEPT_MAX, KEPT_MAX));
     }
 }

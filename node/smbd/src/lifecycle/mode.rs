@@ -70,34 +70,6 @@ pub struct ModeFiles {
     pub run_dir: PathBuf,
 }
 
-impl ModeFiles {
-    /// Creates or removes [`frame::OBSERVE_LINK`], on stable storage.
-    async fn set_link(&self, observes: bool) -> bool {
-        let Self { data_dir, run_dir } = self.clone();
-        let set = move || -> io::Result<()> {
-            let link = data_dir.join(frame::OBSERVE_LINK);
-            let before = fs::read_link(&link).ok();
-            if before.as_ref() == Some(&run_dir).filter(|_| observes) {
-                return Ok(());
-            }
-            fs::remove_file(&link)
-                .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
-            if observes {
-                std::os::unix::fs::symlink(run_dir, link)?;
-            }
-            File::open(data_dir)?.sync_all()
-        };
-        let failed = |error: &io::Error| {
-            warn!(data_dir = %self.data_dir.display(), %error, "cannot persist the mode (observe or protect); after a reboot, smbd may start in the wrong mode");
-        };
-        os::run_blocking(set).await.inspect_err(failed).is_ok()
-    }
-
-    fn page(&self) -> Option<LeaseWriter> {
-        LeaseWriter::open(&self.run_dir.join(frame::PAGE_FILE)).ok().flatten()
-    }
-}
-
 /// Switches this node between the modes.
 #[derive(Debug)]
 pub struct Switch {
@@ -172,7 +144,7 @@ impl Switch {
         self.route.send_replace(Route::Nowhere);
         if let Some(registrar) = registrar {
             registrar.release().await;
-            if let Some(page) = self.files.as_ref().and_then(ModeFiles::page) {
+            if let Some(page) = self.page() {
                 self.context.lease.trial().show_in(page);
             }
         }
@@ -190,7 +162,7 @@ impl Switch {
             // arming.
             sleep(PREPARED_WITHIN).await;
         }
-        let shown = self.files.as_ref().and_then(ModeFiles::page).and_then(|page| page.mode());
+        let shown = self.page().and_then(|page| page.mode());
         let is_resumed = shown == Some(frame::Mode::Arming) && matches!(*self.route.borrow(), Route::Nowhere);
         if unarmed().is_some() && !is_resumed {
             // This node may have missed a short period in observe mode, so it starts from that mode.
@@ -223,7 +195,7 @@ impl Switch {
     fn has_unbound_smbd(&self, registrar: Option<&Registrar>) -> bool {
         let Some(registrar) = registrar else {
             // This sidecar may still be starting. Then only the previous sidecar's page names the process.
-            let known = self.files.as_ref().and_then(ModeFiles::page).and_then(|page| page.current());
+            let known = self.page().and_then(|page| page.current());
             return known.is_some_and(|lease| has_shim(lease.main_process));
         };
         registrar.running().is_none()
@@ -286,9 +258,31 @@ impl Switch {
         }
     }
 
+    /// Creates or removes [`frame::OBSERVE_LINK`], on stable storage.
     async fn set_link(&self, observes: bool) -> bool {
         let Some(files) = &self.files else { return true };
-        files.set_link(observes).await
+        let ModeFiles { data_dir, run_dir } = files.clone();
+        let set = move || -> io::Result<()> {
+            let link = data_dir.join(frame::OBSERVE_LINK);
+            let before = fs::read_link(&link).ok();
+            if before.as_ref() == Some(&run_dir).filter(|_| observes) {
+                return Ok(());
+            }
+            fs::remove_file(&link)
+                .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
+            if observes {
+                std::os::unix::fs::symlink(run_dir, link)?;
+            }
+            File::open(data_dir)?.sync_all()
+        };
+        let failed = |error: &io::Error| {
+            warn!(data_dir = %files.data_dir.display(), %error, "cannot persist the mode (observe or protect); after a reboot, smbd may start in the wrong mode");
+        };
+        os::run_blocking(set).await.inspect_err(failed).is_ok()
+    }
+
+    fn page(&self) -> Option<LeaseWriter> {
+        LeaseWriter::open(&self.files.as_ref()?.run_dir.join(frame::PAGE_FILE)).ok().flatten()
     }
 }
 

@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// The processes that have no connection to this sidecar.
 #[derive(Debug, Default)]
@@ -29,7 +29,7 @@ struct Connections {
 impl UnconnectedProcesses {
     /// Adds a process that has not connected yet.
     pub(crate) fn expect(&self, process: u32) {
-        let mut connections = self.connections();
+        let mut connections = self.0.lock();
         if !connections.of_process.contains_key(&process) {
             connections.without.insert(process);
         }
@@ -37,14 +37,14 @@ impl UnconnectedProcesses {
 
     /// Notes a new connection of a process.
     pub(crate) fn connected(&self, process: u32) {
-        let mut connections = self.connections();
+        let mut connections = self.0.lock();
         *connections.of_process.entry(process).or_default() += 1;
         connections.without.remove(&process);
     }
 
     /// Notes that a connection of a process has closed.
     pub(crate) fn closed(&self, process: u32) {
-        let mut connections = self.connections();
+        let mut connections = self.0.lock();
         match connections.of_process.get_mut(&process) {
             Some(count) if *count > 1 => *count -= 1,
             _ => {
@@ -56,18 +56,14 @@ impl UnconnectedProcesses {
 
     /// Removes a process that has exited and whose opens are disconnected.
     pub(crate) fn ended(&self, process: u32) {
-        self.connections().without.remove(&process);
+        self.0.lock().without.remove(&process);
     }
 
     /// Whether `is_wanted` is true for a process without a connection.
     pub(crate) fn any(&self, is_wanted: impl Fn(u32) -> bool) -> bool {
         // `is_wanted` asks the kernel, so the lock is released first.
-        let processes: Vec<_> = self.connections().without.iter().copied().collect();
+        let processes: Vec<_> = self.0.lock().without.iter().copied().collect();
         processes.into_iter().any(is_wanted)
-    }
-
-    fn connections(&self) -> MutexGuard<'_, Connections> {
-        self.0.lock()
     }
 }
 

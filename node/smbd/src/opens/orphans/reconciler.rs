@@ -403,12 +403,11 @@ impl Reconciler {
         if let Some(open) = state.open(id) {
             self.key_filter.track(&open.description);
             self.key_filter.mark_remote_open(id, open.holder() != here);
-            let is_kept_here = open.deadline().is_some() && here.is_some() && open.holder() == here;
-            if is_kept_here && current.to_compare.records_are_lost {
+            let may_be_lost = current.to_compare.records_are_lost && here.is_some() && open.holder() == here;
+            if may_be_lost && open.deadline().is_some() {
                 self.crashed_processes.add(id);
             }
-            let is_here = here.is_some() && open.holder() == here;
-            if is_here && current.to_compare.records_are_lost && self.context.clusterd.is_some() {
+            if may_be_lost && self.context.clusterd.is_some() {
                 current.to_clean.insert(open.description.file);
             }
         } else {
