@@ -24,32 +24,19 @@ impl Event {
     /// Signals the event, and wakes all waiting threads.
     pub(crate) fn signal(&self) {
         self.times.fetch_add(1, Ordering::Release);
-        // SAFETY: the address is valid for as long as this call lasts. Wakes every waiting thread.
-        unsafe {
-            libc::syscall(
-                libc::SYS_futex,
-                self.times.as_ptr(),
-                libc::FUTEX_WAKE | libc::FUTEX_PRIVATE_FLAG,
-                i32::MAX,
-            )
-        };
+        self.futex(libc::FUTEX_WAKE, i32::MAX.cast_unsigned(), None);
     }
 
     /// Waits until the number of events differs from `times`, or until the timeout. It may return earlier.
     pub(crate) fn wait(&self, times: u32, timeout_ns: u64) {
-        let timeout = timespec(timeout_ns);
-        // SAFETY: the address and the time are valid for as long as this call lasts.
-        unsafe {
-            libc::syscall(
-                libc::SYS_futex,
-                self.times.as_ptr(),
-                libc::FUTEX_WAIT | libc::FUTEX_PRIVATE_FLAG,
-                times,
-                &raw const timeout,
-                ptr::null::<u32>(),
-                0,
-            )
-        };
+        self.futex(libc::FUTEX_WAIT, times, Some(&timespec(timeout_ns)));
+    }
+
+    fn futex(&self, operation: libc::c_int, value: u32, timeout: Option<&libc::timespec>) {
+        let operation = operation | libc::FUTEX_PRIVATE_FLAG;
+        let timeout = timeout.map_or(ptr::null(), ptr::from_ref);
+        // SAFETY: the address and the time, if there is one, are valid for as long as this call lasts.
+        unsafe { libc::syscall(libc::SYS_futex, self.times.as_ptr(), operation, value, timeout) };
     }
 }
 
