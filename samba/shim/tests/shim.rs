@@ -38,49 +38,43 @@ fn a_record_is_stored_only_after_proceed() {
     assert_eq!(program.answer_so_far(), None);
     assert_eq!(observer.call(&format!("fetch {TRACKED} 00000001")), "-");
 
-    asked.connection.reply(asked.request_id, Reply::Proceed);
+    asked.reply(Reply::Proceed);
     assert_eq!(program.answer(), "ok");
     assert_eq!(observer.call(&format!("fetch {TRACKED} 00000001")), "aabb");
 }
 
 #[test(Libtdb)]
 fn a_delete_is_made_only_after_proceed() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(LONG);
+    let (rig, mut program) = Rig::bound(LONG);
     let mut observer = rig.observer();
-    program.begin(&format!("delete {TRACKED} 00000001"));
-    let asked = rig.sidecar.next();
+    let asked = rig.sidecar.request_of(&mut program, &format!("delete {TRACKED} 00000001"));
     assert_eq!(asked.request, Request::Delete { database: TRACKED, key: vec![0, 0, 0, 1] });
     assert_eq!(observer.call(&format!("fetch {TRACKED} 00000001")), "aa");
-    asked.connection.reply(asked.request_id, Reply::Proceed);
+    asked.reply(Reply::Proceed);
     assert_eq!(program.answer(), "ok");
     assert_eq!(observer.call(&format!("fetch {TRACKED} 00000001")), "-");
 }
 
 #[test(Libtdb)]
 fn a_value_in_pieces_is_asked_about_as_one() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(LONG);
-    program.begin(&format!("storev {TRACKED} 00000002 01 - 020304"));
-    let asked = rig.sidecar.next();
+    let (rig, mut program) = Rig::bound(LONG);
+    let asked = rig.sidecar.request_of(&mut program, &format!("storev {TRACKED} 00000002 01 - 020304"));
     assert_eq!(
         asked.request,
         Request::Store { database: TRACKED, key: vec![0, 0, 0, 2], value: vec![1, 2, 3, 4] }
     );
-    asked.connection.reply(asked.request_id, Reply::Proceed);
+    asked.reply(Reply::Proceed);
     assert_eq!(program.answer(), "ok");
     assert_eq!(program.call(&format!("fetch {TRACKED} 00000002")), "01020304");
 }
 
 #[test(Libtdb)]
 fn a_refused_store_is_not_made_and_tdb_error_says_why() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(LONG);
+    let (rig, mut program) = Rig::bound(LONG);
     // The sidecar never refuses with `Oom`, which stands for a change that does not fit into a frame.
     for tdb_error in TdbError::ALL.into_iter().filter(|error| *error != TdbError::Oom) {
-        program.begin(&store_durable_open("00000009"));
-        let asked = rig.sidecar.next();
-        asked.connection.reply(asked.request_id, Reply::Refuse { tdb_error });
+        let asked = rig.sidecar.request_of(&mut program, &store_durable_open("00000009"));
+        asked.reply(Reply::Refuse { tdb_error });
         assert_eq!(program.answer(), format!("error {}", tdb_error as u8));
         assert_eq!(program.call(&format!("fetch {OPEN} 00000009")), "-");
     }
@@ -90,25 +84,21 @@ fn a_refused_store_is_not_made_and_tdb_error_says_why() {
 /// Samba stores locks, leases and share modes in the middle of a request.
 #[test(Libtdb)]
 fn a_refused_store_of_a_shared_record_ends_the_process() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(LONG);
-    program.begin(&store(TRACKED, "00000009", "ff"));
-    let asked = rig.sidecar.next();
-    asked.connection.reply(asked.request_id, Reply::Refuse { tdb_error: TdbError::Lock });
+    let (rig, mut program) = Rig::bound(LONG);
+    let asked = rig.sidecar.request_of(&mut program, &store(TRACKED, "00000009", "ff"));
+    asked.reply(Reply::Refuse { tdb_error: TdbError::Lock });
     assert_eq!(program.ended_by(), Some(SIGKILL));
 }
 
 #[test(Libtdb)]
 fn a_change_that_is_skipped_is_not_made_and_succeeds() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(LONG);
+    let (mut rig, mut program) = Rig::bound(LONG);
     let mut observer = rig.observer();
     rig.sidecar.page.insert(FilterKey::Open(7));
     assert_eq!(rig.sidecar.proceed(&mut program, &store(OPEN, "00000007", "aa")), "ok");
     for change in [store(OPEN, "00000007", "bb"), format!("delete {OPEN} 00000007")] {
-        program.begin(&change);
-        let asked = rig.sidecar.next();
-        asked.connection.reply(asked.request_id, Reply::Skip);
+        let asked = rig.sidecar.request_of(&mut program, &change);
+        asked.reply(Reply::Skip);
         assert_eq!(program.answer(), "ok");
         assert_eq!(observer.call(&format!("fetch {OPEN} 00000007")), "aa");
     }
@@ -116,8 +106,7 @@ fn a_change_that_is_skipped_is_not_made_and_succeeds() {
 
 #[test(Libtdb)]
 fn what_does_not_concern_the_cluster_is_never_asked_about() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(LONG);
+    let (rig, mut program) = Rig::bound(LONG);
     assert_eq!(program.call(&store(OPEN, "00000007", "aa")), "ok");
     assert_eq!(program.call(&format!("delete {OPEN} 00000007")), "ok");
     for database in [Database::Locking, Database::Brlock, Database::Leases] {
@@ -125,14 +114,13 @@ fn what_does_not_concern_the_cluster_is_never_asked_about() {
         assert_eq!(program.call(&format!("delete {database} {FILE_ID}")), "ok");
     }
     // The first request concerns the first such call.
-    program.begin(&store(TRACKED, "00000003", "aa"));
-    assert!(matches!(rig.sidecar.next().request, Request::Store { database: TRACKED, .. }));
+    let asked = rig.sidecar.request_of(&mut program, &store(TRACKED, "00000003", "aa"));
+    assert!(matches!(asked.request, Request::Store { database: TRACKED, .. }));
 }
 
 #[test(Libtdb)]
 fn tracked_keys_are_asked_about_from_the_moment_they_are_tracked() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(LONG);
+    let (mut rig, mut program) = Rig::bound(LONG);
     let file_id: Vec<u8> = (1..=24).collect();
     rig.sidecar.page.insert(FilterKey::Open(7));
     rig.sidecar.page.insert(FilterKey::File(&file_id));
@@ -152,16 +140,14 @@ fn tracked_keys_are_asked_about_from_the_moment_they_are_tracked() {
 
 #[test(Libtdb)]
 fn needed_records_are_sent_as_they_are_stored() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(LONG);
+    let (rig, mut program) = Rig::bound(LONG);
     assert_eq!(program.call(&store(Database::Brlock, FILE_ID, "c0ffee")), "ok");
     let file_id: Vec<u8> = (1..=24).collect();
 
-    program.begin(&store(OPEN, "00000007", &"ab".repeat(100)));
-    let asked = rig.sidecar.next();
+    let asked = rig.sidecar.request_of(&mut program, &store(OPEN, "00000007", &"ab".repeat(100)));
     let key = |database| RecordKey { database, key: file_id.clone() };
     let keys = vec![key(Database::Locking), key(Database::Brlock)];
-    asked.connection.reply(asked.request_id, Reply::Need { keys });
+    asked.reply(Reply::Need { keys });
 
     let records = rig.sidecar.next();
     assert_eq!(records.request_id, asked.request_id);
@@ -171,14 +157,13 @@ fn needed_records_are_sent_as_they_are_stored() {
     assert_eq!(records.request, Request::Records { records: expected });
     assert_eq!(program.answer_so_far(), None);
 
-    asked.connection.reply(asked.request_id, Reply::Proceed);
+    asked.reply(Reply::Proceed);
     assert_eq!(program.answer(), "ok");
 }
 
 #[test(Libtdb)]
 fn share_modes_that_stay_the_same_are_stored_without_a_question() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(LONG);
+    let (mut rig, mut program) = Rig::bound(LONG);
     rig.sidecar.page.insert(FilterKey::File(&(1..=24).collect::<Vec<u8>>()));
     rig.sidecar.page.set_locking_prelude(Prelude { fixed_len: 6, item_len: 2 });
     let [empty, opened, locked, changed] =
@@ -196,37 +181,35 @@ fn share_modes_that_stay_the_same_are_stored_without_a_question() {
 
 #[test(Libtdb, Long)]
 fn a_store_whose_needed_records_fit_no_frame_is_made_after_the_sidecar_knows_that() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(LONG);
+    let (rig, mut program) = Rig::bound(LONG);
     let half_a_frame = "00".repeat(frame::frame::MAX_FRAME / 2);
     for (database, key) in [(Database::Locking, FILE_ID), (Database::Leases, &"11".repeat(32))] {
         assert_eq!(program.call(&store(database, key, &half_a_frame)), "ok");
     }
-    program.begin(&store(OPEN, "00000007", &"ab".repeat(100)));
-    let asked = rig.sidecar.next();
+    let asked = rig.sidecar.request_of(&mut program, &store(OPEN, "00000007", &"ab".repeat(100)));
     let keys = vec![
         RecordKey { database: Database::Locking, key: (1..=24).collect() },
         RecordKey { database: Database::Leases, key: vec![0x11; 32] },
     ];
-    asked.connection.reply(asked.request_id, Reply::Need { keys });
+    asked.reply(Reply::Need { keys });
     assert_eq!(rig.sidecar.next().request, Request::Abandon { tdb_error: TdbError::Oom });
     let told = rig.sidecar.next();
     assert_eq!(told.request, Request::Unreported { database: OPEN, key: vec![0, 0, 0, 7] });
-    told.connection.reply(told.request_id, Reply::NotDurable);
+    told.reply(Reply::NotDurable);
     assert_eq!(program.answer(), "ok");
 }
 
 /// `smbd` would panic at a refusal.
 #[test(Libtdb, Long)]
 fn share_modes_that_fit_no_frame_are_stored_after_the_sidecar_knows_that() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(LONG);
+    let (mut rig, mut program) = Rig::bound(LONG);
     let key: Vec<u8> = (1..=24).collect();
     rig.sidecar.page.insert(FilterKey::File(&key));
-    program.begin(&store(Database::Locking, FILE_ID, &"11".repeat(frame::frame::MAX_FRAME)));
-    let told = rig.sidecar.next();
+    let told = rig
+        .sidecar
+        .request_of(&mut program, &store(Database::Locking, FILE_ID, &"11".repeat(frame::frame::MAX_FRAME)));
     assert_eq!(told.request, Request::Unreported { database: Database::Locking, key });
-    told.connection.reply(told.request_id, Reply::Proceed);
+    told.reply(Reply::Proceed);
     assert_eq!(program.answer(), "ok");
 }
 
@@ -234,15 +217,14 @@ fn share_modes_that_fit_no_frame_are_stored_after_the_sidecar_knows_that() {
 fn a_lost_connection_is_made_again_and_the_request_repeated() {
     let mut rig = Rig::start();
     let (mut program, connection) = rig.bound_program(LONG);
-    program.begin(&store(TRACKED, "00000004", "aa"));
-    let first = rig.sidecar.next();
+    let first = rig.sidecar.request_of(&mut program, &store(TRACKED, "00000004", "aa"));
     connection.close();
     let hello = rig.sidecar.welcome();
     assert!(!hello.connection.is(&connection));
     let again = rig.sidecar.next();
     assert!(again.connection.is(&hello.connection));
     assert_eq!((again.request_id, &again.request), (first.request_id, &first.request));
-    again.connection.reply(again.request_id, Reply::Proceed);
+    again.reply(Reply::Proceed);
     assert_eq!(program.answer(), "ok");
 }
 
@@ -250,8 +232,7 @@ fn a_lost_connection_is_made_again_and_the_request_repeated() {
 fn a_reply_cut_short_or_damaged_is_a_lost_connection() {
     let mut rig = Rig::start();
     let (mut program, connection) = rig.bound_program(LONG);
-    program.begin(&store(TRACKED, "00000004", "aa"));
-    let asked = rig.sidecar.next();
+    let asked = rig.sidecar.request_of(&mut program, &store(TRACKED, "00000004", "aa"));
     let mut proceed = Vec::new();
     Reply::Proceed.encode(asked.request_id, &mut proceed).expect("small enough");
     connection.send(&proceed[..HEADER_LEN - 1]);
@@ -268,19 +249,17 @@ fn a_reply_cut_short_or_damaged_is_a_lost_connection() {
     rig.sidecar.welcome();
     let asked = rig.sidecar.next();
     assert_eq!(program.answer_so_far(), None);
-    asked.connection.reply(asked.request_id, Reply::Proceed);
+    asked.reply(Reply::Proceed);
     assert_eq!(program.answer(), "ok");
 }
 
 #[test(Libtdb)]
 fn a_reply_to_another_request_is_ignored() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(LONG);
-    program.begin(&store_durable_open("00000004"));
-    let asked = rig.sidecar.next();
+    let (rig, mut program) = Rig::bound(LONG);
+    let asked = rig.sidecar.request_of(&mut program, &store_durable_open("00000004"));
     asked.connection.reply(asked.request_id - 1, Reply::Proceed);
     asked.connection.reply(asked.request_id + 1, Reply::Proceed);
-    asked.connection.reply(asked.request_id, Reply::Refuse { tdb_error: TdbError::Lock });
+    asked.reply(Reply::Refuse { tdb_error: TdbError::Lock });
     assert_eq!(program.answer(), format!("error {}", TdbError::Lock as u8));
 }
 
@@ -295,15 +274,14 @@ fn a_process_that_was_refused_the_hello_refuses_its_stores() {
             break answer;
         }
         let hello = rig.sidecar.hello();
-        hello.connection.reply(hello.request_id, Reply::Refuse { tdb_error: TdbError::RdOnly });
+        hello.reply(Reply::Refuse { tdb_error: TdbError::RdOnly });
     };
     assert_eq!(answer, format!("error {}", TdbError::RdOnly as u8));
 }
 
 #[test(Libtdb)]
 fn an_idle_process_finds_a_restarted_sidecar() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(LONG);
+    let (mut rig, mut program) = Rig::bound(LONG);
     rig.sidecar.stop();
     rig.sidecar.listen();
     let hello = rig.sidecar.welcome();
@@ -320,7 +298,7 @@ fn a_process_started_before_its_sidecar_finds_it() {
     rig.sidecar.listen();
     rig.sidecar.bind(LONG);
     let asked = rig.sidecar.next();
-    asked.connection.reply(asked.request_id, Reply::Proceed);
+    asked.reply(Reply::Proceed);
     assert_eq!(program.answer(), "ok");
 }
 
@@ -369,8 +347,7 @@ fn a_stopped_process_ends_at_its_deadline() {
 
 #[test(Libtdb)]
 fn a_process_without_its_sidecar_ends_at_its_deadline() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(SHORT);
+    let (mut rig, mut program) = Rig::bound(SHORT);
     rig.sidecar.stop();
     program.begin(&store(TRACKED, "00000002", "bb"));
     assert_eq!(program.ended_by(), Some(SIGKILL));
@@ -380,8 +357,7 @@ fn a_process_without_its_sidecar_ends_at_its_deadline() {
 /// Only the end of the lease ends a process, however long its system calls take.
 #[test(Libtdb)]
 fn a_process_in_a_long_system_call_lives_as_long_as_its_lease_is_extended() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(SHORT);
+    let (mut rig, mut program) = Rig::bound(SHORT);
     program.begin(&format!("block {}", (3 * SHORT).as_millis()));
     assert_eq!(rig.answer_while_leased(&mut program, SHORT), "ok");
     assert_eq!(program.ended_by(), Some(SIGKILL));
@@ -389,8 +365,7 @@ fn a_process_in_a_long_system_call_lives_as_long_as_its_lease_is_extended() {
 
 #[test(Libtdb)]
 fn a_forked_child_in_a_long_system_call_lives_and_ends_with_its_lease() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(SHORT);
+    let (mut rig, mut program) = Rig::bound(SHORT);
     program.begin("fork");
     let child = rig.answer_while_leased(&mut program, SHORT);
     program.begin("reopen");
@@ -422,27 +397,23 @@ fn a_process_that_has_become_another_user_connects_again() {
 
 #[test(Libtdb)]
 fn a_process_ends_when_another_instance_is_bound() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(LONG);
+    let (rig, mut program) = Rig::bound(LONG);
     rig.sidecar.page.lease().bind(&service([0xEE; 16]), u64::MAX);
     assert_eq!(program.ended_by(), Some(SIGKILL));
 }
 
 #[test(Libtdb)]
 fn a_process_ends_when_its_lease_is_withdrawn() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(LONG);
+    let (rig, mut program) = Rig::bound(LONG);
     rig.sidecar.page.lease().unbind();
     assert_eq!(program.ended_by(), Some(SIGKILL));
 }
 
 #[test(Libtdb)]
 fn a_process_that_is_told_to_end_stores_nothing_more() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(LONG);
-    program.begin(&store(TRACKED, "00000002", "bb"));
-    let asked = rig.sidecar.next();
-    asked.connection.reply(asked.request_id, Reply::Fence);
+    let (rig, mut program) = Rig::bound(LONG);
+    let asked = rig.sidecar.request_of(&mut program, &store(TRACKED, "00000002", "bb"));
+    asked.reply(Reply::Fence);
     assert_eq!(program.ended_by(), Some(SIGKILL));
     assert_eq!(rig.observer().call(&format!("fetch {TRACKED} 00000002")), "-");
 }
@@ -452,7 +423,7 @@ fn an_idle_process_is_ended_by_the_answer_to_its_hello() {
     let rig = Rig::start();
     let mut program = rig.program();
     let hello = rig.sidecar.hello();
-    hello.connection.reply(hello.request_id, Reply::Fence);
+    hello.reply(Reply::Fence);
     assert_eq!(program.ended_by(), Some(SIGKILL));
 }
 
@@ -477,18 +448,16 @@ fn a_forked_child_has_its_own_connection_and_the_same_instance() {
     let Request::Hello { main_pid, pid, .. } = hello.request else { unreachable!("checked in welcome") };
     assert_eq!((main_pid, pid.to_string()), (program.pid(), child));
 
-    program.begin(&store(TRACKED, "00000002", "bb"));
-    let asked = rig.sidecar.next();
+    let asked = rig.sidecar.request_of(&mut program, &store(TRACKED, "00000002", "bb"));
     assert!(asked.connection.is(&hello.connection));
-    asked.connection.reply(asked.request_id, Reply::Proceed);
+    asked.reply(Reply::Proceed);
     assert_eq!(program.answer(), "ok");
 }
 
 #[test(Libtdb)]
 fn a_child_has_nothing_until_its_first_step_and_takes_none_after_the_lease() {
     for step in ["reopen".to_owned(), store(TRACKED, "00000002", "bb")] {
-        let mut rig = Rig::start();
-        let (mut program, _connection) = rig.bound_program(LONG);
+        let (mut rig, mut program) = Rig::bound(LONG);
         let child = program.call("fork");
         let entries = |name| std::fs::read_dir(format!("/proc/{child}/{name}")).unwrap().flatten();
         let is_socket = |path| std::fs::read_link(path).unwrap().to_string_lossy().starts_with("socket:");
@@ -508,8 +477,7 @@ fn a_child_has_nothing_until_its_first_step_and_takes_none_after_the_lease() {
 
 #[test(Libtdb)]
 fn ids_of_other_nodes_and_ids_in_use_look_taken() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(LONG);
+    let (mut rig, mut program) = Rig::bound(LONG);
     let slot = NodeSlot::new(3).expect("slot");
     assert_eq!(program.call(&format!("parse {OPEN} 00000004")), "-");
     rig.sidecar.page.set_allocator(slot, b"\x0a\x0b\x0c");
@@ -527,22 +495,19 @@ fn ids_of_other_nodes_and_ids_in_use_look_taken() {
 
 #[test(Libtdb)]
 fn needed_records_are_the_real_ones() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(LONG);
+    let (mut rig, mut program) = Rig::bound(LONG);
     rig.sidecar.page.set_allocator(NodeSlot::new(3).expect("slot"), b"in use");
-    program.begin(&store(TRACKED, "00000002", "bb"));
-    let asked = rig.sidecar.next();
+    let asked = rig.sidecar.request_of(&mut program, &store(TRACKED, "00000002", "bb"));
     let key = vec![0, 0, 0, 4];
     let keys = vec![RecordKey { database: OPEN, key: key.clone() }];
-    asked.connection.reply(asked.request_id, Reply::Need { keys });
+    asked.reply(Reply::Need { keys });
     let records = vec![Record { database: OPEN, key, value: None }];
     assert_eq!(rig.sidecar.next().request, Request::Records { records });
 }
 
 #[test(Libtdb)]
 fn what_ctdb_puts_before_a_value_is_not_sent() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_clustered_program(LONG);
+    let (mut rig, mut program) = Rig::bound_clustered(LONG);
     let (leases, key) = (clustered(Database::Leases), "11".repeat(32));
     rig.sidecar.page.insert(FilterKey::Lease(&[0x11; 32]));
     let (header_begins, header_ends) = CTDB_HEADER.split_at(14);
@@ -551,12 +516,11 @@ fn what_ctdb_puts_before_a_value_is_not_sent() {
         format!("{CTDB_HEADER}aa bbcc"),
         format!("- {header_begins} {header_ends}aa bb - cc"),
     ] {
-        program.begin(&format!("storev {leases} {key} {pieces}"));
-        let asked = rig.sidecar.next();
+        let asked = rig.sidecar.request_of(&mut program, &format!("storev {leases} {key} {pieces}"));
         let value = vec![0xaa, 0xbb, 0xcc];
         let expected = Request::Store { database: Database::Leases, key: vec![0x11; 32], value };
         assert_eq!(asked.request, expected, "{pieces}");
-        asked.connection.reply(asked.request_id, Reply::Proceed);
+        asked.reply(Reply::Proceed);
         assert_eq!(program.answer(), "ok");
         assert_eq!(program.call(&format!("fetch {leases} {key}")), format!("{CTDB_HEADER}aabbcc"));
     }
@@ -564,23 +528,20 @@ fn what_ctdb_puts_before_a_value_is_not_sent() {
 
 #[test(Libtdb)]
 fn a_value_of_nothing_but_what_ctdb_puts_there_is_a_delete() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_clustered_program(LONG);
+    let (mut rig, mut program) = Rig::bound_clustered(LONG);
     let open = clustered(OPEN);
     rig.sidecar.page.insert(FilterKey::Open(5));
     for pieces in [CTDB_HEADER.to_owned(), format!("{CTDB_HEADER} -"), "-".to_owned()] {
-        program.begin(&format!("storev {open} 00000005 {pieces}"));
-        let asked = rig.sidecar.next();
+        let asked = rig.sidecar.request_of(&mut program, &format!("storev {open} 00000005 {pieces}"));
         assert_eq!(asked.request, Request::Delete { database: OPEN, key: vec![0, 0, 0, 5] }, "{pieces}");
-        asked.connection.reply(asked.request_id, Reply::Proceed);
+        asked.reply(Reply::Proceed);
         assert_eq!(program.answer(), "ok");
     }
 }
 
 #[test(Libtdb)]
 fn the_length_of_an_open_counts_without_what_ctdb_puts_before_it() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_clustered_program(LONG);
+    let (rig, mut program) = Rig::bound_clustered(LONG);
     let store = |length| format!("store {} 00000006 {CTDB_HEADER}{}", clustered(OPEN), "cc".repeat(length));
     assert_eq!(program.call(&store(support::DURABLE_LEN as usize - 1)), "ok");
     assert_eq!(rig.sidecar.proceed(&mut program, &store(support::DURABLE_LEN as usize)), "ok");
@@ -588,15 +549,15 @@ fn the_length_of_an_open_counts_without_what_ctdb_puts_before_it() {
 
 #[test(Libtdb)]
 fn needed_records_come_without_what_ctdb_puts_before_them() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_clustered_program(LONG);
+    let (rig, mut program) = Rig::bound_clustered(LONG);
     let open = clustered(OPEN);
     assert_eq!(program.call(&format!("store {open} 00000001 {CTDB_HEADER}dd")), "ok");
     assert_eq!(program.call(&format!("store {open} 00000002 {CTDB_HEADER}")), "ok");
-    program.begin(&format!("store {} 00000002 {CTDB_HEADER}bb", clustered(TRACKED)));
-    let asked = rig.sidecar.next();
+    let asked = rig
+        .sidecar
+        .request_of(&mut program, &format!("store {} 00000002 {CTDB_HEADER}bb", clustered(TRACKED)));
     let key = |id: u8| RecordKey { database: OPEN, key: vec![0, 0, 0, id] };
-    asked.connection.reply(asked.request_id, Reply::Need { keys: vec![key(1), key(2), key(3)] });
+    asked.reply(Reply::Need { keys: vec![key(1), key(2), key(3)] });
     let record = |id: u8, value| Record { database: OPEN, key: vec![0, 0, 0, id], value };
     let records = vec![record(1, Some(vec![0xdd])), record(2, None), record(3, None)];
     assert_eq!(rig.sidecar.next().request, Request::Records { records });
@@ -604,8 +565,7 @@ fn needed_records_come_without_what_ctdb_puts_before_them() {
 
 #[test(Libtdb)]
 fn the_record_of_an_open_that_others_may_have_is_locked_only_after_proceed() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_clustered_program(LONG);
+    let (mut rig, mut program) = Rig::bound_clustered(LONG);
     let open = clustered(OPEN);
     let (lock, unlock) = (format!("lock {open} 00000007"), format!("unlock {open} 00000007"));
     assert_eq!((program.call(&lock), program.call(&unlock)), ("ok".into(), "ok".into()), "not there");
@@ -615,11 +575,10 @@ fn the_record_of_an_open_that_others_may_have_is_locked_only_after_proceed() {
     assert_eq!(observer.call(&format!("open {}", rig.path().join(&open).display())), "ok");
     // It asks each time, because the answer may change during the wait for the lock.
     for _ in 0..2 {
-        program.begin(&lock);
-        let asked = rig.sidecar.next();
+        let asked = rig.sidecar.request_of(&mut program, &lock);
         assert_eq!(asked.request, Request::Look { database: OPEN, key: vec![0, 0, 0, 7] });
         assert_eq!((observer.call(&lock), observer.call(&unlock)), ("ok".into(), "ok".into()));
-        asked.connection.reply(asked.request_id, Reply::Proceed);
+        asked.reply(Reply::Proceed);
         assert_eq!((program.answer(), program.call(&unlock)), ("ok".into(), "ok".into()));
     }
     rig.sidecar.page.remove(FilterKey::RemoteOpen(7));
@@ -629,8 +588,7 @@ fn the_record_of_an_open_that_others_may_have_is_locked_only_after_proceed() {
 /// Samba stores the record before its access checks.
 #[test(Libtdb)]
 fn the_record_of_a_tree_connect_is_changed_without_a_request() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_clustered_program(LONG);
+    let (_rig, mut program) = Rig::bound_clustered(LONG);
     let tcon = clustered(Database::TconGlobal);
     for call in ["lock", "store", "delete", "unlock"] {
         let value = if call == "store" { format!(" {CTDB_HEADER}aabb") } else { String::new() };
@@ -640,25 +598,21 @@ fn the_record_of_a_tree_connect_is_changed_without_a_request() {
 
 #[test(Libtdb)]
 fn a_refused_look_takes_no_lock_and_a_fenced_one_ends_the_process() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_clustered_program(LONG);
+    let (mut rig, mut program) = Rig::bound_clustered(LONG);
     let lock = format!("lock {} 00000007", clustered(OPEN));
     rig.sidecar.page.set_ask_before_all_reads(true);
-    program.begin(&lock);
-    let asked = rig.sidecar.next();
-    asked.connection.reply(asked.request_id, Reply::Refuse { tdb_error: TdbError::Lock });
+    let asked = rig.sidecar.request_of(&mut program, &lock);
+    asked.reply(Reply::Refuse { tdb_error: TdbError::Lock });
     assert_eq!(program.answer(), format!("error {}", TdbError::Lock as u8));
     // The process holds no lock, so it asks again.
-    program.begin(&lock);
-    let asked = rig.sidecar.next();
-    asked.connection.reply(asked.request_id, Reply::Fence);
+    let asked = rig.sidecar.request_of(&mut program, &lock);
+    asked.reply(Reply::Fence);
     assert_eq!(program.ended_by(), Some(SIGKILL));
 }
 
 #[test(Libtdb)]
 fn a_process_asks_before_it_locks_the_record_of_an_open_that_another_one_has_made() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(LONG);
+    let (mut rig, mut program) = Rig::bound(LONG);
     let mut another = rig.observer();
     assert_eq!(another.call(&store(OPEN, "00000007", "aa")), "ok");
     let locked = |program: &mut Program, key: &str| {
@@ -669,29 +623,26 @@ fn a_process_asks_before_it_locks_the_record_of_an_open_that_another_one_has_mad
     (7..=9).for_each(|id| rig.sidecar.page.insert(FilterKey::Open(id)));
     locked(&mut program, "00000009");
 
-    program.begin(&format!("lock {OPEN} 00000007"));
-    let asked = rig.sidecar.next();
+    let asked = rig.sidecar.request_of(&mut program, &format!("lock {OPEN} 00000007"));
     assert_eq!(asked.request, Request::Look { database: OPEN, key: vec![0, 0, 0, 7] });
     locked(&mut another, "00000007");
-    asked.connection.reply(asked.request_id, Reply::Proceed);
+    asked.reply(Reply::Proceed);
     assert_eq!(program.answer(), "ok");
     assert_eq!(program.call(&format!("unlock {OPEN} 00000007")), "ok");
 }
 
 #[test(Libtdb)]
 fn no_look_is_requested_under_a_lock() {
-    let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_clustered_program(LONG);
+    let (mut rig, mut program) = Rig::bound_clustered(LONG);
     let (open, locking) = (clustered(OPEN), clustered(Database::Locking));
     rig.sidecar.page.insert(FilterKey::RemoteOpen(7));
     assert_eq!(program.call(&format!("lock {locking} {FILE_ID}")), "ok");
     assert_eq!(program.call(&format!("lock {open} 00000007")), "ok", "not asked");
     assert_eq!(program.call(&format!("unlock {open} 00000007")), "ok");
     assert_eq!(program.call(&format!("unlock {locking} {FILE_ID}")), "ok");
-    program.begin(&format!("lock {open} 00000007"));
-    let asked = rig.sidecar.next();
+    let asked = rig.sidecar.request_of(&mut program, &format!("lock {open} 00000007"));
     assert!(matches!(asked.request, Request::Look { .. }), "{:?}", asked.request);
-    asked.connection.reply(asked.request_id, Reply::Proceed);
+    asked.reply(Reply::Proceed);
     assert_eq!(program.answer(), "ok");
 }
 

@@ -48,18 +48,25 @@ impl Rig {
         observer
     }
 
-    /// A program under the shim with the databases of a CTDB node, whose instance may serve for `lease`, and
-    /// its connection.
-    pub(crate) fn bound_clustered_program(&mut self, lease: Duration) -> (Program, Connection) {
-        let mut program = Program::start(self.path());
+    /// Starts a fake sidecar, and a [bound program](Self::bound_program).
+    pub(crate) fn bound(lease: Duration) -> (Self, Program) {
+        let mut rig = Self::start();
+        let (program, _) = rig.bound_program(lease);
+        (rig, program)
+    }
+
+    /// The same with the databases of a CTDB node.
+    pub(crate) fn bound_clustered(lease: Duration) -> (Self, Program) {
+        let mut rig = Self::start();
+        let mut program = Program::start(rig.path());
         for database in Database::ALL {
-            let path = self.path().join(clustered(database));
+            let path = rig.path().join(clustered(database));
             assert_eq!(program.call(&format!("open {}", path.display())), "ok");
         }
-        let connection = self.sidecar.bind(lease);
+        rig.sidecar.bind(lease);
         let first_store = format!("store {} 00000001 {CTDB_HEADER}aa", clustered(TRACKED));
-        assert_eq!(self.sidecar.proceed(&mut program, &first_store), "ok");
-        (program, connection)
+        assert_eq!(rig.sidecar.proceed(&mut program, &first_store), "ok");
+        (rig, program)
     }
 
     /// A program under the shim whose instance may serve for `lease`, and its connection.
@@ -122,6 +129,13 @@ pub(crate) struct Asked {
     pub(crate) connection: Connection,
     pub(crate) request_id: u32,
     pub(crate) request: Request,
+}
+
+impl Asked {
+    /// Answers the request.
+    pub(crate) fn reply(&self, reply: Reply) {
+        self.connection.reply(self.request_id, reply);
+    }
 }
 
 /// The sidecar's end of a connection.
@@ -213,7 +227,7 @@ impl FakeSidecar {
     /// Welcomes the next hello.
     pub(crate) fn welcome(&self) -> Asked {
         let asked = self.hello();
-        asked.connection.reply(asked.request_id, Reply::Welcome);
+        asked.reply(Reply::Welcome);
         asked
     }
 
@@ -222,7 +236,7 @@ impl FakeSidecar {
         let asked = self.hello();
         let Request::Hello { instance, .. } = asked.request else { unreachable!("checked in hello") };
         self.page.lease().bind(&service(instance), nanos_from_now(lease));
-        asked.connection.reply(asked.request_id, Reply::Welcome);
+        asked.reply(Reply::Welcome);
         asked.connection
     }
 
@@ -231,11 +245,15 @@ impl FakeSidecar {
         self.page.lease().extend(nanos_from_now(lease));
     }
 
+    /// Starts a call, and returns the request that it causes.
+    pub(crate) fn request_of(&self, program: &mut Program, call: &str) -> Asked {
+        program.begin(call);
+        self.next()
+    }
+
     /// Makes a call, lets it proceed, and returns its result.
     pub(crate) fn proceed(&self, program: &mut Program, call: &str) -> String {
-        program.begin(call);
-        let asked = self.next();
-        asked.connection.reply(asked.request_id, Reply::Proceed);
+        self.request_of(program, call).reply(Reply::Proceed);
         program.answer()
     }
 }
