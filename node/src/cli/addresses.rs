@@ -36,7 +36,7 @@ pub(super) fn run(command: &Addresses) -> anyhow::Result<()> {
                 connection.ops().move_address(request).await
             }
         };
-        Ok(answer.map_err(|status| connection.refusal(&status))?.into_inner().moved)
+        Ok(connection.answer(answer)?.moved)
     })?;
     let text: String = moved
         .iter()

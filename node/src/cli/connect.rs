@@ -13,8 +13,8 @@ use cluster::net::transport::Transport;
 use daemon::config::Config;
 use proto::pb::events::v1::event_service_client::EventServiceClient;
 use proto::pb::ops::v1::ops_client::OpsClient;
-use support::config::is_host_and_port;
-use support::config::is_loopback;
+use proto::pb::ops::v1::{StatusRequest, StatusResponse};
+use support::config::{is_host_and_port, is_loopback};
 use support::error_chain::chain;
 use tokio::time::sleep;
 use tonic::transport::{Channel, Endpoint};
@@ -132,20 +132,18 @@ impl Connection {
         EventServiceClient::new(self.channel.clone())
     }
 
+    /// The node's status, for which it does not wait for new reports of the other nodes.
+    pub(super) async fn status(&self) -> anyhow::Result<StatusResponse> {
+        self.answer(self.ops().status(StatusRequest::default()).await)
+    }
+
     /// Extracts the message from a response, or converts a failed call to a readable error.
     pub(super) fn answer<T>(&self, answer: Result<Response<T>, Status>) -> anyhow::Result<T> {
         answer.map(Response::into_inner).map_err(|status| self.failure(&status))
     }
 
-    /// Like [`Self::failure`], but a refusal by the cluster keeps its message unchanged.
-    pub(super) fn refusal(&self, status: &Status) -> anyhow::Error {
-        match status.code() {
-            Code::FailedPrecondition | Code::NotFound => anyhow::anyhow!("{}", status.message()),
-            _ => self.failure(status),
-        }
-    }
-
-    /// Describes a failed call: a timeout, a denial, or another error.
+    /// Describes a failed call: a timeout, a denial, or another error. A refusal by the cluster keeps its
+    /// message unchanged.
     #[must_use]
     pub fn failure(&self, status: &Status) -> anyhow::Error {
         let address = &self.address;
@@ -153,6 +151,7 @@ impl Connection {
             Code::Cancelled | Code::DeadlineExceeded => {
                 anyhow::anyhow!("no answer from {address} within {RESPONSE_TIMEOUT:?}")
             }
+            Code::FailedPrecondition | Code::NotFound => anyhow::anyhow!("{}", status.message()),
             Code::PermissionDenied => anyhow::anyhow!("{address} refuses: {}", status.message()),
             // Include the error's source, which has the reason if the node rejected the certificate.
             code => {

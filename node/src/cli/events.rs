@@ -4,7 +4,6 @@ use anyhow::Context;
 use clap::Args;
 use proto::pb::events::v1::WatchRequest;
 use proto::pb::events::v1::watch_response::Response as Told;
-use proto::pb::ops::v1::StatusRequest;
 use serde_json::json;
 use statedb::{CloseReason, Event, EventKind, HookReport};
 use unicode_width::UnicodeWidthStr;
@@ -35,7 +34,7 @@ pub(super) fn run(events: &Events) -> anyhow::Result<()> {
     let Events { query, after, follow } = events;
     let terminal = terminal_width();
     query.ask(async |node| {
-        let next_event = node.answer(node.ops().status(StatusRequest::default()).await)?.next_event;
+        let next_event = node.status().await?.next_event;
         // Without --follow and --after, start at the first event, which has the number 1.
         let after_sequence = if *follow { *after } else { after.or(Some(0)) };
         let is_all = |seen: u64| !follow && seen >= next_event;

@@ -26,8 +26,7 @@ pub(super) fn run(leader: &Leader) -> anyhow::Result<()> {
     let Leader::Transfer(Transfer { query, node }) = leader;
     let TransferLeadershipResponse { before, leader } = query.ask(async |connection| {
         let request = TransferLeadershipRequest { node_id: node.as_deref().map(names::id).transpose()? };
-        let answer = connection.ops().transfer_leadership(request).await;
-        Ok(answer.map_err(|status| connection.refusal(&status))?.into_inner())
+        connection.answer(connection.ops().transfer_leadership(request).await)
     })?;
     let text = format!("{} leads now, instead of {}", names::of(leader), names::of(before));
     query.print([json!({ "before": before, "leader": leader })], &text)

@@ -147,7 +147,7 @@ async fn change(node: &Connection, change: Change) -> anyhow::Result<u64> {
         {
             Ok(response) => return Ok(response.into_inner().node_id),
             Err(failure) if failure.code() == Code::Unavailable => failure,
-            Err(failure) => return Err(node.refusal(&failure)),
+            Err(failure) => return Err(node.failure(&failure)),
         };
         let status = status::fetch_from(node).await?;
         ensure!(began_at.elapsed() < timeout(&status), "{}", failure.message());

@@ -147,8 +147,7 @@ pub(super) async fn request_drain(
     node: &Connection,
     request: DrainNodeRequest,
 ) -> anyhow::Result<DrainNodeResponse> {
-    let answer = node.ops().drain_node(request).await;
-    Ok(answer.map_err(|status| node.refusal(&status))?.into_inner())
+    node.answer(node.ops().drain_node(request).await)
 }
 
 /// Waits, without a timeout, until a node has no non-durable handles.
@@ -285,8 +284,7 @@ fn drain_json(id: u64, checked: &DrainNodeResponse, moved: Option<&Failover>) ->
 fn undrain(OneNode { query, node: id }: &OneNode) -> anyhow::Result<()> {
     let id = query.ask(async |node| {
         let id = names::id(id)?;
-        let answer = node.ops().undrain_node(UndrainNodeRequest { node_id: id }).await;
-        answer.map_err(|status| node.refusal(&status)).map(|_| id)
+        node.answer(node.ops().undrain_node(UndrainNodeRequest { node_id: id }).await).map(|_| id)
     })?;
     let text =
         format!("{} may have clients again; those that have left it stay where they are", names::of(id));
@@ -296,8 +294,7 @@ fn undrain(OneNode { query, node: id }: &OneNode) -> anyhow::Result<()> {
 fn confirm_fence(OneNode { query, node: id }: &OneNode) -> anyhow::Result<()> {
     let id = query.ask(async |node| {
         let id = names::id(id)?;
-        let answer = node.ops().confirm_fence(ConfirmFenceRequest { node_id: id }).await;
-        answer.map_err(|status| node.refusal(&status)).map(|_| id)
+        node.answer(node.ops().confirm_fence(ConfirmFenceRequest { node_id: id }).await).map(|_| id)
     })?;
     query.print([json!({ "node_id": id })], &format!("{} counts as fenced at the storage", names::of(id)))
 }

@@ -1,7 +1,6 @@
 //! The common arguments of the commands that query a node.
 
 use clap::Args;
-use proto::pb::ops::v1::StatusRequest;
 use serde_json::Value;
 
 use super::names;
@@ -26,7 +25,7 @@ impl Query {
     ) -> anyhow::Result<T> {
         ask(async {
             let node = self.target.connect().await?;
-            names::learn(&node.answer(node.ops().status(StatusRequest::default()).await)?);
+            names::learn(&node.status().await?);
             question(&node).await
         })
     }

@@ -3,12 +3,12 @@
 use std::io;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
-use proto::pb::ops::v1::{ForceQuorumRequest, RestoreQuorumRequest, StatusRequest, StatusResponse};
+use proto::pb::ops::v1::{ForceQuorumRequest, RestoreQuorumRequest};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::{Code, Status};
+use tonic::Code;
 
 use super::connect::{Connection, ask};
 use super::query::Query;
@@ -55,10 +55,7 @@ pub(super) fn run(quorum: &Quorum) -> anyhow::Result<()> {
     match quorum {
         Quorum::Force(arguments) => force(arguments),
         Quorum::Restore(query) => {
-            query.ask(async |connection| {
-                let restored = connection.ops().restore_quorum(RestoreQuorumRequest {}).await;
-                restored.map_err(|status| failure(connection, &status))
-            })?;
+            query.ask(async |node| node.answer(node.ops().restore_quorum(RestoreQuorumRequest {}).await))?;
             query.print([json!({ "forced": false })], "all nodes vote and may serve again")
         }
     }
@@ -67,7 +64,7 @@ pub(super) fn run(quorum: &Quorum) -> anyhow::Result<()> {
 fn force(Force { query, others_are_off }: &Force) -> anyhow::Result<()> {
     let before = query.ask(async |connection| {
         request_force(connection, true).await?;
-        status(connection).await
+        connection.status().await
     })?;
     eprintln!("{CONDITIONS}");
     if !others_are_off {
@@ -79,7 +76,7 @@ fn force(Force { query, others_are_off }: &Force) -> anyhow::Result<()> {
     query.ask(async |connection| request_force(connection, false).await)?;
     let leads = async {
         loop {
-            let now = async { status(&query.target.connect().await?).await };
+            let now = async { query.target.connect().await?.status().await };
             if now.await.is_ok_and(|now| now.process_nonce != before.process_nonce && now.has_quorum) {
                 return;
             }
@@ -103,19 +100,7 @@ async fn request_force(connection: &Connection, dry_run: bool) -> anyhow::Result
             Err(status) if dry_run && status.code() == Code::Unavailable && Instant::now() < deadline => {
                 sleep(POLL_INTERVAL).await;
             }
-            Err(status) => return Err(failure(connection, &status)),
+            Err(status) => return Err(connection.failure(&status)),
         }
-    }
-}
-
-async fn status(connection: &Connection) -> anyhow::Result<StatusResponse> {
-    let status = connection.ops().status(StatusRequest::default()).await;
-    Ok(status.map_err(|status| connection.failure(&status))?.into_inner())
-}
-
-fn failure(connection: &Connection, status: &Status) -> anyhow::Error {
-    match status.code() {
-        Code::FailedPrecondition => anyhow!("{}", status.message()),
-        _ => connection.failure(status),
     }
 }
