@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use cluster::config::TimingConfig;
 use daemon::config::Config as NodeConfig;
 use proto::pb::ops::v1::{SettingsRequest, SettingsResponse};
@@ -23,22 +23,19 @@ pub(super) enum Config {
         file: PathBuf,
     },
     /// Shows the effective configuration of this node, including defaults.
-    Show(Show),
-}
-
-#[derive(Debug, Args)]
-pub(super) struct Show {
-    #[command(flatten)]
-    query: Query,
-    /// Says where each value comes from: the file, the default, or the settings of the cluster.
-    #[arg(long)]
-    origin: bool,
+    Show {
+        #[command(flatten)]
+        query: Query,
+        /// Says where each value comes from: the file, the default, or the settings of the cluster.
+        #[arg(long)]
+        origin: bool,
+    },
 }
 
 pub(super) fn run(config: &Config) -> anyhow::Result<()> {
     match config {
         Config::Check { file } => check(file),
-        Config::Show(show) => self::show(show),
+        Config::Show { query, origin } => show(query, *origin),
     }
 }
 
@@ -77,12 +74,12 @@ impl Origin {
     }
 }
 
-fn show(show: &Show) -> anyhow::Result<()> {
-    let file = &show.query.target.config;
+fn show(query: &Query, with_origin: bool) -> anyhow::Result<()> {
+    let file = &query.target.config;
     let config = NodeConfig::load(file)?;
     let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
     let written: toml::Table = text.parse().with_context(|| format!("cannot parse {}", file.display()))?;
-    let settings = show.query.ask(async |node| node.answer(node.ops().settings(SettingsRequest {}).await));
+    let settings = query.ask(async |node| node.answer(node.ops().settings(SettingsRequest {}).await));
     if let Err(error) = &settings {
         // Print to standard error, because a program may read the values from standard output.
         eprintln!(
@@ -92,7 +89,7 @@ fn show(show: &Show) -> anyhow::Result<()> {
     }
     let values = effective(&config, &written, settings.ok().as_ref())?;
     let text = |value: &toml::Value| printable(&value.to_string());
-    let table = if show.origin {
+    let table = if with_origin {
         let rows = values
             .iter()
             .map(|(name, (value, origin))| [name.clone(), origin.name().to_owned(), text(value)]);
@@ -104,7 +101,7 @@ fn show(show: &Show) -> anyhow::Result<()> {
     let documents = values
         .iter()
         .map(|(name, (value, origin))| json!({ "name": name, "value": value, "origin": origin.name() }));
-    show.query.print(documents, &table)
+    query.print(documents, &table)
 }
 
 /// The effective values by name. The cluster's settings override those of the file.

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use anyhow::{bail, ensure};
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use daemon::config::Config;
 use proto::pb::ops::v1::StatusResponse;
 use serde_json::{Value, json};
@@ -24,35 +24,29 @@ pub(super) enum Dfs {
     /// Lists the links of this machine and their targets, in the order in which clients try them.
     Show(Query),
     /// Shows a client's site, the referrals that it gets from this machine, and why.
-    Explain(Explain),
+    Explain {
+        #[command(flatten)]
+        query: Query,
+        /// The address of the client.
+        client: IpAddr,
+    },
     /// Points a link to another node. Only for links that keep their first target (`failover = false` or
     /// `failback = false`).
-    Switch(Switch),
-}
-
-#[derive(Debug, Args)]
-pub(super) struct Explain {
-    #[command(flatten)]
-    query: Query,
-    /// The address of the client.
-    client: IpAddr,
-}
-
-#[derive(Debug, Args)]
-pub(super) struct Switch {
-    #[command(flatten)]
-    query: Query,
-    /// The name of the link.
-    link: String,
-    /// The id of the new first target's node.
-    node: u64,
+    Switch {
+        #[command(flatten)]
+        query: Query,
+        /// The name of the link.
+        link: String,
+        /// The id of the new first target's node.
+        node: u64,
+    },
 }
 
 pub(super) fn run(dfs: &Dfs) -> anyhow::Result<()> {
     match dfs {
         Dfs::Show(query) => show(query),
-        Dfs::Explain(explain) => self::explain(explain),
-        Dfs::Switch(switch) => self::switch(switch),
+        Dfs::Explain { query, client } => explain(query, *client),
+        Dfs::Switch { query, link, node } => switch(query, link, *node),
     }
 }
 
@@ -124,11 +118,11 @@ fn table(links: &[Link<'_>]) -> String {
     Rows::whole(["LINK", "TARGET", "WHY"]).page(rows) + &outdated.collect::<String>()
 }
 
-fn explain(Explain { query, client }: &Explain) -> anyhow::Result<()> {
+fn explain(query: &Query, client: IpAddr) -> anyhow::Result<()> {
     let (namespace, services) = namespace(query)?;
     let links = namespace.links(&services);
     let (dfs, own) = (&namespace.config, &*namespace.site);
-    let site = dfs.site_of_client(*client);
+    let site = dfs.site_of_client(client);
     let nearest: Vec<_> = site.iter().flat_map(|(site, _)| order::nearest(dfs, site, &services)).collect();
     let hosts: Vec<_> = nearest.iter().map(|server| &*server.host).collect();
     let document = json!({
@@ -157,22 +151,21 @@ fn explain(Explain { query, client }: &Explain) -> anyhow::Result<()> {
     query.print([document], &text)
 }
 
-fn switch(Switch { query, link: name, node }: &Switch) -> anyhow::Result<()> {
+fn switch(query: &Query, name: &str, node: u64) -> anyhow::Result<()> {
     let (namespace, services) = namespace(query)?;
     let dfs = &namespace.config;
     ensure!(
         dfs.keeps_first_target(),
         "cannot switch a link while the links fail over and back automatically: set failback = false or failover = false in [samba.dfs], and restart holdfast"
     );
-    let Some(link) = namespace.links(&services).into_iter().find(|link| link.config.name == *name) else {
+    let Some(link) = namespace.links(&services).into_iter().find(|link| link.config.name == name) else {
         bail!("there is no link {name:?}; `holdfast dfs show` lists them");
     };
-    let Some(server) = dfs.servers_of(link.config, &namespace.site).find(|server| server.node == *node)
-    else {
+    let Some(server) = dfs.servers_of(link.config, &namespace.site).find(|server| server.node == node) else {
         let nodes: BTreeSet<_> = dfs.servers_of(link.config, &namespace.site).map(|it| it.node).collect();
         bail!("cannot switch link {name} to node {node}: its possible targets are {nodes:?}");
     };
-    ensure!(services.up.contains(node), "cannot switch link {name}: node {node} is down or drained");
+    ensure!(services.up.contains(&node), "cannot switch link {name}: node {node} is down or drained");
     let wanted = server.target(link.config.share());
     let targets = order::targets(dfs, link.config, &namespace.site, &services, Some(&wanted));
     let link = Link { targets, ..link };

@@ -36,25 +36,22 @@ enum Verb {
     /// `holdfast failovers`.
     List(Query),
     /// Shows one failover step by step, and how much time its clients had left.
-    Show(Show),
-}
-
-#[derive(Debug, Args)]
-struct Show {
-    #[command(flatten)]
-    query: Query,
-    /// Shows all recorded handles, not only the most critical ones.
-    #[arg(long)]
-    all: bool,
-    /// The id of the failover, as `holdfast failovers` shows it. Defaults to the newest.
-    id: Option<u64>,
+    Show {
+        #[command(flatten)]
+        query: Query,
+        /// Shows all recorded handles, not only the most critical ones.
+        #[arg(long)]
+        all: bool,
+        /// The id of the failover, as `holdfast failovers` shows it. Defaults to the newest.
+        id: Option<u64>,
+    },
 }
 
 pub(super) fn run(failovers: &Failovers) -> anyhow::Result<()> {
     match &failovers.verb {
         None => list(&failovers.list),
         Some(Verb::List(query)) => list(query),
-        Some(Verb::Show(show)) => self::show(show),
+        Some(Verb::Show { query, all, id }) => show(query, *all, *id),
     }
 }
 
@@ -65,10 +62,10 @@ fn list(query: &Query) -> anyhow::Result<()> {
     query.print(failovers.iter().map(failover_json), &text)
 }
 
-fn show(Show { query, all, id }: &Show) -> anyhow::Result<()> {
+fn show(query: &Query, all: bool, id: Option<u64>) -> anyhow::Result<()> {
     let failover = query.ask(async |node| {
         let id = match id {
-            Some(id) => *id,
+            Some(id) => id,
             None => {
                 let newest = fetch(node, None).await?.into_iter().next();
                 newest.context("the history has no failover")?.id
@@ -77,7 +74,7 @@ fn show(Show { query, all, id }: &Show) -> anyhow::Result<()> {
         let found = fetch(node, Some(id)).await?.into_iter().next();
         found.with_context(|| format!("the history has no failover {id}; see `holdfast failovers`"))
     })?;
-    query.print([failover_json(&failover)], &timeline(&failover, if *all { usize::MAX } else { HANDLES_MAX }))
+    query.print([failover_json(&failover)], &timeline(&failover, if all { usize::MAX } else { HANDLES_MAX }))
 }
 
 /// Fetches the failover `id` with its handles. Without an id, fetches all failovers without their handles.

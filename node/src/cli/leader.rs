@@ -1,6 +1,6 @@
 //! `holdfast leader`: leadership transfer.
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use proto::pb::ops::v1::{TransferLeadershipRequest, TransferLeadershipResponse};
 use serde_json::json;
 
@@ -11,19 +11,15 @@ use super::query::Query;
 pub(super) enum Leader {
     /// Transfers the leadership, for example before maintenance. Clients wait a few hundred milliseconds, as
     /// after the death of a leader.
-    Transfer(Transfer),
+    Transfer {
+        #[command(flatten)]
+        query: Query,
+        /// The name or the id of the next leader. Defaults to any other node.
+        node: Option<String>,
+    },
 }
 
-#[derive(Debug, Args)]
-pub(super) struct Transfer {
-    #[command(flatten)]
-    query: Query,
-    /// The name or the id of the next leader. Defaults to any other node.
-    node: Option<String>,
-}
-
-pub(super) fn run(leader: &Leader) -> anyhow::Result<()> {
-    let Leader::Transfer(Transfer { query, node }) = leader;
+pub(super) fn run(Leader::Transfer { query, node }: &Leader) -> anyhow::Result<()> {
     let TransferLeadershipResponse { before, leader } = query.ask(async |connection| {
         let request = TransferLeadershipRequest { node_id: node.as_deref().map(names::id).transpose()? };
         connection.answer(connection.ops().transfer_leadership(request).await)

@@ -45,14 +45,6 @@ pub(super) struct Add {
     machine: Machine,
 }
 
-#[derive(Debug, Args)]
-pub(super) struct Remove {
-    #[command(flatten)]
-    query: Query,
-    /// The name or the id of the node.
-    node: String,
-}
-
 pub(super) fn add(Add { query, voter, dir, machine }: &Add) -> anyhow::Result<()> {
     let own = &query.target.config;
     Config::load(own).context("run this command on a node, whose configuration the new node inherits")?;
@@ -122,7 +114,7 @@ fn configuration(
     Ok(config)
 }
 
-pub(super) fn remove(Remove { query, node: wanted }: &Remove) -> anyhow::Result<()> {
+pub(super) fn remove(query: &Query, wanted: &str) -> anyhow::Result<()> {
     let id = query.ask(async |node| {
         let id = names::id(wanted)?;
         ensure!(

@@ -60,7 +60,7 @@ enum Verb {
     /// Adds a node, and writes its configuration and its certificate. It votes when it has caught up.
     Add(membership::Add),
     /// Removes a node that is drained or down, unless that would cost the quorum.
-    Remove(membership::Remove),
+    Remove(OneNode),
 }
 
 #[derive(Debug, Args)]
@@ -96,7 +96,7 @@ pub(super) fn run(nodes: &Nodes) -> anyhow::Result<()> {
         Some(Verb::Undrain(undrain)) => self::undrain(undrain),
         Some(Verb::ConfirmFence(node)) => confirm_fence(node),
         Some(Verb::Add(add)) => membership::add(add),
-        Some(Verb::Remove(remove)) => membership::remove(remove),
+        Some(Verb::Remove(OneNode { query, node })) => membership::remove(query, node),
     }
 }
 

@@ -28,7 +28,13 @@ pub(super) enum Pki {
     /// Issues new certificates for existing names. The old ones stay valid until they expire.
     Renew(Wanted),
     /// Revokes all certificates with these names. Copy revoked.pem to every node afterwards.
-    Revoke(Revoke),
+    Revoke {
+        #[command(flatten)]
+        directory: Directory,
+        /// The names of the certificates: node-2, operator-anna.
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<CertificateName>,
+    },
     /// Lists all certificates and their expiry dates.
     Show(Directory),
 }
@@ -52,15 +58,6 @@ pub(super) struct Wanted {
     days: u32,
 }
 
-#[derive(Debug, Args)]
-pub(super) struct Revoke {
-    #[command(flatten)]
-    directory: Directory,
-    /// The names of the certificates: node-2, operator-anna.
-    #[arg(required = true, value_name = "NAME")]
-    names: Vec<CertificateName>,
-}
-
 impl Directory {
     fn authority(&self) -> Authority {
         Authority::at(&self.dir)
@@ -78,7 +75,7 @@ pub(super) fn run(pki: &Pki) -> anyhow::Result<()> {
         }
         Pki::Issue(wanted) => issue(wanted, false)?,
         Pki::Renew(wanted) => issue(wanted, true)?,
-        Pki::Revoke(Revoke { directory, names }) => {
+        Pki::Revoke { directory, names } => {
             directory.authority().revoke(names)?;
             let file = directory.dir.join(REVOKED_FILE);
             format!("Copy {} to the directory [node] tls of every node.", file.display())

@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use proto::pb::ops::v1::{ForceQuorumRequest, RestoreQuorumRequest};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
@@ -37,23 +37,20 @@ Until `holdfast quorum restore`, no other node serves, and none can take over fr
 pub(super) enum Quorum {
     /// Makes this node serve alone, without a majority. Closes all handles of the cluster. First says what
     /// you must make sure of, and asks for a confirmation.
-    Force(Force),
+    Force {
+        #[command(flatten)]
+        query: Query,
+        /// Confirms that all other nodes are off or fenced, instead of asking.
+        #[arg(long)]
+        others_are_off: bool,
+    },
     /// On the node that was forced: lets the nodes that are back vote and serve again.
     Restore(Query),
 }
 
-#[derive(Debug, Args)]
-pub(super) struct Force {
-    #[command(flatten)]
-    query: Query,
-    /// Confirms that all other nodes are off or fenced, instead of asking.
-    #[arg(long)]
-    others_are_off: bool,
-}
-
 pub(super) fn run(quorum: &Quorum) -> anyhow::Result<()> {
     match quorum {
-        Quorum::Force(arguments) => force(arguments),
+        Quorum::Force { query, others_are_off } => force(query, *others_are_off),
         Quorum::Restore(query) => {
             query.ask(async |node| node.answer(node.ops().restore_quorum(RestoreQuorumRequest {}).await))?;
             query.print([json!({ "forced": false })], "all nodes vote and may serve again")
@@ -61,7 +58,7 @@ pub(super) fn run(quorum: &Quorum) -> anyhow::Result<()> {
     }
 }
 
-fn force(Force { query, others_are_off }: &Force) -> anyhow::Result<()> {
+fn force(query: &Query, others_are_off: bool) -> anyhow::Result<()> {
     let before = query.ask(async |connection| {
         request_force(connection, true).await?;
         connection.status().await

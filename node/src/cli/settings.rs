@@ -1,6 +1,6 @@
 //! `holdfast settings`: the timeouts and limits of the cluster.
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use proto::pb::ops::v1::{ChangeSettingsRequest, Setting, SettingsRequest, SettingsResponse};
 use serde_json::json;
 use tonic::Code;
@@ -14,31 +14,28 @@ pub(super) enum Settings {
     Show(Query),
     /// Changes settings of the running cluster. A new timeout, shorter or longer, takes effect when the
     /// longer of the two has passed. Until then, a pause fences a node as with the shorter one.
-    Set(Set),
+    Set {
+        #[command(flatten)]
+        query: Query,
+        /// New values. Names that end in _ms take milliseconds, and `observe` takes true or false. If one
+        /// value is refused, none is changed. node_down_after_ms is how long a node may be silent: with it,
+        /// the other timing values follow from it, unless they are given too.
+        #[arg(required = true, value_name = "NAME=VALUE", value_parser = setting)]
+        values: Vec<Setting>,
+    },
 }
 
-#[derive(Debug, Args)]
-pub(super) struct Set {
-    #[command(flatten)]
-    query: Query,
-    /// New values. Names that end in _ms take milliseconds, and `observe` takes true or false. If one value
-    /// is refused, none is changed. node_down_after_ms is how long a node may be silent: with it, the other
-    /// timing values follow from it, unless they are given too.
-    #[arg(required = true, value_name = "NAME=VALUE", value_parser = setting)]
-    values: Vec<(String, u64)>,
-}
-
-fn setting(text: &str) -> Result<(String, u64), String> {
+fn setting(text: &str) -> Result<Setting, String> {
     let (name, value) = text.split_once('=').ok_or("write it as NAME=VALUE")?;
     let flag = value.parse::<bool>().ok().filter(|_| name == "observe").map(u64::from);
     let value = flag.or(value.parse().ok()).ok_or_else(|| format!("{value:?} is not a whole number"))?;
-    Ok((name.to_owned(), value))
+    Ok(Setting { name: name.to_owned(), value })
 }
 
 pub(super) fn run(settings: Settings) -> anyhow::Result<()> {
     match settings {
         Settings::Show(query) => show(&query),
-        Settings::Set(Set { query, values }) => change(&query, values),
+        Settings::Set { query, values } => change(&query, values),
     }
 }
 
@@ -47,8 +44,7 @@ fn show(query: &Query) -> anyhow::Result<()> {
     print_settings(&settings, query)
 }
 
-fn change(query: &Query, values: Vec<(String, u64)>) -> anyhow::Result<()> {
-    let settings = values.into_iter().map(|(name, value)| Setting { name, value }).collect();
+fn change(query: &Query, settings: Vec<Setting>) -> anyhow::Result<()> {
     let settings = query.ask(async |node| {
         let answer = node.ops().change_settings(ChangeSettingsRequest { settings }).await;
         let answer = answer.map_err(|status| match status.code() {
