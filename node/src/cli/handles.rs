@@ -132,8 +132,7 @@ fn list(list: List) -> anyhow::Result<()> {
         let request = HandlesRequest { node_id: at.as_deref().map(names::id).transpose()?, ..request };
         let mut parts = node.answer(node.ops().handles(request).await)?;
         while let Some(part) = node.next(&mut parts).await? {
-            let clock = Clock::of(&part);
-            let opens = opens(part)?;
+            let (clock, opens) = decode(part)?;
             names.learn(opens.iter().map(|open| &*open.description.durable_owner.0));
             listed += opens.len() as u64;
             last = opens.last().map(|open| open.description.durable_file_id).or(last);
@@ -166,8 +165,7 @@ pub(super) async fn handles_json(
     let mut parts = node.answer(node.ops().handles(request).await)?;
     let mut handles = Vec::new();
     while let Some(part) = node.next(&mut parts).await? {
-        let clock = Clock::of(&part);
-        let opens = opens(part)?;
+        let (clock, opens) = decode(part)?;
         let names = Arc::clone(names);
         // Samba's tools may take seconds to resolve a new SID.
         let documents = tokio::task::spawn_blocking(move || {
@@ -188,10 +186,6 @@ struct Clock {
 }
 
 impl Clock {
-    fn of(part: &HandlesResponse) -> Self {
-        Self { now: Timestamp(part.now_ms), unix_origin_ms: part.unix_origin_ms }
-    }
-
     /// Converts cluster time to Unix time in ms. 0 if unknown.
     fn unix_ms(self, at: Timestamp) -> u64 {
         // A timestamp of 0 comes from older data that had no timestamp.
@@ -199,9 +193,11 @@ impl Clock {
     }
 }
 
-fn opens(part: HandlesResponse) -> anyhow::Result<Vec<Open>> {
-    let opens: Result<_, _> = part.opens.into_iter().map(TryInto::try_into).collect();
-    opens.context("the node sent an invalid open")
+/// Decodes one message of a listing.
+fn decode(part: HandlesResponse) -> anyhow::Result<(Clock, Vec<Open>)> {
+    let clock = Clock { now: Timestamp(part.now_ms), unix_origin_ms: part.unix_origin_ms };
+    let opens: Result<Vec<_>, _> = part.opens.into_iter().map(Open::try_from).collect();
+    Ok((clock, opens.context("the node sent an invalid open")?))
 }
 
 const HEADER: [&str; 7] = ["ID", "FILE", "USER", "CLIENT", "SINCE", "CACHE", "STATE"];
@@ -289,9 +285,7 @@ fn show(one: &One) -> anyhow::Result<()> {
         let mut parts = node.answer(node.ops().handles(request).await)?;
         node.next(&mut parts).await
     })?;
-    let part = part.unwrap_or_default();
-    let clock = Clock::of(&part);
-    let opens = opens(part)?;
+    let (clock, opens) = decode(part.unwrap_or_default())?;
     let open = opens.first().with_context(|| {
         format!("there is no handle {}; `holdfast handles explain {0}` may say why", one.id)
     })?;
