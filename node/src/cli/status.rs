@@ -198,7 +198,7 @@ fn sidecar_state(node: &NodeStatus) -> &'static str {
 }
 
 /// The role of a node in Raft, or what is wrong with its sidecar.
-pub(super) fn sidecar(node: &NodeStatus) -> String {
+fn sidecar(node: &NodeStatus) -> String {
     match (sidecar_state(node), node.silent_for_ms, &node.report) {
         ("reachable", _, Some(report)) => printable(&report.role),
         ("unreachable", Some(ms), _) => format!("unreachable {}", length(ms)),
@@ -218,27 +218,15 @@ fn smb_service(status: &StatusResponse, node: &NodeStatus) -> &'static str {
     }
 }
 
-/// The state of the SMB service for a table, with a mark if the node is drained.
-pub(super) fn smb_service_in_table(status: &StatusResponse, node: &NodeStatus) -> String {
-    let drained = if node.is_sick {
-        ", sick"
-    } else if node.drain.is_some() {
-        ", drained"
-    } else {
-        ""
-    };
-    format!("{}{drained}", smb_service(status, node))
-}
-
 /// How many entries of the log a node has not applied yet.
-pub(super) fn lag(status: &StatusResponse, node: &NodeStatus) -> Option<u64> {
+fn lag(status: &StatusResponse, node: &NodeStatus) -> Option<u64> {
     let applied = |node: &NodeStatus| node.report.as_ref().and_then(|report| report.applied_index);
     let newest = status.nodes.iter().filter_map(applied).max()?;
     Some(newest - applied(node)?)
 }
 
 /// A two-line summary: protection and failure tolerance, then handles and leader.
-pub(super) fn headline(status: &StatusResponse) -> String {
+fn headline(status: &StatusResponse) -> String {
     let verdict = printable(&status.summary);
     let leader =
         status.leader.map_or("no leader".to_owned(), |leader| format!("leader {}", names::of(leader)));
@@ -287,11 +275,12 @@ fn nodes_table(status: &StatusResponse) -> String {
     let row = |node: &NodeStatus| {
         let report = node.report.as_ref();
         let free = report.filter(|report| report.disk_bytes != 0);
+        let mark = if node.is_sick { ", sick" } else { node.drain.map_or("", |_| ", drained") };
         [
             format!("{} {}", node.node_id, printable(&node.name)),
             node.address.clone(),
             sidecar(node),
-            smb_service_in_table(status, node),
+            format!("{}{mark}", smb_service(status, node)),
             node.opens.to_string(),
             lag(status, node).map_or("-".to_owned(), |lag| lag.to_string()),
             free.map_or("-".to_owned(), |report| bytes(report.disk_free_bytes)),
