@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use anyhow::bail;
+use chrono::{DateTime, Utc};
 use clap::{Args, Subcommand};
 use cluster::net::access::CertificateName;
 use cluster::net::pki::{Authority, DAY, Issued};
 use cluster::net::tls::REVOKED_FILE;
-use time::OffsetDateTime;
 
 use super::output::{Rows, print};
 
@@ -113,7 +113,7 @@ fn show(authority: &Authority) -> anyhow::Result<String> {
             false if issued.ends < SystemTime::now() => "expired",
             false => "valid",
         };
-        let ends = OffsetDateTime::from(issued.ends).date().to_string();
+        let ends = DateTime::<Utc>::from(issued.ends).date_naive().to_string();
         [issued.name.to_string(), ends, state.to_owned()]
     };
     Ok(Rows::whole(["CERTIFICATE", "VALID UNTIL", "STATE"]).page(authority.list()?.iter().map(row)))
