@@ -47,32 +47,6 @@ pub(super) struct Listings {
     room_of_viewers: Arc<Semaphore>,
 }
 
-/// Which opens to list.
-#[derive(Debug)]
-struct Filter {
-    share: Option<ShareName>,
-    node_id: Option<u64>,
-    is_disconnected: Option<bool>,
-    after: Option<DurableFileId>,
-    /// A substring that the path must contain, in lower case.
-    path: Option<String>,
-    durable_owner: Option<String>,
-    client_address: Option<String>,
-}
-
-impl Filter {
-    fn is_meant(&self, open: &Open) -> bool {
-        let description = &open.description;
-        self.after.is_none_or(|after| description.durable_file_id > after)
-            && self.share.as_ref().is_none_or(|share| description.share == *share)
-            && self.node_id.is_none_or(|node| open.holder().is_some_and(|holder| holder.node.0 == node))
-            && self.is_disconnected.is_none_or(|disconnected| open.deadline().is_some() == disconnected)
-            && self.path.as_ref().is_none_or(|path| description.path.to_lowercase().contains(path))
-            && self.durable_owner.as_ref().is_none_or(|user| *description.durable_owner.0 == **user)
-            && self.client_address.as_ref().is_none_or(|client| *description.client_address == **client)
-    }
-}
-
 impl Listings {
     pub(super) fn new(raft: Arc<RaftNode>, read_within: Duration) -> Self {
         let [room, room_of_viewers] =
@@ -92,51 +66,48 @@ impl Listings {
             })
         };
         let room = (place_in(&self.room)?, is_viewer.then(|| place_in(&self.room_of_viewers)).transpose()?);
-        let filter = Filter {
-            share: request.share.as_deref().map(ShareName::new),
-            node_id: request.node_id,
-            is_disconnected: request.disconnected,
-            after: request.after.map(DurableFileId),
-            path: request.path.map(|path| path.to_lowercase()),
-            durable_owner: request.durable_owner,
-            client_address: request.client_address,
-        };
-        let only = request.durable_file_id.map(DurableFileId);
-        let limit = match request.limit {
-            0 => usize::MAX,
-            limit => usize::try_from(limit).unwrap_or(usize::MAX),
-        };
         let (messages, receiver) = mpsc::channel(1);
-        tasks::spawn_reader(list(
-            Arc::clone(&self.raft),
-            filter,
-            (only, limit),
-            self.read_within,
-            messages,
-            room,
-        ));
+        tasks::spawn_reader(list(self.clone(), request, messages, room));
         Ok(receiver)
     }
 }
 
+/// Whether a request asks for an open.
+fn filter(request: pb::HandlesRequest) -> impl Fn(&Open) -> bool + Clone + Send + Sync + 'static {
+    let pb::HandlesRequest {
+        share, node_id, disconnected, after, path, durable_owner, client_address, ..
+    } = request;
+    let (share, path) = (share.as_deref().map(ShareName::new), path.map(|path| path.to_lowercase()));
+    move |open: &Open| {
+        let description = &open.description;
+        after.is_none_or(|after| description.durable_file_id.0 > after)
+            && share.as_ref().is_none_or(|share| description.share == *share)
+            && node_id.is_none_or(|node| open.holder().is_some_and(|holder| holder.node.0 == node))
+            && disconnected.is_none_or(|disconnected| open.deadline().is_some() == disconnected)
+            && path.as_ref().is_none_or(|path| description.path.to_lowercase().contains(path))
+            && durable_owner.as_ref().is_none_or(|user| *description.durable_owner.0 == **user)
+            && client_address.as_ref().is_none_or(|client| *description.client_address == **client)
+    }
+}
+
 async fn list(
-    raft: Arc<RaftNode>,
-    filter: Filter,
-    (only, limit): (Option<DurableFileId>, usize),
-    read_within: Duration,
+    Listings { raft, read_within, .. }: Listings,
+    request: pb::HandlesRequest,
     messages: mpsc::Sender<Result<pb::HandlesResponse, Status>>,
     room: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
 ) {
-    let (ids, filter) = match only {
-        Some(id) => (vec![id], filter),
+    let limit = usize::try_from(request.limit).ok().filter(|limit| *limit != 0).unwrap_or(usize::MAX);
+    let (only, is_meant) = (request.durable_file_id, filter(request));
+    let ids = match only {
+        Some(id) => vec![DurableFileId(id)],
         None => {
-            let opens = raft.read(State::copy_opens);
+            let (opens, is_meant) = (raft.read(State::copy_opens), is_meant.clone());
             let find = move || {
-                let found = opens.iter().filter(|open| filter.is_meant(open));
+                let found = opens.iter().filter(|open| is_meant(open));
                 let mut ids: Vec<_> = found.map(|open| open.description.durable_file_id).collect();
                 ids.sort_unstable();
                 ids.truncate(limit);
-                (ids, filter)
+                ids
             };
             os::run_blocking(find).await
         }
@@ -146,7 +117,7 @@ async fn list(
         let (now, opens) = raft.read(|state| {
             let (mut opens, mut len) = (Vec::new(), 0);
             for id in left.by_ref().take(OPENS_PER_MESSAGE) {
-                let Some(open) = state.open(*id).filter(|open| filter.is_meant(open)) else { continue };
+                let Some(open) = state.open(*id).filter(|open| is_meant(open)) else { continue };
                 let open = smb::Open::from(&without_image(open));
                 len += open.encoded_len();
                 opens.push(open);
