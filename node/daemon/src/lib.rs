@@ -365,7 +365,7 @@ async fn serve_grpc(
     let peers = RaftService::server(Arc::clone(raft), Arc::clone(parts));
     let handles = HandleService::server(Arc::clone(raft), point.clone());
     let events = EventService::server(Arc::clone(raft), stop.clone());
-    let ops = OpsService::new(Arc::clone(parts), process_nonce).server();
+    let ops = OpsService::server(Arc::clone(parts), process_nonce);
     let health = readiness::grpc(Arc::clone(parts), stop.clone()).await;
     // Every socket has the same services. The caller's role decides which calls are allowed.
     let services = |mut server: Server<_>| {

@@ -31,7 +31,6 @@ use verdict::drain::Checks;
 use super::REQUEST_LEN_MAX;
 use super::listing::{Listings, READ_TIMEOUT, without_image};
 use crate::api::parts::Parts;
-use crate::config::Config;
 
 /// Maximum number of events and of reclaim attempts that `holdfast handles explain` gets. The limit is needed
 /// because any client can cause events and attempts for any open.
@@ -40,7 +39,6 @@ const EXPLAINED_MAX: usize = 100;
 /// The service for operators.
 #[derive(Clone, Debug)]
 pub(crate) struct OpsService {
-    config: Arc<Config>,
     raft: Arc<RaftNode>,
     parts: Arc<Parts>,
     process_nonce: u64,
@@ -48,23 +46,18 @@ pub(crate) struct OpsService {
 }
 
 impl OpsService {
-    /// `process_nonce` is a random number that identifies this process.
+    /// The service for a gRPC server. `process_nonce` is a random number that identifies this process.
     #[must_use]
-    pub(crate) fn new(parts: Arc<Parts>, process_nonce: u64) -> Self {
-        let (config, raft) = (Arc::clone(&parts.config), Arc::clone(&parts.raft));
+    pub(crate) fn server(parts: Arc<Parts>, process_nonce: u64) -> OpsServer<Self> {
+        let raft = Arc::clone(&parts.raft);
         let listings = Listings::new(Arc::clone(&raft), READ_TIMEOUT);
-        Self { config, raft, parts, process_nonce, listings }
-    }
-
-    /// The service for a gRPC server.
-    #[must_use]
-    pub(crate) fn server(self) -> OpsServer<Self> {
-        OpsServer::new(self).max_decoding_message_size(REQUEST_LEN_MAX)
+        let service = Self { raft, parts, process_nonce, listings };
+        OpsServer::new(service).max_decoding_message_size(REQUEST_LEN_MAX)
     }
 
     /// The opens of a node that are not durable. `None` if they are unknown.
     async fn non_durable_opens(&self, node: NodeId) -> Option<pb::NonDurableOpens> {
-        if node.0 != self.config.node.id {
+        if node.0 != self.parts.config.node.id {
             return self.raft.peer_client().non_durable_opens(node).await;
         }
         timeout(REPORT_ON_OPENS_TIMEOUT, self.parts.non_durable_opens()).await.ok().flatten()
@@ -73,17 +66,18 @@ impl OpsService {
     /// The notes of `holdfast status`: information that requires no action.
     fn notes(&self, state: &State) -> Vec<String> {
         let Some(settings) = state.settings() else { return Vec::new() };
+        let cluster = &self.parts.config.cluster;
         let here = Values {
             // A value that is not in the file is no difference: the cluster may be older than its default.
-            timing: self.config.cluster.timing.or(settings.timing.into()),
-            limits: self.config.cluster.limits,
-            observe: self.config.cluster.observe.into(),
+            timing: cluster.timing.or(settings.timing.into()),
+            limits: cluster.limits,
+            observe: cluster.observe.into(),
         };
         let difference = here.difference_from(Values::of_cluster(settings));
         let difference = difference.map(|difference| {
             format!(
                 "the configuration file of node {} has other settings than the cluster, which have no effect: {difference}",
-                self.config.node.id
+                self.parts.config.node.id
             )
         });
         let earlier = settings.earlier.map(|_| {
@@ -200,7 +194,7 @@ impl Ops for OpsService {
         let quorum_age_ms = self.raft.last_quorum_acked().map(|acked| Millis::from(acked.elapsed()).0);
         let troubles = self.raft.applied.events().troubles();
         let response = self.raft.read(|state| pb::StatusResponse {
-            node_id: self.config.node.id,
+            node_id: self.parts.config.node.id,
             version: crate::VERSION.to_owned(),
             role: raft.role.to_owned(),
             term: raft.term,
@@ -363,7 +357,7 @@ impl Ops for OpsService {
         let request = request.into_inner();
         let changed = match &request.change {
             None => return Err(Status::invalid_argument("ChangeNodesRequest.change is missing")),
-            Some(Change::Add(node)) if self.config.node.plain_text && !is_loopback(&node.address) => {
+            Some(Change::Add(node)) if self.parts.config.node.plain_text && !is_loopback(&node.address) => {
                 return Err(Status::failed_precondition("without TLS, a node needs a loopback address"));
             }
             Some(Change::Remove(id)) if self.raft.liveness().has_quorum() && self.may_have_clients(*id) => {
