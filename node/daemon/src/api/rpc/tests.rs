@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::attach::{AttachPoint, AttachStream};
+use cluster::attach::AttachPoint;
 use cluster::config::TimingConfig;
 use cluster::leader_tasks;
 use cluster::net::access::Role;
@@ -106,27 +106,18 @@ impl Sidecar {
         endpoint.connect().await.expect("it listens")
     }
 
-    /// Reattaches the server with this incarnation, as after a sidecar restart, before any lease renewal.
-    /// Returns once the server is registered.
-    async fn attach_again(&self, incarnation: u64) -> (AttachPoint, AttachStream) {
-        let (raft, stop) = (Arc::clone(&self.raft), self.point.stop().clone());
-        let restarted = AttachPoint::new(raft, Arc::new(ServiceLease::new()), true, stop);
-        let stream = restarted.attach(Instance([1; 16]), None).expect("the place is free");
-        wait::until!(restarted.attached(incarnation).is_ok(), "the attach");
-        (restarted, stream)
-    }
-
     async fn attach(&self) -> SmbServer {
         let mut client = HandleServiceClient::new(self.channel(Role::SmbServer).await);
         let (incarnation, stream) = attach(&mut client, 1).await.expect("the place is free");
-        SmbServer { incarnation, client, stream }
+        let owner = self.point.attached(incarnation).expect("it is attached").owner;
+        SmbServer { incarnation, owner, client, stream }
     }
 
-    /// Subscribes to the events as an operator.
-    async fn watch(&self, after_sequence: Option<u64>) -> Watch {
-        let mut operator = EventServiceClient::new(self.channel(Role::Operator).await);
-        let request = events::WatchRequest { after_sequence };
-        Watch(operator.watch(request).await.expect("a stream").into_inner())
+    /// Subscribes to the events after this one.
+    async fn watch(&self, role: Role, after_sequence: u64) -> Watch {
+        let mut caller = EventServiceClient::new(self.channel(role).await);
+        let request = events::WatchRequest { after_sequence: Some(after_sequence) };
+        Watch(caller.watch(request).await.expect("a stream").into_inner())
     }
 
     /// Registers the SMB service of another node, which makes one event.
@@ -156,6 +147,7 @@ async fn attach(
 
 struct SmbServer {
     incarnation: u64,
+    owner: Owner,
     client: HandleServiceClient<Channel>,
     stream: Streaming<pb::AttachEvent>,
 }
@@ -170,8 +162,8 @@ impl SmbServer {
     /// Makes one request on a stream of its own, and waits until it is decided.
     async fn ask(&mut self, wanted: Wanted) -> pb::FinalResponse {
         let mut requests = self.handle().await;
-        requests.ask(1, wanted).await;
-        requests.hear_answer().await.1
+        requests.ask(wanted).await;
+        requests.hear_answer().await
     }
 
     async fn grant(&mut self, id: u64) {
@@ -197,20 +189,16 @@ struct Requests {
 }
 
 impl Requests {
-    async fn ask(&self, request_id: u64, wanted: Wanted) {
-        let request = pb::HandleRequest { incarnation: self.incarnation, request_id, request: Some(wanted) };
+    async fn ask(&self, wanted: Wanted) {
+        let request =
+            pb::HandleRequest { incarnation: self.incarnation, request_id: 1, request: Some(wanted) };
         within(self.sender.send(request)).await.expect("the stream lives");
     }
 
-    async fn hear(&mut self) -> (u64, Said) {
+    async fn hear_answer(&mut self) -> pb::FinalResponse {
         let response = within(self.responses.message()).await.expect("the stream lives");
-        let response = response.expect("the stream goes on");
-        (response.request_id, response.result.expect("it says something"))
-    }
-
-    async fn hear_answer(&mut self) -> (u64, pb::FinalResponse) {
-        match self.hear().await {
-            (request_id, Said::FinalResponse(answer)) => (request_id, answer),
+        match response.expect("the stream goes on").result {
+            Some(Said::FinalResponse(answer)) => answer,
             other => panic!("{other:?}"),
         }
     }
@@ -246,8 +234,7 @@ async fn a_stream_is_only_read_while_there_is_room_for_requests() {
     for _ in 0..limits.outstanding_max {
         taken.push(attached.room(0).await);
     }
-    let requests = server.handle().await;
-    let Requests { incarnation, sender, mut responses } = requests;
+    let Requests { incarnation, sender, mut responses } = server.handle().await;
     // Overfill the connection's buffers, first by count and then by size.
     let large = OpenDescription { image: vec![0; 64 * 1024].into(), ..description(1) };
     let (small, asked) = (6_000, 6_032);
@@ -277,12 +264,12 @@ async fn a_stream_is_only_read_while_there_is_room_for_requests() {
 async fn a_watch_continues_after_the_last_seen_event() {
     let sidecar = Sidecar::start(Limits::DEFAULT).await;
     sidecar.register(10).await;
-    let (seen, _) = sidecar.watch(Some(0)).await.hear_event().await;
+    let (seen, _) = sidecar.watch(Role::Operator, 0).await.hear_event().await;
     // Events without a listener.
     sidecar.register(11).await;
     sidecar.register(12).await;
 
-    let mut watch = sidecar.watch(Some(seen)).await;
+    let mut watch = sidecar.watch(Role::Operator, seen).await;
     sidecar.register(13).await;
     for (node, expected) in (11..=13).zip(seen + 1..) {
         let (sequence, Kind::NodeUp(up)) = watch.hear_event().await else { panic!("another event") };
@@ -299,7 +286,7 @@ async fn a_late_watch_is_told_where_the_events_begin() {
     let next_event = sidecar.raft.read(State::next_event);
     sidecar.raft.applied.events().restart(next_event);
 
-    let mut watch = sidecar.watch(Some(0)).await;
+    let mut watch = sidecar.watch(Role::Operator, 0).await;
     assert!(matches!(watch.hear().await, Told::Resync(resync) if resync.next_sequence == next_event));
     sidecar.register(11).await;
     assert_eq!(watch.hear_event().await.0, next_event);
@@ -316,12 +303,8 @@ async fn an_smb_server_sees_only_the_events_for_its_node() {
         sidecar.raft.propose_until_answered(Command::DrainNode { node }).await.expect("it is committed");
     }
 
-    let mut server = EventServiceClient::new(sidecar.channel(Role::SmbServer).await);
-    let watch = server.watch(events::WatchRequest { after_sequence: Some(0) }).await.expect("it may watch");
-    let first = watch.into_inner().message().await.expect("no error").and_then(|first| first.response);
-    let Some(Told::Event(events::Event { kind: Some(Kind::NodeDrained(drained)), .. })) = first else {
-        panic!("{first:?}");
-    };
+    let (_, first) = sidecar.watch(Role::SmbServer, 0).await.hear_event().await;
+    let Kind::NodeDrained(drained) = first else { panic!("{first:?}") };
     assert_eq!(drained.node_id, own.0);
 }
 
@@ -371,13 +354,16 @@ async fn a_server_attaches_again_and_keeps_its_incarnation() {
 async fn a_server_that_is_lost_right_after_a_restart_is_not_declared_down_at_once() {
     let sidecar = Sidecar::start(Limits::DEFAULT).await;
     let server = sidecar.attach().await;
-    let owner = sidecar.point.attached(server.incarnation).expect("it is").owner;
-    let (_restarted, stream) = sidecar.attach_again(server.incarnation).await;
+    // The server attaches again, as after a restart of the sidecar, before any renewal of its lease.
+    let (raft, stop) = (Arc::clone(&sidecar.raft), sidecar.point.stop().clone());
+    let restarted = AttachPoint::new(raft, Arc::new(ServiceLease::new()), true, stop);
+    let stream = restarted.attach(Instance([1; 16]), None).expect("the place is free");
+    wait::until!(restarted.attached(server.incarnation).is_ok(), "the attach");
     drop(stream);
     // Far longer than a declaration takes, and far shorter than a lease.
     wait::let_pass("the time of a declaration", Duration::from_millis(20 * TIMING.heartbeat_interval_ms))
         .await;
-    assert!(sidecar.raft.read(|state| state.is_up(owner)));
+    assert!(sidecar.raft.read(|state| state.is_up(server.owner)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -385,8 +371,7 @@ async fn a_fenced_server_gets_an_error_on_all_its_streams() {
     let sidecar = Sidecar::start(Limits::DEFAULT).await;
     let mut server = sidecar.attach().await;
     let mut requests = server.handle().await;
-    let owner = sidecar.point.attached(server.incarnation).expect("it is").owner;
-    cluster::replica::Replica::of(&sidecar.raft).declare_down(owner).await;
+    Replica::of(&sidecar.raft).declare_down(server.owner).await;
     let fenced = async {
         while let Some(event) = server.stream.message().await.expect("it ends well") {
             if let Some(Event::Fenced(_)) = event.event {
@@ -398,7 +383,7 @@ async fn a_fenced_server_gets_an_error_on_all_its_streams() {
     within(fenced).await;
     let status = server.list("data").await.expect_err("it is fenced");
     assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
-    requests.ask(1, Wanted::Close(1)).await;
+    requests.ask(Wanted::Close(1)).await;
     let status = within(requests.responses.message()).await.expect_err("it is fenced");
     assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
 }
@@ -411,8 +396,7 @@ async fn all_opens_of_a_dead_server_become_disconnected_by_several_entries() {
     for id in 1..=OPENS {
         server.grant(id).await;
     }
-    let owner = sidecar.point.attached(server.incarnation).expect("it is").owner;
-    cluster::replica::Replica::of(&sidecar.raft).declare_down(owner).await;
+    Replica::of(&sidecar.raft).declare_down(server.owner).await;
     sidecar.until(|state| state.disconnected_len() as u64 == OPENS).await;
     sidecar.raft.read(|state| {
         let mut deadlines: Vec<_> = state.opens().map(Open::deadline).collect();
