@@ -56,24 +56,6 @@ fn check(file: &Path) -> anyhow::Result<()> {
     .map(drop)
 }
 
-/// Where a value comes from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Origin {
-    File,
-    Default,
-    Cluster,
-}
-
-impl Origin {
-    fn name(self) -> &'static str {
-        match self {
-            Self::File => "file",
-            Self::Default => "default",
-            Self::Cluster => "cluster",
-        }
-    }
-}
-
 fn show(query: &Query, with_origin: bool) -> anyhow::Result<()> {
     let file = &query.target.config;
     let config = NodeConfig::load(file)?;
@@ -90,9 +72,8 @@ fn show(query: &Query, with_origin: bool) -> anyhow::Result<()> {
     let values = effective(&config, &written, settings.ok().as_ref())?;
     let text = |value: &toml::Value| printable(&value.to_string());
     let table = if with_origin {
-        let rows = values
-            .iter()
-            .map(|(name, (value, origin))| [name.clone(), origin.name().to_owned(), text(value)]);
+        let rows =
+            values.iter().map(|(name, (value, origin))| [name.clone(), (*origin).to_owned(), text(value)]);
         Rows::whole(["SETTING", "ORIGIN", "VALUE"]).page(rows)
     } else {
         let rows = values.iter().map(|(name, (value, _))| [name.clone(), text(value)]);
@@ -100,21 +81,21 @@ fn show(query: &Query, with_origin: bool) -> anyhow::Result<()> {
     };
     let documents = values
         .iter()
-        .map(|(name, (value, origin))| json!({ "name": name, "value": value, "origin": origin.name() }));
+        .map(|(name, (value, origin))| json!({ "name": name, "value": value, "origin": origin }));
     query.print(documents, &table)
 }
 
-/// The effective values by name. The cluster's settings override those of the file.
+/// The effective values by name, each with its origin. The cluster's settings override those of the file.
 fn effective(
     config: &NodeConfig,
     written: &toml::Table,
     settings: Option<&SettingsResponse>,
-) -> anyhow::Result<BTreeMap<String, (toml::Value, Origin)>> {
+) -> anyhow::Result<BTreeMap<String, (toml::Value, &'static str)>> {
     let (mut all, mut in_file) = (BTreeMap::new(), BTreeMap::new());
     flatten("", &toml::Table::try_from(config)?, &mut all);
     flatten("", written, &mut in_file);
     let of_file = all.into_iter().map(|(name, value)| {
-        let origin = if in_file.contains_key(&name) { Origin::File } else { Origin::Default };
+        let origin = if in_file.contains_key(&name) { "file" } else { "default" };
         (name, (value, origin))
     });
     let mut values: BTreeMap<_, _> = of_file.collect();
@@ -122,7 +103,7 @@ fn effective(
         let value = toml::Value::Integer(i64::try_from(setting.value).unwrap_or(i64::MAX));
         for section in ["cluster.timing", "cluster.limits"] {
             if let Some(known) = values.get_mut(&format!("{section}.{}", setting.name)) {
-                *known = (value.clone(), Origin::Cluster);
+                *known = (value.clone(), "cluster");
             }
         }
     }
@@ -162,10 +143,10 @@ mod tests {
         let (config, written) = (toml::from_str(text).unwrap(), text.parse().unwrap());
         let values = effective(&config, &written, None).unwrap();
         let value = |name: &str| (values[name].0.to_string(), values[name].1);
-        assert_eq!(value("cluster.name"), (r#""files""#.to_owned(), Origin::File));
-        assert_eq!(value("cluster.timing.node_down_after_ms"), ("700".to_owned(), Origin::File));
-        assert_eq!(value("cluster.timing.leader_lease_ms"), ("140".to_owned(), Origin::Default));
-        assert_eq!(value("node.log_format"), (r#""json""#.to_owned(), Origin::File));
+        assert_eq!(value("cluster.name"), (r#""files""#.to_owned(), "file"));
+        assert_eq!(value("cluster.timing.node_down_after_ms"), ("700".to_owned(), "file"));
+        assert_eq!(value("cluster.timing.leader_lease_ms"), ("140".to_owned(), "default"));
+        assert_eq!(value("node.log_format"), (r#""json""#.to_owned(), "file"));
         assert!(!values.contains_key("samba.smbd"), "there is no [samba]");
 
         let setting = |name: &str, value| Setting { name: name.to_owned(), value };
@@ -175,7 +156,7 @@ mod tests {
         };
         let values = effective(&config, &written, Some(&settings)).unwrap();
         let value = |name: &str| (values[name].0.to_string(), values[name].1);
-        assert_eq!(value("cluster.timing.node_down_after_ms"), ("900".to_owned(), Origin::Cluster));
-        assert_eq!(value("cluster.limits.state_bytes_max"), ("7".to_owned(), Origin::Cluster));
+        assert_eq!(value("cluster.timing.node_down_after_ms"), ("900".to_owned(), "cluster"));
+        assert_eq!(value("cluster.limits.state_bytes_max"), ("7".to_owned(), "cluster"));
     }
 }
