@@ -68,19 +68,6 @@ mod tests {
         Verdict::of(Evidence { nodes: nodes.to_vec(), has_quorum: true, ..Evidence::default() }).nodes
     }
 
-    /// The warnings before node 1 is drained, and the nodes for its clients.
-    fn check(others: [pb::NodeStatus; 2]) -> (Vec<String>, Vec<u64>) {
-        let [second, third] = others;
-        let Checks { warnings, targets } = Checks::of(&judged([node(1), second, third]), 1, Some(0));
-        (warnings, targets)
-    }
-
-    #[test]
-    fn nothing_speaks_against_a_drain_if_the_others_can_do_without_the_node() {
-        assert_eq!(check([node(2), node(3)]), (Vec::new(), vec![2, 3]));
-        assert_eq!(check([node(2), voter(3)]), (Vec::new(), vec![2]));
-    }
-
     #[test]
     fn handles_that_would_be_lost_speak_against_a_drain() {
         for (first, non_durable, warning) in [
@@ -101,14 +88,17 @@ mod tests {
         let findings = vec![finding(pb::Cost::Service, "smbd runs alone")];
         let faulty =
             pb::NodeStatus { report: Some(pb::NodeReport { findings, ..Default::default() }), ..node(2) };
-        for (others, warnings, targets) in [
+        for ([second, third], warnings, targets) in [
             ([node(2), silent], &["no quorum is left: only 1 of 3"][..], vec![2]),
+            ([node(2), node(3)], &[], vec![2, 3]),
+            ([node(2), voter(3)], &[], vec![2]),
             ([drained, voter(3)], &["no other node can serve"], vec![]),
             ([standby, voter(3)], &["no other node has a running SMB service"], vec![2]),
             ([faulty.clone(), voter(3)], &["node 2: smbd runs alone", "no other node can serve"], vec![]),
             ([faulty, node(3)], &["node 2: smbd runs alone"], vec![3]),
         ] {
-            let (found, serving) = check(others);
+            let nodes = judged([node(1), second, third]);
+            let Checks { warnings: found, targets: serving } = Checks::of(&nodes, 1, Some(0));
             assert_eq!((found.len(), serving), (warnings.len(), targets), "{found:?}");
             for (found, expected) in found.iter().zip(warnings) {
                 assert!(found.contains(expected), "{found:?}");
