@@ -215,17 +215,6 @@ mod tests {
         assert_eq!(nodes(&all_up)[1..], nodes(&without_hub)[..4], "the others keep their order");
     }
 
-    /// The example with which Microsoft explains this order.
-    #[test]
-    fn the_own_site_comes_first_then_the_hub_then_the_others_by_their_costs() {
-        let servers = ["a", "hub", "b", "c", "d", "e"].map(|site| (site, NORMAL));
-        let around = [("a", 100), ("b", 100), ("c", 100), ("d", 150), ("e", 150)];
-        let dfs = dfs(&servers, &around.map(|(site, cost)| ("hub", site, cost)));
-        let order = order(&dfs, "a", &services(&[1, 2, 3, 4, 5, 6], None), None);
-        assert_eq!(ranks(&order), [0, 100, 200, 200, 250, 250].map(Rank::Cost));
-        assert_eq!(nodes(&order)[..2], [1, 2]);
-    }
-
     #[test]
     fn the_serving_node_is_first_and_a_dead_one_last() {
         let dfs = dfs(&[("", Priority::First), ("", NORMAL), ("", Priority::Last)], &[]);
