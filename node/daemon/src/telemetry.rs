@@ -7,12 +7,12 @@
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::collections::BTreeMap;
 use std::io::{self, Write};
-use std::sync::{Mutex, PoisonError};
 use std::{panic, thread};
 
 use cluster::config::Peer;
 use cluster::net::audit;
 use cluster::raft::NOISY_TARGETS_FILTER;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 pub use support::error_chain::chain;
 use support::log_queue::LOG;
@@ -88,7 +88,7 @@ pub fn filter(text: &str) -> Result<EnvFilter, ParseError> {
 /// Remembers the names of these nodes for the log. A removed node keeps its name, because no id is reused.
 pub(crate) fn learn_names(nodes: impl IntoIterator<Item = Peer>) {
     let named = nodes.into_iter().filter(|node| !node.name.is_empty());
-    NAMES.lock().unwrap_or_else(PoisonError::into_inner).extend(named.map(|node| (node.id, node.name)));
+    NAMES.lock().extend(named.map(|node| (node.id, node.name)));
 }
 
 /// A line in either format, with the name of its node as the last field. `None` if it has no named node.
@@ -96,7 +96,7 @@ fn with_node_name(line: &str) -> Option<String> {
     let object = line.strip_suffix('}').filter(|_| line.starts_with('{'));
     let (_, value) = line.split_once(if object.is_some() { r#""node_id":"# } else { " node_id=" })?;
     let id = value.trim_start_matches('"').split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()?;
-    let name = NAMES.lock().unwrap_or_else(PoisonError::into_inner).get(&id)?.clone();
+    let name = NAMES.lock().get(&id)?.clone();
     Some(match object {
         Some(fields) => format!(r#"{fields},"node_name":{name:?}}}"#),
         None => format!("{line} node_name={name}"),

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use cluster::net::transport::Transport;
 use cluster::raft::{health, settings_changes};
-use nix::sys::statvfs::statvfs;
 use proto::pb::ops::v1::{self as ops, Cost, Finding, NodeReport, NonDurableOpens};
+use rustix::fs::statvfs;
 use samba::databases::NonDurableOpen;
 use statedb::{Millis, NodeId};
 use steering::public_addresses;
@@ -227,9 +227,7 @@ fn opens_to_pb(opens: &[NonDurableOpen]) -> NonDurableOpens {
 }
 
 /// The size and the free space in bytes of the file system that contains `directory`.
-#[expect(clippy::useless_conversion, reason = "the types differ between platforms")]
 fn disk_space(directory: &Path) -> Option<(u64, u64)> {
-    let statistics = statvfs(directory).ok()?;
-    let bytes = |blocks| u64::from(blocks) * u64::from(statistics.fragment_size());
-    Some((bytes(statistics.blocks()), bytes(statistics.blocks_available())))
+    let disk = statvfs(directory).ok()?;
+    Some((disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize))
 }
