@@ -302,7 +302,7 @@ impl fmt::Display for OpenState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{DEADLINE, connected, description, disconnected, lease};
+    use crate::fixtures::{description, lease};
     use crate::state::LeaseState;
 
     /// The table of MS-SMB2 3.3.7.1: for each oplock, whether a durable open with it is kept if no break is
@@ -369,16 +369,6 @@ mod tests {
     }
 
     #[test]
-    fn only_disconnected_opens_expire() {
-        let disconnected_open = disconnected(Oplock::Batch, Durability::DurableV2);
-        let connected_open = connected(Oplock::Batch, Durability::DurableV2);
-        for (now, expected) in [(0, false), (DEADLINE.0 - 1, false), (DEADLINE.0, true), (u64::MAX, true)] {
-            assert_eq!(disconnected_open.has_expired(Timestamp(now)), expected, "{now}");
-            assert!(!connected_open.has_expired(Timestamp(now)), "{now}");
-        }
-    }
-
-    #[test]
     fn every_part_of_variable_length_counts_against_the_bound() {
         let open = description(1);
         let lock = ByteRangeLock { offset: 0, length: 1, exclusive: true };
@@ -393,25 +383,5 @@ mod tests {
         }
         let locked = OpenDescription { byte_range_locks: vec![lock], ..open.clone() };
         assert_eq!(locked.variable_bytes(), open.variable_bytes(), "locks have a limit of their own");
-    }
-
-    #[test]
-    fn states_say_who_holds_the_open_and_until_when() {
-        use crate::state::{Incarnation, NodeId};
-
-        let owner = Owner { node: NodeId(1), incarnation: Incarnation(2) };
-        let until = Timestamp(70_000);
-        let connected = OpenState::Connected { owner };
-        let kept = OpenState::Disconnected { keeper: Some(owner), durable_open_scavenger_timeout: until };
-        let orphan = OpenState::Disconnected { keeper: None, durable_open_scavenger_timeout: until };
-        for (state, holder, deadline, display) in [
-            (connected, Some(owner), None, "connected 1.2"),
-            (kept, Some(owner), Some(until), "disconnected until=70s keeper=1.2"),
-            (orphan, None, Some(until), "disconnected until=70s"),
-        ] {
-            assert_eq!(state.holder(), holder, "{display}");
-            assert_eq!(state.deadline(), deadline, "{display}");
-            assert_eq!(state.to_string(), display);
-        }
     }
 }

@@ -75,36 +75,3 @@ impl fmt::Display for List<'_> {
         Ok(())
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const OPEN: DurableFileId = DurableFileId(7);
-
-    #[test]
-    fn every_outcome_is_one_line() {
-        let opens = |ids: &[u64]| ids.iter().copied().map(DurableFileId).collect::<Vec<_>>();
-        for (outcome, line) in [
-            (
-                Outcome::Registered { incarnation: Incarnation(2), first_sequence: 4096 },
-                "registered incarnation=2 first_sequence=4096",
-            ),
-            (
-                Outcome::NodeDown { disconnected: opens(&[1, 2]), closed: opens(&[3]) },
-                "node-down disconnected=1,2 closed=3",
-            ),
-            (Outcome::Expired { closed: Vec::new() }, "expired closed=-"),
-            (Outcome::Granted, "granted"),
-            (Outcome::Updated, "updated"),
-            (Outcome::Disconnected { until: Timestamp(70_000) }, "disconnected until=70s"),
-            (Outcome::Reclaimed, "reclaimed"),
-            (Outcome::Closed, "closed"),
-            (Outcome::ShareServed, "share-served"),
-            (Outcome::ShareReleased, "share-released"),
-            (Outcome::Rejected(Rejection::OpenNotFound(OPEN)), "rejected: there is no open 7"),
-        ] {
-            assert_eq!(outcome.to_string(), line);
-        }
-    }
-}

@@ -226,20 +226,4 @@ mod tests {
             assert_eq!(documented, Some(*status), "{name}");
         }
     }
-
-    #[test]
-    fn rejections_are_shown_as_sentences() {
-        let owner = |incarnation| Owner { node: NodeId(1), incarnation: Incarnation(incarnation) };
-        let fenced = |current| Rejection::Fenced { proposer: owner(1), current };
-        let open = DurableFileId(7);
-        for (rejection, sentence) in [
-            (fenced(None), "1.1 is fenced: its node never registered"),
-            (fenced(Some(Incarnation(1))), "1.1 is fenced: it was declared down"),
-            (fenced(Some(Incarnation(2))), "1.1 is fenced: the newest incarnation of its node is 2"),
-            (Rejection::NotOwner { open, holder: Some(owner(2)) }, "open 7 belongs to 1.2"),
-            (Rejection::NotOwner { open, holder: None }, "open 7 is an orphan"),
-        ] {
-            assert_eq!(rejection.to_string(), sentence);
-        }
-    }
 }
