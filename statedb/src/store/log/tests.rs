@@ -3,7 +3,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::*;
 
@@ -369,55 +369,4 @@ fn a_full_disk_is_an_error_and_stops_the_log() {
     let acknowledged = text.lines().filter_map(|line| line.strip_prefix("acknowledged ")?.parse().ok()).max();
     let log = LogStore::open(dir.path()).expect("opens when there is room again");
     assert!(indexes(&log).last().copied() >= acknowledged);
-}
-
-/// `cargo test --release -p holdfast-statedb -- --ignored --nocapture compare` prints the figures.
-#[test]
-#[ignore = "a measurement"]
-#[expect(clippy::print_stdout, reason = "its output is its purpose")]
-#[expect(clippy::disallowed_methods, reason = "it measures")]
-fn compare_append_and_sync_of_128_records_with_sled() {
-    const RECORDS: u64 = 128;
-    const ROUNDS: u64 = 200;
-    let payload: Arc<[u8]> = vec![0x5A; 1024].into();
-    let median = |mut times: Vec<Duration>| {
-        times.sort();
-        times[times.len() / 2]
-    };
-
-    let dir = tempfile::tempdir().expect("a directory");
-    let log = LogStore::open(dir.path()).expect("opens");
-    let times = (0..ROUNDS).map(|round| {
-        let started = Instant::now();
-        let entries = (0..RECORDS).map(|n| {
-            let position = Position { term: 1, index: round * RECORDS + n };
-            Entry { position, payload: Arc::clone(&payload) }
-        });
-        append(&log, entries).expect("appended");
-        started.elapsed()
-    });
-    println!("write-ahead log: {:?}", median(times.collect()));
-
-    let dir = tempfile::tempdir().expect("a directory");
-    let tree = sled::Config::new().path(dir.path()).flush_every_ms(None).open().expect("opens");
-    let times = (0..ROUNDS).map(|round| {
-        let started = Instant::now();
-        for n in 0..RECORDS {
-            tree.insert((round * RECORDS + n).to_be_bytes(), &payload[..]).expect("inserted");
-        }
-        tree.flush().expect("flushed");
-        started.elapsed()
-    });
-    println!("sled 0.34:       {:?}", median(times.collect()));
-
-    let dir = tempfile::tempdir().expect("a directory");
-    let mut file = std::fs::File::create(dir.path().join("plain")).expect("created");
-    let bytes = vec![0x5A; payload.len() * RECORDS as usize];
-    let times = (0..ROUNDS).map(|_| {
-        let started = Instant::now();
-        std::io::Write::write_all(&mut file, &bytes).expect("written");
-        file.sync_data().expect("synced");
-        started.elapsed()
-    });
-    println!("a plain file:    {:?}", median(times.collect()));
 }
