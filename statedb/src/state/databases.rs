@@ -394,7 +394,10 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{Command, Incarnation, Limits, LogId, Millis, Silence, Timestamp};
+    use crate::fixtures::TIMING;
+    use crate::state::{
+        ChangeSettings, Command, Incarnation, Limits, LogId, Millis, SettingsChange, Silence, Timestamp,
+    };
 
     struct Log(State);
 
@@ -537,26 +540,10 @@ mod tests {
     #[test]
     fn no_late_decision_expels_a_member() {
         let (mut log, node) = (Log::serving(), NodeId(3));
-        let [
-            heartbeat_interval,
-            leader_lease,
-            disk_sync_max,
-            self_fence_after,
-            clock_skew_max,
-            node_down_after,
-        ] = [10, 100, 10, 2000, 10, 3000].map(Millis);
-        let timing = crate::Timing {
-            heartbeat_interval,
-            leader_lease,
-            disk_sync_max,
-            self_fence_after,
-            clock_skew_max,
-            node_down_after,
-        };
-        let set = crate::SettingsChange::Set { timing, limits: Limits::DEFAULT, observes: false };
-        for change in [set, crate::SettingsChange::Upgrade(ClusterVersion::NEWEST)] {
+        let set = SettingsChange::Set { timing: TIMING, limits: Limits::DEFAULT, observes: false };
+        for change in [set, SettingsChange::Upgrade(ClusterVersion::NEWEST)] {
             let after = log.0.settings().map(|it| it.changed_at);
-            log.apply(&Command::ChangeSettings(Box::new(crate::ChangeSettings { after, change })));
+            log.apply(&Command::ChangeSettings(Box::new(ChangeSettings { after, change })));
         }
         log.apply(&Command::RegisterNode { node, instance: Instance([9; 16]), arbiter: Arbiter::SmbCluster });
         log.join(3, b"key");

@@ -56,44 +56,22 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{OWNER, RWH, description, lease};
-    use crate::state::{
-        Arbiter, Command, DurableFileId, Instance, Limits, LogId, Oplock, OplockState, Origin, Outcome,
-        Request, Timestamp, Update,
-    };
+    use crate::fixtures::{OneServer, RWH, description, lease};
+    use crate::state::{DurableFileId, Limits, Oplock, OplockState, Outcome, Update};
 
     const RH: u32 = LeaseState::READ | LeaseState::HANDLE;
 
-    /// Applies the requests of one SMB server. Returns whether each of them revokes caching.
-    fn revoke<const N: usize>(requests: [Request; N]) -> [bool; N] {
-        let mut state = State::new(Limits::DEFAULT);
-        let register = Command::RegisterNode {
-            node: OWNER.node,
-            instance: Instance([1; 16]),
-            arbiter: Arbiter::SmbServer,
-        };
-        state.apply(LogId { term: 1, index: 0 }, Timestamp(0), &register);
-        let mut index = 0;
-        requests.map(|request| {
-            index += 1;
-            let sequence = index * Limits::DEFAULT.outstanding_max;
-            let origin = Origin { owner: OWNER, sequence, first_outstanding: sequence };
-            let command = Command::FromSmbServer { origin, request };
-            let outcome = state.apply(LogId { term: 1, index }, Timestamp(0), &command);
-            assert!(!matches!(outcome, Outcome::Rejected(_)), "{command}: {outcome}");
-            !state.take_revocations().is_empty()
-        })
-    }
-
     /// Whether each of the requests revokes caching, after a server like Samba has granted an open.
     fn revoke_granted(open: &OpenDescription, requests: [Request; 2]) -> [bool; 2] {
-        let (serve, grant) =
-            (Request::ServeShare(open.share.clone()), Request::Grant(Box::new(open.clone())));
-        let [first, second] = requests;
-        let [false, false, first, second] = revoke([serve, grant, first, second]) else {
-            panic!("a new open revokes nothing");
+        let mut server = OneServer::new();
+        let mut revokes = |request: Request| {
+            let outcome = server.ask(request.clone());
+            assert!(!matches!(outcome, Outcome::Rejected(_)), "{request}: {outcome}");
+            !server.state.take_revocations().is_empty()
         };
-        [first, second]
+        assert!(!revokes(Request::ServeShare(open.share.clone())));
+        assert!(!revokes(Request::Grant(Box::new(open.clone()))), "a new open revokes nothing");
+        requests.map(revokes)
     }
 
     #[test]

@@ -105,20 +105,9 @@ mod tests {
     #[test]
     fn opens_exclude_each_other_unless_each_shares_what_the_other_may_do() {
         // Every set of access and every set of shared access, on both sides.
-        let access = |set: u32| {
-            KINDS
-                .iter()
-                .enumerate()
-                .filter(|(bit, _)| set & 1 << bit != 0)
-                .fold(0, |mask, (_, kind)| mask | kind.0)
-        };
-        let needs = |set: u32| {
-            KINDS
-                .iter()
-                .enumerate()
-                .filter(|(bit, _)| set & 1 << bit != 0)
-                .fold(0, |mask, (_, kind)| mask | kind.1)
-        };
+        let kinds = |set: u32| (0..KINDS.len()).filter(move |bit| set & 1 << bit != 0).map(|bit| KINDS[bit]);
+        let access = |set| kinds(set).fold(0, |mask, (access, _)| mask | access);
+        let needs = |set| kinds(set).fold(0, |mask, (_, shared)| mask | shared);
         for (one, other) in (0..32).flat_map(|one| (0..32).map(move |other| (one, other))) {
             for (one_shares, other_shares) in (0..8).flat_map(|one| (0..8).map(move |other| (one, other))) {
                 let compatible = one == 0
