@@ -1,6 +1,7 @@
 //! The arguments of a script's command: `key=value` pairs, and words.
 
 use std::collections::VecDeque;
+use std::fmt::Display;
 
 use goldenscript::ArgumentConsumer;
 use statedb::{AccessMask, DurableFileId, LeaseState, Millis, NodeId};
@@ -55,6 +56,12 @@ pub(crate) fn number<T: std::str::FromStr<Err = std::num::ParseIntError>>(value:
 
 pub(crate) fn text(value: &str) -> Result<String> {
     Ok(value.to_owned())
+}
+
+/// The one of `choices` that is displayed as `value`.
+pub(crate) fn one_of<T: Copy + Display>(choices: &[T], value: &str) -> Result<T> {
+    let found = choices.iter().find(|choice| choice.to_string() == value);
+    found.copied().ok_or_else(|| format!("{value} is none of the choices").into())
 }
 
 pub(crate) fn length(value: &str) -> Result<Millis> {

@@ -50,20 +50,20 @@
 mod arguments;
 mod requests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use statedb::{
     Arbiter, ChangeSettings, Changes, ClusterVersion, Command, DurableFileId, Incarnation, Instance, Limits,
-    Millis, NodeId, OplockState, Origin, Outcome, Owner, PublicAddress, SettingsChange, ShareName, State,
-    StorageChange, Timestamp, Timing,
+    NodeId, OplockState, Origin, Outcome, Owner, PublicAddress, SettingsChange, ShareName, State,
+    StorageChange, Timestamp, Timing, fixtures,
 };
 
 use crate::common;
 
-use arguments::{Arguments, bytes16, length, node_id, number, open_id, text};
+use arguments::{Arguments, bytes16, length, node_id, number, one_of, open_id, text};
 use requests::Files;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -252,12 +252,10 @@ impl Runner {
             "change-settings" => {
                 let limits = self.state.limits();
                 let timing = Timing {
-                    heartbeat_interval: Millis(40),
-                    leader_lease: Millis(120),
-                    disk_sync_max: Millis(100),
                     self_fence_after: args.required("fence", length)?,
                     clock_skew_max: args.required("skew", length)?,
                     node_down_after: args.required("down", length)?,
+                    ..fixtures::TIMING
                 };
                 let state_bytes_max = args.take("bytes", number)?.unwrap_or(limits.state_bytes_max);
                 let locks_max = args.take("locks", number)?.unwrap_or(limits.locks_max);
@@ -267,8 +265,8 @@ impl Runner {
                 change_settings(args, change)?
             }
             "armed" => {
-                let rank = args.required("rank", |value| Ok(value.parse()?))?;
-                let nodes = args.required("nodes", |value| Ok(value.parse()?))?;
+                let rank = args.required("rank", number)?;
+                let nodes = args.required("nodes", number)?;
                 change_settings(args, SettingsChange::Armed { rank, nodes })?
             }
             "settle-settings" => change_settings(args, SettingsChange::Settle)?,
@@ -352,11 +350,8 @@ impl Runner {
         for share in &changes.shares {
             self.show_share(share, output)?;
         }
-        let [earlier, now] =
-            [before, &self.state].map(|it| std::collections::BTreeSet::from_iter(it.public_addresses()));
-        for address in
-            std::collections::BTreeSet::from_iter(earlier.symmetric_difference(&now).map(|it| it.0))
-        {
+        let [earlier, now] = [before, &self.state].map(|it| BTreeSet::from_iter(it.public_addresses()));
+        for address in BTreeSet::from_iter(earlier.symmetric_difference(&now).map(|it| it.0)) {
             self.show_address(address, output)?;
         }
         for open in &changes.opens {
@@ -432,10 +427,7 @@ fn change_settings(args: &mut Arguments<'_>, change: SettingsChange) -> Result<C
 }
 
 fn arbiter(value: &str) -> Result<Arbiter> {
-    [Arbiter::SmbServer, Arbiter::SmbCluster]
-        .into_iter()
-        .find(|arbiter| arbiter.to_string() == value)
-        .ok_or_else(|| format!("there is no arbiter {value}").into())
+    one_of(&[Arbiter::SmbServer, Arbiter::SmbCluster], value)
 }
 
 /// The NTSTATUS of a refusal.

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use statedb::{
     ByteRangeLock, ClientGuid, CloseReason, CreateGuid, CreateOptions, Directory, Durability, FileChanging,
-    FileKey, FileStamp, FileSynced, ImageDigest, Lease, LeaseEpoch, LeaseKey, LeaseVersion, LocksChange,
-    OpenDescription, Oplock, OplockState, Reclaim, Request, ShareName, Sid, State, Update, fixtures,
+    FileKey, FileStamp, FileSynced, ImageDigest, LocksChange, OpenDescription, Oplock, OplockState, Reclaim,
+    Request, ShareName, Sid, State, Update, fixtures,
 };
 
 use super::Result;
-use super::arguments::{Arguments, access, bytes16, lease_state, length, number, open_id, text};
+use super::arguments::{Arguments, access, bytes16, lease_state, length, number, one_of, open_id, text};
 
 /// The files of a script: inode numbers by name.
 #[derive(Default)]
@@ -125,33 +125,19 @@ fn create_guid(name: &str) -> Result<CreateGuid> {
 
 /// A level, or the state of the one lease that the scripts with reports use.
 fn oplock(value: &str) -> Result<Oplock> {
-    Ok(match value {
-        "none" => Oplock::None,
-        "level2" => Oplock::LevelII,
-        "exclusive" => Oplock::Exclusive,
-        "batch" => Oplock::Batch,
-        _ => Oplock::Lease(Lease {
-            key: LeaseKey([0x33; 16]),
-            state: lease_state(value)?,
-            epoch: LeaseEpoch(1),
-            version: LeaseVersion::V2,
-        }),
-    })
+    one_of(&[Oplock::None, Oplock::LevelII, Oplock::Exclusive, Oplock::Batch], value)
+        .or_else(|_| lease_state(value).map(|state| fixtures::lease(0x33, state.0)))
 }
 
 fn oplock_state(value: &str) -> Result<OplockState> {
-    match value {
-        "held" => Ok(OplockState::Held),
-        "breaking" => Ok(OplockState::Breaking),
-        _ => Err("oplock_state is held or breaking".into()),
-    }
+    one_of(&[OplockState::Held, OplockState::Breaking], value)
 }
 
 fn durability(value: &str) -> Result<Durability> {
-    [Durability::DurableV1, Durability::DurableV2, Durability::Resilient, Durability::Persistent]
-        .into_iter()
-        .find(|durability| durability.to_string() == value)
-        .ok_or_else(|| format!("there is no durability {value}").into())
+    one_of(
+        &[Durability::DurableV1, Durability::DurableV2, Durability::Resilient, Durability::Persistent],
+        value,
+    )
 }
 
 fn locks(count: u64) -> Vec<ByteRangeLock> {
