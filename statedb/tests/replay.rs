@@ -24,10 +24,11 @@ use self::follower::Follower;
 use self::reference::Reference;
 use self::steps::{Proposers, Step, steps};
 use proptest::prelude::*;
-use proptest::test_runner::TestCaseError;
+use proptest::strategy::ValueTree;
+use proptest::test_runner::{Config, TestCaseError, TestRunner};
 use statedb::{Limits, Millis, Outcome, State, Timestamp};
 
-use crate::common::{self, random};
+use crate::common;
 
 /// Small enough to be reached.
 const LIMITS: Limits = Limits {
@@ -41,6 +42,27 @@ const LIMITS: Limits = Limits {
     opens_per_entry_max: 1,
     ..Limits::DEFAULT
 };
+
+/// The default number of cases.
+const DEFAULT_CASES: u32 = 256;
+
+/// `HOLDFAST_PROPTEST_CASES` sets the number of cases. A failure prints its cause. After a fix, it is kept as
+/// a script, not as a seed.
+fn proptest_config() -> Config {
+    let cases = std::env::var("HOLDFAST_PROPTEST_CASES").map_or(DEFAULT_CASES, |cases| {
+        cases.parse().expect("HOLDFAST_PROPTEST_CASES is a number of cases to try")
+    });
+    Config { cases, failure_persistence: None, ..Config::default() }
+}
+
+/// The name of the variant of an outcome or of its rejection.
+fn kind(outcome: &Outcome) -> String {
+    let debug = match outcome {
+        Outcome::Rejected(rejection) => format!("{rejection:?}"),
+        outcome => format!("{outcome:?}"),
+    };
+    debug.chars().take_while(|letter| letter.is_alphanumeric()).collect()
+}
 
 /// A refused command does not change the serving nodes, incarnations and opens.
 fn assert_refusal_changes_nothing(before: &State, after: &State) {
@@ -107,7 +129,7 @@ fn check(steps: Vec<Step>, log: &mut AppliedLog) {
 }
 
 proptest! {
-    #![proptest_config(random::proptest_config())]
+    #![proptest_config(proptest_config())]
 
     #[test]
     fn replicas_stay_equal_and_no_open_has_two_owners(steps in steps()) {
@@ -118,10 +140,6 @@ proptest! {
             return Err(TestCaseError::fail(format!("{message}\n\nafter:\n{}", log.join("\n"))));
         }
     }
-}
-
-proptest! {
-    #![proptest_config(random::proptest_config())]
 
     #[test]
     fn node_down_in_many_entries_has_the_same_answers_as_in_one(steps in steps()) {
@@ -132,9 +150,6 @@ proptest! {
 /// The control: there are entries between the declaration and the last orphan.
 #[test]
 fn random_logs_have_entries_before_all_opens_of_a_dead_node_are_handled() {
-    use proptest::strategy::ValueTree;
-    use proptest::test_runner::TestRunner;
-
     let mut runner = TestRunner::deterministic();
     let mut entries = 0;
     for _ in 0..100 {
@@ -150,9 +165,6 @@ fn random_logs_have_entries_before_all_opens_of_a_dead_node_are_handled() {
 /// The control: random logs reach every kind of answer that they should test.
 #[test]
 fn random_logs_reach_every_answer() {
-    use proptest::strategy::ValueTree;
-    use proptest::test_runner::TestRunner;
-
     let mut runner = TestRunner::deterministic();
     let mut reached = BTreeMap::<String, u64>::new();
     for _ in 0..800 {
@@ -165,7 +177,7 @@ fn random_logs_reach_every_answer() {
             let command = proposers.command(action, &state);
             let outcome = state.apply(common::next_log_id(&state, 1), proposed_at, &command);
             proposers.learn(&command, &outcome);
-            *reached.entry(random::kind(&outcome)).or_default() += 1;
+            *reached.entry(kind(&outcome)).or_default() += 1;
         }
     }
     let expected = [

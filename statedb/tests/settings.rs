@@ -11,9 +11,10 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestCaseError, TestError, TestRunner};
 use statedb::{
-    ChangeSettings, Command, Limits, LogId, Millis, Outcome, Settings, SettingsChange, State, Timestamp,
-    Timing,
+    ChangeSettings, Command, Limits, Millis, Outcome, Settings, SettingsChange, State, Timestamp, Timing,
 };
+
+use crate::common;
 
 const NODES: usize = 3;
 const MAJORITY: usize = NODES / 2 + 1;
@@ -135,10 +136,7 @@ impl Cluster {
             changed_at: 0,
             lease_until: 0,
         };
-        let log = vec![change(
-            None,
-            SettingsChange::Set { timing: first, limits: Limits::DEFAULT, observes: false },
-        )];
+        let log = vec![set(None, first)];
         let mut cluster = Self { broken, now: 0, nodes: vec![node; NODES], log };
         (0..NODES).for_each(|node| cluster.apply(node, 1));
         cluster
@@ -175,8 +173,7 @@ impl Cluster {
         for _ in 0..entries {
             let Some(command) = self.log.get(self.applied(node)) else { return };
             let node = &mut self.nodes[node];
-            let log_id =
-                LogId { term: 1, index: node.state.applied().map_or(0, |applied| applied.index + 1) };
+            let log_id = common::next_log_id(&node.state, 1);
             let outcome = node.state.apply(log_id, Timestamp(0), command);
             if outcome == Outcome::SettingsChanged {
                 node.changed_at = now;
@@ -270,10 +267,7 @@ impl Cluster {
     fn set(&mut self, leader: usize, timing: Timing) {
         if self.can_commit(leader) {
             let after = self.nodes[leader].state.settings().map(|settings| settings.changed_at);
-            self.log.push(change(
-                after,
-                SettingsChange::Set { timing, limits: Limits::DEFAULT, observes: false },
-            ));
+            self.log.push(set(after, timing));
         }
     }
 
@@ -319,6 +313,10 @@ impl Cluster {
         }
         Ok(())
     }
+}
+
+fn set(after: Option<u64>, timing: Timing) -> Command {
+    change(after, SettingsChange::Set { timing, limits: Limits::DEFAULT, observes: false })
 }
 
 fn change(after: Option<u64>, change: SettingsChange) -> Command {

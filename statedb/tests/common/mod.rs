@@ -1,7 +1,5 @@
 //! Shared by the tests of the replicated state.
 
-pub(crate) mod random;
-
 use statedb::{LogId, State};
 
 /// The log id of the next entry.

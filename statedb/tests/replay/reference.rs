@@ -61,23 +61,22 @@ impl Reference {
                 assert!(!(is_closed && self.owners.contains_key(open)), "an owned open was closed");
             }
             Command::ChangeSettings(_) => assert_eq!(*outcome, Outcome::SettingsChanged),
-            Command::Observe(_) | Command::ChangeDatabases(_) => assert_eq!(*outcome, Outcome::Updated),
-            Command::ComputeDigest | Command::Barrier | Command::Canary => {
-                assert_eq!(*outcome, Outcome::Updated)
-            }
             Command::DrainNode { node } => {
                 let is_last =
                     matches!(outcome, Outcome::Rejected(Rejection::NodeDrained(other)) if other != node);
                 assert!(is_last || *outcome == Outcome::Updated, "{command}: {outcome}");
             }
-            Command::UndrainNode { .. }
+            Command::Observe(_)
+            | Command::ChangeDatabases(_)
+            | Command::ComputeDigest
+            | Command::Barrier
+            | Command::Canary
+            | Command::UndrainNode { .. }
             | Command::ChangeStorage { .. }
             | Command::ClientsWait { .. }
             | Command::SetSick { .. }
             | Command::ReportHook(_)
-            | Command::MoveAddress { .. } => {
-                assert_eq!(*outcome, Outcome::Updated)
-            }
+            | Command::MoveAddress { .. } => assert_eq!(*outcome, Outcome::Updated),
             Command::FromSmbServer { origin, request } => self.answered(origin, request, outcome),
         }
         for event in events {
