@@ -366,20 +366,14 @@ impl State {
         }
     }
 
-    pub(super) fn change_row(&mut self, key: RowKey, sealed: Option<Arc<[u8]>>) -> Option<Arc<[u8]>> {
-        self.databases.set_row(key, sealed)
-    }
-
     pub(super) fn commit(&mut self, transaction: &Transaction) {
         let database = &transaction.database;
         for row in &transaction.rows {
             if self.databases.has_staged_rows(database) {
-                self.change_row((STAGED.into(), row.id), None);
+                self.databases.set_row((STAGED.into(), row.id), None);
             }
-            self.change_row(
-                (Arc::clone(database), row.id),
-                (!row.is_deleted).then(|| Arc::clone(&row.sealed)),
-            );
+            let sealed = (!row.is_deleted).then(|| Arc::clone(&row.sealed));
+            self.databases.set_row((Arc::clone(database), row.id), sealed);
         }
         self.databases.newest.insert(Arc::clone(database), transaction.clone());
         self.revise();

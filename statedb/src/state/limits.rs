@@ -76,12 +76,8 @@ impl State {
     /// The first limit that the open exceeds.
     pub fn check_room_for(&self, description: &OpenDescription) -> Result<(), Rejection> {
         self.check_limits(description, 0)?;
-        self.check_new_open(&description.durable_owner, description.held_bytes())
-    }
-
-    /// Refuses a new open of `bytes` bytes if its user or the cluster would exceed 3/4 of the budget.
-    pub(super) fn check_new_open(&self, user: &Sid, bytes: u64) -> Result<(), Rejection> {
-        self.check_budgets(user, bytes, |limit| limit / 4 * 3)
+        // A new open may fill only three quarters of each budget.
+        self.check_budgets(&description.durable_owner, description.held_bytes(), |limit| limit / 4 * 3)
     }
 
     /// Checks that the existing opens of a user may grow by `bytes` bytes. A change that adds no bytes is

@@ -32,11 +32,6 @@ pub struct CreateOptions(pub u32);
 impl CreateOptions {
     /// FILE_DELETE_ON_CLOSE.
     pub const DELETE_ON_CLOSE: u32 = 0x0000_1000;
-
-    /// Whether the file is deleted when the open is closed.
-    pub(super) fn deletes_on_close(self) -> bool {
-        self.0 & Self::DELETE_ON_CLOSE != 0
-    }
 }
 
 /// What the CREATE did to the file: `CreateAction` (MS-SMB2 2.2.14).
@@ -157,7 +152,7 @@ impl OpenDescription {
     /// Whether the file is deleted with the open: it was opened with FILE_DELETE_ON_CLOSE, or marked later.
     #[must_use]
     pub fn deletes_its_file(&self) -> bool {
-        self.delete_on_close || self.create_options.deletes_on_close()
+        self.delete_on_close || self.create_options.0 & CreateOptions::DELETE_ON_CLOSE != 0
     }
 
     /// Whether the client has received acknowledgements for changes that are not on stable storage. A dirty

@@ -50,7 +50,9 @@ impl State {
         let mut seen = BTreeSet::new();
         let files = opens.iter().filter_map(|id| self.file_of(*id)).filter(|file| seen.insert(*file));
         for file in files.collect::<Vec<_>>() {
-            self.orphan_in_file(file, &mut disconnected, &mut closed);
+            let (orphaned, ended) = self.orphan_opens_of_file(file);
+            disconnected.extend(orphaned);
+            closed.extend(ended);
         }
         Outcome::NodeDown { disconnected, closed }
     }
@@ -74,26 +76,15 @@ impl State {
         }
     }
 
-    /// Disconnects the opens that dead incarnations have of a file.
-    pub(super) fn orphan_opens_of_file(&mut self, file: FileKey) {
-        if self.dead_incarnations().next().is_some() {
-            self.orphan_in_file(file, &mut Vec::new(), &mut Vec::new());
+    /// Disconnects the opens that dead incarnations have of a file. Returns those that are orphans now, and
+    /// those that are closed.
+    pub(super) fn orphan_opens_of_file(&mut self, file: FileKey) -> (Vec<DurableFileId>, Vec<DurableFileId>) {
+        if self.dead_incarnations().next().is_none() {
+            return (Vec::new(), Vec::new());
         }
-    }
-
-    fn orphan_in_file(
-        &mut self,
-        file: FileKey,
-        disconnected: &mut Vec<DurableFileId>,
-        closed: &mut Vec<DurableFileId>,
-    ) {
         let left = self.opens.of_file(file).filter(|open| self.declared_down_at(open).is_some());
-        for id in left.map(|open| open.description.durable_file_id).collect::<Vec<_>>() {
-            match self.disconnect_open(id, None) {
-                Some(_) => disconnected.push(id),
-                None => closed.push(id),
-            }
-        }
+        let left: Vec<_> = left.map(|open| open.description.durable_file_id).collect();
+        left.into_iter().partition(|id| self.disconnect_open(*id, None).is_some())
     }
 
     fn affected_files(&self, request: &Request) -> BTreeSet<FileKey> {

@@ -59,23 +59,16 @@ impl State {
                 && !is_full
         };
         if from != to && self.address_owner(address) == from && to.is_none_or(may_have_it) {
-            self.set_address_owner(address, to);
+            match to {
+                Some(to) => self.public_addresses.insert(address.clone(), to),
+                None => self.public_addresses.remove(address),
+            };
         }
         Outcome::Updated
     }
 
     /// Frees the addresses of an incarnation that was declared down.
     pub(super) fn free_addresses_of(&mut self, owner: Owner) {
-        let had = self.public_addresses().filter(|(_, had_by)| *had_by == owner);
-        for address in had.map(|(address, _)| address.clone()).collect::<Vec<_>>() {
-            self.set_address_owner(&address, None);
-        }
-    }
-
-    fn set_address_owner(&mut self, address: &PublicAddress, owner: Option<Owner>) {
-        match owner {
-            Some(owner) => self.public_addresses.insert(address.clone(), owner),
-            None => self.public_addresses.remove(address),
-        };
+        self.public_addresses.retain(|_, had_by| *had_by != owner);
     }
 }

@@ -49,7 +49,7 @@ impl State {
             (staged.writer, staged.missing) = (Some(writer), missing.saturating_sub(part.rows.len() as u64));
             for row in &part.rows {
                 let sealed = if row.is_deleted { Arc::default() } else { Arc::clone(&row.sealed) };
-                self.change_row((STAGED.into(), row.id), Some(sealed));
+                self.databases.set_row((STAGED.into(), row.id), Some(sealed));
             }
             if staged.missing == 0 {
                 self.commit(&Transaction { rows: Vec::new(), ..part.clone() });
@@ -71,9 +71,9 @@ impl State {
             self.revise().staged = None;
         }
         for key @ (_, id) in keys {
-            let sealed = self.change_row(key, None).filter(|sealed| !sealed.is_empty());
+            let sealed = self.databases.set_row(key, None).filter(|sealed| !sealed.is_empty());
             if missing == 0 {
-                self.change_row((Arc::clone(&database), id), sealed);
+                self.databases.set_row((Arc::clone(&database), id), sealed);
             }
         }
     }
