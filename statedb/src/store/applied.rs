@@ -65,10 +65,7 @@ impl Table {
     }
 
     fn key(self, key: &[u8]) -> Vec<u8> {
-        let mut full = Vec::with_capacity(1 + key.len());
-        full.push(self.0);
-        full.extend_from_slice(key);
-        full
+        [&[self.0][..], key].concat()
     }
 }
 
@@ -285,19 +282,14 @@ fn unless_missing(result: io::Result<()>) -> io::Result<()> {
 }
 
 impl Summary {
-    /// The length of a summary in the meta record, where it precedes the caller's value.
-    const LEN: usize = 16;
-
     fn add(&mut self, framed: &[u8]) {
         self.records += 1;
         self.digest = self.digest.wrapping_add(format::stored_checksum(framed).unwrap_or_default().into());
     }
 
+    /// The meta record: the summary, and then the caller's value.
     fn seal_with(self, meta: &[u8]) -> Vec<u8> {
-        let mut payload = Vec::with_capacity(Self::LEN + meta.len());
-        payload.extend_from_slice(&self.records.to_le_bytes());
-        payload.extend_from_slice(&self.digest.to_le_bytes());
-        payload.extend_from_slice(meta);
+        let payload = [&self.records.to_le_bytes()[..], &self.digest.to_le_bytes(), meta].concat();
         format::seal(Kind::AppliedMeta, META_KEY, &payload)
     }
 
