@@ -48,9 +48,6 @@ const NO_VERSION: AppInstanceVersion = AppInstanceVersion { high: 0, low: 0 };
 /// The CreateAction of an open of an existing file (MS-SMB2 2.2.14), and of every reconnect.
 const FILE_OPENED: u32 = 1;
 
-/// FILE_DELETE_ON_CLOSE among the CreateOptions (MS-SMB2 2.2.13).
-const FILE_DELETE_ON_CLOSE: u32 = 0x1000;
-
 /// The version of the stored format of images.
 const FORMAT_VERSION: u16 = 2;
 
@@ -476,7 +473,7 @@ impl OpenImage {
             granted_access: self.entry.access_mask,
             share_access: self.entry.share_access,
             create_options: CreateOptions(if self.cookie().initial_delete_on_close {
-                FILE_DELETE_ON_CLOSE
+                CreateOptions::DELETE_ON_CLOSE
             } else {
                 0
             }),

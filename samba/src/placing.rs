@@ -32,7 +32,7 @@ use std::collections::BTreeSet;
 
 pub use contradictions::{has_contradicting_lock, has_contradicting_open};
 pub use stale_entries::LiveHolders;
-use statedb::{ClientGuid, DurableFileId, FileKey, LeaseKey, LeaseState};
+use statedb::{AccessMask, ClientGuid, DurableFileId, FileKey, LeaseKey, LeaseState, ShareAccess};
 use thiserror::Error;
 
 use crate::image::OpenImage;
@@ -291,16 +291,6 @@ fn combined_flags(one: u16, other: u16) -> u16 {
 
 /// The summary flags of a file if this open is its only open.
 fn flags_of(image: &OpenImage) -> u16 {
-    // The values of MS-SMB2 2.2.13.1.1 and 2.2.13, which Samba summarises in the flags.
-    const FILE_READ_DATA: u32 = 0x1;
-    const FILE_WRITE_DATA: u32 = 0x2;
-    const FILE_APPEND_DATA: u32 = 0x4;
-    const FILE_EXECUTE: u32 = 0x20;
-    const DELETE: u32 = 0x1_0000;
-    const FILE_SHARE_READ: u32 = 0x1;
-    const FILE_SHARE_WRITE: u32 = 0x2;
-    const FILE_SHARE_DELETE: u32 = 0x4;
-
     let entry = image.entry();
     let summed_up = match image.layout().summarises_all_caching {
         true => LeaseState::READ | LeaseState::WRITE | LeaseState::HANDLE,
@@ -308,12 +298,12 @@ fn flags_of(image: &OpenImage) -> u16 {
     };
     let caching = image.caching().0 & summed_up;
     let summary = [
-        (entry.access_mask.0, FILE_READ_DATA | FILE_EXECUTE, ShareModeData::ACCESS_READ),
-        (entry.access_mask.0, FILE_WRITE_DATA | FILE_APPEND_DATA, ShareModeData::ACCESS_WRITE),
-        (entry.access_mask.0, DELETE, ShareModeData::ACCESS_DELETE),
-        (entry.share_access.0, FILE_SHARE_READ, ShareModeData::SHARE_READ),
-        (entry.share_access.0, FILE_SHARE_WRITE, ShareModeData::SHARE_WRITE),
-        (entry.share_access.0, FILE_SHARE_DELETE, ShareModeData::SHARE_DELETE),
+        (entry.access_mask.0, AccessMask::READ_DATA | AccessMask::EXECUTE, ShareModeData::ACCESS_READ),
+        (entry.access_mask.0, AccessMask::WRITE_DATA | AccessMask::APPEND_DATA, ShareModeData::ACCESS_WRITE),
+        (entry.access_mask.0, AccessMask::DELETE, ShareModeData::ACCESS_DELETE),
+        (entry.share_access.0, ShareAccess::READ, ShareModeData::SHARE_READ),
+        (entry.share_access.0, ShareAccess::WRITE, ShareModeData::SHARE_WRITE),
+        (entry.share_access.0, ShareAccess::DELETE, ShareModeData::SHARE_DELETE),
         (caching, LeaseState::READ, ShareModeData::LEASE_READ),
         (caching, LeaseState::WRITE, ShareModeData::LEASE_WRITE),
         (caching, LeaseState::HANDLE, ShareModeData::LEASE_HANDLE),
