@@ -26,7 +26,7 @@ use thiserror::Error;
 
 use crate::Layout;
 use crate::image::OpenImage;
-use crate::placing::{self, Edit, EditError, LiveHolders, Removed, Traces};
+use crate::placing::{self, Edit, EditError, EntryRemoval, LiveHolders, Removed, Traces};
 use crate::record_store::{ClusterStore, PlainStore};
 pub use crate::record_store::{RecordStore, StoreError, Table};
 use crate::records::{
@@ -264,15 +264,9 @@ impl LocalDatabases {
         let locks = self.store.fetch(Table::Brlock, &key)?.unwrap_or_default();
         disconnected.extend(disconnected_in_locks(&BrlockEntry::decode_all(layout, &locks)?));
         let is_known = self.existing_opens(disconnected)?;
-        let unused_leases = self.retry_while_changed(|databases| {
-            databases.edit(Table::Locking, &key, |local, is_alive| {
-                let local = locking_record(layout, local, is_alive)?;
-                let removal =
-                    LiveHolders { is_alive, is_known: &is_known }.remove_stale_entries(local, file)?;
-                Ok((removal.edit.map(|record| record.encode(layout)), removal.unused_leases))
-            })
+        self.remove_entries(file, |local, is_alive| {
+            LiveHolders { is_alive, is_known: &is_known }.remove_stale_entries(local, file)
         })?;
-        self.remove_leases(file, unused_leases)?;
         self.edit_locks(&key, |local, is_alive| {
             LiveHolders { is_alive, is_known: &is_known }.remove_stale_locks(local)
         })
@@ -363,16 +357,8 @@ impl LocalDatabases {
     /// Removes an open's share-mode entry, lease and byte-range locks from the records that it shares with
     /// other opens.
     fn remove_shared(&mut self, file: FileKey, traces: Traces) -> Result<(), PlaceError> {
-        let (layout, key) = (self.layout, file_key(file));
-        let unused_leases = self.retry_while_changed(|databases| {
-            databases.edit(Table::Locking, &key, |local, is_alive| {
-                let local = locking_record(layout, local, is_alive)?;
-                let removal = placing::remove_entry(local, file, traces)?;
-                Ok((removal.edit.map(|record| record.encode(layout)), removal.unused_leases))
-            })
-        })?;
-        self.remove_leases(file, unused_leases)?;
-        self.edit_locks(&key, |local, _| placing::remove_byte_range_locks(local, &[traces]))
+        self.remove_entries(file, |local, _| placing::remove_entry(local, file, traces))?;
+        self.edit_locks(&file_key(file), |local, _| placing::remove_byte_range_locks(local, &[traces]))
     }
 
     /// Changes the byte-range locks of a file.
@@ -388,14 +374,21 @@ impl LocalDatabases {
         })
     }
 
-    /// Removes the file from the records of the `unused` leases, which no open of the file holds any more.
-    fn remove_leases(
+    /// Removes entries from the share modes of a file. Then removes the file from the records of the leases
+    /// that no open of the file holds any more.
+    fn remove_entries(
         &mut self,
         file: FileKey,
-        unused: BTreeSet<(ClientGuid, LeaseKey)>,
+        decide: impl Fn(Option<LockingRecord>, IsAlive<'_>) -> Result<EntryRemoval, EditError>,
     ) -> Result<(), PlaceError> {
         let layout = self.layout;
-        for (client_guid, lease_key) in unused {
+        let unused_leases = self.retry_while_changed(|databases| {
+            databases.edit(Table::Locking, &file_key(file), |local, is_alive| {
+                let removal = decide(locking_record(layout, local, is_alive)?, is_alive)?;
+                Ok((removal.edit.map(|record| record.encode(layout)), removal.unused_leases))
+            })
+        })?;
+        for (client_guid, lease_key) in unused_leases {
             self.edit(Table::Leases, &lease_record_key(client_guid, lease_key), |local, _| {
                 let local = local.map(|value| LeaseRecord::decode(layout, value)).transpose()?;
                 Ok((placing::remove_lease_file(local, file).map(|lease| lease.encode(layout)), ()))
@@ -459,8 +452,7 @@ impl LocalDatabases {
 
 /// The disconnected opens of a file.
 fn disconnected_in_entries(record: &LockingRecord) -> Vec<DurableFileId> {
-    let entries = record.share_modes().map_or(&[][..], |share_modes| &share_modes.entries);
-    let disconnected = entries.iter().filter(|entry| entry.server_id == ServerId::DISCONNECTED);
+    let disconnected = record.entries().iter().filter(|entry| entry.server_id == ServerId::DISCONNECTED);
     disconnected.map(|entry| DurableFileId(entry.share_file_id)).collect()
 }
 

@@ -38,7 +38,7 @@ use thiserror::Error;
 use crate::image::OpenImage;
 use crate::records::{
     BrlockEntry, CookieStat, DurableCookie, Holder, LeaseRecord, LockingRecord, NtTime, OpenGlobal, ServerId,
-    ShareModeData, ShareModeEntry, ShareModeLock, ShareModes, UnixMicros,
+    ShareModeData, ShareModeEntry, ShareModeLock, UnixMicros,
 };
 
 /// Decides what to do with a record, given its value.
@@ -405,8 +405,7 @@ fn remove_entries(
     is_removed: impl Fn(&ShareModeEntry) -> bool,
 ) -> Result<EntryRemoval, EditError> {
     let mut record = local.unwrap_or_default();
-    let has_one = |modes: &ShareModes| modes.entries.iter().any(&is_removed);
-    if !record.share_modes().is_some_and(has_one) {
+    if !record.entries().iter().any(&is_removed) {
         return Ok(EntryRemoval { edit: Edit::Keep, unused_leases: BTreeSet::new() });
     }
     refuse_locked(&record, file)?;

@@ -276,7 +276,7 @@ impl LocalDatabases {
         })??;
         // Drop the cached lease states of connected opens. Only these leases can have been changed by their
         // clients.
-        let in_use = entries_of(&record).iter().filter(|entry| entry.server_id != ServerId::DISCONNECTED);
+        let in_use = record.entries().iter().filter(|entry| entry.server_id != ServerId::DISCONNECTED);
         for lease in in_use.filter_map(ShareModeEntry::lease) {
             self.leases.remove(&lease);
         }
@@ -346,10 +346,7 @@ impl LocalDatabases {
 
     /// Reads the leases of a file's opens, unless their states are already cached.
     fn read_leases(&mut self, record: &LockingRecord) -> Result<(), PlaceError> {
-        entries_of(record)
-            .iter()
-            .filter_map(ShareModeEntry::lease)
-            .try_for_each(|lease| self.read_lease(lease))
+        record.entries().iter().filter_map(ShareModeEntry::lease).try_for_each(|lease| self.read_lease(lease))
     }
 
     fn read_lease(
@@ -411,8 +408,4 @@ fn is_about_file(result: &Result<(), PlaceError>) -> bool {
 /// to fail.
 fn is_unavailable<R>(result: &Result<R, PlaceError>) -> bool {
     matches!(result, Err(PlaceError::Store(error)) if !error.is_about_one_record())
-}
-
-fn entries_of(record: &LockingRecord) -> &[ShareModeEntry] {
-    record.share_modes().map_or(&[], |share_modes| &share_modes.entries)
 }

@@ -172,7 +172,7 @@ fn holders_under_lease_of(
     image: &OpenImage,
 ) -> HashMap<(ServerId, Option<u64>), bool> {
     let (lease, mut holders) = (image.entry().lease(), HashMap::new());
-    for entry in record.share_modes().iter().flat_map(|share_modes| &share_modes.entries) {
+    for entry in record.entries() {
         *holders.entry(holder(entry.server_id, entry.share_file_id)).or_insert(true) &=
             lease.is_some() && entry.lease() == lease;
     }

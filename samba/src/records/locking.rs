@@ -218,12 +218,6 @@ impl ShareModes {
         found.ok().and_then(|at| self.entries.get(at))
     }
 
-    /// Whether the share modes contain a disconnected open with this persistent id.
-    #[must_use]
-    pub fn has_disconnected(&self, id: DurableFileId) -> bool {
-        self.find(ServerId::DISCONNECTED, id.0).is_some()
-    }
-
     /// Whether these share modes still contain `entry`, and still describe the same file as `data`.
     #[must_use]
     pub fn still_have(&self, entry: &ShareModeEntry, data: &ShareModeData) -> bool {
@@ -245,10 +239,15 @@ impl LockingRecord {
         self.lock.as_ref()?.share_modes.as_ref()
     }
 
+    /// The entries of the opens. Empty if the file is not open.
+    pub(crate) fn entries(&self) -> &[ShareModeEntry] {
+        self.share_modes().map_or(&[], |share_modes| &share_modes.entries)
+    }
+
     /// Whether a disconnected open with that persistent id is among the share modes.
     #[must_use]
     pub fn has_disconnected(&self, id: DurableFileId) -> bool {
-        self.share_modes().is_some_and(|modes| modes.has_disconnected(id))
+        self.share_modes().is_some_and(|modes| modes.find(ServerId::DISCONNECTED, id.0).is_some())
     }
 
     /// Removes dead processes from the holders of the record's lock. smbd does the same when it finds a dead

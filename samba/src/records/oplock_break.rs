@@ -33,7 +33,7 @@ impl OplockBreak {
     /// The entry of the open among the share modes of the file.
     #[must_use]
     pub fn entry_in(self, record: &LockingRecord, receiver: ServerId) -> Option<&ShareModeEntry> {
-        let mut entries = record.share_modes()?.entries.iter();
+        let mut entries = record.entries().iter();
         entries.find(|entry| entry.server_id == receiver && entry.share_file_id == self.share_file_id)
     }
 }
