@@ -22,7 +22,7 @@ pub(crate) use self::cluster::ClusterStore;
 use crate::ctdb::{CtdbError, DatabaseError};
 use crate::placing::{Decide, Edit};
 use crate::records::ServerId;
-use crate::tdb::{ChangeCount, LibtdbError, RawRecord, Tdb, TdbFile};
+use crate::tdb::{LibtdbError, RawRecord, Tdb, TdbFile};
 
 /// A database with records of opens. The discriminants are indices of `Table::ALL`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,13 +51,6 @@ impl Table {
     /// The database's name, which is also the name of its file.
     pub(crate) fn name(self) -> &'static str {
         Database::from(self).file_name()
-    }
-
-    fn change_count(self) -> ChangeCount {
-        match self {
-            Self::OpenGlobal => ChangeCount::None,
-            Self::Locking | Self::Leases | Self::Brlock => ChangeCount::SequenceNumber,
-        }
     }
 
     /// Calls `each` for all databases, in the order of [`Table::ALL`].
@@ -107,9 +100,7 @@ impl PlainStore {
         lock_directory: &Path,
         lock_timeout: Duration,
     ) -> Result<Self, StoreError> {
-        let files = Table::try_map(|table| {
-            TdbFile::open(libtdb, &lock_directory.join(table.name()), table.change_count())
-        })?;
+        let files = Table::try_map(|table| TdbFile::open(libtdb, lock_directory, table.into()))?;
         Ok(Self { files, lock_directory: lock_directory.to_owned(), lock_timeout })
     }
 

@@ -29,7 +29,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use frame::TdbError;
+use frame::{Database, TdbError};
 use libloading::Library;
 use thiserror::Error;
 
@@ -187,16 +187,6 @@ fn lock(mutex: &Mutex<()>) -> MutexGuard<'_, ()> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Whether smbd maintains a sequence number for a database (`TDB_SEQNUM`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ChangeCount {
-    /// smbd's processes cache records until the sequence number of the database changes, so every store has
-    /// to increment it.
-    SequenceNumber,
-    /// The database has no sequence number.
-    None,
-}
-
 /// The flags with which a database was first opened. All processes must agree on hashing and locking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpenFlags(pub c_int);
@@ -230,12 +220,14 @@ impl OpenFlags {
     }
 
     /// The flags that smbd uses without CTDB, except for the mutexes.
-    fn of_smbd(change_count: ChangeCount) -> Self {
-        let of_change_count = match change_count {
-            ChangeCount::SequenceNumber => TDB_SEQNUM | TDB_VOLATILE,
-            ChangeCount::None => 0,
+    fn of_smbd(database: Database) -> Self {
+        let sequence_number = match database {
+            // smbd's processes cache these records until the sequence number of the database changes, so
+            // every store has to increment it.
+            Database::Locking | Database::Leases | Database::Brlock => TDB_SEQNUM | TDB_VOLATILE,
+            Database::OpenGlobal | Database::TconGlobal => 0,
         };
-        Self(TDB_CLEAR_IF_FIRST | TDB_INCOMPATIBLE_HASH | of_change_count)
+        Self(TDB_CLEAR_IF_FIRST | TDB_INCOMPATIBLE_HASH | sequence_number)
     }
 }
 
@@ -261,20 +253,20 @@ pub struct TdbFile {
 unsafe impl Send for TdbFile {}
 
 impl TdbFile {
-    /// Opens a database.
+    /// Opens a database in Samba's `lock directory`.
     ///
     /// # Errors
     ///
     /// [`LibtdbError::NotOpenElsewhere`] if no running smbd has it open, otherwise [`LibtdbError::Open`].
-    pub fn open(libtdb: &Tdb, path: &Path, change_count: ChangeCount) -> Result<Self, LibtdbError> {
-        let flags = OpenFlags::of_smbd(change_count);
+    pub fn open(libtdb: &Tdb, lock_directory: &Path, database: Database) -> Result<Self, LibtdbError> {
+        let (path, flags) = (lock_directory.join(database.file_name()), OpenFlags::of_smbd(database));
         // smbd uses mutexes if the machine has robust mutexes and the configuration allows them. libtdb
         // returns EINVAL if this process chooses differently from smbd, so try with mutexes first, then
         // without.
         let mutexes = if libtdb.0.has_robust_mutexes { TDB_MUTEX_LOCKING } else { 0 };
-        match Self::open_with(libtdb, path, OpenFlags(flags.0 | mutexes)) {
+        match Self::open_with(libtdb, &path, OpenFlags(flags.0 | mutexes)) {
             Err(LibtdbError::Open { source, .. }) if source.raw_os_error() == Some(libc::EINVAL) => {
-                Self::open_with(libtdb, path, flags)
+                Self::open_with(libtdb, &path, flags)
             }
             result => result,
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use ::samba::{
     CaptureResult, Layout, OpenImage, SambaVersion,
     records::{BrlockEntry, OpenGlobal, file_key},
-    tdb::{ChangeCount, RawRecord, Tdb, TdbFile},
+    tdb::{RawRecord, Tdb, TdbFile},
 };
 use frame::{Database, RecordKey, Release};
 
@@ -29,13 +29,8 @@ impl Smbd {
     /// # Panics
     /// If it is not running.
     pub fn database(&self, database: Database) -> TdbFile {
-        let change_count = match database {
-            Database::OpenGlobal | Database::TconGlobal => ChangeCount::None,
-            Database::Locking | Database::Leases | Database::Brlock => ChangeCount::SequenceNumber,
-        };
-        let path = self.lock_dir().join(database.file_name());
         let libtdb = Tdb::load().expect("libtdb comes with Samba");
-        TdbFile::open(&libtdb, &path, change_count).expect("smbd is running")
+        TdbFile::open(&libtdb, &self.lock_dir(), database).expect("smbd is running")
     }
 
     /// Images of all its durable opens.

@@ -19,7 +19,6 @@ use harness::{
     workload::reclaim,
 };
 use proto::pb::ops::v1::{Failover, FailoversRequest};
-use samba::tdb::{ChangeCount, Tdb, TdbFile};
 use statedb::{DurableFileId, OpenState};
 
 use crate::common::{assert_no_reclaim, separate, start_cluster};
@@ -208,8 +207,7 @@ async fn an_expired_orphan_with_a_locked_record_is_removed_after_the_unlock() {
     open_for(&share, "file", Duration::from_secs(4)).await;
     cluster.kill(0).unwrap();
     cluster.wait_for_log(1, "placed an orphan").await.unwrap();
-    let path = cluster.smbd(1).lock_dir().join(Database::OpenGlobal.file_name());
-    let mut opens = TdbFile::open(&Tdb::load().unwrap(), &path, ChangeCount::None).unwrap();
+    let mut opens = cluster.smbd(1).database(Database::OpenGlobal);
     let key = opens.records().unwrap().remove(0).key;
 
     let locked = opens.lock_chain(&key, DETECTION_TIMEOUT).unwrap();
@@ -373,8 +371,7 @@ async fn an_orphan_that_cannot_be_placed_does_not_block_its_share() {
     // Now the surviving node has created its databases.
     let reader = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
     reader.logoff().await.unwrap();
-    let path = cluster.smbd(1).lock_dir().join(Database::OpenGlobal.file_name());
-    let mut opens = TdbFile::open(&Tdb::load().unwrap(), &path, ChangeCount::None).unwrap();
+    let mut opens = cluster.smbd(1).database(Database::OpenGlobal);
     let key = samba::records::open_global_key(DurableFileId(lost.file_id().persistent));
     let _locked = opens.lock_chain(&key, DETECTION_TIMEOUT).unwrap();
 
