@@ -4,17 +4,15 @@ use std::collections::BTreeMap;
 
 use frame::{Database, RecordKey};
 use samba::image::ImageError;
-use samba::records::{
-    DeleteMark, Holder, LeaseRecord, LockingRecord, NtTime, OpenGlobal, ServerId, file_key,
-};
+use samba::records::{Holder, LeaseRecord, NtTime, OpenGlobal, ServerId, file_key};
 use samba::{CaptureResult, ImageChange, Layout, OpenImage};
 use statedb::{
     AccessMask, AppInstance, AppInstanceVersion, ByteRangeLock, CreateAction, CreateGuid, CreateOptions,
-    Durability, DurableFileId, LeaseEpoch, LeaseKey, LeaseState, LeaseVersion, Millis, OpenDescription,
-    Oplock, OplockState, ShareAccess, ShareName,
+    Durability, LeaseEpoch, LeaseKey, LeaseState, LeaseVersion, Millis, OpenDescription, Oplock, OplockState,
+    ShareAccess, ShareName,
 };
 
-use crate::situation::{Situation, share_modes_of};
+use crate::situation::{Situation, delete_mark, images, share_modes_of, situations};
 
 fn share() -> ShareName {
     ShareName::new("share")
@@ -126,10 +124,8 @@ fn mark_for_deletion_is_described() {
 /// Opens of one file by one process differ only in the time at which they were made.
 #[test]
 fn opens_of_one_lease_are_distinguished() {
-    for layout in Layout::ALL {
-        let situation = Situation::load(layout, "two_opens_one_lease");
-        let images: Vec<_> = situation.durable_opens().iter().map(|open| situation.capture(open)).collect();
-        let [one, other] = images.as_slice() else { panic!("two durable opens") };
+    for situation in situations("two_opens_one_lease") {
+        let [one, other] = situation.two_images();
         assert_ne!(one.entry().share_file_id, other.entry().share_file_id);
         assert_eq!(one.lease(), other.lease());
         assert!([one, other].iter().all(|image| image.byte_range_locks().len() == 1), "one lock each");
@@ -215,17 +211,14 @@ fn truncated_image_is_refused_at_every_length() {
 
 #[test]
 fn damaged_image_never_panics() {
-    for layout in Layout::ALL {
-        let mut bytes = Situation::load(layout, "two_opens_one_lease").durable_opens()[0].encode(layout);
-        let image = Situation::load(layout, "rwh_v2_locks").image().encode();
-        for bytes in [&mut bytes, &mut image.clone()] {
-            for offset in 0..bytes.len() {
-                bytes[offset] ^= 0xFF;
-                if let Ok(image) = OpenImage::decode(bytes) {
-                    let _ = image.describe(share());
-                }
-                bytes[offset] ^= 0xFF;
+    for image in images("rwh_v2_locks") {
+        let mut bytes = image.encode();
+        for offset in 0..bytes.len() {
+            bytes[offset] ^= 0xFF;
+            if let Ok(image) = OpenImage::decode(&bytes) {
+                let _ = image.describe(share());
             }
+            bytes[offset] ^= 0xFF;
         }
     }
 }
@@ -246,7 +239,7 @@ fn noise_in_the_share_modes_is_no_change() {
     for layout in Layout::ALL {
         let situation = Situation::load(layout, "rwh_v2_locks");
         let mut image = situation.image();
-        let mut record = LockingRecord::decode(layout, situation.value(Database::Locking)).unwrap();
+        let mut record = situation.locking();
         let lock = record.lock.as_mut().unwrap();
         lock.exclusive = image.entry().server_id;
         lock.lock_epoch += 1;
@@ -266,9 +259,8 @@ fn rename_and_removed_entry_are_noticed() {
     for layout in Layout::ALL {
         let situation = Situation::load(layout, "rwh_v2_locks");
         let mut image = situation.image();
-        let mut record = LockingRecord::decode(layout, situation.value(Database::Locking)).unwrap();
-        let modes = share_modes_of(&mut record);
-        modes.data.as_mut().unwrap().base_name = Some("renamed.docx".to_owned());
+        let mut record = situation.locking();
+        share_modes_of(&mut record).data.as_mut().unwrap().base_name = Some("renamed.docx".to_owned());
         assert_eq!(image.update_locking(Some(&record.encode(layout))), Ok(ImageChange::Changed));
         assert_eq!(image.path(), "renamed.docx");
         assert!(!image.has_only_moved_since(&situation.image()));
@@ -288,7 +280,7 @@ fn lease_that_was_broken_to_nothing_is_noticed() {
         let situation = Situation::load(layout, "rwh_v2_locks");
         let mut image = situation.image();
         let key = image.lease_record_key().unwrap();
-        let mut record = LockingRecord::decode(layout, situation.value(Database::Locking)).unwrap();
+        let mut record = situation.locking();
         share_modes_of(&mut record).entries[0].op_type = 0;
         assert_eq!(image.update_locking(Some(&record.encode(layout))), Ok(ImageChange::Changed));
         assert!(!image.has_only_moved_since(&situation.image()));
@@ -318,7 +310,7 @@ fn count_of_stores_is_no_change_of_an_open() {
     for layout in Layout::ALL {
         let situation = Situation::load(layout, "rwh_v2_locks");
         let mut image = situation.image();
-        let mut open = OpenGlobal::decode(layout, situation.value(Database::OpenGlobal)).unwrap();
+        let mut open = situation.open_global();
         open.seqnum += 1;
         assert_eq!(image.update_open_global(&open.encode(layout)), Ok(ImageChange::Same));
         open.server_id = ServerId::DISCONNECTED;
@@ -461,17 +453,11 @@ fn image_of_a_file_with_a_reused_inode_ignores_the_deleted_file() {
                 _ => own_hash,
             }
         };
-        let mut record = LockingRecord::decode(layout, situation.value(Database::Locking)).unwrap();
+        let mut record = situation.locking();
         let modes = share_modes_of(&mut record);
         let data = modes.data.as_mut().unwrap();
         data.base_name = Some("deleted".to_owned());
-        data.delete_tokens.marks.push(DeleteMark {
-            name_hash: OF_DELETED,
-            parent_lease_key: LeaseKey([0; 16]),
-            open_persistent_id: DurableFileId(0),
-            has_nt_token: false,
-            has_unix_token: false,
-        });
+        data.delete_tokens.marks.push(delete_mark(OF_DELETED));
         if layout.delays_write_time {
             data.changed_write_time = NtTime(5);
         }
@@ -485,19 +471,16 @@ fn image_of_a_file_with_a_reused_inode_ignores_the_deleted_file() {
 
         // Changes of the file itself are recognised: its own mark, and a rename in two steps, as smbd stores
         // it.
-        let modes = share_modes_of(&mut record);
-        modes.data.as_mut().unwrap().delete_tokens.marks[0].name_hash = own_hash;
+        share_modes_of(&mut record).data.as_mut().unwrap().delete_tokens.marks[0].name_hash = own_hash;
         image.update_locking(Some(&record.encode(layout))).unwrap();
         image.restore_name(path, name_hash);
         assert_eq!(image.path(), path);
         assert!(image.describe(share()).delete_on_close);
-        let modes = share_modes_of(&mut record);
-        modes.entries[0].name_hash = OF_RENAMED;
+        share_modes_of(&mut record).entries[0].name_hash = OF_RENAMED;
         image.update_locking(Some(&record.encode(layout))).unwrap();
         image.restore_name(path, name_hash);
         assert_eq!(image.path(), path);
-        let modes = share_modes_of(&mut record);
-        modes.data.as_mut().unwrap().base_name = Some("renamed".to_owned());
+        share_modes_of(&mut record).data.as_mut().unwrap().base_name = Some("renamed".to_owned());
         image.update_locking(Some(&record.encode(layout))).unwrap();
         image.restore_name(path, name_hash);
         assert_eq!(image.path(), "renamed");

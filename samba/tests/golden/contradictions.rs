@@ -1,11 +1,11 @@
 //! Which opens and locks contradict an orphan that was not in the records when they were granted.
 
 use samba::placing::{Traces, has_contradicting_lock, has_contradicting_open};
-use samba::records::{BrlockEntry, DeleteMark, LockingRecord, ServerId, ShareModeEntry, UnixMicros};
+use samba::records::{BrlockEntry, LockingRecord, ServerId, ShareModeEntry, UnixMicros};
 use samba::{Layout, OpenImage};
 use statedb::{AccessMask, ByteRangeLock, ClientGuid, DurableFileId, LeaseKey, LeaseState, ShareAccess};
 
-use crate::situation::{Situation, entry_placed, share_modes_of, stored};
+use crate::situation::{Situation, delete_mark, placed_alone, record_of, share_modes_of, situations};
 
 const RWH: u32 = LeaseState::READ | LeaseState::WRITE | LeaseState::HANDLE;
 const RH: u32 = LeaseState::READ | LeaseState::HANDLE;
@@ -36,23 +36,9 @@ fn with_access(mut image: OpenImage, access: u32) -> OpenImage {
         share_access: ShareAccess(ALL),
         ..image.entry().clone()
     };
-    let mut record = placed(&image);
-    share_modes_of(&mut record).entries = vec![entry];
+    let record = record_of(&image, &[entry]);
     image.update_locking(Some(&record.encode(image.layout()))).unwrap();
     image
-}
-
-/// The share modes of the orphan's file with only the orphan.
-fn placed(image: &OpenImage) -> LockingRecord {
-    let traces = Traces::of_record(image.durable_file_id(), None);
-    stored(entry_placed(None, image, traces).unwrap())
-}
-
-/// The share modes of the orphan's file with only other opens.
-fn record_of(image: &OpenImage, entries: Vec<ShareModeEntry>) -> LockingRecord {
-    let mut record = placed(image);
-    share_modes_of(&mut record).entries = entries;
-    record
 }
 
 /// Another client's open without an oplock, which shares everything.
@@ -89,7 +75,7 @@ fn is_alive(server_id: ServerId) -> bool {
 
 /// Whether this entry contradicts the orphan. Its lease, if any, is in the state `lease`.
 fn is_contradicted(image: &OpenImage, entry: ShareModeEntry, lease: Option<u32>) -> bool {
-    let record = record_of(image, vec![entry]);
+    let record = record_of(image, &[entry]);
     let traces = Traces::of_orphan(image, None, is_alive);
     has_contradicting_open(&record, image, traces, is_alive, |_, _| lease.map(LeaseState))
 }
@@ -100,7 +86,7 @@ fn missing_and_dead_entries_do_not_contradict() {
         let image = leased_orphan(layout, RWH, WRITES);
         let traces = Traces::of_orphan(&image, None, is_alive);
         let lease_state = |_, _| None;
-        for record in [LockingRecord::default(), record_of(&image, vec![])] {
+        for record in [LockingRecord::default(), record_of(&image, &[])] {
             assert!(!has_contradicting_open(&record, &image, traces, is_alive, lease_state));
         }
         let dead =
@@ -196,55 +182,36 @@ fn opens_of_one_lease_do_not_break_each_other() {
 fn nothing_contradicts_an_orphan_that_is_in_the_record() {
     for layout in Layout::ALL {
         let image = leased_orphan(layout, RH, READS);
-        for own in [image.entry().clone(), placed(&image).share_modes().unwrap().entries[0].clone()] {
-            let record = record_of(&image, vec![own, other(&image, WRITES)]);
+        for own in [image.entry().clone(), placed_alone(&image).share_modes().unwrap().entries[0].clone()] {
+            let record = record_of(&image, &[own, other(&image, WRITES)]);
             let traces = Traces::of_orphan(&image, None, is_alive);
             assert!(!has_contradicting_open(&record, &image, traces, is_alive, |_, _| None));
         }
     }
 }
 
-/// Whether another client's mark for deletion contradicts an orphan with a READ and HANDLE lease. The mark is
-/// for the orphan's name or for another one.
-fn mark_contradicts(layout: Layout, for_own_name: bool) -> bool {
-    let image = leased_orphan(layout, RH, READS);
-    let mut record = record_of(&image, vec![other(&image, STAT)]);
-    let data = share_modes_of(&mut record).data.as_mut().unwrap();
-    let own_name = image.entry().name_hash;
-    data.delete_tokens.marks.push(DeleteMark {
-        name_hash: if for_own_name { own_name } else { own_name ^ 1 },
-        parent_lease_key: LeaseKey([0; 16]),
-        open_persistent_id: DurableFileId(0),
-        has_nt_token: false,
-        has_unix_token: false,
-    });
-    let traces = Traces::of_orphan(&image, None, is_alive);
-    has_contradicting_open(&record, &image, traces, is_alive, |_, _| None)
-}
-
+/// A mark for another name is that of an earlier file with the same inode. That file was deleted, and CTDB
+/// has found no newer record.
 #[test]
-fn mark_for_deletion_by_another_client_contradicts() {
+fn only_a_mark_for_deletion_of_its_own_name_contradicts() {
     for layout in Layout::ALL {
-        assert!(mark_contradicts(layout, true));
-    }
-}
-
-/// An earlier file with the same inode was deleted, and CTDB has found no newer record than that file's.
-#[test]
-fn mark_for_deletion_of_another_name_does_not_contradict() {
-    for layout in Layout::ALL {
-        assert!(!mark_contradicts(layout, false));
+        let image = leased_orphan(layout, RH, READS);
+        let (own_name, traces) = (image.entry().name_hash, Traces::of_orphan(&image, None, is_alive));
+        for (name, contradicts) in [(own_name, true), (own_name ^ 1, false)] {
+            let mut record = record_of(&image, &[other(&image, STAT)]);
+            share_modes_of(&mut record).data.as_mut().unwrap().delete_tokens.marks.push(delete_mark(name));
+            assert_eq!(has_contradicting_open(&record, &image, traces, is_alive, |_, _| None), contradicts);
+        }
     }
 }
 
 /// The two durable opens of one lease, each placed beside the other.
 #[test]
 fn orphans_that_existed_together_do_not_contradict_each_other() {
-    for layout in Layout::ALL {
-        let situation = Situation::load(layout, "two_opens_one_lease");
-        let images: Vec<_> = situation.durable_opens().iter().map(|open| situation.capture(open)).collect();
+    for situation in situations("two_opens_one_lease") {
+        let images = situation.two_images();
         for (one, other) in [(&images[0], &images[1]), (&images[1], &images[0])] {
-            let record = placed(one);
+            let record = placed_alone(one);
             let traces = Traces::of_orphan(other, None, |_| false);
             assert!(!has_contradicting_open(&record, other, traces, |_| false, |_, _| None));
             let locks: Vec<_> = one
@@ -266,7 +233,7 @@ fn an_orphan_is_checked_against_very_many_opens_and_locks_of_its_lease() {
     let image = image.with_byte_range_locks((0..COUNT).map(|at| lock(2 * at)).collect());
     let entry =
         |id| ShareModeEntry { server_id: ServerId::DISCONNECTED, share_file_id: id, ..image.entry().clone() };
-    let record = record_of(&image, (0..COUNT).map(entry).collect());
+    let record = record_of(&image, &Vec::from_iter((0..COUNT).map(entry)));
     let mut locks: Vec<_> =
         (0..COUNT).map(|id| BrlockEntry::disconnected(DurableFileId(id), lock(2 * id + 1), false)).collect();
     assert!(!has_contradicting_lock(&locks, &record, &image, is_alive));
@@ -290,7 +257,7 @@ fn locks_of_others_overlap_or_break_caching() {
         };
         let elsewhere = own.offset + own.length;
         let judge = |lock: BrlockEntry, entry: ShareModeEntry| {
-            has_contradicting_lock(&[lock], &record_of(&image, vec![entry]), &image, is_alive)
+            has_contradicting_lock(&[lock], &record_of(&image, &[entry]), &image, is_alive)
         };
         let stranger = other(&image, READS);
         assert!(judge(lock(own.offset, false), stranger.clone()));
@@ -301,7 +268,7 @@ fn locks_of_others_overlap_or_break_caching() {
         assert!(judge(lock(own.offset, false), friend.clone()));
         assert!(!judge(lock(elsewhere, false), friend.clone()));
         // The process has two opens of the file, and the lock may belong to either.
-        let record = record_of(&image, vec![friend, stranger.clone()]);
+        let record = record_of(&image, &[friend, stranger.clone()]);
         assert!(has_contradicting_lock(&[lock(elsewhere, true)], &record, &image, is_alive));
 
         let dead = BrlockEntry { server_id: ServerId { pid: 1, ..OTHER_PROCESS }, ..lock(own.offset, true) };

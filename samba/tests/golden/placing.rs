@@ -11,7 +11,7 @@ use samba::records::{BrlockEntry, LeaseRecord, LockingRecord, NtTime, OpenGlobal
 use samba::{Layout, OpenImage};
 use statedb::{ClientGuid, LeaseKey, LeaseState};
 
-use crate::situation::{Situation, entry_placed, share_modes_of, stored};
+use crate::situation::{Situation, entry_placed, images, placed_alone, share_modes_of, situations, stored};
 
 /// The traces of an open without a record.
 fn none(image: &OpenImage) -> Traces {
@@ -30,17 +30,6 @@ fn lease_of(image: &OpenImage) -> BTreeSet<(ClientGuid, LeaseKey)> {
     image.entry().lease().into_iter().collect()
 }
 
-fn locking(situation: &Situation) -> LockingRecord {
-    LockingRecord::decode(situation.layout, situation.value(Database::Locking)).unwrap()
-}
-
-/// The two durable opens of one file.
-fn two_images(layout: Layout) -> [OpenImage; 2] {
-    let situation = Situation::load(layout, "two_opens_one_lease");
-    let images: Vec<_> = situation.durable_opens().iter().map(|open| situation.capture(open)).collect();
-    images.try_into().unwrap()
-}
-
 /// The reference is the record that the same smbd has stored for the same open after a clean loss of the
 /// connection.
 #[test]
@@ -50,7 +39,7 @@ fn orphan_looks_as_smbd_leaves_an_open_after_a_clean_loss() {
             let image = Situation::load(layout, name).image();
             let lost = Situation::load(layout, &format!("{name}_disconnected"));
 
-            let expected = OpenGlobal::decode(layout, lost.value(Database::OpenGlobal)).unwrap();
+            let expected = lost.open_global();
             let cookie = expected.backend_cookie.as_ref().unwrap();
             let mut placed =
                 stored(place_open_global(None, &image, expected.disconnect_time, alive).unwrap());
@@ -69,8 +58,8 @@ fn orphan_looks_as_smbd_leaves_an_open_after_a_clean_loss() {
             placed_cookie.stat = cookie.stat.clone();
             assert_eq!(placed, expected, "{name}");
 
-            let placed = stored(entry_placed(None, &image, none(&image)).unwrap());
-            let (placed, expected) = (placed.share_modes().unwrap(), locking(&lost));
+            let placed = placed_alone(&image);
+            let (placed, expected) = (placed.share_modes().unwrap(), lost.locking());
             let expected = expected.share_modes().unwrap();
             assert_eq!(placed.entries, expected.entries, "{name}");
             let (placed, expected) = (placed.data.as_ref().unwrap(), expected.data.as_ref().unwrap());
@@ -89,11 +78,10 @@ fn orphan_looks_as_smbd_leaves_an_open_after_a_clean_loss() {
 
 #[test]
 fn placing_twice_is_placing_once() {
-    for layout in Layout::ALL {
-        let image = Situation::load(layout, "rwh_v2_locks").image();
+    for image in images("rwh_v2_locks") {
         let open = stored(place_open_global(None, &image, NtTime(1), alive).unwrap());
         assert_eq!(place_open_global(Some(&open), &image, NtTime(2), alive), Ok(Edit::Keep));
-        let record = stored(entry_placed(None, &image, none(&image)).unwrap());
+        let record = placed_alone(&image);
         assert_eq!(entry_placed(Some(record), &image, none(&image)), Ok(Edit::Keep));
         let locks = stored(place_byte_range_locks(&[], &image, none(&image)));
         assert_eq!(place_byte_range_locks(&locks, &image, none(&image)), Edit::Keep);
@@ -104,10 +92,9 @@ fn placing_twice_is_placing_once() {
 
 #[test]
 fn live_record_under_the_same_id_is_never_overwritten() {
-    for layout in Layout::ALL {
-        let situation = Situation::load(layout, "rwh_v2_locks");
+    for situation in situations("rwh_v2_locks") {
         let image = situation.image();
-        let local = OpenGlobal::decode(layout, situation.value(Database::OpenGlobal)).unwrap();
+        let local = situation.open_global();
         let error = place_open_global(Some(&local), &image, NtTime(1), alive).unwrap_err();
         assert_eq!(error, EditError::Conflict { id: image.durable_file_id(), holder: local.holder() });
     }
@@ -115,10 +102,9 @@ fn live_record_under_the_same_id_is_never_overwritten() {
 
 #[test]
 fn disconnected_record_of_another_open_under_the_same_id_is_never_overwritten() {
-    for layout in Layout::ALL {
-        let situation = Situation::load(layout, "rwh_v2_locks");
+    for situation in situations("rwh_v2_locks") {
         let image = situation.image();
-        let mut local = OpenGlobal::decode(layout, situation.value(Database::OpenGlobal)).unwrap();
+        let mut local = situation.open_global();
         local.server_id = ServerId::DISCONNECTED;
         local.create_guid.0[0] ^= 1;
         let error = place_open_global(Some(&local), &image, NtTime(1), alive).unwrap_err();
@@ -131,9 +117,8 @@ fn renamed_file_is_opened_by_its_new_name() {
     for layout in Layout::ALL {
         let situation = Situation::load(layout, "rwh_v2_locks");
         let mut image = situation.image();
-        let mut record = locking(&situation);
-        let modes = share_modes_of(&mut record);
-        modes.data.as_mut().unwrap().base_name = Some("renamed.docx".to_owned());
+        let mut record = situation.locking();
+        share_modes_of(&mut record).data.as_mut().unwrap().base_name = Some("renamed.docx".to_owned());
         image.update_locking(Some(&record.encode(layout))).unwrap();
         let open = stored(place_open_global(None, &image, NtTime(1), alive).unwrap());
         assert_eq!(open.backend_cookie.unwrap().base_name, "renamed.docx");
@@ -142,9 +127,9 @@ fn renamed_file_is_opened_by_its_new_name() {
 
 #[test]
 fn orphans_of_one_file_share_its_records_and_leave_it_one_by_one() {
-    for layout in Layout::ALL {
-        let [one, other] = two_images(layout);
-        let record = stored(entry_placed(None, &one, none(&one)).unwrap());
+    for situation in situations("two_opens_one_lease") {
+        let [one, other] = situation.two_images();
+        let record = placed_alone(&one);
         let both = stored(entry_placed(Some(record.clone()), &other, none(&other)).unwrap());
         let entries = &both.share_modes().unwrap().entries;
         let ids: Vec<_> = entries.iter().map(|entry| entry.share_file_id).collect();
@@ -179,7 +164,7 @@ fn orphans_of_one_file_share_its_records_and_leave_it_one_by_one() {
 fn flags_are_summed_up_over_all_opens() {
     for layout in Layout::ALL {
         let image = Situation::load(layout, "rwh_v2_locks").image();
-        let local = locking(&Situation::load(layout, "batch_v2"));
+        let local = Situation::load(layout, "batch_v2").locking();
         let before = local.share_modes().unwrap().data.clone().unwrap();
         assert_eq!(before.flags & ShareModeData::SHARE_WRITE, 0);
         let placed = stored(entry_placed(Some(local), &image, none(&image)).unwrap());
@@ -197,7 +182,7 @@ fn flags_are_summed_up_over_all_opens() {
 fn entries_of_others_are_left_alone() {
     for layout in Layout::ALL {
         let image = Situation::load(layout, "rwh_v2_locks").image();
-        let local = locking(&Situation::load(layout, "batch_v2"));
+        let local = Situation::load(layout, "batch_v2").locking();
         let others = local.share_modes().unwrap().entries.clone();
         let placed = stored(entry_placed(Some(local), &image, none(&image)).unwrap());
         let removal = remove_entry(Some(placed), image.file(), none(&image)).unwrap();
@@ -208,8 +193,7 @@ fn entries_of_others_are_left_alone() {
 /// After a refused claim, smbd stores the open as disconnected, in a form that cannot be reclaimed.
 #[test]
 fn record_of_a_refused_claim_is_replaced() {
-    for layout in Layout::ALL {
-        let image = Situation::load(layout, "rwh_v2_locks").image();
+    for image in images("rwh_v2_locks") {
         let place = |local: Option<&OpenGlobal>| place_open_global(local, &image, NtTime(1), dead).unwrap();
         let placed = stored(place(None));
         let mut refused = placed.clone();
@@ -240,7 +224,7 @@ fn record_that_is_being_changed_is_not_touched() {
 fn record_that_is_watched_is_not_deleted() {
     for layout in Layout::ALL {
         let image = Situation::load(layout, "rwh_v2_locks").image();
-        let mut record = stored(entry_placed(None, &image, none(&image)).unwrap());
+        let mut record = placed_alone(&image);
         let watched = Situation::load(layout, "stores_of_a_lease_break");
         let watched =
             watched.values(Database::Locking).map(|value| LockingRecord::decode(layout, value).unwrap());
@@ -255,17 +239,17 @@ fn record_that_is_watched_is_not_deleted() {
 fn claimed_open_is_not_removed() {
     for layout in Layout::ALL {
         let situation = Situation::load(layout, "rwh_v2_locks_reclaimed");
-        let local = OpenGlobal::decode(layout, situation.value(Database::OpenGlobal)).unwrap();
+        let local = situation.open_global();
         assert_eq!(remove_open_global(Some(&local), alive), (Edit::Keep, Removed::Claimed));
         assert_eq!(remove_open_global(None, alive), (Edit::Keep, Removed::Absent));
         let situation = Situation::load(layout, "rwh_v2_locks_disconnected");
-        let local = OpenGlobal::decode(layout, situation.value(Database::OpenGlobal)).unwrap();
+        let local = situation.open_global();
         assert_eq!(remove_open_global(Some(&local), alive), (Edit::Delete, Removed::Removed));
 
         // Its entry and its locks belong to a process, so they are not found.
         let situation = Situation::load(layout, "rwh_v2_locks_reclaimed");
         let image = situation.image();
-        let record = locking(&situation);
+        let record = situation.locking();
         let removal = remove_entry(Some(record), image.file(), none(&image)).unwrap();
         assert_eq!(removal, EntryRemoval { edit: Edit::Keep, unused_leases: BTreeSet::new() });
         assert_eq!(remove_byte_range_locks(&situation.locks(&image), &[none(&image)]), Edit::Keep);
@@ -275,8 +259,7 @@ fn claimed_open_is_not_removed() {
 /// An existing lease may have been broken since. It is not changed.
 #[test]
 fn lease_of_this_node_is_not_overwritten() {
-    for layout in Layout::ALL {
-        let image = Situation::load(layout, "rwh_v2_locks").image();
+    for image in images("rwh_v2_locks") {
         let orphan = image.lease().unwrap();
         let mut local = orphan.clone();
         local.current_state = LeaseState(LeaseState::READ);
@@ -292,8 +275,7 @@ fn lease_of_this_node_is_not_overwritten() {
 #[test]
 fn lease_from_before_the_acknowledgement_is_replaced() {
     let rh = LeaseState(LeaseState::READ | LeaseState::HANDLE);
-    for layout in Layout::ALL {
-        let image = Situation::load(layout, "rwh_v2_locks").image();
+    for image in images("rwh_v2_locks") {
         let granted = image.lease().unwrap().clone();
         assert!(granted.current_state.has_write_caching());
         let mut breaking = LeaseRecord {
@@ -317,10 +299,9 @@ fn lease_from_before_the_acknowledgement_is_replaced() {
 /// A process of the surviving node itself has died with the open. Its remains are replaced, not duplicated.
 #[test]
 fn remains_of_a_dead_process_are_replaced() {
-    for layout in Layout::ALL {
-        let situation = Situation::load(layout, "rwh_v2_locks");
+    for situation in situations("rwh_v2_locks") {
         let image = situation.image();
-        let local = OpenGlobal::decode(layout, situation.value(Database::OpenGlobal)).unwrap();
+        let local = situation.open_global();
         let open = stored(place_open_global(Some(&local), &image, NtTime(1), dead).unwrap());
         assert_eq!(open.server_id, ServerId::DISCONNECTED);
 
@@ -329,7 +310,7 @@ fn remains_of_a_dead_process_are_replaced() {
         assert_eq!(traces, Traces::of_orphan(&image, Some(&local), dead));
         assert_eq!(traces, Traces::of_record(image.durable_file_id(), Some(&local)));
         assert_eq!(Traces::of_orphan(&image, None, alive), none(&image));
-        let record = stored(entry_placed(Some(locking(&situation)), &image, traces).unwrap());
+        let record = stored(entry_placed(Some(situation.locking()), &image, traces).unwrap());
         let entries = &record.share_modes().unwrap().entries;
         assert_eq!(entries.len(), 1);
         assert!(entries[0].is_disconnected(image.durable_file_id()));
@@ -338,7 +319,7 @@ fn remains_of_a_dead_process_are_replaced() {
         assert!(locks.iter().all(|lock| lock.server_id == ServerId::DISCONNECTED));
 
         assert_eq!(remove_open_global(Some(&local), dead), (Edit::Delete, Removed::Removed));
-        let removal = remove_entry(Some(locking(&situation)), image.file(), traces).unwrap();
+        let removal = remove_entry(Some(situation.locking()), image.file(), traces).unwrap();
         assert_eq!(removal, EntryRemoval { edit: Edit::Delete, unused_leases: lease_of(&image) });
         assert_eq!(remove_byte_range_locks(&situation.locks(&image), &[traces]), Edit::Delete);
     }
@@ -357,7 +338,7 @@ fn an_older_copy_of_the_share_modes_gets_the_write_time_that_the_client_has_set(
     share_modes_of(&mut older).entries.push(stale);
     // The copy has no write time at first, and then an earlier one.
     for set in [NtTime(5), NtTime(3)] {
-        let mut newer = locking(&situation);
+        let mut newer = situation.locking();
         share_modes_of(&mut newer).data.as_mut().unwrap().changed_write_time = set;
         image.update_locking(Some(&newer.encode(layout))).unwrap();
 

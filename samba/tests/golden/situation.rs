@@ -6,8 +6,11 @@ use std::path::PathBuf;
 
 use frame::{Database, RecordKey};
 use samba::placing::{Edit, EditError, Traces, place_entry};
-use samba::records::{BrlockEntry, LockingRecord, OpenGlobal, ShareModes, file_key};
+use samba::records::{
+    BrlockEntry, DeleteMark, LockingRecord, OpenGlobal, ShareModeEntry, ShareModes, file_key,
+};
 use samba::{CaptureResult, Layout, OpenImage};
+use statedb::{DurableFileId, LeaseKey};
 
 /// The edit that adds an orphan to the share modes of its file.
 pub(crate) fn entry_placed(
@@ -18,6 +21,39 @@ pub(crate) fn entry_placed(
     let mut record = local.unwrap_or_default();
     let is_changed = place_entry(&mut record, image, traces)?;
     Ok(if is_changed { Edit::Store(record) } else { Edit::Keep })
+}
+
+/// The share modes of an orphan's file with only the orphan.
+pub(crate) fn placed_alone(image: &OpenImage) -> LockingRecord {
+    stored(entry_placed(None, image, Traces::of_record(image.durable_file_id(), None)).unwrap())
+}
+
+/// The share modes of an orphan's file with only these entries.
+pub(crate) fn record_of(image: &OpenImage, entries: &[ShareModeEntry]) -> LockingRecord {
+    let mut record = placed_alone(image);
+    share_modes_of(&mut record).entries = entries.to_vec();
+    record
+}
+
+/// A mark for deletion of the name with this hash.
+pub(crate) fn delete_mark(name_hash: u32) -> DeleteMark {
+    DeleteMark {
+        name_hash,
+        parent_lease_key: LeaseKey([0; 16]),
+        open_persistent_id: DurableFileId(0),
+        has_nt_token: false,
+        has_unix_token: false,
+    }
+}
+
+/// The situation with this name, in each layout.
+pub(crate) fn situations(name: &str) -> Vec<Situation> {
+    Layout::ALL.map(|layout| Situation::load(layout, name)).into()
+}
+
+/// The image of its only durable open, in each layout.
+pub(crate) fn images(name: &str) -> Vec<OpenImage> {
+    situations(name).iter().map(Situation::image).collect()
 }
 
 /// The value that an edit stores.
@@ -78,6 +114,14 @@ impl Situation {
         value
     }
 
+    pub(crate) fn locking(&self) -> LockingRecord {
+        LockingRecord::decode(self.layout, self.value(Database::Locking)).unwrap()
+    }
+
+    pub(crate) fn open_global(&self) -> OpenGlobal {
+        OpenGlobal::decode(self.layout, self.value(Database::OpenGlobal)).unwrap()
+    }
+
     /// The durable opens, in no particular order.
     pub(crate) fn durable_opens(&self) -> Vec<OpenGlobal> {
         self.values(Database::OpenGlobal)
@@ -120,16 +164,17 @@ impl Situation {
         self.capture(&opens[0])
     }
 
-    /// All byte-range locks of the image's file.
-    pub(crate) fn locks(&self, image: &OpenImage) -> Vec<BrlockEntry> {
-        let value = self.of_file(Database::Brlock, image).unwrap_or_default();
-        BrlockEntry::decode_all(self.layout, &value).unwrap()
+    /// The images of the two durable opens.
+    pub(crate) fn two_images(&self) -> [OpenImage; 2] {
+        let images: Vec<_> = self.durable_opens().iter().map(|open| self.capture(open)).collect();
+        images.try_into().unwrap()
     }
 
-    /// The value of a record of the image's file.
-    pub(crate) fn of_file(&self, database: Database, image: &OpenImage) -> Option<Vec<u8>> {
-        let key = RecordKey { database, key: file_key(image.file()).to_vec() };
-        self.answers(std::slice::from_ref(&key)).remove(&key).flatten()
+    /// All byte-range locks of the image's file.
+    pub(crate) fn locks(&self, image: &OpenImage) -> Vec<BrlockEntry> {
+        let key = RecordKey { database: Database::Brlock, key: file_key(image.file()).to_vec() };
+        let value = self.answers(std::slice::from_ref(&key)).remove(&key).flatten().unwrap_or_default();
+        BrlockEntry::decode_all(self.layout, &value).unwrap()
     }
 }
 

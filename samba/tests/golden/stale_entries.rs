@@ -3,13 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use frame::Database;
 use samba::placing::{Edit, LiveHolders, Traces, has_contradicting_open, place_byte_range_locks};
 use samba::records::{BrlockEntry, LockingRecord, ServerId, ShareModeEntry, UnixMicros};
 use samba::{Layout, OpenImage};
 use statedb::{ByteRangeLock, ClientGuid, DurableFileId, LeaseKey};
 
-use crate::situation::{Situation, entry_placed, share_modes_of, stored};
+use crate::situation::{Situation, entry_placed, images, record_of, share_modes_of, situations, stored};
 
 const LIVING: ServerId = ServerId { pid: 4711, task_id: 0, vnn: 1, unique_id: 4711 };
 const DEAD: ServerId = ServerId { pid: 4712, task_id: 0, vnn: 2, unique_id: 4712 };
@@ -44,20 +43,13 @@ fn others(image: &OpenImage) -> [ShareModeEntry; 4] {
     ]
 }
 
-fn record_of(image: &OpenImage, entries: &[ShareModeEntry]) -> LockingRecord {
-    let mut record = stored(entry_placed(None, image, Traces::of_record(DurableFileId(0), None)).unwrap());
-    share_modes_of(&mut record).entries = entries.to_vec();
-    record
-}
-
 fn entries(record: &LockingRecord) -> Vec<ShareModeEntry> {
     record.share_modes().map_or_else(Vec::new, |share_modes| share_modes.entries.clone())
 }
 
 #[test]
 fn only_stale_entries_are_removed() {
-    for layout in Layout::ALL {
-        let image = Situation::load(layout, "rwh_v2_locks").image();
+    for image in images("rwh_v2_locks") {
         let all = others(&image);
         let removal = present().remove_stale_entries(Some(record_of(&image, &all)), image.file()).unwrap();
         assert_eq!(entries(&stored(removal.edit)), all[..2]);
@@ -97,10 +89,9 @@ fn only_stale_locks_are_removed() {
 /// other one an earlier process.
 #[test]
 fn orphan_is_found_in_older_records_than_its_own() {
-    for layout in Layout::ALL {
-        let situation = Situation::load(layout, "rwh_v2_locks");
+    for situation in situations("rwh_v2_locks") {
         let image = situation.image();
-        let locking = LockingRecord::decode(layout, situation.value(Database::Locking)).unwrap();
+        let locking = situation.locking();
         let older: Vec<_> =
             entries(&locking).into_iter().map(|entry| ShareModeEntry { server_id: DEAD, ..entry }).collect();
         let of_dead = |lock: &ByteRangeLock| BrlockEntry {
@@ -122,10 +113,9 @@ fn orphan_is_found_in_older_records_than_its_own() {
 /// The file was renamed after the older record was stored.
 #[test]
 fn name_of_an_orphans_file_is_taken_from_its_image() {
-    for layout in Layout::ALL {
-        let situation = Situation::load(layout, "rwh_v2_locks");
+    for situation in situations("rwh_v2_locks") {
         let image = situation.image();
-        let mut older = LockingRecord::decode(layout, situation.value(Database::Locking)).unwrap();
+        let mut older = situation.locking();
         let data = share_modes_of(&mut older).data.as_mut().unwrap();
         data.base_name = Some("older".to_owned());
         let epoch = data.unique_content_epoch;
@@ -139,8 +129,7 @@ fn name_of_an_orphans_file_is_taken_from_its_image() {
 
 #[test]
 fn stale_entries_contradict_no_orphan() {
-    for layout in Layout::ALL {
-        let image = Situation::load(layout, "rwh_v2_locks").image();
+    for image in images("rwh_v2_locks") {
         let all = others(&image);
         let traces = Traces::of_orphan(&image, None, is_alive);
         let is_contradicted = |entries: &[ShareModeEntry]| {
