@@ -33,7 +33,6 @@
 //! - Heartbeats do not prove that a node works, so they also carry its [`Stalls`]. A leader that commits
 //!   nothing steps down, and a node gives up its service lease if only its own commits are stalled.
 
-mod declarations;
 mod detector;
 mod heartbeats;
 mod interim;
@@ -46,7 +45,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use proto::pb::raft::v1 as pb;
@@ -59,7 +58,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
-use self::declarations::{Declarations, LeaseResponse};
+use self::detector::Detector;
 use self::interim::Interim;
 use self::listening::LISTEN_MAX;
 use self::table::{PeerState, StepAside, Table};
@@ -197,6 +196,23 @@ impl Drop for Liveness {
     }
 }
 
+/// The leader's response to the lease request of an SMB service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LeaseResponse {
+    /// The service may continue. `quorum_age` is the time since a quorum last followed the leader.
+    LeaseGranted {
+        quorum_age: Duration,
+        /// The length of the lease, counted from when the quorum last followed the leader.
+        lease: Duration,
+    },
+    /// The incarnation is not up: it was declared down or superseded.
+    Fenced,
+    /// The leader does not know all committed entries yet, or is declaring the incarnation down.
+    RetryLater,
+    /// This node does not lead.
+    NotLeader,
+}
+
 /// A lease request of another node's SMB service, which this node forwards to the leader.
 #[derive(Debug)]
 struct Forwarded {
@@ -211,7 +227,8 @@ struct Shared {
     identity: Identity,
     lease: Arc<ServiceLease>,
     table: Mutex<Table>,
-    declarations: Declarations,
+    /// The term in which this node leads, and the detector of that term.
+    detector: Mutex<Option<(u64, Detector)>>,
     interim: Mutex<Interim>,
     /// Set when Raft has loaded its stores. Until then this node neither votes nor follows a leader.
     raft: OnceLock<Weak<dyn Consensus>>,
@@ -264,7 +281,7 @@ impl Liveness {
             identity,
             lease,
             table: Mutex::new(table),
-            declarations: Declarations::default(),
+            detector: Mutex::new(None),
             interim: Mutex::new(interim),
             raft: OnceLock::new(),
             progress_at: AtomicU64::new(0),
@@ -478,7 +495,8 @@ impl Liveness {
             false => (owner.node, self.shared.interim().unendorsed_at(owner.node.0, now, timeouts)),
         };
         let as_of: BTreeMap<_, _> = up.iter().map(as_of).collect();
-        self.shared.declarations.overdue(leading, up, timeouts, |node| as_of[&node])
+        let mut detector = self.shared.detector(leading, timeouts);
+        detector.overdue(up, LeaseInstant::now(), timeouts.node_down_after(), |node| as_of[&node])
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
@@ -679,13 +697,23 @@ impl Shared {
             }
             table.quorum_followed_at(leading.term, now)
         };
-        match followed_at {
-            // A leader grants no lease until it has applied all entries of earlier leaders. These may contain
-            // a declaration, or new timeouts.
-            Some(followed_at) if leading.caught_up && self.identity.timeouts.are_agreed() => self
-                .declarations
-                .respond(&*raft, &leading, owner, now.since(followed_at), &self.identity.timeouts.now()),
-            _ => LeaseResponse::RetryLater,
+        // A leader grants no lease until it has applied all entries of earlier leaders. These may contain a
+        // declaration, or new timeouts.
+        let may_grant = leading.caught_up && self.identity.timeouts.are_agreed();
+        let Some(followed_at) = followed_at.filter(|_| may_grant) else { return LeaseResponse::RetryLater };
+        let (quorum_age, timeouts) = (now.since(followed_at), self.identity.timeouts.now());
+        let mut detector = self.detector(&leading, &timeouts);
+        let may_go_on = detector.heard(owner, LeaseInstant::now(), timeouts.node_down_after());
+        // `is_up` is read under the detector's lock, so no declaration can race with this grant. A
+        // declaration is only proposed after `overdue` has marked the incarnation.
+        match raft.is_up(owner) {
+            true if may_go_on => {
+                LeaseResponse::LeaseGranted { quorum_age, lease: timeouts.self_fence_after() }
+            }
+            true => LeaseResponse::RetryLater,
+            // Also sent if this leader has declared the service down itself. A service that never had a lease
+            // has no expiry to wait for, and needs this response.
+            false => LeaseResponse::Fenced,
         }
     }
 
@@ -805,6 +833,17 @@ impl Shared {
             table.voters = voters;
         }
         table
+    }
+
+    /// The failure detector of this leader. Each term has a new one.
+    fn detector(&self, leading: &Leading, timeouts: &Timeouts) -> MappedMutexGuard<'_, Detector> {
+        let new = || {
+            let elected_at = LeaseInstant::now() - leading.since.elapsed();
+            (leading.term, Detector::new(elected_at + timeouts.node_down_after_election()))
+        };
+        let mut known = self.detector.lock();
+        known.take_if(|(term, _)| *term != leading.term);
+        MutexGuard::map(known, |known| &mut known.get_or_insert_with(new).1)
     }
 
     /// The endorsements, with the newest endorsers.

@@ -13,9 +13,8 @@ use support::error_chain::chain;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{debug, info, warn};
 
-use super::declarations::LeaseResponse;
 use super::listening::OPEN_TIMEOUT;
-use super::{Forwarded, Shared};
+use super::{Forwarded, LeaseResponse, Shared};
 use crate::config::{NODE_DOWN_AFTER_MAX, NODES_MAX};
 use crate::generation::Entry;
 use crate::identity::RefusedSender;
