@@ -20,7 +20,6 @@
 //! ([`super::recovery`]).
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -54,7 +53,6 @@ pub(super) fn makes_persistent(command: &Command) -> bool {
 }
 
 /// Tracks which of the appended entries may be acknowledged.
-#[derive(Debug)]
 pub(super) struct Acknowledgements {
     /// Every entry before this index may be acknowledged.
     next: watch::Sender<u64>,
@@ -65,7 +63,7 @@ pub(super) struct Acknowledgements {
     pub(super) syncs: Pending,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct Waiting {
     /// Whether entries may be acknowledged before they are synced.
     is_early: bool,
@@ -80,7 +78,6 @@ struct Waiting {
 }
 
 /// An append that is not synced.
-#[derive(Debug)]
 struct Unsynced {
     number: u64,
     len: usize,
@@ -99,13 +96,6 @@ struct Append {
     is_synced: bool,
     /// Tells openraft that the entries may be acknowledged.
     callback: IOFlushed<TypeConfig>,
-}
-
-impl fmt::Debug for Append {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { number, next, .. } = self;
-        write!(f, "Append({number}, before {next})")
-    }
 }
 
 impl Acknowledgements {

@@ -56,7 +56,7 @@ impl LastPosition {
 }
 
 /// The log as openraft uses it.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(super) struct LogStorage {
     store: Arc<LogStore>,
     last: Arc<LastPosition>,

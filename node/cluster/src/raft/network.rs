@@ -302,7 +302,6 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
 }
 
 /// A connection of openraft to one peer. openraft has three for each peer: for entries, heartbeats and votes.
-#[derive(Debug)]
 pub(super) struct PeerConnection {
     target: u64,
     peers: Peers,

@@ -7,7 +7,6 @@
 //! machine.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -33,16 +32,6 @@ pub(super) enum ReplicationStream {
     Opening(JoinHandle<Result<OpenPeerStream, PeerStreamError>>),
     /// The peer stream is connected.
     Open(OpenPeerStream),
-}
-
-impl fmt::Debug for ReplicationStream {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Closed => "Closed",
-            Self::Opening(_) => "Opening",
-            Self::Open(_) => "Open",
-        })
-    }
 }
 
 /// An open peer stream.

@@ -78,12 +78,6 @@ pub struct RaftService<A> {
     handler: Arc<A>,
 }
 
-impl<A> fmt::Debug for RaftService<A> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RaftService").field("node", &self.node).finish_non_exhaustive()
-    }
-}
-
 impl<A: PeerRequestHandler> RaftService<A> {
     /// The service for peers, to be added to a gRPC server. `handler` gets the requests that do not concern
     /// Raft.
