@@ -259,9 +259,9 @@ impl RaftNode {
             first_limits: config.limits,
             status: state_machine.status(),
             log: weak_log,
-            last_position: log_storage.last(),
-            sync_times: log_storage.sync_times(),
-            acknowledgements: log_storage.acknowledgements(),
+            last_position: Arc::clone(&log_storage.last),
+            sync_times: Arc::clone(&log_storage.sync_times),
+            acknowledgements: Arc::clone(&log_storage.acknowledgements),
         };
         let openraft =
             start_openraft(&config, &identity, peers.clone(), log_storage, state_machine.clone()).await?;
@@ -377,7 +377,7 @@ impl Consensus for RaftNode {
     }
 
     fn last_position(&self) -> Option<Position> {
-        self.storage.last_position.get()
+        *self.storage.last_position.lock()
     }
 
     fn sync_time(&self) -> Duration {

@@ -40,34 +40,20 @@ use crate::os::{self, LogStore};
 /// with one more entry of the largest size, plus the framing.
 const REPLICATE_LEN_MAX: usize = 1024 * 1024;
 
-/// The position of the newest entry, for threads that must not wait for the log.
-#[derive(Debug)]
-pub(super) struct LastPosition(Mutex<Option<Position>>);
-
-impl LastPosition {
-    /// `None` if the log is empty.
-    pub(super) fn get(&self) -> Option<Position> {
-        *self.0.lock()
-    }
-
-    fn set(&self, last: Option<Position>) {
-        *self.0.lock() = last;
-    }
-}
-
 /// The log as openraft uses it.
 #[derive(Clone)]
 pub(super) struct LogStorage {
     store: Arc<LogStore>,
-    last: Arc<LastPosition>,
+    /// The position of the newest entry, for threads that must not wait for the log.
+    pub(super) last: Arc<Mutex<Option<Position>>>,
     recent: Arc<Mutex<Recent>>,
-    sync_times: Arc<SyncTimes>,
+    pub(super) sync_times: Arc<SyncTimes>,
     /// Its checkpoint must cover an entry before the log purges it.
     applied: StateMachine,
     election: Arc<ElectionStore>,
     /// The newest changes, in memory. `None` if entries always wait for the disk.
     tail: Option<Arc<Tail>>,
-    acknowledgements: Arc<Acknowledgements>,
+    pub(super) acknowledgements: Arc<Acknowledgements>,
 }
 
 impl LogStorage {
@@ -85,39 +71,15 @@ impl LogStorage {
         store.sync(Box::new(move |result| drop(done.send(result))))?;
         synced.await.expect("the store calls every callback")?;
         let acknowledgements = Arc::new(Acknowledgements::new(next_index(last), tail.is_some()));
-        let last = Arc::new(LastPosition(Mutex::new(last)));
+        let last = Arc::new(Mutex::new(last));
         let (recent, sync_times, tail) = (Arc::default(), Arc::default(), tail.map(Arc::new));
         Ok(Self { store, last, recent, sync_times, applied, election, tail, acknowledgements })
-    }
-
-    /// The position of the newest entry.
-    pub(super) fn last(&self) -> Arc<LastPosition> {
-        Arc::clone(&self.last)
-    }
-
-    /// How long syncs of the log take.
-    pub(super) fn sync_times(&self) -> Arc<SyncTimes> {
-        Arc::clone(&self.sync_times)
-    }
-
-    /// Which entries may be acknowledged.
-    pub(super) fn acknowledgements(&self) -> Arc<Acknowledgements> {
-        Arc::clone(&self.acknowledgements)
     }
 
     /// Blocks the log's sync thread until the sender of `released` is dropped.
     #[cfg(test)]
     pub(super) fn hold_syncs(&self, released: std::sync::mpsc::Receiver<()>) {
         self.store.sync(Box::new(move |_| _ = released.recv())).expect("the store works");
-    }
-
-    /// Writes to the election store, on a thread that may block.
-    async fn write_election(
-        &self,
-        write: impl FnOnce(&ElectionStore) -> Result<(), StoreError> + Send + 'static,
-    ) -> io::Result<()> {
-        let election = Arc::clone(&self.election);
-        os::run_blocking(move || write(&election)).await.map_err(|error| self.failed(error))
     }
 
     fn read(&self, range: impl RangeBounds<u64>, payload_len_max: usize) -> io::Result<Vec<Entry>> {
@@ -243,7 +205,8 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
             committed: vote.committed,
             voted_for: vote.leader_id.voted_for,
         };
-        self.write_election(move |election| election.save_vote(vote)).await?;
+        let election = Arc::clone(&self.election);
+        os::run_blocking(move || election.save_vote(vote)).await.map_err(|error| self.failed(error))?;
         let stores = self.applied.status();
         let on_synced: OnSynced = Box::new(move |result| {
             // Raft gets the error with its next write.
@@ -290,7 +253,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         let may_be_early = kept.is_some() && self.may_be_early(&entries);
         let len = stored.iter().map(|entry| entry.payload.len()).sum();
         let (append, waits_for_disk) = self.acknowledgements.append(next, len, may_be_early, callback);
-        let (stores, acknowledgements) = (self.applied.status(), self.acknowledgements());
+        let (stores, acknowledgements) = (self.applied.status(), Arc::clone(&self.acknowledgements));
         let (tail, sync_times, appended_at) =
             (self.tail.clone(), Arc::clone(&self.sync_times), Instant::now());
         let on_synced: OnSynced = Box::new(move |result| {
@@ -314,7 +277,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
             false => self.store.append_unawaited(stored, on_synced),
         };
         written.map_err(|error| self.failed(error))?;
-        self.last.set(last);
+        *self.last.lock() = last;
         self.recent.lock().append(entries);
         self.acknowledgements.written();
         Ok(())
@@ -335,7 +298,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         let next = next_index(keep);
         self.keep([Change::Truncate { from: next }]);
         self.synced(|store, on_synced| store.truncate_after(keep, on_synced)).await?;
-        self.last.set(keep);
+        *self.last.lock() = keep;
         self.acknowledgements.truncated(next);
         Ok(())
     }
@@ -350,7 +313,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         // Do not wait for the sync. If a crash undoes the purge, the log only has extra entries.
         self.store.purge(position(&upto), Box::new(drop)).map_err(|error| self.failed(error))?;
         // After a snapshot is installed, the purge may remove all entries and so move the last position.
-        self.last.set(self.store.state().map_err(|error| self.failed(error))?.last);
+        *self.last.lock() = self.store.state().map_err(|error| self.failed(error))?.last;
         Ok(())
     }
 }

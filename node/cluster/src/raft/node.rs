@@ -17,6 +17,7 @@ use proto::convert::required;
 use proto::pb::raft::v1 as pb;
 use statedb::store::StoreError;
 use statedb::store::election::Start;
+use statedb::store::log::Position;
 use statedb::{Limits, LogId, NodeId, State, Timestamp};
 use support::pending::Pending;
 use tokio::sync::{oneshot, watch};
@@ -25,7 +26,6 @@ use tokio_util::sync::CancellationToken;
 use super::acknowledge::Acknowledgements;
 use super::bounds::Known;
 use super::clock::LeaderClock;
-use super::log_storage::LastPosition;
 use super::network::Peers;
 use super::peer_client::PeerClient;
 use super::state_machine::{AppliedState, Raft};
@@ -112,7 +112,7 @@ pub struct Storage {
     pub(super) first_limits: Limits,
     pub(super) status: Arc<store_status::StoreStatus>,
     pub(super) log: Weak<LogStore>,
-    pub(super) last_position: Arc<LastPosition>,
+    pub(super) last_position: Arc<Mutex<Option<Position>>>,
     pub(super) sync_times: Arc<SyncTimes>,
     pub(super) acknowledgements: Arc<Acknowledgements>,
 }

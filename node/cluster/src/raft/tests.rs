@@ -758,7 +758,8 @@ async fn a_vote_does_not_wait_for_the_disk_and_an_entry_does() {
 
     let dir = tempfile::tempdir().expect("a directory");
     let (mut log_storage, _state_machine) = open_stores(dir.path()).await;
-    let (on_disk, (release, released)) = (log_storage.acknowledgements(), std::sync::mpsc::channel::<()>());
+    let (on_disk, (release, released)) =
+        (Arc::clone(&log_storage.acknowledgements), std::sync::mpsc::channel::<()>());
     log_storage.hold_syncs(released);
     let entry =
         types::Entry { log_id: convert::log_id(LogId { term: 1, index: 0 }), payload: types::Payload::Blank };
@@ -791,7 +792,7 @@ async fn persistent_handles_and_incarnations_are_synced_before_they_are_acknowle
     for (command, is_early) in [(durable, true), (persistent, false), (register(1), false)] {
         let dir = tempfile::tempdir().expect("a directory");
         let (mut log_storage, _state_machine) = open_stores(dir.path()).await;
-        let acknowledgements = log_storage.acknowledgements();
+        let acknowledgements = Arc::clone(&log_storage.acknowledgements);
         acknowledgements.set_early(true);
         let (_release, released) = std::sync::mpsc::channel::<()>();
         log_storage.hold_syncs(released);
