@@ -6,7 +6,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::sync::{Arc, PoisonError, RwLock, TryLockError};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, TryLockError};
 use std::time::{Duration, Instant};
 
 use futures::{Stream, StreamExt};
@@ -163,7 +164,7 @@ pub enum LoadError {
     #[error("the stored state in {path} cannot be decoded; was it written by a newer release?")]
     Record {
         /// The directory.
-        path: std::path::PathBuf,
+        path: PathBuf,
         /// What could not be decoded.
         source: WireError,
     },
@@ -171,7 +172,7 @@ pub enum LoadError {
     #[error("the stored state in {path} is incomplete")]
     State {
         /// The directory.
-        path: std::path::PathBuf,
+        path: PathBuf,
         /// Why.
         source: statedb::SnapshotError,
     },
@@ -183,27 +184,31 @@ pub enum LoadError {
     )]
     Gap {
         /// The directory.
-        path: std::path::PathBuf,
+        path: PathBuf,
         /// The first entry of the log.
         log_begins: u64,
     },
 }
 
 impl AppliedState {
-    pub(super) fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+    fn machine(&self) -> RwLockReadGuard<'_, Machine> {
         // Ignore poisoning: a panic while applying also stops Raft, and until then the state stays readable.
-        read(&self.machine.read().unwrap_or_else(PoisonError::into_inner).state)
+        self.machine.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        read(&self.machine().state)
     }
 
     /// A copy of the history, as far as this node has applied the log.
     #[must_use]
     pub fn history(&self) -> ReplicatedHistory {
-        self.machine.read().unwrap_or_else(PoisonError::into_inner).history.clone()
+        self.machine().history.clone()
     }
 
     /// The newest applied cluster time, and when this node reached it.
     pub(super) fn newest_time(&self) -> AppliedTime {
-        let machine = self.machine.read().unwrap_or_else(PoisonError::into_inner);
+        let machine = self.machine();
         AppliedTime {
             time: machine.state.now(),
             since: machine.time_since,
@@ -215,7 +220,7 @@ impl AppliedState {
     /// `None` if no sync is needed. Entries that are not applied here yet count as revocations. With a
     /// `file`, the revocations of other files are ignored.
     pub(super) fn unsynced_revocation(&self, index: u64, file: Option<statedb::FileKey>) -> Option<u64> {
-        let machine = self.machine.read().unwrap_or_else(PoisonError::into_inner);
+        let machine = self.machine();
         let unsynced = &machine.unsynced_revocations;
         let newest = match file {
             Some(file) => unsynced.get(&Some(file.inode)).or(unsynced.get(&None)),
@@ -238,10 +243,6 @@ impl AppliedState {
     /// Whether an incarnation is up.
     pub(super) fn is_up(&self, owner: Owner) -> bool {
         self.up.lock().get(&owner.node) == Some(&owner.incarnation)
-    }
-
-    fn set_up(&self, up: BTreeMap<NodeId, Incarnation>) {
-        *self.up.lock() = up;
     }
 
     pub(super) fn watch(&self) -> watch::Receiver<Option<statedb::LogId>> {
@@ -274,7 +275,7 @@ impl AppliedState {
     /// for times before an outage.
     #[must_use]
     pub fn unix_origin_ms(&self) -> u64 {
-        self.machine.read().unwrap_or_else(PoisonError::into_inner).unix_origin_ms
+        self.machine().unix_origin_ms
     }
 
     fn publish(&self, applied: Option<statedb::LogId>, change: StateChange) {
@@ -312,7 +313,7 @@ impl StateMachine {
         let log_begins = log.purged.map_or(0, |purged| purged.index + 1);
         let path = store.dir().to_owned();
         let machine = match store.load()? {
-            Some(applied) => Machine::decode(applied, limits).map_err(|error| error.at(path.clone()))?,
+            Some(applied) => Machine::decode(applied, limits, &path)?,
             None => {
                 Machine::new(State::new(limits), ReplicatedHistory::default(), StoredMembership::default())
             }
@@ -352,7 +353,7 @@ impl StateMachine {
 
     /// Writes a checkpoint if the last one has other settings. A node needs them before it replays its log.
     pub(super) async fn store_settings(&self) -> io::Result<()> {
-        let index = self.shared.machine.read().unwrap_or_else(PoisonError::into_inner).settings_index;
+        let index = self.shared.machine().settings_index;
         let Some(index) = index else { return Ok(()) };
         self.store_through(index).await
     }
@@ -412,7 +413,7 @@ impl StateMachine {
             (machine.state.applied(), changes, machine.unix_origin_ms, machine.up())
         };
         let Effects { entries, events, own_responses } = effects;
-        self.shared.set_up(up);
+        *self.shared.up.lock() = up;
         self.checkpoints.status.check()?;
         let are_new = applied.map(|applied| applied.index) > self.shared.replays_through;
         if are_new {
@@ -498,14 +499,6 @@ impl StateMachine {
         effects.events.extend(events);
         outcome
     }
-
-    fn snapshot(&self) -> SnapshotOf<TypeConfig, SnapshotState> {
-        let machine = self.shared.machine.read().unwrap_or_else(PoisonError::into_inner);
-        SnapshotOf::<TypeConfig, _> {
-            meta: machine.snapshot_meta(),
-            snapshot: SnapshotState::Copy(Box::new(machine.state.snapshot()), machine.history.clone()),
-        }
-    }
 }
 
 /// The SMB service that loses its clients according to this event, if any.
@@ -567,8 +560,9 @@ impl Machine {
         }
     }
 
-    fn decode(applied: Applied, limits: Limits) -> Result<Self, DecodeError> {
-        let meta: pb::AppliedMeta = decode_stored("AppliedMeta", &applied.meta)?;
+    fn decode(applied: Applied, limits: Limits, path: &Path) -> Result<Self, LoadError> {
+        let undecodable = |source: WireError| LoadError::Record { path: path.to_owned(), source };
+        let meta: pb::AppliedMeta = decode_stored("AppliedMeta", &applied.meta).map_err(undecodable)?;
         let state_meta = Record::Meta {
             applied: meta.applied.map(Into::into),
             now: statedb::Timestamp(meta.now_ms),
@@ -582,11 +576,13 @@ impl Machine {
                 history.restore(pb::HistoryRecord::decode(stored.value.as_slice()).unwrap_or_default());
                 continue;
             }
-            records.push(proto::convert::decode::<pb::Record, _>("Record", &stored.value)?);
+            let record = proto::convert::decode::<pb::Record, Record>("Record", &stored.value);
+            records.push(record.map_err(undecodable)?);
         }
-        let membership = required("AppliedMeta", "membership", meta.membership)?;
-        let state = State::from_records(limits, records)?;
-        let membership = convert::stored_membership_from_pb(membership)?;
+        let membership = required("AppliedMeta", "membership", meta.membership).map_err(undecodable)?;
+        let state = State::from_records(limits, records)
+            .map_err(|source| LoadError::State { path: path.to_owned(), source })?;
+        let membership = convert::stored_membership_from_pb(membership).map_err(undecodable)?;
         Ok(Self { unix_origin_ms: meta.unix_origin_ms, ..Self::new(state, history, membership) })
     }
 
@@ -620,7 +616,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = Self;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        let machine = self.shared.machine.read().unwrap_or_else(PoisonError::into_inner);
+        let machine = self.shared.machine();
         Ok((machine.state.applied().map(convert::log_id), machine.membership.clone()))
     }
 
@@ -665,16 +661,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let machine = Machine::new(*state, history, meta.last_membership.clone());
         // The turn lasts until the state is replaced: no checkpoint of the old state may follow this one.
         let turn = self.checkpoints.write(|| Some(machine.checkpoint())).await?;
-        machine
-            .state
-            .settings()
-            .into_iter()
-            .for_each(|settings| self.shared.identity.timeouts.adopt(settings));
+        if let Some(settings) = machine.state.settings() {
+            self.shared.identity.timeouts.adopt(settings);
+        }
         let (up, before) = {
             let mut shared = self.shared.machine.write().unwrap_or_else(PoisonError::into_inner);
             (machine.up(), std::mem::replace(&mut *shared, machine))
         };
-        self.shared.set_up(up);
+        *self.shared.up.lock() = up;
         drop(turn);
         // Drop the old state on a blocking thread, because freeing many opens is slow.
         drop(os::spawn_blocking(move || drop(before)));
@@ -684,8 +678,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotState>>> {
-        let snapshot = self.snapshot();
-        Ok(snapshot.meta.last_log_id.is_some().then_some(snapshot))
+        let machine = self.shared.machine();
+        Ok(machine.state.applied().map(|_| SnapshotOf::<TypeConfig, _> {
+            meta: machine.snapshot_meta(),
+            snapshot: SnapshotState::Copy(Box::new(machine.state.snapshot()), machine.history.clone()),
+        }))
     }
 }
 
@@ -695,23 +692,7 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     /// Builds a snapshot without data, which only tells openraft how far it may purge the log. The log
     /// storage writes a checkpoint before it purges entries.
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotState>> {
-        let meta = self.shared.machine.read().unwrap_or_else(PoisonError::into_inner).snapshot_meta();
+        let meta = self.shared.machine().snapshot_meta();
         Ok(SnapshotOf::<TypeConfig, _> { meta, snapshot: SnapshotState::Applied })
-    }
-}
-
-/// A [`LoadError`] that does not know the directory yet.
-#[derive(derive_more::From)]
-enum DecodeError {
-    Record(WireError),
-    State(statedb::SnapshotError),
-}
-
-impl DecodeError {
-    fn at(self, path: std::path::PathBuf) -> LoadError {
-        match self {
-            Self::Record(source) => LoadError::Record { path, source },
-            Self::State(source) => LoadError::State { path, source },
-        }
     }
 }
