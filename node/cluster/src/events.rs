@@ -90,30 +90,23 @@ impl EventRing {
     }
 
     /// Adds events in order. The state that they describe must already be readable. `unix_origin_ms` is the
-    /// time of day at cluster time 0.
+    /// time of day at cluster time 0. `are_new` is false for entries that are replayed after a restart.
+    /// Anomalies among these are not reported a second time.
     ///
     /// # Panics
     ///
     /// If the numbers of the events have a gap. A replica that numbers events differently from its peers must
     /// not report them.
-    pub fn push(&self, events: Vec<Event>, unix_origin_ms: u64) {
-        self.kept.lock().troubles.note_all(&events);
-        self.replay(events, unix_origin_ms);
-    }
-
-    /// Adds the events of entries that are replayed after a restart. Anomalies among them are not reported a
-    /// second time.
-    ///
-    /// # Panics
-    ///
-    /// As [`Self::push`].
-    pub fn replay(&self, events: Vec<Event>, unix_origin_ms: u64) {
+    pub fn push(&self, events: Vec<Event>, unix_origin_ms: u64, are_new: bool) {
         if events.is_empty() {
             return;
         }
         let mut kept = self.kept.lock();
         for event in events {
             assert_eq!(event.sequence, kept.next(), "events follow each other");
+            if are_new {
+                kept.troubles.note(&event);
+            }
             kept.bytes += bytes(&event);
             let unix_ms = unix_origin_ms + event.at.0;
             kept.events.push_back(Arc::new(DatedEvent { event, unix_ms }));
@@ -185,10 +178,6 @@ impl Kept {
 }
 
 impl AnomalyCounts {
-    fn note_all(&mut self, events: &[Event]) {
-        events.iter().for_each(|event| self.note(event));
-    }
-
     /// Counts an event that should never happen, and logs it.
     fn note(&mut self, event: &Event) {
         match event.kind {
@@ -262,9 +251,6 @@ mod tests {
 
     use super::*;
 
-    /// A wait that takes this long counts as a hang.
-    const TIMEOUT: Duration = Duration::from_secs(30);
-
     fn event(sequence: u64) -> Event {
         let kind = EventKind::OpenClosed { open: DurableFileId(sequence), reason: CloseReason::Expired };
         Event { sequence, to: None, kind, at: Timestamp(sequence), subject: None }
@@ -278,22 +264,18 @@ mod tests {
         Arc::new(EventRing::new(next))
     }
 
-    fn numbers(events: &[Arc<DatedEvent>]) -> Vec<u64> {
-        events.iter().map(|dated| dated.event.sequence).collect()
-    }
-
     async fn read(subscription: &mut Subscription) -> Result<Vec<u64>, Missed> {
-        let read = timeout(TIMEOUT, subscription.read()).await.expect("it does not hang");
-        read.map(|events| numbers(&events))
+        let read = timeout(wait::LIMIT, subscription.read()).await.expect("it does not hang");
+        read.map(|events| events.iter().map(|dated| dated.event.sequence).collect())
     }
 
     #[tokio::test]
     async fn a_listener_reads_each_event_from_its_position_once() {
         let ring = ring(100);
-        ring.push(events(100..103), 0);
+        ring.push(events(100..103), 0, true);
         let mut subscription = ring.subscribe(101);
         assert_eq!(read(&mut subscription).await, Ok(vec![101, 102]));
-        ring.push(events(103..104), 0);
+        ring.push(events(103..104), 0, true);
         assert_eq!(read(&mut subscription).await, Ok(vec![103]));
         assert_eq!(subscription.position, 104);
     }
@@ -304,10 +286,10 @@ mod tests {
         let mut subscription = ring.subscribe(2);
         let reading = tokio::spawn(async move { read(&mut subscription).await });
         // Events before its position do not end the wait.
-        ring.push(events(0..2), 0);
+        ring.push(events(0..2), 0, true);
         tokio::task::yield_now().await;
         assert!(!reading.is_finished());
-        ring.push(events(2..4), 0);
+        ring.push(events(2..4), 0, true);
         assert_eq!(reading.await.expect("it does not panic"), Ok(vec![2, 3]));
     }
 
@@ -316,7 +298,7 @@ mod tests {
         let ring = ring(0);
         let mut subscription = ring.subscribe(0);
         assert!(timeout(Duration::from_millis(1), subscription.read()).await.is_err());
-        ring.push(events(0..1), 0);
+        ring.push(events(0..1), 0, true);
         assert_eq!(read(&mut subscription).await, Ok(vec![0]));
     }
 
@@ -324,7 +306,7 @@ mod tests {
     async fn the_oldest_events_are_dropped_and_a_late_listener_gets_an_error() {
         let ring = ring(0);
         let all = EVENTS_MAX as u64 + 10;
-        ring.push(events(0..all), 0);
+        ring.push(events(0..all), 0, true);
         let mut late = ring.subscribe(9);
         assert_eq!(read(&mut late).await, Err(Missed { first: 10 }));
         assert_eq!(late.position, 9, "its position does not change");
@@ -349,7 +331,7 @@ mod tests {
             Event { sequence, to: None, kind, at: Timestamp(0), subject: None }
         };
         let all = 2 * (EVENT_BYTES_MAX / path.len()) as u64;
-        ring.push((0..all).map(delete).collect(), 0);
+        ring.push((0..all).map(delete).collect(), 0, true);
         let kept = ring.kept.lock();
         assert!(kept.bytes <= EVENT_BYTES_MAX && kept.first > 0);
         assert_eq!(
@@ -361,7 +343,7 @@ mod tests {
     #[tokio::test]
     async fn after_a_snapshot_only_listeners_behind_it_get_an_error() {
         let ring = ring(0);
-        ring.push(events(0..5), 0);
+        ring.push(events(0..5), 0, true);
         let (mut behind, mut ahead) = (ring.subscribe(3), ring.subscribe(20));
         let waiting = tokio::spawn({
             let mut subscription = ring.subscribe(5);
@@ -371,7 +353,7 @@ mod tests {
         ring.restart(20);
         assert_eq!(read(&mut behind).await, Err(Missed { first: 20 }));
         assert_eq!(waiting.await.expect("it does not panic"), Err(Missed { first: 20 }), "it is woken");
-        ring.push(events(20..21), 0);
+        ring.push(events(20..21), 0, true);
         assert_eq!(read(&mut ahead).await, Ok(vec![20]), "it has read the earlier events at another node");
     }
 
@@ -386,7 +368,7 @@ mod tests {
             EventKind::Contradiction { open, with },
         ];
         let event = |(sequence, kind)| Event { sequence, to: None, kind, at: Timestamp(0), subject: None };
-        ring.push((0..).zip(kinds).map(event).collect(), 0);
+        ring.push((0..).zip(kinds).map(event).collect(), 0, true);
         assert_eq!(ring.troubles(), AnomalyCounts { conflicts_refused: 1, contradictions: 2 });
     }
 }

@@ -416,11 +416,7 @@ impl StateMachine {
         *self.shared.up.lock() = up;
         self.checkpoints.status.check()?;
         let are_new = applied.map(|applied| applied.index) > self.shared.replays_through;
-        if are_new {
-            self.shared.events.push(events, unix_origin_ms);
-        } else {
-            self.shared.events.replay(events, unix_origin_ms);
-        }
+        self.shared.events.push(events, unix_origin_ms, are_new);
         self.shared.observers.iter().for_each(|observer| observer.applied(&entries, are_new));
         self.shared.publish(applied, StateChange::Applied { upto: applied, entries, changes });
         responses.into_iter().for_each(|(responder, outcome)| responder.send(outcome));
