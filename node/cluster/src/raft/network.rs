@@ -323,25 +323,6 @@ impl PeerConnection {
     async fn takes_entries(&self) -> bool {
         self.peers.open::<pb::AppendResponse>(self.target, pb::PeerStream::Entries).await.is_ok()
     }
-
-    fn vote_request(peer: &Peer, rpc: &VoteRequest<TypeConfig>) -> pb::VoteRequest {
-        pb::VoteRequest {
-            envelope: Some(peer.envelope),
-            vote: Some(convert::vote_to_pb(&rpc.vote)),
-            last_log_id: rpc.last_log_id.as_ref().map(convert::log_id_to_pb),
-        }
-    }
-
-    /// Decodes the response to a request for the vote `asked`.
-    fn vote_response(
-        asked: &Vote,
-        response: pb::VoteResponse,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let vote = convert::vote_from_pb("VoteResponse", response.vote, &Known::from(asked))
-            .map_err(|error| invalid_response(&error))?;
-        let last_log_id = response.last_log_id.map(convert::log_id_from_pb);
-        Ok(VoteResponse::new(vote, last_log_id, response.granted))
-    }
 }
 
 /// Records whether an attempt has reached a peer, and logs if the peer's reachability has changed.
@@ -380,14 +361,6 @@ fn failed(status: &Status) -> RPCError<TypeConfig> {
 /// The error for a peer stream that has failed. After `Unreachable`, openraft waits before it retries.
 fn peer_stream_failed(error: &PeerStreamError) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::new(error))
-}
-
-/// Applies openraft's timeout to an RPC.
-async fn bounded<T>(
-    option: &RPCOption,
-    rpc: impl Future<Output = Result<T, Status>>,
-) -> Result<T, RPCError<TypeConfig>> {
-    within(option.soft_ttl(), rpc).await.map_err(|status| failed(&status))
 }
 
 /// Applies a timeout to an RPC.
@@ -476,8 +449,16 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             let why = "this node must not campaign before the leader lease expires";
             return Err(RPCError::Unreachable(Unreachable::from_string(why)));
         }
-        let request = Self::vote_request(&peer, &rpc);
-        Self::vote_response(&rpc.vote, bounded(&option, peer.client.vote(request)).await?.into_inner())
+        let request = pb::VoteRequest {
+            envelope: Some(peer.envelope),
+            vote: Some(convert::vote_to_pb(&rpc.vote)),
+            last_log_id: rpc.last_log_id.as_ref().map(convert::log_id_to_pb),
+        };
+        let response = within(option.soft_ttl(), peer.client.vote(request)).await;
+        let response = response.map_err(|status| failed(&status))?.into_inner();
+        let vote = convert::vote_from_pb("VoteResponse", response.vote, &Known::from(&rpc.vote))
+            .map_err(|error| invalid_response(&error))?;
+        Ok(VoteResponse::new(vote, response.last_log_id.map(convert::log_id_from_pb), response.granted))
     }
 
     async fn full_snapshot(

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use openraft::raft::{VoteRequest, VoteResponse};
+use openraft::raft::VoteResponse;
 use proto::WireError;
 use proto::convert::required;
 use proto::pb::ops::v1::{ChangeNodesResponse, NodeReport};
@@ -87,23 +87,15 @@ impl<A: PeerRequestHandler> RaftService<A> {
             .max_encoding_message_size(MESSAGE_LEN_MAX)
     }
 
-    fn check(&self, caller: &Caller, envelope: Option<pb::Envelope>) -> Result<u64, Status> {
-        Ok(self.node.check(caller, envelope)?)
-    }
-
-    fn vote_request(&self, request: Request<pb::VoteRequest>) -> Result<VoteRequest<TypeConfig>, Status> {
+    /// The sender of a request, and its message. Fails unless the `envelope` in the message is that of a
+    /// peer.
+    fn admit<T>(
+        &self,
+        request: Request<T>,
+        envelope: impl FnOnce(&T) -> Option<pb::Envelope>,
+    ) -> Result<(u64, T), Status> {
         let (caller, request) = of(request)?;
-        let from = self.check(&caller, request.envelope)?;
-        let known = Known::from(&self.node.watched.vote());
-        let vote = convert::vote_of_sender("VoteRequest", request.vote, from, &known).map_err(invalid)?;
-        let last_log_id = request.last_log_id.map(convert::log_id_from_pb);
-        Ok(vote_request(vote, last_log_id))
-    }
-
-    /// The response of a node that must not vote. It refuses, and does not change its own vote.
-    fn abstention(&self) -> pb::VoteResponse {
-        let vote = self.node.watched.vote();
-        pb::VoteResponse { vote: Some(convert::vote_to_pb(&vote)), granted: false, last_log_id: None }
+        Ok((self.node.check(&caller, envelope(&request))?, request))
     }
 }
 
@@ -133,25 +125,26 @@ fn stopped(error: impl fmt::Display) -> Status {
     Status::unavailable(format!("the node is stopping: {error}"))
 }
 
-fn vote_response(response: &VoteResponse<TypeConfig>) -> pb::VoteResponse {
-    pb::VoteResponse {
-        vote: Some(convert::vote_to_pb(&response.vote)),
-        granted: response.vote_granted,
-        last_log_id: response.last_log_id.as_ref().map(convert::log_id_to_pb),
-    }
-}
-
 #[tonic::async_trait]
 impl<A: PeerRequestHandler> Raft for RaftService<A> {
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteResponse>, Status> {
-        let request = self.vote_request(request)?;
-        let last = request.last_log_id.as_ref().map(log_storage::position);
-        let may_elect = self.node.votes() && recovery::may_elect(&self.node, last);
-        if !may_elect || !self.node.liveness.may_vote(request.vote.leader_id.term) {
-            return Ok(Response::new(self.abstention()));
-        }
-        let response = self.node.openraft.vote(request).await.map_err(stopped)?;
-        Ok(Response::new(vote_response(&response)))
+        let (from, request) = self.admit(request, |it| it.envelope)?;
+        let known = Known::from(&self.node.watched.vote());
+        let vote = convert::vote_of_sender("VoteRequest", request.vote, from, &known).map_err(invalid)?;
+        let last = request.last_log_id.map(convert::log_id_from_pb);
+        let may_elect =
+            self.node.votes() && recovery::may_elect(&self.node, last.as_ref().map(log_storage::position));
+        let response = if may_elect && self.node.liveness.may_vote(vote.leader_id.term) {
+            self.node.openraft.vote(vote_request(vote, last)).await.map_err(stopped)?
+        } else {
+            // A node that must not vote refuses, and does not change its own vote.
+            VoteResponse::<TypeConfig>::new(self.node.watched.vote(), None, false)
+        };
+        Ok(Response::new(pb::VoteResponse {
+            vote: Some(convert::vote_to_pb(&response.vote)),
+            granted: response.vote_granted,
+            last_log_id: response.last_log_id.as_ref().map(convert::log_id_to_pb),
+        }))
     }
 
     async fn install_snapshot(
@@ -171,8 +164,7 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
         &self,
         request: Request<pb::SettledRequest>,
     ) -> Result<Response<pb::SettledResponse>, Status> {
-        let (caller, request) = of(request)?;
-        self.check(&caller, request.envelope)?;
+        let (_, request) = self.admit(request, |it| it.envelope)?;
         let open = DurableFileId(request.durable_file_id);
         let is_settled = self.handler.is_settled(open, request.applied).await;
         Ok(Response::new(pb::SettledResponse { is_settled }))
@@ -182,8 +174,7 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
         &self,
         request: Request<pb::ReportRequest>,
     ) -> Result<Response<pb::ReportResponse>, Status> {
-        let (caller, request) = of(request)?;
-        self.check(&caller, request.envelope)?;
+        let (_, request) = self.admit(request, |it| it.envelope)?;
         let report = self.handler.report(request).await;
         Ok(Response::new(pb::ReportResponse { report: Some(report) }))
     }
@@ -200,8 +191,7 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
         &self,
         request: Request<pb::ChangeMembersRequest>,
     ) -> Result<Response<ChangeNodesResponse>, Status> {
-        let (caller, request) = of(request)?;
-        self.check(&caller, request.envelope)?;
+        let (_, request) = self.admit(request, |it| it.envelope)?;
         membership::change_here(&self.node, request.request.unwrap_or_default()).await.map(Response::new)
     }
 
@@ -209,8 +199,7 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
         &self,
         request: Request<pb::HandOverRequest>,
     ) -> Result<Response<pb::HandOverResponse>, Status> {
-        let (caller, request) = of(request)?;
-        self.check(&caller, request.envelope)?;
+        let (_, request) = self.admit(request, |it| it.envelope)?;
         hand_over::hand_over(&self.node, request.to.map(NodeId))
             .map_err(|error| Status::failed_precondition(error.to_string()))?;
         Ok(Response::new(pb::HandOverResponse {}))
@@ -220,8 +209,7 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
         &self,
         request: Request<pb::RenewCertificateRequest>,
     ) -> Result<Response<pb::RenewCertificateResponse>, Status> {
-        let (caller, request) = of(request)?;
-        let from = self.check(&caller, request.envelope)?;
+        let (from, request) = self.admit(request, |it| it.envelope)?;
         let signed = self.handler.renew_certificate(NodeId(from), request.serial).await;
         let certificate = signed.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
         Ok(Response::new(pb::RenewCertificateResponse { certificate }))
@@ -231,15 +219,13 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
         &self,
         request: Request<pb::ListClientsRequest>,
     ) -> Result<Response<pb::ListClientsResponse>, Status> {
-        let (caller, request) = of(request)?;
-        let from = self.check(&caller, request.envelope)?;
+        let (from, request) = self.admit(request, |it| it.envelope)?;
         self.handler.remember_clients(NodeId(from), request.clients).await.map_err(invalid)?;
         Ok(Response::new(pb::ListClientsResponse {}))
     }
 
     async fn form(&self, request: Request<pb::FormRequest>) -> Result<Response<pb::FormResponse>, Status> {
-        let (caller, request) = of(request)?;
-        self.check(&caller, request.envelope)?;
+        let (_, request) = self.admit(request, |it| it.envelope)?;
         let is_new = self.node.may_form();
         if is_new && request.node_ids != Vec::from_iter(self.node.identity.nodes()) {
             return Err(Status::failed_precondition("its [cluster] nodes has other ids"));
@@ -266,8 +252,7 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
         &self,
         request: Request<pb::ConfirmRequest>,
     ) -> Result<Response<pb::ConfirmResponse>, Status> {
-        let (caller, request) = of(request)?;
-        let from = self.check(&caller, request.envelope)?;
+        let (from, request) = self.admit(request, |it| it.envelope)?;
         recovery::respond_to_confirm(&self.node, from, request.term).await.map(Response::new)
     }
 
@@ -277,8 +262,7 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
         &self,
         request: Request<pb::CopyStateRequest>,
     ) -> Result<Response<Self::CopyStateStream>, Status> {
-        let (caller, request) = of(request)?;
-        let from = self.check(&caller, request.envelope)?;
+        let (from, _) = self.admit(request, |it| it.envelope)?;
         let unavailable = || Status::unavailable("this node is not the leader, or has no snapshot yet");
         let leading = self.node.leading().ok_or_else(unavailable)?;
         let peer = self.node.peers.bulk(from).ok_or_else(unavailable)?;
