@@ -72,19 +72,15 @@ async fn serve_peer_stream(
     caller: &Caller,
 ) -> Result<(), PeerStreamError> {
     let (hello, mut peer_stream) = peer_stream::accept(stream, peer_stream::PREFACE).await?;
-    let purpose = hello.peer_stream();
+    let refusal = |reason: String| pb::HelloResponse { refusal_reason: Some(reason), generation: None };
+    let welcome = pb::HelloResponse { refusal_reason: None, generation: None };
     let from = match node.check(caller, hello.envelope) {
         Ok(from) => from,
-        Err(refused) => {
-            let refusal_reason = Some(refused.to_string());
-            return peer_stream.send(pb::HelloResponse { refusal_reason, generation: None }).await;
-        }
+        Err(refused) => return peer_stream.send(refusal(refused.to_string())).await,
     };
-    let welcome = pb::HelloResponse { refusal_reason: None, generation: None };
-    match purpose {
+    match hello.peer_stream() {
         pb::PeerStream::Entries if !node.voting.state_is_intact() => {
-            let refusal_reason = Some(IS_RECOVERING.to_owned());
-            peer_stream.send(pb::HelloResponse { refusal_reason, generation: None }).await
+            peer_stream.send(refusal(IS_RECOVERING.to_owned())).await
         }
         pb::PeerStream::Entries => {
             peer_stream.send(welcome).await?;
@@ -101,9 +97,7 @@ async fn serve_peer_stream(
         }
         pb::PeerStream::Unspecified | pb::PeerStream::Heartbeats => {
             let error = WireError::invalid("Hello", "peer_stream", "is unknown");
-            peer_stream
-                .send(pb::HelloResponse { refusal_reason: Some(error.to_string()), generation: None })
-                .await
+            peer_stream.send(refusal(error.to_string())).await
         }
     }
 }
