@@ -36,7 +36,7 @@ use tracing::{info, warn};
 
 use crate::proposer::Proposer;
 use crate::raft::RaftNode;
-use crate::replica::{Registered, Replica};
+use crate::replica::Replica;
 use crate::service_lease::{LeaseInstant, ServiceLease};
 
 /// Capacity of the event queue of an SMB server. One event is sent per heartbeat. If the queue is full, the
@@ -247,10 +247,11 @@ impl AttachPoint {
         mut streams: mpsc::Receiver<Events>,
     ) -> Option<Owner> {
         let registered = self.register(server, &mut events, &mut streams).await?;
-        let Some(Registered { owner, proposer, ended }) = registered else {
+        let Some(proposer) = registered else {
             let _ = events.try_send(event(Event::Fenced(pb::Fenced {})));
             return None;
         };
+        let (owner, ended) = (proposer.owner(), proposer.ended().clone());
         info!(incarnation = %owner.incarnation, "SMB server attached");
         let requests_max = usize::try_from(self.raft.read(|state| state.limits().outstanding_max));
         let requests_max = requests_max.unwrap_or(Semaphore::MAX_PERMITS).min(Semaphore::MAX_PERMITS);
@@ -285,7 +286,7 @@ impl AttachPoint {
         server: Server,
         events: &mut Events,
         streams: &mut mpsc::Receiver<Events>,
-    ) -> Option<Option<Registered>> {
+    ) -> Option<Option<Arc<Proposer>>> {
         let replica = Replica::of(&self.raft);
         let registering = replica.register(server.instance, Arbiter::SmbServer);
         let mut registering = std::pin::pin!(registering);

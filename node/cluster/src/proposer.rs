@@ -58,12 +58,8 @@ pub struct Proposer {
 impl Proposer {
     /// The proposer of `owner`. `first_sequence` comes from its registration.
     #[must_use]
-    pub fn new(
-        raft: Arc<dyn Consensus>,
-        owner: Owner,
-        first_sequence: u64,
-        ended: CancellationToken,
-    ) -> Arc<Self> {
+    pub fn new(raft: Arc<dyn Consensus>, owner: Owner, first_sequence: u64) -> Arc<Self> {
+        let ended = CancellationToken::new();
         Arc::new(Self { raft, owner, ended, sequences: Mutex::new(Sequences::new(first_sequence)) })
     }
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use statedb::{Arbiter, Command, Instance, LogId, Open, Outcome, Owner, State};
 use support::os;
-use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use crate::consensus::{Answer, Consensus};
@@ -29,17 +28,6 @@ impl Deref for Replica {
     fn deref(&self) -> &Self::Target {
         &*self.0
     }
-}
-
-/// A registered incarnation.
-#[derive(Debug)]
-pub struct Registered {
-    /// The incarnation and its node.
-    pub owner: Owner,
-    /// Makes requests for this incarnation.
-    pub proposer: Arc<Proposer>,
-    /// Cancelled when the incarnation is over.
-    pub ended: CancellationToken,
 }
 
 /// Reading.
@@ -139,12 +127,12 @@ impl Replica {
     }
 
     /// Registers an instance of this node's SMB service, and waits until this node has applied the
-    /// registration. Returns `None` if the cluster refuses the instance, which must then exit. An instance
-    /// that is already registered keeps its arbiter.
+    /// registration. Returns the proposer of its incarnation, or `None` if the cluster refuses the instance,
+    /// which must then exit. An instance that is already registered keeps its arbiter.
     ///
     /// While this process is shutting down, this does not return: the instance registers with the next
     /// sidecar.
-    pub async fn register(&self, instance: Instance, arbiter: Arbiter) -> Option<Registered> {
+    pub async fn register(&self, instance: Instance, arbiter: Arbiter) -> Option<Arc<Proposer>> {
         let node = self.id();
         let registration = Command::RegisterNode { node, instance, arbiter };
         let Some((log_id, outcome)) = self.propose_until_answered(registration).await else {
@@ -162,10 +150,7 @@ impl Replica {
             }
         };
         self.applied_through(log_id.index).await;
-        let owner = Owner { node, incarnation };
-        let ended = CancellationToken::new();
-        let proposer = Proposer::new(Arc::clone(&self.0), owner, first_sequence, ended.clone());
-        Some(Registered { owner, proposer, ended })
+        Some(Proposer::new(Arc::clone(&self.0), Owner { node, incarnation }, first_sequence))
     }
 
     /// Declares an incarnation of this node down. The caller must ensure that none of its processes still

@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use cluster::replica::Registered;
 use frame::Reply;
 use statedb::{Arbiter, Instance};
 use tokio::sync::watch;
@@ -58,12 +57,12 @@ impl Observer {
         let (trial, mut running) = (lease.trial(), self.running.subscribe());
         loop {
             let Ok(Some(smbd)) = running.wait_for(Option::is_some).await.map(|smbd| *smbd) else { continue };
-            let registered = replica.register(Instance(rand::random()), arbiter).await;
-            let Some(Registered { owner, ended, .. }) = registered else {
+            let Some(proposer) = replica.register(Instance(rand::random()), arbiter).await else {
                 tokio::time::sleep(RETRY_INTERVAL).await;
                 continue;
             };
-            let _ends_proposer = ended.drop_guard();
+            let owner = proposer.owner();
+            let _ends_proposer = proposer.ended().clone().drop_guard();
             trial.begin(owner);
             let bind = async {
                 let _ = trial.until().wait_for(Option::is_some).await.map(drop);

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::proposer::Proposer;
-use cluster::replica::Registered;
 use cluster::service_lease::LeaseInstant;
 use frame::NodeSlot;
 use parking_lot::Mutex as SyncMutex;
@@ -415,12 +414,12 @@ impl Registrar {
     ) -> Option<Arc<Incarnation>> {
         let (instance, main_process) = (Instance(hello.instance), hello.main_process);
         self.context.survey.set(Topic::Library, without_hooks(&hello.unbound_hooks).into());
-        let Some(registered) = self.context.replica.register(instance, self.smbd.topology.arbiter()).await
+        let Some(proposer) = self.context.replica.register(instance, self.smbd.topology.arbiter()).await
         else {
             self.remember_ended(instance);
             return None;
         };
-        let Registered { owner, proposer, .. } = registered;
+        let owner = proposer.owner();
         if let Some(why) = self.why_refused(owner) {
             warn!("refusing smbd: {why}");
             self.remember_ended(instance);
