@@ -110,8 +110,9 @@ impl Sub<Duration> for LeaseInstant {
     }
 }
 
-/// The incarnation of this node's SMB service that may serve, and the end of its lease.
-#[derive(Debug)]
+/// The incarnation of this node's SMB service that may serve, and the end of its lease. By default, no
+/// service may serve yet.
+#[derive(Debug, Default)]
 pub struct ServiceLease {
     owner: watch::Sender<Option<Owner>>,
     until: watch::Sender<Option<LeaseInstant>>,
@@ -186,28 +187,7 @@ impl Page {
     }
 }
 
-impl Default for ServiceLease {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
 impl ServiceLease {
-    /// A lease under which no service may serve yet.
-    #[must_use]
-    pub fn new() -> Self {
-        Self {
-            owner: watch::Sender::new(None),
-            until: watch::Sender::new(None),
-            fenced: watch::Sender::new(None),
-            times_fenced: Counter::default(),
-            page: Mutex::new(None),
-            resumed: OnceLock::new(),
-            pauses: Mutex::default(),
-            trial: OnceLock::new(),
-        }
-    }
-
     /// The trial lease of observe mode. It is renewed like a real lease, but its expiry fences nothing. To
     /// all other parts of the sidecar, this node has no SMB service meanwhile.
     pub fn trial(&self) -> &Self {
@@ -486,7 +466,7 @@ mod tests {
     const OWNER: Owner = Owner { node: NodeId(1), incarnation: Incarnation(1) };
 
     fn leased() -> ServiceLease {
-        let lease = ServiceLease::new();
+        let lease = ServiceLease::default();
         lease.begin(OWNER);
         lease
     }
@@ -560,7 +540,7 @@ mod tests {
         before.extend(OWNER, LeaseInstant::now() + Duration::from_secs(60), Duration::ZERO, FENCE);
         before.bind(OWNER, Instance([7; 16]), std::process::id());
 
-        let after = ServiceLease::new();
+        let after = ServiceLease::default();
         let resumed = after.resume(&path, OWNER.node).expect("the page can be read");
         assert_eq!(resumed, Some((OWNER, std::process::id())));
         assert_eq!((*after.owner().borrow(), until(&after)), (Some(OWNER), until(&before)));
@@ -570,7 +550,7 @@ mod tests {
 
         // No process has the id 0.
         before.bind(OWNER, Instance([7; 16]), 0);
-        let after = ServiceLease::new();
+        let after = ServiceLease::default();
         assert_eq!(after.resume(&path, OWNER.node).expect("the page can be read"), None);
         assert_eq!(*after.owner().borrow(), None, "its service has ended");
     }

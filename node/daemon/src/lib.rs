@@ -188,7 +188,7 @@ async fn run_until_stopped(
     info!(node_id = config.node.id, address = %listener.local_addr()?, version = VERSION, "starting");
     let http_listener = http_listener.map(tokio::net::TcpListener::from_std).transpose()?;
 
-    let lease = Arc::new(ServiceLease::new());
+    let lease = Arc::new(ServiceLease::default());
     let resumed = resume_lease(&config, &lease)?;
     let kept_addresses = resumed.map(|_| {
         let configured = config.cluster.public_addresses.clone();

@@ -593,7 +593,7 @@ mod tests {
     fn peers(others: impl IntoIterator<Item = (u64, String)>) -> (tempfile::TempDir, Peers) {
         let dir = tempfile::tempdir().unwrap();
         let election = ElectionStore::open(dir.path(), 0, 0, &LogState::default(), false).unwrap();
-        let (identity, lease) = (identity_among(others), Arc::new(ServiceLease::new()));
+        let (identity, lease) = (identity_among(others), Arc::new(ServiceLease::default()));
         let silence_max = identity.timeouts.now().leader_lease();
         let liveness = Arc::new(Liveness::start(identity.clone(), &Transport::PlainText, lease).unwrap());
         (dir, Peers::new(&identity, &Transport::PlainText, silence_max, Arc::new(election), liveness))

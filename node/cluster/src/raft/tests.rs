@@ -209,7 +209,7 @@ impl Cluster {
             memory_dir: Some(data_dir.join("memory")),
             log_limits: self.log_limits,
             timing: TIMING,
-            lease: Arc::new(ServiceLease::new()),
+            lease: Arc::new(ServiceLease::default()),
             cluster_name: "test".to_owned(),
             cluster_id: None,
             limits: Limits::DEFAULT,

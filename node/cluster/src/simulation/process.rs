@@ -90,7 +90,7 @@ impl Process {
             memory_dir: setup.has_memory_dirs.then(|| memory_dir.to_owned()),
             log_limits: setup.log_limits,
             timing: setup.profile.timing(),
-            lease: Arc::new(ServiceLease::new()),
+            lease: Arc::new(ServiceLease::default()),
             cluster_name: "simulated".to_owned(),
             cluster_id: None,
             limits: Limits::DEFAULT,

@@ -62,7 +62,7 @@ struct Sidecar {
 impl Sidecar {
     async fn start(limits: Limits) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
-        let lease = Arc::new(ServiceLease::new());
+        let lease = Arc::new(ServiceLease::default());
         let raft = RaftNode::start(RaftNodeConfig {
             id: NODE,
             // Not used, because there are no peers.
@@ -356,7 +356,7 @@ async fn a_server_that_is_lost_right_after_a_restart_is_not_declared_down_at_onc
     let server = sidecar.attach().await;
     // The server attaches again, as after a restart of the sidecar, before any renewal of its lease.
     let (raft, stop) = (Arc::clone(&sidecar.raft), sidecar.point.stop().clone());
-    let restarted = AttachPoint::new(raft, Arc::new(ServiceLease::new()), true, stop);
+    let restarted = AttachPoint::new(raft, Arc::new(ServiceLease::default()), true, stop);
     let stream = restarted.attach(Instance([1; 16]), None).expect("the place is free");
     wait::until!(restarted.attached(server.incarnation).is_ok(), "the attach");
     drop(stream);
