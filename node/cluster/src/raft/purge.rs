@@ -13,15 +13,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::Fatal;
-use statedb::store::StoreError;
 use tracing::{debug, warn};
 
 use super::RaftNode;
 use super::checkpoint;
 use super::state_machine::StateMachine;
-use super::types::{LogId, TypeConfig};
+use super::types::LogId;
 
 /// How often the size is checked. A fast disk can write about 50 MiB in this time.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -84,19 +83,6 @@ struct Size {
     len: u64,
 }
 
-/// Why the purge task has ended. Each of these errors also stops Raft.
-#[derive(Debug, thiserror::Error)]
-enum Ended {
-    #[error("the log is closed")]
-    Closed,
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    #[error(transparent)]
-    Checkpoint(#[from] std::io::Error),
-    #[error(transparent)]
-    Raft(#[from] Fatal<TypeConfig>),
-}
-
 /// Purges the log whenever it is too long. Never returns.
 pub(super) async fn keep_log_short(raft: Arc<RaftNode>, limits: LogLimits, state_machine: StateMachine) {
     let error = loop {
@@ -110,14 +96,15 @@ pub(super) async fn keep_log_short(raft: Arc<RaftNode>, limits: LogLimits, state
     std::future::pending().await
 }
 
+/// Each error of this function also stops Raft.
 async fn purge_if_due(
     raft: &RaftNode,
     limits: &LogLimits,
     state_machine: &StateMachine,
-) -> Result<(), Ended> {
+) -> anyhow::Result<()> {
     state_machine.store_settings().await?;
     let (state, len) = {
-        let log = raft.storage.log.upgrade().ok_or(Ended::Closed)?;
+        let log = raft.storage.log.upgrade().context("the log is closed")?;
         (log.state()?, log.size_on_disk()?)
     };
     let [purged, last] = [state.purged, state.last].map(|position| position.map_or(0, |at| at.index));
