@@ -129,12 +129,6 @@ impl Timeouts {
         Duration::from_millis(self.timing.disk_sync_max.0)
     }
 
-    /// See [`Timing::leaderless_at_most`].
-    #[must_use]
-    pub fn leaderless_at_most(&self) -> Duration {
-        Duration::from_millis(self.timing.leaderless_at_most().0)
-    }
-
     /// The length of a service lease.
     #[must_use]
     pub fn self_fence_after(&self) -> Duration {
@@ -169,7 +163,8 @@ impl Timeouts {
     /// declaration, and the next leader waits again.
     #[must_use]
     pub fn declaration_within(&self) -> Duration {
-        self.node_down_after() + self.leaderless_at_most() + self.node_down_after_election()
+        let leaderless = Duration::from_millis(self.timing.leaderless_at_most().0);
+        self.node_down_after() + leaderless + self.node_down_after_election()
     }
 }
 

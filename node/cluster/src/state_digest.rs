@@ -20,7 +20,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use prost::Message;
 use proto::pb::storage::v1 as pb;
 use statedb::store::StoreError;
@@ -106,18 +106,14 @@ impl Default for Digests {
 }
 
 impl Digests {
-    fn newest(&self) -> MutexGuard<'_, Newest> {
-        self.0.lock()
-    }
-
     /// The newest digest. Only takes a lock that is held for a few instructions.
     pub(crate) fn digest(&self) -> Option<StateDigest> {
-        self.newest().digest
+        self.0.lock().digest
     }
 
     /// The time until the next comparison is due.
     pub(crate) fn due_in(&self) -> Duration {
-        COMPUTE_INTERVAL.saturating_sub(self.newest().requested_at.elapsed())
+        COMPUTE_INTERVAL.saturating_sub(self.0.lock().requested_at.elapsed())
     }
 
     /// Computes the digest of the state after the entry at `index`, on another thread.
@@ -125,7 +121,7 @@ impl Digests {
     /// A node that was down for days applies hundreds of digest requests within seconds. So only one digest
     /// is computed at a time, and of the waiting requests only the newest is kept.
     pub(crate) fn compute(self: &Arc<Self>, index: u64, state: Snapshot) {
-        let mut newest = self.newest();
+        let mut newest = self.0.lock();
         newest.requested_at = Instant::now();
         let skipped = newest.next.replace((index, state));
         let is_computing = std::mem::replace(&mut newest.is_computing, true);
@@ -141,13 +137,13 @@ impl Digests {
     fn compute_requested(&self) {
         while let Some((index, state)) = self.take_next() {
             let digest = StateDigest::of(index, &state);
-            self.newest().digest = Some(digest);
+            self.0.lock().digest = Some(digest);
         }
     }
 
     /// The state whose digest is to be computed next. After `None`, the next request needs a new thread.
     fn take_next(&self) -> Option<(u64, Snapshot)> {
-        let mut newest = self.newest();
+        let mut newest = self.0.lock();
         let next = newest.next.take();
         newest.is_computing = next.is_some();
         next

@@ -85,10 +85,8 @@ impl LeaderClock {
     }
 
     fn term(&mut self, term: u64, now: Instant) -> &mut Term {
-        if self.term.as_ref().is_none_or(|known| known.term != term) {
-            self.term = Some(Term { term, since: now, reading: None });
-        }
-        self.term.as_mut().expect("it was just put there")
+        self.term.take_if(|known| known.term != term);
+        self.term.get_or_insert(Term { term, since: now, reading: None })
     }
 }
 

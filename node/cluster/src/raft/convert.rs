@@ -90,7 +90,7 @@ pub(super) fn encode_payload(payload: &Payload) -> Arc<[u8]> {
     match payload {
         Payload::Blank => encode(PbPayload::Blank(stored::Blank {})),
         Payload::Normal(proposed) => Arc::clone(&proposed.encoded),
-        Payload::Membership(membership) => encode(PbPayload::Membership(membership_to_pb(membership))),
+        Payload::Membership(membership) => encode(PbPayload::Membership((&members(membership)).into())),
     }
 }
 
@@ -138,10 +138,6 @@ pub(super) fn membership(members: &Members) -> Result<Membership, WireError> {
     }
     Membership::new(members.voters.0.clone(), nodes(members))
         .map_err(|error| WireError::invalid("Membership", "configs", error.to_string()))
-}
-
-fn membership_to_pb(membership: &Membership) -> stored::Membership {
-    (&members(membership)).into()
 }
 
 fn membership_from_pb(message: stored::Membership) -> Result<Membership, WireError> {

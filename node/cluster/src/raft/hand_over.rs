@@ -66,8 +66,7 @@ pub(super) fn hand_over(raft: &RaftNode, to: Option<NodeId>) -> Result<(), HandO
     if raft.leading().is_none() {
         return Err(HandOverError::NotLeader(raft.identity.id));
     }
-    let heard = raft.liveness.peers().into_iter().filter(|peer| peer.is_reachable);
-    let heard: Vec<_> = heard.map(|peer| peer.node).collect();
+    let heard: Vec<_> = raft.peer_client().reachable().collect();
     match to {
         Some(to) if to.0 == raft.identity.id => return Err(HandOverError::LeadsAlready(to)),
         Some(to) if !heard.contains(&to) || !raft.membership().voters().ids().contains(&to.0) => {

@@ -32,7 +32,7 @@ use super::state_machine::{AppliedState, Raft};
 use super::sync_time::SyncTimes;
 use super::types::TypeConfig;
 use super::voting::Voting;
-use super::{store_status, types, voting};
+use super::{store_status, types};
 use crate::identity::{Identity, RefusedSender};
 use crate::liveness::{Leading, Liveness};
 use crate::net::access::Caller;
@@ -305,8 +305,9 @@ impl RaftNode {
 
     /// Whether this node has never participated in a cluster, and knows of none.
     pub(super) fn may_form(&self) -> bool {
+        // The log of a new node has at most the first membership entry.
         self.identity.members.now().cluster_id == 0
-            && voting::is_new(self.watched.metrics.borrow_watched().last_log_index)
+            && self.status().last_log_index.is_none_or(|index| index == 0)
     }
 
     /// The index of the newest committed entry that a peer has acknowledged while this node was the leader.

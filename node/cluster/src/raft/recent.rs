@@ -28,7 +28,7 @@ impl Recent {
     pub(super) fn append(&mut self, entries: Vec<Entry>) {
         for entry in entries {
             if self.end().is_some_and(|end| end != entry.log_id.index) {
-                self.clear();
+                *self = Self::default();
             }
             let len = encode_payload(&entry.payload).len();
             self.len += len;
@@ -88,10 +88,6 @@ impl Recent {
         if let Some((_, len)) = self.entries.pop_front() {
             self.len -= len;
         }
-    }
-
-    fn clear(&mut self) {
-        *self = Self::default();
     }
 }
 

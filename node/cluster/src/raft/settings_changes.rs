@@ -42,7 +42,8 @@ pub(super) async fn propose_settings(raft: Arc<RaftNode>, first: SettingsChange)
                     changed.await;
                     continue;
                 }
-                _ => match version_of_all(&raft) {
+                // An unreachable node has `None`, which is less than every version.
+                _ => match newest_versions(&raft).into_values().min().flatten() {
                     Some(version) if version > settings.version => SettingsChange::Upgrade(version),
                     _ => continue,
                 },
@@ -56,12 +57,6 @@ pub(super) async fn propose_settings(raft: Arc<RaftNode>, first: SettingsChange)
             Err(error) => debug!(%error, "the change of settings is not committed yet"),
         }
     }
-}
-
-/// The newest cluster version that every node supports. `None` if a node is not reachable.
-fn version_of_all(raft: &RaftNode) -> Option<ClusterVersion> {
-    // `None` is less than every version.
-    newest_versions(raft).into_values().min().flatten()
 }
 
 /// The newest cluster version that each node supports. `None` for a node that is not reachable.

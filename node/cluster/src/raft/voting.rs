@@ -99,11 +99,6 @@ pub(super) struct Voting {
     pub(super) unknown_starts: watch::Sender<BTreeSet<u64>>,
 }
 
-/// Whether a node has never participated in a cluster: its log has at most the first membership entry.
-pub(super) fn is_new(last_log_index: Option<u64>) -> bool {
-    last_log_index.is_none_or(|index| index == 0)
-}
-
 impl Voting {
     /// The state at the start of a node.
     pub(super) fn new(store: ElectionStore, is_intact: bool, peers: BTreeSet<u64>) -> Self {
