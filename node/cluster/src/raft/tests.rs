@@ -186,21 +186,16 @@ impl Cluster {
             log_limits,
             snapshots: Arc::default(),
         };
-        let mut listeners = Vec::new();
         for id in 1..=nodes {
-            let listener = TcpListener::bind(free_endpoint()).await.expect("a free port");
-            let address = listener.local_addr().expect("an address").to_string();
-            cluster.nodes.insert(NodeId(id), address);
+            cluster.nodes.insert(NodeId(id), free_endpoint().to_string());
             cluster.dirs.insert(id, tempfile::tempdir().expect("a directory"));
-            listeners.push((id, listener.into_std().expect("a listener")));
         }
-        for (id, listener) in listeners {
-            cluster.run(id, listener).await;
-        }
+        cluster.start_all(1..=nodes).await;
         cluster
     }
 
-    fn config(&self, id: u64, data_dir: &Path) -> RaftNodeConfig {
+    fn config(&self, id: u64) -> RaftNodeConfig {
+        let data_dir = self.dirs[&id].path();
         RaftNodeConfig {
             id: NodeId(id),
             nodes: self.nodes.iter().map(|(id, address)| Peer::unnamed(id.0, address.clone())).collect(),
@@ -219,8 +214,12 @@ impl Cluster {
         }
     }
 
-    async fn run(&mut self, id: u64, listener: std::net::TcpListener) {
-        let config = self.config(id, self.dirs[&id].path());
+    async fn start(&mut self, id: u64) {
+        let address = &self.nodes[&NodeId(id)];
+        // The listener thread of a previous run may take a moment to end.
+        let listener = wait::until!(TcpListener::bind(address.as_str()).await, "the port");
+        let listener = listener.into_std().expect("a listener");
+        let config = self.config(id);
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.expect("a runtime");
         let snapshots = Arc::clone(&self.snapshots);
@@ -249,24 +248,23 @@ impl Cluster {
         self.running.insert(id, Running { node, runtime: Some(runtime) });
     }
 
-    async fn restart(&mut self, id: u64) {
-        let address: SocketAddr = self.nodes[&NodeId(id)].parse().expect("an address");
-        // The listener thread of the previous run may take a moment to end.
-        let listener = wait::until!(TcpListener::bind(address).await, "the port");
-        self.run(id, listener.into_std().expect("a listener")).await;
+    async fn start_all(&mut self, ids: impl IntoIterator<Item = u64>) {
+        for id in ids {
+            self.start(id).await;
+        }
     }
 
     /// Gives a killed node an empty data directory, and starts it.
     async fn restart_empty(&mut self, id: u64) {
         self.dirs.insert(id, tempfile::tempdir().expect("an empty directory"));
-        self.restart(id).await;
+        self.start(id).await;
     }
 
     /// Waits until a node participates and has applied all entries that were committed before.
     async fn rejoins(&self, id: u64) {
         let node = self.node(id);
         wait::until!(node.recovery().is_none(), "the end of the recovery");
-        within(async || self.replica(id).caught_up().await).await;
+        within(self.replica(id).caught_up()).await;
     }
 
     /// Ends a node at any point of its work, and closes its connections.
@@ -276,6 +274,12 @@ impl Cluster {
         let log = self.dirs[&id].path().join("log");
         let applied = self.dirs[&id].path();
         wait::until!(LogStore::open(&log).is_ok() && AppliedStore::open(applied).is_ok(), "the stores");
+    }
+
+    async fn kill_all(&mut self, ids: impl IntoIterator<Item = u64>) {
+        for id in ids {
+            self.kill(id).await;
+        }
     }
 
     /// Keeps all nodes from getting snapshots, until the result is dropped.
@@ -313,10 +317,8 @@ impl Cluster {
         // on some nodes only.
         if self.running.len() == self.dirs.len() && self.newest_version == ClusterVersion::NEWEST {
             for running in self.running.values() {
-                within(async || {
-                    Replica::of(&running.node).until(|state| version(state) == ClusterVersion::NEWEST).await
-                })
-                .await;
+                within(Replica::of(&running.node).until(|state| version(state) == ClusterVersion::NEWEST))
+                    .await;
             }
         }
         log_id
@@ -324,7 +326,7 @@ impl Cluster {
 
     async fn applied_everywhere(&self, log_id: LogId) {
         for running in self.running.values() {
-            within(async || running.node.applied_through(log_id.index).await).await;
+            within(running.node.applied_through(log_id.index)).await;
         }
     }
 
@@ -338,6 +340,11 @@ impl Cluster {
     }
 }
 
+/// The other two nodes of three.
+fn others(id: u64) -> [u64; 2] {
+    [id % 3 + 1, (id + 1) % 3 + 1]
+}
+
 /// Registers each instance for a different node, so that every registration is the first.
 fn register(instance: u8) -> Command {
     let (node, instance) = (NodeId(instance.into()), Instance([instance; 16]));
@@ -346,7 +353,7 @@ fn register(instance: u8) -> Command {
 
 /// Proposes a command until it is answered.
 async fn commit(node: &RaftNode, command: Command) -> (LogId, Outcome) {
-    within(async || node.propose_until_answered(command).await).await.expect("a quorum")
+    within(node.propose_until_answered(command)).await.expect("a quorum")
 }
 
 /// Makes a node take a snapshot and purge its log.
@@ -362,8 +369,8 @@ async fn purge(node: &RaftNode, upto: LogId) {
         .expect("it is");
 }
 
-async fn within<T>(wait: impl AsyncFnOnce() -> T) -> T {
-    tokio::time::timeout(wait::LIMIT, wait()).await.expect("it takes far less")
+async fn within<T>(work: impl Future<Output = T>) -> T {
+    tokio::time::timeout(wait::LIMIT, work).await.expect("it takes far less")
 }
 
 fn registered(node: &RaftNode, instance: u8) -> Option<Incarnation> {
@@ -409,9 +416,9 @@ async fn no_answered_request_is_lost_when_the_leader_dies() {
     cluster.register(second, 22).await;
     assert!(cluster.node(second).cluster_now() >= before, "cluster time never goes back");
 
-    cluster.restart(first).await;
+    cluster.start(first).await;
     let restarted = cluster.node(first);
-    within(async || cluster.replica(first).caught_up().await).await;
+    within(cluster.replica(first).caught_up()).await;
     assert!(registered(restarted, 21).is_some() && registered(restarted, 22).is_some());
     cluster.register(first, 23).await;
     cluster.states_are_equal();
@@ -422,15 +429,12 @@ async fn a_minority_commits_nothing_and_serves_again_with_a_quorum() {
     let mut cluster = Cluster::new().await;
     cluster.register(1, 31).await;
     let leader = cluster.leader().await;
-    let others: Vec<_> = cluster.running.keys().copied().filter(|id| *id != leader).collect();
-    for id in &others {
-        cluster.kill(*id).await;
-    }
+    cluster.kill_all(others(leader)).await;
     let refused = cluster.node(leader).propose(register(32)).await;
     assert!(matches!(refused, Err(ProposeError::Unknown | ProposeError::NoLeader)), "{refused:?}");
     assert_eq!(registered(cluster.node(leader), 32), None, "nothing is applied without a quorum");
 
-    cluster.restart(others[0]).await;
+    cluster.start(others(leader)[0]).await;
     cluster.register(leader, 33).await;
     cluster.states_are_equal();
 }
@@ -475,7 +479,7 @@ async fn a_node_without_its_disk_votes_only_after_it_is_rebuilt_by_a_snapshot() 
 
     // The copied state is now on its own disk.
     cluster.kill(lost).await;
-    cluster.restart(lost).await;
+    cluster.start(lost).await;
     assert_eq!(cluster.node(lost).recovery(), None, "a killed process has forgotten nothing");
     cluster.rejoins(lost).await;
     cluster.register(lost, 54).await;
@@ -530,7 +534,7 @@ async fn an_empty_node_does_not_follow_a_stale_leader() {
     let status = cluster.node(lost).recovery().expect("it waits for the node that remembers").to_string();
     assert!(status.contains(&format!("unreachable: {second}")), "{status}");
 
-    cluster.restart(second).await;
+    cluster.start(second).await;
     for id in 1..=3 {
         cluster.rejoins(id).await;
         let kept = (100..200).filter(|instance| registered(cluster.node(id), *instance).is_some());
@@ -544,9 +548,7 @@ async fn an_empty_node_does_not_follow_a_stale_leader() {
 async fn a_cluster_is_formed_anew_when_all_directories_were_removed() {
     let mut cluster = Cluster::new().await;
     cluster.register(1, 58).await;
-    for id in 1..=3 {
-        cluster.kill(id).await;
-    }
+    cluster.kill_all(1..=3).await;
     cluster.restart_empty(1).await;
     cluster.restart_empty(2).await;
     wait::until!(cluster.node(1).voting.store().start_of(2) != Start::default(), "the start of node 2");
@@ -562,13 +564,9 @@ async fn a_cluster_is_formed_anew_when_all_directories_were_removed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_is_formed_although_a_majority_is_restarted_before_the_first_election() {
     let mut cluster = Cluster::new().await;
-    within(async || cluster.node(1).voting.until_state_is_intact(true).await).await;
-    for id in [2, 3] {
-        cluster.kill(id).await;
-    }
-    for id in [2, 3] {
-        cluster.restart(id).await;
-    }
+    within(cluster.node(1).voting.until_state_is_intact(true)).await;
+    cluster.kill_all([2, 3]).await;
+    cluster.start_all([2, 3]).await;
     cluster.register(2, 60).await;
 }
 
@@ -593,7 +591,7 @@ async fn an_old_copy_of_a_data_directory_is_recognised_and_rebuilt() {
         cluster.kill(node).await;
         let copy = tempfile::tempdir().expect("a directory");
         copy_dir(cluster.dirs[&node].path(), copy.path());
-        cluster.restart(node).await;
+        cluster.start(node).await;
         cluster.rejoins(node).await;
         cluster.register(node, instance + 1).await;
         cluster.kill(node).await;
@@ -605,8 +603,8 @@ async fn an_old_copy_of_a_data_directory_is_recognised_and_rebuilt() {
         }
         cluster.dirs.insert(node, copy);
         let not_rebuilt = cluster.hold_snapshots().await;
-        cluster.restart(node).await;
-        within(async || cluster.node(node).voting.until_state_is_intact(false).await).await;
+        cluster.start(node).await;
+        within(cluster.node(node).voting.until_state_is_intact(false)).await;
         drop(not_rebuilt);
         cluster.rejoins(node).await;
         assert!(registered(cluster.node(node), instance + 1).is_some());
@@ -626,7 +624,7 @@ async fn lose_newest_entries(
     cluster.kill(node).await;
     let copy = tempfile::tempdir().expect("a directory");
     copy_dir(cluster.dirs[&node].path(), copy.path());
-    cluster.restart(node).await;
+    cluster.start(node).await;
     cluster.rejoins(node).await;
     let other = (1..=3).find(|id| ![leader, node].contains(id)).expect("there are three");
     cluster.kill(other).await;
@@ -640,7 +638,7 @@ async fn lose_newest_entries(
     assert!(cluster.node(leader).acknowledged_by(node) > log.last.map(|last| last.index));
     recover(&store, leader, cluster.node(leader).last_position());
     cluster.dirs.insert(node, copy);
-    cluster.restart(node).await;
+    cluster.start(node).await;
     (leader, node)
 }
 
@@ -684,11 +682,9 @@ async fn a_leader_that_was_left_behind_does_not_make_the_others_forget() {
 async fn a_node_that_recovers_without_a_leader_votes_only_for_itself() {
     let mut cluster = Cluster::new().await;
     let leader = cluster.leader().await;
-    let id = leader % 3 + 1;
+    let [id, other] = others(leader);
     // The leader goes last, so that there is no election.
-    for other in [id % 3 + 1, leader] {
-        cluster.kill(other).await;
-    }
+    cluster.kill_all([other, leader]).await;
     let node = cluster.node(id);
     let term = node.term();
 
@@ -709,21 +705,17 @@ fn ask_for_vote(term: u64, candidate: u64) -> openraft::raft::VoteRequest<TypeCo
 async fn after_a_crash_of_the_machine_a_node_does_not_vote_twice_in_a_term() {
     let mut cluster = Cluster::new().await;
     let voter = cluster.follower().await;
-    let others: Vec<_> = (1..=3).filter(|id| *id != voter).collect();
-    for id in &others {
-        cluster.kill(*id).await;
-    }
+    let others = others(voter);
+    cluster.kill_all(others).await;
     let vote = async |cluster: &Cluster, term, candidate| {
         wait::until!(cluster.node(voter).voting.is_allowed(), "a node that may vote");
-        within(async || cluster.node(voter).openraft.vote(ask_for_vote(term, candidate)).await)
-            .await
-            .expect("Raft runs")
+        within(cluster.node(voter).openraft.vote(ask_for_vote(term, candidate))).await.expect("Raft runs")
     };
     let data_dir = cluster.dirs[&voter].path().to_owned();
     let synced = tempfile::tempdir().expect("a directory");
     cluster.kill(voter).await;
     copy_dir(&data_dir, synced.path());
-    cluster.restart(voter).await;
+    cluster.start(voter).await;
     assert!(vote(&cluster, 50, others[0]).await.vote_granted);
     cluster.kill(voter).await;
 
@@ -741,7 +733,7 @@ async fn after_a_crash_of_the_machine_a_node_does_not_vote_twice_in_a_term() {
     let another_boot = os::boot_id().expect("Linux") ^ 1;
     drop(ElectionStore::open(&data_dir, another_boot, 0, &log, false).expect("opens"));
 
-    cluster.restart(voter).await;
+    cluster.start(voter).await;
     let refused = vote(&cluster, 50, others[1]).await;
     assert!(!refused.vote_granted, "it has voted for another node in this term");
     let later = refused.vote.leader_id.term + 1;
@@ -764,7 +756,7 @@ async fn a_vote_does_not_wait_for_the_disk_and_an_entry_does() {
         types::Entry { log_id: convert::log_id(LogId { term: 1, index: 0 }), payload: types::Payload::Blank };
     log_storage.append([entry], openraft::storage::IOFlushed::noop()).await.expect("written");
     let vote = types::Vote::new(7, 2);
-    within(async || log_storage.save_vote(&vote).await).await.expect("written");
+    within(log_storage.save_vote(&vote)).await.expect("written");
     assert_eq!(log_storage.read_vote().await.expect("readable"), Some(vote));
     let acknowledged = tokio::time::timeout(Duration::from_millis(50), on_disk.reach(0)).await;
     assert!(acknowledged.is_err(), "the entry is not on disk");
@@ -775,7 +767,7 @@ async fn a_vote_does_not_wait_for_the_disk_and_an_entry_does() {
     let (mut left, _state_machine) = open_stores(left.path()).await;
     assert_eq!(left.read_vote().await.expect("readable"), Some(vote));
     drop(release);
-    within(async || on_disk.reach(0).await).await;
+    within(on_disk.reach(0)).await;
 }
 
 /// The thread that syncs the log is blocked. Only what may be lost with all machines is acknowledged.
@@ -783,10 +775,7 @@ async fn a_vote_does_not_wait_for_the_disk_and_an_entry_does() {
 async fn persistent_handles_and_incarnations_are_synced_before_they_are_acknowledged() {
     use openraft::storage::RaftLogStorage;
 
-    let make_open = |durability| {
-        let origin = statedb::Origin { owner: owner(1), sequence: 0, first_outstanding: 0 };
-        Command::FromSmbServer { origin, request: grant(OpenDescription { durability, ..description(1) }) }
-    };
+    let make_open = |durability| from_server(1, 0, grant(OpenDescription { durability, ..description(1) }));
     let (durable, persistent) = (make_open(Durability::DurableV2), make_open(Durability::Persistent));
     for (command, is_early) in [(durable, true), (persistent, false), (register(1), false)] {
         let dir = tempfile::tempdir().expect("a directory");
@@ -795,14 +784,9 @@ async fn persistent_handles_and_incarnations_are_synced_before_they_are_acknowle
         acknowledgements.set_early(true);
         let (_release, released) = std::sync::mpsc::channel::<()>();
         log_storage.hold_syncs(released);
-        let entry = types::Entry {
-            log_id: convert::log_id(LogId { term: 1, index: 0 }),
-            payload: types::Payload::Normal(Arc::new(convert::proposed(
-                statedb::Timestamp(0),
-                0,
-                command.clone(),
-            ))),
-        };
+        let proposed = convert::proposed(statedb::Timestamp(0), 0, command.clone());
+        let payload = types::Payload::Normal(Arc::new(proposed));
+        let entry = types::Entry { log_id: convert::log_id(LogId { term: 1, index: 0 }), payload };
         log_storage.append([entry], openraft::storage::IOFlushed::noop()).await.expect("written");
         let limit = if is_early { wait::LIMIT } else { Duration::from_millis(50) };
         let acknowledged = tokio::time::timeout(limit, acknowledgements.reach(0)).await;
@@ -819,6 +803,12 @@ fn owner(instance: u8) -> Owner {
     Owner { node: NodeId(instance.into()), incarnation: Incarnation(1) }
 }
 
+/// A request of the SMB service of `register(instance)`, which has no earlier one outstanding.
+fn from_server(instance: u8, sequence: u64, request: Request) -> Command {
+    let origin = statedb::Origin { owner: owner(instance), sequence, first_outstanding: sequence };
+    Command::FromSmbServer { origin, request }
+}
+
 /// Makes requests of the SMB service of `register(instance)`, one after another, starting with this sequence.
 async fn ask(
     node: &RaftNode,
@@ -828,9 +818,7 @@ async fn ask(
 ) -> Vec<Outcome> {
     let mut outcomes = Vec::new();
     for (sequence, request) in (first_sequence..).zip(requests) {
-        let origin = statedb::Origin { owner: owner(instance), sequence, first_outstanding: sequence };
-        let command = Command::FromSmbServer { origin, request };
-        let (_, outcome) = commit(node, command).await;
+        let (_, outcome) = commit(node, from_server(instance, sequence, request)).await;
         outcomes.push(outcome);
     }
     outcomes
@@ -862,7 +850,7 @@ async fn after_a_break_no_request_for_its_file_is_answered_until_a_majority_has_
     let applied = leader.read(State::applied).expect("it has entries");
     assert!(revocations::synced(leader, applied, Some(FileKey { inode: FILE.inode + 1, ..FILE })).await);
     assert!(has_unsynced_break(), "a request for another file has waited for the disks");
-    let (_, outcome) = within(async || proposer.propose(write()).await).await.expect("it is answered");
+    let (_, outcome) = within(proposer.propose(write())).await.expect("it is answered");
     assert_eq!(outcome, Outcome::Updated);
     assert!(!has_unsynced_break());
 
@@ -910,14 +898,10 @@ async fn opens_shares_and_deletions_are_in_snapshots_and_on_disk() {
     let missed = events.read().await.expect_err("it has no earlier events");
     assert_eq!(missed.first, cluster.node(lost).read(State::next_event), "all are in the state that came");
 
+    cluster.kill_all(1..=3).await;
+    cluster.start_all(1..=3).await;
     for id in 1..=3 {
-        cluster.kill(id).await;
-    }
-    for id in 1..=3 {
-        cluster.restart(id).await;
-    }
-    for id in 1..=3 {
-        within(async || cluster.replica(id).caught_up().await).await;
+        within(cluster.replica(id).caught_up()).await;
         assert_eq!(tables(cluster.node(id)), kept, "node {id}");
     }
 }
@@ -935,15 +919,11 @@ async fn cluster_time_stands_still_while_all_nodes_are_down() {
     assert_eq!(ask(cluster.node(1), 57, 0, [grant(open.clone())]).await, [Outcome::Granted]);
     let before = (1..=3).map(|id| cluster.node(id).read(State::now)).max().expect("three nodes");
 
-    for id in 1..=3 {
-        cluster.kill(id).await;
-    }
+    cluster.kill_all(1..=3).await;
     let down_for = Duration::from_secs(2);
     wait::let_pass("the outage", down_for).await;
     let restarting = Instant::now();
-    for id in 1..=3 {
-        cluster.restart(id).await;
-    }
+    cluster.start_all(1..=3).await;
     let leader = cluster.leader().await;
     let counted = cluster.node(leader).cluster_now().since(before);
     let restarted_for = u64::try_from(restarting.elapsed().as_millis()).expect("a short time");
@@ -952,8 +932,7 @@ async fn cluster_time_stands_still_while_all_nodes_are_down() {
     // The SMB service has died with its node. The client still has the full timeout to reclaim its open.
     let owner = owner(57);
     let declaration = Command::NodeDown { node: owner.node, incarnation: owner.incarnation, silence: None };
-    let (log_id, outcome) =
-        within(async || cluster.node(leader).propose(declaration).await).await.expect("a quorum");
+    let (log_id, outcome) = within(cluster.node(leader).propose(declaration)).await.expect("a quorum");
     let disconnected = vec![open.durable_file_id];
     assert_eq!(outcome, Outcome::NodeDown { disconnected, closed: Vec::new() });
     cluster.applied_everywhere(log_id).await;
@@ -1006,11 +985,9 @@ async fn strangers_are_refused() {
 async fn a_command_that_is_too_long_is_refused_before_it_is_proposed() {
     let cluster = Cluster::new().await;
     let share = statedb::ShareName::new(&"x".repeat(COMMAND_LEN_MAX));
-    let owner = Owner { node: NodeId(1), incarnation: Incarnation(1) };
-    let origin = statedb::Origin { owner, sequence: 0, first_outstanding: 0 };
-    let command = Command::FromSmbServer { origin, request: statedb::Request::ReleaseShare(share) };
+    let command = from_server(1, 0, Request::ReleaseShare(share));
     for id in 1..=3 {
-        let refused = within(async || {
+        let refused = within(async {
             loop {
                 match cluster.node(id).propose(command.clone()).await {
                     Err(ProposeError::NoLeader) => {}
@@ -1032,7 +1009,7 @@ async fn a_damaged_log_and_a_lost_state_are_named_with_what_to_do() {
     cluster.kill(1).await;
     let data_dir = cluster.dirs[&1].path().to_owned();
     let start = async || {
-        let error = RaftNode::start(cluster.config(1, &data_dir)).await.expect_err("it must not start");
+        let error = RaftNode::start(cluster.config(1)).await.expect_err("it must not start");
         support::error_chain::chain(&error).to_string()
     };
 
@@ -1061,8 +1038,7 @@ async fn a_replica_with_another_state_than_the_majority_stops_until_it_is_rebuil
     let mut cluster = Cluster::new().await;
     cluster.register(1, 83).await;
     let leader = cluster.leader().await;
-    let others: Vec<_> = cluster.running.keys().copied().filter(|id| *id != leader).collect();
-    let (wrong, late) = (others[0], others[1]);
+    let [wrong, late] = others(leader);
     // A snapshot becomes its checkpoint.
     cluster.kill(wrong).await;
     cluster.restart_empty(wrong).await;
@@ -1075,7 +1051,7 @@ async fn a_replica_with_another_state_than_the_majority_stops_until_it_is_rebuil
         let stored = store.load().expect("can be read").expect("something was written");
         store.replace(&stored.meta, stored.records.into_iter().skip(1)).expect("writable");
     }
-    cluster.restart(wrong).await;
+    cluster.start(wrong).await;
     let compare = async |cluster: &Cluster| {
         let leader = cluster.node(cluster.leader().await);
         let (log_id, _) = commit(leader, Command::ComputeDigest).await;
@@ -1087,17 +1063,17 @@ async fn a_replica_with_another_state_than_the_majority_stops_until_it_is_rebuil
         assert!(problem.contains("no majority of the nodes has the same state"), "{problem}");
     }
 
-    cluster.restart(late).await;
+    cluster.start(late).await;
     cluster.rejoins(late).await;
     compare(&cluster).await;
-    let failure = within(async || health::failed(cluster.node(wrong)).await).await.to_string();
+    let failure = within(health::failed(cluster.node(wrong))).await.to_string();
     for part in ["the state differs from that of a majority", "move the node's data directory away"] {
         assert!(failure.contains(part), "{failure}");
     }
     wait::until!(health::contradicting_states(cluster.node(leader)).is_none(), "the agreement of the others");
 
     cluster.kill(wrong).await;
-    let refused = RaftNode::start(cluster.config(wrong, cluster.dirs[&wrong].path())).await;
+    let refused = RaftNode::start(cluster.config(wrong)).await;
     assert_eq!(refused.expect_err("its state is still wrong").to_string(), failure);
     cluster.restart_empty(wrong).await;
     cluster.rejoins(wrong).await;
@@ -1142,23 +1118,23 @@ async fn a_node_stops_before_it_applies_entries_of_a_newer_release() {
     let (_, refused) =
         tokio::join!(propose::as_leader(node, register(86)), propose::as_leader(node, upgrade));
     assert!(refused.is_err(), "{refused:?}");
-    let first = within(async || health::failed(cluster.node(1)).await).await.to_string();
+    let first = within(health::failed(cluster.node(1))).await.to_string();
     cluster.kill(1).await;
     // The entry is still in the log.
-    let again = within(async || match RaftNode::start(cluster.config(1, cluster.dirs[&1].path())).await {
-        Ok(node) => health::failed(&node).await.to_string(),
+    let again = match within(RaftNode::start(cluster.config(1))).await {
+        Ok(node) => within(health::failed(&node)).await.to_string(),
         Err(error) => error.to_string(),
-    });
-    for failure in [first, again.await] {
+    };
+    for failure in [first, again] {
         assert!(failure.contains("the release of Holdfast on node 1 is too old"), "{failure}");
     }
 
     // The right release applies everything that was committed.
     cluster.newest_version = ClusterVersion(ClusterVersion::NEWEST.0 + 1);
-    cluster.restart(1).await;
+    cluster.start(1).await;
     let is_registered =
         |state: &State| state.records().any(|record| matches!(record, Record::Node(NodeId(86), _)));
-    within(async || cluster.replica(1).until(is_registered).await).await;
+    within(cluster.replica(1).until(is_registered)).await;
 }
 
 fn version(state: &State) -> ClusterVersion {
@@ -1170,13 +1146,11 @@ fn version(state: &State) -> ClusterVersion {
 async fn a_failed_sync_ends_a_node_that_waits_for_others() {
     let mut cluster = Cluster::new().await;
     let waiting = cluster.follower().await;
-    for id in (1..=3).filter(|id| *id != waiting) {
-        cluster.kill(id).await;
-    }
+    cluster.kill_all(others(waiting)).await;
     let node = cluster.node(waiting);
     let source = Arc::new(std::io::Error::from_raw_os_error(libc::EIO));
     let _ = node.storage.status.fail(StoreError::Io { operation: "sync", path: "log".into(), source });
-    let failure = within(async || health::failed(node).await).await.to_string();
+    let failure = within(health::failed(node)).await.to_string();
     assert!(failure.contains("Input/output error"), "{failure}");
 }
 
@@ -1216,8 +1190,8 @@ async fn a_log_of_long_entries_is_purged_too() {
 
     let kept = tables(cluster.node(1));
     cluster.kill(1).await;
-    cluster.restart(1).await;
-    within(async || cluster.replica(1).caught_up().await).await;
+    cluster.start(1).await;
+    within(cluster.replica(1).caught_up()).await;
     assert_eq!(tables(cluster.node(1)), kept);
 }
 
@@ -1228,7 +1202,7 @@ fn purged(node: &RaftNode) -> u64 {
 
 /// Commits entries until `is_done`. Returns the index of the last one.
 async fn commit_until(leader: &RaftNode, is_done: impl Fn(u64) -> bool) -> u64 {
-    within(async || {
+    within(async {
         loop {
             let (log_id, _) = leader.propose_until_answered(Command::Barrier).await.expect("it runs");
             if is_done(log_id.index) {
@@ -1248,7 +1222,7 @@ async fn snapshot_is_sent(cluster: &mut Cluster) -> (u64, Arc<RaftNode>, u64) {
     let missed = commit_until(&leader, |_| true).await;
     commit_until(&leader, |_| purged(&leader) > missed).await;
     let before = cluster.snapshots.received.load(Ordering::Relaxed);
-    cluster.restart(away).await;
+    cluster.start(away).await;
     let newest = commit_until(&leader, |_| cluster.snapshots.received.load(Ordering::Relaxed) > before).await;
     (away, leader, newest)
 }
@@ -1287,6 +1261,6 @@ async fn a_panic_inside_openraft_is_a_failure_of_the_node() {
     let cluster = Cluster::of(1).await;
     let node = cluster.node(cluster.leader().await);
     node.openraft.external_request(|_| panic!("a planted panic")).await.expect("Raft still runs");
-    let failure = within(async || health::failed(node).await).await;
+    let failure = within(health::failed(node)).await;
     assert!(failure.to_string().contains("panicked"), "{failure}");
 }
