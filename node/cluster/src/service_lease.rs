@@ -471,26 +471,31 @@ mod tests {
         lease
     }
 
+    /// A lease that lasts a minute, and the page from which this process could read it.
+    fn shown_in_a_page() -> (tempfile::TempDir, frame::PageWriter, ServiceLease) {
+        let dir = tempfile::tempdir().expect("a directory");
+        frame::make_private_dir(dir.path()).expect("a private directory");
+        let limits = frame::Limits { fence_tick_ns: 1, opens_max: 0 };
+        let page = frame::PageWriter::open(&dir.path().join(frame::PAGE_FILE), limits).expect("a page");
+        let lease = leased();
+        lease.show_in(page.lease());
+        lease.extend(OWNER, LeaseInstant::now() + Duration::from_secs(60), Duration::ZERO, FENCE);
+        lease.bind(OWNER, Instance([7; 16]), std::process::id());
+        (dir, page, lease)
+    }
+
     fn until(lease: &ServiceLease) -> Option<LeaseInstant> {
         *lease.until().borrow()
     }
 
     #[test]
-    fn a_slow_answer_does_not_lengthen_the_lease() {
-        let lease = leased();
-        let asked_at = LeaseInstant::now();
-        // The lease counts from the request, no matter when this is called.
-        lease.extend(OWNER, asked_at, Duration::ZERO, FENCE);
-        assert_eq!(until(&lease), Some(asked_at + FENCE));
-    }
-
-    #[test]
-    fn the_age_of_the_quorum_shortens_the_lease() {
-        let lease = leased();
-        let asked_at = LeaseInstant::now() + Duration::from_secs(10);
-        let age = Duration::from_millis(150);
-        lease.extend(OWNER, asked_at, age, FENCE);
-        assert_eq!(until(&lease), Some(asked_at - age + FENCE));
+    fn the_age_of_the_quorum_shortens_the_lease_and_a_slow_answer_does_not_lengthen_it() {
+        for age in [0, 150].map(Duration::from_millis) {
+            let (lease, asked_at) = (leased(), LeaseInstant::now());
+            // The lease counts from the request, no matter when this is called.
+            lease.extend(OWNER, asked_at, age, FENCE);
+            assert_eq!(until(&lease), Some(asked_at - age + FENCE));
+        }
     }
 
     #[test]
@@ -530,16 +535,8 @@ mod tests {
 
     #[test]
     fn a_restart_continues_the_lease_of_a_running_service() {
-        let dir = tempfile::tempdir().expect("a directory");
-        frame::make_private_dir(dir.path()).expect("a private directory");
+        let (dir, _page, before) = shown_in_a_page();
         let path = dir.path().join(frame::PAGE_FILE);
-        let limits = frame::Limits { fence_tick_ns: 1, opens_max: 0 };
-        let page = frame::PageWriter::open(&path, limits).expect("a page");
-        let before = leased();
-        before.show_in(page.lease());
-        before.extend(OWNER, LeaseInstant::now() + Duration::from_secs(60), Duration::ZERO, FENCE);
-        before.bind(OWNER, Instance([7; 16]), std::process::id());
-
         let after = ServiceLease::default();
         let resumed = after.resume(&path, OWNER.node).expect("the page can be read");
         assert_eq!(resumed, Some((OWNER, std::process::id())));
@@ -557,14 +554,7 @@ mod tests {
 
     #[test]
     fn fencing_clears_the_page_and_reports_the_incarnation() {
-        let dir = tempfile::tempdir().expect("a directory");
-        frame::make_private_dir(dir.path()).expect("a private directory");
-        let limits = frame::Limits { fence_tick_ns: 1, opens_max: 0 };
-        let page = frame::PageWriter::open(&dir.path().join(frame::PAGE_FILE), limits).expect("a page");
-        let lease = leased();
-        lease.show_in(page.lease());
-        lease.extend(OWNER, LeaseInstant::now(), Duration::ZERO, FENCE);
-        lease.bind(OWNER, Instance([7; 16]), std::process::id());
+        let (_dir, page, lease) = shown_in_a_page();
         assert!(page.lease().current().is_some());
         lease.fence(OWNER);
         assert_eq!((page.lease().current(), *lease.fenced.borrow()), (None, Some(OWNER)));
