@@ -4,9 +4,8 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use statedb::{
-    AccessMask, ByteRangeLock, ClientGuid, CreateAction, CreateGuid, CreateOptions, Durability,
-    DurableFileId, FileKey, Lease, LeaseEpoch, LeaseKey, LeaseState, LeaseVersion, Millis, OpenDescription,
-    Oplock, OplockState, Rejection, ShareAccess, ShareName, Sid,
+    ByteRangeLock, ClientGuid, CreateGuid, FileKey, Lease, LeaseEpoch, LeaseKey, LeaseState, LeaseVersion,
+    Millis, OpenDescription, Oplock, Rejection, ShareName, fixtures,
 };
 
 use crate::smb_server::{SmbServer, SmbServerError};
@@ -38,7 +37,6 @@ impl SimulatedClient {
         let id = hash((self.guid.0, path));
         let guid = u128::from(id).to_be_bytes();
         OpenDescription {
-            durable_file_id: DurableFileId(id),
             create_guid: CreateGuid(guid),
             client_guid: self.guid,
             share: self.share.clone(),
@@ -46,27 +44,12 @@ impl SimulatedClient {
             file: FileKey { device: 1, inode: hash((self.share.as_str(), path)), extid: 0 },
             oplock: Oplock::Lease(Lease {
                 key: LeaseKey(guid),
-                state: LeaseState(LeaseState::READ | LeaseState::WRITE | LeaseState::HANDLE),
+                state: LeaseState(fixtures::RWH),
                 epoch: LeaseEpoch(1),
                 version: LeaseVersion::V2,
             }),
             durable_open_timeout: TIMEOUT,
-            app_instance: None,
-            durable_owner: Sid("S-1-5-21-1-2-3-1000".into()),
-            granted_access: AccessMask(0x0012_019F),
-            share_access: ShareAccess(7),
-            create_options: CreateOptions(0),
-            create_action: CreateAction::Opened,
-            oplock_state: OplockState::Held,
-            durability: Durability::DurableV2,
-            byte_range_locks: Vec::new(),
-            lock_sequence_array: Vec::new(),
-            delete_on_close: false,
-            position: 0,
-            allocation_size: 0,
-            client_address: "192.0.2.7".into(),
-            file_state: None,
-            image: (*b"image").into(),
+            ..fixtures::description(id)
         }
     }
 
