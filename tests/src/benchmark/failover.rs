@@ -17,7 +17,7 @@ use crate::{
     cluster::{Cluster, ClusterError},
     ctdb::Ctdbd,
     samba::SambaTools,
-    smb_client::{Client, Opened, Session, SmbError, Tree},
+    smb_client::{Client, Opened, Session, SmbError},
 };
 
 /// Number of files that the client has open.
@@ -83,18 +83,17 @@ pub struct FailoverBenchmark {
 }
 
 impl FailoverBenchmark {
-    /// Starts the cluster. `None` if this comparison uses a single `smbd`.
+    /// Starts the cluster.
     pub async fn start(
         comparison: Comparison,
         program: PathBuf,
         given: &SambaTools,
         profile: Profile,
-    ) -> Result<Option<Self>, BenchmarkError> {
-        let tools = comparison.tools(given)?;
-        let Some(options) = comparison.cluster(program, tools) else { return Ok(None) };
+    ) -> Result<Self, BenchmarkError> {
+        let options = comparison.cluster(program, comparison.tools(given)?);
         let cluster = Cluster::start(options.with_profile(profile)).await?;
         let client = Client::new(cluster.credentials());
-        Ok(Some(Self { comparison, cluster, client, files_used: 0 }))
+        Ok(Self { comparison, cluster, client, files_used: 0 })
     }
 
     /// Opens the client's files on the victim, injects the fault, and reclaims the files at the other nodes.
@@ -147,7 +146,7 @@ impl FailoverBenchmark {
     }
 
     async fn open_files(&mut self, node: usize) -> Result<(Session, Vec<Opened>), SmbError> {
-        let (session, share) = self.enter(node, 0).await?;
+        let (session, share) = self.cluster.connect(&self.client, node).await?;
         let mut files = Vec::new();
         for _ in 0..FILES {
             self.files_used += 1;
@@ -157,12 +156,6 @@ impl FailoverBenchmark {
             files.push(open);
         }
         Ok((session, files))
-    }
-
-    async fn enter(&self, node: usize, previous_session: u64) -> Result<(Session, Tree), SmbError> {
-        let session = self.client.reconnect(self.cluster.smb_address(node), previous_session).await?;
-        let share = session.tree_connect(&self.cluster.share(node)).await?;
-        Ok((session, share))
     }
 
     /// Tries one survivor after the other until all handles are reclaimed.

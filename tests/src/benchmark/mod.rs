@@ -35,17 +35,11 @@ const PERSISTENT_SINCE: &str = "4.25";
 pub enum Comparison {
     /// Holdfast with separate `smbd`s.
     Holdfast,
-    /// Holdfast with TLS between the nodes, beside Holdfast in plain text.
-    HoldfastTls,
     /// Holdfast with `smbd`s on CTDB.
     HoldfastCtdb,
-    /// The persistent handles of Samba 4.25, on one `smbd`.
-    Persistent,
-    /// The same on CTDB.
-    PersistentCtdb,
     /// Holdfast with `clusterd` and TLS, beside Samba on CTDB.
     AllActive,
-    /// The same with persistent handles on both.
+    /// The same with the persistent handles of Samba 4.25 on both.
     PersistentAllActive,
 }
 
@@ -53,10 +47,7 @@ impl fmt::Display for Comparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Holdfast => "Holdfast, separate smbds",
-            Self::HoldfastTls => "Holdfast with TLS, beside plain text",
             Self::HoldfastCtdb => "Holdfast on CTDB",
-            Self::Persistent => "persistent handles, one smbd",
-            Self::PersistentCtdb => "persistent handles on CTDB",
             Self::AllActive => "clusterd, beside CTDB alone",
             Self::PersistentAllActive => "persistent handles on clusterd, beside CTDB",
         })
@@ -97,30 +88,22 @@ impl Comparison {
         Ok(if self.is_holdfast() { given.clone() } else { SambaTools::in_root(PERSISTENT_SINCE)? })
     }
 
-    /// The cluster for failover tests. `None` for a comparison with one `smbd`.
-    pub fn cluster(self, program: PathBuf, tools: SambaTools) -> Option<ClusterOptions> {
-        let ctdb = |program| ClusterOptions::with_ctdb(program, tools.clone());
+    /// The cluster with the feature.
+    pub fn cluster(self, program: PathBuf, tools: SambaTools) -> ClusterOptions {
         match self {
-            Self::Holdfast => Some(ClusterOptions::with_samba(program, tools)),
-            Self::HoldfastTls => Some(ClusterOptions::with_samba(program, tools).with_tls()),
-            Self::HoldfastCtdb => Some(ctdb(program)),
-            Self::AllActive => Some(ClusterOptions::all_active(program, tools).with_tls()),
-            Self::PersistentAllActive => Some(ClusterOptions {
+            Self::Holdfast => ClusterOptions::with_samba(program, tools),
+            Self::HoldfastCtdb => ClusterOptions::with_ctdb(program, tools),
+            Self::AllActive => ClusterOptions::all_active(program, tools).with_tls(),
+            Self::PersistentAllActive => ClusterOptions {
                 smbd: SmbdOptions::default().continuously_available(),
-                ..Self::AllActive.cluster(program, tools)?
-            }),
-            Self::Persistent => None,
-            Self::PersistentCtdb => {
-                let options = ctdb(program).unprotected();
-                let smbd = options.smbd.clone().continuously_available();
-                Some(ClusterOptions { smbd, ..options })
-            }
+                ..Self::AllActive.cluster(program, tools)
+            },
         }
     }
 
     /// Whether this comparison is about durable handles with Holdfast.
     pub fn is_holdfast(self) -> bool {
-        matches!(self, Self::Holdfast | Self::HoldfastTls | Self::HoldfastCtdb | Self::AllActive)
+        self != Self::PersistentAllActive
     }
 
     /// The CREATE for a handle that should survive a failover.
@@ -159,33 +142,13 @@ impl Pair {
         profile: Profile,
     ) -> Result<Self, BenchmarkError> {
         let tools = comparison.tools(given)?;
-        let cluster =
-            |options| Server::cluster(ClusterOptions { disks, nodes, ..options }.with_profile(profile));
-        let one = |options| Server::one(tools.clone(), options);
-        let servers = match comparison {
-            Comparison::Holdfast => [
-                one(SmbdOptions::default()).await?,
-                cluster(ClusterOptions::with_samba(program, tools.clone())).await?,
-            ],
-            Comparison::HoldfastTls => {
-                let options = || ClusterOptions::with_samba(program.clone(), tools.clone());
-                [cluster(options()).await?, cluster(options().with_tls()).await?]
-            }
-            Comparison::Persistent => [
-                one(SmbdOptions::default()).await?,
-                one(SmbdOptions::default().continuously_available()).await?,
-            ],
-            Comparison::AllActive | Comparison::PersistentAllActive => {
-                let with = comparison.cluster(program, tools.clone()).expect("it is one of clusters");
-                [cluster(with.clone().unprotected()).await?, cluster(with).await?]
-            }
-            Comparison::HoldfastCtdb | Comparison::PersistentCtdb => {
-                let without = ClusterOptions::with_ctdb(program.clone(), tools.clone()).unprotected();
-                let with = comparison.cluster(program, tools.clone()).expect("it is one of clusters");
-                [cluster(without).await?, cluster(with).await?]
-            }
+        let with = ClusterOptions { disks, nodes, ..comparison.cluster(program, tools.clone()) }
+            .with_profile(profile);
+        let without = match comparison {
+            Comparison::Holdfast => Server::one(tools, SmbdOptions::default()).await?,
+            _ => Server::cluster(with.clone().unprotected()).await?,
         };
-        Ok(Self { comparison, servers })
+        Ok(Self { comparison, servers: [without, Server::cluster(with).await?] })
     }
 
     /// Connects a client machine to each server.
@@ -217,13 +180,9 @@ impl Pair {
         self.servers.each_ref().map(|server| server.processes().map(of_all))
     }
 
-    /// The CREATE for a handle that should survive, for each server.
-    pub fn requests(&self, path: &str) -> [CreateRequest; 2] {
-        let without = match self.comparison {
-            Comparison::PersistentAllActive => self.comparison.request(path),
-            _ => CreateRequest::durable_v2_with_lease(path),
-        };
-        [without, self.comparison.request(path)]
+    /// The CREATE for a handle that should survive.
+    pub fn request(&self, path: &str) -> CreateRequest {
+        self.comparison.request(path)
     }
 }
 

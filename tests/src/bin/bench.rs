@@ -12,8 +12,8 @@
 //!   time is from the signal until the client has reclaimed and checked all its files on another node.
 //! - *Deaths*: the same for other nodes and signals, and the time of CTDB's own recovery.
 //!
-//! `--side-by-side` does all of this for every [`Comparison`], and reports those that this machine cannot
-//! run. `--peers` compares the commits of Holdfast with those of etcd instead. It needs no Samba.
+//! `--comparisons` does this for each given [`Comparison`], and reports those that this machine cannot run.
+//! `--peers` compares the commits of Holdfast with those of etcd instead. It needs no Samba.
 
 #![expect(clippy::print_stdout, reason = "to be read on a terminal is what a benchmark is for")]
 
@@ -87,11 +87,8 @@ struct Arguments {
     /// The features to compare with the same Samba without them.
     #[arg(long, value_name = "COMPARISON", value_enum, value_delimiter = ',', default_values_t = [Comparison::Holdfast])]
     comparisons: Vec<Comparison>,
-    /// Compare all features.
-    #[arg(long, conflicts_with = "comparisons")]
-    side_by_side: bool,
     /// Compare the commits with those of etcd (Debian: etcd-server) instead.
-    #[arg(long, conflicts_with_all = ["comparisons", "side_by_side", "only"])]
+    #[arg(long, conflicts_with_all = ["comparisons",  "only"])]
     peers: bool,
     /// How many requests are in progress at the same time in that comparison.
     #[arg(
@@ -113,7 +110,7 @@ struct Arguments {
     #[arg(long, value_name = "ROOT")]
     samba: Option<String>,
     /// Instead, compare everyday work and deaths with CTDB on this storage. Needs root, and its packages.
-    #[arg(long, value_enum, conflicts_with_all = ["comparisons", "side_by_side", "peers"])]
+    #[arg(long, value_enum, conflicts_with_all = ["comparisons",  "peers"])]
     storage: Option<FsKind>,
     /// The timeout of the cluster, as for `holdfast init`.
     #[arg(long, value_enum, default_value_t)]
@@ -136,24 +133,20 @@ enum Part {
     Everyday,
     /// The phases of a failover after the death of the leader.
     Failover,
-    /// The time from several faults to the reclaim. Runs only if it is selected, or with --side-by-side.
+    /// The time from several faults to the reclaim. Runs only if it is selected.
     Deaths,
 }
 
 impl Arguments {
     fn wants(&self, part: Part) -> bool {
         match &self.only[..] {
-            [] => part != Part::Deaths || self.side_by_side,
+            [] => part != Part::Deaths,
             only => only.contains(&part),
         }
     }
 
     fn disks(&self) -> Disks {
         Disks { sync_delay: Duration::from_millis(self.sync_delay), memory_dir: !self.no_memory_dir }
-    }
-
-    fn comparisons(&self) -> &[Comparison] {
-        if self.side_by_side { Comparison::value_variants() } else { &self.comparisons }
     }
 }
 
@@ -180,7 +173,7 @@ async fn measure(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
     let tools = arguments.samba.as_deref().map_or_else(SambaTools::find, SambaTools::in_root)?;
     let mut document = json!({ "smbd": tools.version(), "timing": arguments.profile.timing() });
     let mut all_is_well = true;
-    for &comparison in arguments.comparisons() {
+    for &comparison in &arguments.comparisons {
         let mut figures = json!({ "name": comparison.to_string() });
         match comparison.tools(&tools) {
             Ok(tools) => {
@@ -301,10 +294,8 @@ async fn measure_comparison(
         lost += failover["lost"].as_u64().unwrap_or_default();
         figures["failover"] = failover;
     }
-    if arguments.wants(Part::Deaths)
-        && arguments.deaths > 0
-        && let Some(trials) = FailoverBenchmark::start(comparison, program, tools, profile).await?
-    {
+    if arguments.wants(Part::Deaths) && arguments.deaths > 0 {
+        let trials = FailoverBenchmark::start(comparison, program, tools, profile).await?;
         let deaths = deaths(trials, arguments.deaths).await?;
         if comparison.is_holdfast() {
             let counts = deaths.as_object().into_iter().flatten();
@@ -388,14 +379,13 @@ async fn latency(pair: &Pair, samples: usize) -> Result<Value, Box<dyn Error>> {
     let shares = pair.connect().await?;
     let mut times = [Times::new()?, Times::new()?];
     for sample in 0..WARM_UP + samples {
-        let mut requests = pair.requests(&format!("bench-{}", sample % 100)).map(Some);
+        let path = format!("bench-{}", sample % 100);
         let unused = format!("unused-{sample}");
         pair.make_file(&unused)?;
         // The servers take turns in being first.
         for turn in 0..shares.len() {
             let server = (sample + turn) % shares.len();
-            let request = requests[server].take().expect("each has one turn");
-            times[server].sample(&shares[server], request, &unused, sample >= WARM_UP).await?;
+            times[server].sample(&shares[server], pair.request(&path), &unused, sample >= WARM_UP).await?;
         }
     }
 
@@ -454,11 +444,7 @@ async fn throughput(pair: &Pair, connections: usize, time: Duration) -> Result<V
                     let path = format!("bench-{number}");
                     let mut done = 0;
                     while started.elapsed() < TURN {
-                        let [without, with] = pair.requests(&path);
-                        let request = match durable {
-                            false => CreateRequest::new(&path),
-                            true => [without, with].into_iter().nth(server).expect("there are two"),
-                        };
+                        let request = if durable { pair.request(&path) } else { CreateRequest::new(&path) };
                         share.create(request).await?.close().await?;
                         done += 1;
                     }
