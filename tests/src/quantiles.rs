@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-/// Median, 99th percentile and maximum, in ms. `None` without values.
+/// Median, 99th percentile and maximum by nearest rank, in ms. `None` without values.
 pub fn quantiles(times: &[Duration]) -> Option<[f64; 3]> {
     let mut times = times.to_vec();
     times.sort_unstable();
-    let last = times.len().checked_sub(1)?;
-    Some([50, 99, 100].map(|percent| times[last * percent / 100].as_secs_f64() * 1000.0))
+    let at = |percent: usize| times[(times.len() * percent).div_ceil(100) - 1].as_secs_f64() * 1000.0;
+    (!times.is_empty()).then(|| [50, 99, 100].map(at))
 }
 
 /// The same as a JSON object; `null` without values.

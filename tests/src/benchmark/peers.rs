@@ -13,7 +13,6 @@ use std::{
 };
 
 use futures::future::try_join_all;
-use hdrhistogram::Histogram;
 use node::cluster::config::Profile;
 use tempfile::TempDir;
 use tonic::{
@@ -91,23 +90,16 @@ async fn put(channel: Channel, key: Vec<u8>) -> Result<(), tonic::Status> {
 }
 
 /// What one system has done with a certain number of requests in progress.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Commits {
-    /// The time of each commit, in µs.
-    pub times: Histogram<u64>,
+    /// The time of each commit.
+    pub times: Vec<Duration>,
     /// How long it was used.
     pub elapsed: Duration,
     /// The processor time of its servers.
     pub worked: Duration,
     /// What its servers have written to the disk, in bytes.
     pub written: u64,
-}
-
-impl Default for Commits {
-    fn default() -> Self {
-        let times = Histogram::new(3).expect("three digits are supported");
-        Self { times, elapsed: Duration::ZERO, worked: Duration::ZERO, written: 0 }
-    }
 }
 
 /// The two systems. Dropping it ends them.
@@ -212,10 +204,7 @@ impl Peers {
         let after = self.used(system);
         commits.worked += after.0.saturating_sub(before.0);
         commits.written += after.1.saturating_sub(before.1);
-        for time in times.into_iter().flatten() {
-            let micros = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-            commits.times.record(micros).expect("the histogram grows");
-        }
+        commits.times.extend(times.into_iter().flatten());
         Ok(())
     }
 

@@ -36,10 +36,10 @@ use harness::{
     cluster::{Cluster, ClusterOptions, Disks},
     cluster_fs::FsKind,
     failover_demo::FailoverDemo,
+    quantiles::{quantiles, quantiles_json},
     samba::SambaTools,
     smb_client::{CreateRequest, LockElement, SmbError, Tree},
 };
-use hdrhistogram::Histogram;
 use node::cluster::config::Profile;
 use serde_json::{Value, json};
 
@@ -310,18 +310,11 @@ async fn measure_comparison(
 const OPERATIONS: [&str; 6] =
     ["durable create", "lock", "unlock", "durable close", "plain create + close", "plain create, unused"];
 
-/// The times of one server for each operation, in µs.
-struct Times([Histogram<u64>; OPERATIONS.len()]);
+/// The times of one server for each operation.
+#[derive(Default)]
+struct Times([Vec<Duration>; OPERATIONS.len()]);
 
 impl Times {
-    fn new() -> Result<Self, hdrhistogram::CreationError> {
-        let mut histograms = Vec::new();
-        for _ in OPERATIONS {
-            histograms.push(Histogram::new(3)?);
-        }
-        Ok(Self(histograms.try_into().expect("one for each operation")))
-    }
-
     /// Runs all operations once on one file, and the last on a file that the server has not used yet. The
     /// times are recorded if `counts` is set.
     async fn sample(
@@ -350,8 +343,8 @@ impl Times {
         lap.end();
         open.close().await?;
         if counts {
-            for (histogram, time) in self.0.iter_mut().zip(lap.times) {
-                histogram.record(time)?;
+            for (times, time) in self.0.iter_mut().zip(lap.times) {
+                times.push(time);
             }
         }
         Ok(())
@@ -361,13 +354,13 @@ impl Times {
 /// Measures consecutive intervals.
 struct Lap {
     started: Instant,
-    times: Vec<u64>,
+    times: Vec<Duration>,
 }
 
 impl Lap {
     fn end(&mut self) {
         let now = Instant::now();
-        self.times.push(u64::try_from((now - self.started).as_micros()).unwrap_or(u64::MAX));
+        self.times.push(now - self.started);
         self.started = now;
     }
 }
@@ -377,7 +370,7 @@ const SERVERS: [&str; 2] = ["without", "with"];
 
 async fn latency(pair: &Pair, samples: usize) -> Result<Value, Box<dyn Error>> {
     let shares = pair.connect().await?;
-    let mut times = [Times::new()?, Times::new()?];
+    let mut times = [Times::default(), Times::default()];
     for sample in 0..WARM_UP + samples {
         let path = format!("bench-{}", sample % 100);
         let unused = format!("unused-{sample}");
@@ -394,10 +387,7 @@ async fn latency(pair: &Pair, samples: usize) -> Result<Value, Box<dyn Error>> {
     println!("    {:<22} {:>9}{:>9} {:>9}{:>9} {:>10}", "", "p50", "p99", "p50", "p99", "p50");
     let mut document = json!({ "samples": samples });
     for (index, operation) in OPERATIONS.into_iter().enumerate() {
-        let [without, with] = [0, 1].map(|server: usize| {
-            let histogram = &times[server].0[index];
-            [0.5, 0.99].map(|quantile| milliseconds(histogram.value_at_quantile(quantile)))
-        });
+        let [without, with] = times.each_ref().map(|times| quantiles(&times.0[index]).unwrap_or_default());
         let added = with[0] - without[0];
         println!(
             "    {operation:<22} {:>9.2}{:>9.2} {:>9.2}{:>9.2} {added:>10.2}",
@@ -542,9 +532,9 @@ async fn peers(arguments: &Arguments) -> Result<Value, Box<dyn Error>> {
         for (name, Commits { times, elapsed, worked, written }) in Peers::NAMES.into_iter().zip(&commits) {
             #[expect(clippy::cast_precision_loss, reason = "no benchmark makes 2^52 commits")]
             let rate = times.len() as f64 / elapsed.as_secs_f64();
-            let [p50, p99] = [0.5, 0.99].map(|quantile| milliseconds(times.value_at_quantile(quantile)));
-            let processor = worked.as_micros() / u128::from(times.len().max(1));
-            let written = written / times.len().max(1);
+            let [p50, p99, _] = quantiles(times).unwrap_or_default();
+            let processor = worked.as_micros() / times.len().max(1) as u128;
+            let written = written / times.len().max(1) as u64;
             println!(
                 "    {in_progress:>11}  {name:<10} {rate:>10.0} {p50:>9.2} {p99:>9.2} {processor:>14} {written:>14}"
             );
@@ -569,39 +559,27 @@ async fn deaths(mut trials: FailoverBenchmark, times: usize) -> Result<Value, Bo
     );
     let mut document = json!({});
     for &fault in Fault::value_variants() {
-        let (mut reclaimed, mut recovered) = (Histogram::<u64>::new(3)?, Histogram::<u64>::new(3)?);
+        let (mut reclaimed, mut recovered) = (Vec::<Duration>::new(), Vec::<Duration>::new());
         let (mut lost, mut refusals) = (0, 0);
         for _ in 0..times {
             let result = trials.trial(fault).await?;
             lost += result.lost;
             refusals += result.refusals;
-            for (histogram, time) in
-                [(&mut reclaimed, result.reclaimed), (&mut recovered, result.ctdb_recovered)]
-            {
-                if let Some(time) = time {
-                    histogram.record(u64::try_from(time.as_micros())?)?;
-                }
-            }
+            reclaimed.extend(result.reclaimed);
+            recovered.extend(result.ctdb_recovered);
         }
-        let quantiles = |histogram: &Histogram<u64>| {
-            [0.5, 0.99, 1.0].map(|quantile| milliseconds(histogram.value_at_quantile(quantile)))
-        };
-        let cells = |histogram: &Histogram<u64>| {
-            let cells = quantiles(histogram).map(|time| format!("{time:>8.0}")).join(" ");
-            if histogram.is_empty() { " ".repeat(cells.len()) } else { cells }
+        let cells = |times: &[Duration]| match quantiles(times) {
+            Some([p50, p99, max]) => format!("{p50:>8.0} {p99:>8.0} {max:>8.0}"),
+            None => format!("{:26}", ""),
         };
         let name = fault.to_string();
         println!("    {name:<22} {} {lost:>6} {refusals:>9}   {}", cells(&reclaimed), cells(&recovered));
-        let named = |histogram: &Histogram<u64>| {
-            let [p50, p99, max] = quantiles(histogram);
-            if histogram.is_empty() { Value::Null } else { json!({ "p50": p50, "p99": p99, "max": max }) }
-        };
         document[name] = json!({
             "times": times,
             "lost": lost,
             "refusals": refusals,
-            "ms_to_reclaimed": named(&reclaimed),
-            "ms_to_ctdb_recovered": named(&recovered),
+            "ms_to_reclaimed": quantiles_json(&reclaimed),
+            "ms_to_ctdb_recovered": quantiles_json(&recovered),
         });
     }
     println!();
@@ -615,7 +593,7 @@ async fn failover(
     kills: usize,
 ) -> Result<Value, Box<dyn Error>> {
     let mut demo = FailoverDemo::start(program, Some(tools), profile, None).await?;
-    let mut phases: Vec<(&'static str, Histogram<u64>)> = Vec::new();
+    let mut phases: Vec<(&'static str, Vec<Duration>)> = Vec::new();
     let (mut reclaimed, mut lost) = (0, 0);
     for kill in 0..kills {
         if kill > 0 {
@@ -623,14 +601,9 @@ async fn failover(
         }
         let result = demo.kill_and_reclaim().await?;
         for &(phase, after) in &result.phases {
-            let micros = u64::try_from(after.as_micros())?;
             match phases.iter_mut().find(|(known, _)| *known == phase) {
-                Some((_, histogram)) => histogram.record(micros)?,
-                None => {
-                    let mut histogram = Histogram::new(3)?;
-                    histogram.record(micros)?;
-                    phases.push((phase, histogram));
-                }
+                Some((_, times)) => times.push(after),
+                None => phases.push((phase, vec![after])),
             }
         }
         for file in &result.files {
@@ -648,16 +621,11 @@ async fn failover(
     );
     println!("Milliseconds after SIGKILL:\n\n    {:<66} {:>8} {:>8} {:>8}", "", "p50", "p99", "max");
     let mut document = json!({ "kills": kills, "reclaimed": reclaimed, "lost": lost });
-    for (phase, histogram) in &phases {
-        let [p50, p99, max] =
-            [0.5, 0.99, 1.0].map(|quantile| milliseconds(histogram.value_at_quantile(quantile)));
+    for (phase, times) in &phases {
+        let [p50, p99, max] = quantiles(times).unwrap_or_default();
         println!("    {phase:<66} {p50:>8.0} {p99:>8.0} {max:>8.0}");
-        document["milliseconds_after_kill"][*phase] = json!({ "p50": p50, "p99": p99, "max": max });
+        document["milliseconds_after_kill"][*phase] = quantiles_json(times);
     }
     println!();
     Ok(document)
-}
-
-fn milliseconds(micros: u64) -> f64 {
-    Duration::from_micros(micros).as_secs_f64() * 1000.0
 }
