@@ -23,7 +23,7 @@ mod clusterd;
 mod membership;
 
 use std::{
-    fs, io, iter,
+    fs, iter,
     net::SocketAddr,
     ops::RangeInclusive,
     os::unix::fs::PermissionsExt,
@@ -34,6 +34,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use anyhow::{Context, Result, anyhow, bail};
 use nix::sys::signal::Signal;
 use node::cluster::config::{Profile, TimingConfig};
 use node::cluster::net::access::CertificateName;
@@ -51,14 +52,15 @@ use wait::Condition;
 pub use self::clusterd::Clusterd;
 use crate::{
     cluster_fs::{ClusterFs, FsOptions},
-    ctdb::{CtdbAddresses, CtdbError, Ctdbd},
+    ctdb::{CtdbAddresses, Ctdbd},
+    files::{append_to, prepare},
     log_pipe::LogPipe,
     machines::Machine,
     net,
     preload::Preload,
-    process::{ProcessError, ProcessGroup, last_lines},
+    process::{ProcessGroup, last_lines},
     relay::{Callers, RelayNetwork},
-    samba::{SHARE, SambaError, SambaSite, SambaTools, Smbd, SmbdOptions},
+    samba::{SHARE, SambaSite, SambaTools, Smbd, SmbdOptions},
     slow_disk,
     smb_client::{Client, Credentials, Session, SmbError, Tree},
     smb_server::{SmbServer, SmbServerError},
@@ -339,79 +341,6 @@ impl ClusterOptions {
     }
 }
 
-/// Why a cluster does not work as the harness needs it.
-#[derive(Debug, thiserror::Error)]
-pub enum ClusterError {
-    /// A file or directory could not be created.
-    #[error("cannot prepare {}", path.display())]
-    Prepare {
-        /// The file or directory.
-        path: PathBuf,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// The shim was not built.
-    #[error("cannot find the library that smbd is to preload")]
-    Shim(#[source] io::Error),
-    /// The certificates of the nodes could not be made.
-    #[error("cannot make certificates")]
-    Certificates(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// See [`SambaError`].
-    #[error(transparent)]
-    Samba(#[from] SambaError),
-    /// See [`CtdbError`].
-    #[error(transparent)]
-    Ctdb(#[from] CtdbError),
-    /// See [`ProcessError`].
-    #[error(transparent)]
-    Process(#[from] ProcessError),
-    /// A file system could not be shut down or mounted again.
-    #[error("cannot cut the power of the share {share}")]
-    PowerCut {
-        /// The share on it.
-        share: String,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// A relay to a sidecar could not be created.
-    #[error("cannot listen at {address} for a sidecar")]
-    Relay {
-        /// The address of the relay.
-        address: SocketAddr,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// A sidecar ended unexpectedly.
-    #[error("the sidecar of node {node} ended with {status}; the end of its log:\n{log}")]
-    SidecarEnded {
-        /// The node's index.
-        node: usize,
-        /// Its exit status.
-        status: std::process::ExitStatus,
-        /// The end of its log.
-        log: String,
-    },
-    /// A sidecar did not answer.
-    #[error("the sidecar of node {node} does not answer an operator")]
-    NoAnswer {
-        /// The node's index.
-        node: usize,
-        /// The error of the connection or of the request.
-        source: Box<dyn std::error::Error + Send + Sync>,
-    },
-    /// A command of an operator has failed with this message.
-    #[error("{0}")]
-    Command(String),
-    /// A state was not reached in time.
-    #[error("{wait}; the ends of the sidecars' logs:\n{logs}")]
-    TimedOut {
-        /// The expected state, and the last one.
-        wait: wait::TimedOut,
-        /// The ends of the sidecars' logs.
-        logs: String,
-    },
-}
-
 /// A running cluster. Dropping it kills all processes and removes the files.
 #[derive(Debug)]
 pub struct Cluster {
@@ -472,7 +401,7 @@ struct Addresses {
 }
 
 impl Addresses {
-    fn new(options: &ClusterOptions, wires: Option<&mut RelayNetwork>) -> Result<Self, ClusterError> {
+    fn new(options: &ClusterOptions, wires: Option<&mut RelayNetwork>) -> Result<Self> {
         let endpoints = || (0..options.nodes).map(|_| net::free_endpoint()).collect::<Vec<_>>();
         let own = match &options.machines[..] {
             [] => endpoints(),
@@ -489,7 +418,7 @@ impl Addresses {
         let seen = endpoints();
         for (node, (&own, &seen)) in own.iter().zip(&seen).enumerate() {
             let made = wires.lead_to(node, seen, own, Callers::Processes);
-            made.map_err(|source| ClusterError::Relay { address: seen, source })?;
+            made.with_context(|| format!("cannot listen at {seen} for a sidecar"))?;
         }
         let ctdbds = is_clustered.then(|| CtdbAddresses::over(wires, options.nodes)).transpose()?;
         Ok(Self { own, seen, ctdbds })
@@ -506,7 +435,7 @@ impl Drop for Cluster {
 
 impl Cluster {
     /// Starts all nodes. Returns when there is a leader and every node may serve.
-    pub async fn start(mut options: ClusterOptions) -> Result<Self, ClusterError> {
+    pub async fn start(mut options: ClusterOptions) -> Result<Self> {
         let dir = tempfile::Builder::new()
             .prefix("holdfast-cluster-")
             .tempdir()
@@ -544,7 +473,7 @@ impl Cluster {
         let addresses = Addresses::new(&options, wires.as_mut())?;
         let authority = options.tls.then(|| Authority::at(&dir.path().join("pki")));
         if let Some(authority) = &authority {
-            authority.init().map_err(|source| ClusterError::Certificates(source.into()))?;
+            authority.init().context("cannot make certificates")?;
         }
         let nodes = (0..options.nodes)
             .map(|index| {
@@ -753,7 +682,7 @@ impl Cluster {
     }
 
     /// Copies the logs of all nodes into a directory, which is created if necessary.
-    pub fn keep_logs(&self, dir: &Path) -> Result<(), ClusterError> {
+    pub fn keep_logs(&self, dir: &Path) -> Result<()> {
         fs::create_dir_all(dir).map_err(prepare(dir))?;
         for (node, Node { smbd, ctdbd, .. }) in self.nodes.iter().enumerate() {
             let of_smbd = |name: &str| {
@@ -789,7 +718,7 @@ impl Cluster {
     }
 
     /// Starts all processes that are not running. Returns when there is a leader and every node may serve.
-    pub async fn start_all(&mut self) -> Result<(), ClusterError> {
+    pub async fn start_all(&mut self) -> Result<()> {
         (0..self.len()).for_each(|node| self.boot(node));
         self.start_ctdbds().await?;
         if self.protected {
@@ -806,7 +735,7 @@ impl Cluster {
     }
 
     /// Starts the processes of a node that are not running. Returns when the node is up.
-    pub async fn start_node(&mut self, node: usize) -> Result<(), ClusterError> {
+    pub async fn start_node(&mut self, node: usize) -> Result<()> {
         self.boot(node);
         if let Some(ctdbd) = &mut self.nodes[node].ctdbd {
             ctdbd.start()?;
@@ -819,7 +748,7 @@ impl Cluster {
     }
 
     /// Starts every `ctdbd` that is not running. Returns when all are healthy.
-    async fn start_ctdbds(&mut self) -> Result<(), ClusterError> {
+    async fn start_ctdbds(&mut self) -> Result<()> {
         for Node { ctdbd, .. } in &mut self.nodes {
             ctdbd.as_mut().map_or(Ok(()), Ctdbd::start)?;
         }
@@ -828,13 +757,13 @@ impl Cluster {
 
     /// Waits until every running `ctdbd` reports that exactly the running ones are healthy, and that there is
     /// no recovery in progress. Returns at once without CTDB.
-    pub async fn ctdb_recovered(&mut self) -> Result<(), ClusterError> {
+    pub async fn ctdb_recovered(&mut self) -> Result<()> {
         let running = self.running_ctdbds();
         self.ctdbds_agree_on(&running).await
     }
 
     /// The same without node `lost`, whose `ctdbd` runs but is paused or cut off.
-    pub async fn ctdb_recovered_without(&mut self, lost: usize) -> Result<(), ClusterError> {
+    pub async fn ctdb_recovered_without(&mut self, lost: usize) -> Result<()> {
         let mut others = self.running_ctdbds();
         others.retain(|&node| node != lost);
         self.ctdbds_agree_on(&others).await
@@ -845,7 +774,7 @@ impl Cluster {
         (0..self.len()).filter(|&node| is_running(&mut self.nodes[node])).collect()
     }
 
-    async fn ctdbds_agree_on(&mut self, nodes: &[usize]) -> Result<(), ClusterError> {
+    async fn ctdbds_agree_on(&mut self, nodes: &[usize]) -> Result<()> {
         for &node in nodes {
             let ctdbd = self.nodes[node].ctdbd.as_mut().expect("it is running");
             ctdbd.wait_until_healthy(nodes).await?;
@@ -857,14 +786,12 @@ impl Cluster {
     ///
     /// # Panics
     /// If the cluster has no Holdfast.
-    pub fn start_sidecar(&mut self, node: usize) -> Result<(), ClusterError> {
+    pub fn start_sidecar(&mut self, node: usize) -> Result<()> {
         assert!(self.protected, "{NOT_PROTECTED}");
         let Node { config, log, log_pipe, machine, release, sidecar, ctdbd, .. } = &mut self.nodes[node];
         if sidecar.as_mut().is_some_and(ProcessGroup::is_running) {
             return Ok(());
         }
-        let output = fs::File::options().create(true).append(true).open(&*log).map_err(prepare(log))?;
-        let errors = output.try_clone().map_err(prepare(log))?;
         let (program, run_as) = release.program(&self.program);
         let mut command = Machine::command(machine.as_ref(), program);
         command.env(RUN_AS, run_as).args(["run", "--config"]).arg(config);
@@ -872,7 +799,7 @@ impl Cluster {
         if let Some(ctdbd) = ctdbd {
             command.envs(ctdbd.environment());
         }
-        command.stdout(output).stderr(errors);
+        command.stdout(append_to(log)?).stderr(append_to(log)?);
         if let Some(pipe) = log_pipe {
             command.stderr(pipe.writer().map_err(prepare(log))?);
         }
@@ -887,12 +814,12 @@ impl Cluster {
     /// Starts a node's `smbd` unless it is running, and returns when the cluster counts it as up. If it ends
     /// meanwhile, because its heartbeats were late on a busy machine and it was fenced, it is started again,
     /// as by a service manager.
-    pub async fn start_smbd(&mut self, node: usize) -> Result<(), ClusterError> {
+    pub async fn start_smbd(&mut self, node: usize) -> Result<()> {
         until!(self, self.start_smbd_once(node).await?, "an smbd of node {node} that stays")
     }
 
     /// Returns false if the `smbd` ends before it counts as up.
-    async fn start_smbd_once(&mut self, node: usize) -> Result<bool, ClusterError> {
+    async fn start_smbd_once(&mut self, node: usize) -> Result<bool> {
         let newest = if self.protected { self.incarnation(node).await } else { 0 };
         if !self.join_databases(node).await? {
             return Ok(true);
@@ -941,7 +868,7 @@ impl Cluster {
     }
 
     /// Restarts a node's `smbd` as an administrator does: SIGTERM, wait until it has ended, start.
-    pub async fn restart_smbd(&mut self, node: usize) -> Result<(), ClusterError> {
+    pub async fn restart_smbd(&mut self, node: usize) -> Result<()> {
         self.nodes[node].smbd.as_mut().expect(WITHOUT_SAMBA).stop().await?;
         self.start_smbd(node).await
     }
@@ -962,7 +889,7 @@ impl Cluster {
 
     /// Kills all processes of a node with SIGKILL: `smbd`, `ctdbd` and the sidecar. They get the signal at
     /// the same moment, which comes closest to a power failure. Returns when all have ended.
-    pub fn kill(&mut self, node: usize) -> Result<(), ProcessError> {
+    pub fn kill(&mut self, node: usize) -> Result<()> {
         self.kill_together(node..=node)
     }
 
@@ -970,12 +897,12 @@ impl Cluster {
     /// does. Returns when they are mounted again. No client may enter their shares meanwhile.
     ///
     /// The nodes have one page cache, so the processes of other `smbd`s that use a volume are killed too.
-    pub fn lose_page_cache(&self) -> Result<(), ClusterError> {
+    pub fn lose_page_cache(&self) -> Result<()> {
         self.lose_page_cache_of(|_| true)
     }
 
     /// The same for the volumes of some shares.
-    pub fn lose_page_cache_of(&self, is_lost: impl Fn(&str) -> bool) -> Result<(), ClusterError> {
+    pub fn lose_page_cache_of(&self, is_lost: impl Fn(&str) -> bool) -> Result<()> {
         assert!(!self.volumes.is_empty(), "this cluster was started without volumes");
         let volumes: Vec<_> = self.volumes.iter().filter(|(share, _)| is_lost(share)).collect();
         for smbd in self.nodes.iter().filter_map(|node| node.smbd.as_ref()) {
@@ -986,17 +913,17 @@ impl Cluster {
             let cuts = volumes.iter().map(|(share, volume)| (share, scope.spawn(|| volume.cut_power())));
             cuts.collect::<Vec<_>>().into_iter().try_for_each(|(share, cut)| {
                 let cut = cut.join().expect("a power cut does not panic");
-                cut.map_err(|source| ClusterError::PowerCut { share: share.clone(), source })
+                cut.with_context(|| format!("cannot cut the power of the share {share}"))
             })
         })
     }
 
     /// Kills all nodes at the same moment.
-    pub fn kill_all(&mut self) -> Result<(), ProcessError> {
+    pub fn kill_all(&mut self) -> Result<()> {
         self.kill_together(0..=self.len() - 1)
     }
 
-    fn kill_together(&mut self, nodes: RangeInclusive<usize>) -> Result<(), ProcessError> {
+    fn kill_together(&mut self, nodes: RangeInclusive<usize>) -> Result<()> {
         // The storage gets no FIN or RST from a dead machine.
         self.fs.iter().for_each(|fs| nodes.clone().for_each(|node| fs.cut_off(node, true)));
         // All signals are sent before any process is reaped. A sidecar that outlived its `smbd` could report
@@ -1019,13 +946,13 @@ impl Cluster {
     }
 
     /// Kills a node's sidecar with SIGKILL.
-    pub fn kill_sidecar(&mut self, node: usize) -> Result<(), ProcessError> {
+    pub fn kill_sidecar(&mut self, node: usize) -> Result<()> {
         self.nodes[node].sidecar.take().map_or(Ok(()), |mut sidecar| sidecar.kill())
     }
 
     /// Installs another release on a node, and restarts its sidecar as an administrator does: SIGTERM, wait
     /// until it has ended, start. Does not wait until it is ready.
-    pub async fn install(&mut self, node: usize, release: Release) -> Result<(), ClusterError> {
+    pub async fn install(&mut self, node: usize, release: Release) -> Result<()> {
         self.nodes[node].release = release;
         self.stop_sidecar(node).await?;
         self.start_sidecar(node)
@@ -1033,7 +960,7 @@ impl Cluster {
 
     /// Like [`Self::install`], and restarts `smbd` and `clusterd` too, as the guide to upgrades says. `smbd`
     /// loses the environment from its options.
-    pub async fn upgrade(&mut self, node: usize, release: Release) -> Result<(), ClusterError> {
+    pub async fn upgrade(&mut self, node: usize, release: Release) -> Result<()> {
         let env = protecting(&self.nodes[node].config.with_file_name("run"), &release)?;
         self.smbd_mut(node).stop().await?;
         self.smbd_mut(node).replace_env(env.into());
@@ -1042,7 +969,7 @@ impl Cluster {
     }
 
     /// Stops a node's sidecar with SIGTERM, and waits until it has ended.
-    pub async fn stop_sidecar(&mut self, node: usize) -> Result<(), ClusterError> {
+    pub async fn stop_sidecar(&mut self, node: usize) -> Result<()> {
         if let Some(mut sidecar) = self.nodes[node].sidecar.take() {
             sidecar.terminate(wait::LIMIT).await?;
         }
@@ -1055,12 +982,12 @@ impl Cluster {
     }
 
     /// Kills a node's `smbd` with all its children with SIGKILL.
-    pub fn kill_smbd(&mut self, node: usize) -> Result<(), ProcessError> {
+    pub fn kill_smbd(&mut self, node: usize) -> Result<()> {
         self.nodes[node].smbd.as_mut().map_or(Ok(()), Smbd::kill)
     }
 
     /// Kills a node's `ctdbd` with all its helpers with SIGKILL.
-    pub fn kill_ctdbd(&mut self, node: usize) -> Result<(), ProcessError> {
+    pub fn kill_ctdbd(&mut self, node: usize) -> Result<()> {
         self.nodes[node].ctdbd.as_mut().map_or(Ok(()), Ctdbd::kill)
     }
 
@@ -1173,40 +1100,38 @@ impl Cluster {
     }
 
     /// The cluster's status as a node's sidecar knows it.
-    pub async fn status(&self, node: usize) -> Result<StatusResponse, ClusterError> {
+    pub async fn status(&self, node: usize) -> Result<StatusResponse> {
         let answer = self.operator(node).await?.status(StatusRequest::default()).await;
-        answer
-            .map(tonic::Response::into_inner)
-            .map_err(|err| ClusterError::NoAnswer { node, source: err.into() })
+        answer.map(tonic::Response::into_inner).with_context(|| no_answer(node))
     }
 
     /// An operator's connection to a node's sidecar. Every request on it has a time limit. Fails at once if
     /// the sidecar is paused.
-    pub async fn operator(&self, node: usize) -> Result<OpsClient<Channel>, ClusterError> {
+    pub async fn operator(&self, node: usize) -> Result<OpsClient<Channel>> {
         if self.nodes[node].sidecar.as_ref().is_some_and(ProcessGroup::is_paused) {
-            return Err(ClusterError::NoAnswer { node, source: "it is paused".into() });
+            bail!("{}: it is paused", no_answer(node));
         }
         let connect = async {
             let socket = self.nodes[node].operator_socket.display();
             let endpoint = Endpoint::from_shared(format!("unix:{socket}"))?;
             endpoint.connect_timeout(STATUS_TIMEOUT).timeout(STATUS_TIMEOUT).connect().await
         };
-        let channel = connect.await.map_err(|err| ClusterError::NoAnswer { node, source: err.into() })?;
+        let channel = connect.await.with_context(|| no_answer(node))?;
         Ok(OpsClient::new(channel))
     }
 
     /// Drains a node, whatever speaks against it. Does not wait until its clients have left.
-    pub async fn drain(&self, node: usize) -> Result<(), ClusterError> {
+    pub async fn drain(&self, node: usize) -> Result<()> {
         let request = DrainNodeRequest { node_id: node_id(node), force: true, ..Default::default() };
         let answer = self.operator(node).await?.drain_node(request).await;
-        answer.map(drop).map_err(|err| ClusterError::NoAnswer { node, source: err.into() })
+        answer.map(drop).with_context(|| no_answer(node))
     }
 
     /// Lets a drained node have clients again.
-    pub async fn undrain(&self, node: usize) -> Result<(), ClusterError> {
+    pub async fn undrain(&self, node: usize) -> Result<()> {
         let answer =
             self.operator(node).await?.undrain_node(UndrainNodeRequest { node_id: node_id(node) }).await;
-        answer.map(drop).map_err(|err| ClusterError::NoAnswer { node, source: err.into() })
+        answer.map(drop).with_context(|| no_answer(node))
     }
 
     /// Waits until `wanted` holds for the newest failover, as a node's sidecar knows it, and returns it.
@@ -1214,7 +1139,7 @@ impl Cluster {
         &mut self,
         node: usize,
         wanted: impl Fn(&Failover) -> bool,
-    ) -> Result<Failover, ClusterError> {
+    ) -> Result<Failover> {
         let newest = until!(
             self,
             wait::is(self.newest_failover(node).await?, |it| it.as_ref().is_some_and(&wanted)),
@@ -1223,14 +1148,14 @@ impl Cluster {
         Ok(newest?.expect("it is wanted"))
     }
 
-    async fn newest_failover(&self, node: usize) -> Result<Option<Failover>, ClusterError> {
+    async fn newest_failover(&self, node: usize) -> Result<Option<Failover>> {
         let answer = self.operator(node).await?.failovers(FailoversRequest::default()).await;
-        let answer = answer.map_err(|err| ClusterError::NoAnswer { node, source: err.into() })?;
+        let answer = answer.with_context(|| no_answer(node))?;
         Ok(answer.into_inner().failovers.into_iter().next())
     }
 
     /// All opens, as a node's sidecar knows them.
-    pub async fn opens(&self, node: usize) -> Result<Vec<Open>, ClusterError> {
+    pub async fn opens(&self, node: usize) -> Result<Vec<Open>> {
         let listing = async {
             let mut messages =
                 self.operator(node).await?.handles(HandlesRequest::default()).await?.into_inner();
@@ -1240,13 +1165,13 @@ impl Cluster {
                     opens.push(open.try_into()?);
                 }
             }
-            Ok::<_, Box<dyn std::error::Error + Send + Sync>>(opens)
+            anyhow::Ok(opens)
         };
-        listing.await.map_err(|source| ClusterError::NoAnswer { node, source })
+        listing.await.with_context(|| no_answer(node))
     }
 
     /// The leader, once a majority of all nodes agree on it.
-    pub async fn leader(&mut self) -> Result<usize, ClusterError> {
+    pub async fn leader(&mut self) -> Result<usize> {
         until!(self, self.agreed_leader().await, "a leader")
     }
 
@@ -1262,7 +1187,7 @@ impl Cluster {
     }
 
     /// Makes a node the leader.
-    pub async fn lead(&mut self, node: usize) -> Result<(), ClusterError> {
+    pub async fn lead(&mut self, node: usize) -> Result<()> {
         // On a busy machine, the leader may refuse, or another node may win.
         let request = TransferLeadershipRequest { node_id: Some(node_id(node)) };
         until!(
@@ -1282,12 +1207,12 @@ impl Cluster {
         what: &str,
         node: usize,
         wanted: impl Fn(&StatusResponse) -> bool,
-    ) -> Result<StatusResponse, ClusterError> {
+    ) -> Result<StatusResponse> {
         until!(self, self.status(node).await.outcome().and_then(|status| wait::is(status, &wanted)), "{what}")
     }
 
     /// Waits until a node has applied every request that was answered before this call. All nodes must run.
-    pub async fn catch_up(&self, node: usize) -> Result<(), ClusterError> {
+    pub async fn catch_up(&self, node: usize) -> Result<()> {
         let mut newest = None;
         for asked in self.members() {
             newest = self.status(asked).await?.applied_index.max(newest);
@@ -1297,7 +1222,7 @@ impl Cluster {
     }
 
     /// Waits until a node says that every durable handle is protected.
-    pub async fn wait_for_protection(&mut self, node: usize) -> Result<StatusResponse, ClusterError> {
+    pub async fn wait_for_protection(&mut self, node: usize) -> Result<StatusResponse> {
         // Sidecars without any SMB service have a spare at best.
         let has_samba = self.site.is_some();
         let is_green = |it: &StatusResponse| it.is_protected || (!has_samba && it.failure_tolerance > 0);
@@ -1305,16 +1230,12 @@ impl Cluster {
     }
 
     /// Waits until a warning in the status of a node contains a text, and returns that status.
-    pub async fn wait_for_warning(
-        &mut self,
-        node: usize,
-        text: &str,
-    ) -> Result<StatusResponse, ClusterError> {
+    pub async fn wait_for_warning(&mut self, node: usize, text: &str) -> Result<StatusResponse> {
         self.wait_until(text, node, |status| status.warnings.iter().any(|it| it.contains(text))).await
     }
 
     /// Waits until the cluster has a version.
-    pub async fn wait_for_version(&mut self, version: ClusterVersion) -> Result<(), ClusterError> {
+    pub async fn wait_for_version(&mut self, version: ClusterVersion) -> Result<()> {
         for node in 0..self.len() {
             let what = format!("cluster version {version} at node {node}");
             self.wait_until(&what, node, |status| status.cluster_version == version.0).await?;
@@ -1323,24 +1244,25 @@ impl Cluster {
     }
 
     /// Waits until the log of a node's sidecar contains a text.
-    pub async fn wait_for_log(&mut self, node: usize, text: &str) -> Result<(), ClusterError> {
+    pub async fn wait_for_log(&mut self, node: usize, text: &str) -> Result<()> {
         until!(self, self.sidecar_log(node).contains(text), "{text:?} in the log of node {node}")
     }
 
     /// Restarts each expelled `clusterd`, as a service manager does. Fails if a sidecar has ended.
-    fn supervise(&mut self) -> Result<(), ClusterError> {
+    fn supervise(&mut self) -> Result<()> {
         self.restart_expelled()?;
         for (node, Node { sidecar, log, .. }) in self.nodes.iter_mut().enumerate() {
             if let Some(status) = sidecar.as_mut().and_then(ProcessGroup::try_exit_status) {
-                return Err(ClusterError::SidecarEnded { node, status, log: last_lines(&[log]) });
+                let log = last_lines(&[log]);
+                bail!("the sidecar of node {node} ended with {status}; the end of its log:\n{log}");
             }
         }
         Ok(())
     }
 
-    fn timed_out(&self, wait: wait::TimedOut) -> ClusterError {
+    fn timed_out(&self, wait: wait::TimedOut) -> anyhow::Error {
         let logs: Vec<_> = self.nodes.iter().map(|node| last_lines(&[&node.log])).collect();
-        ClusterError::TimedOut { wait, logs: logs.join("\n--\n") }
+        anyhow!("{wait}; the ends of the sidecars' logs:\n{}", logs.join("\n--\n"))
     }
 }
 
@@ -1354,7 +1276,7 @@ impl Node {
         site: Option<&SambaSite>,
         tls: Option<&Path>,
         options: &ClusterOptions,
-    ) -> Result<Self, ClusterError> {
+    ) -> Result<Self> {
         let name = format!("node{index}");
         let dir = dir.join(&name);
         let run_dir = dir.join("run");
@@ -1438,14 +1360,14 @@ impl Node {
         let config_file = dir.join("holdfast.toml");
         fs::write(&config_file, config).map_err(prepare(&config_file))?;
         let log = dir.join("log");
-        let pipe = || LogPipe::to(fs::File::options().create(true).append(true).open(&log)?);
+        let pipe = || LogPipe::to(append_to(&log)?).map_err(prepare(&log));
         Ok(Self {
             address: addresses.own[index],
             http,
             config: config_file,
             operator_socket,
             handle_socket,
-            log_pipe: options.log_pipes.then(pipe).transpose().map_err(prepare(&log))?,
+            log_pipe: options.log_pipes.then(pipe).transpose()?,
             log,
             machine,
             release: options.release.clone(),
@@ -1461,15 +1383,16 @@ impl Node {
 }
 
 /// Makes a node's certificate, and returns its directory.
-fn certificate_of(authority: &Authority, node: usize) -> Result<PathBuf, ClusterError> {
+fn certificate_of(authority: &Authority, node: usize) -> Result<PathBuf> {
     let name = CertificateName { role: Role::Node, which: node_id(node).to_string() };
     let made = authority.issue(&name, SystemTime::now() + CERTIFICATES_VALID_FOR);
-    made.map_err(|source| ClusterError::Certificates(source.into()))
+    made.context("cannot make certificates")
 }
 
 /// The environment with which `smbd` preloads the shim and finds its sidecar.
-fn protecting(run_dir: &Path, release: &Release) -> Result<[(String, String); 2], ClusterError> {
-    let shim = holdfast_tdb::built_library_path().map_err(ClusterError::Shim)?;
+fn protecting(run_dir: &Path, release: &Release) -> Result<[(String, String); 2]> {
+    let shim =
+        holdfast_tdb::built_library_path().context("cannot find the library that smbd is to preload")?;
     let beside = release.program(&shim).0.with_file_name("libholdfast_tdb.so");
     let shim = if beside.exists() { beside } else { shim };
     // `tests/sanitizer` names an instrumented shim and its runtime.
@@ -1488,11 +1411,11 @@ pub(crate) fn node_index(id: u64) -> Option<usize> {
     usize::try_from(id.checked_sub(1)?).ok()
 }
 
-fn make_accessible(dir: &Path) -> Result<(), ClusterError> {
+fn make_accessible(dir: &Path) -> Result<()> {
     fs::set_permissions(dir, fs::Permissions::from_mode(0o755)).map_err(prepare(dir))
 }
 
-fn prepare(path: &Path) -> impl FnOnce(io::Error) -> ClusterError {
-    let path = path.to_owned();
-    move |source| ClusterError::Prepare { path, source }
+/// The context of an error of a request to a sidecar.
+fn no_answer(node: usize) -> String {
+    format!("the sidecar of node {node} does not answer an operator")
 }

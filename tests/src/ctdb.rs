@@ -18,14 +18,16 @@ use std::{
     sync::Arc,
 };
 
+use anyhow::{Context, Result, bail};
 use tokio::task;
 
 use crate::{
+    files::{append_to, prepare},
     machines::Machine,
     net,
-    process::{ProcessError, ProcessGroup, last_lines},
+    process::{ProcessGroup, last_lines},
     relay::{Caller, Callers, RelayNetwork},
-    samba::{SambaError, SambaTools},
+    samba::SambaTools,
 };
 
 /// Where distributions install the helpers of `ctdbd`. In test mode, 4.25 needs to be told.
@@ -42,45 +44,6 @@ const PORT: u16 = 4379;
 
 /// Time limit for one call of `ctdb`, in seconds.
 const QUESTION_TIMEOUT_S: u32 = 5;
-
-/// Why CTDB does not work.
-#[derive(Debug, thiserror::Error)]
-pub enum CtdbError {
-    /// A file or directory could not be created.
-    #[error("cannot prepare {}", path.display())]
-    Prepare {
-        /// The file or directory.
-        path: PathBuf,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// It is not installed.
-    #[error("CTDB is not installed (Debian: apt install ctdb)")]
-    Missing(#[source] SambaError),
-    /// `ctdbd` could not be started or ended.
-    #[error(transparent)]
-    Process(#[from] ProcessError),
-    /// A relay to a `ctdbd` could not be created.
-    #[error("cannot listen at {address} for a ctdbd")]
-    Relay {
-        /// The address of the relay.
-        address: SocketAddr,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// `ctdbd` ended, or does not become healthy.
-    #[error("ctdbd {pnn} {problem}; `ctdb status` says:\n{status}\nand the end of its log:\n{log}")]
-    NotHealthy {
-        /// Its number.
-        pnn: usize,
-        /// The problem.
-        problem: String,
-        /// The last output of `ctdb status`.
-        status: String,
-        /// The end of its log.
-        log: String,
-    },
-}
 
 /// The addresses of the `ctdbd`s of a cluster.
 #[derive(Clone, Debug)]
@@ -107,7 +70,7 @@ impl CtdbAddresses {
     }
 
     /// For nodes that reach each other through relays. Call it in a Tokio runtime.
-    pub fn over(wires: &mut RelayNetwork, nodes: usize) -> Result<Self, CtdbError> {
+    pub fn over(wires: &mut RelayNetwork, nodes: usize) -> Result<Self> {
         let Self { own, .. } = Self::direct(nodes);
         let seen: Vec<_> = (0..nodes).map(|_| net::free_address(PORT)).collect();
         // `ctdbd` identifies a peer by its source address, which has to be in its list of nodes.
@@ -118,7 +81,7 @@ impl CtdbAddresses {
             let address = SocketAddr::from((seen, PORT));
             wires
                 .lead_to(node, address, SocketAddr::from((own, PORT)), callers.clone())
-                .map_err(|source| CtdbError::Relay { address, source })?;
+                .with_context(|| format!("cannot listen at {address} for a ctdbd"))?;
         }
         Ok(Self { own, seen, machines: Vec::new() })
     }
@@ -170,7 +133,7 @@ impl Ctdbd {
         addresses: &CtdbAddresses,
         cluster_lock: Option<&Path>,
         tunables: &[(&'static str, u32)],
-    ) -> Result<Self, CtdbError> {
+    ) -> Result<Self> {
         for dir in ["run", "var", "volatile", "persistent", "state", "events/legacy", "events/notification"] {
             let dir = base.join(dir);
             fs::create_dir_all(&dir).map_err(prepare(&dir))?;
@@ -200,8 +163,8 @@ impl Ctdbd {
             fs::write(&file, text).map_err(prepare(&file))?;
         }
         Ok(Self {
-            ctdbd: tools.program("ctdbd").map_err(CtdbError::Missing)?,
-            ctdb: tools.program("ctdb").map_err(CtdbError::Missing)?,
+            ctdbd: tools.program("ctdbd")?,
+            ctdb: tools.program("ctdb")?,
             base: base.to_owned(),
             pnn,
             process: None,
@@ -230,22 +193,20 @@ impl Ctdbd {
     }
 
     /// Starts it unless it is running, and does not wait until it is ready.
-    pub fn start(&mut self) -> Result<(), CtdbError> {
+    pub fn start(&mut self) -> Result<()> {
         if self.is_running() {
             return Ok(());
         }
         self.kill()?;
         let log = self.log_file();
-        let output = fs::File::options().create(true).append(true).open(&log).map_err(prepare(&log))?;
-        let errors = output.try_clone().map_err(prepare(&log))?;
         let mut command = self.command(&self.ctdbd);
-        command.arg("--interactive").stdout(output).stderr(errors);
+        command.arg("--interactive").stdout(append_to(&log)?).stderr(append_to(&log)?);
         self.process = Some(ProcessGroup::spawn(command)?);
         Ok(())
     }
 
     /// Waits until it has recovered, and reports exactly these nodes as healthy.
-    pub async fn wait_until_healthy(&mut self, nodes: &[usize]) -> Result<CtdbStatus, CtdbError> {
+    pub async fn wait_until_healthy(&mut self, nodes: &[usize]) -> Result<CtdbStatus> {
         let mut text;
         let is_healthy = |status: &CtdbStatus| status.recovered && healthy(status) == nodes;
         let waited = wait::try_until!(
@@ -262,7 +223,7 @@ impl Ctdbd {
             Err(wait) => wait.to_string(),
         };
         let log = last_lines(&[&self.log_file()]);
-        Err(CtdbError::NotHealthy { pnn: self.pnn, problem, status: text, log })
+        bail!("ctdbd {} {problem}; `ctdb status` says:\n{text}\nand the end of its log:\n{log}", self.pnn)
     }
 
     /// Its present status; `None` if it does not answer.
@@ -276,7 +237,7 @@ impl Ctdbd {
     }
 
     /// Kills it and its helpers with SIGKILL, and reaps them.
-    pub fn kill(&mut self) -> Result<(), ProcessError> {
+    pub fn kill(&mut self) -> Result<()> {
         self.process.take().map_or(Ok(()), |mut process| process.kill())
     }
 
@@ -365,11 +326,6 @@ fn parse_status(text: &str) -> Option<CtdbStatus> {
         recovered: after("Recovery mode:")?.starts_with("NORMAL") && recovered_all,
         leader: after("Leader:").and_then(|leader| leader.parse().ok()),
     })
-}
-
-fn prepare(path: &Path) -> impl FnOnce(io::Error) -> CtdbError {
-    let path = path.to_owned();
-    move |source| CtdbError::Prepare { path, source }
 }
 
 #[cfg(test)]

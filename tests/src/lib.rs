@@ -8,6 +8,7 @@ pub mod cluster_fs;
 pub mod conformance;
 pub mod ctdb;
 pub mod failover_demo;
+mod files;
 mod log_pipe;
 pub mod machines;
 pub mod many_clients;

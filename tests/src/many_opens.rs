@@ -16,6 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result, anyhow, ensure};
 use futures::{FutureExt, StreamExt, TryStreamExt, future::try_join_all, stream};
 use proto::pb::ops::v1::HandlesRequest;
 use serde_json::{Value, json};
@@ -23,8 +24,8 @@ use statedb::{Instance, OpenDescription};
 use tokio::time;
 
 use crate::{
-    cluster::{Cluster, ClusterError, ClusterOptions, node_id},
-    process::{ProcessError, peak_memory},
+    cluster::{Cluster, ClusterOptions, node_id},
+    process::peak_memory,
     quantiles::{quantiles, quantiles_json},
     simulated_client::SimulatedClient,
     smb_server::{SmbServer, SmbServerError},
@@ -41,41 +42,6 @@ const STAY: Duration = Duration::from_secs(1);
 
 /// The memory of an idle sidecar grows by fewer bytes than this during [`STAY`].
 const GROWTH_IGNORED: u64 = 1 << 20;
-
-/// Why a step cannot be run.
-#[derive(Debug, thiserror::Error)]
-pub enum ManyOpensError {
-    /// The cluster does not start or does not answer.
-    #[error(transparent)]
-    Cluster(#[from] ClusterError),
-    /// A process could not be killed.
-    #[error(transparent)]
-    Process(#[from] ProcessError),
-    /// A server got no answer or an error.
-    #[error("a server cannot {what}")]
-    Server {
-        /// The operation.
-        what: &'static str,
-        /// The error.
-        source: SmbServerError,
-    },
-    /// An operation timed out.
-    #[error("{what} took longer than {TIMEOUT:?}")]
-    TimedOut {
-        /// The operation.
-        what: &'static str,
-    },
-    /// A listing of opens is incomplete.
-    #[error("a listing ends after {listed} of {opens} opens")]
-    Listing {
-        /// How many opens were listed.
-        listed: usize,
-        /// How many there are.
-        opens: usize,
-        /// The status of the sidecar.
-        source: Option<tonic::Status>,
-    },
-}
 
 /// A cluster, its servers and their opens.
 #[derive(Debug)]
@@ -154,7 +120,7 @@ impl fmt::Display for Step {
 
 impl ManyOpens {
     /// Starts a cluster and its servers. Two of these open `opens` files.
-    pub async fn make(mut options: ClusterOptions, opens: usize) -> Result<(Self, Step), ManyOpensError> {
+    pub async fn make(mut options: ClusterOptions, opens: usize) -> Result<(Self, Step)> {
         // All opens are of one user. None counts more than 3 KiB, and new opens fill three quarters of a
         // budget.
         let budget = (opens + PIPELINED) as u64 * 4096;
@@ -167,7 +133,7 @@ impl ManyOpens {
         for node in 0..cluster.len() {
             let sidecar = cluster.sidecar_socket(node);
             let attach = SmbServer::attach(&sidecar, Instance(rand::random()));
-            servers.push(within("attaching a server", attach).await?.map_err(cannot("attach"))?);
+            servers.push(within("attaching a server", attach).await?.context("a server cannot attach")?);
         }
         let clients = (0..servers.len()).map(|node| SimulatedClient::new(&format!("share-{node}"))).collect();
         let many = Self { servers, cluster, roles, clients, opens };
@@ -180,23 +146,23 @@ impl ManyOpens {
     }
 
     /// Lists all opens once for each operator, at the same time. The operators are spread over the nodes.
-    pub async fn list(&self, operators: usize) -> Result<Step, ManyOpensError> {
+    pub async fn list(&self, operators: usize) -> Result<Step> {
         let begun = Instant::now();
         let listings = (0..operators).map(|operator| async move {
             self.list_once(operator % self.cluster.len()).await?;
-            Ok::<_, ManyOpensError>(begun.elapsed())
+            anyhow::Ok(begun.elapsed())
         });
         let times = try_join_all(listings).await?;
         Ok(self.step("all opens listed by several operators", begun, times, 0).await)
     }
 
     /// The term of the leader. It changes when the leader loses its office.
-    pub async fn term(&self) -> Result<u64, ManyOpensError> {
+    pub async fn term(&self) -> Result<u64> {
         Ok(self.cluster.status(self.roles.taking).await?.term)
     }
 
     /// Kills and restarts the sidecar of a server that holds half of the opens. The server continues.
-    pub async fn restart_sidecar(&mut self) -> Result<Step, ManyOpensError> {
+    pub async fn restart_sidecar(&mut self) -> Result<Step> {
         let (node, begun) = (self.roles.restarting, Instant::now());
         self.cluster.kill_sidecar(node)?;
         self.cluster.start_sidecar(node)?;
@@ -205,13 +171,13 @@ impl ManyOpens {
         let mut times = Vec::new();
         if unless_stopped("open a file", || server.grant(&open)).await?.is_some() {
             times.push(begun.elapsed());
-            server.close(open.durable_file_id).await.map_err(cannot("close a file"))?;
+            server.close(open.durable_file_id).await.context("a server cannot close a file")?;
         }
         Ok(self.step("a sidecar restarted, a file opened there", begun, times, 0).await)
     }
 
     /// Kills the leader's node, which holds half of the opens. Their clients reclaim them at another one.
-    pub async fn lose_node(&mut self) -> Result<Step, ManyOpensError> {
+    pub async fn lose_node(&mut self) -> Result<Step> {
         let Roles { dying, taking, .. } = self.roles;
         let begun = Instant::now();
         self.cluster.kill(dying)?;
@@ -223,7 +189,7 @@ impl ManyOpens {
             let found = contents.opens.get(&open.durable_file_id).filter(|found| found.description == open);
             let Some(found) = found else { return Ok(None) };
             let reclaimed = unless_stopped("reclaim an open", || server.reclaim(found)).await?;
-            Ok::<_, ManyOpensError>(reclaimed.map(|()| begun.elapsed()))
+            anyhow::Ok(reclaimed.map(|()| begun.elapsed()))
         });
         let claimed: Vec<_> = stream::iter(claims).buffer_unordered(PIPELINED).try_collect().await?;
         let times: Vec<_> = claimed.into_iter().flatten().collect();
@@ -232,13 +198,13 @@ impl ManyOpens {
     }
 
     /// Opens files at one server.
-    async fn open(&self, node: usize, numbers: Range<usize>) -> Result<(), ManyOpensError> {
+    async fn open(&self, node: usize, numbers: Range<usize>) -> Result<()> {
         let server = &self.servers[node];
         let served = within("serving a share", server.serve_share(&self.clients[node].share)).await?;
-        served.map_err(cannot("serve a share"))?;
+        served.context("a server cannot serve a share")?;
         let granted = numbers.map(|number| async move {
             let granted = within("opening a file", server.grant(&self.description(node, number))).await?;
-            granted.map_err(cannot("open a file"))
+            granted.context("a server cannot open a file")
         });
         stream::iter(granted).buffer_unordered(PIPELINED).try_collect().await
     }
@@ -248,16 +214,16 @@ impl ManyOpens {
         self.clients[node].description(&format!("file-{number}"))
     }
 
-    async fn list_once(&self, node: usize) -> Result<(), ManyOpensError> {
-        let listing = |listed, source| ManyOpensError::Listing { listed, opens: self.opens, source };
+    async fn list_once(&self, node: usize) -> Result<()> {
         let mut operator = self.cluster.operator(node).await?;
-        let messages = operator.handles(HandlesRequest::default()).await;
-        let mut messages = messages.map_err(|status| listing(0, Some(status)))?.into_inner();
+        let mut messages = operator.handles(HandlesRequest::default()).await?.into_inner();
+        let ends_after = |listed: usize| format!("a listing ends after {listed} of {} opens", self.opens);
         let mut listed = 0;
-        while let Some(message) = messages.message().await.map_err(|status| listing(listed, Some(status)))? {
+        while let Some(message) = messages.message().await.with_context(|| ends_after(listed))? {
             listed += message.opens.len();
         }
-        if listed == self.opens { Ok(()) } else { Err(listing(listed, None)) }
+        ensure!(listed == self.opens, "{}", ends_after(listed));
+        Ok(())
     }
 
     /// Ends a step, and finds the servers that have lost their leases.
@@ -304,22 +270,18 @@ impl ManyOpens {
 async fn unless_stopped<T, F: Future<Output = Result<T, SmbServerError>>>(
     what: &'static str,
     request: impl Fn() -> F,
-) -> Result<Option<T>, ManyOpensError> {
+) -> Result<Option<T>> {
     loop {
         match within("answering a server", request()).await? {
             Ok(answer) => return Ok(Some(answer)),
             Err(SmbServerError::Stopped | SmbServerError::Rejected(_)) => return Ok(None),
             // The sidecar ended before it answered, or is not up yet.
             Err(SmbServerError::AnswerLost) => {}
-            Err(other) => return Err(cannot(what)(other)),
+            Err(other) => return Err(other).context(format!("a server cannot {what}")),
         }
     }
 }
 
-fn cannot(what: &'static str) -> impl Fn(SmbServerError) -> ManyOpensError {
-    move |source| ManyOpensError::Server { what, source }
-}
-
-async fn within<T>(what: &'static str, work: impl Future<Output = T>) -> Result<T, ManyOpensError> {
-    time::timeout(TIMEOUT, work).await.map_err(|_| ManyOpensError::TimedOut { what })
+async fn within<T>(what: &'static str, work: impl Future<Output = T>) -> Result<T> {
+    time::timeout(TIMEOUT, work).await.map_err(|_| anyhow!("{what} took longer than {TIMEOUT:?}"))
 }

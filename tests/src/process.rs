@@ -15,6 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result, anyhow, bail};
 use nix::{
     errno::Errno,
     sys::{
@@ -33,37 +34,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// `$1`.
 const GUARD_SCRIPT: &str = r#"read -r _; kill -9 "-$1""#;
 
-/// Why a process could not be started or ended.
-#[derive(Debug, thiserror::Error)]
-pub enum ProcessError {
-    /// The program did not start.
-    #[error("cannot start {program}")]
-    Spawn {
-        /// The program.
-        program: String,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// The group still exists after SIGKILL.
-    #[error("process group {group} ({program}) survived SIGKILL: is one in state D?")]
-    Unkillable {
-        /// The program.
-        program: String,
-        /// Its process group.
-        group: i32,
-    },
-    /// The group did not end after SIGTERM, and was killed.
-    #[error("process group {group} ({program}) did not end within {timeout:?} after SIGTERM")]
-    NotTerminated {
-        /// The program.
-        program: String,
-        /// Its process group.
-        group: i32,
-        /// The time limit.
-        timeout: Duration,
-    },
-}
-
 /// A running program and all its descendants. Dropping it kills them.
 #[derive(Debug)]
 pub struct ProcessGroup {
@@ -80,15 +50,12 @@ pub struct ProcessGroup {
 
 impl ProcessGroup {
     /// Starts a program. Its standard input is empty. The caller chooses where its output goes.
-    pub fn spawn(mut command: Command) -> Result<Self, ProcessError> {
+    pub fn spawn(mut command: Command) -> Result<Self> {
         let program = command.get_program().to_string_lossy().into_owned();
-        let failed = |program: &str| {
-            let program = program.to_owned();
-            move |source| ProcessError::Spawn { program, source }
-        };
-        prctl::set_child_subreaper(true).map_err(|errno| failed(&program)(errno.into()))?;
+        let cannot_start = || format!("cannot start {program}");
+        prctl::set_child_subreaper(true).with_context(cannot_start)?;
 
-        let child = command.stdin(Stdio::null()).process_group(0).spawn().map_err(failed(&program))?;
+        let child = command.stdin(Stdio::null()).process_group(0).spawn().with_context(cannot_start)?;
         let leader = Pid::from_raw(i32::try_from(child.id()).expect("Linux process ids fit"));
         let guard = Command::new("/bin/sh")
             .args(["-c", GUARD_SCRIPT, "holdfast-guard", &leader.to_string()])
@@ -97,11 +64,11 @@ impl ProcessGroup {
             .stderr(Stdio::null())
             .process_group(0)
             .spawn()
-            .map_err(|source| {
+            .inspect_err(|_| {
                 // Without a guard, the group must not continue.
                 let _ = killpg(leader, Signal::SIGKILL);
-                failed("/bin/sh")(source)
-            })?;
+            })
+            .context("cannot start /bin/sh")?;
         Ok(Self { program, leader, guard, exit_status: None, gone: false, is_paused: AtomicBool::new(false) })
     }
 
@@ -139,7 +106,7 @@ impl ProcessGroup {
 
     /// Sends SIGTERM to the first process, and returns when the whole group has ended. If it has not after
     /// `timeout`, it is killed, and the result is an error.
-    pub async fn terminate(&mut self, timeout: Duration) -> Result<(), ProcessError> {
+    pub async fn terminate(&mut self, timeout: Duration) -> Result<()> {
         if self.is_running() {
             // The process was not reaped yet, so the id is still its own.
             let _ = kill(self.leader, Signal::SIGTERM);
@@ -148,8 +115,11 @@ impl ProcessGroup {
         while self.reap(self.whole_group()) {
             if Instant::now() >= deadline {
                 self.kill()?;
-                let (program, group) = (self.program.clone(), self.leader.as_raw());
-                return Err(ProcessError::NotTerminated { program, group, timeout });
+                bail!(
+                    "process group {} ({}) did not end within {timeout:?} after SIGTERM",
+                    self.leader,
+                    self.program
+                );
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -158,7 +128,7 @@ impl ProcessGroup {
     }
 
     /// Kills one process of this group with SIGKILL, and waits until its parent has reaped it.
-    pub async fn kill_member(&self, pid: i32) -> Result<(), ProcessError> {
+    pub async fn kill_member(&self, pid: i32) -> Result<()> {
         let is_there = || getpgid(Some(Pid::from_raw(pid))) == Ok(self.leader);
         if is_there() {
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
@@ -166,8 +136,8 @@ impl ProcessGroup {
         wait::try_until!(!is_there(), "its end").map_err(|_| self.unkillable())
     }
 
-    fn unkillable(&self) -> ProcessError {
-        ProcessError::Unkillable { program: self.program.clone(), group: self.pid() }
+    fn unkillable(&self) -> anyhow::Error {
+        anyhow!("process group {} ({}) survived SIGKILL: is one in state D?", self.leader, self.program)
     }
 
     /// The process of this group that owns the socket with this inode.
@@ -198,7 +168,7 @@ impl ProcessGroup {
 
     /// Kills the whole group with SIGKILL and reaps it. When this returns, none of its processes exists, and
     /// the kernel has closed their sockets. It blocks meanwhile, usually for some milliseconds.
-    pub fn kill(&mut self) -> Result<(), ProcessError> {
+    pub fn kill(&mut self) -> Result<()> {
         if self.gone {
             return Ok(());
         }
@@ -385,8 +355,8 @@ mod tests {
         let mut group = ProcessGroup::spawn(command).unwrap();
         wait::until!(ready.exists(), "the trap");
         let all = group.members();
-        let outcome = group.terminate(Duration::from_millis(100)).await;
-        assert!(matches!(outcome, Err(ProcessError::NotTerminated { .. })), "{outcome:?}");
+        let error = group.terminate(Duration::from_millis(100)).await.unwrap_err();
+        assert!(error.to_string().ends_with("after SIGTERM"), "{error}");
         assert!(!all.iter().any(|&pid| alive(pid)), "a process is left");
     }
 
@@ -400,13 +370,12 @@ mod tests {
         assert!(!is_zombie(i32::try_from(std::process::id()).unwrap()), "this process is running");
     }
 
-    #[test]
-    fn exit_code_is_reported() {
+    #[tokio::test]
+    async fn exit_code_is_reported() {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", "exit 3"]);
         let mut group = ProcessGroup::spawn(command).unwrap();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-        let status = runtime.block_on(group.wait(wait::LIMIT)).unwrap();
+        let status = group.wait(wait::LIMIT).await.unwrap();
         assert_eq!(status.code(), Some(3));
     }
 }

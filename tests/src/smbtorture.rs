@@ -1,9 +1,12 @@
 //! Runs Samba's own protocol tests, unmodified, one test for each run of `smbtorture`.
 
-use std::{fs, io, net::SocketAddr, path::PathBuf, process::Command, time::Duration};
+use std::{fs, net::SocketAddr, process::Command, time::Duration};
+
+use anyhow::Result;
 
 use crate::{
-    process::{ProcessError, ProcessGroup},
+    files::{append_to, prepare},
+    process::ProcessGroup,
     samba::{SHARE, SambaSite, SambaTools},
 };
 
@@ -29,39 +32,19 @@ pub struct Report {
     pub output: String,
 }
 
-/// Why there is no result.
+/// The error of a test that did not end in time.
 #[derive(Debug, thiserror::Error)]
-pub enum SmbtortureError {
-    /// It is not installed.
-    #[error("smbtorture is not installed (Debian: apt install samba-testsuite)")]
-    Missing,
-    /// Its directory could not be prepared, or its output could not be read.
-    #[error("cannot prepare or read {}", path.display())]
-    Files {
-        /// The file or directory.
-        path: PathBuf,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// It could not be started or ended.
-    #[error(transparent)]
-    Process(#[from] ProcessError),
-    /// It did not end in time.
-    #[error("{test} did not end within {timeout:?}; its output so far:\n{output}")]
-    TimedOut {
-        /// The test.
-        test: String,
-        /// The time limit.
-        timeout: Duration,
-        /// Its output so far.
-        output: String,
-    },
+#[error("{test} did not end within {timeout:?}; its output so far:\n{output}")]
+pub(crate) struct TimedOut {
+    test: String,
+    timeout: Duration,
+    pub(crate) output: String,
 }
 
 /// The names of all tests that begin with `prefix`, in the order of their suites.
-pub fn list(tools: &SambaTools, prefix: &str) -> Result<Vec<String>, SmbtortureError> {
-    let program = tools.smbtorture().ok_or(SmbtortureError::Missing)?;
-    let output = Command::new(program).arg("--list").output().map_err(files(program))?;
+pub fn list(tools: &SambaTools, prefix: &str) -> Result<Vec<String>> {
+    let program = tools.program("smbtorture")?;
+    let output = Command::new(&program).arg("--list").output().map_err(prepare(&program))?;
     let output = String::from_utf8_lossy(&output.stdout).into_owned();
     // Each line is the name of the test, a dot, and the last part of the name again.
     let tests = output.lines().filter_map(|line| line.rsplit_once('.')).map(|(test, _)| test);
@@ -70,26 +53,19 @@ pub fn list(tools: &SambaTools, prefix: &str) -> Result<Vec<String>, SmbtortureE
 
 /// Runs one test, such as `smb2.durable-open.reopen2`, against a server of the site or a proxy in front of
 /// it.
-pub async fn run(
-    site: &SambaSite,
-    server: SocketAddr,
-    test: &str,
-    timeout: Duration,
-) -> Result<Report, SmbtortureError> {
-    let program = site.tools().smbtorture().ok_or(SmbtortureError::Missing)?;
+pub async fn run(site: &SambaSite, server: SocketAddr, test: &str, timeout: Duration) -> Result<Report> {
+    let program = site.tools().program("smbtorture")?;
     let dir =
-        tempfile::Builder::new().prefix("smbtorture-").tempdir_in(site.dir()).map_err(files(site.dir()))?;
+        tempfile::Builder::new().prefix("smbtorture-").tempdir_in(site.dir()).map_err(prepare(site.dir()))?;
     let config = dir.path().join("smb.conf");
     let path = dir.path().display();
     // Own directories, because those of the system belong to root.
     let settings = ["private dir", "lock directory", "state directory", "cache directory", "pid directory"]
         .map(|setting| format!("\t{setting} = {path}\n"))
         .concat();
-    fs::write(&config, format!("[global]\n{settings}")).map_err(files(&config))?;
+    fs::write(&config, format!("[global]\n{settings}")).map_err(prepare(&config))?;
 
     let output_file = dir.path().join("output");
-    let output = fs::File::create(&output_file).map_err(files(&output_file))?;
-    let errors = output.try_clone().map_err(files(&output_file))?;
     let credentials = site.credentials();
     let mut command = Command::new(program);
     command
@@ -101,16 +77,16 @@ pub async fn run(
         // The lock tests depend on how the server treats unacknowledged breaks. This is Samba's behaviour.
         .arg("--option=torture:use_unacked_timeout=yes")
         .arg(test)
-        .stdout(output)
-        .stderr(errors);
+        .stdout(append_to(&output_file)?)
+        .stderr(append_to(&output_file)?);
     let mut process = ProcessGroup::spawn(command)?;
     let ended = process.wait(timeout).await.is_some();
     process.kill()?;
 
-    let output = fs::read(&output_file).map_err(files(&output_file))?;
+    let output = fs::read(&output_file).map_err(prepare(&output_file))?;
     let output = String::from_utf8_lossy(&output).into_owned();
     if !ended {
-        return Err(SmbtortureError::TimedOut { test: test.to_owned(), timeout, output });
+        return Err(TimedOut { test: test.to_owned(), timeout, output }.into());
     }
     Ok(Report { verdict: verdict(&output), output })
 }
@@ -140,11 +116,6 @@ pub fn explanation(output: &str) -> Option<String> {
     lines.next()?;
     let text: Vec<&str> = lines.take_while(|line| *line != "]").collect();
     Some(text.join(" ").trim().to_owned())
-}
-
-fn files(path: &std::path::Path) -> impl FnOnce(io::Error) -> SmbtortureError {
-    let path = path.to_owned();
-    move |source| SmbtortureError::Files { path, source }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::fs;
 
 use harness::{
-    cluster::{Cluster, ClusterError, ClusterOptions, node_id},
+    cluster::{Cluster, ClusterOptions, node_id},
     net,
     smb_client::{Client, CreateRequest},
     workload::reclaim,
@@ -91,7 +91,7 @@ async fn a_node_that_was_away_finds_its_new_peers_or_learns_of_its_removal() {
     cluster.start_sidecar(1).unwrap();
     cluster.start_sidecar(0).unwrap();
     let ended = cluster.wait_until("its end", 1, |_| false).await.unwrap_err();
-    assert!(matches!(ended, ClusterError::SidecarEnded { node: 1, .. }), "{ended}");
+    assert!(ended.to_string().starts_with("the sidecar of node 1 ended"), "{ended}");
     assert!(cluster.sidecar_log(1).contains("was removed from the cluster"), "{ended}");
     cluster.kill(1).unwrap();
     cluster.wait_for_members().await.unwrap();

@@ -8,13 +8,14 @@ use std::{
 };
 
 use ::samba::ctdb::Connection;
+use anyhow::{Result, bail};
 use clap::ValueEnum;
 use node::cluster::config::Profile;
 use tokio::{task, time};
 
-use super::{BenchmarkError, Comparison};
+use super::Comparison;
 use crate::{
-    cluster::{Cluster, ClusterError},
+    cluster::Cluster,
     ctdb::Ctdbd,
     samba::SambaTools,
     smb_client::{Client, Opened, Session, SmbError},
@@ -89,7 +90,7 @@ impl FailoverBenchmark {
         program: PathBuf,
         given: &SambaTools,
         profile: Profile,
-    ) -> Result<Self, BenchmarkError> {
+    ) -> Result<Self> {
         let options = comparison.cluster(program, comparison.tools(given)?);
         let cluster = Cluster::start(options.with_profile(profile)).await?;
         let client = Client::new(cluster.credentials());
@@ -97,15 +98,14 @@ impl FailoverBenchmark {
     }
 
     /// Opens the client's files on the victim, injects the fault, and reclaims the files at the other nodes.
-    pub async fn trial(&mut self, fault: Fault) -> Result<TrialResult, BenchmarkError> {
+    pub async fn trial(&mut self, fault: Fault) -> Result<TrialResult> {
         let victim = self.victim(fault).await?;
-        let (session, files) = self.open_files(victim).await.map_err(self.failed())?;
+        let (session, files) = self.open_files(victim).await?;
         for file in &files {
             let response = file.response();
             let persistent = response.durable_v2.is_some_and(|durable| durable.persistent);
             if !file.is_durable() || persistent == self.comparison.is_holdfast() {
-                let granted = format!("{response:?}");
-                return Err(BenchmarkError::NotGranted { comparison: self.comparison, granted });
+                bail!("the server granted {response:?}: there is nothing to compare");
             }
         }
 
@@ -114,7 +114,7 @@ impl FailoverBenchmark {
         let recovery_before = ctdbd.and_then(|socket| newest_recovery(&socket));
         let failed_at = Instant::now();
         match fault {
-            Fault::Node | Fault::Leader => self.cluster.kill(victim).map_err(ClusterError::from)?,
+            Fault::Node | Fault::Leader => self.cluster.kill(victim)?,
             Fault::Hang => self.cluster.pause(victim),
         }
         let (reclaimed, ctdb_recovered) = tokio::join!(
@@ -122,13 +122,13 @@ impl FailoverBenchmark {
             self.ctdb_recovery(survivors[0], recovery_before, failed_at)
         );
         // A stopped node is not continued: its behaviour then is the subject of other tests.
-        self.cluster.kill(victim).map_err(ClusterError::from)?;
+        self.cluster.kill(victim)?;
         self.cluster.start_all().await?;
         Ok(TrialResult { ctdb_recovered, ..reclaimed })
     }
 
     /// The leader, or a node that does not lead.
-    async fn victim(&mut self, fault: Fault) -> Result<usize, BenchmarkError> {
+    async fn victim(&mut self, fault: Fault) -> Result<usize> {
         let mut leaders = Vec::new();
         if let Some(ctdbd) = self.cluster.ctdbd(0) {
             let status = ctdbd.status().await;
@@ -221,11 +221,6 @@ impl FailoverBenchmark {
             None
         };
         task::spawn_blocking(watch).await.expect("nothing in it panics")
-    }
-
-    fn failed(&self) -> impl FnOnce(SmbError) -> BenchmarkError + use<> {
-        let comparison = self.comparison;
-        move |source| BenchmarkError::Client { comparison, source }
     }
 }
 

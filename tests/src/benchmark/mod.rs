@@ -11,19 +11,20 @@ mod storage;
 
 use std::{fmt, fs, io, net::SocketAddr, os::unix::fs::PermissionsExt, path::PathBuf, time::Duration};
 
+use anyhow::Result;
 use clap::ValueEnum;
 use node::cluster::config::Profile;
 
 use crate::{
-    cluster::{Cluster, ClusterError, ClusterOptions, Disks},
+    cluster::{Cluster, ClusterOptions, Disks},
     process::processor_time,
-    samba::{SHARE, SambaError, SambaSite, SambaTools, Smbd, SmbdOptions},
-    smb_client::{Client, CreateRequest, Credentials, SmbError, Tree},
+    samba::{SHARE, SambaSite, SambaTools, Smbd, SmbdOptions},
+    smb_client::{Client, CreateRequest, Credentials, Tree},
 };
 
 pub use everyday::{EverydayBenchmark, Workload};
 pub use failover::{FailoverBenchmark, Fault, TrialResult};
-pub use peers::{Commits, Peers, PeersError};
+pub use peers::{Commits, Peers};
 pub use shared_file::SHARED_FILE_WORK;
 pub use storage::TenFiles;
 
@@ -54,38 +55,11 @@ impl fmt::Display for Comparison {
     }
 }
 
-/// Why the servers of a comparison do not run.
-#[derive(Debug, thiserror::Error)]
-pub enum BenchmarkError {
-    /// Samba is not installed or does not run.
-    #[error(transparent)]
-    Samba(#[from] SambaError),
-    /// The cluster does not start or does not answer.
-    #[error(transparent)]
-    Cluster(#[from] ClusterError),
-    /// A server did not grant the kind of handle that is compared.
-    #[error("{comparison}: the server granted {granted}: there is nothing to compare")]
-    NotGranted {
-        /// The comparison.
-        comparison: Comparison,
-        /// The response of the server.
-        granted: String,
-    },
-    /// A client got an unexpected error.
-    #[error("{comparison}: a client got an unexpected error")]
-    Client {
-        /// The comparison.
-        comparison: Comparison,
-        /// The error.
-        source: SmbError,
-    },
-}
-
 impl Comparison {
     /// The Samba for this comparison. Persistent handles need a certain version; Holdfast uses the `given`
     /// one.
-    pub fn tools(self, given: &SambaTools) -> Result<SambaTools, BenchmarkError> {
-        Ok(if self.is_holdfast() { given.clone() } else { SambaTools::in_root(PERSISTENT_SINCE)? })
+    pub fn tools(self, given: &SambaTools) -> Result<SambaTools> {
+        if self.is_holdfast() { Ok(given.clone()) } else { SambaTools::in_root(PERSISTENT_SINCE) }
     }
 
     /// The cluster with the feature.
@@ -140,7 +114,7 @@ impl Pair {
         disks: Disks,
         nodes: usize,
         profile: Profile,
-    ) -> Result<Self, BenchmarkError> {
+    ) -> Result<Self> {
         let tools = comparison.tools(given)?;
         let with = ClusterOptions { disks, nodes, ..comparison.cluster(program, tools.clone()) }
             .with_profile(profile);
@@ -152,15 +126,9 @@ impl Pair {
     }
 
     /// Connects a client machine to each server.
-    pub async fn connect(&self) -> Result<[Tree; 2], BenchmarkError> {
+    pub async fn connect(&self) -> Result<[Tree; 2]> {
         let [without, with] = &self.servers;
-        Ok([self.connect_to(without).await?, self.connect_to(with).await?])
-    }
-
-    async fn connect_to(&self, server: &Server) -> Result<Tree, BenchmarkError> {
-        let (credentials, address, share) = server.endpoint();
-        let connect = async { Client::new(credentials).connect(address).await?.tree_connect(&share).await };
-        connect.await.map_err(|source| BenchmarkError::Client { comparison: self.comparison, source })
+        Ok([without.connect().await?, with.connect().await?])
     }
 
     /// Creates a file in the share of each server, without the server.
@@ -187,7 +155,7 @@ impl Pair {
 }
 
 impl Server {
-    async fn one(tools: SambaTools, options: SmbdOptions) -> Result<Self, BenchmarkError> {
+    async fn one(tools: SambaTools, options: SmbdOptions) -> Result<Self> {
         let site = SambaSite::new(tools)?;
         let mut smbd = site.smbd("alone", options)?;
         smbd.start().await?;
@@ -195,11 +163,16 @@ impl Server {
     }
 
     /// Clients use the leader. The leadership would soon move to their node anyway.
-    async fn cluster(options: ClusterOptions) -> Result<Self, BenchmarkError> {
+    async fn cluster(options: ClusterOptions) -> Result<Self> {
         let protected = options.protected;
         let mut cluster = Cluster::start(options).await?;
         let node = if protected { cluster.leader().await? } else { 1 };
         Ok(Self::Cluster { cluster: Box::new(cluster), node })
+    }
+
+    async fn connect(&self) -> Result<Tree> {
+        let (credentials, address, share) = self.endpoint();
+        Ok(Client::new(credentials).connect(address).await?.tree_connect(&share).await?)
     }
 
     /// The processes of each of [`WORKERS`].

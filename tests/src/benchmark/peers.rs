@@ -12,6 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result};
 use futures::future::try_join_all;
 use node::cluster::config::Profile;
 use tempfile::TempDir;
@@ -24,11 +25,11 @@ use tonic::{
 use tonic_prost::ProstCodec;
 
 use crate::{
-    cluster::{Cluster, ClusterError, ClusterOptions, Disks},
+    cluster::{Cluster, ClusterOptions, Disks},
     net::free_endpoint,
-    process::{ProcessError, ProcessGroup, processor_time},
+    process::{ProcessGroup, processor_time},
     simulated_client::SimulatedClient,
-    smb_server::{SmbServer, SmbServerError},
+    smb_server::SmbServer,
 };
 
 /// The program, from Debian's package `etcd-server`.
@@ -43,29 +44,6 @@ const VALUE_LEN: usize = 300;
 /// How long clients work before their requests count: Holdfast waits for the disks until all nodes have taken
 /// part for two seconds.
 const WARM_UP: Duration = Duration::from_secs(4);
-
-/// Why the peers cannot be compared.
-#[derive(Debug, thiserror::Error)]
-pub enum PeersError {
-    /// etcd does not start.
-    #[error("cannot start etcd; install Debian's package etcd-server")]
-    Etcd(#[from] ProcessError),
-    /// etcd does not answer.
-    #[error("etcd does not answer: {0}")]
-    Put(#[from] tonic::Status),
-    /// The address of etcd cannot be used.
-    #[error("cannot connect to etcd")]
-    Connect(#[from] tonic::transport::Error),
-    /// Holdfast does not start.
-    #[error(transparent)]
-    Cluster(#[from] ClusterError),
-    /// Holdfast refuses a request.
-    #[error("Holdfast has refused a request")]
-    Holdfast(#[from] SmbServerError),
-    /// There is no directory for the data of etcd.
-    #[error("cannot make a directory for etcd")]
-    Directory(#[from] std::io::Error),
-}
 
 /// `etcdserverpb.PutRequest`, with the fields that matter.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -117,7 +95,7 @@ impl Peers {
     pub const NAMES: [&str; 2] = ["etcd", "Holdfast"];
 
     /// Starts both, and lets them warm up. The sidecars have these disks; etcd has those of the machine.
-    pub async fn start(program: PathBuf, disks: Disks, profile: Profile) -> Result<Self, PeersError> {
+    pub async fn start(program: PathBuf, disks: Disks, profile: Profile) -> Result<Self> {
         let dir = tempfile::Builder::new().prefix("holdfast-etcd-").tempdir()?;
         let addresses: Vec<[SocketAddr; 2]> =
             (0..NODES).map(|_| [free_endpoint(), free_endpoint()]).collect();
@@ -136,14 +114,13 @@ impl Peers {
                 .arg(dir.path().join(node.to_string()))
                 .stdout(Stdio::null())
                 .stderr(Stdio::null());
-            etcd.push(ProcessGroup::spawn(command)?);
+            etcd.push(ProcessGroup::spawn(command).context("install Debian's package etcd-server")?);
         }
         let mut channels = Vec::new();
         for [_, clients] in &addresses {
             channels.push(Endpoint::from_shared(format!("http://{clients}"))?.connect_lazy());
         }
-        wait::try_until!(put(channels[0].clone(), b"first".to_vec()).await, "a leader of etcd")
-            .map_err(|wait| tonic::Status::deadline_exceeded(wait.to_string()))?;
+        wait::try_until!(put(channels[0].clone(), b"first".to_vec()).await, "a leader of etcd")?;
         let holdfast = Cluster::start(ClusterOptions {
             disks,
             ..ClusterOptions::without_samba(program).with_profile(profile)
@@ -167,7 +144,7 @@ impl Peers {
         in_progress: usize,
         length: Duration,
         commits: &mut Commits,
-    ) -> Result<(), PeersError> {
+    ) -> Result<()> {
         let before = self.used(system);
         let started = Instant::now();
         let times = match system {
@@ -179,7 +156,7 @@ impl Peers {
                         put(channel.clone(), format!("key-{worker}").into_bytes()).await?;
                         times.push(asked.elapsed());
                     }
-                    Ok::<_, PeersError>(times)
+                    anyhow::Ok(times)
                 });
                 try_join_all(workers).await?
             }
@@ -195,7 +172,7 @@ impl Peers {
                         server.close(open.durable_file_id).await?;
                         times.push(asked.elapsed());
                     }
-                    Ok::<_, PeersError>(times)
+                    anyhow::Ok(times)
                 });
                 try_join_all(workers).await?
             }

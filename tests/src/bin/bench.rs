@@ -191,7 +191,7 @@ async fn measure(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
                 }
             }
             Err(missing) => {
-                let missing = node::telemetry::chain(&missing).to_string();
+                let missing = format!("{missing:#}");
                 println!("{comparison} was skipped: {missing}\n");
                 figures["left_out"] = json!(missing);
             }

@@ -5,12 +5,12 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::Result;
 use proto::pb::ops::v1::StatusRequest;
 use tokio::time;
 
 use super::{
-    Chaos, ChaosError, Fault, LOOK_INTERVAL, Round, ViolationKind, excuse::InjectedFault, failed,
-    has_come_back,
+    Chaos, Fault, LOOK_INTERVAL, Round, ViolationKind, excuse::InjectedFault, failed, has_come_back,
 };
 use crate::{cluster::Cluster, storage::Storage};
 
@@ -27,7 +27,7 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(40);
 const RUN_DIR_MIB: u32 = 16;
 
 /// Restarts the nodes with run directories that can be filled.
-pub(super) async fn mount_run_dirs(cluster: &mut Cluster) -> Result<Vec<Storage>, ChaosError> {
+pub(super) async fn mount_run_dirs(cluster: &mut Cluster) -> Result<Vec<Storage>> {
     cluster.kill_all()?;
     let mount = |node| {
         let run_dir = cluster.config_file(node).with_file_name("run");
@@ -40,7 +40,7 @@ pub(super) async fn mount_run_dirs(cluster: &mut Cluster) -> Result<Vec<Storage>
 
 impl Chaos {
     /// Injects a gray fault, tests the verdict, and ends the fault.
-    pub(super) async fn gray_round(&mut self, number: usize, round: Round) -> Result<(), ChaosError> {
+    pub(super) async fn gray_round(&mut self, number: usize, round: Round) -> Result<()> {
         let gray = round.aim % self.cluster.len();
         // The previous round may have left the cluster without a spare for a moment.
         self.cluster.wait_until("a spare node", gray, |status| status.failure_tolerance > 0).await?;
@@ -63,7 +63,7 @@ impl Chaos {
         Ok(())
     }
 
-    fn switch(&self, fault: Fault, node: usize, is_on: bool) -> Result<(), ChaosError> {
+    fn switch(&self, fault: Fault, node: usize, is_on: bool) -> Result<()> {
         match fault {
             Fault::LargePackets => self.cluster.drop_large_packets(node, is_on),
             Fault::HungDisk => self.cluster.hang_syncs(node, is_on),
@@ -98,7 +98,7 @@ impl Chaos {
     }
 
     /// Kills a healthy node, if possible one with clients, so that the gray one is needed.
-    async fn test_the_verdict(&mut self, round: Round, gray: usize, asked: usize) -> Result<(), ChaosError> {
+    async fn test_the_verdict(&mut self, round: Round, gray: usize, asked: usize) -> Result<()> {
         let serving = (0..self.shares.len()).map(|share| self.serving(round.aim + share));
         let victim = serving.chain(0..self.cluster.len()).find(|node| *node != gray).unwrap_or(gray);
         self.say(format!("             node {asked} says that one more node may fail: node {victim} does"));

@@ -37,6 +37,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Result, bail};
 use futures::{StreamExt, future::join_all, stream};
 use nix::{sys::signal::Signal, unistd::User};
 use proto::pb::ops::v1::StatusResponse;
@@ -58,10 +59,9 @@ use self::{
     worker::Worker,
 };
 use crate::{
-    cluster::{Cluster, ClusterError, ClusterOptions, Clustering, Release, node_id},
+    cluster::{Cluster, ClusterOptions, Clustering, Release, node_id},
     cluster_fs::FsKind,
-    process::ProcessError,
-    samba::{DurabilityMode, SHARE, SambaError},
+    samba::{DurabilityMode, SHARE},
     smb_client::{Client, CreateRequest},
     volume::FileSystem,
 };
@@ -142,49 +142,21 @@ pub struct Options {
     pub verbose: bool,
 }
 
-/// Why a run has no result.
-#[derive(Debug, thiserror::Error)]
-pub enum ChaosError {
-    /// The cluster does not start or does not answer.
-    #[error(transparent)]
-    Cluster(#[from] ClusterError),
-    /// A process cannot be killed.
-    #[error(transparent)]
-    Process(#[from] ProcessError),
-    /// A child of `smbd` cannot be found or killed.
-    #[error(transparent)]
-    Samba(#[from] SambaError),
-    /// Only power cuts are wanted, and they are impossible.
-    #[error("a power cut needs a file system of its own, and this machine cannot mount one")]
-    NoPowerCut,
-    /// A fault is wanted that the storage cannot have.
-    #[error("the fault \"{0}\" does not fit --storage")]
-    WrongStorage(Fault),
-    /// The files of the share, or the evidence.
-    #[error("cannot use {}", path.display())]
-    Files {
-        /// The file or directory.
-        path: PathBuf,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-}
-
 /// Runs the whole schedule.
-pub async fn run(options: Options) -> Result<Report, ChaosError> {
+pub async fn run(options: Options) -> Result<Report> {
     let fits = |fault: &Fault| match options.cluster.fs {
         Some(fs) => Fault::all_on(fs.kind).contains(fault) || *fault == Fault::OneWay,
         None => !fault.is_of_storage(),
     };
     if let Some(fault) = options.only.iter().find(|fault| !fits(fault)) {
-        return Err(ChaosError::WrongStorage(*fault));
+        bail!("the fault \"{fault}\" does not fit --storage");
     }
     let rounds = schedule::schedule(options.seed, options.rounds, &options.only);
     let has_power_cuts = rounds.iter().any(|round| round.fault == Fault::PowerCut);
     let file_system = (has_power_cuts && FileSystem::Ext4.can_be_mounted()).then_some(FileSystem::Ext4);
     let power_cuts_left_out = has_power_cuts && file_system.is_none();
     if power_cuts_left_out && options.only == [Fault::PowerCut] {
-        return Err(ChaosError::NoPowerCut);
+        bail!("a power cut needs a file system of its own, and this machine cannot mount one");
     }
     let mut chaos = Chaos::begin(options, file_system).await?;
     for (number, mut round) in rounds.into_iter().enumerate() {
@@ -231,7 +203,7 @@ impl Drop for Chaos {
 
 impl Chaos {
     /// With a `file_system`, each share gets one of its own.
-    async fn begin(mut options: Options, file_system: Option<FileSystem>) -> Result<Self, ChaosError> {
+    async fn begin(mut options: Options, file_system: Option<FileSystem>) -> Result<Self> {
         let shares: Vec<String> = (0..options.shares)
             .map(|number| if number == 0 { SHARE.to_owned() } else { format!("{SHARE}{number}") })
             .collect();
@@ -316,7 +288,7 @@ impl Chaos {
         }
     }
 
-    async fn round(&mut self, number: usize, round: Round) -> Result<(), ChaosError> {
+    async fn round(&mut self, number: usize, round: Round) -> Result<()> {
         if round.fault == Fault::PowerCut && self.shared.clustered {
             self.move_to_one_node(round).await?;
         }
@@ -344,7 +316,7 @@ impl Chaos {
 
     /// Adds a spare node, up to five nodes. Otherwise retires the oldest node, down to the initial number.
     /// The clients work meanwhile.
-    async fn resize(&mut self, round: Round) -> Result<(), ChaosError> {
+    async fn resize(&mut self, round: Round) -> Result<()> {
         let ClusterOptions { nodes, spares, .. } = self.options.cluster;
         let members = self.cluster.members();
         let (oldest, next) = (members[0], members[members.len() - 1] + 1);
@@ -364,12 +336,12 @@ impl Chaos {
         } else {
             return Ok(());
         }
-        Ok(self.cluster.wait_for_members().await?)
+        self.cluster.wait_for_members().await
     }
 
     /// Moves all clients of a Samba cluster to one node, and keeps them there. Afterwards the page cache
     /// contains only what this node changes.
-    async fn move_to_one_node(&mut self, round: Round) -> Result<(), ChaosError> {
+    async fn move_to_one_node(&mut self, round: Round) -> Result<()> {
         self.all("all clients connected", |states| states.iter().all(|state| state.settled)).await;
         // The second claims have ended tree connects. Until its next request in the share, an smbd 4.17 does
         // not find the files that it has to delete when it loses its client.
@@ -405,7 +377,7 @@ impl Chaos {
     }
 
     /// The nodes that the fault hits, chosen from the present state of the cluster, and the reason in words.
-    async fn victims(&mut self, round: &Round) -> Result<(Vec<usize>, &'static str), ChaosError> {
+    async fn victims(&mut self, round: &Round) -> Result<(Vec<usize>, &'static str)> {
         let mut serving = self.serving(round.aim);
         // A paused CTDB leader keeps the cluster lock, which is a file here, so CTDB cannot recover until it
         // continues. On separate machines the file system takes the lock from a node that hangs.
@@ -451,7 +423,7 @@ impl Chaos {
     }
 
     /// Injects the fault, and waits until all clients have their opens back.
-    async fn inject_and_wait(&mut self, round: Round, victims: &[usize]) -> Result<(), ChaosError> {
+    async fn inject_and_wait(&mut self, round: Round, victims: &[usize]) -> Result<()> {
         let mut injected = self.inject(round, victims).await?;
         match round.fault {
             Fault::Pause | Fault::CutOff => {
@@ -517,7 +489,7 @@ impl Chaos {
     }
 
     /// Injects one fault. Returns its time and the clients that have to reconnect.
-    async fn inject(&mut self, round: Round, victims: &[usize]) -> Result<(Instant, Vec<usize>), ChaosError> {
+    async fn inject(&mut self, round: Round, victims: &[usize]) -> Result<(Instant, Vec<usize>)> {
         let shared = Arc::clone(&self.shared);
         let _unmounted = match round.fault {
             Fault::PowerCut => Some(shared.mounted.write().await),
@@ -610,7 +582,7 @@ impl Chaos {
     }
 
     /// Kills a node, and with it the page cache of the shares that it serves.
-    fn cut_power(&mut self, node: usize) -> Result<(), ChaosError> {
+    fn cut_power(&mut self, node: usize) -> Result<()> {
         let served: Vec<usize> =
             (0..self.shares.len()).filter(|&share| self.serving(share) == node).collect();
         self.cluster.kill(node)?;
@@ -629,7 +601,7 @@ impl Chaos {
     }
 
     /// Stops all clients, compares the account with the cluster, and syncs the shares.
-    async fn check(&mut self) -> Result<(), ChaosError> {
+    async fn check(&mut self) -> Result<()> {
         if !self.stop_all_clients().await {
             return Ok(());
         }
@@ -684,7 +656,7 @@ impl Chaos {
     }
 
     /// Restarts or resumes all that is down.
-    async fn repair(&mut self, round: Round, victims: &[usize]) -> Result<(), ChaosError> {
+    async fn repair(&mut self, round: Round, victims: &[usize]) -> Result<()> {
         if round.fault == Fault::Pause {
             self.cluster.resume(victims[0]);
             self.shared.set_suspects(&[]);
@@ -716,7 +688,7 @@ impl Chaos {
     }
 
     /// Ends all clients, keeps the evidence if a promise was broken, and reports.
-    async fn end(mut self, power_cuts_left_out: bool) -> Result<Report, ChaosError> {
+    async fn end(mut self, power_cuts_left_out: bool) -> Result<Report> {
         self.shared.set_phase(Phase::End);
         for client in self.clients.drain(..) {
             // A client that panicked has not completed its work.
@@ -746,7 +718,7 @@ impl Chaos {
         Ok(Report::new(options, self.cluster.site().tools().version(), power_cuts_left_out, account, elapsed))
     }
 
-    fn keep_evidence(&self, violations: &[Violation]) -> Result<(), ChaosError> {
+    fn keep_evidence(&self, violations: &[Violation]) -> Result<()> {
         let dir = &self.options.evidence;
         fs::create_dir_all(dir).map_err(failed(dir))?;
         let mut text = format!("seed {}\n", self.options.seed);
@@ -759,8 +731,7 @@ impl Chaos {
             let file = dir.join(name);
             fs::write(&file, text).map_err(failed(&file))?;
         }
-        self.cluster.keep_logs(dir)?;
-        Ok(())
+        self.cluster.keep_logs(dir)
     }
 }
 
@@ -772,7 +743,7 @@ fn has_come_back(states: &[ClientState], at: Instant, displaced: &[usize]) -> bo
 }
 
 /// Puts all changes so far on stable storage, if a power cut may come. No client may be at work.
-fn sync(cluster: &Cluster, shares: &[String], shared: &SharedState) -> Result<(), ChaosError> {
+fn sync(cluster: &Cluster, shares: &[String], shared: &SharedState) -> Result<()> {
     for (share, storage) in shares.iter().zip(&shared.storage) {
         // The clients of CephFS have written everything back when the harness read the files.
         if storage.loses_power {
@@ -784,9 +755,8 @@ fn sync(cluster: &Cluster, shares: &[String], shared: &SharedState) -> Result<()
     Ok(())
 }
 
-fn failed(path: &Path) -> impl FnOnce(io::Error) -> ChaosError {
-    let path = path.to_owned();
-    move |source| ChaosError::Files { path, source }
+fn failed(path: &Path) -> impl FnOnce(io::Error) -> anyhow::Error {
+    move |source| anyhow::Error::new(source).context(format!("cannot use {}", path.display()))
 }
 
 /// Claims all opens of a client that still holds them, on another connection to the same node and to the next

@@ -7,11 +7,16 @@ use std::{
     time::Duration,
 };
 
+use anyhow::Result;
 use proto::pb::ops::v1::StatusResponse;
 use samba::ctdb::Connection;
 
-use super::{Cluster, ClusterError, Node, RUN_AS, Release, node_id, prepare};
-use crate::{machines::Machine, process::ProcessGroup};
+use super::{Cluster, Node, RUN_AS, Release, node_id};
+use crate::{
+    files::{append_to, prepare},
+    machines::Machine,
+    process::ProcessGroup,
+};
 
 /// A `clusterd` that has not joined does not answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
@@ -30,7 +35,7 @@ pub struct Clusterd {
 }
 
 impl Clusterd {
-    pub(super) fn prepare(dir: &Path, run_dir: &Path) -> Result<Self, ClusterError> {
+    pub(super) fn prepare(dir: &Path, run_dir: &Path) -> Result<Self> {
         let key = dir.join("clusterd.key");
         let written = fs::write(&key, [7; 32])
             .and_then(|()| fs::set_permissions(&key, fs::Permissions::from_mode(0o600)));
@@ -73,7 +78,7 @@ impl Cluster {
     }
 
     /// Starts a node's `clusterd` unless it is running, and does not wait. It logs to its sidecar's log.
-    pub fn start_clusterd(&mut self, node: usize) -> Result<(), ClusterError> {
+    pub fn start_clusterd(&mut self, node: usize) -> Result<()> {
         let Node { clusterd: Some(clusterd), machine, config, log, release, .. } = &mut self.nodes[node]
         else {
             return Ok(());
@@ -84,14 +89,14 @@ impl Cluster {
         let (program, run_as) = release.program(&self.program);
         let mut command = Machine::command(machine.as_ref(), program);
         command.env(RUN_AS, run_as).args(["clusterd", "--config"]).arg(config);
-        command.stderr(fs::File::options().create(true).append(true).open(&*log).map_err(prepare(log))?);
+        command.stderr(append_to(log)?);
         clusterd.release = Some(release.clone());
         let process = clusterd.process.insert(ProcessGroup::spawn(command)?);
         self.wires.iter().for_each(|wires| wires.note_process(node, process.pid()));
         Ok(())
     }
 
-    pub(super) fn restart_expelled(&mut self) -> Result<(), ClusterError> {
+    pub(super) fn restart_expelled(&mut self) -> Result<()> {
         for node in 0..self.len() {
             if self.nodes[node].clusterd_process().is_some() && !self.nodes[node].is_paused {
                 self.start_clusterd(node)?;
@@ -101,7 +106,7 @@ impl Cluster {
     }
 
     /// Starts a node's `clusterd`, if it has one, and waits until it serves. False if a drain keeps it out.
-    pub async fn join_databases(&mut self, node: usize) -> Result<bool, ClusterError> {
+    pub async fn join_databases(&mut self, node: usize) -> Result<bool> {
         self.start_clusterd(node)?;
         if self.nodes[node].clusterd.is_none() {
             return Ok(true);
@@ -125,7 +130,7 @@ impl Cluster {
     }
 
     /// Imports the users of the site, as an administrator does those of an existing server.
-    pub(super) async fn import_users(&mut self) -> Result<(), ClusterError> {
+    pub(super) async fn import_users(&mut self) -> Result<()> {
         for node in self.members() {
             self.start_sidecar(node)?;
             self.start_clusterd(node)?;

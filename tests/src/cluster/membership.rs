@@ -2,9 +2,11 @@
 
 use std::{fs, process::Stdio};
 
+use anyhow::{Result, ensure};
 use proto::pb::ops::v1::StatusResponse;
 
-use super::{Cluster, ClusterError, node_id, prepare};
+use super::{Cluster, node_id};
+use crate::files::prepare;
 
 impl Cluster {
     /// The nodes that belong to the cluster, running or not.
@@ -17,7 +19,7 @@ impl Cluster {
     ///
     /// # Panics
     /// If `holdfast nodes add` writes no configuration for this node.
-    pub async fn add_node(&mut self, node: usize) -> Result<(), ClusterError> {
+    pub async fn add_node(&mut self, node: usize) -> Result<()> {
         let (name, dir) = (format!("files{}", node_id(node)), self._dir.path().to_owned());
         let machine = format!("{name}={}", self.address(node));
         self.run_elsewhere(node, &["nodes", "add", &machine, "--dir", &dir.to_string_lossy()]).await?;
@@ -36,17 +38,17 @@ impl Cluster {
     }
 
     /// Removes a node. If its sidecar runs, waits until that has ended by itself.
-    pub async fn remove_node(&mut self, node: usize) -> Result<(), ClusterError> {
+    pub async fn remove_node(&mut self, node: usize) -> Result<()> {
         self.run_elsewhere(node, &["nodes", "remove", &node_id(node).to_string()]).await?;
         self.nodes[node].is_member = false;
         if let Some(_ending) = self.nodes[node].sidecar.take() {
             self.wait_for_log(node, "was removed from the cluster").await?;
         }
-        Ok(self.kill(node)?)
+        self.kill(node)
     }
 
     /// Waits until each member says that exactly the members vote, and that a minority of them may fail.
-    pub async fn wait_for_members(&mut self) -> Result<(), ClusterError> {
+    pub async fn wait_for_members(&mut self) -> Result<()> {
         let members = self.members();
         let is_true = |status: &StatusResponse| {
             let listed = status.nodes.iter().map(|node| (node.node_id, node.votes));
@@ -60,21 +62,17 @@ impl Cluster {
     }
 
     /// Runs a command on a running member other than `node`.
-    async fn run_elsewhere(&mut self, node: usize, verb: &[&str]) -> Result<(), ClusterError> {
+    async fn run_elsewhere(&mut self, node: usize, verb: &[&str]) -> Result<()> {
         let other =
             self.members().into_iter().find(|other| *other != node && self.sidecar_is_running(*other));
         self.run(other.expect("another node runs"), verb).await.map(drop)
     }
 
     /// Runs a command of `holdfast` on a node without input, and returns what it has printed.
-    pub async fn run(&self, node: usize, verb: &[&str]) -> Result<String, ClusterError> {
+    pub async fn run(&self, node: usize, verb: &[&str]) -> Result<String> {
         let mut command = tokio::process::Command::from(self.holdfast(node, verb));
         let output = command.stdin(Stdio::null()).output().await.map_err(prepare(&self.program))?;
-        let error = || ClusterError::Command(String::from_utf8_lossy(&output.stderr).into_owned());
-        output
-            .status
-            .success()
-            .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
-            .ok_or_else(error)
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 }

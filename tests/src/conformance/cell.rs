@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     proxy::{Mode, Plan, Proxy},
-    smbtorture::{self, SmbtortureError, Verdict},
+    smbtorture::{self, Verdict},
 };
 
 /// Time limit for one test. The slowest takes 20 s on an idle machine.
@@ -175,8 +175,7 @@ async fn try_run(
     let output;
     (cell.outcome, output) = match said {
         Ok(report) => (report.verdict.into(), report.output),
-        Err(SmbtortureError::TimedOut { output, .. }) => (TestOutcome::Hang, output),
-        Err(err) => return Err(err.into()),
+        Err(err) => (TestOutcome::Hang, err.downcast::<smbtorture::TimedOut>()?.output),
     };
     cell.reason = match cell.outcome {
         TestOutcome::Pass => String::new(),

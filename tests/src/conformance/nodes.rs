@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::Result;
 use node::cluster::config::Profile;
 use proto::pb::ops::v1::StatusResponse;
 use tokio::{
@@ -16,7 +17,7 @@ use tokio::{
 };
 
 use crate::{
-    cluster::{Cluster, ClusterError, ClusterOptions, Clustering, node_id},
+    cluster::{Cluster, ClusterOptions, Clustering, node_id},
     proxy::{Fault, FaultError, InjectFault},
     samba::{SambaSite, SambaTools, SmbdOptions},
 };
@@ -76,7 +77,7 @@ struct FaultInjector {
     /// Whether killed nodes are started again.
     come_back: bool,
     /// Nodes that are being started again.
-    restarts: Arc<SyncMutex<JoinSet<Result<(), ClusterError>>>>,
+    restarts: Arc<SyncMutex<JoinSet<Result<()>>>>,
     /// When a node was cut off.
     cut_off_at: Arc<SyncMutex<Option<Instant>>>,
 }
@@ -84,11 +85,7 @@ struct FaultInjector {
 impl Nodes {
     /// Starts new servers, and returns when all of them serve. `cut_off` says whether the test will cut one
     /// of them off.
-    pub(super) async fn start(
-        servers: Servers,
-        cut_off: bool,
-        setup: &ServerOptions,
-    ) -> Result<Self, ClusterError> {
+    pub(super) async fn start(servers: Servers, cut_off: bool, setup: &ServerOptions) -> Result<Self> {
         let options =
             ClusterOptions::with_samba(&setup.program, setup.tools.clone()).with_profile(setup.profile);
         let options = match servers {
@@ -170,9 +167,9 @@ impl Nodes {
     }
 
     /// Kills and reaps all processes.
-    pub(super) async fn end(self) -> Result<(), ClusterError> {
+    pub(super) async fn end(self) -> Result<()> {
         self.faults.restarts.lock().expect(NEVER_POISONED).abort_all();
-        Ok(self.faults.cluster.lock().await.kill_all()?)
+        self.faults.cluster.lock().await.kill_all()
     }
 }
 
@@ -201,7 +198,7 @@ impl FaultInjector {
 }
 
 /// Starts a killed node again after the others have declared it down, like a machine that boots slowly.
-async fn restart(mut cluster: OwnedMutexGuard<Cluster>, dead: usize) -> Result<(), ClusterError> {
+async fn restart(mut cluster: OwnedMutexGuard<Cluster>, dead: usize) -> Result<()> {
     let survivor = usize::from(dead == 0);
     let is_down =
         |status: &StatusResponse| status.nodes.iter().any(|node| node.node_id == node_id(dead) && !node.up);

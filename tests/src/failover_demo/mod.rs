@@ -10,59 +10,20 @@ mod with_samba;
 mod without_samba;
 
 use std::{
-    io,
     path::PathBuf,
     time::{Duration, Instant},
 };
 
+use anyhow::Result;
 use node::cluster::config::Profile;
 pub use playground::keep_running;
 pub use transcript::Transcript;
 
 use self::{timeline::StatusWatch, with_samba::SambaClient, without_samba::SimulatedSmb};
 use crate::{
-    cluster::{Cluster, ClusterError, ClusterOptions},
-    process::ProcessError,
+    cluster::{Cluster, ClusterOptions},
     samba::SambaTools,
-    smb_client::SmbError,
-    smb_server::SmbServerError,
 };
-
-/// Why the failover could not be shown.
-#[derive(Debug, thiserror::Error)]
-pub enum DemoError {
-    /// The cluster does not start or does not respond.
-    #[error(transparent)]
-    Cluster(#[from] ClusterError),
-    /// A node could not be killed.
-    #[error(transparent)]
-    Process(#[from] ProcessError),
-    /// The client got an unexpected error.
-    #[error("the client cannot {what}")]
-    Client {
-        /// The operation.
-        what: &'static str,
-        /// The error.
-        source: SmbError,
-    },
-    /// A request of a simulated SMB server failed.
-    #[error("the server cannot {what}")]
-    Server {
-        /// The operation.
-        what: &'static str,
-        /// The error.
-        source: SmbServerError,
-    },
-    /// The cluster granted an open without durability.
-    #[error("{path} was opened without durability")]
-    NotDurable {
-        /// The path of the file.
-        path: String,
-    },
-    /// The scripts or signal handlers of [`keep_running`] could not be installed.
-    #[error("cannot install the commands for the running cluster")]
-    Commands(#[source] io::Error),
-}
 
 /// A cluster, and a client with open files on one node.
 #[derive(Debug)]
@@ -116,7 +77,7 @@ impl FailoverDemo {
         samba: Option<SambaTools>,
         profile: Profile,
         fs: Option<crate::cluster_fs::FsOptions>,
-    ) -> Result<Self, DemoError> {
+    ) -> Result<Self> {
         let has_samba = samba.is_some();
         let mut cluster = Cluster::start(ClusterOptions {
             samba,
@@ -140,7 +101,7 @@ impl FailoverDemo {
     ///
     /// # Panics
     /// Without Samba.
-    pub async fn start_again(&mut self) -> Result<(), DemoError> {
+    pub async fn start_again(&mut self) -> Result<()> {
         let DemoClient::Samba(client) = &mut self.client else { panic!("the benchmark needs Samba") };
         client.disconnect().await?;
         self.cluster.start_node(self.standby).await?;
@@ -168,7 +129,7 @@ impl FailoverDemo {
     /// # Errors
     /// If the node cannot be killed, or the client cannot connect to the survivor. A lost handle is not an
     /// error: see [`ReclaimedFile::difference`].
-    pub async fn kill_and_reclaim(&mut self) -> Result<DemoResult, DemoError> {
+    pub async fn kill_and_reclaim(&mut self) -> Result<DemoResult> {
         let (victim, survivor) = (self.serving, self.standby);
         let victim_leads = self.cluster.leader().await? == victim;
         let watch = StatusWatch::start(self.cluster.operator(survivor).await?, victim, victim_leads);
@@ -185,7 +146,7 @@ impl FailoverDemo {
     }
 
     /// Starts every sidecar and SMB server that was killed or fenced.
-    async fn restart_nodes(&mut self) -> Result<(), DemoError> {
+    async fn restart_nodes(&mut self) -> Result<()> {
         self.cluster.start_all().await?;
         // The two other nodes have a leader already, so without an `smbd` nothing has waited for the new
         // sidecar.

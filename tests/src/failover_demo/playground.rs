@@ -7,18 +7,19 @@
 
 use std::{env, fs, io, os::unix::fs::PermissionsExt, path::Path, process, time::Duration};
 
-use node::telemetry::chain;
+use anyhow::{Context, Result};
 use tempfile::TempDir;
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::{Instant, sleep_until},
 };
 
-use super::{DemoClient, DemoError, FailoverDemo, Transcript};
+use super::{DemoClient, FailoverDemo, Transcript};
 use crate::{
     cluster::{RUN_AS, RUN_AS_HOLDFAST, node_id},
     samba::SHARE,
-    smb_client::Break,
+    smb_client::{Break, SmbError},
+    smb_server::SmbServerError,
 };
 
 /// How long a killed node stays down, so that the user can look at a degraded cluster.
@@ -29,11 +30,11 @@ const RESTART_DELAY: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// If the scripts cannot be written, or a node cannot be killed or restarted.
-pub async fn keep_running(mut demo: FailoverDemo) -> Result<(), DemoError> {
-    let handle = |kind| signal(kind).map_err(DemoError::Commands);
+pub async fn keep_running(mut demo: FailoverDemo) -> Result<()> {
+    let handle = |kind| signal(kind).context("cannot handle signals");
     let mut kill_requests = handle(SignalKind::user_defined1())?;
     let (mut terminate, mut hangup) = (handle(SignalKind::terminate())?, handle(SignalKind::hangup())?);
-    let scripts = write_scripts(&demo).map_err(DemoError::Commands)?;
+    let scripts = write_scripts(&demo).context("cannot install the commands for the running cluster")?;
     demo.restart_nodes().await?;
     print_commands(&demo, scripts.path());
 
@@ -67,12 +68,12 @@ pub async fn keep_running(mut demo: FailoverDemo) -> Result<(), DemoError> {
 
 /// Kills the serving node, and prints the result. A busy machine can fence the other nodes at any time:
 /// before the kill they are restarted, and afterwards the client's lost connection causes another failover.
-async fn fail_over(demo: &mut FailoverDemo) -> Result<(), DemoError> {
+async fn fail_over(demo: &mut FailoverDemo) -> Result<()> {
     demo.restart_nodes().await?;
     match demo.kill_and_reclaim().await {
         Ok(result) => Transcript::default().failover(&result),
-        Err(error @ (DemoError::Client { .. } | DemoError::Server { .. })) => {
-            println!("\nThe failover has failed (is this machine overloaded?): {}", chain(&error));
+        Err(error) if error.is::<SmbError>() || error.is::<SmbServerError>() => {
+            println!("\nThe failover has failed (is this machine overloaded?): {error:#}");
         }
         Err(error) => return Err(error),
     }

@@ -5,10 +5,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{DemoError, ReclaimedFile};
+use anyhow::{Context, Result};
+
+use super::ReclaimedFile;
 use crate::{
     cluster::Cluster,
-    smb_client::{Break, Breaks, Client, CreateRequest, Lease, LeaseState, OplockLevel, Session, SmbError},
+    smb_client::{Break, Breaks, Client, CreateRequest, Lease, LeaseState, OplockLevel, Session},
     workload::{GrantedOpen, PlannedOpen},
 };
 
@@ -24,29 +26,29 @@ pub(super) struct SambaClient {
 
 impl SambaClient {
     /// Connects a new client to a node, and opens the files.
-    pub(super) async fn open_files(cluster: &Cluster, node: usize) -> Result<Self, DemoError> {
+    pub(super) async fn open_files(cluster: &Cluster, node: usize) -> Result<Self> {
         Self::connect(Client::new(cluster.credentials()), cluster, node).await
     }
 
     /// The same for this client, in a new session.
-    pub(super) async fn reopen_files(&mut self, cluster: &Cluster, node: usize) -> Result<(), DemoError> {
+    pub(super) async fn reopen_files(&mut self, cluster: &Cluster, node: usize) -> Result<()> {
         *self = Self::connect(self.client.clone(), cluster, node).await?;
         Ok(())
     }
 
-    async fn connect(client: Client, cluster: &Cluster, node: usize) -> Result<Self, DemoError> {
-        let (session, share) = cluster.connect(&client, node).await.map_err(cannot("connect"))?;
+    async fn connect(client: Client, cluster: &Cluster, node: usize) -> Result<Self> {
+        let (session, share) = cluster.connect(&client, node).await.context("the client cannot connect")?;
         let (breaks, mut files) = (session.breaks(), Vec::new());
         for (planned, description) in planned_opens() {
-            files.push((planned.open(&share).await.map_err(cannot("open a file"))?, description));
+            files.push((planned.open(&share).await.context("the client cannot open a file")?, description));
         }
         Ok(Self { client, session, breaks, files })
     }
 
     /// Leaves the opens behind without their locks: Samba grants no oplock for a file that has a lock.
-    pub(super) async fn disconnect(&mut self) -> Result<(), DemoError> {
+    pub(super) async fn disconnect(&mut self) -> Result<()> {
         for (file, _) in &mut self.files {
-            file.unlock().await.map_err(cannot("unlock a file"))?;
+            file.unlock().await.context("the client cannot unlock a file")?;
         }
         self.session.drop_connection().await;
         Ok(())
@@ -61,12 +63,12 @@ impl SambaClient {
         &mut self,
         cluster: &Cluster,
         survivor: usize,
-    ) -> Result<(Instant, Vec<ReclaimedFile>), DemoError> {
+    ) -> Result<(Instant, Vec<ReclaimedFile>)> {
         let session = self.client.reconnect(cluster.smb_address(survivor), self.session.id()).await;
-        self.session = session.map_err(cannot("connect to the survivor"))?;
+        self.session = session.context("the client cannot connect to the survivor")?;
         self.breaks = self.session.breaks();
         let share = self.session.tree_connect(&cluster.share(survivor)).await;
-        let share = share.map_err(cannot("connect to the share on the survivor"))?;
+        let share = share.context("the client cannot connect to the share on the survivor")?;
         let (connected, mut results) = (Instant::now(), Vec::new());
         for (file, description) in mem::take(&mut self.files) {
             let reclaimed = file.reclaim_and_lock(&share).await;
@@ -134,8 +136,4 @@ fn planned_opens() -> [(PlannedOpen, &'static str); 3] {
             "durable v1, RWH lease",
         ),
     ]
-}
-
-fn cannot(what: &'static str) -> impl FnOnce(SmbError) -> DemoError {
-    move |source| DemoError::Client { what, source }
 }

@@ -6,14 +6,15 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result};
 use statedb::{CreateGuid, Durability, Instance, LocksChange, OpenDescription, Oplock};
 use tokio::time;
 
-use super::{DemoError, ReclaimedFile};
+use super::ReclaimedFile;
 use crate::{
     cluster::Cluster,
     simulated_client::{RANGE, SimulatedClient},
-    smb_server::{SmbServer, SmbServerError},
+    smb_server::SmbServer,
 };
 
 /// A server that has not reported the expiry of its service lease within this time still has the lease.
@@ -29,8 +30,8 @@ pub(super) struct SimulatedSmb {
 
 impl SimulatedSmb {
     /// Attaches a server to each node, and opens the files on `node`.
-    pub(super) async fn open_files(cluster: &Cluster, node: usize) -> Result<Self, DemoError> {
-        let servers = cluster.attach_servers().await.map_err(cannot("attach"))?;
+    pub(super) async fn open_files(cluster: &Cluster, node: usize) -> Result<Self> {
+        let servers = cluster.attach_servers().await.context("the server cannot attach")?;
         let (server, client) = (&servers[node], SimulatedClient::new("data"));
         let mut files = vec![
             client.description("report.docx"),
@@ -41,13 +42,13 @@ impl SimulatedSmb {
                 ..client.description("notes.txt")
             },
         ];
-        server.serve_share(&client.share).await.map_err(cannot("serve the share"))?;
+        server.serve_share(&client.share).await.context("the server cannot serve the share")?;
         for file in &files {
-            server.grant(file).await.map_err(cannot("open a file"))?;
+            server.grant(file).await.context("the server cannot open a file")?;
         }
         let lock = LocksChange { open: files[1].durable_file_id, released: Vec::new(), taken: vec![RANGE] };
         lock.apply_to(&mut files[1].byte_range_locks);
-        server.update(lock).await.map_err(cannot("lock a file"))?;
+        server.update(lock).await.context("the server cannot lock a file")?;
         Ok(Self { servers, client, files })
     }
 
@@ -61,12 +62,10 @@ impl SimulatedSmb {
     }
 
     /// Reclaims the files on `survivor`. Also returns when the client was admitted to the share.
-    pub(super) async fn fail_over(
-        &mut self,
-        survivor: usize,
-    ) -> Result<(Instant, Vec<ReclaimedFile>), DemoError> {
+    pub(super) async fn fail_over(&mut self, survivor: usize) -> Result<(Instant, Vec<ReclaimedFile>)> {
         let server = &self.servers[survivor];
-        let contents = server.serve_share(&self.client.share).await.map_err(cannot("serve the share"))?;
+        let contents =
+            server.serve_share(&self.client.share).await.context("the server cannot serve the share")?;
         let (connected, mut results) = (Instant::now(), Vec::new());
         for file in mem::take(&mut self.files) {
             let difference = match contents.opens.get(&file.durable_file_id) {
@@ -87,17 +86,13 @@ impl SimulatedSmb {
     }
 
     /// Replaces each server whose service lease has expired.
-    pub(super) async fn restart_servers(&mut self, cluster: &Cluster) -> Result<(), DemoError> {
+    pub(super) async fn restart_servers(&mut self, cluster: &Cluster) -> Result<()> {
         for (node, server) in self.servers.iter_mut().enumerate() {
             if time::timeout(EXPIRY_CHECK_TIMEOUT, server.stopped()).await.is_ok() {
                 let attached = SmbServer::attach(&cluster.sidecar(node), Instance(rand::random())).await;
-                *server = attached.map_err(cannot("attach"))?;
+                *server = attached.context("the server cannot attach")?;
             }
         }
         Ok(())
     }
-}
-
-fn cannot(what: &'static str) -> impl FnOnce(SmbServerError) -> DemoError {
-    move |source| DemoError::Server { what, source }
 }

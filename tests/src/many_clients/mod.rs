@@ -17,10 +17,10 @@ mod report;
 use std::{
     fmt::Display,
     path::PathBuf,
-    sync::Arc,
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result};
 use futures::{FutureExt, StreamExt, TryStreamExt, future::join_all, stream};
 use tokio::{
     task::{JoinSet, block_in_place},
@@ -31,10 +31,10 @@ pub use report::{NodeDeath, Reconnect, Report};
 
 use self::machine::Machine;
 use crate::{
-    cluster::{Cluster, ClusterError, ClusterOptions, node_id},
+    cluster::{Cluster, ClusterOptions, node_id},
     preload::Preload,
-    process::{ProcessError, processor_time},
-    smb_client::{Client, CreateRequest, Opened, Session, SmbError},
+    process::processor_time,
+    smb_client::{Client, CreateRequest, Opened, Session},
 };
 
 /// Session setups in flight when the clients connect for the first time. A larger number does not save time.
@@ -74,34 +74,8 @@ pub struct Options {
     pub verbose: bool,
 }
 
-/// Why there is no result.
-#[derive(Debug, thiserror::Error)]
-pub enum ManyClientsError {
-    /// The cluster does not start or does not answer.
-    #[error(transparent)]
-    Cluster(#[from] ClusterError),
-    /// A process could not be killed.
-    #[error(transparent)]
-    Process(#[from] ProcessError),
-    /// There is no C compiler.
-    #[error(transparent)]
-    Preload(#[from] std::io::Error),
-    /// A client got an error before the first fault.
-    #[error("a client cannot {what}")]
-    Client {
-        /// The operation.
-        what: &'static str,
-        /// The error.
-        source: SmbError,
-    },
-}
-
-fn cannot(what: &'static str) -> impl Fn(SmbError) -> ManyClientsError {
-    move |source| ManyClientsError::Client { what, source }
-}
-
 /// Runs the test.
-pub async fn run(mut options: Options) -> Result<Report, ManyClientsError> {
+pub async fn run(mut options: Options) -> Result<Report> {
     let started = Instant::now();
     let say = |what: &dyn Display| {
         if options.verbose {
@@ -122,7 +96,7 @@ pub async fn run(mut options: Options) -> Result<Report, ManyClientsError> {
     for _ in 0..options.deaths {
         let next = if is_control { home } else { (home + 1) % nodes };
         let survivors: Vec<usize> = (0..nodes).filter(|&node| node != home).collect();
-        let mut watch = Watch::begin(&cluster, &survivors).await?;
+        let watch = Watch::begin(&cluster, &survivors).await?;
 
         let cut_off = enter_again(&mut machines, options.entering).await;
         say(&format!("clients that lost their connection to node {home} before the kill: {cut_off}"));
@@ -165,7 +139,7 @@ pub async fn run(mut options: Options) -> Result<Report, ManyClientsError> {
             leads,
             cut_off_before: cut_off,
             cut_off_after: machines.iter().filter(|machine| machine.is_cut_off()).count(),
-            leases_lost: watch.end(&mut cluster).await?,
+            leases_lost: watch.end(&cluster).await,
             reconnects,
             worked,
         };
@@ -191,18 +165,14 @@ fn processor_times(cluster: &Cluster, next: usize, survivors: &[usize]) -> [Dura
 }
 
 /// Connects all clients to a node, and opens their files.
-async fn gather(cluster: &Cluster, home: usize, options: &Options) -> Result<Vec<Machine>, ManyClientsError> {
+async fn gather(cluster: &Cluster, home: usize, options: &Options) -> Result<Vec<Machine>> {
     let (address, share) = (cluster.smb_address(home), cluster.share(home));
-    let credentials = Arc::new(cluster.credentials());
     let machines = (0..options.clients).map(|number| {
-        let client = Client::new((*credentials).clone());
+        let client = Client::new(cluster.credentials());
         Machine::arrive(client, number, options.opens_each, address, &share)
     });
-    stream::iter(machines)
-        .buffer_unordered(LOGINS_AT_A_TIME)
-        .try_collect()
-        .await
-        .map_err(cannot("open its files"))
+    let machines = stream::iter(machines).buffer_unordered(LOGINS_AT_A_TIME).try_collect::<Vec<_>>().await;
+    machines.context("a client cannot open its files")
 }
 
 /// Lets every client connect to the share again and again. Returns how many lost their connections.
@@ -235,19 +205,20 @@ struct Watcher {
 }
 
 impl Watch {
-    async fn begin(cluster: &Cluster, nodes: &[usize]) -> Result<Self, ManyClientsError> {
+    async fn begin(cluster: &Cluster, nodes: &[usize]) -> Result<Self> {
         let mut watchers = Vec::new();
         for &node in nodes {
             for number in 0..WATCHERS {
                 let session = Client::new(cluster.credentials()).connect(cluster.smb_address(node)).await;
-                let session = session.map_err(cannot("log in to watch a node"))?;
+                let session = session.context("a client cannot log in to watch a node")?;
                 let share = cluster.smbd(node).share_called(&share_of_watchers(node));
                 let share = session
                     .tree_connect(&share)
                     .await
-                    .map_err(cannot("connect to the share of a watcher"))?;
+                    .context("a client cannot connect to the share of a watcher")?;
                 let request = CreateRequest::durable_v2_with_lease(format!("file-{number}"));
-                let file = share.create(request).await.map_err(cannot("open the file of a watcher"))?;
+                let file =
+                    share.create(request).await.context("a client cannot open the file of a watcher")?;
                 watchers.push(Watcher { node, session, file });
             }
         }
@@ -259,7 +230,7 @@ impl Watch {
     }
 
     /// The nodes that have lost their leases, and those that do not serve their watchers any more.
-    async fn end(&mut self, cluster: &mut Cluster) -> Result<Vec<usize>, ManyClientsError> {
+    async fn end(&self, cluster: &Cluster) -> Vec<usize> {
         let mut lost = Vec::new();
         for watcher in &self.watchers {
             let served =
@@ -275,7 +246,7 @@ impl Watch {
         }
         lost.sort_unstable();
         lost.dedup();
-        Ok(lost)
+        lost
     }
 }
 

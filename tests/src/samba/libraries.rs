@@ -7,6 +7,7 @@
 
 use std::{fs, io, path::Path, process::Command};
 
+use anyhow::Result;
 use object::{
     Endianness, Object, ObjectSection, ObjectSymbol, ObjectSymbolTable, SymbolIndex, SymbolKind,
     elf::{self, Rela64},
@@ -14,7 +15,7 @@ use object::{
     read::elf::ElfFile64,
 };
 
-use super::{SambaError, prepare};
+use crate::files::prepare;
 
 /// How the names of Samba's public libraries begin. The private ones are in a directory `samba`.
 const PUBLIC_LIBRARIES: [&str; 10] = [
@@ -40,7 +41,7 @@ pub(super) fn copy(
     root: &Path,
     to: &Path,
     change: impl Fn(&[u8]) -> Changed,
-) -> Result<(), SambaError> {
+) -> Result<()> {
     let listed = crate::process::stdout_of(ldd).map_err(prepare(to))?;
     // "libsmbconf.so.0 => /lib/x86_64-linux-gnu/libsmbconf.so.0 (0x00007f5e3c000000)"
     for line in listed.lines() {

@@ -22,6 +22,7 @@ use std::{
 pub use databases::images_of_opens;
 pub use tools::{SAMBA_ROOTS, SambaTools};
 
+use anyhow::{Context, Result, anyhow, ensure};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::{Pid, Uid, User},
@@ -30,10 +31,11 @@ use tempfile::TempDir;
 use tokio::net::TcpStream;
 
 use crate::{
+    files::prepare,
     machines::Machine,
     net,
     preload::LD_PRELOAD,
-    process::{ProcessError, ProcessGroup, last_lines},
+    process::{ProcessGroup, last_lines},
     smb_client::{Client, Credentials, Session, SmbError, Tree},
 };
 
@@ -52,74 +54,6 @@ const ACCOUNTS_FOR_ROOT: [&str; 3] = ["daemon", "bin", "mail"];
 
 const PASSWORD: &str = "holdfast-secret";
 
-/// Why Samba is missing or does not run.
-#[derive(Debug, thiserror::Error)]
-pub enum SambaError {
-    /// A program is not installed.
-    #[error(
-        "{program} is not installed (Debian: apt install samba samba-testsuite samba-vfs-modules smbclient ctdb)"
-    )]
-    Missing {
-        /// The program.
-        program: &'static str,
-    },
-    /// There is no root directory with this version.
-    #[error("there is no Samba {version} in {} (see docs/internals/samba-versions.md)", root.display())]
-    NoRoot {
-        /// The version.
-        version: String,
-        /// The expected directory.
-        root: PathBuf,
-    },
-    /// Only root can use a Samba in a root directory.
-    #[error("Samba {version} is in a root, which only root may enter")]
-    RootEntry {
-        /// The version.
-        version: String,
-    },
-    /// A file or directory could not be created.
-    #[error("cannot prepare {}", path.display())]
-    Prepare {
-        /// The file or directory.
-        path: PathBuf,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// The current user has no entry in the user database.
-    #[error("no Unix account {account} for the SMB user")]
-    NoAccount {
-        /// Name or number.
-        account: String,
-    },
-    /// The SMB user could not be created.
-    #[error("`pdbedit --create` failed: {output}")]
-    Pdbedit {
-        /// Its output.
-        output: String,
-    },
-    /// A process could not be started or ended.
-    #[error(transparent)]
-    Process(#[from] ProcessError),
-    /// No process serves this client.
-    #[error("no process of the smbd on {server} serves a connection from {client}")]
-    NoChild {
-        /// The server.
-        server: SocketAddr,
-        /// The client.
-        client: SocketAddr,
-    },
-    /// `smbd` ended or does not listen.
-    #[error("smbd on {address} {problem}; the end of its log:\n{log}")]
-    NotServing {
-        /// Its address.
-        address: SocketAddr,
-        /// The problem.
-        problem: String,
-        /// The last lines of its log.
-        log: String,
-    },
-}
-
 /// What all nodes of a cluster share. Dropping it removes its directory, so the nodes have to be dropped
 /// first.
 #[derive(Debug)]
@@ -132,7 +66,7 @@ pub struct SambaSite {
 
 impl SambaSite {
     /// Creates the served directory, and a user database with one user.
-    pub fn new(tools: SambaTools) -> Result<Self, SambaError> {
+    pub fn new(tools: SambaTools) -> Result<Self> {
         Self::with_users(tools, 1)
     }
 
@@ -140,7 +74,7 @@ impl SambaSite {
     ///
     /// # Panics
     /// If `count` is 0 or more than three.
-    pub fn with_users(tools: SambaTools, count: usize) -> Result<Self, SambaError> {
+    pub fn with_users(tools: SambaTools, count: usize) -> Result<Self> {
         let accounts = smb_accounts(count)?;
         let dir =
             tempfile::Builder::new().prefix("holdfast-").tempdir().map_err(prepare(&env::temp_dir()))?;
@@ -188,7 +122,7 @@ impl SambaSite {
     }
 
     /// Configures a node with this name, without starting it.
-    pub fn smbd(&self, name: &str, options: SmbdOptions) -> Result<Smbd, SambaError> {
+    pub fn smbd(&self, name: &str, options: SmbdOptions) -> Result<Smbd> {
         let dir = self.dir.path().join(name);
         let address = match (&options.machine, options.port) {
             (Some(machine), _) => machine.endpoint(SMB_PORT),
@@ -214,7 +148,7 @@ impl SambaSite {
 
     /// Creates the machine's SID and the users. Every node gets a copy, so that a user has the same SID
     /// everywhere: Samba returns an open only to the SID that opened it.
-    fn make_user_database(&self) -> Result<(), SambaError> {
+    fn make_user_database(&self) -> Result<()> {
         let dir = self.dir.path().join("users");
         let nowhere = SocketAddr::from(([127, 0, 0, 1], 445));
         let config = write_config(&dir, &self.config(&dir, nowhere, &SmbdOptions::default()))?;
@@ -223,16 +157,16 @@ impl SambaSite {
 
     /// Creates the users of a CTDB cluster through one of its nodes, whose `ctdbd` must be healthy. Call it
     /// once.
-    pub fn create_clustered_users(&self, node: &Smbd) -> Result<(), SambaError> {
+    pub fn create_clustered_users(&self, node: &Smbd) -> Result<()> {
         self.create_users(&node.config_file())
     }
 
-    fn create_users(&self, config: &Path) -> Result<(), SambaError> {
+    fn create_users(&self, config: &Path) -> Result<()> {
         self.accounts.iter().try_for_each(|account| self.create_user(config, account))
     }
 
     /// Creates a user with `pdbedit`, in the user database of this configuration.
-    fn create_user(&self, config: &Path, account: &User) -> Result<(), SambaError> {
+    fn create_user(&self, config: &Path, account: &User) -> Result<()> {
         let program = self.tools.pdbedit();
         let mut child = Command::new(program)
             // Unlike `smbpasswd`, `pdbedit` works for an ordinary user too.
@@ -250,11 +184,13 @@ impl SambaSite {
         let _ = io::Write::write_all(&mut stdin, format!("{PASSWORD}\n{PASSWORD}\n").as_bytes());
         drop(stdin);
         let output = child.wait_with_output().map_err(prepare(program))?;
-        if output.status.success() {
-            return Ok(());
-        }
-        let output = [output.stdout, output.stderr].concat();
-        Err(SambaError::Pdbedit { output: String::from_utf8_lossy(&output).trim().to_owned() })
+        let printed = [output.stdout, output.stderr].concat();
+        ensure!(
+            output.status.success(),
+            "`pdbedit --create` failed: {}",
+            String::from_utf8_lossy(&printed).trim()
+        );
+        Ok(())
     }
 
     fn config(&self, dir: &Path, address: SocketAddr, options: &SmbdOptions) -> String {
@@ -409,7 +345,7 @@ impl Smbd {
     }
 
     /// Appends to its configuration, and lets a running `smbd` read it again.
-    pub fn configure(&self, lines: &str) -> Result<(), SambaError> {
+    pub fn configure(&self, lines: &str) -> Result<()> {
         let file = self.config_file();
         let before = fs::read_to_string(&file).map_err(prepare(&file))?;
         fs::write(&file, before + lines).map_err(prepare(&file))?;
@@ -448,7 +384,7 @@ impl Smbd {
     }
 
     /// Starts it unless it is running, and returns when it accepts connections.
-    pub async fn start(&mut self) -> Result<(), SambaError> {
+    pub async fn start(&mut self) -> Result<()> {
         if self.is_running() {
             return Ok(());
         }
@@ -497,11 +433,8 @@ impl Smbd {
     }
 
     /// Kills the parent and all children with SIGKILL at the same moment, and reaps them.
-    pub fn kill(&mut self) -> Result<(), ProcessError> {
-        match self.process.take() {
-            Some(mut process) => process.kill(),
-            None => Ok(()),
-        }
+    pub fn kill(&mut self) -> Result<()> {
+        self.process.take().map_or(Ok(()), |mut process| process.kill())
     }
 
     /// See [`ProcessGroup::try_kill`].
@@ -516,7 +449,7 @@ impl Smbd {
 
     /// Ends it as an administrator does, with SIGTERM to the parent, and returns when all its processes have
     /// ended. If they do not end in time, they are killed, and the result is an error.
-    pub async fn stop(&mut self) -> Result<(), ProcessError> {
+    pub async fn stop(&mut self) -> Result<()> {
         match self.process.take() {
             Some(mut process) => process.terminate(wait::LIMIT).await,
             None => Ok(()),
@@ -524,18 +457,18 @@ impl Smbd {
     }
 
     /// The process id of the child that serves a client, given by the client's address.
-    pub fn child_of(&self, client: SocketAddr) -> Result<i32, SambaError> {
+    pub fn child_of(&self, client: SocketAddr) -> Result<i32> {
         let socket = self
             .pid()
             .and_then(|pid| net::socket_of_connection(pid.cast_unsigned(), self.address, client).ok()?);
         let child =
             self.process.as_ref().zip(socket).and_then(|(smbd, socket)| smbd.holder_of_socket(socket));
-        child.ok_or(SambaError::NoChild { server: self.address, client })
+        child.with_context(|| format!("no process of the smbd on {} serves {client}", self.address))
     }
 
     /// Kills only the child that serves a client with SIGKILL. Returns its process id after the parent has
     /// reaped it. The parent continues to serve.
-    pub async fn kill_child(&self, client: SocketAddr) -> Result<i32, SambaError> {
+    pub async fn kill_child(&self, client: SocketAddr) -> Result<i32> {
         let child = self.child_of(client)?;
         if let Some(process) = &self.process {
             process.kill_member(child).await?;
@@ -552,7 +485,7 @@ impl Smbd {
     }
 
     /// Drops a client's connection, and returns when its process has ended. Then its opens are disconnected.
-    pub async fn lose_client(&self, session: &Session) -> Result<(), SambaError> {
+    pub async fn lose_client(&self, session: &Session) -> Result<()> {
         let process = self.child_of(session.client_address())?;
         session.drop_connection().await;
         wait::try_until!(kill(Pid::from_raw(process), None).is_err(), "its end")
@@ -569,16 +502,16 @@ impl Smbd {
         self.process.iter().for_each(ProcessGroup::resume);
     }
 
-    fn not_serving(&self, problem: &str) -> SambaError {
+    fn not_serving(&self, problem: &str) -> anyhow::Error {
         let log = last_lines(&[&self.dir.join("output"), &self.dir.join("log")]);
-        SambaError::NotServing { address: self.address, problem: problem.to_owned(), log }
+        anyhow!("smbd on {} {problem}; the end of its log:\n{log}", self.address)
     }
 }
 
 const CONFIG_FILE: &str = "smb.conf";
 
 /// Creates a node's directories and its configuration.
-fn write_config(dir: &Path, config: &str) -> Result<PathBuf, SambaError> {
+fn write_config(dir: &Path, config: &str) -> Result<PathBuf> {
     for name in ["private", "lock", "state", "cache", "pid", "ncalrpc"] {
         let dir = dir.join(name);
         fs::create_dir_all(&dir).map_err(prepare(&dir))?;
@@ -589,7 +522,7 @@ fn write_config(dir: &Path, config: &str) -> Result<PathBuf, SambaError> {
     Ok(file)
 }
 
-fn copy_files(from: &Path, to: &Path) -> Result<(), SambaError> {
+fn copy_files(from: &Path, to: &Path) -> Result<()> {
     let entries = fs::read_dir(from).map_err(prepare(from))?;
     for entry in entries {
         let entry = entry.map_err(prepare(from))?;
@@ -600,11 +533,11 @@ fn copy_files(from: &Path, to: &Path) -> Result<(), SambaError> {
     Ok(())
 }
 
-fn smb_accounts(count: usize) -> Result<Vec<User>, SambaError> {
+fn smb_accounts(count: usize) -> Result<Vec<User>> {
     assert!((1..=ACCOUNTS_FOR_ROOT.len()).contains(&count), "{count} users");
     let uid = Uid::effective();
     let found = |account: String, found: nix::Result<Option<User>>| {
-        found.ok().flatten().ok_or(SambaError::NoAccount { account })
+        found.ok().flatten().with_context(|| format!("no Unix account {account} for the SMB user"))
     };
     if !uid.is_root() {
         return Ok(vec![found(uid.to_string(), User::from_uid(uid))?]);
@@ -613,16 +546,11 @@ fn smb_accounts(count: usize) -> Result<Vec<User>, SambaError> {
 }
 
 /// Creates a directory in which every user may write, unless it exists.
-fn make_share_dir(dir: &Path) -> Result<(), SambaError> {
+fn make_share_dir(dir: &Path) -> Result<()> {
     fs::create_dir_all(dir).map_err(prepare(dir))?;
     set_mode(dir, 0o777)
 }
 
-fn set_mode(path: &Path, mode: u32) -> Result<(), SambaError> {
+fn set_mode(path: &Path, mode: u32) -> Result<()> {
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(prepare(path))
-}
-
-fn prepare(path: &Path) -> impl FnOnce(io::Error) -> SambaError {
-    let path = path.to_owned();
-    move |source| SambaError::Prepare { path, source }
 }

@@ -11,13 +11,18 @@ use std::{
 };
 
 use ::samba::SambaVersion;
+use anyhow::{Context, Result, ensure};
 use nix::unistd::Uid;
 use tempfile::TempDir;
 
-use super::{SambaError, libraries, prepare};
+use super::libraries;
+use crate::files::prepare;
 
 /// Where distributions install servers. An ordinary user's PATH does not contain these directories.
 const SERVER_DIRS: [&str; 3] = ["/usr/sbin", "/usr/local/sbin", "/usr/local/samba/sbin"];
+
+/// The packages of Debian with all programs.
+const PACKAGES: &str = "samba samba-testsuite samba-vfs-modules smbclient ctdb";
 
 /// The directory of the root directories, one for each version of Samba.
 pub const SAMBA_ROOTS: &str = "HOLDFAST_SAMBA_ROOTS";
@@ -45,7 +50,6 @@ pub struct SambaTools {
     smbd: PathBuf,
     testparm: PathBuf,
     pdbedit: PathBuf,
-    smbtorture: Option<PathBuf>,
     home: Home,
     /// Copies of its libraries that `smbd` loads instead.
     libraries: Option<Arc<TempDir>>,
@@ -63,30 +67,29 @@ enum Home {
 
 impl SambaTools {
     /// Searches PATH and the usual directories for Samba.
-    pub fn find() -> Result<Self, SambaError> {
+    pub fn find() -> Result<Self> {
         Self::at(Home::Machine)
     }
 
     /// The Samba in a root directory: an absolute path, or a name below [`SAMBA_ROOTS`] such as `4.22`. Its
     /// processes see the temporary directory and the built shim at their ordinary paths. Only root can use
     /// it.
-    pub fn in_root(version: &str) -> Result<Self, SambaError> {
+    pub fn in_root(version: &str) -> Result<Self> {
         let root = roots().join(version);
-        if !root.is_dir() {
-            return Err(SambaError::NoRoot { version: version.to_owned(), root });
-        }
-        if !Uid::effective().is_root() {
-            return Err(SambaError::RootEntry { version: version.to_owned() });
-        }
+        ensure!(
+            root.is_dir(),
+            "there is no Samba {version} in {} (see docs/internals/samba-versions.md)",
+            root.display()
+        );
+        ensure!(Uid::effective().is_root(), "Samba {version} is in a root, which only root may enter");
         Self::at(Home::Root { commands: Arc::new(commands_of(&root)?), root })
     }
 
-    fn at(home: Home) -> Result<Self, SambaError> {
+    fn at(home: Home) -> Result<Self> {
         Ok(Self {
             smbd: home.program("smbd")?,
             testparm: home.program("testparm")?,
             pdbedit: home.program("pdbedit")?,
-            smbtorture: home.program("smbtorture").ok(),
             home,
             libraries: None,
         })
@@ -94,7 +97,7 @@ impl SambaTools {
 
     /// The same Samba as if it were linked with `-Bsymbolic-functions`, like Ubuntu's. Its `smbd`s load
     /// patched copies of the libraries from a temporary directory.
-    pub fn symbolic(self) -> Result<Self, SambaError> {
+    pub fn symbolic(self) -> Result<Self> {
         self.with_libraries(libraries::bind)
     }
 
@@ -102,11 +105,11 @@ impl SambaTools {
     ///
     /// # Panics
     /// If the two texts differ in length.
-    pub fn with_text(self, from: &str, to: &str) -> Result<Self, SambaError> {
+    pub fn with_text(self, from: &str, to: &str) -> Result<Self> {
         self.with_libraries(|library| libraries::replace(library, from, to))
     }
 
-    fn with_libraries(self, change: impl Fn(&[u8]) -> libraries::Changed) -> Result<Self, SambaError> {
+    fn with_libraries(self, change: impl Fn(&[u8]) -> libraries::Changed) -> Result<Self> {
         let copies = tempfile::Builder::new().prefix("holdfast-libraries-").tempdir();
         let copies = copies.map_err(prepare(&env::temp_dir()))?;
         match &self.home {
@@ -144,13 +147,8 @@ impl SambaTools {
         &self.pdbedit
     }
 
-    /// `smbtorture`, which Debian has in a separate package.
-    pub fn smbtorture(&self) -> Option<&Path> {
-        self.smbtorture.as_deref()
-    }
-
     /// Another program of this version.
-    pub fn program(&self, name: &'static str) -> Result<PathBuf, SambaError> {
+    pub fn program(&self, name: &'static str) -> Result<PathBuf> {
         self.home.program(name)
     }
 
@@ -172,7 +170,7 @@ impl SambaTools {
 }
 
 impl Home {
-    fn program(&self, program: &'static str) -> Result<PathBuf, SambaError> {
+    fn program(&self, program: &'static str) -> Result<PathBuf> {
         let path = env::var_os("PATH").unwrap_or_default();
         let dirs: Vec<PathBuf> = match self {
             Self::Machine => env::split_paths(&path).chain(SERVER_DIRS.map(PathBuf::from)).collect(),
@@ -181,7 +179,7 @@ impl Home {
         dirs.into_iter()
             .map(|dir| dir.join(program))
             .find(|file| file.is_file())
-            .ok_or(SambaError::Missing { program })
+            .with_context(|| format!("{program} is not installed (Debian: apt install {PACKAGES})"))
     }
 }
 
@@ -191,7 +189,7 @@ fn roots() -> PathBuf {
 }
 
 /// Creates a directory with a command for each program in a root directory.
-fn commands_of(root: &Path) -> Result<TempDir, SambaError> {
+fn commands_of(root: &Path) -> Result<TempDir> {
     let temporary = env::temp_dir();
     let commands =
         tempfile::Builder::new().prefix("holdfast-samba-").tempdir().map_err(prepare(&temporary))?;
