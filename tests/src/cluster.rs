@@ -928,11 +928,7 @@ impl Cluster {
         self.fs.iter().for_each(|fs| nodes.clone().for_each(|node| fs.cut_off(node, true)));
         // All signals are sent before any process is reaped. A sidecar that outlived its `smbd` could report
         // that death, and the cluster would learn of it earlier than after a power failure.
-        for node @ Node { sidecar, smbd, ctdbd, .. } in &self.nodes[nodes.clone()] {
-            sidecar.iter().chain(node.clusterd_process()).for_each(ProcessGroup::send_kill);
-            smbd.iter().for_each(Smbd::send_kill);
-            ctdbd.iter().for_each(Ctdbd::send_kill);
-        }
+        self.nodes[nodes.clone()].iter().flat_map(Node::processes).for_each(ProcessGroup::send_kill);
         for node in nodes {
             self.nodes[node].is_paused = false;
             self.nodes[node].is_off = self.fs.is_some();
@@ -1070,10 +1066,7 @@ impl Cluster {
     /// Stops all processes of a node (SIGSTOP), as when a virtual machine is moved.
     pub fn pause(&mut self, node: usize) {
         self.nodes[node].is_paused = true;
-        self.pause_sidecar(node);
-        self.nodes[node].smbd.iter().for_each(Smbd::pause);
-        self.nodes[node].ctdbd.iter().for_each(Ctdbd::pause);
-        self.nodes[node].clusterd_process().into_iter().for_each(ProcessGroup::pause);
+        self.nodes[node].processes().for_each(ProcessGroup::pause);
         self.signal_machine(node, Signal::SIGSTOP);
     }
 
@@ -1081,10 +1074,7 @@ impl Cluster {
     pub fn resume(&mut self, node: usize) {
         self.nodes[node].is_paused = false;
         self.signal_machine(node, Signal::SIGCONT);
-        self.resume_sidecar(node);
-        self.nodes[node].smbd.iter().for_each(Smbd::resume);
-        self.nodes[node].ctdbd.iter().for_each(Ctdbd::resume);
-        self.nodes[node].clusterd_process().into_iter().for_each(ProcessGroup::resume);
+        self.nodes[node].processes().for_each(ProcessGroup::resume);
     }
 
     /// The process ids of a node's sidecar: its own first, then its children, including zombies.
@@ -1267,6 +1257,13 @@ impl Cluster {
 }
 
 impl Node {
+    /// Its sidecar, `clusterd`, `smbd` and `ctdbd`, as far as they were started.
+    fn processes(&self) -> impl Iterator<Item = &ProcessGroup> {
+        let smbd = self.smbd.as_ref().and_then(|smbd| smbd.process.as_ref());
+        let ctdbd = self.ctdbd.as_ref().and_then(|ctdbd| ctdbd.process.as_ref());
+        [self.sidecar.as_ref(), self.clusterd_process(), smbd, ctdbd].into_iter().flatten()
+    }
+
     /// Creates a node's directories and configuration files, in the directory of the cluster and in the one
     /// in memory.
     fn prepare(

@@ -118,7 +118,7 @@ pub struct Ctdbd {
     ctdb: PathBuf,
     base: PathBuf,
     pnn: usize,
-    process: Option<ProcessGroup>,
+    pub(crate) process: Option<ProcessGroup>,
     machine: Option<Arc<Machine>>,
 }
 
@@ -239,11 +239,6 @@ impl Ctdbd {
     /// Kills it and its helpers with SIGKILL, and reaps them.
     pub fn kill(&mut self) -> Result<()> {
         self.process.take().map_or(Ok(()), |mut process| process.kill())
-    }
-
-    /// Sends SIGKILL without waiting. Call [`Ctdbd::kill`] afterwards.
-    pub fn send_kill(&self) {
-        self.process.iter().for_each(ProcessGroup::send_kill);
     }
 
     /// Stops it (SIGSTOP).

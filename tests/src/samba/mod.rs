@@ -315,7 +315,7 @@ pub struct Smbd {
     address: SocketAddr,
     env: Vec<(String, String)>,
     machine: Option<Arc<Machine>>,
-    process: Option<ProcessGroup>,
+    pub(crate) process: Option<ProcessGroup>,
 }
 
 impl Smbd {
@@ -440,11 +440,6 @@ impl Smbd {
     /// See [`ProcessGroup::try_kill`].
     pub fn try_kill(&mut self) -> bool {
         self.process.as_mut().is_none_or(ProcessGroup::try_kill)
-    }
-
-    /// Sends SIGKILL to the parent and all children without waiting. Call [`Smbd::kill`] afterwards.
-    pub fn send_kill(&self) {
-        self.process.iter().for_each(ProcessGroup::send_kill);
     }
 
     /// Ends it as an administrator does, with SIGTERM to the parent, and returns when all its processes have
