@@ -493,7 +493,7 @@ impl Pump {
 
     async fn server_to_client(&self, mut from_server: OwnedReadHalf, mut to_client: OwnedWriteHalf) {
         let mut buffer = vec![0; BUFFER_LEN];
-        let mut responses = Responses::default();
+        let mut responses = Responses::new();
         while let Ok(len @ 1..) = from_server.read(&mut buffer).await {
             for status in responses.read(&buffer[..len]) {
                 self.log.note(Event::TreeConnect { connection: self.connection, status });

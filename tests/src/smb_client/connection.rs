@@ -82,13 +82,6 @@ impl Connection {
             .map_err(|source| SmbError::Connect { server, source })?;
 
         let (read_half, write_half) = stream.into_split();
-        // MS-SMB2 2.1: a zero byte and the length in three bytes.
-        let codec = LengthDelimitedCodec::builder()
-            .length_field_offset(1)
-            .length_field_length(3)
-            .num_skip(4)
-            .max_frame_length(MESSAGE_LEN_MAX)
-            .new_codec();
         let (requests, submitted) = mpsc::channel(QUEUED_REQUESTS_MAX);
         let connection = Self {
             server,
@@ -100,7 +93,7 @@ impl Connection {
             end_reason: Arc::default(),
         };
         let task = ConnectionTask {
-            messages: FramedRead::new(read_half, codec),
+            messages: FramedRead::new(read_half, transport_codec()),
             write_half,
             unwritten: BytesMut::new(),
             next_message_id: 0,
@@ -280,6 +273,16 @@ impl ConnectionTask {
         }
         Ok(())
     }
+}
+
+/// Splits a TCP stream into messages. Each follows a zero byte and its length in three bytes (MS-SMB2 2.1).
+pub(crate) fn transport_codec() -> LengthDelimitedCodec {
+    LengthDelimitedCodec::builder()
+        .length_field_offset(1)
+        .length_field_length(3)
+        .num_skip(4)
+        .max_frame_length(MESSAGE_LEN_MAX)
+        .new_codec()
 }
 
 /// Adds the command to a decoding error.

@@ -42,6 +42,7 @@ mod wire;
 
 pub use client::{Client, Opened, Session, Tree};
 pub use connection::Breaks;
+pub(crate) use connection::transport_codec;
 pub use error::{NtStatus, SmbError, WireError};
 pub use types::{
     AccessMask, Break, ClientGuid, ClientSystem, Command, CreateAction, CreateDisposition, CreateGuid,
