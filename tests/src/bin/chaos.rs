@@ -196,7 +196,7 @@ async fn reconnecting_clients(
     let fastest = plain.back_p50_ms().reduce(f64::min).ok_or("no client has returned to the plain smbd")?;
     let (mut all_kept, mut document) = (plain.all_kept(), json!({ "plain": plain.json() }));
     for mode in &arguments.durability {
-        let name = format!("{mode:?}").to_lowercase();
+        let name = mode.to_string();
         let report =
             storm(&name, arguments.cluster()?.with_share_option("holdfast:durability", &name)).await?;
         let ratios: Vec<_> = report.back_p50_ms().map(|ms| ms / fastest).collect();

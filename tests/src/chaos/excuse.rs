@@ -1,43 +1,36 @@
 //! Valid reasons for the loss of an open, and the injected fault that may be one.
 
-use std::{fmt, time::Instant};
+use std::time::Instant;
 
 use super::schedule::Fault;
 
 /// Why an acknowledged open may be refused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 pub enum Excuse {
     /// The open was not durable: its lease had no HANDLE caching.
+    #[display("never durable")]
     NeverDurable,
     /// A CLOSE was in flight.
+    #[display("close in flight")]
     CloseUnderWay,
     /// Its timeout had passed.
+    #[display("expired")]
     Expired,
     /// Its file was to be deleted at the close. Samba closes such an open when the connection is lost.
+    #[display("deleted on close")]
     DeletedOnClose,
     /// Other clients had the file open too, and this version of Samba never reclaims such an open.
+    #[display("others had it open")]
     OthersHadItOpen,
     /// A conflicting open was or may have been granted while its client was disconnected.
+    #[display("conflicting open")]
     Intruder,
     /// Its share is relaxed, and it had changed its file without a FLUSH shortly before its `smbd` died.
+    #[display("dirty")]
     Dirty,
     /// A power cut may have undone an unsynced change that an earlier open of its file had made.
+    #[display("earlier change undone")]
     EarlierChangeUndone,
-}
-
-impl fmt::Display for Excuse {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::NeverDurable => "never durable",
-            Self::CloseUnderWay => "close in flight",
-            Self::Expired => "expired",
-            Self::DeletedOnClose => "deleted on close",
-            Self::OthersHadItOpen => "others had it open",
-            Self::Intruder => "conflicting open",
-            Self::Dirty => "dirty",
-            Self::EarlierChangeUndone => "earlier change undone",
-        })
-    }
 }
 
 /// The fault of this round, to attribute losses to it.

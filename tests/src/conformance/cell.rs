@@ -51,7 +51,8 @@ impl fmt::Display for Column {
 }
 
 /// The result of a test.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display(rename_all = "lowercase")]
 pub enum TestOutcome {
     /// The server did what the test expects.
     Pass,
@@ -60,22 +61,10 @@ pub enum TestOutcome {
     /// The test does not apply to this server.
     Skip,
     /// The test did not end in time.
+    #[display("HANG")]
     Hang,
     /// No result: the harness failed.
     Broken,
-}
-
-impl TestOutcome {
-    /// The result in one word.
-    pub fn word(&self) -> &'static str {
-        match self {
-            Self::Pass => "pass",
-            Self::Fail => "fail",
-            Self::Skip => "skip",
-            Self::Hang => "HANG",
-            Self::Broken => "broken",
-        }
-    }
 }
 
 /// One test in one mode, and its result.

@@ -182,5 +182,5 @@ impl<'a> Results<'a> {
 fn why(cell: &Cell) -> String {
     let Cell { test, column, outcome, path, .. } = cell;
     let reason = cell.reason.lines().next().unwrap_or("no reason given");
-    format!("{test} ({column}, {path}): {}: {reason}", outcome.word())
+    format!("{test} ({column}, {path}): {outcome}: {reason}")
 }

@@ -34,12 +34,8 @@ pub fn table(matrix: &Matrix) -> Table {
 
 /// One cell in one line.
 pub fn in_short(cell: &Cell) -> String {
-    let word = cell.outcome.word();
-    let word = if cell.outcome == TestOutcome::Pass && !cell.proves() {
-        format!("({word})")
-    } else {
-        word.to_owned()
-    };
+    let is_idle = cell.outcome == TestOutcome::Pass && !cell.proves();
+    let word = if is_idle { format!("({})", cell.outcome) } else { cell.outcome.to_string() };
     format!("{word} {:.1} s [{}]", cell.took.as_secs_f64(), cell.path)
 }
 
@@ -49,7 +45,7 @@ pub fn document(matrix: &Matrix) -> Value {
         json!({
             "test": cell.test,
             "column": cell.column.to_string(),
-            "outcome": cell.outcome.word(),
+            "outcome": cell.outcome.to_string(),
             "failed_over": cell.path.shows(cell.column.mode),
             "returns": cell.path.returns(),
             "seconds": cell.took.as_secs_f64(),

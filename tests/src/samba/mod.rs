@@ -288,7 +288,8 @@ impl SmbdOptions {
 }
 
 /// The values of the share option `holdfast:durability`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, derive_more::Display)]
+#[display(rename_all = "lowercase")]
 pub enum DurabilityMode {
     /// A change through a durable open is on stable storage before it is acknowledged.
     Strict,
@@ -299,11 +300,7 @@ pub enum DurabilityMode {
 impl DurabilityMode {
     /// The [lines](SmbdOptions::more_lines) that give a share this mode.
     pub fn section(self, share: &str) -> String {
-        let value = match self {
-            Self::Strict => "strict",
-            Self::Relaxed => "relaxed",
-        };
-        format!("[{share}]\n\tholdfast:durability = {value}\n")
+        format!("[{share}]\n\tholdfast:durability = {self}\n")
     }
 }
 

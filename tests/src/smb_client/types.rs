@@ -24,7 +24,8 @@ impl Credentials {
 }
 
 /// An SMB2 command (MS-SMB2 2.2.1.2).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, derive_more::Display)]
+#[display(rename_all = "SCREAMING_SNAKE_CASE")]
 #[repr(u16)]
 pub enum Command {
     /// Agree on a dialect.
@@ -59,29 +60,6 @@ pub enum Command {
     SetInfo = 0x0011,
     /// An oplock or lease break: the server's notification, or its acknowledgment.
     OplockBreak = 0x0012,
-}
-
-impl fmt::Display for Command {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Negotiate => "NEGOTIATE",
-            Self::SessionSetup => "SESSION_SETUP",
-            Self::Logoff => "LOGOFF",
-            Self::TreeConnect => "TREE_CONNECT",
-            Self::TreeDisconnect => "TREE_DISCONNECT",
-            Self::Create => "CREATE",
-            Self::Close => "CLOSE",
-            Self::Flush => "FLUSH",
-            Self::Read => "READ",
-            Self::Write => "WRITE",
-            Self::Lock => "LOCK",
-            Self::Ioctl => "IOCTL",
-            Self::Echo => "ECHO",
-            Self::QueryInfo => "QUERY_INFO",
-            Self::SetInfo => "SET_INFO",
-            Self::OplockBreak => "OPLOCK_BREAK",
-        })
-    }
 }
 
 /// A random identifier of 16 bytes, chosen by the client.
