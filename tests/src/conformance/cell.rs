@@ -1,8 +1,7 @@
 //! One test in one mode, on new servers.
 
 use std::{
-    fmt, fs, io,
-    path::PathBuf,
+    fmt, fs,
     time::{Duration, Instant},
 };
 
@@ -100,13 +99,20 @@ impl Cell {
     pub fn proves(&self) -> bool {
         self.outcome == TestOutcome::Pass && self.path.shows(self.column.mode)
     }
+
+    fn break_off(&mut self, reason: String) {
+        self.outcome = TestOutcome::Broken;
+        self.reason = reason;
+    }
 }
 
-/// The directory for logs, if they are wanted.
-pub type LogDir = Option<PathBuf>;
-
 /// Runs one test. It always ends, and errors are part of the result.
-pub(super) async fn run(test: String, column: Column, setup: &ServerOptions, logs: &LogDir) -> Cell {
+pub(super) async fn run(
+    test: String,
+    column: Column,
+    setup: &ServerOptions,
+    logs: Option<&std::path::Path>,
+) -> Cell {
     let mut cell = Cell {
         test,
         column,
@@ -124,17 +130,10 @@ pub(super) async fn run(test: String, column: Column, setup: &ServerOptions, log
     cell
 }
 
-impl Cell {
-    fn break_off(&mut self, reason: String) {
-        self.outcome = TestOutcome::Broken;
-        self.reason = reason;
-    }
-}
-
 async fn try_run(
     cell: &mut Cell,
     setup: &ServerOptions,
-    logs: &LogDir,
+    logs: Option<&std::path::Path>,
 ) -> Result<(), Box<dyn std::error::Error>> {
     let is_partition = cell.column.mode == Mode::Partition;
     let nodes = Nodes::start(cell.column.servers, is_partition, setup).await?;
@@ -176,18 +175,12 @@ async fn try_run(
     }
     if let Some(logs) = logs {
         let dir = logs.join(format!("{}.{}", cell.test, cell.column));
-        keep_logs(&nodes, &dir, &output, &cell.path).await?;
+        nodes.keep_logs(&dir).await?;
+        fs::write(dir.join("smbtorture"), &output)?;
+        let events: String = cell.path.0.iter().map(|event| format!("{event}\n")).collect();
+        fs::write(dir.join("proxy"), events)?;
     }
     Ok(nodes.end().await?)
-}
-
-/// Copies all output and logs into a directory.
-async fn keep_logs(nodes: &Nodes, dir: &std::path::Path, output: &str, path: &Path) -> io::Result<()> {
-    fs::create_dir_all(dir)?;
-    fs::write(dir.join("smbtorture"), output)?;
-    let path: String = path.0.iter().map(|event| format!("{event}\n")).collect();
-    fs::write(dir.join("proxy"), path)?;
-    nodes.copy_logs(dir).await
 }
 
 impl From<Verdict> for TestOutcome {

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::{task::JoinHandle, time};
+use tokio::{task::JoinSet, time};
 
 use crate::smb_client::{Client, CreateRequest, Credentials, Opened, SmbError};
 
@@ -24,7 +24,7 @@ const FILE: &str = "witness";
 pub(super) struct ContinuousWriter {
     /// When the last request was sent that the node served.
     newest: Arc<Mutex<Instant>>,
-    task: JoinHandle<()>,
+    _task: JoinSet<()>,
 }
 
 impl ContinuousWriter {
@@ -38,19 +38,14 @@ impl ContinuousWriter {
         let asked = Instant::now();
         let open = open(&client, server, &share).await?;
         let newest = Arc::new(Mutex::new(asked));
-        let task = tokio::spawn(observe(client, server, share, open, Arc::clone(&newest)));
-        Ok(Self { newest, task })
+        let mut task = JoinSet::new();
+        task.spawn(observe(client, server, share, open, Arc::clone(&newest)));
+        Ok(Self { newest, _task: task })
     }
 
     /// When the last request was sent that the node served.
     pub(super) fn newest_served(&self) -> Instant {
         *self.newest.lock().expect("no thread panics while holding it")
-    }
-}
-
-impl Drop for ContinuousWriter {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 

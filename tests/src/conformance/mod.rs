@@ -17,10 +17,12 @@ mod promises;
 mod report;
 mod suite;
 
+use std::path::PathBuf;
+
 use futures::{StreamExt, stream};
 
 pub use self::{
-    cell::{Cell, Column, Fence, LogDir, TestOutcome},
+    cell::{Cell, Column, Fence, TestOutcome},
     nodes::{ServerOptions, Servers},
     path::{Path, TreeConnectBeside},
     promises::Promise,
@@ -41,7 +43,7 @@ pub struct Options {
     /// Number of tests that run at the same time.
     pub jobs: usize,
     /// Where to keep logs.
-    pub logs: LogDir,
+    pub logs: Option<PathBuf>,
 }
 
 /// The results of a run.
@@ -63,7 +65,7 @@ pub async fn run(options: &Options, mut progress: impl FnMut(&Cell, usize)) -> M
         .collect();
     let all = plan.len();
     let mut running = stream::iter(plan.clone())
-        .map(|(test, column)| cell::run(test, column, &options.setup, &options.logs))
+        .map(|(test, column)| cell::run(test, column, &options.setup, options.logs.as_deref()))
         .buffer_unordered(options.jobs.max(1));
     let mut cells = Vec::new();
     while let Some(cell) = running.next().await {

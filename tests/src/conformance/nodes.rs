@@ -1,7 +1,6 @@
 //! New servers for one test.
 
 use std::{
-    fs, io,
     net::SocketAddr,
     path::{Path, PathBuf},
     sync::{Arc, Mutex as SyncMutex},
@@ -19,7 +18,7 @@ use tokio::{
 use crate::{
     cluster::{Cluster, ClusterOptions, Clustering, node_id},
     proxy::{Fault, FaultError, InjectFault},
-    samba::{SambaSite, SambaTools, SmbdOptions},
+    samba::{SambaSite, SambaTools},
 };
 
 /// The servers behind the proxy.
@@ -54,9 +53,6 @@ pub struct ServerOptions {
     pub log_level: u8,
 }
 
-/// Number of nodes. A second one is killed only after the first is back, so that there is a quorum.
-const NODES: usize = 3;
-
 /// The log filter of the sidecars: their own events, and warnings of Raft.
 const SIDECAR_LOG: &str = "info,openraft=warn";
 
@@ -88,25 +84,19 @@ impl Nodes {
     pub(super) async fn start(servers: Servers, cut_off: bool, setup: &ServerOptions) -> Result<Self> {
         let options =
             ClusterOptions::with_samba(&setup.program, setup.tools.clone()).with_profile(setup.profile);
-        let options = match servers {
+        let mut options = match servers {
             Servers::Alone => ClusterOptions { nodes: 1, ..options.unprotected() },
-            Servers::Unprotected => {
-                ClusterOptions { nodes: NODES, clustering: setup.clustering, ..options.unprotected() }
-            }
+            Servers::Unprotected => ClusterOptions { clustering: setup.clustering, ..options.unprotected() },
             Servers::Protected => ClusterOptions {
-                nodes: NODES,
                 clustering: setup.clustering,
                 clusterd: setup.clusterd,
                 wires: cut_off && setup.fs.is_none(),
                 ..options
             },
         };
-        let options = ClusterOptions {
-            smbd: SmbdOptions { log_level: setup.log_level, ..options.smbd },
-            fs: setup.fs,
-            log: SIDECAR_LOG.to_owned(),
-            ..options
-        };
+        options.smbd.log_level = setup.log_level;
+        options.fs = setup.fs;
+        options.log = SIDECAR_LOG.to_owned();
         let fence_after = Duration::from_millis(options.timing.self_fence_after_ms);
         let cluster = Cluster::start(options).await?;
         Ok(Self {
@@ -155,15 +145,9 @@ impl Nodes {
         Box::new(move |node, fault| Box::pin(faults.clone().inject(node, fault)))
     }
 
-    /// Copies the logs of the servers into a directory.
-    pub(super) async fn copy_logs(&self, dir: &Path) -> io::Result<()> {
-        let cluster = self.faults.cluster.lock().await;
-        for node in 0..cluster.len() {
-            fs::write(dir.join(format!("node{node}.sidecar")), cluster.sidecar_log(node))?;
-            let log = cluster.smbd(node).config_file().with_file_name("log");
-            fs::copy(log, dir.join(format!("node{node}.smbd")))?;
-        }
-        Ok(())
+    /// Copies the logs of the servers into a directory, which is created if necessary.
+    pub(super) async fn keep_logs(&self, dir: &Path) -> Result<()> {
+        self.faults.cluster.lock().await.keep_logs(dir)
     }
 
     /// Kills and reaps all processes.

@@ -11,18 +11,12 @@ use crate::proxy::Event;
 
 /// A table with a row for each test and a column for each mode. A pass without a failover is in parentheses.
 pub fn table(matrix: &Matrix) -> Table {
-    let columns = columns(&matrix.cells);
+    let columns = distinct(matrix.cells.iter().map(|cell| cell.column));
     let mut table = Table::new();
     table.load_style(ASCII_MARKDOWN);
     let heads = columns.iter().map(Column::to_string);
     table.set_header(std::iter::once("test".to_owned()).chain(heads));
-    let mut tests: Vec<&str> = Vec::new();
-    for cell in &matrix.cells {
-        if !tests.contains(&cell.test.as_str()) {
-            tests.push(&cell.test);
-        }
-    }
-    for test in tests {
+    for test in distinct(matrix.cells.iter().map(|cell| cell.test.as_str())) {
         let entry = |column: &Column| {
             let cell = matrix.cells.iter().find(|cell| cell.test == test && cell.column == *column);
             cell.map(in_short).unwrap_or_default()
@@ -63,13 +57,13 @@ pub fn document(matrix: &Matrix) -> Value {
     })
 }
 
-/// All columns, in the order of their first cell.
-fn columns(cells: &[Cell]) -> Vec<Column> {
-    let mut columns = Vec::new();
-    for cell in cells {
-        if !columns.contains(&cell.column) {
-            columns.push(cell.column);
+/// Each value once, in the order of its first occurrence.
+fn distinct<T: PartialEq>(values: impl Iterator<Item = T>) -> Vec<T> {
+    let mut distinct = Vec::new();
+    for value in values {
+        if !distinct.contains(&value) {
+            distinct.push(value);
         }
     }
-    columns
+    distinct
 }
