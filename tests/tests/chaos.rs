@@ -25,7 +25,6 @@ async fn whenever_status_says_that_a_node_may_fail_its_death_costs_no_handle() {
         durability: vec![DurabilityMode::Strict],
         cluster: separate(),
         evidence: std::env::temp_dir().join(format!("holdfast-chaos-test-{}-gray", std::process::id())),
-        verbose: true,
     })
     .await
     .unwrap();

@@ -21,7 +21,6 @@ async fn a_node_dies_with_all_its_clients_and_no_other_node_loses_its_lease() {
             deaths: 1,
             cluster,
             evidence: std::env::temp_dir().join(format!("holdfast-many-clients-test-{}", std::process::id())),
-            verbose: true,
         })
         .await
         .unwrap();

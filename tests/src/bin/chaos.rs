@@ -188,7 +188,6 @@ async fn reconnecting_clients(
             deaths: arguments.rounds.unwrap_or(2),
             cluster,
             evidence: arguments.evidence(&format!("clients-{clients}-{}", std::process::id())).join(name),
-            verbose: true,
         });
         report.await.inspect(|report| println!("{name}: {report}"))
     };
@@ -251,7 +250,6 @@ async fn random_faults(arguments: &Arguments) -> Result<(bool, Value), Box<dyn E
         durability: arguments.durability.clone(),
         cluster: arguments.cluster()?,
         evidence: arguments.evidence(&format!("seed-{seed}")),
-        verbose: true,
     })
     .await?;
     println!("{report}");

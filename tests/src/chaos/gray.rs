@@ -45,10 +45,10 @@ impl Chaos {
         // The previous round may have left the cluster without a spare for a moment.
         self.cluster.wait_until("a spare node", gray, |status| status.failure_tolerance > 0).await?;
         self.say(format!("round {number}: {} (node {gray})", round.fault));
-        self.shared.oracle.count(|account| {
-            account.injected =
-                Some(InjectedFault { fault: round.fault, at: Instant::now(), victims: vec![gray] });
-            account.tallies.entry(Some(round.fault)).or_default().rounds += 1;
+        self.shared.oracle.injected(InjectedFault {
+            fault: round.fault,
+            at: Instant::now(),
+            victims: vec![gray],
         });
         self.switch(round.fault, gray, true)?;
         match self.stays_green().await {

@@ -138,8 +138,6 @@ pub struct Options {
     pub cluster: ClusterOptions,
     /// Directory for logs and histories, created if a promise is broken.
     pub evidence: PathBuf,
-    /// Print progress to standard error.
-    pub verbose: bool,
 }
 
 /// Runs the whole schedule.
@@ -223,24 +221,13 @@ impl Chaos {
         let fills_run_dirs = options.only.contains(&Fault::FullRun);
         let run_dirs = if fills_run_dirs { gray::mount_run_dirs(&mut cluster).await? } else { Vec::new() };
         let site = cluster.site();
-        let nodes = (0..cluster.len()).map(|node| cluster.smb_address(node)).collect();
-        let shared_opens_come_back = site.tools().layout().reclaims_beside_other_opens;
-        let credentials = cluster.credentials();
         let roles = roles(options.clients, options.shares);
         let states = roles.iter().map(|&(share, role)| ClientState {
             share,
             comes_late: role == Role::LateClient,
             ..ClientState::default()
         });
-        let shared = Arc::new(SharedState::new(
-            options.seed,
-            credentials,
-            nodes,
-            shared_opens_come_back,
-            &options.cluster,
-            storage,
-            states.collect(),
-        ));
+        let shared = Arc::new(SharedState::new(&options, &cluster, storage, states.collect()));
         let registers: Vec<_> = shares.iter().map(|share| Arc::new(Register::of_share(share))).collect();
         let pages: Vec<_> = shares.iter().map(|share| Arc::new(Page::new(format!("{share}-page")))).collect();
         // The module `ceph` of Samba 4.17 fails the CLOSE after a write to another user's file.
@@ -283,9 +270,7 @@ impl Chaos {
 
     fn say(&self, what: impl AsRef<str>) {
         self.shared.oracle.note(what.as_ref());
-        if self.options.verbose {
-            eprintln!("{:8.3} s  {}", self.started.elapsed().as_secs_f64(), what.as_ref());
-        }
+        eprintln!("{:8.3} s  {}", self.started.elapsed().as_secs_f64(), what.as_ref());
     }
 
     async fn round(&mut self, number: usize, round: Round) -> Result<()> {
@@ -406,7 +391,7 @@ impl Chaos {
 
     /// A node that serves clients. Between separate `smbd`s each share has its own.
     fn serving(&self, aim: usize) -> usize {
-        let is_clustered = self.options.cluster.clustering == Clustering::Ctdb;
+        let is_clustered = self.shared.clustered;
         self.shared.client_states(|states| {
             let mut clients = vec![0; self.shared.nodes.len()];
             for state in states.iter().filter(|state| is_clustered || state.share == aim % self.shares.len())
@@ -510,10 +495,7 @@ impl Chaos {
         let mut displaced: Vec<usize> = there.iter().map(|(client, _)| *client).collect();
         // Recorded before the fault, so that no later answer counts as an earlier one.
         let at = Instant::now();
-        self.shared.oracle.count(|account| {
-            account.injected = Some(InjectedFault { fault: round.fault, at, victims: victims.to_vec() });
-            account.tallies.entry(Some(round.fault)).or_default().rounds += 1;
-        });
+        self.shared.oracle.injected(InjectedFault { fault: round.fault, at, victims: victims.to_vec() });
         let is_of_process = matches!(round.fault, Fault::Smbd | Fault::Child);
         let kills_client = |kind: FsKind| kind.is_ceph() && !(kind.is_mounted() && is_of_process);
         if round.fault.may_kill_smbd()
@@ -714,8 +696,14 @@ impl Chaos {
         if !account.violations.is_empty() {
             self.keep_evidence(&account.violations)?;
         }
-        let (options, elapsed) = (&self.options, self.started.elapsed());
-        Ok(Report::new(options, self.cluster.site().tools().version(), power_cuts_left_out, account, elapsed))
+        let samba = self.cluster.site().tools().version();
+        Ok(Report {
+            options: self.options.clone(),
+            samba,
+            power_cuts_left_out,
+            account,
+            elapsed: self.started.elapsed(),
+        })
     }
 
     fn keep_evidence(&self, violations: &[Violation]) -> Result<()> {

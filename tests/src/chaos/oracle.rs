@@ -197,6 +197,14 @@ impl Oracle {
         });
     }
 
+    /// Records the fault of a round.
+    pub(super) fn injected(&self, injected: InjectedFault) {
+        self.count(|account| {
+            account.tallies.entry(Some(injected.fault)).or_default().rounds += 1;
+            account.injected = Some(injected);
+        });
+    }
+
     /// Records a broken promise, and prints it at once.
     pub(super) fn violation(
         &self,

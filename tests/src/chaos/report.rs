@@ -17,17 +17,13 @@ use crate::{
 /// See the module.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// The seed of the run.
-    pub seed: u64,
+    pub(super) options: Options,
     /// The version of `smbd`.
-    pub samba: Option<String>,
-    /// Broken promises. Empty if all were kept.
-    pub violations: Vec<Violation>,
+    pub(super) samba: Option<String>,
     /// The schedule had power cuts, but this machine cannot mount a file system.
-    pub power_cuts_left_out: bool,
-    options: Options,
-    account: Account,
-    elapsed: Duration,
+    pub(super) power_cuts_left_out: bool,
+    pub(super) account: Account,
+    pub(super) elapsed: Duration,
 }
 
 /// All promises, in the order of the table.
@@ -45,38 +41,9 @@ const BREACHES: [ViolationKind; 10] = [
 ];
 
 impl Report {
-    pub(super) fn new(
-        options: &Options,
-        samba: Option<String>,
-        power_cuts_left_out: bool,
-        account: Account,
-        elapsed: Duration,
-    ) -> Self {
-        let violations = account.violations.clone();
-        Self {
-            seed: options.seed,
-            samba,
-            violations,
-            power_cuts_left_out,
-            options: options.clone(),
-            account,
-            elapsed,
-        }
-    }
-
     /// Whether every promise was kept.
     pub fn all_kept(&self) -> bool {
         self.account.breaches.is_empty()
-    }
-
-    /// Durable opens that clients were granted.
-    pub fn acknowledged(&self) -> u64 {
-        self.account.acknowledged
-    }
-
-    /// Opens that were reclaimed after a lost connection.
-    pub fn reclaimed(&self) -> u64 {
-        self.account.tallies.values().map(|tally| tally.reclaimed).sum()
     }
 
     /// Nodes that were killed during a gray fault, because `holdfast status` said that one may fail.
@@ -90,7 +57,7 @@ impl Report {
     }
 
     /// How often a share with this mode has lost its page cache.
-    pub fn power_cuts(&self, mode: DurabilityMode) -> u64 {
+    fn power_cuts(&self, mode: DurabilityMode) -> u64 {
         self.account.power_cuts.iter().filter(|&&cut| cut == mode).count() as u64
     }
 
@@ -119,7 +86,7 @@ impl Report {
             .map(|breach| (breach.to_string().replace(' ', "_"), json!(account.breached(*breach))))
             .collect();
         json!({
-            "seed": self.seed,
+            "seed": self.options.seed,
             "smbd": self.samba,
             "rounds": self.options.rounds,
             "clients": self.options.clients,
@@ -142,7 +109,7 @@ impl Report {
             "verdicts_tested": account.verdicts_tested,
             "broken": breaches,
             "deaths": deaths,
-            "violations": self.violations.iter().map(|violation| json!({
+            "violations": account.violations.iter().map(|violation| json!({
                 "round": violation.round,
                 "broken": violation.breach.to_string(),
                 "what": violation.what,
@@ -157,7 +124,7 @@ impl fmt::Display for Report {
         writeln!(
             f,
             "Seed {}, smbd {}: {} rounds in {} s; {} clients holding {} opens.\n",
-            self.seed,
+            self.options.seed,
             self.samba.as_deref().unwrap_or("of unknown version"),
             self.options.rounds,
             self.elapsed.as_secs(),
@@ -221,10 +188,10 @@ impl fmt::Display for Report {
                 "Its rounds only killed the node, so the run does not show that changes are synced."
             )?;
         }
-        if !self.violations.is_empty() {
+        if !account.violations.is_empty() {
             writeln!(f, "\nBroken promises, with logs in {}:", self.options.evidence.display())?;
         }
-        for Violation { round, breach, what, .. } in self.violations.iter().take(20) {
+        for Violation { round, breach, what, .. } in account.violations.iter().take(20) {
             writeln!(f, "    round {round}: {breach}: {what}")?;
         }
         Ok(())

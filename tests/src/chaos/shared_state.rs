@@ -15,11 +15,15 @@ use tokio::{
 };
 
 use super::{
+    Options,
     files::KnownFile,
     oracle::{Oracle, ViolationKind},
     storage::Storage,
 };
-use crate::smb_client::{Client, CreateRequest, Credentials, Session, SmbError, Tree};
+use crate::{
+    cluster::{Cluster, Clustering},
+    smb_client::{Client, CreateRequest, Credentials, Session, SmbError, Tree},
+};
 
 /// Applications on each machine.
 pub(super) const APPLICATIONS: usize = 3;
@@ -117,23 +121,20 @@ pub(super) struct Connected {
 
 impl SharedState {
     pub(super) fn new(
-        seed: u64,
-        credentials: Credentials,
-        nodes: Vec<SocketAddr>,
-        shared_opens_come_back: bool,
-        cluster: &crate::cluster::ClusterOptions,
+        options: &Options,
+        cluster: &Cluster,
         storage: Vec<Arc<Storage>>,
         states: Vec<ClientState>,
     ) -> Self {
         Self {
             oracle: Oracle::new(),
-            seed,
-            credentials,
-            nodes,
-            shared_opens_come_back,
+            seed: options.seed,
+            credentials: cluster.credentials(),
+            nodes: (0..cluster.len()).map(|node| cluster.smb_address(node)).collect(),
+            shared_opens_come_back: cluster.site().tools().layout().reclaims_beside_other_opens,
             shared_files_opened: Mutex::default(),
-            clustered: cluster.clustering == crate::cluster::Clustering::Ctdb,
-            has_cluster_fs: cluster.fs.is_some(),
+            clustered: options.cluster.clustering == Clustering::Ctdb,
+            has_cluster_fs: options.cluster.fs.is_some(),
             storage,
             mounted: RwLock::default(),
             phase: watch::Sender::new(Phase::Work),

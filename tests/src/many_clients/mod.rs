@@ -70,18 +70,12 @@ pub struct Options {
     pub cluster: ClusterOptions,
     /// Directory for the logs of all nodes, created if an open is lost.
     pub evidence: PathBuf,
-    /// Print progress to standard error.
-    pub verbose: bool,
 }
 
 /// Runs the test.
 pub async fn run(mut options: Options) -> Result<Report> {
     let started = Instant::now();
-    let say = |what: &dyn Display| {
-        if options.verbose {
-            eprintln!("{:8.3} s  {what}", started.elapsed().as_secs_f64());
-        }
-    };
+    let say = |what: &dyn Display| eprintln!("{:8.3} s  {what}", started.elapsed().as_secs_f64());
     let nodes = options.cluster.nodes;
     options.cluster.smbd.shares_apart.extend((0..nodes).map(share_of_watchers));
     let (is_control, backlog) = (!options.cluster.protected, Preload::compile(LONG_BACKLOG)?);
