@@ -205,14 +205,6 @@ impl Handle {
         }
     }
 
-    pub(super) fn node(&self) -> usize {
-        self.node
-    }
-
-    pub(super) fn confirmed(&self) -> Instant {
-        self.confirmed
-    }
-
     pub(super) fn is_durable(&self) -> bool {
         self.durable
     }
@@ -226,8 +218,24 @@ impl Handle {
         CreateRequest { path: self.path.clone(), ..self.open.reconnect_request() }
     }
 
-    /// Claims it on a new connection. The previous one was lost at `lost_at`.
+    /// Claims it on a new connection, and counts the result. The previous connection was lost at `lost_at`.
     pub(super) async fn claim(
+        &mut self,
+        shared: &SharedState,
+        connected: &Connected,
+        lost_at: Instant,
+    ) -> Result<Claim, Interrupted> {
+        let (node, confirmed) = (self.node, self.confirmed);
+        let claim = self.send_claim(shared, connected, lost_at).await?;
+        match &claim {
+            Claim::Held => shared.oracle.reclaimed(node, confirmed),
+            Claim::Excused(excuse) => shared.oracle.excused(node, confirmed, *excuse),
+            Claim::Lost(what) => shared.oracle.lost(node, confirmed, what.clone(), &self.history),
+        }
+        Ok(claim)
+    }
+
+    async fn send_claim(
         &mut self,
         shared: &SharedState,
         connected: &Connected,

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     samba::DurabilityMode,
-    smb_client::{CreateGuid, CreateRequest, Durability, Opened},
+    smb_client::{CreateRequest, Opened},
 };
 
 /// The durable timeout of its opens.
@@ -255,24 +255,20 @@ impl LateClient {
             0 => CreateRequest::durable_v2_with_lease(&path),
             _ => CreateRequest::durable_v2_with_batch(&path),
         };
-        let durability =
-            Durability::RequestV2 { create_guid: CreateGuid::random(), timeout: TIMEOUT, persistent: false };
         let (id, mut history) = shared.oracle.register();
         // Recorded before the request is sent, because this future may be dropped while it waits for the
         // answer.
         self.files.push(KnownFile::new(path.clone(), Presence::May, history.clone()));
         let mut changes = Changes::new(&connected.storage, true, Unsynced::default());
         changes.begin();
-        let opened = answer(connected.tree.create(CreateRequest { durability, ..request }).await);
         let node = connected.node;
-        let open = match opened {
-            Ok(Ok(open)) => open,
-            Ok(Err(err)) => {
+        let open = match answer(connected.tree.create(request.durable_v2_for(TIMEOUT)).await)? {
+            Ok(open) => open,
+            Err(err) => {
                 let what = format!("node {node}: {path}: {err}");
                 shared.oracle.violation(ViolationKind::Unavailable, what, None);
                 return Ok(());
             }
-            Err(interrupted) => return Err(interrupted),
         };
         shared.oracle.count(|account| account.acknowledged += 1);
         history.note(format!("{path} granted by node {node}"));

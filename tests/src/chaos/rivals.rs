@@ -137,15 +137,8 @@ impl Rival {
             Err(err) => {
                 own.history.note(format!("node {}: {err}", connected.node));
                 let visited = !register.visits.none_since(own.then);
-                let held = (own.node, own.confirmed);
-                shared.oracle.refused_after_visits(
-                    visited,
-                    &own.changes,
-                    &err,
-                    held,
-                    &register.path,
-                    &own.history,
-                );
+                let (held, path) = ((own.node, own.confirmed), &register.path);
+                shared.oracle.refused_after_visits(visited, &own.changes, &err, held, path, &own.history);
                 self.own = None;
             }
         }

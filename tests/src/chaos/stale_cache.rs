@@ -81,7 +81,6 @@ struct Cached {
     open: Opened,
     id: u64,
     history: History,
-    state: LeaseState,
     contents: Vec<u8>,
     /// [`Page::written`] when the contents were read.
     written: u64,
@@ -176,7 +175,6 @@ impl Reader {
                 if ack_required {
                     answer(connected.tree.acknowledge_lease_break(key, new).await)?.ok();
                 }
-                own.state = new;
                 if !new.contains(LeaseState::READ_HANDLE) {
                     answer(own.open.close().await)?.ok();
                     self.own = None;
@@ -215,9 +213,8 @@ impl Reader {
         let contents = answer(open.read(0, VERSION_LEN).await)?.unwrap_or_default();
         let (id, mut history) = shared.oracle.register();
         history.note(format!("{} granted by node {}, {written} cached", self.page.path, connected.node));
-        let (state, node, confirmed) = (open.lease_state(), connected.node, Instant::now());
-        self.own =
-            Some(Cached { open, id, history, state, contents, written, then, changes, node, confirmed });
+        let (node, confirmed) = (connected.node, Instant::now());
+        self.own = Some(Cached { open, id, history, contents, written, then, changes, node, confirmed });
         Ok(())
     }
 

@@ -165,7 +165,7 @@ impl Application {
         let lost_at = shared.client_state(self.client, |state| state.lost_at).unwrap_or(connected.at);
         let claims = stream::iter(self.handles.drain(..))
             .map(async |mut handle| {
-                let claim = handle.claim_in(shared, connected, lost_at).await;
+                let claim = handle.claim(shared, connected, lost_at).await;
                 (handle, claim)
             })
             .buffer_unordered(PIPELINED)
@@ -189,17 +189,12 @@ impl Application {
     /// Checks what it has reclaimed, and resolves what is in doubt.
     async fn check_all(&mut self, shared: &SharedState, connected: &Connected) -> Result<(), Interrupted> {
         let mut index = 0;
-        while let Some(handle) = self.handles.get_mut(index) {
-            self.names_used += 1;
-            let spare_name = format!("{}-{}", self.name, self.names_used);
+        while index < self.handles.len() {
+            let spare_name = self.new_name();
             let thorough = self.rng.random_ratio(1, 4);
-            match handle.verify(spare_name, thorough).await? {
+            match self.handles[index].verify(spare_name, thorough).await? {
                 Ok(()) => index += 1,
-                Err((breach, what)) => {
-                    let handle = self.handles.swap_remove(index);
-                    shared.oracle.violation(breach, what, Some(&handle.history));
-                    self.remember(&handle, handle.file_in_doubt());
-                }
+                Err((breach, what)) => self.give_up(shared, index, breach, what),
             }
         }
         while let Some(unanswered) = self.unanswered.last() {
@@ -305,29 +300,28 @@ impl Application {
     async fn act(&mut self, shared: &SharedState) -> Result<(), Interrupted> {
         let index = self.random_handle();
         let spare_name = self.new_name();
-        let done = self.handles[index].act(shared, &mut self.rng, spare_name).await?;
-        self.take_note(shared, index, done);
+        if let Err(what) = self.handles[index].act(shared, &mut self.rng, spare_name).await? {
+            self.give_up(shared, index, ViolationKind::Lost, what);
+        }
         Ok(())
     }
 
-    /// Records a refused operation that should have succeeded: the open counts as lost.
-    fn take_note(&mut self, shared: &SharedState, index: usize, done: Result<(), String>) {
-        if let Err(what) = done {
-            let handle = self.handles.swap_remove(index);
-            shared.oracle.violation(ViolationKind::Lost, what, Some(&handle.history));
-            self.remember(&handle, handle.file_in_doubt());
-        }
+    /// Records a broken promise about an open, and uses that open no more.
+    fn give_up(&mut self, shared: &SharedState, index: usize, breach: ViolationKind, what: String) {
+        let handle = self.handles.swap_remove(index);
+        shared.oracle.violation(breach, what, Some(&handle.history));
+        self.remember(&handle, handle.file_in_doubt());
     }
 
     async fn close(&mut self, shared: &SharedState) -> Result<(), Interrupted> {
         let index = self.random_handle();
-        let done = self.handles[index].close().await?;
-        let closed = done.is_ok();
-        self.take_note(shared, index, done);
-        if closed {
-            shared.oracle.count(|account| account.closed += 1);
-            let handle = self.handles.swap_remove(index);
-            self.remember(&handle, handle.file_left(true));
+        match self.handles[index].close().await? {
+            Ok(()) => {
+                shared.oracle.count(|account| account.closed += 1);
+                let handle = self.handles.swap_remove(index);
+                self.remember(&handle, handle.file_left(true));
+            }
+            Err(what) => self.give_up(shared, index, ViolationKind::Lost, what),
         }
         Ok(())
     }
@@ -421,23 +415,4 @@ async fn settle(
         }
     }
     Ok(Some(file))
-}
-
-impl Handle {
-    /// Claims it, and counts the result.
-    async fn claim_in(
-        &mut self,
-        shared: &SharedState,
-        connected: &Connected,
-        lost_at: Instant,
-    ) -> Result<Claim, Interrupted> {
-        let (node, confirmed) = (self.node(), self.confirmed());
-        let claim = self.claim(shared, connected, lost_at).await?;
-        match &claim {
-            Claim::Held => shared.oracle.reclaimed(node, confirmed),
-            Claim::Excused(excuse) => shared.oracle.excused(node, confirmed, *excuse),
-            Claim::Lost(what) => shared.oracle.lost(node, confirmed, what.clone(), &self.history),
-        }
-        Ok(claim)
-    }
 }
