@@ -26,7 +26,7 @@ use harness::samba::{SambaSite, SambaTools, Smbd, SmbdOptions};
 use harness::smb_client::{
     AccessMask, Client, ClientGuid, CreateDisposition, CreateGuid, CreateOptions, CreateRequest, Durability,
     Lease, LeaseKey, LeaseState, LeaseVersion, LockElement, LockSequence, Opened, OplockLevel, Session,
-    ShareAccess, Tree,
+    ShareAccess,
 };
 use samba::tdb::RawRecord;
 use tokio::time;
@@ -42,8 +42,6 @@ const POLL: Duration = Duration::from_millis(20);
 
 /// The access that a Windows client asks for to read and write.
 const READ_AND_WRITE: AccessMask = AccessMask(0x0012_019F);
-/// FILE_DIRECTORY_FILE.
-const DIRECTORY_FILE: CreateOptions = CreateOptions(0x1);
 
 /// Writes the golden records of a version of Samba into `samba/testdata`.
 #[derive(Parser)]
@@ -102,8 +100,8 @@ impl Scene {
         let request = durable_v2("report.docx", 1, 60).with_lease(lease);
         self.watch(&request, 1)?;
         let client = self.client(1);
-        let session = client.connect(self.smbd.address()).await?;
-        let open = self.share(&session).await?.create(request).await?;
+        let (session, share) = self.smbd.connect(&client).await?;
+        let open = share.create(request).await?;
         open.write(0, &[b'x'; 5000]).await?;
         open.lock(&[LockElement::exclusive(10, 20)]).await?;
         open.lock(&[LockElement::shared(100, 5)]).await?;
@@ -128,8 +126,8 @@ impl Scene {
 
         let request = plain("notes.txt").with_oplock(OplockLevel::Batch).durable_v1();
         let client = self.client(3);
-        let session = client.connect(self.smbd.address()).await?;
-        let open = self.share(&session).await?.create(request).await?;
+        let (session, share) = self.smbd.connect(&client).await?;
+        let open = share.create(request).await?;
         let sequence = LockSequence { index: 3, number: 5 };
         open.lock_with_sequence(&[LockElement::exclusive(0, 8)], sequence).await?;
         out.write(
@@ -148,7 +146,7 @@ impl Scene {
         fs::create_dir(self.site.share_dir().join("folder"))?;
         let folder = CreateRequest {
             desired_access: AccessMask::READ_DATA | AccessMask::READ_ATTRIBUTES,
-            options: DIRECTORY_FILE,
+            options: CreateOptions::DIRECTORY_FILE,
             ..plain("folder")
         };
         let requests = vec![plain("plain.txt").with_oplock(OplockLevel::Batch), folder];
@@ -196,8 +194,7 @@ impl Scene {
         let (session, opens) = self.opened(9, vec![wanted]).await?;
         let mut breaks = session.breaks();
         self.recorder.take();
-        let other = self.client(10).connect(self.smbd.address()).await?;
-        let share = self.share(&other).await?;
+        let (other, share) = self.smbd.connect(&self.client(10)).await?;
         let waiting = tokio::spawn(async move { share.create(plain("wanted.txt")).await });
         breaks.next(TIMEOUT).await.ok_or("the lease is not broken")?;
         // The waiting smbd stores the record once more after it has sent the break.
@@ -214,7 +211,7 @@ impl Scene {
             self.records()?,
         )?;
         let to = LeaseState::READ_HANDLE;
-        self.share(&session).await?.acknowledge_lease_break(lease.key, to).await?;
+        session.tree_connect(&self.smbd.share()).await?.acknowledge_lease_break(lease.key, to).await?;
         waiting.await??;
         other.drop_connection().await;
         self.end(session, &opens).await
@@ -225,13 +222,8 @@ impl Scene {
         Client { client_guid, ..Client::new(self.site.credentials()) }
     }
 
-    async fn share(&self, session: &Session) -> Result<Tree> {
-        Ok(session.tree_connect(&self.smbd.share()).await?)
-    }
-
     async fn opened(&self, client: u8, requests: Vec<CreateRequest>) -> Result<(Session, Vec<Opened>)> {
-        let session = self.client(client).connect(self.smbd.address()).await?;
-        let share = self.share(&session).await?;
+        let (session, share) = self.smbd.connect(&self.client(client)).await?;
         let mut opens = Vec::new();
         for request in requests {
             let wants_durable = request.durability != Durability::None;
@@ -255,8 +247,8 @@ impl Scene {
         self.settled(Database::TconGlobal).await?;
         let about = "the same after its client's connection was lost";
         out.write(&format!("{name}_disconnected"), about, self.records()?)?;
-        let session = client.connect(self.smbd.address()).await?;
-        let open = self.share(&session).await?.create(open.reconnect_request()).await?;
+        let (session, share) = self.smbd.connect(client).await?;
+        let open = share.create(open.reconnect_request()).await?;
         let about = "the same after the client has reconnected";
         out.write(&format!("{name}_reclaimed"), about, self.records()?)?;
         Ok((session, open))

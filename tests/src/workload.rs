@@ -13,10 +13,7 @@ use std::{
 
 use futures::{StreamExt, TryStreamExt, stream};
 
-use crate::smb_client::{
-    Client, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened, OplockLevel, Session, SmbError,
-    Tree,
-};
+use crate::smb_client::{Client, CreateRequest, LockElement, NtStatus, Opened, Session, SmbError, Tree};
 
 /// Requests that one client has in flight.
 const PIPELINED: usize = 4;
@@ -55,12 +52,11 @@ impl PlannedOpen {
     pub(crate) fn numbered(prefix: &str, number: usize) -> Self {
         let path = format!("{prefix}-{number}");
         let write = number.is_multiple_of(5).then(|| path.clone().into_bytes());
-        let request = CreateRequest::new(path);
         let request = match number % 4 {
-            0 => request.with_lease(Lease::request(LeaseState::READ_WRITE_HANDLE)).durable_v2(),
-            1 => request.with_oplock(OplockLevel::Batch).durable_v2(),
-            2 => request.with_lease(Lease::request(LeaseState::READ_WRITE_HANDLE)).durable_v1(),
-            _ => request.with_oplock(OplockLevel::Batch).durable_v1(),
+            0 => CreateRequest::durable_v2_with_lease(path),
+            1 => CreateRequest::durable_v2_with_batch(path),
+            2 => CreateRequest::durable_v2_with_lease(path).durable_v1(),
+            _ => CreateRequest::durable_v2_with_batch(path).durable_v1(),
         };
         Self { request, lock: number.is_multiple_of(3), write }
     }
