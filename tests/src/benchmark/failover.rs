@@ -1,7 +1,6 @@
 //! Measures the time from the death of a node until its client has reclaimed all its handles.
 
 use std::{
-    fmt,
     path::{Path, PathBuf},
     thread,
     time::{Duration, Instant},
@@ -41,24 +40,17 @@ const CTDB_TIMEOUT: Duration = Duration::from_secs(1);
 const WATCH_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The fault of the node that serves the client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, derive_more::Display)]
 pub enum Fault {
     /// SIGKILL of a node that does not lead.
+    #[display("SIGKILL of a node")]
     Node,
     /// SIGKILL of the leader: that of CTDB if there is one, else that of the cluster.
+    #[display("SIGKILL of the leader")]
     Leader,
     /// SIGSTOP of a node that does not lead.
+    #[display("SIGSTOP of a node")]
     Hang,
-}
-
-impl fmt::Display for Fault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Node => "SIGKILL of a node",
-            Self::Leader => "SIGKILL of the leader",
-            Self::Hang => "SIGSTOP of a node",
-        })
-    }
 }
 
 /// The result of one trial. Times are counted from the signal.

@@ -9,7 +9,7 @@ mod peers;
 mod shared_file;
 mod storage;
 
-use std::{fmt, fs, io, net::SocketAddr, os::unix::fs::PermissionsExt, path::PathBuf, time::Duration};
+use std::{fs, io, net::SocketAddr, os::unix::fs::PermissionsExt, path::PathBuf, time::Duration};
 
 use anyhow::Result;
 use clap::ValueEnum;
@@ -32,27 +32,20 @@ pub use storage::TenFiles;
 const PERSISTENT_SINCE: &str = "4.25";
 
 /// A feature that is compared with the same Samba without it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, derive_more::Display)]
 pub enum Comparison {
     /// Holdfast with separate `smbd`s.
+    #[display("Holdfast, separate smbds")]
     Holdfast,
     /// Holdfast with `smbd`s on CTDB.
+    #[display("Holdfast on CTDB")]
     HoldfastCtdb,
     /// Holdfast with `clusterd` and TLS, beside Samba on CTDB.
+    #[display("clusterd, beside CTDB alone")]
     AllActive,
     /// The same with the persistent handles of Samba 4.25 on both.
+    #[display("persistent handles on clusterd, beside CTDB")]
     PersistentAllActive,
-}
-
-impl fmt::Display for Comparison {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Holdfast => "Holdfast, separate smbds",
-            Self::HoldfastCtdb => "Holdfast on CTDB",
-            Self::AllActive => "clusterd, beside CTDB alone",
-            Self::PersistentAllActive => "persistent handles on clusterd, beside CTDB",
-        })
-    }
 }
 
 impl Comparison {

@@ -88,7 +88,7 @@ struct Arguments {
     #[arg(long, value_name = "COMPARISON", value_enum, value_delimiter = ',', default_values_t = [Comparison::Holdfast])]
     comparisons: Vec<Comparison>,
     /// Compare the commits with those of etcd (Debian: etcd-server) instead.
-    #[arg(long, conflicts_with_all = ["comparisons",  "only"])]
+    #[arg(long, conflicts_with_all = ["comparisons", "only"])]
     peers: bool,
     /// How many requests are in progress at the same time in that comparison.
     #[arg(
@@ -110,7 +110,7 @@ struct Arguments {
     #[arg(long, value_name = "ROOT")]
     samba: Option<String>,
     /// Instead, compare everyday work and deaths with CTDB on this storage. Needs root, and its packages.
-    #[arg(long, value_enum, conflicts_with_all = ["comparisons",  "peers"])]
+    #[arg(long, value_enum, conflicts_with_all = ["comparisons", "peers"])]
     storage: Option<FsKind>,
     /// The timeout of the cluster, as for `holdfast init`.
     #[arg(long, value_enum, default_value_t)]

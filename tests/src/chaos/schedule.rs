@@ -3,7 +3,7 @@
 //! The same seed gives the same schedule, and the same random choices of each client. The interleaving of the
 //! clients depends on the machine, so it may take several runs of a seed to reproduce a failure.
 
-use std::{fmt, ops::Range, time::Duration};
+use std::{ops::Range, time::Duration};
 
 use clap::ValueEnum;
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
@@ -11,71 +11,99 @@ use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
 use crate::cluster_fs::FsKind;
 
 /// A fault: what fails, and how.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, derive_more::Display)]
 pub enum Fault {
     /// SIGKILL of all processes of a node that serves clients.
+    #[display("node")]
     Node,
     /// The same, and the shares that the node serves lose all that was not synced. Under CTDB all clients
     /// move to this node first, because the nodes of a test have one page cache.
+    #[display("node, with its page cache")]
     PowerCut,
     /// SIGKILL of all processes of the node that leads the cluster.
+    #[display("leader")]
     Leader,
     /// SIGKILL of a serving node. Then, as soon as it is back, SIGKILL of the node to which its clients went,
     /// which may be in the middle of their reclaims.
+    #[display("node, then its successor")]
     Aftershock,
     /// SIGKILL of two nodes, one right after the other. Without a quorum, clients wait until one of them is
     /// back.
+    #[display("two nodes")]
     TwoNodes,
     /// SIGKILL of `smbd` with all its children. The sidecar continues.
+    #[display("smbd alone")]
     Smbd,
     /// SIGKILL of the `smbd` child that serves one client.
+    #[display("one smbd child")]
     Child,
     /// SIGTERM of `smbd`, which is then started again, as an administrator restarts it.
+    #[display("smbd restarted (SIGTERM)")]
     Restart,
     /// SIGKILL of the sidecar. It stays down for longer than `smbd` may serve without it.
+    #[display("sidecar alone")]
     Sidecar,
     /// SIGKILL of the sidecar, which is started again at once.
+    #[display("sidecar, back at once")]
     SidecarForAMoment,
     /// SIGSTOP of all processes of a node, until it has been declared down.
+    #[display("node paused")]
     Pause,
     /// An operator drains a node that serves clients. It may have clients again when they are back.
+    #[display("node drained")]
     Drain,
     /// An operator drains a node that serves clients, lets it have clients again, and drains the node to
     /// which they went. They may be in the middle of their reclaims.
+    #[display("node drained, and back")]
     DrainTwice,
     /// An operator drains a node, and all processes of the leader get SIGKILL in the middle of it.
+    #[display("node drained, leader dies")]
     DrainThenLeader,
     /// The same, and SIGKILL of all processes of the drained node in the middle of it.
+    #[display("node drained, and dies")]
     DrainThenNode,
     /// For eight seconds, the packets of a node do not reach the next one. Needs all nodes active.
+    #[display("link down in one direction")]
     OneWay,
     /// The links of a node drop large packets. Heartbeats still arrive.
+    #[display("large packets dropped")]
     LargePackets,
     /// No sync of a sidecar returns.
+    #[display("hung disk")]
     HungDisk,
     /// Nobody reads the log of a sidecar.
+    #[display("blocked log")]
     BlockedLog,
     /// The file system with the run directory of a node is full. Needs root.
+    #[display("full run directory")]
     FullRun,
     /// A node is cut off from the others and from the storage, and comes back alive. This and the next five
     /// need a cluster file system.
+    #[display("node cut off")]
     CutOff,
     /// Only the link between a node and the storage fails.
+    #[display("storage link down")]
     StorageLink,
     /// SIGSTOP of the process behind a node's mount.
+    #[display("mount frozen")]
     FrozenMount,
     /// SIGKILL of that process.
+    #[display("mount crashed")]
     CrashedMount,
     /// The death of a node, which boots with a clock that is five minutes ahead or behind, and keeps it.
+    #[display("node, with another clock")]
     SkewedClock,
     /// The death of a node, while the MDS of CephFS fails over.
+    #[display("node and MDS")]
     NodeAndMds,
     /// A drain, and a restart of the node's processes with another release. Only part of an upgrade
     /// ([`Options::upgrade_to`](super::Options::upgrade_to)).
     #[value(skip)]
+    #[display("node upgraded")]
     Upgrade,
     /// The clients of all nodes but one drop their connections and go to that one. Only part of a power cut.
     #[value(skip)]
+    #[display("clients move to one node")]
     Move,
 }
 
@@ -153,41 +181,6 @@ impl Fault {
     /// Whether only the sidecar fails.
     pub(super) fn is_of_a_sidecar(self) -> bool {
         matches!(self, Self::Sidecar | Self::SidecarForAMoment)
-    }
-}
-
-impl fmt::Display for Fault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Node => "node",
-            Self::PowerCut => "node, with its page cache",
-            Self::Leader => "leader",
-            Self::Aftershock => "node, then its successor",
-            Self::TwoNodes => "two nodes",
-            Self::Smbd => "smbd alone",
-            Self::Child => "one smbd child",
-            Self::Restart => "smbd restarted (SIGTERM)",
-            Self::Sidecar => "sidecar alone",
-            Self::SidecarForAMoment => "sidecar, back at once",
-            Self::Pause => "node paused",
-            Self::Drain => "node drained",
-            Self::DrainTwice => "node drained, and back",
-            Self::DrainThenLeader => "node drained, leader dies",
-            Self::DrainThenNode => "node drained, and dies",
-            Self::OneWay => "link down in one direction",
-            Self::LargePackets => "large packets dropped",
-            Self::HungDisk => "hung disk",
-            Self::BlockedLog => "blocked log",
-            Self::FullRun => "full run directory",
-            Self::CutOff => "node cut off",
-            Self::StorageLink => "storage link down",
-            Self::FrozenMount => "mount frozen",
-            Self::CrashedMount => "mount crashed",
-            Self::SkewedClock => "node, with another clock",
-            Self::NodeAndMds => "node and MDS",
-            Self::Upgrade => "node upgraded",
-            Self::Move => "clients move to one node",
-        })
     }
 }
 
