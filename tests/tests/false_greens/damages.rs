@@ -47,19 +47,16 @@ impl Site {
         options.unprotected_shares.push("print$".to_owned());
         let mut machines =
             Vec::from_iter((0..3).filter(|_| options.fs.is_none()).map(|_| Arc::new(Machine::separate())));
+        // The nodes check the clients' network from their start. Only a cluster file system's machines come
+        // too late for that.
+        connect_to_client_switch(&machines);
         let cluster = Logged(Cluster::start(options.on(&machines)).await.unwrap());
         if machines.is_empty() {
             machines.clone_from(&cluster.0.fs().machines);
+            connect_to_client_switch(&machines);
         }
         let site = Self { cluster, machines, addresses };
-        site.sh(0, "switch link add clients up address 02:00:00:00:00:02 type bridge; switch address add 198.51.100.1/24 dev clients");
         site.sh(0, "install -d -m 070 -g daemon $SHARE/team");
-        for node in 0..3 {
-            site.sh(node, &format!(
-                "ip link add eth1 type veth peer name client{node} netns $SWITCH; ip link set eth1 up
-                 switch link set client{node} master clients up; ip address add 198.51.100.1{node}/24 dev eth1"
-            ));
-        }
         site
     }
 
@@ -115,6 +112,24 @@ impl Site {
         client.open.write(0, b"data").await.unwrap();
         until_known(cluster, &client.session).await;
         client
+    }
+}
+
+/// Makes the clients' network, and gives each machine an `eth1` in it. Does nothing without machines.
+fn connect_to_client_switch(machines: &[Arc<Machine>]) {
+    let network = fs::canonicalize("/proc/thread-self").unwrap().join("ns/net");
+    let switch = format!("nsenter --net={network:?} ip");
+    for (node, machine) in machines.iter().enumerate() {
+        if node == 0 {
+            machine.sh(&format!(
+                "{switch} link add clients up address 02:00:00:00:00:02 type bridge
+                 {switch} address add 198.51.100.1/24 dev clients"
+            ));
+        }
+        machine.sh(&format!(
+            "ip link add eth1 type veth peer name client{node} netns {network:?}; ip link set eth1 up
+             {switch} link set client{node} master clients up; ip address add 198.51.100.1{node}/24 dev eth1"
+        ));
     }
 }
 
@@ -185,8 +200,8 @@ fn try_all(options: &ClusterOptions, wanted: &str) {
     let ways = Vec::from_iter(ways.filter(|[name, _, flags, _]| {
         (wanted.is_empty() || wanted.split(' ').any(|it| it == *name))
             && (options.clustering == Clustering::Separate || !flags.contains("separate"))
-// In its root directory, that Samba does not see the mounts from which `fileid` makes its ids.
-&& (options.fs.is_none() || !flags.contains("4.22"))
+            // In its root directory, that Samba does not see the mounts from which `fileid` makes its ids.
+            && (options.fs.is_none() || !flags.contains("4.22"))
     }));
     // Each way has a thread, and so a network, of its own.
     let is_wrong = |way: &&[&str; 4]| {
