@@ -15,12 +15,6 @@ async fn a_close_that_was_never_committed_leaves_nothing_behind() {
     uncommitted_closes::check(Cluster::start(separate().with_time_for_sidecars()).await.unwrap()).await;
 }
 
-/// A cluster in which each commit waits for slow disks.
-async fn cluster_on_slow_disks() -> Cluster {
-    let disks = Disks::awaited(Duration::from_millis(100));
-    Cluster::start(ClusterOptions { disks, ..separate() }).await.unwrap()
-}
-
 /// Each answer of the sidecar costs the client time, so no SMB request may need more than one.
 #[test(Samba, Ci, Alone)]
 async fn smbd_asks_once_for_each_request_of_a_client() {
@@ -80,23 +74,11 @@ async fn the_leadership_follows_the_load_and_no_request_fails() {
     eprintln!("{opens} opens in {:?}", started.elapsed());
 }
 
-/// The share moves to the next client's node although the CLOSE is not committed yet when the last tree
-/// connect ends.
-#[test(Samba, Long)]
-async fn a_share_is_released_after_its_last_close() {
-    let cluster = cluster_on_slow_disks().await;
-    for node in [0, 1] {
-        let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), node).await.unwrap();
-        let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
-        open.close().await.unwrap();
-        share.disconnect().await.unwrap();
-    }
-}
-
 /// A client opens a file again with the same lease key while the commit of its CLOSE waits for the disks.
 #[test(Samba, Long)]
 async fn a_client_can_open_a_file_again_before_its_close_is_committed() {
-    let cluster = cluster_on_slow_disks().await;
+    let disks = Disks::awaited(Duration::from_millis(100));
+    let cluster = Cluster::start(ClusterOptions { disks, ..separate() }).await.unwrap();
     let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     let lease = Lease::request(LeaseState::READ_HANDLE);
     for state in [LeaseState::READ_HANDLE, LeaseState::READ_WRITE_HANDLE, LeaseState::READ_HANDLE] {

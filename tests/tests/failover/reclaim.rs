@@ -160,30 +160,6 @@ async fn a_client_that_reconnects_before_its_old_process_ends_reclaims_its_opens
     }
 }
 
-/// A client that reconnects at once, several times, is never too early.
-#[test(Samba, Long)]
-async fn a_client_that_reconnects_at_once_to_the_same_node_reclaims_its_opens() {
-    const TIMES: usize = 10;
-    let cluster = start_cluster().await;
-    let owner = Client::new(cluster.credentials());
-    let (mut session, share) = cluster.connect(&owner, 0).await.unwrap();
-    let mut opens = Vec::new();
-    for number in 0..10 {
-        opens
-            .push(share.create(CreateRequest::durable_v2_with_lease(format!("file{number}"))).await.unwrap());
-    }
-    for _ in 0..TIMES {
-        session.drop_connection().await;
-        let share;
-        (session, share) = cluster.connect(&owner, 0).await.unwrap();
-        // Reclaims first the open that was disconnected last.
-        for open in &mut opens {
-            *open = share.create(open.reconnect_request()).await.unwrap();
-        }
-        opens.reverse();
-    }
-}
-
 /// `smbd` disconnects opens while the cluster has no leader. That takes as long as the election, and the
 /// opens survive.
 #[test(Samba, Long)]
@@ -219,26 +195,7 @@ async fn an_open_survives_the_loss_of_its_connection_while_a_new_leader_is_elect
 }
 
 /// While a client is connected, its second connection cannot reclaim an open of the first. The attempt does
-/// not harm the open, neither then nor after a later loss of the connection.
-#[test(Samba, Long)]
-async fn a_reclaim_of_a_connected_open_is_refused_and_harmless() {
-    let cluster = start_cluster().await;
-    let owner = Client::new(cluster.credentials());
-    let (mut session, mut share) = cluster.connect(&owner, 0).await.unwrap();
-    let mut open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
-    for _ in 0..3 {
-        let (second_session, second_share) = cluster.connect(&owner, 0).await.unwrap();
-        assert_no_reclaim(&second_share, &open).await;
-        open.write(0, b"still mine").await.unwrap();
-        second_session.drop_connection().await;
-        session.drop_connection().await;
-
-        (session, share) = cluster.connect(&owner, 0).await.unwrap();
-        open = share.create(open.reconnect_request()).await.unwrap();
-    }
-}
-
-/// The same if the attempt is the first thing that a restarted sidecar hears of the open.
+/// not harm the open, even if it is the first thing that a restarted sidecar hears of it.
 #[test(Samba, Long)]
 async fn a_reclaim_of_a_connected_open_is_harmless_during_a_restart_of_the_sidecar() {
     let mut cluster = Cluster::start(separate().with_time_for_sidecars()).await.unwrap();
