@@ -8,7 +8,7 @@ use harness::{
 };
 
 use crate::{
-    common::{single_smbd, start_cluster},
+    common::{new_client, reclaim_at, single_smbd, start_cluster},
     samba,
 };
 
@@ -46,8 +46,7 @@ async fn use_database(share: &Tree) -> Opened {
 #[test(Samba, Long)]
 async fn a_durable_open_survives_beside_hundreds_of_opens_and_thousands_of_locks() {
     let mut cluster = start_cluster().await;
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, session, share) = new_client(&cluster, 0).await;
     let durable = use_database(&share).await;
     session.echo().await.unwrap();
 
@@ -61,8 +60,7 @@ async fn a_durable_open_survives_beside_hundreds_of_opens_and_thousands_of_locks
 async fn all_clients_of_a_popular_file_get_their_handles_back() {
     // Older versions refuse to give a handle back while the file has another one.
     let mut cluster = start_cluster().await;
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, session, share) = new_client(&cluster, 0).await;
     let mut opens = Vec::new();
     for _ in 0..CLIENTS {
         let lease = Lease::request(LeaseState::READ_HANDLE);
@@ -73,10 +71,7 @@ async fn all_clients_of_a_popular_file_get_their_handles_back() {
     session.echo().await.unwrap();
 
     cluster.kill(0).unwrap();
-    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-    for open in &opens {
-        reclaim(&share, open).await.unwrap();
-    }
+    reclaim_at(&cluster, &client, 1, &opens).await;
 }
 
 /// The control: a single smbd without Holdfast.

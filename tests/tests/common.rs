@@ -3,7 +3,8 @@
 use harness::{
     cluster::{Cluster, ClusterOptions},
     samba::{SambaSite, SambaTools, Smbd, SmbdOptions},
-    smb_client::{CreateRequest, NtStatus, Opened, Tree},
+    smb_client::{Client, CreateRequest, NtStatus, Opened, Session, SmbError, Tree},
+    workload::reclaim,
 };
 
 use crate::{PROGRAM, samba};
@@ -37,4 +38,49 @@ pub(crate) async fn open_durable(share: &Tree, path: &str) -> Opened {
 pub(crate) async fn assert_no_reclaim(share: &Tree, open: &Opened) {
     let refusal = share.create(open.reconnect_request()).await.expect_err(open.path());
     assert_eq!(refusal.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{}: {refusal}", open.path());
+}
+
+/// Connects a new client machine to the usual share of a node.
+pub(crate) async fn new_client(cluster: &Cluster, node: usize) -> (Client, Session, Tree) {
+    let client = Client::new(cluster.credentials());
+    let (session, share) = cluster.connect(&client, node).await.unwrap();
+    (client, session, share)
+}
+
+/// Connects a client to a node, and reclaims these opens there. The connection lasts as long as the result.
+pub(crate) async fn reclaim_at(
+    cluster: &Cluster,
+    client: &Client,
+    node: usize,
+    opens: impl IntoIterator<Item = &Opened>,
+) -> Tree {
+    let (_session, share) = cluster.connect(client, node).await.unwrap();
+    for open in opens {
+        reclaim(&share, open).await.unwrap_or_else(|lost| panic!("{}: {lost:?}", open.path()));
+    }
+    share
+}
+
+/// Connects a client to the share with this name at a node.
+pub(crate) async fn connect_to_share(
+    cluster: &Cluster,
+    client: &Client,
+    node: usize,
+    share: &str,
+) -> Result<Tree, SmbError> {
+    let session = client.connect(cluster.smb_address(node)).await.unwrap();
+    session.tree_connect(&cluster.smbd(node).share_called(share)).await
+}
+
+/// Connects a session to a share, as soon as `smbd` knows it.
+pub(crate) async fn connect_when_known(
+    session: &Session,
+    smbd: &Smbd,
+    share: &str,
+) -> Result<Tree, SmbError> {
+    let is_known = |answer: &Result<_, SmbError>| {
+        answer.as_ref().err().is_none_or(|err| err.status() != Some(NtStatus::BAD_NETWORK_NAME))
+    };
+    let path = smbd.share_called(share);
+    wait::until!(wait::is(session.tree_connect(&path).await, is_known), "smbd to know {share}")
 }

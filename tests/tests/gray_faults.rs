@@ -7,12 +7,11 @@ use harness::{
     net,
     smb_client::{Client, CreateRequest, Opened, Tree},
     storage::Storage,
-    workload::reclaim,
 };
 use proto::pb::ops::v1::{StatusRequest, StatusResponse};
 use tokio::time::timeout;
 
-use crate::common::{separate, start_cluster};
+use crate::common::{new_client, reclaim_at, separate, start_cluster};
 
 /// A cluster, its leader, and its followers. The control of each test: without the fault, one more node may
 /// fail.
@@ -80,15 +79,13 @@ async fn a_leader_whose_link_drops_large_packets_is_replaced_and_the_others_keep
 #[test(Samba, Long)]
 async fn the_clients_of_a_follower_whose_link_drops_large_packets_fail_over() {
     let (cluster, [leader, serving, other]) = start().await;
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, serving).await.unwrap();
+    let (client, session, share) = new_client(&cluster, serving).await;
     let before = open(&share, "before").await;
 
     cluster.drop_large_packets(serving, true);
 
     timeout(wait::LIMIT, session.ended()).await.expect("the client stays with a node that cannot commit");
-    let (_session, share) = cluster.connect(&client, other).await.unwrap();
-    reclaim(&share, &before).await.unwrap();
+    let _share = reclaim_at(&cluster, &client, other, [&before]).await;
     assert_eq!(cluster.status(other).await.unwrap().leader, Some(node_id(leader)));
     assert_first_incarnations(&cluster, &[leader, other]).await;
 }

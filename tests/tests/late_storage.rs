@@ -10,7 +10,7 @@ use harness::{
     workload::reclaim,
 };
 
-use crate::common::separate;
+use crate::common::{connect_to_share, separate};
 
 const SHARE: &str = "data";
 
@@ -30,8 +30,7 @@ async fn opens_survive_if_the_storage_follows_after_the_first_clients() {
     let mut node = 0;
     let mut mounted = Mounted::twice(&storage, &point).unwrap();
     for after in MOUNTED_AFTER {
-        let session = client.connect(cluster.smb_address(node)).await.unwrap();
-        let share = session.tree_connect(&cluster.smbd(node).share_called(SHARE)).await.unwrap();
+        let share = connect_to_share(&cluster, &client, node, SHARE).await.unwrap();
         let open = share.create(CreateRequest::durable_v2_with_lease(format!("{after:?}"))).await.unwrap();
         cluster.kill(node).unwrap();
         drop(mounted);

@@ -5,14 +5,14 @@ use std::fs;
 use harness::{
     cluster::{Cluster, ClusterOptions, node_id},
     net,
-    smb_client::{Client, CreateRequest},
+    smb_client::CreateRequest,
     workload::reclaim,
 };
 use proto::pb::ops::v1::StatusResponse;
 
 use crate::{
     PROGRAM,
-    common::{open_durable, separate},
+    common::{new_client, open_durable, separate},
 };
 
 async fn start(options: ClusterOptions, nodes: usize, spares: usize) -> Cluster {
@@ -39,8 +39,7 @@ async fn join(cluster: &mut Cluster, node: usize) {
 #[test(Samba, Ci)]
 async fn a_handle_moves_to_a_node_that_was_added_after_it_was_opened() {
     let mut cluster = start(separate().with_tls(), 4, 1).await;
-    let client = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, _session, share) = new_client(&cluster, 0).await;
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
     open.write(0, b"data").await.unwrap();
     let refused = cluster.remove_node(0).await.unwrap_err().to_string();

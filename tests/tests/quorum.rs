@@ -10,7 +10,7 @@ use harness::{
 use proto::pb::ops::v1::{Failover, FailoverStepKind, StatusResponse};
 use tokio::time;
 
-use crate::common::{assert_no_reclaim, separate, start_cluster};
+use crate::common::{assert_no_reclaim, new_client, reclaim_at, separate, start_cluster};
 
 /// Longer than the default service lease, and than an election.
 const LEASE_IS_OVER: Duration = Duration::from_millis(3500);
@@ -53,8 +53,7 @@ async fn assert_serves_nothing(cluster: &Cluster, node: usize) {
 #[test(Samba, Ci)]
 async fn the_last_file_server_keeps_its_clients_when_the_others_shut_down() {
     let mut cluster = start_cluster().await;
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, session, share) = new_client(&cluster, 0).await;
     let mut opens = vec![open(&share, "before").await];
 
     // The node that shuts down is a follower, then the leader.
@@ -79,18 +78,14 @@ async fn the_last_file_server_keeps_its_clients_when_the_others_shut_down() {
     session.echo().await.unwrap();
 
     cluster.kill(0).unwrap();
-    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-    for open in &opens {
-        reclaim(&share, open).await.unwrap();
-    }
+    reclaim_at(&cluster, &client, 1, &opens).await;
 }
 
 /// The control of this module. Plain Samba needs no quorum, and nothing prevents a split brain.
 #[test(Samba, Long)]
 async fn plain_samba_serves_without_the_others_and_beside_them_when_they_return() {
     let mut cluster = Cluster::start(separate().unprotected()).await.unwrap();
-    let client = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, _session, share) = new_client(&cluster, 0).await;
     let before = open(&share, "before").await;
     cluster.kill(2).unwrap();
     shut_down(&mut cluster, 1).await;
@@ -133,8 +128,7 @@ async fn after_a_shutdown_of_all_nodes_the_others_wait_for_the_last_one() {
     let mut cluster = start_cluster().await;
     shut_down(&mut cluster, 2).await;
     shut_down(&mut cluster, 1).await;
-    let client = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, _session, share) = new_client(&cluster, 0).await;
     let open = open(&share, "file").await;
     cluster.kill(0).unwrap();
 
@@ -146,15 +140,13 @@ async fn after_a_shutdown_of_all_nodes_the_others_wait_for_the_last_one() {
     assert_serves_nothing(&cluster, 1).await;
 
     cluster.start_all().await.unwrap();
-    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-    reclaim(&share, &open).await.unwrap();
+    reclaim_at(&cluster, &client, 1, [&open]).await;
 }
 
 #[test(Samba, Ci)]
 async fn nodes_that_return_never_serve_beside_a_forced_node() {
     let mut cluster = Cluster::start(separate().with_wires().with_tls()).await.unwrap();
-    let client = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, _session, share) = new_client(&cluster, 0).await;
     let old = open(&share, "old").await;
     assert!(cluster.run(0, &FORCE).await.unwrap_err().to_string().contains("a quorum is reachable"));
 
@@ -202,10 +194,7 @@ async fn nodes_that_return_never_serve_beside_a_forced_node() {
     cluster.wait_for_protection(0).await.unwrap();
     session.echo().await.unwrap();
     cluster.kill(0).unwrap();
-    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-    for open in [&open, &second] {
-        reclaim(&share, open).await.unwrap();
-    }
+    reclaim_at(&cluster, &client, 1, [&open, &second]).await;
 }
 
 /// The administrator was wrong twice. The second forced node has lost its data, and is still recovering.

@@ -5,12 +5,11 @@ use std::fs;
 
 use harness::{
     cluster::{Cluster, node_id},
-    smb_client::{Client, CreateRequest},
-    workload::reclaim,
+    smb_client::CreateRequest,
 };
 use proto::pb::ops::v1::StatusResponse;
 
-use crate::common::separate;
+use crate::common::{new_client, reclaim_at, separate};
 
 fn warns_of(status: &StatusResponse, what: &str) -> bool {
     status.warnings.iter().any(|warning| warning.contains(what))
@@ -20,8 +19,7 @@ fn warns_of(status: &StatusResponse, what: &str) -> bool {
 #[test(Samba, Long)]
 async fn a_node_with_an_empty_directory_is_rebuilt_and_counts_for_the_majority() {
     let mut cluster = Cluster::start(separate().with_wires()).await.unwrap();
-    let client = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, _session, share) = new_client(&cluster, 0).await;
     let mut opens = Vec::new();
     for is_emptied in [false, true] {
         let open = async |name| {
@@ -53,8 +51,5 @@ async fn a_node_with_an_empty_directory_is_rebuilt_and_counts_for_the_majority()
     }
 
     cluster.kill(0).unwrap();
-    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-    for open in &opens {
-        reclaim(&share, open).await.unwrap();
-    }
+    reclaim_at(&cluster, &client, 1, &opens).await;
 }

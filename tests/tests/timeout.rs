@@ -10,7 +10,12 @@ use harness::{
 use node::cluster::config::TimingConfig;
 use tokio::time::timeout;
 
-use crate::{PROGRAM, common::separate, moved_addresses::on_machines, samba};
+use crate::{
+    PROGRAM,
+    common::{new_client, separate},
+    moved_addresses::on_machines,
+    samba,
+};
 
 /// The pause that the default timeout survives.
 const PAUSE: Duration = Duration::from_secs(2);
@@ -25,8 +30,7 @@ struct Holder {
 
 impl Holder {
     async fn at(cluster: &Cluster, node: usize) -> Self {
-        let client = Client::new(cluster.credentials());
-        let (session, share) = cluster.connect(&client, node).await.unwrap();
+        let (client, session, share) = new_client(cluster, node).await;
         let open = share.create(CreateRequest::durable_v2_with_lease(format!("of {node}"))).await.unwrap();
         assert!(open.is_durable());
         Self { client, _session: session, share, open }

@@ -19,7 +19,7 @@ use harness::{
 };
 
 use crate::{
-    common::{separate, single_smbd},
+    common::{connect_to_share, separate, single_smbd},
     data_safety::scene::{Mode, Scene},
     samba,
 };
@@ -199,10 +199,8 @@ async fn opens_survive_the_death_of_their_node_whatever_modules_their_share_has(
 
 /// Otherwise a client of the second node could change a file that a client of the first one caches.
 async fn assert_one_serving_node(cluster: &Cluster, share: &str) {
-    let enter = async |node: usize| {
-        let session = Client::new(cluster.credentials()).connect(cluster.smb_address(node)).await.unwrap();
-        session.tree_connect(&cluster.smbd(node).share_called(share)).await
-    };
+    let enter =
+        async |node: usize| connect_to_share(cluster, &Client::new(cluster.credentials()), node, share).await;
     let entered = enter(1).await.unwrap();
     let refusal = enter(0).await.unwrap_err();
     assert_eq!(refusal.status(), Some(NtStatus::SHARE_UNAVAILABLE), "{share}: {refusal}");

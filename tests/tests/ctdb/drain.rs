@@ -2,11 +2,11 @@
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
-    smb_client::{Client, CreateRequest},
+    smb_client::CreateRequest,
     workload::reclaim,
 };
 
-use crate::{PROGRAM, samba};
+use crate::{PROGRAM, common::new_client, samba};
 
 /// CTDB moves the addresses away from the drained node, and takes it into account again afterwards. The
 /// client reclaims its opens at another node, and at the first one when that is drained. `ctdb enable` is
@@ -14,8 +14,7 @@ use crate::{PROGRAM, samba};
 #[test(Samba, Ctdb, Ci)]
 async fn a_client_has_its_opens_back_when_its_node_is_drained() {
     let mut cluster = Cluster::start(ClusterOptions::with_ctdb(PROGRAM, samba())).await.unwrap();
-    let client = Client::new(cluster.credentials());
-    let (mut session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, mut session, share) = new_client(&cluster, 0).await;
     let mut opens = Vec::new();
     for request in
         [CreateRequest::durable_v2_with_lease("leased"), CreateRequest::durable_v2_with_batch("batch")]

@@ -16,7 +16,11 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::{PROGRAM, common::assert_no_reclaim, samba};
+use crate::{
+    PROGRAM,
+    common::{assert_no_reclaim, new_client},
+    samba,
+};
 
 async fn cluster() -> Cluster {
     let options = ClusterOptions::with_ctdb(PROGRAM, samba());
@@ -32,8 +36,7 @@ pub(crate) struct ConnectedClient {
 
 impl ConnectedClient {
     pub(crate) async fn connect(cluster: &Cluster, node: usize) -> Self {
-        let client = Client::new(cluster.credentials());
-        let (session, share) = cluster.connect(&client, node).await.unwrap();
+        let (client, session, share) = new_client(cluster, node).await;
         Self { client, session, share }
     }
 

@@ -6,7 +6,12 @@ use harness::{
     smb_client::{Client, CreateRequest, NtStatus, Opened, SmbError, Tree},
 };
 
-use crate::{PROGRAM, common::open_durable, ctdb::failover::alone, samba};
+use crate::{
+    PROGRAM,
+    common::{new_client, open_durable},
+    ctdb::failover::alone,
+    samba,
+};
 
 fn options() -> ClusterOptions {
     ClusterOptions::with_ctdb(PROGRAM, samba()).unprotected()
@@ -64,8 +69,7 @@ async fn a_ctdbd_that_is_cut_off_is_given_up_by_the_others_and_taken_back() {
 
     cluster.cut_off(victim);
     cluster.ctdb_recovered_without(victim).await.unwrap();
-    let client = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&client, witness).await.unwrap();
+    let (_, _session, share) = new_client(&cluster, witness).await;
     create_after_recovery(&share, alone("file")).await.unwrap();
 
     cluster.rejoin(victim);

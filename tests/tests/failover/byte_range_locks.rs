@@ -5,11 +5,11 @@ use std::{fs, ops::Range};
 
 use harness::{
     cluster::Cluster,
-    smb_client::{Client, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened},
+    smb_client::{CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened},
     workload::reclaim,
 };
 
-use crate::common::{separate, start_cluster};
+use crate::common::{new_client, separate, start_cluster};
 
 /// More than fit into the description of an open.
 const LOCKS: u64 = 1000;
@@ -37,8 +37,7 @@ fn log_len(cluster: &Cluster, node: usize) -> u64 {
 #[test(Samba, Long)]
 async fn thousands_of_locks_survive_the_death_of_their_node() {
     let mut cluster = start_cluster().await;
-    let client = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, _session, share) = new_client(&cluster, 0).await;
     let request = CreateRequest::new("database").with_lease(Lease::request(LeaseState::READ_WRITE_HANDLE));
     let open = share.create(request.clone().durable_v2()).await.unwrap();
     let mut lengths = vec![log_len(&cluster, 0)];
@@ -72,8 +71,7 @@ async fn an_open_with_too_many_locks_goes_on_and_is_not_durable_any_more() {
     let mut options = separate();
     options.limits.push(("locks_max", 20));
     let cluster = Cluster::start(options).await.unwrap();
-    let client = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (_, _session, share) = new_client(&cluster, 0).await;
     let many = share.create(CreateRequest::durable_v2_with_lease("many")).await.unwrap();
     let few = share.create(CreateRequest::durable_v2_with_lease("few")).await.unwrap();
     lock_many(&many, 0..30).await;

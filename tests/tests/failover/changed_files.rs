@@ -25,7 +25,7 @@ use rustix::fs::{XattrFlags, setxattr};
 use statedb::ClusterVersion;
 
 use crate::{
-    common::{assert_no_reclaim, separate, single_smbd, start_cluster},
+    common::{assert_no_reclaim, new_client, reclaim_at, separate, single_smbd, start_cluster},
     samba,
 };
 
@@ -162,8 +162,7 @@ async fn assert_no_contradiction(cluster: &Cluster, node: usize) {
 async fn an_open_survives_what_usually_happens_to_its_file() {
     let mut cluster = start_cluster().await;
     let directory = cluster.site().share_dir();
-    let client = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, _session, share) = new_client(&cluster, 0).await;
     let mut cases = usual_cases(&directory);
     cases.extend(linux_cases(&directory));
     let opens = open_all(&share, &cases).await;
@@ -209,8 +208,7 @@ async fn an_open_survives_what_usually_happens_to_its_file() {
 async fn an_open_survives_what_happens_to_its_file_during_a_drain() {
     let mut cluster = start_cluster().await;
     cluster.wait_for_version(ClusterVersion::NEWEST).await.unwrap();
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, session, share) = new_client(&cluster, 0).await;
     let cases = usual_cases(&cluster.site().share_dir());
     let opens = open_all(&share, &cases).await;
     cluster.drain(0).await.unwrap();
@@ -239,8 +237,7 @@ async fn an_open_survives_if_its_file_has_another_name_or_other_attributes_on_th
     let options = ClusterOptions { smbd: unusual_options(), ..separate() };
     let mut cluster = Cluster::start(options).await.unwrap();
     let cases = unusual_cases(&cluster.site().share_dir());
-    let client = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, _session, share) = new_client(&cluster, 0).await;
     let opens = open_all(&share, &cases).await;
     cluster.kill(0).unwrap();
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
@@ -342,13 +339,11 @@ async fn a_file_can_be_opened_after_a_refused_reclaim() {
     assert!(open.is_durable(), "something is left of the open that was refused: {open:?}");
 
     let directory = cluster.site().share_dir();
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, session, share) = new_client(&cluster, 0).await;
     let backed_up_file = share.create(CreateRequest::durable_v2_with_lease("backed up")).await.unwrap();
     cluster.smbd(0).lose_client(&session).await.unwrap();
     backed_up(&directory.join("backed up"));
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
-    reclaim(&share, &backed_up_file).await.unwrap();
+    let share = reclaim_at(&cluster, &client, 0, [&backed_up_file]).await;
 
     let replaced = share.create(CreateRequest::durable_v2_with_lease("replaced")).await.unwrap();
     cluster.kill(0).unwrap();
@@ -359,8 +354,7 @@ async fn a_file_can_be_opened_after_a_refused_reclaim() {
     fs::write(directory.join("replaced"), "").unwrap();
     fs::set_permissions(directory.join("replaced"), Permissions::from_mode(0o666)).unwrap();
     assert_no_reclaim(&share, &replaced).await;
-    let other = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&other, 1).await.unwrap();
+    let (_, _session, share) = new_client(&cluster, 1).await;
     let opened = share.create(CreateRequest::durable_v2_with_batch("replaced"));
     let open =
         tokio::time::timeout(5 * CREATE_TIMEOUT, opened).await.expect("the CREATE has to wait").unwrap();

@@ -20,7 +20,11 @@ use proto::pb::ops::v1::DrainNodeRequest;
 use serde_json::Value;
 use statedb::ClusterVersion;
 
-use crate::{common::start_cluster, failover::reclaim::fill_and_lose, moved_addresses::write_program};
+use crate::{
+    common::{connect_to_share, new_client, reclaim_at, start_cluster},
+    failover::reclaim::fill_and_lose,
+    moved_addresses::write_program,
+};
 
 /// Runs `holdfast nodes VERB NODE` on another node, and returns its output.
 fn nodes(cluster: &Cluster, on: usize, verb: &str, node: usize) -> Command {
@@ -160,8 +164,7 @@ async fn no_handle_is_lost_when_a_node_is_drained() {
 async fn a_drain_waits_for_handles_that_are_not_durable_and_ends_if_a_hook_fails() {
     let cluster = cluster().await;
     install_hook(&cluster, 0, "released");
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, session, share) = new_client(&cluster, 0).await;
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
     let draft = share.create(CreateRequest::new("draft")).await.unwrap();
     // Clients reopen a directory transparently, so it does not count.
@@ -189,8 +192,7 @@ async fn a_drain_waits_for_handles_that_are_not_durable_and_ends_if_a_hook_fails
     assert!(events.contains("node 1: hook record released has failed: exit status: 1"), "{events}");
 
     session.ended().await;
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
-    reclaim(&share, &open).await.unwrap();
+    let _share = reclaim_at(&cluster, &client, 0, [&open]).await;
     assert_eq!(hooks_of(&cluster, 0).last(), Some(&format!("takeover {SHARE}")), "the storage is not back");
 }
 
@@ -283,10 +285,7 @@ async fn a_client_does_not_wait_at_a_node_that_has_not_got_the_share() {
     let (_session, _share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     cluster.drain(0).await.unwrap();
     let (began, client) = (Instant::now(), Client::new(cluster.credentials()));
-    let enter = async |node| {
-        let session = client.connect(cluster.smb_address(node)).await.unwrap();
-        session.tree_connect(&cluster.share(node)).await
-    };
+    let enter = |node| connect_to_share(&cluster, &client, node, SHARE);
     let entered = tokio::join!(enter(1), enter(2));
     let ((Ok(_), Err(refusal)) | (Err(refusal), Ok(_))) = entered else { panic!("{entered:?}") };
     assert_eq!(refusal.status(), Some(NtStatus::SHARE_UNAVAILABLE), "{refusal}");
@@ -298,8 +297,7 @@ async fn a_client_does_not_wait_at_a_node_that_has_not_got_the_share() {
 #[test(Samba, Long)]
 async fn a_node_that_gets_a_handle_back_knows_what_has_changed_elsewhere() {
     let cluster = cluster().await;
-    let client = Client::new(cluster.credentials());
-    let (mut session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, mut session, share) = new_client(&cluster, 0).await;
     let mut open = share.create(CreateRequest::durable_v2_with_batch("file")).await.unwrap();
     open.lock(&[LockElement::exclusive(10, 5)]).await.unwrap();
     for (from, to, change) in

@@ -13,7 +13,7 @@ use nix::{
 };
 use tokio::time;
 
-use crate::common::separate;
+use crate::common::{new_client, separate};
 
 /// The share whose storage hangs.
 const SHARE_THAT_HANGS: &str = "hanging";
@@ -62,8 +62,7 @@ async fn a_client_whose_storage_hangs_for_longer_than_the_lease_is_served_when_i
 #[test(Samba, Long)]
 async fn a_main_process_that_pauses_for_longer_than_the_lease_costs_no_connection_unless_it_hangs() {
     let cluster = cluster().await;
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (_, session, share) = new_client(&cluster, 0).await;
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
     let main = Pid::from_raw(cluster.smbd(0).pid().unwrap());
 
@@ -83,8 +82,7 @@ async fn a_main_process_that_pauses_for_longer_than_the_lease_costs_no_connectio
 async fn a_dead_service_with_a_process_that_hangs_is_declared_down() {
     let mut cluster = cluster().await;
     let mut storage = storage(&cluster);
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, session, share) = new_client(&cluster, 0).await;
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
     let hanging = session.tree_connect(&cluster.smbd(0).share_called(SHARE_THAT_HANGS)).await.unwrap();
     let stuck = cluster.smbd(0).child_of(session.client_address()).unwrap();

@@ -15,7 +15,7 @@ use harness::{
     workload::reclaim,
 };
 
-use crate::common::{assert_no_reclaim, open_durable, separate};
+use crate::common::{assert_no_reclaim, connect_when_known, open_durable, separate};
 
 /// Shares that contain `files/x/data`, and the path from their root to its files.
 const WAYS: [(&str, &str); 5] =
@@ -57,11 +57,7 @@ async fn cluster() -> Cluster {
 
 /// Connects to a share, as soon as `smbd` knows it.
 async fn enter(cluster: &Cluster, session: &Session, node: usize, share: &str) -> Result<Tree, SmbError> {
-    let is_known = |answer: &Result<_, SmbError>| {
-        answer.as_ref().err().is_none_or(|err| err.status() != Some(NtStatus::BAD_NETWORK_NAME))
-    };
-    let path = cluster.smbd(node).share_called(share);
-    wait::until!(wait::is(session.tree_connect(&path).await, is_known), "smbd to know {share}")
+    connect_when_known(session, cluster.smbd(node), share).await
 }
 
 /// Immediately after the death, other clients change the files through other shares and disconnect. The first

@@ -11,13 +11,17 @@ use std::{
 use harness::{
     cluster::{Cluster, ClusterOptions},
     samba::{SambaSite, SambaTools, Smbd, SmbdOptions},
-    smb_client::{AccessMask, Client, CreateDisposition, CreateRequest, NtStatus, Opened, Session, Tree},
+    smb_client::{AccessMask, Client, CreateDisposition, CreateRequest, Opened, Session, Tree},
     storage::Mounted,
     workload::reclaim,
 };
 use nix::unistd::User;
 
-use crate::{PROGRAM, common::single_smbd, samba};
+use crate::{
+    PROGRAM,
+    common::{connect_when_known, new_client, single_smbd},
+    samba,
+};
 
 /// A client connects to all of them on one connection.
 const SHARES: [&str; 8] = ["homes", "user", "machine", "linked", "direct", "included", "personal", "data"];
@@ -95,11 +99,7 @@ fn shares() -> Vec<&'static str> {
 
 /// Connects to a share, as soon as `smbd` knows it.
 async fn enter(session: &Session, smbd: &Smbd, share: &str) -> Tree {
-    let is_known = |answer: &Result<_, harness::smb_client::SmbError>| {
-        answer.as_ref().err().is_none_or(|err| err.status() != Some(NtStatus::BAD_NETWORK_NAME))
-    };
-    let path = smbd.share_called(share);
-    wait::until!(wait::is(session.tree_connect(&path).await, is_known), "smbd to know {share}").expect(share)
+    connect_when_known(session, smbd, share).await.expect(share)
 }
 
 /// Opens a file in each share, all on one connection.
@@ -222,8 +222,7 @@ async fn a_share_without_durable_handles_is_served_and_reported() {
     cluster.kill_sidecar(0).unwrap();
     cluster.start_sidecar(0).unwrap();
 
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, session, share) = new_client(&cluster, 0).await;
     let wrong = enter(&session, cluster.smbd(0), "wrong").await;
     assert!(!wrong.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap().is_durable());
     enter(&session, cluster.smbd(0), "removed").await;

@@ -5,7 +5,6 @@ use std::time::Duration;
 use harness::{
     cluster::{Cluster, node_id},
     smb_client::{Client, CreateRequest},
-    workload::reclaim,
 };
 use nix::{
     sys::signal::{Signal, kill},
@@ -14,7 +13,7 @@ use nix::{
 use proto::pb::ops::v1::{Failover, FailoverStep, FailoverStepKind, StatusResponse};
 
 use crate::{
-    common::{assert_no_reclaim, open_durable, separate, start_cluster},
+    common::{assert_no_reclaim, new_client, open_durable, reclaim_at, separate, start_cluster},
     moved_addresses::write_program,
 };
 
@@ -31,8 +30,7 @@ async fn the_panic_or_the_end_of_a_task_ends_the_sidecar_and_another_node_takes_
         (Signal::SIGUSR2, "task planted ended unexpectedly"),
     ] {
         let mut cluster = start_cluster().await;
-        let client = Client::new(cluster.credentials());
-        let (session, share) = cluster.connect(&client, 0).await.unwrap();
+        let (client, session, share) = new_client(&cluster, 0).await;
         let open = open_durable(&share, "file").await;
         // The control.
         cluster.wait_for_protection(0).await.unwrap();
@@ -42,8 +40,7 @@ async fn the_panic_or_the_end_of_a_task_ends_the_sidecar_and_another_node_takes_
         tokio::time::timeout(wait::LIMIT, session.ended()).await.expect("smbd is fenced");
         wait::until!(!cluster.sidecar_is_running(0), "the end of the sidecar");
         assert!(cluster.sidecar_log(0).contains(message), "{}", cluster.sidecar_log(0));
-        let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-        reclaim(&share, &open).await.unwrap();
+        let _share = reclaim_at(&cluster, &client, 1, [&open]).await;
         assert!(!cluster.status(1).await.unwrap().is_protected);
     }
 }
@@ -53,15 +50,13 @@ async fn the_owner_may_die_while_it_follows() {
     let mut cluster = start_cluster().await;
     let leader = cluster.leader().await.unwrap();
     let owner = another(&cluster, &[leader]);
-    let client = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&client, owner).await.unwrap();
+    let (client, _session, share) = new_client(&cluster, owner).await;
     let open = open_durable(&share, "file").await;
 
     cluster.kill(owner).unwrap();
 
     let survivor = another(&cluster, &[leader, owner]);
-    let (_session, share) = cluster.connect(&client, survivor).await.unwrap();
-    reclaim(&share, &open).await.unwrap();
+    let _share = reclaim_at(&cluster, &client, survivor, [&open]).await;
 
     // The other survivor also knows what happened in the databases of this one.
     let is_by_survivor = |step: &FailoverStep| step.node_id == Some(node_id(survivor));
@@ -86,8 +81,7 @@ async fn the_owner_goes_on_when_the_leader_dies() {
     let mut cluster = Cluster::start(separate().with_tls()).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     let owner = another(&cluster, &[leader]);
-    let client = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&client, owner).await.unwrap();
+    let (client, _session, share) = new_client(&cluster, owner).await;
     let before = open_durable(&share, "before").await;
 
     cluster.kill(leader).unwrap();
@@ -97,9 +91,7 @@ async fn the_owner_goes_on_when_the_leader_dies() {
     cluster.start_node(leader).await.unwrap();
     cluster.lead(owner).await.unwrap();
     cluster.kill(owner).unwrap();
-    let (_session, share) = cluster.connect(&client, leader).await.unwrap();
-    reclaim(&share, &before).await.unwrap();
-    reclaim(&share, &after).await.unwrap();
+    reclaim_at(&cluster, &client, leader, [&before, &after]).await;
 }
 
 /// A process dies while its sidecar is down, and another client writes to the file before the new sidecar has
@@ -136,14 +128,12 @@ async fn a_cache_that_has_gone_stale_while_the_sidecar_was_away_is_not_given_bac
 #[test(Samba, Ci)]
 async fn a_paused_node_wakes_up_fenced() {
     let mut cluster = start_cluster().await;
-    let client = Client::new(cluster.credentials());
-    let (stale_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, stale_session, share) = new_client(&cluster, 0).await;
     let stale = open_durable(&share, "file").await;
     stale.write(0, b"before").await.unwrap();
 
     cluster.pause(0);
-    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-    reclaim(&share, &stale).await.unwrap();
+    let _share = reclaim_at(&cluster, &client, 1, [&stale]).await;
     cluster.resume(0);
 
     stale.write(0, b"never!").await.unwrap_err();

@@ -21,7 +21,7 @@ use harness::{
 use proto::pb::ops::v1::{Failover, FailoversRequest};
 use statedb::{DurableFileId, OpenState};
 
-use crate::common::{assert_no_reclaim, separate, start_cluster};
+use crate::common::{assert_no_reclaim, new_client, reclaim_at, separate, start_cluster};
 
 /// No client that may open a file has to wait until an orphan expires. This is much less than the 35 s after
 /// which an unacknowledged break ends, and the 300 s of the opens here.
@@ -65,8 +65,7 @@ async fn an_open_has_its_whole_time_after_each_lost_connection() {
     const TIMEOUT: Duration = Duration::from_secs(12);
 
     let cluster = start_cluster().await;
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, session, share) = new_client(&cluster, 0).await;
     let open = open_for(&share, "file", TIMEOUT).await;
     session.drop_connection().await;
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
@@ -74,8 +73,7 @@ async fn an_open_has_its_whole_time_after_each_lost_connection() {
     wait::let_pass("half of the timeout", TIMEOUT / 2).await;
     session.drop_connection().await;
     wait::let_pass("the rest of the first timeout", TIMEOUT / 2 + 2 * TOLERANCE).await;
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
-    reclaim(&share, &open).await.unwrap();
+    reclaim_at(&cluster, &client, 0, [&open]).await;
 }
 
 /// A client purges every open that conflicts with its own, and gets the file at once. The purged opens stay
@@ -83,8 +81,7 @@ async fn an_open_has_its_whole_time_after_each_lost_connection() {
 #[test(Samba, Long)]
 async fn another_client_has_the_file_at_once_and_the_owner_is_refused() {
     let mut cluster = start_cluster().await;
-    let owner = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
+    let (owner, _session, share) = new_client(&cluster, 0).await;
     let lease = |path, state, share_access| CreateRequest {
         share_access,
         ..CreateRequest::new(path).with_lease(Lease::request(state)).durable_v2()
@@ -141,8 +138,7 @@ async fn another_client_has_the_file_at_once_and_the_owner_is_refused() {
 async fn an_orphan_expires_at_its_deadline() {
     const TIMEOUT: Duration = Duration::from_secs(5);
     let mut cluster = start_cluster().await;
-    let owner = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
+    let (owner, _session, share) = new_client(&cluster, 0).await;
     let in_time = open_for(&share, "in time", TIMEOUT).await;
     let too_late = open_for(&share, "too late", TIMEOUT).await;
 
@@ -171,8 +167,7 @@ async fn time_without_service_does_not_count_against_an_open_and_is_reported_in_
     let mut cluster = start_cluster().await;
     let leader = cluster.leader().await.unwrap();
     let [owner, survivor] = [1, 2].map(|next| (leader + next) % 3);
-    let client = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&client, owner).await.unwrap();
+    let (client, _session, share) = new_client(&cluster, owner).await;
     let open = open_for(&share, "file", TIMEOUT).await;
     cluster.kill_smbd(owner).unwrap();
     disconnected(&cluster, survivor, &open).await;
@@ -192,8 +187,7 @@ async fn time_without_service_does_not_count_against_an_open_and_is_reported_in_
 
     wait::let_pass("an outage of all SMB services", OUTAGE).await;
     cluster.start_smbd(survivor).await.unwrap();
-    let (_session, share) = cluster.connect(&client, survivor).await.unwrap();
-    reclaim(&share, &open).await.unwrap();
+    reclaim_at(&cluster, &client, survivor, [&open]).await;
 }
 
 /// If a record is locked for longer than the sidecar waits, it is removed soon after it is unlocked, without
@@ -202,8 +196,7 @@ async fn time_without_service_does_not_count_against_an_open_and_is_reported_in_
 async fn an_expired_orphan_with_a_locked_record_is_removed_after_the_unlock() {
     const COMPLAINT: &str = "cannot remove the records of an orphan yet";
     let mut cluster = start_cluster().await;
-    let owner = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
+    let (_, _session, share) = new_client(&cluster, 0).await;
     open_for(&share, "file", Duration::from_secs(4)).await;
     cluster.kill(0).unwrap();
     cluster.wait_for_log(1, "placed an orphan").await.unwrap();
@@ -222,11 +215,9 @@ async fn an_expired_orphan_with_a_locked_record_is_removed_after_the_unlock() {
 async fn an_orphan_expires_at_its_deadline_after_a_restart_of_the_sidecar() {
     const TIMEOUT: Duration = Duration::from_secs(9);
     let mut cluster = Cluster::start(separate().with_time_for_sidecars()).await.unwrap();
-    let owner = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&owner, 0).await.unwrap();
+    let (owner, session, share) = new_client(&cluster, 0).await;
     let kept_by_smbd = open_for(&share, "kept by smbd", TIMEOUT).await;
-    let other = Client::new(cluster.credentials());
-    let (_other_session, other_share) = cluster.connect(&other, 0).await.unwrap();
+    let (_, _other_session, other_share) = new_client(&cluster, 0).await;
     session.drop_connection().await;
     let lost_at = disconnected(&cluster, 1, &kept_by_smbd).await;
 
@@ -256,8 +247,7 @@ async fn files_left_after_loss(
     survivor: usize,
     loss: Loss,
 ) -> Vec<String> {
-    let owner = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&owner, node).await.unwrap();
+    let (owner, session, share) = new_client(cluster, node).await;
     let name = |name: &str| format!("{name} after {loss:?}");
     let marked = share.create(CreateRequest::durable_v2_with_lease(name("marked"))).await.unwrap();
     let delete_on_close = CreateRequest {
@@ -314,8 +304,7 @@ async fn a_crash_deletes_the_same_files_as_a_clean_loss() {
 #[test(Samba, Long)]
 async fn a_file_that_has_replaced_one_to_be_deleted_stays() {
     let mut cluster = start_cluster().await;
-    let owner = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
+    let (owner, _session, share) = new_client(&cluster, 0).await;
     let marked = share.create(CreateRequest::durable_v2_with_lease("marked")).await.unwrap();
     marked.set_delete_pending(true).await.unwrap();
     let marked_too = share.create(CreateRequest::durable_v2_with_lease("marked too")).await.unwrap();
@@ -364,8 +353,7 @@ const REFUSED_BY_THEN: Duration = Duration::from_secs(14);
 #[test(Samba, Long)]
 async fn an_orphan_that_cannot_be_placed_does_not_block_its_share() {
     let mut cluster = start_cluster().await;
-    let owner = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
+    let (owner, _session, share) = new_client(&cluster, 0).await;
     let lost = share.create(CreateRequest::durable_v2_with_lease("lost")).await.unwrap();
     let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();
     // Now the surviving node has created its databases.
@@ -409,8 +397,7 @@ async fn orphans_whose_files_are_missing_do_not_block_their_shares() {
     }
     let mounts = (Storage::mount(&inside).unwrap(), Mounted::over(prepared));
     let _stays = Storage::mount(&stays).unwrap();
-    let owner = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&owner, 0).await.unwrap();
+    let (owner, session, share) = new_client(&cluster, 0).await;
     let prepared = session.tree_connect(&cluster.smbd(0).share_called("prepared")).await.unwrap();
     let mut lost = Vec::new();
     for (tree, path) in [(&share, "deleted"), (&share, r"inside\file"), (&prepared, "file")] {
@@ -443,8 +430,7 @@ async fn a_full_lock_directory_does_not_block_a_share() {
     cluster.smbd_mut(1).stop().await.unwrap();
     let _small = Storage::mount_small(&cluster.smbd(1).lock_dir(), 4).unwrap();
     cluster.start_smbd(1).await.unwrap();
-    let owner = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
+    let (owner, _session, share) = new_client(&cluster, 0).await;
     let mut opens = Vec::new();
     for number in 0..OPENS {
         opens.push(share.create(CreateRequest::durable_v2_with_lease(format!("{number}"))).await.unwrap());
@@ -483,6 +469,5 @@ async fn a_restarted_sidecar_leaves_orphans_where_they_are() {
     reclaim(&share, &writes).await.unwrap();
     cluster.kill_sidecar(1).unwrap();
     cluster.start_sidecar(1).unwrap();
-    let (_session, share) = cluster.connect(&reader, 1).await.unwrap();
-    reclaim(&share, &reads).await.unwrap();
+    reclaim_at(&cluster, &reader, 1, [&reads]).await;
 }

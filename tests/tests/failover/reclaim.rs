@@ -14,14 +14,14 @@ use harness::{
     proxy::{InjectFault, Mode, Proxy},
     smb_client::{AccessMask, Client, CreateRequest, Credentials, LeaseState, NtStatus},
     smbtorture::{self, Verdict},
-    workload::{ClientWithOpens, reclaim},
+    workload::ClientWithOpens,
 };
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
 
-use crate::common::{assert_no_reclaim, separate, start_cluster};
+use crate::common::{assert_no_reclaim, new_client, reclaim_at, separate, start_cluster};
 
 /// Tests of `smbtorture` in which durable opens of several clients conflict, and which pass on a single
 /// Samba.
@@ -136,8 +136,7 @@ async fn every_acknowledged_open_survives_the_kill_of_its_node() {
 #[test(Samba, Ci)]
 async fn a_client_that_reconnects_before_its_old_process_ends_reclaims_its_opens() {
     let cluster = start_cluster().await;
-    let owner = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&owner, 0).await.unwrap();
+    let (owner, session, share) = new_client(&cluster, 0).await;
     let leased = share.create(CreateRequest::durable_v2_with_lease("leased")).await.unwrap();
     let batch = share.create(CreateRequest::durable_v2_with_batch("batch")).await.unwrap();
     let old_process = Pid::from_raw(cluster.smbd(0).child_of(session.client_address()).unwrap());
@@ -167,8 +166,7 @@ async fn an_open_survives_the_loss_of_its_connection_while_a_new_leader_is_elect
     let mut cluster = start_cluster().await;
     let leader = cluster.leader().await.unwrap();
     let node = (leader + 1) % cluster.len();
-    let owner = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&owner, node).await.unwrap();
+    let (owner, session, share) = new_client(&cluster, node).await;
     let mut opens = Vec::new();
     for number in 0..4 {
         let request = match number % 2 {
@@ -199,8 +197,7 @@ async fn an_open_survives_the_loss_of_its_connection_while_a_new_leader_is_elect
 #[test(Samba, Long)]
 async fn a_reclaim_of_a_connected_open_is_harmless_during_a_restart_of_the_sidecar() {
     let mut cluster = Cluster::start(separate().with_time_for_sidecars()).await.unwrap();
-    let owner = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
+    let (owner, _session, share) = new_client(&cluster, 0).await;
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
     let (_second_session, second_share) = cluster.connect(&owner, 0).await.unwrap();
 
@@ -248,8 +245,7 @@ async fn an_open_that_reaches_only_attributes_takes_no_handle_from_others() {
     cluster.kill(0).unwrap();
     let (_other_session, other_share) = cluster.connect(&other, 1).await.unwrap();
     other_share.create(stat()).await.unwrap().close().await.unwrap();
-    let (_session, share) = cluster.connect(&owner, 1).await.unwrap();
-    reclaim(&share, &open).await.unwrap();
+    let _share = reclaim_at(&cluster, &owner, 1, [&open]).await;
     let status = cluster.status(1).await.unwrap();
     assert_eq!((status.contradictions, status.conflicts_refused), (0, 0), "{status:?}");
 }

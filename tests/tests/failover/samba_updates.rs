@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 use crate::{
     PROGRAM,
-    common::{open_durable, separate},
+    common::{new_client, open_durable, separate},
     samba,
 };
 
@@ -129,8 +129,7 @@ async fn a_patched_samba_is_named_and_the_orphans_are_closed_before_it_serves() 
     let found = checked(&cluster, &tools);
     assert!(found.contains(difference), "{found}");
 
-    let client = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, _session, share) = new_client(&cluster, 0).await;
     let orphan = open_durable(&share, "file").await;
     cluster.kill_smbd(0).unwrap();
     let (other, _share) = cluster.connect(&Client::new(cluster.credentials()), 1).await.unwrap();

@@ -16,7 +16,11 @@ use harness::{
 };
 use samba::{LocalDatabases, Location, OpenImage, Orphan, tdb::Tdb};
 
-use crate::{PROGRAM, common::single_smbd, samba};
+use crate::{
+    PROGRAM,
+    common::{new_client, single_smbd},
+    samba,
+};
 
 /// Time limit for the lock of a record.
 const LOCKED_AT_MOST: Duration = Duration::from_secs(5);
@@ -156,8 +160,7 @@ async fn opens_of_each_version_have_ids_of_their_own_node_and_survive_its_death(
     let tools = samba();
     let version = tools.version();
     let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools)).await.unwrap();
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, session, share) = new_client(&cluster, 0).await;
     let mut opens = Vec::new();
     for file in 0..OPENS {
         let request = CreateRequest::durable_v2_with_lease(format!("file{file}"));

@@ -2,16 +2,13 @@
 
 use std::{fs, time::Duration, time::Instant};
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    smb_client::Client,
-};
+use harness::cluster::{Cluster, ClusterOptions};
 use node::cluster::config::TimingConfig;
 use proto::pb::ops::v1::{ChangeSettingsRequest, Setting, SettingsRequest, SettingsResponse, StatusResponse};
 
 use crate::{
     PROGRAM,
-    common::{open_durable, separate},
+    common::{new_client, open_durable, separate},
 };
 
 /// The default timeout, and a longer one.
@@ -70,8 +67,7 @@ fn assert_handle_names_its_client(cluster: &Cluster, node: usize) {
 #[test(Samba, Long)]
 async fn times_become_shorter_and_longer_and_no_node_loses_its_lease() {
     let mut cluster = cluster().await;
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, session, share) = new_client(&cluster, 0).await;
     let held = open_durable(&share, "file").await;
     cluster.wait_until("the open", 1, |status| status.opens == 1).await.unwrap();
     assert_handle_names_its_client(&cluster, 1);
@@ -116,8 +112,7 @@ async fn nodes_with_different_files_give_no_open_two_owners() {
         cluster.start_sidecar(node).unwrap();
         cluster.start_all().await.unwrap();
     }
-    let client = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&client, 2).await.unwrap();
+    let (client, _session, share) = new_client(&cluster, 2).await;
     let held = open_durable(&share, "file").await;
     let reconnect = held.reconnect_request();
 

@@ -14,7 +14,7 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::common::{assert_no_reclaim, separate, start_cluster};
+use crate::common::{assert_no_reclaim, new_client, separate, start_cluster};
 
 /// Another share.
 const SECOND_SHARE: &str = "second";
@@ -33,8 +33,7 @@ struct Cached {
 impl Cached {
     async fn start() -> Self {
         let cluster = start_cluster().await;
-        let owner = Client::new(cluster.credentials());
-        let (session, share) = cluster.connect(&owner, 0).await.unwrap();
+        let (owner, session, share) = new_client(&cluster, 0).await;
         let (_, others) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
         let read = || Lease::request(LeaseState::READ_HANDLE);
         let cached = |path: &str| CreateRequest::new(path).with_lease(read()).durable_v2();
@@ -204,8 +203,7 @@ async fn a_restarted_sidecar_knows_through_which_of_two_shares_a_file_is_opened(
 #[test(Samba, Long)]
 async fn a_restarted_sidecar_knows_the_clients_of_a_share() {
     let mut cluster = cluster_with_two_shares(false).await;
-    let silent = Client::new(cluster.credentials());
-    let (silent, _stays) = cluster.connect(&silent, 0).await.unwrap();
+    let (_, silent, _stays) = new_client(&cluster, 0).await;
     let leaving = Client::new(cluster.credentials()).connect(cluster.smb_address(0)).await.unwrap();
     leaving.tree_connect(&second_share(&cluster, 0)).await.unwrap();
 

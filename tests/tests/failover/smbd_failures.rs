@@ -22,7 +22,7 @@ use statedb::Open;
 
 use crate::{
     PROGRAM,
-    common::{assert_no_reclaim, open_durable, separate, single_smbd, start_cluster},
+    common::{assert_no_reclaim, new_client, open_durable, reclaim_at, separate, single_smbd, start_cluster},
     samba,
 };
 
@@ -84,8 +84,7 @@ async fn a_process_that_dies_while_it_disconnects_opens_loses_none() {
     let disks = Disks::awaited(Duration::from_millis(30));
     let options = ClusterOptions { disks, ..separate() };
     let cluster = Cluster::start(options).await.unwrap();
-    let client = Client::new(cluster.credentials());
-    let (mut session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, mut session, share) = new_client(&cluster, 0).await;
     let mut opens = Vec::new();
     for number in 0..8 {
         let request = CreateRequest::durable_v2_with_batch(format!("file{number}"));
@@ -147,8 +146,7 @@ async fn without_holdfast_the_opens_of_a_process_that_dies_alone_are_lost() {
 #[test(Samba, Long)]
 async fn the_clients_of_an_smbd_that_is_restarted_have_their_opens_back() {
     let mut cluster = start_cluster().await;
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, session, share) = new_client(&cluster, 0).await;
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
     open.lock(&[LockElement::exclusive(10, 5)]).await.unwrap();
 
@@ -178,8 +176,7 @@ async fn a_child_that_hangs_does_not_keep_up_a_service_whose_main_process_has_di
     let preexec = format!("/bin/sh {}", script.path().display());
     options.smbd.share_options = vec![("root preexec".to_owned(), preexec)];
     let mut cluster = Cluster::start(options).await.unwrap();
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, session, share) = new_client(&cluster, 0).await;
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
     let stuck = Client::new(cluster.credentials()).connect(cluster.smb_address(0)).await.unwrap();
     let hanging = process_of(cluster.smbd(0), &stuck);
@@ -208,8 +205,7 @@ async fn nothing_is_served_longer_after_the_end_of_the_sidecar_than_its_lease() 
     // The lease ends at most this long after the sidecar.
     let self_fence_after = Duration::from_millis(TimingConfig::default().self_fence_after_ms);
     let mut cluster = start_cluster().await;
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, session, share) = new_client(&cluster, 0).await;
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
     let (begun, writer) = (Instant::now(), open.clone());
     let (served, last_asked_at) = tokio::sync::watch::channel(begun);
@@ -242,8 +238,7 @@ async fn nothing_is_served_longer_after_the_end_of_the_sidecar_than_its_lease() 
 #[test(Samba, Long)]
 async fn the_logs_of_smbd_may_be_rotated_and_its_configuration_be_read_again() {
     let mut cluster = start_cluster().await;
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, session, share) = new_client(&cluster, 0).await;
     let before = share.create(CreateRequest::durable_v2_with_lease("before")).await.unwrap();
     let log = cluster.smbd(0).config_file().with_file_name("log");
 
@@ -256,10 +251,7 @@ async fn the_logs_of_smbd_may_be_rotated_and_its_configuration_be_read_again() {
     before.write(0, b"still mine").await.unwrap();
     let after = open_durable(&share, "after").await;
     cluster.kill(0).unwrap();
-    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-    for open in [&before, &after] {
-        reclaim(&share, open).await.unwrap();
-    }
+    reclaim_at(&cluster, &client, 1, [&before, &after]).await;
 }
 
 /// One process serves a protected share and an unprotected one. Operations in the unprotected share do not
@@ -274,8 +266,7 @@ async fn an_unprotected_share_is_left_alone_beside_a_protected_one() {
     // The sidecar is paused for some seconds below, which must not fence any node.
     options.timing = TimingConfig::following(22_000);
     let mut cluster = Cluster::start(options).await.unwrap();
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, session, share) = new_client(&cluster, 0).await;
     let scratch = session.tree_connect(&cluster.smbd(0).share_called(SCRATCH)).await.unwrap();
 
     // The process would report the state of a file that the durable open has created, a second later.

@@ -11,7 +11,11 @@ use harness::{
 };
 use tokio::time::timeout;
 
-use crate::{PROGRAM, common::single_smbd, samba};
+use crate::{
+    PROGRAM,
+    common::{new_client, single_smbd},
+    samba,
+};
 
 /// Ends `smbd` at a tree connect. Samba defines and calls this function within one library.
 const EXIT_AT_TREE_CONNECT: &str = "#include <unistd.h>\nvoid make_connection_smb2(void) { _exit(1); }\n";
@@ -33,8 +37,7 @@ async fn open_survives_its_node_although_calls_within_a_library_cannot_be_interp
 
     let options = ClusterOptions { smbd, ..ClusterOptions::with_samba(PROGRAM, symbolic) };
     let mut cluster = Cluster::start(options).await.unwrap();
-    let client = Client::new(cluster.credentials());
-    let (_, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, _, share) = new_client(&cluster, 0).await;
     let request = CreateRequest::durable_v2_with_lease("file");
     let planned = PlannedOpen { request, lock: true, write: Some(b"data".to_vec()) };
     let granted = planned.open(&share).await.unwrap();

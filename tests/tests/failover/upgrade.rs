@@ -10,11 +10,11 @@ use std::{
 
 use harness::{
     cluster::{Cluster, Release, node_id},
-    smb_client::{Client, CreateRequest, SmbError, Tree},
+    smb_client::{CreateRequest, SmbError, Tree},
 };
 use proto::pb::ops::v1::StatusResponse;
 
-use crate::common::separate;
+use crate::common::{new_client, separate};
 
 /// After this time without a majority, a client that always works has a request that waits.
 const REQUEST_WAITS_AFTER: Duration = Duration::from_millis(100);
@@ -38,8 +38,7 @@ async fn clients_notice_nothing_while_the_nodes_are_upgraded() {
     let mut cluster = Cluster::start(separate().with_time_for_sidecars()).await.unwrap();
     let [old, new] = [Release::Current, Release::Next].map(|release| release.newest_version().unwrap());
     cluster.wait_for_version(old).await.unwrap();
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, session, share) = new_client(&cluster, 0).await;
     let held = share.create(CreateRequest::durable_v2_with_lease("held")).await.unwrap();
     let stop = Arc::new(AtomicBool::new(false));
     let working = tokio::spawn(work(share, Arc::clone(&stop)));

@@ -4,12 +4,14 @@ use std::{fs, os::unix::fs::PermissionsExt};
 
 use harness::{
     cluster::{Cluster, Release},
-    smb_client::{Client, CreateRequest},
-    workload::reclaim,
+    smb_client::CreateRequest,
 };
 
 use super::{options, until_green};
-use crate::PROGRAM;
+use crate::{
+    PROGRAM,
+    common::{new_client, reclaim_at},
+};
 
 async fn until_fenced(cluster: &mut Cluster) {
     wait::until!(cluster.smbd_mut(0).has_ended(), "the end of smbd");
@@ -28,14 +30,12 @@ async fn the_fence_is_in_time_although_the_boot_clock_of_the_sidecar_is_an_hour_
         cluster.install(0, Release::Build(program)).await.unwrap();
         cluster.start_smbd(0).await.unwrap();
         until_green(&mut cluster, 0).await;
-        let client = Client::new(cluster.credentials());
-        let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+        let (client, _session, share) = new_client(&cluster, 0).await;
         let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
         open.write(0, b"the first owner").await.unwrap();
 
         cluster.pause_sidecar(0);
-        let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-        reclaim(&share, &open).await.unwrap();
+        let _share = reclaim_at(&cluster, &client, 1, [&open]).await;
         // A WRITE would wait for the sidecar.
         open.read(0, 1).await.expect_err("two nodes serve the handle");
         until_fenced(&mut cluster).await;

@@ -11,7 +11,7 @@ use harness::{
 use serde_json::Value;
 
 use super::{options, readiness, until_green, until_red};
-use crate::{PROGRAM, samba};
+use crate::{PROGRAM, common::connect_to_share, samba};
 
 /// The output of `holdfast doctor` on a node, and whether it has succeeded.
 fn doctor(cluster: &Cluster, node: usize) -> (String, bool) {
@@ -137,10 +137,8 @@ async fn another_device_number_is_found_although_the_storage_is_mounted_on_one_n
 
     let mounted = Mounted::twice(&directory, &point).unwrap();
     let client = Client::new(cluster.credentials());
-    let enter = async |cluster: &Cluster, node| {
-        let session = client.connect(cluster.smb_address(node)).await.unwrap();
-        session.tree_connect(&cluster.smbd(node).share_called("data")).await.unwrap()
-    };
+    let enter =
+        async |cluster: &Cluster, node| connect_to_share(cluster, &client, node, "data").await.unwrap();
     let open = enter(&cluster, 0).await.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
     let remembered = cluster.config_file(0).with_file_name("data/shares.json");
     let has_seen_it = |_: &_| {

@@ -9,13 +9,13 @@ use harness::{
 };
 
 use super::{options, readiness, until_red};
+use crate::common::new_client;
 
 #[test(Samba, Long)]
 async fn a_standby_without_its_smb_conf_votes_and_takes_over_when_the_file_appears() {
     for options in options().plain_and_protected() {
         let mut cluster = Cluster::start(options).await.unwrap();
-        let client = Client::new(cluster.credentials());
-        let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+        let (client, _session, share) = new_client(&cluster, 0).await;
         let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
         let smb_conf = cluster.smbd(1).config_file();
         let elsewhere = smb_conf.with_extension("elsewhere");

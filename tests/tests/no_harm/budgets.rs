@@ -13,7 +13,7 @@ use harness::{
 };
 use tokio::time::Instant;
 
-use crate::common::{assert_no_reclaim, open_durable, separate};
+use crate::common::{assert_no_reclaim, open_durable, reclaim_at, separate};
 
 const MIB: u64 = 1024 * 1024;
 
@@ -176,8 +176,7 @@ async fn fail_over_within_the_guide(cluster: &mut Cluster, client: &Client, kept
     let on_serving_node = peak_memory(cluster, 0);
 
     cluster.kill(0).unwrap();
-    let (_session, share) = cluster.connect(client, 1).await.unwrap();
-    reclaim(&share, kept).await.unwrap();
+    let _share = reclaim_at(cluster, client, 1, [kept]).await;
     // A change of the settings causes a checkpoint.
     cluster.run(1, &["settings", "set", &format!("state_bytes_max={}", budget + 1)]).await.unwrap();
     let file = data_dir(cluster, 1).join("applied/db");
@@ -265,8 +264,7 @@ async fn an_open_that_outgrows_the_budget_goes_on_and_is_never_reclaimed() {
     wait_for_metric(&cluster, 0, "holdfast_unprotected_opens", 1.0).await;
 
     cluster.kill(0).unwrap();
-    let (_session, share) = cluster.connect(&greedy, 1).await.unwrap();
-    reclaim(&share, &kept).await.unwrap();
+    let share = reclaim_at(&cluster, &greedy, 1, [&kept]).await;
     assert_no_reclaim(&share, &locked).await;
 }
 
@@ -303,8 +301,7 @@ async fn a_cluster_with_full_disks_serves_and_fails_over() {
         assert!(cluster.sidecar_is_running(node), "a sidecar has ended: {}", cluster.sidecar_log(node));
     }
     cluster.kill(0).unwrap();
-    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-    reclaim(&share, &kept).await.unwrap();
+    let share = reclaim_at(&cluster, &client, 1, [&kept]).await;
 
     disks.iter().for_each(|disk| disk.make_space().unwrap());
     until_durable(&share, "space again").await.unwrap();

@@ -9,7 +9,7 @@ use harness::{
 };
 use proto::pb::ops::v1::StatusResponse;
 
-use crate::common::separate;
+use crate::common::{reclaim_at, separate};
 
 /// Longer than a cluster takes by default to fence a node and to declare it down.
 const LONGER_THAN_A_LEASE: Duration = Duration::from_millis(3500);
@@ -56,8 +56,7 @@ async fn an_observed_smbd_serves_whatever_happens_to_the_sidecars_and_the_fences
     // Samba's own reconnect works, without any sidecar.
     (0..cluster.len()).for_each(|node| cluster.kill_sidecar(node).unwrap());
     cluster.smbd(0).lose_client(&session).await.unwrap();
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
-    reclaim(&share, &first).await.unwrap();
+    let _share = reclaim_at(&cluster, &client, 0, [&first]).await;
 
     // A boot empties the run directory.
     cluster.kill_smbd(0).unwrap();

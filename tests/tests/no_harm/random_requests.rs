@@ -15,12 +15,11 @@ use harness::{
         FileAttributes, Lease, LeaseKey, LeaseState, LeaseVersion, LockElement, Opened, OplockLevel,
         ShareAccess, SmbError, Tree,
     },
-    workload::reclaim,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 use super::budgets::{CONNECTED_OPENS, deep_directory, wait_for_metric};
-use crate::common::separate;
+use crate::common::{reclaim_at, separate};
 
 const SEEDS: Range<u64> = 0..4;
 const STEPS: usize = 250;
@@ -401,6 +400,5 @@ async fn random_requests_get_the_answers_of_plain_samba() {
     assert!(degraded("user-budget").await > 0.0 && degraded("cluster-budget").await > 0.0);
     assert_eq!(degraded("not-replicated").await, 0.0, "{}", cluster.sidecar_log(0));
     cluster.kill(0).unwrap();
-    let (_session, share) = cluster.connect(&bystander, 1).await.unwrap();
-    reclaim(&share, &kept).await.unwrap();
+    reclaim_at(&cluster, &bystander, 1, [&kept]).await;
 }

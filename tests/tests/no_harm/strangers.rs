@@ -19,7 +19,7 @@ use proto::pb::ops::v1::{StatusRequest, StatusResponse};
 use tokio::time::timeout;
 
 use crate::{
-    common::{open_durable, separate, start_cluster},
+    common::{new_client, open_durable, separate, start_cluster},
     samba,
 };
 
@@ -52,8 +52,7 @@ async fn other_programs_with_the_library_change_nothing() {
 
 async fn run_other_programs(mut cluster: Cluster) {
     let (site, env, conf) = (cluster.site(), environment(&mut cluster), cluster.smbd(0).config_file());
-    let client = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (_, _session, share) = new_client(&cluster, 0).await;
     // Their list is longer than a pipe, so `smbstatus` lives until it is read.
     for number in 0..2000 {
         share.create(CreateRequest::new(number.to_string())).await.unwrap();
@@ -129,8 +128,7 @@ async fn over_a_thousand_handles_fail_over_with_blocked_logs() {
 async fn fail_over_with_blocked_logs(opens: usize) {
     for is_blocked in [false, true] {
         let mut cluster = Cluster::start(ClusterOptions { log_pipes: true, ..separate() }).await.unwrap();
-        let client = Client::new(cluster.credentials());
-        let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+        let (client, _session, share) = new_client(&cluster, 0).await;
         let open = |number: usize| share.create(CreateRequest::durable_v2_with_lease(number.to_string()));
         let opens: Vec<_> = stream::iter(0..opens).map(open).buffered(16).try_collect().await.unwrap();
         (0..cluster.len()).for_each(|node| cluster.block_log(node, is_blocked));
@@ -159,8 +157,7 @@ async fn hundreds_of_connections_with_thousands_of_calls_each_cost_little_memory
 
 async fn flood(connections: usize, calls_each: usize) {
     let cluster = Cluster::start(separate().with_tls()).await.unwrap();
-    let client = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (_, _session, share) = new_client(&cluster, 0).await;
     // The control.
     assert_undisturbed(&cluster, &share).await;
     let target = |name: &str| {

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use super::budgets::{bytes_on_disk, two_users};
 use crate::{
     PROGRAM,
-    common::{open_durable, separate, start_cluster},
+    common::{connect_to_share, new_client, open_durable, reclaim_at, separate, start_cluster},
     moved_addresses::write_program,
     samba,
 };
@@ -144,8 +144,7 @@ async fn enter_a_share_that_is_in_use_elsewhere(cluster: &mut Cluster) {
 async fn an_smbd_whose_sidecar_hangs_resets_connections_at_once() {
     for options in separate().plain_and_protected() {
         let mut cluster = Cluster::start(options).await.unwrap();
-        let client = Client::new(cluster.credentials());
-        let (session, share) = cluster.connect(&client, 0).await.unwrap();
+        let (client, session, share) = new_client(&cluster, 0).await;
         let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
         if cluster.has_holdfast() {
             cluster.pause_sidecar(0);
@@ -234,8 +233,7 @@ fn thousands_of_tree_connects_need_no_space_in_a_full_run_directory() {
         cluster.start_node(0).await.unwrap();
         run.fill().unwrap();
 
-        let client = Client::new(cluster.credentials());
-        let (session, share) = cluster.connect(&client, 0).await.unwrap();
+        let (client, session, share) = new_client(&cluster, 0).await;
         let path = cluster.share(0);
         let connects = stream::iter(0..TREE_CONNECTS).then(|_| session.tree_connect(&path));
         let last = connects.try_collect::<Vec<_>>().await.unwrap().pop().unwrap();
@@ -252,10 +250,7 @@ fn thousands_of_tree_connects_need_no_space_in_a_full_run_directory() {
         opens.push(last.create(CreateRequest::durable_v2_with_lease("last")).await.unwrap());
 
         cluster.kill_smbd(0).unwrap();
-        let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-        for open in &opens {
-            reclaim(&share, open).await.unwrap();
-        }
+        let _share = reclaim_at(&cluster, &client, 1, &opens).await;
         cluster.kill(0).unwrap();
     });
 }
@@ -310,8 +305,7 @@ async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
     fs::write(cluster.config_file(0), config).unwrap();
     cluster.kill_sidecar(0).unwrap();
     cluster.start_sidecar(0).unwrap();
-    let client = Client::new(cluster.credentials());
-    let (session, _share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, session, _share) = new_client(&cluster, 0).await;
     fs::write(&hangs, "").unwrap();
 
     let names: Vec<_> = (0..5).map(|number| format!("new{number}")).collect();
@@ -319,13 +313,7 @@ async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
     let sections: String = names.iter().map(String::as_str).chain(["last"]).map(section).collect();
     cluster.smbd(0).configure(&sections).unwrap();
     session.drop_connection().await;
-    wait::until!(
-        {
-            let session = client.connect(cluster.smb_address(0)).await.unwrap();
-            session.tree_connect(&cluster.smbd(0).share_called("last")).await.is_ok()
-        },
-        "smbd knows the shares"
-    );
+    wait::until!(connect_to_share(&cluster, &client, 0, "last").await.is_ok(), "smbd knows the shares");
     let session = Client::new(cluster.credentials()).connect(cluster.smb_address(0)).await.unwrap();
     let mut fastest = Duration::MAX;
     for name in &names {

@@ -13,7 +13,7 @@ use super::browser::Browser;
 use crate::{
     PROGRAM,
     command_line::Page,
-    common::separate,
+    common::{reclaim_at, separate},
     moved_addresses::{at_all_addresses, on_machines},
     samba,
 };
@@ -99,8 +99,7 @@ async fn follow(machines: &[Arc<Machine>]) {
     session.ended().await;
     // On a busy machine the drain can take longer than a tree connect is held.
     cluster.wait_until("the release of the share", 0, |status| status.shares.is_empty()).await.unwrap();
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
-    reclaim(&share, &kept).await.unwrap();
+    let _share = reclaim_at(&cluster, &client, 0, [&kept]).await;
     let drain = browser.shows(NEWEST, &[&format!("{second} was drained"), "1 reclaimed", "was back"]).await;
     assert!(!["Infinity", "NaN", "detected"].iter().any(|wrong| drain.contains(wrong)), "{drain}");
     browser.shows("#events", &[&format!("{second} is drained")]).await;

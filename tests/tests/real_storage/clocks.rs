@@ -82,8 +82,7 @@ fn nor_does_an_eviction_after_a_truncation() {
     on(FsKind::CephfsModule, separate(), async |cluster| {
         cluster.fs().set_clock(0, 300);
         cluster.restart_smbd(0).await.unwrap();
-        let client = Client::new(cluster.credentials());
-        let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+        let (client, _session, share) = new_client(cluster, 0).await;
         let mut open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
         open.write(0, NEWER).await.unwrap();
         for (node, len) in [(0, 3), (1, 2)] {

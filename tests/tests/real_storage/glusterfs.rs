@@ -3,6 +3,7 @@
 use harness::cluster_fs::FsKind::{Glusterfs, GlusterfsModule};
 
 use super::*;
+use crate::common::reclaim_at;
 
 /// A distributed volume has no locks that would keep a second client waiting for the first.
 fn distributed() -> FsOptions {
@@ -88,8 +89,7 @@ fn sambas_module_finds_a_file_that_was_being_renamed() {
         cluster.kill_smbd(0).unwrap();
         // Renaming the file itself would be a change that nobody has announced.
         fs::rename(dir.join("old"), dir.join("new")).unwrap();
-        let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-        reclaim(&share, &open).await.unwrap();
+        reclaim_at(cluster, &client, 1, [&open]).await;
     });
 }
 

@@ -21,7 +21,11 @@ use nix::sys::signal::Signal;
 use proto::pb::ops::v1::{FailoverStepKind as Step, StatusResponse};
 use tokio::runtime;
 
-use crate::{PROGRAM, common::separate, samba};
+use crate::{
+    PROGRAM,
+    common::{new_client, separate},
+    samba,
+};
 
 fn all_active() -> ClusterOptions {
     ClusterOptions::all_active(PROGRAM, samba())
@@ -164,8 +168,7 @@ async fn smbds_end(cluster: &mut Cluster) {
 
 /// Node 1 has the files in its caches. One is then written by its owner, and one by another program.
 async fn the_survivor_has_old_caches(cluster: &mut Cluster) {
-    let client = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let (client, _session, share) = new_client(cluster, 0).await;
     let [own, foreign] = ["own", "foreign"].map(CreateRequest::durable_v2_with_lease);
     let (own, foreign) = (share.create(own).await.unwrap(), share.create(foreign).await.unwrap());
     for open in [&own, &foreign] {

@@ -1,7 +1,10 @@
 //! Storage that is late. This needs no cluster file system.
 
 use super::*;
-use crate::{common::start_cluster, moved_addresses::write_program};
+use crate::{
+    common::{reclaim_at, start_cluster},
+    moved_addresses::write_program,
+};
 
 /// The control is `failover::orphans::an_orphan_expires_at_its_deadline`.
 #[test(Samba, Long)]
@@ -19,7 +22,6 @@ async fn no_handle_expires_while_its_client_waits_for_a_failing_hook_which_is_a_
         |status: &StatusResponse| status.warnings.concat().contains("mount takeover share` has failed");
     assert!(warns(&cluster.status(1).await.unwrap()));
     fs::write(hook.with_extension("works"), "").unwrap();
-    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-    reclaim(&share, &open).await.unwrap();
+    let _share = reclaim_at(&cluster, &client, 1, [&open]).await;
     cluster.wait_until("the end of the warning", 1, |status| !warns(status)).await.unwrap();
 }
