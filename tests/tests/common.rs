@@ -2,10 +2,12 @@
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
+    net,
     samba::{SambaSite, SambaTools, Smbd, SmbdOptions},
     smb_client::{Client, CreateRequest, NtStatus, Opened, Session, SmbError, Tree},
     workload::reclaim,
 };
+use proto::pb::ops::v1::StatusResponse;
 
 use crate::{PROGRAM, samba};
 
@@ -83,4 +85,34 @@ pub(crate) async fn connect_when_known(
     };
     let path = smbd.share_called(share);
     wait::until!(wait::is(session.tree_connect(&path).await, is_known), "smbd to know {share}")
+}
+
+/// Asserts that the server has refused a request with this status.
+#[track_caller]
+pub(crate) fn assert_refused<T>(result: Result<T, SmbError>, expected: NtStatus) {
+    let Err(refusal) = result else { panic!("granted instead of {expected}") };
+    assert_eq!(refusal.status(), Some(expected), "{refusal}");
+}
+
+/// Asserts that no opens that exclude each other were reported to the cluster.
+pub(crate) async fn assert_no_contradiction(cluster: &Cluster, node: usize) {
+    let status = cluster.status(node).await.unwrap();
+    assert_eq!((status.contradictions, status.conflicts_refused), (0, 0), "{status:?}");
+}
+
+/// Whether one of the warnings contains this text.
+pub(crate) fn warns_of(status: &StatusResponse, text: &str) -> bool {
+    status.warnings.iter().any(|warning| warning.contains(text))
+}
+
+/// Sends a GET to a node, as a program on the same machine does. Returns the status and the body.
+pub(crate) async fn http_get(cluster: &Cluster, node: usize, path: &str) -> (u16, String) {
+    let address = cluster.http_address(node);
+    net::http(address, "GET", path, &address.to_string()).await.unwrap()
+}
+
+/// Kills the sidecar of a node, and starts the next one without waiting for it.
+pub(crate) fn restart_sidecar(cluster: &mut Cluster, node: usize) {
+    cluster.kill_sidecar(node).unwrap();
+    cluster.start_sidecar(node).unwrap();
 }

@@ -4,14 +4,13 @@ use std::time::Duration;
 
 use harness::{
     cluster::{Cluster, node_id},
-    net,
     smb_client::{Client, CreateRequest, Opened, Tree},
     storage::Storage,
 };
 use proto::pb::ops::v1::{StatusRequest, StatusResponse};
 use tokio::time::timeout;
 
-use crate::common::{new_client, reclaim_at, separate, start_cluster};
+use crate::common::{http_get, new_client, reclaim_at, separate, start_cluster};
 
 /// A cluster, its leader, and its followers. The control of each test: without the fault, one more node may
 /// fail.
@@ -38,11 +37,6 @@ async fn until_status(
         wait::Condition::outcome(ask().await).and_then(|status| wait::is(status.into_inner(), &is)),
         "the status of node {node}"
     )
-}
-
-async fn is_ready(cluster: &Cluster, node: usize) -> bool {
-    let address = cluster.http_address(node);
-    net::http(address, "GET", "/readyz", &address.to_string()).await.unwrap().0 == 200
 }
 
 /// The name makes the entry larger than a packet.
@@ -72,7 +66,7 @@ async fn a_leader_whose_link_drops_large_packets_is_replaced_and_the_others_keep
     open(&share, "file").await;
     until_tolerance(&cluster, serving, 0).await;
     assert_ne!(cluster.leader().await.unwrap(), leader);
-    wait::until!(!is_ready(&cluster, leader).await, "an old leader that is not ready");
+    wait::until!(http_get(&cluster, leader, "/readyz").await.0 != 200, "an old leader that is not ready");
     assert_first_incarnations(&cluster, &[serving, other]).await;
 }
 
@@ -118,7 +112,7 @@ async fn a_follower_whose_disk_hangs_is_no_spare() {
     let names_the_sync = |status: &StatusResponse| status.warnings.concat().contains("a sync of its log has");
     let status = until_status(&cluster, leader, names_the_sync).await;
     assert!(!status.is_protected && status.failure_tolerance == 0, "{status:?}");
-    assert!(!is_ready(&cluster, hung).await);
+    assert_ne!(http_get(&cluster, hung, "/readyz").await.0, 200);
     cluster.hang_syncs(hung, false);
     until_tolerance(&cluster, leader, 1).await;
 }

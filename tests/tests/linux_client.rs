@@ -15,7 +15,7 @@ use tokio::{
     process::{Child, ChildStdout, Command},
 };
 
-use crate::{PROGRAM, samba};
+use crate::{PROGRAM, common::assert_no_contradiction, samba};
 
 /// The limit for the boot and for each step. The boot takes seconds, and a step takes a fraction of one.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -99,8 +99,7 @@ async fn the_kernels_client_keeps_its_handles() {
     let expected: String = (1..=LINES).map(|line| format!("line {line}\n")).collect();
     assert_eq!(written, expected);
     assert!(!keeps_unlinked || !cluster.site().share_dir().join("temporary").exists());
-    let status = cluster.status(1).await.unwrap();
-    assert_eq!((status.contradictions, status.conflicts_refused), (0, 0), "{status:?}");
+    assert_no_contradiction(&cluster, 1).await;
 }
 
 /// Forwards a port of 127.0.0.1, which is all of this host that the machine can reach. The first connection

@@ -9,11 +9,7 @@ use harness::{
 };
 use proto::pb::ops::v1::StatusResponse;
 
-use crate::common::{new_client, reclaim_at, separate};
-
-fn warns_of(status: &StatusResponse, what: &str) -> bool {
-    status.warnings.iter().any(|warning| warning.contains(what))
-}
+use crate::common::{new_client, reclaim_at, separate, warns_of};
 
 /// The first round is the control: the node has its directory.
 #[test(Samba, Long)]

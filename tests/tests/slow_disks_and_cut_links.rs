@@ -13,7 +13,7 @@ use harness::{
 use proto::pb::ops::v1::StatusResponse;
 use tokio::time;
 
-use crate::PROGRAM;
+use crate::{PROGRAM, common::warns_of};
 
 /// Several service leases: a server that is still attached after that has had its lease extended.
 const SEVERAL_LEASES: Duration = Duration::from_secs(3);
@@ -34,10 +34,6 @@ async fn assert_keeps_its_lease(server: &SmbServer, node: usize) {
 async fn assert_grants(server: &SmbServer, share: &str) {
     let granted = time::timeout(wait::LIMIT, SimulatedClient::new(share).open(server, "file")).await;
     granted.expect("a CREATE is answered in time").unwrap();
-}
-
-fn warns_of(status: &StatusResponse, what: &str) -> bool {
-    status.warnings.iter().any(|warning| warning.contains(what))
 }
 
 /// Kills the leader's sidecar while every sync takes `sync_delay`.

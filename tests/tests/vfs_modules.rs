@@ -19,7 +19,7 @@ use harness::{
 };
 
 use crate::{
-    common::{connect_to_share, separate, single_smbd},
+    common::{assert_no_contradiction, connect_to_share, separate, single_smbd},
     data_safety::scene::{Mode, Scene},
     samba,
 };
@@ -193,8 +193,7 @@ async fn opens_survive_the_death_of_their_node_whatever_modules_their_share_has(
 
     let session = client.connect(cluster.smb_address(1)).await.unwrap();
     reclaim_all(&session, cluster.smbd(1), &opens).await;
-    let status = cluster.status(1).await.unwrap();
-    assert_eq!((status.contradictions, status.conflicts_refused), (0, 0), "{status:?}");
+    assert_no_contradiction(&cluster, 1).await;
 }
 
 /// Otherwise a client of the second node could change a file that a client of the first one caches.

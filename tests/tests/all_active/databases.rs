@@ -21,8 +21,8 @@ use samba::{
 };
 use tokio::time::timeout;
 
-use super::{assert_refused, command, ctdb, options, tool};
-use crate::ctdb::failover::ConnectedClient;
+use super::{command, ctdb, options, tool};
+use crate::{common::assert_refused, ctdb::failover::ConnectedClient};
 
 async fn change_password(cluster: &Cluster, node: usize) {
     let arguments = ["--create", "--password-from-stdin", "--user", &cluster.credentials().user];

@@ -12,8 +12,11 @@ use proto::pb::ops::v1::StatusResponse;
 use samba::{CtdbError, ctdb::Connection, records::ServerId};
 use tokio::time::timeout;
 
-use super::{assert_refused, ctdb, options, socket};
-use crate::ctdb::failover::{ConnectedClient, alone};
+use super::{ctdb, options, socket};
+use crate::{
+    common::{assert_refused, restart_sidecar},
+    ctdb::failover::{ConnectedClient, alone},
+};
 
 async fn until_warning(cluster: &mut Cluster, text: &str) {
     assert!(!cluster.wait_for_warning(0, text).await.unwrap().is_protected);
@@ -387,8 +390,7 @@ async fn a_sidecar_that_restarts_with_other_clustering_ends_its_smbd() {
     let lines = samba::config::DATABASES_OF_OPENS.map(|name| format!("ctdb:{name} = no\n")).concat();
     fs::write(&smb_conf, fs::read_to_string(&smb_conf).unwrap() + "\n[global]\n" + &lines).unwrap();
 
-    cluster.kill_sidecar(1).unwrap();
-    cluster.start_sidecar(1).unwrap();
+    restart_sidecar(&mut cluster, 1);
 
     until_warning(&mut cluster, "the clustering of Samba differs").await;
     cluster.wait_for_log(1, "started with other clustering options").await.unwrap();

@@ -13,7 +13,6 @@ use std::{path::PathBuf, process::Stdio};
 use harness::{
     cluster::{Cluster, ClusterOptions},
     ctdb::Ctdbd,
-    smb_client::{NtStatus, SmbError},
 };
 use tokio::{io::AsyncWriteExt, process::Command, time};
 
@@ -63,11 +62,6 @@ fn ctdb(cluster: &Cluster, node: usize, arguments: &str) -> (i32, String) {
         ended.status.code().unwrap_or(-1),
         String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat()).into(),
     )
-}
-
-#[track_caller]
-fn assert_refused<T>(result: Result<T, SmbError>, expected: NtStatus) {
-    assert_eq!(result.err().and_then(|error| error.status()), Some(expected));
 }
 
 /// The number of volatile records on all nodes.

@@ -7,8 +7,11 @@ use harness::{
     volume::FileSystem,
 };
 
-use super::{assert_refused, options};
-use crate::ctdb::failover::{ConnectedClient, alone};
+use super::options;
+use crate::{
+    common::assert_refused,
+    ctdb::failover::{ConnectedClient, alone},
+};
 
 fn continuously_available() -> ClusterOptions {
     ClusterOptions { smbd: SmbdOptions::default().continuously_available(), ..options() }

@@ -5,8 +5,11 @@ use harness::{
     smb_client::{Break, CreateRequest, Lease, LeaseState, LockElement, NtStatus},
 };
 
-use super::{assert_refused, options, records, tool, until_vacuumed};
-use crate::ctdb::failover::{self, ConnectedClient, alone};
+use super::{options, records, tool, until_vacuumed};
+use crate::{
+    common::assert_refused,
+    ctdb::failover::{self, ConnectedClient, alone},
+};
 
 #[test(EverySamba, Ci)]
 async fn share_modes_leases_locks_and_tools_work_across_nodes() {

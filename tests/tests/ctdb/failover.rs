@@ -18,7 +18,7 @@ use nix::{
 
 use crate::{
     PROGRAM,
-    common::{assert_no_reclaim, new_client},
+    common::{assert_no_reclaim, assert_refused, new_client},
     samba,
 };
 
@@ -229,8 +229,7 @@ async fn an_open_of_a_living_node_outlives_the_last_node_with_its_records(
         // This succeeds when CTDB has recovered.
         let rival = other.share.create(CreateRequest::new(PATHS[2])).await.unwrap();
 
-        let taken = rival.lock(&[LockElement::exclusive(0, 1)]).await.unwrap_err();
-        assert_eq!(taken.status(), Some(NtStatus::LOCK_NOT_GRANTED), "{taken}");
+        assert_refused(rival.lock(&[LockElement::exclusive(0, 1)]).await, NtStatus::LOCK_NOT_GRANTED);
         rival.close().await.unwrap();
         let [closed, reclaimed, locked] = <[Opened; 3]>::try_from(opens).unwrap();
         closed.close().await.unwrap();
@@ -545,8 +544,7 @@ async fn an_older_copy_of_a_record_does_not_bring_back_a_cancelled_deletion() {
     let open = owner.open("file").await;
     let _dies = owner.share.create(stat("file")).await.unwrap();
     open.set_delete_pending(true).await.unwrap();
-    let refused = other.share.create(stat("file")).await.unwrap_err();
-    assert_eq!(refused.status(), Some(NtStatus::DELETE_PENDING));
+    assert_refused(other.share.create(stat("file")).await, NtStatus::DELETE_PENDING);
     open.set_delete_pending(false).await.unwrap();
 
     cluster.kill(0).unwrap();

@@ -10,6 +10,7 @@ use harness::{
 use proto::pb::ops::v1::StatusResponse;
 
 use crate::{
+    common::restart_sidecar,
     data_safety::scene::{Mode, NEW, OLD, Scene, close_reason, id_of},
     samba,
 };
@@ -76,8 +77,7 @@ async fn status_names_a_relaxed_tree_connect_whatever_smb_conf_says() {
     }
 
     // The new sidecar has never seen the option, and the client is idle.
-    cluster.kill_sidecar(0).unwrap();
-    cluster.start_sidecar(0).unwrap();
+    restart_sidecar(cluster, 0);
 
     let status = cluster.wait_until("a spare", 0, |status| status.failure_tolerance > 0).await.unwrap();
     assert!(!status.is_protected && status.relaxed_shares == [SHARE], "the first verdict: {status:?}");

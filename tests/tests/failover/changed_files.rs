@@ -25,7 +25,10 @@ use rustix::fs::{XattrFlags, setxattr};
 use statedb::ClusterVersion;
 
 use crate::{
-    common::{assert_no_reclaim, new_client, reclaim_at, separate, single_smbd, start_cluster},
+    common::{
+        assert_no_contradiction, assert_no_reclaim, assert_refused, new_client, reclaim_at, separate,
+        single_smbd, start_cluster,
+    },
     samba,
 };
 
@@ -153,11 +156,6 @@ async fn reclaim_all(share: &Tree, cases: &[Case], opens: Vec<Opened>) {
     }
 }
 
-async fn assert_no_contradiction(cluster: &Cluster, node: usize) {
-    let status = cluster.status(node).await.unwrap();
-    assert_eq!((status.contradictions, status.conflicts_refused), (0, 0), "{status:?}");
-}
-
 #[test(EverySamba, Long)]
 async fn an_open_survives_what_usually_happens_to_its_file() {
     let mut cluster = start_cluster().await;
@@ -184,8 +182,7 @@ async fn an_open_survives_what_usually_happens_to_its_file() {
     reclaim_all(&share, &cases, opens).await;
     assert_only_others_deletions_are_survived(&share, deleted, &directory).await;
     // With a lease, smbd refuses the old name and keeps the open.
-    let refusal = share.create(by_old_name).await.unwrap_err();
-    assert_eq!(refusal.status(), Some(NtStatus::INVALID_PARAMETER), "{refusal}");
+    assert_refused(share.create(by_old_name).await, NtStatus::INVALID_PARAMETER);
     let renamed = share.create(by_new_name).await.unwrap();
     assert_eq!(renamed.read(0, 7).await.unwrap(), b"renamed");
     let mut reclaimed = Vec::new();

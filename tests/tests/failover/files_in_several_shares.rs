@@ -15,7 +15,7 @@ use harness::{
     workload::reclaim,
 };
 
-use crate::common::{assert_no_reclaim, connect_when_known, open_durable, separate};
+use crate::common::{assert_no_reclaim, assert_refused, connect_when_known, open_durable, separate};
 
 /// Shares that contain `files/x/data`, and the path from their root to its files.
 const WAYS: [(&str, &str); 5] =
@@ -131,8 +131,7 @@ async fn shares_with_the_same_files_have_one_serving_node() {
 
     data.disconnect().await.unwrap();
     let above = enter(&cluster, &second, 1, "above").await.unwrap();
-    let refusal = enter(&cluster, &first, 0, "data").await.unwrap_err();
-    assert_eq!(refusal.status(), Some(NtStatus::SHARE_UNAVAILABLE), "{refusal}");
+    assert_refused(enter(&cluster, &first, 0, "data").await, NtStatus::SHARE_UNAVAILABLE);
     above.disconnect().await.unwrap();
 
     // Both connect at once: at most one succeeds, and neither is refused for ever.

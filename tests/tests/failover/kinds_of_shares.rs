@@ -19,7 +19,7 @@ use nix::unistd::User;
 
 use crate::{
     PROGRAM,
-    common::{connect_when_known, new_client, single_smbd},
+    common::{connect_when_known, new_client, restart_sidecar, single_smbd},
     samba,
 };
 
@@ -219,8 +219,7 @@ async fn a_share_without_durable_handles_is_served_and_reported() {
     for node in 0..cluster.len() {
         cluster.smbd(node).configure(&sections).unwrap();
     }
-    cluster.kill_sidecar(0).unwrap();
-    cluster.start_sidecar(0).unwrap();
+    restart_sidecar(&mut cluster, 0);
 
     let (client, session, share) = new_client(&cluster, 0).await;
     let wrong = enter(&session, cluster.smbd(0), "wrong").await;

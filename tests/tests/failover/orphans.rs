@@ -21,7 +21,7 @@ use harness::{
 use proto::pb::ops::v1::{Failover, FailoversRequest};
 use statedb::{DurableFileId, OpenState};
 
-use crate::common::{assert_no_reclaim, new_client, reclaim_at, separate, start_cluster};
+use crate::common::{assert_no_reclaim, new_client, reclaim_at, restart_sidecar, separate, start_cluster};
 
 /// No client that may open a file has to wait until an orphan expires. This is much less than the 35 s after
 /// which an unacknowledged break ends, and the 300 s of the opens here.
@@ -221,8 +221,7 @@ async fn an_orphan_expires_at_its_deadline_after_a_restart_of_the_sidecar() {
     session.drop_connection().await;
     let lost_at = disconnected(&cluster, 1, &kept_by_smbd).await;
 
-    cluster.kill_sidecar(0).unwrap();
-    cluster.start_sidecar(0).unwrap();
+    restart_sidecar(&mut cluster, 0);
 
     wait::let_pass("the timeout", lost_at + TIMEOUT + TOLERANCE - Instant::now()).await;
     let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
@@ -467,7 +466,6 @@ async fn a_restarted_sidecar_leaves_orphans_where_they_are() {
     cluster.kill(0).unwrap();
     let (_writers_session, share) = cluster.connect(&writer, 1).await.unwrap();
     reclaim(&share, &writes).await.unwrap();
-    cluster.kill_sidecar(1).unwrap();
-    cluster.start_sidecar(1).unwrap();
+    restart_sidecar(&mut cluster, 1);
     reclaim_at(&cluster, &reader, 1, [&reads]).await;
 }

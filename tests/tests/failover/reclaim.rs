@@ -21,7 +21,10 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::common::{assert_no_reclaim, new_client, reclaim_at, separate, start_cluster};
+use crate::common::{
+    assert_no_contradiction, assert_no_reclaim, assert_refused, new_client, reclaim_at, separate,
+    start_cluster,
+};
 
 /// Tests of `smbtorture` in which durable opens of several clients conflict, and which pass on a single
 /// Samba.
@@ -123,8 +126,7 @@ async fn every_acknowledged_open_survives_the_kill_of_its_node() {
         assert_eq!(client.reclaim_again(address, &share).await.unwrap(), Vec::<u64>::new(), "granted twice");
     }
     let elsewhere = Client::new(credentials).connect(cluster.smb_address(bystander)).await.unwrap();
-    let refusal = elsewhere.tree_connect(&cluster.share(bystander)).await.unwrap_err();
-    assert_eq!(refusal.status(), Some(NtStatus::SHARE_UNAVAILABLE), "{refusal}");
+    assert_refused(elsewhere.tree_connect(&cluster.share(bystander)).await, NtStatus::SHARE_UNAVAILABLE);
     let status = cluster.status(survivor).await.unwrap();
     assert_eq!(status.opens - status.disconnected_opens, promised as u64, "{status:?}");
     assert_eq!((status.contradictions, status.conflicts_refused), (0, 0), "{status:?}");
@@ -246,6 +248,5 @@ async fn an_open_that_reaches_only_attributes_takes_no_handle_from_others() {
     let (_other_session, other_share) = cluster.connect(&other, 1).await.unwrap();
     other_share.create(stat()).await.unwrap().close().await.unwrap();
     let _share = reclaim_at(&cluster, &owner, 1, [&open]).await;
-    let status = cluster.status(1).await.unwrap();
-    assert_eq!((status.contradictions, status.conflicts_refused), (0, 0), "{status:?}");
+    assert_no_contradiction(&cluster, 1).await;
 }

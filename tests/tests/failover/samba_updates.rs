@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 use crate::{
     PROGRAM,
-    common::{new_client, open_durable, separate},
+    common::{new_client, open_durable, restart_sidecar, separate},
     samba,
 };
 
@@ -102,8 +102,7 @@ async fn an_unknown_samba_serves_at_one_node_without_durable_handles_and_is_fenc
     open.write(0, b"first").await.unwrap();
     assert!(!enters(&cluster, 1).await, "two nodes serve the share");
 
-    cluster.kill_sidecar(0).unwrap();
-    cluster.start_sidecar(0).unwrap();
+    restart_sidecar(&mut cluster, 0);
     until_enters(&cluster, 0).await;
     assert!(!enters(&cluster, 1).await, "the restarted sidecar has forgotten the client");
     open.write(0, b"again").await.unwrap();

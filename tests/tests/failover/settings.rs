@@ -8,7 +8,7 @@ use proto::pb::ops::v1::{ChangeSettingsRequest, Setting, SettingsRequest, Settin
 
 use crate::{
     PROGRAM,
-    common::{new_client, open_durable, separate},
+    common::{new_client, open_durable, restart_sidecar, separate},
 };
 
 /// The default timeout, and a longer one.
@@ -108,8 +108,7 @@ async fn nodes_with_different_files_give_no_open_two_owners() {
     let mut cluster = cluster().await;
     for node in [0, 1] {
         write_timing(&cluster, node, "node_down_after_ms = 3000");
-        cluster.kill_sidecar(node).unwrap();
-        cluster.start_sidecar(node).unwrap();
+        restart_sidecar(&mut cluster, node);
         cluster.start_all().await.unwrap();
     }
     let (client, _session, share) = new_client(&cluster, 2).await;

@@ -14,7 +14,9 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::common::{assert_no_reclaim, new_client, separate, start_cluster};
+use crate::common::{
+    assert_no_reclaim, assert_refused, new_client, restart_sidecar, separate, start_cluster,
+};
 
 /// Another share.
 const SECOND_SHARE: &str = "second";
@@ -178,8 +180,7 @@ async fn a_restarted_sidecar_knows_through_which_of_two_shares_a_file_is_opened(
         // smbd stores the record of a tree connect again when it is first used.
         share.create(CreateRequest::new("before")).await.unwrap().close().await.unwrap();
     }
-    cluster.kill_sidecar(0).unwrap();
-    cluster.start_sidecar(0).unwrap();
+    restart_sidecar(&mut cluster, 0);
     let mut opens = Vec::new();
     for (share, path) in shares.iter().zip(["one", "another"]) {
         opens.push(share.create(CreateRequest::durable_v2_with_lease(path)).await.unwrap());
@@ -216,8 +217,7 @@ async fn a_restarted_sidecar_knows_the_clients_of_a_share() {
     passing.tree_connect(&cluster.share(0)).await.unwrap().disconnect().await.unwrap();
 
     let elsewhere = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
-    let refusal = elsewhere.tree_connect(&cluster.share(1)).await.unwrap_err();
-    assert_eq!(refusal.status(), Some(NtStatus::SHARE_UNAVAILABLE), "{refusal}");
+    assert_refused(elsewhere.tree_connect(&cluster.share(1)).await, NtStatus::SHARE_UNAVAILABLE);
     enter_when_free(&elsewhere, &second_share(&cluster, 1)).await;
 
     silent.drop_connection().await;

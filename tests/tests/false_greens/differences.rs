@@ -10,8 +10,12 @@ use harness::{
 };
 use serde_json::Value;
 
-use super::{options, readiness, until_green, until_red};
-use crate::{PROGRAM, common::connect_to_share, samba};
+use super::{options, until_green, until_red};
+use crate::{
+    PROGRAM,
+    common::{connect_to_share, http_get},
+    samba,
+};
 
 /// The output of `holdfast doctor` on a node, and whether it has succeeded.
 fn doctor(cluster: &Cluster, node: usize) -> (String, bool) {
@@ -42,7 +46,7 @@ async fn another_sid_or_share_is_found_while_the_cluster_runs() {
     let (text, is_well) = doctor(&cluster, 0);
     assert!(!is_well && text.contains("the available share more differs"), "{text}");
     for node in 0..cluster.len() {
-        assert_eq!(readiness(&cluster, node).await.0, 200, "each node can still serve");
+        assert_eq!(http_get(&cluster, node, "/readyz").await.0, 200, "each node can still serve");
     }
 }
 

@@ -6,7 +6,8 @@ use harness::{
     smb_client::{Client, CreateRequest},
 };
 
-use super::{options, readiness, until_green, until_red};
+use super::{options, until_green, until_red};
+use crate::common::http_get;
 
 /// A library that takes the calls of a function of Samba, and passes them on to Samba, past the shim. A
 /// linker that binds the calls has the same effect.
@@ -45,7 +46,7 @@ async fn an_unbound_hook_is_shown_before_the_first_client_and_costs_durability_b
         cluster.smbd_mut(0).replace_env([vec![library.variable()], usual.clone()].concat());
         cluster.restart_smbd(0).await.unwrap();
         until_red(&mut cluster, 1, &[&format!("node 1: smbd does not call {hook} of")]).await;
-        assert_eq!(readiness(&cluster, 0).await.0, 200);
+        assert_eq!(http_get(&cluster, 0, "/readyz").await.0, 200);
         assert!(!is_durable(&cluster, hook).await, "{hook}");
     }
 

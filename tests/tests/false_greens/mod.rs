@@ -7,14 +7,11 @@ mod hooks;
 mod sick_nodes;
 mod standby;
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    net,
-};
+use harness::cluster::{Cluster, ClusterOptions};
 use proto::pb::ops::v1::StatusResponse;
 use serde_json::Value;
 
-use crate::{PROGRAM, samba};
+use crate::{PROGRAM, common::http_get, samba};
 
 fn options() -> ClusterOptions {
     ClusterOptions::with_samba(PROGRAM, samba())
@@ -37,14 +34,8 @@ async fn until_red(cluster: &mut Cluster, node: usize, texts: &[&str]) {
         json["protected"] == false && json["failure_tolerance"] == 0 && json["condition"] == "would-fail",
         "{json:#}"
     );
-    assert!(readiness(cluster, node).await.1.contains(RED));
+    assert!(http_get(cluster, node, "/readyz").await.1.contains(RED));
     for metric in ["holdfast_protected", "holdfast_failure_tolerance"] {
         assert_eq!(cluster.metric(node, metric).await, 0.0, "{metric}");
     }
-}
-
-/// The status and the body of a node's `/readyz`.
-async fn readiness(cluster: &Cluster, node: usize) -> (u16, String) {
-    let address = cluster.http_address(node);
-    net::http(address, "GET", "/readyz", &address.to_string()).await.unwrap()
 }

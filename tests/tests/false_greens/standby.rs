@@ -8,8 +8,8 @@ use harness::{
     workload::reclaim,
 };
 
-use super::{options, readiness, until_red};
-use crate::common::new_client;
+use super::{options, until_red};
+use crate::common::{http_get, new_client, restart_sidecar};
 
 #[test(Samba, Long)]
 async fn a_standby_without_its_smb_conf_votes_and_takes_over_when_the_file_appears() {
@@ -36,14 +36,13 @@ async fn a_standby_without_its_smb_conf_votes_and_takes_over_when_the_file_appea
 
 async fn restart_the_sidecar_and_end_smbd(cluster: &mut Cluster) {
     // With a running smbd, a missing file is a wrong path.
-    cluster.kill_sidecar(1).unwrap();
-    cluster.start_sidecar(1).unwrap();
+    restart_sidecar(cluster, 1);
     until_red(cluster, 0, &["node 2: smbd is running, but"]).await;
 
     cluster.kill_smbd(1).unwrap();
     let status = cluster.wait_until("a standby", 0, |status| status.failure_tolerance == 1).await.unwrap();
     assert!(status.notes.concat().contains("smb.conf does not exist now"), "{:?}", status.notes);
-    assert_eq!(readiness(cluster, 1).await.0, 200);
+    assert_eq!(http_get(cluster, 1, "/readyz").await.0, 200);
 }
 
 #[test(Samba, Long)]

@@ -17,6 +17,7 @@ use statedb::{CloseReason, FileChanging, OpenDescription, Oplock, Reclaim, Rejec
 use tonic::transport::Endpoint;
 
 use super::{KINDS, open_files, options, reclaim_all, start};
+use crate::common::restart_sidecar;
 
 /// The first `count` events after the event `after`, as a node numbers them.
 async fn events(cluster: &Cluster, node: usize, after: u64, count: usize) -> Vec<(u64, Option<Kind>)> {
@@ -121,8 +122,7 @@ async fn a_server_whose_sidecar_was_restarted_keeps_its_incarnation_and_can_list
     let kept = client.open(server, "kept").await.unwrap();
     let closed = client.open(server, "closed").await.unwrap();
 
-    cluster.kill_sidecar(2).unwrap();
-    cluster.start_sidecar(2).unwrap();
+    restart_sidecar(&mut cluster, 2);
 
     close_after_restart(server, &closed).await;
     let opens = server.serve_share(&client.share).await.unwrap().opens;

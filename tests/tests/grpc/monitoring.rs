@@ -12,14 +12,8 @@ use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
 
-use crate::PROGRAM;
 use crate::no_harm::budgets::wait_for_metric;
-
-/// Sends a GET to a node, as a program on the same machine does.
-async fn get(cluster: &Cluster, node: usize, path: &str) -> (u16, String) {
-    let address = cluster.http_address(node);
-    net::http(address, "GET", path, &address.to_string()).await.unwrap()
-}
+use crate::{PROGRAM, common::http_get};
 
 async fn grpc_health(cluster: &Cluster, node: usize) -> ServingStatus {
     let channel = Endpoint::from_shared(cluster.sidecar(node)).unwrap().connect().await.unwrap();
@@ -41,10 +35,10 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
     }
 
     wait_for_metric(&cluster, leader, "holdfast_protected", 1.0).await;
-    assert_eq!(get(&cluster, leader, "/livez").await, (200, "ok\n".to_owned()));
+    assert_eq!(http_get(&cluster, leader, "/livez").await, (200, "ok\n".to_owned()));
     let ready = |verdict: &str| (200, format!("ok\n{verdict}\n"));
     let protected = ready("Every durable handle is protected: one more node may fail.");
-    assert_eq!(get(&cluster, leader, "/readyz").await, protected);
+    assert_eq!(http_get(&cluster, leader, "/readyz").await, protected);
     // This answer is not asked for but updated, twice in a second.
     wait::until!(grpc_health(&cluster, leader).await == ServingStatus::Serving, "gRPC health");
     wait_for_metric(&cluster, leader, r#"holdfast_opens{durability="durable-v2",state="connected"}"#, 3.0)
@@ -58,7 +52,7 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
     let of_dead = format!(r#"holdfast_smb_service_up{{node="{}"}}"#, node_id(dead));
     wait_for_metric(&cluster, leader, &of_dead, 0.0).await;
     let without_spare = ready("Serving, but without a spare: no more node may fail.");
-    assert_eq!(get(&cluster, leader, "/readyz").await, without_spare);
+    assert_eq!(http_get(&cluster, leader, "/readyz").await, without_spare);
     for open in &opens[..2] {
         assert_eq!(client.reclaim(&servers[leader], open).await.unwrap(), *open);
     }
@@ -105,7 +99,7 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
     cluster.kill(survivor).unwrap();
     wait_for_metric(&cluster, leader, "holdfast_has_quorum", 0.0).await;
     let unready = "no leader with a quorum is reachable\nNOT SERVING: the cluster has no quorum.\n";
-    assert_eq!(get(&cluster, leader, "/readyz").await, (503, unready.to_owned()));
-    assert_eq!(get(&cluster, leader, "/livez").await.0, 200);
+    assert_eq!(http_get(&cluster, leader, "/readyz").await, (503, unready.to_owned()));
+    assert_eq!(http_get(&cluster, leader, "/livez").await.0, 200);
     wait::until!(grpc_health(&cluster, leader).await != ServingStatus::Serving, "the end of gRPC health");
 }

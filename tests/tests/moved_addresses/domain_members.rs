@@ -5,13 +5,12 @@ use std::{fs, os::unix::fs::symlink, path::PathBuf, sync::Arc};
 use harness::{
     cluster::{Cluster, ClusterOptions},
     machines::Machine,
-    net,
     samba::SambaTools,
 };
 use proto::pb::ops::v1::StatusResponse;
 
 use super::{at_all_addresses, on_machines, public_addresses::node_with_address, write_program};
-use crate::{PROGRAM, samba};
+use crate::{PROGRAM, common::http_get, samba};
 
 #[test(Samba, Networks, Long)]
 fn a_member_that_can_log_nobody_on_is_not_ready_and_takes_no_address() {
@@ -64,8 +63,7 @@ async fn lose_winbindd(samba: SambaTools, machines: &[Arc<Machine>]) {
     };
     assert!(!cluster.wait_until("two sick nodes", serving, is_named).await.unwrap().is_protected);
     for (node, expected) in [(serving, 200), (others[0], 503)] {
-        let http = cluster.http_address(node);
-        assert_eq!(net::http(http, "GET", "/readyz", &http.to_string()).await.unwrap().0, expected);
+        assert_eq!(http_get(&cluster, node, "/readyz").await.0, expected);
     }
 
     fs::remove_file(&is_down[others[1]]).unwrap();

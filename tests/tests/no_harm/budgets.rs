@@ -13,7 +13,7 @@ use harness::{
 };
 use tokio::time::Instant;
 
-use crate::common::{assert_no_reclaim, open_durable, reclaim_at, separate};
+use crate::common::{assert_no_reclaim, open_durable, reclaim_at, restart_sidecar, separate};
 
 const MIB: u64 = 1024 * 1024;
 
@@ -258,8 +258,7 @@ async fn an_open_that_outgrows_the_budget_goes_on_and_is_never_reclaimed() {
     renamed.close().await.unwrap();
     wait_for_metric(&cluster, 0, "holdfast_unprotected_opens", 1.0).await;
     // The next sidecar finds the open in Samba's records. The lock waits until that sidecar serves.
-    cluster.kill_sidecar(0).unwrap();
-    cluster.start_sidecar(0).unwrap();
+    restart_sidecar(&mut cluster, 0);
     kept.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
     wait_for_metric(&cluster, 0, "holdfast_unprotected_opens", 1.0).await;
 

@@ -9,7 +9,7 @@ use harness::{
 };
 use proto::pb::ops::v1::StatusResponse;
 
-use crate::common::{reclaim_at, separate};
+use crate::common::{reclaim_at, separate, warns_of};
 
 /// Longer than a cluster takes by default to fence a node and to declare it down.
 const LONGER_THAN_A_LEASE: Duration = Duration::from_millis(3500);
@@ -28,17 +28,12 @@ async fn open(share: &Tree, name: &str) -> Opened {
     open
 }
 
-fn says(status: &StatusResponse, text: &str) -> bool {
-    status.warnings.concat().contains(text)
-}
-
 #[test(EverySamba, Long)]
 async fn an_observed_smbd_serves_whatever_happens_to_the_sidecars_and_the_fences_are_counted() {
     let (mut cluster, client) = cluster(true).await;
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let first = open(&share, "first").await;
-    let status =
-        cluster.wait_until("the counts", 1, |it| says(it, "would have fenced 0 times")).await.unwrap();
+    let status = cluster.wait_for_warning(1, "would have fenced 0 times").await.unwrap();
     assert!(!status.is_protected);
     wait::until!(cluster.metric(0, "holdfast_observed_longest_pause_seconds").await > 0.0, "a trial lease");
 
@@ -49,7 +44,7 @@ async fn an_observed_smbd_serves_whatever_happens_to_the_sidecars_and_the_fences
     cluster.wait_until("a node that is down", 1, |it| !it.nodes[0].up).await.unwrap();
     cluster.resume_sidecar(0);
     let is_counted =
-        |status: &StatusResponse| says(status, "would have fenced 1 time;") && status.nodes[0].up;
+        |status: &StatusResponse| warns_of(status, "would have fenced 1 time;") && status.nodes[0].up;
     cluster.wait_until("one fence", 0, is_counted).await.unwrap();
     assert!(cluster.metric(0, "holdfast_observed_longest_pause_seconds").await >= 3.4);
 
@@ -65,7 +60,7 @@ async fn an_observed_smbd_serves_whatever_happens_to_the_sidecars_and_the_fences
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     open(&share, "after a boot").await;
     cluster.start_sidecar(0).unwrap();
-    cluster.wait_until("the old count", 0, |status| says(status, "would have fenced 1 time;")).await.unwrap();
+    cluster.wait_for_warning(0, "would have fenced 1 time;").await.unwrap();
     open(&share, "without a quorum").await;
 }
 
@@ -113,7 +108,7 @@ async fn protection_ends_and_begins_under_a_client_and_covers_only_later_opens()
 
     // The paused node may serve without a lease, so nothing is taken over from it.
     cluster.run(1, &["settings", "set", "observe=false"]).await.unwrap();
-    cluster.wait_until("two armed nodes", 1, |status| says(status, "when node 1 has armed")).await.unwrap();
+    cluster.wait_for_warning(1, "when node 1 has armed").await.unwrap();
     let (other, _share) = cluster.connect(&client, 1).await.unwrap();
     assert_eq!(cluster.status(1).await.unwrap().shares, []);
     cluster.smbd(1).lose_client(&other).await.unwrap();
@@ -129,7 +124,7 @@ async fn protection_ends_and_begins_under_a_client_and_covers_only_later_opens()
     }
     wait::until!(cluster.opens(0).await.unwrap().len() == 1, "only the protected open");
     let is_honest =
-        |status: &StatusResponse| !status.is_protected && says(status, "2 of its durable handles");
+        |status: &StatusResponse| !status.is_protected && warns_of(status, "2 of its durable handles");
     cluster.wait_until("a warning about the older opens", 1, is_honest).await.unwrap();
 
     // The fence ends smbd now.

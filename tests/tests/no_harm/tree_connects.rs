@@ -22,7 +22,9 @@ use tokio::time::timeout;
 use super::budgets::{bytes_on_disk, two_users};
 use crate::{
     PROGRAM,
-    common::{connect_to_share, new_client, open_durable, reclaim_at, separate, start_cluster},
+    common::{
+        connect_to_share, new_client, open_durable, reclaim_at, restart_sidecar, separate, start_cluster,
+    },
     moved_addresses::write_program,
     samba,
 };
@@ -303,8 +305,7 @@ async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
     let config = fs::read_to_string(cluster.config_file(0)).unwrap();
     let config = config.replace("unprotected_shares = []", r#"unprotected_shares = ["homes"]"#);
     fs::write(cluster.config_file(0), config).unwrap();
-    cluster.kill_sidecar(0).unwrap();
-    cluster.start_sidecar(0).unwrap();
+    restart_sidecar(&mut cluster, 0);
     let (client, session, _share) = new_client(&cluster, 0).await;
     fs::write(&hangs, "").unwrap();
 
@@ -377,8 +378,7 @@ async fn a_restarted_sidecar_knows_the_tree_connects_in_a_ctdb_cluster() {
     cluster.kill_ctdbd(2).unwrap();
     cluster.ctdb_recovered().await.unwrap();
     for (node, share) in shares.iter().enumerate() {
-        cluster.kill_sidecar(node).unwrap();
-        cluster.start_sidecar(node).unwrap();
+        restart_sidecar(&mut cluster, node);
         share.create(CreateRequest::durable_v2_with_lease(node.to_string())).await.unwrap();
     }
     cluster.wait_until("both opens are protected", 0, |status| status.opens == 2).await.unwrap();
