@@ -1,5 +1,11 @@
 //! Steps that many tests take.
 
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+};
+
 use harness::{
     cluster::{Cluster, ClusterOptions},
     net,
@@ -115,4 +121,43 @@ pub(crate) async fn http_get(cluster: &Cluster, node: usize, path: &str) -> (u16
 pub(crate) fn restart_sidecar(cluster: &mut Cluster, node: usize) {
     cluster.kill_sidecar(node).unwrap();
     cluster.start_sidecar(node).unwrap();
+}
+
+pub(crate) fn set_mode(path: &Path, mode: u32) {
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+}
+
+/// Creates a directory that every user may write, and returns its path.
+pub(crate) fn make_dir(dir: &Path) -> PathBuf {
+    fs::create_dir_all(dir).unwrap();
+    set_mode(dir, 0o777);
+    dir.to_owned()
+}
+
+/// Creates a file that every user may write.
+pub(crate) fn make_file(file: &Path, contents: impl AsRef<[u8]>) {
+    fs::write(file, contents).unwrap();
+    set_mode(file, 0o666);
+}
+
+/// Replaces a text in a file, which must contain it.
+#[track_caller]
+pub(crate) fn replace_in(file: &Path, from: &str, to: &str) {
+    let text = fs::read_to_string(file).unwrap();
+    assert!(text.contains(from), "no {from:?} in {text}");
+    fs::write(file, text.replace(from, to)).unwrap();
+}
+
+/// Writes a program that runs this command of a shell.
+pub(crate) fn write_program(path: &Path, command: &str) {
+    fs::write(path, format!("#!/bin/sh\n{command}\n")).unwrap();
+    set_mode(path, 0o755);
+}
+
+/// Gives a node a hook that runs this command of a shell. Returns the path of the hook.
+pub(crate) fn write_hook(cluster: &Cluster, node: usize, name: &str, command: &str) -> PathBuf {
+    let hook = cluster.hooks_dir(node).join(name);
+    fs::create_dir_all(cluster.hooks_dir(node)).unwrap();
+    write_program(&hook, command);
+    hook
 }

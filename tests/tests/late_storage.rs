@@ -1,7 +1,7 @@
 //! The storage of a dead node is mounted on the next one when the first clients are already there. This
 //! happens if clients know the addresses of both nodes, for instance through DFS.
 
-use std::{fs, os::unix::fs::PermissionsExt, time::Duration};
+use std::{fs, time::Duration};
 
 use harness::{
     cluster::Cluster,
@@ -10,7 +10,7 @@ use harness::{
     workload::reclaim,
 };
 
-use crate::common::{connect_to_share, separate};
+use crate::common::{connect_to_share, separate, set_mode};
 
 const SHARE: &str = "data";
 
@@ -25,7 +25,7 @@ async fn opens_survive_if_the_storage_follows_after_the_first_clients() {
     let (storage, point) = (cluster.site().dir().join("storage"), cluster.site().dir_of_share_apart(SHARE));
     fs::create_dir(&storage).unwrap();
     let _storage = Storage::mount(&storage).unwrap();
-    fs::set_permissions(&storage, fs::Permissions::from_mode(0o777)).unwrap();
+    set_mode(&storage, 0o777);
     let client = Client::new(cluster.credentials());
     let mut node = 0;
     let mut mounted = Mounted::twice(&storage, &point).unwrap();

@@ -12,19 +12,13 @@ use proto::pb::ops::v1::StatusResponse;
 
 use crate::{
     PROGRAM,
-    common::{new_client, open_durable, separate},
+    common::{new_client, open_durable, replace_in, separate},
 };
 
 async fn start(options: ClusterOptions, nodes: usize, spares: usize) -> Cluster {
     let mut cluster = Cluster::start(ClusterOptions { nodes, spares, ..options }).await.unwrap();
     cluster.wait_for_members().await.unwrap();
     cluster
-}
-
-fn edit(cluster: &Cluster, node: usize, from: &str, to: &str) {
-    let text = fs::read_to_string(cluster.config_file(node)).unwrap();
-    assert!(text.contains(from), "{text}");
-    fs::write(cluster.config_file(node), text.replace(from, to)).unwrap();
 }
 
 async fn join(cluster: &mut Cluster, node: usize) {
@@ -107,7 +101,7 @@ async fn one_node_and_then_all_nodes_get_other_addresses() {
             let new = net::free_endpoint().to_string();
             for &file in moved {
                 let old = std::mem::replace(&mut listed[file][node], new.clone());
-                edit(&cluster, file, &format!("{old:?}"), &format!("{new:?}"));
+                replace_in(cluster.config_file(file), &format!("{old:?}"), &format!("{new:?}"));
             }
         }
         cluster.start_all().await.unwrap();
@@ -119,7 +113,8 @@ async fn one_node_and_then_all_nodes_get_other_addresses() {
 
     // Another spelling of the same address: the node is never silent at the old one.
     let spelling = listed[2][2].replace(':', ":0");
-    edit(&cluster, 2, &format!("address = {:?}", listed[2][2]), &format!("address = {spelling:?}"));
+    let line = |address: &str| format!("address = {address:?}");
+    replace_in(cluster.config_file(2), &line(&listed[2][2]), &line(&spelling));
     cluster.kill(2).unwrap();
     cluster.start_sidecar(2).unwrap();
     cluster.wait_until("the spelling", 0, |status| status.nodes[2].address == spelling).await.unwrap();
@@ -130,13 +125,13 @@ async fn an_edited_list_adds_no_node_and_status_says_so() {
     let mut cluster = start(ClusterOptions::without_samba(PROGRAM), 3, 0).await;
     cluster.kill(0).unwrap();
     let more = r#"nodes = [{ id = 44, address = "127.0.0.1:1" }, { id = 55, address = "127.0.0.1:2" },"#;
-    edit(&cluster, 0, "nodes = [", more);
+    replace_in(cluster.config_file(0), "nodes = [", more);
     cluster.start_sidecar(0).unwrap();
     cluster.wait_for_warning(1, "only `holdfast nodes add` adds a node").await.unwrap();
     cluster.wait_for_members().await.unwrap();
 
     cluster.kill(0).unwrap();
-    edit(&cluster, 0, "[cluster]", "[cluster]\nid = \"abc\"");
+    replace_in(cluster.config_file(0), "[cluster]", "[cluster]\nid = \"abc\"");
     cluster.start_sidecar(0).unwrap();
     let ended = cluster.wait_until("its end", 0, |_| false).await.unwrap_err().to_string();
     assert!(ended.contains("correct [cluster] id"), "{ended}");

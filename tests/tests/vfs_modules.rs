@@ -3,7 +3,6 @@
 
 use std::{
     fs, iter,
-    os::unix::fs::PermissionsExt,
     path::PathBuf,
     time::{Duration, Instant},
 };
@@ -19,7 +18,7 @@ use harness::{
 };
 
 use crate::{
-    common::{assert_no_contradiction, connect_to_share, separate, single_smbd},
+    common::{assert_no_contradiction, connect_to_share, make_dir, separate, single_smbd},
     data_safety::scene::{Mode, Scene},
     samba,
 };
@@ -104,9 +103,7 @@ impl Case {
     }
 
     fn make_folder(&self, site: &SambaSite) {
-        let folder = self.folder(site);
-        fs::create_dir_all(&folder).unwrap();
-        fs::set_permissions(folder, fs::Permissions::from_mode(0o777)).unwrap();
+        make_dir(&self.folder(site));
     }
 
     fn request(&self, file: &str) -> CreateRequest {

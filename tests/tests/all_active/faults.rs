@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::{ctdb, options, socket};
 use crate::{
-    common::{assert_refused, restart_sidecar},
+    common::{assert_refused, replace_in, restart_sidecar},
     ctdb::failover::{ConnectedClient, alone},
 };
 
@@ -447,9 +447,7 @@ async fn an_smbd_with_share_modes_of_its_own_is_refused_and_a_stopped_one_is_no_
 
     // The refused smbd still has its own database open, and a new sidecar does not know of the refusal.
     cluster.kill_sidecar(1).unwrap();
-    let smb_conf = cluster.smbd(1).config_file();
-    fs::write(&smb_conf, fs::read_to_string(&smb_conf).unwrap().replace("ctdb:locking.tdb = no", ""))
-        .unwrap();
+    replace_in(&cluster.smbd(1).config_file(), "ctdb:locking.tdb = no", "");
     cluster.start_sidecar(1).unwrap();
     cluster.wait_for_log(1, "started with other clustering options").await.unwrap();
     wait::until!(cluster.smbd_mut(1).has_ended(), "the exit of the refused smbd");

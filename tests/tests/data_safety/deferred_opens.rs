@@ -1,16 +1,14 @@
 //! In a `relaxed` share, an open that has changed nothing, or is dirty, is replicated after its response.
 
-use std::{
-    fs,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use harness::smb_client::{AccessMask, CreateRequest, FileAttributes, LockElement, NtStatus};
 use proto::pb::ops::v1::StatusResponse;
 use tokio::time::timeout;
 
 use crate::{
-    data_safety::scene::{Mode, NEW, OLD, Scene, Visitor, close_reason, set_mode, sharing},
+    common::make_file,
+    data_safety::scene::{Mode, NEW, OLD, Scene, Visitor, close_reason, sharing},
     samba,
 };
 
@@ -19,15 +17,10 @@ const BLOCKED_AFTER: Duration = Duration::from_millis(500);
 
 /// A client that can open the existing file `path`. The first open of a process is never deferred.
 async fn client_with(scene: &Scene, path: &str) -> Visitor {
-    make(scene, path);
+    make_file(&scene.path(path), OLD);
     let client = scene.client().await;
     client.open(&format!("before {path}")).await.close().await.unwrap();
     client
-}
-
-fn make(scene: &Scene, path: &str) {
-    fs::write(scene.path(path), OLD).unwrap();
-    set_mode(&scene.path(path), 0o666);
 }
 
 #[test(EverySamba, Long, Alone)]
@@ -39,7 +32,7 @@ async fn a_short_open_costs_no_request_in_a_relaxed_share_only() {
         let asked = || scene.cluster.metric(0, "holdfast_smbd_wait_seconds_count");
         let before = asked().await;
         for path in (0..FILES).map(|number| number.to_string()) {
-            make(&scene, &path);
+            make_file(&scene.path(&path), OLD);
             let open = client.open(&path).await;
             assert_eq!(open.read(0, 100).await.unwrap(), OLD);
             open.close().await.unwrap();
@@ -190,7 +183,7 @@ async fn a_deferred_open_beyond_the_budget_is_reported_and_the_next_one_is_not_d
     scene.cluster.run(0, &["settings", "set", "user_bytes_max=50000"]).await.unwrap();
     let (client, mut opens) = (scene.client().await, Vec::new());
     for path in (0..100).map(|number| number.to_string()) {
-        make(&scene, &path);
+        make_file(&scene.path(&path), OLD);
         let open = client.tree.create(CreateRequest::durable_v2_with_lease(path)).await.unwrap();
         if !open.is_durable() {
             break;
@@ -237,7 +230,7 @@ async fn a_death_at_a_random_moment_loses_only_opens_within_their_delay() {
     let mut scene = Scene::start(Mode::Relaxed, &samba()).await;
     let (client, mut opens) = (scene.client().await, Vec::new());
     for path in (0..rand::random_range(50..100)).map(|number| number.to_string()) {
-        make(&scene, &path);
+        make_file(&scene.path(&path), OLD);
         wait::let_pass("the pace of the opens", Duration::from_millis(rand::random_range(0..8))).await;
         opens.push((Instant::now(), client.open(&path).await, Instant::now()));
     }

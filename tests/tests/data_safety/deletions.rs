@@ -12,7 +12,8 @@ use harness::{
 use tokio::time::timeout;
 
 use crate::{
-    data_safety::scene::{Mode, NEW, OLD, Scene, TIMEOUT, Visitor, assert_none, reading, set_mode, sharing},
+    common::{make_dir, set_mode},
+    data_safety::scene::{Mode, NEW, OLD, Scene, TIMEOUT, Visitor, assert_none, reading, sharing},
     samba,
 };
 
@@ -179,8 +180,7 @@ async fn a_pending_deletion_has_only_the_rights_of_its_user() {
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start(mode, &samba()).await;
         let client = scene.client().await;
-        fs::create_dir(scene.path("archive")).unwrap();
-        set_mode(&scene.path("archive"), 0o777);
+        make_dir(&scene.path("archive"));
         mark(&client, r"archive\file").await;
         mark(&client, "allowed").await;
         set_mode(&scene.path("archive"), 0o555);

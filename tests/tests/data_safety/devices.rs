@@ -15,7 +15,8 @@ use harness::{
 };
 
 use crate::{
-    data_safety::scene::{Mode, Scene, assert_none, set_mode},
+    common::set_mode,
+    data_safety::scene::{Mode, Scene, assert_none},
     samba,
 };
 

@@ -6,7 +6,8 @@ use std::fs;
 use harness::smb_client::{CreateRequest, LeaseState, NtStatus, Opened};
 
 use crate::{
-    data_safety::scene::{Mode, OLD, Scene, Visitor, close_reason, id_of, reading, set_mode},
+    common::set_mode,
+    data_safety::scene::{Mode, OLD, Scene, Visitor, close_reason, id_of, reading},
     samba,
 };
 

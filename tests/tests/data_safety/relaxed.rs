@@ -10,7 +10,7 @@ use harness::{
 use proto::pb::ops::v1::StatusResponse;
 
 use crate::{
-    common::restart_sidecar,
+    common::{replace_in, restart_sidecar, set_mode},
     data_safety::scene::{Mode, NEW, OLD, Scene, close_reason, id_of},
     samba,
 };
@@ -65,9 +65,7 @@ async fn status_names_a_relaxed_tree_connect_whatever_smb_conf_says() {
     let client = scene.client().await;
     let cluster = &mut scene.cluster;
     for node in 0..cluster.len() {
-        let smb_conf = cluster.smbd(node).config_file();
-        let text = fs::read_to_string(&smb_conf).unwrap();
-        fs::write(&smb_conf, text.replace("durability = relaxed", "durability = strict")).unwrap();
+        replace_in(&cluster.smbd(node).config_file(), "durability = relaxed", "durability = strict");
     }
     for node in 1..cluster.len() {
         let is_reloaded = |status: &StatusResponse| {
@@ -213,7 +211,7 @@ async fn a_drain_loses_no_handle_and_no_change_in_either_mode() {
 async fn the_update_of_the_write_time_leaves_the_open_of_another_users_file_clean() {
     let scene = Scene::start(Mode::Relaxed, &samba()).await;
     fs::write(scene.path("file"), OLD).unwrap();
-    super::scene::set_mode(&scene.path("file"), 0o777);
+    set_mode(&scene.path("file"), 0o777);
     let open = scene.client().await.open("file").await;
     open.write(0, NEW).await.unwrap();
     open.flush().await.unwrap();

@@ -1,11 +1,6 @@
 //! A cluster with Holdfast or a single `smbd` without it, behind one interface.
 
-use std::{
-    fs,
-    os::unix::fs::PermissionsExt,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{path::PathBuf, time::Duration};
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
@@ -208,10 +203,6 @@ pub(crate) fn close_reason(failover: &Value, open: &Opened) -> Value {
     handles
         .find(|handle| handle["id"] == id_of(open))
         .map_or(Value::Null, |handle| handle["close_reason"].clone())
-}
-
-pub(crate) fn set_mode(path: &Path, mode: u32) {
-    fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
 }
 
 /// Fails with all wrong cases of a table at once.

@@ -11,7 +11,8 @@ use harness::{
 };
 
 use crate::{
-    data_safety::scene::{LONG_AGO, Mode, NEW, OLD, Scene, Visitor, reading, set_mode},
+    common::{make_dir, make_file},
+    data_safety::scene::{LONG_AGO, Mode, NEW, OLD, Scene, Visitor, reading},
     samba,
 };
 
@@ -57,8 +58,7 @@ async fn an_open_that_only_reads_causes_no_sync() {
     for mode in [Mode::Plain, Mode::Strict, Mode::Relaxed] {
         let scene = Scene::start_with(mode, &tools, |options| options.with_volume(SHARE, ext4)).await;
         let (client, volume) = (scene.client().await, scene.cluster.volume(SHARE));
-        fs::write(scene.path("file"), OLD).unwrap();
-        set_mode(&scene.path("file"), 0o666);
+        make_file(&scene.path("file"), OLD);
         volume.sync().unwrap();
         let before = volume.flushes().unwrap();
 
@@ -108,8 +108,7 @@ async fn syncs_of_files_and_directories_go_through_the_modules_of_the_share() {
     })
     .await;
     for directory in ["from", "to"] {
-        fs::create_dir(scene.path(directory)).unwrap();
-        set_mode(&scene.path(directory), 0o777);
+        make_dir(&scene.path(directory));
     }
     let log = scene.cluster.smbd(0).config_file().with_file_name("log");
     let syncs = || {

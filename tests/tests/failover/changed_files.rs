@@ -3,11 +3,8 @@
 
 use std::{
     ffi::OsStr,
-    fs::{self, File, Permissions},
-    os::unix::{
-        ffi::OsStrExt,
-        fs::{PermissionsExt, symlink},
-    },
+    fs::{self, File},
+    os::unix::{ffi::OsStrExt, fs::symlink},
     path::{Path, PathBuf},
     process::Command,
     time::Duration,
@@ -26,8 +23,8 @@ use statedb::ClusterVersion;
 
 use crate::{
     common::{
-        assert_no_contradiction, assert_no_reclaim, assert_refused, new_client, reclaim_at, separate,
-        single_smbd, start_cluster,
+        assert_no_contradiction, assert_no_reclaim, assert_refused, make_dir, make_file, new_client,
+        reclaim_at, separate, single_smbd, start_cluster,
     },
     samba,
 };
@@ -80,26 +77,19 @@ fn linux_cases(directory: &Path) -> Vec<Case> {
     vec![case("durable v1", CreateRequest::durable_v1), case("durable v2", CreateRequest::durable_v2)]
 }
 
-/// Creates a file that every user may write.
-fn make(file: &Path) {
-    fs::write(file, "").unwrap();
-    fs::set_permissions(file, Permissions::from_mode(0o666)).unwrap();
-}
-
 /// Files whose names or metadata in smbd differ from those on the disk, with [`unusual_options`].
 fn unusual_cases(directory: &Path) -> Vec<Case> {
     let outside = directory.with_file_name("outside");
-    fs::create_dir_all(&outside).unwrap();
-    fs::set_permissions(&outside, Permissions::from_mode(0o777)).unwrap();
+    make_dir(&outside);
     for (link, target) in [("link", directory.join("target")), ("link to outside", outside.join("target"))] {
-        make(&target);
+        make_file(&target, "");
         symlink(&target, directory.join(link)).unwrap();
     }
     symlink(&outside, directory.join("linked")).unwrap();
     let with_attributes = directory.join("with attributes");
-    make(&with_attributes);
+    make_file(&with_attributes, "");
     setxattr(&with_attributes, "user.DOSATTRIB", &DOS_ATTRIBUTES, XattrFlags::empty()).unwrap();
-    make(&directory.join("lower case"));
+    make_file(&directory.join("lower case"), "");
 
     let case = |path| Case::new(directory, path, nothing);
     let known_as = |path, file: &[u8]| Case { file: directory.join(OsStr::from_bytes(file)), ..case(path) };
@@ -219,8 +209,7 @@ async fn an_open_survives_what_happens_to_its_file_during_a_drain() {
 /// writes to it. `smbd` compares the creation time with the one at the CREATE.
 async fn open_files_of_another_program(share: &Tree, directory: &Path) -> [Opened; 2] {
     let [written, read] = ["written by both", "read"].map(async |path| {
-        fs::write(directory.join(path), b"from elsewhere").unwrap();
-        fs::set_permissions(directory.join(path), Permissions::from_mode(0o666)).unwrap();
+        make_file(&directory.join(path), b"from elsewhere");
         share.create(CreateRequest::durable_v2_with_batch(path)).await.unwrap()
     });
     let (written, read) = (written.await, read.await);
@@ -348,8 +337,7 @@ async fn a_file_can_be_opened_after_a_refused_reclaim() {
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
     // The new file often gets the inode of the old one.
     fs::remove_file(directory.join("replaced")).unwrap();
-    fs::write(directory.join("replaced"), "").unwrap();
-    fs::set_permissions(directory.join("replaced"), Permissions::from_mode(0o666)).unwrap();
+    make_file(&directory.join("replaced"), "");
     assert_no_reclaim(&share, &replaced).await;
     let (_, _session, share) = new_client(&cluster, 1).await;
     let opened = share.create(CreateRequest::durable_v2_with_batch("replaced"));

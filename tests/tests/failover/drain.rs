@@ -21,9 +21,8 @@ use serde_json::Value;
 use statedb::ClusterVersion;
 
 use crate::{
-    common::{connect_to_share, new_client, reclaim_at, start_cluster},
+    common::{connect_to_share, new_client, reclaim_at, start_cluster, write_hook},
     failover::reclaim::fill_and_lose,
-    moved_addresses::write_program,
 };
 
 /// Runs `holdfast nodes VERB NODE` on another node, and returns its output.
@@ -92,10 +91,8 @@ fn install_hook(cluster: &Cluster, node: usize, fails_for: &str) {
 
 /// Installs a hook on a node that records its events, and then runs a script. Returns the path of the hook.
 fn install_script(cluster: &Cluster, node: usize, script: &str) -> PathBuf {
-    let hook = cluster.hooks_dir(node).join("record");
-    fs::create_dir_all(cluster.hooks_dir(node)).unwrap();
-    write_program(&hook, &format!("set -e\ntest $1 != monitor || exit 0\necho \"$*\" >>$0.log\n{script}"));
-    hook
+    let script = format!("set -e\ntest $1 != monitor || exit 0\necho \"$*\" >>$0.log\n{script}");
+    write_hook(cluster, node, "record", &script)
 }
 
 /// The events for which the hook of a node has run, except those about other nodes.

@@ -1,11 +1,7 @@
 //! Files that clients reach through several shares: nested, linked, or mounted twice. A client finds the
 //! opens of all others, whichever share they use.
 
-use std::{
-    fs,
-    os::unix::fs::{PermissionsExt, symlink},
-    time::Duration,
-};
+use std::{os::unix::fs::symlink, time::Duration};
 
 use futures::future::join_all;
 use harness::{
@@ -15,7 +11,9 @@ use harness::{
     workload::reclaim,
 };
 
-use crate::common::{assert_no_reclaim, assert_refused, connect_when_known, open_durable, separate};
+use crate::common::{
+    assert_no_reclaim, assert_refused, connect_when_known, make_dir, open_durable, separate,
+};
 
 /// Shares that contain `files/x/data`, and the path from their root to its files.
 const WAYS: [(&str, &str); 5] =
@@ -28,8 +26,7 @@ async fn cluster() -> Cluster {
     let cluster = Cluster::start(options).await.unwrap();
     let files = cluster.site().dir().join("files");
     for dir in ["x/data", "mounted", "apart", "wide"] {
-        fs::create_dir_all(files.join(dir)).unwrap();
-        fs::set_permissions(files.join(dir), fs::Permissions::from_mode(0o777)).unwrap();
+        make_dir(&files.join(dir));
     }
     symlink("x/data", files.join("link")).unwrap();
     symlink("../x/data", files.join("wide/link")).unwrap();

@@ -19,7 +19,7 @@ use nix::unistd::User;
 
 use crate::{
     PROGRAM,
-    common::{connect_when_known, new_client, restart_sidecar, single_smbd},
+    common::{connect_when_known, make_dir, new_client, restart_sidecar, set_mode, single_smbd},
     samba,
 };
 
@@ -44,12 +44,6 @@ fn options(usershares: &Path) -> SmbdOptions {
     ];
     let global_options = options.map(|(name, value)| (name.to_owned(), value.to_owned()));
     SmbdOptions { global_options: global_options.into(), ..SmbdOptions::default() }
-}
-
-fn make_dir(dir: &Path) -> PathBuf {
-    fs::create_dir_all(dir).unwrap();
-    fs::set_permissions(dir, fs::Permissions::from_mode(0o777)).unwrap();
-    dir.to_owned()
 }
 
 /// Adds all shares to a running `smbd`.
@@ -87,7 +81,7 @@ fn add_shares(tools: &SambaTools, site: &SambaSite, smbd: &Smbd, usershares: &Pa
         .args(["conf", "addshare", "registered", &other, "writeable=y", "guest_ok=n"])
         .status();
     assert!(made.unwrap().success());
-    fs::set_permissions(usershares, fs::Permissions::from_mode(0o1755)).unwrap();
+    set_mode(usershares, 0o1755);
     let usershare = "path={}\ncomment=\nusershare_acl=S-1-1-0:F\nguest_ok=n\nsharename=usershare\n";
     let usershare = format!("#VERSION 2\n{}", usershare.replace("{}", &other));
     fs::write(usershares.join("usershare"), usershare).unwrap();

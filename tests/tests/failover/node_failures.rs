@@ -12,9 +12,8 @@ use nix::{
 };
 use proto::pb::ops::v1::{Failover, FailoverStep, FailoverStepKind, StatusResponse};
 
-use crate::{
-    common::{assert_no_reclaim, new_client, open_durable, reclaim_at, separate, start_cluster},
-    moved_addresses::write_program,
+use crate::common::{
+    assert_no_reclaim, new_client, open_durable, reclaim_at, separate, start_cluster, write_hook,
 };
 
 /// Any other node.
@@ -190,9 +189,8 @@ async fn hooks_do_not_run_for_what_a_node_has_missed() {
     let mut cluster = start_cluster().await;
     cluster.kill(2).unwrap();
     cluster.restart_smbd(1).await.unwrap();
-    let (hook, log) = (cluster.hooks_dir(2).join("record"), cluster.site().dir().join("heard"));
-    std::fs::create_dir_all(cluster.hooks_dir(2)).unwrap();
-    write_program(&hook, &format!("echo $1 $2 >>{log:?}"));
+    let log = cluster.site().dir().join("heard");
+    write_hook(&cluster, 2, "record", &format!("echo $1 $2 >>{log:?}"));
 
     cluster.start_node(2).await.unwrap();
 

@@ -4,7 +4,6 @@
 
 use std::{
     fs,
-    os::unix::fs::PermissionsExt,
     time::{Duration, Instant},
 };
 
@@ -21,7 +20,9 @@ use harness::{
 use proto::pb::ops::v1::{Failover, FailoversRequest};
 use statedb::{DurableFileId, OpenState};
 
-use crate::common::{assert_no_reclaim, new_client, reclaim_at, restart_sidecar, separate, start_cluster};
+use crate::common::{
+    assert_no_reclaim, make_dir, new_client, reclaim_at, restart_sidecar, separate, start_cluster,
+};
 
 /// No client that may open a file has to wait until an orphan expires. This is much less than the 35 s after
 /// which an unacknowledged break ends, and the 300 s of the opens here.
@@ -382,8 +383,7 @@ async fn orphans_whose_files_are_missing_do_not_block_their_shares() {
     let [storage, prepared] = ["storage", "prepared"].map(|name| site.dir().join(name));
     let [inside, stays] = ["inside", "stays"].map(|name| directory.join(name));
     for directory in [&storage, &prepared, &inside, &stays] {
-        fs::create_dir(directory).unwrap();
-        fs::set_permissions(directory, fs::Permissions::from_mode(0o777)).unwrap();
+        make_dir(directory);
     }
     for node in 0..cluster.len() {
         let preexec =

@@ -18,7 +18,7 @@ use samba::{LocalDatabases, Location, OpenImage, Orphan, tdb::Tdb};
 
 use crate::{
     PROGRAM,
-    common::{new_client, single_smbd},
+    common::{make_file, new_client, single_smbd},
     samba,
 };
 
@@ -94,8 +94,7 @@ async fn give_back(from: &SambaTools, to: &SambaTools) {
     let mut opens = Vec::new();
     for request in requests {
         let file = site.share_dir().join(&request.path);
-        fs::write(&file, "written before the death").unwrap();
-        fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o666)).unwrap();
+        make_file(&file, "written before the death");
         let open = share.create(request).await.unwrap();
         assert!(open.is_durable(), "{context}");
         open.lock(&[LockElement::exclusive(10, 20)]).await.unwrap();

@@ -1,8 +1,6 @@
 //! A client reaches the files of a share only through a node that has placed the share's orphans, and never
 //! through two nodes at once.
 
-use std::os::unix::fs::PermissionsExt;
-
 use harness::{
     cluster::Cluster,
     samba::SHARE,
@@ -15,7 +13,7 @@ use nix::{
 };
 
 use crate::common::{
-    assert_no_reclaim, assert_refused, new_client, restart_sidecar, separate, start_cluster,
+    assert_no_reclaim, assert_refused, make_file, new_client, restart_sidecar, separate, start_cluster,
 };
 
 /// Another share.
@@ -122,8 +120,7 @@ async fn two_nodes_do_not_both_grant_a_durable_open_of_a_file_with_two_names() {
     options.smbd.shares_apart.push(SECOND_SHARE.to_owned());
     let cluster = Cluster::start(options).await.unwrap();
     let (site, file) = (cluster.site(), "file");
-    std::fs::write(site.share_dir().join(file), "").unwrap();
-    std::fs::set_permissions(site.share_dir().join(file), std::fs::Permissions::from_mode(0o666)).unwrap();
+    make_file(&site.share_dir().join(file), "");
     std::fs::hard_link(site.share_dir().join(file), site.dir_of_share_apart(SECOND_SHARE).join(file))
         .unwrap();
     let (_session, first) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();

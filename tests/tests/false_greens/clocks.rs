@@ -1,7 +1,5 @@
 //! The fence, when the sidecar is not there to see it or has another clock than `smbd`.
 
-use std::{fs, os::unix::fs::PermissionsExt};
-
 use harness::{
     cluster::{Cluster, Release},
     smb_client::CreateRequest,
@@ -10,7 +8,7 @@ use harness::{
 use super::{options, until_green};
 use crate::{
     PROGRAM,
-    common::{new_client, reclaim_at},
+    common::{new_client, reclaim_at, write_program},
 };
 
 async fn until_fenced(cluster: &mut Cluster) {
@@ -23,9 +21,7 @@ async fn the_fence_is_in_time_although_the_boot_clock_of_the_sidecar_is_an_hour_
     for ahead in [0, 3600] {
         let mut cluster = Cluster::start(options()).await.unwrap();
         let program = cluster.config_file(0).with_file_name("holdfast");
-        let script = format!("#!/bin/sh\nexec unshare --time --boottime {ahead} --fork {PROGRAM} \"$@\"\n");
-        fs::write(&program, script).unwrap();
-        fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+        write_program(&program, &format!("exec unshare --time --boottime {ahead} --fork {PROGRAM} \"$@\""));
         cluster.kill(0).unwrap();
         cluster.install(0, Release::Build(program)).await.unwrap();
         cluster.start_smbd(0).await.unwrap();

@@ -9,7 +9,7 @@ use harness::{
 };
 
 use super::{options, until_red};
-use crate::common::{http_get, new_client, restart_sidecar};
+use crate::common::{http_get, new_client, replace_in, restart_sidecar, write_program};
 
 #[test(Samba, Long)]
 async fn a_standby_without_its_smb_conf_votes_and_takes_over_when_the_file_appears() {
@@ -52,9 +52,8 @@ async fn a_node_serves_but_is_unverified_while_testparm_reads_the_registry() {
     let (config, testparm) = (cluster.config_file(0), crate::samba().testparm().display().to_string());
     let slow = config.with_file_name("testparm");
     let script = format!("case $* in *registry*) ;; *) sleep 200;; esac; exec {testparm} \"$@\"");
-    crate::moved_addresses::write_program(&slow, &script);
-    fs::write(config, fs::read_to_string(config).unwrap().replace(&testparm, slow.to_str().unwrap()))
-        .unwrap();
+    write_program(&slow, &script);
+    replace_in(config, &testparm, slow.to_str().unwrap());
     cluster.start_node(0).await.unwrap();
     cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     assert!(cluster.status(0).await.unwrap().nodes[0].steps.iter().any(|it| it.result == "unverified"));

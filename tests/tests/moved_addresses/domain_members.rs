@@ -9,8 +9,12 @@ use harness::{
 };
 use proto::pb::ops::v1::StatusResponse;
 
-use super::{at_all_addresses, on_machines, public_addresses::node_with_address, write_program};
-use crate::{PROGRAM, common::http_get, samba};
+use super::{at_all_addresses, on_machines, public_addresses::node_with_address};
+use crate::{
+    PROGRAM,
+    common::{http_get, replace_in, write_program},
+    samba,
+};
 
 #[test(Samba, Networks, Long)]
 fn a_member_that_can_log_nobody_on_is_not_ready_and_takes_no_address() {
@@ -29,8 +33,7 @@ fn join(cluster: &Cluster, node: usize) -> PathBuf {
     write_program(&tool("wbinfo"), &format!("test ! -e {}", is_down.display()));
     write_program(&tool("net"), "echo SID for domain EXAMPLE is: S-1-5-21-1-2-3");
     symlink(site.tools().pdbedit(), tool("pdbedit")).unwrap();
-    let text = fs::read_to_string(&config).unwrap();
-    fs::write(&config, text.replace(&testparm, &tool("testparm").display().to_string())).unwrap();
+    replace_in(&config, &testparm, &tool("testparm").display().to_string());
     is_down
 }
 

@@ -6,9 +6,7 @@ pub(crate) mod public_addresses;
 mod stranded_clients;
 
 use std::{
-    fs,
     net::{IpAddr, SocketAddr},
-    os::unix::fs::PermissionsExt,
     path::Path,
     sync::Arc,
 };
@@ -22,7 +20,7 @@ use harness::{
 };
 use tokio::{runtime, time::timeout};
 
-use crate::PROGRAM;
+use crate::{PROGRAM, common::write_program};
 
 /// The filter of the sidecars' logs that [`until_known`] needs.
 pub(crate) const LOG_CLIENTS: &str = "info,node_steering::idle_clients=trace";
@@ -96,12 +94,6 @@ fn started_by(command: &str, dir: &Path) -> Release {
     let program = dir.join("holdfast");
     write_program(&program, &format!("exec {command} {PROGRAM} \"$@\""));
     Release::Build(program)
-}
-
-/// Writes a program that runs this command of a shell.
-pub(crate) fn write_program(path: &Path, command: &str) {
-    fs::write(path, format!("#!/bin/sh\n{command}\n")).unwrap();
-    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
 }
 
 /// `smbd` also listens at addresses that its machine gets later.

@@ -20,9 +20,9 @@ use statedb::ClusterVersion;
 
 use crate::{
     PROGRAM,
+    common::write_program,
     moved_addresses::{
         FaithfulClient, LOG_CLIENTS, at_all_addresses, connect, on_machines, started_by, until_known,
-        write_program,
     },
     no_harm::budgets::{CONNECTED_OPENS, wait_for_metric},
     samba,

@@ -1,6 +1,6 @@
 //! What Holdfast cannot protect is granted without durability. No request fails, and no other user suffers.
 
-use std::{fs, os::unix::fs::MetadataExt, os::unix::fs::PermissionsExt, path::Path, time::Duration};
+use std::{fs, os::unix::fs::MetadataExt, path::Path, time::Duration};
 
 use futures::{StreamExt, stream};
 use harness::{
@@ -13,7 +13,7 @@ use harness::{
 };
 use tokio::time::Instant;
 
-use crate::common::{assert_no_reclaim, open_durable, reclaim_at, restart_sidecar, separate};
+use crate::common::{assert_no_reclaim, make_dir, open_durable, reclaim_at, restart_sidecar, separate};
 
 const MIB: u64 = 1024 * 1024;
 
@@ -25,8 +25,7 @@ pub(super) fn deep_directory(site: &SambaSite) -> String {
     let (name, mut directory) = ("d".repeat(249), site.share_dir());
     for _ in 0..15 {
         directory.push(&name);
-        fs::create_dir(&directory).unwrap();
-        fs::set_permissions(&directory, fs::Permissions::from_mode(0o777)).unwrap();
+        make_dir(&directory);
     }
     format!("{name}\\").repeat(15)
 }

@@ -8,7 +8,8 @@ use harness::{
 };
 
 use crate::{
-    data_safety::scene::{Mode, NEW, OLD, Scene, reading, set_mode, sharing},
+    common::{make_file, set_mode},
+    data_safety::scene::{Mode, NEW, OLD, Scene, reading, sharing},
     samba,
 };
 
@@ -128,8 +129,7 @@ async fn a_sync_that_cannot_be_started_costs_the_protection_and_fails_no_request
     let library = Preload::compile(NO_DESCRIPTORS).unwrap();
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start_with(mode, &samba(), |it| it.with_preload(&library)).await;
-        fs::write(scene.path("file"), OLD).unwrap();
-        set_mode(&scene.path("file"), 0o666);
+        make_file(&scene.path("file"), OLD);
         let client = scene.client().await;
         let open = client.open("file").await;
 

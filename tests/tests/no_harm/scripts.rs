@@ -14,8 +14,8 @@ use nix::{
 };
 
 use crate::{
-    common::separate,
-    data_safety::scene::{NEW, set_mode},
+    common::{make_file, separate, set_mode},
+    data_safety::scene::NEW,
 };
 
 /// Adds what a child has at its last moment as `smbd` to the environment of its program. An exec would remove
@@ -73,8 +73,7 @@ test $name != dfree || echo 1000 500
 /// What the scripts of one server have seen, without repetitions.
 async fn run_scripts(options: ClusterOptions, dir: &Path, logons: usize) -> BTreeSet<String> {
     let seen = dir.join("seen");
-    fs::write(&seen, "").unwrap();
-    set_mode(&seen, 0o666);
+    make_file(&seen, "");
     let cluster = Cluster::start(options).await.unwrap();
     let log_before = cluster.sidecar_log(0).len();
 

@@ -1,7 +1,6 @@
 //! Other programs, other `smbd`s, callers and the reader of the log cannot stop a node.
 
 use std::{
-    fs,
     process::{Command, Stdio},
     time::{Duration, Instant, SystemTime},
 };
@@ -19,7 +18,7 @@ use proto::pb::ops::v1::{StatusRequest, StatusResponse};
 use tokio::time::timeout;
 
 use crate::{
-    common::{new_client, open_durable, separate, start_cluster},
+    common::{new_client, open_durable, replace_in, separate, start_cluster},
     samba,
 };
 
@@ -105,11 +104,11 @@ async fn another_smbd_of_a_protected_share_is_found_and_ends_nothing() {
     let mut harmless = site.smbd("harmless", SmbdOptions::default()).unwrap();
     let (conf, elsewhere) = (harmless.config_file(), tempfile::tempdir().unwrap());
     let (from, to) = (site.share_dir().display().to_string(), elsewhere.path().display().to_string());
-    fs::write(&conf, fs::read_to_string(&conf).unwrap().replace(&from, &to)).unwrap();
+    replace_in(&conf, &from, &to);
     harmless.start().await.unwrap();
     wait::let_pass("two searches for other smbds", Duration::from_millis(2500)).await;
     assert!(!names_it(&cluster.status(0).await.unwrap()), "it has other files");
-    fs::write(&conf, fs::read_to_string(&conf).unwrap().replace(&to, &from)).unwrap();
+    replace_in(&conf, &to, &from);
     cluster.wait_until("a report after the edit of its smb.conf", 0, names_it).await.unwrap();
     assert_undisturbed(&cluster, &share).await;
 }

@@ -23,9 +23,9 @@ use super::budgets::{bytes_on_disk, two_users};
 use crate::{
     PROGRAM,
     common::{
-        connect_to_share, new_client, open_durable, reclaim_at, restart_sidecar, separate, start_cluster,
+        connect_to_share, new_client, open_durable, reclaim_at, replace_in, restart_sidecar, separate,
+        start_cluster, write_hook, write_program,
     },
-    moved_addresses::write_program,
     samba,
 };
 
@@ -34,9 +34,8 @@ const AT_ONCE: Duration = Duration::from_secs(10);
 
 /// Installs a hook that ends with `status` at a `takeover`. Returns a function that counts these runs.
 fn count_takeovers(cluster: &Cluster, node: usize, status: u8) -> impl Fn() -> usize + use<> {
-    let hook = cluster.hooks_dir(node).join("50-count");
-    fs::create_dir_all(cluster.hooks_dir(node)).unwrap();
-    write_program(&hook, &format!("test $1 = takeover || exit 0\necho >>$0.runs\nexit {status}"));
+    let script = format!("test $1 = takeover || exit 0\necho >>$0.runs\nexit {status}");
+    let hook = write_hook(cluster, node, "50-count", &script);
     move || fs::read(hook.with_extension("runs")).unwrap_or_default().len()
 }
 
@@ -50,9 +49,7 @@ fn configured(cluster: &Cluster, node: usize, name: &str) -> PathBuf {
 /// Changes a path in a node's configuration, for its next start.
 fn reconfigure(cluster: &Cluster, node: usize, name: &str, path: &Path) {
     let line = |path: &Path| format!("{name} = \"{}\"", path.display());
-    let config = fs::read_to_string(cluster.config_file(node)).unwrap();
-    let config = config.replace(&line(&configured(cluster, node, name)), &line(path));
-    fs::write(cluster.config_file(node), config).unwrap();
+    replace_in(cluster.config_file(node), &line(&configured(cluster, node, name)), &line(path));
 }
 
 #[test(EverySamba, Ci)]
@@ -302,9 +299,7 @@ async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
     let options = ClusterOptions { smbd, ..separate().with_time_for_sidecars() };
     let mut cluster = Cluster::start(options).await.unwrap();
     let hangs = slow_testparm(&cluster);
-    let config = fs::read_to_string(cluster.config_file(0)).unwrap();
-    let config = config.replace("unprotected_shares = []", r#"unprotected_shares = ["homes"]"#);
-    fs::write(cluster.config_file(0), config).unwrap();
+    replace_in(cluster.config_file(0), "unprotected_shares = []", r#"unprotected_shares = ["homes"]"#);
     restart_sidecar(&mut cluster, 0);
     let (client, session, _share) = new_client(&cluster, 0).await;
     fs::write(&hangs, "").unwrap();

@@ -1,6 +1,6 @@
 //! A real fence agent, whose power switch is a file. The storage is local.
 
-use std::{os::unix::fs::PermissionsExt, path::PathBuf, sync::Arc};
+use std::{path::PathBuf, sync::Arc};
 
 use harness::machines::Machine;
 use proto::pb::events::v1::CloseReason;
@@ -8,7 +8,7 @@ use proto::pb::ops::v1::FailoversRequest;
 use tempfile::TempDir;
 
 use super::*;
-use crate::moved_addresses::write_program;
+use crate::common::{set_mode, write_program};
 
 struct Switches {
     dir: TempDir,
@@ -42,7 +42,7 @@ impl Switches {
     fn set_agent(&self, node: usize, agent: &str) {
         let file = self.dir.path().join(self.machines[node].sh("hostname"));
         fs::write(&file, format!("agent={agent}\nstatus_file={}\n", self.file(node).display())).unwrap();
-        fs::set_permissions(file, fs::Permissions::from_mode(0o600)).unwrap();
+        set_mode(&file, 0o600);
     }
 
     fn positions(&self) -> [String; 3] {

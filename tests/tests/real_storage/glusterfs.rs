@@ -3,7 +3,7 @@
 use harness::cluster_fs::FsKind::{Glusterfs, GlusterfsModule};
 
 use super::*;
-use crate::common::reclaim_at;
+use crate::common::{make_dir, reclaim_at};
 
 /// A distributed volume has no locks that would keep a second client waiting for the first.
 fn distributed() -> FsOptions {
@@ -82,8 +82,7 @@ fn a_second_volume_fails(fail: &str, repair: &str) {
 fn sambas_module_finds_a_file_that_was_being_renamed() {
     on(GlusterfsModule, separate(), async |cluster| {
         let (client, dir) = (Client::new(cluster.credentials()), cluster.site().share_dir());
-        fs::create_dir(dir.join("old")).unwrap();
-        crate::data_safety::scene::set_mode(&dir.join("old"), 0o777);
+        make_dir(&dir.join("old"));
         let (_session, share) = cluster.connect(&client, 0).await.unwrap();
         let open = share.create(CreateRequest::durable_v2_with_batch(r"old\file")).await.unwrap();
         cluster.kill_smbd(0).unwrap();

@@ -1,19 +1,14 @@
 //! Storage that is late. This needs no cluster file system.
 
 use super::*;
-use crate::{
-    common::{reclaim_at, start_cluster},
-    moved_addresses::write_program,
-};
+use crate::common::{reclaim_at, start_cluster, write_hook};
 
 /// The control is `failover::orphans::an_orphan_expires_at_its_deadline`.
 #[test(Samba, Long)]
 async fn no_handle_expires_while_its_client_waits_for_a_failing_hook_which_is_a_warning() {
     let (mut cluster, timeout) = (start_cluster().await, Duration::from_secs(8));
-    let (client, hook) = (Client::new(cluster.credentials()), cluster.hooks_dir(1).join("mount"));
-    fs::create_dir(cluster.hooks_dir(1)).unwrap();
-    write_program(&hook, "test $1 != takeover -o -e $0.works");
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let hook = write_hook(&cluster, 1, "mount", "test $1 != takeover -o -e $0.works");
+    let (client, _session, share) = new_client(&cluster, 0).await;
     let open =
         share.create(CreateRequest::durable_v2_with_lease("file").durable_v2_for(timeout)).await.unwrap();
     cluster.kill_smbd(0).unwrap();
