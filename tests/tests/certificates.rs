@@ -8,14 +8,14 @@ use std::{
 };
 
 use harness::cluster::{Cluster, ClusterOptions, node_id};
-use node::cli::connect::Target;
-use node::cluster::net::pki::Authority;
-use node::cluster::net::tls;
-use node::cluster::net::tls::CA_FILE;
-use node::cluster::net::tls::CERTIFICATE_FILE;
-use node::cluster::net::tls::KEY_FILE;
-use node::cluster::net::tls::REVOKED_FILE;
-use node::config::Config;
+use node::{
+    cli::connect::Target,
+    cluster::net::{
+        pki::Authority,
+        tls::{self, CA_FILE, CERTIFICATE_FILE, KEY_FILE, REVOKED_FILE},
+    },
+    config::Config,
+};
 use proto::pb::{
     handles::v1::{AttachRequest, handle_service_client::HandleServiceClient},
     ops::v1::{ChangeSettingsRequest, Setting, StatusRequest, StatusResponse, ops_client::OpsClient},

@@ -161,3 +161,10 @@ pub(crate) fn write_hook(cluster: &Cluster, node: usize, name: &str, command: &s
     write_program(&hook, command);
     hook
 }
+
+/// [`separate`] nodes with a further share, which has a directory of its own.
+pub(crate) fn with_share_apart(name: &str) -> ClusterOptions {
+    let mut options = separate();
+    options.smbd.shares_apart.push(name.to_owned());
+    options
+}

@@ -10,7 +10,7 @@ use harness::{
     workload::reclaim,
 };
 
-use crate::common::{connect_to_share, separate, set_mode};
+use crate::common::{connect_to_share, set_mode, with_share_apart};
 
 const SHARE: &str = "data";
 
@@ -19,9 +19,7 @@ const MOUNTED_AFTER: [Duration; 2] = [Duration::from_secs(1), Duration::from_sec
 
 #[test(Samba, Mounts, Ext4)]
 async fn opens_survive_if_the_storage_follows_after_the_first_clients() {
-    let mut options = separate();
-    options.smbd.shares_apart.push(SHARE.to_owned());
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = Cluster::start(with_share_apart(SHARE)).await.unwrap();
     let (storage, point) = (cluster.site().dir().join("storage"), cluster.site().dir_of_share_apart(SHARE));
     fs::create_dir(&storage).unwrap();
     let _storage = Storage::mount(&storage).unwrap();

@@ -226,11 +226,9 @@ async fn locks_that_a_module_takes_within_a_create_come_back() {
         String::from_utf8_lossy(&list.output().unwrap().stdout).matches(" 92233720368547").count()
     };
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start_with(mode, &samba(), |options| {
-            let options = options.with_share_option("vfs objects", "fruit streams_xattr");
-            options.with_share_option("fruit:locking", "netatalk")
-        })
-        .await;
+        let options = separate().with_share_option("vfs objects", "fruit streams_xattr");
+        let options = options.with_share_option("fruit:locking", "netatalk");
+        let mut scene = Scene::start_with(mode, options).await;
         let client = scene.client().await;
         // The module does not map generic rights to FILE_READ_DATA and FILE_WRITE_DATA.
         let request =

@@ -9,7 +9,6 @@ use tokio::time::timeout;
 use crate::{
     common::make_file,
     data_safety::scene::{Mode, NEW, OLD, Scene, Visitor, close_reason, sharing},
-    samba,
 };
 
 /// A request that takes longer has waited for the paused sidecar. This is shorter than the service lease.
@@ -27,7 +26,7 @@ async fn client_with(scene: &Scene, path: &str) -> Visitor {
 async fn a_short_open_costs_no_request_in_a_relaxed_share_only() {
     const FILES: u32 = 200;
     for mode in [Mode::Strict, Mode::Relaxed] {
-        let scene = Scene::start(mode, &samba()).await;
+        let scene = Scene::start(mode).await;
         let client = client_with(&scene, "file").await;
         let asked = || scene.cluster.metric(0, "holdfast_smbd_wait_seconds_count");
         let before = asked().await;
@@ -47,7 +46,7 @@ async fn a_short_open_costs_no_request_in_a_relaxed_share_only() {
 #[test(EverySamba, Long, Alone)]
 async fn a_new_file_takes_one_request_for_its_flush_and_none_for_its_locks_while_it_is_dirty() {
     const ROUNDS: u32 = 50;
-    let scene = Scene::start(Mode::Relaxed, &samba()).await;
+    let scene = Scene::start(Mode::Relaxed).await;
     let client = client_with(&scene, "file").await;
     let asked = || scene.cluster.metric(0, "holdfast_smbd_wait_seconds_count");
     let before = asked().await;
@@ -70,7 +69,7 @@ async fn a_new_file_takes_one_request_for_its_flush_and_none_for_its_locks_while
 #[test(EverySamba, Long)]
 async fn an_idle_a_locked_and_a_disconnected_open_survive() {
     for mode in [Mode::Plain, Mode::Relaxed] {
-        let mut scene = Scene::start(mode, &samba()).await;
+        let mut scene = Scene::start(mode).await;
         let idle = client_with(&scene, "idle").await;
         let (leaving, locking) = (client_with(&scene, "left").await, client_with(&scene, "locked").await);
         let (unused, left) = (idle.open("idle").await, leaving.open("left").await);
@@ -90,7 +89,7 @@ async fn an_idle_a_locked_and_a_disconnected_open_survive() {
 
 #[test(Samba, Long, Alone)]
 async fn only_an_exclusive_open_and_its_dirty_changes_are_answered_before_a_commit() {
-    let scene = Scene::start(Mode::Relaxed, &samba()).await;
+    let scene = Scene::start(Mode::Relaxed).await;
     for step in ["open", "create", "share", "write", "lock", "flush", "rename", "delete"] {
         let client = client_with(&scene, step).await;
         let take_step = async {
@@ -122,7 +121,7 @@ async fn only_an_exclusive_open_and_its_dirty_changes_are_answered_before_a_comm
 
 #[test(Samba, Ci)]
 async fn a_death_before_the_commit_or_after_an_early_write_loses_the_handle_with_an_error() {
-    let mut scene = Scene::start(Mode::Relaxed, &samba()).await;
+    let mut scene = Scene::start(Mode::Relaxed).await;
     let (reader, writer) = (client_with(&scene, "read").await, client_with(&scene, "written").await);
     let written = writer.open("written").await;
     // A file that keeps changing is replicated after two seconds, as dirty.
@@ -149,7 +148,7 @@ async fn a_death_before_the_commit_or_after_an_early_write_loses_the_handle_with
 #[test(EverySamba, Ci)]
 async fn the_locks_and_the_name_of_a_dirty_open_are_replicated_when_it_is_clean() {
     for mode in [Mode::Plain, Mode::Relaxed] {
-        let mut scene = Scene::start(mode, &samba()).await;
+        let mut scene = Scene::start(mode).await;
         let (client, mut opens) = (scene.client().await, Vec::new());
         for path in ["known", "deferred"] {
             let (open, name) = (client.open(path).await, format!("renamed {path}"));
@@ -179,7 +178,7 @@ async fn the_locks_and_the_name_of_a_dirty_open_are_replicated_when_it_is_clean(
 
 #[test(Samba, Long)]
 async fn a_deferred_open_beyond_the_budget_is_reported_and_the_next_one_is_not_durable() {
-    let mut scene = Scene::start(Mode::Relaxed, &samba()).await;
+    let mut scene = Scene::start(Mode::Relaxed).await;
     scene.cluster.run(0, &["settings", "set", "user_bytes_max=50000"]).await.unwrap();
     let (client, mut opens) = (scene.client().await, Vec::new());
     for path in (0..100).map(|number| number.to_string()) {
@@ -202,7 +201,7 @@ async fn a_deferred_open_beyond_the_budget_is_reported_and_the_next_one_is_not_d
 /// An open without access to the data breaks no lease. The paused sidecar makes the window long enough.
 #[test(Samba, Long)]
 async fn another_client_may_set_attributes_before_the_commit() {
-    let mut scene = Scene::start(Mode::Relaxed, &samba()).await;
+    let mut scene = Scene::start(Mode::Relaxed).await;
     let (client, other) = (client_with(&scene, "file").await, client_with(&scene, "other").await);
     wait::until!(scene.handles().is_empty(), "the commits of the earlier CLOSEs");
     scene.cluster.pause_sidecar(0);
@@ -227,7 +226,7 @@ async fn another_client_may_set_attributes_before_the_commit() {
 #[test(Samba, Long)]
 async fn a_death_at_a_random_moment_loses_only_opens_within_their_delay() {
     const DELAY: Duration = Duration::from_millis(6);
-    let mut scene = Scene::start(Mode::Relaxed, &samba()).await;
+    let mut scene = Scene::start(Mode::Relaxed).await;
     let (client, mut opens) = (scene.client().await, Vec::new());
     for path in (0..rand::random_range(50..100)).map(|number| number.to_string()) {
         make_file(&scene.path(&path), OLD);

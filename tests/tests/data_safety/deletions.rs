@@ -4,7 +4,6 @@ use std::{fs, path::Path, time::Duration};
 
 use futures::future::join_all;
 use harness::{
-    cluster::ClusterOptions,
     samba::SHARE,
     smb_client::{CreateDisposition, CreateOptions, CreateRequest, NtStatus, SmbError},
     storage::{HangingFile, private_mounts},
@@ -12,7 +11,7 @@ use harness::{
 use tokio::time::timeout;
 
 use crate::{
-    common::{make_dir, set_mode},
+    common::{make_dir, separate, set_mode, with_share_apart},
     data_safety::scene::{Mode, NEW, OLD, Scene, TIMEOUT, Visitor, assert_none, reading, sharing},
     samba,
 };
@@ -43,7 +42,7 @@ async fn a_pending_deletion_never_hits_a_file_that_was_saved_afterwards() {
     const FILES: [&str; 2] = ["Bob returns", "Bob stays away"];
     let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &tools).await;
+        let mut scene = Scene::start(mode).await;
         let (alice, bob) = (scene.client().await, scene.client().await);
         let mut of_bob = Vec::new();
         for path in FILES {
@@ -84,7 +83,7 @@ async fn a_pending_deletion_never_hits_a_file_that_was_saved_afterwards() {
 #[test(Samba, Long)]
 async fn a_pending_deletion_never_hits_what_a_program_on_the_server_has_saved() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &samba()).await;
+        let mut scene = Scene::start(mode).await;
         let client = scene.client().await;
         mark(&client, "saved").await;
         mark(&client, "untouched").await;
@@ -104,16 +103,15 @@ async fn a_pending_deletion_never_hits_what_a_program_on_the_server_has_saved() 
 #[test(Samba, VfsModules, Long)]
 async fn a_pending_deletion_goes_through_the_recycle_bin_and_the_audit_log() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start_with(mode, &samba(), |mut options| {
-            options.smbd.log_level = 1;
-            options
-                .with_share_option("vfs objects", "full_audit recycle")
-                .with_share_option("recycle:repository", "bin")
-                .with_share_option("full_audit:success", "unlinkat")
-                .with_share_option("full_audit:failure", "none")
-                .with_share_option("full_audit:syslog", "no")
-        })
-        .await;
+        let mut options = separate();
+        options.smbd.log_level = 1;
+        let options = options
+            .with_share_option("vfs objects", "full_audit recycle")
+            .with_share_option("recycle:repository", "bin")
+            .with_share_option("full_audit:success", "unlinkat")
+            .with_share_option("full_audit:failure", "none")
+            .with_share_option("full_audit:syslog", "no");
+        let mut scene = Scene::start_with(mode, options).await;
         for victim in ["process", "node"] {
             let client = scene.client().await;
             mark(&client, victim).await;
@@ -142,8 +140,8 @@ async fn a_pending_deletion_takes_the_streams_of_the_file_with_it() {
         paths.map(|path| if path.is_dir() { count_files(&path) } else { 1 }).sum()
     }
     for mode in [Mode::Plain, Mode::Strict] {
-        let with_depot = |options: ClusterOptions| options.with_share_option("vfs objects", "streams_depot");
-        let mut scene = Scene::start_with(mode, &samba(), with_depot).await;
+        let mut scene =
+            Scene::start_with(mode, separate().with_share_option("vfs objects", "streams_depot")).await;
         let client = scene.client().await;
         client.write("file:secret", OLD).await;
         mark(&client, "file").await;
@@ -159,7 +157,7 @@ async fn a_pending_deletion_takes_the_streams_of_the_file_with_it() {
 #[test(EverySamba, Long)]
 async fn a_pending_deletion_finds_a_share_that_was_added_without_a_reload() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &samba()).await;
+        let mut scene = Scene::start(mode).await;
         wait::let_pass("Samba's resolution of the time of smb.conf", Duration::from_secs(1)).await;
         for smb_conf in (0..scene.cluster.len()).map(|node| scene.cluster.smbd(node).config_file()) {
             let text = fs::read_to_string(&smb_conf).unwrap();
@@ -178,7 +176,7 @@ async fn a_pending_deletion_finds_a_share_that_was_added_without_a_reload() {
 #[test(Samba, Long)]
 async fn a_pending_deletion_has_only_the_rights_of_its_user() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &samba()).await;
+        let mut scene = Scene::start(mode).await;
         let client = scene.client().await;
         make_dir(&scene.path("archive"));
         mark(&client, r"archive\file").await;
@@ -199,10 +197,9 @@ async fn a_pending_deletion_has_only_the_rights_of_its_user() {
 #[test(Samba, Root)]
 async fn a_pending_deletion_has_the_rights_of_the_forced_user() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start_with(mode, &samba(), |options| {
-            options.with_share_option("force user", "root").with_share_option("invalid users", "root")
-        })
-        .await;
+        let options =
+            separate().with_share_option("force user", "root").with_share_option("invalid users", "root");
+        let mut scene = Scene::start_with(mode, options).await;
         let client = scene.client().await;
         let request = CreateRequest { options: CreateOptions::DIRECTORY_FILE, ..CreateRequest::new("own") };
         client.tree.create(request).await.unwrap().close().await.unwrap();
@@ -219,7 +216,7 @@ async fn a_pending_deletion_has_the_rights_of_the_forced_user() {
 /// Only an open that may really write keeps the file.
 #[test(Samba, Long)]
 async fn a_refused_open_does_not_cancel_a_pending_deletion() {
-    let mut scene = Scene::start(Mode::Strict, &samba()).await;
+    let mut scene = Scene::start(Mode::Strict).await;
     let (alice, bob) = (scene.client().await, scene.client().await);
     alice.write("file", OLD).await;
     let of_bob = bob.durable(reading("file")).await;
@@ -238,11 +235,7 @@ async fn a_refused_open_does_not_cancel_a_pending_deletion() {
 async fn a_deletion_that_hangs_delays_no_other_handle() {
     private_mounts().unwrap();
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start_with(mode, &samba(), |mut options| {
-            options.smbd.shares_apart.push("other".to_owned());
-            options
-        })
-        .await;
+        let mut scene = Scene::start_with(mode, with_share_apart("other")).await;
         let deleting = scene.client().await;
         // So many that a wait for them would time out.
         let paths: Vec<_> = (0..12).map(|number| format!("hanging {number}")).collect();

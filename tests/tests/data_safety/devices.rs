@@ -15,9 +15,8 @@ use harness::{
 };
 
 use crate::{
-    common::set_mode,
+    common::{separate, set_mode},
     data_safety::scene::{Mode, Scene, assert_none},
-    samba,
 };
 
 fn run(program: &str, arguments: &[&str], paths: &[&Path]) {
@@ -29,13 +28,12 @@ fn run(program: &str, arguments: &[&str], paths: &[&Path]) {
 #[test(Samba, Btrfs)]
 async fn files_on_other_devices_than_the_root_of_their_share_keep_their_handles() {
     const SUBVOLUMES: [&str; 3] = ["alice", "bob", "bob/nested"];
-    let (tools, btrfs) = (samba(), FileSystem::Btrfs);
+    let btrfs = FileSystem::Btrfs;
     for (mode, is_drained) in [(Mode::Plain, false), (Mode::Strict, false), (Mode::Strict, true)] {
-        let mut scene = Scene::start_with(mode, &tools, |mut options| {
-            options.smbd.global_options.push(("smb1 unix extensions".to_owned(), "no".to_owned()));
-            options.with_volume(SHARE, btrfs).with_share_option("wide links", "yes")
-        })
-        .await;
+        let mut options = separate();
+        options.smbd.global_options.push(("smb1 unix extensions".to_owned(), "no".to_owned()));
+        let options = options.with_volume(SHARE, btrfs).with_share_option("wide links", "yes");
+        let mut scene = Scene::start_with(mode, options).await;
         for dir in SUBVOLUMES {
             run("btrfs", &["subvolume", "create"], &[&scene.path(dir)]);
             set_mode(&scene.path(dir), 0o777);
@@ -75,7 +73,7 @@ async fn a_thousand_bind_mounts_of_a_share_delay_no_tree_connect() {
     const ENTER_TIMEOUT: Duration = Duration::from_secs(2);
     private_mounts().unwrap();
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &samba()).await;
+        let mut scene = Scene::start(mode).await;
         let mounts = scene.cluster.site().dir().join("mounts");
         fs::create_dir(&mounts).unwrap();
         run("mount", &["-t", "tmpfs", "tmpfs"], &[&mounts]);

@@ -13,13 +13,13 @@ use std::{
 
 use futures::future::join_all;
 use harness::{
-    samba::SambaTools,
     smb_client::{CreateDisposition, CreateOptions, CreateRequest, FileAttributes, Opened},
     volume::FileSystem,
 };
 use rustix::fs::{fgetxattr, flistxattr};
 
 use crate::{
+    common::separate,
     data_safety::scene::{LONG_AGO, Mode, NEW, Scene, Visitor, assert_none, reading},
     samba,
 };
@@ -240,7 +240,6 @@ impl Outcome {
 /// Makes all changes, cuts the power, and reclaims the opens. Returns the outcomes that are wrong.
 async fn wrong_outcomes(
     mode: Mode,
-    tools: &SambaTools,
     file_systems: &[FileSystem],
     is_wrong: fn(&Outcome) -> bool,
 ) -> Vec<String> {
@@ -248,14 +247,12 @@ async fn wrong_outcomes(
         .iter()
         .flat_map(|&on| Change::ALL.map(|change| (change, on, format!("{change:?}-{on:?}"))));
     let cases: Vec<_> = cases.collect();
-    let mut scene = Scene::start_with(mode, tools, |mut options| {
-        for (change, file_system, share) in &cases {
-            options = options.with_volume(share, *file_system);
-            options.smbd.more_lines += &format!("[{share}]\n{}\n", change.share_option());
-        }
-        options
-    })
-    .await;
+    let mut options = separate();
+    for (change, file_system, share) in &cases {
+        options = options.with_volume(share, *file_system);
+        options.smbd.more_lines += &format!("[{share}]\n{}\n", change.share_option());
+    }
+    let mut scene = Scene::start_with(mode, options).await;
     let site = scene.cluster.site();
     let mut clients = Vec::new();
     for (_, _, share) in &cases {
@@ -291,22 +288,18 @@ const BOTH: [FileSystem; 2] = [FileSystem::Ext4, FileSystem::Xfs];
 
 #[test(Samba, VfsModules, Ext4, Xfs, Ci)]
 async fn every_acknowledged_change_and_its_handle_survive_a_power_cut() {
-    assert_none(
-        "lost",
-        &wrong_outcomes(Mode::Strict, &samba(), &BOTH, Outcome::breaks_strict_durability).await,
-    );
+    assert_none("lost", &wrong_outcomes(Mode::Strict, &BOTH, Outcome::breaks_strict_durability).await);
 }
 
 #[test(OtherSambas, Ext4)]
 async fn they_survive_with_other_versions_of_samba_too() {
-    let tools = samba();
-    let wrong = wrong_outcomes(Mode::Strict, &tools, &[FileSystem::Ext4], Outcome::breaks_strict_durability);
-    assert_none(&format!("lost with {:?}", tools.version()), &wrong.await);
+    let wrong = wrong_outcomes(Mode::Strict, &[FileSystem::Ext4], Outcome::breaks_strict_durability);
+    assert_none(&format!("lost with {:?}", samba().version()), &wrong.await);
 }
 
 #[test(Samba, VfsModules, Ext4, Xfs)]
 async fn with_relaxed_durability_no_handle_comes_back_without_its_changes() {
-    assert_none("silent", &wrong_outcomes(Mode::Relaxed, &samba(), &BOTH, Outcome::is_silent_loss).await);
+    assert_none("silent", &wrong_outcomes(Mode::Relaxed, &BOTH, Outcome::is_silent_loss).await);
 }
 
 /// The control. It also shows that the power cut takes each of these changes unless it is synced.
@@ -315,5 +308,5 @@ async fn without_holdfast_a_power_cut_takes_each_change_and_the_reclaim_is_refus
     // Samba compares only metadata, so it can miss a loss of data alone.
     let is_wrong =
         |outcome: &Outcome| outcome.is_kept || (outcome.is_silent_loss() && !outcome.change.commits_times());
-    assert_none("kept or reclaimed", &wrong_outcomes(Mode::Plain, &samba(), &BOTH, is_wrong).await);
+    assert_none("kept or reclaimed", &wrong_outcomes(Mode::Plain, &BOTH, is_wrong).await);
 }

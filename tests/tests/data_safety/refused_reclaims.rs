@@ -6,7 +6,7 @@ use std::fs;
 use harness::smb_client::{CreateRequest, LeaseState, NtStatus, Opened};
 
 use crate::{
-    common::set_mode,
+    common::{separate, set_mode},
     data_safety::scene::{Mode, OLD, Scene, Visitor, close_reason, id_of, reading},
     samba,
 };
@@ -42,7 +42,7 @@ async fn assert_no_contradiction(scene: &Scene) {
 async fn only_reclaims_that_samba_has_granted_are_reported_as_reclaimed() {
     let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &tools).await;
+        let mut scene = Scene::start(mode).await;
         let mut opens = two_readers(&scene).await;
         for path in ["sound", "removed", "changed", "forbidden"] {
             let client = scene.client().await;
@@ -113,7 +113,7 @@ async fn assert_reported(scene: &mut Scene, granted: &[&str], refused: &[&Opened
 #[test(Samba, Long)]
 async fn a_refused_open_costs_no_later_handle_of_its_file() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &samba()).await;
+        let mut scene = Scene::start(mode).await;
         let mut readers = two_readers(&scene).await;
         scene.fail(readers.iter().map(|(client, _)| client)).await;
         for (client, open) in &mut readers {
@@ -142,7 +142,7 @@ async fn a_refused_open_costs_no_later_handle_of_its_file() {
 #[test(Samba, Long)]
 async fn a_client_with_two_opens_of_a_file_causes_no_contradiction_by_a_lost_connection() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let scene = Scene::start(mode, &samba()).await;
+        let scene = Scene::start(mode).await;
         let client = scene.client().await;
         let request = CreateRequest::durable_v2_with_lease("file");
         let opens = [client.durable(request.clone()).await, client.durable(request.durable_v2()).await];
@@ -167,7 +167,7 @@ async fn a_client_with_two_opens_of_a_file_causes_no_contradiction_by_a_lost_con
 #[test(Samba, Long)]
 async fn a_refused_open_keeps_neither_its_file_nor_its_share() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &samba()).await;
+        let mut scene = Scene::start(mode).await;
         let client = scene.client().await;
         let open = forbidden(&scene, &client).await;
         scene.fail([&client]).await;
@@ -191,7 +191,7 @@ async fn a_refused_open_keeps_neither_its_file_nor_its_share() {
 #[test(Samba, Long)]
 async fn an_attempt_after_which_samba_keeps_the_open_is_neither_a_reclaim_nor_a_loss() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &samba()).await;
+        let mut scene = Scene::start(mode).await;
         let client = scene.client().await;
         let open = client.open("file").await;
         scene.fail([&client]).await;
@@ -216,12 +216,10 @@ async fn an_attempt_after_which_samba_keeps_the_open_is_neither_a_reclaim_nor_a_
 #[test(Samba, Long)]
 async fn a_reclaim_that_another_share_refuses_leaves_the_handle() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start_with(mode, &samba(), |mut options| {
-            options.smbd.more_shares.push("view".to_owned());
-            options.smbd.more_lines += "[view]\nread only = yes\n";
-            options
-        })
-        .await;
+        let mut options = separate();
+        options.smbd.more_shares.push("view".to_owned());
+        options.smbd.more_lines += "[view]\nread only = yes\n";
+        let mut scene = Scene::start_with(mode, options).await;
         let client = scene.client().await;
         let open = client.open("file").await;
         scene.fail([&client]).await;

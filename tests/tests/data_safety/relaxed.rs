@@ -12,13 +12,7 @@ use proto::pb::ops::v1::StatusResponse;
 use crate::{
     common::{replace_in, restart_sidecar, set_mode},
     data_safety::scene::{Mode, NEW, OLD, Scene, close_reason, id_of},
-    samba,
 };
-
-async fn scene(mode: Mode) -> Scene {
-    let (tools, ext4) = (samba(), FileSystem::Ext4);
-    Scene::start_with(mode, &tools, |options| options.with_volume(SHARE, ext4)).await
-}
 
 /// What `holdfast handles` says, once the cluster knows the open.
 fn is_dirty(scene: &Scene, open: &Opened) -> bool {
@@ -36,7 +30,7 @@ async fn make_dirty(scene: &Scene, open: &Opened) {
 /// The page cache survives here, so nothing about the file can be the reason for the refusal.
 #[test(Samba, Ext4, Ci)]
 async fn a_dirty_open_is_shown_as_such_and_refused_after_a_death() {
-    let mut scene = scene(Mode::Relaxed).await;
+    let mut scene = Scene::on_volume(Mode::Relaxed, FileSystem::Ext4).await;
     let client = scene.client().await;
     client.write("clean", OLD).await;
     let (clean, dirty) = (client.open("clean").await, client.open("dirty").await);
@@ -61,7 +55,7 @@ async fn a_dirty_open_is_shown_as_such_and_refused_after_a_death() {
 
 #[test(Samba, Long)]
 async fn status_names_a_relaxed_tree_connect_whatever_smb_conf_says() {
-    let mut scene = Scene::start(Mode::Relaxed, &samba()).await;
+    let mut scene = Scene::start(Mode::Relaxed).await;
     let client = scene.client().await;
     let cluster = &mut scene.cluster;
     for node in 0..cluster.len() {
@@ -88,7 +82,7 @@ async fn status_names_a_relaxed_tree_connect_whatever_smb_conf_says() {
 
 #[test(Samba, Long)]
 async fn a_tree_connect_is_strict_if_the_sidecar_cannot_record_it_as_relaxed() {
-    let mut scene = Scene::start(Mode::Relaxed, &samba()).await;
+    let mut scene = Scene::start(Mode::Relaxed).await;
     let journal =
         scene.cluster.config_file(scene.node).with_file_name("run").join(frame::PRIVATE_DIR).join("relaxed");
     let _ = fs::remove_dir_all(&journal);
@@ -111,7 +105,7 @@ async fn a_tree_connect_is_strict_if_the_sidecar_cannot_record_it_as_relaxed() {
 #[test(Samba, Long)]
 async fn status_and_samba_check_name_a_share_without_write_through() {
     for mode in [Mode::Strict, Mode::Relaxed] {
-        let scene = Scene::start(mode, &samba()).await;
+        let scene = Scene::start(mode).await;
         let _client = scene.client().await;
         let is_shown = async || {
             let status = scene.cluster.holdfast(0, &["status"]).output().unwrap().stdout;
@@ -128,7 +122,7 @@ async fn status_and_samba_check_name_a_share_without_write_through() {
 
 #[test(Samba, Ext4)]
 async fn an_open_is_clean_after_a_flush_after_the_background_sync_and_after_a_disconnect() {
-    let mut scene = scene(Mode::Relaxed).await;
+    let mut scene = Scene::on_volume(Mode::Relaxed, FileSystem::Ext4).await;
     let (client, leaving) = (scene.client().await, scene.client().await);
     let idle = client.open("idle").await;
     let disconnected = leaving.open("disconnected").await;
@@ -154,7 +148,7 @@ async fn an_open_is_clean_after_a_flush_after_the_background_sync_and_after_a_di
 /// Linux reports a failed write-back once, so a second sync succeeds although the data is lost.
 #[test(Samba, Ext4)]
 async fn an_open_whose_file_cannot_be_synced_is_lost_with_its_connection() {
-    let mut scene = scene(Mode::Relaxed).await;
+    let mut scene = Scene::on_volume(Mode::Relaxed, FileSystem::Ext4).await;
     let client = scene.client().await;
     client.write("file", OLD).await;
     let open = client.open("file").await;
@@ -172,7 +166,7 @@ async fn an_open_whose_file_cannot_be_synced_is_lost_with_its_connection() {
 /// The grant of the second open says only of that one that it is dirty.
 #[test(Samba, Ext4)]
 async fn a_later_open_of_a_file_does_not_hide_that_an_earlier_one_is_dirty() {
-    let scene = scene(Mode::Relaxed).await;
+    let scene = Scene::on_volume(Mode::Relaxed, FileSystem::Ext4).await;
     let (client, request) = (scene.client().await, CreateRequest::durable_v2_with_lease("file"));
     let again = CreateRequest { lease: request.lease, ..CreateRequest::durable_v2_with_lease("file") };
     let first = client.durable(request).await;
@@ -188,7 +182,7 @@ async fn a_later_open_of_a_file_does_not_hide_that_an_earlier_one_is_dirty() {
 #[test(Samba, Ext4)]
 async fn a_drain_loses_no_handle_and_no_change_in_either_mode() {
     for mode in [Mode::Strict, Mode::Relaxed] {
-        let mut scene = scene(mode).await;
+        let mut scene = Scene::on_volume(mode, FileSystem::Ext4).await;
         let client = scene.client().await;
         // The first open of a process is never deferred.
         client.open("first").await.close().await.unwrap();
@@ -209,7 +203,7 @@ async fn a_drain_loses_no_handle_and_no_change_in_either_mode() {
 /// Samba updates the write time 2 s after a WRITE, and needs a second attempt as root for this file.
 #[test(Samba, Root, Long)]
 async fn the_update_of_the_write_time_leaves_the_open_of_another_users_file_clean() {
-    let scene = Scene::start(Mode::Relaxed, &samba()).await;
+    let scene = Scene::start(Mode::Relaxed).await;
     fs::write(scene.path("file"), OLD).unwrap();
     set_mode(&scene.path("file"), 0o777);
     let open = scene.client().await.open("file").await;

@@ -4,13 +4,14 @@ use std::{path::PathBuf, time::Duration};
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
-    samba::{SHARE, SambaTools},
+    samba::SHARE,
     smb_client::{AccessMask, Client, CreateRequest, Lease, LeaseState, NtStatus, Opened, Tree},
+    volume::FileSystem,
 };
 use serde_json::Value;
 use statedb::{ClusterVersion, DurableFileId};
 
-use crate::PROGRAM;
+use crate::common::separate;
 
 /// Much longer than a failover takes on a busy machine, and shorter than the timeouts of SMB.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(12);
@@ -41,22 +42,23 @@ pub(crate) struct Scene {
 }
 
 impl Scene {
-    pub(crate) async fn start(mode: Mode, tools: &SambaTools) -> Self {
-        Self::start_with(mode, tools, |options| options).await
+    pub(crate) async fn start(mode: Mode) -> Self {
+        Self::start_with(mode, separate()).await
     }
 
-    pub(crate) async fn start_with(
-        mode: Mode,
-        tools: &SambaTools,
-        adjust: impl FnOnce(ClusterOptions) -> ClusterOptions,
-    ) -> Self {
-        let options = ClusterOptions::with_samba(PROGRAM, tools.clone());
+    /// The usual share has a file system of its own, which can lose its page cache.
+    pub(crate) async fn on_volume(mode: Mode, file_system: FileSystem) -> Self {
+        Self::start_with(mode, separate().with_volume(SHARE, file_system)).await
+    }
+
+    /// `options` are those for [`Mode::Strict`].
+    pub(crate) async fn start_with(mode: Mode, options: ClusterOptions) -> Self {
         let options = match mode {
             Mode::Plain => ClusterOptions { nodes: 1, ..options.unprotected() },
             Mode::Strict => options,
             Mode::Relaxed => options.with_share_option("holdfast:durability", "relaxed"),
         };
-        let mut cluster = Cluster::start(adjust(options)).await.unwrap();
+        let mut cluster = Cluster::start(options).await.unwrap();
         if mode != Mode::Plain {
             cluster.wait_for_version(ClusterVersion::NEWEST).await.unwrap();
         }

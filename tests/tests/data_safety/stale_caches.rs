@@ -15,8 +15,8 @@ use harness::{
 };
 
 use crate::{
+    common::{separate, with_share_apart},
     data_safety::scene::{Mode, NEW, OLD, Scene, Visitor, assert_none, close_reason, sharing},
-    samba,
 };
 
 /// Opens two files: one that the client only reads, and one that it writes.
@@ -47,11 +47,7 @@ async fn assert_all_refused(scene: &Scene, client: &Visitor, opens: &[Opened]) {
 #[test(Samba, Long)]
 async fn a_write_through_a_hard_link_in_another_share_costs_the_handle() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start_with(mode, &samba(), |mut options| {
-            options.smbd.shares_apart.push("other".to_owned());
-            options
-        })
-        .await;
+        let mut scene = Scene::start_with(mode, with_share_apart("other")).await;
         let client = scene.client().await;
         for path in ["read", "written"] {
             client.write(path, OLD).await;
@@ -78,11 +74,11 @@ async fn a_write_through_a_hard_link_in_another_share_costs_the_handle() {
 #[test(Samba, Long)]
 async fn a_write_through_an_unprotected_share_costs_the_handle() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start_with(mode, &samba(), |mut options| {
-            options.smbd.global_options.push(("smb1 unix extensions".to_owned(), "no".to_owned()));
-            ClusterOptions { unprotected_shares: vec!["above".to_owned(), "wide".to_owned()], ..options }
-        })
-        .await;
+        let mut options = separate();
+        options.smbd.global_options.push(("smb1 unix extensions".to_owned(), "no".to_owned()));
+        let options =
+            ClusterOptions { unprotected_shares: vec!["above".to_owned(), "wide".to_owned()], ..options };
+        let mut scene = Scene::start_with(mode, options).await;
         let site = scene.cluster.site();
         symlink(site.share_dir(), site.dir_of("wide").join(SHARE)).unwrap();
         let lines = format!("[above]\npath = {}\n[wide]\nwide links = yes\n", site.dir().display());
@@ -116,7 +112,7 @@ async fn a_write_through_an_unprotected_share_costs_the_handle() {
 #[test(SambaVersion("4.22"))]
 async fn a_change_by_a_client_that_was_back_first_costs_the_other_one_its_handle() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &samba()).await;
+        let mut scene = Scene::start(mode).await;
         let (early, late) = (scene.client().await, scene.client().await);
         let (mut of_early, mut of_late) = (Vec::new(), Vec::new());
         for path in ["copied", "zeroed", "written", "truncated", "untouched"] {
@@ -147,7 +143,7 @@ async fn a_change_by_a_client_that_was_back_first_costs_the_other_one_its_handle
 #[test(EverySamba, Long)]
 async fn a_change_that_samba_refuses_costs_no_handle() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &samba()).await;
+        let mut scene = Scene::start(mode).await;
         let (owner, other) = (scene.client().await, scene.client().await);
         owner.write("file", OLD).await;
         other.write("source", NEW).await;
@@ -198,7 +194,7 @@ async fn a_change_by_a_program_on_the_server_costs_the_handle() {
         ("truncated", truncate),
     ];
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &samba()).await;
+        let mut scene = Scene::start(mode).await;
         let client = scene.client().await;
         let mut opens = Vec::new();
         for (name, _) in changes {
@@ -222,9 +218,8 @@ async fn a_change_by_a_program_on_the_server_costs_the_handle() {
 /// The survivor gets an older snapshot of the storage, in which each file has the same inode and size.
 #[test(Samba, Ext4)]
 async fn a_file_that_has_gone_back_to_an_older_state_costs_the_handle() {
-    let (tools, ext4) = (samba(), FileSystem::Ext4);
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start_with(mode, &tools, |options| options.with_volume(SHARE, ext4)).await;
+        let mut scene = Scene::on_volume(mode, FileSystem::Ext4).await;
         let client = scene.client().await;
         for path in ["changed before its open", "untouched"] {
             client.write(path, OLD).await;
@@ -251,8 +246,7 @@ async fn a_file_that_has_gone_back_to_an_older_state_costs_the_handle() {
 /// first write of an open, and the first power cut comes later than that.
 #[test(Samba, Xfs)]
 async fn access_times_block_counts_and_the_clients_own_writes_cost_no_handle() {
-    let (tools, xfs) = (samba(), FileSystem::Xfs);
-    let mut scene = Scene::start_with(Mode::Strict, &tools, |options| options.with_volume(SHARE, xfs)).await;
+    let mut scene = Scene::on_volume(Mode::Strict, FileSystem::Xfs).await;
     let mut client = scene.client().await;
     let request = CreateRequest::durable_v2_with_lease("same lease");
     let same_lease = CreateRequest::new("same lease").with_lease(request.lease.unwrap());
@@ -283,8 +277,7 @@ async fn access_times_block_counts_and_the_clients_own_writes_cost_no_handle() {
 /// The control.
 #[test(Samba, Xfs)]
 async fn without_holdfast_a_new_access_time_costs_the_handle() {
-    let (tools, xfs) = (samba(), FileSystem::Xfs);
-    let mut scene = Scene::start_with(Mode::Plain, &tools, |options| options.with_volume(SHARE, xfs)).await;
+    let mut scene = Scene::on_volume(Mode::Plain, FileSystem::Xfs).await;
     let client = scene.client().await;
     client.write("file", OLD).await;
     let open = client.open("file").await;

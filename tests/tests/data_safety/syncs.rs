@@ -2,30 +2,21 @@
 
 use std::{fs, os::unix::fs::MetadataExt, time::Duration};
 
-use harness::{
-    cluster::{ClusterOptions, Disks},
-    preload::Preload,
-    samba::SHARE,
-    smb_client::Opened,
-    volume::FileSystem,
-};
+use harness::{cluster::Disks, preload::Preload, samba::SHARE, smb_client::Opened, volume::FileSystem};
 
 use crate::{
-    common::{make_dir, make_file},
+    common::{make_dir, make_file, separate},
     data_safety::scene::{LONG_AGO, Mode, NEW, OLD, Scene, Visitor, reading},
-    samba,
 };
 
 #[test(Samba, Ext4, Ci)]
 async fn a_sync_that_fails_is_an_error_for_the_client() {
-    let (tools, ext4) = (samba(), FileSystem::Ext4);
     // A file system gives up after its first error, so each request has its own.
     let requests = ["write", "extend", "rename"];
     for mode in [Mode::Plain, Mode::Strict] {
-        let with_volumes = |options| {
-            requests.iter().fold(options, |options: ClusterOptions, share| options.with_volume(share, ext4))
-        };
-        let scene = Scene::start_with(mode, &tools, with_volumes).await;
+        let options =
+            requests.iter().fold(separate(), |options, share| options.with_volume(share, FileSystem::Ext4));
+        let scene = Scene::start_with(mode, options).await;
         for request in requests {
             let client = scene.client_of(request).await;
             client.write("file", OLD).await;
@@ -54,9 +45,8 @@ async fn a_sync_that_fails_is_an_error_for_the_client() {
 
 #[test(Samba, Ext4)]
 async fn an_open_that_only_reads_causes_no_sync() {
-    let (tools, ext4) = (samba(), FileSystem::Ext4);
     for mode in [Mode::Plain, Mode::Strict, Mode::Relaxed] {
-        let scene = Scene::start_with(mode, &tools, |options| options.with_volume(SHARE, ext4)).await;
+        let scene = Scene::on_volume(mode, FileSystem::Ext4).await;
         let (client, volume) = (scene.client().await, scene.cluster.volume(SHARE));
         make_file(&scene.path("file"), OLD);
         volume.sync().unwrap();
@@ -97,16 +87,15 @@ fn slow_syncs(delay: Duration) -> Preload {
 async fn syncs_of_files_and_directories_go_through_the_modules_of_the_share() {
     const WRITES: usize = 32;
     let slow = slow_syncs(Duration::from_millis(200));
-    let scene = Scene::start_with(Mode::Strict, &samba(), |mut options| {
-        options.smbd.log_level = 1;
-        options.smbd.env.push(slow.variable());
-        options
-            .with_share_option("vfs objects", "full_audit")
-            .with_share_option("full_audit:success", "fsync_recv")
-            .with_share_option("full_audit:failure", "none")
-            .with_share_option("full_audit:syslog", "no")
-    })
-    .await;
+    let mut options = separate();
+    options.smbd.log_level = 1;
+    options.smbd.env.push(slow.variable());
+    let options = options
+        .with_share_option("vfs objects", "full_audit")
+        .with_share_option("full_audit:success", "fsync_recv")
+        .with_share_option("full_audit:failure", "none")
+        .with_share_option("full_audit:syslog", "no");
+    let scene = Scene::start_with(Mode::Strict, options).await;
     for directory in ["from", "to"] {
         make_dir(&scene.path(directory));
     }
@@ -137,7 +126,7 @@ async fn syncs_of_files_and_directories_go_through_the_modules_of_the_share() {
 #[test(Samba, Long)]
 async fn a_client_can_leave_its_share_during_a_sync_in_the_background() {
     let slow = slow_syncs(Duration::from_secs(3));
-    let scene = Scene::start_with(Mode::Relaxed, &samba(), |it| it.with_preload(&slow)).await;
+    let scene = Scene::start_with(Mode::Relaxed, separate().with_preload(&slow)).await;
     let client = scene.client().await;
     client.open("file").await.write(0, NEW).await.unwrap();
     wait::let_pass("the idle time before a background sync", Duration::from_secs(2)).await;
@@ -150,11 +139,10 @@ async fn a_client_can_leave_its_share_during_a_sync_in_the_background() {
 /// This module of Samba ends its syncs only in the main loop.
 #[test(Samba, VfsModules, Ext4)]
 async fn changes_are_synced_in_a_share_with_io_uring() {
-    let (tools, ext4) = (samba(), FileSystem::Ext4);
-    let with_io_uring = |options: ClusterOptions| {
-        options.with_volume(SHARE, ext4).with_share_option("vfs objects", "streams_xattr io_uring")
-    };
-    let mut scene = Scene::start_with(Mode::Strict, &tools, with_io_uring).await;
+    let options = separate()
+        .with_volume(SHARE, FileSystem::Ext4)
+        .with_share_option("vfs objects", "streams_xattr io_uring");
+    let mut scene = Scene::start_with(Mode::Strict, options).await;
     let client = scene.client().await;
     let open = client.open("file").await;
     open.write(0, NEW).await.unwrap();
@@ -172,15 +160,13 @@ async fn changes_are_synced_in_a_share_with_io_uring() {
 async fn finder_info_can_be_written_beside_a_durable_open() {
     let finder_info = [&b"AFP\0\0\0\x01\0"[..], &[0; 8], b"TEXTabcd", &[0; 36]].concat();
     let modules = ["fruit streams_xattr", "fruit streams_depot"];
-    let scene = Scene::start_with(Mode::Strict, &samba(), |mut options| {
-        for (share, modules) in modules.iter().enumerate() {
-            options.smbd.shares_apart.push(format!("mac{share}"));
-            options.smbd.more_lines +=
-                &format!("[mac{share}]\nvfs objects = {modules}\nfruit:metadata = stream\n");
-        }
-        options
-    })
-    .await;
+    let mut options = separate();
+    for (share, modules) in modules.iter().enumerate() {
+        options.smbd.shares_apart.push(format!("mac{share}"));
+        options.smbd.more_lines +=
+            &format!("[mac{share}]\nvfs objects = {modules}\nfruit:metadata = stream\n");
+    }
+    let scene = Scene::start_with(Mode::Strict, options).await;
     for share in 0..modules.len() {
         let client = scene.client_of(&format!("mac{share}")).await;
         let open = client.open("file").await;
@@ -228,7 +214,7 @@ async fn begin_write(scene: &Scene, open: &Opened) {
 #[test(EverySamba, Long)]
 async fn an_interrupted_write_does_not_replace_a_sticky_write_time() {
     let endless = endless_write(Duration::ZERO);
-    let mut scene = Scene::start_with(Mode::Strict, &samba(), |it| it.with_preload(&endless)).await;
+    let mut scene = Scene::start_with(Mode::Strict, separate().with_preload(&endless)).await;
     for (path, node_dies) in [("disconnected", false), ("orphaned", true)] {
         let client = scene.client().await;
         let open = client.open(path).await;
@@ -254,7 +240,7 @@ async fn an_interrupted_write_does_not_replace_a_sticky_write_time() {
 #[test(Samba, Long, Alone)]
 async fn a_slow_write_that_is_in_flight_at_the_death_costs_no_handle() {
     let late = endless_write(Duration::from_secs(1));
-    let mut scene = Scene::start_with(Mode::Strict, &samba(), |it| it.with_preload(&late)).await;
+    let mut scene = Scene::start_with(Mode::Strict, separate().with_preload(&late)).await;
     let client = scene.client().await;
     let open = open_with_write_in_flight(&scene, &client).await;
 
@@ -268,12 +254,10 @@ async fn a_slow_write_that_is_in_flight_at_the_death_costs_no_handle() {
 #[test(Samba, Long)]
 async fn a_write_waits_for_a_valid_announcement_even_if_all_commits_are_slow() {
     let endless = endless_write(Duration::ZERO);
-    let mut scene = Scene::start_with(Mode::Strict, &samba(), |mut options| {
-        options.smbd.env.push(endless.variable());
-        options.disks = Disks::awaited(Duration::from_millis(280));
-        options.with_share_option("aio write size", "0")
-    })
-    .await;
+    let mut options = separate().with_preload(&endless);
+    options.disks = Disks::awaited(Duration::from_millis(280));
+    let options = options.with_share_option("aio write size", "0");
+    let mut scene = Scene::start_with(Mode::Strict, options).await;
     let client = scene.client().await;
     let open = open_with_write_in_flight(&scene, &client).await;
 
@@ -286,10 +270,8 @@ async fn a_write_waits_for_a_valid_announcement_even_if_all_commits_are_slow() {
 #[test(Samba, Ext4)]
 async fn a_cancelled_write_is_synced_and_costs_no_handle() {
     let endless = endless_write(Duration::ZERO);
-    let mut scene = Scene::start_with(Mode::Strict, &samba(), |it| {
-        it.with_preload(&endless).with_volume(SHARE, FileSystem::Ext4)
-    })
-    .await;
+    let options = separate().with_preload(&endless).with_volume(SHARE, FileSystem::Ext4);
+    let mut scene = Scene::start_with(Mode::Strict, options).await;
     let client = scene.client().await;
     let open = open_with_write_in_flight(&scene, &client).await;
     client.tree.session().drop_connection().await;
@@ -305,7 +287,7 @@ async fn a_cancelled_write_is_synced_and_costs_no_handle() {
 #[test(Samba, Long)]
 async fn a_clean_open_with_a_sticky_write_time_stays_clean_while_it_is_disconnected() {
     let slow = slow_syncs(Duration::from_secs(2));
-    let mut scene = Scene::start_with(Mode::Relaxed, &samba(), |it| it.with_preload(&slow)).await;
+    let mut scene = Scene::start_with(Mode::Relaxed, separate().with_preload(&slow)).await;
     let client = scene.client().await;
     let open = client.open("file").await;
     open.set_last_write_time(LONG_AGO).await.unwrap();
@@ -324,7 +306,7 @@ async fn a_clean_open_with_a_sticky_write_time_stays_clean_while_it_is_disconnec
 #[test(Samba, Long)]
 async fn a_drain_waits_for_the_slow_sync_of_a_dirty_open() {
     let slow = slow_syncs(Duration::from_secs(4));
-    let mut scene = Scene::start_with(Mode::Relaxed, &samba(), |it| it.with_preload(&slow)).await;
+    let mut scene = Scene::start_with(Mode::Relaxed, separate().with_preload(&slow)).await;
     let client = scene.client().await;
     let open = client.open("file").await;
     open.write(0, NEW).await.unwrap();

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use harness::{samba::SHARE, volume::FileSystem};
+use harness::volume::FileSystem;
 
 use crate::{
     data_safety::scene::{LONG_AGO, Mode, NEW, OLD, Scene},
@@ -13,7 +13,7 @@ use crate::{
 async fn a_write_time_that_the_client_has_set_survives_with_its_handle() {
     let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &tools).await;
+        let mut scene = Scene::start(mode).await;
         let client = scene.client().await;
         let mut opens = Vec::new();
         for (path, writes_before, writes_after) in
@@ -46,7 +46,7 @@ async fn a_write_time_that_the_client_has_set_survives_with_its_handle() {
 async fn a_file_that_the_client_has_made_sparse_is_reclaimed_as_such() {
     const SPARSE_FILE: u32 = 0x200;
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &samba()).await;
+        let mut scene = Scene::start(mode).await;
         let client = scene.client().await;
         let sparse = client.open("sparse").await;
         sparse.set_sparse().await.unwrap();
@@ -63,7 +63,7 @@ async fn a_file_that_the_client_has_made_sparse_is_reclaimed_as_such() {
 #[test(Samba, Ext4)]
 async fn a_power_cut_after_the_close_keeps_a_sticky_write_time() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start_with(mode, &samba(), |it| it.with_volume(SHARE, FileSystem::Ext4)).await;
+        let mut scene = Scene::on_volume(mode, FileSystem::Ext4).await;
         let client = scene.client().await;
         let open = client.open("file").await;
         open.set_last_write_time(LONG_AGO).await.unwrap();

@@ -13,7 +13,7 @@ use nix::{
 };
 use tokio::time;
 
-use crate::common::{new_client, separate};
+use crate::common::{new_client, with_share_apart};
 
 /// The share whose storage hangs.
 const SHARE_THAT_HANGS: &str = "hanging";
@@ -22,9 +22,7 @@ const SHARE_THAT_HANGS: &str = "hanging";
 const HANGS_FOR: Duration = Duration::from_secs(4);
 
 async fn cluster() -> Cluster {
-    let mut options = separate();
-    options.smbd.shares_apart.push(SHARE_THAT_HANGS.to_owned());
-    Cluster::start(options).await.unwrap()
+    Cluster::start(with_share_apart(SHARE_THAT_HANGS)).await.unwrap()
 }
 
 fn is_in_uninterruptible_sleep(pid: i32) -> bool {

@@ -14,6 +14,7 @@ use nix::{
 
 use crate::common::{
     assert_no_reclaim, assert_refused, make_file, new_client, restart_sidecar, separate, start_cluster,
+    with_share_apart,
 };
 
 /// Another share.
@@ -116,9 +117,7 @@ async fn enter_when_free(session: &Session, share: &str) -> Tree {
 #[test(Samba, Ci)]
 async fn two_nodes_do_not_both_grant_a_durable_open_of_a_file_with_two_names() {
     use harness::smb_client::CreateDisposition::{Open, Overwrite, OverwriteIf, Supersede};
-    let mut options = separate();
-    options.smbd.shares_apart.push(SECOND_SHARE.to_owned());
-    let cluster = Cluster::start(options).await.unwrap();
+    let cluster = Cluster::start(with_share_apart(SECOND_SHARE)).await.unwrap();
     let (site, file) = (cluster.site(), "file");
     make_file(&site.share_dir().join(file), "");
     std::fs::hard_link(site.share_dir().join(file), site.dir_of_share_apart(SECOND_SHARE).join(file))

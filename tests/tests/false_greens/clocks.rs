@@ -5,10 +5,9 @@ use harness::{
     smb_client::CreateRequest,
 };
 
-use super::{options, until_green};
 use crate::{
     PROGRAM,
-    common::{new_client, reclaim_at, write_program},
+    common::{new_client, reclaim_at, separate, write_program},
 };
 
 async fn until_fenced(cluster: &mut Cluster) {
@@ -19,13 +18,13 @@ async fn until_fenced(cluster: &mut Cluster) {
 #[test(Samba, Root, Long)]
 async fn the_fence_is_in_time_although_the_boot_clock_of_the_sidecar_is_an_hour_ahead() {
     for ahead in [0, 3600] {
-        let mut cluster = Cluster::start(options()).await.unwrap();
+        let mut cluster = Cluster::start(separate()).await.unwrap();
         let program = cluster.config_file(0).with_file_name("holdfast");
         write_program(&program, &format!("exec unshare --time --boottime {ahead} --fork {PROGRAM} \"$@\""));
         cluster.kill(0).unwrap();
         cluster.install(0, Release::Build(program)).await.unwrap();
         cluster.start_smbd(0).await.unwrap();
-        until_green(&mut cluster, 0).await;
+        cluster.wait_for_protection(0).await.unwrap();
         let (client, _session, share) = new_client(&cluster, 0).await;
         let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
         open.write(0, b"the first owner").await.unwrap();
@@ -40,7 +39,7 @@ async fn the_fence_is_in_time_although_the_boot_clock_of_the_sidecar_is_an_hour_
 
 #[test(Samba, Long)]
 async fn each_fence_is_counted_once_whatever_happens_to_the_sidecar() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = Cluster::start(separate()).await.unwrap();
     let fences = async |cluster: &mut Cluster| {
         cluster.start_node(0).await.unwrap();
         cluster.metric(0, "holdfast_fenced_total").await

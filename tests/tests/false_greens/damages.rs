@@ -15,10 +15,13 @@ use harness::{
 use proto::pb::ops::v1::StatusResponse;
 use tokio::time::timeout;
 
-use super::options;
-use crate::moved_addresses::{FaithfulClient, LOG_CLIENTS, at_all_addresses, connect, until_known};
-use crate::real_storage::{Logged, in_network};
-use crate::{PROGRAM, samba};
+use crate::{
+    PROGRAM,
+    common::separate,
+    moved_addresses::{FaithfulClient, LOG_CLIENTS, at_all_addresses, connect, until_known},
+    real_storage::{Logged, in_network},
+    samba,
+};
 
 /// The time for the status to turn red. Expensive rehearsals pause for up to 30 s, and then fail twice.
 const NOTICED_WITHIN: Duration = Duration::from_secs(40);
@@ -214,12 +217,12 @@ fn try_all(options: &ClusterOptions, wanted: &str) {
 
 #[test(Samba, Networks, Ci)]
 fn the_status_is_right_about_an_account_and_a_mount() {
-    try_all(&options(), "other-uid unmounted");
+    try_all(&separate(), "other-uid unmounted");
 }
 
 #[test(Samba, Networks, Manual)]
 fn with_separate_servers() {
-    try_all(&options(), "");
+    try_all(&separate(), "");
 }
 
 #[test(Samba, Networks, Manual)]
@@ -234,5 +237,5 @@ fn beside_ctdb() {
 
 #[test(Samba, Ceph, Manual)]
 fn on_cephfs() {
-    try_all(&ClusterOptions { fs: Some(FsKind::Cephfs.into()), ..options() }, "");
+    try_all(&ClusterOptions { fs: Some(FsKind::Cephfs.into()), ..separate() }, "");
 }

@@ -10,10 +10,10 @@ use harness::{
 };
 use serde_json::Value;
 
-use super::{options, until_green, until_red};
+use super::until_red;
 use crate::{
     PROGRAM,
-    common::{connect_to_share, http_get},
+    common::{connect_to_share, http_get, separate, with_share_apart},
     samba,
 };
 
@@ -27,8 +27,8 @@ fn doctor(cluster: &Cluster, node: usize) -> (String, bool) {
 /// The node that is asked is not the one that differs, and no client has connected.
 #[test(Samba, Ci)]
 async fn another_sid_or_share_is_found_while_the_cluster_runs() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
-    until_green(&mut cluster, 0).await;
+    let mut cluster = Cluster::start(separate()).await.unwrap();
+    cluster.wait_for_protection(0).await.unwrap();
     let (text, _) = doctor(&cluster, 0);
     assert!(text.contains("Every durable handle is protected") && !text.contains("PROBLEM  shim"), "{text}");
 
@@ -53,10 +53,10 @@ async fn another_sid_or_share_is_found_while_the_cluster_runs() {
 #[test(Samba, Long)]
 async fn options_with_which_nothing_is_durable_are_named() {
     let cases = [("a", "oplocks = No"), ("b", "fake oplocks = Yes"), ("c", "veto oplock files = /*/")];
-    let mut options = options();
+    let mut options = separate();
     options.smbd.shares_apart = cases.map(|(share, _)| share.to_owned()).into();
     // The control.
-    until_green(&mut Cluster::start(options.clone()).await.unwrap(), 0).await;
+    Cluster::start(options.clone()).await.unwrap().wait_for_protection(0).await.unwrap();
 
     options.smbd.more_lines = cases.map(|(share, option)| format!("[{share}]\n{option}\n")).concat();
     let mut cluster = Cluster::start(options).await.unwrap();
@@ -75,7 +75,7 @@ async fn options_with_which_nothing_is_durable_are_named() {
 /// `testparm` does not read the file of a user.
 #[test(Samba, Long)]
 async fn a_client_that_asks_for_a_durable_handle_and_gets_none_is_reported() {
-    let mut options = options();
+    let mut options = separate();
     options.users = 2;
     let mut cluster = Cluster::start(options).await.unwrap();
     let site = cluster.site();
@@ -85,7 +85,7 @@ async fn a_client_that_asks_for_a_durable_handle_and_gets_none_is_reported() {
         cluster.smbd(node).configure(&format!("include = {}/%U.conf\n", site.dir().display())).unwrap();
     }
     for (user, is_durable) in users.into_iter().zip([true, false]) {
-        until_green(&mut cluster, 0).await;
+        cluster.wait_for_protection(0).await.unwrap();
         let request = CreateRequest::durable_v2_with_lease(&user.user);
         let (_session, share) = cluster.connect(&Client::new(user), 0).await.unwrap();
         let open = share.create(request).await.unwrap();
@@ -100,7 +100,7 @@ async fn a_client_that_asks_for_a_durable_handle_and_gets_none_is_reported() {
 #[test(Samba, VfsModules, Long)]
 async fn modules_that_keep_a_database_on_each_node_are_named() {
     let modules = ["acl_xattr", "acl_tdb", "xattr_tdb"];
-    let mut options = options();
+    let mut options = separate();
     options.smbd.shares_apart = modules.map(str::to_owned).into();
     options.smbd.more_lines = modules.map(|it| format!("[{it}]\nvfs objects = {it}\n")).concat();
     let mut cluster = Cluster::start(options).await.unwrap();
@@ -123,21 +123,19 @@ async fn a_newer_samba_with_another_capability_is_named() {
 
     cluster.smbd(1).configure("[global]\nsmb3 directory leases = no\n").unwrap();
     cluster.restart_smbd(1).await.unwrap();
-    until_green(&mut cluster, 0).await;
+    cluster.wait_for_protection(0).await.unwrap();
 }
 
 /// All nodes of a test see one mount. So the storage changes its device number while the first node is dead,
 /// and is not mounted when that node returns.
 #[test(Samba, Mounts, Ext4)]
 async fn another_device_number_is_found_although_the_storage_is_mounted_on_one_node_at_a_time() {
-    let mut options = options();
-    options.smbd.shares_apart.push("data".to_owned());
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = Cluster::start(with_share_apart("data")).await.unwrap();
     let (directory, point) =
         (cluster.site().dir().join("storage"), cluster.site().dir_of_share_apart("data"));
     fs::create_dir(&directory).unwrap();
     let mut storage = Storage::mount(&directory).unwrap();
-    until_green(&mut cluster, 0).await;
+    cluster.wait_for_protection(0).await.unwrap();
 
     let mounted = Mounted::twice(&directory, &point).unwrap();
     let client = Client::new(cluster.credentials());
@@ -150,7 +148,7 @@ async fn another_device_number_is_found_although_the_storage_is_mounted_on_one_n
         seen.is_some_and(|seen| seen["data"].is_array())
     };
     cluster.wait_until("the storage seen", 0, has_seen_it).await.unwrap();
-    until_green(&mut cluster, 0).await;
+    cluster.wait_for_protection(0).await.unwrap();
 
     cluster.kill(0).unwrap();
     drop(mounted);

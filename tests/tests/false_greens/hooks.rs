@@ -6,8 +6,8 @@ use harness::{
     smb_client::{Client, CreateRequest},
 };
 
-use super::{options, until_green, until_red};
-use crate::common::http_get;
+use super::until_red;
+use crate::common::{http_get, separate};
 
 /// A library that takes the calls of a function of Samba, and passes them on to Samba, past the shim. A
 /// linker that binds the calls has the same effect.
@@ -30,7 +30,7 @@ fn bypass(function: &str) -> Preload {
 /// The second hook is needed only for a reclaim, and without the first there is no VFS module.
 #[test(Samba, Long)]
 async fn an_unbound_hook_is_shown_before_the_first_client_and_costs_durability_but_no_service() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = Cluster::start(separate()).await.unwrap();
     let usual = cluster.smbd_mut(0).replace_env(Vec::new());
     let is_durable = async |cluster: &Cluster, name: &str| {
         let (session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
@@ -54,6 +54,6 @@ async fn an_unbound_hook_is_shown_before_the_first_client_and_costs_durability_b
     cluster.smbd_mut(0).replace_env(usual);
     cluster.kill(0).unwrap();
     cluster.start_node(0).await.unwrap();
-    until_green(&mut cluster, 1).await;
+    cluster.wait_for_protection(1).await.unwrap();
     assert!(is_durable(&cluster, "bound").await);
 }

@@ -7,20 +7,11 @@ mod hooks;
 mod sick_nodes;
 mod standby;
 
-use harness::cluster::{Cluster, ClusterOptions};
+use harness::cluster::Cluster;
 use proto::pb::ops::v1::StatusResponse;
 use serde_json::Value;
 
-use crate::{PROGRAM, common::http_get, samba};
-
-fn options() -> ClusterOptions {
-    ClusterOptions::with_samba(PROGRAM, samba())
-}
-
-/// Waits until a node says that one more node may fail.
-async fn until_green(cluster: &mut Cluster, node: usize) -> StatusResponse {
-    cluster.wait_for_protection(node).await.unwrap()
-}
+use crate::common::http_get;
 
 /// Waits until a node's warnings contain all these texts, and checks that nothing else it shows is green.
 async fn until_red(cluster: &mut Cluster, node: usize, texts: &[&str]) {

@@ -6,11 +6,11 @@ use harness::cluster::{Cluster, ClusterOptions};
 use proto::pb::ops::v1::StatusResponse;
 use serde_json::Value;
 
-use super::{damages::Site, options};
-use crate::all_active::tool;
+use super::damages::Site;
 use crate::moved_addresses::{public_addresses::node_with_address, until_known};
 use crate::real_storage::in_network;
 use crate::{PROGRAM, samba};
+use crate::{all_active::tool, common::separate};
 
 const FAULTS: [&str; 3] = [
     "mount -i -t fuse -o fd=9,rootmode=40000,user_id=0,group_id=0,allow_other none $SHARE 9<>/dev/fuse",
@@ -45,14 +45,14 @@ async fn hand_over(options: ClusterOptions, fault: &str, after: Duration) -> Dur
 
 #[test(Samba, Networks, Ci)]
 fn a_node_whose_cable_is_pulled_hands_its_client_over_with_the_handle() {
-    in_network(async { _ = hand_over(options(), FAULTS[1], Duration::ZERO).await });
+    in_network(async { _ = hand_over(separate(), FAULTS[1], Duration::ZERO).await });
 }
 
 /// The link stays up, so only the peers can notice it. CTDB does not.
 #[test(Samba, Networks, Long)]
 fn a_node_whose_switch_port_forwards_nothing_hands_its_client_over() {
     in_network(async {
-        _ = hand_over(options(), "switch link set client$NODE nomaster", Duration::ZERO).await
+        _ = hand_over(separate(), "switch link set client$NODE nomaster", Duration::ZERO).await
     });
 }
 
@@ -100,7 +100,7 @@ fn rehearsals_cost_an_idle_node_less_than_a_percent_of_a_core() {
     let measure = |observes: bool| {
         let mut percent = 0.0;
         in_network(async {
-            let mut site = Site::start(options()).await;
+            let mut site = Site::start(separate()).await;
             let (_client, cluster) = (site.client().await, &site.cluster.0);
             cluster.run(0, &["settings", "set", &format!("observe={observes}")]).await.unwrap();
             let pids = (0..3)
@@ -125,7 +125,7 @@ fn rehearsals_cost_an_idle_node_less_than_a_percent_of_a_core() {
 #[test(Samba, Networks)]
 fn nothing_moves_while_all_nodes_are_equally_sick_and_a_healthy_node_returns() {
     in_network(async {
-        let mut site = Site::start(options()).await;
+        let mut site = Site::start(separate()).await;
         let mut client = site.client().await;
         (0..3).for_each(|node| drop(site.sh(node, "hook 'test $1 != monitor'")));
         let on_all =
@@ -171,7 +171,7 @@ async fn a_deleted_share_of_the_registry_is_no_fault() {
 #[test(Samba, Networks)]
 fn a_drill_proves_a_standby_without_the_storage() {
     in_network(async {
-        let mut site = Site::start(options()).await;
+        let mut site = Site::start(separate()).await;
         let mut client = site.client().await;
         site.cluster.0.drain(2).await.unwrap();
         let hook = r#"hook "case \$1 in takeover) umount $SHARE || true;;

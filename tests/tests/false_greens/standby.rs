@@ -8,12 +8,12 @@ use harness::{
     workload::reclaim,
 };
 
-use super::{options, until_red};
-use crate::common::{http_get, new_client, replace_in, restart_sidecar, write_program};
+use super::until_red;
+use crate::common::{http_get, new_client, replace_in, restart_sidecar, separate, write_program};
 
 #[test(Samba, Long)]
 async fn a_standby_without_its_smb_conf_votes_and_takes_over_when_the_file_appears() {
-    for options in options().plain_and_protected() {
+    for options in separate().plain_and_protected() {
         let mut cluster = Cluster::start(options).await.unwrap();
         let (client, _session, share) = new_client(&cluster, 0).await;
         let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
@@ -47,7 +47,7 @@ async fn restart_the_sidecar_and_end_smbd(cluster: &mut Cluster) {
 
 #[test(Samba, Long)]
 async fn a_node_serves_but_is_unverified_while_testparm_reads_the_registry() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = Cluster::start(separate()).await.unwrap();
     cluster.kill(0).unwrap();
     let (config, testparm) = (cluster.config_file(0), crate::samba().testparm().display().to_string());
     let slow = config.with_file_name("testparm");

@@ -8,9 +8,8 @@ use harness::{
 };
 
 use crate::{
-    common::{make_file, set_mode},
+    common::{make_file, separate, set_mode},
     data_safety::scene::{Mode, NEW, OLD, Scene, reading, sharing},
-    samba,
 };
 
 const OVERWRITING: [CreateDisposition; 3] =
@@ -28,7 +27,7 @@ fn deleting(path: &str) -> CreateRequest {
 #[test(EverySamba, Ci)]
 async fn an_overwrite_of_a_file_whose_deletion_waits_for_an_orphan_succeeds() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode, &samba()).await;
+        let mut scene = Scene::start(mode).await;
         let (alice, bob) = (scene.client().await, scene.client().await);
         let paths = OVERWRITING.map(|disposition| format!("{disposition:?}"));
         for path in paths.iter().map(String::as_str).chain(["in use", "read-only"]) {
@@ -87,7 +86,7 @@ async fn an_overwrite_of_a_file_whose_deletion_waits_for_an_orphan_succeeds() {
 #[test(EverySamba, Long)]
 async fn a_deletion_that_becomes_due_spares_a_writer_that_is_admitted_already() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let scene = Scene::start(mode, &samba()).await;
+        let scene = Scene::start(mode).await;
         let (alice, carol) = (scene.client().await, scene.client().await);
         let mut opens = Vec::new();
         for path in ["saved", "unchanged"] {
@@ -128,7 +127,7 @@ async fn a_sync_that_cannot_be_started_costs_the_protection_and_fails_no_request
         }"#;
     let library = Preload::compile(NO_DESCRIPTORS).unwrap();
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start_with(mode, &samba(), |it| it.with_preload(&library)).await;
+        let mut scene = Scene::start_with(mode, separate().with_preload(&library)).await;
         make_file(&scene.path("file"), OLD);
         let client = scene.client().await;
         let open = client.open("file").await;

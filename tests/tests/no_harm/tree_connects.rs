@@ -24,7 +24,7 @@ use crate::{
     PROGRAM,
     common::{
         connect_to_share, new_client, open_durable, reclaim_at, replace_in, restart_sidecar, separate,
-        start_cluster, write_hook, write_program,
+        start_cluster, with_share_apart, write_hook, write_program,
     },
     samba,
 };
@@ -108,9 +108,7 @@ async fn a_failing_hook_runs_seldom_and_keeps_no_other_node_from_the_share() {
 /// Windows retries after this status. macOS unmounts a volume after any status during a reconnect.
 #[test(EverySamba, Ci)]
 async fn a_node_that_does_not_serve_a_share_refuses_in_a_way_that_clients_retry() {
-    let mut options = separate();
-    options.smbd.shares_apart.push("other".to_owned());
-    for options in options.plain_and_protected() {
+    for options in with_share_apart("other").plain_and_protected() {
         enter_a_share_that_is_in_use_elsewhere(&mut Cluster::start(options).await.unwrap()).await;
     }
 }
