@@ -5,21 +5,15 @@ use std::{fs, os::unix::fs::symlink, path::PathBuf, sync::Arc};
 use harness::{
     cluster::{Cluster, ClusterOptions},
     machines::Machine,
-    samba::SambaTools,
 };
 use proto::pb::ops::v1::StatusResponse;
 
 use super::{at_all_addresses, on_machines, public_addresses::node_with_address};
-use crate::{
-    PROGRAM,
-    common::{http_get, replace_in, write_program},
-    samba,
-};
+use crate::common::{http_get, replace_in, separate, write_program};
 
 #[test(Samba, Networks, Long)]
 fn a_member_that_can_log_nobody_on_is_not_ready_and_takes_no_address() {
-    let samba = samba();
-    on_machines(3, async |machines| lose_winbindd(samba, machines).await);
+    on_machines(3, lose_winbindd);
 }
 
 /// Makes a node's next sidecar take its Samba for a member of a domain. Its winbindd works unless the
@@ -37,9 +31,9 @@ fn join(cluster: &Cluster, node: usize) -> PathBuf {
     is_down
 }
 
-async fn lose_winbindd(samba: SambaTools, machines: &[Arc<Machine>]) {
+async fn lose_winbindd(machines: &[Arc<Machine>]) {
     let address = Machine::free_address();
-    let options = ClusterOptions::with_samba(PROGRAM, samba).on(machines);
+    let options = separate().on(machines);
     let public_addresses = format!("{{ address = \"{address}\" }}");
     let options = ClusterOptions { smbd: at_all_addresses(), public_addresses, ..options };
     let mut cluster = Cluster::start(options).await.unwrap();

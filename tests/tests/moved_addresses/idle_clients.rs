@@ -15,7 +15,7 @@ use std::{
 use harness::{
     cluster::{Cluster, ClusterOptions, Release},
     machines::Machine,
-    samba::{SHARE, SMB_PORT, SambaTools},
+    samba::{SHARE, SMB_PORT},
     smb_client::{Client, CreateRequest, Opened, SmbError},
     workload::{ClientWithOpens, idle_time, reclaim},
 };
@@ -23,13 +23,11 @@ use statedb::{ClusterVersion, Open};
 use tokio::{join, time::timeout};
 
 use crate::{
-    PROGRAM,
-    common::assert_no_reclaim,
+    common::{assert_no_reclaim, separate},
     moved_addresses::{
         FaithfulClient, at_all_addresses, connect, on_machines, public_addresses::node_with_address,
         share_at, started_by,
     },
-    samba,
 };
 
 /// How soon the client notices that its address has moved. Without Holdfast it notices nothing in this time.
@@ -37,14 +35,13 @@ const NOTICE_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[test(Samba, Networks, Ci)]
 fn an_idle_client_has_its_handle_back_when_its_address_has_moved() {
-    let samba = samba();
-    on_machines(4, async |machines| lose_the_server_of_an_idle_client(samba, machines).await);
+    on_machines(4, lose_the_server_of_an_idle_client);
 }
 
-async fn lose_the_server_of_an_idle_client(samba: SambaTools, machines: &[Arc<Machine>]) {
+async fn lose_the_server_of_an_idle_client(machines: &[Arc<Machine>]) {
     // The fourth machine has no Holdfast.
     let (nodes, stranger) = (&machines[..3], &machines[3]);
-    let options = ClusterOptions::with_samba(PROGRAM, samba).on(nodes);
+    let options = separate().on(nodes);
     let options = ClusterOptions { smbd: at_all_addresses(), ..options.with_time_for_sidecars() };
     let log = "info,node_steering::idle_clients=debug".to_owned();
     let mut cluster = Cluster::start(ClusterOptions { log, ..options }).await.unwrap();
@@ -102,9 +99,9 @@ struct Site {
 }
 
 impl Site {
-    async fn start(samba: SambaTools, machines: &[Arc<Machine>], release: Release) -> Self {
+    async fn start(machines: &[Arc<Machine>], release: Release) -> Self {
         let address = Machine::free_address();
-        let options = ClusterOptions::with_samba(PROGRAM, samba).on(machines);
+        let options = separate().on(machines);
         let public_addresses = format!("{{ address = \"{address}\" }}");
         let options = ClusterOptions { smbd: at_all_addresses(), public_addresses, release, ..options };
         let mut cluster = Cluster::start(options).await.unwrap();
@@ -211,9 +208,8 @@ fn kill(machines: &[Arc<Machine>], cluster: &mut Cluster, node: usize) {
 
 #[test(Samba, Networks)]
 fn idle_and_busy_clients_keep_their_handles_when_their_node_is_drained_and_when_it_dies() {
-    let samba = samba();
     on_machines(3, async |machines| {
-        let mut site = Site::start(samba, machines, Release::Current).await;
+        let mut site = Site::start(machines, Release::Current).await;
         let mut clients = site.idle_clients().await;
         site.lose_server(async |cluster, node| cluster.drain(node).await.unwrap()).await;
         for client in &mut clients {
@@ -230,11 +226,10 @@ fn idle_and_busy_clients_keep_their_handles_when_their_node_is_drained_and_when_
 /// The control. Clients that work notice the death by themselves.
 #[test(Samba, Networks)]
 fn idle_clients_lose_their_handles_if_they_are_not_told_to_reconnect() {
-    let samba = samba();
     on_machines(3, async |machines| {
         let dir = tempfile::tempdir().unwrap();
         let release = started_by(WITHOUT_RAW_PACKETS, dir.path());
-        let mut site = Site::start(samba, machines, release).await;
+        let mut site = Site::start(machines, release).await;
         let clients = site.idle_clients().await;
         let address = site.address;
         site.lose_server(async |cluster, node| {

@@ -11,7 +11,7 @@ use std::{
 use harness::{
     cluster::{Cluster, ClusterOptions, Release, node_id},
     machines::Machine,
-    samba::{SHARE, SambaTools, SmbdOptions},
+    samba::{SHARE, SmbdOptions},
     smb_client::{Client, CreateRequest},
     workload::reclaim,
 };
@@ -20,7 +20,7 @@ use statedb::ClusterVersion;
 
 use crate::{
     PROGRAM,
-    common::write_program,
+    common::{separate, write_program},
     moved_addresses::{
         FaithfulClient, LOG_CLIENTS, at_all_addresses, connect, on_machines, started_by, until_known,
     },
@@ -30,8 +30,7 @@ use crate::{
 
 #[test(Samba, Networks)]
 fn a_public_address_and_the_handle_behind_it_stay_available() {
-    let samba = samba();
-    on_machines(3, async |machines| move_a_public_address(samba, machines).await);
+    on_machines(3, move_a_public_address);
 }
 
 /// Waits until the nodes agree that one of them has a public address, and returns it.
@@ -49,10 +48,10 @@ pub(crate) async fn node_with_address(
     has_it(&status.unwrap()).unwrap()
 }
 
-async fn move_a_public_address(samba: SambaTools, machines: &[Arc<Machine>]) {
+async fn move_a_public_address(machines: &[Arc<Machine>]) {
     let address = Machine::free_address();
     let (preferred, second) = (0, 1);
-    let options = ClusterOptions::with_samba(PROGRAM, samba).on(machines);
+    let options = separate().on(machines);
     let public_addresses = format!("{{ address = \"{address}\", preferred_node = {} }}", node_id(preferred));
     let options =
         ClusterOptions { smbd: at_all_addresses(), public_addresses, log: LOG_CLIENTS.to_owned(), ..options };
@@ -107,16 +106,15 @@ async fn move_a_public_address(samba: SambaTools, machines: &[Arc<Machine>]) {
 
 #[test(Samba, Networks)]
 fn an_address_stays_while_the_cluster_observes_and_when_it_protects_again() {
-    let samba = samba();
-    on_machines(3, async |machines| observe_with_a_public_address(samba, machines).await);
+    on_machines(3, observe_with_a_public_address);
 }
 
-async fn observe_with_a_public_address(samba: SambaTools, machines: &[Arc<Machine>]) {
+async fn observe_with_a_public_address(machines: &[Arc<Machine>]) {
     /// Longer than a verdict takes, and than the lifetime of an address.
     const DEAD_FOR: Duration = Duration::from_secs(10);
 
     let address = Machine::free_address();
-    let options = ClusterOptions::with_samba(PROGRAM, samba).on(machines);
+    let options = separate().on(machines);
     let public_addresses = format!("{{ address = \"{address}\" }}");
     let options = ClusterOptions { smbd: at_all_addresses(), public_addresses, ..options };
     let mut cluster = Cluster::start(options).await.unwrap();
@@ -153,14 +151,13 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 /// Two nodes serve a share each, at an IPv4 address and at an IPv6 address.
 #[test(Samba, Networks)]
 fn addresses_of_different_shares_stay_at_different_nodes_until_one_of_them_dies() {
-    let samba = samba();
-    on_machines(3, async |machines| use_two_file_servers(samba, machines).await);
+    on_machines(3, use_two_file_servers);
 }
 
-async fn use_two_file_servers(samba: SambaTools, machines: &[Arc<Machine>]) {
+async fn use_two_file_servers(machines: &[Arc<Machine>]) {
     let (ipv4, ipv6) = (Machine::free_address(), Machine::free_ipv6_address());
     let (one, other, third) = (0, 1, 2);
-    let options = ClusterOptions::with_samba(PROGRAM, samba).with_time_for_sidecars().on(machines);
+    let options = separate().with_time_for_sidecars().on(machines);
     let public_addresses = format!(
         "{{ address = \"{ipv4}\", preferred_node = {} }},
          {{ address = \"{ipv6}\", shares = [\"{PLANS}\"], preferred_node = {} }}",
@@ -253,25 +250,14 @@ fn addresses_spread_over_active_nodes_leave_in_a_drain_and_are_moved_back() {
         let addresses = ["192.0.2.101", "192.0.2.102", "192.0.2.103"];
         let public_addresses = addresses.map(|address| format!("{{ address = \"{address}\" }}")).join(", ");
         let options = ClusterOptions::all_active(PROGRAM, samba()).on(machines);
-        let mut cluster = Cluster::start(ClusterOptions {
-            smbd: at_all_addresses(),
-            public_addresses,
-            log: LOG_CLIENTS.to_owned(),
-            ..options
-        })
-        .await
-        .unwrap();
+        let log = LOG_CLIENTS.to_owned();
+        let options = ClusterOptions { smbd: at_all_addresses(), public_addresses, log, ..options };
+        let mut cluster = Cluster::start(options).await.unwrap();
         let is_spread =
             |status: &StatusResponse| status.nodes.iter().all(|it| it.public_addresses.len() == 1);
         let mut clients = Vec::new();
-        for (node, machine) in cluster
-            .wait_until("an address at each node", 0, is_spread)
-            .await
-            .unwrap()
-            .nodes
-            .iter()
-            .zip(machines)
-        {
+        let status = cluster.wait_until("an address at each node", 0, is_spread).await.unwrap();
+        for (node, machine) in status.nodes.iter().zip(machines) {
             let address = node.public_addresses[0].parse().unwrap();
             wait::until!(
                 machines.iter().all(|it| it.has_address(address) == Arc::ptr_eq(it, machine)),
