@@ -34,6 +34,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(PROTO_FILES, ["proto"])?;
     std::fs::write(std::path::Path::new(&std::env::var("OUT_DIR")?).join(DESCRIPTORS), bare(&descriptors))?;
     tonic_prost_build::configure()
+        .include_file("packages.rs")
         .btree_map(".")
         // The largest variants are boxed, so that the enums stay small.
         .boxed(".holdfast.handles.v1.ListShareResponse.item.open")
