@@ -2,9 +2,9 @@
 
 use statedb::store::log::Position;
 use statedb::{
-    ChangeSettings, Command, DatabaseChange, DatabaseCluster, DatabaseMember, Limits, LogId, Mode,
-    Observation, ObservationKind, Origin, SealedRow, Settings, SettingsChange, Silence, Staged,
-    StorageChange, Timing, Transaction,
+    ChangeSettings, Command, DatabaseChange, DatabaseCluster, DatabaseMember, Limits, LogId, Observation,
+    ObservationKind, Origin, SealedRow, Settings, SettingsChange, Silence, Staged, StorageChange, Timing,
+    Transaction,
 };
 
 use super::field::*;
@@ -34,26 +34,6 @@ impl From<Position> for pb::LogId {
 impl From<pb::LogId> for Position {
     fn from(pb::LogId { term, index }: pb::LogId) -> Self {
         Self { term, index }
-    }
-}
-
-/// `Protect` is the default value, which is not stored. So a cluster that has never used observe mode stores
-/// no mode.
-impl Field<i32> for Mode {
-    fn encode(&self) -> i32 {
-        i32::from(match self {
-            Self::Protect => pb::Mode::Unspecified,
-            Self::Observe => pb::Mode::Observe,
-            Self::Arming => pb::Mode::Arming,
-        })
-    }
-
-    fn decode(value: i32, at: At) -> Result<Self, WireError> {
-        Ok(match pb::Mode::try_from(value).map_err(|error| invalid(at, error.to_string()))? {
-            pb::Mode::Unspecified => Self::Protect,
-            pb::Mode::Observe => Self::Observe,
-            pb::Mode::Arming => Self::Arming,
-        })
     }
 }
 

@@ -1,11 +1,12 @@
 //! Conversions of enumerations without data, with one table for each.
 
-use statedb::{Arbiter, CloseReason, CreateAction, Durability, LeaseVersion, OplockState};
+use statedb::{Arbiter, CloseReason, CreateAction, Durability, LeaseVersion, Mode, OplockState};
 
 use super::ABOUT_0_1_0;
 use super::field::*;
 use crate::pb::events::v1 as events;
 use crate::pb::smb::v1 as pb;
+use crate::pb::storage::v1 as storage;
 
 /// Implements the conversions of enumerations. Every protobuf enumeration has an extra value for "not set".
 /// That value is refused, unless the table maps it to a variant with `or`. Variants whose names differ come
@@ -50,6 +51,8 @@ enumerations! {
     CreateAction or Opened = pb::CreateAction { Superseded, Opened, Created, Overwritten }
     Durability = pb::Durability { Resilient, Persistent; DurableV1 = V1, DurableV2 = V2 }
     LeaseVersion = pb::LeaseVersion { V1, V2 }
+    // The default value is not stored. So a cluster that has never used observe mode stores no mode.
+    Mode = storage::Mode { Observe, Arming; Protect = Unspecified }
     OplockState = pb::OplockState { Held, Breaking }
 }
 
