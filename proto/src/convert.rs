@@ -20,7 +20,7 @@ use prost::Message;
 use crate::WireError;
 
 pub use enumerations::close_reason;
-pub use handles::{Attach, ReceivedRequest, final_response};
+pub use handles::final_response;
 
 /// What to do about the state of a gRPC server of release 0.1.0, which could let the cluster decide
 /// conflicts.

@@ -5,36 +5,19 @@ use statedb::{Outcome, Request};
 use super::field::*;
 use crate::pb::handles::v1 as pb;
 
-/// A request to register an SMB server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Attach {
-    /// The instance of the server.
-    pub instance: Instance,
-}
-
-impl TryFrom<pb::AttachRequest> for Attach {
+impl TryFrom<pb::AttachRequest> for Instance {
     type Error = WireError;
 
     fn try_from(attach: pb::AttachRequest) -> Result<Self, WireError> {
-        Ok(Self { instance: Field::decode(attach.instance, ("AttachRequest", "instance"))? })
+        Field::decode(attach.instance, ("AttachRequest", "instance"))
     }
 }
 
-/// One request of an attached SMB server.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReceivedRequest {
-    /// The incarnation that makes the request.
-    pub incarnation: Incarnation,
-    /// The request.
-    pub request: Request,
-}
-
-impl TryFrom<pb::HandleRequest> for ReceivedRequest {
+impl TryFrom<pb::HandleRequest> for Request {
     type Error = WireError;
 
     fn try_from(received: pb::HandleRequest) -> Result<Self, WireError> {
-        let request = Field::decode(received.request, ("HandleRequest", "request"))?;
-        Ok(Self { incarnation: Incarnation(received.incarnation), request })
+        Field::decode(received.request, ("HandleRequest", "request"))
     }
 }
 

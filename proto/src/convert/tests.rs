@@ -8,11 +8,11 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 use prost::Message;
 use statedb::{
-    Command, DurableFileId, Event, Incarnation, Lease, LeaseEpoch, LeaseKey, LeaseState, LeaseVersion,
-    OpenDescription, Outcome, Record, Rejection, Timestamp,
+    Command, DurableFileId, Event, Lease, LeaseEpoch, LeaseKey, LeaseState, LeaseVersion, OpenDescription,
+    Outcome, Record, Rejection, Request, Timestamp,
 };
 
-use super::{ReceivedRequest, decode, final_response};
+use super::{decode, final_response};
 use crate::WireError;
 use crate::pb::{events::v1 as events, handles::v1 as handles, smb::v1 as smb, storage::v1 as storage};
 use strategies::{command, event, outcome, record, request};
@@ -52,8 +52,8 @@ proptest! {
     ) {
         let message =
             handles::HandleRequest { incarnation, request_id, request: Some((&request).into()) };
-        let asked = decode::<handles::HandleRequest, ReceivedRequest>("HandleRequest", &message.encode_to_vec());
-        prop_assert_eq!(asked, Ok(ReceivedRequest { incarnation: Incarnation(incarnation), request }));
+        let asked = decode::<handles::HandleRequest, Request>("HandleRequest", &message.encode_to_vec());
+        prop_assert_eq!(asked, Ok(request));
     }
 
     #[test]
@@ -62,7 +62,7 @@ proptest! {
         let _ = decode::<smb::Outcome, Outcome>("Outcome", &bytes);
         let _ = decode::<storage::Record, Record>("Record", &bytes);
         let _ = decode::<events::Event, Event>("Event", &bytes);
-        let _ = decode::<handles::HandleRequest, ReceivedRequest>("HandleRequest", &bytes);
+        let _ = decode::<handles::HandleRequest, Request>("HandleRequest", &bytes);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use prost::Message;
 use proto::WireError;
-use proto::convert::{Attach, ReceivedRequest, final_response};
+use proto::convert::final_response;
 use proto::pb::events::v1 as events;
 use proto::pb::handles::v1 as handles;
 use proto::pb::ops::v1 as ops;
@@ -16,7 +16,8 @@ use proto::pb::raft::v1 as raft;
 use proto::pb::smb::v1 as smb;
 use proto::pb::storage::v1 as storage;
 use statedb::{
-    Command, Event, Limits, LogId, Open, OpenDescription, Outcome, Record, Rejection, Request, State,
+    Command, Event, Instance, Limits, LogId, Open, OpenDescription, Outcome, Record, Rejection, Request,
+    State,
 };
 
 use crate::{Seed, sample_logs};
@@ -69,10 +70,10 @@ messages! {
     ops::HandlesRequest => drop,
     ops::HandlesResponse => |response| response.opens.into_iter().for_each(converts::<_, Open>),
     handles::AttachRequest => |request| {
-        let _ = Attach::try_from(request);
+        let _ = Instance::try_from(request);
     },
     handles::AttachEvent => drop,
-    handles::HandleRequest => asks,
+    handles::HandleRequest => |received| received.request.into_iter().for_each(request_converts),
     handles::HandleResponse => |response| {
         if let Some(handles::handle_response::Result::FinalResponse(answer)) = response.result {
             answer_converts(answer);
@@ -155,14 +156,6 @@ where
 
 fn proposed_request_converts(from: storage::FromSmbServer) {
     from.request.into_iter().for_each(request_converts);
-}
-
-/// Messages of an SMB server are only converted in one direction, except for the request in them.
-fn asks(message: handles::HandleRequest) {
-    match ReceivedRequest::try_from(message) {
-        Ok(asked) => request_converts(handles::handle_request::Request::from(&asked.request)),
-        Err(error) => assert!(!error.to_string().is_empty()),
-    }
 }
 
 fn answer_converts(answer: handles::FinalResponse) {

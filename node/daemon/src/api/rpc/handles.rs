@@ -16,7 +16,7 @@ use cluster::raft::{COMMAND_LEN_MAX, RaftNode};
 use cluster::replica::Replica;
 use parking_lot::Mutex;
 use prost::Message;
-use proto::convert::{Attach, ReceivedRequest, final_response};
+use proto::convert::final_response;
 use proto::pb::handles::v1 as pb;
 use proto::pb::handles::v1::handle_response::Result as Said;
 use proto::pb::handles::v1::handle_service_server::{HandleService as Rpc, HandleServiceServer};
@@ -104,8 +104,8 @@ impl HandleService {
     ) -> Result<Option<Begun>, Status> {
         let (request_id, len) = (request.request_id, request.encoded_len());
         let attached = self.point.attached(request.incarnation)?;
-        let request = match ReceivedRequest::try_from(request) {
-            Ok(asked) => asked.request,
+        let request = match statedb::Request::try_from(request) {
+            Ok(request) => request,
             Err(error) => {
                 let refused = pb::Refused { reason: error.to_string() };
                 return match responses.send(Ok(response(request_id, Said::Refused(refused)))).await {
@@ -200,8 +200,8 @@ impl Rpc for HandleService {
         request: Request<pb::AttachRequest>,
     ) -> Result<Response<Self::AttachStream>, Status> {
         let process = request.extensions().get::<Caller>().and_then(Caller::process);
-        let attach = Attach::try_from(request.into_inner());
-        let Attach { instance } = attach.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let instance = statedb::Instance::try_from(request.into_inner());
+        let instance = instance.map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(Response::new(self.point.attach(instance, process)?))
     }
 
