@@ -1,80 +1,87 @@
 //! Encoded values are decoded unchanged, and errors name the invalid field.
 
 mod golden;
-mod strategies;
 
-use proptest::collection::vec;
-use proptest::prelude::*;
-use proptest::sample::Index;
+use std::fmt::Debug;
+
 use prost::Message;
 use statedb::{
-    Command, DurableFileId, Event, Lease, LeaseEpoch, LeaseKey, LeaseState, LeaseVersion, OpenDescription,
-    Outcome, Record, Rejection, Request, Timestamp,
+    CloseReason, Command, DurableFileId, Event, EventKind, Lease, LeaseEpoch, LeaseKey, LeaseState,
+    LeaseVersion, OpenDescription, Oplock, Outcome, Rejection, Request, Subject, Timestamp,
 };
 
 use super::{decode, final_response};
 use crate::WireError;
 use crate::pb::{events::v1 as events, handles::v1 as handles, smb::v1 as smb, storage::v1 as storage};
-use strategies::{command, event, outcome, record, request};
 
-fn round_trip<M, T>(message: &'static str, value: &T) -> Result<T, WireError>
+/// Asserts that a value is decoded as it was encoded, and that no changed bit makes the conversion panic.
+fn assert_comes_back<M, T>(value: T)
 where
     M: Message + Default + for<'a> From<&'a T>,
-    T: TryFrom<M, Error = WireError>,
+    T: TryFrom<M, Error = WireError> + Debug + PartialEq,
 {
-    decode::<M, T>(message, &M::from(value).encode_to_vec())
+    let bytes = M::from(&value).encode_to_vec();
+    assert_eq!(decode::<M, T>("sample", &bytes), Ok(value));
+    for bit in 0..8 * bytes.len() {
+        let mut damaged = bytes.clone();
+        damaged[bit / 8] ^= 1 << (bit % 8);
+        let _ = decode::<M, T>("sample", &damaged);
+    }
 }
 
-proptest! {
-    #[test]
-    fn every_command_comes_back(command in command()) {
-        prop_assert_eq!(round_trip::<storage::Command, _>("Command", &command), Ok(command));
+/// These samples have every stored field: `tests/golden_files.rs` checks that.
+#[test]
+fn everything_that_is_stored_comes_back() {
+    for (_, command) in golden::commands() {
+        assert_comes_back::<storage::Command, _>(command);
     }
-
-    #[test]
-    fn every_outcome_comes_back(outcome in outcome()) {
-        prop_assert_eq!(round_trip::<smb::Outcome, _>("Outcome", &outcome), Ok(outcome));
+    for (_, outcome) in golden::outcomes() {
+        assert_comes_back::<smb::Outcome, _>(outcome);
     }
-
-    #[test]
-    fn every_record_comes_back(record in record()) {
-        prop_assert_eq!(round_trip::<storage::Record, _>("Record", &record), Ok(record));
+    for (_, record) in golden::records() {
+        assert_comes_back::<storage::Record, _>(record);
     }
+}
 
-    #[test]
-    fn every_event_comes_back(event in event()) {
-        prop_assert_eq!(round_trip::<events::Event, _>("Event", &event), Ok(event));
+#[test]
+fn every_oplock_level_comes_back() {
+    for oplock in [Oplock::None, Oplock::LevelII, Oplock::Exclusive, Oplock::Batch] {
+        let open = OpenDescription { oplock, ..golden::first_description() };
+        assert_comes_back::<smb::OpenDescription, _>(open);
     }
+}
 
-    #[test]
-    fn every_request_of_an_smb_server_comes_back(
-        request in request(), incarnation in any::<u64>(), request_id in any::<u64>(),
-    ) {
-        let message =
-            handles::HandleRequest { incarnation, request_id, request: Some((&request).into()) };
-        let asked = decode::<handles::HandleRequest, Request>("HandleRequest", &message.encode_to_vec());
-        prop_assert_eq!(asked, Ok(request));
+#[test]
+fn every_request_of_an_smb_server_comes_back() {
+    for (name, command) in golden::commands() {
+        let Command::FromSmbServer { request, .. } = command else { continue };
+        let sent = handles::HandleRequest { incarnation: 1, request_id: 2, request: Some((&request).into()) };
+        let received = decode::<handles::HandleRequest, Request>("HandleRequest", &sent.encode_to_vec());
+        assert_eq!(received, Ok(request), "{name}");
     }
+}
 
-    #[test]
-    fn no_bytes_make_a_conversion_panic(bytes in vec(any::<u8>(), 0..200)) {
-        let _ = decode::<storage::Command, Command>("Command", &bytes);
-        let _ = decode::<smb::Outcome, Outcome>("Outcome", &bytes);
-        let _ = decode::<storage::Record, Record>("Record", &bytes);
-        let _ = decode::<events::Event, Event>("Event", &bytes);
-        let _ = decode::<handles::HandleRequest, Request>("HandleRequest", &bytes);
-    }
-
-    #[test]
-    fn a_damaged_message_is_an_error_or_another_value(
-        record in record(), position in any::<Index>(), damage in 1_u8..,
-    ) {
-        let mut bytes = storage::Record::from(&record).encode_to_vec();
-        if !bytes.is_empty() {
-            let position = position.index(bytes.len());
-            bytes[position] ^= damage;
-        }
-        let _ = decode::<storage::Record, Record>("Record", &bytes);
+#[test]
+fn every_event_comes_back() {
+    let description = golden::first_description();
+    let (open, with, owner) = (description.durable_file_id, DurableFileId(7), golden::OWNER);
+    let subject = Some(Subject::from(&description));
+    for kind in [
+        EventKind::Reclaimed { open, owner },
+        EventKind::ReclaimRefused { open, owner, rejection: Rejection::FileClosed(open) },
+        EventKind::OpenClosed { open, reason: CloseReason::Dirty },
+        EventKind::DeleteFile { file: description.file, share: description.share, path: description.path },
+        EventKind::NodeUp { owner },
+        EventKind::NodeSick { owner },
+        EventKind::NodeDrained { owner },
+        EventKind::NodeUndrained { owner },
+        EventKind::NodeDown { owner, disconnected: 1, closed: 2, left: 3 },
+        EventKind::HookEnded(golden::hook_report()),
+        EventKind::ConflictRefused { open, with, holder: Some(owner) },
+        EventKind::Contradiction { open, with },
+    ] {
+        let event = Event { sequence: 4, to: Some(owner), kind, at: Timestamp(5), subject: subject.clone() };
+        assert_comes_back::<events::Event, _>(event);
     }
 }
 
@@ -89,10 +96,7 @@ fn an_answer_has_the_status_for_the_client() {
 }
 
 /// The error for a message after this change.
-fn nonsense<M: Clone, T: TryFrom<M, Error = WireError> + std::fmt::Debug>(
-    message: &M,
-    change: fn(&mut M),
-) -> String {
+fn nonsense<M: Clone, T: TryFrom<M, Error = WireError> + Debug>(message: &M, change: fn(&mut M)) -> String {
     let mut changed = message.clone();
     change(&mut changed);
     T::try_from(changed).expect_err("it is invalid").to_string()

@@ -20,7 +20,7 @@ use super::super::decode;
 use crate::WireError;
 use crate::pb::storage::v1 as pb;
 
-const OWNER: Owner = Owner { node: NodeId(1), incarnation: Incarnation(2) };
+pub(super) const OWNER: Owner = Owner { node: NodeId(1), incarnation: Incarnation(2) };
 const OPEN: DurableFileId = DurableFileId(0x1234_5678);
 const OTHER_OPEN: DurableFileId = DurableFileId(7);
 const FILE: FileKey = FileKey { device: 4, inode: 5, extid: 6 };
@@ -124,10 +124,20 @@ fn lease() -> Lease {
     }
 }
 
+pub(super) fn hook_report() -> HookReport {
+    HookReport {
+        node: NodeId(2),
+        program: "50-drbd".into(),
+        event: "takeover data".into(),
+        failure: Some("exit status: 1".into()),
+        output: "no such resource".into(),
+    }
+}
+
 /// Values by the names of their golden files.
 type Named<T> = Vec<(&'static str, T)>;
 
-fn commands() -> Named<Command> {
+pub(super) fn commands() -> Named<Command> {
     let from = |request| Command::FromSmbServer {
         origin: Origin { owner: OWNER, sequence: 40, first_outstanding: 38 },
         request,
@@ -138,13 +148,6 @@ fn commands() -> Named<Command> {
     let silence = Silence { lasted: Millis(600), leader: NodeId(3), led_for: Millis(90) };
     let observe = |kind| Command::Observe(Observation { failover: 9, node: NodeId(2), kind });
     let batch = OpenDescription { oplock: Oplock::Batch, app_instance: None, ..first_description() };
-    let hook = HookReport {
-        node: NodeId(2),
-        program: "50-drbd".into(),
-        event: "takeover data".into(),
-        failure: Some("exit status: 1".into()),
-        output: "no such resource".into(),
-    };
     vec![
         ("register-node", register(Arbiter::SmbServer)),
         ("register-node-smb-cluster", register(Arbiter::SmbCluster)),
@@ -280,7 +283,7 @@ fn commands() -> Named<Command> {
         ("storage-abandon-fence", change_storage(StorageChange::AbandonFence)),
         ("storage-forget", change_storage(StorageChange::Forget)),
         ("undrain-node", Command::UndrainNode { node: NodeId(2) }),
-        ("report-hook", Command::ReportHook(hook)),
+        ("report-hook", Command::ReportHook(hook_report())),
         ("upgrade-cluster", change_settings(Some(96), SettingsChange::Upgrade(ClusterVersion(133)))),
         (
             "move-address",
@@ -289,7 +292,7 @@ fn commands() -> Named<Command> {
     ]
 }
 
-fn outcomes() -> Named<Outcome> {
+pub(super) fn outcomes() -> Named<Outcome> {
     vec![
         ("registered", Outcome::Registered { incarnation: Incarnation(2), first_sequence: 4096 }),
         ("node-down", Outcome::NodeDown { disconnected: vec![OPEN], closed: vec![OTHER_OPEN] }),
@@ -341,7 +344,7 @@ fn rejections() -> Vec<Rejection> {
     ]
 }
 
-fn records() -> Named<Record> {
+pub(super) fn records() -> Named<Record> {
     let applied = Some(LogId { term: 3, index: 99 });
     let meta = |next_event| Record::Meta { applied, now: Timestamp(12_345), next_event };
     let node = Node {
