@@ -1,4 +1,5 @@
-//! Fuzzes the messages of all gRPC services and of the log, and their conversions to checked types.
+//! Fuzzes the messages of the gRPC services and of the log, and their conversions to checked types. Messages
+//! that are neither stored nor converted are left out: only the code of prost would read them here.
 //!
 //! The first byte of an input is the position in `MESSAGES`. The rest is the message.
 
@@ -27,8 +28,8 @@ type Check = fn(&[u8]);
 
 macro_rules! messages {
     ($($message:ty => $then:expr,)+) => {
-        /// Every message that is received or read by itself, and its additional check. The files of the
-        /// corpus contain positions in this list, so new messages must be added at the end.
+        /// The messages that are received or read by themselves, and their additional checks. The files of
+        /// the corpus contain positions in this list, so new messages must be added at the end.
         const MESSAGES: &[(&str, Check)] =
             &[$((stringify!($message), |bytes| message::<$message>(bytes, $then)),)+];
     };
@@ -47,32 +48,21 @@ messages! {
         let payloads = request.entries.iter().map(|entry| storage::LogEntry::decode(&entry.payload[..]));
         payloads.filter_map(Result::ok).for_each(entry_converts);
     },
-    raft::AppendResponse => drop,
-    raft::VoteRequest => drop,
-    raft::VoteResponse => drop,
     raft::SnapshotChunk => |chunk| {
         if let Some(raft::snapshot_chunk::Chunk::Records(records)) = chunk.chunk {
             records.records.into_iter().for_each(converts::<_, Record>);
         }
     },
-    raft::SnapshotResponse => drop,
     raft::ProposeRequest => |request| request.command.into_iter().for_each(converts::<_, Command>),
     raft::ProposeResponse => |response| {
         if let Some(raft::propose_response::Result::Applied(applied)) = response.result {
             applied.outcome.into_iter().for_each(converts::<_, Outcome>);
         }
     },
-    raft::Heartbeat => drop,
-    raft::HeartbeatResponse => drop,
-    raft::FormRequest => drop,
-    raft::FormResponse => drop,
-    ops::StatusResponse => drop,
-    ops::HandlesRequest => drop,
     ops::HandlesResponse => |response| response.opens.into_iter().for_each(converts::<_, Open>),
     handles::AttachRequest => |request| {
         let _ = Instance::try_from(request);
     },
-    handles::AttachEvent => drop,
     handles::HandleRequest => |received| received.request.into_iter().for_each(request_converts),
     handles::HandleResponse => |response| {
         if let Some(handles::handle_response::Result::FinalResponse(answer)) = response.result {
@@ -80,37 +70,16 @@ messages! {
         }
     },
     handles::FinalResponse => answer_converts,
-    events::WatchRequest => drop,
     events::WatchResponse => |response| {
         if let Some(events::watch_response::Response::Event(event)) = response.response {
             converts::<_, Event>(event);
         }
     },
-    raft::Hello => drop,
-    raft::HelloResponse => drop,
-    raft::RecallRequest => drop,
-    raft::RecallResponse => drop,
-    raft::ConfirmRequest => drop,
-    raft::ConfirmResponse => drop,
-    raft::CopyStateRequest => drop,
-    raft::ReportRequest => drop,
-    raft::ReportResponse => drop,
-    raft::HandOverRequest => drop,
     ops::ExplainHandleResponse => |response| {
         response.open.into_iter().for_each(converts::<_, Open>);
         response.events.into_iter().for_each(converts::<_, Event>);
     },
-    ops::FailoversResponse => drop,
-    raft::ListClientsRequest => drop,
-    ops::DrainNodeRequest => drop,
-    ops::DrainNodeResponse => drop,
-    raft::Probe => drop,
-    raft::DiscoverRequest => drop,
-    raft::ChangeMembersRequest => drop,
-    raft::RenewCertificateRequest => drop,
-    raft::RenewCertificateResponse => drop,
     storage::HistoryRecord => drop,
-    ops::ActivityResponse => drop,
 }
 
 /// Decodes the message of the type in the first byte.
@@ -216,20 +185,8 @@ fn add_sample_log(seeds: &mut Seeds, name: &str, log: &sample_logs::Log) {
 
 /// Messages that are not stored and do not come from the state.
 fn add_others(seeds: &mut Seeds) {
-    let envelope = Some(raft::Envelope {
-        cluster: 7,
-        generation: None,
-        from: 1,
-        to: 2,
-        start: 1 << 32,
-        known_start: 0,
-        cluster_version: 1,
-        newest_version: 2,
-        ..Default::default()
-    });
     let vote = Some(raft::Vote { term: 3, voted_for: 1, committed: true });
     let log_id = Some(storage::LogId { term: 3, index: 99 });
-    let owner = Some(smb::Owner { node_id: 1, incarnation: 2 });
     let command = storage::Command::from(&Command::ExpireOpens);
     let proposed = storage::ProposedCommand {
         proposed_at_ms: 1000,
@@ -243,83 +200,15 @@ fn add_others(seeds: &mut Seeds) {
         "sample",
         &raft::AppendRequest { vote, prev_log_id, entries, leader_commit, padding: Vec::new() },
     );
-    seeds.add("sample", &raft::Hello { envelope, peer_stream: raft::PeerStream::Entries.into() });
-    seeds.add(
-        "sample",
-        &raft::HelloResponse { refusal_reason: Some("a stranger".to_owned()), generation: None },
-    );
-    let appended = raft::append_response::Result::Appended(raft::Appended { upto: log_id });
-    seeds.add("sample", &raft::AppendResponse { result: Some(appended) });
-    seeds.add("sample", &raft::VoteRequest { envelope, vote, last_log_id: log_id });
-    seeds.add("sample", &raft::VoteResponse { vote, granted: true, last_log_id: log_id });
     let meta = storage::record::Record::Meta(storage::StateMeta { applied: log_id, ..Default::default() });
     let records = raft::SnapshotRecords { records: vec![storage::Record { record: Some(meta) }] };
     seeds.add("sample", &raft::SnapshotChunk { chunk: Some(raft::snapshot_chunk::Chunk::Records(records)) });
-    seeds.add("sample", &raft::SnapshotResponse { vote });
     seeds.add("sample", &raft::ProposeRequest { id: 9, command: Some(command), padding: Vec::new() });
     let applied = raft::Applied { log_id, outcome: Some((&Outcome::Granted).into()) };
     let applied = raft::propose_response::Result::Applied(applied);
     seeds.add("sample", &raft::ProposeResponse { id: 9, result: Some(applied) });
-    let state = Some(raft::PeerState {
-        lacks_space: true,
-        votes: true,
-        last_log_id: log_id,
-        hears: vec![2],
-        sync_us: 400,
-        successor: Some(2),
-        state_digest: Some(raft::StateDigest { index: 99, sum: 5 }),
-        newest_version: 2,
-        ..raft::PeerState::default()
-    });
-    let beat = raft::Heartbeat { id: 1, leads_in: Some(3), service: owner, state, ..Default::default() };
-    seeds.add("sample", &beat);
-    let service = Some(raft::heartbeat_response::Service::LeaseGranted(raft::LeaseGranted {
-        quorum_age_us: 5,
-        lease_us: 7,
-    }));
-    seeds.add("sample", &raft::HeartbeatResponse { id: 1, follows: true, service, ..Default::default() });
-    seeds.add("sample", &raft::FormRequest { envelope, all_are_new: true, ..Default::default() });
-    seeds.add("sample", &raft::FormResponse { is_new: true });
-    seeds.add("sample", &raft::RecallRequest { envelope });
-    seeds.add("sample", &raft::RecallResponse { start: 1 << 32, known_start: 0, acknowledged: Some(99) });
-    seeds.add("sample", &raft::ConfirmRequest { envelope, term: 3 });
-    let confirmed = raft::ConfirmResponse {
-        is_recovering: false,
-        committed: log_id,
-        last: log_id,
-        start: 5,
-        leads: true,
-        needs_leader: false,
-    };
-    seeds.add("sample", &confirmed);
-    seeds.add("sample", &raft::CopyStateRequest { envelope });
-    seeds.add("sample", &raft::ReportRequest { envelope, with_non_durable_opens: true, facts_version: None });
-    let report = ops::NodeReport { role: "leader".to_owned(), disk_bytes: 7, ..Default::default() };
-    seeds.add("sample", &raft::ReportResponse { report: Some(report) });
-    seeds.add("sample", &raft::HandOverRequest { envelope, to: Some(2) });
-    let clients = vec![raft::ConnectedClients { server: vec![1; 6], clients: vec![2; 12], channel: None }];
-    seeds.add("sample", &raft::ListClientsRequest { envelope, clients });
-
-    let share = ops::ShareStatus { share: "data".to_owned(), owner, opens: 1 };
-    let warnings = vec!["node 2 is down".to_owned()];
-    let status = ops::StatusResponse { node_id: 1, shares: vec![share], warnings, ..Default::default() };
-    seeds.add("sample", &status);
     seeds.add("sample", &ops::ExplainHandleResponse { now_ms: 1000, ..Default::default() });
-    let failover = ops::Failover { id: 99, died: owner, reclaimed: 3, ..Default::default() };
-    seeds.add("sample", &ops::FailoversResponse { failovers: vec![failover] });
-    let drain = ops::DrainNodeRequest { node_id: 1, dry_run: true, force: true, opens_are_checked: true };
-    seeds.add("sample", &drain);
-    let open = ops::NonDurableOpen { user: "S-1-5-7".to_owned(), path: "/srv/data/a.txt".to_owned() };
-    let non_durable_opens = Some(ops::NonDurableOpens { number: 1, some: vec![open] });
-    seeds.add("sample", &ops::DrainNodeResponse { non_durable_opens, ..Default::default() });
-    seeds.add("sample", &ops::HandlesRequest { share: Some("data".to_owned()), ..Default::default() });
-
     seeds.add("sample", &handles::AttachRequest { instance: vec![19; 16] });
-    let attached =
-        handles::Attached { incarnation: 2, lease_ms: 3000, node_id: 1, lease_until_monotonic_ns: 5 };
-    let event = Some(handles::attach_event::Event::Attached(attached));
-    seeds.add("sample", &handles::AttachEvent { event });
-    seeds.add("sample", &events::WatchRequest { after_sequence: Some(3) });
 }
 
 /// Seeds by the names of their messages.
