@@ -5,7 +5,6 @@
 //! node has set (TCP_USER_TIMEOUT), and each end notices that for itself. If the other end is gone, its
 //! machine says so as soon as it can be reached.
 
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::io;
@@ -22,14 +21,10 @@ use socket2::{Domain, Socket, Type};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 
+use super::os::Machine;
 use crate::net::listen::Listener;
 use crate::net::transport::Stream;
 use crate::os::real;
-
-thread_local! {
-    /// The network and the id of the machine whose code runs now.
-    pub(super) static HOST: RefCell<Option<(Network, u64)>> = const { RefCell::new(None) };
-}
 
 /// The port of every node.
 const PORT: u16 = 4400;
@@ -124,8 +119,8 @@ struct End {
 }
 
 impl End {
-    fn new(node: u64, now_ms: u64) -> io::Result<Self> {
-        Ok(Self {
+    fn new(node: u64, now_ms: u64) -> Self {
+        Self {
             node,
             is_open: true,
             received: VecDeque::new(),
@@ -134,10 +129,10 @@ impl End {
             again_at_ms: 0,
             pause_ms: 0,
             reached_at_ms: now_ms,
-            options: Arc::new(Socket::new(Domain::IPV4, Type::STREAM, None)?),
+            options: Arc::new(Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket")),
             reader: None,
             writer: None,
-        })
+        }
     }
 
     fn silence_max_ms(&self) -> u64 {
@@ -309,12 +304,7 @@ impl Network {
         };
         state.opened += 1;
         let connection = state.opened;
-        let ends =
-            End::new(from, state.now_ms).and_then(|caller| Ok([caller, End::new(node, state.now_ms)?]));
-        let ends = match ends {
-            Ok(ends) => ends,
-            Err(error) => return Some(Err(error)),
-        };
+        let ends = [from, node].map(|node| End::new(node, state.now_ms));
         let stream = |end: usize| {
             let options = Arc::clone(&ends[end].options);
             let addresses = [address(ends[end].node), address(ends[1 - end].node)];
@@ -410,8 +400,8 @@ impl From<real::TcpStream> for Stream {
 /// The functions of tokio's type that nodes use.
 impl TcpStream {
     pub(crate) async fn connect(addresses: &[SocketAddr]) -> io::Result<Self> {
-        match HOST.with_borrow(Clone::clone) {
-            Some((network, id)) => network.connect(id, addresses[0]).await,
+        match Machine::current() {
+            Some(Machine { network, id, .. }) => network.connect(id, addresses[0]).await,
             None => real::TcpStream::connect(addresses).await.map(Self::Real),
         }
     }

@@ -24,7 +24,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::network::{HOST, Network};
+use super::network::Network;
 pub(crate) use super::network::{StdTcpStream, TcpStream};
 use crate::os::real;
 
@@ -63,9 +63,7 @@ impl Machine {
         let wrong_s = self.wrong_s.load(Ordering::Relaxed);
         CLOCK.set(Some(Clock { now_ms: self.counted_ms(now_ms), wrong_s }));
         MACHINE.set(Some(self.clone()));
-        HOST.set(Some((self.network.clone(), self.id)));
         let result = code();
-        HOST.set(None);
         MACHINE.set(None);
         result
     }
