@@ -76,6 +76,9 @@ impl Link {
     /// A link without faults.
     pub(super) const SOUND: Self =
         Self { is_cut: false, delay_max_ms: 2, lost_percent: 0, drops_large: false };
+
+    /// A link on which nothing arrives.
+    pub(super) const CUT: Self = Self { is_cut: true, ..Self::SOUND };
 }
 
 /// The network. Cheap to clone.
@@ -242,9 +245,9 @@ impl Network {
         self.0.lock().expect("no holder of this lock can panic")
     }
 
-    /// Changes the way from one node to another.
-    pub(super) fn set_link(&self, from: u64, to: u64, link: Link) {
-        self.lock().links.insert((from, to), link);
+    /// Changes the ways between these senders and receivers.
+    pub(super) fn set_links(&self, links: &[(u64, u64)], link: Link) {
+        self.lock().links.extend(links.iter().map(|ends| (*ends, link)));
     }
 
     /// Takes the power from a machine, which forgets its connections and tells nobody, or gives it back.

@@ -59,8 +59,7 @@ pub(super) enum Data {
 /// What happens some time after a fault, mostly its end.
 #[derive(Clone, Debug)]
 pub(super) enum Later {
-    Links(Vec<(u64, u64)>),
-    Cut(Vec<(u64, u64)>),
+    Links(Vec<(u64, u64)>, Link),
     Start(u64),
     ShutDown(u64),
     /// A machine loses power, and starts again at once.
@@ -123,7 +122,7 @@ impl Fault {
         // The disk of the only voter is a majority.
         let has_forgotten = has_forgotten || world.may_have_fewer_voters;
         match random.random_range(if is_crash { 50..70 } else { 0..100 }) {
-            0..16 => Self::Links { links, link: Link { is_cut: true, ..Link::SOUND }, for_ms },
+            0..16 => Self::Links { links, link: Link::CUT, for_ms },
             16..20 => {
                 Self::Links { links, link: Link { drops_large: true, ..Link::SOUND }, for_ms: 2 * for_ms }
             }
@@ -171,13 +170,13 @@ impl Fault {
         let mut later = |after_ms, repair| world.repairs.entry(now_ms + after_ms).or_default().push(repair);
         match self {
             Self::Links { links, link, for_ms } => {
-                later(for_ms, Later::Links(links.clone()));
-                links.iter().for_each(|(from, to)| world.network.set_link(*from, *to, link));
+                later(for_ms, Later::Links(links.clone(), Link::SOUND));
+                world.network.set_links(&links, link);
             }
             Self::Flap { links, times, every_ms } => {
                 for time in 0..times {
-                    later(2 * time * every_ms, Later::Cut(links.clone()));
-                    later((2 * time + 1) * every_ms, Later::Links(links.clone()));
+                    later(2 * time * every_ms, Later::Links(links.clone(), Link::CUT));
+                    later((2 * time + 1) * every_ms, Later::Links(links.clone(), Link::SOUND));
                 }
             }
             Self::Kill { nodes, data, for_ms } => {
@@ -212,12 +211,9 @@ impl Fault {
             Self::CutOff { node } => {
                 let others = world.nodes.keys().copied().filter(|other| *other != node);
                 let links = others.flat_map(|other| [(node, other), (other, node)]).collect();
-                let link = Link { is_cut: true, ..Link::SOUND };
-                Self::Links { links, link, for_ms: Self::AWAY_FOR_MS }.happen(world);
+                Self::Links { links, link: Link::CUT, for_ms: Self::AWAY_FOR_MS }.happen(world);
             }
-            Self::Stop { node, for_ms } => {
-                world.stop(node, for_ms);
-            }
+            Self::Stop { node, for_ms } => world.stop(node, for_ms),
             Self::DamagedDisk { node, loses_power, for_ms } => {
                 later(for_ms, Later::Start(node));
                 if loses_power {
@@ -258,13 +254,7 @@ fn start_later(later: &mut impl FnMut(u64, Later), nodes: &[u64], for_ms: u64) {
 impl Later {
     pub(super) fn happen(self, world: &mut World) {
         match self {
-            Self::Links(links) => {
-                links.iter().for_each(|(from, to)| world.network.set_link(*from, *to, Link::SOUND));
-            }
-            Self::Cut(links) => {
-                let cut = Link { is_cut: true, ..Link::SOUND };
-                links.iter().for_each(|(from, to)| world.network.set_link(*from, *to, cut));
-            }
+            Self::Links(links, link) => world.network.set_links(&links, link),
             // The node was removed, and has ended.
             Self::Start(node)
             | Self::ShutDown(node)

@@ -162,10 +162,9 @@ impl World {
             Gray::LargePacketsDroppedBetweenFollowers => {
                 (links(vec![(one, other), (other, one)], drops_large), vec![one, other])
             }
-            Gray::LinkCutBetweenFollowers => (
-                links(vec![(one, other), (other, one)], Link { is_cut: true, ..Link::SOUND }),
-                vec![one, other],
-            ),
+            Gray::LinkCutBetweenFollowers => {
+                (links(vec![(one, other), (other, one)], Link::CUT), vec![one, other])
+            }
             Gray::DiskOfLeaderHangs => (Fault::HungDisk { node: leader, for_ms: FOR_MS }, vec![leader]),
             Gray::DiskOfFollowerHangs => (Fault::HungDisk { node: one, for_ms: FOR_MS }, vec![one]),
         };
