@@ -64,7 +64,7 @@ mod process;
 mod smb_server;
 mod world;
 
-use seeds::{assert_all_pass, first_panic, run};
+use seeds::{assert_all_pass, run};
 
 use self::world::{GRAY_SEEDS, RESIZE_SEEDS, SLOW_ELECTION_SEED, World};
 
@@ -74,9 +74,6 @@ const SEEDS: [u64; 2] = [2, 12];
 
 /// The seeds that `make test-long` adds, besides the gray ones. One has faults of more than a minute.
 const LONG_SEEDS: [u64; 5] = [8, 49, 50, 152, 2_001_839];
-
-/// How long a simulated cluster has faults, in seconds of its own time.
-const FAULTS_FOR_S: u64 = 10;
 
 #[test]
 fn no_promise_is_broken_by_faults_and_every_cluster_recovers() {
@@ -118,10 +115,8 @@ fn one_case() {
     let seed = seed.parse().expect("the other tests set a number");
     // Its name is random, so that no other run has the same. The simulation draws names from its seed.
     let dir = world::directory();
-    seeds::simulate(seed, crate::raft::NOISY_TARGETS_FILTER, || {
-        match World::run(seed, dir.path(), 1000 * FAULTS_FOR_S) {
-            Ok(summary) => summary.to_string(),
-            Err((violation, events)) => panic!("{}\nseed {seed}: {violation}", events.join("\n")),
-        }
+    seeds::simulate(seed, crate::raft::NOISY_TARGETS_FILTER, || match World::run(seed, dir.path()) {
+        Ok(summary) => summary,
+        Err((violation, events)) => panic!("{}\nseed {seed}: {violation}", events.join("\n")),
     });
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fmt, fs, iter};
+use std::{fs, iter};
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -27,6 +27,9 @@ use super::process::{Process, Setup};
 use crate::config::Profile;
 use crate::raft::{LogLimits, StartError};
 use crate::state_digest::StateDigest;
+
+/// How long a cluster has faults, in its own time.
+const FAULTS_FOR_MS: u64 = 10_000;
 
 /// How long a cluster without faults may take until all nodes serve, and all clients have what they want.
 const SETTLE_TIMEOUT_MS: u64 = 30_000;
@@ -153,42 +156,18 @@ pub(super) struct Node {
     seen: Option<u64>,
 }
 
-/// What a simulation without a violation has done.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Summary {
-    /// The newest log index.
-    pub(super) entries: u64,
-    /// How often a client has reclaimed its open.
-    pub(super) reclaimed: u64,
-    /// How many caches have become stale.
-    pub(super) stale: u64,
-    /// How many faults there were.
-    pub(super) faults: u64,
-    /// The same for every run of a seed.
-    pub(super) trace: u64,
-}
-
-impl fmt::Display for Summary {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { entries, reclaimed, stale, faults, trace } = self;
-        write!(f, "{faults} faults, {entries} log entries, {reclaimed} reclaimed opens, ")?;
-        write!(f, "{stale} stale caches, trace {trace:016x}")
-    }
-}
+/// What a simulation without a violation has done, in one line. It is the same for every run of a seed.
+type Summary = String;
 
 impl World {
-    /// Runs a simulation with `faults_for_ms` of faults.
-    pub(super) fn run(
-        seed: u64,
-        dir: &Path,
-        faults_for_ms: u64,
-    ) -> Result<Summary, (Violation, Vec<String>)> {
+    /// Runs the simulation of a seed.
+    pub(super) fn run(seed: u64, dir: &Path) -> Result<Summary, (Violation, Vec<String>)> {
         let mut world = Self::new(seed, dir);
         let summary = match seed.checked_sub(GRAY_SEEDS.start) {
             _ if seed >= RESIZE_SEEDS.start => world.run_resize(),
             Some(number) => world.run_gray(number),
             None if seed == SLOW_ELECTION_SEED => world.run_slow_election(),
-            None => world.run_all(faults_for_ms, seed.is_multiple_of(LONG_FAULTS_EVERY)),
+            None => world.run_all(seed.is_multiple_of(LONG_FAULTS_EVERY)),
         };
         summary.map_err(|violation| {
             world.note(format!("VIOLATION: {violation}"));
@@ -255,11 +234,11 @@ impl World {
     }
 
     /// With `has_long_faults`, the first two are [`Fault::LoseMachine`] and [`Fault::CutOff`].
-    fn run_all(&mut self, faults_for_ms: u64, has_long_faults: bool) -> Result<Summary, Violation> {
+    fn run_all(&mut self, has_long_faults: bool) -> Result<Summary, Violation> {
         self.begin()?;
         let mut faults = 0;
         let lost = self.random.random_range(1..=3);
-        let mut end_ms = self.now_ms + faults_for_ms;
+        let mut end_ms = self.now_ms + FAULTS_FOR_MS;
         let mut is_after_pause = self.acknowledges_early;
         let mut next_ms = self.now_ms + if is_after_pause { ACKNOWLEDGED_EARLY_AFTER_MS } else { 0 };
         while self.now_ms < end_ms {
@@ -308,13 +287,11 @@ impl World {
         self.network.repair();
         self.settle("after the last fault")?;
         let entries = self.nodes.values().filter_map(|node| node.seen).max().unwrap_or_default();
-        Ok(Summary {
-            entries,
-            reclaimed: self.clients.reclaimed,
-            stale: self.clients.stale_caches,
-            faults,
-            trace: self.trace,
-        })
+        let (reclaimed, stale, trace) = (self.clients.reclaimed, self.clients.stale_caches, self.trace);
+        Ok(format!(
+            "{faults} faults, {entries} log entries, {reclaimed} reclaimed opens, {stale} stale caches, \
+             trace {trace:016x}"
+        ))
     }
 
     /// Waits until all nodes serve with the same state, and all clients have what they want.
@@ -381,7 +358,7 @@ impl World {
         running.filter_map(|node| node.process.as_mut()).for_each(|process| process.run(now_ms + 1));
         self.now_ms += 1;
 
-        if let Some(violation) = super::first_panic().or_else(|| self.violation.take()) {
+        if let Some(violation) = seeds::first_panic().or_else(|| self.violation.take()) {
             return Err(violation);
         }
         let processes = self.nodes.iter().filter_map(|(id, node)| Some((*id, node.process.as_ref()?)));
