@@ -5,25 +5,21 @@ use std::fmt;
 
 /// Formats an error and its causes, the outermost first.
 pub fn chain(error: &dyn Error) -> impl fmt::Display {
-    struct Chain<'a>(&'a dyn Error);
-    impl fmt::Display for Chain<'_> {
-        fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            let mut last = self.0.to_string();
-            f.write_str(&last)?;
-            let mut source = self.0.source();
-            while let Some(cause) = source {
-                let text = cause.to_string();
-                // Some errors already include their cause in their message.
-                if !last.ends_with(&text) {
-                    write!(f, ": {text}")?;
-                    last = text;
-                }
-                source = cause.source();
+    fmt::from_fn(move |f| {
+        let mut last = error.to_string();
+        f.write_str(&last)?;
+        let mut source = error.source();
+        while let Some(cause) = source {
+            let text = cause.to_string();
+            // Some errors already include their cause in their message.
+            if !last.ends_with(&text) {
+                write!(f, ": {text}")?;
+                last = text;
             }
-            Ok(())
+            source = cause.source();
         }
-    }
-    Chain(error)
+        Ok(())
+    })
 }
 
 #[cfg(test)]
