@@ -36,7 +36,7 @@ use super::authorize::Authorize;
 use crate::net::access::{CALLS_MAX, Caller, Role};
 use crate::net::connection_limits::{ConnectionLimits, Permit};
 use crate::net::peer_stream::{HEARTBEATS_PREFACE, PREFACE};
-use crate::net::transport::{self, Arrival, Transport};
+use crate::net::transport::{self, Arrival, Transport, has_left};
 use crate::net::{audit, hand_off};
 use crate::os;
 
@@ -268,12 +268,6 @@ async fn sort(
     // The send fails only if this node is shutting down.
     let _ = queue.send((stream.park()?, caller)).await;
     Ok(())
-}
-
-/// Whether the remote end closed the connection, as a port scan does.
-fn has_left(error: &io::Error) -> bool {
-    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
-    matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
 }
 
 async fn within_handshake<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {

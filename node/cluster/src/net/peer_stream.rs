@@ -25,7 +25,6 @@
 //! - TCP notices when a peer is partitioned. A late response does not end the connection, because it may only
 //!   mean a slow disk.
 
-use std::fmt;
 use std::io;
 use std::marker::PhantomData;
 use std::time::Duration;
@@ -38,7 +37,7 @@ use proto::pb::raft::v1 as pb;
 use tokio::io::AsyncReadExt;
 use tokio_util::codec::{Decoder, Encoder, Framed};
 
-use super::transport::{Stream, Transport};
+use super::transport::{Stream, Transport, has_left};
 
 /// The limit on the length of a message between nodes, in bytes. The longest message is a batch of entries:
 /// 1 MiB, one more entry of at most 1 MiB, and the framing. Messages of a snapshot have the same limit.
@@ -109,26 +108,20 @@ pub(crate) enum PeerStreamError {
 impl PeerStreamError {
     /// Whether the other end has merely closed the connection, which is not a fault.
     pub(crate) fn is_disconnect(&self) -> bool {
-        use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
         match self {
             Self::Closed => true,
-            Self::Io(error) => matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof),
+            Self::Io(error) => has_left(error),
             _ => false,
         }
     }
 }
 
 /// Decodes a stream of bytes into messages, and encodes messages.
+#[derive(Debug)]
 pub(crate) struct Frames<In> {
     incoming: PhantomData<fn() -> In>,
     /// The longest message that is accepted.
     len_max: usize,
-}
-
-impl<In> fmt::Debug for Frames<In> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Frames").finish_non_exhaustive()
-    }
 }
 
 impl<In> Default for Frames<In> {

@@ -328,8 +328,7 @@ impl Tls {
         let current = self.current.subscribe();
         let acceptor = TlsAcceptor::from(Arc::clone(&current.borrow().server));
         let stream = acceptor.accept(stream).await?;
-        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-        secured(stream.into(), chain, current)
+        secured(stream.into(), current)
     }
 
     /// Does the handshake of a connection that this process has opened. `name` is a DNS name that the
@@ -341,17 +340,13 @@ impl Tls {
         let current = self.current.subscribe();
         let connector = TlsConnector::from(Arc::clone(&current.borrow().client));
         let stream = connector.connect(name, stream).await?;
-        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-        secured(stream.into(), chain, current)
+        secured(stream.into(), current)
     }
 }
 
 /// `current` must be subscribed before the handshake, so that no change of the files is missed.
-fn secured<S>(
-    stream: TlsStream<S>,
-    chain: Vec<CertificateDer<'static>>,
-    current: watch::Receiver<Arc<Credentials>>,
-) -> io::Result<Secured<S>> {
+fn secured<S>(stream: TlsStream<S>, current: watch::Receiver<Arc<Credentials>>) -> io::Result<Secured<S>> {
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
     let peer = chain.first().and_then(name_in).ok_or_else(|| {
         let why = format!("the certificate of the other end has no name like node-2.{DOMAIN}");
         io::Error::new(io::ErrorKind::PermissionDenied, why)
