@@ -9,10 +9,10 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use frame::frame::{MAX_FRAME, PROTOCOL};
-use frame::{Database, Record, Reply, Request, TdbError};
+use frame::{Database, Intent, Record, Reply, Request, TdbError};
 
 use crate::sidecar::{Sidecar, Site, assert_says};
-use crate::smbd::{INSTANCE, Smbd, encoded, hello, store};
+use crate::smbd::{Smbd, encoded, hello, hello_of, store_open};
 
 /// The environment variable with the run directory for the child of [`other_users_are_refused`].
 const STRANGER_RUN_DIR: &str = "HOLDFAST_TEST_STRANGER_RUN_DIR";
@@ -99,20 +99,7 @@ fn a_process_with_a_false_hello_is_refused_with_a_remedy() {
     let site = Site::with_scripted_samba();
     let mut sidecar = site.start();
     let (this, other) = (std::process::id(), sidecar.pid().as_raw().unsigned_abs());
-    let hello = |main_pid, pid, samba_version: &str| {
-        let samba_version = samba_version.as_bytes().to_vec();
-        Request::Hello {
-            protocol: PROTOCOL,
-            instance: INSTANCE,
-            main_pid,
-            pid,
-            samba_version,
-            client: Vec::new(),
-            smb_conf: Vec::new(),
-            unbound_hooks: Vec::new(),
-            differences: Vec::new(),
-        }
-    };
+    let hello = |main_pid, pid, samba_version| hello_of(PROTOCOL, main_pid, pid, samba_version);
     for (hello, remedy) in [
         (hello(this, this + 1, ""), "different PID namespace"),
         (hello(other, this, ""), "does not descend from it"),
@@ -169,8 +156,7 @@ fn an_open_whose_record_cannot_be_decoded_is_not_durable() {
     let mut sidecar = site.start();
     let mut smbd = Smbd::welcome(&site.run_dir);
     for value in [vec![], vec![0xff; 3], vec![0xff; 4096], vec![0; 400]] {
-        let reply =
-            smbd.ask(&store(Database::OpenGlobal, vec![0, 0, 0, 1], value.clone())).expect("an answer");
+        let reply = smbd.ask(&store_open(Intent::New, 1, value.clone())).expect("an answer");
         assert_eq!(reply, Some(Reply::NotDurable), "{} bytes", value.len());
     }
     // No protected open has records with these keys, so any value is allowed.
@@ -195,9 +181,7 @@ fn a_claim_of_a_purged_open_is_refused() {
     assert_eq!(smbd.tree_connect("data").expect("an answer"), Some(Reply::Proceed));
 
     let claimed = open_global(include_str!("../../../samba/testdata/v4_17/rwh_v2_locks_reclaimed.txt"));
-    let (value, intent, file_state) =
-        (claimed.value.expect("it is there"), frame::Intent::Claim, <_>::default());
-    let claim = Request::StoreOpen { open: 1, intent, value, tree_id: 1, deletes_file: false, file_state };
+    let claim = store_open(Intent::Claim, 1, claimed);
     assert!(matches!(smbd.ask(&claim), Ok(Some(Reply::Need { .. }))));
     assert_eq!(
         smbd.give(Vec::new()).expect("an answer"),
@@ -215,24 +199,18 @@ fn a_durable_open_without_a_tree_connect_is_counted_as_not_protected() {
     assert_eq!(smbd.tree_connect("data").expect("an answer"), Some(Reply::Proceed));
 
     let open = open_global(include_str!("../../../samba/testdata/v4_17/rwh_v2_locks.txt"));
-    let value = open.value.expect("it is there");
-    let file_state = frame::FileState::default();
-    let intent = frame::Intent::Claim;
-    let store = Request::StoreOpen { open: 1, intent, value, tree_id: 0, deletes_file: false, file_state };
+    let store = store_open(Intent::Claim, 0, open);
     assert_eq!(smbd.ask(&store).expect("an answer"), Some(Reply::NotDurable));
     sidecar.wait_for_log("without the VFS module");
     assert_serves(&mut sidecar, &site);
 }
 
-/// An open's own record, as a real `smbd` has stored it.
-fn open_global(situation: &str) -> Record {
-    let unhex = |text: &str| {
-        let digits = text.as_bytes().chunks(2).map(|pair| str::from_utf8(pair).expect("hexadecimal"));
-        digits.map(|pair| u8::from_str_radix(pair, 16).expect("hexadecimal")).collect::<Vec<_>>()
-    };
+/// The value of an open's own record, as a real `smbd` has stored it.
+fn open_global(situation: &str) -> Vec<u8> {
     let line = situation.lines().find_map(|line| line.strip_prefix("smbXsrv_open_global.tdb "));
-    let (key, value) = line.and_then(|line| line.split_once(' ')).expect("a key and a value");
-    Record { database: Database::OpenGlobal, key: unhex(key), value: Some(unhex(value)) }
+    let (_, value) = line.and_then(|line| line.split_once(' ')).expect("a key and a value");
+    let digits = value.as_bytes().chunks(2).map(|pair| str::from_utf8(pair).expect("hexadecimal"));
+    digits.map(|pair| u8::from_str_radix(pair, 16).expect("hexadecimal")).collect()
 }
 
 /// The permissions of the directory keep other users out. If they are changed, the sidecar refuses other

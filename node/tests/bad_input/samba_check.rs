@@ -32,11 +32,13 @@ fn site(shares: &str) -> Site {
     site
 }
 
-fn sound_share(site: &Site) -> String {
-    format!(
-        "[data]\npath = {}\nkernel oplocks = no\nkernel share modes = no\nposix locking = no\n",
-        site.path("").display()
-    )
+/// Like [`site`], with one share whose options allow durable handles.
+fn sound_site() -> Site {
+    let site = site("[data]\nkernel oplocks = no\nkernel share modes = no\nposix locking = no\n");
+    let smb_conf = site.path("smb.conf");
+    let text = fs::read_to_string(&smb_conf).expect("it is there");
+    fs::write(&smb_conf, format!("{text}path = {}\n", site.path("").display())).expect("it is ours");
+    site
 }
 
 /// Any library, because the loader can preload each of them.
@@ -71,10 +73,7 @@ fn findings(report: &Value, what: &str) -> Vec<String> {
 
 #[test(Samba)]
 fn a_correct_samba_passes() {
-    let site = site("");
-    let conf = site.path("smb.conf");
-    fs::write(&conf, fs::read_to_string(&conf).expect("it is there") + &sound_share(&site))
-        .expect("it is ours");
+    let site = sound_site();
     let ended = check(&site, &library());
     assert!(ended.success, "{}{}", ended.stdout, ended.stderr);
     let report = report(&ended);
@@ -163,10 +162,7 @@ fn an_unprotected_smbd_is_reported() {
 /// unprotected `smbd` is ended, unless the configuration forbids it.
 #[test(Samba, Ci)]
 fn an_unprotected_smbd_is_ended_only_if_the_node_was_protected_before() {
-    let mut site = site("");
-    let smb_conf = site.samba.as_ref().expect("it has a Samba").smb_conf.clone();
-    let text = fs::read_to_string(&smb_conf).expect("a configuration") + &sound_share(&site);
-    fs::write(&smb_conf, text).expect("a configuration");
+    let mut site = sound_site();
     let warnings = |site: &Site| site.status()["warnings"].to_string();
     let is_reported = |site: &Site, text: &str| {
         wait::blocking_until!(warnings(site).contains(text), "{text:?} in {}", warnings(site));

@@ -4,10 +4,10 @@ use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use frame::{Database, FrameBuffer, Record, Reply, Request};
+use frame::{FrameBuffer, Intent, Record, Reply, Request};
 
 /// The instance of `smbd` to which all processes in these tests belong.
-pub(crate) const INSTANCE: [u8; 16] = *b"one smbd, tested";
+const INSTANCE: [u8; 16] = *b"one smbd, tested";
 
 /// A connection to the sidecar.
 #[derive(Debug)]
@@ -17,19 +17,10 @@ pub(crate) struct Smbd {
     request_id: u32,
 }
 
-/// The request to store a record.
-pub(crate) fn store(database: Database, key: Vec<u8>, value: Vec<u8>) -> Request {
-    match database {
-        Database::OpenGlobal if key.len() == 4 => Request::StoreOpen {
-            open: u32::from_be_bytes(key.try_into().expect("four bytes")),
-            intent: frame::Intent::New,
-            value,
-            tree_id: 1,
-            deletes_file: false,
-            file_state: frame::FileState::default(),
-        },
-        database => Request::Store { database, key, value },
-    }
+/// The request to store the own record of open 1.
+pub(crate) fn store_open(intent: Intent, tree_id: u32, value: Vec<u8>) -> Request {
+    let file_state = frame::FileState::default();
+    Request::StoreOpen { open: 1, intent, value, tree_id, deletes_file: false, file_state }
 }
 
 impl Smbd {
@@ -113,17 +104,20 @@ pub(crate) fn encoded(request: &Request, request_id: u32) -> Vec<u8> {
     bytes
 }
 
-/// The hello of a process of [`INSTANCE`].
+/// The hello of this process, as the main process of [`INSTANCE`].
 pub(crate) fn hello(protocol: u16) -> Request {
-    let pid = std::process::id();
-    let (samba_version, client) = (b"4.17.12".to_vec(), Vec::new());
+    hello_of(protocol, std::process::id(), std::process::id(), "4.17.12")
+}
+
+/// The hello of any process of [`INSTANCE`].
+pub(crate) fn hello_of(protocol: u16, main_pid: u32, pid: u32, samba_version: &str) -> Request {
     Request::Hello {
         protocol,
         instance: INSTANCE,
-        main_pid: pid,
+        main_pid,
         pid,
-        samba_version,
-        client,
+        samba_version: samba_version.as_bytes().to_vec(),
+        client: Vec::new(),
         smb_conf: Vec::new(),
         unbound_hooks: Vec::new(),
         differences: Vec::new(),
