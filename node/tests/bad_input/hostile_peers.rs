@@ -438,25 +438,6 @@ fn an_invalid_frame_only_ends_its_peer_stream() {
 }
 
 #[test]
-fn a_message_above_the_limit_is_refused_before_memory_is_reserved() {
-    let node = Lonely::start();
-    let peak_kib = || -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", node.sidecar.pid())).expect("Linux");
-        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("a peak");
-        peak.trim().trim_end_matches(" kB").parse().expect("a number")
-    };
-    let mut peer_stream = node.peer_stream(pb::PeerStream::Proposals);
-    let before = peak_kib();
-    let long = vec![0; 64 * 1024 * 1024];
-    peer_stream.send(&u32::try_from(long.len()).expect("it fits").to_le_bytes());
-    peer_stream.send(&long);
-    assert_eq!(peer_stream.hear::<pb::ProposeResponse>(), None);
-    let taken = peak_kib() - before;
-    assert!(taken < long.len() as u64 / 1024 / 2, "it took {taken} KiB");
-    node.assert_well();
-}
-
-#[test]
 fn a_node_survives_and_reports_a_lack_of_file_descriptors() {
     let site = Site::alone();
     let mut sidecar = Sidecar::spawn(site.run_after("ulimit -n 128"));

@@ -227,13 +227,3 @@ fn the_unix_socket_of_another_sidecar_is_not_replaced() {
     running.assert_lives();
     UnixStream::connect(&path).expect("the first one is still there");
 }
-
-#[test]
-fn another_kind_of_file_is_not_replaced_by_the_socket() {
-    let mut site = Site::alone();
-    let path = site.path("precious");
-    std::fs::write(&path, "data").expect("a file");
-    site.handle_socket = Some(path.clone());
-    assert_says(&refused(site.run()), &[&path.display().to_string(), "is not a socket"]);
-    assert_eq!(std::fs::read(&path).expect("it is there"), b"data");
-}

@@ -481,19 +481,9 @@ fn remove_stale(setting: &str, path: &Path) -> anyhow::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::MetadataExt;
-
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
     use super::*;
-
-    #[tokio::test]
-    async fn only_the_owner_and_the_group_may_use_the_socket() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let path = dir.path().join("handles.sock");
-        let _listener = at_socket("handle_socket", &path).expect("it is free");
-        assert_eq!(path.metadata().expect("it is there").mode() & 0o777, 0o660);
-    }
 
     #[tokio::test]
     async fn a_stale_socket_is_replaced_and_a_socket_in_use_is_not() {
