@@ -15,6 +15,7 @@ mod machine;
 mod report;
 
 use std::{
+    collections::BTreeSet,
     fmt::Display,
     path::PathBuf,
     time::{Duration, Instant},
@@ -97,9 +98,12 @@ pub async fn run(mut options: Options) -> Result<Report> {
         let leads = if is_control { None } else { Some(cluster.leader().await? == home) };
 
         if is_control {
-            let others = cluster.smbd(home).processes().len() + cut_off - machines.len();
+            let before = BTreeSet::from_iter(cluster.smbd(home).processes());
+            let others = before.len() + cut_off - machines.len();
             join_all(machines.iter().map(|machine| machine.session.drop_connection())).await;
-            wait::until!(cluster.smbd(home).processes().len() <= others, "the exit of smbd's children");
+            // The first disconnect starts Samba's scavenger, which does not count.
+            let left = || cluster.smbd(home).processes().iter().filter(|it| before.contains(it)).count();
+            wait::until!(left() <= others, "the exit of smbd's children");
         }
         let killed_at = Instant::now();
         let mut reconnecting = JoinSet::new();
