@@ -192,17 +192,19 @@ async fn reconnecting_clients(
         report.await.inspect(|report| println!("{name}: {report}"))
     };
     let plain = storm("plain", arguments.cluster()?.unprotected()).await?;
-    let fastest = plain.back_p50_ms().reduce(f64::min).ok_or("no client has returned to the plain smbd")?;
+    let fastest = plain.back_ms().min_by(|one, other| one[0].total_cmp(&other[0]));
+    let fastest = fastest.ok_or("no client has returned to the plain smbd")?;
     let (mut all_kept, mut document) = (plain.all_kept(), json!({ "plain": plain.json() }));
     for mode in &arguments.durability {
         let name = mode.to_string();
         let report =
             storm(&name, arguments.cluster()?.with_share_option("holdfast:durability", &name)).await?;
-        let ratios: Vec<_> = report.back_p50_ms().map(|ms| ms / fastest).collect();
-        println!("{name}: all files back, p50 ÷ that of the fastest plain round: {ratios:.2?}\n");
+        let [p50, max] = [0, 1].map(|at| Vec::from_iter(report.back_ms().map(|ms| ms[at] / fastest[at])));
+        println!("{name}: from the declaration ÷ the fastest plain round: p50 {p50:.2?}, max {max:.2?}\n");
         all_kept &= report.all_kept();
         document[&name] = report.json();
-        document[&name]["p50_to_plain"] = json!(ratios);
+        document[&name]["p50_to_plain"] = json!(p50);
+        document[&name]["max_to_plain"] = json!(max);
     }
     Ok((all_kept, document))
 }

@@ -18,11 +18,12 @@ use std::{
     collections::BTreeSet,
     fmt::Display,
     path::PathBuf,
-    time::{Duration, Instant},
+    time::{Duration, Instant, UNIX_EPOCH},
 };
 
 use anyhow::{Context, Result};
 use futures::{FutureExt, StreamExt, TryStreamExt, future::join_all, stream};
+use proto::pb::ops::v1::FailoverStepKind;
 use tokio::{
     task::{JoinSet, block_in_place},
     time,
@@ -105,7 +106,7 @@ pub async fn run(mut options: Options) -> Result<Report> {
             let left = || cluster.smbd(home).processes().iter().filter(|it| before.contains(it)).count();
             wait::until!(left() <= others, "the exit of smbd's children");
         }
-        let killed_at = Instant::now();
+        let (killed_at, killed_unix) = (Instant::now(), UNIX_EPOCH.elapsed()?);
         let mut reconnecting = JoinSet::new();
         for machine in machines.drain(..) {
             reconnecting.spawn(machine.reconnect_and_reclaim(
@@ -133,8 +134,10 @@ pub async fn run(mut options: Options) -> Result<Report> {
         let worked = [0, 1, 2].map(|worker: usize| worked[worker].saturating_sub(worked_before[worker]));
         time::sleep(STAY).await;
 
+        let down_unix = if is_control { killed_unix } else { declared_down_at(&mut cluster, next).await? };
         let death = NodeDeath {
             leads,
+            down_after: down_unix.saturating_sub(killed_unix),
             cut_off_before: cut_off,
             cut_off_after: machines.iter().filter(|machine| machine.is_cut_off()).count(),
             leases_lost: watch.end(&cluster).await,
@@ -151,6 +154,13 @@ pub async fn run(mut options: Options) -> Result<Report> {
         home = next;
     }
     Ok(report)
+}
+
+/// When the newest failover began, since the Unix epoch.
+async fn declared_down_at(cluster: &mut Cluster, asked: usize) -> Result<Duration> {
+    let steps = cluster.wait_for_failover(asked, |_| true).await?.steps;
+    let down = steps.iter().find(|step| step.kind() == FailoverStepKind::DeclaredDown);
+    Ok(Duration::from_millis(down.context("the failover has no declaration")?.unix_ms))
 }
 
 /// Processor time used so far by the clients, which are this process, by the `smbd` to which they reconnect,

@@ -34,6 +34,8 @@ pub struct Reconnect {
 pub struct NodeDeath {
     /// Whether the node led the cluster. `None` in the control.
     pub leads: Option<bool>,
+    /// The time from the signal until the node was declared down. Zero in the control.
+    pub down_after: Duration,
     /// Clients that lost their connections before the kill.
     pub cut_off_before: usize,
     /// Clients that lost their connections again after they were back.
@@ -110,11 +112,11 @@ impl Report {
         self.deaths.iter().all(NodeDeath::all_kept)
     }
 
-    /// For each death, the ms from the signal until the median client had all its files.
-    pub fn back_p50_ms(&self) -> impl Iterator<Item = f64> {
+    /// For each death, the ms from the declaration until the median client had all its files, and the last.
+    pub fn back_ms(&self) -> impl Iterator<Item = [f64; 2]> {
         self.deaths.iter().filter_map(|death| {
-            let [.., (_, back)] = death.times();
-            quantiles(&back).map(|[p50, ..]| p50)
+            let ([.., (_, back)], down_ms) = (death.times(), death.down_after.as_secs_f64() * 1000.0);
+            quantiles(&back).map(|[p50, _, max]| [p50 - down_ms, max - down_ms])
         })
     }
 
@@ -133,6 +135,7 @@ impl Report {
                 .collect();
             json!({
                 "of_the_leader": death.leads,
+                "ms_to_declaration": death.down_after.as_millis(),
                 "clients_away": death.away(),
                 "opens_lost": death.lost(),
                 "leases_lost": death.leases_lost,
@@ -158,6 +161,9 @@ impl fmt::Display for NodeDeath {
             None => "smbd lost the connections of",
         };
         writeln!(f, "{what} {} clients", self.reconnects.len())?;
+        if self.leads.is_some() {
+            writeln!(f, "    it was declared down after {} ms", self.down_after.as_millis())?;
+        }
         writeln!(f, "    {:<42} {:>8} {:>8} {:>8}", "ms after that", "p50", "p99", "max")?;
         for (what, times) in self.times() {
             if let Some([p50, p99, max]) = quantiles(&times) {
