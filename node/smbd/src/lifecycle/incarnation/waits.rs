@@ -5,7 +5,7 @@
 //! |---|---|---|---|
 //! | `tree_connect` | `smbd` uses the storage | a drain, the storage, its fence | a retryable status |
 //! | `enter_share` | the response | the serving node, the share's orphans | the same |
-//! | `look_up` | a reclaim reads its open | the open's previous process or node | a reset |
+//! | `look_up` | a reclaim reads its open | its previous process or node | in a Samba cluster, a reset |
 //!
 //! The timeouts of disconnected opens stand still meanwhile, unless the client has come to the wrong node.
 
@@ -118,11 +118,12 @@ impl Incarnation {
         let is_final = timeout(HELD_MAX, self.ctdb.until_settled(open, disconnected)).await.is_ok();
         let found = self.opens.replica.read(|state| history::opens::found(state.open(open)));
         self.history.opens.asked(open, connection.client_address(), found);
-        if !is_final {
-            warn!(durable_file_id = %open, "disconnecting a client so that it retries: the previous process or node of its open has not released it");
-            return Reply::Fence;
+        if is_final {
+            return Reply::Proceed;
         }
-        Reply::Proceed
+        warn!(durable_file_id = %open, "timed out waiting for the previous process or node of an open");
+        // A process that hangs here would hang in each retry too, and cost the client its other handles.
+        if self.opens.smbd.topology.is_only_writer() { Reply::Proceed } else { Reply::Fence }
     }
 }
 
