@@ -5,7 +5,7 @@
 //! exits, this sidecar commits `NodeDown` within milliseconds. If the cluster declares it down first, this
 //! sidecar kills its processes.
 
-use std::collections::BTreeSet;
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
@@ -90,7 +90,8 @@ pub(crate) struct Registrar {
     registration: Mutex<()>,
     /// The proposer of the newest incarnation.
     proposer: watch::Sender<Option<Arc<Proposer>>>,
-    ended: SyncMutex<BTreeSet<Instance>>,
+    /// The oldest first.
+    ended: SyncMutex<VecDeque<Instance>>,
 }
 
 impl Registrar {
@@ -633,10 +634,11 @@ impl Registrar {
 
     fn remember_ended(&self, instance: Instance) {
         let mut ended = self.ended.lock();
+        ended.retain(|known| *known != instance);
         if ended.len() >= ENDED_INSTANCES_MAX {
-            ended.pop_first();
+            ended.pop_front();
         }
-        ended.insert(instance);
+        ended.push_back(instance);
     }
 }
 
