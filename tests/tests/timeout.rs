@@ -134,6 +134,12 @@ async fn fails_over_without_the_timeout(options: ClusterOptions, kill: impl FnOn
     timeout(Duration::from_secs(25), reclaim).await.expect("the failover has waited for the timeout");
 }
 
+#[test(Samba, Long)]
+async fn the_exit_of_smbd_waits_for_no_timeout() {
+    let options = separate();
+    fails_over_without_the_timeout(options, |cluster| cluster.kill_smbd(0).unwrap()).await;
+}
+
 #[test(Samba, Ctdb, Long)]
 async fn the_exit_of_smbd_beside_ctdbd_waits_for_no_timeout() {
     let options = ClusterOptions::with_ctdb(PROGRAM, samba());
