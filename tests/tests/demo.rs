@@ -104,8 +104,8 @@ async fn try_the_printed_commands(arguments: &[&str]) -> Vec<String> {
             _ => "ledger.db",
         };
         let has_expected = String::from_utf8_lossy(&result.stdout).contains(expected);
-        // 3: the command has worked, and prints a warning, such as of a slow disk.
-        assert!(matches!(result.status.code(), Some(0 | 3)) && has_expected, "{line}: {result:?}");
+        // 1: the command has worked, and prints a warning, such as of a slow disk.
+        assert!(matches!(result.status.code(), Some(0 | 1)) && has_expected, "{line}: {result:?}");
     }
     wait_for(&mut demo, &output, "3 of 3 handles survived", 2).await;
 
