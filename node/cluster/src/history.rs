@@ -20,8 +20,8 @@ use proto::pb::ops::v1::{
 use proto::pb::storage::v1::history_record::Row;
 use proto::pb::storage::v1::{HistoryPosition, HistoryRecord, Period, WaitingOpens};
 use statedb::{
-    Command, DurableFileId, Loss, NodeId, NodeState, Observation, ObservationKind, Owner, Silence, State,
-    StorageState, Transition, TransitionKind,
+    Command, DurableFileId, Loss, NodeId, NodeState, Observation, ObservationKind, Owner, Request, Silence,
+    State, StorageState, Transition, TransitionKind,
 };
 
 pub use self::failover::{OpenResult, opens_of};
@@ -185,10 +185,16 @@ impl ReplicatedHistory {
         }
         self.note_service(lost_clients.map(|_| input.index), state.has_service());
         self.note_sample(input.command, state);
+        let drained = match input.command {
+            Command::FromSmbServer { origin, request: Request::Disconnect(_) } => {
+                Some(origin.owner).filter(|owner| state.is_drained(owner.node))
+            }
+            _ => None,
+        };
         let mut advanced = BTreeSet::new();
         for (index, transition) in input.transitions.iter().enumerate() {
             self.note_loss(transition);
-            if let Some((id, result)) = self.note_in_failover(transition) {
+            if let Some((id, result)) = self.note_in_failover(transition, drained) {
                 progress.push(FailoverProgress::Resolved(index, result));
                 advanced.insert(id);
             }
@@ -279,12 +285,17 @@ impl ReplicatedHistory {
     }
 
     /// Adds a transition to its failover, if it has one. Returns the failover's id and the result for the
-    /// open, unless the open waits now.
-    fn note_in_failover(&mut self, transition: &Transition) -> Option<(u64, OpenResult)> {
+    /// open, unless the open waits now. `drained` is the drained SMB service that has disconnected the open.
+    fn note_in_failover(
+        &mut self,
+        transition: &Transition,
+        drained: Option<Owner>,
+    ) -> Option<(u64, OpenResult)> {
         let from = match transition.kind {
             TransitionKind::Orphaned { from }
             | TransitionKind::Disconnected { from }
             | TransitionKind::Closed { loss: Loss::SmbService(from), .. } => Some(from.into()),
+            TransitionKind::Closed { loss: Loss::Nothing, reason: Some(_) } => drained.map(Into::into),
             // The open waits until its reclaim is granted.
             TransitionKind::Claimed => return None,
             TransitionKind::Reclaimed { .. } | TransitionKind::Closed { .. } => None,

@@ -1,6 +1,6 @@
 use prost::Message;
 use proto::pb::events::v1 as events;
-use statedb::{CloseReason, Incarnation, Limits, Millis, Request, ShareName, Sid, Subject, fixtures};
+use statedb::{CloseReason, Incarnation, Limits, Millis, Origin, ShareName, Sid, Subject, fixtures};
 
 use super::failover::OPENS_MAX;
 use super::*;
@@ -38,7 +38,7 @@ impl Restarting {
 fn note(history: &mut ReplicatedHistory, open: u64, kind: TransitionKind, subject: Subject) {
     let transition = Transition { open: DurableFileId(open), kind, subject };
     history.note_loss(&transition);
-    history.note_in_failover(&transition);
+    history.note_in_failover(&transition, None);
 }
 
 fn reclaimed(left: u64) -> TransitionKind {
@@ -163,6 +163,26 @@ fn an_open_of_a_drained_node_that_dies_belongs_to_the_death() {
     );
     let counts = [7, 9].map(|id| node.failover(id)).map(|it| (it.waiting, it.reclaimed, it.refused));
     assert_eq!(counts, [(0, 1, 0), (1, 0, 1)]);
+}
+
+#[test]
+fn an_open_that_is_dirty_at_its_disconnect_counts_as_refused_only_during_a_drain() {
+    let (mut server, mut history) = (fixtures::OneServer::new(), ReplicatedHistory::default());
+    let origin = Origin { owner: fixtures::OWNER, sequence: 0, first_outstanding: 0 };
+    history.begin(7, origin.owner, Cause::Drained, None);
+    let command = &Command::FromSmbServer { origin, request: Request::Disconnect(fixtures::ID) };
+    let kind = TransitionKind::Closed { reason: Some(CloseReason::Dirty), loss: Loss::Nothing };
+    let subject = Subject::from(&fixtures::description(1));
+    let transitions = &[Transition { open: fixtures::ID, kind, subject }];
+    let mut refused = |state: &State| {
+        history.apply(&Input { index: 8, unix_ms: 0, command, lost_clients: None, transitions }, state);
+        history.failover(7).expect("it is kept").refused
+    };
+    assert_eq!(refused(&server.state), 0);
+    let index = server.state.applied().expect("the server is registered").index + 1;
+    let drain = Command::DrainNode { node: origin.owner.node };
+    server.state.apply(statedb::LogId { term: 1, index }, statedb::Timestamp(0), &drain);
+    assert_eq!(refused(&server.state), 1);
 }
 
 #[test]
