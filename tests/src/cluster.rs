@@ -455,11 +455,19 @@ impl Cluster {
         if let Some(fs) = &fs {
             options = options.on(&fs.machines);
             options.storage = options.storage.or(fs.storage_section());
-            let SmbdOptions { more_shares, shares_apart, more_lines, .. } = &mut options.smbd;
+            let SmbdOptions { more_shares, shares_apart, share_options, more_lines, .. } = &mut options.smbd;
             let shared = iter::once(SHARE).chain(more_shares.iter().map(String::as_str));
-            more_lines.extend(shared.map(|share| fs.share_section(share, SHARE.as_ref())));
-            more_lines
-                .extend(shares_apart.iter().map(|it| fs.share_section(it, &Path::new("apart").join(it))));
+            let apart = shares_apart.iter().map(|it| (it.as_str(), Path::new("apart").join(it)));
+            // Where a section is repeated, Samba forgets the share's parametric options, such as
+            // `holdfast:durability`. So the last section has all lines.
+            for (share, directory) in shared.map(|it| (it, SHARE.into())).chain(apart) {
+                let (header, mut section) = (format!("[{share}]\n"), fs.share_section(share, &directory));
+                section.extend(share_options.iter().map(|(name, value)| format!("{name} = {value}\n")));
+                *more_lines = match more_lines.contains(&header) {
+                    true => more_lines.replace(&header, &section),
+                    false => format!("{more_lines}{section}"),
+                };
+            }
         }
         let with_volumes = site.as_deref().filter(|_| !options.volumes.is_empty());
         let above = with_volumes.map(|site| Mounted::propagating(site.dir()).map_err(prepare(site.dir())));
