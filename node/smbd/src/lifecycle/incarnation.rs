@@ -77,6 +77,7 @@ impl Incarnation {
         connection: &mut SmbdConnection,
     ) -> Result<Option<Reply>, ConnectionError> {
         let process = connection.pid();
+        self.capture.note_request(process);
         if self.capture.may_have_lost_records(connection) {
             info!(process, "disconnecting a client so that it retries: a node has left during its reclaim");
             return Ok(Some(Reply::Fence));

@@ -88,9 +88,9 @@ pub(crate) struct Capture {
     has_all_hooks: bool,
     /// Index of the newest log entry that disconnected an open of a crashed process.
     dead_process_index: AtomicU64,
-    /// For each process, the last open that it was allowed to store as disconnected. The entry is removed
-    /// when the exit of the process has been handled.
-    last_disconnected: Mutex<BTreeMap<u32, DurableFileId>>,
+    /// For each process that disconnects its opens, the one whose record it may not have stored yet. The
+    /// entry is removed when the exit of the process has been handled.
+    last_disconnected: Mutex<BTreeMap<u32, Option<DurableFileId>>>,
 }
 
 impl Capture {
@@ -109,7 +109,7 @@ impl Capture {
     /// loss of the connection. The reconciler rewrites their records. Idempotent.
     pub(crate) async fn process_ended(&self, process: u32) -> Result<(), RequestError> {
         let mut served = self.opens.index().of_process(process);
-        let last_disconnected = self.last_disconnected.lock().get(&process).copied();
+        let last_disconnected = self.last_disconnected.lock().get(&process).copied().flatten();
         // A process that exits normally disconnects its tree connects first.
         if !self.gate.entered(process).is_empty() {
             self.crashed_processes.report_stale_locks();
@@ -129,6 +129,11 @@ impl Capture {
     /// crashed processes.
     pub(crate) fn dead_process_index(&self) -> u64 {
         self.dead_process_index.load(Ordering::Acquire)
+    }
+
+    /// Notes a new request of a process. It shows that the store of its previous request is done.
+    pub(crate) fn note_request(&self, process: u32) {
+        self.last_disconnected.lock().entry(process).and_modify(|last| *last = None);
     }
 
     /// Whether a process has begun to disconnect its opens, because its client is gone.
@@ -288,7 +293,13 @@ impl Capture {
             Err(None) if intent == Intent::Claim => {
                 let holder =
                     self.opens.stored_open(id, connection).await?.and_then(|it| process_of(it.holder()));
-                let leaves = match holder.filter(|it| *it != process && !self.gate.entered(*it).is_empty()) {
+                // A restarted sidecar may not have heard of that process yet.
+                let lives_here = |it: u32| {
+                    !self.gate.entered(it).is_empty()
+                        || (self.opens.smbd.topology.is_only_writer()
+                            && !self.opens.smbd.host.is_ending_or_killed(it))
+                };
+                let leaves = match holder.filter(|it| *it != process && lives_here(*it)) {
                     Some(holder) => self.opens.smbd.host.has_lost_client(holder).await,
                     None => false,
                 };
@@ -472,7 +483,7 @@ impl Capture {
         if let Some(disconnected) = disconnected {
             let (_, outcome) = disconnected?;
             debug!(durable_file_id = %id, %outcome, "disconnected an open");
-            self.last_disconnected.lock().insert(process, id);
+            self.last_disconnected.lock().insert(process, Some(id));
             self.mark_disconnected(id, &outcome);
         }
         Ok(())

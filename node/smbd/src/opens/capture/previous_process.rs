@@ -38,9 +38,9 @@ impl Capture {
             leaving = Some(process);
             sleep(CLIENT_POLL_INTERVAL).await;
         }
-        // A process that was killed may not have stored that the open is disconnected. Its record is
+        // The process may still be killed before it stores that the open is disconnected. Its record is then
         // rewritten after `process_ended`.
-        while self.was_killed_after_disconnecting(id) {
+        while self.last_disconnected.lock().values().any(|last| *last == Some(id)) {
             sleep(CLIENT_POLL_INTERVAL).await;
         }
         // The record is final unless this sidecar has to rewrite or to remove it.
@@ -49,15 +49,6 @@ impl Capture {
 
     fn served_by(&self, id: DurableFileId) -> Option<u32> {
         self.opens.index().get(id).and_then(|local| local.process)
-    }
-
-    /// Whether the last request of a dead process has disconnected an open, and [`Self::process_ended`] has
-    /// not dealt with that process yet.
-    fn was_killed_after_disconnecting(&self, id: DurableFileId) -> bool {
-        let last_disconnected = self.last_disconnected.lock();
-        last_disconnected
-            .iter()
-            .any(|(process, last)| *last == id && self.opens.smbd.host.is_ending_or_killed(*process))
     }
 
     /// The log index that the reconciler must reach before an open's record is final: the applied index if
