@@ -182,8 +182,8 @@ fn each_script_has_its_golden_output() {
 #[test]
 fn no_fault_on_sambas_path_breaks_a_promise() {
     // In seed 314, a process is killed between the commit of a disconnect and its store. In 288, a claim
-    // reaches a restarted sidecar before the report of its deferred open.
-    seeds::assert_all_pass(seeds::named_or((0..20).chain([288, 314])));
+    // reaches a restarted sidecar before the report of its deferred open. In 540, a process dies at the gate.
+    seeds::assert_all_pass(seeds::named_or((0..20).chain([288, 314, 540])));
 }
 
 #[test]

@@ -78,6 +78,10 @@ impl Incarnation {
         let deadline = Instant::now() + HELD_MAX;
         // The gate comes first, because only the serving node may close an orphan that it cannot place.
         let decision = self.gate.enter(&share, root).await?;
+        // A process that has died during the wait had no share to release then.
+        if self.gate.share_of(&connect).is_none() {
+            self.gate.release([share.clone()].into()).await?;
+        }
         if decision != GateDecision::Enter {
             return Ok(reply_to(&decision));
         }

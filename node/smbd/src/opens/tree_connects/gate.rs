@@ -640,7 +640,7 @@ impl Gate {
     }
 
     /// Releases each of `shares` that this node serves and that has no tree connects.
-    async fn release(&self, shares: BTreeSet<ShareName>) -> Result<(), RequestError> {
+    pub(crate) async fn release(&self, shares: BTreeSet<ShareName>) -> Result<(), RequestError> {
         if !self.smbd.topology.has_serving_nodes() {
             return Ok(());
         }
