@@ -61,7 +61,7 @@ impl Incarnation {
         }
         let waiting = self.waiting_clients.begin();
         if timeout(HELD_MAX, self.gate.until_storage_is_ready()).await.is_err() {
-            warn!("refusing a tree connect: this node has no storage, or another one is not fenced yet");
+            warn!(%share, "refusing a tree connect: timed out waiting for this node to attach the storage, or for the storage fence of a dead node; see `holdfast status`");
             return Ok(GateDecision::Undecided);
         }
         self.ctdb.wait_for_declaration().await;
@@ -125,7 +125,7 @@ impl Incarnation {
         if is_final {
             return Reply::Proceed;
         }
-        warn!(durable_file_id = %open, "timed out waiting for the previous process or node of an open");
+        warn!(durable_file_id = %open, "a durable reconnect has timed out: the smbd process or node that had the handle has not released it, so the client may lose the handle; see `holdfast status`");
         // A process that hangs here would hang in each retry too, and cost the client its other handles.
         if self.opens.smbd.topology.is_only_writer() { Reply::Proceed } else { Reply::Fence }
     }

@@ -10,7 +10,7 @@
 //! # What must stay true
 //!
 //! - A client never waits for a process that still has its own client. That process keeps the open, and
-//!   `smbd` correctly refuses the claim.
+//!   `smbd` correctly refuses the claim. After a LOGOFF, the wait ends with that process's next request.
 //! - The waiting process holds no lock that the old process needs: the shim never asks while holding a lock.
 
 use statedb::DurableFileId;
