@@ -237,12 +237,17 @@ pub(crate) fn follow_on(machine: &Machine, step: &Step, machines: &[Machine]) {
                 assert!(Command::new("cp").arg("-r").args(paths).status().unwrap().success(), "{command}");
             }
             ["holdfast", "status"] if step.text.contains("only observes") => {
+                // Nodes with equal counts share one line.
+                let has_counts = |printed: &str, name| {
+                    printed.lines().any(|line| line.contains(name) && line.contains("would have fenced"))
+                };
                 wait::blocking_until!(
                     {
                         let printed = String::from_utf8_lossy(&machine.output(command).stdout).into_owned();
-                        printed.matches("would have fenced").count() >= 2
+                        let is_complete = has_counts(&printed, "files1") && has_counts(&printed, "files2");
+                        if is_complete { Ok(()) } else { Err(printed) }
                     },
-                    "it observes"
+                    "both file servers observe"
                 );
             }
             // The cluster needs a moment to form, and a sidecar to write the links.
