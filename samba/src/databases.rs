@@ -307,7 +307,7 @@ impl LocalDatabases {
     pub fn remove_stale_locks(&mut self) -> Result<(), PlaceError> {
         self.alive.retain(|_, alive| !*alive);
         let mut all = Ok(());
-        let records = self.store.records(Table::Brlock)?.into_iter();
+        let records = self.store.copies(Table::Brlock)?.into_iter();
         for record in records.filter(|record| record.key != crate::ctdb::MIGRATION_MARKER) {
             match self.remove_stale_locks_from(&record) {
                 Err(error @ PlaceError::Record(_)) => all = all.and(Err(error)),
@@ -326,6 +326,9 @@ impl LocalDatabases {
         {
             return Ok(());
         }
+        // The current record may have locks of other opens than this copy.
+        let seen = BTreeSet::from_iter(disconnected_in_locks(&locks));
+        let is_known = |id| !seen.contains(&id) || is_known(id);
         self.edit_locks(&record.key, |local, is_alive| {
             LiveHolders { is_alive, is_known: &is_known }.remove_stale_locks(local)
         })

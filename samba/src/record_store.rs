@@ -75,6 +75,11 @@ pub trait RecordStore: Send {
     /// All records of which this node has the current value.
     fn records(&mut self, table: Table) -> Result<Vec<RawRecord>, StoreError>;
 
+    /// Like [`Self::records`], with outdated copies. One of them may replace the record of a dead node.
+    fn copies(&mut self, table: Table) -> Result<Vec<RawRecord>, StoreError> {
+        self.records(table)
+    }
+
     /// Whether a process that a record names is alive.
     fn is_alive(&mut self, process: ServerId) -> Result<bool, StoreError>;
 

@@ -120,14 +120,19 @@ impl ClusterDatabase {
     ///
     /// [`LibtdbError`] if libtdb fails.
     pub fn records_here(&mut self, here: Pnn) -> Result<Vec<RawRecord>, LibtdbError> {
-        let records = self.file.records()?.into_iter();
-        let of_this_node = records.filter_map(|RawRecord { key, value }| {
+        self.copies(|header| header.master() == here || header.flags().has(frame::CtdbFlags::IS_READABLE))
+    }
+
+    /// The values in this node's file whose headers are wanted.
+    pub(crate) fn copies(
+        &mut self,
+        is_wanted: impl Fn(RecordHeader) -> bool,
+    ) -> Result<Vec<RawRecord>, LibtdbError> {
+        let copies = self.file.records()?.into_iter().filter_map(|RawRecord { key, value }| {
             let (header, value) = RecordHeader::split(&value)?;
-            let is_current = header.master() == here || header.flags().has(frame::CtdbFlags::IS_READABLE);
-            let value = value.filter(|_| is_current)?.to_vec();
-            Some(RawRecord { key, value })
+            Some(RawRecord { key, value: value.filter(|_| is_wanted(header))?.to_vec() })
         });
-        Ok(of_this_node.collect())
+        Ok(copies.collect())
     }
 
     /// The record's value. `None` if this node is not its master, `Some(None)` if the record is empty.

@@ -67,6 +67,10 @@ impl RecordStore for ClusterStore {
         Ok(self.databases[table as usize].records_here(self.connection.pnn())?)
     }
 
+    fn copies(&mut self, table: Table) -> Result<Vec<RawRecord>, StoreError> {
+        Ok(self.databases[table as usize].copies(|_| true)?)
+    }
+
     /// ctdbd may not have noticed yet that a process of this node has ended, so the kernel is asked first.
     fn is_alive(&mut self, process: ServerId) -> Result<bool, StoreError> {
         if process.vnn == self.connection.pnn().0 && !proc_stat::lives(process.pid) {

@@ -277,7 +277,11 @@ impl Application {
             }
             Ok(Ok(open)) => {
                 if open.is_durable() != kind.is_durable() {
-                    let what = format!("{path} ({kind}): durable is not {}", kind.is_durable());
+                    let what = format!(
+                        "node {}: {path} ({kind}): wrong durability: {:?}",
+                        connected.node,
+                        open.response()
+                    );
                     shared.oracle.violation(ViolationKind::Unavailable, what, Some(&file.history));
                 }
                 let handle = Handle::granted(shared, connected, kind, file, open, &creation);

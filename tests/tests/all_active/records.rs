@@ -135,3 +135,23 @@ async fn an_orphan_is_in_its_record_before_another_client_gets_that() {
         owner.reclaim(open).await;
     }
 }
+
+/// Without a recovery, the newest copy that a survivor has takes the place of a dead node's record.
+#[test(Samba, Ci)]
+async fn a_released_lock_does_not_come_back_with_an_older_copy() {
+    let mut cluster = Cluster::start(options()).await.unwrap();
+    let (dying, other) =
+        (ConnectedClient::connect(&cluster, 0).await, ConnectedClient::connect(&cluster, 1).await);
+    let first = dying.share.create(CreateRequest::new("file")).await.unwrap();
+    first.lock(&[LockElement::exclusive(10, 5)]).await.unwrap();
+    let second = other.share.create(CreateRequest::new("file")).await.unwrap();
+    second.lock(&[LockElement::exclusive(20, 5)]).await.unwrap();
+    second.close().await.unwrap();
+    first.close().await.unwrap();
+    cluster.kill(0).unwrap();
+    cluster.ctdb_recovered().await.unwrap();
+    // An earlier open would make the copy current.
+    wait::let_pass("the removal of stale locks", std::time::Duration::from_secs(3)).await;
+    let open = other.share.create(CreateRequest::durable_v2_with_batch("file")).await.unwrap();
+    assert!(open.is_durable(), "{:?}", open.response());
+}
