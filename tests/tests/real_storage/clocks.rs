@@ -119,3 +119,22 @@ fn nor_one_after_the_write_of_an_earlier_open() {
         reclaim(&share, &last.unwrap()).await.unwrap();
     });
 }
+
+/// If that time were taken for the storage's clock, the announcements for all files would last for years.
+#[test(Samba, Ceph, Manual)]
+fn a_write_time_in_the_future_hides_no_change_of_another_file() {
+    on(FsKind::CephfsModule, separate(), async |cluster| {
+        let (client, _session, share) = new_client(cluster, 0).await;
+        let dated = share.create(CreateRequest::durable_v2_with_lease("dated")).await.unwrap();
+        let foreign = share.create(CreateRequest::durable_v2_with_lease("foreign")).await.unwrap();
+        wait::let_pass("the last reading of the clock", Duration::from_secs(2)).await;
+        dated.set_last_write_time(4_000_000_000).await.unwrap();
+        foreign.write(0, LATE).await.unwrap();
+        cluster.kill_smbd(0).unwrap();
+        let (_session, share) = wait::until!(cluster.connect(&client, 1).await, "the share");
+        wait::let_pass("the last announcement", Duration::from_secs(3)).await;
+        fs::write(cluster.site().share_dir().join("foreign"), NEWER).unwrap();
+        reclaim(&share, &dated).await.unwrap();
+        reclaim(&share, &foreign).await.expect_err("its client has a stale cache");
+    });
+}

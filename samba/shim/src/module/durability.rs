@@ -206,7 +206,12 @@ fn read_clock_after_change(file: FileId) {
         && let Some(stamp) = stamp_of(file).filter(|it| it.change_time_ns > before_ns.max(highest_ns))
     {
         files::with(file, |known| known.before_change_ns = None);
-        read_clock(file, began_ns, stamp);
+        // CephFS uses this machine's clock. A time in the future is another machine's, or a write time that
+        // a client has set: libcephfs shows that as the change time, if it is the later one.
+        let is_future = stamp.change_time_ns > time_of_day_ns();
+        if !(is_future && keeping_errno(|| any_open(file).is_some_and(Fsp::may_be_on_cephfs))) {
+            read_clock(file, began_ns, stamp);
+        }
     }
 }
 
