@@ -148,7 +148,7 @@ impl Simulation<'_> {
 }
 
 /// A command is an event with its node, a request with its client and perhaps a node, or `wait`. It runs
-/// until all is quiet, or `until` a line of its output has that text.
+/// until all is quiet, `until` a line of its output has that text, or for so many `ms`.
 impl goldenscript::Runner for Simulation<'_> {
     type Command = goldenscript::Command;
 
@@ -157,17 +157,17 @@ impl goldenscript::Runner for Simulation<'_> {
         let subject = arguments.next_pos().map_or(Ok(0), |it| it.parse())?;
         let node = arguments.take_key("node").map(str::parse).transpose()?;
         let until = arguments.take_key("until");
+        let ms = arguments.take_key("ms").map(str::parse).transpose()?;
         arguments.reject_next()?;
         let name = command.name.clone();
         if name != "wait" && !self.happen(&name, subject) {
             clients::spawn(async move { _ = clients::request(subject, &name, node).await });
         }
         self.run_until(&command.name, |world| match until {
-            Some("now") => true,
             Some(text) => world.lines.iter().any(|line| line.contains(text)),
-            None => world.busy_clients == 0,
+            None => ms.is_some() || world.busy_clients == 0,
         });
-        self.run_for(if until.is_none() { 100 } else { 0 });
+        self.run_for(ms.unwrap_or(if until.is_none() { 100 } else { 0 }));
         Ok(world(|world| world.lines.drain(..).map(|line| line + "\n").collect()))
     }
 }
@@ -183,7 +183,8 @@ fn each_script_has_its_golden_output() {
 fn no_fault_on_sambas_path_breaks_a_promise() {
     // In seed 314, a process is killed between the commit of a disconnect and its store. In 288, a claim
     // reaches a restarted sidecar before the report of its deferred open. In 540, a process dies at the gate.
-    seeds::assert_all_pass(seeds::named_or((0..20).chain([288, 314, 540])));
+    // In 59, the dirty mark of a killed process is slow.
+    seeds::assert_all_pass(seeds::named_or((0..20).chain([59, 288, 314, 540])));
 }
 
 #[test]

@@ -529,6 +529,8 @@ impl Registrar {
             found = found.wait_for(of_this) => found.ok().and_then(|found| found.clone()),
             () = incarnation.ended().cancelled() => return,
         };
+        // After the exit of this smbd, the databases may be the empty ones of the next.
+        let found = found.filter(|_| !self.smbd.host.is_ending(incarnation.processes.main_process));
         let (found, missing) = found.map(|found| (found.opens, found.missing)).unwrap_or_default();
         incarnation.capture.report_missed_grants(&found).await;
         let opens = Arc::clone(&incarnation.opens);

@@ -288,50 +288,44 @@ impl Capture {
         let (id, process) = (record.open_persistent_id, connection.pid());
         let local = self.opens.index().get(id).cloned();
         let local = match local.ok_or_else(|| self.opens.replica.read(|state| state.open(id).cloned())) {
-            Ok(local) => local,
-            // A deferred open is reported only when its process disconnects it.
-            Err(None) if intent == Intent::Claim => {
-                let holder =
-                    self.opens.stored_open(id, connection).await?.and_then(|it| process_of(it.holder()));
-                // A restarted sidecar may not have heard of that process yet.
-                let lives_here = |it: u32| {
-                    !self.gate.entered(it).is_empty()
-                        || (self.opens.smbd.topology.is_only_writer()
-                            && !self.opens.smbd.host.is_ending_or_killed(it))
-                };
-                let leaves = match holder.filter(|it| *it != process && lives_here(*it)) {
-                    Some(holder) => self.opens.smbd.host.has_lost_client(holder).await,
-                    None => false,
-                };
-                return Ok((if leaves { Standing::Leaving } else { Standing::Unknown }, None));
-            }
-            Err(None) => return Ok((Standing::Unknown, None)),
+            Ok(local @ LocalOpen { process: None, .. }) => return Ok((Standing::Kept, Some(local))),
+            Ok(local) => Some(local),
+            Err(None) => None,
             // The last request of an earlier run of this sidecar was committed after the start of this run.
             Err(Some(open)) if open.connected_through() == Some(self.opens.proposer.owner()) => {
-                LocalOpen::committed(open.description, Some(UNKNOWN_PROCESS))
+                Some(LocalOpen::committed(open.description, Some(UNKNOWN_PROCESS)))
             }
             Err(Some(open)) => {
                 return Ok((Standing::Elsewhere, Some(LocalOpen::committed(open.description, None))));
             }
         };
-        let is_own = match local.process {
-            None => return Ok((Standing::Kept, Some(local))),
-            Some(holder) if ![process, UNKNOWN_PROCESS].contains(&holder) => {
-                let leaves = self.opens.smbd.host.has_lost_client(holder).await;
-                return Ok((if leaves { Standing::Leaving } else { Standing::OtherProcess }, None));
+        let holder = match local.as_ref().and_then(|local| local.process) {
+            Some(holder) if ![process, UNKNOWN_PROCESS].contains(&holder) => Some(holder),
+            // Only the stored record names the process of a deferred open, or of any open after a restart of
+            // this sidecar. It also tells a repeated request from a second claim.
+            _ if intent == Intent::Claim => {
+                self.opens.stored_open(id, connection).await?.and_then(|it| process_of(it.holder()))
             }
-            // Only the stored record tells a repeated request from a second claim.
-            Some(_) if intent == Intent::Claim => self
-                .opens
-                .stored_open(id, connection)
-                .await?
-                .is_some_and(|it| process_of(it.holder()).is_none()),
-            Some(_) => true,
+            _ => None,
         };
-        Ok(match is_own {
-            true => (Standing::Own, Some(LocalOpen { process: Some(process), ..local })),
-            false => (Standing::OtherProcess, None),
+        // A deferred open is lost with its process, so a retry would not help.
+        if let Some(other) = holder.filter(|it| *it != process && (local.is_some() || self.lives_here(*it)))
+            && self.opens.smbd.host.has_lost_client(other).await
+        {
+            return Ok((Standing::Leaving, None));
+        }
+        Ok(match (local, holder) {
+            (None, _) => (Standing::Unknown, None),
+            (Some(_), Some(_)) => (Standing::OtherProcess, None),
+            (Some(local), None) => (Standing::Own, Some(LocalOpen { process: Some(process), ..local })),
         })
+    }
+
+    /// Whether a record's process runs on this node. In a Samba cluster, its id may be of another node.
+    fn lives_here(&self, process: u32) -> bool {
+        let smbd = &self.opens.smbd;
+        !self.gate.entered(process).is_empty()
+            || (smbd.topology.is_only_writer() && !smbd.host.is_ending_or_killed(process))
     }
 
     /// Commits a new open, or replies that it cannot be durable.

@@ -1,5 +1,8 @@
 //! Changes of files, which `smbd` announces and reports ([`statedb::FileState`]). The sidecar passes them on,
 //! and never looks at a file itself.
+//!
+//! Like every request about a file, these hold its lock until the commit. Otherwise the last request of a
+//! killed process could be committed after the reclaim of its open, and make that open dirty or clean.
 
 use std::time::Instant;
 
@@ -15,6 +18,7 @@ pub(crate) async fn file_changing(opens: &LocalOpens, report: FileChanging) -> R
     if !opens.key_filter.has_file(report.file) {
         return Ok(true);
     }
+    let _in_order = opens.lock_file(report.file).await;
     for id in &report.opens {
         opens.index().set_announced(*id, Some((report.until_ns, Some(Instant::now()))));
     }
@@ -39,6 +43,7 @@ pub(crate) async fn renew_announcements(opens: &LocalOpens, process: Option<u32>
 
 /// Reports that the changes of a process are on stable storage.
 pub(crate) async fn file_synced(opens: &LocalOpens, report: FileSynced) -> Result<(), Refused> {
+    let _in_order = opens.lock_file(report.file).await;
     report.opens.iter().for_each(|id| opens.index().set_announced(*id, None));
     opens.proposer.propose(Request::FileSynced(report)).await?;
     Ok(())
