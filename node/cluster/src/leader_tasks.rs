@@ -125,7 +125,7 @@ pub async fn hand_over_while_drained(raft: Arc<RaftNode>, stop: CancellationToke
             return;
         };
         if let Err(error) = hand_over::transfer(&raft, Some(successor)).await {
-            debug!(%error, "failed to transfer the leadership of this drained node");
+            debug!(error = %error.message(), "failed to transfer the leadership of this drained node");
         }
     })
     .await;
@@ -142,7 +142,7 @@ pub async fn follow_load(raft: Arc<RaftNode>, stop: CancellationToken) {
         let Some(successor) = hand_over::successor(&raft, |node| Some(node) == busiest) else { return };
         info!(node_id = %successor, "transferring Raft leadership to the node with the highest request rate");
         if let Err(error) = hand_over::transfer(&raft, Some(successor)).await {
-            debug!(%error, "failed to transfer the leadership");
+            debug!(error = %error.message(), "failed to transfer the leadership");
         }
     })
     .await;

@@ -60,9 +60,7 @@ pub mod stream_server;
 #[cfg(test)]
 mod tests;
 
-pub use self::hand_over::HandOverError;
 pub use self::lifecycle::{RaftNodeConfig, StartError};
-pub use self::membership::QuorumError;
 pub use self::node::{Canaries, RaftNode, RaftStatus, Storage};
 pub use self::peer_client::{PeerClient, REPORT_ON_OPENS_TIMEOUT};
 pub use self::propose::ProposeError;

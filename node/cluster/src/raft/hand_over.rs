@@ -8,6 +8,7 @@ use std::time::Duration;
 use proto::pb::raft::v1 as pb;
 use statedb::{NodeId, State};
 use tokio::time::timeout;
+use tonic::Status;
 
 use super::{RaftNode, network};
 
@@ -22,34 +23,6 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(4);
 /// steps down, or it gets no votes. A few hundred entries can be sent in that time.
 const ENTRIES_LACKED_MAX: u64 = 200;
 
-/// Why the leadership is not handed over.
-#[derive(Debug, thiserror::Error)]
-pub enum HandOverError {
-    /// There is no leader to ask.
-    #[error("no leader is known")]
-    NoLeader,
-    /// The node that received the request is not the leader.
-    #[error("node {0} is not the leader")]
-    NotLeader(u64),
-    /// The named node is the leader.
-    #[error("node {0} leads already")]
-    LeadsAlready(NodeId),
-    /// The named node cannot be elected now.
-    #[error("node {0} is unreachable, or is not a voter of this cluster")]
-    CannotLead(NodeId),
-    /// The other nodes cannot elect a leader.
-    #[error("the other nodes have no majority without this leader: start the nodes that do not answer first")]
-    NoMajority,
-    /// The leader refuses, or does not respond.
-    #[error("{0}")]
-    Refused(String),
-    /// The old leader still leads.
-    #[error(
-        "no other node was elected within {ELECTION_TIMEOUT:?}; with a long leader_lease_ms it takes longer: see `holdfast status`"
-    )]
-    NotElected,
-}
-
 /// The best successor of this leader among the wanted nodes: a voter that is neither drained nor stalled,
 /// and has nearly the whole log.
 pub(crate) fn successor(raft: &RaftNode, is_wanted: impl Fn(NodeId) -> bool) -> Option<NodeId> {
@@ -62,22 +35,25 @@ pub(crate) fn successor(raft: &RaftNode, is_wanted: impl Fn(NodeId) -> bool) -> 
 }
 
 /// Makes this leader step down in favour of `to`, or of any other node if `to` is `None`.
-pub(super) fn hand_over(raft: &RaftNode, to: Option<NodeId>) -> Result<(), HandOverError> {
+pub(super) fn hand_over(raft: &RaftNode, to: Option<NodeId>) -> Result<(), Status> {
+    let refuse = |why: &str| Err(Status::failed_precondition(why));
     if raft.leading().is_none() {
-        return Err(HandOverError::NotLeader(raft.identity.id));
+        return refuse(&format!("node {} is not the leader", raft.identity.id));
     }
     let heard: Vec<_> = raft.peer_client().reachable().collect();
     match to {
-        Some(to) if to.0 == raft.identity.id => return Err(HandOverError::LeadsAlready(to)),
+        Some(to) if to.0 == raft.identity.id => return refuse(&format!("node {to} leads already")),
         Some(to) if !heard.contains(&to) || !raft.membership().voters().ids().contains(&to.0) => {
-            return Err(HandOverError::CannotLead(to));
+            return refuse(&format!("node {to} is unreachable, or is not a voter of this cluster"));
         }
         _ => {}
     }
     let to = to.or_else(|| successor(raft, |_| true));
     // The peers need a quorum of their own, because this node abstains from the next election.
     if !raft.liveness.others_form_quorum() {
-        return Err(HandOverError::NoMajority);
+        return refuse(
+            "the other nodes have no majority without this leader: start the nodes that do not answer first",
+        );
     }
     raft.liveness.hand_over(to);
     Ok(())
@@ -88,18 +64,23 @@ pub(super) fn hand_over(raft: &RaftNode, to: Option<NodeId>) -> Result<(), HandO
 /// # Errors
 ///
 /// If there is no leader, if the named node cannot lead now, or if no other node is elected.
-pub async fn transfer(raft: &RaftNode, to: Option<NodeId>) -> Result<(NodeId, NodeId), HandOverError> {
-    let before = raft.leader().ok_or(HandOverError::NoLeader)?;
+pub async fn transfer(raft: &RaftNode, to: Option<NodeId>) -> Result<(NodeId, NodeId), Status> {
+    let no_leader = || Status::unavailable("no leader is known");
+    let before = raft.leader().ok_or_else(no_leader)?;
     if before.0 == raft.identity.id {
         hand_over(raft, to)?;
     } else {
-        let mut leader = raft.peers.control(before.0).ok_or(HandOverError::NoLeader)?;
+        let mut leader = raft.peers.control(before.0).ok_or_else(no_leader)?;
         let request = pb::HandOverRequest { envelope: Some(leader.envelope), to: to.map(|to| to.0) };
         let response = network::within(RESPONSE_TIMEOUT, leader.client.hand_over(request)).await;
-        response.map_err(|status| HandOverError::Refused(status.message().to_owned()))?;
+        response.map_err(|status| Status::failed_precondition(status.message()))?;
     }
     let elected = raft.watched.until_leader(|leader| leader != before);
-    let leader = timeout(ELECTION_TIMEOUT, elected).await.map_err(|_| HandOverError::NotElected)?;
+    let leader = timeout(ELECTION_TIMEOUT, elected).await.map_err(|_| {
+        Status::unavailable(format!(
+            "no other node was elected within {ELECTION_TIMEOUT:?}; with a long leader_lease_ms it takes longer: see `holdfast status`"
+        ))
+    })?;
     Ok((before, leader))
 }
 

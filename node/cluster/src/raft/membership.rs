@@ -44,24 +44,9 @@ const STEADY_AFTER: Duration = Duration::from_secs(2);
 /// because commits wait for the node once it votes.
 const ENTRIES_LACKED_MAX: u64 = 200;
 
-/// Why `holdfast quorum force` or `holdfast quorum restore` has failed.
-#[derive(Debug, thiserror::Error)]
-pub enum QuorumError {
-    /// There is no need to force the node.
-    #[error("a quorum is reachable, so no node may serve alone: see `holdfast status`")]
-    HasQuorum,
-    /// The quorum was lost only a moment ago, so an election may still be in progress.
-    #[error("too soon after the loss of the quorum or the start of this sidecar: retry")]
-    TooEarly,
-    /// This node was not forced to serve alone.
-    #[error("this node does not serve alone by force: run the command on the node that was forced")]
-    NotForced,
-    /// With all nodes as voters, there would be no quorum.
-    #[error("too few nodes are back: start node {0}, or wait until it has caught up")]
-    TooFew(String),
-    /// The change was not committed in time.
-    #[error("the membership change is not committed yet: retry")]
-    NotCommitted,
+/// The error for a change that was not committed in time.
+fn not_committed() -> Status {
+    Status::unavailable("the membership change is not committed yet: retry")
 }
 
 /// Formats node ids as a comma-separated list.
@@ -334,7 +319,7 @@ pub(super) async fn change_here(
         _ => Status::failed_precondition(refused.to_string()),
     })?;
     let committed = timeout(CHANGE_TIMEOUT, commit_members(raft, &members)).await.ok().flatten();
-    committed.ok_or_else(|| Status::unavailable(QuorumError::NotCommitted.to_string()))?;
+    committed.ok_or_else(not_committed)?;
     Ok(ChangeNodesResponse { node_id })
 }
 
@@ -373,9 +358,10 @@ async fn commit_members(raft: &RaftNode, to: &Members) -> Option<()> {
 /// # Errors
 ///
 /// If this node was not forced, or if too few nodes have returned to form a majority.
-pub async fn restore_quorum(raft: &RaftNode) -> Result<(), QuorumError> {
+pub async fn restore_quorum(raft: &RaftNode) -> Result<(), Status> {
     if !raft.membership().is_forced() || raft.membership().is_learner() {
-        return Err(QuorumError::NotForced);
+        let why = "this node does not serve alone by force: run the command on the node that was forced";
+        return Err(Status::failed_precondition(why));
     }
     // A node that has just been rebuilt needs a moment to get the newer entries.
     let (deadline, from) = (Instant::now() + STEADY_AFTER, raft.membership().members());
@@ -386,7 +372,9 @@ pub async fn restore_quorum(raft: &RaftNode) -> Result<(), QuorumError> {
             break;
         }
         if Instant::now() >= deadline {
-            return Err(QuorumError::TooFew(list(missing.into_keys())));
+            let missing = list(missing.into_keys());
+            let why = format!("too few nodes are back: start node {missing}, or wait until it has caught up");
+            return Err(Status::failed_precondition(why));
         }
         sleep(raft.timeouts().now().heartbeat_interval()).await;
     }
@@ -401,7 +389,7 @@ pub async fn restore_quorum(raft: &RaftNode) -> Result<(), QuorumError> {
     };
     // The second step and the check for it each wait for a heartbeat interval.
     let within = CHANGE_TIMEOUT + 2 * raft.timeouts().now().heartbeat_interval();
-    timeout(within, restored).await.ok().flatten().ok_or(QuorumError::NotCommitted)
+    timeout(within, restored).await.ok().flatten().ok_or_else(not_committed)
 }
 
 // Membership changes that need no quorum.
@@ -411,10 +399,15 @@ pub async fn restore_quorum(raft: &RaftNode) -> Result<(), QuorumError> {
 /// # Errors
 ///
 /// If this node or a reachable peer has a quorum, or lost it so recently that a lease may still be valid.
-pub fn check_force(raft: &RaftNode) -> Result<(), QuorumError> {
+pub fn check_force(raft: &RaftNode) -> Result<(), Status> {
     match raft.liveness.is_quorum_lost() {
-        _ if raft.liveness.sees_quorum() => Err(QuorumError::HasQuorum),
-        false => Err(QuorumError::TooEarly),
+        _ if raft.liveness.sees_quorum() => Err(Status::failed_precondition(
+            "a quorum is reachable, so no node may serve alone: see `holdfast status`",
+        )),
+        // An election may still be in progress.
+        false => Err(Status::unavailable(
+            "too soon after the loss of the quorum or the start of this sidecar: retry",
+        )),
         true => Ok(()),
     }
 }
@@ -424,7 +417,7 @@ pub fn check_force(raft: &RaftNode) -> Result<(), QuorumError> {
 /// # Errors
 ///
 /// As [`check_force`].
-pub fn force(raft: &RaftNode) -> Result<(), QuorumError> {
+pub fn force(raft: &RaftNode) -> Result<(), Status> {
     check_force(raft)?;
     let generation = raft.identity.generation.next(raft.identity.id, os::unix_ms());
     raft.liveness.end_generation(generation, Entry::Forced);

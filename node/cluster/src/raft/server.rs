@@ -200,8 +200,7 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
         request: Request<pb::HandOverRequest>,
     ) -> Result<Response<pb::HandOverResponse>, Status> {
         let (_, request) = self.admit(request, |it| it.envelope)?;
-        hand_over::hand_over(&self.node, request.to.map(NodeId))
-            .map_err(|error| Status::failed_precondition(error.to_string()))?;
+        hand_over::hand_over(&self.node, request.to.map(NodeId))?;
         Ok(Response::new(pb::HandOverResponse {}))
     }
 

@@ -7,9 +7,7 @@ use std::sync::Arc;
 use cluster::history::SAMPLE_MS;
 use cluster::net::access::Caller;
 use cluster::net::audit::Changed;
-use cluster::raft::{
-    HandOverError, QuorumError, REPORT_ON_OPENS_TIMEOUT, RaftNode, hand_over, membership, settings_changes,
-};
+use cluster::raft::{REPORT_ON_OPENS_TIMEOUT, RaftNode, hand_over, membership, settings_changes};
 use cluster::settings::Values;
 use proto::pb::events::v1 as events;
 use proto::pb::ops::v1 as pb;
@@ -157,13 +155,6 @@ fn audited<T>(message: T, changed: String) -> Response<T> {
     response
 }
 
-fn quorum_refusal(error: QuorumError) -> Status {
-    match error {
-        QuorumError::TooEarly | QuorumError::NotCommitted => Status::unavailable(error.to_string()),
-        error => Status::failed_precondition(error.to_string()),
-    }
-}
-
 fn settings_response(settings: &Settings) -> pb::SettingsResponse {
     let named = Values::of_cluster(settings).named().into_iter();
     let settings_of_cluster = named.map(|(name, value)| pb::Setting { name: name.to_owned(), value });
@@ -277,11 +268,7 @@ impl Ops for OpsService {
         request: Request<pb::TransferLeadershipRequest>,
     ) -> Result<Response<pb::TransferLeadershipResponse>, Status> {
         let to = request.into_inner().node_id.map(NodeId);
-        let transferred = hand_over::transfer(&self.raft, to).await;
-        let (before, leader) = transferred.map_err(|error| match error {
-            HandOverError::NoLeader | HandOverError::NotElected => Status::unavailable(error.to_string()),
-            error => Status::failed_precondition(error.to_string()),
-        })?;
+        let (before, leader) = hand_over::transfer(&self.raft, to).await?;
         let response = pb::TransferLeadershipResponse { before: before.0, leader: leader.0 };
         Ok(audited(response, format!("leader={leader}")))
     }
@@ -296,10 +283,10 @@ impl Ops for OpsService {
             ));
         }
         if request.into_inner().dry_run {
-            membership::check_force(&self.raft).map_err(quorum_refusal)?;
+            membership::check_force(&self.raft)?;
             return Ok(Response::new(pb::ForceQuorumResponse {}));
         }
-        membership::force(&self.raft).map_err(quorum_refusal)?;
+        membership::force(&self.raft)?;
         Ok(audited(pb::ForceQuorumResponse {}, "forced=true".to_owned()))
     }
 
@@ -307,7 +294,7 @@ impl Ops for OpsService {
         &self,
         _: Request<pb::RestoreQuorumRequest>,
     ) -> Result<Response<pb::RestoreQuorumResponse>, Status> {
-        membership::restore_quorum(&self.raft).await.map_err(quorum_refusal)?;
+        membership::restore_quorum(&self.raft).await?;
         Ok(audited(pb::RestoreQuorumResponse {}, "forced=false".to_owned()))
     }
 
