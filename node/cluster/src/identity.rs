@@ -50,37 +50,9 @@ pub(crate) enum RefusedSender {
     /// The message does not name its sender.
     #[error(transparent)]
     Unnamed(#[from] WireError),
-    /// The message comes from another cluster.
-    #[error(
-        "node {from} belongs to another cluster than node {here}: compare their [cluster] sections, and the ids in `holdfast nodes`"
-    )]
-    OfAnotherCluster {
-        /// The sender, according to the message.
-        from: u64,
-        /// This node.
-        here: u64,
-    },
-    /// The sender is not in the membership.
-    #[error("node {0} is not a member of the cluster: it was removed, or not added by `holdfast nodes add`")]
-    NoMember(u64),
-    /// The sender has the id of a node at another address.
-    #[error("node {from} is at {address}, and gets another address only when it is silent there")]
-    OtherAddress {
-        /// The sender, according to the message.
-        from: u64,
-        /// The known address of that node.
-        address: String,
-    },
-    /// The message was meant for another node, or its sender has the id of this node.
-    #[error("a message from node {from} to node {to} has reached node {here}: is an id used twice?")]
-    Misdirected {
-        /// The sender, according to the message.
-        from: u64,
-        /// The node to which it was sent.
-        to: u64,
-        /// This node.
-        here: u64,
-    },
+    /// The sender or the receiver is not the node that the other one knows. The text says how they differ.
+    #[error("{0}")]
+    Mismatch(String),
     /// The message names another sender than the caller's certificate does.
     #[error("a message that names node {from} as its sender comes from {caller}")]
     Forged {
@@ -155,10 +127,14 @@ impl Identity {
         let pb::Envelope { cluster, cluster_id, from, to, .. } = *envelope;
         let (here, own_id) = (self.id, self.members.now().cluster_id);
         if cluster != u64::from(self.cluster) || (cluster_id != own_id && cluster_id != 0 && own_id != 0) {
-            return Err(RefusedSender::OfAnotherCluster { from, here });
+            return Err(RefusedSender::Mismatch(format!(
+                "node {from} belongs to another cluster than node {here}: compare their [cluster] sections, and the ids in `holdfast nodes`"
+            )));
         }
         if to != here || from == here {
-            return Err(RefusedSender::Misdirected { from, to, here });
+            return Err(RefusedSender::Mismatch(format!(
+                "a message from node {from} to node {to} has reached node {here}: is an id used twice?"
+            )));
         }
         if !caller.may_speak_for(from) {
             let forged = RefusedSender::Forged { from, caller: caller.clone() };
@@ -184,9 +160,16 @@ impl Identity {
         if theirs != own && !members.is_removed(from) {
             return Err(RefusedSender::OtherGeneration { theirs, own });
         }
-        let member = members.get(from).ok_or(RefusedSender::NoMember(from))?;
+        let Some(member) = members.get(from) else {
+            return Err(RefusedSender::Mismatch(format!(
+                "node {from} is not a member of the cluster: it was removed, or not added by `holdfast nodes add`"
+            )));
+        };
         if address.is_some_and(|address| address != checksum(&member.address)) {
-            return Err(RefusedSender::OtherAddress { from, address: member.address.clone() });
+            return Err(RefusedSender::Mismatch(format!(
+                "node {from} is at {}, and gets another address only when it is silent there",
+                member.address
+            )));
         }
         self.supports(ClusterVersion(cluster_version))?;
         let (newest, cluster) = (ClusterVersion(newest_version), self.timeouts.version());

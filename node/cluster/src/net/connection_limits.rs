@@ -9,6 +9,7 @@
 //! Each certificate then has a limit of its own, so one caller cannot use up the memory or the connections.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -112,17 +113,6 @@ enum Kind {
     },
 }
 
-/// There are too many connections of known callers.
-#[derive(Debug, thiserror::Error)]
-pub enum TooMany {
-    /// The limit for all callers together is reached.
-    #[error("the port has reached its limit of {KNOWN_MAX} authenticated connections")]
-    OfAll,
-    /// The limit for this certificate is reached.
-    #[error("{0} already has {1} connections; close some, or issue a certificate for each caller")]
-    OfCertificate(String, usize),
-}
-
 impl Permit {
     /// Resolves when this connection must be closed to make room for another. Never resolves for a known
     /// caller.
@@ -139,20 +129,23 @@ impl Permit {
     /// # Errors
     ///
     /// If a connection limit is reached. Nodes are exempt from the limit for all callers together.
-    pub fn keep(self, certificate: Option<&CertificateName>) -> Result<Self, TooMany> {
+    pub fn keep(self, certificate: Option<&CertificateName>) -> io::Result<Self> {
         let is_node = certificate.is_some_and(|certificate| certificate.role == Role::Node);
         let certificate = certificate.map(ToString::to_string);
         let limits = self.limits.clone();
         drop(self);
         let mut taken = limits.0.lock();
         if !is_node && taken.known >= KNOWN_MAX {
-            return Err(TooMany::OfAll);
+            let why = format!("the port has reached its limit of {KNOWN_MAX} authenticated connections");
+            return Err(io::Error::other(why));
         }
         if let Some(name) = &certificate {
             let max = if is_node { OF_NODE_MAX } else { OF_CERTIFICATE_MAX };
             let count = taken.of_certificates.entry(name.clone()).or_default();
             if *count >= max {
-                return Err(TooMany::OfCertificate(name.clone(), max));
+                return Err(io::Error::other(format!(
+                    "{name} already has {max} connections; close some, or issue a certificate for each caller"
+                )));
             }
             *count += 1;
         }
@@ -190,7 +183,7 @@ mod tests {
         limits.admit(remote.parse().expect("an address"))
     }
 
-    fn known(limits: &ConnectionLimits, name: &str) -> Result<Permit, TooMany> {
+    fn known(limits: &ConnectionLimits, name: &str) -> io::Result<Permit> {
         admit(limits, "10.1.0.2").keep(Some(&name.parse().expect("a name")))
     }
 

@@ -250,7 +250,7 @@ async fn sort(
         }
     };
     let Some((stream, caller)) = accepted else { return Ok(()) };
-    let permit = permit.keep(caller.certificate()).map_err(io::Error::other)?;
+    let permit = permit.keep(caller.certificate())?;
     let mut stream = stream.at(permit);
     let Some(first) = within_handshake(stream.first_byte()).await? else { return Ok(()) };
     let queue = match first {

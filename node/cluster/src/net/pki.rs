@@ -372,7 +372,7 @@ mod tests {
         authority.revoke(&["node-3".parse().expect("a name")]).expect_err("it has none");
         fs::copy(dir.path().join(REVOKED_FILE), files.join(REVOKED_FILE)).expect("a file");
         let error = Tls::load(&files).expect_err("it is revoked");
-        assert!(support::error_chain::chain(&error).to_string().contains("Revoked"), "{error:?}");
+        assert!(support::error_chain::chain(error.as_ref()).to_string().contains("Revoked"), "{error:?}");
         issue().expect("a new one");
         Tls::load(&files).expect("the new one is not revoked");
 
@@ -456,7 +456,7 @@ mod tests {
             let files = authority.issue(&name, until).expect("a certificate");
             fs::copy(ours.dir.join(CA_FILE), files.join(CA_FILE)).expect("a file");
             let error = Tls::load(&files).expect_err("it is refused");
-            let error = support::error_chain::chain(&error).to_string();
+            let error = support::error_chain::chain(error.as_ref()).to_string();
             assert!(error.contains(expected), "{error}");
         };
         ours.init().expect("a new one");

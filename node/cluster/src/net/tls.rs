@@ -93,41 +93,6 @@ pub(super) const PUBLIC: u32 = 0o644;
 /// File mode of private keys.
 pub(super) const PRIVATE: u32 = 0o600;
 
-/// Why certificates cannot be used.
-#[derive(Debug, thiserror::Error)]
-pub enum TlsError {
-    /// A file cannot be read.
-    #[error("cannot read {}; `holdfast pki issue` makes this file", path.display())]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
-    /// A file has the wrong content.
-    #[error("{} is not usable", path.display())]
-    Content {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        source: pem::Error,
-    },
-    /// The files do not fit together, or the certificate has expired.
-    #[error("the certificate {} is not usable", path.display())]
-    Certificate {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        source: rustls::Error,
-    },
-    /// The certificate has no name that Holdfast knows.
-    #[error("the certificate {} has no name like node-2.{DOMAIN}", path.display())]
-    Nameless {
-        /// The file.
-        path: PathBuf,
-    },
-}
-
 /// The certificates of one directory. They are read again when they change.
 #[derive(Debug)]
 pub struct Tls {
@@ -186,7 +151,7 @@ impl Tls {
     /// # Errors
     ///
     /// If a file is missing or invalid, or if the certificate is expired or of another CA.
-    pub fn load(dir: &Path) -> Result<Self, TlsError> {
+    pub fn load(dir: &Path) -> anyhow::Result<Self> {
         let stamp = stamp(dir);
         let credentials = Credentials::load(dir)?;
         Ok(Self {
@@ -298,8 +263,7 @@ impl Tls {
             if credentials.name == self.name() {
                 return Ok(credentials);
             }
-            let (path, source) = (self.dir.join(CERTIFICATE_FILE), CertificateError::NotValidForName.into());
-            Err(TlsError::Certificate { path, source })
+            Err(unusable(&self.dir.join(CERTIFICATE_FILE), CertificateError::NotValidForName.into()))
         });
         let problem = match read {
             Ok(credentials) => {
@@ -308,7 +272,7 @@ impl Tls {
                 None
             }
             Err(error) => {
-                let problem = format!("{}; the earlier certificates stay in use", chain(&error));
+                let problem = format!("{}; the earlier certificates stay in use", chain(error.as_ref()));
                 warn!("{problem}");
                 Some(problem)
             }
@@ -430,11 +394,20 @@ pub fn provider() -> Arc<CryptoProvider> {
 }
 
 /// Reads all objects of one kind in a PEM file.
-pub(crate) fn read<T: PemObject>(path: &Path) -> Result<Vec<T>, TlsError> {
-    let text = fs::read(path).map_err(|source| TlsError::Read { path: path.to_owned(), source })?;
-    let content = |source| TlsError::Content { path: path.to_owned(), source };
-    let objects = T::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>().map_err(content)?;
-    if objects.is_empty() { Err(content(pem::Error::NoItemsFound)) } else { Ok(objects) }
+pub(crate) fn read<T: PemObject>(path: &Path) -> anyhow::Result<Vec<T>> {
+    let file = path.display();
+    let text = fs::read(path)
+        .with_context(|| format!("cannot read {file}; `holdfast pki issue` makes this file"))?;
+    let objects = match T::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>() {
+        Ok(objects) if objects.is_empty() => Err(pem::Error::NoItemsFound),
+        objects => objects,
+    };
+    objects.with_context(|| format!("{file} is not usable"))
+}
+
+/// The error for a certificate that has expired, or does not fit the other files.
+fn unusable(path: &Path, cause: rustls::Error) -> anyhow::Error {
+    anyhow::Error::new(cause).context(format!("the certificate {} is not usable", path.display()))
 }
 
 pub(super) fn serial(certificate: &CertificateDer<'_>) -> anyhow::Result<Vec<u8>> {
@@ -457,11 +430,10 @@ pub(super) fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
 }
 
 /// Reads the certificates of a CA.
-pub(crate) fn read_roots(path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
+pub(crate) fn read_roots(path: &Path) -> anyhow::Result<Arc<RootCertStore>> {
     let mut roots = RootCertStore::empty();
     for certificate in read(path)? {
-        let failed = |source| TlsError::Certificate { path: path.to_owned(), source };
-        roots.add(certificate).map_err(failed)?;
+        roots.add(certificate).map_err(|cause| unusable(path, cause))?;
     }
     Ok(Arc::new(roots))
 }
@@ -568,12 +540,12 @@ impl ServerCertVerifier for ShortChains<WebPkiServerVerifier> {
 }
 
 impl Credentials {
-    fn load(dir: &Path) -> Result<Self, TlsError> {
+    fn load(dir: &Path) -> anyhow::Result<Self> {
         Self::with(dir, read(&dir.join(CERTIFICATE_FILE))?)
     }
 
     /// Loads the other files of `dir` for a chain of certificates, which must not be empty.
-    fn with(dir: &Path, certificates: Vec<CertificateDer<'static>>) -> Result<Self, TlsError> {
+    fn with(dir: &Path, certificates: Vec<CertificateDer<'static>>) -> anyhow::Result<Self> {
         let roots = read_roots(&dir.join(CA_FILE))?;
         let path = dir.join(CERTIFICATE_FILE);
         let certificate = certificates[0].clone();
@@ -581,9 +553,8 @@ impl Credentials {
         let revoked_file = dir.join(REVOKED_FILE);
         let revoked = if revoked_file.exists() { read(&revoked_file)? } else { Vec::new() };
 
-        let of_revoked = |error: rustls::server::VerifierBuilderError| TlsError::Certificate {
-            path: revoked_file.clone(),
-            source: rustls::Error::General(error.to_string()),
+        let of_revoked = |error: rustls::server::VerifierBuilderError| {
+            unusable(&revoked_file, rustls::Error::General(error.to_string()))
         };
         let verifier = verifier(Arc::clone(&roots), revoked.clone()).map_err(of_revoked)?;
         let servers = WebPkiServerVerifier::builder_with_provider(roots, provider())
@@ -593,8 +564,9 @@ impl Credentials {
             .build()
             .map_err(of_revoked)?;
 
-        let name = name_in(&certificate).ok_or_else(|| TlsError::Nameless { path: path.clone() })?;
-        let failed = |source| TlsError::Certificate { path: path.clone(), source };
+        let nameless = || format!("the certificate {} has no name like node-2.{DOMAIN}", path.display());
+        let name = name_in(&certificate).with_context(nameless)?;
+        let failed = |cause| unusable(&path, cause);
         verify(&*verifier, &certificates, UnixTime::now()).map_err(failed)?;
         let validity = validity(&*verifier, &certificates).map_err(failed)?;
 

@@ -103,10 +103,7 @@ impl From<RefusedSender> for Status {
     fn from(refused: RefusedSender) -> Self {
         match refused {
             RefusedSender::Unnamed(error) => invalid(error),
-            RefusedSender::OfAnotherCluster { .. }
-            | RefusedSender::NoMember(_)
-            | RefusedSender::OtherAddress { .. }
-            | RefusedSender::Misdirected { .. }
+            RefusedSender::Mismatch(_)
             | RefusedSender::OtherGeneration { .. }
             | RefusedSender::TooOld(_)
             | RefusedSender::Outdated { .. } => Self::failed_precondition(refused.to_string()),

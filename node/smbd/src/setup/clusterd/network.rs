@@ -88,6 +88,6 @@ async fn accept(
     if !caller.may_open_peer_streams() {
         return Err(io::Error::other(format!("{caller} has connected to clusterd, which is only for nodes")));
     }
-    let permit = permit.keep(caller.certificate()).map_err(io::Error::other)?;
+    let permit = permit.keep(caller.certificate())?;
     Ok((Box::new(stream.at(permit)), caller.certificate().and_then(CertificateName::node).map(NodeId)))
 }
