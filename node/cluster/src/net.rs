@@ -11,3 +11,6 @@ pub(crate) mod peer_stream;
 pub mod pki;
 pub mod tls;
 pub mod transport;
+
+/// What a gRPC method returns.
+pub type RpcResult<T> = Result<tonic::Response<T>, tonic::Status>;

@@ -22,6 +22,7 @@ use super::voting::IS_RECOVERING;
 use super::{RaftNode, convert, discovery, hand_over, log_storage, membership, snapshot};
 use crate::identity::RefusedSender;
 use crate::liveness::Consensus;
+use crate::net::RpcResult;
 use crate::net::access::Caller;
 use crate::net::peer_stream::MESSAGE_LEN_MAX;
 
@@ -124,7 +125,7 @@ fn stopped(error: impl fmt::Display) -> Status {
 
 #[tonic::async_trait]
 impl<A: PeerRequestHandler> Raft for RaftService<A> {
-    async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteResponse>, Status> {
+    async fn vote(&self, request: Request<pb::VoteRequest>) -> RpcResult<pb::VoteResponse> {
         let (from, request) = self.admit(request, |it| it.envelope)?;
         let known = Known::from(&self.node.watched.vote());
         let vote = convert::vote_of_sender("VoteRequest", request.vote, from, &known).map_err(invalid)?;
@@ -147,7 +148,7 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
     async fn install_snapshot(
         &self,
         request: Request<Streaming<pb::SnapshotChunk>>,
-    ) -> Result<Response<pb::SnapshotResponse>, Status> {
+    ) -> RpcResult<pb::SnapshotResponse> {
         if !self.node.voting.state_is_intact() {
             return Err(Status::unavailable(IS_RECOVERING));
         }
@@ -157,29 +158,20 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
         Ok(Response::new(pb::SnapshotResponse { vote: Some(convert::vote_to_pb(&response.vote)) }))
     }
 
-    async fn settled(
-        &self,
-        request: Request<pb::SettledRequest>,
-    ) -> Result<Response<pb::SettledResponse>, Status> {
+    async fn settled(&self, request: Request<pb::SettledRequest>) -> RpcResult<pb::SettledResponse> {
         let (_, request) = self.admit(request, |it| it.envelope)?;
         let open = DurableFileId(request.durable_file_id);
         let is_settled = self.handler.is_settled(open, request.applied).await;
         Ok(Response::new(pb::SettledResponse { is_settled }))
     }
 
-    async fn report(
-        &self,
-        request: Request<pb::ReportRequest>,
-    ) -> Result<Response<pb::ReportResponse>, Status> {
+    async fn report(&self, request: Request<pb::ReportRequest>) -> RpcResult<pb::ReportResponse> {
         let (_, request) = self.admit(request, |it| it.envelope)?;
         let report = self.handler.report(request).await;
         Ok(Response::new(pb::ReportResponse { report: Some(report) }))
     }
 
-    async fn discover(
-        &self,
-        request: Request<pb::DiscoverRequest>,
-    ) -> Result<Response<pb::KnownMembership>, Status> {
+    async fn discover(&self, request: Request<pb::DiscoverRequest>) -> RpcResult<pb::KnownMembership> {
         let (caller, request) = of(request)?;
         discovery::respond_to_discover(&self.node, &caller, request).map(Response::new)
     }
@@ -187,15 +179,12 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
     async fn change_members(
         &self,
         request: Request<pb::ChangeMembersRequest>,
-    ) -> Result<Response<ChangeNodesResponse>, Status> {
+    ) -> RpcResult<ChangeNodesResponse> {
         let (_, request) = self.admit(request, |it| it.envelope)?;
         membership::change_here(&self.node, request.request.unwrap_or_default()).await.map(Response::new)
     }
 
-    async fn hand_over(
-        &self,
-        request: Request<pb::HandOverRequest>,
-    ) -> Result<Response<pb::HandOverResponse>, Status> {
+    async fn hand_over(&self, request: Request<pb::HandOverRequest>) -> RpcResult<pb::HandOverResponse> {
         let (_, request) = self.admit(request, |it| it.envelope)?;
         hand_over::hand_over(&self.node, request.to.map(NodeId))?;
         Ok(Response::new(pb::HandOverResponse {}))
@@ -204,7 +193,7 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
     async fn renew_certificate(
         &self,
         request: Request<pb::RenewCertificateRequest>,
-    ) -> Result<Response<pb::RenewCertificateResponse>, Status> {
+    ) -> RpcResult<pb::RenewCertificateResponse> {
         let (from, request) = self.admit(request, |it| it.envelope)?;
         let signed = self.handler.renew_certificate(NodeId(from), request.serial).await;
         let certificate = signed.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
@@ -214,13 +203,13 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
     async fn list_clients(
         &self,
         request: Request<pb::ListClientsRequest>,
-    ) -> Result<Response<pb::ListClientsResponse>, Status> {
+    ) -> RpcResult<pb::ListClientsResponse> {
         let (from, request) = self.admit(request, |it| it.envelope)?;
         self.handler.remember_clients(NodeId(from), request.clients).await.map_err(invalid)?;
         Ok(Response::new(pb::ListClientsResponse {}))
     }
 
-    async fn form(&self, request: Request<pb::FormRequest>) -> Result<Response<pb::FormResponse>, Status> {
+    async fn form(&self, request: Request<pb::FormRequest>) -> RpcResult<pb::FormResponse> {
         let (_, request) = self.admit(request, |it| it.envelope)?;
         let is_new = self.node.may_form();
         if is_new && request.node_ids != Vec::from_iter(self.node.identity.nodes()) {
@@ -232,10 +221,7 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
         Ok(Response::new(pb::FormResponse { is_new }))
     }
 
-    async fn recall(
-        &self,
-        request: Request<pb::RecallRequest>,
-    ) -> Result<Response<pb::RecallResponse>, Status> {
+    async fn recall(&self, request: Request<pb::RecallRequest>) -> RpcResult<pb::RecallResponse> {
         let (caller, request) = of(request)?;
         let envelope = required("RecallRequest", "envelope", request.envelope).map_err(invalid)?;
         let from = self.node.identity.check(&caller, Some(envelope))?;
@@ -244,20 +230,14 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
         starts::respond_to_recall(&self.node, from, envelope.known_start.into()).await.map(Response::new)
     }
 
-    async fn confirm(
-        &self,
-        request: Request<pb::ConfirmRequest>,
-    ) -> Result<Response<pb::ConfirmResponse>, Status> {
+    async fn confirm(&self, request: Request<pb::ConfirmRequest>) -> RpcResult<pb::ConfirmResponse> {
         let (from, request) = self.admit(request, |it| it.envelope)?;
         recovery::respond_to_confirm(&self.node, from, request.term).await.map(Response::new)
     }
 
     type CopyStateStream = BoxStream<'static, Result<pb::SnapshotChunk, Status>>;
 
-    async fn copy_state(
-        &self,
-        request: Request<pb::CopyStateRequest>,
-    ) -> Result<Response<Self::CopyStateStream>, Status> {
+    async fn copy_state(&self, request: Request<pb::CopyStateRequest>) -> RpcResult<Self::CopyStateStream> {
         let (from, _) = self.admit(request, |it| it.envelope)?;
         let unavailable = || Status::unavailable("this node is not the leader, or has no snapshot yet");
         let leading = self.node.leading().ok_or_else(unavailable)?;

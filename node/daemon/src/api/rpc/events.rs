@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cluster::net::RpcResult;
 use cluster::net::access::Caller;
 use cluster::raft::RaftNode;
 use proto::pb::events::v1 as pb;
@@ -79,7 +80,7 @@ impl EventService {
 impl Rpc for EventService {
     type WatchStream = ReceiverStream<Result<pb::WatchResponse, Status>>;
 
-    async fn watch(&self, request: Request<pb::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(&self, request: Request<pb::WatchRequest>) -> RpcResult<Self::WatchStream> {
         let is_smb_server = request.extensions().get().is_some_and(Caller::is_smb_server);
         let after_sequence = request.into_inner().after_sequence;
         let first = after_sequence.map_or(self.raft.read(State::next_event), |seen| seen.saturating_add(1));

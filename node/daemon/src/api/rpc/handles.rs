@@ -10,6 +10,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use cluster::attach::{AttachPoint, AttachStream, Attached, Room};
+use cluster::net::RpcResult;
 use cluster::net::access::Caller;
 use cluster::proposer::RequestError;
 use cluster::raft::{COMMAND_LEN_MAX, RaftNode};
@@ -195,29 +196,20 @@ impl Rpc for HandleService {
     type HandleStream = ReceiverStream<Result<pb::HandleResponse, Status>>;
     type ListShareStream = share_listing::Items;
 
-    async fn attach(
-        &self,
-        request: Request<pb::AttachRequest>,
-    ) -> Result<Response<Self::AttachStream>, Status> {
+    async fn attach(&self, request: Request<pb::AttachRequest>) -> RpcResult<Self::AttachStream> {
         let process = request.extensions().get::<Caller>().and_then(Caller::process);
         let instance = statedb::Instance::try_from(request.into_inner());
         let instance = instance.map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(Response::new(self.point.attach(instance, process)?))
     }
 
-    async fn handle(
-        &self,
-        request: Request<Streaming<pb::HandleRequest>>,
-    ) -> Result<Response<Self::HandleStream>, Status> {
+    async fn handle(&self, request: Request<Streaming<pb::HandleRequest>>) -> RpcResult<Self::HandleStream> {
         let (responses, stream) = mpsc::channel(RESPONSES_LEN);
         tasks::spawn("handle-stream", self.clone().serve(request.into_inner(), responses));
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 
-    async fn list_share(
-        &self,
-        request: Request<pb::ListShareRequest>,
-    ) -> Result<Response<Self::ListShareStream>, Status> {
+    async fn list_share(&self, request: Request<pb::ListShareRequest>) -> RpcResult<Self::ListShareStream> {
         let items = share_listing::begin(Replica::of(&self.raft), &self.point, request.into_inner());
         Ok(Response::new(items.await?))
     }

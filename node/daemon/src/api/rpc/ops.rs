@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use cluster::history::SAMPLE_MS;
+use cluster::net::RpcResult;
 use cluster::net::access::Caller;
 use cluster::net::audit::Changed;
 use cluster::raft::{REPORT_ON_OPENS_TIMEOUT, RaftNode, hand_over, membership, settings_changes};
@@ -166,10 +167,7 @@ fn settings_response(settings: &Settings) -> pb::SettingsResponse {
 
 #[tonic::async_trait]
 impl Ops for OpsService {
-    async fn status(
-        &self,
-        request: Request<pb::StatusRequest>,
-    ) -> Result<Response<pb::StatusResponse>, Status> {
+    async fn status(&self, request: Request<pb::StatusRequest>) -> RpcResult<pb::StatusResponse> {
         if request.into_inner().with_reports {
             self.parts.exchange_reports().await;
         }
@@ -230,17 +228,14 @@ impl Ops for OpsService {
         Ok(Response::new(response))
     }
 
-    async fn settings(
-        &self,
-        _: Request<pb::SettingsRequest>,
-    ) -> Result<Response<pb::SettingsResponse>, Status> {
+    async fn settings(&self, _: Request<pb::SettingsRequest>) -> RpcResult<pb::SettingsResponse> {
         Ok(Response::new(settings_response(&self.settings()?)))
     }
 
     async fn change_settings(
         &self,
         request: Request<pb::ChangeSettingsRequest>,
-    ) -> Result<Response<pb::SettingsResponse>, Status> {
+    ) -> RpcResult<pb::SettingsResponse> {
         let wanted = request.into_inner().settings;
         loop {
             let before = self.settings()?;
@@ -266,7 +261,7 @@ impl Ops for OpsService {
     async fn transfer_leadership(
         &self,
         request: Request<pb::TransferLeadershipRequest>,
-    ) -> Result<Response<pb::TransferLeadershipResponse>, Status> {
+    ) -> RpcResult<pb::TransferLeadershipResponse> {
         let to = request.into_inner().node_id.map(NodeId);
         let (before, leader) = hand_over::transfer(&self.raft, to).await?;
         let response = pb::TransferLeadershipResponse { before: before.0, leader: leader.0 };
@@ -276,7 +271,7 @@ impl Ops for OpsService {
     async fn force_quorum(
         &self,
         request: Request<pb::ForceQuorumRequest>,
-    ) -> Result<Response<pb::ForceQuorumResponse>, Status> {
+    ) -> RpcResult<pb::ForceQuorumResponse> {
         if !request.extensions().get().is_some_and(Caller::is_local) {
             return Err(Status::permission_denied(
                 "`quorum force` must run on the node itself, without --address",
@@ -293,15 +288,12 @@ impl Ops for OpsService {
     async fn restore_quorum(
         &self,
         _: Request<pb::RestoreQuorumRequest>,
-    ) -> Result<Response<pb::RestoreQuorumResponse>, Status> {
+    ) -> RpcResult<pb::RestoreQuorumResponse> {
         membership::restore_quorum(&self.raft).await?;
         Ok(audited(pb::RestoreQuorumResponse {}, "forced=false".to_owned()))
     }
 
-    async fn drain_node(
-        &self,
-        request: Request<pb::DrainNodeRequest>,
-    ) -> Result<Response<pb::DrainNodeResponse>, Status> {
+    async fn drain_node(&self, request: Request<pb::DrainNodeRequest>) -> RpcResult<pb::DrainNodeResponse> {
         let pb::DrainNodeRequest { node_id, dry_run, force, opens_are_checked } = request.into_inner();
         let id = NodeId(node_id);
         if !self.raft.read(State::protects) {
@@ -340,7 +332,7 @@ impl Ops for OpsService {
     async fn change_nodes(
         &self,
         request: Request<pb::ChangeNodesRequest>,
-    ) -> Result<Response<pb::ChangeNodesResponse>, Status> {
+    ) -> RpcResult<pb::ChangeNodesResponse> {
         let request = request.into_inner();
         let changed = match &request.change {
             None => return Err(Status::invalid_argument("ChangeNodesRequest.change is missing")),
@@ -362,7 +354,7 @@ impl Ops for OpsService {
     async fn undrain_node(
         &self,
         request: Request<pb::UndrainNodeRequest>,
-    ) -> Result<Response<pb::UndrainNodeResponse>, Status> {
+    ) -> RpcResult<pb::UndrainNodeResponse> {
         let id = NodeId(request.into_inner().node_id);
         if self.raft.read(|state| state.node(id).is_none()) {
             return Err(Status::not_found(Rejection::NodeNotFound(id).to_string()));
@@ -374,7 +366,7 @@ impl Ops for OpsService {
     async fn confirm_fence(
         &self,
         request: Request<pb::ConfirmFenceRequest>,
-    ) -> Result<Response<pb::ConfirmFenceResponse>, Status> {
+    ) -> RpcResult<pb::ConfirmFenceResponse> {
         let node = NodeId(request.into_inner().node_id);
         let unfenced = || {
             let client = self.raft.read(|state| state.storage(node).cloned());
@@ -393,7 +385,7 @@ impl Ops for OpsService {
     async fn rebalance_addresses(
         &self,
         _: Request<pb::RebalanceAddressesRequest>,
-    ) -> Result<Response<pb::RebalanceAddressesResponse>, Status> {
+    ) -> RpcResult<pb::RebalanceAddressesResponse> {
         self.raft.read(check_all_active)?;
         let (mut response, able) =
             (pb::RebalanceAddressesResponse::default(), self.parts.able_to_take_over());
@@ -416,7 +408,7 @@ impl Ops for OpsService {
     async fn move_address(
         &self,
         request: Request<pb::MoveAddressRequest>,
-    ) -> Result<Response<pb::RebalanceAddressesResponse>, Status> {
+    ) -> RpcResult<pb::RebalanceAddressesResponse> {
         self.raft.read(check_all_active)?;
         let pb::MoveAddressRequest { address, node_id } = request.into_inner();
         let (node, configured) = (NodeId(node_id), &self.parts.config.cluster.public_addresses);
@@ -443,7 +435,7 @@ impl Ops for OpsService {
     async fn explain_handle(
         &self,
         request: Request<pb::ExplainHandleRequest>,
-    ) -> Result<Response<pb::ExplainHandleResponse>, Status> {
+    ) -> RpcResult<pb::ExplainHandleResponse> {
         let id = DurableFileId(request.into_inner().durable_file_id);
         let (now, open) = self.raft.read(|state| (state.now(), state.open(id).map(without_image)));
         let events = newest(self.raft.applied.events().find(|event| event.kind.is_about(id)));
@@ -476,7 +468,7 @@ impl Ops for OpsService {
     async fn close_handle(
         &self,
         request: Request<pb::CloseHandleRequest>,
-    ) -> Result<Response<pb::CloseHandleResponse>, Status> {
+    ) -> RpcResult<pb::CloseHandleResponse> {
         let open = DurableFileId(request.into_inner().durable_file_id);
         match self.commit(Command::CloseOpen { open }).await? {
             Outcome::Closed => Ok(audited(pb::CloseHandleResponse {}, format!("durable_file_id={open}"))),
@@ -490,10 +482,7 @@ impl Ops for OpsService {
         }
     }
 
-    async fn failovers(
-        &self,
-        request: Request<pb::FailoversRequest>,
-    ) -> Result<Response<pb::FailoversResponse>, Status> {
+    async fn failovers(&self, request: Request<pb::FailoversRequest>) -> RpcResult<pb::FailoversResponse> {
         let history = self.raft.applied.history();
         let failovers = match request.into_inner().id {
             Some(id) => history.failover(id).into_iter().collect(),
@@ -502,20 +491,14 @@ impl Ops for OpsService {
         Ok(Response::new(pb::FailoversResponse { failovers }))
     }
 
-    async fn activity(
-        &self,
-        _: Request<pb::ActivityRequest>,
-    ) -> Result<Response<pb::ActivityResponse>, Status> {
+    async fn activity(&self, _: Request<pb::ActivityRequest>) -> RpcResult<pb::ActivityResponse> {
         let samples = self.raft.applied.history().samples();
         Ok(Response::new(pb::ActivityResponse { samples, sample_ms: SAMPLE_MS, unix_ms: unix_ms() }))
     }
 
     type HandlesStream = ReceiverStream<Result<pb::HandlesResponse, Status>>;
 
-    async fn handles(
-        &self,
-        request: Request<pb::HandlesRequest>,
-    ) -> Result<Response<Self::HandlesStream>, Status> {
+    async fn handles(&self, request: Request<pb::HandlesRequest>) -> RpcResult<Self::HandlesStream> {
         let is_viewer = request.extensions().get().is_some_and(Caller::is_viewer);
         Ok(Response::new(ReceiverStream::new(self.listings.begin(is_viewer, request.into_inner())?)))
     }
