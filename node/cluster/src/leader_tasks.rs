@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use statedb::{Command, NodeId, NodeState, Outcome, Owner, Silence, State};
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use crate::liveness::{Leading, PeerStatus};
@@ -35,27 +34,16 @@ const LOAD_WINDOW: Duration = Duration::from_secs(10);
 /// 0.6 s by default, and forwarding costs each request about 0.2 ms.
 const LOAD_MIN: u64 = 1000;
 
-/// Runs `step` again and again while this node is the leader, until `stop` is cancelled.
-async fn while_leader<F: Future>(raft: &RaftNode, stop: CancellationToken, step: impl Fn() -> F) {
-    let steps = async {
-        loop {
-            raft.until_elected().await;
-            step().await;
-        }
-    };
-    stop.run_until_cancelled(steps).await;
-}
-
-/// Orphans and expires opens, and requests digests, until `stop` is cancelled.
-pub async fn run(raft: Arc<RaftNode>, stop: CancellationToken) {
-    while_leader(&raft, stop, || async {
+/// Orphans and expires opens, and requests digests. Never returns.
+pub async fn run(raft: Arc<RaftNode>) {
+    loop {
+        raft.until_elected().await;
         sleep(READ_INTERVAL_MIN).await;
         let mut applied = raft.applied();
         if let Some(idle_for) = commit_due_work(&raft).await {
             let _ = timeout(idle_for, applied.changed()).await;
         }
-    })
-    .await;
+    }
 }
 
 /// Commits entries until none is due. Returns the time until the next deadline, or `None` for a retry.
@@ -110,42 +98,42 @@ fn next_command(raft: &RaftNode) -> Result<Command, Option<Duration>> {
     }
 }
 
-/// Transfers the leadership whenever this node leads while it is drained, until `stop` is cancelled.
-pub async fn hand_over_while_drained(raft: Arc<RaftNode>, stop: CancellationToken) {
-    while_leader(&raft, stop, || async {
+/// Transfers the leadership whenever this node leads while it is drained. Never returns.
+pub async fn hand_over_while_drained(raft: Arc<RaftNode>) {
+    loop {
+        raft.until_elected().await;
         sleep(HAND_OVER_INTERVAL).await;
         let mut applied = raft.applied();
         if !raft.read(|state| state.is_drained(raft.id())) {
             let _ = applied.changed().await;
-            return;
+            continue;
         }
         // The leadership goes only to a named successor. An open election could elect another drained node,
         // or split the vote, and a cluster without a leader soon fences all its SMB services.
         let Some(successor) = raft.leading().and_then(|_| hand_over::successor(&raft, |_| true)) else {
-            return;
+            continue;
         };
         if let Err(error) = hand_over::transfer(&raft, Some(successor)).await {
             debug!(error = %error.message(), "failed to transfer the leadership of this drained node");
         }
-    })
-    .await;
+    }
 }
 
-/// Transfers the leadership to a node that makes most requests, which are then no longer forwarded. Runs
-/// until `stop` is cancelled.
-pub async fn follow_load(raft: Arc<RaftNode>, stop: CancellationToken) {
-    while_leader(&raft, stop, || async {
+/// Transfers the leadership to a node that makes most requests, which are then no longer forwarded. Never
+/// returns.
+pub async fn follow_load(raft: Arc<RaftNode>) {
+    loop {
+        raft.until_elected().await;
         let busiest = busiest_in_next_window(&raft).await;
         if busiest.is_none() || busiest_in_next_window(&raft).await != busiest {
-            return;
+            continue;
         }
-        let Some(successor) = hand_over::successor(&raft, |node| Some(node) == busiest) else { return };
+        let Some(successor) = hand_over::successor(&raft, |node| Some(node) == busiest) else { continue };
         info!(node_id = %successor, "transferring Raft leadership to the node with the highest request rate");
         if let Err(error) = hand_over::transfer(&raft, Some(successor)).await {
             debug!(error = %error.message(), "failed to transfer the leadership");
         }
-    })
-    .await;
+    }
 }
 
 /// Measures the load. `None` also if an election is an avoidable risk: while a node has a fault, or clients
@@ -191,16 +179,16 @@ impl Load {
     }
 }
 
-/// Declares unreachable nodes down, until `stop` is cancelled.
-pub async fn declare_nodes_down(raft: Arc<RaftNode>, stop: CancellationToken) {
-    while_leader(&raft, stop, || async {
+/// Declares unreachable nodes down. Never returns.
+pub async fn declare_nodes_down(raft: Arc<RaftNode>) {
+    loop {
+        raft.until_elected().await;
         sleep(raft.timeouts().now().heartbeat_interval() / CHECKS_PER_HEARTBEAT).await;
-        let Some((leading, overdue)) = overdue(&raft) else { return };
+        let Some((leading, overdue)) = overdue(&raft) else { continue };
         for owner in overdue {
             declare_down(&raft, &leading, owner).await;
         }
-    })
-    .await;
+    }
 }
 
 /// The incarnations to declare down now, if this node leads.

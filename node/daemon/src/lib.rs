@@ -49,7 +49,7 @@ use support::health_warning::HealthWarning;
 use support::log_queue::LOG;
 use support::os;
 use support::ports::Ports;
-use support::tasks::{self, spawn_lasting};
+use support::tasks::{self, spawn_lasting, spawn_until};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -359,8 +359,7 @@ async fn serve_grpc(
     let Sorted { calls, outside_calls, peer_streams, beats } =
         listen::sorted(listener, transport.clone(), clusterd).context("cannot start the listener thread")?;
     raft.liveness().serve(beats);
-    let serve_peer_streams = stream_server::serve_peer_streams(Arc::clone(raft), peer_streams);
-    spawn_lasting("peer-streams", stop.clone().run_until_cancelled_owned(serve_peer_streams));
+    spawn_until(stop, "peer-streams", stream_server::serve_peer_streams(Arc::clone(raft), peer_streams));
     let process_nonce = rand::random();
     let peers = RaftService::server(Arc::clone(raft), Arc::clone(parts));
     let handles = HandleService::server(Arc::clone(raft), point.clone());
@@ -404,26 +403,24 @@ async fn serve_grpc(
 fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     let raft = || Arc::clone(&parts.raft);
     let service::Context { replica, lease, history, hooks, .. } = parts.smbd.clone();
-    spawn_lasting("leader-tasks", leader_tasks::run(raft(), stop.clone()));
-    spawn_lasting("canaries", stop.clone().run_until_cancelled_owned(canary::send_canaries(raft())));
-    spawn_lasting("leader-follows-load", leader_tasks::follow_load(raft(), stop.clone()));
-    spawn_lasting("drained-leader", leader_tasks::hand_over_while_drained(raft(), stop.clone()));
-    spawn_lasting("reports", stop.clone().run_until_cancelled_owned(exchange::run(Arc::clone(parts))));
-    let renew = renewal::run(parts.transport.clone(), raft());
-    spawn_lasting("certificate-renewal", stop.clone().run_until_cancelled_owned(renew));
-    let monitor = Arc::clone(&hooks).monitor(Arc::clone(&parts.smbd.survey));
-    spawn_lasting("monitor-hooks", stop.clone().run_until_cancelled_owned(monitor));
+    spawn_until(stop, "leader-tasks", leader_tasks::run(raft()));
+    spawn_until(stop, "canaries", canary::send_canaries(raft()));
+    spawn_until(stop, "leader-follows-load", leader_tasks::follow_load(raft()));
+    spawn_until(stop, "drained-leader", leader_tasks::hand_over_while_drained(raft()));
+    spawn_until(stop, "reports", exchange::run(Arc::clone(parts)));
+    spawn_until(stop, "certificate-renewal", renewal::run(parts.transport.clone(), raft()));
+    spawn_until(stop, "monitor-hooks", Arc::clone(&hooks).monitor(Arc::clone(&parts.smbd.survey)));
     spawn_lasting("node-hooks", hooks.follow_nodes(stop.clone()));
     let judge = Arc::clone(parts);
     let addresses = Arc::clone(&parts.own_addresses).run(move || judge.able_to_take_over(), stop.clone());
     spawn_lasting("public-addresses", addresses);
     let judge = Arc::clone(parts);
     let storage = async move { judge.storage.run(|| judge.able_to_take_over()).await };
-    spawn_lasting("storage", stop.clone().run_until_cancelled_owned(storage));
-    spawn_lasting("failure-detector", leader_tasks::declare_nodes_down(raft(), stop.clone()));
+    spawn_until(stop, "storage", storage);
+    spawn_until(stop, "failure-detector", leader_tasks::declare_nodes_down(raft()));
     spawn_lasting("idle-clients", Arc::clone(&parts.idle_clients).run(replica.clone(), lease, stop.clone()));
     let report = async move { history.failovers.report(&replica).await };
-    spawn_lasting("failover-reports", stop.clone().run_until_cancelled_owned(report));
+    spawn_until(stop, "failover-reports", report);
 }
 
 /// Starts the tasks of observe mode. A node without Samba runs them too, because the switch to protection
@@ -439,7 +436,7 @@ fn follow_mode(parts: &Parts, stop: &CancellationToken) -> Arc<Switch> {
     let follow = async move {
         tokio::join!(running.run(observes), context.observed.run(&context.replica, &context.lease));
     };
-    spawn_lasting("mode", stop.clone().run_until_cancelled_owned(follow));
+    spawn_until(stop, "mode", follow);
     switch
 }
 
@@ -466,14 +463,14 @@ async fn serve_smb(
         lease.serves_again();
         let point = point.clone();
         let fence = async move { lease.run_fencing(|owner| point.fence(owner)).await };
-        spawn_lasting("fence", stop.clone().run_until_cancelled_owned(fence));
+        spawn_until(stop, "fence", fence);
         return std::future::pending().await;
     };
     // Catch up first: the state loaded from disk may lack entries that this node acted on before its restart.
     parts.smbd.replica.caught_up().await;
     if let service::Context { clusterd: Some(clusterd), lease, survey, .. } = parts.smbd.clone() {
         let serve = async move { clusterd.run(&lease, &survey).await };
-        spawn_lasting("clusterd", stop.clone().run_until_cancelled_owned(serve));
+        spawn_until(stop, "clusterd", serve);
     }
     let Config { cluster, node, storage, .. } = &*parts.config;
     let is_shared = |kind| matches!(kind, StorageKind::Cephfs | StorageKind::Glusterfs);
@@ -490,7 +487,7 @@ async fn serve_smb(
     if let Some(source) = samba.dfs_source(parts.config.node.id) {
         let parts = Arc::clone(parts);
         let links = async move { dfs::run(source, &parts.smbd.replica, &parts.dfs_warning).await };
-        spawn_lasting("dfs", stop.clone().run_until_cancelled_owned(links));
+        spawn_until(stop, "dfs", links);
     }
     // Cannot fail: this is the only `set`.
     let _ = parts.smb_service.set(Arc::clone(&service));
@@ -498,7 +495,7 @@ async fn serve_smb(
     info!(run_dir = %samba.run_dir.display(), "waiting for smbd");
     let fenced = Arc::clone(&service);
     let fence = async move { lease.run_fencing(|owner| fenced.fence(owner)).await };
-    spawn_lasting("fence", stop.clone().run_until_cancelled_owned(fence));
+    spawn_until(stop, "fence", fence);
     spawn_lasting(
         "smbd-socket",
         service.run(listener, Arc::clone(&parts.own_addresses), switch, stop.clone()),

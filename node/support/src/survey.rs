@@ -88,7 +88,7 @@ impl Survey {
                 sleep(if is_urgent { pause } else { pause.max(backoff) }).await;
             }
         };
-        tasks::spawn_lasting("probe", stop.clone().run_until_cancelled_owned(repeat));
+        tasks::spawn_until(stop, "probe", repeat);
     }
 
     /// Replaces one result, and logs its new findings.

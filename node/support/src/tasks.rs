@@ -14,6 +14,7 @@ use std::{io, thread};
 use futures::FutureExt;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
 
 /// The first failure in this process.
 static FAILURE: LazyLock<watch::Sender<Option<TaskFailure>>> = LazyLock::new(watch::Sender::default);
@@ -38,6 +39,15 @@ pub async fn failed() -> TaskFailure {
 /// Starts a task that runs until the daemon stops.
 pub fn spawn_lasting(name: &'static str, task: impl Future<Output: Send> + Send + 'static) -> JoinHandle<()> {
     spawn(name, task.map(move |_| fail(TaskFailure::Ended(name))))
+}
+
+/// Like [`spawn_lasting`], for a task that never returns. It is dropped when `stop` is cancelled.
+pub fn spawn_until(
+    stop: &CancellationToken,
+    name: &'static str,
+    task: impl Future<Output: Send> + Send + 'static,
+) {
+    spawn_lasting(name, stop.clone().run_until_cancelled_owned(task));
 }
 
 /// Starts a task that may end: one for a connection, a request or an incarnation.

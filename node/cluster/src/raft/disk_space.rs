@@ -21,8 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Watches the disk until [`RaftNode::shutdown`].
 pub fn watch(raft: &Arc<RaftNode>) {
-    let watch = poll_disk_space(Arc::clone(raft));
-    tasks::spawn_lasting("disk-space", raft.stop.clone().run_until_cancelled_owned(watch));
+    tasks::spawn_until(&raft.stop, "disk-space", poll_disk_space(Arc::clone(raft)));
 }
 
 async fn poll_disk_space(raft: Arc<RaftNode>) {

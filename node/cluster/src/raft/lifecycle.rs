@@ -20,7 +20,7 @@ use statedb::store::log::{self, Position};
 use statedb::store::tail::{LeftTail, Tail, Writer};
 use statedb::{ClusterVersion, Limits, Millis, NodeId, Owner, SettingsChange};
 use support::metrics::latencies;
-use support::tasks;
+use support::tasks::{self, spawn_until};
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
@@ -321,26 +321,21 @@ fn start_tasks(raft: &Arc<RaftNode>, config: &RaftNodeConfig, state_machine: Sta
         limits: config.limits,
         observes: config.observes,
     };
-    spawn_lasting(raft, "settings", settings_changes::propose_settings(node(), first));
-    spawn_lasting(raft, "recovery", recovery::participate(node()));
-    spawn_lasting(raft, "compare-starts", recovery::starts::compare_starts(node()));
-    spawn_lasting(raft, "early-acknowledgement", recovery::acknowledge_early(node()));
-    spawn_lasting(raft, "stalled-elections", recovery::end_stalled_elections(node()));
-    spawn_lasting(raft, "purge-log", purge::keep_log_short(node(), config.log_limits, state_machine));
-    spawn_lasting(raft, "membership", membership::advance_membership(node()));
-    spawn_lasting(raft, "discovery", discovery::discover(node(), config.nodes.clone()));
-    spawn_lasting(raft, "store-members", discovery::store_members(node()));
+    spawn_until(&raft.stop, "settings", settings_changes::propose_settings(node(), first));
+    spawn_until(&raft.stop, "recovery", recovery::participate(node()));
+    spawn_until(&raft.stop, "compare-starts", recovery::starts::compare_starts(node()));
+    spawn_until(&raft.stop, "early-acknowledgement", recovery::acknowledge_early(node()));
+    spawn_until(&raft.stop, "stalled-elections", recovery::end_stalled_elections(node()));
+    spawn_until(&raft.stop, "purge-log", purge::keep_log_short(node(), config.log_limits, state_machine));
+    spawn_until(&raft.stop, "membership", membership::advance_membership(node()));
+    spawn_until(&raft.stop, "discovery", discovery::discover(node(), config.nodes.clone()));
+    spawn_until(&raft.stop, "store-members", discovery::store_members(node()));
     // Only the first generation is formed here. A forced node begins each later generation.
     let is_first = raft.is_of_first_generation();
     if is_first && raft.identity.nodes().first() == Some(&config.id.0) && raft.may_form() {
         let form = recovery::form_cluster(node());
         tasks::spawn("form-cluster", raft.stop.clone().run_until_cancelled_owned(form));
     }
-}
-
-/// Starts a task that runs until [`RaftNode::shutdown`].
-fn spawn_lasting(raft: &RaftNode, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-    tasks::spawn_lasting(name, raft.stop.clone().run_until_cancelled_owned(task));
 }
 
 impl Consensus for RaftNode {

@@ -213,10 +213,9 @@ async fn run(
     let server =
         listen::server().add_service(RaftService::server(Arc::clone(&raft), Arc::new(NoPeerRequests)));
     tokio::spawn(server.serve_with_incoming(listen::calls(calls)));
-    let stop = CancellationToken::new();
     tokio::spawn(canary::send_canaries(Arc::clone(&raft)));
-    tokio::spawn(leader_tasks::run(Arc::clone(&raft), stop.clone()));
-    tokio::spawn(leader_tasks::declare_nodes_down(Arc::clone(&raft), stop));
+    tokio::spawn(leader_tasks::run(Arc::clone(&raft)));
+    tokio::spawn(leader_tasks::declare_nodes_down(Arc::clone(&raft)));
     tokio::spawn(smb_server::run(Arc::clone(&raft), lease, Arc::clone(&shared.smb_server), asked));
     let _ = shared.raft.set(Arc::clone(&raft));
     if let Some(failure) = shared.terminate.run_until_cancelled(health::failed(&raft)).await {
