@@ -340,9 +340,9 @@ fn no_peer() -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string("the node is not a member of the cluster"))
 }
 
-/// The error for an invalid response. `Unreachable`, because an immediate retry would get the same response.
-fn invalid_response(error: &proto::WireError) -> RPCError<TypeConfig> {
-    RPCError::Unreachable(Unreachable::new(error))
+/// The error for a failed peer stream or an invalid response. An immediate retry would fail in the same way.
+fn back_off(error: impl std::error::Error + 'static) -> RPCError<TypeConfig> {
+    RPCError::Unreachable(Unreachable::new(&error))
 }
 
 /// The response to an invalid request.
@@ -356,11 +356,6 @@ fn failed(status: &Status) -> RPCError<TypeConfig> {
         Code::Unavailable | Code::FailedPrecondition => RPCError::Unreachable(Unreachable::new(status)),
         _ => RPCError::Network(NetworkError::new(status)),
     }
-}
-
-/// The error for a peer stream that has failed. After `Unreachable`, openraft waits before it retries.
-fn peer_stream_failed(error: &PeerStreamError) -> RPCError<TypeConfig> {
-    RPCError::Unreachable(Unreachable::new(error))
 }
 
 /// Applies a timeout to an RPC.
@@ -419,13 +414,15 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             let input = futures::stream::iter([first]).chain(input);
             let hello = hello(self.peers.shared.envelopes.to(target), pb::PeerStream::Entries);
             let address = self.peers.connections(target).ok_or_else(no_peer)?.address.clone();
-            let transport = &self.peers.shared.transport;
-            let results = self.peer_stream.append(transport, address, hello, self.silence_max, input).await;
+            let (transport, timeout) = (self.peers.shared.transport.clone(), self.silence_max);
+            let connect =
+                move || async move { peer_stream::open(&transport, &address, hello, timeout).await };
+            let results = self.peer_stream.append(connect, input).await;
             note(target, &mut self.is_reached, &results);
-            let results = results.map_err(|error| peer_stream_failed(&error))?;
+            let results = results.map_err(back_off)?;
             let (acknowledged, retention) = (&self.acknowledged, self.peers.retention());
             let checked = results.map(move |answer| {
-                let answer = answer.map_err(|error| peer_stream_failed(&error))?;
+                let answer = answer.map_err(back_off)?;
                 match acknowledged.check(target, term, answer)? {
                     Ok(Some(upto)) if retention.is_too_far_behind(upto.index) => {
                         Err(NetworkError::from_string("the follower is too far behind, and gets a snapshot")
@@ -457,7 +454,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         let response = within(option.soft_ttl(), peer.client.vote(request)).await;
         let response = response.map_err(|status| failed(&status))?.into_inner();
         let vote = convert::vote_from_pb("VoteResponse", response.vote, &Known::from(&rpc.vote))
-            .map_err(|error| invalid_response(&error))?;
+            .map_err(back_off)?;
         Ok(VoteResponse::new(vote, response.last_log_id.map(convert::log_id_from_pb), response.granted))
     }
 
@@ -499,7 +496,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             closed = cancel => return Err(StreamingError::Closed(closed)),
         };
         let vote = convert::vote_from_pb("SnapshotResponse", response.vote, &Known::from(&vote))
-            .map_err(|error| invalid_response(&error))?;
+            .map_err(back_off)?;
         Ok(SnapshotResponse::new(vote))
     }
 }

@@ -8,7 +8,6 @@
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use futures::{SinkExt, Stream, StreamExt, stream};
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
@@ -19,8 +18,7 @@ use tokio::task::JoinHandle;
 
 use super::convert::{self, Asked};
 use super::types::TypeConfig;
-use crate::net::peer_stream::{self, PeerStream, PeerStreamError};
-use crate::net::transport::Transport;
+use crate::net::peer_stream::{PeerStream, PeerStreamError};
 
 /// The peer stream to one follower. It is opened when it is needed, and again after it has failed.
 #[derive(Default)]
@@ -29,10 +27,12 @@ pub(super) enum ReplicationStream {
     #[default]
     Closed,
     /// A task is connecting. It continues even if the caller no longer waits.
-    Opening(JoinHandle<Result<OpenPeerStream, PeerStreamError>>),
+    Opening(JoinHandle<Connected>),
     /// The peer stream is connected.
     Open(OpenPeerStream),
 }
+
+type Connected = Result<PeerStream<pb::AppendResponse>, PeerStreamError>;
 
 /// An open peer stream.
 pub(super) struct OpenPeerStream {
@@ -46,29 +46,25 @@ impl ReplicationStream {
     ///
     /// # Errors
     ///
-    /// If no peer stream can be opened within `timeout`. If this future is dropped earlier, the next call
+    /// If there is no peer stream, and `connect` fails. If this future is dropped earlier, the next call
     /// continues the attempt.
-    pub(super) async fn append<S>(
+    pub(super) async fn append<S, F: Future<Output = Connected> + Send + 'static>(
         &mut self,
-        transport: &Transport,
-        address: String,
-        hello: pb::Hello,
-        timeout: Duration,
+        connect: impl FnOnce() -> F,
         input: S,
     ) -> Result<impl Stream<Item = Result<StreamAppendResult<TypeConfig>, PeerStreamError>>, PeerStreamError>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
     {
         if let Self::Closed = self {
-            let opening = OpenPeerStream::open(transport.clone(), address, hello, timeout);
-            *self = Self::Opening(tasks::spawn("open-replication-stream", opening));
+            *self = Self::Opening(tasks::spawn("open-replication-stream", connect()));
         }
         if let Self::Opening(opening) = self {
             // The task is only cancelled when this process ends.
             let opened = opening.await.unwrap_or(Err(PeerStreamError::Closed));
             // A finished task must not be polled again, even if it has failed.
             *self = Self::Closed;
-            *self = Self::Open(opened?);
+            *self = Self::Open(OpenPeerStream { frames: opened?, unanswered: VecDeque::new() });
         }
         let mut stale = if let Self::Open(open) = &self { open.unanswered.len() } else { 0 };
         let mut input = Some(input);
@@ -85,16 +81,6 @@ impl ReplicationStream {
 }
 
 impl OpenPeerStream {
-    async fn open(
-        transport: Transport,
-        address: String,
-        hello: pb::Hello,
-        timeout: Duration,
-    ) -> Result<Self, PeerStreamError> {
-        let frames = peer_stream::open(&transport, &address, hello, timeout).await?;
-        Ok(Self { frames, unanswered: VecDeque::new() })
-    }
-
     /// Sends the available requests, skips `stale` responses, and polls for the next response. Sets `input`
     /// to `None` when it ends. Returns `None` once `input` has ended and every request has its response.
     fn poll_response<S>(
