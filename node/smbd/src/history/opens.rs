@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use cluster::raft::AppliedEntry;
 use parking_lot::Mutex;
-use proto::pb::ops::v1::Found;
+use proto::pb::ops::v1::{Found, ReclaimAttempt};
 use statedb::{CloseReason, DurableFileId, Open, Subject, TransitionKind};
 use support::os::unix_ms;
 
@@ -20,19 +20,6 @@ const KEPT_MAX: usize = 16_384;
 
 /// How many bytes the paths of the retained closed opens may have together.
 const PATH_BYTES_MAX: usize = 4 * 1024 * 1024;
-
-/// A reclaim attempt by a client of this node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Asked {
-    /// The open.
-    pub open: DurableFileId,
-    /// The address of the client.
-    pub client_address: Arc<str>,
-    /// The state of the open at the attempt.
-    pub found: Found,
-    /// Unix time in ms.
-    pub unix_ms: u64,
-}
 
 /// The state of an open at a reclaim attempt.
 pub(crate) fn found(open: Option<&Open>) -> Found {
@@ -65,7 +52,7 @@ struct Kept {
     closed: VecDeque<Closed>,
     /// The length of the paths in `closed`.
     path_bytes: usize,
-    asked: VecDeque<Asked>,
+    asked: VecDeque<(DurableFileId, ReclaimAttempt)>,
 }
 
 impl OpenHistory {
@@ -109,12 +96,13 @@ impl OpenHistory {
 
     /// Records a reclaim attempt.
     pub(crate) fn asked(&self, open: DurableFileId, client_address: &Arc<str>, found: Found) {
-        let asked = Asked { open, client_address: Arc::clone(client_address), found, unix_ms: unix_ms() };
+        let client_address = client_address.to_string();
+        let attempt = ReclaimAttempt { client_address, found: found.into(), unix_ms: unix_ms() };
         let mut kept = self.0.lock();
         if kept.asked.len() >= KEPT_MAX {
             kept.asked.pop_front();
         }
-        kept.asked.push_back(asked);
+        kept.asked.push_back((open, attempt));
     }
 
     /// The latest close of an open. `None` if it is not retained.
@@ -125,8 +113,8 @@ impl OpenHistory {
 
     /// The reclaim attempts for an open at this node, in order.
     #[must_use]
-    pub fn asked_for(&self, open: DurableFileId) -> Vec<Asked> {
-        self.0.lock().asked.iter().filter(|asked| asked.open == open).cloned().collect()
+    pub fn asked_for(&self, open: DurableFileId) -> Vec<ReclaimAttempt> {
+        self.0.lock().asked.iter().filter(|(of, _)| *of == open).map(|(_, attempt)| attempt.clone()).collect()
     }
 }
 
@@ -155,7 +143,7 @@ mod tests {
         (0..all).for_each(|open| history.asked(DurableFileId(open), &client, Found::Nothing));
         assert_eq!(history.asked_for(DurableFileId(9)), []);
         history.asked(DurableFileId(11), &client, Found::Reclaimable);
-        let found: Vec<_> = history.asked_for(DurableFileId(11)).iter().map(|asked| asked.found).collect();
+        let found: Vec<_> = history.asked_for(DurableFileId(11)).iter().map(|asked| asked.found()).collect();
         assert_eq!(found, [Found::Nothing, Found::Reclaimable]);
         let kept = history.0.lock();
         assert_eq!((kept.closed.len(), kept.asked.len()), (KEPT_MAX, KEPT_MAX));

@@ -439,11 +439,7 @@ impl Ops for OpsService {
         let id = DurableFileId(request.into_inner().durable_file_id);
         let (now, open) = self.raft.read(|state| (state.now(), state.open(id).map(without_image)));
         let events = newest(self.raft.applied.events().find(|event| event.kind.is_about(id)));
-        let attempts = newest(self.parts.smbd.history.opens.asked_for(id)).map(|asked| pb::ReclaimAttempt {
-            unix_ms: asked.unix_ms,
-            client_address: asked.client_address.to_string(),
-            found: asked.found.into(),
-        });
+        let attempts = newest(self.parts.smbd.history.opens.asked_for(id));
         let closed = self.parts.smbd.history.opens.close_of(id).map(|closed| pb::ClosedHandle {
             reason: closed.reason.map_or(0, |reason| events::CloseReason::from(reason).into()),
             unix_ms: closed.unix_ms,
