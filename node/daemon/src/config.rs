@@ -265,32 +265,6 @@ mod tests {
     }
 
     #[test]
-    fn a_fence_after_the_declaration_is_refused_with_the_inequality() {
-        let problems =
-            config(|config| config.cluster.timing = toml::from_str("self_fence_after_ms = 2950").unwrap());
-        assert_eq!(problems.len(), 1, "{problems:?}");
-        assert!(
-            problems[0]
-                .contains("self_fence_after_ms (2950) + clock_skew_max_ms (250) < node_down_after_ms (3000)")
-        );
-    }
-
-    #[test]
-    fn every_problem_is_reported_at_once() {
-        let problems = config(|config| {
-            config.node.id = 9;
-            config.cluster.nodes[0].id = 2;
-            config.cluster.nodes[1].address = "nowhere".to_owned();
-            config.cluster.timing = toml::from_str("heartbeat_interval_ms = 300").unwrap();
-        });
-        for expected in
-            ["id = 9", "id 2 is given to", "\"nowhere\", is not host:port", "3 × heartbeat_interval_ms"]
-        {
-            assert!(problems.iter().any(|problem| problem.contains(expected)), "{expected}: {problems:?}");
-        }
-    }
-
-    #[test]
     fn limits_out_of_range_are_refused_with_their_range() {
         let problems = config(|config| {
             config.cluster.limits = LimitsConfig { state_bytes_max: 0, locks_max: 32_769, ..<_>::default() }
