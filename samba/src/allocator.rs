@@ -4,10 +4,8 @@
 //! it draws again. The shim answers such a look-up with [`in_use_record`] if the id belongs to another node,
 //! or to an open anywhere in the cluster.
 
-use statedb::{AppInstanceVersion, ClientGuid, CreateGuid, DurableFileId, FileKey, Millis};
-
 use crate::Layout;
-use crate::records::{NtTime, OpenGlobal, SecurityId, ServerId};
+use crate::records::{OpenGlobal, SecurityId, ServerId};
 
 /// How many bytes longer a SID with 15 sub-authorities (the maximum) is than a SID with 5.
 const LONGEST_SID_ADDS: u32 = 4 * 10;
@@ -28,28 +26,8 @@ pub fn in_use_record(layout: Layout) -> Vec<u8> {
     let open = OpenGlobal {
         seqnum: 1,
         server_id: ServerId::DISCONNECTED,
-        session_global_id: 0,
-        tcon_global_id: 0,
-        open_global_id: 0,
-        open_persistent_id: DurableFileId(0),
-        open_volatile_id: 0,
-        file: FileKey { device: 0, inode: 0, extid: 0 },
-        name_hash: 0,
         open_owner: no_user,
-        open_time: NtTime::default(),
-        create_guid: CreateGuid::default(),
-        client_guid: ClientGuid::default(),
-        app_instance_id: [0; 16],
-        app_instance_version: AppInstanceVersion { high: 0, low: 0 },
-        create_action: 0,
-        disconnect_time: NtTime::default(),
-        durable_timeout: Millis::default(),
-        durable: false,
-        persistent: false,
-        backend_cookie: None,
-        channel_sequence: 0,
-        channel_generation: 0,
-        lock_sequence_array: [0xFF; 64],
+        ..OpenGlobal::default()
     };
     open.encode(layout)
 }

@@ -1,6 +1,6 @@
 //! Samba's records as checked types, independent of the stored layout.
 //!
-//! There are three layers: the types, `codec` for what differs between [layouts](crate::Layout), and `values`
+//! There are three layers: the types, `codec` for their fields in each [layout](crate::Layout), and `values`
 //! for whole records. Decoding a value and encoding it again gives the same bytes; tests check this with
 //! records of a real smbd (`testdata/`).
 //!

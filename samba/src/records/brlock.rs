@@ -5,7 +5,7 @@ use statedb::{ByteRangeLock, DurableFileId};
 use super::identity::ServerId;
 
 /// One byte-range lock. A record of `brlock.tdb` is an unordered array of them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BrlockEntry {
     /// The persistent id of the open that has the lock.
     pub smblctx: u64,

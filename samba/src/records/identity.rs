@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use derive_more::Display;
 
 /// A process: Samba's `server_id`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ServerId {
     /// Its process id.
     pub pid: u64,
@@ -66,7 +66,7 @@ pub enum Holder {
 }
 
 /// A security identifier (MS-DTYP 2.4.2).
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SecurityId {
     /// Always 1.
     pub revision: u8,

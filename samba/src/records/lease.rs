@@ -3,7 +3,7 @@
 use statedb::{FileKey, LeaseEpoch, LeaseState};
 
 /// A record of `leases.tdb`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaseRecord {
     /// The current lease state.
     pub current_state: LeaseState,
@@ -23,7 +23,7 @@ pub struct LeaseRecord {
 }
 
 /// A file that is open under a lease.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaseFile {
     /// The file.
     pub file: FileKey,
@@ -95,15 +95,7 @@ mod tests {
     const ALL: LeaseState = LeaseState(LeaseState::READ | LeaseState::WRITE | LeaseState::HANDLE);
 
     fn lease(current_state: LeaseState) -> LeaseRecord {
-        LeaseRecord {
-            current_state,
-            breaking: false,
-            breaking_to_requested: LeaseState::NONE,
-            breaking_to_required: LeaseState::NONE,
-            lease_version: 2,
-            epoch: LeaseEpoch(u16::MAX),
-            files: Vec::new(),
-        }
+        LeaseRecord { current_state, lease_version: 2, epoch: LeaseEpoch(u16::MAX), ..LeaseRecord::default() }
     }
 
     fn breaking(current_state: LeaseState, requested: LeaseState, required: LeaseState) -> LeaseRecord {

@@ -16,7 +16,7 @@ pub struct LockingRecord {
 }
 
 /// A process that waits for a record to change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Watcher {
     /// The process.
     pub server_id: ServerId,
@@ -25,7 +25,7 @@ pub struct Watcher {
 }
 
 /// The lock that smbd takes for every change of a file's share modes.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShareModeLock {
     /// The exclusive holder; [`ServerId::NONE`] if there is none.
     pub exclusive: ServerId,
@@ -49,7 +49,7 @@ pub struct ShareModes {
 }
 
 /// The data that all opens of a file share. Fields that a layout does not have are zero.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShareModeData {
     /// Changes with every change of this structure. smbd's processes cache the structure under this number.
     pub unique_content_epoch: u64,
@@ -130,7 +130,7 @@ pub struct DeleteTokens {
 }
 
 /// A mark for deletion. Fields that a layout does not have are zero.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DeleteMark {
     /// The hash of the name to delete; compare with [`ShareModeEntry::name_hash`].
     pub name_hash: u32,
@@ -145,7 +145,7 @@ pub struct DeleteMark {
 }
 
 /// An open of a file, field for field as in Samba. Fields that a layout does not have are zero.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShareModeEntry {
     /// The process that has the open.
     pub server_id: ServerId,

@@ -1,11 +1,16 @@
 //! Samba's marshalling (NDR, little endian, every scalar aligned to its own size), as far as these databases
 //! use it.
 //!
-//! Reading is strict: padding must be zero, referent ids must be those of Samba's marshaller, and lengths
+//! One function describes a structure for both directions, as a filter of XDR does. It passes the fields to
+//! [`Ndr`] in their stored order. Decoding fills them in, and encoding appends them to the output.
+//!
+//! Decoding is strict: padding must be zero, referent ids must be those of Samba's marshaller, and lengths
 //! must agree with each other. So a valid value is encoded to the same bytes again, and most corruption is
-//! reported at the offset where it occurs.
+//! reported at the offset where it occurs. Encoding never fails.
 
-use frame::Database;
+use std::ffi::CStr;
+
+use frame::{Database, Layout};
 
 use super::error::{Problem, RecordError};
 
@@ -18,336 +23,324 @@ const REFERENT_STEP: u32 = 4;
 /// The value of a reference pointer, which is never null and has no referent id.
 const REFERENCE: u32 = 0xAEF1_AEF1;
 
-/// Reads one blob of a record's value.
-pub(crate) struct NdrReader<'a> {
+pub(super) type Result<T = ()> = std::result::Result<T, RecordError>;
+
+/// The name of a field in Samba's interface definition, for errors.
+pub(super) type Field = &'static str;
+
+/// Passes the fields of a `T` to [`Ndr`].
+type Describe<T> = fn(&mut Ndr<'_>, &mut T) -> Result;
+
+/// Decodes a whole value. Fields that the layout does not have keep their defaults.
+pub(super) fn decode<T: Default>(
     record: Database,
-    bytes: &'a [u8],
-    offset: usize,
-    /// The offset of the blob in the value. Alignment is relative to the blob; offsets in errors are relative
-    /// to the value.
-    base: usize,
+    layout: Layout,
+    value: &[u8],
+    describe: Describe<T>,
+) -> Result<T> {
+    let direction = Direction::Decode { record, value };
+    let mut decoded = T::default();
+    describe(&mut Ndr { layout, direction, position: 0, blob: Blob::at(0, value.len()) }, &mut decoded)?;
+    Ok(decoded)
+}
+
+/// Encodes a whole value.
+pub(super) fn encode<T>(layout: Layout, mut structure: T, describe: Describe<T>) -> Vec<u8> {
+    let mut output = Vec::new();
+    let mut ndr =
+        Ndr { layout, direction: Direction::Encode(&mut output), position: 0, blob: Blob::at(0, 0) };
+    describe(&mut ndr, &mut structure).expect("only decoding checks anything");
+    output
+}
+
+/// Decodes or encodes the value of one record.
+pub(super) struct Ndr<'a> {
+    pub(super) layout: Layout,
+    direction: Direction<'a>,
+    position: usize,
+    blob: Blob,
+}
+
+enum Direction<'a> {
+    Decode { record: Database, value: &'a [u8] },
+    Encode(&'a mut Vec<u8>),
+}
+
+/// A part of the value that is marshalled separately: alignment and referent ids count from its start.
+struct Blob {
+    start: usize,
+    /// Only for decoding.
+    end: usize,
     next_referent: u32,
 }
 
-impl<'a> NdrReader<'a> {
-    /// A reader of a whole value.
-    pub(crate) fn new(record: Database, bytes: &'a [u8]) -> Self {
-        Self::nested(record, bytes, 0)
+impl Blob {
+    fn at(start: usize, length: usize) -> Self {
+        Self { start, end: start + length, next_referent: FIRST_REFERENT }
     }
+}
 
-    /// A reader of a blob that begins at `base` in the value of `record`.
-    fn nested(record: Database, bytes: &'a [u8], base: usize) -> Self {
-        Self { record, bytes, offset: 0, base, next_referent: FIRST_REFERENT }
+/// Defines a method for each kind of integer.
+macro_rules! integers {
+    ($($name:ident: $type:ty, aligned to $alignment:literal;)+) => {$(
+        pub(super) fn $name(&mut self, field: Field, value: &mut $type) -> Result {
+            self.align(field, $alignment)?;
+            *value = <$type>::from_le_bytes(self.array(field, value.to_le_bytes())?);
+            Ok(())
+        }
+    )+};
+}
+
+impl<'a> Ndr<'a> {
+    integers! {
+        u8: u8, aligned to 1;
+        u16: u16, aligned to 2;
+        u32: u32, aligned to 4;
+        udlong: u64, aligned to 4;
+        hyper: u64, aligned to 8;
+        signed_hyper: i64, aligned to 8;
     }
 
     /// The offset of the next byte in the record's value.
-    pub(crate) fn position(&self) -> usize {
-        self.base + self.offset
+    pub(super) fn position(&self) -> usize {
+        self.position
     }
 
-    /// How many bytes of the blob are left.
-    pub(crate) fn remaining(&self) -> usize {
-        self.bytes.len() - self.offset
-    }
-
-    /// An error about the field that begins at `position`.
-    pub(crate) fn error_at(&self, position: usize, field: &'static str, problem: Problem) -> RecordError {
-        RecordError { record: self.record, field, offset: position, problem }
-    }
-
-    /// Skips to the next multiple of `alignment`; the bytes between must be zero.
-    pub(crate) fn align(&mut self, field: &'static str, alignment: usize) -> Result<(), RecordError> {
-        let position = self.position();
-        let padding = self.take(field, self.offset.next_multiple_of(alignment) - self.offset)?;
-        if padding.iter().any(|byte| *byte != 0) {
-            return Err(self.error_at(position, field, Problem::Padding));
-        }
-        Ok(())
-    }
-
-    /// The next `length` bytes, unaligned.
-    pub(crate) fn take(&mut self, field: &'static str, length: usize) -> Result<&'a [u8], RecordError> {
-        let left = &self.bytes[self.offset..];
-        let Some(taken) = left.get(..length) else {
-            let problem = Problem::Truncated { wanted: length, left: left.len() };
-            return Err(self.error_at(self.position(), field, problem));
-        };
-        self.offset += length;
-        Ok(taken)
-    }
-
-    /// An array of bytes, unaligned.
-    pub(crate) fn array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], RecordError> {
-        let mut array = [0; N];
-        array.copy_from_slice(self.take(field, N)?);
-        Ok(array)
-    }
-
-    pub(crate) fn u8(&mut self, field: &'static str) -> Result<u8, RecordError> {
-        self.array(field).map(|[byte]: [u8; 1]| byte)
-    }
-
-    pub(crate) fn u16(&mut self, field: &'static str) -> Result<u16, RecordError> {
-        self.align(field, 2)?;
-        self.array(field).map(u16::from_le_bytes)
-    }
-
-    pub(crate) fn u32(&mut self, field: &'static str) -> Result<u32, RecordError> {
-        self.align(field, 4)?;
-        self.array(field).map(u32::from_le_bytes)
-    }
-
-    /// NDR's `hyper`: 64 bits, aligned to 8.
-    pub(crate) fn hyper(&mut self, field: &'static str) -> Result<u64, RecordError> {
-        self.align(field, 8)?;
-        self.array(field).map(u64::from_le_bytes)
-    }
-
-    /// Samba's `udlong`: 64 bits, aligned to 4.
-    pub(crate) fn udlong(&mut self, field: &'static str) -> Result<u64, RecordError> {
-        self.align(field, 4)?;
-        self.array(field).map(u64::from_le_bytes)
-    }
-
-    /// Samba's `boolean8`.
-    pub(crate) fn bool8(&mut self, field: &'static str) -> Result<bool, RecordError> {
-        let position = self.position();
-        match self.u8(field)? {
-            0 => Ok(false),
-            1 => Ok(true),
-            found => Err(self.error_at(position, field, Problem::unexpected(found, "0 or 1"))),
+    /// How many bytes of the blob are left to decode. 0 while encoding.
+    pub(super) fn remaining(&self) -> usize {
+        match self.direction {
+            Direction::Decode { .. } => self.blob.end - self.position,
+            Direction::Encode(_) => 0,
         }
     }
 
-    /// A GUID, aligned to 4.
-    pub(crate) fn guid(&mut self, field: &'static str) -> Result<[u8; 16], RecordError> {
-        self.align(field, 4)?;
-        self.array(field)
-    }
-
-    /// An enumeration with the values 0 and 1.
-    pub(crate) fn either(&mut self, field: &'static str, meaning: &'static str) -> Result<bool, RecordError> {
-        match self.u32(field)? {
-            0 => Ok(false),
-            1 => Ok(true),
-            found => {
-                let position = self.position() - size_of::<u32>();
-                Err(self.error_at(position, field, Problem::unexpected(found, meaning)))
+    /// Refuses to decode the field that begins at `offset`, unless it is valid.
+    pub(super) fn check(&self, is_valid: bool, offset: usize, field: Field, problem: Problem) -> Result {
+        match self.direction {
+            Direction::Decode { record, .. } if !is_valid => {
+                Err(RecordError { record, field, offset, problem })
             }
+            _ => Ok(()),
         }
     }
 
-    /// A number that is always the same in this layout.
-    pub(crate) fn constant(
-        &mut self,
-        field: &'static str,
-        constant: u32,
-        meaning: &'static str,
-    ) -> Result<(), RecordError> {
-        let found = self.u32(field)?;
-        if found != constant {
-            let position = self.position() - size_of::<u32>();
-            return Err(self.error_at(position, field, Problem::unexpected(found, meaning)));
-        }
-        Ok(())
-    }
-
-    /// Reads a unique pointer. Returns true if the pointer is not null, in which case its target follows.
-    pub(crate) fn pointer(&mut self, field: &'static str) -> Result<bool, RecordError> {
-        let found = self.u32(field)?;
-        if found == 0 {
-            return Ok(false);
-        }
-        if found != self.next_referent {
-            let position = self.position() - size_of::<u32>();
-            let problem = Problem::unexpected(found, "null or the next referent id");
-            return Err(self.error_at(position, field, problem));
-        }
-        self.next_referent += REFERENT_STEP;
-        Ok(true)
-    }
-
-    /// A unique pointer that is never null in this layout.
-    pub(crate) fn pointer_to_some(&mut self, field: &'static str) -> Result<(), RecordError> {
-        let position = self.position();
-        if !self.pointer(field)? {
-            return Err(self.error_at(position, field, Problem::unexpected(0_u32, "a pointer")));
-        }
-        Ok(())
-    }
-
-    /// A reference pointer.
-    pub(crate) fn reference(&mut self, field: &'static str) -> Result<(), RecordError> {
-        self.constant(field, REFERENCE, "a reference")
-    }
-
-    /// Reads a length-prefixed blob that contains a structure. `None` if the length is zero.
-    pub(crate) fn blob<T>(
-        &mut self,
-        field: &'static str,
-        read: impl FnOnce(&mut NdrReader<'_>) -> Result<T, RecordError>,
-    ) -> Result<Option<T>, RecordError> {
-        let length = self.u32(field)?;
-        let base = self.position();
-        let bytes = self.take(field, usize::try_from(length).unwrap_or(usize::MAX))?;
-        if bytes.is_empty() {
-            return Ok(None);
-        }
-        let mut reader = NdrReader::nested(self.record, bytes, base);
-        let content = read(&mut reader)?;
-        reader.end(field)?;
-        Ok(Some(content))
-    }
-
-    /// Reads the rest of the blob as an array. Each item has `item_len` bytes and is marshalled separately.
-    pub(crate) fn items<T>(
-        &mut self,
-        field: &'static str,
-        item_len: usize,
-        read: impl Fn(&mut NdrReader<'_>) -> Result<T, RecordError>,
-    ) -> Result<Vec<T>, RecordError> {
-        let mut items = Vec::new();
-        while self.remaining() > 0 {
-            let base = self.position();
-            let bytes = self.take(field, item_len)?;
-            items.push(read(&mut NdrReader::nested(self.record, bytes, base))?);
-        }
-        Ok(items)
-    }
-
-    /// Reads a string if `is_some` is true, that is, if its pointer was not null.
-    pub(crate) fn string_if(
-        &mut self,
-        is_some: bool,
-        field: &'static str,
-    ) -> Result<Option<String>, RecordError> {
-        is_some.then(|| self.string(field)).transpose()
-    }
-
-    /// A conformant and varying string of UTF-8 with its terminator.
-    pub(crate) fn string(&mut self, field: &'static str) -> Result<String, RecordError> {
-        let max_count = self.u32(field)?;
-        self.constant(field, 0, "a string's offset, 0")?;
-        let count_position = self.position();
-        let actual_count = self.u32(field)?;
-        if actual_count != max_count {
-            let problem = Problem::unexpected(actual_count, "equal to the string's maximum count");
-            return Err(self.error_at(count_position, field, problem));
-        }
-        let position = self.position();
-        let bytes = self.take(field, usize::try_from(actual_count).unwrap_or(usize::MAX))?;
-        match bytes.split_last() {
-            Some((0, text)) if !text.contains(&0) => {
-                String::from_utf8(text.to_vec()).map_err(|_| self.error_at(position, field, Problem::NotUtf8))
-            }
-            _ => Err(self.error_at(position, field, Problem::Unterminated)),
-        }
-    }
-
-    /// All remaining bytes.
-    pub(crate) fn rest(&mut self) -> &'a [u8] {
-        let rest = &self.bytes[self.offset..];
-        self.offset = self.bytes.len();
-        rest
+    /// Checks that the blob has `wanted` more bytes, for the field that begins at `offset`.
+    pub(super) fn check_room(&self, offset: usize, field: Field, wanted: usize) -> Result {
+        let left = self.remaining();
+        self.check(wanted <= left, offset, field, Problem::Truncated { wanted, left })
     }
 
     /// Checks that the blob ends here.
-    pub(crate) fn end(&self, field: &'static str) -> Result<(), RecordError> {
-        match self.remaining() {
-            0 => Ok(()),
-            left => Err(self.error_at(self.position(), field, Problem::Trailing { left })),
+    pub(super) fn end(&self, field: Field) -> Result {
+        let left = self.remaining();
+        self.check(left == 0, self.position, field, Problem::Trailing { left })
+    }
+
+    /// Decodes `length` bytes, or encodes `own`, without alignment. Returns the bytes of the record.
+    fn bytes<'b>(&mut self, field: Field, length: usize, own: &'b [u8]) -> Result<&'b [u8]>
+    where
+        'a: 'b,
+    {
+        self.check_room(self.position, field, length)?;
+        let bytes = match self.direction {
+            Direction::Decode { value, .. } => &value[self.position..self.position + length],
+            Direction::Encode(ref mut output) => {
+                output.extend_from_slice(own);
+                own
+            }
+        };
+        self.position += bytes.len();
+        Ok(bytes)
+    }
+
+    /// Decodes an array, or encodes `own`, without alignment. Returns the array of the record.
+    pub(super) fn array<const N: usize>(&mut self, field: Field, own: [u8; N]) -> Result<[u8; N]> {
+        Ok(self.bytes(field, N, &own)?.try_into().expect("it has this length"))
+    }
+
+    /// All further bytes of the blob.
+    pub(super) fn rest(&mut self, field: Field, value: &mut Vec<u8>) -> Result {
+        *value = self.bytes(field, self.remaining(), value)?.to_vec();
+        Ok(())
+    }
+
+    /// Zeros up to the next multiple of `alignment`, which is at most 8.
+    pub(super) fn align(&mut self, field: Field, alignment: usize) -> Result {
+        let (position, offset) = (self.position, self.position - self.blob.start);
+        if offset.is_multiple_of(alignment) {
+            return Ok(());
         }
-    }
-}
-
-/// Writes one blob the way Samba's marshaller does.
-#[derive(Default)]
-pub(crate) struct NdrWriter {
-    bytes: Vec<u8>,
-    referents: u32,
-}
-
-impl NdrWriter {
-    pub(crate) fn into_bytes(self) -> Vec<u8> {
-        self.bytes
+        let zeros = &[0_u8; 8][offset % alignment..alignment];
+        let padding = self.bytes(field, zeros.len(), zeros)?;
+        self.check(padding == zeros, position, field, Problem::Padding)
     }
 
-    pub(crate) fn align(&mut self, alignment: usize) {
-        self.bytes.resize(self.bytes.len().next_multiple_of(alignment), 0);
+    /// Samba's `boolean8`.
+    pub(super) fn bool8(&mut self, field: Field, value: &mut bool) -> Result {
+        let [found] = self.array(field, [u8::from(*value)])?;
+        *value = found == 1;
+        self.check(found <= 1, self.position - 1, field, Problem::unexpected(found, "0 or 1"))
     }
 
-    pub(crate) fn raw(&mut self, bytes: &[u8]) {
-        self.bytes.extend_from_slice(bytes);
+    /// A GUID, aligned to 4.
+    pub(super) fn guid(&mut self, field: Field, value: &mut [u8; 16]) -> Result {
+        self.align(field, 4)?;
+        *value = self.array(field, *value)?;
+        Ok(())
     }
 
-    pub(crate) fn u8(&mut self, value: u8) {
-        self.bytes.push(value);
+    /// A number that is `no` for false, and `yes` for true.
+    pub(super) fn either(
+        &mut self,
+        field: Field,
+        value: &mut bool,
+        [no, yes]: [u32; 2],
+        meaning: &'static str,
+    ) -> Result {
+        let mut found = if *value { yes } else { no };
+        self.u32(field, &mut found)?;
+        *value = found == yes;
+        let position = self.position - size_of::<u32>();
+        self.check(found == no || found == yes, position, field, Problem::unexpected(found, meaning))
     }
 
-    pub(crate) fn u16(&mut self, value: u16) {
-        self.align(2);
-        self.raw(&value.to_le_bytes());
+    /// A number that is always the same in this layout.
+    pub(super) fn constant(&mut self, field: Field, constant: u32, meaning: &'static str) -> Result {
+        self.either(field, &mut true, [constant; 2], meaning)
     }
 
-    pub(crate) fn u32(&mut self, value: u32) {
-        self.align(4);
-        self.raw(&value.to_le_bytes());
+    /// A reference pointer.
+    pub(super) fn reference(&mut self, field: Field) -> Result {
+        self.constant(field, REFERENCE, "a reference")
     }
 
-    pub(crate) fn hyper(&mut self, value: u64) {
-        self.align(8);
-        self.raw(&value.to_le_bytes());
+    /// A unique pointer. If it is not null, its target follows later.
+    pub(super) fn pointer(&mut self, field: Field, is_some: &mut bool) -> Result {
+        self.either(field, is_some, [0, self.blob.next_referent], "null or the next referent id")?;
+        if *is_some {
+            self.blob.next_referent += REFERENT_STEP;
+        }
+        Ok(())
     }
 
-    pub(crate) fn udlong(&mut self, value: u64) {
-        self.align(4);
-        self.raw(&value.to_le_bytes());
+    /// A unique pointer that is never null in this layout.
+    pub(super) fn pointer_to_some(&mut self, field: Field) -> Result {
+        let (position, mut is_some) = (self.position, true);
+        self.pointer(field, &mut is_some)?;
+        self.check(is_some, position, field, Problem::unexpected(0_u32, "a pointer"))
     }
 
-    pub(crate) fn bool8(&mut self, value: bool) {
-        self.u8(u8::from(value));
-    }
-
-    pub(crate) fn guid(&mut self, guid: &[u8; 16]) {
-        self.align(4);
-        self.raw(guid);
-    }
-
-    /// The length of the following data. libtdb keeps records far below 4 GiB.
-    pub(crate) fn count(&mut self, count: usize) {
-        self.u32(u32::try_from(count).expect("a tdb record is smaller than 4 GiB"));
-    }
-
-    pub(crate) fn pointer(&mut self, is_some: bool) {
+    /// A unique pointer to a string, which follows as [`Self::string_if_some`].
+    pub(super) fn string_pointer(&mut self, field: Field, text: &mut Option<String>) -> Result {
+        let mut is_some = text.is_some();
+        self.pointer(field, &mut is_some)?;
         if is_some {
-            self.u32(FIRST_REFERENT + REFERENT_STEP * self.referents);
-            self.referents += 1;
-        } else {
-            self.u32(0);
+            text.get_or_insert_default();
         }
+        Ok(())
     }
 
-    pub(crate) fn reference(&mut self) {
-        self.u32(REFERENCE);
+    pub(super) fn string_if_some(&mut self, field: Field, text: &mut Option<String>) -> Result {
+        text.as_mut().map_or(Ok(()), |text| self.string(field, text))
     }
 
-    /// Writes a length-prefixed blob. The length is zero if there is no content.
-    pub(crate) fn blob<T>(&mut self, content: Option<&T>, write: impl FnOnce(&mut Self, &T)) {
-        let mut writer = Self::default();
-        if let Some(content) = content {
-            write(&mut writer, content);
+    /// A conformant and varying string of UTF-8 with its terminator.
+    pub(super) fn string(&mut self, field: Field, text: &mut String) -> Result {
+        let own = [text.as_bytes(), &[0]].concat();
+        let max_count = self.count(field, own.len())?;
+        self.constant(field, 0, "a string's offset, 0")?;
+        let position = self.position;
+        let actual_count = self.count(field, own.len())?;
+        let problem = Problem::unexpected(actual_count as u64, "equal to the string's maximum count");
+        self.check(actual_count == max_count, position, field, problem)?;
+
+        let position = self.position;
+        let terminated = CStr::from_bytes_with_nul(self.bytes(field, actual_count, &own)?);
+        self.check(terminated.is_ok(), position, field, Problem::Unterminated)?;
+        let found = terminated.unwrap_or_default().to_str();
+        *text = found.unwrap_or_default().to_owned();
+        self.check(found.is_ok(), position, field, Problem::NotUtf8)
+    }
+
+    /// Decodes the length of the following data, or encodes `own`. Returns the length in the record.
+    pub(super) fn count(&mut self, field: Field, own: usize) -> Result<usize> {
+        let mut count = stored_length(own);
+        self.u32(field, &mut count)?;
+        Ok(count as usize)
+    }
+
+    /// A length-prefixed array. Checks the length against the remaining bytes before allocating.
+    pub(super) fn counted<T: Default>(
+        &mut self,
+        field: Field,
+        items: &mut Vec<T>,
+        item_len: usize,
+        describe: Describe<T>,
+    ) -> Result {
+        let position = self.position;
+        let count = self.count(field, items.len())?;
+        self.check_room(position, field, count.saturating_mul(item_len))?;
+        items.resize_with(count, T::default);
+        items.iter_mut().try_for_each(|item| describe(self, item))
+    }
+
+    /// An array in the rest of the blob. Each item has `item_len` bytes and is marshalled separately.
+    pub(super) fn items<T: Default>(
+        &mut self,
+        field: Field,
+        items: &mut Vec<T>,
+        item_len: usize,
+        describe: Describe<T>,
+    ) -> Result {
+        if let Direction::Decode { .. } = self.direction {
+            items.resize_with(self.remaining().div_ceil(item_len), T::default);
         }
-        let bytes = writer.into_bytes();
-        self.count(bytes.len());
-        self.raw(&bytes);
+        items.iter_mut().try_for_each(|item| self.nested(field, item, item_len, describe))
     }
 
-    pub(crate) fn string(&mut self, text: &str) {
-        let length = text.len() + 1;
-        self.count(length);
-        self.u32(0);
-        self.count(length);
-        self.raw(text.as_bytes());
-        self.u8(0);
+    /// A length-prefixed blob that contains a structure. The length is zero for `None`.
+    pub(super) fn blob<T: Default>(
+        &mut self,
+        field: Field,
+        content: &mut Option<T>,
+        describe: Describe<T>,
+    ) -> Result {
+        let length = self.count(field, 0)?;
+        let start = self.position;
+        if length > 0 || content.is_some() {
+            self.nested(field, content.get_or_insert_default(), length, describe)?;
+        }
+        // The length of an encoded blob is known only now.
+        if let Direction::Encode(output) = &mut self.direction {
+            let length = stored_length(self.position - start).to_le_bytes();
+            output[start - length.len()..start].copy_from_slice(&length);
+        }
+        Ok(())
     }
+
+    /// A structure in a [`Blob`] of its own.
+    fn nested<T>(&mut self, field: Field, content: &mut T, length: usize, describe: Describe<T>) -> Result {
+        self.check_room(self.position, field, length)?;
+        let outer = std::mem::replace(&mut self.blob, Blob::at(self.position, length));
+        describe(self, content)?;
+        self.end(field)?;
+        self.blob = outer;
+        Ok(())
+    }
+
+    /// The second copy of something that Samba marshals twice. It must equal the first.
+    pub(super) fn repeated<T: Copy + PartialEq>(
+        &mut self,
+        field: Field,
+        first: T,
+        describe: impl FnOnce(&mut Self, &mut T) -> Result,
+    ) -> Result {
+        let (position, mut second) = (self.position, first);
+        describe(self, &mut second)?;
+        self.check(second == first, position, field, Problem::SecondPass)
+    }
+}
+
+fn stored_length(length: usize) -> u32 {
+    u32::try_from(length).expect("a tdb record is smaller than 4 GiB")
 }

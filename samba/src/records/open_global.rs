@@ -59,6 +59,37 @@ pub struct OpenGlobal {
     pub lock_sequence_array: [u8; 64],
 }
 
+impl Default for OpenGlobal {
+    fn default() -> Self {
+        Self {
+            seqnum: 0,
+            server_id: ServerId::NONE,
+            session_global_id: 0,
+            tcon_global_id: 0,
+            open_global_id: 0,
+            open_persistent_id: DurableFileId(0),
+            open_volatile_id: 0,
+            file: FileKey { device: 0, inode: 0, extid: 0 },
+            name_hash: 0,
+            open_owner: SecurityId::default(),
+            open_time: NtTime::default(),
+            create_guid: CreateGuid::default(),
+            client_guid: ClientGuid::default(),
+            app_instance_id: [0; 16],
+            app_instance_version: AppInstanceVersion { high: 0, low: 0 },
+            create_action: 0,
+            disconnect_time: NtTime::default(),
+            durable_timeout: Millis::default(),
+            durable: false,
+            persistent: false,
+            backend_cookie: None,
+            channel_sequence: 0,
+            channel_generation: 0,
+            lock_sequence_array: [0xFF; 64],
+        }
+    }
+}
+
 impl OpenGlobal {
     /// The holder of the open.
     #[must_use]
@@ -73,7 +104,7 @@ impl OpenGlobal {
 
 /// The data that Samba's default VFS keeps for a durable open. Fields that a layout does not have are zero or
 /// false.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DurableCookie {
     /// Set after a clean loss of the connection. Without it, smbd refuses a reclaim.
     pub allow_reconnect: bool,
@@ -102,7 +133,7 @@ pub struct DurableCookie {
 }
 
 /// The metadata in a [`DurableCookie`], field for field as in Samba.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CookieStat {
     /// `st_dev`.
     pub device: u64,

@@ -4,7 +4,7 @@ use super::identity::{NtTime, ServerId};
 
 /// A record of `smbXsrv_tcon_global.tdb`. smbd stores it twice while it handles a TREE_CONNECT: at the start,
 /// and at the end with the flags filled in.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TconGlobal {
     /// Incremented each time this record is stored.
     pub seqnum: u32,

@@ -10,7 +10,6 @@ use samba::records::{
     BrlockEntry, DeleteMark, LockingRecord, OpenGlobal, ShareModeEntry, ShareModes, file_key,
 };
 use samba::{CaptureResult, Layout, OpenImage};
-use statedb::{DurableFileId, LeaseKey};
 
 /// The edit that adds an orphan to the share modes of its file.
 pub(crate) fn entry_placed(
@@ -37,13 +36,7 @@ pub(crate) fn record_of(image: &OpenImage, entries: &[ShareModeEntry]) -> Lockin
 
 /// A mark for deletion of the name with this hash.
 pub(crate) fn delete_mark(name_hash: u32) -> DeleteMark {
-    DeleteMark {
-        name_hash,
-        parent_lease_key: LeaseKey([0; 16]),
-        open_persistent_id: DurableFileId(0),
-        has_nt_token: false,
-        has_unix_token: false,
-    }
+    DeleteMark { name_hash, ..DeleteMark::default() }
 }
 
 /// The situation with this name, in each layout.

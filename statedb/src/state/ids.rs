@@ -43,7 +43,7 @@ pub struct Owner {
 
 /// The persistent half of an SMB2 FileId (MS-SMB2 3.3.1.10, `Open.DurableFileId`): unique in the
 /// cluster, and the same before and after a reconnect. All commands and logs show it in hexadecimal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 #[display("{_0:x}")]
 pub struct DurableFileId(pub u64);
 
@@ -56,11 +56,11 @@ pub struct CreateGuid(pub [u8; 16]);
 pub struct ClientGuid(pub [u8; 16]);
 
 /// A lease key (MS-SMB2 2.2.13.2.8). It identifies a lease only together with the ClientGuid.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseKey(pub [u8; 16]);
 
 /// A file, as the file system identifies it. The key must be the same on every node that can serve the file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 #[display("{device:x}:{inode}:{extid}")]
 pub struct FileKey {
     /// The device the file is on.
