@@ -4,8 +4,7 @@
 
 use std::fmt::Debug;
 
-use frame::frame::PROTOCOL;
-use frame::{Database, FrameBuffer, FrameError, Record, RecordKey, Reply, Request, TdbError};
+use frame::{FrameBuffer, FrameError, Reply, Request, fixtures};
 
 use crate::Seed;
 
@@ -71,84 +70,23 @@ fn check_message<M: Debug>(
     }
 }
 
-/// One frame of every kind, alone and all in one stream.
+/// The frames of the sample messages, alone and all in one stream.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
-    let record = |value| Record { database: Database::Leases, key: vec![7; 32], value };
-    let wanted = |database| RecordKey { database, key: vec![5; 24] };
-    let (file, file_state) = ([5; 24], frame::FileState::default());
-    let hello = Request::Hello {
-        protocol: PROTOCOL,
-        instance: [0xA1; 16],
-        main_pid: 17,
-        pid: 4711,
-        samba_version: b"4.17.12".to_vec(),
-        client: vec![192, 0, 2, 7],
-        smb_conf: Vec::new(),
-        unbound_hooks: Vec::new(),
-        differences: Vec::new(),
-    };
-    let requests = [
-        ("hello", hello),
-        ("store", Request::Store { database: Database::Locking, key: vec![5; 24], value: vec![3; 64] }),
-        (
-            "store_open",
-            Request::StoreOpen {
-                open: 9,
-                intent: frame::Intent::New,
-                value: vec![3; 64],
-                tree_id: 7,
-                deletes_file: true,
-                file_state,
-            },
-        ),
-        (
-            "changing",
-            Request::Changing { file, opens: vec![9], until_ns: 5, changes_data: true, is_dirty: true },
-        ),
-        ("synced", Request::Synced { file, opens: vec![9], until_ns: 5, synced: file_state.synced }),
-        (
-            "tree_connect",
-            Request::TreeConnect { tree_id: 9, share: b"data".to_vec(), is_home: true, is_smb1: false },
-        ),
-        (
-            "enter_share",
-            Request::EnterShare {
-                tree_id: 9,
-                directory: b"/srv/data".to_vec(),
-                device: 0xFD01,
-                follows_wide_links: false,
-            },
-        ),
-        ("leave_share", Request::LeaveShare { tree_id: 9 }),
-        ("delete", Request::Delete { database: Database::TconGlobal, key: vec![1, 2, 3, 4] }),
-        ("records", Request::Records { records: vec![record(None), record(Some(vec![1, 2]))] }),
-        ("abandon", Request::Abandon { tdb_error: TdbError::Oom }),
-        ("look", Request::Look { database: Database::OpenGlobal, key: vec![0, 0, 0, 9] }),
-    ];
-    let replies = [
-        ("welcome", Reply::Welcome),
-        ("proceed", Reply::Proceed),
-        ("refuse", Reply::Refuse { tdb_error: TdbError::Lock }),
-        ("need", Reply::Need { keys: vec![wanted(Database::Locking), wanted(Database::Brlock)] }),
-        ("fence", Reply::Fence),
-        ("claimed", Reply::Claimed { known: Some(file_state) }),
-    ];
-
     let mut frames = Vec::new();
-    for (request_id, (name, request)) in (1..).zip(requests) {
+    for (request_id, request) in (1..).zip(fixtures::requests()) {
         let mut frame = Vec::new();
         request.encode(request_id, &mut frame).expect("it is small");
-        frames.push((name, frame));
+        frames.push((format!("request-{request_id}"), frame));
     }
-    for (request_id, (name, reply)) in (1..).zip(replies) {
+    for (request_id, reply) in (1..).zip(fixtures::replies()) {
         let mut frame = Vec::new();
         reply.encode(request_id, &mut frame).expect("it is small");
-        frames.push((name, frame));
+        frames.push((format!("reply-{request_id}"), frame));
     }
     let stream = frames.iter().flat_map(|(_, frame)| frame).copied().collect();
-    frames.push(("stream", stream));
+    frames.push(("stream".to_owned(), stream));
 
     let cuts = [0, 2, 11, 40];
-    frames.into_iter().map(|(name, frame)| (name.to_owned(), [&cuts[..], &frame].concat())).collect()
+    frames.into_iter().map(|(name, frame)| (name, [&cuts[..], &frame].concat())).collect()
 }
