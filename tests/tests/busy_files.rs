@@ -1,16 +1,7 @@
 //! A database that many programs use: hundreds of opens of one file, and more byte-range locks than fit into
 //! a message to the sidecar. `smbd` survives that, and so does the durable open beside them.
 
-use harness::{
-    samba::SmbdOptions,
-    smb_client::{Client, CreateRequest, Lease, LeaseState, LockElement, Opened, Tree},
-    workload::reclaim,
-};
-
-use crate::{
-    common::{new_client, reclaim_at, single_smbd, start_cluster},
-    samba,
-};
+use crate::prelude::*;
 
 /// Their entries in the file's share modes have more than 64 KiB together.
 const OPENS: usize = 520;

@@ -1,13 +1,7 @@
 //! Nodes with certificates: which callers they accept, and what a changed certificate does while they run.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{sync::Arc, time::SystemTime};
 
-use harness::cluster::{Cluster, ClusterOptions, node_id};
 use node::{
     cli::connect::Target,
     cluster::net::{
@@ -18,7 +12,7 @@ use node::{
 };
 use proto::pb::{
     handles::v1::{AttachRequest, handle_service_client::HandleServiceClient},
-    ops::v1::{ChangeSettingsRequest, Setting, StatusRequest, StatusResponse, ops_client::OpsClient},
+    ops::v1::{ChangeSettingsRequest, Setting, StatusRequest, ops_client::OpsClient},
     raft::v1 as raft,
     raft::v1::raft_client::RaftClient,
 };
@@ -38,7 +32,7 @@ use tokio_rustls::{
 };
 use tonic::{Code, Status, transport::Channel};
 
-use crate::PROGRAM;
+use crate::prelude::*;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 

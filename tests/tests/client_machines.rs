@@ -1,14 +1,7 @@
 //! Several users of one machine, as on a terminal server. Their sessions have the same ClientGuid, so one
 //! process of `smbd` serves all of them.
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    samba::{SambaSite, Smbd, SmbdOptions},
-    smb_client::{Client, ClientSystem, CreateRequest, Credentials, LockElement, Opened, Session},
-    workload::reclaim,
-};
-
-use crate::{common::separate, samba};
+use crate::prelude::*;
 
 /// How often one user loses the connection while the others work.
 const TIMES: usize = 5;

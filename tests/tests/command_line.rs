@@ -2,25 +2,21 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
     io::{BufRead, BufReader},
     net::SocketAddr,
-    path::Path,
     process::{Child, Command, Output, Stdio},
 };
 
 use harness::{
-    cluster::{Cluster, ClusterOptions, RUN_AS, RUN_AS_HOLDFAST, node_id},
+    cluster::{RUN_AS, RUN_AS_HOLDFAST},
     net,
-    simulated_client::SimulatedClient,
 };
-use proto::pb::ops::v1::StatusResponse;
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 use serde_json::Value;
 use statedb::{CreateGuid, Reclaim, Request};
 use tempfile::TempDir;
 
-use crate::PROGRAM;
+use crate::prelude::*;
 
 /// Runs commands, and remembers which of them were run.
 #[derive(Default)]

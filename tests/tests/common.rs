@@ -1,21 +1,10 @@
 //! Steps that many tests take.
 
-use std::{
-    fs,
-    os::unix::fs::PermissionsExt,
-    path::{Path, PathBuf},
-};
+use std::os::unix::fs::PermissionsExt;
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    net,
-    samba::{SambaSite, SambaTools, Smbd, SmbdOptions},
-    smb_client::{Client, CreateRequest, NtStatus, Opened, Session, SmbError, Tree},
-    workload::reclaim,
-};
-use proto::pb::ops::v1::StatusResponse;
+use harness::net;
 
-use crate::{PROGRAM, samba};
+use crate::prelude::*;
 
 /// Three nodes with separate `smbd`s.
 pub(crate) fn separate() -> ClusterOptions {

@@ -1,17 +1,14 @@
 //! The demo, which is the first thing that new users run.
 
 use std::{
-    fs::{self, File, Permissions},
+    fs::{File, Permissions},
     os::unix::fs::PermissionsExt,
-    path::Path,
     process::Command,
 };
 
 use harness::{net, process::ProcessGroup};
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
+
+use crate::prelude::*;
 
 /// Runs the demo with these arguments. Returns its output and its JSON document, and checks that its
 /// recording has each printed line.

@@ -1,22 +1,16 @@
 //! The disks of all nodes are full at the same time. New opens are refused, but no sidecar ends. After
 //! they are all killed, and there is space again, every open is reclaimed.
 
-use std::{fs, sync::mpsc, time::Duration};
+use std::sync::mpsc;
 
 use futures::{StreamExt, future::join_all, stream};
-use harness::{
-    cluster::{Cluster, ClusterOptions, Disks},
-    simulated_client::SimulatedClient,
-    smb_server::{SmbServer, SmbServerError},
-    storage::Storage,
-};
 use statedb::{
     OpenDescription, Rejection,
     store::log::{Entry, LogStore, Position},
 };
 use tokio::time;
 
-use crate::PROGRAM;
+use crate::prelude::*;
 
 /// The size of each disk, in MiB. The files of a new node and the entries of these tests need less.
 const DISK_MEBIBYTES: u32 = 128;

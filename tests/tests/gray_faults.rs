@@ -1,16 +1,8 @@
 //! Faults that heartbeats do not show: links that drop large packets, and disks that hang.
 
-use std::time::Duration;
+use proto::pb::ops::v1::StatusRequest;
 
-use harness::{
-    cluster::{Cluster, node_id},
-    smb_client::{Client, CreateRequest, Opened, Tree},
-    storage::Storage,
-};
-use proto::pb::ops::v1::{StatusRequest, StatusResponse};
-use tokio::time::timeout;
-
-use crate::common::{http_get, new_client, reclaim_at, separate, start_cluster};
+use crate::prelude::*;
 
 /// A cluster, its leader, and its followers. The control of each test: without the fault, one more node may
 /// fail.

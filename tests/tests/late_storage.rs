@@ -1,16 +1,7 @@
 //! The storage of a dead node is mounted on the next one when the first clients are already there. This
 //! happens if clients know the addresses of both nodes, for instance through DFS.
 
-use std::{fs, time::Duration};
-
-use harness::{
-    cluster::Cluster,
-    smb_client::{Client, CreateRequest},
-    storage::{Mounted, Storage},
-    workload::reclaim,
-};
-
-use crate::common::{connect_to_share, set_mode, with_share_apart};
+use crate::prelude::*;
 
 const SHARE: &str = "data";
 

@@ -1,13 +1,9 @@
 //! The SMB client of the Linux kernel keeps its handles when its node dies. It runs in a virtual machine,
 //! made by `tests/linux/make`.
 
-use std::{collections::BTreeSet, fs, net::SocketAddr, path::Path, process::Stdio, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, process::Stdio};
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    samba::SHARE,
-    workload::idle_time,
-};
+use harness::workload::idle_time;
 use statedb::OpenDescription;
 use tokio::{
     io::{AsyncBufReadExt, BufReader, Lines, copy_bidirectional},
@@ -15,7 +11,7 @@ use tokio::{
     process::{Child, ChildStdout, Command},
 };
 
-use crate::{PROGRAM, common::assert_no_contradiction, samba};
+use crate::prelude::*;
 
 /// The limit for the boot and for each step. The boot takes seconds, and a step takes a fraction of one.
 const TIMEOUT: Duration = Duration::from_secs(120);

@@ -32,6 +32,7 @@ mod many_opens;
 mod membership;
 mod moved_addresses;
 mod no_harm;
+mod prelude;
 mod production;
 mod quorum;
 mod real_storage;

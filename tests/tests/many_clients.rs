@@ -1,14 +1,11 @@
 //! All clients of a dead node reclaim their files at the next one, and no other node loses its service lease.
 //! `cargo run --release --bin chaos -- --clients 1000` measures the same.
 
-use std::{process::Command, time::Duration};
+use std::process::Command;
 
-use harness::{
-    cluster::Cluster,
-    many_clients::{self, Options},
-};
+use harness::many_clients::{self, Options};
 
-use crate::common::separate;
+use crate::prelude::*;
 
 /// The timeout is short, so that a late renewal shows.
 #[test(Samba, Long, Alone)]

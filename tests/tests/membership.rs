@@ -1,19 +1,8 @@
 //! Nodes are added, removed and moved while the cluster runs. `chaos --resize` does so under load.
 
-use std::fs;
+use harness::net;
 
-use harness::{
-    cluster::{Cluster, ClusterOptions, node_id},
-    net,
-    smb_client::CreateRequest,
-    workload::reclaim,
-};
-use proto::pb::ops::v1::StatusResponse;
-
-use crate::{
-    PROGRAM,
-    common::{new_client, open_durable, replace_in, separate},
-};
+use crate::prelude::*;
 
 async fn start(options: ClusterOptions, nodes: usize, spares: usize) -> Cluster {
     let mut cluster = Cluster::start(ClusterOptions { nodes, spares, ..options }).await.unwrap();

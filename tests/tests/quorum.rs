@@ -1,16 +1,9 @@
 //! Service without a majority of the nodes: after clean shutdowns, and by an administrator's command.
 
-use std::{fs, time::Duration};
-
-use harness::{
-    cluster::{Cluster, node_id},
-    smb_client::{Client, CreateRequest, Opened, ShareAccess, Tree},
-    workload::reclaim,
-};
-use proto::pb::ops::v1::{Failover, FailoverStepKind, StatusResponse};
+use proto::pb::ops::v1::{Failover, FailoverStepKind};
 use tokio::time;
 
-use crate::common::{assert_no_reclaim, new_client, reclaim_at, separate, start_cluster};
+use crate::prelude::*;
 
 /// Longer than the default service lease, and than an election.
 const LEASE_IS_OVER: Duration = Duration::from_millis(3500);

@@ -1,15 +1,7 @@
 //! A node loses its data directory. It is rebuilt from the others, as `docs/operating/install.md` advises,
 //! while they serve their clients.
 
-use std::fs;
-
-use harness::{
-    cluster::{Cluster, node_id},
-    smb_client::CreateRequest,
-};
-use proto::pb::ops::v1::StatusResponse;
-
-use crate::common::{new_client, reclaim_at, separate, warns_of};
+use crate::prelude::*;
 
 /// The first round is the control: the node has its directory.
 #[test(Samba, Long)]

@@ -2,18 +2,10 @@
 //!
 //! The SMB servers are attached over gRPC, and the timeout is short, so that a late renewal shows.
 
-use std::time::Duration;
-
-use harness::{
-    cluster::{Cluster, ClusterOptions, Disks, node_id},
-    process::processor_time,
-    simulated_client::SimulatedClient,
-    smb_server::SmbServer,
-};
-use proto::pb::ops::v1::StatusResponse;
+use harness::process::processor_time;
 use tokio::time;
 
-use crate::{PROGRAM, common::warns_of};
+use crate::prelude::*;
 
 /// Several service leases: a server that is still attached after that has had its lease extended.
 const SEVERAL_LEASES: Duration = Duration::from_secs(3);

@@ -1,21 +1,11 @@
 //! The cluster's timeout: a shorter pause fences no node, and a death that is proved does not wait for it.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    machines::Machine,
-    smb_client::{Client, CreateRequest, Opened, Session, Tree},
-};
+use harness::machines::Machine;
 use node::cluster::config::TimingConfig;
-use tokio::time::timeout;
 
-use crate::{
-    PROGRAM,
-    common::{new_client, separate},
-    moved_addresses::on_machines,
-    samba,
-};
+use crate::{moved_addresses::on_machines, prelude::*};
 
 /// The pause that the default timeout survives.
 const PAUSE: Duration = Duration::from_secs(2);

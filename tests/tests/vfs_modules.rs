@@ -1,27 +1,10 @@
 //! Shares with the VFS modules and options that administrators use, and clients of several systems. In each
 //! share, a file is missing when the client comes back. It costs only its own handle.
 
-use std::{
-    fs, iter,
-    path::PathBuf,
-    time::{Duration, Instant},
-};
+use std::iter;
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    samba::{SambaSite, Smbd, SmbdOptions},
-    smb_client::{
-        AccessMask, Client, ClientSystem, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened,
-        Session,
-    },
-    workload::reclaim,
-};
-
-use crate::{
-    common::{assert_no_contradiction, connect_to_share, make_dir, separate, single_smbd},
-    data_safety::scene::{Mode, Scene},
-    samba,
-};
+use crate::data_safety::scene::{Mode, Scene};
+use crate::prelude::*;
 
 /// Much longer than a client waits for its share after the verdict, and shorter than the 15 s after which a
 /// tree connect is refused.

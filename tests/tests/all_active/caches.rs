@@ -1,16 +1,7 @@
 //! No client and no process relies on a cache that another node has made stale. With ctdbd they can.
 
-use std::{fs, time::Duration};
-
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    preload::Preload,
-    smb_client::{CreateRequest, Lease, LeaseState, LockElement},
-};
-use tokio::time::timeout;
-
 use super::options;
-use crate::ctdb::failover::ConnectedClient;
+use crate::{ctdb::failover::ConnectedClient, prelude::*};
 
 /// Node 0 cannot send to node 1, and its client writes. Then it dies, or the link returns. Returns whether
 /// a reader at node 1 keeps its lease although the write was acknowledged.

@@ -1,28 +1,21 @@
 //! The persistent databases: users, secrets and the registry.
 
 use std::{
-    fs,
     io::Read,
     os::unix::fs::FileExt,
-    path::Path,
     pin::pin,
     process::{Command, Stdio},
-    time::Duration,
 };
 
-use harness::{
-    cluster::{Cluster, ClusterOptions, Clustering},
-    smb_client::{Client, Credentials, NtStatus},
-};
+use harness::cluster::Clustering;
 use samba::{
     CtdbError,
     ctdb::Connection,
     tdb::{OpenFlags, RawRecord, Tdb, TdbFile},
 };
-use tokio::time::timeout;
 
 use super::{command, ctdb, options, tool};
-use crate::{common::assert_refused, ctdb::failover::ConnectedClient};
+use crate::{ctdb::failover::ConnectedClient, prelude::*};
 
 async fn change_password(cluster: &Cluster, node: usize) {
     let arguments = ["--create", "--password-from-stdin", "--user", &cluster.credentials().user];

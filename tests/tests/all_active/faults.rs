@@ -1,22 +1,12 @@
 //! Faults of sidecars, of `clusterd`s and of links.
 
-use std::{fs, process::Command, time::Duration};
+use std::process::Command;
 
-use harness::{
-    cluster::{Cluster, Release, node_id},
-    preload::Preload,
-    smb_client::{Client, CreateRequest, LockElement, NtStatus},
-    storage::Storage,
-};
-use proto::pb::ops::v1::StatusResponse;
 use samba::{CtdbError, ctdb::Connection, records::ServerId};
-use tokio::time::timeout;
 
 use super::{ctdb, options, socket};
-use crate::{
-    common::{assert_refused, replace_in, restart_sidecar},
-    ctdb::failover::{ConnectedClient, alone},
-};
+use crate::ctdb::failover::{ConnectedClient, alone};
+use crate::prelude::*;
 
 async fn until_warning(cluster: &mut Cluster, text: &str) {
     assert!(!cluster.wait_for_warning(0, text).await.unwrap().is_protected);

@@ -1,17 +1,10 @@
 //! Long runs. `HOLDFAST_ROUNDS` changes the number of deaths or of opens.
 
-use std::{
-    cell::Cell,
-    fs,
-    net::SocketAddr,
-    time::{Duration, Instant},
-};
+use std::{cell::Cell, net::SocketAddr};
 
 use futures::future::{join_all, select_all};
 use harness::{
-    cluster::{Cluster, ClusterOptions},
     net,
-    smb_client::{Client, CreateRequest, LockElement, NtStatus, SmbError},
     smbtorture::{self, Verdict},
 };
 use tokio::{
@@ -21,6 +14,7 @@ use tokio::{
 
 use super::{options, until_vacuumed};
 use crate::ctdb::failover::{ConnectedClient, alone};
+use crate::prelude::*;
 
 fn rounds(default: usize) -> usize {
     std::env::var("HOLDFAST_ROUNDS").map_or(default, |rounds| rounds.parse().unwrap())

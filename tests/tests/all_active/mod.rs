@@ -8,15 +8,12 @@ mod load;
 mod persistent_handles;
 mod records;
 
-use std::{path::PathBuf, process::Stdio};
+use std::process::Stdio;
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    ctdb::Ctdbd,
-};
+use harness::ctdb::Ctdbd;
 use tokio::{io::AsyncWriteExt, process::Command, time};
 
-use crate::{PROGRAM, samba};
+use crate::prelude::*;
 
 fn options() -> ClusterOptions {
     ClusterOptions::all_active(PROGRAM, samba())

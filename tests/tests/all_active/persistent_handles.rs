@@ -1,17 +1,8 @@
 //! Samba 4.25's persistent handles. `ctdb::without_holdfast` has them on ctdbd.
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    samba::{SHARE, SmbdOptions},
-    smb_client::{CreateOptions, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened},
-    volume::FileSystem,
-};
-
 use super::options;
-use crate::{
-    common::assert_refused,
-    ctdb::failover::{ConnectedClient, alone},
-};
+use crate::ctdb::failover::{ConnectedClient, alone};
+use crate::prelude::*;
 
 fn continuously_available() -> ClusterOptions {
     ClusterOptions { smbd: SmbdOptions::default().continuously_available(), ..options() }

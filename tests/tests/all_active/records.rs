@@ -1,15 +1,8 @@
 //! Clients of different nodes use the same files.
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    smb_client::{Break, CreateRequest, Lease, LeaseState, LockElement, NtStatus},
-};
-
 use super::{options, records, tool, until_vacuumed};
-use crate::{
-    common::assert_refused,
-    ctdb::failover::{self, ConnectedClient, alone},
-};
+use crate::ctdb::failover::{self, ConnectedClient, alone};
+use crate::prelude::*;
 
 #[test(EverySamba, Ci)]
 async fn share_modes_leases_locks_and_tools_work_across_nodes() {

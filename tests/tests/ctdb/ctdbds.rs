@@ -1,17 +1,16 @@
 //! `ctdbd`s without a sidecar, and clients of them.
 
-use std::{fs, io::Write, path::PathBuf, time::Duration};
+use std::io::Write;
 
-use harness::{
-    ctdb::{CtdbAddresses, Ctdbd},
-    samba::SambaTools,
-};
+use harness::ctdb::{CtdbAddresses, Ctdbd};
 use samba::{
     ctdb::{ClusterDatabase, Connection},
     records::ServerId,
     tdb::Tdb,
 };
 use tempfile::TempDir;
+
+use crate::prelude::*;
 
 /// The limit for a cluster to start or to recover, which takes a few seconds on an idle machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);

@@ -1,12 +1,6 @@
 //! An operator moves the clients away from a living node of a CTDB cluster.
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    smb_client::CreateRequest,
-    workload::reclaim,
-};
-
-use crate::{PROGRAM, common::new_client, samba};
+use crate::prelude::*;
 
 /// CTDB moves the addresses away from the drained node, and takes it into account again afterwards. The
 /// client reclaims its opens at another node, and at the first one when that is drained. `ctdb enable` is

@@ -3,24 +3,11 @@
 use std::os::unix::fs::MetadataExt;
 
 use harness::{
-    cluster::{Cluster, ClusterOptions},
-    smb_client::{
-        AccessMask, Client, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened, OplockLevel,
-        Session, ShareAccess, SmbError, Tree,
-    },
     uncommitted_closes,
-    workload::{GrantedOpen, PlannedOpen, reclaim, until_durable},
-};
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
+    workload::{GrantedOpen, PlannedOpen, until_durable},
 };
 
-use crate::{
-    PROGRAM,
-    common::{assert_no_reclaim, assert_refused, new_client},
-    samba,
-};
+use crate::prelude::*;
 
 async fn cluster() -> Cluster {
     let options = ClusterOptions::with_ctdb(PROGRAM, samba());

@@ -1,8 +1,5 @@
 //! Records of a cluster's databases, read and stored by Holdfast's own client of CTDB.
 
-use std::time::{Duration, Instant};
-
-use harness::samba::SambaTools;
 use samba::{
     CtdbError, LocalDatabases, Location, StoreError,
     ctdb::{ClusterDatabase, Connection, DatabaseId, Membership, Pnn},
@@ -11,10 +8,8 @@ use samba::{
     tdb::Tdb,
 };
 
-use crate::{
-    ctdb::ctdbds::{Ctdbds, TIMEOUT, this_process},
-    samba,
-};
+use crate::ctdb::ctdbds::{Ctdbds, TIMEOUT, this_process};
+use crate::prelude::*;
 
 const DATABASE: &str = "records.tdb";
 

@@ -1,17 +1,7 @@
 //! CTDB clusters without Holdfast: the behaviour of Samba alone, and a check of the faults that the harness
 //! injects.
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    smb_client::{Client, CreateRequest, NtStatus, Opened, SmbError, Tree},
-};
-
-use crate::{
-    PROGRAM,
-    common::{new_client, open_durable},
-    ctdb::failover::alone,
-    samba,
-};
+use crate::{ctdb::failover::alone, prelude::*};
 
 fn options() -> ClusterOptions {
     ClusterOptions::with_ctdb(PROGRAM, samba()).unprotected()

@@ -1,15 +1,7 @@
 //! In a `relaxed` share, an open that has changed nothing, or is dirty, is replicated after its response.
 
-use std::time::{Duration, Instant};
-
-use harness::smb_client::{AccessMask, CreateRequest, FileAttributes, LockElement, NtStatus};
-use proto::pb::ops::v1::StatusResponse;
-use tokio::time::timeout;
-
-use crate::{
-    common::make_file,
-    data_safety::scene::{Mode, NEW, OLD, Scene, Visitor, close_reason, sharing},
-};
+use crate::data_safety::scene::{Mode, NEW, OLD, Scene, Visitor, close_reason, sharing};
+use crate::prelude::*;
 
 /// A request that takes longer has waited for the paused sidecar. This is shorter than the service lease.
 const BLOCKED_AFTER: Duration = Duration::from_millis(500);

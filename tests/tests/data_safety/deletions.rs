@@ -1,20 +1,10 @@
 //! Files that were to be deleted when their node died. They fare as if `smbd` had lost the client.
 
-use std::{fs, path::Path, time::Duration};
-
 use futures::future::join_all;
-use harness::{
-    samba::SHARE,
-    smb_client::{CreateDisposition, CreateOptions, CreateRequest, NtStatus, SmbError},
-    storage::{HangingFile, private_mounts},
-};
-use tokio::time::timeout;
+use harness::storage::{HangingFile, private_mounts};
 
-use crate::{
-    common::{make_dir, separate, set_mode, with_share_apart},
-    data_safety::scene::{Mode, NEW, OLD, Scene, TIMEOUT, Visitor, assert_none, reading, sharing},
-    samba,
-};
+use crate::data_safety::scene::{Mode, NEW, OLD, Scene, TIMEOUT, Visitor, assert_none, reading, sharing};
+use crate::prelude::*;
 
 /// How long a test waits for a deletion that must not happen.
 const NO_DELETION_WITHIN: Duration = Duration::from_millis(1500);

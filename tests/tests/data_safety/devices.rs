@@ -1,23 +1,14 @@
 //! Handles do not depend on what the mount table says about the devices of a share.
 
 use std::{
-    fs,
     os::unix::fs::{MetadataExt, symlink},
-    path::Path,
     process::Command,
-    time::{Duration, Instant},
 };
 
-use harness::{
-    samba::SHARE,
-    storage::{Mounted, private_mounts},
-    volume::{FileSystem, Volume},
-};
+use harness::{storage::private_mounts, volume::Volume};
 
-use crate::{
-    common::{separate, set_mode},
-    data_safety::scene::{Mode, Scene, assert_none},
-};
+use crate::data_safety::scene::{Mode, Scene, assert_none};
+use crate::prelude::*;
 
 fn run(program: &str, arguments: &[&str], paths: &[&Path]) {
     let output = Command::new(program).args(arguments).args(paths).output().unwrap();

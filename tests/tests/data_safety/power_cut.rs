@@ -5,24 +5,16 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File},
+    fs::File,
     io::Read,
     os::unix::fs::{MetadataExt, OpenOptionsExt},
-    path::{Path, PathBuf},
 };
 
 use futures::future::join_all;
-use harness::{
-    smb_client::{CreateDisposition, CreateOptions, CreateRequest, FileAttributes, Opened},
-    volume::FileSystem,
-};
 use rustix::fs::{fgetxattr, flistxattr};
 
-use crate::{
-    common::separate,
-    data_safety::scene::{LONG_AGO, Mode, NEW, Scene, Visitor, assert_none, reading},
-    samba,
-};
+use crate::data_safety::scene::{LONG_AGO, Mode, NEW, Scene, Visitor, assert_none, reading};
+use crate::prelude::*;
 
 /// The file that each share has at first, and its size.
 const FILE: &str = "file";

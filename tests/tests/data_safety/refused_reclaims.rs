@@ -1,15 +1,8 @@
 //! A reclaim counts when Samba has granted it. One that Samba refuses is a lost handle, and leaves nothing
 //! behind.
 
-use std::fs;
-
-use harness::smb_client::{CreateRequest, LeaseState, NtStatus, Opened};
-
-use crate::{
-    common::{separate, set_mode},
-    data_safety::scene::{Mode, OLD, Scene, Visitor, close_reason, id_of, reading},
-    samba,
-};
+use crate::data_safety::scene::{Mode, OLD, Scene, Visitor, close_reason, id_of, reading};
+use crate::prelude::*;
 
 /// Two clients that read one file. Samba before 4.20.6 refuses a reclaim while the file has two opens.
 async fn two_readers(scene: &Scene) -> Vec<(Visitor, Opened)> {

@@ -1,18 +1,7 @@
 //! `holdfast:durability = relaxed`: an open with unsynced changes is dirty, and is refused after a death.
 
-use std::{fs, time::Duration};
-
-use harness::{
-    samba::SHARE,
-    smb_client::{CreateRequest, NtStatus, Opened},
-    volume::FileSystem,
-};
-use proto::pb::ops::v1::StatusResponse;
-
-use crate::{
-    common::{replace_in, restart_sidecar, set_mode},
-    data_safety::scene::{Mode, NEW, OLD, Scene, close_reason, id_of},
-};
+use crate::data_safety::scene::{Mode, NEW, OLD, Scene, close_reason, id_of};
+use crate::prelude::*;
 
 /// What `holdfast handles` says, once the cluster knows the open.
 fn is_dirty(scene: &Scene, open: &Opened) -> bool {

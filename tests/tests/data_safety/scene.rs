@@ -1,17 +1,9 @@
 //! A cluster with Holdfast or a single `smbd` without it, behind one interface.
 
-use std::{path::PathBuf, time::Duration};
-
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    samba::SHARE,
-    smb_client::{AccessMask, Client, CreateRequest, Lease, LeaseState, NtStatus, Opened, Tree},
-    volume::FileSystem,
-};
 use serde_json::Value;
 use statedb::{ClusterVersion, DurableFileId};
 
-use crate::common::separate;
+use crate::prelude::*;
 
 /// Much longer than a failover takes on a busy machine, and shorter than the timeouts of SMB.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(12);

@@ -1,23 +1,12 @@
 //! A client must not get its lease back if somebody else has changed the file, whichever way they took.
 
 use std::{
-    fs::{self, File},
+    fs::File,
     os::unix::fs::{FileExt, symlink},
-    path::Path,
-    time::Duration,
 };
 
-use harness::{
-    cluster::ClusterOptions,
-    samba::SHARE,
-    smb_client::{AccessMask, CreateRequest, NtStatus, Opened},
-    volume::FileSystem,
-};
-
-use crate::{
-    common::{separate, with_share_apart},
-    data_safety::scene::{Mode, NEW, OLD, Scene, Visitor, assert_none, close_reason, sharing},
-};
+use crate::data_safety::scene::{Mode, NEW, OLD, Scene, Visitor, assert_none, close_reason, sharing};
+use crate::prelude::*;
 
 /// Opens two files: one that the client only reads, and one that it writes.
 async fn read_and_written(client: &Visitor, prefix: &str) -> [Opened; 2] {

@@ -1,13 +1,9 @@
 //! When `smbd` syncs, and what happens if a sync fails.
 
-use std::{fs, os::unix::fs::MetadataExt, time::Duration};
+use std::os::unix::fs::MetadataExt;
 
-use harness::{cluster::Disks, preload::Preload, samba::SHARE, smb_client::Opened, volume::FileSystem};
-
-use crate::{
-    common::{make_dir, make_file, separate},
-    data_safety::scene::{LONG_AGO, Mode, NEW, OLD, Scene, Visitor, reading},
-};
+use crate::data_safety::scene::{LONG_AGO, Mode, NEW, OLD, Scene, Visitor, reading};
+use crate::prelude::*;
 
 #[test(Samba, Ext4, Ci)]
 async fn a_sync_that_fails_is_an_error_for_the_client() {

@@ -2,12 +2,8 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use harness::volume::FileSystem;
-
-use crate::{
-    data_safety::scene::{LONG_AGO, Mode, NEW, OLD, Scene},
-    samba,
-};
+use crate::data_safety::scene::{LONG_AGO, Mode, NEW, OLD, Scene};
+use crate::prelude::*;
 
 #[test(EverySamba, Long)]
 async fn a_write_time_that_the_client_has_set_survives_with_its_handle() {

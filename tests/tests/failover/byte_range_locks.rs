@@ -1,15 +1,9 @@
 //! Databases lock thousands of ranges of one file. Holdfast replicates as many as smbd allows, and smbd
 //! survives that.
 
-use std::{fs, ops::Range};
+use std::ops::Range;
 
-use harness::{
-    cluster::Cluster,
-    smb_client::{CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened},
-    workload::reclaim,
-};
-
-use crate::common::{new_client, separate, start_cluster};
+use crate::prelude::*;
 
 /// More than fit into the description of an open.
 const LOCKS: u64 = 1000;

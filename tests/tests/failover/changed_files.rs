@@ -3,31 +3,15 @@
 
 use std::{
     ffi::OsStr,
-    fs::{self, File},
+    fs::File,
     os::unix::{ffi::OsStrExt, fs::symlink},
-    path::{Path, PathBuf},
     process::Command,
-    time::Duration,
 };
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    samba::{SambaSite, Smbd, SmbdOptions},
-    smb_client::{
-        Client, ClientSystem, CreateOptions, CreateRequest, LeaseState, LockElement, NtStatus, Opened, Tree,
-    },
-    workload::reclaim,
-};
 use rustix::fs::{XattrFlags, setxattr};
 use statedb::ClusterVersion;
 
-use crate::{
-    common::{
-        assert_no_contradiction, assert_no_reclaim, assert_refused, make_dir, make_file, new_client,
-        reclaim_at, separate, single_smbd, start_cluster,
-    },
-    samba,
-};
+use crate::prelude::*;
 
 /// Much longer than smbd takes for a CREATE without a break, and much less than the 35 s that it waits for
 /// one.

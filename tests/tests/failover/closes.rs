@@ -1,14 +1,8 @@
 //! A client closes a file, and the cluster learns of it a moment later.
 
-use std::time::Duration;
+use harness::uncommitted_closes;
 
-use harness::{
-    cluster::{Cluster, ClusterOptions, Disks},
-    smb_client::{Client, CreateRequest, Lease, LeaseState, LockElement},
-    uncommitted_closes,
-};
-
-use crate::common::{separate, start_cluster};
+use crate::prelude::*;
 
 #[test(Samba, Long, Alone)]
 async fn a_close_that_was_never_committed_leaves_nothing_behind() {

@@ -1,16 +1,10 @@
 //! The links of a DFS namespace lead clients to the node that serves their share.
 
-use std::{fs, net::IpAddr, path::PathBuf, process::Command};
+use std::{net::IpAddr, process::Command};
 
-use harness::{
-    cluster::{Cluster, ClusterOptions, node_id},
-    samba::{SHARE, SambaTools, SmbdOptions},
-    smb_client::{Client, CreateRequest},
-    workload::reclaim,
-};
 use nix::sched::{CloneFlags, unshare};
 
-use crate::{PROGRAM, samba};
+use crate::prelude::*;
 
 /// Clients follow a referral to this port only.
 const SMB_PORT: u16 = 445;

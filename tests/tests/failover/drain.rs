@@ -1,29 +1,18 @@
 //! An operator moves the clients away from a living node.
 
 use std::{
-    fs,
     io::{BufRead, BufReader},
-    path::PathBuf,
     process::{Command, Output, Stdio},
-    time::Instant,
 };
 
 use futures::future::join_all;
-use harness::{
-    cluster::{Cluster, node_id},
-    samba::SHARE,
-    smb_client::{Client, CreateOptions, CreateRequest, LockElement, NtStatus, Opened, SmbError},
-    workload::{ClientWithOpens, reclaim},
-};
+use harness::workload::ClientWithOpens;
 use node::smbd::HELD_MAX;
 use proto::pb::ops::v1::DrainNodeRequest;
 use serde_json::Value;
 use statedb::ClusterVersion;
 
-use crate::{
-    common::{connect_to_share, new_client, reclaim_at, start_cluster, write_hook},
-    failover::reclaim::fill_and_lose,
-};
+use crate::{failover::reclaim::fill_and_lose, prelude::*};
 
 /// Runs `holdfast nodes VERB NODE` on another node, and returns its output.
 fn nodes(cluster: &Cluster, on: usize, verb: &str, node: usize) -> Command {

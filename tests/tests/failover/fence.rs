@@ -1,19 +1,8 @@
 //! Servers whose storage hangs, and `smbd`s that cannot be protected.
 
-use std::time::Duration;
-
-use harness::{
-    cluster::{Cluster, node_id},
-    smb_client::{Client, CreateRequest},
-    storage::Storage,
-};
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
 use tokio::time;
 
-use crate::common::{new_client, with_share_apart};
+use crate::prelude::*;
 
 /// The share whose storage hangs.
 const SHARE_THAT_HANGS: &str = "hanging";

@@ -1,19 +1,11 @@
 //! Files that clients reach through several shares: nested, linked, or mounted twice. A client finds the
 //! opens of all others, whichever share they use.
 
-use std::{os::unix::fs::symlink, time::Duration};
+use std::os::unix::fs::symlink;
 
 use futures::future::join_all;
-use harness::{
-    cluster::Cluster,
-    smb_client::{Client, CreateRequest, NtStatus, Session, SmbError, Tree},
-    storage::{Mounted, Storage},
-    workload::reclaim,
-};
 
-use crate::common::{
-    assert_no_reclaim, assert_refused, connect_when_known, make_dir, open_durable, separate,
-};
+use crate::prelude::*;
 
 /// Shares that contain `files/x/data`, and the path from their root to its files.
 const WAYS: [(&str, &str); 5] =

@@ -2,26 +2,13 @@
 //! are added and removed while `smbd` runs.
 
 use std::{
-    fs,
     os::unix::{fs::PermissionsExt, fs::symlink},
-    path::{Path, PathBuf},
     process::Command,
 };
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    samba::{SambaSite, SambaTools, Smbd, SmbdOptions},
-    smb_client::{AccessMask, Client, CreateDisposition, CreateRequest, Opened, Session, Tree},
-    storage::Mounted,
-    workload::reclaim,
-};
 use nix::unistd::User;
 
-use crate::{
-    PROGRAM,
-    common::{connect_when_known, make_dir, new_client, restart_sidecar, set_mode, single_smbd},
-    samba,
-};
+use crate::prelude::*;
 
 /// A client connects to all of them on one connection.
 const SHARES: [&str; 8] = ["homes", "user", "machine", "linked", "direct", "included", "personal", "data"];

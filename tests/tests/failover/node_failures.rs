@@ -1,20 +1,8 @@
 //! Processes and nodes that die, pause or restart, without an acknowledged open being lost or owned twice.
 
-use std::time::Duration;
+use proto::pb::ops::v1::{Failover, FailoverStep, FailoverStepKind};
 
-use harness::{
-    cluster::{Cluster, node_id},
-    smb_client::{Client, CreateRequest},
-};
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
-use proto::pb::ops::v1::{Failover, FailoverStep, FailoverStepKind, StatusResponse};
-
-use crate::common::{
-    assert_no_reclaim, new_client, open_durable, reclaim_at, separate, start_cluster, write_hook,
-};
+use crate::prelude::*;
 
 /// Any other node.
 fn another(cluster: &Cluster, not: &[usize]) -> usize {

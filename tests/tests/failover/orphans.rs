@@ -2,27 +2,11 @@
 //! the file was to be deleted with it. After the death of a node, the result is the same as after the loss of
 //! a connection.
 
-use std::{
-    fs,
-    time::{Duration, Instant},
-};
-
 use frame::Database;
-use harness::{
-    cluster::{Cluster, node_id},
-    smb_client::{
-        AccessMask, Client, CreateOptions, CreateRequest, Lease, LeaseState, LockElement, Opened,
-        OplockLevel, ShareAccess, Tree,
-    },
-    storage::{Mounted, Storage},
-    workload::reclaim,
-};
 use proto::pb::ops::v1::{Failover, FailoversRequest};
 use statedb::{DurableFileId, OpenState};
 
-use crate::common::{
-    assert_no_reclaim, make_dir, new_client, reclaim_at, restart_sidecar, separate, start_cluster,
-};
+use crate::prelude::*;
 
 /// No client that may open a file has to wait until an orphan expires. This is much less than the 35 s after
 /// which an unacknowledged break ends, and the 300 s of the opens here.

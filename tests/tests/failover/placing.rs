@@ -1,15 +1,9 @@
 //! Orphans in the databases of a running `smbd`, without a cluster. The images are those of real opens.
 
-use std::{
-    collections::BTreeSet,
-    time::{Duration, SystemTime},
-};
+use std::{collections::BTreeSet, time::SystemTime};
 
 use frame::Database;
-use harness::{
-    samba::{SambaSite, SambaTools, Smbd, SmbdOptions, images_of_opens},
-    smb_client::{self, Client, CreateRequest, Lease, OplockLevel, Session, Tree},
-};
+use harness::{samba::images_of_opens, smb_client};
 use samba::{
     EditError, ImageChange, Layout, LibtdbError, LocalDatabases, Location, OpenImage, Orphan, PlaceError,
     StoreError,
@@ -22,7 +16,7 @@ use samba::{
 };
 use statedb::LeaseState;
 
-use crate::{common::single_smbd, samba};
+use crate::prelude::*;
 
 /// Time limit for the lock of a record.
 const LOCKED_AT_MOST: Duration = Duration::from_secs(2);

@@ -6,25 +6,15 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
-    time::Duration,
 };
 
 use harness::{
-    cluster::Cluster,
     proxy::{InjectFault, Mode, Proxy},
-    smb_client::{AccessMask, Client, CreateRequest, Credentials, LeaseState, NtStatus},
     smbtorture::{self, Verdict},
     workload::ClientWithOpens,
 };
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
 
-use crate::common::{
-    assert_no_contradiction, assert_no_reclaim, assert_refused, new_client, reclaim_at, separate,
-    start_cluster,
-};
+use crate::prelude::*;
 
 /// Tests of `smbtorture` in which durable opens of several clients conflict, and which pass on a single
 /// Samba.

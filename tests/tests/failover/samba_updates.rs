@@ -2,30 +2,14 @@
 //! has patched. The last two are imitated by changing a text in copies of Samba's libraries.
 
 use std::{
-    fs,
     net::SocketAddr,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst},
     },
-    time::Duration,
 };
 
-use harness::{
-    cluster::{Cluster, ClusterOptions, node_id},
-    preload::Preload,
-    samba::SambaTools,
-    smb_client::{Client, CreateRequest, LockElement, Opened, Session, SmbError, Tree},
-    workload::reclaim,
-};
-use proto::pb::ops::v1::StatusResponse;
-use tokio::time::timeout;
-
-use crate::{
-    PROGRAM,
-    common::{new_client, open_durable, restart_sidecar, separate},
-    samba,
-};
+use crate::prelude::*;
 
 /// Only a test that hangs takes this long.
 const HUNG_AFTER: Duration = Duration::from_secs(300);

@@ -1,26 +1,12 @@
 //! Every supported version of Samba: the installed one, and those in root directories.
 
-use std::{
-    collections::BTreeSet,
-    fs,
-    time::{Duration, SystemTime},
-};
+use std::{collections::BTreeSet, time::SystemTime};
 
 use frame::page::NODE_SLOTS;
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    samba::{SambaSite, SambaTools, Smbd, SmbdOptions},
-    smb_client::{Client, CreateRequest, LeaseState, LockElement, NtStatus, OplockLevel},
-    smbtorture::{self, Verdict},
-    workload::reclaim,
-};
+use harness::smbtorture::{self, Verdict};
 use samba::{LocalDatabases, Location, OpenImage, Orphan, tdb::Tdb};
 
-use crate::{
-    PROGRAM,
-    common::{make_file, new_client, single_smbd},
-    samba,
-};
+use crate::prelude::*;
 
 /// Time limit for the lock of a record.
 const LOCKED_AT_MOST: Duration = Duration::from_secs(5);

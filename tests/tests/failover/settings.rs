@@ -1,15 +1,9 @@
 //! The cluster's times and limits change while clients work. No open is lost or owned twice.
 
-use std::{fs, time::Duration, time::Instant};
-
-use harness::cluster::{Cluster, ClusterOptions};
 use node::cluster::config::TimingConfig;
-use proto::pb::ops::v1::{ChangeSettingsRequest, Setting, SettingsRequest, SettingsResponse, StatusResponse};
+use proto::pb::ops::v1::{ChangeSettingsRequest, Setting, SettingsRequest, SettingsResponse};
 
-use crate::{
-    PROGRAM,
-    common::{new_client, open_durable, restart_sidecar, separate},
-};
+use crate::prelude::*;
 
 /// The default timeout, and a longer one.
 const SHORT: [(&str, u64); 1] = [("node_down_after_ms", 3_000)];

@@ -1,21 +1,7 @@
 //! A client reaches the files of a share only through a node that has placed the share's orphans, and never
 //! through two nodes at once.
 
-use harness::{
-    cluster::Cluster,
-    samba::SHARE,
-    smb_client::{Client, CreateRequest, Lease, LeaseState, NtStatus, Opened, Session, Tree},
-    workload::reclaim,
-};
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
-
-use crate::common::{
-    assert_no_reclaim, assert_refused, make_file, new_client, restart_sidecar, separate, start_cluster,
-    with_share_apart,
-};
+use crate::prelude::*;
 
 /// Another share.
 const SECOND_SHARE: &str = "second";

@@ -1,13 +1,6 @@
 //! Which requests wait for the disks of the sidecars while all nodes work.
 
-use std::time::{Duration, Instant};
-
-use harness::{
-    cluster::{Cluster, ClusterOptions, Disks},
-    smb_client::{Client, CreateRequest, Lease, LeaseState},
-};
-
-use crate::common::separate;
+use crate::prelude::*;
 
 /// How long each sync takes at least. So no request that waits for one is faster.
 const SYNC: Duration = Duration::from_millis(200);

@@ -1,13 +1,10 @@
 //! Reading an `smb.conf` through testparm.
 
-use std::{fs, path::Path};
-
-use harness::samba::{SambaSite, SmbdOptions};
 use samba::config::{ConfigError, Problem, SambaConfig};
 use statedb::ShareName;
 use tempfile::TempDir;
 
-use crate::samba;
+use crate::prelude::*;
 
 #[test(Samba)]
 fn sound_configuration_is_read() {

@@ -1,30 +1,16 @@
 //! One process, one service or one sidecar that dies alone or restarts, and hundreds of processes at once.
 
-use std::{
-    collections::BTreeSet,
-    time::{Duration, Instant},
-};
+use std::collections::BTreeSet;
 
 use futures::{StreamExt, stream};
 use harness::{
-    cluster::{Cluster, ClusterOptions, Disks, node_id},
     process::{is_zombie, open_files},
-    samba::{Smbd, SmbdOptions},
-    smb_client::{Client, CreateRequest, Credentials, Lease, LeaseState, LockElement, NtStatus, Session},
-    workload::{GrantedOpen, PlannedOpen, reclaim, until_durable},
-};
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
+    workload::{GrantedOpen, PlannedOpen, until_durable},
 };
 use node::cluster::config::TimingConfig;
 use statedb::Open;
 
-use crate::{
-    PROGRAM,
-    common::{assert_no_reclaim, new_client, open_durable, reclaim_at, separate, single_smbd, start_cluster},
-    samba,
-};
+use crate::prelude::*;
 
 /// How long a client's connection may last after its node's service lease has ended.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,21 +1,8 @@
 //! A Samba that is linked with `-Bsymbolic-functions`, like Ubuntu's.
 
-use std::time::Duration;
+use harness::workload::PlannedOpen;
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    preload::Preload,
-    samba::{SambaTools, SmbdOptions},
-    smb_client::{Client, CreateRequest, SmbError},
-    workload::PlannedOpen,
-};
-use tokio::time::timeout;
-
-use crate::{
-    PROGRAM,
-    common::{new_client, single_smbd},
-    samba,
-};
+use crate::prelude::*;
 
 /// Ends `smbd` at a tree connect. Samba defines and calls this function within one library.
 const EXIT_AT_TREE_CONNECT: &str = "#include <unistd.h>\nvoid make_connection_smb2(void) { _exit(1); }\n";

@@ -1,20 +1,11 @@
 //! Nodes of two releases work in one cluster.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
 };
 
-use harness::{
-    cluster::{Cluster, Release, node_id},
-    smb_client::{CreateRequest, SmbError, Tree},
-};
-use proto::pb::ops::v1::StatusResponse;
-
-use crate::common::{new_client, separate};
+use crate::prelude::*;
 
 /// After this time without a majority, a client that always works has a request that waits.
 const REQUEST_WAITS_AFTER: Duration = Duration::from_millis(100);

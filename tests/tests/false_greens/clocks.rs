@@ -1,14 +1,6 @@
 //! The fence, when the sidecar is not there to see it or has another clock than `smbd`.
 
-use harness::{
-    cluster::{Cluster, Release},
-    smb_client::CreateRequest,
-};
-
-use crate::{
-    PROGRAM,
-    common::{new_client, reclaim_at, separate, write_program},
-};
+use crate::prelude::*;
 
 async fn until_fenced(cluster: &mut Cluster) {
     wait::until!(cluster.smbd_mut(0).has_ended(), "the end of smbd");

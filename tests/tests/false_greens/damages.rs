@@ -1,27 +1,13 @@
 //! Damages the only spare node in each way of `damages.txt`, reads the status, and then tries the failover.
 //! `DAMAGES="one another"` selects some ways.
 
-use std::{env, fs, net::IpAddr, sync::Arc, time::Duration};
+use std::{env, net::IpAddr, sync::Arc};
 
-use harness::{
-    cluster::{Cluster, ClusterOptions, Clustering},
-    cluster_fs::FsKind,
-    machines::Machine,
-    preload::Preload,
-    samba::{SHARE, SambaTools},
-    smb_client::{Client, CreateRequest},
-    workload::reclaim,
-};
-use proto::pb::ops::v1::StatusResponse;
-use tokio::time::timeout;
+use harness::{cluster::Clustering, cluster_fs::FsKind, machines::Machine};
 
-use crate::{
-    PROGRAM,
-    common::separate,
-    moved_addresses::{FaithfulClient, LOG_CLIENTS, at_all_addresses, connect, until_known},
-    real_storage::{Logged, in_network},
-    samba,
-};
+use crate::moved_addresses::{FaithfulClient, LOG_CLIENTS, at_all_addresses, connect, until_known};
+use crate::prelude::*;
+use crate::real_storage::{Logged, in_network};
 
 /// The time for the status to turn red. Expensive rehearsals pause for up to 30 s, and then fail twice.
 const NOTICED_WITHIN: Duration = Duration::from_secs(40);

@@ -1,21 +1,11 @@
 //! File servers that differ, so that one cannot take over the handles of another.
 
-use std::{fs, os::unix::fs::MetadataExt, process::Command};
+use std::{os::unix::fs::MetadataExt, process::Command};
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    samba::SambaTools,
-    smb_client::{Client, CreateRequest},
-    storage::{Mounted, Storage},
-};
 use serde_json::Value;
 
 use super::until_red;
-use crate::{
-    PROGRAM,
-    common::{connect_to_share, http_get, separate, with_share_apart},
-    samba,
-};
+use crate::prelude::*;
 
 /// The output of `holdfast doctor` on a node, and whether it has succeeded.
 fn doctor(cluster: &Cluster, node: usize) -> (String, bool) {

@@ -1,13 +1,7 @@
 //! An `smbd` that does not call all functions of the shim.
 
-use harness::{
-    cluster::Cluster,
-    preload::Preload,
-    smb_client::{Client, CreateRequest},
-};
-
 use super::until_red;
-use crate::common::{http_get, separate};
+use crate::prelude::*;
 
 /// A library that takes the calls of a function of Samba, and passes them on to Samba, past the shim. A
 /// linker that binds the calls has the same effect.

@@ -7,11 +7,9 @@ mod hooks;
 mod sick_nodes;
 mod standby;
 
-use harness::cluster::Cluster;
-use proto::pb::ops::v1::StatusResponse;
 use serde_json::Value;
 
-use crate::common::http_get;
+use crate::prelude::*;
 
 /// Waits until a node's warnings contain all these texts, and checks that nothing else it shows is green.
 async fn until_red(cluster: &mut Cluster, node: usize, texts: &[&str]) {

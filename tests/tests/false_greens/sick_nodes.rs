@@ -1,16 +1,12 @@
 //! A node that cannot serve hands its clients over, and a drill does the same on purpose.
 
-use std::time::{Duration, Instant};
-
-use harness::cluster::{Cluster, ClusterOptions};
-use proto::pb::ops::v1::StatusResponse;
 use serde_json::Value;
 
 use super::damages::Site;
+use crate::all_active::tool;
 use crate::moved_addresses::{public_addresses::node_with_address, until_known};
+use crate::prelude::*;
 use crate::real_storage::in_network;
-use crate::{PROGRAM, samba};
-use crate::{all_active::tool, common::separate};
 
 const FAULTS: [&str; 3] = [
     "mount -i -t fuse -o fd=9,rootmode=40000,user_id=0,group_id=0,allow_other none $SHARE 9<>/dev/fuse",

@@ -1,15 +1,7 @@
 //! A standby lacks what is on the storage that moves. That is no alarm, and costs no vote.
 
-use std::fs;
-
-use harness::{
-    cluster::Cluster,
-    smb_client::{Client, CreateRequest},
-    workload::reclaim,
-};
-
 use super::until_red;
-use crate::common::{http_get, new_client, replace_in, restart_sidecar, separate, write_program};
+use crate::prelude::*;
 
 #[test(Samba, Long)]
 async fn a_standby_without_its_smb_conf_votes_and_takes_over_when_the_file_appears() {

@@ -1,9 +1,9 @@
 //! All nodes are lost at the same moment, sidecars and SMB servers, and start again with their disks.
 
-use harness::simulated_client::SimulatedClient;
 use statedb::{OpenDescription, Oplock};
 
 use super::{KINDS, open_files, options, reclaim_all, start};
+use crate::prelude::*;
 
 /// Only persistent opens promise this. The other kinds survive because the log contains them. The control is
 /// an open that caches nothing.

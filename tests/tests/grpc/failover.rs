@@ -5,11 +5,6 @@ use futures::{
     future::{join_all, try_join_all},
     stream::FuturesUnordered,
 };
-use harness::{
-    cluster::Cluster,
-    simulated_client::SimulatedClient,
-    smb_server::{SmbServer, SmbServerError},
-};
 use proto::pb::events::v1::{
     WatchRequest, event::Kind, event_service_client::EventServiceClient, watch_response::Response,
 };
@@ -17,7 +12,7 @@ use statedb::{CloseReason, FileChanging, OpenDescription, Oplock, Reclaim, Rejec
 use tonic::transport::Endpoint;
 
 use super::{KINDS, open_files, options, reclaim_all, start};
-use crate::common::restart_sidecar;
+use crate::prelude::*;
 
 /// The first `count` events after the event `after`, as a node numbers them.
 async fn events(cluster: &Cluster, node: usize, after: u64, count: usize) -> Vec<(u64, Option<Kind>)> {

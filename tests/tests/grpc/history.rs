@@ -1,19 +1,9 @@
 //! The history of failovers and lost handles lasts, and is the same on all nodes.
 
-use std::{
-    fs,
-    time::{Duration, Instant},
-};
-
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    simulated_client::SimulatedClient,
-    smb_server::SmbServer,
-};
 use serde_json::Value;
 use statedb::Instance;
 
-use crate::PROGRAM;
+use crate::prelude::*;
 
 /// The JSON output of a command. The SMB servers keep their leases meanwhile.
 async fn ask(cluster: &Cluster, node: usize, verb: &[&str]) -> Value {

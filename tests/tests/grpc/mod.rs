@@ -5,16 +5,12 @@ mod failover;
 mod history;
 mod monitoring;
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    simulated_client::{RANGE, SimulatedClient},
-    smb_server::SmbServer,
-};
+use harness::simulated_client::RANGE;
 use statedb::{
     ByteRangeLock, CreateGuid, Durability, Instance, LeaseEpoch, LocksChange, Millis, OpenDescription, Oplock,
 };
 
-use crate::PROGRAM;
+use crate::prelude::*;
 
 /// The kinds of handles that outlive their connection.
 const KINDS: [Durability; 4] =

@@ -1,10 +1,6 @@
 //! What monitoring sees of a cluster while one of its nodes dies, and then another one.
 
-use harness::{
-    cluster::{Cluster, ClusterOptions, node_id},
-    net,
-    simulated_client::SimulatedClient,
-};
+use harness::net;
 use proto::pb::ops::v1::{FailoverCause, FailoverStep, FailoverStepKind};
 use tokio::time;
 use tonic::transport::Endpoint;
@@ -12,8 +8,7 @@ use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
 
-use crate::no_harm::budgets::wait_for_metric;
-use crate::{PROGRAM, common::http_get};
+use crate::{no_harm::budgets::wait_for_metric, prelude::*};
 
 async fn grpc_health(cluster: &Cluster, node: usize) -> ServingStatus {
     let channel = Endpoint::from_shared(cluster.sidecar(node)).unwrap().connect().await.unwrap();

@@ -1,14 +1,8 @@
 //! Disks that sync slowly.
 
-use std::time::{Duration, Instant};
+use harness::slow_disk::for_smbd;
 
-use harness::{
-    samba::{SambaSite, SmbdOptions},
-    slow_disk::for_smbd,
-    smb_client::{Client, CreateRequest},
-};
-
-use crate::samba;
+use crate::prelude::*;
 
 #[test(Samba)]
 async fn a_sync_by_smbd_takes_as_long_as_asked_for() {

@@ -2,12 +2,7 @@
 //!
 //! These tests do not concern Holdfast. They show that the other tests can rely on the client.
 
-use harness::{
-    samba::SmbdOptions,
-    smb_client::{Break, Client, CreateRequest, LeaseState, OplockLevel},
-};
-
-use crate::{common::single_smbd, samba};
+use crate::prelude::*;
 
 #[test(Samba)]
 async fn lease_and_oplock_breaks_arrive_and_can_be_acknowledged() {

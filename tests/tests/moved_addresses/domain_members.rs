@@ -1,15 +1,11 @@
 //! Members of a domain whose winbindd cannot log users on. Scripts stand in for the domain.
 
-use std::{fs, os::unix::fs::symlink, path::PathBuf, sync::Arc};
+use std::{os::unix::fs::symlink, sync::Arc};
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    machines::Machine,
-};
-use proto::pb::ops::v1::StatusResponse;
+use harness::machines::Machine;
 
 use super::{at_all_addresses, on_machines, public_addresses::node_with_address};
-use crate::common::{http_get, replace_in, separate, write_program};
+use crate::prelude::*;
 
 #[test(Samba, Networks, Long)]
 fn a_member_that_can_log_nobody_on_is_not_ready_and_takes_no_address() {

@@ -9,26 +9,21 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
-    time::Duration,
 };
 
 use harness::{
-    cluster::{Cluster, ClusterOptions, Release},
     machines::Machine,
-    samba::{SHARE, SMB_PORT},
-    smb_client::{Client, CreateRequest, Opened, SmbError},
-    workload::{ClientWithOpens, idle_time, reclaim},
+    samba::SMB_PORT,
+    workload::{ClientWithOpens, idle_time},
 };
 use statedb::{ClusterVersion, Open};
-use tokio::{join, time::timeout};
+use tokio::join;
 
-use crate::{
-    common::{assert_no_reclaim, separate},
-    moved_addresses::{
-        FaithfulClient, at_all_addresses, connect, on_machines, public_addresses::node_with_address,
-        share_at, started_by,
-    },
+use crate::moved_addresses::{
+    FaithfulClient, at_all_addresses, connect, on_machines, public_addresses::node_with_address, share_at,
+    started_by,
 };
+use crate::prelude::*;
 
 /// How soon the client notices that its address has moved. Without Holdfast it notices nothing in this time.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(8);

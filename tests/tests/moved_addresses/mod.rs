@@ -7,20 +7,13 @@ mod stranded_clients;
 
 use std::{
     net::{IpAddr, SocketAddr},
-    path::Path,
     sync::Arc,
 };
 
-use harness::{
-    cluster::{Cluster, Release},
-    machines::Machine,
-    samba::{SMB_PORT, SmbdOptions},
-    smb_client::{Client, CreateRequest, Opened, Session, SmbError, Tree},
-    workload::reclaim,
-};
-use tokio::{runtime, time::timeout};
+use harness::{machines::Machine, samba::SMB_PORT};
+use tokio::runtime;
 
-use crate::{PROGRAM, common::write_program};
+use crate::prelude::*;
 
 /// The filter of the sidecars' logs that [`until_known`] needs.
 pub(crate) const LOG_CLIENTS: &str = "info,node_steering::idle_clients=trace";

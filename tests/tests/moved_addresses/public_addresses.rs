@@ -1,32 +1,15 @@
 //! Public addresses, which Holdfast moves between the machines.
 
-use std::{
-    fs,
-    net::IpAddr,
-    path::PathBuf,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{net::IpAddr, sync::Arc};
 
-use harness::{
-    cluster::{Cluster, ClusterOptions, Release, node_id},
-    machines::Machine,
-    samba::{SHARE, SmbdOptions},
-    smb_client::{Client, CreateRequest},
-    workload::reclaim,
-};
-use proto::pb::ops::v1::StatusResponse;
+use harness::machines::Machine;
 use statedb::ClusterVersion;
 
-use crate::{
-    PROGRAM,
-    common::{separate, write_program},
-    moved_addresses::{
-        FaithfulClient, LOG_CLIENTS, at_all_addresses, connect, on_machines, started_by, until_known,
-    },
-    no_harm::budgets::{CONNECTED_OPENS, wait_for_metric},
-    samba,
+use crate::moved_addresses::{
+    FaithfulClient, LOG_CLIENTS, at_all_addresses, connect, on_machines, started_by, until_known,
 };
+use crate::no_harm::budgets::{CONNECTED_OPENS, wait_for_metric};
+use crate::prelude::*;
 
 #[test(Samba, Networks)]
 fn a_public_address_and_the_handle_behind_it_stay_available() {

@@ -3,24 +3,14 @@
 use std::{
     net::{IpAddr, SocketAddr},
     sync::Arc,
-    time::Duration,
 };
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    machines::Machine,
-    samba::{SHARE, SMB_PORT},
-    smb_client::{Client, CreateRequest, Opened, Session, SmbError},
-    workload::reclaim,
-};
-use tokio::time::timeout;
+use harness::{machines::Machine, samba::SMB_PORT};
 
-use crate::{
-    common::separate,
-    moved_addresses::{
-        LOG_CLIENTS, at_all_addresses, connect, on_machines, share_at, started_by, until_known,
-    },
+use crate::moved_addresses::{
+    LOG_CLIENTS, at_all_addresses, connect, on_machines, share_at, started_by, until_known,
 };
+use crate::prelude::*;
 
 /// Shorter than the time for which a tree connect is held at most.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(12);

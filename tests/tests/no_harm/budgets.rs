@@ -1,19 +1,12 @@
 //! What Holdfast cannot protect is granted without durability. No request fails, and no other user suffers.
 
-use std::{fs, os::unix::fs::MetadataExt, path::Path, time::Duration};
+use std::os::unix::fs::MetadataExt;
 
 use futures::{StreamExt, stream};
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    process,
-    samba::SambaSite,
-    smb_client::{AccessMask, Client, CreateRequest, Lease, LeaseState, LockElement, Opened, Tree},
-    storage::Storage,
-    workload::{reclaim, until_durable},
-};
+use harness::{process, workload::until_durable};
 use tokio::time::Instant;
 
-use crate::common::{assert_no_reclaim, make_dir, open_durable, reclaim_at, restart_sidecar, separate};
+use crate::prelude::*;
 
 const MIB: u64 = 1024 * 1024;
 

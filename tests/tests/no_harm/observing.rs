@@ -1,15 +1,6 @@
 //! Observe mode disturbs nothing, counts what it would have done, and is left and entered while clients work.
 
-use std::{fs, time::Duration};
-
-use harness::{
-    cluster::{Cluster, ClusterOptions, node_id},
-    smb_client::{Client, CreateRequest, Opened, Tree},
-    workload::reclaim,
-};
-use proto::pb::ops::v1::StatusResponse;
-
-use crate::common::{reclaim_at, separate, warns_of};
+use crate::prelude::*;
 
 /// Longer than a cluster takes by default to fence a node and to declare it down.
 const LONGER_THAN_A_LEASE: Duration = Duration::from_millis(3500);

@@ -5,21 +5,14 @@
 //! acknowledged before the next, so that a seed determines all answers. Some requests make plain Samba end a
 //! connection. Then the rest of that seed is left out.
 
-use std::{fs, ops::Range, time::Duration};
+use std::ops::Range;
 
 use futures::future::select_all;
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    smb_client::{
-        AccessMask, Break, Breaks, Client, ClientSystem, CreateDisposition, CreateOptions, CreateRequest,
-        FileAttributes, Lease, LeaseKey, LeaseState, LeaseVersion, LockElement, Opened, OplockLevel,
-        ShareAccess, SmbError, Tree,
-    },
-};
+use harness::smb_client::{Breaks, LeaseKey, LeaseVersion};
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 use super::budgets::{CONNECTED_OPENS, deep_directory, wait_for_metric};
-use crate::common::{reclaim_at, separate};
+use crate::prelude::*;
 
 const SEEDS: Range<u64> = 0..4;
 const STEPS: usize = 250;

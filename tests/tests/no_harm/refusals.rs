@@ -1,16 +1,7 @@
 //! Holdfast refuses no request after Samba has changed something for it.
 
-use std::{fs, time::Duration};
-
-use harness::{
-    preload::Preload,
-    smb_client::{AccessMask, CreateDisposition, CreateOptions, CreateRequest, Lease, LeaseState, NtStatus},
-};
-
-use crate::{
-    common::{make_file, separate, set_mode},
-    data_safety::scene::{Mode, NEW, OLD, Scene, reading, sharing},
-};
+use crate::data_safety::scene::{Mode, NEW, OLD, Scene, reading, sharing};
+use crate::prelude::*;
 
 const OVERWRITING: [CreateDisposition; 3] =
     [CreateDisposition::Supersede, CreateDisposition::Overwrite, CreateDisposition::OverwriteIf];

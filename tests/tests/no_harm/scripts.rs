@@ -1,22 +1,10 @@
 //! The programs that `smbd` runs notice nothing of Holdfast. The children that write to files are fenced.
 
-use std::{collections::BTreeSet, fs, path::Path, time::Duration};
+use std::collections::BTreeSet;
 
 use futures::{StreamExt, stream};
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    preload::Preload,
-    smb_client::{Client, CreateRequest},
-};
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
 
-use crate::{
-    common::{make_file, separate, set_mode},
-    data_safety::scene::NEW,
-};
+use crate::{data_safety::scene::NEW, prelude::*};
 
 /// Adds what a child has at its last moment as `smbd` to the environment of its program. An exec would remove
 /// the evidence: threads, timers and some descriptors.

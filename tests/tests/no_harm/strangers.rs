@@ -2,25 +2,15 @@
 
 use std::{
     process::{Command, Stdio},
-    time::{Duration, Instant, SystemTime},
+    time::SystemTime,
 };
 
 use futures::{StreamExt, TryStreamExt, future::join_all, stream};
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    process::{ProcessGroup, peak_memory},
-    samba::SmbdOptions,
-    smb_client::{Client, CreateRequest, Tree},
-    workload::reclaim,
-};
+use harness::process::{ProcessGroup, peak_memory};
 use node::cli::connect::Target;
-use proto::pb::ops::v1::{StatusRequest, StatusResponse};
-use tokio::time::timeout;
+use proto::pb::ops::v1::StatusRequest;
 
-use crate::{
-    common::{new_client, open_durable, replace_in, separate, start_cluster},
-    samba,
-};
+use crate::prelude::*;
 
 /// Longer than the default service lease.
 const LONGER_THAN_A_LEASE: Duration = Duration::from_secs(3);

@@ -1,33 +1,13 @@
 //! A tree connect costs no more than in plain Samba, a stranger's changes nothing, and a refusal is one that
 //! clients retry.
 
-use std::{
-    fs,
-    os::unix::fs::symlink,
-    path::{Path, PathBuf},
-    process::Command,
-    time::{Duration, Instant},
-};
+use std::{os::unix::fs::symlink, process::Command};
 
 use futures::{StreamExt, TryStreamExt, stream};
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    samba::{SHARE, SmbdOptions},
-    smb_client::{Client, CreateRequest, Credentials, NtStatus, SmbError},
-    storage::{Storage, private_mounts},
-    workload::reclaim,
-};
-use tokio::time::timeout;
+use harness::storage::private_mounts;
 
 use super::budgets::{bytes_on_disk, two_users};
-use crate::{
-    PROGRAM,
-    common::{
-        connect_to_share, new_client, open_durable, reclaim_at, replace_in, restart_sidecar, separate,
-        start_cluster, with_share_apart, write_hook, write_program,
-    },
-    samba,
-};
+use crate::prelude::*;
 
 /// Shorter than the 15 s for which a tree connect is held at most.
 const AT_ONCE: Duration = Duration::from_secs(10);

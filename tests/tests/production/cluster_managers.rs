@@ -1,22 +1,10 @@
 //! Holdfast is added to a working pair under Pacemaker or keepalived, by the guides. Then one open file has
 //! to survive one fault after the other.
 
-use std::{
-    fs, thread,
-    time::{Duration, Instant},
-};
+use std::thread;
 
-use harness::{
-    samba::SambaSite,
-    smb_client::{Client, CreateRequest, Opened, Session, Tree},
-    workload::reclaim,
-};
-use tokio::time::timeout;
-
-use crate::{
-    booted::{MACHINES, Machine, Step, connect, follow, in_own_network, package, steps},
-    samba,
-};
+use crate::booted::{MACHINES, Machine, Step, connect, follow, in_own_network, package, steps};
+use crate::prelude::*;
 
 /// The address that moves.
 const ADDRESS: &str = "192.0.2.10";

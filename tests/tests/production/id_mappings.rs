@@ -1,14 +1,10 @@
 //! Three winbindds allocate ids from one persistent database.
 
-use std::{cell::RefCell, collections::BTreeSet, process::Command, time::Duration};
+use std::{cell::RefCell, collections::BTreeSet, process::Command};
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    process::ProcessGroup,
-};
-use tokio::time::timeout;
+use harness::process::ProcessGroup;
 
-use crate::{PROGRAM, samba};
+use crate::prelude::*;
 
 /// `wbinfo` knows only the default socket.
 const ALLOCATE: &str = r#"mount -t tmpfs none /run && mkdir -p /run/samba/winbindd &&

@@ -1,22 +1,13 @@
 //! `holdfast ui` in a real browser.
 
-use std::{fs, sync::Arc};
+use std::sync::Arc;
 
-use harness::{
-    cluster::{Cluster, ClusterOptions, node_id},
-    machines::Machine,
-    smb_client::{Client, CreateRequest},
-    workload::reclaim,
-};
+use harness::machines::Machine;
 
 use super::browser::Browser;
-use crate::{
-    PROGRAM,
-    command_line::Page,
-    common::{reclaim_at, separate},
-    moved_addresses::{at_all_addresses, on_machines},
-    samba,
-};
+use crate::command_line::Page;
+use crate::moved_addresses::{at_all_addresses, on_machines};
+use crate::prelude::*;
 
 /// SMB forbids `<` in names. An entity also shows whether a name is parsed as HTML. U+202E reverses the text.
 const HOSTILE: &str = "&lt;b&gt; ' invoice\u{202e}fdp.exe";

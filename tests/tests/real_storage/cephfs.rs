@@ -1,9 +1,8 @@
 //! A real CephFS.
 
-use std::{os::unix::fs::MetadataExt, time::Duration};
+use std::os::unix::fs::MetadataExt;
 
 use harness::cluster_fs::FsKind::{Cephfs, CephfsModule};
-use harness::workload::reclaim;
 
 use super::*;
 use crate::data_safety::scene::LONG_AGO;

@@ -1,6 +1,6 @@
 //! A real fence agent, whose power switch is a file. The storage is local.
 
-use std::{path::PathBuf, sync::Arc};
+use std::sync::Arc;
 
 use harness::machines::Machine;
 use proto::pb::events::v1::CloseReason;
@@ -8,7 +8,6 @@ use proto::pb::ops::v1::FailoversRequest;
 use tempfile::TempDir;
 
 use super::*;
-use crate::common::{set_mode, write_program};
 
 struct Switches {
     dir: TempDir,

@@ -3,7 +3,6 @@
 use harness::cluster_fs::FsKind::{Glusterfs, GlusterfsModule};
 
 use super::*;
-use crate::common::{make_dir, reclaim_at};
 
 /// A distributed volume has no locks that would keep a second client waiting for the first.
 fn distributed() -> FsOptions {

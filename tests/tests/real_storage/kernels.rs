@@ -4,7 +4,6 @@
 use std::{
     io::{self, Read, Write},
     net::TcpStream,
-    path::Path,
     process::Command,
     thread,
 };
@@ -12,7 +11,6 @@ use std::{
 use harness::{
     cluster_fs::{ClusterFs, FsKind},
     process::ProcessGroup,
-    samba::SambaSite,
     workload::{GrantedOpen, PlannedOpen},
 };
 

@@ -7,25 +7,11 @@ mod glusterfs;
 mod kernels;
 mod waiting;
 
-use std::{fs, time::Duration};
-
-use harness::{
-    benchmark::TenFiles,
-    cluster::{Cluster, ClusterOptions},
-    cluster_fs::FsOptions,
-    machines,
-    smb_client::{Client, CreateRequest},
-    workload::reclaim,
-};
-use nix::sys::signal::Signal;
-use proto::pb::ops::v1::{FailoverStepKind as Step, StatusResponse};
+use harness::{benchmark::TenFiles, cluster_fs::FsOptions, machines};
+use proto::pb::ops::v1::FailoverStepKind as Step;
 use tokio::runtime;
 
-use crate::{
-    PROGRAM,
-    common::{new_client, separate},
-    samba,
-};
+use crate::prelude::*;
 
 fn all_active() -> ClusterOptions {
     ClusterOptions::all_active(PROGRAM, samba())

@@ -1,7 +1,6 @@
 //! Storage that is late. This needs no cluster file system.
 
 use super::*;
-use crate::common::{reclaim_at, start_cluster, write_hook};
 
 /// The control is `failover::orphans::an_orphan_expires_at_its_deadline`.
 #[test(Samba, Long)]
