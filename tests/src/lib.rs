@@ -27,7 +27,6 @@ pub mod smb_client;
 pub mod smb_server;
 pub mod smbtorture;
 pub mod storage;
-pub mod uncommitted_closes;
 pub mod volume;
 pub mod workload;
 

@@ -42,8 +42,7 @@ const READ_AGAIN: &str = "the certificates were read again";
 /// One cluster for all steps, because it takes longer to start than to ask.
 #[test(Ci)]
 async fn only_valid_certificates_are_accepted_and_they_change_while_the_nodes_run() {
-    let options = ClusterOptions::without_samba(PROGRAM).with_tls();
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = Cluster::start(without_samba().with_tls()).await.unwrap();
     callers_without_a_valid_certificate_are_refused(&mut cluster).await;
     each_role_has_its_rights(&cluster).await;
     a_node_speaks_only_for_itself(&cluster).await;
@@ -61,7 +60,7 @@ async fn http2_allows_a_viewer_few_streams_and_an_smb_server_many() {
     /// RFC 9113, 6.5.2.
     const SETTINGS_MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
 
-    let cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM).with_tls()).await.unwrap();
+    let cluster = Cluster::start(without_samba().with_tls()).await.unwrap();
     for (name, streams) in [("viewer-x", 32_u32), ("operator-x", 32), ("smb-server-x", 8192)] {
         let mut stream = open(&cluster, Some(&certificate(&cluster, name))).await;
         stream.write_all(PREFACE).await.unwrap();

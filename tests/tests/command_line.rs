@@ -109,7 +109,7 @@ fn leaves(command: &clap::Command, prefix: &str) -> BTreeSet<String> {
 
 #[test(Ci, Alone)]
 async fn every_command_answers_its_question() {
-    let mut cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM)).await.unwrap();
+    let mut cluster = Cluster::start(without_samba()).await.unwrap();
     let servers = cluster.attach_servers().await.unwrap();
     let fields = documented_fields();
     let mut operator = Operator::default();

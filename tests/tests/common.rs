@@ -1,14 +1,34 @@
 //! Steps that many tests take.
 
-use std::os::unix::fs::PermissionsExt;
+use std::{net::SocketAddr, os::unix::fs::PermissionsExt, sync::Arc};
 
-use harness::net;
+use harness::{
+    machines::{self, Machine},
+    net,
+    workload::{GrantedOpen, PlannedOpen},
+};
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::prelude::*;
 
 /// Three nodes with separate `smbd`s.
 pub(crate) fn separate() -> ClusterOptions {
     ClusterOptions::with_samba(PROGRAM, samba())
+}
+
+/// Three nodes with ctdbd.
+pub(crate) fn with_ctdb() -> ClusterOptions {
+    ClusterOptions::with_ctdb(PROGRAM, samba())
+}
+
+/// Three nodes with `clusterd`.
+pub(crate) fn all_active() -> ClusterOptions {
+    ClusterOptions::all_active(PROGRAM, samba())
+}
+
+/// Three sidecars alone.
+pub(crate) fn without_samba() -> ClusterOptions {
+    ClusterOptions::without_samba(PROGRAM)
 }
 
 /// Starts [`separate`] nodes.
@@ -156,4 +176,142 @@ pub(crate) fn with_share_apart(name: &str) -> ClusterOptions {
     let mut options = separate();
     options.smbd.shares_apart.push(name.to_owned());
     options
+}
+
+/// A client that is connected to the share.
+pub(crate) struct ConnectedClient {
+    pub(crate) client: Client,
+    pub(crate) session: Session,
+    pub(crate) share: Tree,
+}
+
+impl ConnectedClient {
+    pub(crate) async fn connect(cluster: &Cluster, node: usize) -> Self {
+        let (client, session, share) = new_client(cluster, node).await;
+        Self { client, session, share }
+    }
+
+    /// Connects again, with a session that replaces the old one. Repeats that if the connection breaks, which
+    /// may happen while CTDB recovers.
+    pub(crate) async fn reconnect(&mut self, cluster: &Cluster, node: usize) {
+        let connect = async || {
+            let session = self.client.reconnect(cluster.smb_address(node), self.session.id()).await?;
+            let share = session.tree_connect(&cluster.share(node)).await?;
+            Ok::<_, SmbError>((session, share))
+        };
+        // A refusal fails the test.
+        let is_answer =
+            |answer: &Result<_, SmbError>| answer.as_ref().err().is_none_or(|err| err.status().is_some());
+        (self.session, self.share) =
+            wait::until!(wait::is(connect().await, is_answer), "node {node}").unwrap();
+    }
+
+    /// Opens a file with a lease.
+    pub(crate) async fn open(&self, path: &str) -> Opened {
+        self.share.create(CreateRequest::durable_v2_with_lease(path)).await.unwrap()
+    }
+
+    /// Opens a file of each durable kind, with locks and data.
+    pub(crate) async fn open_all_kinds(&self, prefix: &str) -> Vec<GrantedOpen> {
+        let request = |name: &str| CreateRequest::new(format!("{prefix}, {name}"));
+        let leased = |name| request(name).with_lease(Lease::request(LeaseState::READ_WRITE_HANDLE));
+        let batch = |name| request(name).with_oplock(OplockLevel::Batch);
+        let mut opens = Vec::new();
+        for (request, lock, write) in [
+            (leased("lease v2").durable_v2(), true, Some(b"data".to_vec())),
+            (batch("batch v2").durable_v2(), true, None),
+            (leased("lease v1").durable_v1(), false, None),
+            (batch("batch v1").durable_v1(), true, Some(b"more".to_vec())),
+        ] {
+            opens.push(PlannedOpen { request, lock, write }.open(&self.share).await.unwrap());
+        }
+        opens
+    }
+
+    pub(crate) async fn reclaim_all(&self, opens: &[GrantedOpen]) -> Vec<Opened> {
+        let mut reclaimed = Vec::new();
+        for open in opens {
+            reclaimed.push(open.reclaim(&self.share).await.unwrap());
+        }
+        reclaimed
+    }
+
+    /// Reclaims an open, and checks that it is unchanged.
+    pub(crate) async fn reclaim(&self, open: &Opened) -> Opened {
+        reclaim(&self.share, open).await.unwrap()
+    }
+}
+
+/// An open without any sharing.
+pub(crate) fn alone(path: &str) -> CreateRequest {
+    CreateRequest { share_access: ShareAccess::NONE, ..CreateRequest::new(path) }
+}
+
+/// An open that only reads attributes, and so breaks no lease. It moves the share modes of the file to its
+/// node, which keeps a copy.
+pub(crate) fn stat(path: &str) -> CreateRequest {
+    CreateRequest { desired_access: AccessMask::READ_ATTRIBUTES, ..CreateRequest::new(path) }
+}
+
+/// The metric that counts connected opens of the usual kind.
+pub(crate) const CONNECTED_OPENS: &str = "holdfast_opens{durability=\"durable-v2\",state=\"connected\"}";
+
+pub(crate) async fn wait_for_metric(cluster: &Cluster, node: usize, series: &str, value: f64) {
+    wait::until!(
+        wait::is(cluster.metric(node, series).await, |it| *it == value),
+        "{series} {value} at node {node}"
+    );
+}
+
+pub(crate) fn data_dir(cluster: &Cluster, node: usize) -> PathBuf {
+    cluster.config_file(node).with_file_name("data")
+}
+
+/// Starts a cluster whose data directories have so many MiB each.
+pub(crate) async fn start_on_small_disks(options: ClusterOptions, mebibytes: u32) -> (Cluster, Vec<Storage>) {
+    let mut cluster = Cluster::start(options).await.unwrap();
+    if !cluster.has_holdfast() {
+        return (cluster, Vec::new());
+    }
+    cluster.kill_all().unwrap();
+    let mount = |node| Storage::mount_small(&data_dir(&cluster, node), mebibytes).unwrap();
+    let disks = (0..cluster.len()).map(mount).collect();
+    cluster.start_all().await.unwrap();
+    (cluster, disks)
+}
+
+/// Runs a test on the calling thread alone, so that all of it is in that thread's namespaces.
+pub(crate) fn on_this_thread(test: impl Future<Output = ()>) {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(test);
+}
+
+/// Runs a test in a network of its own.
+pub(crate) fn in_network(test: impl Future<Output = ()>) {
+    machines::enter_network().unwrap();
+    on_this_thread(test);
+}
+
+/// Runs a test on so many machines.
+pub(crate) fn on_machines(count: u8, test: impl AsyncFnOnce(&[Arc<Machine>])) {
+    on_this_thread(test(&Machine::connected(count)));
+}
+
+/// Forwards each connection to the next of these servers. Returns the address at which it listens.
+pub(crate) async fn forward(
+    at: SocketAddr,
+    servers: impl Iterator<Item = SocketAddr> + Send + 'static,
+) -> SocketAddr {
+    let listener = TcpListener::bind(at).await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        for server in servers {
+            let (mut client, _) = listener.accept().await.unwrap();
+            tokio::spawn(async move {
+                let mut server = TcpStream::connect(server).await?;
+                client.set_nodelay(true).and(server.set_nodelay(true))?;
+                tokio::io::copy_bidirectional(&mut client, &mut server).await
+            });
+        }
+    });
+    address
 }

@@ -45,16 +45,7 @@ async fn reclaim(server: &SmbServer, granted: Vec<OpenDescription>) {
 }
 
 async fn fill_all_disks(options: ClusterOptions) {
-    let mut cluster = Cluster::start(options).await.unwrap();
-    // The nodes begin again with empty disks.
-    cluster.kill_all().unwrap();
-    let mut disks = Vec::new();
-    for node in 0..cluster.len() {
-        let data_dir = cluster.config_file(node).with_file_name("data");
-        let disk = Storage::mount_small(&data_dir, DISK_MEBIBYTES).unwrap();
-        disks.push(disk);
-    }
-    cluster.start_all().await.unwrap();
+    let (mut cluster, disks) = start_on_small_disks(options, DISK_MEBIBYTES).await;
     let servers = time::timeout(wait::LIMIT, cluster.attach_servers()).await.expect("in time").unwrap();
 
     let opening = servers.iter().enumerate().map(|(node, server)| open_until_refused(server, node));
@@ -87,7 +78,7 @@ async fn fill_all_disks(options: ClusterOptions) {
 async fn a_cluster_with_full_disks_loses_nothing_and_recovers_when_there_is_space() {
     // With a `memory_dir`, only the memory may have the newest entries.
     for disks in [Disks::awaited(Duration::ZERO), Disks::USUAL] {
-        fill_all_disks(ClusterOptions { disks, ..ClusterOptions::without_samba(PROGRAM) }).await;
+        fill_all_disks(ClusterOptions { disks, ..without_samba() }).await;
     }
 }
 

@@ -1,13 +1,12 @@
 //! The SMB client of the Linux kernel keeps its handles when its node dies. It runs in a virtual machine,
 //! made by `tests/linux/make`.
 
-use std::{collections::BTreeSet, net::SocketAddr, process::Stdio};
+use std::{collections::BTreeSet, iter, process::Stdio};
 
 use harness::workload::idle_time;
 use statedb::OpenDescription;
 use tokio::{
-    io::{AsyncBufReadExt, BufReader, Lines, copy_bidirectional},
-    net::{TcpListener, TcpStream},
+    io::{AsyncBufReadExt, BufReader, Lines},
     process::{Child, ChildStdout, Command},
 };
 
@@ -71,7 +70,9 @@ async fn the_kernels_client_keeps_its_handles() {
     let (version, release) = (tools.version().unwrap(), tools.release());
     let options = ClusterOptions::with_samba(PROGRAM, tools);
     let mut cluster = Cluster::start(options).await.unwrap();
-    let port = forward([cluster.smb_address(0), cluster.smb_address(1)]).await;
+    // The machine reaches only 127.0.0.1 of this host.
+    let nodes = iter::once(cluster.smb_address(0)).chain(iter::repeat(cluster.smb_address(1)));
+    let port = forward(([127, 0, 0, 1], 0).into(), nodes).await.port();
     let credentials = cluster.credentials();
     let (user, password) = (credentials.user, credentials.password);
     let arguments =
@@ -96,24 +97,6 @@ async fn the_kernels_client_keeps_its_handles() {
     assert_eq!(written, expected);
     assert!(!keeps_unlinked || !cluster.site().share_dir().join("temporary").exists());
     assert_no_contradiction(&cluster, 1).await;
-}
-
-/// Forwards a port of 127.0.0.1, which is all of this host that the machine can reach. The first connection
-/// goes to the first node, and all others go to the second.
-async fn forward([first, second]: [SocketAddr; 2]) -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    tokio::spawn(async move {
-        let mut node = first;
-        while let Ok((mut client, _)) = listener.accept().await {
-            tokio::spawn(async move {
-                let mut server = TcpStream::connect(node).await?;
-                copy_bidirectional(&mut client, &mut server).await
-            });
-            node = second;
-        }
-    });
-    port
 }
 
 /// The paths and ids of all opens that outlive their connections.

@@ -57,7 +57,7 @@ async fn a_handle_moves_to_a_node_that_was_added_after_it_was_opened() {
 
 #[test(Long)]
 async fn a_node_that_was_away_finds_its_new_peers_or_learns_of_its_removal() {
-    let mut cluster = start(ClusterOptions::without_samba(PROGRAM), 5, 2).await;
+    let mut cluster = start(without_samba(), 5, 2).await;
     cluster.kill(0).unwrap();
     cluster.wait_until("its silence", 1, |status| !status.nodes[0].is_reachable).await.unwrap();
     let refused = cluster.remove_node(1).await.unwrap_err().to_string();
@@ -82,7 +82,7 @@ async fn a_node_that_was_away_finds_its_new_peers_or_learns_of_its_removal() {
 
 #[test(Long)]
 async fn one_node_and_then_all_nodes_get_other_addresses() {
-    let mut cluster = start(ClusterOptions::without_samba(PROGRAM), 3, 0).await;
+    let mut cluster = start(without_samba(), 3, 0).await;
     let mut listed = [(); 3].map(|()| [0, 1, 2].map(|node| cluster.address(node).to_string()));
     for moved in [&[2][..], &[0, 1, 2]] {
         for &node in moved {
@@ -111,7 +111,7 @@ async fn one_node_and_then_all_nodes_get_other_addresses() {
 
 #[test(Long)]
 async fn an_edited_list_adds_no_node_and_status_says_so() {
-    let mut cluster = start(ClusterOptions::without_samba(PROGRAM), 3, 0).await;
+    let mut cluster = start(without_samba(), 3, 0).await;
     cluster.kill(0).unwrap();
     let more = r#"nodes = [{ id = 44, address = "127.0.0.1:1" }, { id = 55, address = "127.0.0.1:2" },"#;
     replace_in(cluster.config_file(0), "nodes = [", more);

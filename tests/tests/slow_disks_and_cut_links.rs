@@ -31,7 +31,7 @@ async fn assert_grants(server: &SmbServer, share: &str) {
 /// Kills the leader's sidecar while every sync takes `sync_delay`.
 async fn lose_the_leader_on_disks_with(sync_delay: Duration) {
     let disks = Disks::awaited(sync_delay);
-    let options = ClusterOptions { disks, ..ClusterOptions::without_samba(PROGRAM).fast() };
+    let options = ClusterOptions { disks, ..without_samba().fast() };
     let (mut cluster, servers) = start(options).await;
     let leader = cluster.leader().await.unwrap();
     assert_grants(&servers[leader], "before").await;
@@ -62,7 +62,7 @@ async fn a_new_leader_is_elected_on_fast_disks_and_no_server_is_fenced() {
 
 /// Two nodes cannot reach each other, but both reach the third.
 async fn cut_one_link(of_the_leader: bool) {
-    let (mut cluster, servers) = start(ClusterOptions::without_samba(PROGRAM).fast().with_wires()).await;
+    let (mut cluster, servers) = start(without_samba().fast().with_wires()).await;
     let leader = cluster.leader().await.unwrap();
     let [one, other] = [1, 2].map(|next| (leader + next) % cluster.len());
 
@@ -92,7 +92,7 @@ async fn a_node_without_a_quorum_names_the_missing_nodes_and_waits_quietly() {
     const WATCHED: Duration = Duration::from_secs(5);
     /// Allowed elections in that time: a few, until the node has noticed that it is alone.
     const ELECTIONS_MAX: u64 = 5;
-    let mut cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM).fast()).await.unwrap();
+    let mut cluster = Cluster::start(without_samba().fast()).await.unwrap();
     let alone = cluster.leader().await.unwrap();
     let [first, second] = [1, 2].map(|next| (alone + next) % cluster.len());
     let names = |node: usize| format!("node {}", node_id(node));

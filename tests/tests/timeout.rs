@@ -5,46 +5,26 @@ use std::sync::Arc;
 use harness::machines::Machine;
 use node::cluster::config::TimingConfig;
 
-use crate::{moved_addresses::on_machines, prelude::*};
+use crate::prelude::*;
 
 /// The pause that the default timeout survives.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// A client with a durable open at one node.
-struct Holder {
-    client: Client,
-    _session: Session,
-    share: Tree,
-    open: Opened,
-}
-
-impl Holder {
-    async fn at(cluster: &Cluster, node: usize) -> Self {
-        let (client, session, share) = new_client(cluster, node).await;
-        let open = share.create(CreateRequest::durable_v2_with_lease(format!("of {node}"))).await.unwrap();
-        assert!(open.is_durable());
-        Self { client, _session: session, share, open }
-    }
-
-    /// Waits until the leases from before a pause have ended. Whether the client still has its process, which
-    /// grants durable opens, and no node was ever declared down.
-    async fn is_undisturbed(&self, cluster: &mut Cluster) -> bool {
-        wait::let_pass(
-            "the rest of the timeout",
-            Duration::from_millis(TimingConfig::default().node_down_after_ms).saturating_sub(PAUSE),
-        )
-        .await;
-        let Ok(other) = self.share.create(CreateRequest::durable_v2_with_lease("other")).await else {
-            return false;
-        };
-        assert!(other.is_durable());
-        other.close().await.unwrap();
-        let leader = cluster.leader().await.unwrap();
-        let status = cluster.status(leader).await.unwrap();
-        self.open.write(0, b"still mine").await.is_ok()
-            && status.nodes.iter().all(|node| node.up && node.incarnation == 1)
-            && (0..cluster.len()).all(|node| !cluster.smbd_mut(node).has_ended())
-    }
+/// Waits until the leases from before a pause have ended. Whether the client still has its process, which
+/// grants durable opens, and no node was ever declared down.
+async fn is_undisturbed(cluster: &mut Cluster, share: &Tree, open: &Opened) -> bool {
+    let node_down_after = Duration::from_millis(TimingConfig::default().node_down_after_ms);
+    wait::let_pass("the rest of the timeout", node_down_after.saturating_sub(PAUSE)).await;
+    let Ok(other) = share.create(CreateRequest::durable_v2_with_lease("other")).await else {
+        return false;
+    };
+    assert!(other.is_durable());
+    other.close().await.unwrap();
+    let leader = cluster.leader().await.unwrap();
+    let status = cluster.status(leader).await.unwrap();
+    open.write(0, b"still mine").await.is_ok()
+        && status.nodes.iter().all(|node| node.up && node.incarnation == 1)
+        && (0..cluster.len()).all(|node| !cluster.smbd_mut(node).has_ended())
 }
 
 /// What stops for [`PAUSE`].
@@ -58,7 +38,8 @@ enum Paused {
 /// Whether a cluster is undisturbed by these pauses of its client's node, which leads or follows.
 async fn survives(options: ClusterOptions, pauses: &[(Paused, bool)]) -> bool {
     let mut cluster = Cluster::start(options.with_wires()).await.unwrap();
-    let holder = Holder::at(&cluster, 0).await;
+    let (_, _session, share) = new_client(&cluster, 0).await;
+    let open = open_durable(&share, "file").await;
     for &(paused, leads) in pauses {
         eprintln!("{paused:?}, leads: {leads}");
         cluster.lead(usize::from(!leads)).await.unwrap();
@@ -70,7 +51,7 @@ async fn survives(options: ClusterOptions, pauses: &[(Paused, bool)]) -> bool {
         wait::let_pass("the pause", PAUSE).await;
         cluster.resume(0);
         (0..cluster.len()).for_each(|node| cluster.rejoin(node));
-        if !holder.is_undisturbed(&mut cluster).await {
+        if !is_undisturbed(&mut cluster, &share, &open).await {
             return false;
         }
     }
@@ -88,7 +69,7 @@ async fn a_pause_of_two_seconds_fences_a_node_only_with_the_fast_profile() {
 #[test(Samba, Long, Alone)]
 async fn a_pause_of_two_seconds_fences_no_node_of_a_samba_cluster() {
     let pauses = [(Paused::Sidecar, false), (Paused::Node, true), (Paused::AllLinks, false)];
-    assert!(survives(ClusterOptions::all_active(PROGRAM, samba()), &pauses).await);
+    assert!(survives(all_active(), &pauses).await);
 }
 
 /// Unlike the wires, a network loses packets. So the nodes have to connect again.
@@ -97,13 +78,15 @@ fn a_network_that_fails_for_two_seconds_fences_no_node() {
     let options = separate();
     on_machines(3, async |machines: &[Arc<Machine>]| {
         let mut cluster = Cluster::start(options.on(machines)).await.unwrap();
-        let holder = Holder::at(&cluster, 0).await;
+        let (_, _session, share) = new_client(&cluster, 0).await;
+        let open = open_durable(&share, "file").await;
         for (leader, cut_off) in [(0, &machines[..1]), (1, &machines[..1]), (1, machines)] {
             cluster.lead(leader).await.unwrap();
             cut_off.iter().for_each(|machine| machine.drop_packets(true));
             wait::let_pass("the failure of the network", PAUSE).await;
             cut_off.iter().for_each(|machine| machine.drop_packets(false));
-            assert!(holder.is_undisturbed(&mut cluster).await, "{} cut off, {leader} leads", cut_off.len());
+            let case = format!("{} cut off, {leader} leads", cut_off.len());
+            assert!(is_undisturbed(&mut cluster, &share, &open).await, "{case}");
         }
     });
 }
@@ -112,33 +95,32 @@ fn a_network_that_fails_for_two_seconds_fences_no_node() {
 async fn fails_over_without_the_timeout(options: ClusterOptions, kill: impl FnOnce(&mut Cluster)) {
     let timing = TimingConfig::following(60_000);
     let mut cluster = Cluster::start(ClusterOptions { timing, ..options }).await.unwrap();
-    let holder = Holder::at(&cluster, 0).await;
+    let (client, _session, share) = new_client(&cluster, 0).await;
+    let open = open_durable(&share, "file").await;
 
     kill(&mut cluster);
 
     let reclaim = async {
         cluster.wait_until("node 1 down", 1, |status| !status.nodes[0].up).await.unwrap();
-        let (_session, share) = cluster.connect(&holder.client, 1).await.unwrap();
-        share.create(holder.open.reconnect_request()).await.unwrap().write(0, b"mine").await.unwrap();
+        let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+        share.create(open.reconnect_request()).await.unwrap().write(0, b"mine").await.unwrap();
     };
     timeout(Duration::from_secs(25), reclaim).await.expect("the failover has waited for the timeout");
 }
 
 #[test(Samba, Long)]
 async fn the_exit_of_smbd_waits_for_no_timeout() {
-    let options = separate();
-    fails_over_without_the_timeout(options, |cluster| cluster.kill_smbd(0).unwrap()).await;
+    fails_over_without_the_timeout(separate(), |cluster| cluster.kill_smbd(0).unwrap()).await;
 }
 
 #[test(Samba, Ctdb, Long)]
 async fn the_exit_of_smbd_beside_ctdbd_waits_for_no_timeout() {
-    let options = ClusterOptions::with_ctdb(PROGRAM, samba());
-    fails_over_without_the_timeout(options, |cluster| cluster.kill_smbd(0).unwrap()).await;
+    fails_over_without_the_timeout(with_ctdb(), |cluster| cluster.kill_smbd(0).unwrap()).await;
 }
 
 #[test(Samba, Long)]
 async fn the_exit_of_smbd_or_clusterd_waits_for_no_timeout() {
-    let options = ClusterOptions::all_active(PROGRAM, samba());
+    let options = all_active();
     fails_over_without_the_timeout(options.clone(), |cluster| cluster.kill_smbd(0).unwrap()).await;
     fails_over_without_the_timeout(options, |cluster| cluster.kill_clusterd(0)).await;
 }

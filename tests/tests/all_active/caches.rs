@@ -1,7 +1,6 @@
 //! No client and no process relies on a cache that another node has made stale. With ctdbd they can.
 
-use super::options;
-use crate::{ctdb::failover::ConnectedClient, prelude::*};
+use crate::prelude::*;
 
 /// Node 0 cannot send to node 1, and its client writes. Then it dies, or the link returns. Returns whether
 /// a reader at node 1 keeps its lease although the write was acknowledged.
@@ -32,14 +31,14 @@ async fn keeps_its_lease(options: ClusterOptions, dies: bool) -> bool {
 
 #[test(EverySamba, Ci)]
 async fn no_write_is_acknowledged_whose_break_dies_with_its_node() {
-    assert!(!keeps_its_lease(options(), true).await);
+    assert!(!keeps_its_lease(all_active(), true).await);
 }
 
 #[test(Samba, Ctdb, Long)]
 async fn a_break_outlives_a_failed_link_and_ctdbd_loses_it_only_at_a_death() {
-    assert!(!keeps_its_lease(options(), false).await);
-    assert!(!keeps_its_lease(options().unprotected(), false).await);
-    assert!(keeps_its_lease(options().unprotected(), true).await);
+    assert!(!keeps_its_lease(all_active(), false).await);
+    assert!(!keeps_its_lease(all_active().unprotected(), false).await);
+    assert!(keeps_its_lease(all_active().unprotected(), true).await);
 }
 
 /// Pauses a process after it has read the locks of a file, while the file `paused` exists.
@@ -61,7 +60,7 @@ int dbwrap_parse_record(void *db, struct data key, void *parser, void *state) {
 #[test(EverySamba, Ctdb, Long)]
 async fn a_process_that_is_paused_before_it_fills_its_cache_respects_a_new_lock() {
     let preload = Preload::compile(PAUSE).unwrap();
-    for mut options in options().plain_and_protected() {
+    for mut options in all_active().plain_and_protected() {
         options.smbd.env.push(preload.variable());
         let cluster = Cluster::start(options).await.unwrap();
         let open = async |node| {

@@ -14,8 +14,8 @@ use samba::{
     tdb::{OpenFlags, RawRecord, Tdb, TdbFile},
 };
 
-use super::{command, ctdb, options, tool};
-use crate::{ctdb::failover::ConnectedClient, prelude::*};
+use super::{command, ctdb, tool};
+use crate::prelude::*;
 
 async fn change_password(cluster: &Cluster, node: usize) {
     let arguments = ["--create", "--password-from-stdin", "--user", &cluster.credentials().user];
@@ -30,7 +30,7 @@ async fn assert_password_is_changed(cluster: &Cluster, node: usize) {
 
 #[test(EverySamba, Ci)]
 async fn a_change_counts_on_all_nodes_when_its_command_returns() {
-    let mut cluster = Cluster::start(options().with_time_for_sidecars()).await.unwrap();
+    let mut cluster = Cluster::start(all_active().with_time_for_sidecars()).await.unwrap();
     let lagging = (cluster.leader().await.unwrap() + 1) % 3;
     let writer = (lagging + 1) % 3;
 
@@ -61,7 +61,7 @@ async fn a_change_counts_on_all_nodes_when_its_command_returns() {
 
 #[test(EverySamba, Long)]
 async fn an_active_passive_pair_shares_its_users_and_keeps_them_without_a_quorum() {
-    let options = ClusterOptions { clustering: Clustering::Separate, ..options() };
+    let options = ClusterOptions { clustering: Clustering::Separate, ..all_active() };
     let mut cluster = Cluster::start(options).await.unwrap();
     let mut owner = ConnectedClient::connect(&cluster, 0).await;
     let open = owner.open("file").await;
@@ -86,7 +86,7 @@ async fn an_active_passive_pair_shares_its_users_and_keeps_them_without_a_quorum
 
 #[test(Samba, Long)]
 async fn a_forced_node_that_has_missed_a_change_is_reported_with_the_remedy() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = Cluster::start(all_active()).await.unwrap();
     (1..3).for_each(|node| cluster.kill_clusterd(node));
     change_password(&cluster, 0).await;
     cluster.kill_all().unwrap();
@@ -115,7 +115,7 @@ async fn a_forced_node_that_has_missed_a_change_is_reported_with_the_remedy() {
 
 #[test(Samba, Ctdb, Long)]
 async fn a_lone_ctdbd_that_has_missed_a_change_is_healthy_and_accepts_the_old_password() {
-    let mut cluster = Cluster::start(options().unprotected()).await.unwrap();
+    let mut cluster = Cluster::start(all_active().unprotected()).await.unwrap();
     cluster.kill(2).unwrap();
     cluster.ctdb_recovered().await.unwrap();
     change_password(&cluster, 0).await;
@@ -132,7 +132,7 @@ async fn a_lone_ctdbd_that_has_missed_a_change_is_healthy_and_accepts_the_old_pa
 
 #[test(EverySamba, Long)]
 async fn a_writer_that_stays_within_its_transaction_is_named() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = Cluster::start(all_active()).await.unwrap();
     let restore =
         || command(&cluster, 1, "net", &["idmap", "restore"]).stdin(Stdio::piped()).spawn().unwrap();
     // One of them waits for its input, and the other one for the lock.
@@ -148,7 +148,7 @@ async fn a_writer_that_stays_within_its_transaction_is_named() {
 
 #[test(Samba, Long)]
 async fn the_next_writer_waits_for_the_transaction_of_a_killed_one() {
-    let mut cluster = Cluster::start(options().with_time_for_sidecars()).await.unwrap();
+    let mut cluster = Cluster::start(all_active().with_time_for_sidecars()).await.unwrap();
     let node = (cluster.leader().await.unwrap() + 1) % 3;
     let add = |name| command(&cluster, node, "net", &["conf", "addshare", name, "/"]).spawn().unwrap();
     assert!(add("before").wait().await.unwrap().success());
@@ -167,7 +167,7 @@ async fn the_next_writer_waits_for_the_transaction_of_a_killed_one() {
 
 #[test(Samba, Long)]
 async fn the_key_changes_under_a_client_and_keeps_the_old_one_out() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = Cluster::start(all_active()).await.unwrap();
     let open = ConnectedClient::connect(&cluster, 1).await.open("file").await;
     let append = |cluster: &Cluster, node| {
         fs::write(&cluster.clusterd(node).key, [[7; 32], [9; 32]].concat()).unwrap()
@@ -214,12 +214,12 @@ async fn large_transactions(options: ClusterOptions, shares: usize, mappings: us
 
 #[test(Samba, Ci)]
 async fn a_transaction_may_exceed_a_log_entry() {
-    large_transactions(options(), 400, 6000).await;
+    large_transactions(all_active(), 400, 6000).await;
 }
 
 #[test(Samba, Ctdb, Manual)]
 async fn five_thousand_shares_and_a_hundred_thousand_id_mappings_beside_ctdbd() {
-    for options in options().plain_and_protected().into_iter().rev() {
+    for options in all_active().plain_and_protected().into_iter().rev() {
         large_transactions(options, 5000, 100_000).await;
     }
 }
@@ -227,7 +227,7 @@ async fn five_thousand_shares_and_a_hundred_thousand_id_mappings_beside_ctdbd() 
 /// The transaction of `net idmap restore`, without Samba's time.
 #[test(Samba, Long)]
 async fn a_hundred_thousand_id_mappings_are_imported() {
-    let (cluster, dir) = (Cluster::start(options()).await.unwrap(), tempfile::tempdir().unwrap());
+    let (cluster, dir) = (Cluster::start(all_active()).await.unwrap(), tempfile::tempdir().unwrap());
     let both_ways = |number| {
         let (id, sid) =
             (format!("UID {number}\0").into_bytes(), format!("S-1-5-21-1-2-3-{number}\0").into_bytes());
@@ -248,7 +248,7 @@ async fn a_hundred_thousand_id_mappings_are_imported() {
 
 #[test(Samba, Long)]
 async fn databases_are_imported_and_exported_whole() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = Cluster::start(all_active()).await.unwrap();
     let (libtdb, dir) = (Tdb::load().unwrap(), tempfile::tempdir().unwrap());
     let path = |name: &str| dir.path().join(name).display().to_string();
     let read = |name: &str| {

@@ -4,8 +4,7 @@ use std::process::Command;
 
 use samba::{CtdbError, ctdb::Connection, records::ServerId};
 
-use super::{ctdb, options, socket};
-use crate::ctdb::failover::{ConnectedClient, alone};
+use super::{ctdb, socket};
 use crate::prelude::*;
 
 async fn until_warning(cluster: &mut Cluster, text: &str) {
@@ -18,7 +17,7 @@ async fn until_members(cluster: &Cluster, count: u8) {
 
 #[test(Samba, Ci)]
 async fn a_drained_or_removed_node_is_no_member() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = Cluster::start(all_active()).await.unwrap();
     let mut owner = ConnectedClient::connect(&cluster, 2).await;
     let open = owner.open("file").await;
 
@@ -50,7 +49,7 @@ async fn until_flagged(cluster: &Cluster, flags: i32) {
 #[test(Samba, Ctdb, Long)]
 async fn a_drained_node_delays_no_open_like_a_stopped_node_of_ctdb() {
     const STOPPED: i32 = 0x20;
-    for options in options().with_time_for_sidecars().plain_and_protected() {
+    for options in all_active().with_time_for_sidecars().plain_and_protected() {
         let mut cluster = Cluster::start(options).await.unwrap();
         if cluster.has_holdfast() {
             cluster.drain(2).await.unwrap();
@@ -76,7 +75,7 @@ async fn a_drained_node_delays_no_open_like_a_stopped_node_of_ctdb() {
 #[test(Samba, Ctdb, Long)]
 async fn a_node_that_has_returned_from_a_stall_stays_as_with_ctdbd() {
     const DISCONNECTED: i32 = 0x01;
-    for mut options in options().with_wires().plain_and_protected() {
+    for mut options in all_active().with_wires().plain_and_protected() {
         options.ctdb_tunables = vec![("KeepaliveInterval", 1), ("KeepaliveLimit", 3)];
         let mut cluster = Cluster::start(options).await.unwrap();
         cluster.kill_smbd(2).unwrap();
@@ -122,7 +121,7 @@ int ctdbd_migrate(void *connection, unsigned database, struct data key) {
 
 /// Drains a node, and pauses its client's reclaim after the claim, before the share modes have moved.
 async fn reclaim_slowly(node_dies: bool) {
-    let (preload, mut options) = (Preload::compile(PAUSE).unwrap(), options());
+    let (preload, mut options) = (Preload::compile(PAUSE).unwrap(), all_active());
     options.smbd.env.push(preload.variable());
     let mut cluster = Cluster::start(options).await.unwrap();
     let (mut owner, dir) = (ConnectedClient::connect(&cluster, 2).await, cluster.site().share_dir());
@@ -165,7 +164,7 @@ async fn a_reclaim_whose_records_die_with_their_node_is_repeated() {
 
 #[test(Samba, Long)]
 async fn a_lost_key_and_an_ignored_hook_are_named_and_a_damaged_node_gives_up_its_lease() {
-    let mut cluster = Cluster::start(options().with_time_for_sidecars()).await.unwrap();
+    let mut cluster = Cluster::start(all_active().with_time_for_sidecars()).await.unwrap();
     fs::write(&cluster.clusterd(1).key, [8; 32]).unwrap();
     fs::create_dir_all(cluster.hooks_dir(1)).unwrap();
     std::os::unix::fs::symlink("/bin/false", cluster.hooks_dir(1).join("50.site.script")).unwrap();
@@ -185,7 +184,7 @@ async fn a_lost_key_and_an_ignored_hook_are_named_and_a_damaged_node_gives_up_it
 
 #[test(Samba, Ctdb, Mounts)]
 async fn a_full_run_directory_ends_no_other_client_as_with_ctdbd() {
-    for options in options().plain_and_protected() {
+    for options in all_active().plain_and_protected() {
         let mut cluster = Cluster::start(options).await.unwrap();
         cluster.kill(1).unwrap();
         let run = Storage::mount_small(socket(&cluster, 1).parent().unwrap(), 64).unwrap();
@@ -207,7 +206,7 @@ async fn a_full_run_directory_ends_no_other_client_as_with_ctdbd() {
 
 #[test(Samba, Mounts)]
 async fn a_full_file_system_fails_only_the_requests_that_need_space() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = Cluster::start(all_active()).await.unwrap();
     cluster.kill(1).unwrap();
     let disks = ["run", "databases"]
         .map(|it| Storage::mount_small(&cluster.config_file(1).with_file_name(it), 64).unwrap());
@@ -246,7 +245,7 @@ async fn a_full_file_system_fails_only_the_requests_that_need_space() {
 
 #[test(Samba, Long)]
 async fn a_restart_of_the_sidecar_ends_no_client() {
-    let mut cluster = Cluster::start(options().with_time_for_sidecars().with_tls()).await.unwrap();
+    let mut cluster = Cluster::start(all_active().with_time_for_sidecars().with_tls()).await.unwrap();
     let (one, other) =
         (ConnectedClient::connect(&cluster, 1).await, ConnectedClient::connect(&cluster, 2).await);
     let (plain, durable) = (one.share.create(alone("plain")).await.unwrap(), one.open("durable").await);
@@ -266,7 +265,7 @@ async fn a_restart_of_the_sidecar_ends_no_client() {
 /// The steps of `docs/operating/all-active.md`. The client is always at the node that is upgraded.
 #[test(Samba, Ci)]
 async fn a_rolling_upgrade_of_sidecars_and_clusterds_loses_no_handle() {
-    let mut cluster = Cluster::start(options().with_time_for_sidecars()).await.unwrap();
+    let mut cluster = Cluster::start(all_active().with_time_for_sidecars()).await.unwrap();
     let mut owner = ConnectedClient::connect(&cluster, 0).await;
     let mut open = owner.open("file").await;
 
@@ -293,7 +292,7 @@ async fn a_rolling_upgrade_of_sidecars_and_clusterds_loses_no_handle() {
 
 #[test(Samba, Ci)]
 async fn a_clusterd_that_hangs_dies_or_has_the_wrong_key_costs_only_its_node() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = Cluster::start(all_active()).await.unwrap();
     let mut owner = ConnectedClient::connect(&cluster, 2).await;
     let (open, plain) = (owner.open("file").await, owner.share.create(alone("plain")).await.unwrap());
     let other = ConnectedClient::connect(&cluster, 0).await;
@@ -333,7 +332,7 @@ async fn a_clusterd_that_hangs_dies_or_has_the_wrong_key_costs_only_its_node() {
 
 #[test(Samba, Long)]
 async fn one_of_two_nodes_that_cannot_reach_each_other_leaves_until_they_can() {
-    let mut cluster = Cluster::start(options().with_wires()).await.unwrap();
+    let mut cluster = Cluster::start(all_active().with_wires()).await.unwrap();
     let mut clients =
         [ConnectedClient::connect(&cluster, 1).await, ConnectedClient::connect(&cluster, 2).await];
     let opens = [clients[0].open("one").await, clients[1].open("two").await];
@@ -355,7 +354,7 @@ async fn one_of_two_nodes_that_cannot_reach_each_other_leaves_until_they_can() {
 
 #[test(Samba, Long)]
 async fn a_change_of_the_clustering_in_smb_conf_is_reported_and_its_smbd_is_never_admitted() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = Cluster::start(all_active()).await.unwrap();
     let smb_conf = cluster.smbd(1).config_file();
     let correct = fs::read_to_string(&smb_conf).unwrap();
 
@@ -375,7 +374,7 @@ async fn a_change_of_the_clustering_in_smb_conf_is_reported_and_its_smbd_is_neve
 
 #[test(Samba, Long)]
 async fn a_sidecar_that_restarts_with_other_clustering_ends_its_smbd() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = Cluster::start(all_active()).await.unwrap();
     let smb_conf = cluster.smbd(1).config_file();
     let lines = samba::config::DATABASES_OF_OPENS.map(|name| format!("ctdb:{name} = no\n")).concat();
     fs::write(&smb_conf, fs::read_to_string(&smb_conf).unwrap() + "\n[global]\n" + &lines).unwrap();
@@ -389,7 +388,7 @@ async fn a_sidecar_that_restarts_with_other_clustering_ends_its_smbd() {
 
 #[test(Samba, Long)]
 async fn a_missing_smb_conf_is_reported_until_it_is_back() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = Cluster::start(all_active()).await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();
     let smb_conf = cluster.smbd(1).config_file();
     let elsewhere = smb_conf.with_extension("elsewhere");
@@ -404,7 +403,7 @@ async fn a_missing_smb_conf_is_reported_until_it_is_back() {
 
 #[test(Samba, Ci)]
 async fn an_smbd_with_share_modes_of_its_own_is_refused_and_a_stopped_one_is_no_spare() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = Cluster::start(all_active()).await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();
     let restart_with_local = async |cluster: &mut Cluster, node, databases: &[&str]| {
         let smb_conf = cluster.smbd(node).config_file();
@@ -447,7 +446,7 @@ async fn an_smbd_with_share_modes_of_its_own_is_refused_and_a_stopped_one_is_no_
 
 #[test(Samba, Long)]
 async fn an_edited_or_removed_database_is_named_by_status_and_doctor_and_is_rebuilt() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = Cluster::start(all_active()).await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();
     let copy = |node, name| cluster.config_file(node).with_file_name("databases/current").join(name);
 

@@ -16,11 +16,11 @@ use tokio::{
     time::timeout,
 };
 
-use super::{ctdb, options};
+use super::ctdb;
 use crate::booted::{MACHINES, Machine, SHARE, Step, connect, follow, in_own_network, package, steps};
+use crate::common::{all_active, in_network};
 use crate::false_greens::damages::Site;
 use crate::moved_addresses::until_known;
-use crate::real_storage::in_network;
 use crate::samba;
 
 const PUBLIC: &str = "192.0.2.100";
@@ -92,7 +92,7 @@ fn the_guide_leads_from_a_running_ctdb_and_back() {
 
 #[test(EverySamba, Ctdb, Long)]
 async fn the_ctdb_command_reads_as_with_ctdbd_and_changes_nothing() {
-    for options in options().plain_and_protected() {
+    for options in all_active().plain_and_protected() {
         let mut cluster = Cluster::start(options).await.unwrap();
         let (pnn, user) = (usize::from(cluster.has_holdfast()), cluster.credentials().user);
         let _client = cluster.connect(&Client::new(cluster.credentials()), 1).await.unwrap();
@@ -125,7 +125,7 @@ async fn the_ctdb_command_reads_as_with_ctdbd_and_changes_nothing() {
 #[test(Samba, Ctdb, Networks, Ci)]
 fn an_address_moves_with_its_handle_to_a_chosen_node_and_another_interface() {
     in_network(async {
-        let mut site = Site::start(options()).await;
+        let mut site = Site::start(all_active()).await;
         site.sh(2, "ip link set eth1 down; ip link set eth1 name other; ip link set other up");
         let (mut client, cluster) = (site.client().await, &site.cluster.0);
         cluster.run(0, &["addresses", "move", "198.51.100.99", "3"]).await.unwrap_err();
@@ -143,7 +143,7 @@ fn an_address_moves_with_its_handle_to_a_chosen_node_and_another_interface() {
 
 #[test(SambaVersion("4.22"), Ctdb, Networks)]
 fn the_witness_tells_its_client_of_a_drain_and_of_a_death_as_with_ctdbd() {
-    options().plain_and_protected().into_iter().for_each(|options| in_network(ask_the_witness(options)));
+    all_active().plain_and_protected().into_iter().for_each(|options| in_network(ask_the_witness(options)));
 }
 
 async fn ask_the_witness(options: ClusterOptions) {

@@ -7,13 +7,8 @@ use harness::{
     net,
     smbtorture::{self, Verdict},
 };
-use tokio::{
-    io::copy_bidirectional,
-    net::{TcpListener, TcpStream},
-};
 
-use super::{options, until_vacuumed};
-use crate::ctdb::failover::{ConnectedClient, alone};
+use super::until_vacuumed;
 use crate::prelude::*;
 
 fn rounds(default: usize) -> usize {
@@ -57,7 +52,7 @@ async fn compete(
 
 #[test(EverySamba, Manual, Alone)]
 async fn a_file_and_a_byte_never_have_two_holders_while_nodes_die() {
-    let mut cluster = Cluster::start(options().with_wires()).await.unwrap();
+    let mut cluster = Cluster::start(all_active().with_wires()).await.unwrap();
     let (grants, credentials) = ([Cell::new(0), Cell::new(0)], cluster.credentials());
     let servers = [0, 1, 2].map(|node| cluster.smb_address(node));
     let competitor = async |number: usize| {
@@ -112,7 +107,7 @@ async fn a_file_and_a_byte_never_have_two_holders_while_nodes_die() {
 #[test(Samba, Manual)]
 async fn the_databases_are_empty_again_after_a_million_opens() {
     const CLIENTS: usize = 6;
-    let cluster = Cluster::start(options()).await.unwrap();
+    let cluster = Cluster::start(all_active()).await.unwrap();
     let open_all = async |number: usize| {
         let client = ConnectedClient::connect(&cluster, number % 3).await;
         for _ in 0..rounds(1_000_000).div_ceil(CLIENTS) {
@@ -127,7 +122,7 @@ async fn the_databases_are_empty_again_after_a_million_opens() {
 
 #[test(EverySamba, Manual, Alone)]
 async fn ten_handles_come_back_and_survivors_open_files_after_each_kind_of_death() {
-    let mut cluster = Cluster::start(options().with_wires().with_tls()).await.unwrap();
+    let mut cluster = Cluster::start(all_active().with_wires().with_tls()).await.unwrap();
     for round in 0..rounds(9) {
         let (victim, fault) = (round % 3, ["SIGKILL", "SIGSTOP", "cut link"][round / 3 % 3]);
         let mut owner = ConnectedClient::connect(&cluster, victim).await;
@@ -160,16 +155,8 @@ async fn ten_handles_come_back_and_survivors_open_files_after_each_kind_of_death
 /// Runs tests with each connection at the next node. `None` stands for a test that hangs.
 async fn torture(options: ClusterOptions, tests: &[String]) -> Vec<(Option<Verdict>, Option<String>)> {
     let cluster = Cluster::start(options.with_time_for_sidecars()).await.unwrap();
-    let (address, nodes) = (net::free_endpoint(), [0, 1, 2].map(|node| cluster.smb_address(node)));
-    let listener = TcpListener::bind(address).await.unwrap();
-    tokio::spawn(async move {
-        for node in nodes.into_iter().cycle() {
-            let (mut client, mut server) =
-                (listener.accept().await.unwrap().0, TcpStream::connect(node).await.unwrap());
-            [&client, &server].into_iter().for_each(|stream| stream.set_nodelay(true).unwrap());
-            tokio::spawn(async move { copy_bidirectional(&mut client, &mut server).await });
-        }
-    });
+    let nodes = [0, 1, 2].map(|node| cluster.smb_address(node));
+    let address = forward(net::free_endpoint(), nodes.into_iter().cycle()).await;
     let mut results = Vec::new();
     for test in tests {
         let report = smbtorture::run(&cluster.site(), address, test, 2 * wait::LIMIT).await.ok();
@@ -186,7 +173,8 @@ async fn smbtorture_across_nodes_has_the_same_results_as_with_ctdbd() {
         suites.as_deref().unwrap_or("lease. lock. oplock. sharemode. durable-open. durable-v2-open.");
     let list = |suite| smbtorture::list(&crate::samba(), &format!("smb2.{suite}")).unwrap();
     let tests: Vec<_> = suites.split(' ').flat_map(list).collect();
-    let (ours, theirs) = tokio::join!(torture(options(), &tests), torture(options().unprotected(), &tests));
+    let (ours, theirs) =
+        tokio::join!(torture(all_active(), &tests), torture(all_active().unprotected(), &tests));
     let passed = ours.iter().filter(|(verdict, _)| *verdict == Some(Verdict::Success)).count();
     eprintln!("{passed} of {} pass", tests.len());
     let different =

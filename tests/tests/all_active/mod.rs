@@ -15,10 +15,6 @@ use tokio::{io::AsyncWriteExt, process::Command, time};
 
 use crate::prelude::*;
 
-fn options() -> ClusterOptions {
-    ClusterOptions::all_active(PROGRAM, samba())
-}
-
 fn command(cluster: &Cluster, node: usize, program: &'static str, arguments: &[&str]) -> Command {
     let mut command = Command::new(cluster.site().tools().program(program).unwrap());
     command.arg("--configfile").arg(cluster.smbd(node).config_file()).args(arguments).kill_on_drop(true);

@@ -1,11 +1,9 @@
 //! Samba 4.25's persistent handles. `ctdb::without_holdfast` has them on ctdbd.
 
-use super::options;
-use crate::ctdb::failover::{ConnectedClient, alone};
 use crate::prelude::*;
 
 fn continuously_available() -> ClusterOptions {
-    ClusterOptions { smbd: SmbdOptions::default().continuously_available(), ..options() }
+    ClusterOptions { smbd: SmbdOptions::default().continuously_available(), ..all_active() }
 }
 
 async fn open(client: &ConnectedClient, request: CreateRequest) -> Opened {

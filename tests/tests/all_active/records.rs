@@ -1,12 +1,12 @@
 //! Clients of different nodes use the same files.
 
-use super::{options, records, tool, until_vacuumed};
-use crate::ctdb::failover::{self, ConnectedClient, alone};
+use super::{records, tool, until_vacuumed};
+use crate::ctdb::failover;
 use crate::prelude::*;
 
 #[test(EverySamba, Ci)]
 async fn share_modes_leases_locks_and_tools_work_across_nodes() {
-    let mut cluster = Cluster::start(options().with_tls()).await.unwrap();
+    let mut cluster = Cluster::start(all_active().with_tls()).await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();
     let (one, other) =
         (ConnectedClient::connect(&cluster, 0).await, ConnectedClient::connect(&cluster, 1).await);
@@ -59,7 +59,7 @@ async fn share_modes_leases_locks_and_tools_work_across_nodes() {
 
 #[test(Samba, Ci)]
 async fn clients_find_their_files_as_they_should_after_the_death_of_a_node() {
-    failover::clients_find_their_files(Cluster::start(options()).await.unwrap()).await;
+    failover::clients_find_their_files(Cluster::start(all_active()).await.unwrap()).await;
 }
 
 /// Node 0 marks one file for deletion and renames another, while node 1 has both open. Then it dies. Returns
@@ -88,12 +88,12 @@ async fn changes_of_a_dead_node(options: ClusterOptions) -> [bool; 2] {
 
 #[test(EverySamba, Ci)]
 async fn a_delete_mark_and_a_rename_outlive_their_node() {
-    assert_eq!(changes_of_a_dead_node(options()).await, [true; 2]);
+    assert_eq!(changes_of_a_dead_node(all_active()).await, [true; 2]);
 }
 
 #[test(Samba, Ctdb, Manual)]
 async fn with_ctdbd_a_delete_mark_and_a_rename_are_rolled_back() {
-    assert_eq!(changes_of_a_dead_node(options().unprotected()).await, [false; 2]);
+    assert_eq!(changes_of_a_dead_node(all_active().unprotected()).await, [false; 2]);
 }
 
 /// The other client waits for the record when the node is declared down. Samba 4.17 has a sticky write time
@@ -101,11 +101,11 @@ async fn with_ctdbd_a_delete_mark_and_a_rename_are_rolled_back() {
 /// would be placed sooner than the client gets the record anyway.
 #[test(EverySamba, Long, Alone)]
 async fn an_orphan_is_in_its_record_before_another_client_gets_that() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = Cluster::start(all_active()).await.unwrap();
     let (mut owner, other) =
         (ConnectedClient::connect(&cluster, 2).await, ConnectedClient::connect(&cluster, 1).await);
     let write_time = async |client: &ConnectedClient, path: &str| {
-        let open = client.share.create(failover::stat(path)).await.unwrap();
+        let open = client.share.create(stat(path)).await.unwrap();
         let time = open.response().last_write_time;
         open.close().await.map(|()| time).unwrap()
     };

@@ -7,7 +7,7 @@ use crate::prelude::*;
 /// repeated if it fails.
 #[test(Samba, Ctdb, Ci)]
 async fn a_client_has_its_opens_back_when_its_node_is_drained() {
-    let mut cluster = Cluster::start(ClusterOptions::with_ctdb(PROGRAM, samba())).await.unwrap();
+    let mut cluster = Cluster::start(with_ctdb()).await.unwrap();
     let (client, mut session, share) = new_client(&cluster, 0).await;
     let mut opens = Vec::new();
     for request in

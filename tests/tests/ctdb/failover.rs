@@ -2,91 +2,12 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use harness::{
-    uncommitted_closes,
-    workload::{GrantedOpen, PlannedOpen, until_durable},
-};
+use harness::workload::until_durable;
 
 use crate::prelude::*;
 
 async fn cluster() -> Cluster {
-    let options = ClusterOptions::with_ctdb(PROGRAM, samba());
-    Cluster::start(options).await.unwrap()
-}
-
-/// A client that is connected to the share.
-pub(crate) struct ConnectedClient {
-    client: Client,
-    pub(crate) session: Session,
-    pub(crate) share: Tree,
-}
-
-impl ConnectedClient {
-    pub(crate) async fn connect(cluster: &Cluster, node: usize) -> Self {
-        let (client, session, share) = new_client(cluster, node).await;
-        Self { client, session, share }
-    }
-
-    /// Connects again, with a session that replaces the old one. Repeats that if the connection breaks, which
-    /// may happen while CTDB recovers.
-    pub(crate) async fn reconnect(&mut self, cluster: &Cluster, node: usize) {
-        let connect = async || {
-            let session = self.client.reconnect(cluster.smb_address(node), self.session.id()).await?;
-            let share = session.tree_connect(&cluster.share(node)).await?;
-            Ok::<_, SmbError>((session, share))
-        };
-        // A refusal fails the test.
-        let is_answer =
-            |answer: &Result<_, SmbError>| answer.as_ref().err().is_none_or(|err| err.status().is_some());
-        (self.session, self.share) =
-            wait::until!(wait::is(connect().await, is_answer), "node {node}").unwrap();
-    }
-
-    /// Opens a file with a lease.
-    pub(crate) async fn open(&self, path: &str) -> Opened {
-        self.share.create(CreateRequest::durable_v2_with_lease(path)).await.unwrap()
-    }
-
-    /// Opens a file of each durable kind, with locks and data.
-    async fn open_all_kinds(&self, prefix: &str) -> Vec<GrantedOpen> {
-        let request = |name: &str| CreateRequest::new(format!("{prefix}, {name}"));
-        let leased = |name| request(name).with_lease(Lease::request(LeaseState::READ_WRITE_HANDLE));
-        let batch = |name| request(name).with_oplock(OplockLevel::Batch);
-        let mut opens = Vec::new();
-        for (request, lock, write) in [
-            (leased("lease v2").durable_v2(), true, Some(b"data".to_vec())),
-            (batch("batch v2").durable_v2(), true, None),
-            (leased("lease v1").durable_v1(), false, None),
-            (batch("batch v1").durable_v1(), true, Some(b"more".to_vec())),
-        ] {
-            opens.push(PlannedOpen { request, lock, write }.open(&self.share).await.unwrap());
-        }
-        opens
-    }
-
-    async fn reclaim_all(&self, opens: &[GrantedOpen]) -> Vec<Opened> {
-        let mut reclaimed = Vec::new();
-        for open in opens {
-            reclaimed.push(open.reclaim(&self.share).await.unwrap());
-        }
-        reclaimed
-    }
-
-    /// Reclaims an open, and checks that it is unchanged.
-    pub(crate) async fn reclaim(&self, open: &Opened) -> Opened {
-        reclaim(&self.share, open).await.unwrap()
-    }
-}
-
-/// An open without any sharing.
-pub(crate) fn alone(path: &str) -> CreateRequest {
-    CreateRequest { share_access: ShareAccess::NONE, ..CreateRequest::new(path) }
-}
-
-/// An open that only reads attributes, and so breaks no lease. It moves the share modes of the file to its
-/// node, which keeps a copy.
-pub(crate) fn stat(path: &str) -> CreateRequest {
-    CreateRequest { desired_access: AccessMask::READ_ATTRIBUTES, ..CreateRequest::new(path) }
+    Cluster::start(with_ctdb()).await.unwrap()
 }
 
 #[test(Samba, Ctdb, Ci)]
@@ -354,7 +275,7 @@ fn assert_ctdb_settings_are_judged(cluster: &Cluster, verdict: &str) {
 
 #[test(Samba, Ctdb, Long)]
 async fn samba_check_warns_if_ctdb_has_no_cluster_lock_and_no_bans() {
-    let options = ClusterOptions::with_ctdb(PROGRAM, samba()).with_wires();
+    let options = with_ctdb().with_wires();
     let options = ClusterOptions { ctdb_tunables: vec![("EnableBans", 0)], ..options };
     assert_ctdb_settings_are_judged(&Cluster::start(options).await.unwrap(), "warning");
 }
@@ -396,7 +317,7 @@ async fn a_client_has_its_opens_back_from_records_of_different_ages() {
 /// lock, and CTDB could not recover. With short keepalives, a busy machine makes a healthy ctdbd count as
 /// hung, so these tests run alone.
 async fn cluster_with_a_node_that_may_hang(ctdb_tunables: Vec<(&'static str, u32)>) -> (Cluster, [usize; 2]) {
-    let options = ClusterOptions { ctdb_tunables, ..ClusterOptions::with_ctdb(PROGRAM, samba()) };
+    let options = ClusterOptions { ctdb_tunables, ..with_ctdb() };
     let cluster = Cluster::start(options).await.unwrap();
     let leader = cluster.ctdbd(0).unwrap().status().await.unwrap().leader.unwrap();
     let other = (leader + 1) % cluster.len();
@@ -482,12 +403,6 @@ async fn a_ctdbd_that_hangs_alone_takes_its_smbd_along() {
     let other = ConnectedClient::connect(&cluster, hung).await;
     // The open was closed with its smbd.
     other.share.create(alone("in use")).await.unwrap();
-}
-
-#[test(Samba, Ctdb, Long, Alone)]
-async fn a_close_that_was_never_committed_leaves_nothing_behind() {
-    let options = ClusterOptions::with_ctdb(PROGRAM, samba()).with_time_for_sidecars();
-    uncommitted_closes::check(Cluster::start(options).await.unwrap()).await;
 }
 
 /// The first recovery brings back the share modes of a closed file, with its former name and write time.

@@ -1,11 +1,7 @@
 //! CTDB clusters without Holdfast: the behaviour of Samba alone, and a check of the faults that the harness
 //! injects.
 
-use crate::{ctdb::failover::alone, prelude::*};
-
-fn options() -> ClusterOptions {
-    ClusterOptions::with_ctdb(PROGRAM, samba()).unprotected()
-}
+use crate::prelude::*;
 
 /// Repeats a refused CREATE until CTDB has recovered. Each attempt may have to wait for the recovery.
 async fn create_after_recovery(share: &Tree, request: CreateRequest) -> Result<Opened, SmbError> {
@@ -17,7 +13,7 @@ async fn create_after_recovery(share: &Tree, request: CreateRequest) -> Result<O
 #[test(EverySamba, Ctdb, Long)]
 async fn clustered_smbds_see_each_others_opens_lose_a_node_with_its_opens_and_get_it_back() {
     let version = samba().version();
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = Cluster::start(with_ctdb().unprotected()).await.unwrap();
     // Two clients, because a clustered Samba ends a client's connection to one node when the client
     // connects to another.
     let [client, other] = [(); 2].map(|()| Client::new(cluster.credentials()));
@@ -50,7 +46,7 @@ async fn clustered_smbds_see_each_others_opens_lose_a_node_with_its_opens_and_ge
 /// CTDB notices a node that is cut off by its missing keepalives.
 #[test(Samba, Ctdb, Long)]
 async fn a_ctdbd_that_is_cut_off_is_given_up_by_the_others_and_taken_back() {
-    let mut options = options().with_wires();
+    let mut options = with_ctdb().unprotected().with_wires();
     options.ctdb_tunables = vec![("KeepaliveInterval", 1), ("KeepaliveLimit", 3)];
     let mut cluster = Cluster::start(options).await.unwrap();
     // The most difficult case: the others have to elect a new leader first.

@@ -2,12 +2,10 @@
 
 use std::{net::IpAddr, process::Command};
 
+use harness::samba::SMB_PORT;
 use nix::sched::{CloneFlags, unshare};
 
 use crate::prelude::*;
-
-/// Clients follow a referral to this port only.
-const SMB_PORT: u16 = 445;
 
 /// Three nodes that serve a namespace, each with links of its own.
 struct Site {
@@ -19,7 +17,8 @@ impl Site {
     async fn start(samba: SambaTools) -> Self {
         let smbclient = samba.program("smbclient").unwrap();
         let mut options = ClusterOptions::with_samba(PROGRAM, samba);
-        options.smbd = SmbdOptions { port: Some(SMB_PORT), ..SmbdOptions::default() };
+        // Clients follow a referral to this port only.
+        options.smbd.port = Some(SMB_PORT);
         let mut cluster = Cluster::start(options).await.unwrap();
         // The addresses of the nodes are known now.
         cluster.kill_all().unwrap();
@@ -81,8 +80,7 @@ fn smbclient_follows_the_links_to_the_serving_node_through_a_failover_and_back()
     // This thread, and everything that it starts, gets a network of its own, in which the port is free.
     unshare(CloneFlags::CLONE_NEWNET).expect("root makes namespaces; a container needs CAP_SYS_ADMIN");
     assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(follow_the_links(samba));
+    on_this_thread(follow_the_links(samba));
 }
 
 async fn follow_the_links(samba: SambaTools) {

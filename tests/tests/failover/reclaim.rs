@@ -9,7 +9,6 @@ use std::{
 };
 
 use harness::{
-    proxy::{InjectFault, Mode, Proxy},
     smbtorture::{self, Verdict},
     workload::ClientWithOpens,
 };
@@ -207,11 +206,9 @@ async fn a_reclaim_of_a_connected_open_is_harmless_during_a_restart_of_the_sidec
 #[test(Samba, Smbtorture, Long)]
 async fn opens_that_smbd_grants_never_contradict_each_other() {
     let cluster = start_cluster().await;
-    let no_fault: InjectFault = Box::new(|_, _| Box::pin(async { Ok(()) }));
-    let proxy = Proxy::start(Mode::Pin, vec![cluster.smb_address(0)], no_fault).await.unwrap();
+    let (site, address) = (cluster.site(), cluster.smb_address(0));
     for test in SHARING_TESTS {
-        let report =
-            smbtorture::run(&cluster.site(), proxy.address(), test, SMBTORTURE_TIMEOUT).await.unwrap();
+        let report = smbtorture::run(&site, address, test, SMBTORTURE_TIMEOUT).await.unwrap();
         assert_eq!(report.verdict, Verdict::Success, "{test}\n{}", report.output);
         let status = cluster.status(0).await.unwrap();
         assert_eq!((status.contradictions, status.conflicts_refused), (0, 0), "{test}: {status:?}");

@@ -131,7 +131,7 @@ async fn nodes_with_different_files_give_no_open_two_owners() {
 /// timing, like those of a cluster that is older than the default.
 #[test(Long)]
 async fn restarted_sidecars_use_the_stored_timing_and_report_no_difference_from_a_default() {
-    let mut cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM)).await.unwrap();
+    let mut cluster = Cluster::start(without_samba()).await.unwrap();
     let values = ["heartbeat_interval_ms=400", "leader_lease_ms=2000", "node_down_after_ms=9000"];
     let leader = cluster.leader().await.unwrap();
     cluster.run(leader, &[&["settings", "set"], &values[..]].concat()).await.unwrap();

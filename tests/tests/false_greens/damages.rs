@@ -7,7 +7,7 @@ use harness::{cluster::Clustering, cluster_fs::FsKind, machines::Machine};
 
 use crate::moved_addresses::{FaithfulClient, LOG_CLIENTS, at_all_addresses, connect, until_known};
 use crate::prelude::*;
-use crate::real_storage::{Logged, in_network};
+use crate::real_storage::Logged;
 
 /// The time for the status to turn red. Expensive rehearsals pause for up to 30 s, and then fail twice.
 const NOTICED_WITHIN: Duration = Duration::from_secs(40);
@@ -213,12 +213,12 @@ fn with_separate_servers() {
 
 #[test(Samba, Networks, Manual)]
 fn with_all_nodes_active() {
-    try_all(&ClusterOptions::all_active(PROGRAM, samba()), "");
+    try_all(&all_active(), "");
 }
 
 #[test(Samba, Ctdb, Networks, Manual)]
 fn beside_ctdb() {
-    try_all(&ClusterOptions::with_ctdb(PROGRAM, samba()), "");
+    try_all(&with_ctdb(), "");
 }
 
 #[test(Samba, Ceph, Manual)]

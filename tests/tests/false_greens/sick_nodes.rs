@@ -6,7 +6,6 @@ use super::damages::Site;
 use crate::all_active::tool;
 use crate::moved_addresses::{public_addresses::node_with_address, until_known};
 use crate::prelude::*;
-use crate::real_storage::in_network;
 
 const FAULTS: [&str; 3] = [
     "mount -i -t fuse -o fd=9,rootmode=40000,user_id=0,group_id=0,allow_other none $SHARE 9<>/dev/fuse",
@@ -54,7 +53,7 @@ fn a_node_whose_switch_port_forwards_nothing_hands_its_client_over() {
 
 /// The script for Samba is enabled late, because at its start it would kill every smbd of this machine.
 async fn with_event_scripts(fault: &str) -> Duration {
-    let mut site = Site::start(ClusterOptions::with_ctdb(PROGRAM, samba()).unprotected()).await;
+    let mut site = Site::start(with_ctdb().unprotected()).await;
     site.on_ctdb_nodes("mount --bind $CONF /etc/samba/smb.conf");
     site.give_ctdb_the_address().await;
     site.on_ctdb_nodes("ln -s $SCRIPTS/50.samba.script events/legacy");
@@ -72,9 +71,7 @@ async fn with_event_scripts(fault: &str) -> Duration {
 fn an_address_leaves_a_sick_node_at_least_as_fast_as_with_ctdb() {
     for fault in FAULTS {
         let mut times = [Duration::ZERO; 2];
-        in_network(async {
-            times[0] = hand_over(ClusterOptions::all_active(PROGRAM, samba()), fault, AT_REST_AFTER).await
-        });
+        in_network(async { times[0] = hand_over(all_active(), fault, AT_REST_AFTER).await });
         in_network(async { times[1] = with_event_scripts(fault).await });
         eprintln!("Holdfast and CTDB: {times:.1?} after `{fault}`");
         assert!(times[0] <= times[1]);
@@ -142,7 +139,7 @@ fn nothing_moves_while_all_nodes_are_equally_sick_and_a_healthy_node_returns() {
 /// `smbd` learns of a deletion before the sidecar does, and each sidecar at another time.
 #[test(Samba, Long)]
 async fn a_deleted_share_of_the_registry_is_no_fault() {
-    let mut options = ClusterOptions::all_active(PROGRAM, samba());
+    let mut options = all_active();
     options.smbd.more_lines = "[global]\nregistry shares = yes\nposix locking = no\n".to_owned();
     let mut cluster = Cluster::start(options).await.unwrap();
     let path = cluster.site().share_dir().display().to_string();
@@ -205,7 +202,7 @@ fn a_drill_proves_a_standby_without_the_storage() {
 #[test(Samba, Ctdb, Networks)]
 fn the_socket_of_ctdbd_has_the_default_of_smbd() {
     in_network(async {
-        let mut site = Site::start(ClusterOptions::with_ctdb(PROGRAM, samba())).await;
+        let mut site = Site::start(with_ctdb()).await;
         site.cluster.0.kill_all().unwrap();
         for node in 0..3 {
             let socket = site.cluster.0.ctdbd(node).unwrap().socket();

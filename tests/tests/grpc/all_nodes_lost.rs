@@ -2,14 +2,14 @@
 
 use statedb::{OpenDescription, Oplock};
 
-use super::{KINDS, open_files, options, reclaim_all, start};
+use super::{KINDS, open_files, reclaim_all, start};
 use crate::prelude::*;
 
 /// Only persistent opens promise this. The other kinds survive because the log contains them. The control is
 /// an open that caches nothing.
 #[test]
 async fn opens_survive_the_loss_of_all_nodes_twice_with_lease_locks_and_create_guid() {
-    let (mut cluster, mut servers) = start(options()).await;
+    let (mut cluster, mut servers) = start(without_samba()).await;
     let mut shares = Vec::new();
     for (node, server) in servers.iter().enumerate() {
         let (client, mut opens) = (SimulatedClient::new(&format!("share-{node}")), Vec::new());

@@ -11,7 +11,7 @@ use proto::pb::events::v1::{
 use statedb::{CloseReason, FileChanging, OpenDescription, Oplock, Reclaim, Rejection, Request};
 use tonic::transport::Endpoint;
 
-use super::{KINDS, open_files, options, reclaim_all, start};
+use super::{KINDS, open_files, reclaim_all, start};
 use crate::prelude::*;
 
 /// The first `count` events after the event `after`, as a node numbers them.
@@ -29,7 +29,7 @@ async fn events(cluster: &Cluster, node: usize, after: u64, count: usize) -> Vec
 /// The controls are opens that must not come back: the survivor is told of none of them.
 #[test]
 async fn each_kind_of_handle_is_reclaimed_at_another_node_with_its_lease_or_oplock_and_its_locks() {
-    let (mut cluster, servers) = start(options()).await;
+    let (mut cluster, servers) = start(without_samba()).await;
     let [alpha, beta, gamma] = &servers[..] else { panic!("three servers") };
     let (client, mut opens) = (SimulatedClient::new("data"), Vec::new());
     for kind in KINDS {
@@ -79,7 +79,7 @@ async fn each_kind_of_handle_is_reclaimed_at_another_node_with_its_lease_or_oplo
 
 /// The server outlives its sidecar, and continues to serve until its lease ends.
 async fn take_over_from_a_living_server(fault: impl FnOnce(&mut Cluster)) {
-    let (mut cluster, servers) = start(options()).await;
+    let (mut cluster, servers) = start(without_samba()).await;
     // The others may not have heard of its last entry yet.
     cluster.lead(0).await.unwrap();
     let client = SimulatedClient::new("data");
@@ -112,7 +112,7 @@ async fn close_after_restart(server: &SmbServer, open: &OpenDescription) {
 
 #[test]
 async fn a_server_whose_sidecar_was_restarted_keeps_its_incarnation_and_can_list_its_opens() {
-    let (mut cluster, servers) = start(options().with_time_for_sidecars()).await;
+    let (mut cluster, servers) = start(without_samba().with_time_for_sidecars()).await;
     let (server, client) = (&servers[2], SimulatedClient::new("data"));
     let kept = client.open(server, "kept").await.unwrap();
     let closed = client.open(server, "closed").await.unwrap();
@@ -130,7 +130,7 @@ async fn a_server_whose_sidecar_was_restarted_keeps_its_incarnation_and_can_list
 #[test(Long)]
 async fn grants_that_lose_their_leader_on_the_way_are_made_exactly_once() {
     const EACH: usize = 700;
-    let (mut cluster, servers) = start(options().with_time_for_sidecars()).await;
+    let (mut cluster, servers) = start(without_samba().with_time_for_sidecars()).await;
     let leader = cluster.leader().await.unwrap();
     let clients = [0, 1, 2].map(|node| SimulatedClient::new(&format!("share-{node}")));
     join_all((0..3).map(async |node| servers[node].serve_share(&clients[node].share).await.unwrap())).await;

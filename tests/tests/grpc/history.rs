@@ -21,7 +21,7 @@ async fn attach(cluster: &Cluster, node: usize) -> SmbServer {
 #[test(Long)]
 async fn a_failover_outlasts_a_rebuild_and_a_restart_of_all_nodes() {
     let began = Instant::now();
-    let mut cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM)).await.unwrap();
+    let mut cluster = Cluster::start(without_samba()).await.unwrap();
     let (server, client) = (attach(&cluster, 0).await, SimulatedClient::new("data"));
     let mut opens = Vec::new();
     for name in ["kept", "lost", "closed"] {

@@ -16,11 +16,6 @@ use crate::prelude::*;
 const KINDS: [Durability; 4] =
     [Durability::DurableV1, Durability::DurableV2, Durability::Resilient, Durability::Persistent];
 
-/// Three nodes with the usual timeouts of tests.
-fn options() -> ClusterOptions {
-    ClusterOptions::without_samba(PROGRAM)
-}
-
 /// Starts a cluster, with an SMB server beside each sidecar. Two servers use TCP and one a unix socket, so
 /// that the tests cover both.
 async fn start(options: ClusterOptions) -> (Cluster, Vec<SmbServer>) {

@@ -8,7 +8,7 @@ use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
 
-use crate::{no_harm::budgets::wait_for_metric, prelude::*};
+use crate::prelude::*;
 
 async fn grpc_health(cluster: &Cluster, node: usize) -> ServingStatus {
     let channel = Endpoint::from_shared(cluster.sidecar(node)).unwrap().connect().await.unwrap();
@@ -18,7 +18,7 @@ async fn grpc_health(cluster: &Cluster, node: usize) -> ServingStatus {
 
 #[test(Ci)]
 async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
-    let mut cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM)).await.unwrap();
+    let mut cluster = Cluster::start(without_samba()).await.unwrap();
     let servers = time::timeout(wait::LIMIT, cluster.attach_servers()).await.unwrap().unwrap();
     let leader = cluster.leader().await.unwrap();
     // The leader survives at first, so that its metrics cover the whole test.

@@ -4,7 +4,7 @@ use std::{os::unix::fs::symlink, sync::Arc};
 
 use harness::machines::Machine;
 
-use super::{at_all_addresses, on_machines, public_addresses::node_with_address};
+use super::{at_all_addresses, public_addresses::node_with_address};
 use crate::prelude::*;
 
 #[test(Samba, Networks, Long)]

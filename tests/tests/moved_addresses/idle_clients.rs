@@ -20,8 +20,7 @@ use statedb::{ClusterVersion, Open};
 use tokio::join;
 
 use crate::moved_addresses::{
-    FaithfulClient, at_all_addresses, connect, on_machines, public_addresses::node_with_address, share_at,
-    started_by,
+    FaithfulClient, at_all_addresses, connect, public_addresses::node_with_address, share_at, started_by,
 };
 use crate::prelude::*;
 

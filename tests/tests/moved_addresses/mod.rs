@@ -5,13 +5,9 @@ mod idle_clients;
 pub(crate) mod public_addresses;
 mod stranded_clients;
 
-use std::{
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
-};
+use std::net::{IpAddr, SocketAddr};
 
-use harness::{machines::Machine, samba::SMB_PORT};
-use tokio::runtime;
+use harness::samba::SMB_PORT;
 
 use crate::prelude::*;
 
@@ -23,13 +19,6 @@ pub(crate) async fn until_known(cluster: &Cluster, session: &Session) {
     let client = format!("client: {} ", session.client_address());
     let knowing = || (0..cluster.len()).filter(|node| cluster.sidecar_log(*node).contains(&client)).count();
     wait::until!(knowing() >= cluster.len() - 1, "{client}in the logs");
-}
-
-/// Runs a test on so many machines.
-pub(crate) fn on_machines(count: u8, test: impl AsyncFnOnce(&[Arc<Machine>])) {
-    let machines = Machine::connected(count);
-    let runtime = runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(test(&machines));
 }
 
 /// Connects to the address of the service, which is none of a machine.

@@ -6,9 +6,8 @@ use harness::machines::Machine;
 use statedb::ClusterVersion;
 
 use crate::moved_addresses::{
-    FaithfulClient, LOG_CLIENTS, at_all_addresses, connect, on_machines, started_by, until_known,
+    FaithfulClient, LOG_CLIENTS, at_all_addresses, connect, started_by, until_known,
 };
-use crate::no_harm::budgets::{CONNECTED_OPENS, wait_for_metric};
 use crate::prelude::*;
 
 #[test(Samba, Networks)]
@@ -204,7 +203,7 @@ fn an_address_that_a_machine_cannot_add_goes_to_another_one_and_one_that_was_use
         let address = Machine::free_address();
         let (preferred, third) = (0, 2);
         let dir = tempfile::tempdir().unwrap();
-        let options = ClusterOptions::without_samba(PROGRAM).on(machines);
+        let options = without_samba().on(machines);
         let public_addresses =
             format!("{{ address = \"{address}\", preferred_node = {} }}", node_id(preferred));
         let release = started_by(WITH_OWN_PROGRAMS, dir.path());
@@ -232,7 +231,7 @@ fn addresses_spread_over_active_nodes_leave_in_a_drain_and_are_moved_back() {
     on_machines(3, async |machines| {
         let addresses = ["192.0.2.101", "192.0.2.102", "192.0.2.103"];
         let public_addresses = addresses.map(|address| format!("{{ address = \"{address}\" }}")).join(", ");
-        let options = ClusterOptions::all_active(PROGRAM, samba()).on(machines);
+        let options = all_active().on(machines);
         let log = LOG_CLIENTS.to_owned();
         let options = ClusterOptions { smbd: at_all_addresses(), public_addresses, log, ..options };
         let mut cluster = Cluster::start(options).await.unwrap();

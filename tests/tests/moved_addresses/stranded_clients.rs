@@ -7,9 +7,7 @@ use std::{
 
 use harness::{machines::Machine, samba::SMB_PORT};
 
-use crate::moved_addresses::{
-    LOG_CLIENTS, at_all_addresses, connect, on_machines, share_at, started_by, until_known,
-};
+use crate::moved_addresses::{LOG_CLIENTS, at_all_addresses, connect, share_at, started_by, until_known};
 use crate::prelude::*;
 
 /// Shorter than the time for which a tree connect is held at most.

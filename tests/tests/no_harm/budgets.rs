@@ -10,9 +10,6 @@ use crate::prelude::*;
 
 const MIB: u64 = 1024 * 1024;
 
-/// The metric that counts connected opens of the usual kind.
-pub(crate) const CONNECTED_OPENS: &str = "holdfast_opens{durability=\"durable-v2\",state=\"connected\"}";
-
 /// Makes a directory whose path has 3,750 characters, and returns that path as a client writes it.
 pub(super) fn deep_directory(site: &SambaSite) -> String {
     let (name, mut directory) = ("d".repeat(249), site.share_dir());
@@ -36,17 +33,6 @@ pub(super) fn two_users(cluster: &Cluster) -> [Client; 2] {
 /// What a command prints on node 0.
 fn printed(cluster: &Cluster, verb: &[&str]) -> String {
     String::from_utf8(cluster.holdfast(0, verb).output().unwrap().stdout).unwrap()
-}
-
-pub(crate) async fn wait_for_metric(cluster: &Cluster, node: usize, series: &str, value: f64) {
-    wait::until!(
-        wait::is(cluster.metric(node, series).await, |it| *it == value),
-        "{series} {value} at node {node}"
-    );
-}
-
-fn data_dir(cluster: &Cluster, node: usize) -> std::path::PathBuf {
-    cluster.config_file(node).with_file_name("data")
 }
 
 pub(super) fn bytes_on_disk(path: &Path) -> u64 {
@@ -127,19 +113,6 @@ async fn open_the_longest_paths(opens: u64) {
             fail_over_within_the_guide(&mut cluster, &other, &kept, budget).await;
         }
     }
-}
-
-/// Starts a cluster whose data directories have so many MiB each.
-async fn start_on_small_disks(options: ClusterOptions, mebibytes: u32) -> (Cluster, Vec<Storage>) {
-    let mut cluster = Cluster::start(options).await.unwrap();
-    if !cluster.has_holdfast() {
-        return (cluster, Vec::new());
-    }
-    cluster.kill_all().unwrap();
-    let mount = |node| Storage::mount_small(&data_dir(&cluster, node), mebibytes).unwrap();
-    let disks = (0..cluster.len()).map(mount).collect();
-    cluster.start_all().await.unwrap();
-    (cluster, disks)
 }
 
 async fn open_and_disconnect(cluster: &Cluster, opens: u64) {

@@ -1,6 +1,6 @@
 //! Holdfast is never worse than plain Samba.
 
-pub(crate) mod budgets;
+mod budgets;
 mod observing;
 mod random_requests;
 mod refusals;

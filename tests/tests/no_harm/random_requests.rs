@@ -11,7 +11,7 @@ use futures::future::select_all;
 use harness::smb_client::{Breaks, LeaseKey, LeaseVersion};
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
-use super::budgets::{CONNECTED_OPENS, deep_directory, wait_for_metric};
+use super::budgets::deep_directory;
 use crate::prelude::*;
 
 const SEEDS: Range<u64> = 0..4;

@@ -197,8 +197,7 @@ async fn compare_the_space_of_tree_connects(connections: usize, of_connection: u
 fn thousands_of_tree_connects_need_no_space_in_a_full_run_directory() {
     const TREE_CONNECTS: usize = 4200;
     private_mounts().unwrap();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async {
+    on_this_thread(async {
         let mut cluster = Cluster::start(separate().with_time_for_sidecars()).await.unwrap();
         cluster.kill_smbd(0).unwrap();
         cluster.wait_until("its smbd is down", 1, |status| !status.nodes[0].up).await.unwrap();
@@ -248,7 +247,7 @@ fn slow_testparm(cluster: &Cluster) -> PathBuf {
 
 #[test(Samba, Long)]
 async fn a_node_serves_at_once_however_long_testparm_needs_for_the_registry() {
-    for options in [separate(), ClusterOptions::all_active(PROGRAM, samba())] {
+    for options in [separate(), all_active()] {
         serve_beside_a_slow_testparm(options).await;
     }
 }
@@ -342,8 +341,7 @@ async fn a_tree_connect_does_not_wait_until_thousands_of_registry_shares_are_rea
 /// The recovery has made another node the master of the tree connect's record.
 #[test(Samba, Ctdb, Long)]
 async fn a_restarted_sidecar_knows_the_tree_connects_in_a_ctdb_cluster() {
-    let options = ClusterOptions::with_ctdb(PROGRAM, samba()).with_time_for_sidecars();
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = Cluster::start(with_ctdb().with_time_for_sidecars()).await.unwrap();
     let mut shares = Vec::new();
     for node in [0, 1] {
         shares.push(cluster.connect(&Client::new(cluster.credentials()), node).await.unwrap().1);

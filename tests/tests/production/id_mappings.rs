@@ -12,7 +12,7 @@ const ALLOCATE: &str = r#"mount -t tmpfs none /run && mkdir -p /run/samba/winbin
 
 #[test(Manual, Samba, Mounts, Packages(&["winbind"]))]
 async fn a_thousand_uids_are_all_different_while_nodes_die() {
-    let mut cluster = Cluster::start(ClusterOptions::all_active(PROGRAM, samba())).await.unwrap();
+    let mut cluster = Cluster::start(all_active()).await.unwrap();
     let sockets = [0, 1, 2].map(|node| cluster.smbd(node).config_file().with_file_name("winbindd"));
     let start = |cluster: &Cluster, node: usize| {
         let mut command = Command::new(samba().program("winbindd").unwrap());

@@ -6,7 +6,7 @@ use harness::machines::Machine;
 
 use super::browser::Browser;
 use crate::command_line::Page;
-use crate::moved_addresses::{at_all_addresses, on_machines};
+use crate::moved_addresses::at_all_addresses;
 use crate::prelude::*;
 
 /// SMB forbids `<` in names. An entity also shows whether a name is parsed as HTML. U+202E reverses the text.
@@ -101,8 +101,7 @@ async fn follow(machines: &[Arc<Machine>]) {
 fn the_page_names_a_missing_clusterd() {
     on_machines(3, async |machines| {
         let mut browser = Browser::start().await;
-        let options = ClusterOptions::all_active(PROGRAM, samba()).on(machines);
-        let mut cluster = Cluster::start(options).await.unwrap();
+        let mut cluster = Cluster::start(all_active().on(machines)).await.unwrap();
         let page = Page::open(&cluster, 2);
         browser.open(&page.url()).await;
         browser.shows("#verdict", &["Every durable handle is protected"]).await;

@@ -7,25 +7,10 @@ mod glusterfs;
 mod kernels;
 mod waiting;
 
-use harness::{benchmark::TenFiles, cluster_fs::FsOptions, machines};
+use harness::{benchmark::TenFiles, cluster_fs::FsOptions};
 use proto::pb::ops::v1::FailoverStepKind as Step;
-use tokio::runtime;
 
 use crate::prelude::*;
-
-fn all_active() -> ClusterOptions {
-    ClusterOptions::all_active(PROGRAM, samba())
-}
-
-fn with_ctdb() -> ClusterOptions {
-    ClusterOptions::with_ctdb(PROGRAM, samba())
-}
-
-/// Runs a test in a network of its own.
-pub(crate) fn in_network(test: impl Future<Output = ()>) {
-    machines::enter_network().unwrap();
-    runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(test);
-}
 
 /// Runs a test on a cluster file system. If that is set up as its guide says, the status must be green.
 fn on(fs: impl Into<FsOptions>, options: ClusterOptions, test: impl AsyncFnOnce(&mut Cluster)) {
