@@ -1,6 +1,7 @@
 //! A database that many programs use: hundreds of opens of one file, and more byte-range locks than fit into
 //! a message to the sidecar. `smbd` survives that, and so does the durable open beside them.
 
+use crate::data_safety::scene::{Mode, Scene};
 use crate::prelude::*;
 
 /// Their entries in the file's share modes have more than 64 KiB together.
@@ -36,15 +37,16 @@ async fn use_database(share: &Tree) -> Opened {
 
 #[test(Samba, Long)]
 async fn a_durable_open_survives_beside_hundreds_of_opens_and_thousands_of_locks() {
-    let mut cluster = start_cluster().await;
-    let (client, session, share) = new_client(&cluster, 0).await;
-    let durable = use_database(&share).await;
-    session.echo().await.unwrap();
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start(mode).await;
+        let client = scene.client().await;
+        let durable = use_database(&client.tree).await;
+        client.tree.session().echo().await.unwrap();
 
-    cluster.kill(0).unwrap();
-    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-    let durable = reclaim(&share, &durable).await.unwrap();
-    durable.lock(&[LockElement::unlock(1, 1)]).await.unwrap();
+        scene.fail([&client]).await;
+        let durable = scene.again(&client).await.reclaim(&durable).await.unwrap();
+        durable.lock(&[LockElement::unlock(1, 1)]).await.unwrap();
+    }
 }
 
 #[test(SambaVersion("4.22"))]
@@ -63,17 +65,4 @@ async fn all_clients_of_a_popular_file_get_their_handles_back() {
 
     cluster.kill(0).unwrap();
     reclaim_at(&cluster, &client, 1, &opens).await;
-}
-
-/// The control: a single smbd without Holdfast.
-#[test(Samba, Long)]
-async fn without_holdfast_it_survives_the_loss_of_its_connection() {
-    let (site, smbd) = single_smbd(samba(), SmbdOptions::default()).await;
-    let client = Client::new(site.credentials());
-    let (session, share) = smbd.connect(&client).await.unwrap();
-    let durable = use_database(&share).await;
-    smbd.lose_client(&session).await.unwrap();
-
-    let (_session, share) = smbd.connect(&client).await.unwrap();
-    reclaim(&share, &durable).await.unwrap();
 }

@@ -85,10 +85,6 @@ impl Case {
         iter::once(site.dir_of_share_apart(self.share)).chain(names.map(PathBuf::from)).collect()
     }
 
-    fn make_folder(&self, site: &SambaSite) {
-        make_dir(&self.folder(site));
-    }
-
     fn request(&self, file: &str) -> CreateRequest {
         let path = format!("{}{file}", format!(r"{}\", self.folder).repeat(self.depth));
         CreateRequest { system: self.system, ..CreateRequest::durable_v2_with_lease(path) }
@@ -137,12 +133,6 @@ async fn open_all(session: &Session, smbd: &Smbd) -> Vec<Opens> {
     opens
 }
 
-fn delete_missing(site: &SambaSite) {
-    for case in &CASES {
-        fs::remove_file(case.folder(site).join("missing")).unwrap();
-    }
-}
-
 async fn reclaim_all(session: &Session, smbd: &Smbd, opens: &[Opens]) {
     for (Case { share, .. }, Opens { kept, missing }) in CASES.iter().zip(opens) {
         let asked_at = Instant::now();
@@ -159,21 +149,23 @@ async fn reclaim_all(session: &Session, smbd: &Smbd, opens: &[Opens]) {
 
 #[test(EverySamba, VfsModules, Root)]
 async fn opens_survive_the_death_of_their_node_whatever_modules_their_share_has() {
-    let mut cluster = Cluster::start(ClusterOptions { smbd: options(), ..separate() }).await.unwrap();
-    let site = cluster.site();
-    CASES.iter().for_each(|case| case.make_folder(&site));
-    let client = Client::new(cluster.credentials());
-    let session = client.connect(cluster.smb_address(0)).await.unwrap();
-    assert_one_serving_node(&cluster, TIME_MACHINE).await;
-    let opens = open_all(&session, cluster.smbd(0)).await;
-    let warnings = cluster.status(0).await.unwrap().warnings;
-    assert!(!warnings.iter().any(|warning| warning.contains(TIME_MACHINE)), "{warnings:?}");
-    cluster.kill(0).unwrap();
-    delete_missing(&site);
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start_with(mode, ClusterOptions { smbd: options(), ..separate() }).await;
+        let folders = CASES.map(|case| make_dir(&case.folder(&scene.cluster.site())));
+        let client = scene.client_of("IPC$").await;
+        if mode == Mode::Strict {
+            assert_one_serving_node(&scene.cluster, TIME_MACHINE).await;
+        }
+        let opens = open_all(client.tree.session(), scene.smbd()).await;
+        assert!(mode == Mode::Plain || !warns_of(&scene.cluster.status(0).await.unwrap(), TIME_MACHINE));
 
-    let session = client.connect(cluster.smb_address(1)).await.unwrap();
-    reclaim_all(&session, cluster.smbd(1), &opens).await;
-    assert_no_contradiction(&cluster, 1).await;
+        scene.fail([&client]).await;
+        folders.iter().for_each(|folder| fs::remove_file(folder.join("missing")).unwrap());
+        reclaim_all(scene.again(&client).await.tree.session(), scene.smbd(), &opens).await;
+        if mode == Mode::Strict {
+            assert_no_contradiction(&scene.cluster, 1).await;
+        }
+    }
 }
 
 /// Otherwise a client of the second node could change a file that a client of the first one caches.
@@ -186,26 +178,11 @@ async fn assert_one_serving_node(cluster: &Cluster, share: &str) {
     entered.disconnect().await.unwrap();
 }
 
-/// The control: a single smbd without Holdfast.
-#[test(EverySamba, VfsModules, Root)]
-async fn without_holdfast_such_opens_survive_the_loss_of_their_connection() {
-    let (site, smbd) = single_smbd(samba(), options()).await;
-    CASES.iter().for_each(|case| case.make_folder(&site));
-    let client = Client::new(site.credentials());
-    let session = client.connect(smbd.address()).await.unwrap();
-    let opens = open_all(&session, &smbd).await;
-    smbd.lose_client(&session).await.unwrap();
-    delete_missing(&site);
-
-    let session = client.connect(smbd.address()).await.unwrap();
-    reclaim_all(&session, &smbd, &opens).await;
-}
-
 #[test(Samba, Long)]
 async fn locks_that_a_module_takes_within_a_create_come_back() {
     let locks = |scene: &Scene| {
         let mut list = std::process::Command::new(samba().program("smbstatus").unwrap());
-        list.args(["--byterange", "-s"]).arg(scene.cluster.smbd(scene.node).config_file());
+        list.args(["--byterange", "-s"]).arg(scene.smbd().config_file());
         String::from_utf8_lossy(&list.output().unwrap().stdout).matches(" 92233720368547").count()
     };
     for mode in [Mode::Plain, Mode::Strict] {

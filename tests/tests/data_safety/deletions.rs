@@ -115,7 +115,7 @@ async fn a_pending_deletion_goes_through_the_recycle_bin_and_the_audit_log() {
             wait::until!(!scene.path(victim).exists(), "the deletion");
             let recycled = fs::read(scene.path("bin").join(victim)).ok();
             assert_eq!(recycled.as_deref(), Some(OLD), "{mode:?}, {victim}: not in the bin");
-            let log = scene.cluster.smbd(scene.node).config_file().with_file_name("log");
+            let log = scene.smbd().config_file().with_file_name("log");
             let is_audit = |line: &str| line.contains("|unlinkat|ok|") && line.ends_with(victim);
             wait::until!(fs::read_to_string(&log).unwrap().lines().any(is_audit), "the audit");
         }

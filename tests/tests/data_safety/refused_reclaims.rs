@@ -217,7 +217,7 @@ async fn a_reclaim_that_another_share_refuses_leaves_the_handle() {
         let open = client.open("file").await;
         scene.fail([&client]).await;
         let client = scene.again(&client).await;
-        let view = scene.cluster.smbd(scene.node).share_called("view");
+        let view = scene.smbd().share_called("view");
         let view = client.tree.session().tree_connect(&view).await.unwrap();
         view.create(open.reconnect_request()).await.unwrap_err();
         client.reclaim(&open).await.unwrap_or_else(|status| panic!("{mode:?}: {status}"));

@@ -57,6 +57,11 @@ impl Scene {
         Self { cluster, mode, node: 0 }
     }
 
+    /// The `smbd` to which clients connect.
+    pub(crate) fn smbd(&self) -> &Smbd {
+        self.cluster.smbd(self.node)
+    }
+
     /// A file or directory of the usual share, as the server sees it.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.cluster.site().share_dir().join(name)

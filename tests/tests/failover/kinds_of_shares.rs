@@ -8,6 +8,7 @@ use std::{
 
 use nix::unistd::User;
 
+use crate::data_safety::scene::{Mode, Scene};
 use crate::prelude::*;
 
 /// A client connects to all of them on one connection.
@@ -110,45 +111,24 @@ async fn reclaim_all(session: &Session, smbd: &Smbd, opens: &[Opened]) {
 /// `smb.conf`.
 #[test(Samba, Mounts)]
 async fn opens_in_shares_of_all_kinds_survive_the_death_of_their_node() {
-    let tools = samba();
-    let usershares = tempfile::tempdir().unwrap();
-    let mut cluster = ClusterOptions::with_samba(PROGRAM, tools.clone());
-    cluster.smbd = options(usershares.path());
-    let mut cluster = Cluster::start(cluster).await.unwrap();
-    for node in 0..cluster.len() {
-        add_shares(&tools, &cluster.site(), cluster.smbd(node), usershares.path());
+    for mode in [Mode::Plain, Mode::Strict] {
+        let usershares = tempfile::tempdir().unwrap();
+        let options = ClusterOptions { smbd: options(usershares.path()), ..separate() };
+        let mut scene = Scene::start_with(mode, options).await;
+        let site = scene.cluster.site();
+        for node in 0..scene.cluster.len() {
+            add_shares(site.tools(), &site, scene.cluster.smbd(node), usershares.path());
+        }
+        let client = scene.client_of("IPC$").await;
+        let mount_point = site.dir().join("files").join(MOUNTED);
+        let mounted = Mounted::over(mount_point.clone());
+        let opens = open_in_all(client.tree.session(), scene.smbd()).await;
+
+        scene.fail([&client]).await;
+        drop(mounted);
+        let _mounted_again = Mounted::over(mount_point);
+        reclaim_all(scene.again(&client).await.tree.session(), scene.smbd(), &opens).await;
     }
-    let client = Client::new(cluster.credentials());
-    let session = client.connect(cluster.smb_address(0)).await.unwrap();
-    let mount_point = cluster.site().dir().join("files").join(MOUNTED);
-    let mounted = Mounted::over(mount_point.clone());
-    let opens = open_in_all(&session, cluster.smbd(0)).await;
-    cluster.kill(0).unwrap();
-    drop(mounted);
-
-    let _mounted_again = Mounted::over(mount_point);
-    let session = client.connect(cluster.smb_address(1)).await.unwrap();
-    reclaim_all(&session, cluster.smbd(1), &opens).await;
-}
-
-/// The control: a single smbd without Holdfast.
-#[test(Samba, Mounts)]
-async fn opens_in_shares_of_all_kinds_survive_a_lost_connection_to_one_smbd() {
-    let tools = samba();
-    let usershares = tempfile::tempdir().unwrap();
-    let (site, smbd) = single_smbd(tools.clone(), options(usershares.path())).await;
-    add_shares(&tools, &site, &smbd, usershares.path());
-    let client = Client::new(site.credentials());
-    let session = client.connect(smbd.address()).await.unwrap();
-    let mount_point = site.dir().join("files").join(MOUNTED);
-    let mounted = Mounted::over(mount_point.clone());
-    let opens = open_in_all(&session, &smbd).await;
-    smbd.lose_client(&session).await.unwrap();
-    drop(mounted);
-
-    let _mounted_again = Mounted::over(mount_point);
-    let session = client.connect(smbd.address()).await.unwrap();
-    reclaim_all(&session, &smbd, &opens).await;
 }
 
 /// Opens a file in the home directory of an existing account. Nothing may be written there.
