@@ -41,16 +41,9 @@ pub(crate) fn delay_syncs(command: &mut Command, delay: Duration, hang_while: &P
     command.env(SYNC_DELAY_MS, delay.as_millis().to_string()).env(SYNCS_HANG_WHILE, hang_while);
 }
 
-/// A library that makes an `smbd` sync its files and directories more slowly, in all its threads.
-///
-/// # Errors
-/// If it cannot be compiled.
-pub fn for_smbd(delay: Duration) -> io::Result<Preload> {
-    counting_for_smbd(delay, Path::new("/dev/null"))
-}
-
-/// The same, and each sync appends one byte to the file `counter`, which all users must be able to write.
-pub(crate) fn counting_for_smbd(delay: Duration, counter: &Path) -> io::Result<Preload> {
+/// A library that makes an `smbd` sync its files and directories more slowly, in all its threads. Each sync
+/// appends one byte to the file `counter`, which all users must be able to write.
+pub fn for_smbd(delay: Duration, counter: &Path) -> io::Result<Preload> {
     let micros = delay.as_micros();
     let mut source = format!(
         "#include <fcntl.h>\n#include <sys/syscall.h>\n#include <unistd.h>\n\

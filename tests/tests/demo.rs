@@ -150,3 +150,17 @@ fn the_benchmark_of_everyday_work_runs_with_delayed_round_trips() {
     // A save has seven round trips, and two clients save at the same time.
     assert!(figures["save-document"]["2"]["plain"]["ms"].as_f64() > Some(1.4), "{figures:#}");
 }
+
+/// The benchmark relies on this.
+#[test(Samba)]
+async fn a_sync_by_smbd_takes_as_long_as_asked_for() {
+    let delay = Duration::from_millis(200);
+    let slow = harness::slow_disk::for_smbd(delay, Path::new("/dev/null")).unwrap();
+    let options = separate().with_preload(&slow).with_share_option("sync always", "yes");
+    let (site, smbd) = single_smbd(samba(), options.smbd).await;
+    let (_session, share) = smbd.connect(&Client::new(site.credentials())).await.unwrap();
+    let open = share.create(CreateRequest::new("file")).await.unwrap();
+    let started = Instant::now();
+    open.write(0, b"data").await.unwrap();
+    assert!(started.elapsed() >= delay, "the write took {:?}", started.elapsed());
+}

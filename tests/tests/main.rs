@@ -23,7 +23,6 @@ mod false_greens;
 mod full_disks;
 mod gray_faults;
 mod grpc;
-mod harness_tests;
 mod installation;
 mod late_storage;
 mod linux_client;

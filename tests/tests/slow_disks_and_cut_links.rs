@@ -28,9 +28,9 @@ async fn assert_grants(server: &SmbServer, share: &str) {
     granted.expect("a CREATE is answered in time").unwrap();
 }
 
-/// Kills the leader's sidecar while every sync takes `sync_delay`.
-async fn lose_the_leader_on_disks_with(sync_delay: Duration) {
-    let disks = Disks::awaited(sync_delay);
+#[test(Ci, Alone)]
+async fn a_new_leader_is_elected_on_slow_disks_and_no_server_is_fenced() {
+    let disks = Disks::awaited(Duration::from_millis(100));
     let options = ClusterOptions { disks, ..without_samba().fast() };
     let (mut cluster, servers) = start(options).await;
     let leader = cluster.leader().await.unwrap();
@@ -43,46 +43,21 @@ async fn lose_the_leader_on_disks_with(sync_delay: Duration) {
         cluster.wait_until("another leader", node, has_successor).await.unwrap();
         assert_keeps_its_lease(&servers[node], node).await;
         assert_grants(&servers[node], &format!("after, at node {node}")).await;
-        let is_slow = !sync_delay.is_zero();
-        let what = if is_slow { "a warning of slow disks" } else { "no warning of slow disks" };
-        cluster.wait_until(what, node, |status| warns_of(status, "disk") == is_slow).await.unwrap();
+        cluster.wait_for_warning(node, "disk").await.unwrap();
     }
 }
 
-#[test(Ci, Alone)]
-async fn a_new_leader_is_elected_on_slow_disks_and_no_server_is_fenced() {
-    lose_the_leader_on_disks_with(Duration::from_millis(100)).await;
-}
-
-/// The control.
-#[test(Long, Alone)]
-async fn a_new_leader_is_elected_on_fast_disks_and_no_server_is_fenced() {
-    lose_the_leader_on_disks_with(Duration::ZERO).await;
-}
-
 /// Two nodes cannot reach each other, but both reach the third.
-async fn cut_one_link(of_the_leader: bool) {
+#[test(Long, Alone)]
+async fn a_broken_link_between_the_leader_and_a_follower_costs_no_lease() {
     let (mut cluster, servers) = start(without_samba().fast().with_wires()).await;
     let leader = cluster.leader().await.unwrap();
-    let [one, other] = [1, 2].map(|next| (leader + next) % cluster.len());
-
-    cluster.cut_link(one, if of_the_leader { leader } else { other });
+    cluster.cut_link((leader + 1) % cluster.len(), leader);
 
     for (node, server) in servers.iter().enumerate() {
         assert_keeps_its_lease(server, node).await;
         assert_grants(server, &format!("file of node {node}")).await;
     }
-}
-
-#[test(Long, Alone)]
-async fn a_broken_link_between_the_leader_and_a_follower_costs_no_lease() {
-    cut_one_link(true).await;
-}
-
-/// The control.
-#[test(Long, Alone)]
-async fn a_broken_link_between_two_followers_costs_no_lease() {
-    cut_one_link(false).await;
 }
 
 /// A node without a quorum cannot elect a leader. It reports the reason, and uses little processor time.

@@ -192,7 +192,7 @@ impl EverydayBenchmark {
         let delay = (round_trip.saturating_sub(excess) / 2).max(round_trip / 10);
         let syncs = tempfile::NamedTempFile::new_in("/dev/shm")?;
         syncs.as_file().set_permissions(PermissionsExt::from_mode(0o666))?;
-        let slow_syncs = slow_disk::counting_for_smbd(disks.sync_delay, syncs.path())?;
+        let slow_syncs = slow_disk::for_smbd(disks.sync_delay, syncs.path())?;
         let smbd = |shares: [&str; 2], more_lines| SmbdOptions {
             env: [slow_syncs.variable()].into(),
             shares_apart: shares.into_iter().chain(["held"]).map(str::to_owned).collect(),

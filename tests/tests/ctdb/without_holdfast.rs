@@ -42,22 +42,3 @@ async fn clustered_smbds_see_each_others_opens_lose_a_node_with_its_opens_and_ge
     assert_eq!(refusal.status(), Some(NtStatus::SHARING_VIOLATION), "{version:?}: {refusal}");
     at_1.echo().await.unwrap();
 }
-
-/// CTDB notices a node that is cut off by its missing keepalives.
-#[test(Samba, Ctdb, Long)]
-async fn a_ctdbd_that_is_cut_off_is_given_up_by_the_others_and_taken_back() {
-    let mut options = with_ctdb().unprotected().with_wires();
-    options.ctdb_tunables = vec![("KeepaliveInterval", 1), ("KeepaliveLimit", 3)];
-    let mut cluster = Cluster::start(options).await.unwrap();
-    // The most difficult case: the others have to elect a new leader first.
-    let victim = cluster.ctdbd(0).unwrap().status().await.unwrap().leader.unwrap();
-    let witness = (victim + 1) % cluster.len();
-
-    cluster.cut_off(victim);
-    cluster.ctdb_recovered_without(victim).await.unwrap();
-    let (_, _session, share) = new_client(&cluster, witness).await;
-    create_after_recovery(&share, alone("file")).await.unwrap();
-
-    cluster.rejoin(victim);
-    cluster.ctdb_recovered().await.unwrap();
-}

@@ -69,7 +69,7 @@ async fn a_pending_deletion_never_hits_a_file_that_was_saved_afterwards() {
     }
 }
 
-/// The file keeps its inode, because the program writes before any client is back.
+/// One file keeps its inode, because the program writes before any client is back. Another one is replaced.
 #[test(Samba, Long)]
 async fn a_pending_deletion_never_hits_what_a_program_on_the_server_has_saved() {
     for mode in [Mode::Plain, Mode::Strict] {
@@ -77,8 +77,10 @@ async fn a_pending_deletion_never_hits_what_a_program_on_the_server_has_saved() 
         let client = scene.client().await;
         mark(&client, "saved").await;
         mark(&client, "untouched").await;
-
+        mark(&client, "replaced").await;
         scene.fail([&client]).await;
+        fs::write(scene.path("new"), NEW).unwrap();
+        fs::rename(scene.path("new"), scene.path("replaced")).unwrap();
         // Before the node is declared down, and clearly after its death.
         wait::let_pass("a part of the timeout of the node", Duration::from_secs(2)).await;
         fs::write(scene.path("saved"), NEW).unwrap();
@@ -86,7 +88,9 @@ async fn a_pending_deletion_never_hits_what_a_program_on_the_server_has_saved() 
         let _client = scene.again(&client).await;
         wait::until!(!scene.path("untouched").exists(), "the other deletion");
         wait::let_pass("the time for a wrong deletion", NO_DELETION_WITHIN).await;
-        assert_eq!(fs::read(scene.path("saved")).ok().as_deref(), Some(NEW), "{mode:?}");
+        for path in ["saved", "replaced"] {
+            assert_eq!(fs::read(scene.path(path)).ok().as_deref(), Some(NEW), "{mode:?}, {path}");
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use crate::data_safety::scene::{LONG_AGO, Mode, NEW, OLD, Scene};
 use crate::prelude::*;
 
 #[test(EverySamba, Long)]
-async fn a_write_time_that_the_client_has_set_survives_with_its_handle() {
+async fn a_write_time_and_a_sparse_flag_that_the_client_has_set_survive_with_their_handles() {
     let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start(mode).await;
@@ -23,9 +23,13 @@ async fn a_write_time_that_the_client_has_set_survives_with_its_handle() {
             opens.push((open, writes_after));
         }
 
+        let sparse = client.open("sparse").await;
+        sparse.set_sparse().await.unwrap();
         scene.fail([&client]).await;
 
         let client = scene.again(&client).await;
+        let sparse = client.reclaim(&sparse).await.unwrap();
+        assert!(sparse.response().attributes.contains(FileAttributes::SPARSE_FILE), "{mode:?}");
         for (open, writes_after) in opens {
             let case = format!("{mode:?}, {:?}, {}", tools.release(), open.path());
             let open = client.reclaim(&open).await.expect(&case);
@@ -35,23 +39,6 @@ async fn a_write_time_that_the_client_has_set_survives_with_its_handle() {
             open.close().await.unwrap();
             assert_eq!(scene.path(open.path()).metadata().unwrap().mtime(), i64::from(LONG_AGO), "{case}");
         }
-    }
-}
-
-#[test(EverySamba, Long)]
-async fn a_file_that_the_client_has_made_sparse_is_reclaimed_as_such() {
-    const SPARSE_FILE: u32 = 0x200;
-    for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode).await;
-        let client = scene.client().await;
-        let sparse = client.open("sparse").await;
-        sparse.set_sparse().await.unwrap();
-
-        scene.fail([&client]).await;
-
-        let client = scene.again(&client).await;
-        let sparse = client.reclaim(&sparse).await.unwrap();
-        assert_eq!(sparse.response().attributes.0 & SPARSE_FILE, SPARSE_FILE, "{mode:?}");
     }
 }
 

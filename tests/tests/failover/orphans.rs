@@ -284,28 +284,6 @@ async fn a_crash_deletes_the_same_files_as_a_clean_loss() {
     assert_eq!(files_left_after_loss(&mut cluster, 0, 1, Loss::Crash).await, after_a_clean_loss);
 }
 
-/// Another file that has got the name in the meantime must not be deleted.
-#[test(Samba, Long)]
-async fn a_file_that_has_replaced_one_to_be_deleted_stays() {
-    let mut cluster = start_cluster().await;
-    let (owner, _session, share) = new_client(&cluster, 0).await;
-    let marked = share.create(CreateRequest::durable_v2_with_lease("marked")).await.unwrap();
-    marked.set_delete_pending(true).await.unwrap();
-    let marked_too = share.create(CreateRequest::durable_v2_with_lease("marked too")).await.unwrap();
-    marked_too.set_delete_pending(true).await.unwrap();
-
-    cluster.kill(0).unwrap();
-    let directory = cluster.site().share_dir();
-    fs::write(directory.join("new"), b"precious").unwrap();
-    fs::rename(directory.join("new"), directory.join("marked")).unwrap();
-
-    let (_session, share) = cluster.connect(&owner, 1).await.unwrap();
-    assert_no_reclaim(&share, &marked).await;
-    share.create(CreateRequest::new("first open")).await.unwrap();
-    assert_eq!(fs::read(directory.join("marked")).unwrap(), b"precious");
-    assert!(!directory.join("marked too").exists(), "the other one is not deleted");
-}
-
 /// A new file often gets the inode of a deleted one, and with it the records of that inode. Locks of a dead
 /// process in these records must not cost the new file its oplock, and so its durability.
 #[test(Samba, Long)]

@@ -36,17 +36,3 @@ async fn restart_the_sidecar_and_end_smbd(cluster: &mut Cluster) {
     assert!(status.notes.concat().contains("smb.conf does not exist now"), "{:?}", status.notes);
     assert_eq!(http_get(cluster, 1, "/readyz").await.0, 200);
 }
-
-#[test(Samba, Long)]
-async fn a_node_serves_but_is_unverified_while_testparm_reads_the_registry() {
-    let mut cluster = Cluster::start(separate()).await.unwrap();
-    cluster.kill(0).unwrap();
-    let (config, testparm) = (cluster.config_file(0), crate::samba().testparm().display().to_string());
-    let slow = config.with_file_name("testparm");
-    let script = format!("case $* in *registry*) ;; *) sleep 200;; esac; exec {testparm} \"$@\"");
-    write_program(&slow, &script);
-    replace_in(config, &testparm, slow.to_str().unwrap());
-    cluster.start_node(0).await.unwrap();
-    cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
-    assert!(cluster.status(0).await.unwrap().nodes[0].steps.iter().any(|it| it.result == "unverified"));
-}

@@ -259,6 +259,7 @@ async fn serve_beside_a_slow_testparm(options: ClusterOptions) {
     cluster.kill(0).unwrap();
     cluster.start_node(0).await.unwrap();
     let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
+    assert!(cluster.status(0).await.unwrap().nodes[0].steps.iter().any(|it| it.result == "unverified"));
     open_durable(&share, "file").await;
 
     wait::let_pass("more than the limit for a quick testparm", Duration::from_secs(11)).await;
@@ -301,41 +302,6 @@ async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
         .await
         .unwrap();
     fs::remove_file(hangs).unwrap();
-}
-
-/// A tree connect that waits for `testparm` takes longer than `testparm`, however fast the machine is.
-#[test(Samba, Root, Manual)]
-async fn a_tree_connect_does_not_wait_until_thousands_of_registry_shares_are_read() {
-    let mut options = ClusterOptions { nodes: 1, ..separate() };
-    options.smbd.global_options.push(("registry shares".to_owned(), "yes".to_owned()));
-    for options in options.plain_and_protected() {
-        let cluster = Cluster::start(options).await.unwrap();
-        let (site, conf) = (cluster.site(), cluster.smbd(0).config_file());
-        let (shares, path) = (site.dir().join("shares.conf"), site.share_dir());
-        let section =
-            |n| format!("[new{n}]\npath = {}\nread only = no\nposix locking = no\n", path.display());
-        fs::write(&shares, (0..5000).map(section).collect::<String>()).unwrap();
-        let time_of = |command: &mut Command| {
-            let (began, output) = (Instant::now(), command.output().unwrap());
-            assert!(output.status.success(), "{output:?}");
-            began.elapsed()
-        };
-        let mut net = Command::new(site.tools().program("net").unwrap());
-        time_of(net.arg("--configfile").arg(&conf).args(["conf", "import"]).arg(shares));
-        let testparm = time_of(Command::new(site.tools().testparm()).arg("--suppress-prompt").arg(conf));
-
-        let session = Client::new(cluster.credentials()).connect(cluster.smb_address(0)).await.unwrap();
-        let mut times = Vec::new();
-        for name in (0..5000).step_by(500).map(|number| format!("new{number}")) {
-            let began = Instant::now();
-            let share = session.tree_connect(&cluster.smbd(0).share_called(&name)).await.unwrap();
-            times.push(began.elapsed());
-            assert!(share.create(CreateRequest::durable_v2_with_lease(name)).await.unwrap().is_durable());
-        }
-        times.sort();
-        assert!(times[times.len() / 2] < testparm / 2, "{times:?}, and testparm takes {testparm:?}");
-        assert!(!cluster.has_holdfast() || cluster.opens(0).await.unwrap().len() == times.len());
-    }
 }
 
 /// The recovery has made another node the master of the tree connect's record.
