@@ -27,7 +27,7 @@ use crate::{
     relay::{Callers, RelayNetwork},
     samba::{DurabilityMode, SambaTools, SmbdOptions},
     slow_disk,
-    smb_client::{Client, CreateRequest, LockElement, Opened, Tree},
+    smb_client::{CreateRequest, LockElement, Opened, Tree},
 };
 
 /// The contents of a small file, and of a page of a database.
@@ -209,18 +209,13 @@ impl EverydayBenchmark {
             fs: storage.map(Into::into),
             ..topology(program, tools.clone()).with_profile(profile)
         };
-        let control = match storage {
-            Some(_) => {
-                Server::cluster(ClusterOptions { smbd: alone, ..cluster.clone().unprotected() }).await?
-            }
-            None => Server::one(tools.clone(), alone).await?,
-        };
+        let control = Server::control(ClusterOptions { smbd: alone, ..cluster.clone() }).await?;
         let (smbd, wires) = (smbd([strict, relaxed], modes), !delay.is_zero());
         let mut cluster = ClusterOptions { disks, smbd, wires, wire_delay: delay, ..cluster };
         cluster.limits.extend([("user_bytes_max", statedb::Limits::DEFAULT.state_bytes_max)]);
         let (mut network, mut servers) = (RelayNetwork::with_delay(delay), Vec::new());
-        for server in [control, Server::cluster(cluster).await?] {
-            let address = reach(&mut network, server.endpoint().1, delay)?;
+        for server in [control, Server::start(cluster).await?] {
+            let address = reach(&mut network, server.cluster.smb_address(server.node), delay)?;
             servers.push((server, address));
         }
         let round_trip = measure_round_trip(delay).await?;
@@ -240,7 +235,7 @@ impl EverydayBenchmark {
         for (number, name) in Self::SHARES.into_iter().enumerate() {
             let (server, address) = &self.servers[number / 2];
             let connect = async |_| {
-                let session = Client::new(server.endpoint().0).connect(*address).await?;
+                let session = server.client().connect(*address).await?;
                 session.tree_connect(&format!(r"\\{}\{name}", address.ip())).await
             };
             shares.push((try_join_all((0..clients).map(connect)).await?, server.dir_of(name)));
@@ -283,8 +278,7 @@ impl EverydayBenchmark {
             let (home, mut held) = (format!("held-{first}"), Vec::new());
             let count = (opens - first).min(10_000);
             Workload::ReadFiles.prepare(&server.dir_of("held").join(&home), count)?;
-            let share =
-                Client::new(server.endpoint().0).connect(*address).await?.tree_connect("held").await?;
+            let share = server.client().connect(*address).await?.tree_connect("held").await?;
             for number in 0..count {
                 let path = format!(r"{home}\{}\{number}", number / PER_DIRECTORY);
                 let open = share.create(CreateRequest::durable_v2_with_lease(path)).await?;
@@ -297,12 +291,8 @@ impl EverydayBenchmark {
 
     /// The log entries of a server so far, and the syncs of all.
     async fn counts(&self, server: usize) -> Result<[u64; 2], Box<dyn Error>> {
-        let entries = match &self.servers[server].0 {
-            Server::Cluster { cluster, node } if cluster.has_holdfast() => {
-                cluster.status(*node).await?.applied_index
-            }
-            _ => None,
-        };
+        let Server { cluster, node } = &self.servers[server].0;
+        let entries = if cluster.has_holdfast() { cluster.status(*node).await?.applied_index } else { None };
         Ok([entries.unwrap_or_default(), self.syncs.as_file().metadata()?.len()])
     }
 }

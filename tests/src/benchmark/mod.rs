@@ -9,17 +9,17 @@ mod peers;
 mod shared_file;
 mod storage;
 
-use std::{fs, io, net::SocketAddr, os::unix::fs::PermissionsExt, path::PathBuf, time::Duration};
+use std::{fs, io, os::unix::fs::PermissionsExt, path::PathBuf, time::Duration};
 
 use anyhow::Result;
 use clap::ValueEnum;
 use node::cluster::config::Profile;
 
 use crate::{
-    cluster::{Cluster, ClusterOptions, Disks},
+    cluster::{Cluster, ClusterOptions, Clustering, Disks},
     process::processor_time,
-    samba::{SHARE, SambaSite, SambaTools, Smbd, SmbdOptions},
-    smb_client::{Client, CreateRequest, Credentials, Tree},
+    samba::{SHARE, SambaTools, SmbdOptions},
+    smb_client::{Client, CreateRequest, Tree},
 };
 
 pub use everyday::{EverydayBenchmark, Workload};
@@ -80,11 +80,11 @@ impl Comparison {
     }
 }
 
-/// A single server, or a cluster and the node that clients use.
+/// A cluster, and the node that clients use.
 #[derive(Debug)]
-enum Server {
-    One(Box<(SambaSite, Smbd)>),
-    Cluster { cluster: Box<Cluster>, node: usize },
+struct Server {
+    cluster: Cluster,
+    node: usize,
 }
 
 /// The processes whose work [`Pair::work`] returns.
@@ -109,13 +109,9 @@ impl Pair {
         profile: Profile,
     ) -> Result<Self> {
         let tools = comparison.tools(given)?;
-        let with = ClusterOptions { disks, nodes, ..comparison.cluster(program, tools.clone()) }
-            .with_profile(profile);
-        let without = match comparison {
-            Comparison::Holdfast => Server::one(tools, SmbdOptions::default()).await?,
-            _ => Server::cluster(with.clone().unprotected()).await?,
-        };
-        Ok(Self { comparison, servers: [without, Server::cluster(with).await?] })
+        let with =
+            ClusterOptions { disks, nodes, ..comparison.cluster(program, tools) }.with_profile(profile);
+        Ok(Self { comparison, servers: [Server::control(with.clone()).await?, Server::start(with).await?] })
     }
 
     /// Connects a client machine to each server.
@@ -148,55 +144,37 @@ impl Pair {
 }
 
 impl Server {
-    async fn one(tools: SambaTools, options: SmbdOptions) -> Result<Self> {
-        let site = SambaSite::new(tools)?;
-        let mut smbd = site.smbd("alone", options)?;
-        smbd.start().await?;
-        Ok(Self::One(Box::new((site, smbd))))
+    /// Clients use the leader. The leadership would soon move to their node anyway.
+    async fn start(options: ClusterOptions) -> Result<Self> {
+        let mut cluster = Cluster::start(options).await?;
+        let node = if cluster.has_holdfast() { cluster.leader().await? } else { 1 % cluster.len() };
+        Ok(Self { cluster, node })
     }
 
-    /// Clients use the leader. The leadership would soon move to their node anyway.
-    async fn cluster(options: ClusterOptions) -> Result<Self> {
-        let protected = options.protected;
-        let mut cluster = Cluster::start(options).await?;
-        let node = if protected { cluster.leader().await? } else { 1 };
-        Ok(Self::Cluster { cluster: Box::new(cluster), node })
+    /// The same Samba without Holdfast: a cluster with ctdbd, or a single `smbd`.
+    async fn control(options: ClusterOptions) -> Result<Self> {
+        let nodes = if options.clustering == Clustering::Ctdb { options.nodes } else { 1 };
+        Self::start(ClusterOptions { nodes, ..options.unprotected() }).await
+    }
+
+    fn client(&self) -> Client {
+        Client::new(self.cluster.credentials())
     }
 
     async fn connect(&self) -> Result<Tree> {
-        let (credentials, address, share) = self.endpoint();
-        Ok(Client::new(credentials).connect(address).await?.tree_connect(&share).await?)
+        Ok(self.cluster.connect(&self.client(), self.node).await?.1)
     }
 
     /// The processes of each of [`WORKERS`].
     fn processes(&self) -> [Vec<i32>; WORKERS.len()] {
-        match self {
-            Self::One(one) => [one.1.processes(), Vec::new(), Vec::new()],
-            Self::Cluster { cluster, node } => {
-                let others = (0..cluster.len()).filter(|other| other != node);
-                let others = others.flat_map(|other| cluster.sidecar_processes(other)).collect();
-                [cluster.smbd(*node).processes(), cluster.sidecar_processes(*node), others]
-            }
-        }
+        let Self { cluster, node } = self;
+        let others = (0..cluster.len()).filter(|other| other != node);
+        let others = others.flat_map(|other| cluster.sidecar_processes(other)).collect();
+        [cluster.smbd(*node).processes(), cluster.sidecar_processes(*node), others]
     }
 
     fn dir_of(&self, name: &str) -> PathBuf {
-        match self {
-            Self::One(one) => one.0.dir_of(name),
-            Self::Cluster { cluster, .. } => cluster.site().dir_of(name),
-        }
-    }
-
-    fn endpoint(&self) -> (Credentials, SocketAddr, String) {
-        match self {
-            Self::One(one) => {
-                let (site, smbd) = &**one;
-                (site.credentials(), smbd.address(), smbd.share())
-            }
-            Self::Cluster { cluster, node } => {
-                (cluster.credentials(), cluster.smb_address(*node), cluster.share(*node))
-            }
-        }
+        self.cluster.site().dir_of(name)
     }
 }
 

@@ -58,10 +58,8 @@ impl Pair {
     /// `turns` a reader had stale locks in its cache. Such a reader does not compete for the record.
     pub async fn shared_file(&self, turns: u32) -> Result<Vec<[(f64, u32); 2]>, SmbError> {
         let mut files = Vec::new();
-        for server in &self.servers {
-            let (Server::Cluster { cluster, .. }, mut opens) = (server, Vec::new()) else {
-                return Ok(Vec::new());
-            };
+        for Server { cluster, .. } in &self.servers {
+            let mut opens = Vec::new();
             for node in 0..3 {
                 let (_, share) = cluster.connect(&Client::new(cluster.credentials()), node).await?;
                 opens.push(share.create(CreateRequest::new("database")).await?);
