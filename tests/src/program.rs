@@ -1,9 +1,12 @@
-//! The common `main` of all programs of the harness.
+//! The common `main` and arguments of the programs of the harness.
 
 use std::{error::Error, process::ExitCode};
 
 use clap::Parser;
+use node::cluster::config::Profile;
 use tokio::{runtime::Runtime, select, signal};
+
+use crate::{cluster::ClusterOptions, cluster_fs::FsKind, samba::SambaTools};
 
 /// The conventional exit code after SIGINT.
 const INTERRUPTED: u8 = 130;
@@ -39,4 +42,48 @@ where
         eprintln!("{}: {}", A::command().get_name(), node::telemetry::chain(err.as_ref()));
         ExitCode::FAILURE
     })
+}
+
+/// The arguments that describe a cluster with Samba.
+#[derive(Debug, clap::Args)]
+pub struct ClusterArguments {
+    /// Another Samba than the installed one: a version from `tests/roots/make`, such as 4.22, or the absolute
+    /// path of any root directory with Samba.
+    #[arg(long, value_name = "ROOT")]
+    samba: Option<String>,
+    /// Run one Samba cluster, with a ctdbd beside each smbd. By default, the smbds are separate.
+    #[arg(long)]
+    ctdb: bool,
+    /// Run one Samba cluster, with clusterd in the place of ctdbd.
+    #[arg(long, conflicts_with = "ctdb")]
+    pub all_active: bool,
+    /// Put the shares on a real cluster file system. Needs root, and its packages.
+    #[arg(long, value_enum)]
+    pub storage: Option<FsKind>,
+    /// The timeout of the cluster, as for `holdfast init`.
+    #[arg(long, value_enum, default_value_t)]
+    pub profile: Profile,
+    /// Samba's log level.
+    #[arg(long, value_name = "LEVEL", default_value_t = 0)]
+    log_level: u8,
+}
+
+impl ClusterArguments {
+    /// The Samba that they name.
+    pub fn tools(&self) -> anyhow::Result<SambaTools> {
+        self.samba.as_deref().map_or_else(SambaTools::find, SambaTools::in_root)
+    }
+
+    /// The cluster that they describe. This program runs as its sidecars.
+    pub fn options(&self, tools: SambaTools) -> anyhow::Result<ClusterOptions> {
+        let program = std::env::current_exe()?;
+        let mut options = match self.ctdb {
+            true => ClusterOptions::with_ctdb(program, tools),
+            false if self.all_active => ClusterOptions::all_active(program, tools),
+            false => ClusterOptions::with_samba(program, tools),
+        };
+        options.fs = self.storage.map(Into::into);
+        options.smbd.log_level = self.log_level;
+        Ok(options.with_profile(self.profile))
+    }
 }

@@ -1,8 +1,8 @@
 //! The short version of the conformance test, like `cargo run --bin conformance -- --short`.
 
 use harness::{
-    cluster::Clustering,
-    conformance::{self, Options, Promise, RECLAIM_TESTS, SUITES, ServerOptions, Servers, TestOutcome},
+    cluster::ClusterOptions,
+    conformance::{self, Options, Promise, RECLAIM_TESTS, SUITES, Servers, TestOutcome},
     proxy::Mode,
     smbtorture,
 };
@@ -21,16 +21,8 @@ async fn every_reclaim_test_of_smbtorture_passes_over_a_kill_and_fails_without_h
     }
 
     let options = Options {
-        setup: ServerOptions {
-            fs: None,
-            clusterd: false,
-            program: PROGRAM.into(),
-            tools,
-            clustering: Clustering::Separate,
-            profile: <_>::default(),
-            kills: 1,
-            log_level: 0,
-        },
+        cluster: ClusterOptions::with_samba(PROGRAM, tools),
+        kills: 1,
         tests: RECLAIM_TESTS.map(str::to_owned).to_vec(),
         modes: vec![Mode::Kill],
         jobs: 2,

@@ -9,12 +9,11 @@ use clap::Parser;
 use harness::{
     chaos::{self, Fault, Options},
     cluster::{ClusterOptions, Release},
-    cluster_fs::FsKind,
     many_clients,
     many_opens::{ManyOpens, Step},
-    samba::{DurabilityMode, SambaTools},
+    program::ClusterArguments,
+    samba::DurabilityMode,
 };
-use node::cluster::config::Profile;
 use serde_json::{Value, json};
 
 /// Kills nodes whose clients hold durable opens, and checks every promise to these clients. The exit code is
@@ -23,7 +22,7 @@ use serde_json::{Value, json};
 /// By default, some client machines have an ordinary workload, while nodes and processes fail in many ways,
 /// at random.
 #[derive(Debug, Parser)]
-#[command(name = "chaos")]
+#[command(name = "chaos", mut_arg("storage", |it| it.conflicts_with_all(LOCAL_STORAGE_ONLY)))]
 struct Arguments {
     /// Instead of random faults: this many clients, each with its own connection and smbd process. Their node
     /// dies, and all of them reconnect to the next one at once. This runs on a plain smbd, which only loses
@@ -70,16 +69,8 @@ struct Arguments {
     /// The values of holdfast:durability that the shares have in turn.
     #[arg(long, value_name = "MODE", value_delimiter = ',', default_value = "strict,relaxed")]
     durability: Vec<DurabilityMode>,
-    /// Another Samba than the installed one: a version from `tests/roots/make`, such as 4.22, or the absolute
-    /// path of any root directory with Samba.
-    #[arg(long, value_name = "ROOT")]
-    samba: Option<String>,
-    /// Run one Samba cluster, with a ctdbd beside each smbd. By default, the smbds are separate.
-    #[arg(long)]
-    ctdb: bool,
-    /// Run one Samba cluster, with clusterd in the place of ctdbd.
-    #[arg(long, conflicts_with = "ctdb")]
-    all_active: bool,
+    #[command(flatten)]
+    cluster: ClusterArguments,
     /// Run without Holdfast: the control, which has to fail.
     #[arg(long)]
     unprotected: bool,
@@ -92,15 +83,6 @@ struct Arguments {
     /// The log filter of the sidecars.
     #[arg(long, value_name = "FILTER", default_value = "info")]
     log: String,
-    /// Samba's log level.
-    #[arg(long, value_name = "LEVEL", default_value_t = 0)]
-    log_level: u8,
-    /// Put the shares on a real cluster file system. Needs root, and its packages.
-    #[arg(long, value_enum, conflicts_with_all = ["gray", "resize", "opens_by_grpc", "upgrade_from"])]
-    storage: Option<FsKind>,
-    /// The timeout of the cluster, as for `holdfast init`.
-    #[arg(long, value_enum, default_value_t)]
-    profile: Profile,
     /// Also write the results to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -109,6 +91,9 @@ struct Arguments {
 /// Arguments that apply only to random faults.
 const RANDOM_ONLY: [&str; 10] =
     ["only", "drain", "gray", "resize", "upgrade_from", "upgrade", "users", "shares", "unprotected", "seed"];
+
+/// Arguments that do not work on a cluster file system.
+const LOCAL_STORAGE_ONLY: [&str; 4] = ["gray", "resize", "opens_by_grpc", "upgrade_from"];
 
 /// Arguments that need Samba.
 const SAMBA_ONLY: [&str; 9] =
@@ -131,16 +116,11 @@ impl Arguments {
     }
 
     fn cluster(&self) -> Result<ClusterOptions, Box<dyn Error>> {
-        let program = std::env::current_exe()?;
-        let mut cluster = if self.opens_by_grpc.is_some() {
-            ClusterOptions::without_samba(program)
-        } else {
-            let tools = self.samba.as_deref().map_or_else(SambaTools::find, SambaTools::in_root)?;
-            match self.ctdb {
-                true => ClusterOptions::with_ctdb(program, tools),
-                false if self.all_active => ClusterOptions::all_active(program, tools),
-                false => ClusterOptions::with_samba(program, tools),
+        let mut cluster = match self.opens_by_grpc {
+            Some(_) => {
+                ClusterOptions::without_samba(std::env::current_exe()?).with_profile(self.cluster.profile)
             }
+            None => self.cluster.options(self.cluster.tools()?)?,
         };
         if self.unprotected {
             cluster = cluster.unprotected();
@@ -151,10 +131,8 @@ impl Arguments {
         if let Some(program) = &self.upgrade_from {
             cluster.release = Release::Build(std::path::absolute(program)?);
         }
-        cluster.fs = self.storage.map(Into::into);
         cluster.log.clone_from(&self.log);
-        cluster.smbd.log_level = self.log_level;
-        Ok(cluster.with_profile(self.profile))
+        Ok(cluster)
     }
 }
 
@@ -163,13 +141,13 @@ fn main() -> ExitCode {
 }
 
 async fn run_chaos(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
-    println!("Timeout: {}.", arguments.profile);
+    println!("Timeout: {}.", arguments.cluster.profile);
     let (all_kept, mut document) = match (arguments.clients, arguments.opens_by_grpc) {
         (Some(clients), _) => reconnecting_clients(&arguments, clients).await?,
         (None, Some(opens)) => many_opens(&arguments, opens).await?,
         (None, None) => random_faults(&arguments).await?,
     };
-    document["timing"] = json!(arguments.profile.timing());
+    document["timing"] = json!(arguments.cluster.profile.timing());
     if let Some(path) = &arguments.json {
         fs::write(path, format!("{document:#}\n"))?;
     }
@@ -237,8 +215,8 @@ async fn random_faults(arguments: &Arguments) -> Result<(bool, Value), Box<dyn E
             (_, true) => Fault::GRAY.to_vec(),
             _ if arguments.resize => vec![Fault::Node, Fault::Leader, Fault::PowerCut],
             _ if arguments.only.is_empty() => {
-                let faults = arguments.storage.map_or_else(Fault::usual, Fault::all_on);
-                faults.into_iter().chain(arguments.all_active.then_some(Fault::OneWay)).collect()
+                let faults = arguments.cluster.storage.map_or_else(Fault::usual, Fault::all_on);
+                faults.into_iter().chain(arguments.cluster.all_active.then_some(Fault::OneWay)).collect()
             }
             _ => arguments.only.clone(),
         },

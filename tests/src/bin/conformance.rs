@@ -7,14 +7,11 @@ use std::{error::Error, fs, path::PathBuf, process::ExitCode, time::Instant};
 
 use clap::{Parser, ValueEnum};
 use harness::{
-    cluster::Clustering,
-    cluster_fs::FsKind,
-    conformance::{self, Options, RECLAIM_TESTS, SUITES, ServerOptions},
+    conformance::{self, Options, RECLAIM_TESTS, SUITES},
+    program::ClusterArguments,
     proxy::Mode,
-    samba::SambaTools,
     smbtorture,
 };
-use node::cluster::config::Profile;
 use wildmatch::WildMatch;
 
 /// Runs smbtorture's durable handle tests against nodes that are switched, cut off and killed.
@@ -23,19 +20,11 @@ use wildmatch::WildMatch;
 #[derive(Debug, Parser)]
 #[command(name = "conformance")]
 struct Arguments {
-    /// Another Samba than the installed one: a version from `tests/roots/make`, such as 4.22, or the absolute
-    /// path of any root directory with Samba.
-    #[arg(long, value_name = "ROOT")]
-    samba: Option<String>,
+    #[command(flatten)]
+    cluster: ClusterArguments,
     /// Run smbd as if it were linked with -Bsymbolic-functions, like Ubuntu's, on copies of its libraries.
     #[arg(long)]
     symbolic: bool,
-    /// Run one Samba cluster, with a ctdbd beside each smbd. By default, the smbds are separate.
-    #[arg(long)]
-    ctdb: bool,
-    /// Run one Samba cluster, with clusterd in the place of ctdbd.
-    #[arg(long, conflicts_with = "ctdb")]
-    all_active: bool,
     /// What happens to the nodes.
     #[arg(long, value_delimiter = ',', default_values_t = Mode::value_variants().to_vec())]
     modes: Vec<Mode>,
@@ -51,21 +40,12 @@ struct Arguments {
     /// Number of tests that run at the same time.
     #[arg(long, value_name = "N", default_value_t = 2)]
     jobs: usize,
-    /// Put the shares on a real cluster file system. Needs root, and its packages.
-    #[arg(long, value_enum)]
-    storage: Option<FsKind>,
-    /// The timeout of the cluster, as for `holdfast init`.
-    #[arg(long, value_enum, default_value_t)]
-    profile: Profile,
     /// Also write the results to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
     /// Directory for the output and logs of each test: smbtorture, the proxy, the smbds and the sidecars.
     #[arg(long, value_name = "DIRECTORY")]
     logs: Option<PathBuf>,
-    /// Samba's log level.
-    #[arg(long, value_name = "LEVEL", default_value_t = 0)]
-    log_level: u8,
 }
 
 fn main() -> ExitCode {
@@ -73,7 +53,7 @@ fn main() -> ExitCode {
 }
 
 async fn run(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
-    let tools = arguments.samba.as_deref().map_or_else(SambaTools::find, SambaTools::in_root)?;
+    let tools = arguments.cluster.tools()?;
     let tools = if arguments.symbolic { tools.symbolic()? } else { tools };
     let mut tests = smbtorture::list(&tools, SUITES)?;
     let wanted = WildMatch::new(&arguments.tests);
@@ -84,20 +64,8 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
         modes = vec![Mode::Kill];
     }
     let options = Options {
-        setup: ServerOptions {
-            program: std::env::current_exe()?,
-            tools,
-            clusterd: arguments.all_active,
-            clustering: if arguments.ctdb || arguments.all_active {
-                Clustering::Ctdb
-            } else {
-                Clustering::Separate
-            },
-            profile: arguments.profile,
-            fs: arguments.storage.map(Into::into),
-            kills: arguments.kills,
-            log_level: arguments.log_level,
-        },
+        cluster: arguments.cluster.options(tools)?,
+        kills: arguments.kills,
         tests,
         modes,
         jobs: arguments.jobs,
@@ -118,7 +86,7 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
     println!(
         "Samba {}{linked}. Timeout: {}.\n\n{}\n",
         matrix.smbd,
-        arguments.profile,
+        arguments.cluster.profile,
         conformance::table(&matrix)
     );
     for promise in &matrix.promises {
@@ -130,7 +98,7 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
     }
     if let Some(path) = &arguments.json {
         let mut document = conformance::document(&matrix);
-        document["timing"] = serde_json::json!(arguments.profile.timing());
+        document["timing"] = serde_json::json!(arguments.cluster.profile.timing());
         fs::write(path, format!("{document:#}\n"))?;
     }
     let held = matrix.promises.iter().all(conformance::Promise::held);

@@ -8,8 +8,9 @@ use std::{
 use tokio::time;
 
 use super::{
+    Options,
     continuous_writer::ContinuousWriter,
-    nodes::{Nodes, ServerOptions, Servers},
+    nodes::{Nodes, Servers},
     path::Path,
 };
 use crate::{
@@ -107,12 +108,7 @@ impl Cell {
 }
 
 /// Runs one test. It always ends, and errors are part of the result.
-pub(super) async fn run(
-    test: String,
-    column: Column,
-    setup: &ServerOptions,
-    logs: Option<&std::path::Path>,
-) -> Cell {
+pub(super) async fn run(test: String, column: Column, options: &Options) -> Cell {
     let mut cell = Cell {
         test,
         column,
@@ -122,7 +118,7 @@ pub(super) async fn run(
         path: Path::default(),
         fence: None,
     };
-    match time::timeout(CELL_TIMEOUT, try_run(&mut cell, setup, logs)).await {
+    match time::timeout(CELL_TIMEOUT, try_run(&mut cell, options)).await {
         Ok(Ok(())) => {}
         Ok(Err(err)) => cell.break_off(node::telemetry::chain(err.as_ref()).to_string()),
         Err(_) => cell.break_off(format!("servers and test together did not end within {CELL_TIMEOUT:?}")),
@@ -130,30 +126,28 @@ pub(super) async fn run(
     cell
 }
 
-async fn try_run(
-    cell: &mut Cell,
-    setup: &ServerOptions,
-    logs: Option<&std::path::Path>,
-) -> Result<(), Box<dyn std::error::Error>> {
+async fn try_run(cell: &mut Cell, options: &Options) -> Result<(), Box<dyn std::error::Error>> {
     let is_partition = cell.column.mode == Mode::Partition;
-    let nodes = Nodes::start(cell.column.servers, is_partition, setup).await?;
-    let writer = match nodes.addresses()[0] {
-        lost if is_partition => {
-            Some(ContinuousWriter::start(nodes.site().credentials(), lost, nodes.share(0).await).await?)
-        }
-        _ => None,
+    let nodes = Nodes::start(cell.column.servers, is_partition, options).await?;
+    let cluster = nodes.cluster.lock().await;
+    let (site, share) = (cluster.site(), cluster.share(0));
+    let addresses: Vec<_> = (0..cluster.len()).map(|node| cluster.smb_address(node)).collect();
+    drop(cluster);
+    let writer = match is_partition {
+        true => Some(ContinuousWriter::start(site.credentials(), addresses[0], share).await?),
+        false => None,
     };
     // A partition lasts until the end of the test, and a second one would leave no quorum.
-    let faults_max = if is_partition { 1 } else { setup.kills };
+    let faults_max = if is_partition { 1 } else { options.kills };
     let plan = Plan { mode: cell.column.mode, faults_max };
-    let proxy = Proxy::start(plan, nodes.addresses(), nodes.fault_injector()).await?;
+    let proxy = Proxy::start(plan, addresses, nodes.fault_injector()).await?;
 
     let began = Instant::now();
-    let said = smbtorture::run(nodes.site(), proxy.address(), &cell.test, TEST_TIMEOUT).await;
+    let said = smbtorture::run(&site, proxy.address(), &cell.test, TEST_TIMEOUT).await;
     cell.took = began.elapsed();
     cell.path = Path(proxy.log());
     if let Some((writer, cut_off_at)) = writer.zip(nodes.cut_off_at()) {
-        let allowed = nodes.fence_after();
+        let allowed = Duration::from_millis(options.cluster.timing.self_fence_after_ms);
         // The proxy still holds the client's old connection open.
         time::sleep_until((cut_off_at + allowed + OBSERVED_LONGER).into()).await;
         let served_for = writer.newest_served().saturating_duration_since(cut_off_at);
@@ -173,9 +167,9 @@ async fn try_run(
         let problem = problem.to_owned();
         cell.break_off(problem);
     }
-    if let Some(logs) = logs {
+    if let Some(logs) = &options.logs {
         let dir = logs.join(format!("{}.{}", cell.test, cell.column));
-        nodes.keep_logs(&dir).await?;
+        nodes.cluster.lock().await.keep_logs(&dir)?;
         fs::write(dir.join("smbtorture"), &output)?;
         let events: String = cell.path.0.iter().map(|event| format!("{event}\n")).collect();
         fs::write(dir.join("proxy"), events)?;

@@ -23,19 +23,21 @@ use futures::{StreamExt, stream};
 
 pub use self::{
     cell::{Cell, Column, Fence, TestOutcome},
-    nodes::{ServerOptions, Servers},
+    nodes::Servers,
     path::{Path, TreeConnectBeside},
     promises::Promise,
     report::{document, in_short, table},
     suite::{INTRUDER_TESTS, RECLAIM_TESTS, SUITES, TAKEOVER_TESTS},
 };
-use crate::proxy::Mode;
+use crate::{cluster::ClusterOptions, proxy::Mode, samba::SambaTools};
 
 /// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How the servers are started.
-    pub setup: ServerOptions,
+    /// The servers with Holdfast. The controls follow from them.
+    pub cluster: ClusterOptions,
+    /// How many faults one test may cause. If there are several, killed nodes are started again.
+    pub kills: usize,
     /// The names of the tests.
     pub tests: Vec<String>,
     /// The modes for servers with Holdfast.
@@ -65,7 +67,7 @@ pub async fn run(options: &Options, mut progress: impl FnMut(&Cell, usize)) -> M
         .collect();
     let all = plan.len();
     let mut running = stream::iter(plan.clone())
-        .map(|(test, column)| cell::run(test, column, &options.setup, options.logs.as_deref()))
+        .map(|(test, column)| cell::run(test, column, options))
         .buffer_unordered(options.jobs.max(1));
     let mut cells = Vec::new();
     while let Some(cell) = running.next().await {
@@ -75,8 +77,9 @@ pub async fn run(options: &Options, mut progress: impl FnMut(&Cell, usize)) -> M
     let position =
         |cell: &Cell| plan.iter().position(|(test, column)| (test, column) == (&cell.test, &cell.column));
     cells.sort_by_key(position);
-    let promises = promises::check(&cells, options.setup.clustering);
-    Matrix { smbd: options.setup.tools.version().unwrap_or_default(), cells, promises }
+    let promises = promises::check(&cells, options.cluster.clustering);
+    let smbd = options.cluster.samba.as_ref().and_then(SambaTools::version).unwrap_or_default();
+    Matrix { smbd, cells, promises }
 }
 
 /// The modes, preceded by the controls that they need.
