@@ -543,17 +543,16 @@ mod tests {
         Node { address, task }
     }
 
-    async fn start(plan: impl Into<Plan>) -> (Proxy, Vec<SocketAddr>) {
+    async fn start(plan: Plan) -> (Proxy, Vec<SocketAddr>) {
         let nodes = [node(0).await, node(1).await, node(2).await];
         let addresses: Vec<SocketAddr> = nodes.iter().map(|node| node.address).collect();
         let inject_fault: InjectFault = Box::new(move |backend, fault| {
-            let task = nodes[backend].task.abort_handle();
-            if fault == Fault::Kill {
-                task.abort();
-            }
+            let (task, address) = (nodes[backend].task.abort_handle(), nodes[backend].address);
             Box::pin(async move {
-                while fault == Fault::Kill && !task.is_finished() {
-                    tokio::task::yield_now().await;
+                if fault == Fault::Kill {
+                    task.abort();
+                    // A test in another thread that is just starting a process has a copy of the listener.
+                    wait::until!(TcpStream::connect(address).await.is_err(), "a refused connection");
                 }
                 Ok(())
             })
@@ -574,120 +573,45 @@ mod tests {
     // A test in another thread that is just starting a process has, for a moment, a copy of every socket of
     // this test, and keeps it open. Therefore this is a shutdown, and `assert_dead` waits.
 
-    async fn close(mut stream: TcpStream) {
+    /// Closes with unread data in flight. A slow proxy would handle the next connection first.
+    async fn close_with_data(stream: &mut TcpStream) {
+        stream.write_all(b"last words").await.unwrap();
         stream.shutdown().await.unwrap();
     }
 
-    async fn assert_dead(node: SocketAddr) {
-        wait::until!(TcpStream::connect(node).await.is_err(), "a refused connection");
-    }
-
-    /// Closes with unread data in flight, then connects. A slow proxy would handle these in the wrong order.
-    async fn reconnect(proxy: &Proxy, mut stream: TcpStream) -> (TcpStream, u8) {
-        stream.write_all(b"last words").await.unwrap();
-        close(stream).await;
-        connect(proxy).await
-    }
-
+    /// In the steps, `+` connects, and a digit closes the connection with that number. A path has the node of
+    /// each connection, `-` for none, and `†` for each fault.
     #[tokio::test]
-    async fn pin_stays() {
-        let (proxy, _) = start(Mode::Pin).await;
-        let (stream, first) = connect(&proxy).await;
-        let (_stream, second) = reconnect(&proxy, stream).await;
-        assert_eq!((first, second), (0, 0));
-        assert_eq!(proxy.log().last(), Some(&Event::Routed { connection: 2, backend: 0 }));
-    }
-
-    #[tokio::test]
-    async fn round_robin_goes_on_with_every_connection() {
-        let (proxy, _) = start(Mode::RoundRobin).await;
-        let mut streams = Vec::new();
-        for expected in [0, 1, 2, 0] {
-            let (stream, number) = connect(&proxy).await;
-            assert_eq!(number, expected);
-            streams.push(stream);
+    async fn each_mode_routes_and_kills_as_it_says() {
+        for (plan, steps, path, dead) in [
+            (Mode::Pin.into(), "+1+", "0×2", &[][..]),
+            (Mode::RoundRobin.into(), "++++", "0 1 2 0", &[]),
+            (Mode::Switch.into(), "++1+", "0×2 1", &[]),
+            (Mode::Kill.into(), "+1+2+3+", "0 † 1 † 2 † -", &[0, 1, 2]),
+            (Plan { mode: Mode::Kill, faults_max: 1 }, "+1+2+3+", "0 † 1×3", &[0]),
+            (Mode::KillSplit.into(), "++2+1+", "0 1×2 † 1", &[0]),
+            (Mode::KillChild.into(), "+1+", "0 † 0", &[]),
+        ] {
+            let ((proxy, nodes), mut streams) = (start(plan).await, Vec::new());
+            for step in steps.chars() {
+                if let Some(number) = step.to_digit(10) {
+                    close_with_data(&mut streams[number as usize - 1]).await;
+                    continue;
+                }
+                let (mut stream, connection) =
+                    (TcpStream::connect(proxy.address()).await.unwrap(), streams.len() + 1);
+                let event = match stream.read_u8().await {
+                    Ok(node) => Event::Routed { connection, backend: node.into() },
+                    Err(_) => Event::Refused { connection },
+                };
+                assert_eq!(proxy.log().last(), Some(&event), "{plan:?}");
+                streams.push(stream);
+            }
+            assert_eq!(crate::conformance::Path(proxy.log()).to_string(), path, "{plan:?}");
+            for (node, address) in nodes.into_iter().enumerate() {
+                assert_eq!(TcpStream::connect(address).await.is_err(), dead.contains(&node), "{plan:?}");
+            }
         }
-    }
-
-    #[tokio::test]
-    async fn switch_moves_at_a_close_and_kills_no_node() {
-        let (proxy, addresses) = start(Mode::Switch).await;
-        let (stream, _) = connect(&proxy).await;
-        let (_beside, number) = connect(&proxy).await;
-        assert_eq!(number, 0, "nothing was closed yet");
-        let (_stream, number) = reconnect(&proxy, stream).await;
-        assert_eq!(number, 1);
-        TcpStream::connect(addresses[0]).await.unwrap();
-    }
-
-    #[tokio::test]
-    async fn kill_ends_the_node_and_goes_on() {
-        let (proxy, addresses) = start(Mode::Kill).await;
-        let (mut stream, _) = connect(&proxy).await;
-        for expected in [1, 2] {
-            let number;
-            (stream, number) = reconnect(&proxy, stream).await;
-            assert_eq!(number, expected);
-        }
-        assert_dead(addresses[0]).await;
-        assert_eq!(
-            said(&proxy),
-            [
-                "c1 -> backend 0",
-                "c1 closed by the client",
-                "backend 0 killed",
-                "c2 -> backend 1",
-                "c2 closed by the client",
-                "backend 1 killed",
-                "c3 -> backend 2",
-            ]
-        );
-        close(stream).await;
-        let mut nobody = TcpStream::connect(proxy.address()).await.unwrap();
-        assert!(nobody.read_u8().await.is_err(), "all nodes are dead");
-        assert_eq!(proxy.log().last(), Some(&Event::Refused { connection: 4 }));
-    }
-
-    #[tokio::test]
-    async fn kill_split_kills_the_first_node_alone() {
-        let (proxy, addresses) = start(Mode::KillSplit).await;
-        let (first, number) = connect(&proxy).await;
-        assert_eq!(number, 0);
-        let (intruder, number) = connect(&proxy).await;
-        assert_eq!(number, 1);
-        let (_stream, number) = reconnect(&proxy, intruder).await;
-        assert_eq!(number, 1);
-        TcpStream::connect(addresses[0]).await.unwrap();
-        let (_stream, number) = reconnect(&proxy, first).await;
-        assert_eq!(number, 1);
-        assert_dead(addresses[0]).await;
-    }
-
-    #[tokio::test]
-    async fn faults_end_at_their_limit() {
-        let (proxy, _) = start(Plan { mode: Mode::Kill, faults_max: 1 }).await;
-        let (mut stream, _) = connect(&proxy).await;
-        for _ in 0..3 {
-            let number;
-            (stream, number) = reconnect(&proxy, stream).await;
-            assert_eq!(number, 1);
-        }
-        assert_eq!(said(&proxy).iter().filter(|event| event.ends_with("killed")).count(), 1);
-    }
-
-    #[tokio::test]
-    async fn kill_child_names_the_connection_and_stays() {
-        let (proxy, _) = start(Mode::KillChild).await;
-        let (stream, _) = connect(&proxy).await;
-        let (_stream, number) = reconnect(&proxy, stream).await;
-        assert_eq!(number, 0);
-        let expected = [
-            "c1 -> backend 0",
-            "c1 closed by the client",
-            "backend 0: the process of that connection killed",
-            "c2 -> backend 0",
-        ];
-        assert_eq!(said(&proxy), expected);
     }
 
     #[tokio::test]
@@ -706,8 +630,9 @@ mod tests {
         }
         // Dropping one of them would be a close, for which the other node would be cut off too.
         let mut moved = Vec::new();
-        for client in clients {
-            let (stream, number) = reconnect(&proxy, client).await;
+        for mut client in clients {
+            close_with_data(&mut client).await;
+            let (stream, number) = connect(&proxy).await;
             assert_eq!(number, 1);
             moved.push(stream);
         }
@@ -738,11 +663,11 @@ mod tests {
         });
         let backends = vec![first_node.address, survivor.local_addr().unwrap()];
         let proxy = Proxy::start(Mode::KillSplit, backends, inject_fault).await.unwrap();
-        let (first, _) = connect(&proxy).await;
+        let (mut first, _) = connect(&proxy).await;
         let mut second = TcpStream::connect(proxy.address()).await.unwrap();
         let mut at_the_survivor = survivor.accept().await.unwrap().0;
 
-        close(first).await;
+        first.shutdown().await.unwrap();
         second.write_all(b"x").await.unwrap();
 
         assert_eq!(at_the_survivor.read_u8().await.unwrap(), b'x');
