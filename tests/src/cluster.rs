@@ -26,7 +26,6 @@ use std::{
     fs, iter,
     net::SocketAddr,
     ops::RangeInclusive,
-    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     process::Command,
     sync::Arc,
@@ -53,7 +52,7 @@ pub use self::clusterd::Clusterd;
 use crate::{
     cluster_fs::{ClusterFs, FsOptions},
     ctdb::{CtdbAddresses, Ctdbd},
-    files::{append_to, prepare},
+    files::{append_to, prepare, set_mode},
     log_pipe::LogPipe,
     machines::Machine,
     net,
@@ -443,7 +442,7 @@ impl Cluster {
         let memory_dir = if Path::new(MEMORY).exists() { Path::new(MEMORY) } else { dir.path() };
         let memory = tempfile::tempdir_in(memory_dir).map_err(prepare(memory_dir))?;
         // `smbd` processes that act for an ordinary user need access to the run directory.
-        make_accessible(dir.path())?;
+        set_mode(dir.path(), 0o755)?;
         let site = options.samba.clone().map(|tools| SambaSite::with_users(tools, options.users));
         let site = site.transpose()?.map(Arc::new);
         let fs = match options.fs.zip(site.as_deref()) {
@@ -1286,8 +1285,8 @@ impl Node {
         let dir = dir.join(&name);
         let run_dir = dir.join("run");
         fs::create_dir_all(&run_dir).map_err(prepare(&run_dir))?;
-        make_accessible(&dir)?;
-        make_accessible(&run_dir)?;
+        set_mode(&dir, 0o755)?;
+        set_mode(&run_dir, 0o755)?;
         let ctdbd = site.zip(addresses.ctdbds.as_ref()).map(|(site, addresses)| {
             // The nodes could communicate through a lock file in spite of the cut: a leader that is cut off
             // would keep the lock, and the others could not recover.
@@ -1414,10 +1413,6 @@ pub fn node_id(node: usize) -> u64 {
 /// The node with this id.
 pub(crate) fn node_index(id: u64) -> Option<usize> {
     usize::try_from(id.checked_sub(1)?).ok()
-}
-
-fn make_accessible(dir: &Path) -> Result<()> {
-    fs::set_permissions(dir, fs::Permissions::from_mode(0o755)).map_err(prepare(dir))
 }
 
 /// The context of an error of a request to a sidecar.

@@ -182,11 +182,6 @@ impl Ctdbd {
         self.base.join("volatile")
     }
 
-    /// The process id of `ctdbd`, unless it was killed.
-    pub fn pid(&self) -> Option<i32> {
-        self.process.as_ref().map(ProcessGroup::pid)
-    }
-
     /// Its log so far.
     pub fn log(&self) -> String {
         fs::read_to_string(self.log_file()).unwrap_or_default()

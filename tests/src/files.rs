@@ -1,6 +1,11 @@
 //! The files that the harness makes for its servers.
 
-use std::{fs::File, io, path::Path};
+use std::{
+    fs::{self, File},
+    io,
+    os::unix::fs::PermissionsExt,
+    path::Path,
+};
 
 use anyhow::{Error, Result};
 
@@ -12,4 +17,8 @@ pub(crate) fn prepare(path: &Path) -> impl FnOnce(io::Error) -> Error {
 /// Opens a log for the output of a program. It is created if necessary.
 pub(crate) fn append_to(log: &Path) -> Result<File> {
     File::options().create(true).append(true).open(log).map_err(prepare(log))
+}
+
+pub(crate) fn set_mode(path: &Path, mode: u32) -> Result<()> {
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(prepare(path))
 }

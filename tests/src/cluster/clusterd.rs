@@ -2,7 +2,6 @@
 
 use std::{
     fs,
-    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -13,7 +12,7 @@ use samba::ctdb::Connection;
 
 use super::{Cluster, Node, RUN_AS, Release, node_id};
 use crate::{
-    files::{append_to, prepare},
+    files::{append_to, prepare, set_mode},
     machines::Machine,
     process::ProcessGroup,
 };
@@ -37,9 +36,8 @@ pub struct Clusterd {
 impl Clusterd {
     pub(super) fn prepare(dir: &Path, run_dir: &Path) -> Result<Self> {
         let key = dir.join("clusterd.key");
-        let written = fs::write(&key, [7; 32])
-            .and_then(|()| fs::set_permissions(&key, fs::Permissions::from_mode(0o600)));
-        written.map_err(prepare(&key))?;
+        fs::write(&key, [7; 32]).map_err(prepare(&key))?;
+        set_mode(&key, 0o600)?;
         Ok(Self { socket: run_dir.join("ctdbd.socket"), key, process: None, release: None })
     }
 

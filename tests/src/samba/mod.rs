@@ -13,7 +13,6 @@ mod tools;
 use std::{
     env, fs, io, iter,
     net::SocketAddr,
-    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::Arc,
@@ -31,7 +30,7 @@ use tempfile::TempDir;
 use tokio::net::TcpStream;
 
 use crate::{
-    files::prepare,
+    files::{prepare, set_mode},
     machines::Machine,
     net,
     preload::LD_PRELOAD,
@@ -484,12 +483,7 @@ impl Smbd {
             .map_err(|_| self.not_serving("does not end the process of a client that is gone"))
     }
 
-    /// Stops the parent and all children (SIGSTOP).
-    pub fn pause(&self) {
-        self.process.iter().for_each(ProcessGroup::pause);
-    }
-
-    /// Continues them (SIGCONT).
+    /// Continues the parent and all children (SIGCONT).
     pub fn resume(&self) {
         self.process.iter().for_each(ProcessGroup::resume);
     }
@@ -541,8 +535,4 @@ fn smb_accounts(count: usize) -> Result<Vec<User>> {
 fn make_share_dir(dir: &Path) -> Result<()> {
     fs::create_dir_all(dir).map_err(prepare(dir))?;
     set_mode(dir, 0o777)
-}
-
-fn set_mode(path: &Path, mode: u32) -> Result<()> {
-    fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(prepare(path))
 }

@@ -140,8 +140,6 @@ flags! {
     AccessMask {
         /// FILE_READ_DATA.
         READ_DATA = 0x0000_0001;
-        /// FILE_WRITE_DATA.
-        WRITE_DATA = 0x0000_0002;
         /// FILE_READ_ATTRIBUTES. An open with only this access is a stat open, which breaks no lease.
         READ_ATTRIBUTES = 0x0000_0080;
         /// FILE_WRITE_ATTRIBUTES.
