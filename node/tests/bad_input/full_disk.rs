@@ -2,13 +2,13 @@
 //! restart with free space, it still has all acknowledged entries.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
-use std::io::Write;
+use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use frame::Reply;
+use nix::sched::{CloneFlags, unshare};
 
 use crate::sidecar::{Ended, Sidecar, Site, assert_says};
 use crate::smbd::Smbd;
@@ -57,21 +57,20 @@ fn assert_all_there(site: &Site, acknowledged: &BTreeSet<String>) {
 #[test(Libtdb, Mounts)]
 fn a_full_disk_ends_the_node_and_loses_no_acknowledged_entry() {
     let site = Site::with_scripted_samba();
-    let disk = Disk::mount(&site.data_dir, "16m");
-    let run = || Sidecar::spawn(disk.enter(&site.run()));
+    mount_small_disk(&site.data_dir);
 
-    let sidecar = run();
-    sidecar.wait_for_log("waiting for smbd");
+    let sidecar = site.start();
     // The SMB service registers first, so that the disk gets full during the later entries.
     assert_eq!(Smbd::welcome(&site.run_dir).tree_connect("first").expect("an answer"), Some(Reply::Proceed));
-    disk.fill();
+    let ballast = site.data_dir.join("ballast");
+    fs::write(&ballast, vec![0; 16 << 20]).expect_err("it is as large as the disk");
     let began = Instant::now();
     let acknowledged = fill_log(&site, 8000);
     assert_says_full(&site, &sidecar.wait_for_end(), "No space left on device");
     assert!(began.elapsed() < EXIT_TIMEOUT, "it took {:?}", began.elapsed());
 
     // The disk is still full, so the node reports it at the start.
-    let sidecar = run();
+    let sidecar = Sidecar::spawn(site.run());
     wait::blocking_until!(sidecar.log().contains("No space left on device"), "{}", sidecar.log());
     let ended = sidecar.wait_for_end();
     assert!(!ended.success);
@@ -82,12 +81,12 @@ fn a_full_disk_ends_the_node_and_loses_no_acknowledged_entry() {
         &["cannot start on", &data_dir, "make space there", "No space left on device"],
     );
 
-    disk.make_space();
-    let sidecar = run();
-    sidecar.wait_for_log("waiting for smbd");
+    fs::remove_file(ballast).expect("it is there");
+    let sidecar = site.start();
     assert_all_there(&site, &acknowledged);
     assert_eq!(Smbd::welcome(&site.run_dir).tree_connect("last").expect("an answer"), Some(Reply::Proceed));
     sidecar.stop();
+    Command::new("umount").arg("--lazy").arg(&site.data_dir).status().expect("umount");
 }
 
 #[test(Libtdb)]
@@ -105,50 +104,10 @@ fn a_limit_of_the_file_size_ends_the_node_and_loses_no_acknowledged_entry() {
     sidecar.stop();
 }
 
-/// A small disk in a separate mount namespace. Removed when this is dropped.
-struct Disk {
-    /// The process that keeps the namespace.
-    keeper: Sidecar,
-    path: std::path::PathBuf,
-}
-
-impl Disk {
-    fn mount(path: &Path, size: &str) -> Self {
-        fs::create_dir_all(path).expect("a directory");
-        let mut command = Command::new("unshare");
-        command.args(["--mount", "sh", "-c"]);
-        command
-            .arg("mount -t tmpfs -o size=\"$0\" holdfast-test \"$1\" && echo mounted >&2 && exec sleep 600");
-        command.arg(size).arg(path);
-        let mut keeper = Sidecar::spawn(command);
-        let is_mounted = |keeper: &Sidecar| keeper.log().lines().any(|line| line == "mounted");
-        wait::blocking_until!(is_mounted(&keeper) || keeper.has_ended(), "the mount");
-        assert!(is_mounted(&keeper), "{}", keeper.log());
-        Self { keeper, path: path.to_owned() }
-    }
-
-    /// The same command, run in the namespace of this disk.
-    fn enter(&self, command: &Command) -> Command {
-        let mut inside = Command::new("nsenter");
-        // nsenter replaces itself by the command, so signals and exit codes are those of the command.
-        inside.arg(format!("--mount=/proc/{}/ns/mnt", self.keeper.pid()));
-        inside.arg(command.get_program()).args(command.get_args());
-        inside.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
-        inside
-    }
-
-    /// The path of the file that fills the disk, as this process sees it.
-    fn ballast(&self) -> std::path::PathBuf {
-        let root = Path::new("/proc").join(self.keeper.pid().to_string()).join("root");
-        root.join(self.path.strip_prefix("/").expect("an absolute path")).join("ballast")
-    }
-
-    fn fill(&self) {
-        let mut ballast = File::create(self.ballast()).expect("a file");
-        while ballast.write_all(&[0; 4096]).is_ok() {}
-    }
-
-    fn make_space(&self) {
-        fs::remove_file(self.ballast()).expect("it is there");
-    }
+/// Mounts a small disk that only this thread and its children see.
+fn mount_small_disk(path: &Path) {
+    fs::create_dir_all(path).expect("a directory");
+    unshare(CloneFlags::CLONE_NEWNS).expect("it may mount");
+    let script = r#"mount --make-rprivate / && mount -t tmpfs -o size=16m holdfast-test "$0""#;
+    assert!(Command::new("sh").args(["-c", script]).arg(path).status().expect("a shell").success());
 }

@@ -1,14 +1,13 @@
 //! `holdfast samba check`: its findings for a correct Samba and for a wrong one.
 
 use std::fs;
-use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::sidecar::{Ended, Samba, Site, assert_says, end, holdfast, installed_smbd};
+use crate::sidecar::{Ended, Samba, Sidecar, Site, assert_says, end, holdfast, installed_smbd};
 use crate::smbd::Smbd;
 
 /// A node beside the real Samba of this machine. `shares` is the part of `smb.conf` with the shares.
@@ -104,36 +103,20 @@ fn all_problems_are_reported_with_advice() {
     assert_says(&findings(&report, "topology").concat(), &["no-ctdbd", "start ctdbd"]);
 }
 
-/// A process that is called `smbd` and does nothing. Killed when this is dropped.
-struct Sleeping(Child);
-
-impl Sleeping {
-    fn start(site: &Site, environment: &[(&str, &Path)]) -> Self {
-        let program = site.path("bin/smbd");
-        if !program.exists() {
-            fs::create_dir(site.path("bin")).expect("a directory");
-            // Copied by another process, because a file that this process has open for writing cannot be run.
-            let copied = Command::new("cp").arg("/bin/sleep").arg(&program).status();
-            assert!(copied.expect("cp").success());
-        }
-        let mut command = Command::new(program);
-        let child = command.arg("600").envs(environment.iter().copied()).spawn().expect("a copy of sleep");
-        fs::write(site.path("pid/smbd.pid"), format!("{}\n", child.id())).expect("a pid file");
-        Self(child)
+/// Starts a process that is called `smbd` and does nothing.
+fn sleeping_smbd(site: &Site, environment: &[(&str, &Path)]) -> Sidecar {
+    let program = site.path("bin/smbd");
+    if !program.exists() {
+        fs::create_dir(site.path("bin")).expect("a directory");
+        // Copied by another process, because a file that this process has open for writing cannot be run.
+        let copied = Command::new("cp").arg("/bin/sleep").arg(&program).status();
+        assert!(copied.expect("cp").success());
     }
-
-    /// The signal that has ended it, if any.
-    fn ended_by(&mut self) -> Option<i32> {
-        self.0.try_wait().expect("it is ours").and_then(|status| status.signal())
-    }
-}
-
-impl Drop for Sleeping {
-    fn drop(&mut self) {
-        // Fails if it has already ended.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+    let mut command = Command::new(program);
+    command.arg("600").envs(environment.iter().copied());
+    let smbd = Sidecar::spawn(command);
+    fs::write(site.path("pid/smbd.pid"), format!("{}\n", smbd.pid())).expect("a pid file");
+    smbd
 }
 
 #[test(Samba, Ci)]
@@ -141,7 +124,7 @@ fn an_unprotected_smbd_is_reported() {
     let site = site("");
     let found = || findings(&report(&check(&site, &library())), "running smbd").concat();
     let found_with = |environment: &[(&str, &Path)], expected: &[&str]| {
-        let _running = Sleeping::start(&site, environment);
+        let _running = sleeping_smbd(&site, environment);
         // The loader may still be working.
         let is_found = || expected.iter().all(|expected| found().contains(expected));
         wait::blocking_until!(is_found(), "{expected:?} in {}", found());
@@ -169,25 +152,24 @@ fn an_unprotected_smbd_is_ended_only_if_the_node_was_protected_before() {
     };
 
     let mut sidecar = site.start();
-    let mut smbd = Sleeping::start(&site, &[]);
+    let mut smbd = sleeping_smbd(&site, &[]);
     is_reported(&site, "its clients are not protected until it is restarted");
     wait::blocking_let_pass("several checks, one a second", Duration::from_secs(3));
-    assert_eq!(smbd.ended_by(), None);
+    smbd.assert_lives();
     assert_eq!(sidecar.log().matches("runs without libholdfast_tdb.so").count(), 1, "{}", sidecar.log());
     drop(smbd);
 
     Smbd::welcome(&site.run_dir);
     assert!(!warnings(&site).contains("smbd"), "a protected smbd: {}", warnings(&site));
-    let mut smbd = Sleeping::start(&site, &[]);
-    wait::blocking_until!(smbd.ended_by().is_some(), "its end");
+    assert_eq!(sleeping_smbd(&site, &[]).wait_for_end().exit_code, None, "a signal ends it");
     is_reported(&site, "it is ended");
     sidecar.assert_lives();
     sidecar.stop();
 
     site.end_unprotected_smbd = false;
     let _sidecar = site.start();
-    let mut smbd = Sleeping::start(&site, &[]);
+    let mut smbd = sleeping_smbd(&site, &[]);
     is_reported(&site, "another node may serve the same files at the same time");
     wait::blocking_let_pass("several checks, one a second", Duration::from_secs(3));
-    assert_eq!(smbd.ended_by(), None);
+    smbd.assert_lives();
 }
