@@ -14,7 +14,7 @@ pub(crate) fn prepare(path: &Path) -> impl FnOnce(io::Error) -> Error {
     move |source| Error::new(source).context(format!("cannot prepare {}", path.display()))
 }
 
-/// Opens a log for the output of a program. It is created if necessary.
+/// Opens a file for appending, such as the log of a program. It is created if necessary.
 pub(crate) fn append_to(log: &Path) -> Result<File> {
     File::options().create(true).append(true).open(log).map_err(prepare(log))
 }

@@ -30,7 +30,7 @@ use tempfile::TempDir;
 use tokio::net::TcpStream;
 
 use crate::{
-    files::{prepare, set_mode},
+    files::{append_to, prepare, set_mode},
     machines::Machine,
     net,
     preload::LD_PRELOAD,
@@ -343,8 +343,8 @@ impl Smbd {
     /// Appends to its configuration, and lets a running `smbd` read it again.
     pub fn configure(&self, lines: &str) -> Result<()> {
         let file = self.config_file();
-        let before = fs::read_to_string(&file).map_err(prepare(&file))?;
-        fs::write(&file, before + lines).map_err(prepare(&file))?;
+        // The sidecar and `smbd` may read the file at any time, so it is never truncated.
+        io::Write::write_all(&mut append_to(&file)?, lines.as_bytes()).map_err(prepare(&file))?;
         if let Some(pid) = self.pid() {
             // If it has just ended, it reads its configuration with its next start.
             let _ = kill(Pid::from_raw(pid), Signal::SIGHUP);

@@ -300,7 +300,7 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_millis(300);
 
     /// A server that reads one request, and answers with these bytes if there are any.
-    async fn connection_to_server_saying(answer: &'static [u8]) -> Connection {
+    async fn connection_to_server_saying(answer: &'static [u8], timeout: Duration) -> Connection {
         let listener = TcpListener::bind(net::free_endpoint()).await.unwrap();
         let server = listener.local_addr().unwrap();
         tokio::spawn(async move {
@@ -312,12 +312,12 @@ mod tests {
                 "the close by the client"
             );
         });
-        Connection::open(server, TIMEOUT).await.unwrap()
+        Connection { request_timeout: timeout, ..Connection::open(server, wait::LIMIT).await.unwrap() }
     }
 
     #[tokio::test]
     async fn a_silent_server_times_out() {
-        let connection = connection_to_server_saying(b"").await;
+        let connection = connection_to_server_saying(b"", TIMEOUT).await;
         let error = connection.call(wire::echo()).await.unwrap_err();
         assert!(matches!(error, SmbError::TimedOut { command: Command::Echo, timeout: TIMEOUT }), "{error}");
         // The one credit of a new connection is used up, so the second request is not sent.
@@ -337,7 +337,7 @@ mod tests {
             (b"\0\0\0\x02hi", "packet header: 2 bytes are too few"),
         ];
         for (answer, expected) in cases {
-            let connection = connection_to_server_saying(answer).await;
+            let connection = connection_to_server_saying(answer, wait::LIMIT).await;
             let error = connection.call(wire::echo()).await.unwrap_err();
             assert!(matches!(error, SmbError::Disconnected { .. }), "{error}");
             assert!(error.to_string().contains(expected), "{error}");
