@@ -213,9 +213,7 @@ async fn run_until_stopped(
         failure = health::failed(&parts.raft) => {
             Err(anyhow::Error::new(failure).context("this node cannot continue"))
         }
-        failure = tasks::failed() => {
-            Err(anyhow::Error::new(failure).context("this node cannot continue"))
-        }
+        failure = tasks::failed() => Err(failure.context("this node cannot continue")),
         _ = terminate.recv() => Ok(Ended::BySignal("SIGTERM")),
         _ = interrupt.recv() => Ok(Ended::BySignal("SIGINT")),
         saved = membership::next_generation(&parts.raft) => {

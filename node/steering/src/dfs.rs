@@ -64,7 +64,7 @@ pub struct Link<'a> {
     /// Its symbolic link in the DFS root.
     pub path: PathBuf,
     /// The text of the link on the disk.
-    pub written: Result<Option<String>, links::LinkError>,
+    pub written: anyhow::Result<Option<String>>,
     /// The servers, in the order in which clients try them.
     pub targets: Vec<Target<'a>>,
 }
@@ -105,10 +105,10 @@ impl Namespace {
                 links::write(&link.path, &targets)?;
                 info!(link = %link.path.display(), %targets, "updated DFS link");
             }
-            Ok::<_, links::LinkError>(())
+            anyhow::Ok(())
         };
         let failed = self.links(services).into_iter().filter_map(|link| update(link).err());
-        failed.map(|error| chain(&error).to_string()).collect()
+        failed.map(|error| chain(error.as_ref()).to_string()).collect()
     }
 }
 

@@ -17,28 +17,17 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 /// The first failure in this process.
-static FAILURE: LazyLock<watch::Sender<Option<TaskFailure>>> = LazyLock::new(watch::Sender::default);
-
-/// Why the process must exit.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TaskFailure {
-    /// A lasting task has returned.
-    #[error("task {0} ended unexpectedly; this is a bug in Holdfast")]
-    Ended(&'static str),
-    /// A task has panicked with this message.
-    #[error("task {0} panicked: {1}; this is a bug in Holdfast")]
-    Panicked(&'static str, String),
-}
+static FAILURE: LazyLock<watch::Sender<Option<String>>> = LazyLock::new(watch::Sender::default);
 
 /// Waits until a task fails. Drop this future before stopping the lasting tasks.
-pub async fn failed() -> TaskFailure {
+pub async fn failed() -> anyhow::Error {
     let failure = FAILURE.subscribe().wait_for(Option::is_some).await.ok().and_then(|first| first.clone());
-    failure.expect("the sender is never dropped")
+    anyhow::Error::msg(failure.expect("the sender is never dropped"))
 }
 
 /// Starts a task that runs until the daemon stops.
 pub fn spawn_lasting(name: &'static str, task: impl Future<Output: Send> + Send + 'static) -> JoinHandle<()> {
-    spawn(name, task.map(move |_| fail(TaskFailure::Ended(name))))
+    spawn(name, task.map(move |_| fail(name, "ended unexpectedly")))
 }
 
 /// Like [`spawn_lasting`], for a task that never returns. It is dropped when `stop` is cancelled.
@@ -82,7 +71,7 @@ pub fn supervised<T>(name: &'static str, task: impl Future<Output = T>) -> impl 
 /// If the thread cannot be started.
 pub fn spawn_thread(name: &'static str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let run = move || match panic::catch_unwind(AssertUnwindSafe(run)) {
-        Ok(()) => fail(TaskFailure::Ended(name)),
+        Ok(()) => fail(name, "ended unexpectedly"),
         Err(panic) => panicked(name, panic),
     };
     thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
@@ -91,10 +80,11 @@ pub fn spawn_thread(name: &'static str, run: impl FnOnce() + Send + 'static) -> 
 fn panicked(name: &'static str, panic: Box<dyn Any + Send>) -> ! {
     let message =
         panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
-    fail(TaskFailure::Panicked(name, message.unwrap_or("no message").to_owned()));
+    fail(name, &format!("panicked: {}", message.unwrap_or("no message")));
     panic::resume_unwind(panic)
 }
 
-fn fail(failure: TaskFailure) {
+fn fail(name: &str, what: &str) {
+    let failure = format!("task {name} {what}; this is a bug in Holdfast");
     FAILURE.send_modify(|first| _ = first.get_or_insert(failure));
 }

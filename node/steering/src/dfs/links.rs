@@ -3,44 +3,26 @@
 //! `smbd` reads a link for each referral, so a link is replaced atomically. Other files are never touched.
 
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use thiserror::Error;
+use anyhow::{Context, Result, bail};
 
 /// Samba recognises the links by this prefix.
 const PREFIX: &str = "msdfs:";
 
-/// Why a link cannot be read or written.
-#[derive(Debug, Error)]
-pub enum LinkError {
-    /// The path exists and is not a DFS link.
-    #[error("{0} is not a DFS link, so Holdfast does not touch it: remove it, or give the link another name")]
-    Occupied(PathBuf),
-    /// An error of the operating system.
-    #[error("cannot maintain the DFS link {path}")]
-    Io {
-        /// The link.
-        path: PathBuf,
-        /// The error.
-        source: io::Error,
-    },
-}
-
 /// The comma-separated targets of a link. `None` if the path does not exist.
-pub(crate) fn read(path: &Path) -> Result<Option<String>, LinkError> {
+pub(crate) fn read(path: &Path) -> Result<Option<String>> {
     let text = match fs::read_link(path) {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         // The path is not a symbolic link.
-        Err(error) if error.kind() == ErrorKind::InvalidInput => {
-            return Err(LinkError::Occupied(path.into()));
-        }
-        Err(source) => return Err(LinkError::Io { path: path.into(), source }),
+        Err(error) if error.kind() == ErrorKind::InvalidInput => bail!(occupied(path)),
+        Err(error) => return Err(error).context(failed(path)),
     };
     let targets = text.to_str().and_then(|text| text.strip_prefix(PREFIX));
-    targets.map(|targets| Some(targets.to_owned())).ok_or_else(|| LinkError::Occupied(path.into()))
+    targets.map(|targets| Some(targets.to_owned())).with_context(|| occupied(path))
 }
 
 /// Creates or atomically replaces a link.
@@ -48,19 +30,29 @@ pub(crate) fn read(path: &Path) -> Result<Option<String>, LinkError> {
 /// # Errors
 ///
 /// If the link cannot be written.
-pub fn write(path: &Path, targets: &str) -> Result<(), LinkError> {
+pub fn write(path: &Path, targets: &str) -> Result<()> {
     let text = format!("{PREFIX}{targets}");
-    let failed = |source| LinkError::Io { path: path.into(), source };
     if read(path)?.is_none() {
-        return symlink(text, path).map_err(failed);
+        return symlink(text, path).with_context(|| failed(path));
     }
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let new = path.with_file_name(format!(".{name}.holdfast"));
     // Remove a temporary link that a crash has left behind.
     if read(&new)?.is_some() {
-        fs::remove_file(&new).map_err(failed)?;
+        fs::remove_file(&new).with_context(|| failed(path))?;
     }
-    symlink(text, &new).and_then(|()| fs::rename(&new, path)).map_err(failed)
+    symlink(text, &new).and_then(|()| fs::rename(&new, path)).with_context(|| failed(path))
+}
+
+fn occupied(path: &Path) -> String {
+    let path = path.display();
+    format!(
+        "{path} is not a DFS link, so Holdfast does not touch it: remove it, or give the link another name"
+    )
+}
+
+fn failed(path: &Path) -> String {
+    format!("cannot maintain the DFS link {}", path.display())
 }
 
 #[cfg(test)]
