@@ -410,13 +410,13 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     spawn_until(stop, "monitor-hooks", Arc::clone(&hooks).monitor(Arc::clone(&parts.smbd.survey)));
     spawn_lasting("node-hooks", hooks.follow_nodes(stop.clone()));
     let judge = Arc::clone(parts);
-    let addresses = Arc::clone(&parts.own_addresses).run(move || judge.able_to_take_over(), stop.clone());
-    spawn_lasting("public-addresses", addresses);
+    let addresses = Arc::clone(&parts.own_addresses).run(move || judge.able_to_take_over());
+    spawn_until(stop, "public-addresses", addresses);
     let judge = Arc::clone(parts);
     let storage = async move { judge.storage.run(|| judge.able_to_take_over()).await };
     spawn_until(stop, "storage", storage);
     spawn_until(stop, "failure-detector", leader_tasks::declare_nodes_down(raft()));
-    spawn_lasting("idle-clients", Arc::clone(&parts.idle_clients).run(replica.clone(), lease, stop.clone()));
+    spawn_until(stop, "idle-clients", Arc::clone(&parts.idle_clients).run(replica.clone(), lease));
     let report = async move { history.failovers.report(&replica).await };
     spawn_until(stop, "failover-reports", report);
 }

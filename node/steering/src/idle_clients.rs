@@ -46,7 +46,6 @@ use statedb::NodeId;
 use support::health_warning::HealthWarning;
 use support::os;
 use support::tcp_table::{TcpCounters, TcpSocket, TcpTable, sockets_of};
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, trace};
 
 use self::arrivals::Arrivals;
@@ -114,11 +113,12 @@ impl IdleClients {
         [self.warning.get(), self.channel_warning.get()].concat()
     }
 
-    /// Sends this node's client list to its peers, and tickles clients whose address has moved here, until
-    /// `stop` is cancelled.
-    pub async fn run(self: Arc<Self>, replica: Replica, lease: Arc<ServiceLease>, stop: CancellationToken) {
+    /// Sends this node's client list to its peers, and tickles clients whose address has moved here. Never
+    /// returns.
+    pub async fn run(self: Arc<Self>, replica: Replica, lease: Arc<ServiceLease>) {
         let (mut machine, mut listed) = (Machine::default(), BTreeMap::new());
-        while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
             let (clients, smb_server) = (Arc::clone(&self), lease.main_process());
             let looked = os::run_blocking(move || {
                 if let Err(error) = machine.look(&clients, smb_server) {

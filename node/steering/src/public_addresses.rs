@@ -46,7 +46,6 @@ use support::tcp_table::TcpTable;
 use tokio::select;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
 pub use self::config::PublicAddressConfig;
@@ -168,14 +167,13 @@ impl OwnAddresses {
         registry.register("public_addresses", "Public addresses that this node has", gauge(self.own().len()));
     }
 
-    /// Keeps the interfaces in line with the replicated state and acquires free addresses, until `stop` is
-    /// cancelled. The addresses outlive this task by a few seconds, so they survive a sidecar restart.
-    pub async fn run(self: Arc<Self>, able_to_take_over: impl Fn() -> Vec<NodeId>, stop: CancellationToken) {
+    /// Keeps the interfaces in line with the replicated state and acquires free addresses. Never returns.
+    /// The addresses outlive this task by a few seconds, so they survive a sidecar restart.
+    pub async fn run(self: Arc<Self>, able_to_take_over: impl Fn() -> Vec<NodeId>) {
         if self.configured.is_empty() {
-            return stop.cancelled().await;
+            return std::future::pending().await;
         }
         select! {
-            () = stop.cancelled() => {}
             never = self.keep_up_to_date() => match never {},
             never = self.look_for_duplicates() => match never {},
             never = self.spread(able_to_take_over) => match never {},
@@ -417,7 +415,7 @@ impl OwnAddresses {
     /// Checks that this machine can use the addresses, and that no other tool manages them.
     fn check(&self, machine: &mut Machine) {
         machine.checked_at = Some(Instant::now());
-        if self.configured.is_empty() || self.serving().is_none() {
+        if self.serving().is_none() {
             return self.warning.set(None);
         }
         let here = idle_clients::own_addresses().unwrap_or_default();
