@@ -195,16 +195,11 @@ pub fn main(newest_version: ClusterVersion) -> ExitCode {
             .with_context(|| format!("cannot write manual pages to {}", directory.display())),
     };
     let Err(error) = result else { return ExitCode::SUCCESS };
-    match error.downcast_ref::<NeedsAttention>() {
-        Some(attention) => {
-            attention.message().into_iter().for_each(|message| eprintln!("holdfast: {message}"));
-            ExitCode::from(NEEDS_ATTENTION)
-        }
-        None => {
-            eprintln!("holdfast: {}", chain(error.as_ref()));
-            ExitCode::FAILURE
-        }
+    let message = chain(error.as_ref()).to_string();
+    if !message.is_empty() {
+        eprintln!("holdfast: {message}");
     }
+    if error.is::<NeedsAttention>() { ExitCode::from(NEEDS_ATTENTION) } else { ExitCode::FAILURE }
 }
 
 fn as_check(result: anyhow::Result<Severity>) -> ExitCode {

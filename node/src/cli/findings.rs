@@ -78,7 +78,7 @@ pub(super) enum Severity {
 }
 
 /// A command succeeded but found a problem. Its exit code is 3, so that scripts can tell it from a failure.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct NeedsAttention(String);
 
@@ -86,11 +86,6 @@ impl NeedsAttention {
     /// An error without a message, for a problem that the command has already printed.
     pub(super) fn as_printed() -> Self {
         Self(String::new())
-    }
-
-    /// The message for standard error, if any.
-    pub(super) fn message(&self) -> Option<&str> {
-        Some(&*self.0).filter(|message| !message.is_empty())
     }
 
     /// Fails if there is a problem among the findings.

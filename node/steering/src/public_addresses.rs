@@ -30,7 +30,6 @@ mod other_machines;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -275,7 +274,7 @@ impl OwnAddresses {
         let mut wanted = if *is_withdrawn { BTreeSet::new() } else { self.own() };
         if self.replica.read(State::mode) == Mode::Observe {
             for address in held.keys().copied().collect::<Vec<_>>() {
-                match extend(address, FOREVER).await {
+                match Interface::extend(address, FOREVER).await {
                     Ok(_) => drop(held.remove(&address)),
                     Err(error) => {
                         debug!(%address, %error, "failed to make a public address permanent; retrying")
@@ -289,7 +288,7 @@ impl OwnAddresses {
         for address in held.keys().filter(|address| !wanted.contains(*address)).copied().collect::<Vec<_>>() {
             held.remove(&address);
             info!(%address, "released public address");
-            if let Err(error) = remove(address).await {
+            if let Err(error) = Interface::remove(address).await {
                 debug!(%address, %error, "failed to remove public address; it will expire");
             }
         }
@@ -300,7 +299,7 @@ impl OwnAddresses {
                 continue;
             }
             held.extended_at = Some(Instant::now());
-            match extend(address, lifetime).await {
+            match Interface::extend(address, lifetime).await {
                 Ok(interface) => {
                     held.failure = None;
                     failed.remove(&address);
@@ -521,7 +520,7 @@ pub async fn keep(configured: Vec<PublicAddressConfig>, lease: Arc<ServiceLease>
             for address in
                 configured.iter().map(|address| address.address).filter(|address| here.contains(address))
             {
-                if let Err(error) = extend(address, lifetime(left)).await {
+                if let Err(error) = Interface::extend(address, lifetime(left)).await {
                     debug!(%address, %error, "failed to renew public address while loading the state");
                 }
             }
@@ -625,17 +624,6 @@ pub fn next_move(
 /// The command for a result of [`next_move`].
 pub fn transfer(address: &IpAddr, from: Owner, to: Owner) -> Command {
     Command::MoveAddress { address: key(address), from: Some(from), to: Some(to) }
-}
-
-/// Adds an address to the interface in its subnet, or renews its lifetime there.
-async fn extend(address: IpAddr, lifetime: Duration) -> io::Result<Interface> {
-    let interface = Interface::in_network_of(address)?;
-    interface.extend(address, lifetime.as_secs()).await?;
-    Ok(interface)
-}
-
-async fn remove(address: IpAddr) -> io::Result<()> {
-    Interface::in_network_of(address)?.remove(address).await
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ const ATTRIBUTES: &str = "--cached=never";
 
 #[derive(Debug)]
 pub(crate) struct OwnMounts {
-    points: Vec<String>,
+    pub(crate) points: Vec<String>,
     is_ceph: bool,
     /// By mount point and probe.
     faults: Mutex<BTreeMap<(String, &'static str), Fault>>,
@@ -69,10 +69,6 @@ impl OwnMounts {
         let mounts = Self { points, is_ceph, faults: Mutex::default() };
         mounts.points.iter().for_each(|point| mounts.forget_probes(point));
         mounts
-    }
-
-    pub(crate) fn points(&self) -> &[String] {
-        &self.points
     }
 
     /// The worst fault, if there is any.

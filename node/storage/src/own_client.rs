@@ -78,7 +78,7 @@ impl Storage {
             }
             (None, _) => return pending().await,
         };
-        let points = self.mounts.points();
+        let points = &self.mounts.points;
         Ok(Some(match own.state {
             StorageState::Released => return self.attach(driver, able).await,
             StorageState::Attached => {
@@ -200,7 +200,7 @@ impl Storage {
             if matches!(self.fencer.driver, Some(Driver::Gluster(_)))
                 && is_cut_off()
                 && timeout(LAST_WRITE_TIMEOUT, until_no_smbd_is_dying()).await.is_err()
-                && let Err(error) = self.mounts.unmount(self.mounts.points()).await
+                && let Err(error) = self.mounts.unmount(&self.mounts.points).await
             {
                 warn!(%error, "cannot unmount the storage");
             }

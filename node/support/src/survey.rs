@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use proto::pb::ops::v1::{Cost, Facts, Finding, Proof};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -69,12 +69,12 @@ impl Survey {
         stop: &CancellationToken,
         mut probe: impl FnMut() -> Found + Send + 'static,
     ) {
-        self.results().probes.insert(what, Probed::default());
+        self.0.lock().probes.insert(what, Probed::default());
         let survey = Arc::clone(self);
         let repeat = async move {
             loop {
                 let (survey, started_at) = (Arc::clone(&survey), Instant::now());
-                survey.results().probes.entry(what).or_default().running_since = Some(started_at);
+                survey.0.lock().probes.entry(what).or_default().running_since = Some(started_at);
                 let is_urgent;
                 (probe, is_urgent) = os::run_blocking(move || {
                     let found = probe();
@@ -108,7 +108,7 @@ impl Survey {
 
     /// The last attempt at a topic, as the proof of its step.
     pub fn proof(&self, what: Topic) -> Option<Proof> {
-        let (results, ago) = (self.results(), |at: Instant| statedb::Millis::from(at.elapsed()).0);
+        let (results, ago) = (self.0.lock(), |at: Instant| statedb::Millis::from(at.elapsed()).0);
         let Probed { found, tried_at, worked_at, .. } = results.probes.get(&what)?;
         Some(Proof {
             step: what.step().into(),
@@ -121,11 +121,11 @@ impl Survey {
 
     fn replace(&self, what: Topic, tried_at: Option<Instant>, found: Found) {
         let before =
-            self.results().probes.get(&what).and_then(|probed| probed.found.clone()).unwrap_or_default();
+            self.0.lock().probes.get(&what).and_then(|probed| probed.found.clone()).unwrap_or_default();
         let new = found.findings.iter().filter(|finding| !before.findings.contains(finding));
         new.filter(|finding| finding.cost() != Cost::Nothing).for_each(|finding| warn!("{}", finding.text));
         let has_new_facts = before.facts != found.facts;
-        let mut results = self.results();
+        let mut results = self.0.lock();
         let works =
             !found.findings.iter().any(|it| it.cost() >= Cost::Protection || Topic::Standby.is_of(it));
         let worked_at = tried_at.filter(|_| works).or(results.probes.get(&what).and_then(|it| it.worked_at));
@@ -140,12 +140,12 @@ impl Survey {
 
     /// Whether this probe was started, or has a result.
     pub fn has(&self, what: Topic) -> bool {
-        self.results().probes.contains_key(&what)
+        self.0.lock().probes.contains_key(&what)
     }
 
     /// The findings of all probes.
     pub fn findings(&self) -> Vec<Finding> {
-        let results = self.results();
+        let results = self.0.lock();
         let of_probe = |(what, Probed { found, running_since, .. }): (&Topic, &Probed)| {
             let unanswered = match running_since.filter(|since| since.elapsed() >= ANSWER_TIMEOUT) {
                 Some(_) => Some((*what, "gets no answer: look for a file system that hangs")),
@@ -163,15 +163,11 @@ impl Survey {
     /// Returns the version of the facts. Also returns the facts of all probes if `is_wanted(version)` is
     /// true.
     pub fn facts(&self, is_wanted: impl FnOnce(u64) -> bool) -> (u64, Vec<Facts>) {
-        let results = self.results();
+        let results = self.0.lock();
         let found = results.probes.values().filter_map(|probed| probed.found.as_ref());
         let facts =
             is_wanted(results.facts_version).then(|| found.flat_map(|found| found.facts.clone()).collect());
         (results.facts_version, facts.unwrap_or_default())
-    }
-
-    fn results(&self) -> MutexGuard<'_, Results> {
-        self.0.lock()
     }
 }
 
@@ -189,7 +185,7 @@ mod tests {
             (answered(), Some(now), ""),
             (answered(), Some(now - ANSWER_TIMEOUT), "gets no answer"),
         ] {
-            survey.results().probes.insert(Topic::Disk, Probed { found, running_since, ..Probed::default() });
+            survey.0.lock().probes.insert(Topic::Disk, Probed { found, running_since, ..Probed::default() });
             let findings = survey.findings();
             assert_eq!(findings.len(), usize::from(!expected.is_empty()), "{findings:?}");
             assert!(findings.iter().all(|it| it.cost() == Cost::Protection && it.text.contains(expected)));

@@ -76,7 +76,9 @@ impl Parts {
         self.smbd.register_metrics(registry);
         self.idle_clients.register_metrics(registry);
         self.own_addresses.register_metrics(registry);
-        text_of(&all)
+        let mut text = String::new();
+        prometheus_text::encode(&mut text, &all).expect("writing to a String cannot fail");
+        text
     }
 
     fn register_verdict(&self, registry: &mut Registry) {
@@ -115,12 +117,6 @@ impl Parts {
         let help = "Whether a node can take over the clients of another one, with their handles";
         registry.register("can_take_over", help, gauges("node", nodes));
     }
-}
-
-pub(super) fn text_of(registry: &Registry) -> String {
-    let mut text = String::new();
-    prometheus_text::encode(&mut text, registry).expect("writing to a String cannot fail");
-    text
 }
 
 /// The numbers of opens by durability and state.

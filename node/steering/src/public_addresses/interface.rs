@@ -63,12 +63,13 @@ impl Interface {
         Ok(Self { fixed_address: found.address.as_ref().and_then(ip_of).unwrap_or(address), name, link })
     }
 
-    /// Adds an address, or renews it, with a lifetime of `lifetime` seconds.
+    /// Adds an address to the interface in its subnet, or renews its lifetime there.
     ///
     /// The address is added as a /32 or /128, so it is not a source address for outgoing connections, and
     /// existing addresses are unaffected.
-    pub(super) async fn extend(&self, address: IpAddr, lifetime: u64) -> io::Result<()> {
-        let lifetime = lifetime.to_string();
+    pub(super) async fn extend(address: IpAddr, lifetime: Duration) -> io::Result<Self> {
+        let interface = Self::in_network_of(address)?;
+        let lifetime = lifetime.as_secs().to_string();
         // Skip IPv6 duplicate address detection: it takes a second, and the dead owner may still have the
         // address.
         let (preferred, more): (&str, &[&str]) = match address {
@@ -76,12 +77,13 @@ impl Interface {
             IpAddr::V6(_) => ("0", &["nodad", "noprefixroute"]),
         };
         let lifetimes = ["valid_lft", &lifetime, "preferred_lft", preferred];
-        self.ip("replace", address, &[&lifetimes[..], more].concat()).await
+        interface.ip("replace", address, &[&lifetimes[..], more].concat()).await?;
+        Ok(interface)
     }
 
     /// Removes an address.
-    pub(super) async fn remove(&self, address: IpAddr) -> io::Result<()> {
-        self.ip("delete", address, &[]).await
+    pub(super) async fn remove(address: IpAddr) -> io::Result<()> {
+        Self::in_network_of(address)?.ip("delete", address, &[]).await
     }
 
     /// Runs `ip address` of iproute2.
