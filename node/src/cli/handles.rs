@@ -9,8 +9,8 @@ use daemon::config::Config;
 use parking_lot::Mutex;
 use proto::convert::close_reason;
 use proto::pb::ops::v1::{
-    CloseHandleRequest, ClosedHandle, ExplainHandleRequest, ExplainHandleResponse, Found, HandlesRequest,
-    HandlesResponse, ReclaimAttempt,
+    CloseHandleRequest, ClosedHandle, ExplainHandleRequest, Found, HandlesRequest, HandlesResponse,
+    ReclaimAttempt,
 };
 use samba::user_names::UserNames;
 use serde_json::{Value, json};
@@ -340,81 +340,51 @@ fn state(open: &Open, clock: Clock) -> String {
 fn explain(one: &One) -> anyhow::Result<()> {
     let request = ExplainHandleRequest { durable_file_id: one.id.0 };
     let answer = one.query.ask(async |node| node.answer(node.ops().explain_handle(request).await))?;
-    let explanation = Explanation::new(one.id, answer)?;
-    one.query.print([explanation.json()], &explanation.text())
+    let clock = Clock { now: Timestamp(answer.now_ms), unix_origin_ms: answer.unix_origin_ms };
+    let open = answer.open.map(Open::try_from).transpose().context("the node sent an invalid open")?;
+    let mut happened = Vec::new();
+    for event in answer.events {
+        let unix_ms = event.unix_ms;
+        let event = Event::try_from(event).context("the node sent an invalid event")?;
+        happened.push((unix_ms, sentence(&event)));
+    }
+    happened.extend(answer.attempts.iter().map(|attempt| (attempt.unix_ms, attempt_of_client(attempt))));
+    happened.sort();
+
+    let (id, closed) = (one.id, answer.closed.as_ref());
+    let verdict = match (&open, closed) {
+        (Some(open), _) => format!("Handle {id} of {} is {}.", file(open), state(open, clock)),
+        (None, Some(closed)) => why_closed(id, closed),
+        (None, None) => format!(
+            "Handle {id} is not known. The cluster remembers the newest lost handles, and each node the handles that clients have closed recently."
+        ),
+    };
+    let events = happened.iter().map(|(unix_ms, what)| json!({ "time": rfc3339(*unix_ms), "text": what }));
+    let reason = closed.and_then(|closed| close_reason(closed.reason()));
+    let document = json!({
+        "id": id.to_string(),
+        "exists": open.is_some(),
+        "verdict": verdict,
+        "closed_at": closed.and_then(|closed| rfc3339(closed.unix_ms)),
+        "close_reason": reason.map(|reason| reason.to_string()),
+        "events": events.collect::<Vec<_>>(),
+    });
+    let lines =
+        happened.iter().map(|(unix_ms, what)| format!("{}  {}\n", local_time(*unix_ms), printable(what)));
+    one.query.print([document], &format!("{}\n{}", printable(&verdict), lines.collect::<String>()))
 }
 
-/// The state and history of a handle.
-struct Explanation {
-    id: DurableFileId,
-    clock: Clock,
-    open: Option<Open>,
-    closed: Option<ClosedHandle>,
-    /// The handle's events, with their Unix time in ms.
-    happened: Vec<(u64, String)>,
-}
-
-impl Explanation {
-    fn new(id: DurableFileId, answer: ExplainHandleResponse) -> anyhow::Result<Self> {
-        let clock = Clock { now: Timestamp(answer.now_ms), unix_origin_ms: answer.unix_origin_ms };
-        let open = answer.open.map(Open::try_from).transpose().context("the node sent an invalid open")?;
-        let events = answer.events.into_iter().map(|event| {
-            let unix_ms = event.unix_ms;
-            Ok((unix_ms, sentence(&Event::try_from(event)?)))
-        });
-        let events: Result<Vec<_>, proto::WireError> = events.collect();
-        let mut happened = events.context("the node sent an invalid event")?;
-        happened.extend(answer.attempts.iter().map(|attempt| (attempt.unix_ms, attempt_of_client(attempt))));
-        happened.sort();
-        Ok(Self { id, clock, open, closed: answer.closed, happened })
-    }
-
-    /// A summary in one or two sentences.
-    fn verdict(&self) -> String {
-        if let Some(open) = &self.open {
-            return format!("Handle {} of {} is {}.", self.id, file(open), state(open, self.clock));
-        }
-        let Some(closed) = &self.closed else {
-            return format!(
-                "Handle {} is not known. The cluster remembers the newest lost handles, and each node the handles that clients have closed recently.",
-                self.id
-            );
-        };
-        let subject = closed.subject.clone().unwrap_or_default();
-        let why = close_reason(closed.reason()).map_or(
-            "its client has closed it, or was lost when the handle had no oplock or lease to keep it",
-            explained,
-        );
-        let is_unprotected = |reason| statedb::CloseReason::UNPROTECTED.contains(&reason);
-        let what =
-            if close_reason(closed.reason()).is_some_and(is_unprotected) { "not protected" } else { "gone" };
-        format!(
-            "Handle {} of {}/{} is {what} since {}: {why}.",
-            self.id,
-            subject.share,
-            subject.path,
-            local_time(closed.unix_ms)
-        )
-    }
-
-    fn text(&self) -> String {
-        let lines = self.happened.iter();
-        let lines = lines.map(|(unix_ms, what)| format!("{}  {}\n", local_time(*unix_ms), printable(what)));
-        format!("{}\n{}", printable(&self.verdict()), lines.collect::<String>())
-    }
-
-    fn json(&self) -> Value {
-        json!({
-            "id": self.id.to_string(),
-            "exists": self.open.is_some(),
-            "verdict": self.verdict(),
-            "closed_at": self.closed.as_ref().and_then(|closed| rfc3339(closed.unix_ms)),
-            "close_reason": self.closed.as_ref().and_then(|closed| close_reason(closed.reason())).map(|reason| reason.to_string()),
-            "events": self.happened.iter().map(|(unix_ms, what)| json!({
-                "time": rfc3339(*unix_ms), "text": what,
-            })).collect::<Vec<_>>(),
-        })
-    }
+fn why_closed(id: DurableFileId, closed: &ClosedHandle) -> String {
+    let subject = closed.subject.clone().unwrap_or_default();
+    let reason = close_reason(closed.reason());
+    let why = reason.map_or(
+        "its client has closed it, or was lost when the handle had no oplock or lease to keep it",
+        explained,
+    );
+    let is_unprotected = |reason| statedb::CloseReason::UNPROTECTED.contains(&reason);
+    let what = if reason.is_some_and(is_unprotected) { "not protected" } else { "gone" };
+    let since = local_time(closed.unix_ms);
+    format!("Handle {id} of {}/{} is {what} since {since}: {why}.", subject.share, subject.path)
 }
 
 fn attempt_of_client(attempt: &ReclaimAttempt) -> String {
