@@ -647,12 +647,11 @@ mod tests {
     struct Cluster {
         state: State,
         configured: Vec<PublicAddressConfig>,
-        arbiter: Arbiter,
     }
 
     impl Cluster {
-        fn new(arbiter: Arbiter, list: &str) -> Self {
-            Self { state: State::new(Limits::DEFAULT), configured: addresses(list), arbiter }
+        fn new(list: &str) -> Self {
+            Self { state: State::new(Limits::DEFAULT), configured: addresses(list) }
         }
 
         fn apply(&mut self, command: &Command) {
@@ -695,7 +694,7 @@ mod tests {
         }
 
         fn register(&mut self, node: u64) {
-            let (node, instance, arbiter) = (NodeId(node), Instance(rand::random()), self.arbiter);
+            let (node, instance, arbiter) = (NodeId(node), Instance(rand::random()), Arbiter::SmbServer);
             self.apply(&Command::RegisterNode { node, instance, arbiter });
         }
 
@@ -715,7 +714,7 @@ mod tests {
     fn free_addresses_go_to_the_nodes_with_the_fewest() {
         let three = r#"{ address = "192.0.2.10", shares = ["a"] }, { address = "192.0.2.11", shares = ["b"] },
                        { address = "192.0.2.12" }"#;
-        let mut cluster = Cluster::new(Arbiter::SmbServer, three);
+        let mut cluster = Cluster::new(three);
         assert_eq!(cluster.up(1), [Some(1); 3]);
         assert_eq!(cluster.up(2), [Some(1); 3], "an address never leaves a living node by itself");
         cluster.up(3);
@@ -728,7 +727,7 @@ mod tests {
     fn separate_smb_servers_have_addresses_of_different_shares() {
         let list = r#"{ address = "192.0.2.10" }, { address = "192.0.2.11" },
                       { address = "192.0.2.12", shares = ["plans"], preferred_node = 3 }"#;
-        let mut cluster = Cluster::new(Arbiter::SmbServer, list);
+        let mut cluster = Cluster::new(list);
         assert_eq!(cluster.up(1), [Some(1); 3]);
         cluster.up(2);
         cluster.up(3);
@@ -743,7 +742,7 @@ mod tests {
     #[test]
     fn an_address_that_no_node_has_had_is_left_to_its_preferred_node_for_a_while() {
         let list = r#"{ address = "192.0.2.10", preferred_node = 2 }"#;
-        let mut cluster = Cluster::new(Arbiter::SmbServer, list);
+        let mut cluster = Cluster::new(list);
         cluster.register(1);
         assert_eq!(cluster.next(1, LEFT_TO_PREFERRED_FOR / 2, true), None);
         assert!(cluster.next(1, LEFT_TO_PREFERRED_FOR, true).is_some());
@@ -755,7 +754,7 @@ mod tests {
     /// The configuration files differ during the rolling addition of an address.
     #[test]
     fn an_address_has_one_owner_while_the_files_differ() {
-        let mut cluster = Cluster::new(Arbiter::SmbServer, r#"{ address = "192.0.2.20" }"#);
+        let mut cluster = Cluster::new(r#"{ address = "192.0.2.20" }"#);
         assert_eq!(cluster.up(1), [Some(1)]);
         cluster.up(2);
         cluster.configured = addresses(r#"{ address = "192.0.2.10" }, { address = "192.0.2.20" }"#);
@@ -766,7 +765,7 @@ mod tests {
 
     #[test]
     fn a_drained_node_gets_no_address_and_another_one_follows_if_the_first_cannot_take_it() {
-        let mut cluster = Cluster::new(Arbiter::SmbServer, r#"{ address = "192.0.2.10" }"#);
+        let mut cluster = Cluster::new(r#"{ address = "192.0.2.10" }"#);
         cluster.up(1);
         for node in [2, 3] {
             cluster.up(node);

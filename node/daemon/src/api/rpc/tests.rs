@@ -163,16 +163,16 @@ impl SmbServer {
     async fn ask(&mut self, wanted: Wanted) -> pb::FinalResponse {
         let mut requests = self.handle().await;
         requests.ask(wanted).await;
-        requests.hear_answer().await
+        let response = within(requests.responses.message()).await.expect("the stream lives");
+        match response.expect("the stream goes on").result {
+            Some(Said::FinalResponse(answer)) => answer,
+            other => panic!("{other:?}"),
+        }
     }
 
     async fn grant(&mut self, id: u64) {
         let answer = self.ask(Wanted::Grant(Box::new((&description(id)).into()))).await;
         assert_eq!(answer.ntstatus, 0, "{}", answer.reason);
-    }
-
-    async fn close(&mut self, open: u64) -> pb::FinalResponse {
-        self.ask(Wanted::Close(open)).await
     }
 
     async fn list(&mut self, share: &str) -> Result<Streaming<pb::ListShareResponse>, Status> {
@@ -193,14 +193,6 @@ impl Requests {
         let request =
             pb::HandleRequest { incarnation: self.incarnation, request_id: 1, request: Some(wanted) };
         within(self.sender.send(request)).await.expect("the stream lives");
-    }
-
-    async fn hear_answer(&mut self) -> pb::FinalResponse {
-        let response = within(self.responses.message()).await.expect("the stream lives");
-        match response.expect("the stream goes on").result {
-            Some(Said::FinalResponse(answer)) => answer,
-            other => panic!("{other:?}"),
-        }
     }
 }
 
@@ -345,7 +337,7 @@ async fn a_server_attaches_again_and_keeps_its_incarnation() {
     assert_eq!(again, incarnation);
     let status = attach(client, 2).await.expect_err("the place is taken");
     assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
-    assert_eq!(server.close(1).await.ntstatus, 0, "it still has its open");
+    assert_eq!(server.ask(Wanted::Close(1)).await.ntstatus, 0, "it still has its open");
     drop(stream);
 }
 
@@ -424,7 +416,7 @@ async fn a_listing_reads_opens_when_the_caller_needs_them() {
     listed.extend(first.opens);
     // This open would be in the last message, which does not exist yet.
     let closed = expected.pop().expect("there are opens");
-    assert_eq!(server.close(closed).await.ntstatus, 0);
+    assert_eq!(server.ask(Wanted::Close(closed)).await.ntstatus, 0);
     while let Some(message) = within(messages.recv()).await {
         listed.extend(message.expect("a message").opens);
     }
