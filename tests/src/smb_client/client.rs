@@ -5,17 +5,15 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use futures::{StreamExt, TryStreamExt, stream};
-
 use super::{
     connection::{Breaks, Connection, malformed},
     error::{NtStatus, SmbError},
     ntlm,
     types::{
-        ClientGuid, Command, CreateAction, CreateRequest, CreateResponse, Credentials, Durability,
-        FileAttributes, FileId, LeaseKey, LeaseState, LockElement, LockSequence, OplockLevel,
+        ClientGuid, Command, CreateAction, CreateRequest, CreateResponse, Credentials, Durability, FileId,
+        LeaseKey, LeaseState,
     },
-    wire,
+    wire::{self, Body, Request, Response},
 };
 
 /// Longer than a conflicting open waits for a break that is not acknowledged (35 s).
@@ -54,7 +52,7 @@ impl Client {
 
     /// MS-SMB2 3.2.5.2.
     async fn negotiate(&self, connection: &Connection) -> Result<(), SmbError> {
-        let server = connection.server();
+        let server = connection.server;
         let response = connection.call_ok(wire::negotiate(self.client_guid)).await?;
         let negotiated = wire::Negotiated::decode(&response).map_err(malformed(Command::Negotiate))?;
         if negotiated.dialect != wire::DIALECT {
@@ -102,12 +100,12 @@ impl Session {
 
     /// The server's address.
     pub fn server(&self) -> SocketAddr {
-        self.connection.server()
+        self.connection.server
     }
 
     /// The address of this end of the TCP connection.
     pub fn client_address(&self) -> SocketAddr {
-        self.connection.client()
+        self.connection.client
     }
 
     /// Connects to a share: `\\server\share`.
@@ -157,33 +155,42 @@ impl Tree {
 
     /// Opens, creates or reconnects to a file.
     pub async fn create(&self, request: CreateRequest) -> Result<Opened, SmbError> {
-        let connection = &self.session.connection;
-        let response =
-            connection.call_ok(wire::create(self.session.session_id, self.tree_id, &request)).await?;
+        let response = self.call(Command::Create, wire::create(&request)).await?;
         let response = CreateResponse::decode(&response).map_err(malformed(Command::Create))?;
         Ok(Opened { tree: self.clone(), request, response })
     }
 
-    /// Acknowledges a lease break. The client then caches at most `state`.
+    /// Acknowledges a lease break (MS-SMB2 2.2.24.2). The client then caches at most `state`.
     pub async fn acknowledge_lease_break(&self, key: LeaseKey, state: LeaseState) -> Result<(), SmbError> {
-        let request = wire::acknowledge_lease_break(self.session.session_id, self.tree_id, key, state);
-        self.session.connection.call_ok(request).await.map(drop)
+        let body = Body::default().u16(36).u16(0).u32(0).bytes(&key.0).u32(state.0).u64(0);
+        self.call(Command::OplockBreak, body).await.map(drop)
     }
 
-    /// Disconnects from the share. This closes all its opens, including durable ones.
+    /// Disconnects from the share (MS-SMB2 2.2.11). This closes all its opens, including durable ones.
     pub async fn disconnect(&self) -> Result<(), SmbError> {
-        self.session
-            .connection
-            .call_ok(wire::tree_disconnect(self.session.session_id, self.tree_id))
-            .await
-            .map(drop)
+        self.call(Command::TreeDisconnect, Body::default().u16(4).u16(0)).await.map(drop)
+    }
+
+    pub(super) async fn call(&self, command: Command, body: Body) -> Result<Response, SmbError> {
+        self.transfer(command, body, 0).await
+    }
+
+    /// Sends a request with `len` bytes of payload in it or in its response.
+    pub(super) async fn transfer(
+        &self,
+        command: Command,
+        body: Body,
+        len: usize,
+    ) -> Result<Response, SmbError> {
+        let request = Request::new(command, self.session.session_id, self.tree_id, body);
+        self.session.connection.call_ok(request.charged_for(len)).await
     }
 }
 
 /// An open, with the CREATE that made it.
 #[derive(Clone, Debug)]
 pub struct Opened {
-    tree: Tree,
+    pub(super) tree: Tree,
     request: CreateRequest,
     response: CreateResponse,
 }
@@ -245,127 +252,5 @@ impl Opened {
         }
         let is_same = (after.oplock_level, after.lease) == (before.oplock_level, before.lease);
         (!is_same).then(|| format!("{before:?} became {after:?}"))
-    }
-
-    /// Reads up to `len` bytes.
-    pub async fn read(&self, offset: u64, len: u32) -> Result<Vec<u8>, SmbError> {
-        let response = self.call(wire::read(self.id(), offset, len)).await?;
-        wire::read_data(&response).map(<[u8]>::to_vec).map_err(malformed(Command::Read))
-    }
-
-    /// Writes data, and returns the number of bytes written.
-    pub async fn write(&self, offset: u64, data: &[u8]) -> Result<u32, SmbError> {
-        let response = self.call(wire::write(self.id(), offset, data)).await?;
-        wire::write_count(&response).map_err(malformed(Command::Write))
-    }
-
-    /// Writes data in WRITEs of `write_len` bytes, of which up to `in_flight` are unanswered at a time.
-    pub async fn write_pipelined(
-        &self,
-        offset: u64,
-        data: &[u8],
-        write_len: usize,
-        in_flight: usize,
-    ) -> Result<(), SmbError> {
-        let writes = stream::iter((0..data.len()).step_by(write_len))
-            .map(|start| self.write(offset + start as u64, &data[start..data.len().min(start + write_len)]));
-        writes.buffer_unordered(in_flight).map_ok(drop).try_collect().await
-    }
-
-    /// Asks the server to put the file's changes on stable storage.
-    pub async fn flush(&self) -> Result<(), SmbError> {
-        self.call(wire::flush(self.id())).await.map(drop)
-    }
-
-    /// Lets the server copy up to 1 MiB from another open of the same session into this file.
-    pub async fn copy_chunk(
-        &self,
-        source: &Self,
-        source_offset: u64,
-        offset: u64,
-        len: u32,
-    ) -> Result<(), SmbError> {
-        let response = source.call(wire::request_resume_key(source.id())).await?;
-        let key = wire::resume_key(&response).map_err(malformed(Command::Ioctl))?;
-        let request = wire::copy_chunk(self.id(), key, [source_offset, offset], len);
-        self.call(request).await.map(drop)
-    }
-
-    /// Marks the file as sparse.
-    pub async fn set_sparse(&self) -> Result<(), SmbError> {
-        self.call(wire::set_sparse(self.id())).await.map(drop)
-    }
-
-    /// Fills a range with zeros. The size of the file stays the same.
-    pub async fn set_zero_data(&self, offset: u64, len: u64) -> Result<(), SmbError> {
-        self.call(wire::set_zero_data(self.id(), offset, len)).await.map(drop)
-    }
-
-    /// Locks or unlocks byte ranges, all or none.
-    pub async fn lock(&self, elements: &[LockElement]) -> Result<(), SmbError> {
-        self.lock_with_sequence(elements, LockSequence::NONE).await
-    }
-
-    /// The same with a lock sequence, by which the server detects a repeated request.
-    pub async fn lock_with_sequence(
-        &self,
-        elements: &[LockElement],
-        sequence: LockSequence,
-    ) -> Result<(), SmbError> {
-        self.call(wire::lock(self.id(), elements, sequence)).await.map(drop)
-    }
-
-    /// Renames the file to a path below the share.
-    pub async fn rename(&self, new_path: &str, replace: bool) -> Result<(), SmbError> {
-        self.call(wire::rename(self.id(), new_path, replace)).await.map(drop)
-    }
-
-    /// Sets whether the file is deleted when its last open is closed.
-    pub async fn set_delete_pending(&self, delete_pending: bool) -> Result<(), SmbError> {
-        self.call(wire::set_disposition(self.id(), delete_pending)).await.map(drop)
-    }
-
-    /// Truncates the file, or extends it with zeros.
-    pub async fn set_end_of_file(&self, len: u64) -> Result<(), SmbError> {
-        self.call(wire::set_end_of_file(self.id(), len)).await.map(drop)
-    }
-
-    /// Reserves space for the file, or truncates it if it is longer.
-    pub async fn set_allocation_size(&self, len: u64) -> Result<(), SmbError> {
-        self.call(wire::set_allocation_size(self.id(), len)).await.map(drop)
-    }
-
-    /// Asks for the free space of the file's volume, and drops the result.
-    pub async fn query_free_space(&self) -> Result<(), SmbError> {
-        self.call(wire::query_free_space(self.id())).await.map(drop)
-    }
-
-    /// Replaces the file's attributes.
-    pub async fn set_attributes(&self, attributes: FileAttributes) -> Result<(), SmbError> {
-        self.call(wire::set_basic_info(self.id(), 0, attributes)).await.map(drop)
-    }
-
-    /// Sets the time of the last write, in seconds since 1970.
-    pub async fn set_last_write_time(&self, seconds: u32) -> Result<(), SmbError> {
-        self.call(wire::set_last_write_time(self.id(), seconds)).await.map(drop)
-    }
-
-    /// Acknowledges an oplock break. The open then has at most `level`.
-    pub async fn acknowledge_oplock_break(&self, level: OplockLevel) -> Result<(), SmbError> {
-        self.call(wire::acknowledge_oplock_break(self.id(), level)).await.map(drop)
-    }
-
-    /// Closes the open.
-    pub async fn close(&self) -> Result<(), SmbError> {
-        self.call(wire::close(self.id())).await.map(drop)
-    }
-
-    fn id(&self) -> wire::OpenId {
-        let Tree { session, tree_id } = &self.tree;
-        wire::OpenId { session_id: session.session_id, tree_id: *tree_id, file_id: self.file_id() }
-    }
-
-    async fn call(&self, request: wire::Request) -> Result<wire::Response, SmbError> {
-        self.tree.session.connection.call_ok(request).await
     }
 }

@@ -50,8 +50,9 @@ const UNREAD_BREAKS_MAX: usize = 1024;
 /// The handle of a connection.
 #[derive(Clone, Debug)]
 pub(super) struct Connection {
-    server: SocketAddr,
-    client: SocketAddr,
+    pub(super) server: SocketAddr,
+    /// The local address.
+    pub(super) client: SocketAddr,
     request_timeout: Duration,
     requests: mpsc::Sender<Submitted>,
     breaks: broadcast::Sender<Break>,
@@ -108,11 +109,6 @@ impl Connection {
         Ok(connection)
     }
 
-    /// The local address.
-    pub(super) fn client(&self) -> SocketAddr {
-        self.client
-    }
-
     /// Sends a request and returns its final response, whatever its status.
     pub(super) async fn call(&self, request: Request) -> Result<Response, SmbError> {
         let command = request.command;
@@ -138,11 +134,6 @@ impl Connection {
             NtStatus::SUCCESS => Ok(response),
             status => Err(SmbError::Refused { command, status }),
         }
-    }
-
-    /// The server's address.
-    pub(super) fn server(&self) -> SocketAddr {
-        self.server
     }
 
     /// Break notifications that arrive from now on.

@@ -37,6 +37,7 @@ mod client;
 mod connection;
 mod error;
 mod ntlm;
+mod operations;
 mod types;
 mod wire;
 

@@ -478,8 +478,8 @@ pub struct LockElement {
     pub offset: u64,
     /// Number of bytes.
     pub length: u64,
-    /// Flags.
-    flags: u32,
+    /// Flags, in the format of the protocol.
+    pub(super) flags: u32,
 }
 
 impl LockElement {
@@ -501,11 +501,6 @@ impl LockElement {
     /// Releases a lock. The range has to be the same as that of the lock.
     pub const fn unlock(offset: u64, length: u64) -> Self {
         Self { offset, length, flags: Self::UNLOCK }
-    }
-
-    /// Flags in the format of the protocol.
-    pub(super) fn flags(self) -> u32 {
-        self.flags
     }
 }
 

@@ -1,4 +1,5 @@
 //! Encodes and decodes the structures of MS-SMB2 that this client uses. It does not decide when to send them.
+//! The requests on an open are in `operations.rs`.
 //!
 //! A request consists of a body, which follows the 64-byte header. As in the protocol, offsets in the body
 //! are counted from the start of the header. Responses are read at the offsets in the specification. Every
@@ -12,8 +13,7 @@ use super::{
     error::{NtStatus, WireError},
     types::{
         Break, ClientGuid, ClientSystem, Command, CreateAction, CreateRequest, CreateResponse, Durability,
-        DurableV2Response, FileAttributes, FileId, Lease, LeaseKey, LeaseState, LeaseVersion, LockElement,
-        LockSequence, OplockLevel,
+        DurableV2Response, FileAttributes, FileId, Lease, LeaseKey, LeaseState, LeaseVersion, OplockLevel,
     },
 };
 
@@ -45,12 +45,12 @@ pub(super) struct Request {
 }
 
 impl Request {
-    fn new(command: Command, session_id: u64, tree_id: u32, body: Body) -> Self {
+    pub(super) fn new(command: Command, session_id: u64, tree_id: u32, body: Body) -> Self {
         Self { command, session_id, tree_id, credit_charge: 1, body: body.0 }
     }
 
     /// Sets the charge for `len` bytes of payload in the request or its response (MS-SMB2 3.1.5.2).
-    fn charged_for(self, len: usize) -> Self {
+    pub(super) fn charged_for(self, len: usize) -> Self {
         let credit_charge = u16::try_from(len.max(1).div_ceil(BYTES_PER_CREDIT)).unwrap_or(u16::MAX);
         Self { credit_charge, ..self }
     }
@@ -77,20 +77,6 @@ impl Request {
         out.put_u32(len);
         out.put_slice(&header.0);
         out.put_slice(&self.body);
-    }
-}
-
-/// What a request needs to name an open.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct OpenId {
-    pub(super) session_id: u64,
-    pub(super) tree_id: u32,
-    pub(super) file_id: FileId,
-}
-
-impl OpenId {
-    fn request(self, command: Command, body: Body) -> Request {
-        Request::new(command, self.session_id, self.tree_id, body)
     }
 }
 
@@ -167,13 +153,8 @@ pub(super) fn tree_connect(session_id: u64, share: &str) -> Request {
     Request::new(Command::TreeConnect, session_id, 0, body)
 }
 
-/// TREE_DISCONNECT (MS-SMB2 2.2.11).
-pub(super) fn tree_disconnect(session_id: u64, tree_id: u32) -> Request {
-    Request::new(Command::TreeDisconnect, session_id, tree_id, Body::default().u16(4).u16(0))
-}
-
 /// CREATE (MS-SMB2 2.2.13).
-pub(super) fn create(session_id: u64, tree_id: u32, request: &CreateRequest) -> Request {
+pub(super) fn create(request: &CreateRequest) -> Body {
     const IMPERSONATION: u32 = 2;
     const FILE_ATTRIBUTE_NORMAL: u32 = 0x80;
     const NAME_OFFSET: usize = 64 + 56;
@@ -184,7 +165,7 @@ pub(super) fn create(session_id: u64, tree_id: u32, request: &CreateRequest) -> 
     // An empty name also takes up one byte, because StructureSize includes one byte of the buffer.
     let contexts_offset = (NAME_OFFSET + name.len().max(1)).next_multiple_of(CONTEXT_ALIGNMENT);
     let padding = vec![0; contexts_offset - NAME_OFFSET - name.len()];
-    let body = Body::default()
+    Body::default()
         .u16(57)
         .u8(0)
         .u8(request.oplock_level as u8)
@@ -202,8 +183,7 @@ pub(super) fn create(session_id: u64, tree_id: u32, request: &CreateRequest) -> 
         .u32_len(contexts.len())
         .bytes(&name)
         .bytes(&padding)
-        .bytes(&contexts);
-    Request::new(Command::Create, session_id, tree_id, body)
+        .bytes(&contexts)
 }
 
 /// The list of create contexts (MS-SMB2 2.2.13.2).
@@ -385,61 +365,10 @@ impl OplockLevel {
     }
 }
 
-/// CLOSE (MS-SMB2 2.2.15).
-pub(super) fn close(open: OpenId) -> Request {
-    open.request(Command::Close, Body::default().u16(24).u16(0).u32(0).file_id(open.file_id))
-}
-
-/// FLUSH (MS-SMB2 2.2.17).
-pub(super) fn flush(open: OpenId) -> Request {
-    open.request(Command::Flush, Body::default().u16(24).u16(0).u32(0).file_id(open.file_id))
-}
-
-/// QUERY_INFO for FileFsSizeInformation (MS-SMB2 2.2.37; MS-FSCC 2.5.8).
-pub(super) fn query_free_space(open: OpenId) -> Request {
-    // InfoType, class and the length of the output. There is no input.
-    let body = Body::default().u16(41).u8(2).u8(3).u32(24).bytes(&[0; 16]).file_id(open.file_id).u8(0);
-    open.request(Command::QueryInfo, body)
-}
-
-/// READ (MS-SMB2 2.2.19).
-pub(super) fn read(open: OpenId, offset: u64, len: u32) -> Request {
-    let body = Body::default()
-        .u16(49)
-        .u8(0)
-        .u8(0)
-        .u32(len)
-        .u64(offset)
-        .file_id(open.file_id)
-        .u32(0) // MinimumCount
-        .u32(0) // Channel
-        .u32(0) // RemainingBytes
-        .u32(0) // ReadChannelInfo
-        .u8(0); // the one byte of Buffer that must be there
-    open.request(Command::Read, body).charged_for(len as usize)
-}
-
 /// The data of a READ response (MS-SMB2 2.2.20).
 pub(super) fn read_data(response: &Response) -> Result<&[u8], WireError> {
     let body = response.body("READ response", 17)?;
     response.buffer("READ response", body.u8(2)?.into(), body.u32(4)?)
-}
-
-/// WRITE (MS-SMB2 2.2.21).
-pub(super) fn write(open: OpenId, offset: u64, data: &[u8]) -> Request {
-    const DATA_OFFSET: u16 = 64 + 48;
-    let body = Body::default()
-        .u16(49)
-        .u16(DATA_OFFSET)
-        .u32_len(data.len())
-        .u64(offset)
-        .file_id(open.file_id)
-        .u32(0) // Channel
-        .u32(0) // RemainingBytes
-        .u32(0) // WriteChannelInfo
-        .u32(0) // Flags
-        .bytes(data);
-    open.request(Command::Write, body).charged_for(data.len())
 }
 
 /// The number of bytes written, from a WRITE response (MS-SMB2 2.2.22).
@@ -447,163 +376,11 @@ pub(super) fn write_count(response: &Response) -> Result<u32, WireError> {
     response.body("WRITE response", 17)?.u32(4)
 }
 
-/// LOCK (MS-SMB2 2.2.26).
-pub(super) fn lock(open: OpenId, elements: &[LockElement], sequence: LockSequence) -> Request {
-    let sequence = (u32::from(sequence.index) << 4) | u32::from(sequence.number & 0xF);
-    let mut body = Body::default().u16(48).u16_len(elements.len()).u32(sequence).file_id(open.file_id);
-    for element in elements {
-        body = body.u64(element.offset).u64(element.length).u32(element.flags()).u32(0);
-    }
-    open.request(Command::Lock, body)
-}
-
-/// SET_INFO with FileRenameInformation (MS-SMB2 2.2.39; MS-FSCC 2.4.42.2).
-pub(super) fn rename(open: OpenId, new_path: &str, replace: bool) -> Request {
-    const FILE_RENAME_INFORMATION: u8 = 10;
-    let name = utf16(new_path);
-    let information =
-        Body::default().u8(replace.into()).bytes(&[0; 7]).u64(0).u32_len(name.len()).bytes(&name);
-    set_info(open, FILE_RENAME_INFORMATION, &information.0)
-}
-
-/// SET_INFO with FileDispositionInformation (MS-SMB2 2.2.39; MS-FSCC 2.4.11).
-pub(super) fn set_disposition(open: OpenId, delete_pending: bool) -> Request {
-    const FILE_DISPOSITION_INFORMATION: u8 = 13;
-    set_info(open, FILE_DISPOSITION_INFORMATION, &[delete_pending.into()])
-}
-
-/// SET_INFO with FileEndOfFileInformation (MS-SMB2 2.2.39; MS-FSCC 2.4.13).
-pub(super) fn set_end_of_file(open: OpenId, len: u64) -> Request {
-    const FILE_END_OF_FILE_INFORMATION: u8 = 20;
-    set_info(open, FILE_END_OF_FILE_INFORMATION, &len.to_le_bytes())
-}
-
-/// SET_INFO with FileAllocationInformation (MS-SMB2 2.2.39; MS-FSCC 2.4.4).
-pub(super) fn set_allocation_size(open: OpenId, len: u64) -> Request {
-    const FILE_ALLOCATION_INFORMATION: u8 = 19;
-    set_info(open, FILE_ALLOCATION_INFORMATION, &len.to_le_bytes())
-}
-
-/// SET_INFO with FileBasicInformation (MS-SMB2 2.2.39; MS-FSCC 2.4.7) that only changes LastWriteTime.
-pub(super) fn set_last_write_time(open: OpenId, seconds: u32) -> Request {
-    // FILETIME (MS-DTYP 2.3.3) counts units of 100 ns since 1601.
-    const SECONDS_FROM_1601_TO_1970: u64 = 11_644_473_600;
-    const TICKS_PER_SECOND: u64 = 10_000_000;
-    let time = (u64::from(seconds) + SECONDS_FROM_1601_TO_1970) * TICKS_PER_SECOND;
-    set_basic_info(open, time, FileAttributes(0))
-}
-
-/// SET_INFO with FileBasicInformation (MS-SMB2 2.2.39; MS-FSCC 2.4.7). Zero leaves a field unchanged.
-pub(super) fn set_basic_info(open: OpenId, last_write_time: u64, attributes: FileAttributes) -> Request {
-    const FILE_BASIC_INFORMATION: u8 = 4;
-    let information = Body::default()
-        .u64(0) // CreationTime
-        .u64(0) // LastAccessTime
-        .u64(last_write_time)
-        .u64(0) // ChangeTime
-        .u32(attributes.0)
-        .u32(0); // Reserved
-    set_info(open, FILE_BASIC_INFORMATION, &information.0)
-}
-
-fn set_info(open: OpenId, class: u8, information: &[u8]) -> Request {
-    const INFO_FILE: u8 = 1;
-    const BUFFER_OFFSET: u16 = 64 + 32;
-    let body = Body::default()
-        .u16(33)
-        .u8(INFO_FILE)
-        .u8(class)
-        .u32_len(information.len())
-        .u16(BUFFER_OFFSET)
-        .u16(0)
-        .u32(0) // AdditionalInformation
-        .file_id(open.file_id)
-        .bytes(information);
-    open.request(Command::SetInfo, body).charged_for(information.len())
-}
-
-/// FSCTL_SET_SPARSE (MS-FSCC 2.3.83).
-pub(super) fn set_sparse(open: OpenId) -> Request {
-    const FSCTL_SET_SPARSE: u32 = 0x0009_00C4;
-    fsctl(open, FSCTL_SET_SPARSE, &[true.into()])
-}
-
-/// FSCTL_SET_ZERO_DATA (MS-FSCC 2.3.85).
-pub(super) fn set_zero_data(open: OpenId, offset: u64, len: u64) -> Request {
-    const FSCTL_SET_ZERO_DATA: u32 = 0x0009_80C8;
-    fsctl(open, FSCTL_SET_ZERO_DATA, &Body::default().u64(offset).u64(offset + len).0)
-}
-
-/// FSCTL_SRV_REQUEST_RESUME_KEY (MS-SMB2 2.2.31).
-pub(super) fn request_resume_key(open: OpenId) -> Request {
-    const FSCTL_SRV_REQUEST_RESUME_KEY: u32 = 0x0014_0078;
-    fsctl(open, FSCTL_SRV_REQUEST_RESUME_KEY, &[])
-}
-
 /// The key of a SRV_REQUEST_RESUME_KEY response (MS-SMB2 2.2.32.3).
 pub(super) fn resume_key(response: &Response) -> Result<[u8; 24], WireError> {
     let name = "IOCTL response";
     let body = response.body(name, 49)?;
     Structure { name, bytes: response.buffer(name, body.u32(32)?, body.u32(36)?)? }.array(0)
-}
-
-/// FSCTL_SRV_COPYCHUNK_WRITE with one chunk (MS-SMB2 2.2.31.1).
-pub(super) fn copy_chunk(
-    open: OpenId,
-    source_key: [u8; 24],
-    [source_offset, target_offset]: [u64; 2],
-    len: u32,
-) -> Request {
-    const FSCTL_SRV_COPYCHUNK_WRITE: u32 = 0x0014_80F2;
-    let input = Body::default()
-        .bytes(&source_key)
-        .u32(1) // ChunkCount
-        .u32(0)
-        .u64(source_offset)
-        .u64(target_offset)
-        .u32(len)
-        .u32(0);
-    fsctl(open, FSCTL_SRV_COPYCHUNK_WRITE, &input.0)
-}
-
-/// IOCTL (MS-SMB2 2.2.31).
-fn fsctl(open: OpenId, code: u32, input: &[u8]) -> Request {
-    const INPUT_OFFSET: u32 = 64 + 56;
-    const OUTPUT_LEN_MAX: u32 = 32;
-    const IS_FSCTL: u32 = 1;
-    let body = Body::default()
-        .u16(57)
-        .u16(0)
-        .u32(code)
-        .file_id(open.file_id)
-        .u32(INPUT_OFFSET)
-        .u32_len(input.len())
-        .u32(0) // MaxInputResponse
-        .u32(0) // OutputOffset
-        .u32(0) // OutputCount
-        .u32(OUTPUT_LEN_MAX)
-        .u32(IS_FSCTL)
-        .u32(0)
-        // StructureSize includes one byte of the buffer.
-        .bytes(if input.is_empty() { &[0] } else { input });
-    open.request(Command::Ioctl, body)
-}
-
-/// OPLOCK_BREAK acknowledgment (MS-SMB2 2.2.24.1).
-pub(super) fn acknowledge_oplock_break(open: OpenId, level: OplockLevel) -> Request {
-    let body = Body::default().u16(24).u8(level as u8).u8(0).u32(0).file_id(open.file_id);
-    open.request(Command::OplockBreak, body)
-}
-
-/// LEASE_BREAK acknowledgment (MS-SMB2 2.2.24.2).
-pub(super) fn acknowledge_lease_break(
-    session_id: u64,
-    tree_id: u32,
-    key: LeaseKey,
-    state: LeaseState,
-) -> Request {
-    let body = Body::default().u16(36).u16(0).u32(0).bytes(&key.0).u32(state.0).u64(0);
-    Request::new(Command::OplockBreak, session_id, tree_id, body)
 }
 
 impl Break {
@@ -743,45 +520,45 @@ impl<'a> Structure<'a> {
 
 /// A structure to be encoded, in little endian.
 #[derive(Default)]
-struct Body(Vec<u8>);
+pub(super) struct Body(pub(super) Vec<u8>);
 
 impl Body {
-    fn bytes(mut self, bytes: &[u8]) -> Self {
+    pub(super) fn bytes(mut self, bytes: &[u8]) -> Self {
         self.0.extend_from_slice(bytes);
         self
     }
 
-    fn u8(self, value: u8) -> Self {
+    pub(super) fn u8(self, value: u8) -> Self {
         self.bytes(&[value])
     }
 
-    fn u16(self, value: u16) -> Self {
+    pub(super) fn u16(self, value: u16) -> Self {
         self.bytes(&value.to_le_bytes())
     }
 
-    fn u32(self, value: u32) -> Self {
+    pub(super) fn u32(self, value: u32) -> Self {
         self.bytes(&value.to_le_bytes())
     }
 
-    fn u64(self, value: u64) -> Self {
+    pub(super) fn u64(self, value: u64) -> Self {
         self.bytes(&value.to_le_bytes())
     }
 
     /// A length or offset in a 16-bit field.
-    fn u16_len(self, len: usize) -> Self {
+    pub(super) fn u16_len(self, len: usize) -> Self {
         self.u16(u16::try_from(len).expect("names, tokens and lock lists of tests are far below 64 KiB"))
     }
 
     /// A length or offset in a 32-bit field.
-    fn u32_len(self, len: usize) -> Self {
+    pub(super) fn u32_len(self, len: usize) -> Self {
         self.u32(u32::try_from(len).expect("no request has 4 GiB"))
     }
 
-    fn file_id(self, file_id: FileId) -> Self {
+    pub(super) fn file_id(self, file_id: FileId) -> Self {
         self.u64(file_id.persistent).u64(file_id.volatile)
     }
 }
 
-fn utf16(text: &str) -> Vec<u8> {
+pub(super) fn utf16(text: &str) -> Vec<u8> {
     text.encode_utf16().flat_map(u16::to_le_bytes).collect()
 }

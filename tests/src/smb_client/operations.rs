@@ -1,0 +1,236 @@
+//! The requests on an open, with their encodings.
+
+use futures::{StreamExt, TryStreamExt, stream};
+
+use super::{
+    client::Opened,
+    connection::malformed,
+    error::SmbError,
+    types::{Command, FileAttributes, LockElement, LockSequence, OplockLevel},
+    wire::{self, Body, Response, utf16},
+};
+
+impl Opened {
+    /// Reads up to `len` bytes (MS-SMB2 2.2.19).
+    pub async fn read(&self, offset: u64, len: u32) -> Result<Vec<u8>, SmbError> {
+        let body = Body::default()
+            .u16(49)
+            .u8(0)
+            .u8(0)
+            .u32(len)
+            .u64(offset)
+            .file_id(self.file_id())
+            .u32(0) // MinimumCount
+            .u32(0) // Channel
+            .u32(0) // RemainingBytes
+            .u32(0) // ReadChannelInfo
+            .u8(0); // the one byte of Buffer that must be there
+        let response = self.tree.transfer(Command::Read, body, len as usize).await?;
+        wire::read_data(&response).map(<[u8]>::to_vec).map_err(malformed(Command::Read))
+    }
+
+    /// Writes data, and returns the number of bytes written (MS-SMB2 2.2.21).
+    pub async fn write(&self, offset: u64, data: &[u8]) -> Result<u32, SmbError> {
+        const DATA_OFFSET: u16 = 64 + 48;
+        let body = Body::default()
+            .u16(49)
+            .u16(DATA_OFFSET)
+            .u32_len(data.len())
+            .u64(offset)
+            .file_id(self.file_id())
+            .u32(0) // Channel
+            .u32(0) // RemainingBytes
+            .u32(0) // WriteChannelInfo
+            .u32(0) // Flags
+            .bytes(data);
+        let response = self.tree.transfer(Command::Write, body, data.len()).await?;
+        wire::write_count(&response).map_err(malformed(Command::Write))
+    }
+
+    /// Writes data in WRITEs of `write_len` bytes, of which up to `in_flight` are unanswered at a time.
+    pub async fn write_pipelined(
+        &self,
+        offset: u64,
+        data: &[u8],
+        write_len: usize,
+        in_flight: usize,
+    ) -> Result<(), SmbError> {
+        let writes = stream::iter((0..data.len()).step_by(write_len))
+            .map(|start| self.write(offset + start as u64, &data[start..data.len().min(start + write_len)]));
+        writes.buffer_unordered(in_flight).map_ok(drop).try_collect().await
+    }
+
+    /// Asks the server to put the file's changes on stable storage (MS-SMB2 2.2.17).
+    pub async fn flush(&self) -> Result<(), SmbError> {
+        let body = Body::default().u16(24).u16(0).u32(0).file_id(self.file_id());
+        self.tree.call(Command::Flush, body).await.map(drop)
+    }
+
+    /// Lets the server copy up to 1 MiB from another open of the same session into this file (MS-SMB2
+    /// 2.2.31.1).
+    pub async fn copy_chunk(
+        &self,
+        source: &Self,
+        source_offset: u64,
+        offset: u64,
+        len: u32,
+    ) -> Result<(), SmbError> {
+        const FSCTL_SRV_REQUEST_RESUME_KEY: u32 = 0x0014_0078;
+        const FSCTL_SRV_COPYCHUNK_WRITE: u32 = 0x0014_80F2;
+        let response = source.fsctl(FSCTL_SRV_REQUEST_RESUME_KEY, &[]).await?;
+        let source_key = wire::resume_key(&response).map_err(malformed(Command::Ioctl))?;
+        let input = Body::default()
+            .bytes(&source_key)
+            .u32(1) // ChunkCount
+            .u32(0)
+            .u64(source_offset)
+            .u64(offset)
+            .u32(len)
+            .u32(0);
+        self.fsctl(FSCTL_SRV_COPYCHUNK_WRITE, &input.0).await.map(drop)
+    }
+
+    /// Marks the file as sparse (MS-FSCC 2.3.83).
+    pub async fn set_sparse(&self) -> Result<(), SmbError> {
+        const FSCTL_SET_SPARSE: u32 = 0x0009_00C4;
+        self.fsctl(FSCTL_SET_SPARSE, &[true.into()]).await.map(drop)
+    }
+
+    /// Fills a range with zeros. The size of the file stays the same (MS-FSCC 2.3.85).
+    pub async fn set_zero_data(&self, offset: u64, len: u64) -> Result<(), SmbError> {
+        const FSCTL_SET_ZERO_DATA: u32 = 0x0009_80C8;
+        self.fsctl(FSCTL_SET_ZERO_DATA, &Body::default().u64(offset).u64(offset + len).0).await.map(drop)
+    }
+
+    /// Locks or unlocks byte ranges, all or none.
+    pub async fn lock(&self, elements: &[LockElement]) -> Result<(), SmbError> {
+        self.lock_with_sequence(elements, LockSequence::NONE).await
+    }
+
+    /// The same with a lock sequence, by which the server detects a repeated request (MS-SMB2 2.2.26).
+    pub async fn lock_with_sequence(
+        &self,
+        elements: &[LockElement],
+        sequence: LockSequence,
+    ) -> Result<(), SmbError> {
+        let sequence = (u32::from(sequence.index) << 4) | u32::from(sequence.number & 0xF);
+        let mut body = Body::default().u16(48).u16_len(elements.len()).u32(sequence).file_id(self.file_id());
+        for element in elements {
+            body = body.u64(element.offset).u64(element.length).u32(element.flags).u32(0);
+        }
+        self.tree.call(Command::Lock, body).await.map(drop)
+    }
+
+    /// Renames the file to a path below the share (MS-FSCC 2.4.42.2).
+    pub async fn rename(&self, new_path: &str, replace: bool) -> Result<(), SmbError> {
+        const FILE_RENAME_INFORMATION: u8 = 10;
+        let name = utf16(new_path);
+        let information =
+            Body::default().u8(replace.into()).bytes(&[0; 7]).u64(0).u32_len(name.len()).bytes(&name);
+        self.set_info(FILE_RENAME_INFORMATION, &information.0).await
+    }
+
+    /// Sets whether the file is deleted when its last open is closed (MS-FSCC 2.4.11).
+    pub async fn set_delete_pending(&self, delete_pending: bool) -> Result<(), SmbError> {
+        const FILE_DISPOSITION_INFORMATION: u8 = 13;
+        self.set_info(FILE_DISPOSITION_INFORMATION, &[delete_pending.into()]).await
+    }
+
+    /// Truncates the file, or extends it with zeros (MS-FSCC 2.4.13).
+    pub async fn set_end_of_file(&self, len: u64) -> Result<(), SmbError> {
+        const FILE_END_OF_FILE_INFORMATION: u8 = 20;
+        self.set_info(FILE_END_OF_FILE_INFORMATION, &len.to_le_bytes()).await
+    }
+
+    /// Reserves space for the file, or truncates it if it is longer (MS-FSCC 2.4.4).
+    pub async fn set_allocation_size(&self, len: u64) -> Result<(), SmbError> {
+        const FILE_ALLOCATION_INFORMATION: u8 = 19;
+        self.set_info(FILE_ALLOCATION_INFORMATION, &len.to_le_bytes()).await
+    }
+
+    /// Asks for the free space of the file's volume, and drops the result (MS-SMB2 2.2.37; MS-FSCC 2.5.8).
+    pub async fn query_free_space(&self) -> Result<(), SmbError> {
+        // InfoType, class and the length of the output. There is no input.
+        let body = Body::default().u16(41).u8(2).u8(3).u32(24).bytes(&[0; 16]).file_id(self.file_id()).u8(0);
+        self.tree.call(Command::QueryInfo, body).await.map(drop)
+    }
+
+    /// Replaces the file's attributes.
+    pub async fn set_attributes(&self, attributes: FileAttributes) -> Result<(), SmbError> {
+        self.set_basic_info(0, attributes).await
+    }
+
+    /// Sets the time of the last write, in seconds since 1970 (MS-FSCC 2.4.7).
+    pub async fn set_last_write_time(&self, seconds: u32) -> Result<(), SmbError> {
+        // FILETIME (MS-DTYP 2.3.3) counts units of 100 ns since 1601.
+        const SECONDS_FROM_1601_TO_1970: u64 = 11_644_473_600;
+        const TICKS_PER_SECOND: u64 = 10_000_000;
+        let time = (u64::from(seconds) + SECONDS_FROM_1601_TO_1970) * TICKS_PER_SECOND;
+        self.set_basic_info(time, FileAttributes(0)).await
+    }
+
+    /// Acknowledges an oplock break. The open then has at most `level` (MS-SMB2 2.2.24.1).
+    pub async fn acknowledge_oplock_break(&self, level: OplockLevel) -> Result<(), SmbError> {
+        let body = Body::default().u16(24).u8(level as u8).u8(0).u32(0).file_id(self.file_id());
+        self.tree.call(Command::OplockBreak, body).await.map(drop)
+    }
+
+    /// Closes the open (MS-SMB2 2.2.15).
+    pub async fn close(&self) -> Result<(), SmbError> {
+        let body = Body::default().u16(24).u16(0).u32(0).file_id(self.file_id());
+        self.tree.call(Command::Close, body).await.map(drop)
+    }
+
+    /// SET_INFO with FileBasicInformation (MS-SMB2 2.2.39; MS-FSCC 2.4.7). Zero leaves a field unchanged.
+    async fn set_basic_info(&self, last_write_time: u64, attributes: FileAttributes) -> Result<(), SmbError> {
+        const FILE_BASIC_INFORMATION: u8 = 4;
+        let information = Body::default()
+            .u64(0) // CreationTime
+            .u64(0) // LastAccessTime
+            .u64(last_write_time)
+            .u64(0) // ChangeTime
+            .u32(attributes.0)
+            .u32(0); // Reserved
+        self.set_info(FILE_BASIC_INFORMATION, &information.0).await
+    }
+
+    /// SET_INFO (MS-SMB2 2.2.39).
+    async fn set_info(&self, class: u8, information: &[u8]) -> Result<(), SmbError> {
+        const INFO_FILE: u8 = 1;
+        const BUFFER_OFFSET: u16 = 64 + 32;
+        let body = Body::default()
+            .u16(33)
+            .u8(INFO_FILE)
+            .u8(class)
+            .u32_len(information.len())
+            .u16(BUFFER_OFFSET)
+            .u16(0)
+            .u32(0) // AdditionalInformation
+            .file_id(self.file_id())
+            .bytes(information);
+        self.tree.transfer(Command::SetInfo, body, information.len()).await.map(drop)
+    }
+
+    /// IOCTL (MS-SMB2 2.2.31).
+    async fn fsctl(&self, code: u32, input: &[u8]) -> Result<Response, SmbError> {
+        const INPUT_OFFSET: u32 = 64 + 56;
+        const OUTPUT_LEN_MAX: u32 = 32;
+        const IS_FSCTL: u32 = 1;
+        let body = Body::default()
+            .u16(57)
+            .u16(0)
+            .u32(code)
+            .file_id(self.file_id())
+            .u32(INPUT_OFFSET)
+            .u32_len(input.len())
+            .u32(0) // MaxInputResponse
+            .u32(0) // OutputOffset
+            .u32(0) // OutputCount
+            .u32(OUTPUT_LEN_MAX)
+            .u32(IS_FSCTL)
+            .u32(0)
+            // StructureSize includes one byte of the buffer.
+            .bytes(if input.is_empty() { &[0] } else { input });
+        self.tree.call(Command::Ioctl, body).await
+    }
+}
