@@ -32,8 +32,8 @@ use tokio::{
         TcpListener, TcpStream,
         tcp::{OwnedReadHalf, OwnedWriteHalf},
     },
-    sync::{mpsc, oneshot},
-    task::{AbortHandle, JoinSet},
+    sync::Mutex as AsyncMutex,
+    task::JoinSet,
     time,
 };
 
@@ -45,9 +45,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of bytes forwarded at once.
 const BUFFER_LEN: usize = 64 << 10;
-
-/// Capacity of the queue from the pumps to the router. A pump waits for the answer anyway.
-const QUEUED_REPORTS_MAX: usize = 16;
 
 /// Where connections go, and what happens to the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -197,7 +194,7 @@ impl Log {
 pub struct Proxy {
     address: SocketAddr,
     log: Log,
-    router: AbortHandle,
+    _task: JoinSet<()>,
 }
 
 impl Proxy {
@@ -215,7 +212,6 @@ impl Proxy {
         let address = net::free_endpoint();
         let listener = TcpListener::bind(address).await?;
         let log = Log::default();
-        let (reporter, reports) = mpsc::channel(QUEUED_REPORTS_MAX);
         let router = Router {
             plan: plan.into(),
             backends,
@@ -226,12 +222,11 @@ impl Proxy {
             current: 0,
             connections: 0,
             open: BTreeMap::new(),
-            pumps: JoinSet::new(),
-            reporter,
             log: log.clone(),
         };
-        let router = tokio::spawn(router.run(listener, reports)).abort_handle();
-        Ok(Self { address, log, router })
+        let mut task = JoinSet::new();
+        task.spawn(router.run(listener));
+        Ok(Self { address, log, _task: task })
     }
 
     /// Where it listens.
@@ -242,12 +237,6 @@ impl Proxy {
     /// All events so far.
     pub fn log(&self) -> Vec<Event> {
         self.log.events()
-    }
-}
-
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        self.router.abort();
     }
 }
 
@@ -262,23 +251,7 @@ struct OpenConnection {
     server: OwnedFd,
 }
 
-/// A message from a pump to the router.
-enum Report {
-    /// The client closed this connection.
-    Closed {
-        connection: usize,
-        backend: usize,
-        /// Gets the answer after the close was handled: whether the node may see it.
-        acted_on: oneshot::Sender<bool>,
-    },
-    /// A client has sent data.
-    Sent {
-        /// Gets an answer when all earlier closes were handled.
-        acted_on: oneshot::Sender<()>,
-    },
-}
-
-/// Makes all decisions. The pumps only forward data.
+/// Makes all decisions, one at a time: it stays locked during a fault. The pumps only forward data.
 struct Router {
     plan: Plan,
     backends: Vec<SocketAddr>,
@@ -294,26 +267,20 @@ struct Router {
     /// Number of accepted connections.
     connections: usize,
     open: BTreeMap<usize, OpenConnection>,
-    pumps: JoinSet<()>,
-    reporter: mpsc::Sender<Report>,
     log: Log,
 }
 
 impl Router {
-    async fn run(mut self, listener: TcpListener, mut reports: mpsc::Receiver<Report>) {
+    async fn run(self, listener: TcpListener) {
+        let (shared, mut pumps) = (Arc::new(AsyncMutex::new(self)), JoinSet::new());
         loop {
-            tokio::select! {
-                report = reports.recv() => {
-                    self.act_on(report.expect("the router holds a sender")).await;
-                }
-                accepted = listener.accept() => {
-                    // The error concerns only this connection (accept(2)).
-                    if let Ok((client, _)) = accepted {
-                        self.act_on_unread_closes().await;
-                        self.route(client).await;
-                    }
-                }
-                Some(_) = self.pumps.join_next() => {}
+            // The error concerns only this connection (accept(2)).
+            let Ok((client, _)) = listener.accept().await else { continue };
+            let mut router = shared.lock().await;
+            router.act_on_unread_closes().await;
+            if let Some((connection, backend, server)) = router.route(&client).await {
+                let pump = Pump { connection, backend, router: Arc::clone(&shared), log: router.log.clone() };
+                pumps.spawn(pump.run(client, server));
             }
         }
     }
@@ -328,20 +295,6 @@ impl Router {
             .collect();
         for connection in closed {
             self.client_closed(connection).await;
-        }
-    }
-
-    async fn act_on(&mut self, report: Report) {
-        // The pump may have ended, and then there is no receiver for the answer.
-        match report {
-            Report::Closed { connection, backend, acted_on } => {
-                self.client_closed(connection).await;
-                let _ = acted_on.send(!self.cut_off.contains(&backend));
-            }
-            Report::Sent { acted_on } => {
-                self.act_on_unread_closes().await;
-                let _ = acted_on.send(());
-            }
         }
     }
 
@@ -392,7 +345,8 @@ impl Router {
         }
     }
 
-    async fn route(&mut self, client: TcpStream) {
+    /// Returns the number of the connection, its node, and the socket to that node.
+    async fn route(&mut self, client: &TcpStream) -> Option<(usize, usize, TcpStream)> {
         self.connections += 1;
         let connection = self.connections;
         let first = match self.plan.mode {
@@ -402,14 +356,13 @@ impl Router {
         };
         let Some((backend, upstream)) = self.connect(first).await else {
             self.log.note(Event::Refused { connection });
-            return;
+            return None;
         };
-        let Ok(open) = OpenConnection::new(backend, &client, &upstream) else { return };
+        let open = OpenConnection::new(backend, client, &upstream).ok()?;
         self.current = if self.plan.mode == Mode::RoundRobin { self.after(backend) } else { backend };
         self.open.insert(connection, open);
         self.log.note(Event::Routed { connection, backend });
-        let pump = Pump { connection, backend, router: self.reporter.clone(), log: self.log.clone() };
-        self.pumps.spawn(pump.run(client, upstream));
+        Some((connection, backend, upstream))
     }
 
     /// Connects to the first node that accepts, starting with `first`. Modes that use one node try only that
@@ -446,7 +399,7 @@ impl OpenConnection {
 struct Pump {
     connection: usize,
     backend: usize,
-    router: mpsc::Sender<Report>,
+    router: Arc<AsyncMutex<Router>>,
     log: Log,
 }
 
@@ -467,28 +420,21 @@ impl Pump {
     async fn client_to_server(&self, mut from_client: OwnedReadHalf, mut to_server: OwnedWriteHalf) {
         let mut buffer = vec![0; BUFFER_LEN];
         while let Ok(len @ 1..) = from_client.read(&mut buffer).await {
-            self.ask(|acted_on| Report::Sent { acted_on }).await;
+            self.router.lock().await.act_on_unread_closes().await;
             // If the server has closed, the other direction ends too, which closes the client's side.
             if to_server.write_all(&buffer[..len]).await.is_err() {
                 break;
             }
         }
-        let (connection, backend) = (self.connection, self.backend);
-        let may_be_heard = self.ask(|acted_on| Report::Closed { connection, backend, acted_on }).await;
-        if may_be_heard == Some(false) {
+        let mut router = self.router.lock().await;
+        router.client_closed(self.connection).await;
+        if router.cut_off.contains(&self.backend) {
             // Dropping it would send a FIN.
             to_server.forget();
             return;
         }
         // The server may see the close only after the router has handled it.
         let _ = to_server.shutdown().await;
-    }
-
-    /// Sends a report and waits for the answer. `None` if the proxy was dropped.
-    async fn ask<T>(&self, report: impl FnOnce(oneshot::Sender<T>) -> Report) -> Option<T> {
-        let (acted_on, answer) = oneshot::channel();
-        self.router.send(report(acted_on)).await.ok()?;
-        answer.await.ok()
     }
 
     async fn server_to_client(&self, mut from_server: OwnedReadHalf, mut to_client: OwnedWriteHalf) {
