@@ -22,7 +22,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use futures::{FutureExt, StreamExt, TryStreamExt, future::join_all, stream};
+use futures::{StreamExt, TryStreamExt, future::join_all, stream};
 use proto::pb::ops::v1::FailoverStepKind;
 use tokio::{
     task::{JoinSet, block_in_place},
@@ -36,7 +36,7 @@ use crate::{
     cluster::{Cluster, ClusterOptions, node_id},
     preload::Preload,
     process::processor_time,
-    smb_client::{Client, CreateRequest, Opened, Session},
+    smb_client::{Client, CreateRequest, Opened},
 };
 
 /// Session setups in flight when the clients connect for the first time. A larger number does not save time.
@@ -92,7 +92,7 @@ pub async fn run(mut options: Options) -> Result<Report> {
     for _ in 0..options.deaths {
         let next = if is_control { home } else { (home + 1) % nodes };
         let survivors: Vec<usize> = (0..nodes).filter(|&node| node != home).collect();
-        let watch = Watch::begin(&cluster, &survivors).await?;
+        let watch = Watch::begin(&cluster, &survivors).await.context("a client cannot watch a node")?;
 
         let cut_off = enter_again(&mut machines, options.entering).await;
         say(&format!("clients that lost their connection to node {home} before the kill: {cut_off}"));
@@ -200,60 +200,38 @@ fn share_of_watchers(node: usize) -> String {
 
 /// Checks whether nodes keep their service leases.
 struct Watch {
-    /// Each node with its incarnation at the start.
-    nodes: Vec<(usize, Option<u64>)>,
-    watchers: Vec<Watcher>,
-}
-
-/// A client of a node that should not be affected.
-struct Watcher {
-    node: usize,
-    session: Session,
-    file: Opened,
+    /// Each node with its incarnation at the start, and the file of each watcher.
+    nodes: Vec<(usize, Option<u64>, Vec<Opened>)>,
 }
 
 impl Watch {
     async fn begin(cluster: &Cluster, nodes: &[usize]) -> Result<Self> {
-        let mut watchers = Vec::new();
+        let mut watched = Vec::new();
         for &node in nodes {
+            let share = cluster.smbd(node).share_called(&share_of_watchers(node));
+            let mut files = Vec::new();
             for number in 0..WATCHERS {
-                let session = Client::new(cluster.credentials()).connect(cluster.smb_address(node)).await;
-                let session = session.context("a client cannot log in to watch a node")?;
-                let share = cluster.smbd(node).share_called(&share_of_watchers(node));
-                let share = session
-                    .tree_connect(&share)
-                    .await
-                    .context("a client cannot connect to the share of a watcher")?;
+                let session = Client::new(cluster.credentials()).connect(cluster.smb_address(node)).await?;
                 let request = CreateRequest::durable_v2_with_lease(format!("file-{number}"));
-                let file =
-                    share.create(request).await.context("a client cannot open the file of a watcher")?;
-                watchers.push(Watcher { node, session, file });
+                files.push(session.tree_connect(&share).await?.create(request).await?);
             }
+            watched.push((node, incarnation(cluster, node).await, files));
         }
-        let mut incarnations = Vec::new();
-        for &node in nodes {
-            incarnations.push((node, incarnation(cluster, node).await));
-        }
-        Ok(Self { nodes: incarnations, watchers })
+        Ok(Self { nodes: watched })
     }
 
     /// The nodes that have lost their leases, and those that do not serve their watchers any more.
     async fn end(&self, cluster: &Cluster) -> Vec<usize> {
         let mut lost = Vec::new();
-        for watcher in &self.watchers {
-            let served =
-                watcher.session.ended().now_or_never().is_none() && watcher.file.close().await.is_ok();
-            if !served {
-                lost.push(watcher.node);
+        for (node, before, files) in &self.nodes {
+            let mut serves = true;
+            for file in files {
+                serves &= file.close().await.is_ok();
+            }
+            if !serves || incarnation(cluster, *node).await != *before {
+                lost.push(*node);
             }
         }
-        for &(node, before) in &self.nodes {
-            if incarnation(cluster, node).await != before {
-                lost.push(node);
-            }
-        }
-        lost.sort_unstable();
-        lost.dedup();
         lost
     }
 }
