@@ -16,8 +16,9 @@ use crate::smb_client::{
     OplockLevel,
 };
 
-/// The range that clients lock: offset and length.
-const LOCKED_RANGE: (u64, u64) = (10, 5);
+/// The lock that clients take, and its release.
+const LOCK: LockElement = LockElement::exclusive(10, 5);
+const UNLOCK: LockElement = LockElement::unlock(LOCK.offset, LOCK.length);
 
 /// More than the size of any file of these clients.
 const READ_LEN: u32 = 256;
@@ -326,7 +327,7 @@ impl Handle {
         match &mut self.doubt {
             // A CLOSE releases the locks before it closes the open.
             Some(Doubt::Lock | Doubt::Close) => {
-                match answer(self.open.lock(&[Self::unlock()]).await)? {
+                match answer(self.open.lock(&[UNLOCK]).await)? {
                     Ok(()) => {}
                     Err(err) if err.status() == Some(NtStatus::RANGE_NOT_LOCKED) => {}
                     Err(err) => return Ok(Err(in_words("unlock")(err))),
@@ -354,8 +355,8 @@ impl Handle {
         if self.locked && thorough {
             // Only the holder of the lock can release it.
             self.doubt = Some(Doubt::Lock);
-            ask!("unlock", self.open.lock(&[Self::unlock()]));
-            ask!("lock", self.open.lock(&[Self::lock()]));
+            ask!("unlock", self.open.lock(&[UNLOCK]));
+            ask!("lock", self.open.lock(&[LOCK]));
             self.doubt = None;
         }
         Ok(Ok(()))
@@ -392,14 +393,6 @@ impl Handle {
             Err(err) if err.status() == Some(NtStatus::END_OF_FILE) => Ok(Vec::new()),
             result => result,
         }
-    }
-
-    fn lock() -> LockElement {
-        LockElement::exclusive(LOCKED_RANGE.0, LOCKED_RANGE.1)
-    }
-
-    fn unlock() -> LockElement {
-        LockElement::unlock(LOCKED_RANGE.0, LOCKED_RANGE.1)
     }
 
     /// Performs a random operation on the open. Returns an error text if it is refused: none of these
@@ -452,8 +445,8 @@ impl Handle {
             (Doubt::Contents(contents), "set the end") => {
                 self.open.set_end_of_file(contents.len() as u64).await
             }
-            (Doubt::Lock, "unlock") => self.open.lock(&[Self::unlock()]).await,
-            (Doubt::Lock, _) => self.open.lock(&[Self::lock()]).await,
+            (Doubt::Lock, "unlock") => self.open.lock(&[UNLOCK]).await,
+            (Doubt::Lock, _) => self.open.lock(&[LOCK]).await,
             (Doubt::Names(_), _) => self.open.rename(&spare_name, false).await,
             (Doubt::Delete, _) => self.open.set_delete_pending(true).await,
             (Doubt::WriteTime(time), _) => self.open.set_last_write_time(*time).await,
@@ -492,19 +485,13 @@ impl Handle {
         if is_change {
             self.changes.begin();
         }
-        match answer(self.open.close().await) {
-            Err(interrupted) => {
-                self.history.note("close: no answer");
-                Err(interrupted)
-            }
-            Ok(result) => {
-                if is_change {
-                    self.changes.acknowledged();
-                }
-                self.history.note("closed");
-                Ok(result.map_err(|err| format!("{} ({}): close: {err}", self.path, self.kind)))
-            }
+        let result =
+            answer(self.open.close().await).inspect_err(|_| self.history.note("close: no answer"))?;
+        if is_change {
+            self.changes.acknowledged();
         }
+        self.history.note("closed");
+        Ok(result.map_err(|err| format!("{} ({}): close: {err}", self.path, self.kind)))
     }
 
     /// The expected file while the open exists. No power cut excuses a difference.

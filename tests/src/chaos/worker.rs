@@ -149,8 +149,6 @@ struct Unanswered {
     file: KnownFile,
     /// The open, if there is one, deletes the file when it is closed.
     deletes: bool,
-    /// Other clients have the file open too.
-    shared: bool,
 }
 
 impl Application {
@@ -198,9 +196,8 @@ impl Application {
             }
         }
         while let Some(unanswered) = self.unanswered.last() {
-            let file = settle(shared, connected, unanswered).await?;
+            self.closed.push_back(settle(shared, connected, unanswered).await?);
             self.unanswered.pop();
-            self.closed.extend(file);
         }
         self.closed.iter_mut().for_each(KnownFile::allow_for_power_cuts);
         Ok(())
@@ -264,10 +261,11 @@ impl Application {
         let created = connected.tree.create(kind.request(&path)).await;
         note_create();
         match answer(created) {
+            // `settle` would purge other clients' opens too, and one more open of a shared file does no harm.
+            Err(interrupted) if kind.shared => Err(interrupted),
             Err(interrupted) => {
                 file.presence = if kind.delete_on_close { Presence::May } else { file.presence };
-                let (deletes, shared) = (kind.delete_on_close, kind.shared);
-                self.unanswered.push(Unanswered { file, deletes, shared });
+                self.unanswered.push(Unanswered { file, deletes: kind.delete_on_close });
                 Err(interrupted)
             }
             Ok(Err(err)) => {
@@ -389,17 +387,13 @@ impl Application {
 }
 
 /// Resolves a CREATE without an answer: opens the file in a way that purges the open, if there is one.
-/// Returns the expected file, or `None` for a shared one.
+/// Returns the expected file.
 async fn settle(
     shared: &SharedState,
     connected: &Connected,
     unanswered: &Unanswered,
-) -> Result<Option<KnownFile>, Interrupted> {
+) -> Result<KnownFile, Interrupted> {
     let mut file = unanswered.file.clone();
-    if unanswered.shared {
-        // This would purge other clients' opens too, and one more open of a shared file does no harm.
-        return Ok(None);
-    }
     // Conflicts with any open that the CREATE may have made, and so purges it.
     let request = CreateRequest { share_access: ShareAccess::NONE, ..CreateRequest::new(&file.paths[0]) };
     file.unsynced.add(&connected.storage.change());
@@ -418,5 +412,5 @@ async fn settle(
             shared.oracle.violation(ViolationKind::Unavailable, what, Some(&file.history));
         }
     }
-    Ok(Some(file))
+    Ok(file)
 }
