@@ -310,59 +310,36 @@ async fn measure_comparison(
 const OPERATIONS: [&str; 6] =
     ["durable create", "lock", "unlock", "durable close", "plain create + close", "plain create, unused"];
 
-/// The times of one server for each operation.
-#[derive(Default)]
-struct Times([Vec<Duration>; OPERATIONS.len()]);
-
-impl Times {
-    /// Runs all operations once on one file, and the last on a file that the server has not used yet. The
-    /// times are recorded if `counts` is set.
-    async fn sample(
-        &mut self,
-        share: &Tree,
-        durable: CreateRequest,
-        unused: &str,
-        counts: bool,
-    ) -> Result<(), Box<dyn Error>> {
-        let plain = CreateRequest::new(&durable.path);
-        let mut lap = Lap { started: Instant::now(), times: Vec::with_capacity(OPERATIONS.len()) };
-        let open = share.create(durable).await?;
-        lap.end();
-        if !open.is_durable() {
-            return Err("the server granted no durable handle: there is nothing to compare".into());
-        }
-        open.lock(&[LockElement::exclusive(0, 1)]).await?;
-        lap.end();
-        open.lock(&[LockElement::unlock(0, 1)]).await?;
-        lap.end();
-        open.close().await?;
-        lap.end();
-        share.create(plain).await?.close().await?;
-        lap.end();
-        let open = share.create(CreateRequest::new(unused)).await?;
-        lap.end();
-        open.close().await?;
-        if counts {
-            for (times, time) in self.0.iter_mut().zip(lap.times) {
-                times.push(time);
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Measures consecutive intervals.
-struct Lap {
-    started: Instant,
-    times: Vec<Duration>,
-}
-
-impl Lap {
-    fn end(&mut self) {
+/// Times all operations once on one file, and the last on a file that the server has not used yet.
+async fn time_operations(
+    share: &Tree,
+    durable: CreateRequest,
+    unused: &str,
+) -> Result<Vec<Duration>, Box<dyn Error>> {
+    let plain = CreateRequest::new(&durable.path);
+    let (mut started, mut times) = (Instant::now(), Vec::with_capacity(OPERATIONS.len()));
+    let mut end_lap = || {
         let now = Instant::now();
-        self.times.push(now - self.started);
-        self.started = now;
+        times.push(now - started);
+        started = now;
+    };
+    let open = share.create(durable).await?;
+    end_lap();
+    if !open.is_durable() {
+        return Err("the server granted no durable handle: there is nothing to compare".into());
     }
+    open.lock(&[LockElement::exclusive(0, 1)]).await?;
+    end_lap();
+    open.lock(&[LockElement::unlock(0, 1)]).await?;
+    end_lap();
+    open.close().await?;
+    end_lap();
+    share.create(plain).await?.close().await?;
+    end_lap();
+    let open = share.create(CreateRequest::new(unused)).await?;
+    end_lap();
+    open.close().await?;
+    Ok(times)
 }
 
 /// The names of the two servers in each table.
@@ -370,7 +347,7 @@ const SERVERS: [&str; 2] = ["without", "with"];
 
 async fn latency(pair: &Pair, samples: usize) -> Result<Value, Box<dyn Error>> {
     let shares = pair.connect().await?;
-    let mut times = [Times::default(), Times::default()];
+    let mut times: [[Vec<Duration>; OPERATIONS.len()]; 2] = Default::default();
     for sample in 0..WARM_UP + samples {
         let path = format!("bench-{}", sample % 100);
         let unused = format!("unused-{sample}");
@@ -378,7 +355,8 @@ async fn latency(pair: &Pair, samples: usize) -> Result<Value, Box<dyn Error>> {
         // The servers take turns in being first.
         for turn in 0..shares.len() {
             let server = (sample + turn) % shares.len();
-            times[server].sample(&shares[server], pair.request(&path), &unused, sample >= WARM_UP).await?;
+            let laps = time_operations(&shares[server], pair.request(&path), &unused).await?;
+            times[server].iter_mut().zip(laps).for_each(|(times, lap)| times.push(lap));
         }
     }
 
@@ -387,7 +365,8 @@ async fn latency(pair: &Pair, samples: usize) -> Result<Value, Box<dyn Error>> {
     println!("    {:<22} {:>9}{:>9} {:>9}{:>9} {:>10}", "", "p50", "p99", "p50", "p99", "p50");
     let mut document = json!({ "samples": samples });
     for (index, operation) in OPERATIONS.into_iter().enumerate() {
-        let [without, with] = times.each_ref().map(|times| quantiles(&times.0[index]).unwrap_or_default());
+        let [without, with] =
+            times.each_ref().map(|times| quantiles(&times[index][WARM_UP..]).unwrap_or_default());
         let added = with[0] - without[0];
         println!(
             "    {operation:<22} {:>9.2}{:>9.2} {:>9.2}{:>9.2} {added:>10.2}",
