@@ -11,10 +11,11 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use socket2::{Domain, Socket, Type};
@@ -241,18 +242,14 @@ impl Network {
         })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().expect("no holder of this lock can panic")
-    }
-
     /// Changes the ways between these senders and receivers.
     pub(super) fn set_links(&self, links: &[(u64, u64)], link: Link) {
-        self.lock().links.extend(links.iter().map(|ends| (*ends, link)));
+        self.0.lock().links.extend(links.iter().map(|ends| (*ends, link)));
     }
 
     /// Takes the power from a machine, which forgets its connections and tells nobody, or gives it back.
     pub(super) fn set_power(&self, node: u64, is_on: bool) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if is_on {
             state.off.remove(&node);
             return;
@@ -266,14 +263,14 @@ impl Network {
 
     /// Ends all faults of links.
     pub(super) fn repair(&self) {
-        self.lock().links.clear();
+        self.0.lock().links.clear();
     }
 
     /// Delivers everything that has arrived by now.
     pub(super) fn advance(&self, now_ms: u64) {
         let mut woken = Vec::new();
         {
-            let mut state = self.lock();
+            let mut state = self.0.lock();
             state.now_ms = now_ms;
             let mut connections = std::mem::take(&mut state.connections);
             for [one, other] in connections.values_mut() {
@@ -290,13 +287,13 @@ impl Network {
     /// Listens at the address of a node, until the listener is dropped.
     pub(super) fn listen(&self, node: u64) -> SimulatedListener {
         let (accepted, connections) = mpsc::unbounded_channel();
-        self.lock().listeners.insert(address(node), accepted);
+        self.0.lock().listeners.insert(address(node), accepted);
         SimulatedListener(tokio::sync::Mutex::new(connections))
     }
 
     /// Opens a connection if its first packets get through.
     fn try_connect(&self, from: u64, to: SocketAddr) -> Option<io::Result<TcpStream>> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let node = node_at(to);
         if !state.gets_through(from, node) || !state.gets_through(node, from) {
             return None;
@@ -331,7 +328,7 @@ impl Network {
         let mut pause = CONNECT_AGAIN_AFTER;
         loop {
             let round_trip = {
-                let mut state = self.lock();
+                let mut state = self.0.lock();
                 state.delay_ms(from, node_at(to)) + state.delay_ms(node_at(to), from)
             };
             tokio::time::sleep(Duration::from_millis(round_trip)).await;
@@ -479,7 +476,7 @@ impl SimulatedStream {
         cx: &mut Context<'_>,
         look: impl FnOnce(&mut VecDeque<u8>) -> usize,
     ) -> Poll<io::Result<usize>> {
-        let mut state = self.network.lock();
+        let mut state = self.network.0.lock();
         let Some(ends) = state.connections.get_mut(&self.connection) else { return Poll::Ready(Ok(0)) };
         let [end, other] = ends.get_disjoint_mut([self.end, 1 - self.end]).expect("there are two");
         if !end.received.is_empty() {
@@ -500,7 +497,7 @@ impl SimulatedStream {
     }
 
     fn poll_send(&self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let mut state = self.network.lock();
+        let mut state = self.network.0.lock();
         let now_ms = state.now_ms;
         let Some(ends) = state.connections.get(&self.connection) else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
@@ -532,7 +529,7 @@ impl SimulatedStream {
 impl Drop for SimulatedStream {
     /// The kernel still sends what was written before.
     fn drop(&mut self) {
-        let mut state = self.network.lock();
+        let mut state = self.network.0.lock();
         let now_ms = state.now_ms;
         let Some(ends) = state.connections.get_mut(&self.connection) else { return };
         let was_open = std::mem::replace(&mut ends[self.end].is_open, false);
@@ -582,7 +579,7 @@ impl AsyncWrite for TcpStream {
         match self.get_mut() {
             Self::Real(stream) => Pin::new(stream).poll_shutdown(cx),
             Self::Simulated(stream) => {
-                let mut state = stream.network.lock();
+                let mut state = stream.network.0.lock();
                 let now_ms = state.now_ms;
                 if let Some(ends) = state.connections.get_mut(&stream.connection) {
                     stream.send_end(ends, now_ms);

@@ -10,9 +10,10 @@ use std::io;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, mpsc as blocking};
+use std::sync::{Arc, mpsc as blocking};
 use std::time::Duration;
 
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -116,17 +117,23 @@ impl DiskFailure {
     }
 }
 
+/// What is wrong with a disk. By default, nothing.
+#[derive(Debug, Default)]
+pub(super) struct DiskFaults {
+    /// The longest sync, instead of the usual one.
+    pub(super) sync_max_ms: Option<u64>,
+    /// Whether no sync returns.
+    pub(super) hangs: bool,
+    /// Why syncs of the log fail. `None` if they work.
+    pub(super) failure: Option<DiskFailure>,
+}
+
 #[derive(Debug)]
 struct DiskState {
     random: StdRng,
-    /// The longest sync of the log, in milliseconds.
+    /// The longest sync of the log without a fault, in milliseconds.
     sync_max_ms: u64,
-    /// The same without a fault.
-    usual_sync_max_ms: u64,
-    /// Whether no sync returns.
-    hangs: bool,
-    /// Why syncs of the log fail. `None` if they work.
-    failure: Option<DiskFailure>,
+    faults: DiskFaults,
     /// The first failure since the process was started. After it, all syncs fail.
     has_failed: Option<DiskFailure>,
     /// How many bytes of each file of the log are synced.
@@ -142,70 +149,56 @@ impl Disk {
         Self(Arc::new(Mutex::new(DiskState {
             random,
             sync_max_ms,
-            usual_sync_max_ms: sync_max_ms,
-            hangs: false,
-            failure: None,
+            faults: DiskFaults::default(),
             has_failed: None,
             synced,
             synced_entry: None,
         })))
     }
 
-    /// Makes every sync take up to this time. `None` ends the fault.
-    pub(super) fn slow_down(&self, sync_max_ms: Option<u64>) {
-        let mut disk = self.lock();
-        disk.sync_max_ms = sync_max_ms.unwrap_or(disk.usual_sync_max_ms);
-    }
-
-    /// Makes every sync hang, or return.
-    pub(super) fn hang(&self, hangs: bool) {
-        self.lock().hangs = hangs;
-    }
-
-    /// Makes every sync fail, or work again.
-    pub(super) fn fail(&self, failure: Option<DiskFailure>) {
-        self.lock().failure = failure;
+    pub(super) fn faults(&self) -> MappedMutexGuard<'_, DiskFaults> {
+        MutexGuard::map(self.0.lock(), |disk| &mut disk.faults)
     }
 
     /// Whether a sync has failed since the process was started.
     pub(super) fn has_failed(&self) -> bool {
-        self.lock().has_failed.is_some()
+        self.0.lock().has_failed.is_some()
     }
 
     /// Whether the log has synced an entry. Also false if its newest synced entry is of a later term.
     pub(super) fn has_synced(&self, entry: LogId) -> bool {
-        self.lock().synced_entry.is_some_and(|last| last.term == entry.term && last.index >= entry.index)
+        self.0.lock().synced_entry.is_some_and(|last| last.term == entry.term && last.index >= entry.index)
     }
 
     /// Notes that a new process uses the disk.
     pub(super) fn process_started(&self) {
-        self.lock().has_failed = None;
+        self.0.lock().has_failed = None;
     }
 
     /// Fails if there is no space to open the log in `dir`.
     fn check_space(&self, dir: &Path) -> Result<(), StoreError> {
-        let mut disk = self.lock();
-        disk.has_failed = disk.failure.filter(|failure| *failure == DiskFailure::Full);
+        let mut disk = self.0.lock();
+        disk.has_failed = disk.faults.failure.filter(|failure| *failure == DiskFailure::Full);
         disk.has_failed.map_or(Ok(()), |failure| Err(failure.error("open the log in", dir)))
     }
 
     /// Notes that all files of the log in `dir` are synced as they are now.
     fn all_synced(&self, dir: &Path) {
         if let Ok(written) = lengths(dir) {
-            self.lock().synced = written;
+            self.0.lock().synced = written;
         }
     }
 
     /// Notes that the data directory was replaced or damaged.
     pub(super) fn replaced(&self) {
-        let mut disk = self.lock();
+        let mut disk = self.0.lock();
         disk.synced.clear();
         disk.synced_entry = None;
     }
 
     /// Loses what a killed process has not written: any part of the log that was not synced.
     pub(super) fn lose_unwritten(&self) -> io::Result<()> {
-        let mut disk = self.lock();
+        let mut disk = self.0.lock();
         let DiskState { random, synced, .. } = &mut *disk;
         // A file may have been removed since, by the node or with its directory.
         for (path, synced) in synced.iter().filter(|(path, _)| path.exists()) {
@@ -219,7 +212,7 @@ impl Disk {
     /// votes since `data_dir` was made.
     pub(super) fn lose_power(&self, data_dir: &Path) -> io::Result<()> {
         self.lose_unwritten()?;
-        let mut disk = self.lock();
+        let mut disk = self.0.lock();
         let DiskState { random, synced, .. } = &mut *disk;
         // What is left is on disk.
         for (path, synced) in synced.iter_mut().filter(|(path, _)| path.exists()) {
@@ -237,7 +230,7 @@ impl Disk {
     /// what was done.
     pub(super) fn damage(&self, data_dir: &Path) -> io::Result<String> {
         self.replaced();
-        let mut disk = self.lock();
+        let mut disk = self.0.lock();
         let files = written_files(data_dir)?;
         let path = files.choose(&mut disk.random).expect("the node has written something");
         let mut bytes = fs::read(path)?;
@@ -269,8 +262,8 @@ impl Disk {
     /// Notes that the log is synced up to these lengths of its files, and the entry `last`, unless the disk
     /// has failed.
     fn sync_ended(&self, written: BTreeMap<PathBuf, u64>, last: Option<Position>) -> Result<(), DiskFailure> {
-        let mut disk = self.lock();
-        disk.has_failed = disk.has_failed.or(disk.failure);
+        let mut disk = self.0.lock();
+        disk.has_failed = disk.has_failed.or(disk.faults.failure);
         if let Some(failure) = disk.has_failed {
             return Err(failure);
         }
@@ -284,13 +277,9 @@ impl Disk {
 
     /// How long the next sync takes.
     fn next_sync(&self) -> Duration {
-        let mut disk = self.lock();
-        let longest = disk.sync_max_ms;
+        let mut disk = self.0.lock();
+        let longest = disk.faults.sync_max_ms.unwrap_or(disk.sync_max_ms);
         Duration::from_millis(disk.random.random_range(longest / 4..=longest))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, DiskState> {
-        self.0.lock().expect("no holder of this lock can panic")
     }
 }
 
@@ -402,7 +391,7 @@ async fn sync(disk: Disk, dir: PathBuf, mut queue: mpsc::UnboundedReceiver<Unsyn
         let written = lengths(&dir).expect("the directory of the log can be read");
         let took = disk.next_sync();
         tokio::time::sleep(took).await;
-        while disk.lock().hangs {
+        while disk.faults().hangs {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         if let Err(failure) = disk.sync_ended(written, batch.last().and_then(|write| write.last)) {

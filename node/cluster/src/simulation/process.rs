@@ -164,7 +164,7 @@ impl Process {
 
     /// The SMB server, if its lease lasts at `now_ms`.
     pub(super) fn serving(&self, now_ms: u64) -> Option<Serving> {
-        let serving = *self.shared.smb_server.serving.lock().expect("no holder of this lock can panic");
+        let serving = *self.shared.smb_server.serving.lock();
         self.machine.run(now_ms, || serving.filter(Serving::may_serve))
     }
 
@@ -176,7 +176,7 @@ impl Process {
 
     /// The responses of the SMB server since the last call.
     pub(super) fn answers(&self) -> Vec<ClientResponse> {
-        std::mem::take(&mut *self.shared.smb_server.answers.lock().expect("no holder of this lock can panic"))
+        std::mem::take(&mut *self.shared.smb_server.answers.lock())
     }
 }
 

@@ -2,9 +2,10 @@
 //! the crate `smbd`, in the same order.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures::StreamExt;
+use parking_lot::Mutex;
 use proto::pb::handles::v1::AttachEvent;
 use proto::pb::handles::v1::attach_event::Event;
 use statedb::{
@@ -102,7 +103,7 @@ pub(super) async fn run(
         let instance = Instance((started_at << 8 | u128::from(node.0)).to_be_bytes());
         if let Ok(events) = point.attach(instance, None) {
             serve(&raft, &point, events, &shared, &mut asked).await;
-            *shared.serving.lock().expect("no holder of this lock can panic") = None;
+            *shared.serving.lock() = None;
         }
         tokio::time::sleep(ATTACH_AGAIN_AFTER).await;
     }
@@ -143,7 +144,7 @@ async fn serve(
                 };
                 // All simulated clocks of a machine show the same.
                 serving = Some(Serving { owner, until: LeaseInstant::from_ns(until_ns) });
-                *shared.serving.lock().expect("no holder of this lock can panic") = serving;
+                *shared.serving.lock() = serving;
             }
             Some(request) = asked.recv() => {
                 // Otherwise the client has lost its connection.
@@ -260,7 +261,7 @@ impl Handler {
 
     fn respond(&self, (log_id, outcome): Decided, open: Option<OpenDescription>) {
         let answer = ClientResponse { number: self.request.number, log_id, outcome, open };
-        self.shared.answers.lock().expect("no holder of this lock can panic").push(answer);
+        self.shared.answers.lock().push(answer);
     }
 }
 

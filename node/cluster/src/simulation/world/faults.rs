@@ -7,7 +7,7 @@ use rand::seq::{IteratorRandom, SliceRandom};
 
 use super::World;
 use crate::simulation::network::Link;
-use crate::simulation::os::DiskFailure;
+use crate::simulation::os::{DiskFailure, DiskFaults};
 use crate::simulation::process::Process;
 
 /// A fault.
@@ -225,17 +225,17 @@ impl Fault {
             }
             Self::SlowDisk { node, sync_max_ms, for_ms } => {
                 later(for_ms, Later::Disk(node));
-                world.nodes[&node].machine.disk.slow_down(Some(sync_max_ms));
+                world.nodes[&node].machine.disk.faults().sync_max_ms = Some(sync_max_ms);
             }
             Self::HungDisk { node, for_ms } => {
                 later(for_ms, Later::Disk(node));
-                world.nodes[&node].machine.disk.hang(true);
+                world.nodes[&node].machine.disk.faults().hangs = true;
             }
             Self::FailingDisks { nodes, failure, for_ms } => {
                 for node in nodes {
                     later(for_ms, Later::Disk(node));
                     later(for_ms, Later::Start(node));
-                    world.nodes[&node].machine.disk.fail(Some(failure));
+                    world.nodes[&node].machine.disk.faults().failure = Some(failure);
                 }
             }
             Self::SetClock { node, wrong_s } => {
@@ -280,12 +280,7 @@ impl Later {
                 world.expect_majority_serves();
                 world.start(node);
             }
-            Self::Disk(node) => {
-                let disk = &world.nodes[&node].machine.disk;
-                disk.slow_down(None);
-                disk.hang(false);
-                disk.fail(None);
-            }
+            Self::Disk(node) => *world.nodes[&node].machine.disk.faults() = DiskFaults::default(),
         }
     }
 }
