@@ -54,13 +54,8 @@ pub(crate) enum RefusedSender {
     #[error("{0}")]
     Mismatch(String),
     /// The message names another sender than the caller's certificate does.
-    #[error("a message that names node {from} as its sender comes from {caller}")]
-    Forged {
-        /// The sender, according to the message.
-        from: u64,
-        /// The actual sender.
-        caller: Caller,
-    },
+    #[error("{0}")]
+    Forged(String),
     /// A node was forced to serve alone, and either the sender or this node is still in the old generation.
     #[error("node {} was forced to serve alone, and the sender or the receiver of this message has not discarded its old state yet", theirs.max(own).forced_node)]
     OtherGeneration {
@@ -72,12 +67,6 @@ pub(crate) enum RefusedSender {
     /// Its sender or this node has a release that is too old.
     #[error(transparent)]
     TooOld(#[from] TooOld),
-    /// Its sender or this node runs on an old copy of its disk.
-    #[error("node {node} has a stale data directory: its peers have seen a later start of that node")]
-    Outdated {
-        /// The node with the old copy.
-        node: u64,
-    },
 }
 
 /// What an envelope has in the place of a name or an address.
@@ -137,9 +126,9 @@ impl Identity {
             )));
         }
         if !caller.may_speak_for(from) {
-            let forged = RefusedSender::Forged { from, caller: caller.clone() };
+            let forged = format!("a message that names node {from} as its sender comes from {caller}");
             audit::refused(caller, "a message between nodes", &forged);
-            return Err(forged);
+            return Err(RefusedSender::Forged(forged));
         }
         Ok(())
     }

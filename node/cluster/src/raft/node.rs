@@ -335,11 +335,14 @@ impl RaftNode {
         if is_outdated || (start != Start::default() && start != known) {
             self.voting.unknown_starts.send_if_modified(|unknown| unknown.insert(from));
         }
+        let outdated = |node: u64| {
+            format!("node {node} has a stale data directory: its peers have seen a later start of that node")
+        };
         if is_outdated {
-            return Err(RefusedSender::Outdated { node: self.identity.id });
+            return Err(RefusedSender::Mismatch(outdated(self.identity.id)));
         }
         if start != Start::default() && start.is_superseded_by(known) {
-            return Err(RefusedSender::Outdated { node: from });
+            return Err(RefusedSender::Mismatch(outdated(from)));
         }
         Ok(from)
     }

@@ -104,11 +104,10 @@ impl From<RefusedSender> for Status {
     fn from(refused: RefusedSender) -> Self {
         match refused {
             RefusedSender::Unnamed(error) => invalid(error),
-            RefusedSender::Mismatch(_)
-            | RefusedSender::OtherGeneration { .. }
-            | RefusedSender::TooOld(_)
-            | RefusedSender::Outdated { .. } => Self::failed_precondition(refused.to_string()),
-            RefusedSender::Forged { .. } => Self::permission_denied(refused.to_string()),
+            RefusedSender::Mismatch(_) | RefusedSender::OtherGeneration { .. } | RefusedSender::TooOld(_) => {
+                Self::failed_precondition(refused.to_string())
+            }
+            RefusedSender::Forged(_) => Self::permission_denied(refused.to_string()),
         }
     }
 }
