@@ -5,15 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use statedb::{Command, FileKey, LogId, NodeId, Outcome, State};
+use statedb::{Command, FileKey, LogId, NodeId, State};
 use tokio::sync::{broadcast, watch};
 
 use crate::history::ReplicatedHistory;
-use crate::raft::{ProposeError, RaftNode, StateChange, disk_space, propose, revocations};
+pub use crate::raft::propose::Answer;
+use crate::raft::{RaftNode, StateChange, disk_space, propose, revocations};
 use crate::settings::CurrentTimeouts;
-
-/// The response to one attempt to commit a command.
-pub type Answer = Result<(LogId, Outcome), ProposeError>;
 
 /// One node's access to the replicated log. Implemented by [`RaftNode`], and by the model of a log in the
 /// simulator of Samba's path.
@@ -43,7 +41,7 @@ pub trait Consensus: Debug + Send + Sync {
     /// and must read the whole state.
     fn state_changes(&self) -> broadcast::Receiver<Arc<StateChange>>;
     /// Proposes a command through the leader, and waits some seconds for its outcome. After
-    /// [`ProposeError::Unknown`] the command may still be committed. After any other error it never is.
+    /// `ProposeError::Unknown` the command may still be committed. After any other error it never is.
     fn propose(&self, command: Command) -> BoxFuture<'_, Answer>;
     /// Retries a command until its answer `is_definite`.
     fn propose_until<'a>(

@@ -86,7 +86,7 @@ fn next_command(raft: &RaftNode) -> Result<Command, Option<Duration>> {
     let expiry_in = deadline.map_or(Duration::MAX, |deadline| {
         Duration::from_millis(deadline.0.saturating_sub(raft.cluster_now().0))
     });
-    let digest_in = raft.applied.digests().due_in();
+    let digest_in = raft.applied.digests.due_in();
     if expiry_in.is_zero() {
         Ok(Command::ExpireOpens)
     } else if !opens.is_empty() {

@@ -68,7 +68,7 @@ pub use self::purge::LogLimits;
 #[cfg(test)]
 pub(crate) use self::server::NoPeerRequests;
 pub use self::server::{PeerRequestHandler, RaftService};
-pub use self::state_machine::{AppliedEntry, AppliedState, LoadError, Observer, StateChange};
+pub use self::state_machine::{AppliedEntry, AppliedState, Observer, StateChange};
 pub use self::voting::RecoveryStatus;
 
 /// The size limit of an encoded command, in bytes. An open takes at most 64 KiB plus its locks, and larger

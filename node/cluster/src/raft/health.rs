@@ -68,7 +68,7 @@ pub fn findings(raft: &RaftNode) -> Vec<Finding> {
 
 /// Compares this node's newest state digest with the peers' digests. `None` before the first digest.
 fn compare_states(raft: &RaftNode) -> Option<(StateDigest, Comparison)> {
-    let digest = raft.applied.digests().digest()?;
+    let digest = raft.applied.digests.digest()?;
     let peers = raft.liveness.peers().into_iter();
     let peers = peers.filter_map(|peer| Some((peer.node, peer.state_digest?))).collect();
     Some((digest, digest.compare(&peers, raft.identity.nodes().len())))

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context, anyhow};
 use futures::future::BoxFuture;
 use openraft::SnapshotPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -31,8 +32,8 @@ use super::log_storage::LogStorage;
 use super::network::Peers;
 use super::node::{Canaries, Proposals, RaftNode, Storage, Watched};
 use super::purge::{self, LogLimits};
-use super::state_machine::{LoadError, Observer, Raft, StateMachine};
-use super::types::Payload;
+use super::state_machine::{Observer, Raft, StateMachine};
+use super::types::{Payload, TypeConfig};
 use super::voting::Voting;
 use super::{canary, discovery, membership, recovery, settings_changes};
 use crate::config::{Peer, TimingConfig};
@@ -103,22 +104,12 @@ pub struct RaftNodeConfig {
 /// Why a node cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The data directory cannot be used.
-    #[error("cannot {operation} {}", path.display())]
-    DataDir {
-        /// What was attempted.
-        operation: &'static str,
-        /// The file or directory.
-        path: PathBuf,
-        /// Why it failed.
-        source: io::Error,
-    },
-    /// The log cannot be used.
+    /// A store has failed, or its bytes are damaged.
     #[error(transparent)]
-    Log(#[from] StoreError),
-    /// The stored state cannot be used.
+    Store(#[from] StoreError),
+    /// The stored state is from a newer release, is incomplete, or ends before the log begins.
     #[error(transparent)]
-    State(#[from] LoadError),
+    State(anyhow::Error),
     /// The release of this node is too old for its cluster.
     #[error(transparent)]
     TooOld(#[from] TooOld),
@@ -132,12 +123,9 @@ pub enum StartError {
         "the data directory belongs to the cluster {0:016x}: correct [cluster] id, or move the directory away"
     )]
     OtherCluster(u64),
-    /// The liveness thread cannot be started.
-    #[error("cannot start the liveness thread")]
-    Liveness(#[source] io::Error),
-    /// Raft refuses its configuration or its stores.
-    #[error("Raft cannot start: {0}")]
-    Raft(String),
+    /// Any other failure, which the next start may not have.
+    #[error(transparent)]
+    Other(#[from] anyhow::Error),
 }
 
 impl StartError {
@@ -145,11 +133,9 @@ impl StartError {
     #[must_use]
     pub fn is_lasting(&self) -> bool {
         match self {
-            Self::Log(error) | Self::State(LoadError::Store(error)) => {
-                matches!(error, StoreError::Damaged { .. })
-            }
+            Self::Store(error) => matches!(error, StoreError::Damaged { .. }),
             Self::State(_) | Self::TooOld(_) | Self::NoMember(_) | Self::OtherCluster(_) => true,
-            Self::DataDir { .. } | Self::Liveness(_) | Self::Raft(_) => false,
+            Self::Other(_) => false,
         }
     }
 }
@@ -183,7 +169,7 @@ impl RaftNodeConfig {
     async fn open_generation(&mut self) -> Result<StoredGeneration, StartError> {
         let data_dir = self.data_dir.clone();
         let stored = os::run_blocking(move || StoredGeneration::open(&data_dir)).await;
-        let stored = stored.map_err(|source| self.failed("read the generation of the cluster in", source))?;
+        let stored = stored.context(cannot("read the generation of the cluster in", &self.data_dir))?;
         self.timing = stored.timing.unwrap_or(self.timing);
         self.observes = stored.observes.unwrap_or(self.observes);
         self.limits = stored.limits.map_or(self.limits, Into::into);
@@ -214,12 +200,12 @@ impl RaftNodeConfig {
         let data_dir = self.data_dir.clone();
         let saved =
             os::run_blocking(move || StoredGeneration { pending: None, ..stored }.save(&data_dir)).await;
-        saved.map_err(|source| self.failed("write the generation of the cluster in", source))
+        Ok(saved.context(cannot("write the generation of the cluster in", &self.data_dir))?)
     }
+}
 
-    fn failed(&self, operation: &'static str, source: io::Error) -> StartError {
-        StartError::DataDir { operation, path: self.data_dir.clone(), source }
-    }
+fn cannot(operation: &str, data_dir: &Path) -> String {
+    format!("cannot {operation} {}", data_dir.display())
 }
 
 impl RaftNode {
@@ -240,7 +226,7 @@ impl RaftNode {
         // The liveness thread starts first, because loading the state may take as long as a service lease. So
         // an SMB service that has survived a restart of the sidecar keeps its lease.
         let liveness = Liveness::start(identity.clone(), &config.transport, Arc::clone(&config.lease));
-        let liveness = Arc::new(liveness.map_err(StartError::Liveness)?);
+        let liveness = Arc::new(liveness.context("cannot start the liveness thread")?);
         let (log, state_machine, voting, tail) = {
             let (RaftNodeConfig { data_dir, memory_dir, limits, observers, .. }, identity) =
                 (config.clone(), identity.clone());
@@ -388,7 +374,7 @@ impl Consensus for RaftNode {
     }
 
     fn state_digest(&self) -> Option<StateDigest> {
-        self.applied.digests().digest()
+        self.applied.digests.digest()
     }
 
     fn is_up(&self, owner: Owner) -> bool {
@@ -415,8 +401,8 @@ async fn start_openraft(
     state_machine: StateMachine,
 ) -> Result<Raft, StartError> {
     let config = openraft_config(&identity.timeouts.now()).validate();
-    let config = config.map_err(|error| StartError::Raft(error.to_string()))?;
-    let failed = |error: Fatal<_>| StartError::Raft(error.to_string());
+    let config = config.map_err(|error| anyhow!("Raft cannot start: {error}"))?;
+    let failed = |error: Fatal<TypeConfig>| anyhow!("Raft cannot start: {error}");
     let raft =
         Raft::new(identity.id, Arc::new(config), peers, log_storage, state_machine).await.map_err(failed)?;
     let stored = raft.with_raft_state(|state| convert::stored_members(state.membership_state.committed()));
@@ -484,18 +470,14 @@ pub(super) fn open(
     identity: &Identity,
     observers: Vec<Arc<dyn Observer>>,
 ) -> Result<(LogStore, StateMachine, Voting, Option<Tail>), StartError> {
-    let failed = |operation| {
-        let path = data_dir.clone();
-        move |source| StartError::DataDir { operation, path, source }
-    };
-    std::fs::create_dir_all(&data_dir).map_err(failed("create the data directory"))?;
+    std::fs::create_dir_all(&data_dir).context(cannot("create the data directory", &data_dir))?;
     make_private(&data_dir);
     // Release 0.1.0 has kept 64 MiB in this file.
     let _ = std::fs::remove_file(data_dir.join("reserve"));
     state_digest::check(&data_dir)?;
     // Open the log first: if another process uses the directory, the log gives the clearest error.
     let log = LogStore::open(&data_dir.join("log"))?;
-    let boot = os::boot_id().map_err(failed("read the machine's boot id for"))?;
+    let boot = os::boot_id().context(cannot("read the machine's boot id for", &data_dir))?;
     let left = unless_full(memory_dir.as_deref().map(LeftTail::open))?;
     memory_dir.as_deref().into_iter().for_each(make_private);
     let log_is_restored = match &left {
@@ -504,9 +486,10 @@ pub(super) fn open(
         }
         None => false,
     };
-    let applied = AppliedStore::open(&data_dir).map_err(LoadError::Store)?;
+    let applied = AppliedStore::open(&data_dir)?;
     let log_state = log.state()?;
-    let state_machine = StateMachine::load(applied, limits, identity, &log_state, observers)?;
+    let state_machine = StateMachine::load(applied.load()?, applied, limits, identity, &log_state, observers)
+        .map_err(StartError::State)?;
     identity.supports(identity.timeouts.version())?;
     let election = ElectionStore::open(&data_dir, boot, rand::random(), &log_state, log_is_restored)?;
     let voting = recovery::voting_at_start(election, identity.peers());

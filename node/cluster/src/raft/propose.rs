@@ -22,6 +22,9 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// election takes hundreds of milliseconds.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
+/// The response to one attempt to commit a command.
+pub type Answer = Result<(LogId, Outcome), ProposeError>;
+
 /// Why a proposal has no outcome.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
@@ -57,7 +60,7 @@ impl RaftNode {
     ///
     /// See [`ProposeError`]. After [`ProposeError::Unknown`], the same command may be proposed again: a
     /// request with a sequence is idempotent.
-    pub async fn propose(&self, command: Command) -> Result<(LogId, Outcome), ProposeError> {
+    pub async fn propose(&self, command: Command) -> Answer {
         let deadline = Instant::now() + PROPOSE_TIMEOUT.max(2 * self.timeouts().now().leader_lease());
         let definite = |answer| match answer {
             Err(ProposeError::NotLeader { .. }) if Instant::now() < deadline => None,
@@ -83,7 +86,7 @@ impl RaftNode {
 pub(crate) async fn propose_until<T>(
     raft: &RaftNode,
     command: impl Fn() -> Command,
-    definite: impl Fn(Result<(LogId, Outcome), ProposeError>) -> Option<T>,
+    definite: impl Fn(Answer) -> Option<T>,
 ) -> T {
     let mut newest_leader = raft.watched.leader.clone();
     loop {
@@ -96,11 +99,7 @@ pub(crate) async fn propose_until<T>(
     }
 }
 
-async fn propose_to(
-    raft: &RaftNode,
-    leader: Option<NodeId>,
-    command: Command,
-) -> Result<(LogId, Outcome), ProposeError> {
+async fn propose_to(raft: &RaftNode, leader: Option<NodeId>, command: Command) -> Answer {
     match leader {
         _ if raft.watched.metrics.borrow_watched().running_state.is_err() => Err(ProposeError::ShuttingDown),
         _ if holds_back(raft, &command) => Err(ProposeError::NotLeader { leader: None }),
@@ -108,7 +107,7 @@ async fn propose_to(
         Some(leader) => tokio::select! {
             biased;
             // This node usually applies the entry before the leader's response arrives.
-            decided = raft.applied.own_requests().decided(&command) => Ok(decided),
+            decided = raft.applied.own_requests.decided(&command) => Ok(decided),
             answer = propose_remote(raft, leader, &command) => answer,
             // A leader that hangs may never respond.
             _ = raft.watched.until_leader(|newest| newest != leader) => Err(ProposeError::Unknown),
@@ -130,7 +129,7 @@ fn holds_back(raft: &RaftNode, command: &Command) -> bool {
 /// # Errors
 ///
 /// [`ProposeError::NotLeader`] if this node does not lead; never [`ProposeError::NoLeader`].
-pub(crate) async fn as_leader(raft: &RaftNode, command: Command) -> Result<(LogId, Outcome), ProposeError> {
+pub(crate) async fn as_leader(raft: &RaftNode, command: Command) -> Answer {
     propose_leading(raft, |_| true, command).await
 }
 
@@ -141,11 +140,7 @@ pub(crate) async fn as_leader(raft: &RaftNode, command: Command) -> Result<(LogI
 ///
 /// [`ProposeError::NotLeader`] if this node is not, or is no longer, the leader of `term`; never
 /// [`ProposeError::NoLeader`].
-pub(crate) async fn in_term(
-    raft: &RaftNode,
-    term: u64,
-    command: Command,
-) -> Result<(LogId, Outcome), ProposeError> {
+pub(crate) async fn in_term(raft: &RaftNode, term: u64, command: Command) -> Answer {
     propose_leading(raft, |leading| leading.term == term, command).await
 }
 
@@ -153,7 +148,7 @@ async fn propose_leading(
     raft: &RaftNode,
     is_wanted: impl FnOnce(&Leading) -> bool,
     command: Command,
-) -> Result<(LogId, Outcome), ProposeError> {
+) -> Answer {
     let not_leader = || ProposeError::NotLeader { leader: raft.leader() };
     // All replicas must apply commands with the same limits, so the first command of a cluster sets them.
     if !raft.identity.timeouts.are_agreed() && !matches!(command, Command::ChangeSettings(_)) {
@@ -185,11 +180,7 @@ async fn propose_leading(
     }
 }
 
-async fn propose_remote(
-    raft: &RaftNode,
-    leader: NodeId,
-    command: &Command,
-) -> Result<(LogId, Outcome), ProposeError> {
+async fn propose_remote(raft: &RaftNode, leader: NodeId, command: &Command) -> Answer {
     use pb::propose_response::Result as PbResult;
     let nobody = || ProposeError::NotLeader { leader: None };
     let forwarder = raft.peers.forwarder(leader.0).ok_or_else(nobody)?;

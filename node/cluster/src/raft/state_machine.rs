@@ -6,20 +6,19 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, TryLockError};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, ensure};
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 use prost::Message;
-use proto::WireError;
 use proto::convert::{decode_stored, required};
 use proto::pb::storage::v1 as pb;
-use statedb::store::StoreError;
 use statedb::store::applied::{Applied, AppliedStore};
 use statedb::store::log::LogState;
 use statedb::{
@@ -131,8 +130,8 @@ pub struct AppliedState {
     /// and are not counted again.
     replays_through: Option<u64>,
     identity: Identity,
-    digests: Arc<Digests>,
-    own_requests: OwnRequests,
+    pub(crate) digests: Arc<Digests>,
+    pub(super) own_requests: OwnRequests,
 }
 
 /// The data that changes together with each entry.
@@ -152,42 +151,6 @@ struct Machine {
     /// have synced it ([`super::revocations`]). The key `None` stands for unknown files. The streams of a
     /// file share its inode.
     unsynced_revocations: BTreeMap<Option<u64>, u64>,
-}
-
-/// Why the checkpoint cannot be used.
-#[derive(Debug, thiserror::Error)]
-pub enum LoadError {
-    /// The store failed, or its bytes are damaged.
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    /// The bytes are undamaged but cannot be decoded: another release wrote them.
-    #[error("the stored state in {path} cannot be decoded; was it written by a newer release?")]
-    Record {
-        /// The directory.
-        path: PathBuf,
-        /// What could not be decoded.
-        source: WireError,
-    },
-    /// The records do not form a valid state.
-    #[error("the stored state in {path} is incomplete")]
-    State {
-        /// The directory.
-        path: PathBuf,
-        /// Why.
-        source: statedb::SnapshotError,
-    },
-    /// The stored state is older than the beginning of the log, so the entries in between are lost.
-    #[error(
-        "the stored state in {path} is damaged: it ends before entry {log_begins}, with which the log begins; \
-         move the node's data directory away and start the node with an empty one: it will be rebuilt from its \
-         peers"
-    )]
-    Gap {
-        /// The directory.
-        path: PathBuf,
-        /// The first entry of the log.
-        log_begins: u64,
-    },
 }
 
 impl AppliedState {
@@ -262,14 +225,6 @@ impl AppliedState {
         &self.events
     }
 
-    pub(super) fn own_requests(&self) -> &OwnRequests {
-        &self.own_requests
-    }
-
-    pub(crate) fn digests(&self) -> &Digests {
-        &self.digests
-    }
-
     /// The time of day at cluster time 0, in ms since 1970 (UTC), or 0 if unknown. Used to show cluster times
     /// to operators. The origin shifts with each outage of the whole cluster, so the conversion is inexact
     /// for times before an outage.
@@ -301,28 +256,32 @@ pub(super) struct StateMachine {
 }
 
 impl StateMachine {
-    /// Loads the checkpoint. Raft then replays the log. `limits` apply until the state has settings. The
-    /// timeouts in the settings are published through `identity.timeouts`.
+    /// Decodes the `checkpoint` of `store`. Raft then replays the log. `limits` apply until the state has
+    /// settings. The timeouts in the settings are published through `identity.timeouts`.
     pub(super) fn load(
+        checkpoint: Option<Applied>,
         store: AppliedStore,
         limits: Limits,
         identity: &Identity,
         log: &LogState,
         observers: Vec<Arc<dyn Observer>>,
-    ) -> Result<Self, LoadError> {
+    ) -> anyhow::Result<Self> {
         let log_begins = log.purged.map_or(0, |purged| purged.index + 1);
-        let path = store.dir().to_owned();
-        let machine = match store.load()? {
-            Some(applied) => Machine::decode(applied, limits, &path)?,
+        let machine = match checkpoint {
+            Some(applied) => Machine::decode(applied, limits, store.dir())?,
             None => {
                 Machine::new(State::new(limits), ReplicatedHistory::default(), StoredMembership::default())
             }
         };
         machine.state.settings().into_iter().for_each(|settings| identity.timeouts.adopt(settings));
         let next_index = machine.state.applied().map_or(0, |applied| applied.index + 1);
-        if next_index < log_begins {
-            return Err(LoadError::Gap { path, log_begins });
-        }
+        ensure!(
+            next_index >= log_begins,
+            "the stored state in {} is damaged: it ends before entry {log_begins}, with which the log begins; \
+             move the node's data directory away and start the node with an empty one: it will be rebuilt from \
+             its peers",
+            store.dir().display()
+        );
         let applied = machine.state.applied();
         let events = Arc::new(EventRing::new(machine.state.next_event()));
         let up = Mutex::new(machine.up());
@@ -556,9 +515,11 @@ impl Machine {
         }
     }
 
-    fn decode(applied: Applied, limits: Limits, path: &Path) -> Result<Self, LoadError> {
-        let undecodable = |source: WireError| LoadError::Record { path: path.to_owned(), source };
-        let meta: pb::AppliedMeta = decode_stored("AppliedMeta", &applied.meta).map_err(undecodable)?;
+    fn decode(applied: Applied, limits: Limits, path: &Path) -> anyhow::Result<Self> {
+        let path = path.display();
+        let undecodable =
+            || format!("the stored state in {path} cannot be decoded; was it written by a newer release?");
+        let meta: pb::AppliedMeta = decode_stored("AppliedMeta", &applied.meta).with_context(undecodable)?;
         let state_meta = Record::Meta {
             applied: meta.applied.map(Into::into),
             now: statedb::Timestamp(meta.now_ms),
@@ -573,12 +534,12 @@ impl Machine {
                 continue;
             }
             let record = proto::convert::decode::<pb::Record, Record>("Record", &stored.value);
-            records.push(record.map_err(undecodable)?);
+            records.push(record.with_context(undecodable)?);
         }
-        let membership = required("AppliedMeta", "membership", meta.membership).map_err(undecodable)?;
+        let membership = required("AppliedMeta", "membership", meta.membership).with_context(undecodable)?;
         let state = State::from_records(limits, records)
-            .map_err(|source| LoadError::State { path: path.to_owned(), source })?;
-        let membership = convert::stored_membership_from_pb(membership).map_err(undecodable)?;
+            .with_context(|| format!("the stored state in {path} is incomplete"))?;
+        let membership = convert::stored_membership_from_pb(membership).with_context(undecodable)?;
         Ok(Self { unix_origin_ms: meta.unix_origin_ms, ..Self::new(state, history, membership) })
     }
 
