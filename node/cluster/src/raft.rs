@@ -69,6 +69,8 @@ pub use self::purge::LogLimits;
 pub(crate) use self::server::NoPeerRequests;
 pub use self::server::{PeerRequestHandler, RaftService};
 pub use self::state_machine::{AppliedEntry, AppliedState, Observer, StateChange};
+#[cfg(test)]
+pub(crate) use self::tests::copy_dir;
 pub use self::voting::RecoveryStatus;
 
 /// The size limit of an encoded command, in bytes. An open takes at most 64 KiB plus its locks, and larger

@@ -575,10 +575,12 @@ fn next_chunk<M: Message>(records: &mut impl Iterator<Item = M>) -> Vec<M> {
 #[cfg(test)]
 mod tests {
     use futures::SinkExt;
-    use proto::pb::smb::v1 as smb;
+    use statedb::fixtures::{description, disconnected};
     use statedb::store::election::Start;
     use statedb::store::log::LogState;
-    use statedb::{Command, Limits, LogId, Timestamp};
+    use statedb::{
+        ByteRangeLock, Command, Durability, Limits, LogId, Open, OpenDescription, Oplock, Timestamp,
+    };
 
     use super::super::RaftNode;
     use super::super::tests::{Cluster, TIMING, free_endpoint, identity_among};
@@ -701,10 +703,7 @@ mod tests {
                 if let Ok((_, mut peer_stream)) =
                     peer_stream::accept(stream.into(), peer_stream::PREFACE).await
                 {
-                    peer_stream
-                        .send(pb::HelloResponse { refusal_reason: None, generation: None })
-                        .await
-                        .unwrap();
+                    peer_stream.send(pb::HelloResponse::default()).await.unwrap();
                 }
             }
         });
@@ -715,31 +714,14 @@ mod tests {
     #[test]
     fn a_message_of_a_snapshot_has_room_for_the_largest_open() {
         let limits = Limits::DEFAULT;
-        let lock = smb::ByteRangeLock { offset: u64::MAX, length: u64::MAX, exclusive: true };
-        let record = |id| -> Record {
-            let description = smb::OpenDescription {
-                durable_file_id: id,
-                create_guid: vec![1; 16],
-                client_guid: vec![2; 16],
-                share: "data".to_owned(),
-                file: Some(smb::FileKey { device: 1, inode: id, extid: 0 }),
-                oplock: Some(smb::open_description::Oplock::OplockLevel(smb::OplockLevel::Batch.into())),
-                oplock_state: smb::OplockState::Held.into(),
-                durability: smb::Durability::V2.into(),
+        let lock = ByteRangeLock { offset: u64::MAX, length: u64::MAX, exclusive: true };
+        let record = |id| {
+            let description = OpenDescription {
                 byte_range_locks: vec![lock; usize::try_from(limits.locks_max).expect("few")],
-                image: vec![0; usize::try_from(limits.open_bytes_max).expect("few")],
-                ..smb::OpenDescription::default()
+                image: vec![0_u8; usize::try_from(limits.open_bytes_max).expect("few")].into(),
+                ..description(id)
             };
-            let owner = smb::Owner { node_id: 1, incarnation: 1 };
-            let state = smb::open::State::Connected(smb::Connected { owner: Some(owner) });
-            let open = smb::Open {
-                description: Some(description),
-                state: Some(state),
-                arbiter: smb::Arbiter::SmbServer.into(),
-                opened_at_ms: 1000,
-            };
-            let record = stored::record::Record::Open(Box::new(open));
-            stored::Record { record: Some(record) }.try_into().expect("it is sound")
+            Record::Open(Open { description, ..disconnected(Oplock::Batch, Durability::DurableV2) }.into())
         };
         let meta = Record::Meta { applied: Some(LogId::default()), now: Timestamp(0), next_event: 0 };
         let records: Vec<Record> = (0..40).map(record).chain([meta]).collect();

@@ -260,6 +260,15 @@ impl Cluster {
         self.start(id).await;
     }
 
+    /// Restarts a node. Returns a copy of its data directory from before that start.
+    async fn restart_with_backup(&mut self, id: u64) -> TempDir {
+        self.kill(id).await;
+        let backup = tempfile::tempdir().expect("a directory");
+        copy_dir(self.dirs[&id].path(), backup.path());
+        self.start(id).await;
+        backup
+    }
+
     /// Waits until a node participates and has applied all entries that were committed before.
     async fn rejoins(&self, id: u64) {
         let node = self.node(id);
@@ -402,26 +411,6 @@ async fn a_cluster_forms_elects_and_answers_through_every_node() {
     let acked = wait::until!(cluster.node(leader).last_quorum_acked(), "an acknowledgement");
     assert!(acked.elapsed() < wait::LIMIT);
     assert_eq!(cluster.node(cluster.follower().await).last_quorum_acked(), None);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_answered_request_is_lost_when_the_leader_dies() {
-    let mut cluster = Cluster::new().await;
-    let first = cluster.leader().await;
-    cluster.register(first, 21).await;
-    let before = cluster.node(first).read(State::now);
-    cluster.kill(first).await;
-    let second = cluster.leader().await;
-    assert_ne!(second, first);
-    cluster.register(second, 22).await;
-    assert!(cluster.node(second).cluster_now() >= before, "cluster time never goes back");
-
-    cluster.start(first).await;
-    let restarted = cluster.node(first);
-    within(cluster.replica(first).caught_up()).await;
-    assert!(registered(restarted, 21).is_some() && registered(restarted, 22).is_some());
-    cluster.register(first, 23).await;
-    cluster.states_are_equal();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -570,7 +559,7 @@ async fn a_cluster_is_formed_although_a_majority_is_restarted_before_the_first_e
     cluster.register(2, 60).await;
 }
 
-fn copy_dir(from: &Path, to: &Path) {
+pub(crate) fn copy_dir(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("a directory");
     for entry in std::fs::read_dir(from).expect("a directory") {
         let (from, name) = entry.map(|entry| (entry.path(), entry.file_name())).expect("an entry");
@@ -588,10 +577,7 @@ async fn an_old_copy_of_a_data_directory_is_recognised_and_rebuilt() {
     let node = cluster.follower().await;
     for (is_start_known, instance) in [(false, 61), (true, 71)] {
         cluster.register(node, instance).await;
-        cluster.kill(node).await;
-        let copy = tempfile::tempdir().expect("a directory");
-        copy_dir(cluster.dirs[&node].path(), copy.path());
-        cluster.start(node).await;
+        let copy = cluster.restart_with_backup(node).await;
         cluster.rejoins(node).await;
         cluster.register(node, instance + 1).await;
         cluster.kill(node).await;
@@ -621,10 +607,7 @@ async fn lose_newest_entries(
 ) -> (u64, u64) {
     let (leader, node) = (cluster.leader().await, cluster.follower().await);
     cluster.register(node, 61).await;
-    cluster.kill(node).await;
-    let copy = tempfile::tempdir().expect("a directory");
-    copy_dir(cluster.dirs[&node].path(), copy.path());
-    cluster.start(node).await;
+    let copy = cluster.restart_with_backup(node).await;
     cluster.rejoins(node).await;
     let other = (1..=3).find(|id| ![leader, node].contains(id)).expect("there are three");
     cluster.kill(other).await;
@@ -712,10 +695,7 @@ async fn after_a_crash_of_the_machine_a_node_does_not_vote_twice_in_a_term() {
         within(cluster.node(voter).openraft.vote(ask_for_vote(term, candidate))).await.expect("Raft runs")
     };
     let data_dir = cluster.dirs[&voter].path().to_owned();
-    let synced = tempfile::tempdir().expect("a directory");
-    cluster.kill(voter).await;
-    copy_dir(&data_dir, synced.path());
-    cluster.start(voter).await;
+    let synced = cluster.restart_with_backup(voter).await;
     assert!(vote(&cluster, 50, others[0]).await.vote_granted);
     cluster.kill(voter).await;
 

@@ -25,7 +25,7 @@ use super::network::Network;
 use super::os::{Disk, Machine};
 use super::process::{Process, Setup};
 use crate::config::Profile;
-use crate::raft::{LogLimits, StartError};
+use crate::raft::{LogLimits, StartError, copy_dir};
 use crate::state_digest::StateDigest;
 
 /// How long a cluster has faults, in its own time.
@@ -596,18 +596,5 @@ impl Node {
         let Some(process) = self.process.take() else { return };
         drop(process);
         self.machine.disk.lose_unwritten().expect("the real disk works");
-    }
-}
-
-fn copy_dir(from: &Path, to: &Path) {
-    fs::create_dir(to).expect("a new directory");
-    for entry in fs::read_dir(from).expect("a directory") {
-        let path = entry.expect("an entry").path();
-        let copy = to.join(path.file_name().expect("a name"));
-        if path.is_dir() {
-            copy_dir(&path, &copy);
-        } else {
-            fs::copy(&path, &copy).expect("there is room");
-        }
     }
 }
