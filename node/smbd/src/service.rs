@@ -1,8 +1,7 @@
 //! The SMB service of this node: prepares the run directory, starts the tasks, and accepts the processes of
 //! `smbd`.
 
-use std::collections::BTreeSet;
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -92,7 +91,7 @@ impl SmbService {
         let (service, listener) = startup::retry(samba, context, prepare).await?;
         probes::start(samba, &service.registrar.smbd.shares, context, stop);
         let rehearsal = rehearsal::run(Arc::clone(&service.registrar), site);
-        tasks::spawn_lasting("rehearsal", stop.clone().run_until_cancelled_owned(rehearsal));
+        tasks::spawn_until(stop, "rehearsal", rehearsal);
         Ok((service, listener))
     }
 
@@ -154,11 +153,7 @@ impl SmbService {
             let permit = Arc::clone(&pending_hello).acquire_owned().await;
             (listener.accept().await, permit.expect("the semaphore is never closed"))
         };
-        loop {
-            let (accepted, permit) = tokio::select! {
-                accepted = accept() => accepted,
-                () = stop.cancelled() => return,
-            };
+        while let Some((accepted, permit)) = stop.run_until_cancelled(accept()).await {
             match accepted {
                 Ok((stream, _)) => {
                     let (service, route) = (Arc::clone(&self), route.clone());
@@ -187,11 +182,11 @@ impl SmbService {
         let drainer = Drainer::new(registrar(), addresses, Arc::clone(&self.emptied_for));
         tasks::spawn_lasting("drain", drainer.run(stop.clone()));
         tasks::spawn_lasting("storage-hooks", storage::run(registrar(), stop.clone()));
-        tasks::spawn_lasting("departed-addresses", departed_addresses::run(registrar(), stop.clone()));
-        tasks::spawn_lasting("watch-smb-conf", Arc::clone(&smbd.shares).watch(stop.clone()));
+        tasks::spawn_until(stop, "departed-addresses", departed_addresses::run(registrar()));
+        tasks::spawn_until(stop, "watch-smb-conf", Arc::clone(&smbd.shares).watch());
         tasks::spawn_lasting("watch-mounts", Arc::clone(&self.registrar.mounts).follow(stop.clone()));
         let waiting = context.clone().report_waiting_clients();
-        tasks::spawn_lasting("waiting-clients", stop.clone().run_until_cancelled_owned(waiting));
+        tasks::spawn_until(stop, "waiting-clients", waiting);
         let ending = registrar();
         ctdb.start(context, crashed_processes, move |owner| ending.end_incarnation(owner), stop);
         let found = Arc::default();
@@ -201,8 +196,8 @@ impl SmbService {
             Arc::clone(&self.strangers),
             Arc::clone(&found),
         );
-        tasks::spawn_lasting("other-smbds", stop.clone().run_until_cancelled_owned(search));
-        let (registrar, replica) = (registrar(), context.replica.clone());
+        tasks::spawn_until(stop, "other-smbds", search);
+        let registrar = registrar();
         let watch = unprotected::Watch {
             found,
             pid_directory: smbd.shares.config().pid_directory.clone(),
@@ -210,14 +205,7 @@ impl SmbService {
             may_end: self.config.end_unprotected_smbd,
             is_registered: move |pid| registrar.may_know(pid) || !registrar.smbd.shares.protect_any(),
         };
-        let standing = move || {
-            replica.read(|state| unprotected::Standing {
-                protects: state.protects(),
-                was_protected: state.node(replica.id()).is_some(),
-            })
-        };
-        let problems = Arc::clone(&context.problems);
-        tasks::spawn_lasting("unprotected-smbd", watch.run(standing, problems, stop.clone()));
+        tasks::spawn_until(stop, "unprotected-smbd", watch.run(context.clone()));
     }
 
     /// The opens of `smbd` that are not durable. `None` if its databases cannot be read. A durable open looks
@@ -297,9 +285,7 @@ impl SmbService {
 
     /// Whether the main process of `smbd` has exited, and its incarnation has not ended yet.
     pub fn is_ending(&self) -> bool {
-        self.registrar
-            .running()
-            .is_some_and(|it| crate::process::processes::is_ending(it.processes.main_process))
+        self.registrar.running().is_some_and(|it| is_ending(it.processes.main_process))
     }
 
     /// Ends an incarnation that the cluster has declared down.

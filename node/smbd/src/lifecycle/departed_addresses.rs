@@ -21,7 +21,6 @@ use steering::idle_clients::own_addresses;
 use support::tcp_table::{TcpTable, sockets_of};
 use support::{os, tasks};
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
 use super::drain::all_exit;
@@ -38,8 +37,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// moment before this node loses it.
 const WANTED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Runs until `stop` is cancelled.
-pub(crate) async fn run(registrar: Arc<Registrar>, stop: CancellationToken) {
+/// Never returns.
+pub(crate) async fn run(registrar: Arc<Registrar>) {
     let (node, mut wanted_from) =
         (registrar.context.replica.id(), registrar.context.history.wanted_from.subscribe());
     let (mut addresses, mut is_wanted) = (Addresses::default(), false);
@@ -48,9 +47,7 @@ pub(crate) async fn run(registrar: Arc<Registrar>, stop: CancellationToken) {
         // While a share is wanted, more requests do not shorten the pause.
         let newly_wanted =
             async { if is_wanted { std::future::pending().await } else { wanted_from.changed().await } };
-        if stop.run_until_cancelled(timeout(pause, newly_wanted)).await.is_none() {
-            return;
-        }
+        let _ = timeout(pause, newly_wanted).await;
         let held_for = registrar.context.replica.timeouts().now().declaration_within();
         is_wanted = wanted_from.borrow_and_update().get(&node).is_some_and(|at| at.elapsed() < held_for);
         let Some(incarnation) = registrar.running() else { continue };

@@ -26,12 +26,11 @@ use samba::CtdbError;
 use samba::ctdb::Connection;
 use statedb::{DurableFileId, FileKey, Owner};
 use support::os;
-use support::tasks::spawn_lasting;
+use support::tasks::spawn_until;
 use tokio_util::sync::CancellationToken;
 use tracing::error;
 
 use self::open_lookup::OpenLookup;
-use self::recoveries::Loss;
 pub(crate) use self::remote_opens::record_changed;
 use super::local_opens::LocalOpens;
 use super::orphans::crashed_processes::CrashedProcesses;
@@ -89,23 +88,21 @@ impl Ctdb {
     ) {
         let Some(Member { socket, open_lookup, .. }) = &self.0 else { return };
         let Context { replica, lease, .. } = context.clone();
-        spawn_lasting("ctdb-open-lookup", Arc::clone(open_lookup).run(self.has_ctdbd(), stop.clone()));
+        spawn_until(stop, "ctdb-open-lookup", Arc::clone(open_lookup).run(self.has_ctdbd()));
         if !self.has_ctdbd() {
             return;
         }
-        let stale_records =
-            stale_records::watch(socket.to_path_buf(), replica.clone(), Arc::clone(&lease), stop.clone());
-        spawn_lasting("ctdb-stale-records", stale_records);
-        spawn_lasting("ctdb-dead-peers", dead_peers::watch(replica, socket.to_path_buf(), stop.clone()));
-        let on_loss = move |loss: Loss| {
+        let stale_records = stale_records::watch(socket.to_path_buf(), replica.clone(), Arc::clone(&lease));
+        spawn_until(stop, "ctdb-stale-records", stale_records);
+        spawn_until(stop, "ctdb-dead-peers", dead_peers::watch(replica, socket.to_path_buf()));
+        let on_loss = move |why: &str, advice: &str| {
             let Some(owner) = *lease.owner().borrow() else { return };
-            let (why, advice) = loss.cause_and_remedy();
             error!(incarnation = %owner.incarnation, advice, "{why}; ending the smbd processes of this node, so that clients can reclaim their handles on another node");
             end_incarnation(owner);
         };
         let crashed_processes = Arc::clone(crashed_processes);
-        let recoveries = recoveries::watch(socket.to_path_buf(), crashed_processes, on_loss, stop.clone());
-        spawn_lasting("ctdb-recoveries", recoveries);
+        let recoveries = recoveries::watch(socket.to_path_buf(), crashed_processes, on_loss);
+        spawn_until(stop, "ctdb-recoveries", recoveries);
     }
 
     /// Notes a new incarnation of the SMB service.

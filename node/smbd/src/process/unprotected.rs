@@ -15,11 +15,10 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use samba::running::{self, RunningSmbd};
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use super::processes;
-use crate::setup::problems::Problems;
+use crate::setup::context::Context;
 
 /// Pause between two checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -80,14 +79,6 @@ impl Flaw {
     }
 }
 
-/// What the cluster expects of this node's `smbd`.
-pub(crate) struct Standing {
-    /// Whether the cluster is in protect mode. In observe mode, no `smbd` is registered or ended.
-    pub(crate) protects: bool,
-    /// Whether this node has ever had an `smbd` with the library.
-    pub(crate) was_protected: bool,
-}
-
 /// Looks for an unprotected `smbd`.
 pub(crate) struct Watch<F> {
     /// The directory where `smbd` writes its process id.
@@ -103,17 +94,14 @@ pub(crate) struct Watch<F> {
 }
 
 impl<F: Fn(u32) -> bool> Watch<F> {
-    /// Checks until `stop` is cancelled.
-    pub(crate) async fn run(
-        self,
-        standing: impl Fn() -> Standing,
-        problems: Arc<Problems>,
-        stop: CancellationToken,
-    ) {
+    /// Never returns. In observe mode, no `smbd` is registered or ended.
+    pub(crate) async fn run(self, Context { replica, problems, .. }: Context) {
         let mut before: Option<RunningSmbd> = None;
         let mut asked_to_end = false;
-        while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
-            let Standing { protects, was_protected } = standing();
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let (protects, was_protected) =
+                replica.read(|state| (state.protects(), state.node(replica.id()).is_some()));
             let found =
                 self.unregistered().filter(|smbd| protects || Flaw::of(smbd, &self.run_dir).is_some());
             // Act only if two checks in a row find the same `smbd`: a new one may still be loading its

@@ -16,7 +16,6 @@ use statedb::ShareName;
 use support::error_chain::chain;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout};
-use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::problems::Problems;
@@ -211,16 +210,17 @@ impl Shares {
         configured.chain(others).map(ToString::to_string).collect()
     }
 
-    /// Rereads `smb.conf` periodically, until `stop` is cancelled.
-    pub(crate) async fn watch(self: Arc<Self>, stop: CancellationToken) {
+    /// Rereads `smb.conf` periodically. Never returns.
+    pub(crate) async fn watch(self: Arc<Self>) {
         self.report(&self.known.lock());
         self.read_soon.notify_one();
-        while stop.run_until_cancelled(timeout(READ_INTERVAL, self.read_soon.notified())).await.is_some() {
+        loop {
+            let _ = timeout(READ_INTERVAL, self.read_soon.notified()).await;
             let began_at = Instant::now();
-            stop.run_until_cancelled(self.refresh()).await;
+            self.refresh().await;
             // A failed run has waited for something, such as `clusterd`, and has used little processor time.
             let pause_max = if self.known.lock().error.is_some() { READ_INTERVAL } else { Duration::MAX };
-            stop.run_until_cancelled(sleep((began_at.elapsed() * PAUSE_FACTOR).min(pause_max))).await;
+            sleep((began_at.elapsed() * PAUSE_FACTOR).min(pause_max)).await;
         }
     }
 

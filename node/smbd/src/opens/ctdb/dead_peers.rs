@@ -25,7 +25,6 @@ use statedb::{Command, Outcome};
 use support::error_chain::chain;
 use support::{os, tasks};
 use tokio::sync::broadcast::error::RecvError;
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use super::POLL_INTERVAL;
@@ -43,14 +42,11 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many opens of a dead node are examined to find its CTDB node number, which their records contain.
 const OPENS_EXAMINED_MAX: usize = 64;
 
-/// Handles nodes that are declared down, until `stop` is cancelled.
-pub(super) async fn watch(replica: Replica, socket: PathBuf, stop: CancellationToken) {
+/// Handles nodes that are declared down, until Raft has stopped.
+pub(super) async fn watch(replica: Replica, socket: PathBuf) {
     let mut state_changes = replica.state_changes();
     loop {
-        let received = tokio::select! {
-            received = state_changes.recv() => received,
-            () = stop.cancelled() => return,
-        };
+        let received = state_changes.recv().await;
         match received.as_deref() {
             Ok(StateChange::Applied { entries, .. }) => {
                 let lost: Vec<_> = entries

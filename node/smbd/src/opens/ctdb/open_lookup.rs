@@ -30,7 +30,6 @@ use samba::records::{LockingRecord, file_key};
 use statedb::{Arbiter, DeleteState, DurableFileId, FileKey, Open, Owner, State};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{MissedTickBehavior, sleep, timeout};
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use crate::CLIENT_POLL_INTERVAL;
@@ -86,8 +85,8 @@ impl OpenLookup {
     }
 
     /// Tells the shim whenever this node may lag behind the log, and forgets the local opens that have moved
-    /// to other nodes. Runs until `stop` is cancelled.
-    pub(super) async fn run(self: Arc<Self>, has_ctdbd: bool, stop: CancellationToken) {
+    /// to other nodes. Runs until Raft has stopped.
+    pub(super) async fn run(self: Arc<Self>, has_ctdbd: bool) {
         let mut interval = tokio::time::interval(self.replica.timeouts().now().heartbeat_interval() / 2);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut state_changes = self.replica.state_changes();
@@ -112,7 +111,6 @@ impl OpenLookup {
                     Ok(StateChange::Replaced) | Err(RecvError::Lagged(_)) => {}
                     Err(RecvError::Closed) => return,
                 },
-                () = stop.cancelled() => return,
             }
         }
     }

@@ -21,7 +21,6 @@ use std::time::{Duration, Instant};
 use samba::CtdbError;
 use samba::ctdb::Connection;
 use support::error_chain::chain;
-use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::{POLL_INTERVAL, RESPONSE_TIMEOUT, call};
@@ -31,37 +30,12 @@ use crate::opens::orphans::crashed_processes::CrashedProcesses;
 /// nodes recover without the hung ctdbd. The difference gives the processes time to exit.
 const TIMEOUT_DIVISOR: u32 = 2;
 
-/// Why the databases of this node are no longer valid.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Loss {
-    /// ctdbd has hung for so long that the other nodes may soon recover without it.
-    Hang,
-    /// ctdbd is stopped or banned.
-    Inactive,
-}
-
-impl Loss {
-    pub(super) fn cause_and_remedy(self) -> (&'static str, &'static str) {
-        match self {
-            Self::Hang => (
-                "ctdbd hangs, and the other nodes will recover without it",
-                "stop ctdbd, then start it and smbd again",
-            ),
-            Self::Inactive => (
-                "ctdbd is stopped or banned",
-                "smbd works again after `ctdb continue`, or when the ban is over",
-            ),
-        }
-    }
-}
-
 /// Calls [`CrashedProcesses::report_stale_locks`] after each recovery, and `on_loss` once each time that the
-/// databases of this node are lost. Ends when `stop` is cancelled.
+/// databases of this node are lost. `on_loss` gets the cause and the remedy. Never returns.
 pub(super) async fn watch(
     socket: PathBuf,
     crashed_processes: Arc<CrashedProcesses>,
-    on_loss: impl Fn(Loss) + Send,
-    stop: CancellationToken,
+    on_loss: impl Fn(&str, &str) + Send,
 ) {
     let mut seen = None;
     let mut silence = Silence::default();
@@ -71,7 +45,10 @@ pub(super) async fn watch(
         match read_status(&socket).await {
             Ok(Ctdbd { is_active, recovery, keepalive_timeout }) => {
                 if std::mem::replace(&mut was_active, is_active) && !is_active {
-                    on_loss(Loss::Inactive);
+                    on_loss(
+                        "ctdbd is stopped or banned",
+                        "smbd works again after `ctdb continue`, or when the ban is over",
+                    );
                 }
                 silence =
                     Silence { timeout: Some(keepalive_timeout / TIMEOUT_DIVISOR), ..Silence::default() };
@@ -85,14 +62,14 @@ pub(super) async fn watch(
             Err(error) => {
                 debug!(error = %chain(&error), "cannot get the recovery state from ctdbd");
                 if silence.is_too_long_after(started_at.elapsed()) {
-                    on_loss(Loss::Hang);
+                    on_loss(
+                        "ctdbd hangs, and the other nodes will recover without it",
+                        "stop ctdbd, then start it and smbd again",
+                    );
                 }
             }
         }
-        tokio::select! {
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
-            () = stop.cancelled() => return,
-        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -20,7 +20,6 @@ use cluster::replica::Replica;
 use cluster::service_lease::ServiceLease;
 use samba::CtdbError;
 use samba::ctdb::{Connection, Membership};
-use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
 use super::{RESPONSE_TIMEOUT, call};
@@ -36,13 +35,8 @@ const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// much longer: for `RecoveryBanPeriod`, five minutes by default.
 const BAN: Duration = Duration::from_secs(5);
 
-/// Checks the ctdbd with this socket until `stop` is cancelled.
-pub(super) async fn watch(
-    socket: PathBuf,
-    replica: Replica,
-    lease: Arc<ServiceLease>,
-    stop: CancellationToken,
-) {
+/// Checks the ctdbd with this socket. Never returns.
+pub(super) async fn watch(socket: PathBuf, replica: Replica, lease: Arc<ServiceLease>) {
     let mut until = lease.until();
     let mut is_doubtful = true;
     let mut bans = 0_u32;
@@ -73,7 +67,6 @@ pub(super) async fn watch(
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
             _ = until.changed() => {}
-            () = stop.cancelled() => return,
         }
     }
 }
