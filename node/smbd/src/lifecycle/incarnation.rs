@@ -9,12 +9,10 @@ use std::time::Duration;
 use frame::{Database, RecordKey, Reply, Request, TdbError};
 use samba::records::{file_of_key, open_of_key};
 use statedb::{Directory, FileSynced, Instance, Owner, ShareName};
-use support::pending::Pending;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info};
 
-use crate::history::History;
 use crate::opens::capture::Capture;
 use crate::opens::capture::degrade::{Scope, degrade};
 use crate::opens::capture::file_changes::{file_synced, renew_announcements};
@@ -29,7 +27,7 @@ use crate::process::file_state::{file_of, open_of, stamp_of};
 use crate::process::processes::Processes;
 use crate::process::refused::Refused;
 use crate::process::unconnected_processes::UnconnectedProcesses;
-use crate::setup::context::{Crashes, Rehearsals};
+use crate::setup::context::{Context, Crashes};
 
 /// How long the other processes may take to exit when the whole service is dying. They get their signals
 /// within microseconds, and the last one exits within milliseconds.
@@ -50,9 +48,7 @@ pub(crate) struct Incarnation {
     pub(crate) deletions: Arc<Deletions>,
     pub(crate) reconciled: Reconciled,
     pub(crate) ctdb: Ctdb,
-    pub(crate) history: Arc<History>,
-    pub(crate) rehearsals: Arc<Rehearsals>,
-    pub(crate) waiting_clients: Pending,
+    pub(crate) context: Context,
     /// `None` if the storage needs no fence.
     pub(crate) crashes: Option<watch::Sender<Crashes>>,
     /// Whether the process of every open is known. After a restart of this sidecar, the processes must first
@@ -152,7 +148,7 @@ impl Incarnation {
                 self.deletions.ended(file_of(file), result, status).await?
             }
             Request::Rehearse { port, ref result } => {
-                return Ok(self.rehearsals.reply(port, result.clone()).await);
+                return Ok(self.context.rehearsals.reply(port, result.clone()).await);
             }
             Request::NotGranted { tree_id } => self.gate.note_not_granted(&connect(tree_id)),
             Request::Break { .. } => return Err(Refused::Message),

@@ -510,9 +510,7 @@ impl Registrar {
             opens,
             reconciled: self.reconciled.clone(),
             ctdb: self.ctdb.clone(),
-            history: Arc::clone(&self.context.history),
-            rehearsals: Arc::clone(&self.context.rehearsals),
-            waiting_clients: self.context.waiting_clients.clone(),
+            context: self.context.clone(),
             crashes: self.context.fences_storage.then(|| self.context.crashes.clone()),
             is_known: watch::Sender::new(false),
         }

@@ -59,7 +59,7 @@ impl Incarnation {
         if self.gate.keeps_clients_out() {
             return Ok(GateDecision::Drained);
         }
-        let waiting = self.waiting_clients.begin();
+        let waiting = self.context.waiting_clients.begin();
         if timeout(HELD_MAX, self.gate.until_storage_is_ready()).await.is_err() {
             warn!(%share, "refusing a tree connect: timed out waiting for this node to attach the storage, or for the storage fence of a dead node; see `holdfast status`");
             return Ok(GateDecision::Undecided);
@@ -85,17 +85,17 @@ impl Incarnation {
         if decision != GateDecision::Enter {
             return Ok(reply_to(&decision));
         }
-        let _waiting = self.waiting_clients.begin();
+        let _waiting = self.context.waiting_clients.begin();
         if timeout_at(deadline, self.until_crashed_opens_are_placed(&share)).await.is_err() {
             self.gate.note_unplaced(&[share].into());
             return Ok(reply_to(&GateDecision::Undecided));
         }
-        self.gate.note_entry(&share);
+        self.context.problems.note_entry(&share);
         // An unknown Samba has no deleter. The deletions stay pending for a node with a known one.
         if self.opens.smbd.layout().is_ok() {
             self.deletions.note_entry(&share);
         }
-        self.history.failovers.admitted();
+        self.context.history.failovers.admitted();
         Ok(Reply::Proceed)
     }
 
@@ -117,11 +117,11 @@ impl Incarnation {
     /// Holds a process that looks up an open for a reclaim, until the open's record is final. Before that,
     /// Samba would refuse the reclaim, and the client would give up its handle.
     pub(super) async fn look_up(&self, open: DurableFileId, connection: &SmbdConnection) -> Reply {
-        let _waiting = self.waiting_clients.begin();
+        let _waiting = self.context.waiting_clients.begin();
         let disconnected = self.capture.wait_for_previous_process(open, connection.pid(), &self.reconciled);
         let is_final = timeout(HELD_MAX, self.ctdb.until_settled(open, disconnected)).await.is_ok();
         let found = self.opens.replica.read(|state| history::opens::found(state.open(open)));
-        self.history.opens.asked(open, connection.client_address(), found);
+        self.context.history.opens.asked(open, connection.client_address(), found);
         if is_final {
             return Reply::Proceed;
         }

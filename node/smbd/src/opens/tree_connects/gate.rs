@@ -32,7 +32,7 @@ use statedb::{
     ClusterVersion, Directory, NodeId, Outcome, Owner, Rejection, Request, ShareName, State, StorageState,
 };
 use support::mounts::MountTable;
-use support::pending::{Operation, Pending};
+use support::pending::Operation;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{debug, info, warn};
@@ -42,9 +42,8 @@ use crate::HELD_MAX;
 use crate::opens::local_opens::LocalOpens;
 use crate::opens::orphans::progress::Reconciled;
 use crate::setup::context::Context;
-use crate::setup::hooks::{HookEvent, Hooks};
+use crate::setup::hooks::HookEvent;
 use crate::setup::installation::SmbdSetup;
-use crate::setup::problems::Problems;
 
 /// How long a client waits if another node has taken the share during the wait. That is long enough for a
 /// short-lived client of that node, such as a monitoring probe, to leave.
@@ -117,13 +116,9 @@ pub(crate) struct Gate {
     proposer: Arc<Proposer>,
     reconciled: Reconciled,
     smbd: Arc<SmbdSetup>,
-    hooks: Arc<Hooks>,
-    problems: Arc<Problems>,
+    context: Context,
     mounts: Arc<MountTable>,
     tree_connects: SyncMutex<TreeConnects>,
-    fences_storage: bool,
-    storage_mounts: Arc<[String]>,
-    waiting_clients: Pending,
     journal: Option<Journal>,
     /// The processes whose tree connect waits for the storage.
     held: SyncMutex<BTreeSet<u32>>,
@@ -154,7 +149,7 @@ pub(crate) struct HeldProcess<'a>(&'a Gate, u32);
 
 impl Drop for HeldProcess<'_> {
     fn drop(&mut self) {
-        self.0.held().remove(&self.1);
+        self.0.held.lock().remove(&self.1);
     }
 }
 
@@ -174,7 +169,7 @@ impl Held {
     fn new(gate: &Gate) -> Self {
         Self {
             since: Instant::now(),
-            waiting: Some(gate.waiting_clients.begin()),
+            waiting: Some(gate.context.waiting_clients.begin()),
             owner: None,
             has_moved: false,
         }
@@ -184,7 +179,7 @@ impl Held {
     async fn wait_for_refusal(
         &mut self,
         owner: Owner,
-        Gate { replica, waiting_clients, .. }: &Gate,
+        Context { replica, waiting_clients, .. }: &Context,
     ) -> GateDecision {
         let mut waits_since = self.owner.map_or(self.since, |(_, since)| since);
         let mut fewest_opens = None;
@@ -250,12 +245,8 @@ impl Gate {
             journal: Journal::of(&opens.smbd),
             smbd: Arc::clone(&opens.smbd),
             opens,
-            hooks: Arc::clone(&context.hooks),
-            problems: Arc::clone(&context.problems),
+            context: context.clone(),
             mounts,
-            fences_storage: context.fences_storage,
-            storage_mounts: Arc::clone(&context.storage_mounts),
-            waiting_clients: context.waiting_clients.clone(),
             held: SyncMutex::default(),
             tree_connects: SyncMutex::new(tree_connects),
             share_gates: SyncMutex::default(),
@@ -307,7 +298,8 @@ impl Gate {
             let is_attached = match state.storage(self.replica.id()) {
                 Some(own) => own.state == StorageState::Attached,
                 None => {
-                    !self.fences_storage || self.replica.timeouts().version() < ClusterVersion::STORAGE_FENCE
+                    !self.context.fences_storage
+                        || self.replica.timeouts().version() < ClusterVersion::STORAGE_FENCE
                 }
             };
             let is_fenced = self.smbd.topology.has_serving_nodes() || state.awaiting_fence().next().is_none();
@@ -319,7 +311,7 @@ impl Gate {
     /// Runs the hooks that bring the storage of a share to this node, before `smbd` looks for its directory.
     /// This node first becomes the serving node, so no other node uses the storage. No effect without hooks.
     pub(crate) async fn take_over(&self, share: &ShareName) -> Result<GateDecision, RequestError> {
-        if !self.smbd.topology.has_serving_nodes() || !self.hooks.exist() {
+        if !self.smbd.topology.has_serving_nodes() || !self.context.hooks.exist() {
             return Ok(GateDecision::Enter);
         }
         let (share_gate, mut held) = (self.share_gate(share), Held::new(self));
@@ -343,7 +335,7 @@ impl Gate {
             match outcome {
                 Outcome::ShareServed => {
                     let event = HookEvent::TakeOver(share.clone(), self.proposer.owner().incarnation);
-                    if self.hooks.run(&event).await {
+                    if self.context.hooks.run(&event).await {
                         share_gate.has_storage = true;
                         return Ok(GateDecision::Enter);
                     }
@@ -365,10 +357,7 @@ impl Gate {
 
     /// Notes that the storage of all shares is about to leave this node.
     pub(crate) async fn lose_storage(&self) {
-        let share_gates: Vec<_> = {
-            let share_gates = self.share_gates.lock();
-            share_gates.values().cloned().collect()
-        };
+        let share_gates: Vec<_> = self.share_gates.lock().values().cloned().collect();
         for share_gate in share_gates {
             share_gate.lock().await.has_storage = false;
         }
@@ -376,7 +365,7 @@ impl Gate {
 
     /// Counts a process as having a client while its tree connect waits for the storage.
     pub(crate) fn hold(&self, process: u32) -> HeldProcess<'_> {
-        self.held().insert(process);
+        self.held.lock().insert(process);
         HeldProcess(self, process)
     }
 
@@ -390,7 +379,7 @@ impl Gate {
         let has_files = |point: &&String| {
             path.starts_with(point) || (path.parent().is_some() && Path::new(point).starts_with(path))
         };
-        for point in self.storage_mounts.iter().filter(has_files) {
+        for point in self.context.storage_mounts.iter().filter(has_files) {
             if self.mounts.current().await.0.at(point.as_ref()).is_none() {
                 warn!(%share, point, "refusing a tree connect: the storage is not mounted");
                 return Ok(GateDecision::Undecided);
@@ -501,10 +490,10 @@ impl Gate {
         held.is_for(owner);
         tokio::select! {
             () = self.replica.until(is_released) => {
-                held.waiting.get_or_insert_with(|| self.waiting_clients.begin());
+                held.waiting.get_or_insert_with(|| self.context.waiting_clients.begin());
                 None
             }
-            refusal = held.wait_for_refusal(owner, self) => {
+            refusal = held.wait_for_refusal(owner, &self.context) => {
                 warn!(%share, %used, node_id = %owner.node, "refusing a tree connect: another node serves the share, or another share with the same files");
                 // One idle client at another node's own address is enough to lock out all other clients.
                 let why = format!(
@@ -512,7 +501,7 @@ impl Gate {
                     owner.node
                 );
                 if refusal == GateDecision::ServedBy(owner) {
-                    self.problems.note_refusal(Cost::Attention, [share.clone()].into(), why);
+                    self.context.problems.note_refusal(Cost::Attention, [share.clone()].into(), why);
                 }
                 Some(refusal)
             }
@@ -539,19 +528,16 @@ impl Gate {
     pub(crate) fn note_unplaced(&self, shares: &BTreeSet<ShareName>) {
         warn!(?shares, "refusing a tree connect: the orphans of these shares are not placed yet");
         let why = "the handles of a dead node or process were not placed in time: see its log";
-        self.problems.note_refusal(Cost::Protection, shares.clone(), why.to_owned());
+        self.context.problems.note_refusal(Cost::Protection, shares.clone(), why.to_owned());
     }
 
     /// Reports that Samba has not granted a durable handle.
     pub(crate) fn note_not_granted(&self, connect: &TreeConnect) {
         // Otherwise only some files are excepted, which is the administrator's choice.
         let has_none = |share: &ShareName| self.replica.read(|state| state.opens_in_share(share) == 0);
-        self.share_of(connect).filter(has_none).into_iter().for_each(|it| self.problems.note_not_granted(it));
-    }
-
-    /// Reports that a tree connect has passed all checks.
-    pub(crate) fn note_entry(&self, share: &ShareName) {
-        self.problems.note_entry(share);
+        if let Some(share) = self.share_of(connect).filter(has_none) {
+            self.context.problems.note_not_granted(share);
+        }
     }
 
     /// Records a tree connect, before the directory of its share is known.
@@ -635,7 +621,7 @@ impl Gate {
     /// The processes that have tree connects, or wait for one.
     pub(crate) fn clients(&self) -> BTreeSet<u32> {
         let mut clients = self.processes();
-        clients.extend(self.held().iter());
+        clients.extend(self.held.lock().iter());
         clients
     }
 
@@ -675,10 +661,6 @@ impl Gate {
     fn share_gate(&self, share: &ShareName) -> Arc<Mutex<ShareGate>> {
         let mut share_gates = self.share_gates.lock();
         Arc::clone(share_gates.entry(share.clone()).or_default())
-    }
-
-    fn held(&self) -> MutexGuard<'_, BTreeSet<u32>> {
-        self.held.lock()
     }
 
     pub(crate) fn tree_connects(&self) -> MutexGuard<'_, TreeConnects> {
