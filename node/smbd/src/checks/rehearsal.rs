@@ -251,7 +251,7 @@ impl Rehearser<'_> {
         let (socket, to) = self.reach.prepare(self.smbd.processes.main_process, public).await?;
         let port = socket.local_addr()?.port();
         let requests = self.context.rehearsals.expect(port);
-        self.smbd.opens.key_filter.set_rehearsal_port(port);
+        self.smbd.opens.key_filter.page().set_rehearsal_port(port);
         let negotiated = async {
             let mut stream = socket.connect(to).await?;
             TcpCounters::ignore_own_connection();

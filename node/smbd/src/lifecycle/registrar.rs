@@ -312,7 +312,7 @@ impl Registrar {
         loop {
             if replica.has_quorum() {
                 let hold = replica.timeouts().now().node_down_after().max(HOLD_MIN);
-                self.key_filter.expect_lease_until(LeaseInstant::now() + hold);
+                self.key_filter.page().expect_lease_until((LeaseInstant::now() + hold).as_ns());
             }
             tokio::time::sleep(HOLD_RENEW_INTERVAL).await;
         }
@@ -350,7 +350,7 @@ impl Registrar {
             if self.smbd.topology.needs_id_ranges()
                 && let Some(slot) = self.context.replica.slot().and_then(NodeSlot::new)
             {
-                self.key_filter.set_allocator(slot, &samba::allocator::in_use_record(layout));
+                self.key_filter.page().set_allocator(slot, &samba::allocator::in_use_record(layout));
             }
         }
     }

@@ -308,7 +308,7 @@ impl Clusterd {
 
     fn show_deaths(&self, state: &State) {
         let Some(key_filter) = &*self.key_filter.borrow() else { return };
-        key_filter.set_ask_before_share_modes(state.has_opens_of_dead());
+        key_filter.page().set_ask_before_share_modes(state.has_opens_of_dead());
     }
 
     /// Whether this node has no member because of a drain.

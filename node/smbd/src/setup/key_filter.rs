@@ -6,9 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use cluster::service_lease::LeaseInstant;
-use frame::{FilterKey, NodeSlot, PageWriter};
-use parking_lot::Mutex;
+use frame::{FilterKey, PageWriter};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use samba::Layout;
 use samba::records::{BrlockEntry, LOCKING_PRELUDE, file_key, lease_record_key};
 use statedb::{DurableFileId, FileKey, OpenDescription};
@@ -101,19 +100,9 @@ impl KeyFilter {
         inner.deleted = files;
     }
 
-    /// See [`PageWriter::set_rehearsal_port`].
-    pub(crate) fn set_rehearsal_port(&self, port: u16) {
-        self.inner.lock().page.set_rehearsal_port(port);
-    }
-
-    /// Makes `smbd` fork a deleter; see [`PageWriter::want_deleter`].
-    pub(crate) fn want_deleter(&self) {
-        self.inner.lock().page.want_deleter();
-    }
-
-    /// See [`PageWriter::expect_lease_until`].
-    pub(crate) fn expect_lease_until(&self, deadline: LeaseInstant) {
-        self.inner.lock().page.expect_lease_until(deadline.as_ns());
+    /// Locks the page, to set something other than its keys.
+    pub(crate) fn page(&self) -> MappedMutexGuard<'_, PageWriter> {
+        MutexGuard::map(self.inner.lock(), |inner| &mut inner.page)
     }
 
     /// The opens that are tracked.
@@ -147,17 +136,6 @@ impl KeyFilter {
         if is_elsewhere { page.insert(key) } else { page.remove(key) }
     }
 
-    /// Sets whether there may be opens that this node does not know yet; see
-    /// [`PageWriter::set_ask_before_all_reads`].
-    pub(crate) fn set_ask_before_all_reads(&self, look_at_all: bool) {
-        self.inner.lock().page.set_ask_before_all_reads(look_at_all);
-    }
-
-    /// Sets whether `smbd` asks before it locks the share modes of a tracked file.
-    pub(crate) fn set_ask_before_share_modes(&self, asks: bool) {
-        self.inner.lock().page.set_ask_before_share_modes(asks);
-    }
-
     /// Forgets an open.
     pub(crate) fn forget(&self, id: DurableFileId) {
         self.mark_remote_open(id, false);
@@ -167,11 +145,6 @@ impl KeyFilter {
             inner.page.remove(FilterKey::Open(id));
         }
         inner.count_down(keys);
-    }
-
-    /// Sets the range of persistent ids that this node assigns; see [`PageWriter::set_allocator`].
-    pub(crate) fn set_allocator(&self, slot: NodeSlot, in_use_record: &[u8]) {
-        self.inner.lock().page.set_allocator(slot, in_use_record);
     }
 }
 

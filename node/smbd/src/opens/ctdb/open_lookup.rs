@@ -93,11 +93,12 @@ impl OpenLookup {
         loop {
             tokio::select! {
                 _ = interval.tick() => {
-                    self.key_filter.set_ask_before_all_reads(self.may_have_missed());
+                    let may_have_missed = self.may_have_missed();
+                    self.key_filter.page().set_ask_before_all_reads(may_have_missed);
                     // ctdbd recovers without waiting for the storage fence.
                     if has_ctdbd {
                         let is_fencing = self.replica.read(|state| state.awaiting_fence().next().is_some());
-                        self.key_filter.set_ask_before_share_modes(is_fencing);
+                        self.key_filter.page().set_ask_before_share_modes(is_fencing);
                     }
                 }
                 received = state_changes.recv() => match received.as_deref() {

@@ -152,7 +152,7 @@ impl Deletions {
             && !is_within(work.requested_at, RETRY_INTERVAL)
         {
             work.requested_at = Some(Instant::now());
-            self.opens.key_filter.want_deleter();
+            self.opens.key_filter.page().want_deleter();
         }
         abandoned
     }
