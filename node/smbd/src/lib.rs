@@ -28,6 +28,7 @@ pub mod setup;
 #[cfg(test)]
 mod simulation;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The longest time that a client waits for its share. Clients time out after 20 s (Samba's own tools) or
@@ -36,6 +37,16 @@ pub const HELD_MAX: Duration = Duration::from_secs(15);
 
 /// How often another process or node is polled while a client waits for it.
 const CLIENT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Decrements the count of `key`, and removes it at zero. Returns the count that is left.
+fn drop_one<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) -> usize {
+    let Some(count) = counts.get_mut(key).filter(|count| **count > 1) else {
+        counts.remove(key);
+        return 0;
+    };
+    *count -= 1;
+    *count
+}
 
 /// Writes an executable shell script. A child writes it: a descriptor in this process could be inherited by
 /// the child of another test, and the script would then fail with ETXTBSY.

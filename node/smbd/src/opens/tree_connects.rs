@@ -14,6 +14,7 @@ use std::{fs, io};
 use statedb::ShareName;
 use tracing::warn;
 
+use crate::drop_one;
 use crate::process::admission::descends_from;
 use crate::setup::installation::SmbdSetup;
 
@@ -100,10 +101,7 @@ impl TreeConnects {
     /// Removes a tree connect, and returns its share.
     pub(crate) fn remove(&mut self, connect: &TreeConnect) -> Option<ShareName> {
         let share = self.shares.remove(connect)?;
-        match self.numbers.get_mut(&share) {
-            Some(number) if *number > 1 => *number -= 1,
-            _ => drop(self.numbers.remove(&share)),
-        }
+        drop_one(&mut self.numbers, &share);
         Some(share)
     }
 

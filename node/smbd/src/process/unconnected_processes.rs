@@ -11,9 +11,11 @@
 //! independently of this module
 //! ([`Capture::wait_for_previous_process`](crate::opens::capture::Capture::wait_for_previous_process)).
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
+
+use crate::drop_one;
 
 /// The processes that have no connection to this sidecar.
 #[derive(Debug, Default)]
@@ -22,7 +24,7 @@ pub(crate) struct UnconnectedProcesses(Mutex<Connections>);
 #[derive(Debug, Default)]
 struct Connections {
     /// The number of connections of each process. It is two for a moment when a process reconnects.
-    of_process: HashMap<u32, usize>,
+    of_process: BTreeMap<u32, usize>,
     without: BTreeSet<u32>,
 }
 
@@ -45,12 +47,8 @@ impl UnconnectedProcesses {
     /// Notes that a connection of a process has closed.
     pub(crate) fn closed(&self, process: u32) {
         let mut connections = self.0.lock();
-        match connections.of_process.get_mut(&process) {
-            Some(count) if *count > 1 => *count -= 1,
-            _ => {
-                connections.of_process.remove(&process);
-                connections.without.insert(process);
-            }
+        if drop_one(&mut connections.of_process, &process) == 0 {
+            connections.without.insert(process);
         }
     }
 

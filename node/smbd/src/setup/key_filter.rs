@@ -4,13 +4,15 @@
 //! The keys of an open are tracked from before its client gets the response to its CREATE until the open is
 //! closed everywhere. A change of a key that is not tracked would not be replicated.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
 use frame::{FilterKey, PageWriter};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use samba::Layout;
 use samba::records::{BrlockEntry, LOCKING_PRELUDE, file_key, lease_record_key};
 use statedb::{DurableFileId, FileKey, OpenDescription};
+
+use crate::drop_one;
 
 /// The shared page, and the opens to which its bits belong.
 #[derive(Debug)]
@@ -22,8 +24,8 @@ pub(crate) struct KeyFilter {
 struct Inner {
     page: PageWriter,
     opens: BTreeMap<DurableFileId, Keys>,
-    files: HashMap<FileKey, usize>,
-    leases: HashMap<[u8; 32], usize>,
+    files: BTreeMap<FileKey, usize>,
+    leases: BTreeMap<[u8; 32], usize>,
     /// The files that are to be deleted. Each counts as one more open in `files`.
     deleted: BTreeSet<FileKey>,
 }
@@ -49,8 +51,8 @@ impl KeyFilter {
         let inner = Inner {
             page,
             opens: BTreeMap::new(),
-            files: HashMap::new(),
-            leases: HashMap::new(),
+            files: BTreeMap::new(),
+            leases: BTreeMap::new(),
             deleted: BTreeSet::new(),
         };
         Self { inner: Mutex::new(inner) }
@@ -164,13 +166,13 @@ impl Inner {
     }
 
     fn count_down(&mut self, keys: Keys) {
-        if drop_one(&mut self.files, &keys.file) {
-            self.page.remove(FilterKey::File(&file_key(keys.file)));
-        } else if self.files.get(&keys.file) == Some(&1) {
-            self.page.remove(FilterKey::SharedFile(&file_key(keys.file)));
+        match drop_one(&mut self.files, &keys.file) {
+            0 => self.page.remove(FilterKey::File(&file_key(keys.file))),
+            1 => self.page.remove(FilterKey::SharedFile(&file_key(keys.file))),
+            _ => {}
         }
         if let Some(lease) = keys.lease
-            && drop_one(&mut self.leases, &lease)
+            && drop_one(&mut self.leases, &lease) == 0
         {
             self.page.remove(FilterKey::Lease(&lease));
         }
@@ -180,18 +182,6 @@ impl Inner {
 /// The persistent id in Samba's databases. `None` for an id that Samba cannot have assigned.
 fn samba_id(id: DurableFileId) -> Option<u32> {
     u32::try_from(id.0).ok()
-}
-
-/// Decrements the count of `key`. Returns true if the count has reached zero.
-fn drop_one<K: std::hash::Hash + Eq>(counts: &mut HashMap<K, usize>, key: &K) -> bool {
-    match counts.get_mut(key) {
-        Some(count) if *count > 1 => {
-            *count -= 1;
-            false
-        }
-        Some(_) => counts.remove(key).is_some(),
-        None => false,
-    }
 }
 
 #[cfg(test)]

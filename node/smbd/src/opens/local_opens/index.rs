@@ -12,6 +12,8 @@ use samba::OpenImage;
 use samba::records::{ShareModeData, ShareModeEntry, ShareModes, SharedRecord};
 use statedb::{DurableFileId, FileKey, ImageDigest, LeaseId, LocksChange, OpenDescription, ShareName};
 
+use crate::drop_one;
+
 /// An open of this node's SMB service.
 #[derive(Clone, Debug)]
 pub(crate) struct LocalOpen {
@@ -48,7 +50,7 @@ pub(crate) struct OpenIndex {
     by_lease: HashMap<LeaseId, BTreeSet<DurableFileId>>,
     by_process: HashMap<u32, BTreeSet<DurableFileId>>,
     /// The number of opens that a process serves in a share. There are no entries with zero.
-    served: HashMap<(u32, ShareName), usize>,
+    served: BTreeMap<(u32, ShareName), usize>,
     /// The opens of a share that no process serves.
     disconnected: HashMap<ShareName, BTreeSet<DurableFileId>>,
     /// A cache of the share modes decoded from the images. A file may have thousands of opens, and each
@@ -195,7 +197,10 @@ impl OpenIndex {
             forget(&mut self.by_lease, &lease, id);
         }
         match open.process {
-            Some(process) => self.serves_no_more(process, id, &open.description.share),
+            Some(process) => {
+                forget(&mut self.by_process, &process, id);
+                drop_one(&mut self.served, &(process, open.description.share.clone()));
+            }
             None => forget(&mut self.disconnected, &open.description.share, id),
         }
         Some(open)
@@ -213,22 +218,8 @@ impl OpenIndex {
 
     /// Notes that no process serves the open any more.
     pub(crate) fn set_disconnected(&mut self, id: DurableFileId) {
-        let Some(open) = self.by_id.get_mut(&id) else { return };
-        if let Some(process) = open.process.take() {
-            let share = open.description.share.clone();
-            self.serves_no_more(process, id, &share);
-            self.disconnected.entry(share).or_default().insert(id);
-        }
-    }
-
-    fn serves_no_more(&mut self, process: u32, id: DurableFileId, share: &ShareName) {
-        forget(&mut self.by_process, &process, id);
-        let key = (process, share.clone());
-        if let Some(count) = self.served.get_mut(&key) {
-            *count -= 1;
-            if *count == 0 {
-                self.served.remove(&key);
-            }
+        if let Some(open) = self.remove(id) {
+            self.insert(LocalOpen { process: None, ..open });
         }
     }
 }

@@ -7,6 +7,8 @@ use parking_lot::Mutex;
 use statedb::{DurableFileId, ShareName};
 use tokio::sync::{Notify, watch};
 
+use crate::drop_one;
+
 /// How far the databases agree with the replicated state.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
@@ -29,7 +31,7 @@ impl Progress {
     /// Notes that an open no longer has to be placed. Returns its share if it was a missing orphan.
     pub(super) fn settle(&mut self, open: DurableFileId) -> Option<ShareName> {
         let share = self.missing.remove(&open)?;
-        one_less(&mut self.missing_in_share, &share);
+        drop_one(&mut self.missing_in_share, &share);
         Some(share)
     }
 
@@ -102,16 +104,7 @@ impl<'a> WaitGuard<'a> {
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        one_less(&mut *self.awaited.counts.lock(), &self.wanted);
-    }
-}
-
-fn one_less<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
-    if let Some(count) = counts.get_mut(key) {
-        *count -= 1;
-        if *count == 0 {
-            counts.remove(key);
-        }
+        drop_one(&mut *self.awaited.counts.lock(), &self.wanted);
     }
 }
 
