@@ -101,7 +101,6 @@ impl Incarnation {
 
     /// A client that reconnects before the kernel has removed its old process waits here.
     async fn until_crashed_opens_are_placed(&self, share: &ShareName) {
-        let share = Some(share);
         // The sender lives in `self`, so the wait cannot fail.
         let _ = self.is_known.subscribe().wait_for(|is_known| *is_known).await;
         // Yield first, so that other tasks on this thread can record the connections that have just closed.

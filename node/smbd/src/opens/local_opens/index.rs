@@ -120,12 +120,9 @@ impl OpenIndex {
         self.by_process.get(&process).into_iter().flatten().copied().collect()
     }
 
-    /// Whether a process serves opens of a share, or of any share.
-    pub(crate) fn serves(&self, process: u32, share: Option<&ShareName>) -> bool {
-        match share {
-            Some(share) => self.served.contains_key(&(process, share.clone())),
-            None => self.by_process.contains_key(&process),
-        }
+    /// Whether a process serves opens of a share.
+    pub(crate) fn serves(&self, process: u32, share: &ShareName) -> bool {
+        self.served.contains_key(&(process, share.clone()))
     }
 
     /// Adds an open, or replaces what was known of it.
@@ -256,18 +253,18 @@ mod tests {
         }
         opens.insert(LocalOpen::committed(description(4, data.clone()), Some(8)));
         let serves = |opens: &OpenIndex, share| opens.serves(7, share);
-        assert!(serves(&opens, Some(&data)) && serves(&opens, Some(&home)) && serves(&opens, None));
+        assert!(serves(&opens, &data) && serves(&opens, &home));
 
         // The same open again, as it is after a change.
         opens.insert(LocalOpen::committed(description(1, data.clone()), Some(7)));
         opens.remove(DurableFileId(1));
-        assert!(serves(&opens, Some(&data)));
+        assert!(serves(&opens, &data));
         opens.set_disconnected(DurableFileId(2));
         opens.set_disconnected(DurableFileId(2));
-        assert!(!serves(&opens, Some(&data)) && serves(&opens, Some(&home)));
+        assert!(!serves(&opens, &data) && serves(&opens, &home));
         opens.remove(DurableFileId(3));
-        assert!(!serves(&opens, None));
-        assert!(opens.serves(8, Some(&data)));
+        assert!(opens.of_process(7).is_empty());
+        assert!(opens.serves(8, &data));
     }
 
     #[test]

@@ -35,11 +35,8 @@ impl Progress {
         Some(share)
     }
 
-    fn is_through(&self, share: Option<&ShareName>, index: u64) -> bool {
-        let is_clear = match share {
-            Some(share) => !self.missing_in_share.contains_key(share),
-            None => self.missing.is_empty(),
-        };
+    fn is_through(&self, share: &ShareName, index: u64) -> bool {
+        let is_clear = !self.missing_in_share.contains_key(share);
         is_clear && self.index.is_some_and(|done| done >= index)
     }
 }
@@ -55,7 +52,6 @@ pub(super) struct Awaited {
 /// What a task waits for.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Wanted {
-    AllShares,
     Share(ShareName),
     Orphan(DurableFileId),
 }
@@ -64,7 +60,7 @@ impl Awaited {
     pub(super) fn shares(&self) -> Vec<ShareName> {
         let share = |wanted: &Wanted| match wanted {
             Wanted::Share(share) => Some(share.clone()),
-            _ => None,
+            Wanted::Orphan(_) => None,
         };
         self.counts.lock().keys().filter_map(share).collect()
     }
@@ -72,7 +68,7 @@ impl Awaited {
     pub(super) fn orphans(&self) -> Vec<DurableFileId> {
         let orphan = |wanted: &Wanted| match wanted {
             Wanted::Orphan(orphan) => Some(*orphan),
-            _ => None,
+            Wanted::Share(_) => None,
         };
         self.counts.lock().keys().filter_map(orphan).collect()
     }
@@ -120,10 +116,10 @@ impl Reconciled {
         Self { progress, awaited }
     }
 
-    /// Resolves when the orphans of a share, or of all shares, are placed according to the log up to `index`.
+    /// Resolves when the orphans of a share are placed according to the log up to `index`.
     /// If that is impossible it never resolves: the caller needs a timeout.
-    pub(crate) async fn through(&self, share: Option<&ShareName>, index: u64) {
-        let _guard = WaitGuard::new(&self.awaited, share.cloned().map_or(Wanted::AllShares, Wanted::Share));
+    pub(crate) async fn through(&self, share: &ShareName, index: u64) {
+        let _guard = WaitGuard::new(&self.awaited, Wanted::Share(share.clone()));
         self.reached(|progress| progress.is_through(share, index)).await;
     }
 
@@ -164,8 +160,8 @@ mod tests {
             progress.add_missing(DurableFileId(2), &data);
         });
         let is_through = |share, index| reconciled.through(share, index).now_or_never().is_some();
-        assert!(is_through(Some(&home), 9) && !is_through(Some(&home), 10));
-        assert!(!is_through(Some(&data), 9) && !is_through(None, 9));
+        assert!(is_through(&home, 9) && !is_through(&home, 10));
+        assert!(!is_through(&data, 9));
         assert!(reconciled.placed(DurableFileId(3), 9).now_or_never().is_some());
         assert!(reconciled.placed(DurableFileId(2), 9).now_or_never().is_none());
 
@@ -173,9 +169,9 @@ mod tests {
             assert_eq!(progress.settle(DurableFileId(1)), Some(data.clone()));
             assert_eq!(progress.settle(DurableFileId(1)), None);
         });
-        assert!(!is_through(Some(&data), 9));
+        assert!(!is_through(&data, 9));
         progress.send_modify(|progress| drop(progress.settle(DurableFileId(2))));
-        assert!(is_through(Some(&data), 9) && is_through(None, 9));
+        assert!(is_through(&data, 9));
         assert_eq!((awaited.shares(), awaited.orphans()), (vec![], vec![]), "no task waits any more");
     }
 
@@ -185,8 +181,8 @@ mod tests {
         let awaited = Arc::new(Awaited::default());
         let reconciled = Reconciled::new(progress.subscribe(), Arc::clone(&awaited));
         let share = ShareName::new("data");
-        let mut first = Box::pin(reconciled.through(Some(&share), 1));
-        let mut second = Box::pin(reconciled.through(Some(&share), 1));
+        let mut first = Box::pin(reconciled.through(&share, 1));
+        let mut second = Box::pin(reconciled.through(&share, 1));
         let mut third = Box::pin(reconciled.placed(DurableFileId(7), 1));
         assert!(first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());
         assert!(third.as_mut().now_or_never().is_none());

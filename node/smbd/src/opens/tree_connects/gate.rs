@@ -516,7 +516,7 @@ impl Gate {
         held_since: Instant,
     ) -> bool {
         let left = HELD_MAX.saturating_sub(held_since.elapsed());
-        let all = join_all(shares.iter().map(|share| self.reconciled.through(Some(share), index)));
+        let all = join_all(shares.iter().map(|share| self.reconciled.through(share, index)));
         let are_placed = timeout(left, all).await.is_ok();
         if !are_placed {
             self.note_unplaced(shares);
