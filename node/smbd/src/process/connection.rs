@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use frame::{Database, FrameBuffer, FrameError, Record, RecordKey, Reply, Request};
 use statedb::{DurableFileId, FileKey, Instance, Millis};
 use tokio::io::unix::AsyncFd;
@@ -43,35 +44,12 @@ pub(crate) enum ConnectionError {
     /// The socket failed.
     #[error("the connection failed")]
     Io(#[from] io::Error),
-    /// The received bytes are no valid frame or message.
-    #[error("cannot decode a frame from process {pid}; is its libholdfast_tdb.so from another release?")]
-    Frame {
-        /// The process at the other end.
-        pid: u32,
-        /// The error in the frame.
-        source: FrameError,
-    },
-    /// The process sent another message than expected.
-    #[error("process {pid} sent {what} where {expected} was expected")]
-    Unexpected {
-        /// The process at the other end.
-        pid: u32,
-        /// The received message.
-        what: &'static str,
-        /// The expected message.
-        expected: &'static str,
-    },
+    /// The process has sent an invalid frame, an unexpected message, or nothing in time.
+    #[error(transparent)]
+    Protocol(anyhow::Error),
     /// The process cannot read its records. It has cancelled its request, and expects no reply.
     #[error("the smbd process cannot read its records and has cancelled its request")]
     Abandoned,
-    /// The process has timed out.
-    #[error("process {pid} did not respond within {timeout:?}")]
-    Silent {
-        /// The process at the other end.
-        pid: u32,
-        /// The timeout.
-        timeout: Duration,
-    },
 }
 
 /// The first message of a process.
@@ -289,7 +267,10 @@ impl SmbdConnection {
     async fn receive_within(&mut self, timeout: Duration) -> Result<(u32, Request), ConnectionError> {
         match tokio::time::timeout(timeout, self.receive()).await {
             Ok(received) => received?.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof).into()),
-            Err(_) => Err(ConnectionError::Silent { pid: self.pid(), timeout }),
+            Err(_) => Err(ConnectionError::Protocol(anyhow!(
+                "process {} did not respond within {timeout:?}",
+                self.pid
+            ))),
         }
     }
 
@@ -310,11 +291,14 @@ impl SmbdConnection {
     }
 
     fn frame_error(&self, source: FrameError) -> ConnectionError {
-        ConnectionError::Frame { pid: self.pid(), source }
+        ConnectionError::Protocol(anyhow::Error::new(source).context(format!(
+            "cannot decode a frame from process {}; is its libholdfast_tdb.so from another release?",
+            self.pid
+        )))
     }
 
     pub(crate) fn unexpected(&self, what: &'static str, expected: &'static str) -> ConnectionError {
-        ConnectionError::Unexpected { pid: self.pid(), what, expected }
+        ConnectionError::Protocol(anyhow!("process {} sent {what} where {expected} was expected", self.pid))
     }
 }
 
