@@ -13,7 +13,7 @@ use std::time::Duration;
 use cluster::proposer::{Decided, Proposer, RequestError};
 use cluster::raft::{COMMAND_LEN_MAX, StateChange};
 use cluster::replica::Replica;
-use frame::{Database, RecordKey};
+use frame::Database;
 use futures::{StreamExt, stream};
 use parking_lot::{Mutex as SyncMutex, MutexGuard};
 use samba::records::{
@@ -423,9 +423,7 @@ impl LocalOpens {
         file: FileKey,
         connection: &mut SmbdConnection,
     ) -> Result<LockingRecord, Refused> {
-        let key = RecordKey { database: Database::Locking, key: file_key(file).to_vec() };
-        let fetched = connection.fetch(vec![key]).await?;
-        let value = fetched.into_iter().find_map(|record| record.value).unwrap_or_default();
+        let value = connection.fetch_one(Database::Locking, &file_key(file)).await?.unwrap_or_default();
         Ok(LockingRecord::decode(self.smbd.layout()?, &value)?)
     }
 

@@ -326,16 +326,11 @@ pub(super) fn as_root<T>(call: impl FnOnce() -> T) -> T {
 
 /// Opens `name` for a sync. Retries as root on EACCES, because a user may have write but no read access.
 pub(super) fn open<'a>(conn: Conn<'a>, directory: &CStr, name: &CStr) -> Result<Fsp<'a>, c_int> {
-    open_as_user(conn, directory, name).or_else(|error| {
-        if error != libc::EACCES {
-            return Err(error);
-        }
-        as_root(|| open_as_user(conn, directory, name))
-    })
-}
-
-fn open_as_user<'a>(conn: Conn<'a>, directory: &CStr, name: &CStr) -> Result<Fsp<'a>, c_int> {
-    open_with(conn, directory, name, libc::O_RDONLY)
+    let for_reading = || open_with(conn, directory, name, libc::O_RDONLY);
+    match for_reading() {
+        Err(libc::EACCES) => as_root(for_reading),
+        opened => opened,
+    }
 }
 
 /// Opens with this access mode of open(2).

@@ -24,9 +24,7 @@ use std::time::Duration;
 
 use cluster::raft::StateChange;
 use cluster::replica::Replica;
-use frame::Database;
 use parking_lot::Mutex;
-use samba::records::{LockingRecord, file_key};
 use statedb::{Arbiter, DeleteState, DurableFileId, FileKey, Open, Owner, State};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{MissedTickBehavior, sleep, timeout};
@@ -129,8 +127,7 @@ impl OpenLookup {
             orphans.map(|open| open.description.durable_file_id).collect()
         });
         let Some(smbd) = self.smbd.lock().clone().filter(|_| !orphans.is_empty()) else { return Ok(()) };
-        let value = connection.fetch_one(Database::Locking, &file_key(file)).await?;
-        let record = LockingRecord::decode(smbd.opens.smbd.layout()?, &value.unwrap_or_default())?;
+        let record = smbd.opens.share_modes_of(file, connection).await?;
         // Placing waits for the holder of the lock, so that process must go on.
         if record.lock_holder().is_some_and(|holder| holder.pid == u64::from(connection.pid())) {
             return Ok(());

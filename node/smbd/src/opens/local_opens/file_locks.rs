@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
-use parking_lot::{Mutex as SyncMutex, MutexGuard};
+use parking_lot::Mutex as SyncMutex;
 use statedb::FileKey;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
@@ -21,14 +21,14 @@ impl FileLocks {
 
     /// Waits until each lock that is held now has been released.
     pub(super) async fn released(&self) {
-        let in_use: Vec<_> = self.locks().values().filter_map(Weak::upgrade).collect();
+        let in_use: Vec<_> = self.0.lock().values().filter_map(Weak::upgrade).collect();
         for lock in in_use {
             drop(lock.lock().await);
         }
     }
 
     fn lock_of(&self, file: FileKey) -> Arc<Mutex<()>> {
-        let mut locks = self.locks();
+        let mut locks = self.0.lock();
         if let Some(lock) = locks.get(&file).and_then(Weak::upgrade) {
             return lock;
         }
@@ -41,10 +41,6 @@ impl FileLocks {
         let lock = Arc::default();
         locks.insert(file, Arc::downgrade(&lock));
         lock
-    }
-
-    fn locks(&self) -> MutexGuard<'_, HashMap<FileKey, Weak<Mutex<()>>>> {
-        self.0.lock()
     }
 }
 
@@ -59,7 +55,7 @@ mod tests {
         let (locks, file) = (FileLocks::default(), |inode| FileKey { device: 1, inode, extid: 0 });
         let held = locks.lock(file(0)).now_or_never().expect("it is free");
         assert!((1..10_000).all(|inode| locks.lock(file(inode)).now_or_never().is_some()));
-        assert!(locks.locks().len() < 100);
+        assert!(locks.0.lock().len() < 100);
         assert!(locks.lock(file(0)).now_or_never().is_none() && locks.released().now_or_never().is_none());
         drop(held);
         assert!(locks.lock(file(0)).now_or_never().is_some() && locks.released().now_or_never().is_some());
