@@ -6,8 +6,8 @@ use std::fmt::Debug;
 
 use prost::Message;
 use statedb::{
-    CloseReason, Command, DurableFileId, Event, EventKind, Lease, LeaseEpoch, LeaseKey, LeaseState,
-    LeaseVersion, OpenDescription, Oplock, Outcome, Rejection, Request, Subject, Timestamp,
+    CloseReason, Command, DurableFileId, Event, EventKind, Lease, OpenDescription, Oplock, Outcome,
+    Rejection, Request, Subject, Timestamp,
 };
 
 use super::{decode, final_response};
@@ -53,8 +53,7 @@ fn every_oplock_level_comes_back() {
 
 #[test]
 fn every_request_of_an_smb_server_comes_back() {
-    for (name, command) in golden::commands() {
-        let Command::FromSmbServer { request, .. } = command else { continue };
+    for (name, request) in golden::requests() {
         let sent = handles::HandleRequest { incarnation: 1, request_id: 2, request: Some((&request).into()) };
         let received = decode::<handles::HandleRequest, Request>("HandleRequest", &sent.encode_to_vec());
         assert_eq!(received, Ok(request), "{name}");
@@ -125,12 +124,7 @@ fn an_error_names_the_message_and_the_field() {
         }),
         "OpenDescription.app_instance_id: is missing"
     );
-    let lease = smb::Lease::from(Lease {
-        key: LeaseKey([1; 16]),
-        state: LeaseState(1),
-        epoch: LeaseEpoch(1),
-        version: LeaseVersion::V1,
-    });
+    let lease = smb::Lease::from(golden::lease());
     let lease = |change| nonsense::<_, Lease>(&lease, change);
     assert_eq!(lease(|lease| lease.epoch = 65_536), "Lease.epoch: 65536 exceeds 65535");
     assert_eq!(lease(|lease| lease.version = 0), "Lease.version: is not specified");

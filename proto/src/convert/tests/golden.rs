@@ -115,7 +115,7 @@ fn description() -> OpenDescription {
     }
 }
 
-fn lease() -> Lease {
+pub(super) fn lease() -> Lease {
     Lease {
         key: LeaseKey([10; 16]),
         state: LeaseState(LeaseState::READ | LeaseState::HANDLE),
@@ -137,18 +137,68 @@ pub(super) fn hook_report() -> HookReport {
 /// Values by the names of their golden files.
 type Named<T> = Vec<(&'static str, T)>;
 
-pub(super) fn commands() -> Named<Command> {
-    let from = |request| Command::FromSmbServer {
-        origin: Origin { owner: OWNER, sequence: 40, first_outstanding: 38 },
-        request,
+pub(super) fn requests() -> Named<Request> {
+    let grant = |open| Request::Grant(Box::new(open));
+    let directories = [Directory::new("/srv/data")].into();
+    let changing =
+        FileChanging { file: FILE, opens: vec![OPEN], until_ns: 67, changes_data: true, is_dirty: true };
+    let synced = FileSynced { file: FILE, opens: vec![OPEN], until_ns: 67, synced: FILE_STATE.synced };
+    let by_digest = Update {
+        opens: vec![description()],
+        replaces: vec![ImageDigest(0x0102_0304_0506_0708)],
+        locks: Vec::new(),
     };
+    let locks = LocksChange {
+        open: OPEN,
+        released: vec![ByteRangeLock { offset: 97, length: 98, exclusive: false }],
+        taken: vec![ByteRangeLock { offset: 99, length: 100, exclusive: true }],
+    };
+    let batch = OpenDescription { oplock: Oplock::Batch, app_instance: None, ..first_description() };
+    vec![
+        ("grant", grant(first_description())),
+        ("update", Request::Update(vec![batch, first_description()].into())),
+        ("disconnect", Request::Disconnect(OPEN)),
+        ("close", Request::Close(OPEN)),
+        ("serve-share", Request::ServeShare(share())),
+        ("release-share", Request::ReleaseShare(share())),
+        ("claim", Request::Claim(Reclaim { durable_file_id: OPEN, create_guid: CreateGuid([1; 16]) })),
+        ("grant-claim", Request::GrantClaim { open: OPEN, left: Millis(66) }),
+        ("unprotect", Request::Unprotect { open: OPEN, reason: CloseReason::UserBudget }),
+        ("refuse-claim", Request::RefuseClaim { open: OPEN, reason: CloseReason::FileRolledBack }),
+        ("keep-file", Request::KeepFile(FILE)),
+        ("grant-app-instance", grant(description())),
+        ("file-deleted", Request::FileDeleted(FILE)),
+        ("serve-share-at", Request::ServeShareAt { share: share(), directories }),
+        ("file-changing", Request::FileChanging(changing)),
+        ("file-synced", Request::FileSynced(synced)),
+        ("grant-file-state", grant(OpenDescription { file_state: Some(FILE_STATE), ..first_description() })),
+        ("update-by-digest", Request::Update(by_digest)),
+        ("update-locks", Request::Update(locks.into())),
+    ]
+}
+
+fn database_changes() -> Named<DatabaseChange> {
+    let (node, member) = (NodeId(2), MEMBER);
+    vec![
+        ("join-databases", DatabaseChange::Join { node, instance: member, view: 3, key_id: vec![4] }),
+        ("evict-member", DatabaseChange::Expel { node, by: NodeId(1), view: 3 }),
+        ("commit", DatabaseChange::Commit { member, transaction: transaction() }),
+        ("stage", DatabaseChange::Stage { member, part: transaction(), missing: 5, is_first: true }),
+        ("leave-databases", DatabaseChange::Leave { node }),
+        ("change-key", DatabaseChange::ChangeKey { key_id: vec![6], view: 3 }),
+        ("initialize-databases", DatabaseChange::Initialize { member }),
+    ]
+}
+
+pub(super) fn commands() -> Named<Command> {
     let register = |arbiter| Command::RegisterNode { node: NodeId(1), instance: Instance([19; 16]), arbiter };
     let node_down = |silence| Command::NodeDown { node: NodeId(1), incarnation: Incarnation(2), silence };
     let other_owner = Owner { node: NodeId(2), incarnation: Incarnation(1) };
     let silence = Silence { lasted: Millis(600), leader: NodeId(3), led_for: Millis(90) };
     let observe = |kind| Command::Observe(Observation { failover: 9, node: NodeId(2), kind });
-    let batch = OpenDescription { oplock: Oplock::Batch, app_instance: None, ..first_description() };
-    vec![
+    let set = |limits, observes| SettingsChange::Set { timing: timing(0), limits, observes };
+    let budgets = Limits { state_bytes_max: 134, user_bytes_max: 135, ..limits() };
+    let mut commands = vec![
         ("register-node", register(Arbiter::SmbServer)),
         ("register-node-smb-cluster", register(Arbiter::SmbCluster)),
         ("node-down", node_down(None)),
@@ -156,122 +206,16 @@ pub(super) fn commands() -> Named<Command> {
         ("observe-placed", observe(ObservationKind::Placed { orphans: 3 })),
         ("observe-admitted", observe(ObservationKind::Admitted)),
         ("expire-opens", Command::ExpireOpens),
-        ("grant", from(Request::Grant(Box::new(first_description())))),
-        ("update", from(Request::Update(vec![batch, first_description()].into()))),
-        ("disconnect", from(Request::Disconnect(OPEN))),
-        ("close", from(Request::Close(OPEN))),
-        ("serve-share", from(Request::ServeShare(share()))),
-        ("release-share", from(Request::ReleaseShare(share()))),
-        (
-            "serve-share-at",
-            from(Request::ServeShareAt { share: share(), directories: [Directory::new("/srv/data")].into() }),
-        ),
-        ("claim", from(Request::Claim(Reclaim { durable_file_id: OPEN, create_guid: CreateGuid([1; 16]) }))),
-        ("grant-claim", from(Request::GrantClaim { open: OPEN, left: Millis(66) })),
-        ("unprotect", from(Request::Unprotect { open: OPEN, reason: CloseReason::UserBudget })),
-        ("change-budgets", {
-            let limits = Limits { state_bytes_max: 134, user_bytes_max: 135, ..limits() };
-            change_settings(None, SettingsChange::Set { timing: timing(0), limits, observes: false })
-        }),
-        ("refuse-claim", from(Request::RefuseClaim { open: OPEN, reason: CloseReason::FileRolledBack })),
-        (
-            "file-changing",
-            from(Request::FileChanging(FileChanging {
-                file: FILE,
-                opens: vec![OPEN],
-                until_ns: 67,
-                changes_data: true,
-                is_dirty: true,
-            })),
-        ),
-        (
-            "file-synced",
-            from(Request::FileSynced(FileSynced {
-                file: FILE,
-                opens: vec![OPEN],
-                until_ns: 67,
-                synced: FILE_STATE.synced,
-            })),
-        ),
-        ("keep-file", from(Request::KeepFile(FILE))),
-        (
-            "grant-file-state",
-            from(Request::Grant(Box::new(OpenDescription {
-                file_state: Some(FILE_STATE),
-                ..first_description()
-            }))),
-        ),
-        ("grant-app-instance", from(Request::Grant(Box::new(description())))),
-        ("file-deleted", from(Request::FileDeleted(FILE))),
-        (
-            "update-by-digest",
-            from(Request::Update(Update {
-                opens: vec![description()],
-                replaces: vec![ImageDigest(0x0102_0304_0506_0708)],
-                locks: Vec::new(),
-            })),
-        ),
-        (
-            "update-locks",
-            from(Request::Update(
-                LocksChange {
-                    open: OPEN,
-                    released: vec![ByteRangeLock { offset: 97, length: 98, exclusive: false }],
-                    taken: vec![ByteRangeLock { offset: 99, length: 100, exclusive: true }],
-                }
-                .into(),
-            )),
-        ),
         ("orphan-opens", Command::OrphanOpens { opens: vec![OPEN, OTHER_OPEN] }),
-        (
-            "change-settings",
-            change_settings(
-                None,
-                SettingsChange::Set { timing: timing(0), limits: limits(), observes: false },
-            ),
-        ),
-        (
-            "observe",
-            change_settings(
-                Some(96),
-                SettingsChange::Set { timing: timing(0), limits: limits(), observes: true },
-            ),
-        ),
+        ("change-settings", change_settings(None, set(limits(), false))),
+        ("change-budgets", change_settings(None, set(budgets, false))),
+        ("observe", change_settings(Some(96), set(limits(), true))),
         ("armed", change_settings(Some(96), SettingsChange::Armed { rank: 2, nodes: 3 })),
         ("settle-settings", change_settings(Some(96), SettingsChange::Settle)),
         ("close-open", Command::CloseOpen { open: OPEN }),
         ("compute-digest", Command::ComputeDigest),
         ("barrier", Command::Barrier),
         ("canary", Command::Canary),
-        (
-            "join-databases",
-            Command::ChangeDatabases(DatabaseChange::Join {
-                node: NodeId(2),
-                instance: MEMBER,
-                view: 3,
-                key_id: vec![4],
-            }),
-        ),
-        (
-            "evict-member",
-            Command::ChangeDatabases(DatabaseChange::Expel { node: NodeId(2), by: NodeId(1), view: 3 }),
-        ),
-        (
-            "commit",
-            Command::ChangeDatabases(DatabaseChange::Commit { member: MEMBER, transaction: transaction() }),
-        ),
-        (
-            "stage",
-            Command::ChangeDatabases(DatabaseChange::Stage {
-                member: MEMBER,
-                part: transaction(),
-                missing: 5,
-                is_first: true,
-            }),
-        ),
-        ("leave-databases", Command::ChangeDatabases(DatabaseChange::Leave { node: NodeId(2) })),
-        ("change-key", Command::ChangeDatabases(DatabaseChange::ChangeKey { key_id: vec![6], view: 3 })),
-        ("initialize-databases", Command::ChangeDatabases(DatabaseChange::Initialize { member: MEMBER })),
         ("drain-node", Command::DrainNode { node: NodeId(2) }),
         ("set-sick", Command::SetSick { node: NodeId(2), is_sick: true }),
         ("clients-wait", Command::ClientsWait { owner: OWNER, wait: true }),
@@ -289,7 +233,15 @@ pub(super) fn commands() -> Named<Command> {
             "move-address",
             Command::MoveAddress { address: public_address(), from: Some(OWNER), to: Some(other_owner) },
         ),
-    ]
+    ];
+    let origin = Origin { owner: OWNER, sequence: 40, first_outstanding: 38 };
+    for (name, request) in requests() {
+        commands.push((name, Command::FromSmbServer { origin, request }));
+    }
+    for (name, change) in database_changes() {
+        commands.push((name, Command::ChangeDatabases(change)));
+    }
+    commands
 }
 
 pub(super) fn outcomes() -> Named<Outcome> {
@@ -398,7 +350,11 @@ pub(super) fn records() -> Named<Record> {
     let waits =
         |keeper| OpenState::Disconnected { keeper, durable_open_scavenger_timeout: Timestamp(70_000) };
 
-    let delete = |state| Record::Delete(FILE, delete_pending(Arbiter::SmbCluster, &[], state));
+    let delete = |pending| Record::Delete(FILE, pending);
+    let assigned =
+        DeletePending { arbiter: Arbiter::SmbCluster, state: DeleteState::Due(Some(OWNER)), ..pending() };
+    let due = DeletePending { image: (*b"image").into(), state: DeleteState::Due(None), ..pending() };
+    let arming = Settings { mode: statedb::Mode::Arming, armed_at: 96, armed_nodes: 5, ..settings() };
     vec![
         ("meta", meta(0)),
         ("node-up", Record::Node(NodeId(1), node)),
@@ -412,31 +368,10 @@ pub(super) fn records() -> Named<Record> {
         ("meta-next-event", meta(93)),
         ("node-rejections", Record::Node(NodeId(1), with_rejections)),
         ("node-smb-cluster", Record::Node(NodeId(1), together)),
-        ("delete-assigned", delete(DeleteState::Due(Some(OWNER)))),
-        (
-            "delete-due-smb-server",
-            Record::Delete(FILE, delete_pending(Arbiter::SmbServer, b"image", DeleteState::Due(None))),
-        ),
-        (
-            "delete-file-state",
-            Record::Delete(
-                FILE,
-                DeletePending {
-                    file_state: Some(FILE_STATE),
-                    ..delete_pending(Arbiter::SmbServer, &[], DeleteState::Pending)
-                },
-            ),
-        ),
-        (
-            "delete-owner",
-            Record::Delete(
-                FILE,
-                DeletePending {
-                    durable_owner: Sid("S-1-5-21-1-2-3-1000".into()),
-                    ..delete_pending(Arbiter::SmbServer, &[], DeleteState::Pending)
-                },
-            ),
-        ),
+        ("delete-assigned", delete(assigned)),
+        ("delete-due-smb-server", delete(due)),
+        ("delete-file-state", delete(DeletePending { file_state: Some(FILE_STATE), ..pending() })),
+        ("delete-owner", delete(DeletePending { durable_owner: user(), ..pending() })),
         ("node-registered-at", Record::Node(NodeId(1), registered)),
         ("node-dead-holders", Record::Node(NodeId(1), after_a_death)),
         ("node-released", with_storage(StorageState::Released)),
@@ -454,10 +389,10 @@ pub(super) fn records() -> Named<Record> {
         ("transaction", Record::Transaction(transaction())),
         ("row", Record::Row(("passdb.tdb".into(), [1; 16]), [2].into())),
         ("address", Record::Address(public_address(), OWNER)),
-        ("settings", settings(None, 0)),
-        ("settings-earlier", settings(Some(timing(10)), 0)),
-        ("settings-version", settings(None, 133)),
-        ("settings-arming", arming(settings(None, 0))),
+        ("settings", Record::Settings(settings())),
+        ("settings-earlier", Record::Settings(Settings { earlier: Some(timing(10)), ..settings() })),
+        ("settings-version", Record::Settings(Settings { version: ClusterVersion(133), ..settings() })),
+        ("settings-arming", Record::Settings(arming)),
         ("open-opened-at", open_since(with_address, Arbiter::SmbServer, connected, Timestamp(99))),
     ]
 }
@@ -466,24 +401,18 @@ fn change_settings(after: Option<u64>, change: SettingsChange) -> Command {
     Command::ChangeSettings(Box::new(ChangeSettings { after, change }))
 }
 
-fn settings(earlier: Option<Timing>, version: u32) -> Record {
-    let leader_lease_min = Millis(98);
-    Record::Settings(Settings {
+fn settings() -> Settings {
+    Settings {
         changed_at: 97,
         timing: timing(0),
-        earlier,
-        leader_lease_min,
+        earlier: None,
+        leader_lease_min: Millis(98),
         limits: limits(),
-        version: ClusterVersion(version),
+        version: ClusterVersion(0),
         mode: statedb::Mode::Protect,
         armed_at: 0,
         armed_nodes: 0,
-    })
-}
-
-fn arming(record: Record) -> Record {
-    let Record::Settings(settings) = record else { return record };
-    Record::Settings(Settings { mode: statedb::Mode::Arming, armed_at: 96, armed_nodes: 5, ..settings })
+    }
 }
 
 /// Times that differ from each other.
@@ -669,15 +598,15 @@ fn golden_bytes(message: &str, name: &str, encode: impl FnOnce() -> Vec<u8>) -> 
     std::fs::read(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display()))
 }
 
-fn delete_pending(arbiter: Arbiter, image: &[u8], state: DeleteState) -> DeletePending {
+fn pending() -> DeletePending {
     DeletePending {
         durable_owner: Sid("".into()),
         share: share(),
         path: "dir/file.txt".into(),
-        arbiter,
-        image: image.into(),
+        arbiter: Arbiter::SmbServer,
+        image: Vec::<u8>::new().into(),
         file_state: None,
-        state,
+        state: DeleteState::Pending,
     }
 }
 
