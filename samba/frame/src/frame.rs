@@ -397,45 +397,20 @@ pub enum Reply {
 
 /// Why bytes are not a valid frame, or a message does not fit into one.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the messages explain the fields")]
 pub enum FrameError {
     /// The length in the header is invalid.
-    Length {
-        /// The length in the header.
-        length: u64,
-    },
+    Length { length: u64 },
     /// The frame ends inside a field.
-    Truncated {
-        /// The field.
-        field: &'static str,
-        /// The offset of the field.
-        offset: usize,
-    },
+    Truncated { field: &'static str, offset: usize },
     /// There are bytes after the last field.
-    Trailing {
-        /// Where the frame should end.
-        offset: usize,
-        /// The number of additional bytes.
-        excess: usize,
-    },
+    Trailing { offset: usize, excess: usize },
     /// A field has an unknown value.
-    Value {
-        /// The field.
-        field: &'static str,
-        /// The offset of the field.
-        offset: usize,
-        /// The value.
-        value: u64,
-    },
+    Value { field: &'static str, offset: usize, value: u64 },
     /// The message would need a frame longer than [`MAX_FRAME`].
-    TooLarge {
-        /// The length of that frame.
-        length: usize,
-    },
+    TooLarge { length: usize },
     /// There is not enough memory for the message.
-    NoMemory {
-        /// The requested length.
-        length: usize,
-    },
+    NoMemory { length: usize },
 }
 
 impl std::fmt::Display for FrameError {
