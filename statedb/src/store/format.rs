@@ -48,44 +48,6 @@ pub enum Kind {
     // Release 0.1.0 has used 8.
 }
 
-/// Why bytes are not a frame of the expected kind.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum FrameError {
-    /// Fewer bytes than a header has.
-    #[error("only {0} bytes, too short for the {HEADER_LEN}-byte header")]
-    TooShort(usize),
-    /// The magic is missing.
-    #[error("magic {0:02x?} instead of {MAGIC:02x?}")]
-    Magic([u8; 2]),
-    /// A valid frame of another kind.
-    #[error("a value of kind {found} instead of {} ({expected:?})", *expected as u8)]
-    Kind {
-        /// The kind expected.
-        expected: Kind,
-        /// The number found.
-        found: u8,
-    },
-    /// A format version that this release does not know.
-    #[error("format version {0}, this release knows {FORMAT_VERSION}")]
-    Version(u8),
-    /// The length in the header differs from the length of the payload.
-    #[error("the payload has {found} bytes, but the header says {stated}")]
-    Length {
-        /// The length in the header.
-        stated: usize,
-        /// The length found.
-        found: usize,
-    },
-    /// The checksum does not match.
-    #[error("checksum mismatch: stored {stored:08x}, computed {computed:08x}")]
-    Checksum {
-        /// As stored.
-        stored: u32,
-        /// As computed.
-        computed: u32,
-    },
-}
-
 /// Frames `payload`. `context` is the key that it will be stored under.
 ///
 /// # Panics
@@ -118,30 +80,30 @@ pub(super) fn append_sealed(frames: &mut Vec<u8>, kind: Kind, context: &[u8], pa
 ///
 /// # Errors
 ///
-/// [`FrameError`] if the frame is damaged, or has another kind or format version.
-pub fn open<'a>(kind: Kind, context: &[u8], framed: &'a [u8]) -> Result<&'a [u8], FrameError> {
+/// What was found, if the frame is damaged, or has another kind or format version.
+pub fn open<'a>(kind: Kind, context: &[u8], framed: &'a [u8]) -> Result<&'a [u8], String> {
     let Some((header, payload)) = framed.split_first_chunk::<HEADER_LEN>() else {
-        return Err(FrameError::TooShort(framed.len()));
+        return Err(format!("only {} bytes, too short for the {HEADER_LEN}-byte header", framed.len()));
     };
     let [m0, m1, found_kind, version, l0, l1, l2, l3, c0, c1, c2, c3] = *header;
     if [m0, m1] != MAGIC {
-        return Err(FrameError::Magic([m0, m1]));
+        return Err(format!("magic {:02x?} instead of {MAGIC:02x?}", [m0, m1]));
     }
     // The checksum is checked before kind and version, so that a damaged byte there is reported as damage.
     let stored = u32::from_le_bytes([c0, c1, c2, c3]);
     let computed = checksum(&header[..CHECKSUM_OFFSET], context, payload);
     if stored != computed {
-        return Err(FrameError::Checksum { stored, computed });
+        return Err(format!("checksum mismatch: stored {stored:08x}, computed {computed:08x}"));
     }
     if version != FORMAT_VERSION {
-        return Err(FrameError::Version(version));
+        return Err(format!("format version {version}, this release knows {FORMAT_VERSION}"));
     }
     if found_kind != kind as u8 {
-        return Err(FrameError::Kind { expected: kind, found: found_kind });
+        return Err(format!("a value of kind {found_kind} instead of {} ({kind:?})", kind as u8));
     }
     let stated = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
     if stated != payload.len() {
-        return Err(FrameError::Length { stated, found: payload.len() });
+        return Err(format!("the payload has {} bytes, but the header says {stated}", payload.len()));
     }
     Ok(payload)
 }
@@ -197,7 +159,7 @@ mod tests {
     #[test]
     fn a_value_under_another_key_or_of_another_kind_is_noticed() {
         let framed = seal(Kind::AppliedRecord, b"key", b"payload");
-        assert!(matches!(open(Kind::AppliedRecord, b"kex", &framed), Err(FrameError::Checksum { .. })));
-        assert!(matches!(open(Kind::LogEntry, b"key", &framed), Err(FrameError::Kind { found: 2, .. })));
+        assert!(open(Kind::AppliedRecord, b"kex", &framed).unwrap_err().starts_with("checksum mismatch"));
+        assert!(open(Kind::LogEntry, b"key", &framed).unwrap_err().starts_with("a value of kind 2 "));
     }
 }

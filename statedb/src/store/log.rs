@@ -306,8 +306,7 @@ impl LogStore {
         }
         let len = entries.iter().map(|(_, Payload(bytes))| bytes.len() as u64 + RECORD_OVERHEAD).sum();
         self.shared.write_of_len("append to the log", len, Some(on_synced), hurry, |raft_log| {
-            raft_log.append(entries)?;
-            Ok(())
+            raft_log.append(entries).map(drop)
         })
     }
 
@@ -319,10 +318,7 @@ impl LogStore {
     /// [`StoreError::Refused`] if the write would make the log inconsistent, [`StoreError::Io`] if the write
     /// fails, [`StoreError::Stopped`] after an earlier failure.
     pub fn save_vote(&self, vote: Vote, on_synced: OnSynced) -> Result<(), StoreError> {
-        self.shared.write("save the vote in", Some(on_synced), Hurry::Now, |raft_log| {
-            raft_log.save_vote(vote)?;
-            Ok(())
-        })
+        self.shared.write("save the vote in", Some(on_synced), |raft_log| raft_log.save_vote(vote).map(drop))
     }
 
     /// Records that entries are committed up to `position`, or up to the last entry if that comes first.
@@ -333,7 +329,7 @@ impl LogStore {
     /// [`StoreError::Refused`] if the write would make the log inconsistent, [`StoreError::Io`] if the write
     /// fails, [`StoreError::Stopped`] after an earlier failure.
     pub fn save_committed(&self, position: Position) -> Result<(), StoreError> {
-        self.shared.write("save the commit index in", None, Hurry::Now, |raft_log| {
+        self.shared.write("save the commit index in", None, |raft_log| {
             let state = raft_log.log_state();
             let Some(committed) = state.last().copied().map(|last| last.min(position)) else { return Ok(()) };
             if Some(&committed) > state.committed() {
@@ -350,7 +346,7 @@ impl LogStore {
     /// [`StoreError::Refused`] if the write would make the log inconsistent, [`StoreError::Io`] if the write
     /// fails, [`StoreError::Stopped`] after an earlier failure.
     pub fn truncate_after(&self, keep: Option<Position>, on_synced: OnSynced) -> Result<(), StoreError> {
-        self.shared.write("truncate the log", Some(on_synced), Hurry::Now, |raft_log| {
+        self.shared.write("truncate the log", Some(on_synced), |raft_log| {
             let next = keep.map_or(0, |keep| keep.index + 1);
             if raft_log.log_state().last().is_some_and(|last| next <= last.index) {
                 raft_log.truncate(next)?;
@@ -366,7 +362,7 @@ impl LogStore {
     /// [`StoreError::Refused`] if the write would make the log inconsistent, [`StoreError::Io`] if the write
     /// fails, [`StoreError::Stopped`] after an earlier failure.
     pub fn purge(&self, upto: Position, on_synced: OnSynced) -> Result<(), StoreError> {
-        self.shared.write("purge the log", Some(on_synced), Hurry::Now, |raft_log| {
+        self.shared.write("purge the log", Some(on_synced), |raft_log| {
             // Entries of an earlier term cannot validly follow a purged position of a later term. raft-log
             // would keep them, so truncate them here.
             let contradicts_last =
@@ -386,7 +382,7 @@ impl LogStore {
     ///
     /// [`StoreError::Io`] if the write fails, [`StoreError::Stopped`] after an earlier failure.
     pub fn sync(&self, on_synced: OnSynced) -> Result<(), StoreError> {
-        self.shared.write("sync the log in", Some(on_synced), Hurry::Now, |_| Ok(()))
+        self.shared.write("sync the log in", Some(on_synced), |_| Ok(()))
     }
 
     /// The size of the log's chunk files, in bytes.
@@ -448,10 +444,9 @@ impl Shared {
         self: &Arc<Self>,
         operation: &'static str,
         on_synced: Option<OnSynced>,
-        hurry: Hurry,
         write: impl FnOnce(&mut RaftLog<WalTypes>) -> io::Result<()>,
     ) -> Result<(), StoreError> {
-        self.write_of_len(operation, RECORD_OVERHEAD, on_synced, hurry, write)
+        self.write_of_len(operation, RECORD_OVERHEAD, on_synced, Hurry::Now, write)
     }
 
     /// Like `write`, for a write of up to `len` bytes.
@@ -659,17 +654,14 @@ fn explain_open_error(dir: &Path, config: &Config, error: io::Error) -> StoreErr
         io::ErrorKind::InvalidData
         | io::ErrorKind::InvalidInput
         | io::ErrorKind::UnexpectedEof
-        | io::ErrorKind::Other => {
-            let (path, place, found) = locate_damage(&config.wal)
-                .unwrap_or_else(|| (dir.to_owned(), "one of its chunk files".to_owned(), error.to_string()));
-            StoreError::Damaged { path, place, found }
-        }
+        | io::ErrorKind::Other => locate_damage(&config.wal)
+            .unwrap_or_else(|| StoreError::damaged(dir, "one of its chunk files", error)),
         _ => StoreError::io("open the log in", dir, error),
     }
 }
 
 /// The file and offset of the first record that does not decode.
-fn locate_damage(config: &WalConfig) -> Option<(PathBuf, String, String)> {
+fn locate_damage(config: &WalConfig) -> Option<StoreError> {
     let mut damage = None;
     let lock = ChunkedWal::<RaftWalTypes<WalTypes>>::acquire_lock(config).ok()?;
     let mut end_of_sound = (None, 0);
@@ -678,11 +670,8 @@ fn locate_damage(config: &WalConfig) -> Option<(PathBuf, String, String)> {
             Ok((segment, _)) => end_of_sound = (Some(chunk), segment.end().0),
             Err(error) if damage.is_none() => {
                 let offset = if end_of_sound.0 == Some(chunk) { end_of_sound.1 } else { 0 };
-                damage = Some((
-                    PathBuf::from(config.chunk_path(chunk)),
-                    format!("the record at byte {offset}"),
-                    error.to_string(),
-                ));
+                let path = PathBuf::from(config.chunk_path(chunk));
+                damage = Some(StoreError::damaged(&path, format_args!("the record at byte {offset}"), error));
             }
             Err(_) => {}
         }

@@ -72,8 +72,8 @@ impl<const LEN: usize> SlotFile<LEN> {
         if bytes == [0; SLOT_LEN] {
             return Ok(None);
         }
-        let payload = format::open(self.kind, &slot.to_le_bytes(), &bytes[..Self::FRAME_LEN])
-            .map_err(|error| damaged(error.to_string()))?;
+        let payload =
+            format::open(self.kind, &slot.to_le_bytes(), &bytes[..Self::FRAME_LEN]).map_err(damaged)?;
         let (sequence, value) = payload.split_first_chunk().expect("the frame is longer");
         let value = value.try_into().expect("the frame has this length");
         Ok(Some((u64::from_le_bytes(*sequence), value)))

@@ -170,8 +170,7 @@ impl Decode for Payload {
         }
         let mut framed = vec![0; len];
         reader.read_exact(&mut framed)?;
-        let payload =
-            format::open(Kind::LogEntry, &[], &framed).map_err(|error| invalid(error.to_string()))?;
+        let payload = format::open(Kind::LogEntry, &[], &framed).map_err(invalid)?;
         Ok(Self(payload.into()))
     }
 }
