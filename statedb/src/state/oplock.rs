@@ -172,23 +172,4 @@ mod tests {
         }
         assert!(!LeaseState(!LeaseState::HANDLE).has_handle_caching(), "unknown bits grant nothing");
     }
-
-    #[test]
-    fn oplocks_display_their_level_or_lease_state() {
-        let lease = Lease {
-            key: LeaseKey([0; 16]),
-            state: LeaseState(3),
-            epoch: LeaseEpoch(1),
-            version: LeaseVersion::V1,
-        };
-        for (oplock, display) in [
-            (Oplock::None, "none"),
-            (Oplock::LevelII, "level2"),
-            (Oplock::Exclusive, "exclusive"),
-            (Oplock::Batch, "batch"),
-            (Oplock::Lease(lease), "RH"),
-        ] {
-            assert_eq!(oplock.to_string(), display);
-        }
-    }
 }

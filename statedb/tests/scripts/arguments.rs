@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::fmt::Display;
 
 use goldenscript::ArgumentConsumer;
-use statedb::{AccessMask, DurableFileId, LeaseState, Millis, NodeId};
+use statedb::{AccessMask, DurableFileId, Millis, NodeId};
 
 use super::Result;
 
@@ -87,20 +87,6 @@ pub(crate) fn bytes16(name: &str) -> [u8; 16] {
         bytes[..name.len()].copy_from_slice(name.as_bytes());
     }
     bytes
-}
-
-/// A lease state in the letters of the specification, or `none`.
-pub(crate) fn lease_state(value: &str) -> Result<LeaseState> {
-    let mut state = 0;
-    for letter in value.strip_prefix("none").unwrap_or(value).chars() {
-        state |= match letter {
-            'R' => LeaseState::READ,
-            'W' => LeaseState::WRITE,
-            'H' => LeaseState::HANDLE,
-            _ => return Err(format!("{value} is no lease state").into()),
-        };
-    }
-    Ok(LeaseState(state))
 }
 
 /// `stat`: only FILE_READ_ATTRIBUTES and SYNCHRONIZE.

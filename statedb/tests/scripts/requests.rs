@@ -10,7 +10,7 @@ use statedb::{
 };
 
 use super::Result;
-use super::arguments::{Arguments, access, bytes16, lease_state, length, number, one_of, open_id, text};
+use super::arguments::{Arguments, access, bytes16, length, number, one_of, open_id, text};
 
 /// The files of a script: inode numbers by name.
 #[derive(Default)]
@@ -125,8 +125,9 @@ fn create_guid(name: &str) -> Result<CreateGuid> {
 
 /// A level, or the state of the one lease that the scripts with reports use.
 fn oplock(value: &str) -> Result<Oplock> {
-    one_of(&[Oplock::None, Oplock::LevelII, Oplock::Exclusive, Oplock::Batch], value)
-        .or_else(|_| lease_state(value).map(|state| fixtures::lease(0x33, state.0)))
+    let mut oplocks = vec![Oplock::None, Oplock::LevelII, Oplock::Exclusive, Oplock::Batch];
+    oplocks.extend((0..=fixtures::RWH).map(|state| fixtures::lease(0x33, state)));
+    one_of(&oplocks, value)
 }
 
 fn oplock_state(value: &str) -> Result<OplockState> {
