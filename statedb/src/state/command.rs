@@ -454,7 +454,7 @@ impl fmt::Display for Request {
 mod tests {
     use super::*;
     use crate::fixtures;
-    use crate::state::{Durability, Limits, Oplock};
+    use crate::state::Limits;
 
     #[test]
     fn a_repeated_change_takes_no_lock_twice() {
@@ -474,7 +474,7 @@ mod tests {
         let reclaim = Reclaim { durable_file_id: open, create_guid: CreateGuid::default() };
         let share = ShareName::new("Data");
         let file = FileKey { device: 0xFD01, inode: 42, extid: 0 };
-        let granted = fixtures::disconnected(Oplock::Batch, Durability::DurableV2).description;
+        let granted = fixtures::description(open.0);
         let node_down =
             |silence| Command::NodeDown { node: owner.node, incarnation: owner.incarnation, silence };
         let silence = Silence { lasted: Millis(600), leader: NodeId(3), led_for: Millis(90) };
@@ -483,6 +483,8 @@ mod tests {
             let origin = Origin { owner, sequence: 5, first_outstanding: 4 };
             Command::FromSmbServer { origin, request }
         };
+        let settings = |after, change| Command::ChangeSettings(Box::new(ChangeSettings { after, change }));
+        let set = SettingsChange::Set { timing: fixtures::TIMING, limits: Limits::DEFAULT, observes: false };
         let address = PublicAddress::new("192.0.2.10");
         let hook = HookReport {
             node: NodeId(1),
@@ -525,29 +527,13 @@ mod tests {
                 "move-address 192.0.2.10 from=- to=1.2",
             ),
             (
-                Command::ChangeSettings(Box::new(ChangeSettings {
-                    after: Some(3),
-                    change: SettingsChange::Set {
-                        timing: fixtures::TIMING,
-                        limits: Limits::DEFAULT,
-                        observes: false,
-                    },
-                })),
+                settings(Some(3), set),
                 "change-settings after=3 heartbeat=40ms leader-lease=120ms disk=100ms fence=530ms skew=50ms \
                  down=600ms",
             ),
+            (settings(None, SettingsChange::Settle), "settle-settings"),
             (
-                Command::ChangeSettings(Box::new(ChangeSettings {
-                    after: None,
-                    change: SettingsChange::Settle,
-                })),
-                "settle-settings",
-            ),
-            (
-                Command::ChangeSettings(Box::new(ChangeSettings {
-                    after: Some(3),
-                    change: SettingsChange::Upgrade(ClusterVersion(2)),
-                })),
+                settings(Some(3), SettingsChange::Upgrade(ClusterVersion(2))),
                 "upgrade-cluster after=3 version=2",
             ),
             (ask(Request::FileDeleted(file)), "file-deleted 1.2#5 file=fd01:42:0"),

@@ -4,7 +4,6 @@
 //! the next number, not the events.
 
 use std::fmt;
-
 use std::sync::Arc;
 
 use crate::state::{
@@ -44,12 +43,18 @@ impl EventKind {
     /// Whether the event happened to the open `id`, or because of it.
     #[must_use]
     pub fn is_about(&self, id: DurableFileId) -> bool {
-        match self {
+        self.opens().is_some_and(|(open, subject)| id == open || id == subject)
+    }
+
+    /// The open to which the event happened, and the one that its [`Subject`] describes.
+    fn opens(&self) -> Option<(DurableFileId, DurableFileId)> {
+        match *self {
             Self::Reclaimed { open, .. }
             | Self::ReclaimRefused { open, .. }
-            | Self::OpenClosed { open, .. } => *open == id,
+            | Self::OpenClosed { open, .. } => Some((open, open)),
+            // The subject is `with`, because `open` may not exist. Both are opens of the same file.
             Self::ConflictRefused { open, with, .. } | Self::Contradiction { open, with } => {
-                [open, with].contains(&&id)
+                Some((open, with))
             }
             Self::DeleteFile { .. }
             | Self::NodeUp { .. }
@@ -57,7 +62,7 @@ impl EventKind {
             | Self::NodeSick { .. }
             | Self::NodeDrained { .. }
             | Self::NodeUndrained { .. }
-            | Self::HookEnded(_) => false,
+            | Self::HookEnded(_) => None,
         }
     }
 }
@@ -165,7 +170,8 @@ pub enum EventKind {
 
 impl State {
     pub(super) fn emit(&mut self, to: Option<Owner>, kind: EventKind) {
-        let subject = self.subject_of(&kind);
+        let open = kind.opens().and_then(|(_, subject)| self.opens.get(subject));
+        let subject = open.map(|open| Subject::from(&open.description));
         self.emit_about(to, kind, subject);
     }
 
@@ -173,26 +179,6 @@ impl State {
     pub(super) fn emit_about(&mut self, to: Option<Owner>, kind: EventKind, subject: Option<Subject>) {
         self.events.push(Event { sequence: self.next_event, to, kind, at: self.now, subject });
         self.next_event += 1;
-    }
-
-    fn subject_of(&self, kind: &EventKind) -> Option<Subject> {
-        let open = match kind {
-            EventKind::Reclaimed { open, .. }
-            | EventKind::ReclaimRefused { open, .. }
-            | EventKind::OpenClosed { open, .. } => self.opens.get(*open)?,
-            // Use `with`, because `open` may not exist. Both are opens of the same file.
-            EventKind::ConflictRefused { with, .. } | EventKind::Contradiction { with, .. } => {
-                self.opens.get(*with)?
-            }
-            EventKind::DeleteFile { .. }
-            | EventKind::NodeUp { .. }
-            | EventKind::NodeDown { .. }
-            | EventKind::NodeSick { .. }
-            | EventKind::NodeDrained { .. }
-            | EventKind::NodeUndrained { .. }
-            | EventKind::HookEnded(_) => return None,
-        };
-        Some((&open.description).into())
     }
 }
 

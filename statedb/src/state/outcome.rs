@@ -1,7 +1,5 @@
 //! The results of commands.
 
-use std::fmt;
-
 use derive_more::Display;
 
 use crate::state::{DurableFileId, Incarnation, Rejection, Timestamp};
@@ -21,7 +19,7 @@ pub enum Outcome {
     },
     /// The incarnation is fenced. If it was already fenced, nothing has changed. Opens that are not listed
     /// here are listed in the responses to later `OrphanOpens` commands.
-    #[display("node-down disconnected={} closed={}", List(disconnected), List(closed))]
+    #[display("node-down disconnected={} closed={}", list(disconnected), list(closed))]
     NodeDown {
         /// The opens that are orphans now.
         disconnected: Vec<DurableFileId>,
@@ -29,7 +27,7 @@ pub enum Outcome {
         closed: Vec<DurableFileId>,
     },
     /// Disconnected opens have expired.
-    #[display("expired closed={}", List(closed))]
+    #[display("expired closed={}", list(closed))]
     Expired {
         /// The closed opens, ordered by deadline.
         closed: Vec<DurableFileId>,
@@ -61,17 +59,7 @@ pub enum Outcome {
 }
 
 /// Ids with commas between them, `-` for none.
-struct List<'a>(&'a [DurableFileId]);
-
-impl fmt::Display for List<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.0.is_empty() {
-            return f.write_str("-");
-        }
-        for (position, id) in self.0.iter().enumerate() {
-            let comma = if position == 0 { "" } else { "," };
-            write!(f, "{comma}{id}")?;
-        }
-        Ok(())
-    }
+fn list(ids: &[DurableFileId]) -> String {
+    let ids: Vec<_> = ids.iter().map(DurableFileId::to_string).collect();
+    if ids.is_empty() { "-".to_owned() } else { ids.join(",") }
 }

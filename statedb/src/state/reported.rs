@@ -23,13 +23,11 @@ impl State {
         if self.opens.get(id).is_some() {
             return Err(Rejection::DurableFileIdInUse(id));
         }
-        if self.protects() {
-            self.check_serving_node(owner, &description.share)?;
-        }
         let arbiter = self.arbiter_of(owner);
         // Check conflicts only in protect mode. An observed open is recorded only once, so the cluster does
         // not learn of later breaks of its lease.
         if self.protects() {
+            self.check_serving_node(owner, &description.share)?;
             self.refuse_conflict(owner, arbiter, description)?;
         }
         self.check_room_for(description)?;
@@ -162,12 +160,9 @@ impl State {
     /// Returns the open if `owner` may report changes of it. The open's holder may, and so may any SMB server
     /// that shares the holder's records.
     fn reported_open(&self, owner: Owner, id: DurableFileId) -> Result<&Open, Rejection> {
-        match self.held_open(owner, id) {
-            Err(Rejection::NotOwner { open, holder }) => {
-                let found = self.opens.get(id).filter(|open| self.has_records_of(owner, open));
-                found.ok_or(Rejection::NotOwner { open, holder })
-            }
-            held => held,
+        match self.opens.get(id) {
+            Some(open) if self.has_records_of(owner, open) => Ok(open),
+            _ => self.held_open(owner, id),
         }
     }
 }
