@@ -1,7 +1,7 @@
 //! Random commands: replicas stay equal, their state is consistent, and no open ever has two owners.
 //!
 //! Goal: every replica reaches the same state with the same answers and the same events under the same
-//! numbers, also if it was restored from a snapshot. A copy that applies the reported changes is complete.
+//! numbers, also if it was restored from a snapshot. Every change of a row is reported.
 //! The answers to proposers are consistent with each other and with the protocol.
 //!
 //! Method: all kinds of commands, with so few objects that they interact: four nodes with both kinds of
@@ -12,7 +12,6 @@
 //! Each run tries 256 logs. The long version tries more than a million commands in about two minutes:
 //! `HOLDFAST_PROPTEST_CASES=20000 cargo test --release -p holdfast-statedb --test state replay::`.
 
-mod follower;
 mod reference;
 mod steps;
 mod stepwise_node_down;
@@ -20,13 +19,12 @@ mod stepwise_node_down;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use self::follower::Follower;
 use self::reference::Reference;
 use self::steps::{Proposers, Step, steps};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::{Config, TestCaseError, TestRunner};
-use statedb::{Limits, Millis, Outcome, State, Timestamp};
+use statedb::{Changes, Limits, Millis, Outcome, Record, State, Timestamp};
 
 use crate::common;
 
@@ -79,6 +77,18 @@ fn assert_refusal_changes_nothing(before: &State, after: &State) {
     assert!(has_dead || before.opens().eq(after.opens()), "a refused command changed an open");
 }
 
+/// The tasks of a node look only at the rows that `changes` names, so all other rows must be as before.
+fn assert_changes_are_reported(before: &State, after: &State, changes: &Changes) {
+    let is_unreported = |record: &Record| match record {
+        Record::Share(share, _) | Record::Directories(share, _) => !changes.shares.contains(share),
+        Record::Open(open) => !changes.opens.contains(&open.description.durable_file_id),
+        Record::Delete(file, _) => !changes.deletes.contains(file),
+        _ => false,
+    };
+    let unreported = |state: &State| state.records().filter(is_unreported).collect::<Vec<_>>();
+    assert_eq!(unreported(before), unreported(after), "an unreported change");
+}
+
 /// The log of a failure: each command with its answer.
 type AppliedLog = Vec<String>;
 
@@ -86,7 +96,6 @@ fn check(steps: Vec<Step>, log: &mut AppliedLog) {
     let mut replicas = [State::new(LIMITS), State::new(LIMITS), State::new(LIMITS)];
     let mut proposers = Proposers::default();
     let mut reference = Reference::default();
-    let mut follower = Follower::default();
     let mut clock = Timestamp(10_000);
     for Step { elapsed, action, restore } in steps {
         // The clock of a new leader may be behind the applied time. It then continues from there.
@@ -116,8 +125,7 @@ fn check(steps: Vec<Step>, log: &mut AppliedLog) {
         if let Outcome::Rejected(_) = outcome {
             assert_refusal_changes_nothing(&before, state);
         }
-        follower.follow(state, &changes);
-        follower.assert_is_copy_of(state);
+        assert_changes_are_reported(&before, state, &changes);
         proposers.learn(&command, &outcome);
         reference.observe(&command, &outcome, &events);
         for open in state.opens() {

@@ -284,9 +284,7 @@ impl Proposers {
                 Command::MoveAddress { address, from, to }
             }
             Action::CloseOpen(which) => {
-                let opens: Vec<_> = state.opens().map(|open| open.description.durable_file_id).collect();
-                let open = if opens.is_empty() { DurableFileId(1) } else { *which.get(&opens) };
-                Command::CloseOpen { open }
+                Command::CloseOpen { open: pick(which, state.opens()).map_or(DurableFileId(1), id) }
             }
             Action::Ask { node, incarnations_ago, aim, unseen, request } => {
                 let random = self.owner(node, incarnations_ago);
@@ -340,7 +338,7 @@ impl Proposers {
 fn aimed(which: Index, owner: Owner, request: Request, state: &State) -> (Owner, Request) {
     let is_lost = |open: &&Open| open.connected_through().is_none();
     let Some(open) = pick(which, state.opens()) else { return (owner, request) };
-    let (target, by) = (&open.description, holder(open, owner));
+    let (target, by) = (&open.description, open.holder().unwrap_or(owner));
     match request {
         Request::Grant(open) => {
             (state.serving_node(&open.share).map_or(owner, |serving| serving.owner), Request::Grant(open))
@@ -390,8 +388,4 @@ fn pick<'a, T>(which: Index, from: impl Iterator<Item = &'a T>) -> Option<&'a T>
 
 fn id(open: &Open) -> DurableFileId {
     open.description.durable_file_id
-}
-
-fn holder(open: &Open, otherwise: Owner) -> Owner {
-    open.holder().unwrap_or(otherwise)
 }
