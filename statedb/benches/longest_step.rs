@@ -46,14 +46,11 @@ impl Steps {
         result
     }
 
-    fn print(&self, what: &str) {
-        let milliseconds = |length: Duration| length.as_secs_f64() * 1000.0;
-        println!(
-            "{what:<52} {:>9} steps, longest {:>8.3} ms, in total {:>8.0} ms",
-            self.number,
-            milliseconds(self.longest),
-            milliseconds(self.sum)
-        );
+    /// Prints the steps since the last call.
+    fn print(&mut self, what: &str) {
+        let Self { number, longest, sum } = std::mem::take(self);
+        let [longest, sum] = [longest, sum].map(|length| length.as_secs_f64() * 1000.0);
+        println!("{what:<52} {number:>9} steps, longest {longest:>8.3} ms, in total {sum:>8.0} ms");
     }
 }
 
@@ -74,29 +71,23 @@ fn main() {
     open(&mut population, DEAD, &mut steps);
     steps.print("a durable open, from none to a million");
 
-    let mut steps = Steps::default();
     let copy = steps.time(|| population.state.copy_opens());
     steps.print("a copy of all opens");
-    let mut steps = Steps::default();
     steps.time(|| population.state.snapshot());
     steps.print("a copy of the whole state");
-    let mut steps = Steps::default();
     open(&mut population, 1000, &mut steps);
     steps.print("a durable open while that copy exists");
 
     let ids: Vec<_> = copy.iter().map(|open| open.description.durable_file_id).collect();
     drop(copy);
-    let mut steps = Steps::default();
     for ids in ids.chunks(LISTED) {
         steps.time(|| listed(&population.state, ids));
     }
     steps.print("a part of a listing");
 
     let declaration = Command::NodeDown { node: NodeId(2), incarnation: Incarnation(1), silence: None };
-    let mut steps = Steps::default();
     steps.time(|| population.apply(&declaration));
     steps.print("the declaration about a node");
-    let mut steps = Steps::default();
     loop {
         let opens = population.state.opens_to_orphan(population.state.limits().opens_per_entry_max as usize);
         if opens.is_empty() {
@@ -110,7 +101,6 @@ fn main() {
     // An hour later. Cluster time never goes back after that.
     let now = population.state.now().after(Millis(3_600_000));
     let index = population.state.applied().map_or(0, |applied| applied.index + 1);
-    let mut steps = Steps::default();
     steps.time(|| population.state.apply(LogId { term: 1, index }, now, &Command::ExpireOpens));
     while population.state.next_deadline().is_some() {
         steps.time(|| population.apply(&Command::ExpireOpens));

@@ -3,8 +3,6 @@
 //! Ids, GUIDs, files and names are random, so that opens which follow each other are not close together in
 //! any table. The same seed gives the same cluster.
 
-use std::sync::Arc;
-
 use statedb::{
     Arbiter, ClientGuid, Command, CreateGuid, DurableFileId, FileKey, Incarnation, Instance, Lease, LeaseKey,
     Limits, LogId, NodeId, OpenDescription, Oplock, Origin, Outcome, Owner, Request, ShareName, Sid, State,
@@ -113,15 +111,16 @@ impl Population {
         let client = self.random.below(CLIENTS);
         OpenDescription {
             create_guid: CreateGuid(self.random.sixteen()),
-            client_guid: client_guid(client),
-            durable_owner: user(client),
-            share: self.share(),
-            path: self.path(),
-            file: self.file(),
+            client_guid: ClientGuid(SplitMix64(client).sixteen()),
+            durable_owner: Sid(format!("S-1-5-21-1004336348-1177238915-682003330-{client}").into()),
+            share: ShareName::new(&format!("projects-{}", self.random.below(SHARES))),
+            // The usual length, about 40 bytes.
+            path: format!("customers/{:016x}/report.docx", self.random.next()).into(),
+            file: FileKey { device: 0xFD01, inode: self.random.next(), extid: 0 },
             oplock: self.lease(),
             // Samba always stores the whole array.
             lock_sequence_array: vec![0xFF; 64],
-            image: self.image(),
+            image: vec![0x1F; self.image_len].into(),
             ..fixtures::description(id.0)
         }
     }
@@ -130,31 +129,6 @@ impl Population {
         let Oplock::Lease(lease) = fixtures::lease(0, fixtures::RWH) else { unreachable!("it is a lease") };
         Oplock::Lease(Lease { key: LeaseKey(self.random.sixteen()), ..lease })
     }
-
-    fn file(&mut self) -> FileKey {
-        FileKey { device: 0xFD01, inode: self.random.next(), extid: 0 }
-    }
-
-    fn share(&mut self) -> ShareName {
-        ShareName::new(&format!("projects-{}", self.random.below(SHARES)))
-    }
-
-    /// A path of the usual length, about 40 bytes.
-    fn path(&mut self) -> Arc<str> {
-        format!("customers/{:016x}/report.docx", self.random.next()).into()
-    }
-
-    fn image(&self) -> Arc<[u8]> {
-        vec![0x1F; self.image_len].into()
-    }
-}
-
-fn client_guid(client: u64) -> ClientGuid {
-    ClientGuid(SplitMix64(client).sixteen())
-}
-
-fn user(client: u64) -> Sid {
-    Sid(format!("S-1-5-21-1004336348-1177238915-682003330-{client}").into())
 }
 
 /// A small generator of random numbers (Steele, Lea, Flood: Fast splittable pseudorandom number generators,
