@@ -14,7 +14,7 @@ use derive_more::Display;
 pub struct ClusterVersion(pub u32);
 
 impl ClusterVersion {
-    /// The storage fence, sick nodes, and timeouts that stand still while clients wait.
+    /// The storage fence, sick nodes, timeouts that stand still while clients wait, and fewer conflicts.
     pub const STORAGE_FENCE: Self = Self(4);
 
     /// The newest version that this release supports.

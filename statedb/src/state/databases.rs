@@ -282,7 +282,7 @@ impl State {
                 .is_some_and(|it| it.drained_at.is_some() && !it.is_sick && it.arbiter == Arbiter::SmbCluster)
     }
 
-    fn has_version(&self, version: ClusterVersion) -> bool {
+    pub(super) fn has_version(&self, version: ClusterVersion) -> bool {
         self.settings().is_some_and(|settings| settings.version >= version)
     }
 

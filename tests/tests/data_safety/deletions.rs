@@ -257,3 +257,25 @@ async fn a_deletion_that_hangs_delays_no_other_handle() {
         assert!(mode == Mode::Plain || !has_waited());
     }
 }
+
+#[test(Samba, Long)]
+async fn a_deletion_beside_another_open_raises_no_alarm() {
+    let scene = Scene::start(Mode::Strict).await;
+    let (alice, bob) = (scene.client().await, scene.client().await);
+    let request = CreateRequest::durable_v2_with_lease("one lease");
+    let first = alice.durable(request.clone()).await;
+    let options = CreateOptions::NON_DIRECTORY_FILE | CreateOptions::DELETE_ON_CLOSE;
+    alice.durable(CreateRequest { options, ..request }).await.close().await.unwrap();
+    first.close().await.unwrap();
+
+    let (_, session, carol) = new_client(&scene.cluster, 0).await;
+    let of_carol = carol.create(sharing("shared")).await.unwrap();
+    let of_bob = bob.tree.create(CreateRequest::new("shared")).await.unwrap();
+    of_carol.set_delete_pending(true).await.unwrap();
+    scene.smbd().kill_child(session.client_address()).await.unwrap();
+    wait::until!(scene.cluster.sidecar_log(0).contains("the delete-on-close of a dead"), "the deleter");
+    of_bob.close().await.unwrap();
+    assert!(!scene.path("shared").exists());
+    let log = scene.cluster.sidecar_log(0);
+    assert!(!log.contains("split brain") && !log.contains("by hand"), "{log}");
+}

@@ -116,6 +116,8 @@ fn run_deleter() {
         let frame = Frame::new();
         let (result, status) = match delete_as_user(&frame, &deletion) {
             Ok(result) => (result, status::SUCCESS),
+            // Samba still has the mark. Another client's CLOSE deletes the file, unless it clears the mark.
+            Err(status @ status::DELETE_PENDING) => (Deleted::Done, status),
             Err(status @ status::SHARING_VIOLATION) => (Deleted::InUse, status),
             Err(status) => (Deleted::Failed, status),
         };

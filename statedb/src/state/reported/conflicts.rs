@@ -7,7 +7,9 @@
 //! recorded.
 
 use crate::state::share_mode;
-use crate::state::{Arbiter, CloseReason, EventKind, Open, OpenDescription, Owner, Rejection, State};
+use crate::state::{
+    Arbiter, CloseReason, ClusterVersion, EventKind, Open, OpenDescription, Owner, Rejection, State,
+};
 
 impl State {
     /// Refuses a reported open that conflicts with an open of another SMB server. Applies only to separate
@@ -18,7 +20,7 @@ impl State {
         arbiter: Arbiter,
         reported: &OpenDescription,
     ) -> Result<(), Rejection> {
-        if arbiter == Arbiter::SmbCluster || self.only_reduces_caching(reported) {
+        if arbiter == Arbiter::SmbCluster || self.gains_nothing(reported) {
             return Ok(());
         }
         let is_others = |open: &&Open| open.holder().is_some_and(|holder| holder != owner);
@@ -39,7 +41,7 @@ impl State {
         arbiter: Arbiter,
         reported: &OpenDescription,
     ) {
-        if self.only_reduces_caching(reported) {
+        if self.gains_nothing(reported) {
             return;
         }
         let contradicted = self.opens.of_file(reported.file).filter(|open| contradicts(reported, open));
@@ -53,13 +55,13 @@ impl State {
         }
     }
 
-    /// Whether the report only reduces the open's caching. Such a change cannot cause a contradiction. An SMB
-    /// server sends such a report before it closes an open whose lease has other opens.
-    fn only_reduces_caching(&self, reported: &OpenDescription) -> bool {
+    /// Whether the report gives a known open no further access or caching, and so cannot cause a conflict.
+    /// An open that is being closed has left its lease, and would seem to conflict with the lease's others.
+    fn gains_nothing(&self, reported: &OpenDescription) -> bool {
         self.opens.get(reported.durable_file_id).is_some_and(|Open { description: before, .. }| {
             let (cached, caches) = (before.oplock.caching(), reported.oplock.caching());
             (before.granted_access, before.share_access) == (reported.granted_access, reported.share_access)
-                && caches != cached
+                && (caches != cached || self.has_version(ClusterVersion::STORAGE_FENCE))
                 && caches.is_within(cached)
         })
     }
