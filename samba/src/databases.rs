@@ -273,25 +273,25 @@ impl LocalDatabases {
     }
 
     /// Returns a predicate that says whether a disconnected open still exists. An open exists if the cluster
-    /// knows it, or if it is in `disconnected` and `may_exist` accepts it. A record alone is no proof, for
-    /// two reasons. smbd keeps some opens that the cluster closed when their clients disconnected, and a CTDB
-    /// recovery can bring back closed opens.
+    /// knows it, or `may_exist` accepts it. A record alone is no proof: smbd keeps some opens that the
+    /// cluster closed at their disconnect, and a CTDB recovery can bring back closed opens. Only those in
+    /// `disconnected` are examined. Others are newer than the caller's read, and count as existing.
     fn existing_opens(
         &mut self,
         disconnected: Vec<DurableFileId>,
     ) -> Result<impl Fn(DurableFileId) -> bool + use<>, PlaceError> {
         let is_known = Arc::clone(&self.is_known);
-        let mut others = BTreeSet::new();
+        let mut gone = BTreeSet::from_iter(disconnected.iter().copied());
         for id in disconnected {
             if is_known(id) {
                 continue;
             }
             let cookie = self.open_global(id)?.and_then(|open| open.backend_cookie);
             if cookie.is_some_and(|cookie| (self.may_exist)(id, &cookie.service_path)) {
-                others.insert(id);
+                gone.remove(&id);
             }
         }
-        Ok(move |id| is_known(id) || others.contains(&id))
+        Ok(move |id| is_known(id) || !gone.contains(&id))
     }
 
     /// Removes stale byte-range locks from all lock records on this node. A lock is stale if its process is
@@ -326,9 +326,6 @@ impl LocalDatabases {
         {
             return Ok(());
         }
-        // The current record may have locks of other opens than this copy.
-        let seen = BTreeSet::from_iter(disconnected_in_locks(&locks));
-        let is_known = |id| !seen.contains(&id) || is_known(id);
         self.edit_locks(&record.key, |local, is_alive| {
             LiveHolders { is_alive, is_known: &is_known }.remove_stale_locks(local)
         })
