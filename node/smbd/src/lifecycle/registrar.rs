@@ -527,9 +527,11 @@ impl Registrar {
             found = found.wait_for(of_this) => found.ok().and_then(|found| found.clone()),
             () = incarnation.ended().cancelled() => return,
         };
+        let (found, mut missing) = found.map(|found| (found.opens, found.missing)).unwrap_or_default();
         // After the exit of this smbd, the databases may be the empty ones of the next.
-        let found = found.filter(|_| !self.smbd.host.is_ending(incarnation.processes.main_process));
-        let (found, missing) = found.map(|found| (found.opens, found.missing)).unwrap_or_default();
+        if self.smbd.host.is_ending(incarnation.processes.main_process) {
+            missing.clear();
+        }
         incarnation.capture.report_missed_grants(&found).await;
         let opens = Arc::clone(&incarnation.opens);
         let mut processes = os::run_blocking(move || opens.learn_processes(found)).await;

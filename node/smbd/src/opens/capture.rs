@@ -304,7 +304,9 @@ impl Capture {
             // Only the stored record names the process of a deferred open, or of any open after a restart of
             // this sidecar. It also tells a repeated request from a second claim.
             _ if intent == Intent::Claim => {
-                self.opens.stored_open(id, connection).await?.and_then(|it| process_of(it.holder()))
+                let stored = self.opens.stored_open(id, connection).await?;
+                // Without a record, the open is closed, and must not count as disconnected.
+                stored.map_or(Some(process), |it| process_of(it.holder()))
             }
             _ => None,
         };

@@ -1,8 +1,8 @@
 //! Changes of files, which `smbd` announces and reports ([`statedb::FileState`]). The sidecar passes them on,
 //! and never looks at a file itself.
 //!
-//! Like every request about a file, these hold its lock until the commit. Otherwise the last request of a
-//! killed process could be committed after the reclaim of its open, and make that open dirty or clean.
+//! The file stays locked until the commit. Otherwise the last request of a killed process could be committed
+//! after the reclaim of its open, and make that open dirty or clean.
 
 use std::time::Instant;
 
@@ -18,9 +18,10 @@ pub(crate) async fn file_changing(opens: &LocalOpens, report: FileChanging) -> R
     if !opens.key_filter.has_file(report.file) {
         return Ok(true);
     }
+    let arrived_at = Instant::now();
     let _in_order = opens.lock_file(report.file).await;
     for id in &report.opens {
-        opens.index().set_announced(*id, Some((report.until_ns, Some(Instant::now()))));
+        opens.index().set_announced(*id, Some((report.until_ns, Some(arrived_at))));
     }
     let (_, outcome) = opens.proposer.propose(Request::FileChanging(report)).await?;
     Ok(outcome == Outcome::Updated)
