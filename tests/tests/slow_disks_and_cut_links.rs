@@ -49,14 +49,18 @@ async fn a_new_leader_is_elected_on_slow_disks_and_no_server_is_fenced() {
 
 /// Two nodes cannot reach each other, but both reach the third.
 #[test(Long, Alone)]
-async fn a_broken_link_between_the_leader_and_a_follower_costs_no_lease() {
-    let (mut cluster, servers) = start(without_samba().fast().with_wires()).await;
-    let leader = cluster.leader().await.unwrap();
-    cluster.cut_link((leader + 1) % cluster.len(), leader);
+async fn a_broken_link_costs_no_lease() {
+    // From the leader to a follower, and between the followers.
+    for ends in [[0, 1], [1, 2]] {
+        let (mut cluster, servers) = start(without_samba().fast().with_wires()).await;
+        let leader = cluster.leader().await.unwrap();
+        let [one, other] = ends.map(|after| (leader + after) % cluster.len());
+        cluster.cut_link(one, other);
 
-    for (node, server) in servers.iter().enumerate() {
-        assert_keeps_its_lease(server, node).await;
-        assert_grants(server, &format!("file of node {node}")).await;
+        for (node, server) in servers.iter().enumerate() {
+            assert_keeps_its_lease(server, node).await;
+            assert_grants(server, &format!("file of node {node}")).await;
+        }
     }
 }
 

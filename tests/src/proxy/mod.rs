@@ -517,7 +517,7 @@ mod tests {
     }
 
     // A test in another thread that is just starting a process has, for a moment, a copy of every socket of
-    // this test, and keeps it open. Therefore this is a shutdown, and `assert_dead` waits.
+    // this test, and keeps it open. Therefore this is a shutdown.
 
     /// Closes with unread data in flight. A slow proxy would handle the next connection first.
     async fn close_with_data(stream: &mut TcpStream) {

@@ -27,6 +27,15 @@ async fn share_modes_leases_locks_and_tools_work_across_nodes() {
     assert_eq!(second.lease_state(), LeaseState::READ_HANDLE);
     tokio::try_join!(first.close(), second.close()).unwrap();
 
+    let first = one.share.create(CreateRequest::durable_v2_with_batch("batch")).await.unwrap();
+    let acknowledge = async {
+        let level = OplockLevel::LevelII;
+        assert_eq!(breaks.next(wait::LIMIT).await, Some(Break::Oplock { file_id: first.file_id(), level }));
+        first.acknowledge_oplock_break(level).await.unwrap();
+    };
+    let (second, ()) = tokio::join!(other.open("batch"), acknowledge);
+    tokio::try_join!(first.close(), second.close()).unwrap();
+
     // The reader has cached the file's locks each time.
     let writer = one.share.create(CreateRequest::new("locked")).await.unwrap();
     let reader = other.share.create(CreateRequest::new("locked")).await.unwrap();
@@ -132,7 +141,7 @@ async fn an_orphan_is_in_its_record_before_another_client_gets_that() {
 /// Without a recovery, the newest copy that a survivor has takes the place of a dead node's record.
 #[test(Samba, Ci)]
 async fn a_released_lock_does_not_come_back_with_an_older_copy() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    let mut cluster = Cluster::start(all_active()).await.unwrap();
     let (dying, other) =
         (ConnectedClient::connect(&cluster, 0).await, ConnectedClient::connect(&cluster, 1).await);
     let first = dying.share.create(CreateRequest::new("file")).await.unwrap();
@@ -144,7 +153,6 @@ async fn a_released_lock_does_not_come_back_with_an_older_copy() {
     cluster.kill(0).unwrap();
     cluster.ctdb_recovered().await.unwrap();
     // An earlier open would make the copy current.
-    wait::let_pass("the removal of stale locks", std::time::Duration::from_secs(3)).await;
-    let open = other.share.create(CreateRequest::durable_v2_with_batch("file")).await.unwrap();
-    assert!(open.is_durable(), "{:?}", open.response());
+    wait::let_pass("the removal of stale locks", Duration::from_secs(3)).await;
+    harness::workload::until_durable(&other.share, "file").await.unwrap();
 }
