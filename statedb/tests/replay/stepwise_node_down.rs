@@ -56,6 +56,13 @@ impl Comparison {
         Ok(())
     }
 
+    fn is_deleted_by_two_nodes(&self) -> bool {
+        self.stepwise.deleting_opens().any(|one| {
+            let mut others = self.stepwise.opens_of_file(one.description.file);
+            others.any(|other| other.description.deletes_its_file() && other.holder() != one.holder())
+        })
+    }
+
     fn failure(&self, what: &str) -> TestCaseError {
         TestCaseError::fail(format!("{what}\n\nafter:\n{}", self.log.join("\n")))
     }
@@ -95,6 +102,10 @@ pub(crate) fn check(steps: Vec<Step>) -> Result<u64, TestCaseError> {
         if matches!(action, Action::Expire) {
             continue;
         }
+        // If both nodes die, either open may describe the deletion: that of the first to be handled.
+        if states.is_deleted_by_two_nodes() {
+            states.orphan_all()?;
+        }
         let command = proposers.command(action, &states.stepwise);
         match &command {
             Command::ExpireOpens => continue,
@@ -105,6 +116,13 @@ pub(crate) fn check(steps: Vec<Step>) -> Result<u64, TestCaseError> {
             Command::FromSmbServer {
                 request: Request::ServeShare(_) | Request::ServeShareAt { .. }, ..
             } => {
+                states.orphan_all()?;
+            }
+            // The directories of an unserved share are forgotten with its last open, so later in one state.
+            Command::FromSmbServer { request: Request::Grant(open), .. }
+                if states.at_once.directories_of(&open.share).is_none()
+                    && states.stepwise.directories_of(&open.share).is_some() =>
+            {
                 states.orphan_all()?;
             }
             _ => {}
