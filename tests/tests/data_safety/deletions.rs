@@ -265,7 +265,7 @@ async fn a_deletion_beside_another_open_raises_no_alarm() {
     let request = CreateRequest::durable_v2_with_lease("one lease");
     let first = alice.durable(request.clone()).await;
     let options = CreateOptions::NON_DIRECTORY_FILE | CreateOptions::DELETE_ON_CLOSE;
-    alice.durable(CreateRequest { options, ..request }).await.close().await.unwrap();
+    alice.durable(CreateRequest { options, ..request.durable_v2() }).await.close().await.unwrap();
     first.close().await.unwrap();
 
     let (_, session, carol) = new_client(&scene.cluster, 0).await;
