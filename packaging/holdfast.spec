@@ -78,7 +78,7 @@ fi
 %config(noreplace) /etc/dnf/protected.d/holdfast.conf
 
 %changelog
-* Wed Dec 30 2026 The Holdfast developers <holdfast@users.noreply.github.com> - 0.2.0-1
+* Thu Dec 31 2026 The Holdfast developers <holdfast@users.noreply.github.com> - 0.2.0-1
 - Read CHANGELOG.md before the upgrade.
 
 * Mon Dec 28 2026 The Holdfast developers <holdfast@users.noreply.github.com> - 0.1.0-1
