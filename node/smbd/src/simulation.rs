@@ -183,8 +183,8 @@ fn each_script_has_its_golden_output() {
 fn no_fault_on_sambas_path_breaks_a_promise() {
     // In seed 314, a process is killed between the commit of a disconnect and its store. In 288, a claim
     // reaches a restarted sidecar before the report of its deferred open. In 540, a process dies at the gate.
-    // In 59, the dirty mark of a killed process is slow.
-    seeds::assert_all_pass(seeds::named_or((0..20).chain([59, 288, 314, 540])));
+    // In 59, the dirty mark of a killed process is slow, and in 1799 its grant.
+    seeds::assert_all_pass(seeds::named_or((0..20).chain([59, 288, 314, 540, 1799])));
 }
 
 #[test]

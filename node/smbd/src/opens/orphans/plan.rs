@@ -11,6 +11,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -153,6 +154,9 @@ impl Records {
                 _ => {}
             }
         }
+        // Of two orphans that conflict, only the first is placed. That must be the newer one: smbd has purged
+        // the other, whose process was killed before its grant was committed.
+        plan.place.sort_by_key(|open| Reverse(state.open(open.durable_file_id).map(|open| open.opened_at)));
         plan
     }
 
