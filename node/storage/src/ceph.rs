@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures::future::try_join_all;
@@ -19,6 +20,7 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::config::Recognised;
+use crate::mounts::fuse_clients;
 use crate::{PROGRAM_TIMEOUT, host_name, until_closed};
 
 /// A mount delivers its old writes whenever its entry expires, so the entry lasts for five years.
@@ -34,6 +36,10 @@ const NEEDED_OPTIONS: [&str; 2] = ["mds_session_blocklist_on_evict", "mds_sessio
 /// How many `ceph` commands run at a time.
 const COMMANDS_MAX: usize = 8;
 
+/// For how long after a boot the age of a session is compared with the machine's uptime. Later, the drift of
+/// the two clocks could make a living mount seem older than the boot.
+const BOOT_IS_RECENT_FOR: Duration = Duration::from_secs(600);
+
 #[derive(Debug, Default)]
 pub(crate) struct Ceph {
     /// The Ceph users of Samba's modules. `None` before the first check.
@@ -41,7 +47,7 @@ pub(crate) struct Ceph {
 }
 
 /// A client's session with one MDS.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Session {
     mds: String,
     id: u64,
@@ -52,6 +58,19 @@ struct Session {
     process: Option<u32>,
     /// The mount point and the process of ceph-fuse.
     fuse: Option<(PathBuf, u32)>,
+    /// For how many seconds the MDS has known it.
+    age_s: f64,
+}
+
+impl Session {
+    /// Whether it is from an earlier boot of this machine, or from a killed ceph-fuse at one of these points.
+    fn has_ended(&self, points: &[String], uptime: Duration) -> bool {
+        let is_killed = |(point, pid): &(PathBuf, u32)| {
+            points.iter().any(|it| point == Path::new(it)) && is_ending_or_killed(*pid)
+        };
+        let is_from_before_boot = uptime < BOOT_IS_RECENT_FOR && self.age_s > uptime.as_secs_f64();
+        is_from_before_boot || self.fuse.as_ref().is_some_and(is_killed)
+    }
 }
 
 impl Ceph {
@@ -93,18 +112,9 @@ impl Ceph {
         Ok(())
     }
 
-    /// A ceph-fuse that was killed keeps its capabilities for a minute, unless a fence has covered it. One
-    /// from the boot of a fenced machine is newer than the fence.
+    /// Evicts the sessions of the mounts that were ended at these points.
     pub(crate) async fn evict_ended_mounts(points: &[String]) -> Result<()> {
-        let is_ended = |(point, pid): &(PathBuf, u32)| {
-            points.iter().any(|it| point == Path::new(it)) && is_ending_or_killed(*pid)
-        };
-        for session in sessions(&servers().await?, &host_name()).await? {
-            if session.fuse.as_ref().is_some_and(is_ended) {
-                evict(&session.mds, format!("id={}", session.id)).await?;
-            }
-        }
-        Ok(())
+        evict_ended(&servers().await?, points).await.map(drop)
     }
 
     /// The files of a killed process are blocked for a minute, unless its session is evicted.
@@ -135,7 +145,8 @@ impl Ceph {
     }
 
     pub(crate) async fn check(&self, shares: &[Recognised]) -> Result<Vec<Finding>> {
-        let mounted = shares.iter().filter(|share| share.mount.is_some()).count();
+        let points =
+            BTreeSet::from_iter(shares.iter().filter_map(|it| Some(it.mount.as_ref()?.point.as_str())));
         let with_module = || shares.iter().filter(|it| it.mount.is_none()).map(|it| &it.share);
         self.users.send_replace(Some(with_module().map(|share| share.ceph_user.clone()).collect()));
         ensure!(
@@ -145,7 +156,13 @@ impl Ceph {
         // Tries the right to change the blocklist. No client has this address.
         ceph(&["osd", "blocklist", "rm", "192.0.2.0:0/1"]).await?;
         let (servers, host, mut texts) = (servers().await?, host_name(), BTreeSet::new());
-        if mounted > 0 && sessions(&servers, &host).await?.iter().all(|it| it.process.is_some()) {
+        // A ceph-fuse that this process cannot see would seem to have ended.
+        let mut visible = Vec::new();
+        for &point in &points {
+            visible.extend(fuse_clients(point).await.first().map(|_| point.to_owned()));
+        }
+        let sessions = evict_ended(&servers, &visible).await?;
+        if !points.is_empty() && sessions.iter().all(|it| it.process.is_some()) {
             texts.insert(format!(
                 "CephFS knows no mount of host {host}, so no node could fence it: mount it again"
             ));
@@ -200,8 +217,21 @@ async fn sessions(servers: &[String], host: &str) -> Result<Vec<Session>> {
             let address =
                 ["v1:", "v2:", "any:"].into_iter().fold(address, str::trim_start_matches).to_owned();
             let user = client["entity_id"].as_str().unwrap_or_default().to_owned();
-            sessions.push(Session { mds: mds.clone(), id, user, address, process, fuse });
+            let age_s = session["uptime"].as_f64().unwrap_or_default();
+            sessions.push(Session { mds: mds.clone(), id, user, address, process, fuse, age_s });
         }
+    }
+    Ok(sessions)
+}
+
+/// Evicts the ended sessions of this machine, and returns the others. An ended session keeps its
+/// capabilities for a minute unless a fence has covered it, and a machine may boot before it is fenced.
+async fn evict_ended(servers: &[String], points: &[String]) -> Result<Vec<Session>> {
+    let mut sessions = sessions(servers, &host_name()).await?;
+    let uptime = Duration::from_nanos(frame::page::now_ns());
+    for ended in Vec::from_iter(sessions.extract_if(.., |it| it.has_ended(points, uptime))) {
+        info!(address = ended.address, "evicting a CephFS session whose client has ended");
+        evict(&ended.mds, format!("id={}", ended.id)).await?;
     }
     Ok(sessions)
 }
@@ -233,4 +263,17 @@ async fn json(arguments: &[&str]) -> Result<Value> {
 
 async fn ceph(arguments: &[&str]) -> Result<String> {
     stdout_of(&[&["ceph", "--id", "holdfast"], arguments].concat(), "", PROGRAM_TIMEOUT).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_session_that_is_older_than_a_recent_boot_has_ended() {
+        for (age_s, uptime_s, has_ended) in [(90.0, 20, true), (15.0, 20, false), (86_405.0, 86_400, false)] {
+            let session = Session { age_s, ..Session::default() };
+            assert_eq!(session.has_ended(&[], Duration::from_secs(uptime_s)), has_ended, "{age_s}");
+        }
+    }
 }

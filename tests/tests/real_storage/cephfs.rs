@@ -145,7 +145,7 @@ fn a_write_may_arrive_until_its_killed_process_has_exited() {
 
 /// A new MDS would wait for a session without a client, and so would clients that need its capabilities.
 #[test(Samba, Ceph, Manual)]
-fn a_node_that_boots_after_its_fence_leaves_no_session_behind() {
+fn a_node_that_boots_after_or_before_its_fence_leaves_no_session_behind() {
     on(Cephfs, separate(), async |cluster| {
         cluster.fs().server.sh("ceph fs set cephfs session_timeout 300");
         let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
@@ -153,8 +153,16 @@ fn a_node_that_boots_after_its_fence_leaves_no_session_behind() {
         fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
         cluster.start_node(0).await.unwrap();
         until_green(cluster).await;
-        let host = cluster.fs().machines[0].sh("hostname");
-        assert_eq!(cluster.fs().server.sh("ceph tell mds.0 session ls").matches(&host).count(), 1);
+        // Without a quorum, nobody fences the one that boots first.
+        (1..=2).for_each(|node| cluster.kill(node).unwrap());
+        cluster.start_node(1).await.unwrap();
+        cluster.start_node(2).await.unwrap();
+        until_green(cluster).await;
+        let sessions = cluster.fs().server.sh("ceph tell mds.0 session ls");
+        assert!(sessions.contains("\"uptime\": "), "the kernel's old sessions are known by their age");
+        for machine in &cluster.fs().machines {
+            assert_eq!(sessions.matches(&machine.sh("hostname")).count(), 1, "{sessions}");
+        }
     });
 }
 
