@@ -59,7 +59,7 @@ impl Chaos {
             }
         }
         self.switch(round.fault, gray, false)?;
-        self.all("all clients back", |states| states.iter().all(|state| state.settled)).await;
+        self.all("all clients back", super::are_settled).await;
         Ok(())
     }
 

@@ -280,7 +280,7 @@ impl Chaos {
         let opens = self.options.opens;
         self.all(&format!("{opens} opens held"), |states| {
             let held: usize = states.iter().flat_map(|state| state.held).sum();
-            held >= opens && states.iter().all(|state| state.settled)
+            held >= opens && are_settled(states)
         })
         .await;
         time::sleep(round.after).await;
@@ -327,7 +327,7 @@ impl Chaos {
     /// Moves all clients of a Samba cluster to one node, and keeps them there. Afterwards the page cache
     /// contains only what this node changes.
     async fn move_to_one_node(&mut self, round: Round) -> Result<()> {
-        self.all("all clients connected", |states| states.iter().all(|state| state.settled)).await;
+        self.all("all clients connected", are_settled).await;
         // The second claims have ended tree connects. Until its next request in the share, an smbd 4.17 does
         // not find the files that it has to delete when it loses its client.
         time::sleep(WORK_BEFORE_MOVE).await;
@@ -336,6 +336,7 @@ impl Chaos {
         let others: Vec<usize> = (0..self.cluster.len()).filter(|&other| other != node).collect();
         self.inject_and_wait(Round { fault: Fault::Move, ..round }, &others).await?;
         let is_there = |state: &ClientState| state.connected.as_ref().is_some_and(|at| at.node == node);
+        self.shared.set_phase(Phase::Gather);
         self.all("all clients at one node", |states| states.iter().all(is_there)).await;
         self.check().await?;
         self.shared.set_phase(Phase::Work);
@@ -723,11 +724,16 @@ impl Chaos {
     }
 }
 
-/// Whether all clients have their opens, the `displaced` ones through a connection that they made after `at`.
-/// The late clients keep leaving, so only [`Phase::Gather`] waits for their opens.
+/// Whether all clients have their opens. The late clients keep leaving, so only [`Phase::Gather`] waits for
+/// them.
+fn are_settled(states: &[ClientState]) -> bool {
+    states.iter().all(|state| state.settled || state.comes_late)
+}
+
+/// The same, and the `displaced` ones have a connection that they made after `at`.
 fn has_come_back(states: &[ClientState], at: Instant, displaced: &[usize]) -> bool {
     let has_come_anew = |client: &usize| states[*client].connected.as_ref().is_some_and(|now| now.at > at);
-    states.iter().all(|state| state.settled || state.comes_late) && displaced.iter().all(has_come_anew)
+    are_settled(states) && displaced.iter().all(has_come_anew)
 }
 
 /// Puts all changes so far on stable storage, if a power cut may come. No client may be at work.
