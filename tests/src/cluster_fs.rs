@@ -134,8 +134,11 @@ impl ClusterFs {
                 for (peers, machine) in (1..).zip(&machines) {
                     machine.sh(start);
                     server.sh(&format!("gluster peer probe {}", machine.address()));
-                    let joined = || server.sh("gluster peer status").matches("Peer in Cluster").count();
-                    wait::until!(joined() == peers, "the new peer");
+                    for member in machines.iter().take(peers).map(Arc::as_ref).chain([&server]) {
+                        let joined =
+                            || member.sh("gluster peer status").matches("in Cluster (Connected)").count();
+                        wait::until!(joined() == peers, "the new peer");
+                    }
                 }
             }
             server.sh(&format!(
