@@ -37,8 +37,8 @@ pub struct Limits {
 impl Limits {
     /// The limits of a new cluster.
     ///
-    /// - `state_bytes_max`: about 200,000 new opens of 2 KiB each.
-    /// - `user_bytes_max`: about 50,000 such opens, three times Samba's limit for one connection.
+    /// - `state_bytes_max`: about 170,000 new opens of 2.3 KiB each.
+    /// - `user_bytes_max`: about 40,000 such opens, more than twice Samba's limit for one connection.
     /// - `open_bytes_max`: an image consists of a few records of Samba. The longest contains two paths of at
     ///   most 4 KiB.
     /// - `durable_open_timeout_max`: SMB servers grant timeouts of minutes, but an administrator may set

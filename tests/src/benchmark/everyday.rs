@@ -212,7 +212,8 @@ impl EverydayBenchmark {
         let control = Server::control(ClusterOptions { smbd: alone, ..cluster.clone() }).await?;
         let (smbd, wires) = (smbd([strict, relaxed], modes), !delay.is_zero());
         let mut cluster = ClusterOptions { disks, smbd, wires, wire_delay: delay, ..cluster };
-        cluster.limits.extend([("user_bytes_max", statedb::Limits::DEFAULT.state_bytes_max)]);
+        // Enough for `hold` to make 200,000 opens of one user.
+        cluster.limits.extend(["state_bytes_max", "user_bytes_max"].map(|limit| (limit, 768 << 20)));
         let (mut network, mut servers) = (RelayNetwork::with_delay(delay), Vec::new());
         for server in [control, Server::start(cluster).await?] {
             let address = reach(&mut network, server.cluster.smb_address(server.node), delay)?;
