@@ -110,18 +110,6 @@ impl LogStorage {
             .collect()
     }
 
-    /// Runs a write and waits until it is synced.
-    async fn synced(
-        &self,
-        write: impl FnOnce(&LogStore, OnSynced) -> Result<(), StoreError>,
-    ) -> io::Result<()> {
-        let (sender, receiver) = oneshot::channel();
-        // The receiver is gone if Raft is shutting down.
-        let on_synced: OnSynced = Box::new(move |result| drop(sender.send(result)));
-        write(&self.store, on_synced).map_err(|error| self.failed(error))?;
-        receiver.await.map_err(io::Error::other)?.map(drop).map_err(|error| self.failed(error))
-    }
-
     /// Writes changes to the tail. Returns their number in the tail, or `None` if they were not written.
     fn keep(&self, changes: impl IntoIterator<Item = Change>) -> Option<u64> {
         match self.tail.as_ref()?.write(changes) {
@@ -220,12 +208,8 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        match committed {
-            Some(committed) => {
-                self.store.save_committed(position(&committed)).map_err(|error| self.failed(error))
-            }
-            None => Ok(()),
-        }
+        let Some(committed) = committed else { return Ok(()) };
+        self.store.save_committed(position(&committed)).map_err(|error| self.failed(error))
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
@@ -297,7 +281,11 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         self.recent.lock().truncate_after(keep.map(|keep| keep.index));
         let next = next_index(keep);
         self.keep([Change::Truncate { from: next }]);
-        self.synced(|store, on_synced| store.truncate_after(keep, on_synced)).await?;
+        let (done, synced) = oneshot::channel();
+        // The receiver is gone if Raft is shutting down.
+        let on_synced: OnSynced = Box::new(move |result| drop(done.send(result)));
+        self.store.truncate_after(keep, on_synced).map_err(|error| self.failed(error))?;
+        synced.await.map_err(io::Error::other)?.map_err(|error| self.failed(error))?;
         *self.last.lock() = keep;
         self.acknowledgements.truncated(next);
         Ok(())

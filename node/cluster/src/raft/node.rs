@@ -207,9 +207,8 @@ impl RaftNode {
     pub async fn applied_through(&self, index: u64) {
         let mut applied = self.applied.watch();
         let reached = |applied: &Option<LogId>| applied.is_some_and(|applied| applied.index >= index);
-        if applied.wait_for(reached).await.is_err() {
-            std::future::pending::<()>().await;
-        }
+        // The sender lives as long as `self`.
+        let _ = applied.wait_for(reached).await;
     }
 
     /// Sends requests that do not concern Raft to the other nodes.

@@ -12,7 +12,6 @@ use tracing::warn;
 
 use super::forwarder::ForwardError;
 use super::{COMMAND_LEN_MAX, RaftNode, convert};
-use crate::liveness::Leading;
 use crate::os::unix_ms;
 
 /// After this time without a response, the outcome of a proposal is unknown.
@@ -130,7 +129,7 @@ fn holds_back(raft: &RaftNode, command: &Command) -> bool {
 ///
 /// [`ProposeError::NotLeader`] if this node does not lead; never [`ProposeError::NoLeader`].
 pub(crate) async fn as_leader(raft: &RaftNode, command: Command) -> Answer {
-    propose_leading(raft, |_| true, command).await
+    propose_leading(raft, None, command).await
 }
 
 /// Proposes a command only if this node leads in `term`. Use this for a decision that is based on what
@@ -141,21 +140,17 @@ pub(crate) async fn as_leader(raft: &RaftNode, command: Command) -> Answer {
 /// [`ProposeError::NotLeader`] if this node is not, or is no longer, the leader of `term`; never
 /// [`ProposeError::NoLeader`].
 pub(crate) async fn in_term(raft: &RaftNode, term: u64, command: Command) -> Answer {
-    propose_leading(raft, |leading| leading.term == term, command).await
+    propose_leading(raft, Some(term), command).await
 }
 
-async fn propose_leading(
-    raft: &RaftNode,
-    is_wanted: impl FnOnce(&Leading) -> bool,
-    command: Command,
-) -> Answer {
+async fn propose_leading(raft: &RaftNode, term: Option<u64>, command: Command) -> Answer {
     let not_leader = || ProposeError::NotLeader { leader: raft.leader() };
     // All replicas must apply commands with the same limits, so the first command of a cluster sets them.
     if !raft.identity.timeouts.are_agreed() && !matches!(command, Command::ChangeSettings(_)) {
         return Err(not_leader());
     }
     let leads = raft.leading().filter(|_| !raft.liveness.is_aside() && raft.liveness.has_listened());
-    let leading = leads.filter(is_wanted).ok_or_else(not_leader)?;
+    let leading = leads.filter(|it| term.is_none_or(|term| it.term == term)).ok_or_else(not_leader)?;
     let proposed = convert::proposed(raft.proposals.stamp(leading, &raft.applied), unix_ms(), command);
     let len = proposed.encoded.len();
     if len > COMMAND_LEN_MAX {

@@ -41,11 +41,8 @@ impl Recent {
 
     /// Removes every entry after `keep`, or all if it is `None`.
     pub(super) fn truncate_after(&mut self, keep: Option<u64>) {
-        while let Some((last, len)) = self.entries.back()
-            && keep.is_none_or(|keep| last.log_id.index > keep)
-        {
+        while let Some((_, len)) = self.entries.pop_back_if(|(last, _)| Some(last.log_id.index) > keep) {
             self.len -= len;
-            self.entries.pop_back();
         }
     }
 

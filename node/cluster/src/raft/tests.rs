@@ -372,10 +372,7 @@ async fn purge(node: &RaftNode, upto: LogId) {
     let built = |metrics: &RaftMetrics<TypeConfig>| metrics.snapshot.is_some_and(|at| at.index >= upto.index);
     raft.wait(Some(wait::LIMIT)).metrics(built, "a snapshot is built").await.expect("it is");
     raft.trigger().purge_log(upto.index).await.expect("Raft runs");
-    raft.wait(Some(wait::LIMIT))
-        .purged(Some(convert::log_id(upto)), "the log is purged")
-        .await
-        .expect("it is");
+    wait::until!(purged(node) == upto.index, "the purge");
 }
 
 async fn within<T>(work: impl Future<Output = T>) -> T {
@@ -930,6 +927,10 @@ async fn strangers_are_refused() {
     let peer = cluster.node(cluster.follower().await).peers.control(leader).expect("a peer");
     let good = peer.envelope;
     let peer_streams = [pb::PeerStream::Entries, pb::PeerStream::Proposals, pb::PeerStream::Heartbeats];
+    let open = async |envelope: pb::Envelope, peer_stream: pb::PeerStream| {
+        let hello = pb::Hello { envelope: Some(envelope), peer_stream: peer_stream.into() };
+        peer_stream::open::<pb::ProposeResponse>(&Transport::PlainText, address, hello, wait::LIMIT).await
+    };
     for (envelope, why) in [
         (pb::Envelope { cluster: 8, ..good }, "belongs to another cluster"),
         (pb::Envelope { cluster_id: 8, ..good }, "belongs to another cluster"),
@@ -943,21 +944,13 @@ async fn strangers_are_refused() {
         assert_eq!(status.code(), Code::FailedPrecondition);
         assert!(status.message().contains(why), "{status}");
         for peer_stream in peer_streams {
-            let hello = pb::Hello { envelope: Some(envelope), peer_stream: peer_stream.into() };
-            let refused =
-                peer_stream::open::<pb::ProposeResponse>(&Transport::PlainText, address, hello, wait::LIMIT)
-                    .await;
-            let PeerStreamError::Refused(reason) = refused.expect_err("it is refused") else {
-                panic!("no reason")
-            };
+            let refused = open(envelope, peer_stream).await.expect_err("it is refused");
+            let PeerStreamError::Refused(reason) = refused else { panic!("no reason") };
             assert!(reason.contains(why), "{reason}");
         }
     }
     for peer_stream in peer_streams {
-        let hello = pb::Hello { envelope: Some(good), peer_stream: peer_stream.into() };
-        peer_stream::open::<pb::ProposeResponse>(&Transport::PlainText, address, hello, wait::LIMIT)
-            .await
-            .expect("a peer");
+        open(good, peer_stream).await.expect("a peer");
     }
 }
 
@@ -1112,9 +1105,7 @@ async fn a_node_stops_before_it_applies_entries_of_a_newer_release() {
     // The right release applies everything that was committed.
     cluster.newest_version = ClusterVersion(ClusterVersion::NEWEST.0 + 1);
     cluster.start(1).await;
-    let is_registered =
-        |state: &State| state.records().any(|record| matches!(record, Record::Node(NodeId(86), _)));
-    within(cluster.replica(1).until(is_registered)).await;
+    wait::until!(registered(cluster.node(1), 86).is_some(), "the registration");
 }
 
 fn version(state: &State) -> ClusterVersion {
