@@ -200,33 +200,30 @@ pub fn len_in(data_dir: &Path) -> u64 {
 }
 
 fn read(dir: &Path, db: &Db) -> Result<Option<Applied>, StoreError> {
-    let damaged = |key: &[u8], found: &dyn fmt::Display| {
-        StoreError::damaged(dir, format_args!("key {}", Hex(key)), found)
-    };
     let Some(number) = get(db, dir, GENERATION_KEY, Kind::Generation)? else { return Ok(None) };
-    let number = number.try_into().map_err(|_| damaged(GENERATION_KEY, &"no number"))?;
+    let number = number.try_into().map_err(|_| damaged(dir, GENERATION_KEY, "no number"))?;
     let tree = db.open_tree(format!("{GENERATION_TREE_PREFIX}{}", u64::from_le_bytes(number)));
     let tree = tree.map_err(|error| explain(dir, "open a tree of", error))?;
     let Some(meta) = get(&tree, dir, META_KEY, Kind::AppliedMeta)? else {
         return if tree.is_empty() {
             Ok(None)
         } else {
-            Err(damaged(META_KEY, &"records without a meta record"))
+            Err(damaged(dir, META_KEY, "records without a meta record"))
         };
     };
-    let (stored, meta) = Summary::split(&meta).ok_or_else(|| damaged(META_KEY, &"too few bytes"))?;
+    let (stored, meta) = Summary::split(&meta).ok_or_else(|| damaged(dir, META_KEY, "too few bytes"))?;
 
     let (mut summary, mut records) = (Summary::default(), Vec::new());
     for item in tree.range([META_KEY[0] + 1]..) {
         let (key, framed) = item.map_err(|error| explain(dir, "read a record of", error))?;
         let value =
-            format::open(Kind::AppliedRecord, &key, &framed).map_err(|error| damaged(&key, &error))?;
+            format::open(Kind::AppliedRecord, &key, &framed).map_err(|error| damaged(dir, &key, error))?;
         summary.add(&framed);
         let (table, key) = key.split_first().expect("the range has no empty key");
         records.push(StoredRecord { table: Table(*table), key: key.to_vec(), value: value.to_vec() });
     }
     if stored != summary {
-        return Err(damaged(META_KEY, &format_args!("{stored:?} stored, {summary:?} found")));
+        return Err(damaged(dir, META_KEY, format_args!("{stored:?} stored, {summary:?} found")));
     }
     Ok(Some(Applied { meta: meta.to_vec(), records }))
 }
@@ -323,10 +320,8 @@ fn guarded<T>(
 
 fn get(tree: &Tree, path: &Path, key: &[u8], kind: Kind) -> Result<Option<Vec<u8>>, StoreError> {
     let Some(framed) = tree.get(key).map_err(|error| explain(path, "read", error))? else { return Ok(None) };
-    match format::open(kind, key, &framed) {
-        Ok(payload) => Ok(Some(payload.to_vec())),
-        Err(error) => Err(StoreError::damaged(path, format_args!("key {}", Hex(key)), error)),
-    }
+    let payload = format::open(kind, key, &framed).map_err(|error| damaged(path, key, error))?;
+    Ok(Some(payload.to_vec()))
 }
 
 fn explain_open_error(path: &Path, error: sled::Error) -> StoreError {
@@ -357,13 +352,10 @@ fn explain(path: &Path, operation: &'static str, error: sled::Error) -> StoreErr
     }
 }
 
-/// The bytes of a key, for messages.
-struct Hex<'a>(&'a [u8]);
-
-impl fmt::Display for Hex<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
-    }
+/// The error for damage in the value of `key`.
+fn damaged(path: &Path, key: &[u8], found: impl fmt::Display) -> StoreError {
+    let hex: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
+    StoreError::damaged(path, format_args!("key {hex}"), found)
 }
 
 #[cfg(test)]

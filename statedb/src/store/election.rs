@@ -56,9 +56,10 @@ const PEERS_END: usize = 8 + 8 + 16 + 1 + 1 + PEERS_MAX * 16;
 const RECORD_LEN: usize = PEERS_END + 1 + 1 + 16 + 1 + 13;
 
 /// Which of its promises to peers a node may have forgotten.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LostState {
     /// Nothing.
+    #[default]
     Nothing,
     /// Votes in terms below the end of its reservation. Its log is complete.
     Votes,
@@ -136,7 +137,7 @@ struct RecordFile {
     failure: Option<StoreError>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Record {
     /// The newest start on this directory.
     start: Start,
@@ -163,9 +164,7 @@ struct Record {
 ///
 /// If the file cannot be read, or is damaged.
 pub fn newest_start(dir: &Path) -> Result<Start, StoreError> {
-    let (_, stored) = SlotFile::open(&dir.join(ELECTION_FILE), Kind::Election)?;
-    let record = stored.map(|bytes| Record::decode(&bytes)).transpose();
-    let record = record.map_err(|what| StoreError::damaged(dir, ELECTION_FILE, what))?;
+    let (_, record) = Record::open(dir)?;
     Ok(record.map_or(Start::NONE, |record| record.start))
 }
 
@@ -186,18 +185,11 @@ impl ElectionStore {
     ) -> Result<Self, StoreError> {
         let vote_path = dir.join("vote");
         let (mut slots, voted) = SlotFile::open(&vote_path, Kind::Vote)?;
-        let (record_slots, stored) = SlotFile::open(&dir.join(ELECTION_FILE), Kind::Election)?;
+        let (record_slots, stored) = Record::open(dir)?;
         let voted = voted.map(|bytes| decode_vote(&bytes));
         let newest = voted.max(log.vote);
-        let before = match stored {
-            Some(bytes) => {
-                Record::decode(&bytes).map_err(|what| StoreError::damaged(dir, ELECTION_FILE, what))?
-            }
-            // The directory is new, or was written by an earlier build that synced each vote.
-            None => Record::new(boot),
-        };
         // A vote is written to the vote file before the log, so within one boot the file is never older.
-        if stored.is_some() && before.boot == boot && voted < log.vote {
+        if stored.as_ref().is_some_and(|before| before.boot == boot) && voted < log.vote {
             return Err(StoreError::damaged(
                 &vote_path,
                 "the newest vote",
@@ -207,6 +199,8 @@ impl ElectionStore {
         if let Some(newest) = newest.filter(|_| voted != newest) {
             slots.write(&encode_vote(newest))?;
         }
+        // Without a record, the directory is new, or was written by an earlier build that synced each vote.
+        let before = stored.unwrap_or_else(|| Record { boot, is_stopped: true, ..Record::default() });
         let forgotten = match before.forgotten {
             _ if newest.is_none() && log.last.is_none() => LostState::Everything,
             LostState::Nothing if before.acknowledges_early && !log_is_restored => LostState::NewestEntries,
@@ -474,19 +468,11 @@ fn decode_vote(bytes: &[u8; VOTE_LEN]) -> Vote {
 }
 
 impl Record {
-    /// The record of a new directory.
-    fn new(boot: u128) -> Self {
-        Self {
-            start: Start::NONE,
-            is_start_untold: false,
-            terms_end: 0,
-            boot,
-            is_stopped: true,
-            forgotten: LostState::Nothing,
-            peers: BTreeMap::new(),
-            acknowledges_early: false,
-            oldest_log: None,
-        }
+    /// Opens the file in `dir`, and returns it with its newest record.
+    fn open(dir: &Path) -> Result<(SlotFile<RECORD_LEN>, Option<Self>), StoreError> {
+        let (slots, stored) = SlotFile::<RECORD_LEN>::open(&dir.join(ELECTION_FILE), Kind::Election)?;
+        let record = stored.map(|bytes| Self::decode(&bytes)).transpose();
+        Ok((slots, record.map_err(|what| StoreError::damaged(dir, ELECTION_FILE, what))?))
     }
 
     /// The known start of a peer. `None` if there is no room for another peer.

@@ -156,6 +156,7 @@ enum Hurry {
     AfterPause,
 }
 
+#[derive(Default)]
 struct Inner {
     /// `None` when the store is closed.
     raft_log: Option<RaftLog<WalTypes>>,
@@ -198,15 +199,7 @@ impl LogStore {
             .map_err(|error| explain_open_error(dir, &config, error))?;
         check_version(dir, &mut raft_log)?;
         check_first_entry(dir, &raft_log)?;
-        let inner = Mutex::new(Inner {
-            raft_log: Some(raft_log),
-            allocated: None,
-            left_in_chunk: 0,
-            syncing: false,
-            waiting: Vec::new(),
-            is_awaited: false,
-            failure: None,
-        });
+        let inner = Mutex::new(Inner { raft_log: Some(raft_log), ..Inner::default() });
         let shared = Shared { dir: dir.to_owned(), wal: config.wal, inner, hurried: Condvar::new() };
         shared.allocate_chunk(&mut shared.lock());
         Ok(Self { shared: Arc::new(shared) })
@@ -315,8 +308,7 @@ impl LogStore {
     ///
     /// # Errors
     ///
-    /// [`StoreError::Refused`] if the write would make the log inconsistent, [`StoreError::Io`] if the write
-    /// fails, [`StoreError::Stopped`] after an earlier failure.
+    /// As for [`Self::append`].
     pub fn save_vote(&self, vote: Vote, on_synced: OnSynced) -> Result<(), StoreError> {
         self.shared.write("save the vote in", Some(on_synced), |raft_log| raft_log.save_vote(vote).map(drop))
     }
@@ -326,8 +318,7 @@ impl LogStore {
     ///
     /// # Errors
     ///
-    /// [`StoreError::Refused`] if the write would make the log inconsistent, [`StoreError::Io`] if the write
-    /// fails, [`StoreError::Stopped`] after an earlier failure.
+    /// As for [`Self::append`].
     pub fn save_committed(&self, position: Position) -> Result<(), StoreError> {
         self.shared.write("save the commit index in", None, |raft_log| {
             let state = raft_log.log_state();
@@ -343,8 +334,7 @@ impl LogStore {
     ///
     /// # Errors
     ///
-    /// [`StoreError::Refused`] if the write would make the log inconsistent, [`StoreError::Io`] if the write
-    /// fails, [`StoreError::Stopped`] after an earlier failure.
+    /// As for [`Self::append`].
     pub fn truncate_after(&self, keep: Option<Position>, on_synced: OnSynced) -> Result<(), StoreError> {
         self.shared.write("truncate the log", Some(on_synced), |raft_log| {
             let next = keep.map_or(0, |keep| keep.index + 1);
@@ -359,8 +349,7 @@ impl LogStore {
     ///
     /// # Errors
     ///
-    /// [`StoreError::Refused`] if the write would make the log inconsistent, [`StoreError::Io`] if the write
-    /// fails, [`StoreError::Stopped`] after an earlier failure.
+    /// As for [`Self::append`].
     pub fn purge(&self, upto: Position, on_synced: OnSynced) -> Result<(), StoreError> {
         self.shared.write("purge the log", Some(on_synced), |raft_log| {
             // Entries of an earlier term cannot validly follow a purged position of a later term. raft-log
@@ -469,9 +458,7 @@ impl Shared {
                 let (path, reason) = (self.dir.clone(), source.to_string());
                 return Err(StoreError::Refused { operation, path, reason });
             }
-            let error = StoreError::io(operation, &self.dir, source);
-            inner.fail(error.clone());
-            return Err(error);
+            return Err(inner.fail(StoreError::io(operation, &self.dir, source)));
         }
         match len < inner.left_in_chunk {
             true => inner.left_in_chunk -= len,
@@ -507,11 +494,8 @@ impl Shared {
         inner.is_awaited = false;
         let sync = Sync { shared: Arc::clone(self), callbacks, began_at: Instant::now() };
         inner.syncing = true;
-        raft_log.flush(true, Some(sync)).map_err(|source| {
-            let error = StoreError::io("sync the log in", &self.dir, source);
-            inner.fail(error.clone());
-            error
-        })
+        let flushed = raft_log.flush(true, Some(sync));
+        flushed.map_err(|source| inner.fail(StoreError::io("sync the log in", &self.dir, source)))
     }
 
     /// Runs on the sync thread when a sync has ended. If a caller waits for the next sync, that sync starts
@@ -537,8 +521,7 @@ impl Shared {
                 failed = std::mem::take(&mut inner.waiting);
             }
             Err(error) => {
-                inner.fail(error.clone());
-                next_result = Err(error.clone());
+                next_result = Err(inner.fail(error.clone()));
                 failed = std::mem::take(&mut inner.waiting);
             }
         }
@@ -549,9 +532,10 @@ impl Shared {
 }
 
 impl Inner {
-    /// Remembers the first failure; later ones are its consequences.
-    fn fail(&mut self, error: StoreError) {
-        self.failure.get_or_insert(error);
+    /// Remembers the first failure; later ones are its consequences. Returns `error`.
+    fn fail(&mut self, error: StoreError) -> StoreError {
+        self.failure.get_or_insert_with(|| error.clone());
+        error
     }
 
     fn why_stopped(&self, dir: &Path) -> StoreError {

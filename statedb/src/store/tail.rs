@@ -89,8 +89,6 @@ struct Header {
 }
 
 impl Header {
-    const LEN: usize = 16 + 4 + 8;
-
     fn encode(self) -> Vec<u8> {
         let Self { writer: Writer { boot, nonce }, number } = self;
         let payload = [&boot.to_le_bytes()[..], &nonce.to_le_bytes(), &number.to_le_bytes()].concat();
@@ -98,7 +96,6 @@ impl Header {
     }
 
     fn decode(payload: &[u8]) -> Option<Self> {
-        let payload: &[u8; Self::LEN] = payload.try_into().ok()?;
         let (boot, rest) = payload.split_first_chunk()?;
         let (nonce, number) = rest.split_first_chunk()?;
         Some(Self {
