@@ -76,16 +76,15 @@ struct Forbidden {
 /// The paths and imports of `sleep` and `sleep_until`.
 const SLEEPS: &[&str] = &["::sleep", "{sleep", ", sleep,", ", sleep}", ", sleep_until"];
 
-const FORBIDDEN: [Forbidden; 15] = [
+const FORBIDDEN: [Forbidden; 14] = [
     // The replicated state is pure. These could give another result on another replica or at another time, or
-    // are formats at rest.
+    // are formats at rest. Clippy forbids the hash maps.
     Forbidden {
         below: "statedb/src/state",
         except: "nothing",
         words: &[
             "SystemTime",
             "Instant",
-            "HashSet",
             "std::fs",
             "std::net",
             "std::io",
@@ -98,12 +97,6 @@ const FORBIDDEN: [Forbidden; 15] = [
             "prost",
             "crate::store",
         ],
-    },
-    // This file wraps its hash map, so that it cannot be iterated.
-    Forbidden {
-        below: "statedb/src/state",
-        except: "statedb/src/state/open_table/unordered_map.rs",
-        words: &["HashMap"],
     },
     // The store knows nothing of opens.
     Forbidden { below: "statedb/src/store", except: "nothing", words: &["crate::state", "OpenDescription"] },
