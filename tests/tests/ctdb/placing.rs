@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant},
 };
 
 use frame::Database;
@@ -11,17 +11,17 @@ use harness::{
     smb_client::{Client, CreateRequest, Tree},
 };
 use samba::{
-    CtdbError, EditError, ImageChange, Layout, LocalDatabases, Location, OpenImage, Orphan, PlaceError,
-    StoreError,
+    CtdbError, EditError, ImageChange, Layout, LocalDatabases, Location, OpenImage, PlaceError, StoreError,
     ctdb::{ClusterDatabase, Connection},
     placing::{Edit, Removed},
-    records::{Holder, LockingRecord, OpenGlobal, file_key, lease_record_key, open_global_key},
+    records::{Holder, LockingRecord, OpenGlobal, file_key, open_global_key},
     tdb::Tdb,
 };
 use statedb::ShareAccess;
 
 use crate::{
     ctdb::ctdbds::{Ctdbds, TIMEOUT, this_process},
+    failover::placing::{orphan, shared_keys},
     samba,
 };
 
@@ -49,8 +49,7 @@ impl Cluster {
 
     /// Connects a client to an `smbd` of the site.
     async fn connect(&self, smbd: &Smbd) -> Tree {
-        let session = Client::new(self.site.credentials()).connect(smbd.address()).await.unwrap();
-        session.tree_connect(&smbd.share()).await.unwrap()
+        smbd.connect(&Client::new(self.site.credentials())).await.unwrap().1
     }
 
     fn databases(&self, node: usize) -> LocalDatabases {
@@ -78,11 +77,7 @@ impl Cluster {
 
     /// The records that an open shares with others.
     fn shared_records(&self, node: usize, image: &OpenImage) -> BTreeMap<Database, Vec<u8>> {
-        let file = file_key(image.file()).to_vec();
-        let lease =
-            image.entry().lease().map(|(client_guid, key)| lease_record_key(client_guid, key).to_vec());
-        let keys = [(Database::Locking, file.clone()), (Database::Brlock, file)];
-        let keys = keys.into_iter().chain(lease.map(|key| (Database::Leases, key)));
+        let keys = shared_keys(image).into_iter();
         keys.filter_map(|(database, key)| Some((database, self.record(node, database, &key)?))).collect()
     }
 
@@ -91,10 +86,6 @@ impl Cluster {
         let mut decide = |_: Option<&[u8]>| Edit::Store(value.to_vec());
         database.edit(&mut connection, key, Instant::now() + TIMEOUT, &mut decide).expect("it can be stored");
     }
-}
-
-fn orphan(image: &OpenImage) -> Orphan<'_> {
-    Orphan { image, disconnected_at: SystemTime::now() }
 }
 
 /// How many orphans are placed at once.

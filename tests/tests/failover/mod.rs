@@ -10,7 +10,7 @@ mod files_in_several_shares;
 mod kinds_of_shares;
 mod node_failures;
 pub(crate) mod orphans;
-mod placing;
+pub(crate) mod placing;
 mod reclaim;
 mod samba_updates;
 mod samba_versions;

@@ -8,10 +8,7 @@ use samba::{
     EditError, ImageChange, Layout, LibtdbError, LocalDatabases, Location, OpenImage, Orphan, PlaceError,
     StoreError,
     placing::Removed,
-    records::{
-        BrlockEntry, Holder, LeaseRecord, LockingRecord, ServerId, file_key, lease_record_key,
-        open_global_key,
-    },
+    records::{BrlockEntry, Holder, LeaseRecord, LockingRecord, ServerId, file_key, open_global_key},
     tdb::Tdb,
 };
 use statedb::LeaseState;
@@ -19,7 +16,7 @@ use statedb::LeaseState;
 use crate::prelude::*;
 
 /// Time limit for the lock of a record.
-const LOCKED_AT_MOST: Duration = Duration::from_secs(2);
+const LOCKED_AT_MOST: Duration = Duration::from_secs(5);
 
 /// An `smbd` without Holdfast.
 struct Server {
@@ -60,27 +57,25 @@ impl Server {
 
     /// The databases that have a record which the open shares with others.
     fn shared_records(&self, image: &OpenImage) -> BTreeSet<Database> {
-        let file = file_key(image.file()).to_vec();
-        let lease =
-            image.entry().lease().map(|(client_guid, key)| lease_record_key(client_guid, key).to_vec());
-        let keys = [
-            (Database::Locking, Some(file.clone())),
-            (Database::Brlock, Some(file)),
-            (Database::Leases, lease),
-        ];
-        let is_there = |(database, key): &(Database, Option<Vec<u8>>)| {
-            key.as_ref().is_some_and(|key| self.record(*database, key).is_some())
-        };
-        keys.into_iter().filter(is_there).map(|(database, _)| database).collect()
+        let keys = shared_keys(image).into_iter();
+        keys.filter_map(|(database, key)| self.record(database, &key).map(|_| database)).collect()
     }
 }
 
-fn open_databases(smbd: &Smbd, layout: Layout) -> Result<LocalDatabases, StoreError> {
+/// The keys of the records that an open shares with others.
+pub(crate) fn shared_keys(image: &OpenImage) -> Vec<(Database, Vec<u8>)> {
+    let file = file_key(image.file()).to_vec();
+    let mut keys = vec![(Database::Locking, file.clone()), (Database::Brlock, file)];
+    keys.extend(image.lease_record_key().map(|key| (Database::Leases, key.to_vec())));
+    keys
+}
+
+pub(super) fn open_databases(smbd: &Smbd, layout: Layout) -> Result<LocalDatabases, StoreError> {
     let location = Location::Plain { lock_directory: smbd.lock_dir() };
     LocalDatabases::open(&Tdb::load().unwrap(), &location, layout, LOCKED_AT_MOST)
 }
 
-fn orphan(image: &OpenImage) -> Orphan<'_> {
+pub(crate) fn orphan(image: &OpenImage) -> Orphan<'_> {
     Orphan { image, disconnected_at: SystemTime::now() }
 }
 

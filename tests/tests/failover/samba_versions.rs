@@ -1,15 +1,13 @@
 //! Every supported version of Samba: the installed one, and those in root directories.
 
-use std::{collections::BTreeSet, time::SystemTime};
+use std::collections::BTreeSet;
 
 use frame::page::NODE_SLOTS;
 use harness::smbtorture::{self, Verdict};
-use samba::{LocalDatabases, Location, OpenImage, Orphan, tdb::Tdb};
+use samba::OpenImage;
 
+use super::placing::{open_databases, orphan};
 use crate::prelude::*;
-
-/// Time limit for the lock of a record.
-const LOCKED_AT_MOST: Duration = Duration::from_secs(5);
 
 /// Far longer than one durable test takes on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -128,12 +126,8 @@ async fn survivor(site: &SambaSite, dead: &Smbd, tools: &SambaTools) -> (SambaSi
 fn place(tools: &SambaTools, smbd: &Smbd, images: &[OpenImage]) {
     let layout = tools.layout();
     let images: Vec<_> = images.iter().map(|image| image.in_layout(layout).unwrap()).collect();
-    let orphan = |image| Orphan { image, disconnected_at: SystemTime::now() };
     let orphans: Vec<_> = images.iter().map(orphan).collect();
-    let location = Location::Plain { lock_directory: smbd.lock_dir() };
-    let mut databases =
-        LocalDatabases::open(&Tdb::load().unwrap(), &location, layout, LOCKED_AT_MOST).unwrap();
-    for placed in databases.place(&orphans) {
+    for placed in open_databases(smbd, layout).unwrap().place(&orphans) {
         placed.unwrap();
     }
 }
