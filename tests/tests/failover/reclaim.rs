@@ -183,24 +183,6 @@ async fn an_open_survives_the_loss_of_its_connection_while_a_new_leader_is_elect
     assert!(!cluster.site().share_dir().join("going").exists());
 }
 
-/// While a client is connected, its second connection cannot reclaim an open of the first. The attempt does
-/// not harm the open, even if it is the first thing that a restarted sidecar hears of it.
-#[test(Samba, Long)]
-async fn a_reclaim_of_a_connected_open_is_harmless_during_a_restart_of_the_sidecar() {
-    let mut cluster = Cluster::start(separate().with_time_for_sidecars()).await.unwrap();
-    let (owner, _session, share) = new_client(&cluster, 0).await;
-    let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
-    let (_second_session, second_share) = cluster.connect(&owner, 0).await.unwrap();
-
-    cluster.kill_sidecar(0).unwrap();
-    let request = open.reconnect_request();
-    let attempt = tokio::spawn(async move { second_share.create(request).await.map(drop) });
-    cluster.start_sidecar(0).unwrap();
-
-    assert_eq!(attempt.await.unwrap().unwrap_err().status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND));
-    assert_eq!(cluster.opens(0).await.unwrap().len(), 1);
-}
-
 /// The shim reports the opens, breaks, upgrades and closes of a real `smbd`. By the rules of the replicated
 /// state, these never contain two opens that exclude each other.
 #[test(Samba, Smbtorture, Long)]

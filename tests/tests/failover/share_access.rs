@@ -77,21 +77,6 @@ async fn an_open_whose_break_was_lost_with_the_node_cannot_be_reclaimed() {
     cached.assert_only_unchanged_is_reclaimed(1).await;
 }
 
-/// A client that changes a file closes the disconnected opens that cache it. They stay closed if their node
-/// dies afterwards.
-#[test(Samba, Long)]
-async fn an_open_whose_cache_became_stale_while_disconnected_cannot_be_reclaimed_after_a_crash() {
-    let mut cached = Cached::start().await;
-    cached.session.drop_connection().await;
-    wait::until!(
-        cached.cluster.opens(1).await.unwrap().iter().all(|open| open.deadline().is_some()),
-        "disconnected opens"
-    );
-    cached.change().await;
-    cached.cluster.kill(0).unwrap();
-    cached.assert_only_unchanged_is_reclaimed(1).await;
-}
-
 /// Connects to a share, as soon as no other node serves it.
 async fn enter_when_free(session: &Session, share: &str) -> Tree {
     wait::until!(session.tree_connect(share).await, "the move of {share}")

@@ -1,7 +1,5 @@
 //! A Samba that is linked with `-Bsymbolic-functions`, like Ubuntu's.
 
-use harness::workload::PlannedOpen;
-
 use crate::prelude::*;
 
 /// Ends `smbd` at a tree connect. Samba defines and calls this function within one library.
@@ -14,9 +12,10 @@ async fn tree_connect(tools: SambaTools, options: SmbdOptions) -> Result<(), Smb
     session.tree_connect(&smbd.share()).await.map(drop)
 }
 
-/// All `smbd`s preload a function that would end them, so the failover also shows that it is not reached.
+/// All `smbd`s preload a function that would end them if it were reached. [`crate::conformance`] has the
+/// failovers of such a Samba.
 #[test(Samba, Long)]
-async fn open_survives_its_node_although_calls_within_a_library_cannot_be_interposed() {
+async fn opens_are_protected_although_calls_within_a_library_cannot_be_interposed() {
     let symbolic = samba().symbolic().unwrap();
     let exit = Preload::compile(EXIT_AT_TREE_CONNECT).unwrap();
     let smbd = SmbdOptions { env: vec![exit.variable()], ..SmbdOptions::default() };
@@ -24,19 +23,12 @@ async fn open_survives_its_node_although_calls_within_a_library_cannot_be_interp
 
     let options = ClusterOptions { smbd, ..ClusterOptions::with_samba(PROGRAM, symbolic) };
     let mut cluster = Cluster::start(options).await.unwrap();
-    let (client, _, share) = new_client(&cluster, 0).await;
-    let request = CreateRequest::durable_v2_with_lease("file");
-    let planned = PlannedOpen { request, lock: true, write: Some(b"data".to_vec()) };
-    let granted = planned.open(&share).await.unwrap();
-    assert!(granted.locked && granted.written.is_some(), "{granted:?}");
+    let (_, _session, share) = new_client(&cluster, 0).await;
+    open_durable(&share, "file").await;
     cluster.wait_for_protection(0).await.unwrap();
     let rival = Client::new(cluster.credentials());
     let entered = timeout(Duration::from_secs(2), cluster.connect(&rival, 2)).await;
     assert!(!matches!(entered, Ok(Ok(_))), "two nodes serve the share");
-
-    cluster.kill(0).unwrap();
-    let (_, share) = cluster.connect(&client, 1).await.unwrap();
-    granted.reclaim(&share).await.unwrap();
 }
 
 /// The control: in an ordinary build of Samba, the preloaded function ends the process.

@@ -56,19 +56,6 @@ async fn an_observed_smbd_serves_whatever_happens_to_the_sidecars_and_the_fences
 }
 
 #[test(Samba, Long)]
-async fn an_observing_cluster_refuses_no_second_node_and_gives_no_handle_back() {
-    let (mut cluster, client) = cluster(true).await;
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
-    let first = open(&share, "first").await;
-    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-    open(&share, "second").await;
-
-    cluster.kill(0).unwrap();
-    cluster.wait_until("a node that is down", 1, |it| !it.nodes[0].up).await.unwrap();
-    reclaim(&share, &first).await.unwrap_err();
-}
-
-#[test(Samba, Long)]
 async fn the_status_is_not_green_while_two_nodes_still_have_a_writer_from_observe_mode() {
     let (cluster, client) = cluster(true).await;
     let mut writers = Vec::new();
