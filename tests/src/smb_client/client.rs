@@ -6,7 +6,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use super::{
-    connection::{Breaks, Connection, malformed},
+    connection::{Breaks, Connection},
     error::{NtStatus, SmbError},
     ntlm,
     types::{
@@ -45,23 +45,9 @@ impl Client {
     /// still exists (MS-SMB2 3.3.5.5.3). 0: none.
     pub async fn reconnect(&self, server: SocketAddr, previous_session_id: u64) -> Result<Session, SmbError> {
         let connection = Connection::open(server, self.request_timeout).await?;
-        self.negotiate(&connection).await?;
+        wire::check_negotiated(&connection.call_ok(wire::negotiate(self.client_guid)).await?)?;
         let session_id = self.session_setup(&connection, previous_session_id).await?;
         Ok(Session { connection, session_id })
-    }
-
-    /// MS-SMB2 3.2.5.2.
-    async fn negotiate(&self, connection: &Connection) -> Result<(), SmbError> {
-        let server = connection.server;
-        let response = connection.call_ok(wire::negotiate(self.client_guid)).await?;
-        let negotiated = wire::Negotiated::decode(&response).map_err(malformed(Command::Negotiate))?;
-        if negotiated.dialect != wire::DIALECT {
-            return Err(SmbError::Dialect { server, dialect: negotiated.dialect });
-        }
-        if negotiated.signing_required {
-            return Err(SmbError::SigningRequired { server });
-        }
-        Ok(())
     }
 
     /// MS-SMB2 3.2.5.3: NTLM takes exactly two round trips.
@@ -73,11 +59,11 @@ impl Client {
         let refused = |status| SmbError::Refused { command: Command::SessionSetup, status };
         let negotiate = ntlm::negotiate()?;
         let response = connection.call(wire::session_setup(0, previous_session_id, &negotiate)).await?;
-        if response.status() != NtStatus::MORE_PROCESSING_REQUIRED {
-            return Err(refused(response.status()));
+        if response.status != NtStatus::MORE_PROCESSING_REQUIRED {
+            return Err(refused(response.status));
         }
-        let session_id = response.session_id();
-        let challenge = wire::session_setup_token(&response).map_err(malformed(Command::SessionSetup))?;
+        let session_id = response.session_id;
+        let challenge = wire::session_setup_token(&response)?;
 
         let authenticate = ntlm::authenticate(&self.credentials, challenge)?;
         connection.call_ok(wire::session_setup(session_id, previous_session_id, &authenticate)).await?;
@@ -111,7 +97,7 @@ impl Session {
     /// Connects to a share: `\\server\share`.
     pub async fn tree_connect(&self, share: &str) -> Result<Tree, SmbError> {
         let response = self.connection.call_ok(wire::tree_connect(self.session_id, share)).await?;
-        Ok(Tree { session: self.clone(), tree_id: response.tree_id() })
+        Ok(Tree { session: self.clone(), tree_id: response.tree_id })
     }
 
     /// Asks whether the server is there.
@@ -156,7 +142,7 @@ impl Tree {
     /// Opens, creates or reconnects to a file.
     pub async fn create(&self, request: CreateRequest) -> Result<Opened, SmbError> {
         let response = self.call(Command::Create, wire::create(&request)).await?;
-        let response = CreateResponse::decode(&response).map_err(malformed(Command::Create))?;
+        let response = CreateResponse::decode(&response)?;
         Ok(Opened { tree: self.clone(), request, response })
     }
 

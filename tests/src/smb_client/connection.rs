@@ -31,7 +31,7 @@ use tokio_util::{
 
 use super::{
     error::{NtStatus, SmbError},
-    types::{Break, Command},
+    types::Break,
     wire::{self, Request, Response},
 };
 
@@ -130,7 +130,7 @@ impl Connection {
     pub(super) async fn call_ok(&self, request: Request) -> Result<Response, SmbError> {
         let command = request.command;
         let response = self.call(request).await?;
-        match response.status() {
+        match response.status {
             NtStatus::SUCCESS => Ok(response),
             status => Err(SmbError::Refused { command, status }),
         }
@@ -244,16 +244,16 @@ impl ConnectionTask {
             return Ok(());
         }
         let response = Response::parse(message).map_err(|err| err.to_string())?;
-        if response.message_id() == wire::UNSOLICITED_MESSAGE_ID {
+        if response.message_id == wire::UNSOLICITED_MESSAGE_ID {
             let notification = Break::decode(&response).map_err(|err| err.to_string())?;
             // There may be no subscriber.
             let _ = self.breaks.send(notification);
             return Ok(());
         }
 
-        self.credits += u64::from(response.credits());
-        if !response.is_interim() {
-            let id = response.message_id();
+        self.credits += u64::from(response.credits);
+        if !response.is_interim {
+            let id = response.message_id;
             let reply =
                 self.unanswered.remove(&id).ok_or_else(|| format!("a response to unknown MessageId {id}"))?;
             // The caller may have timed out.
@@ -276,17 +276,12 @@ pub(crate) fn transport_codec() -> LengthDelimitedCodec {
         .new_codec()
 }
 
-/// Adds the command to a decoding error.
-pub(super) fn malformed(command: Command) -> impl FnOnce(super::WireError) -> SmbError {
-    move |source| SmbError::Malformed { command, source }
-}
-
 #[cfg(test)]
 mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::net;
+    use crate::{net, smb_client::Command};
 
     const TIMEOUT: Duration = Duration::from_millis(300);
 

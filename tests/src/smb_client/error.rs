@@ -44,31 +44,9 @@ pub enum SmbError {
         /// The time limit.
         timeout: Duration,
     },
-    /// The response could not be decoded.
-    #[error("the response to {command} is malformed")]
-    Malformed {
-        /// The command.
-        command: Command,
-        /// The structure and the problem.
-        source: WireError,
-    },
-    /// The server chose a dialect that this client did not offer.
-    #[error("{server} negotiated dialect {dialect:#06x}; this client speaks 0x0302 (SMB 3.0.2) only")]
-    Dialect {
-        /// The server.
-        server: SocketAddr,
-        /// Its DialectRevision.
-        dialect: u16,
-    },
-    /// The server requires signing.
-    #[error("{server} requires signing, which this client does not do: set `server signing = auto` there")]
-    SigningRequired {
-        /// The server.
-        server: SocketAddr,
-    },
-    /// NTLM could not process the server's token.
-    #[error("NTLM authentication failed on the client's side")]
-    Authentication(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// A response is malformed, or asks for something that this client cannot do.
+    #[error("{0}")]
+    Protocol(String),
 }
 
 impl SmbError {
@@ -79,16 +57,6 @@ impl SmbError {
             _ => None,
         }
     }
-}
-
-/// A structure that could not be decoded.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{structure}: {problem}")]
-pub struct WireError {
-    /// The structure's name in MS-SMB2.
-    pub structure: &'static str,
-    /// What is wrong with it.
-    pub problem: String,
 }
 
 /// An NTSTATUS (MS-ERREF 2.3).

@@ -20,7 +20,7 @@
 //!
 //! It uses dialect 3.0.2, the simplest with durable handles v2 and leases v2: it has no pre-authentication
 //! hash, and tree connects need no signature, unlike 3.1.1. Requests are not signed; if a server requires
-//! signing, the result is [`SmbError::SigningRequired`]. There is no encryption, multichannel, compounding,
+//! signing, the result is [`SmbError::Protocol`]. There is no encryption, multichannel, compounding,
 //! DFS or directory enumeration.
 //!
 //! What must stay true:
@@ -44,7 +44,7 @@ mod wire;
 pub use client::{Client, Opened, Session, Tree};
 pub use connection::Breaks;
 pub(crate) use connection::transport_codec;
-pub use error::{NtStatus, SmbError, WireError};
+pub use error::{NtStatus, SmbError};
 pub use types::{
     AccessMask, Break, ClientGuid, ClientSystem, Command, CreateAction, CreateDisposition, CreateGuid,
     CreateOptions, CreateRequest, CreateResponse, Credentials, Durability, DurableV2Response, FileAttributes,

@@ -2,7 +2,7 @@
 //!
 //! SESSION_SETUP contains its tokens without SPNEGO, which Windows and Samba accept.
 
-use std::error::Error;
+use std::fmt::Display;
 
 use ntlmclient::{ChallengeResponse, Flags, Message, NegotiateMessage, OsVersion, TargetInfoEntry};
 
@@ -47,6 +47,6 @@ pub(super) fn authenticate(credentials: &Credentials, challenge: &[u8]) -> Resul
     response.to_message(&credentials, "", FLAGS).to_bytes().map_err(failed)
 }
 
-fn failed(error: impl Into<Box<dyn Error + Send + Sync>>) -> SmbError {
-    SmbError::Authentication(error.into())
+fn failed(error: impl Display) -> SmbError {
+    SmbError::Protocol(format!("NTLM authentication failed on the client's side: {error}"))
 }

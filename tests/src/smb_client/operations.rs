@@ -4,7 +4,6 @@ use futures::{StreamExt, TryStreamExt, stream};
 
 use super::{
     client::Opened,
-    connection::malformed,
     error::SmbError,
     types::{Command, FileAttributes, LockElement, LockSequence, OplockLevel},
     wire::{self, Body, Response, utf16},
@@ -26,7 +25,7 @@ impl Opened {
             .u32(0) // ReadChannelInfo
             .u8(0); // the one byte of Buffer that must be there
         let response = self.tree.transfer(Command::Read, body, len as usize).await?;
-        wire::read_data(&response).map(<[u8]>::to_vec).map_err(malformed(Command::Read))
+        wire::read_data(&response).map(<[u8]>::to_vec)
     }
 
     /// Writes data, and returns the number of bytes written (MS-SMB2 2.2.21).
@@ -44,7 +43,7 @@ impl Opened {
             .u32(0) // Flags
             .bytes(data);
         let response = self.tree.transfer(Command::Write, body, data.len()).await?;
-        wire::write_count(&response).map_err(malformed(Command::Write))
+        wire::write_count(&response)
     }
 
     /// Writes data in WRITEs of `write_len` bytes, of which up to `in_flight` are unanswered at a time.
@@ -78,7 +77,7 @@ impl Opened {
         const FSCTL_SRV_REQUEST_RESUME_KEY: u32 = 0x0014_0078;
         const FSCTL_SRV_COPYCHUNK_WRITE: u32 = 0x0014_80F2;
         let response = source.fsctl(FSCTL_SRV_REQUEST_RESUME_KEY, &[]).await?;
-        let source_key = wire::resume_key(&response).map_err(malformed(Command::Ioctl))?;
+        let source_key = wire::resume_key(&response)?;
         let input = Body::default()
             .bytes(&source_key)
             .u32(1) // ChunkCount

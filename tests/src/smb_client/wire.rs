@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio_util::bytes::{BufMut, Bytes};
 
 use super::{
-    error::{NtStatus, WireError},
+    error::{NtStatus, SmbError},
     types::{
         Break, ClientGuid, ClientSystem, Command, CreateAction, CreateRequest, CreateResponse, Durability,
         DurableV2Response, FileAttributes, FileId, Lease, LeaseKey, LeaseState, LeaseVersion, OplockLevel,
@@ -18,7 +18,7 @@ use super::{
 };
 
 /// The only dialect offered: SMB 3.0.2.
-pub(super) const DIALECT: u16 = 0x0302;
+const DIALECT: u16 = 0x0302;
 
 /// Length of the packet header (MS-SMB2 2.2.1).
 const HEADER_LEN: usize = 64;
@@ -98,18 +98,18 @@ pub(super) fn negotiate(client_guid: ClientGuid) -> Request {
     Request::new(Command::Negotiate, 0, 0, body)
 }
 
-/// The relevant fields of a NEGOTIATE response (MS-SMB2 2.2.4).
-pub(super) struct Negotiated {
-    pub(super) dialect: u16,
-    pub(super) signing_required: bool,
-}
-
-impl Negotiated {
-    pub(super) fn decode(response: &Response) -> Result<Self, WireError> {
-        const SIGNING_REQUIRED: u16 = 0x0002;
-        let body = response.body("NEGOTIATE response", 65)?;
-        Ok(Self { signing_required: body.u16(2)? & SIGNING_REQUIRED != 0, dialect: body.u16(4)? })
+/// Checks that this client can work with a NEGOTIATE response (MS-SMB2 2.2.4, 3.2.5.2).
+pub(super) fn check_negotiated(response: &Response) -> Result<(), SmbError> {
+    const SIGNING_REQUIRED: u16 = 0x0002;
+    let body = response.body("NEGOTIATE response", 65)?;
+    let dialect = body.u16(4)?;
+    if dialect != DIALECT {
+        return Err(body.wrong(format!("dialect {dialect:#06x}; this client speaks only SMB 3.0.2")));
     }
+    if body.u16(2)? & SIGNING_REQUIRED != 0 {
+        return Err(body.wrong("this client does not sign: set `server signing = auto`".into()));
+    }
+    Ok(())
 }
 
 /// SESSION_SETUP (MS-SMB2 2.2.5).
@@ -130,7 +130,7 @@ pub(super) fn session_setup(session_id: u64, previous_session_id: u64, token: &[
 }
 
 /// The security token of a SESSION_SETUP response (MS-SMB2 2.2.6).
-pub(super) fn session_setup_token(response: &Response) -> Result<&[u8], WireError> {
+pub(super) fn session_setup_token(response: &Response) -> Result<&[u8], SmbError> {
     let body = response.body("SESSION_SETUP response", 9)?;
     response.buffer("SESSION_SETUP response", body.u16(4)?.into(), body.u16(6)?.into())
 }
@@ -277,7 +277,7 @@ impl Lease {
     }
 
     /// SMB2_CREATE_RESPONSE_LEASE and its V2 (MS-SMB2 2.2.14.2.10, 2.2.14.2.11), which differ in length.
-    fn decode(data: &[u8]) -> Result<Self, WireError> {
+    fn decode(data: &[u8]) -> Result<Self, SmbError> {
         let data = Structure { name: "RqLs response", bytes: data };
         let version = match data.bytes.len() {
             32 => LeaseVersion::V1,
@@ -290,7 +290,7 @@ impl Lease {
 
 impl CreateResponse {
     /// CREATE response (MS-SMB2 2.2.14).
-    pub(super) fn decode(response: &Response) -> Result<Self, WireError> {
+    pub(super) fn decode(response: &Response) -> Result<Self, SmbError> {
         let name = "CREATE response";
         let body = response.body(name, 89)?;
         let action = match body.u32(4)? {
@@ -336,8 +336,8 @@ impl CreateResponse {
 /// byte.
 fn for_each_context(
     chain: &[u8],
-    mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), WireError>,
-) -> Result<(), WireError> {
+    mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), SmbError>,
+) -> Result<(), SmbError> {
     let mut rest = Structure { name: "create context", bytes: chain };
     while !rest.bytes.is_empty() {
         let next = rest.u32(0)?;
@@ -353,7 +353,7 @@ fn for_each_context(
 }
 
 impl OplockLevel {
-    fn decode(structure: &Structure<'_>, offset: usize) -> Result<Self, WireError> {
+    fn decode(structure: &Structure<'_>, offset: usize) -> Result<Self, SmbError> {
         Ok(match structure.u8(offset)? {
             0x00 => Self::None,
             0x01 => Self::LevelII,
@@ -366,18 +366,18 @@ impl OplockLevel {
 }
 
 /// The data of a READ response (MS-SMB2 2.2.20).
-pub(super) fn read_data(response: &Response) -> Result<&[u8], WireError> {
+pub(super) fn read_data(response: &Response) -> Result<&[u8], SmbError> {
     let body = response.body("READ response", 17)?;
     response.buffer("READ response", body.u8(2)?.into(), body.u32(4)?)
 }
 
 /// The number of bytes written, from a WRITE response (MS-SMB2 2.2.22).
-pub(super) fn write_count(response: &Response) -> Result<u32, WireError> {
+pub(super) fn write_count(response: &Response) -> Result<u32, SmbError> {
     response.body("WRITE response", 17)?.u32(4)
 }
 
 /// The key of a SRV_REQUEST_RESUME_KEY response (MS-SMB2 2.2.32.3).
-pub(super) fn resume_key(response: &Response) -> Result<[u8; 24], WireError> {
+pub(super) fn resume_key(response: &Response) -> Result<[u8; 24], SmbError> {
     let name = "IOCTL response";
     let body = response.body(name, 49)?;
     Structure { name, bytes: response.buffer(name, body.u32(32)?, body.u32(36)?)? }.array(0)
@@ -385,11 +385,11 @@ pub(super) fn resume_key(response: &Response) -> Result<[u8; 24], WireError> {
 
 impl Break {
     /// OPLOCK_BREAK or LEASE_BREAK notification (MS-SMB2 2.2.23), which differ in StructureSize.
-    pub(super) fn decode(message: &Response) -> Result<Self, WireError> {
+    pub(super) fn decode(message: &Response) -> Result<Self, SmbError> {
         const OPLOCK_BREAK_SIZE: u16 = 24;
         const LEASE_BREAK_SIZE: u16 = 44;
         const ACK_REQUIRED: u32 = 0x1;
-        let body = Structure { name: "break notification", bytes: &message.0[HEADER_LEN..] };
+        let body = Structure { name: "break notification", bytes: &message.bytes[HEADER_LEN..] };
         match body.u16(0)? {
             OPLOCK_BREAK_SIZE => {
                 Ok(Self::Oplock { file_id: body.file_id(8)?, level: OplockLevel::decode(&body, 2)? })
@@ -408,11 +408,23 @@ impl Break {
 
 /// A message from the server with a valid header.
 #[derive(Debug)]
-pub(super) struct Response(Bytes);
+pub(super) struct Response {
+    pub(super) status: NtStatus,
+    /// CreditResponse.
+    pub(super) credits: u16,
+    /// Whether this is an interim response (MS-SMB2 3.2.5.1.5).
+    pub(super) is_interim: bool,
+    pub(super) message_id: u64,
+    pub(super) tree_id: u32,
+    pub(super) session_id: u64,
+    /// The whole message, with its header.
+    bytes: Bytes,
+}
 
 impl Response {
-    /// Checks the fields of the header (MS-SMB2 2.2.1) that are needed to read the rest.
-    pub(super) fn parse(message: Bytes) -> Result<Self, WireError> {
+    /// Decodes the header (MS-SMB2 2.2.1).
+    pub(super) fn parse(message: Bytes) -> Result<Self, SmbError> {
+        const ASYNC_COMMAND: u32 = 0x0000_0002;
         let header = Structure { name: "packet header", bytes: &message };
         if header.array(0)? != *b"\xFESMB" {
             return Err(header.wrong(format!("ProtocolId {:02x?}", &message[..4])));
@@ -421,43 +433,21 @@ impl Response {
         if header.u32(20)? != 0 {
             return Err(header.wrong("a compounded response to a single request".into()));
         }
-        Ok(Self(message))
-    }
-
-    pub(super) fn status(&self) -> NtStatus {
-        NtStatus(self.header_u32(8))
-    }
-
-    /// CreditResponse.
-    pub(super) fn credits(&self) -> u16 {
-        u16::from_le_bytes([self.0[14], self.0[15]])
-    }
-
-    pub(super) fn message_id(&self) -> u64 {
-        u64::from(self.header_u32(24)) | u64::from(self.header_u32(28)) << 32
-    }
-
-    pub(super) fn tree_id(&self) -> u32 {
-        self.header_u32(36)
-    }
-
-    pub(super) fn session_id(&self) -> u64 {
-        u64::from(self.header_u32(40)) | u64::from(self.header_u32(44)) << 32
-    }
-
-    /// Whether this is an interim response (MS-SMB2 3.2.5.1.5).
-    pub(super) fn is_interim(&self) -> bool {
-        const ASYNC_COMMAND: u32 = 0x0000_0002;
-        self.status() == NtStatus::PENDING && self.header_u32(16) & ASYNC_COMMAND != 0
-    }
-
-    fn header_u32(&self, offset: usize) -> u32 {
-        u32::from_le_bytes(self.0[offset..offset + 4].try_into().expect("the header was checked to be there"))
+        let status = NtStatus(header.u32(8)?);
+        Ok(Self {
+            status,
+            credits: header.u16(14)?,
+            is_interim: status == NtStatus::PENDING && header.u32(16)? & ASYNC_COMMAND != 0,
+            message_id: header.u64(24)?,
+            tree_id: header.u32(36)?,
+            session_id: header.u64(40)?,
+            bytes: message,
+        })
     }
 
     /// The structure after the header. Its StructureSize has to be `size`.
-    fn body(&self, name: &'static str, size: u16) -> Result<Structure<'_>, WireError> {
-        let body = Structure { name, bytes: &self.0[HEADER_LEN..] };
+    fn body(&self, name: &'static str, size: u16) -> Result<Structure<'_>, SmbError> {
+        let body = Structure { name, bytes: &self.bytes[HEADER_LEN..] };
         match body.u16(0)? {
             found if found == size => Ok(body),
             found => Err(body.wrong(format!("StructureSize {found} instead of {size}"))),
@@ -465,11 +455,11 @@ impl Response {
     }
 
     /// A buffer at an offset from the start of the header.
-    fn buffer(&self, name: &'static str, offset: u32, len: u32) -> Result<&[u8], WireError> {
+    fn buffer(&self, name: &'static str, offset: u32, len: u32) -> Result<&[u8], SmbError> {
         if len == 0 {
             return Ok(&[]);
         }
-        Structure { name, bytes: &self.0 }.slice(offset, len)
+        Structure { name, bytes: &self.bytes }.slice(offset, len)
     }
 }
 
@@ -480,37 +470,37 @@ struct Structure<'a> {
 }
 
 impl<'a> Structure<'a> {
-    fn wrong(&self, problem: String) -> WireError {
-        WireError { structure: self.name, problem }
+    fn wrong(&self, problem: String) -> SmbError {
+        SmbError::Protocol(format!("{}: {problem}", self.name))
     }
 
-    fn array<const N: usize>(&self, offset: usize) -> Result<[u8; N], WireError> {
+    fn array<const N: usize>(&self, offset: usize) -> Result<[u8; N], SmbError> {
         self.bytes.get(offset..).and_then(|rest| rest.first_chunk()).copied().ok_or_else(|| {
             self.wrong(format!("{} bytes are too few: {N} wanted at offset {offset}", self.bytes.len()))
         })
     }
 
-    fn u8(&self, offset: usize) -> Result<u8, WireError> {
+    fn u8(&self, offset: usize) -> Result<u8, SmbError> {
         self.array::<1>(offset).map(|[byte]| byte)
     }
 
-    fn u16(&self, offset: usize) -> Result<u16, WireError> {
+    fn u16(&self, offset: usize) -> Result<u16, SmbError> {
         self.array(offset).map(u16::from_le_bytes)
     }
 
-    fn u32(&self, offset: usize) -> Result<u32, WireError> {
+    fn u32(&self, offset: usize) -> Result<u32, SmbError> {
         self.array(offset).map(u32::from_le_bytes)
     }
 
-    fn u64(&self, offset: usize) -> Result<u64, WireError> {
+    fn u64(&self, offset: usize) -> Result<u64, SmbError> {
         self.array(offset).map(u64::from_le_bytes)
     }
 
-    fn file_id(&self, offset: usize) -> Result<FileId, WireError> {
+    fn file_id(&self, offset: usize) -> Result<FileId, SmbError> {
         Ok(FileId { persistent: self.u64(offset)?, volatile: self.u64(offset + 8)? })
     }
 
-    fn slice(&self, offset: u32, len: u32) -> Result<&'a [u8], WireError> {
+    fn slice(&self, offset: u32, len: u32) -> Result<&'a [u8], SmbError> {
         let (start, len) = (offset as usize, len as usize);
         start.checked_add(len).and_then(|end| self.bytes.get(start..end)).ok_or_else(|| {
             self.wrong(format!("a buffer of {len} bytes at {start} in {} bytes", self.bytes.len()))
