@@ -1,67 +1,97 @@
-//! Whether another client may have opened a file between two moments.
+//! Opens of a file that other clients open too, and whether one of these may have done so since a grant.
 
-use std::sync::Mutex;
+use std::{
+    sync::atomic::{AtomicU64, Ordering},
+    time::Instant,
+};
+
+use super::{
+    excuse::Excuse,
+    oracle::{History, is_gone},
+    shared_state::{Connected, Interrupted, SharedState, answer},
+    storage::Changes,
+};
+use crate::smb_client::Opened;
 
 /// Counts the requests for a file that conflict with an open of it.
 #[derive(Debug, Default)]
-pub(super) struct Visits(Mutex<Visited>);
-
-/// The number of requests at one moment.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Visited {
-    /// Incremented at each start and each end of a request.
-    changes: u64,
-    under_way: u64,
+pub(super) struct Visits {
+    begun: AtomicU64,
+    ended: AtomicU64,
 }
 
 impl Visits {
     /// Counts a request. It starts before the request is sent, and ends when the answer has arrived or cannot
     /// arrive any more.
     pub(super) fn begin(&self) -> Visit<'_> {
-        let began = self.change(|visited| {
-            visited.under_way += 1;
-            visited.changes += 1;
-            *visited
-        });
-        Visit { visits: self, began }
+        self.begun.fetch_add(1, Ordering::SeqCst);
+        Visit(self)
     }
 
-    /// The requests until now.
-    pub(super) fn now(&self) -> Visited {
-        self.change(|visited| *visited)
+    /// How many requests have ended.
+    pub(super) fn ended(&self) -> u64 {
+        self.ended.load(Ordering::SeqCst)
     }
 
-    /// Whether there was certainly no request since `then`.
-    pub(super) fn none_since(&self, then: Visited) -> bool {
-        let now = self.now();
-        now.changes == then.changes && now.under_way == 0
-    }
-
-    fn change<T>(&self, change: impl FnOnce(&mut Visited) -> T) -> T {
-        change(&mut self.0.lock().expect("no thread panics while holding it"))
+    /// Whether no request was in flight at any time since so many had ended.
+    pub(super) fn none_since(&self, ended: u64) -> bool {
+        self.begun.load(Ordering::SeqCst) == ended
     }
 }
 
 /// A request in flight. It ends when this is dropped.
-pub(super) struct Visit<'a> {
-    visits: &'a Visits,
-    began: Visited,
-}
-
-impl Visit<'_> {
-    /// Ends a request whose open may conflict with all others since its beginning: the server may have
-    /// granted it long before the answer arrives. Returns the requests until then, with this one.
-    pub(super) fn end(self) -> Visited {
-        let Visited { changes, under_way } = self.began;
-        Visited { changes: changes + 1, under_way: under_way - 1 }
-    }
-}
+pub(super) struct Visit<'a>(&'a Visits);
 
 impl Drop for Visit<'_> {
     fn drop(&mut self) {
-        self.visits.change(|visited| {
-            visited.under_way -= 1;
-            visited.changes += 1;
-        });
+        self.0.ended.fetch_add(1, Ordering::SeqCst);
+    }
+}
+
+/// An open of such a file.
+#[derive(Debug)]
+pub(super) struct ContestedOpen {
+    pub(super) open: Opened,
+    pub(super) id: u64,
+    pub(super) history: History,
+    /// How many [`Visits`] are certainly not later than the grant.
+    pub(super) then: u64,
+    pub(super) changes: Changes,
+    pub(super) node: usize,
+    pub(super) confirmed: Instant,
+}
+
+impl ContestedOpen {
+    /// Claims it on a new connection, counts the result, and returns whether it is back. A refusal is right
+    /// if another client may have been granted the file meanwhile, or if its changes excuse it.
+    pub(super) async fn claim(
+        &mut self,
+        shared: &SharedState,
+        connected: &Connected,
+        visits: &Visits,
+    ) -> Result<bool, Interrupted> {
+        let (oracle, node, confirmed) = (&shared.oracle, self.node, self.confirmed);
+        match answer(connected.tree.create(self.open.reconnect_request()).await)? {
+            Ok(open) => {
+                self.history.note(format!("reclaimed at node {}: {}", connected.node, open.lease_state()));
+                oracle.reclaimed(node, confirmed);
+                self.open = open;
+                self.changes.reclaimed();
+                (self.node, self.confirmed) = (connected.node, Instant::now());
+                Ok(true)
+            }
+            Err(err) => {
+                self.history.note(format!("node {}: {err}", connected.node));
+                let intruder = (!visits.none_since(self.then)).then_some(Excuse::Intruder);
+                let excuse = intruder.or(oracle.excuse_for(&self.changes, (node, confirmed), confirmed));
+                match excuse.filter(|_| is_gone(&err)) {
+                    Some(excuse) => oracle.excused(node, confirmed, excuse),
+                    None => {
+                        oracle.lost(node, confirmed, format!("{}: {err}", self.open.path()), &self.history)
+                    }
+                }
+                Ok(false)
+            }
+        }
     }
 }

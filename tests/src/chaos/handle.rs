@@ -137,8 +137,6 @@ pub(super) struct Handle {
     pub(super) history: History,
     pub(super) path: String,
     kind: Kind,
-    /// Whether the server granted durability.
-    durable: bool,
     open: Opened,
     contents: Vec<u8>,
     /// The write time that the client has set. Later changes through this open leave it as it is.
@@ -191,7 +189,6 @@ impl Handle {
             history,
             path,
             kind,
-            durable: open.is_durable(),
             open,
             contents,
             write_time: None,
@@ -204,10 +201,6 @@ impl Handle {
             node: connected.node,
             confirmed: Instant::now(),
         }
-    }
-
-    pub(super) fn is_durable(&self) -> bool {
-        self.durable
     }
 
     pub(super) fn is_shared(&self) -> bool {
@@ -270,7 +263,7 @@ impl Handle {
 
     fn claimed(&mut self, connected: &Connected, open: Opened) -> Claim {
         self.history.note(format!("reclaimed at node {}: {:?}", connected.node, open.response()));
-        let problem = match self.durable {
+        let problem = match self.open.is_durable() {
             true => open.difference_from(&self.open),
             false => Some("was not durable, but was reclaimed".to_owned()),
         };
@@ -287,7 +280,7 @@ impl Handle {
     /// Why the open may be gone.
     fn excuse(&self, shared: &SharedState, lost_at: Instant) -> Option<Excuse> {
         let opened = shared.shared_files_opened.lock().expect("no holder panics").get(&self.path).copied();
-        if !self.durable {
+        if !self.open.is_durable() {
             Some(Excuse::NeverDurable)
         } else if matches!(self.doubt, Some(Doubt::Close)) {
             Some(Excuse::CloseUnderWay)
@@ -516,7 +509,7 @@ impl Handle {
             false => Presence::Must,
             // The open may have been refused as dirty, before the request in flight had marked its file.
             true if !closed && !self.deletes && self.changes.is_relaxed() => Presence::May,
-            true if closed || self.durable => Presence::MustNot,
+            true if closed || self.open.is_durable() => Presence::MustNot,
             // The death of a node need not delete the file.
             true => Presence::May,
         };

@@ -244,7 +244,7 @@ impl LateClient {
         match self.opens.last() {
             // The file is empty, so END_OF_FILE is the expected answer.
             Some(abandoned) => answer(abandoned.open.read(0, 1).await).map(drop),
-            None => connected.session.echo().await.map_err(|_| Interrupted),
+            None => connected.echo().await,
         }
     }
 

@@ -15,6 +15,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use clap::ValueEnum;
+
 use super::{
     excuse::{Excuse, InjectedFault},
     schedule::Fault,
@@ -60,8 +62,8 @@ impl fmt::Display for History {
     }
 }
 
-/// The kind of promise that was broken.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// The kind of promise that was broken. The report and its JSON have these names, in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum ViolationKind {
     /// An acknowledged open is gone or has changed.
     Lost,
@@ -87,18 +89,8 @@ pub enum ViolationKind {
 
 impl fmt::Display for ViolationKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Lost => "lost",
-            Self::SilentLoss => "silent loss",
-            Self::OwnedTwice => "owned twice",
-            Self::WronglyDeleted => "wrongly deleted",
-            Self::LeftBehind => "left behind",
-            Self::StaleCache => "stale cache",
-            Self::OutlivedItsTime => "outlived its time",
-            Self::Unavailable => "unavailable",
-            Self::FalseGreen => "false green",
-            Self::FalseAlarm => "false alarm",
-        })
+        let value = self.to_possible_value().expect("none is hidden");
+        f.pad(&value.get_name().replace('-', " "))
     }
 }
 
@@ -266,26 +258,6 @@ impl Oracle {
             account.fault_at(held.0, held.1).or(account.injected.as_ref().filter(costs_quorum)).cloned()
         });
         changes.excuse(lost_at, fault)
-    }
-
-    /// Counts a refused open of a contested file. The refusal is right if another client may have been
-    /// granted the file meanwhile (`visited`), or if its changes excuse it. `held` is the node that confirmed
-    /// the open last, and when.
-    pub(super) fn refused_after_visits(
-        &self,
-        visited: bool,
-        changes: &Changes,
-        refusal: &SmbError,
-        held: (usize, Instant),
-        path: &str,
-        history: &History,
-    ) {
-        let (node, held_until) = held;
-        let excuse = visited.then_some(Excuse::Intruder).or(self.excuse_for(changes, held, held_until));
-        match excuse.filter(|_| is_gone(refusal)) {
-            Some(excuse) => self.excused(node, held_until, excuse),
-            None => self.lost(node, held_until, format!("{path}: {refusal}"), history),
-        }
     }
 
     /// Counts an open that is gone or has changed, and records the violation.

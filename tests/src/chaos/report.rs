@@ -2,6 +2,7 @@
 
 use std::{fmt, time::Duration};
 
+use clap::ValueEnum;
 use serde_json::{Value, json};
 
 use super::{
@@ -25,20 +26,6 @@ pub struct Report {
     pub(super) account: Account,
     pub(super) elapsed: Duration,
 }
-
-/// All promises, in the order of the table.
-const BREACHES: [ViolationKind; 10] = [
-    ViolationKind::Lost,
-    ViolationKind::SilentLoss,
-    ViolationKind::OwnedTwice,
-    ViolationKind::WronglyDeleted,
-    ViolationKind::LeftBehind,
-    ViolationKind::StaleCache,
-    ViolationKind::OutlivedItsTime,
-    ViolationKind::Unavailable,
-    ViolationKind::FalseGreen,
-    ViolationKind::FalseAlarm,
-];
 
 impl Report {
     /// Whether every promise was kept.
@@ -81,7 +68,7 @@ impl Report {
                 }),
             );
         }
-        let breaches: serde_json::Map<_, _> = BREACHES
+        let breaches: serde_json::Map<_, _> = ViolationKind::value_variants()
             .iter()
             .map(|breach| (breach.to_string().replace(' ', "_"), json!(account.breached(*breach))))
             .collect();
@@ -178,7 +165,7 @@ impl fmt::Display for Report {
             writeln!(f, "    {what:<26} {count:>10}")?;
         }
         writeln!(f)?;
-        for breach in BREACHES {
+        for &breach in ViolationKind::value_variants() {
             writeln!(f, "    {breach:<26} {:>10}", account.breached(breach))?;
         }
         if self.power_cuts_left_out {

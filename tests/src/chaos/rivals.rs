@@ -16,14 +16,14 @@ use rand::RngExt;
 use tokio::time;
 
 use super::{
-    conflicting_requests::{Visited, Visits},
+    conflicting_requests::{ContestedOpen, Visits},
     files::{KnownFile, Presence},
-    oracle::{History, ViolationKind},
+    oracle::ViolationKind,
     shared_state::{Connected, Interrupted, Known, Phase, ReconnectingClient, SharedState, answer},
     storage::{Changes, Unsynced},
 };
 use crate::smb_client::{
-    Break, Breaks, CreateRequest, Lease, LeaseState, NtStatus, Opened, OplockLevel, ShareAccess,
+    Break, Breaks, CreateRequest, Lease, LeaseState, NtStatus, OplockLevel, ShareAccess,
 };
 
 /// Contested files in each share.
@@ -80,17 +80,10 @@ pub(super) struct Rival {
 /// An open that a rival was granted.
 #[derive(Debug)]
 struct Own {
-    open: Opened,
-    id: u64,
-    history: History,
+    held: ContestedOpen,
     register: usize,
     /// The number of its grant.
     grant: u64,
-    /// The requests for the file until the grant.
-    then: Visited,
-    changes: Changes,
-    node: usize,
-    confirmed: Instant,
 }
 
 impl Rival {
@@ -118,29 +111,11 @@ impl Rival {
     async fn claim(&mut self, shared: &SharedState, connected: &Connected) -> Result<(), Interrupted> {
         let Some(own) = &mut self.own else { return Ok(()) };
         let register = &self.registers[own.register];
-        let claim = answer(connected.tree.create(own.open.reconnect_request()).await)?;
-        match claim {
-            Ok(open) => {
-                own.history.note(format!("reclaimed at node {}", connected.node));
-                if register.grants() != own.grant {
-                    let what = format!(
-                        "{} is reclaimed although another client was granted it since",
-                        register.path
-                    );
-                    shared.oracle.violation(ViolationKind::OwnedTwice, what, Some(&own.history));
-                }
-                shared.oracle.reclaimed(own.node, own.confirmed);
-                own.open = open;
-                own.changes.reclaimed();
-                (own.node, own.confirmed) = (connected.node, Instant::now());
-            }
-            Err(err) => {
-                own.history.note(format!("node {}: {err}", connected.node));
-                let visited = !register.visits.none_since(own.then);
-                let (held, path) = ((own.node, own.confirmed), &register.path);
-                shared.oracle.refused_after_visits(visited, &own.changes, &err, held, path, &own.history);
-                self.own = None;
-            }
+        if !own.held.claim(shared, connected, &register.visits).await? {
+            self.own = None;
+        } else if register.grants() != own.grant {
+            let what = format!("{} is reclaimed although another client was granted it since", register.path);
+            shared.oracle.violation(ViolationKind::OwnedTwice, what, Some(&own.held.history));
         }
         Ok(())
     }
@@ -166,9 +141,7 @@ impl Rival {
             if let Some(notification) = breaks.next(pause).await {
                 self.obey(shared, connected, notification).await?;
             }
-            if connected.session.echo().await.is_err() {
-                return Err(Interrupted);
-            }
+            connected.echo().await?;
         }
     }
 
@@ -184,8 +157,10 @@ impl Rival {
             _ => request.with_lease(Lease::request(LeaseState::READ_WRITE_HANDLE)),
         };
         let visit = register.visits.begin();
+        // The server may grant it long before the answer arrives. Its own request is no conflict.
+        let then = register.visits.ended() + 1;
         let granted = answer(connected.tree.create(request.durable_v2()).await)?;
-        let then = visit.end();
+        drop(visit);
         match granted {
             Ok(open) => {
                 let (id, mut history) = shared.oracle.register();
@@ -196,8 +171,8 @@ impl Rival {
                 let (node, confirmed) = (connected.node, Instant::now());
                 let changes =
                     Changes::new(&connected.storage, open.is_durable(), register.unsynced().clone());
-                self.own =
-                    Some(Own { open, id, history, register: index, grant, then, changes, node, confirmed });
+                let held = ContestedOpen { open, id, history, then, changes, node, confirmed };
+                self.own = Some(Own { held, register: index, grant });
             }
             Err(err) if err.status() == Some(NtStatus::SHARING_VIOLATION) => {
                 // Another client has it open.
@@ -218,20 +193,20 @@ impl Rival {
         // Compared before the request is sent: the answer to a later grant may overtake the answer to this
         // write.
         let was_owner = register.grants() == own.grant;
-        own.changes.begin();
-        match answer(own.open.write(0, &own.grant.to_le_bytes()).await)? {
+        own.held.changes.begin();
+        match answer(own.held.open.write(0, &own.grant.to_le_bytes()).await)? {
             Ok(_) if was_owner => {
-                own.changes.acknowledged();
-                *register.unsynced() = own.changes.left();
-                own.confirmed = Instant::now();
+                own.held.changes.acknowledged();
+                *register.unsynced() = own.held.changes.left();
+                own.held.confirmed = Instant::now();
             }
             Ok(_) => {
                 let what = format!("{} is written by a former owner", register.path);
-                shared.oracle.violation(ViolationKind::OwnedTwice, what, Some(&own.history));
+                shared.oracle.violation(ViolationKind::OwnedTwice, what, Some(&own.held.history));
             }
             Err(err) => {
                 let what = format!("{}: write: {err}", register.path);
-                shared.oracle.violation(ViolationKind::Lost, what, Some(&own.history));
+                shared.oracle.violation(ViolationKind::Lost, what, Some(&own.held.history));
                 self.own = None;
             }
         }
@@ -241,9 +216,9 @@ impl Rival {
     async fn close(&mut self, shared: &SharedState) -> Result<(), Interrupted> {
         // The open is given up, whatever the answer is.
         let Some(own) = self.own.take() else { return Ok(()) };
-        if let Err(err) = answer(own.open.close().await)? {
+        if let Err(err) = answer(own.held.open.close().await)? {
             let what = format!("{}: close: {err}", self.registers[own.register].path);
-            shared.oracle.violation(ViolationKind::Lost, what, Some(&own.history));
+            shared.oracle.violation(ViolationKind::Lost, what, Some(&own.held.history));
         }
         Ok(())
     }
@@ -256,12 +231,12 @@ impl Rival {
         notification: Break,
     ) -> Result<(), Interrupted> {
         let Some(own) = &mut self.own else { return Ok(()) };
-        own.history.note(format!("{notification:?}"));
+        own.held.history.note(format!("{notification:?}"));
         let acknowledged = match notification {
             Break::Lease { ack_required: false, .. } => return Ok(()),
             _ if self.machine.rng.random() => return self.close(shared).await,
             Break::Lease { key, new, .. } => connected.tree.acknowledge_lease_break(key, new).await,
-            Break::Oplock { level, .. } => own.open.acknowledge_oplock_break(level).await,
+            Break::Oplock { level, .. } => own.held.open.acknowledge_oplock_break(level).await,
         };
         // A refusal means that the open of this break is closed already.
         answer(acknowledged).map(drop)
@@ -273,7 +248,7 @@ impl Rival {
             |register: &Register| KnownFile::new(register.path.clone(), Presence::Must, history.clone());
         Known {
             files: self.registers.iter().map(file).collect(),
-            held: self.own.iter().map(|own| (own.id, own.open.reconnect_request())).collect(),
+            held: self.own.iter().map(|own| (own.held.id, own.held.open.reconnect_request())).collect(),
         }
     }
 }

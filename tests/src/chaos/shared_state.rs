@@ -119,6 +119,13 @@ pub(super) struct Connected {
     pub(super) at: Instant,
 }
 
+impl Connected {
+    /// Checks the connection.
+    pub(super) async fn echo(&self) -> Result<(), Interrupted> {
+        self.session.echo().await.map_err(|_| Interrupted)
+    }
+}
+
 impl SharedState {
     pub(super) fn new(
         options: &Options,

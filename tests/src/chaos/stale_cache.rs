@@ -17,13 +17,13 @@ use rand::RngExt;
 use tokio::time;
 
 use super::{
-    conflicting_requests::{Visited, Visits},
+    conflicting_requests::{ContestedOpen, Visits},
     files::{KnownFile, Presence},
-    oracle::{History, ViolationKind},
+    oracle::ViolationKind,
     shared_state::{Connected, Interrupted, Known, Phase, ReconnectingClient, SharedState, answer},
     storage::{Changes, Unsynced},
 };
-use crate::smb_client::{Break, Breaks, CreateRequest, LeaseState, Opened};
+use crate::smb_client::{Break, Breaks, CreateRequest, LeaseState};
 
 /// How long a reader may delay its claim, so that the writer can be first, in milliseconds.
 const DELAY_MS: std::ops::Range<u64> = 0..1500;
@@ -78,16 +78,10 @@ pub(super) struct Reader {
 /// An open, with the cached contents.
 #[derive(Debug)]
 struct Cached {
-    open: Opened,
-    id: u64,
-    history: History,
+    held: ContestedOpen,
     contents: Vec<u8>,
     /// [`Page::written`] when the contents were read.
     written: u64,
-    then: Visited,
-    changes: Changes,
-    node: usize,
-    confirmed: Instant,
 }
 
 impl Reader {
@@ -120,37 +114,23 @@ impl Reader {
         let Some(own) = &mut self.own else { return Ok(()) };
         // Read before the claim is sent: a later write breaks the lease.
         let written = self.page.written();
-        let claim = answer(connected.tree.create(own.open.reconnect_request()).await)?;
-        match claim {
-            Ok(open) => {
-                own.history.note(format!("reclaimed at node {} with {}", connected.node, open.lease_state()));
-                shared.oracle.count(|account| account.lease_checks += 1);
-                if open.lease_state().contains(LeaseState::READ) && written > own.written {
-                    let what = format!(
-                        "{}: {} was reclaimed, but {written} was written since {} was cached",
-                        self.page.path,
-                        open.lease_state(),
-                        own.written
-                    );
-                    shared.oracle.violation(ViolationKind::StaleCache, what, Some(&own.history));
-                }
-                shared.oracle.reclaimed(own.node, own.confirmed);
-                own.open = open;
-                own.changes.reclaimed();
-                (own.node, own.confirmed) = (connected.node, Instant::now());
-                let contents = answer(own.open.read(0, VERSION_LEN).await)?.unwrap_or_default();
-                if self.page.visits.none_since(own.then) && contents != own.contents {
-                    let what = format!("{} was {:?} and is {contents:?}", self.page.path, own.contents);
-                    shared.oracle.violation(ViolationKind::StaleCache, what, Some(&own.history));
-                }
-            }
-            Err(err) => {
-                own.history.note(format!("node {}: {err}", connected.node));
-                let visited = !self.page.visits.none_since(own.then);
-                let (held, path) = ((own.node, own.confirmed), &self.page.path);
-                shared.oracle.refused_after_visits(visited, &own.changes, &err, held, path, &own.history);
-                self.own = None;
-            }
+        if !own.held.claim(shared, connected, &self.page.visits).await? {
+            self.own = None;
+            return Ok(());
+        }
+        shared.oracle.count(|account| account.lease_checks += 1);
+        let (path, lease) = (&self.page.path, own.held.open.lease_state());
+        if lease.contains(LeaseState::READ) && written > own.written {
+            let what = format!(
+                "{path}: {lease} was reclaimed, but {written} was written since {} was cached",
+                own.written
+            );
+            shared.oracle.violation(ViolationKind::StaleCache, what, Some(&own.held.history));
+        }
+        let contents = answer(own.held.open.read(0, VERSION_LEN).await)?.unwrap_or_default();
+        if self.page.visits.none_since(own.held.then) && contents != own.contents {
+            let what = format!("{path} was {:?} and is {contents:?}", own.contents);
+            shared.oracle.violation(ViolationKind::StaleCache, what, Some(&own.held.history));
         }
         Ok(())
     }
@@ -171,20 +151,18 @@ impl Reader {
             // Breaks are answered in every phase, because the writer may wait for the answer.
             if let Some(Break::Lease { key, new, ack_required, .. }) = breaks.next(PAUSE).await {
                 let Some(own) = &mut self.own else { continue };
-                own.history.note(format!("break to {new}"));
+                own.held.history.note(format!("break to {new}"));
                 if ack_required {
                     answer(connected.tree.acknowledge_lease_break(key, new).await)?.ok();
                 }
                 if !new.contains(LeaseState::READ_HANDLE) {
-                    answer(own.open.close().await)?.ok();
+                    answer(own.held.open.close().await)?.ok();
                     self.own = None;
                 }
             }
-            if connected.session.echo().await.is_err() {
-                return Err(Interrupted);
-            }
+            connected.echo().await?;
             if let Some(own) = &mut self.own {
-                own.confirmed = Instant::now();
+                own.held.confirmed = Instant::now();
             }
         }
     }
@@ -192,7 +170,7 @@ impl Reader {
     async fn open(&mut self, shared: &SharedState, connected: &Connected) -> Result<(), Interrupted> {
         let request = CreateRequest::durable_v2_with_lease(&self.page.path);
         // The server may grant it long before the answer arrives.
-        let then = self.page.visits.now();
+        let then = self.page.visits.ended();
         let open = match answer(connected.tree.create(request).await)? {
             Ok(open) => open,
             Err(err) => {
@@ -214,7 +192,8 @@ impl Reader {
         let (id, mut history) = shared.oracle.register();
         history.note(format!("{} granted by node {}, {written} cached", self.page.path, connected.node));
         let (node, confirmed) = (connected.node, Instant::now());
-        self.own = Some(Cached { open, id, history, contents, written, then, changes, node, confirmed });
+        let held = ContestedOpen { open, id, history, then, changes, node, confirmed };
+        self.own = Some(Cached { held, contents, written });
         Ok(())
     }
 
@@ -223,7 +202,7 @@ impl Reader {
         let file = KnownFile::new(self.page.path.clone(), Presence::Must, history);
         Known {
             files: vec![file],
-            held: self.own.iter().map(|own| (own.id, own.open.reconnect_request())).collect(),
+            held: self.own.iter().map(|own| (own.held.id, own.held.open.reconnect_request())).collect(),
         }
     }
 }
@@ -261,9 +240,7 @@ impl Writer {
                         Phase::Work | Phase::Gather => {}
                     }
                     time::sleep(PAUSE).await;
-                    if connected.session.echo().await.is_err() {
-                        return Err(Interrupted);
-                    }
+                    connected.echo().await?;
                 }
             };
             if shared.stay(number, &connected, write).await {

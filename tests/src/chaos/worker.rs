@@ -282,9 +282,8 @@ impl Application {
                     );
                     shared.oracle.violation(ViolationKind::Unavailable, what, Some(&file.history));
                 }
-                let handle = Handle::granted(shared, connected, kind, file, open, &creation);
-                shared.oracle.count(|account| account.acknowledged += u64::from(handle.is_durable()));
-                self.handles.push(handle);
+                shared.oracle.count(|account| account.acknowledged += u64::from(open.is_durable()));
+                self.handles.push(Handle::granted(shared, connected, kind, file, open, &creation));
                 Ok(())
             }
         }
