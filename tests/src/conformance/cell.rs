@@ -14,7 +14,7 @@ use super::{
     path::Path,
 };
 use crate::{
-    proxy::{Mode, Plan, Proxy},
+    proxy::{Mode, Proxy},
     smbtorture::{self, Verdict},
 };
 
@@ -139,8 +139,7 @@ async fn try_run(cell: &mut Cell, options: &Options) -> Result<(), Box<dyn std::
     };
     // A partition lasts until the end of the test, and a second one would leave no quorum.
     let faults_max = if is_partition { 1 } else { options.kills };
-    let plan = Plan { mode: cell.column.mode, faults_max };
-    let proxy = Proxy::start(plan, addresses, nodes.fault_injector()).await?;
+    let proxy = Proxy::start(cell.column.mode, faults_max, addresses, nodes.fault_injector()).await?;
 
     let began = Instant::now();
     let said = smbtorture::run(&site, proxy.address(), &cell.test, TEST_TIMEOUT).await;

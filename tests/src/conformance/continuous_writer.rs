@@ -3,11 +3,14 @@
 
 use std::{
     net::SocketAddr,
-    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
-use tokio::{task::JoinSet, time};
+use tokio::{
+    sync::watch,
+    task::JoinSet,
+    time::{sleep, timeout},
+};
 
 use crate::smb_client::{Client, CreateRequest, Credentials, Opened, SmbError};
 
@@ -23,7 +26,7 @@ const FILE: &str = "witness";
 /// A running witness. Dropping it ends it.
 pub(super) struct ContinuousWriter {
     /// When the last request was sent that the node served.
-    newest: Arc<Mutex<Instant>>,
+    newest: watch::Receiver<Instant>,
     _task: JoinSet<()>,
 }
 
@@ -35,44 +38,28 @@ impl ContinuousWriter {
         share: String,
     ) -> Result<Self, SmbError> {
         let client = Client::new(credentials);
-        let asked = Instant::now();
-        let open = open(&client, server, &share).await?;
-        let newest = Arc::new(Mutex::new(asked));
+        let (served, newest) = watch::channel(Instant::now());
+        let mut opened = open(&client, server, &share).await?;
         let mut task = JoinSet::new();
-        task.spawn(observe(client, server, share, open, Arc::clone(&newest)));
+        task.spawn(async move {
+            loop {
+                let asked = Instant::now();
+                if timeout(ANSWER_TIMEOUT, opened.write(0, b"served")).await.is_ok_and(|it| it.is_ok()) {
+                    served.send_replace(asked);
+                } else if let Ok(Ok(again)) = timeout(ANSWER_TIMEOUT, open(&client, server, &share)).await {
+                    // The connection or the open is gone, but the node still serves a new connection.
+                    opened = again;
+                    served.send_replace(asked);
+                }
+                sleep(PAUSE).await;
+            }
+        });
         Ok(Self { newest, _task: task })
     }
 
     /// When the last request was sent that the node served.
     pub(super) fn newest_served(&self) -> Instant {
-        *self.newest.lock().expect("no thread panics while holding it")
-    }
-}
-
-async fn observe(
-    client: Client,
-    server: SocketAddr,
-    share: String,
-    mut opened: Opened,
-    newest: Arc<Mutex<Instant>>,
-) {
-    loop {
-        let asked = Instant::now();
-        let served = match time::timeout(ANSWER_TIMEOUT, opened.write(0, b"served")).await {
-            Ok(Ok(_)) => true,
-            // The connection or the open is gone, but the node may still serve a new connection.
-            Ok(Err(_)) | Err(_) => match time::timeout(ANSWER_TIMEOUT, open(&client, server, &share)).await {
-                Ok(Ok(again)) => {
-                    opened = again;
-                    true
-                }
-                Ok(Err(_)) | Err(_) => false,
-            },
-        };
-        if served {
-            *newest.lock().expect("no thread panics while holding it") = asked;
-        }
-        time::sleep(PAUSE).await;
+        *self.newest.borrow()
     }
 }
 

@@ -78,22 +78,6 @@ impl fmt::Display for Mode {
     }
 }
 
-/// A mode, and its limit.
-#[derive(Clone, Copy, Debug)]
-pub struct Plan {
-    /// The mode.
-    pub mode: Mode,
-    /// Maximum number of faults. Later closes have no effect.
-    pub faults_max: usize,
-}
-
-impl From<Mode> for Plan {
-    /// Without a limit.
-    fn from(mode: Mode) -> Self {
-        Self { mode, faults_max: usize::MAX }
-    }
-}
-
 /// A fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
@@ -199,12 +183,13 @@ pub struct Proxy {
 
 impl Proxy {
     /// Starts a proxy in front of the given nodes. It calls `inject_fault` to inject a fault, for one node at
-    /// a time.
+    /// a time. After `faults_max` faults, later closes have no effect.
     ///
     /// # Panics
     /// If there are no backends.
     pub async fn start(
-        plan: impl Into<Plan>,
+        mode: Mode,
+        faults_max: usize,
         backends: Vec<SocketAddr>,
         inject_fault: InjectFault,
     ) -> io::Result<Self> {
@@ -213,10 +198,10 @@ impl Proxy {
         let listener = TcpListener::bind(address).await?;
         let log = Log::default();
         let router = Router {
-            plan: plan.into(),
+            mode,
             backends,
             inject_fault,
-            faults: 0,
+            faults_left: faults_max,
             broken: false,
             cut_off: BTreeSet::new(),
             current: 0,
@@ -253,11 +238,11 @@ struct OpenConnection {
 
 /// Makes all decisions, one at a time: it stays locked during a fault. The pumps only forward data.
 struct Router {
-    plan: Plan,
+    mode: Mode,
     backends: Vec<SocketAddr>,
     inject_fault: InjectFault,
-    /// Number of faults so far.
-    faults: usize,
+    /// How many more faults it may inject.
+    faults_left: usize,
     /// A fault could not be injected, so later events prove nothing.
     broken: bool,
     /// Nodes that must not see any close.
@@ -304,7 +289,7 @@ impl Router {
             return;
         };
         self.log.note(Event::ClosedByClient { connection });
-        let fault = match self.plan.mode {
+        let fault = match self.mode {
             Mode::Pin | Mode::RoundRobin => None,
             Mode::Switch => {
                 self.current = self.after(backend);
@@ -319,7 +304,7 @@ impl Router {
         if self.cut_off.contains(&backend) {
             return;
         }
-        let Some(fault) = fault.filter(|_| self.faults < self.plan.faults_max) else {
+        let Some(fault) = fault.filter(|_| self.faults_left > 0) else {
             return;
         };
         self.inject(backend, fault).await;
@@ -335,7 +320,7 @@ impl Router {
             self.log.note(Event::HarmFailed { backend, problem });
             return;
         }
-        self.faults += 1;
+        self.faults_left -= 1;
         self.log.note(Event::Fault { backend, fault });
         match fault {
             Fault::Kill => self.open.retain(|_, open| open.backend != backend),
@@ -349,7 +334,7 @@ impl Router {
     async fn route(&mut self, client: &TcpStream) -> Option<(usize, usize, TcpStream)> {
         self.connections += 1;
         let connection = self.connections;
-        let first = match self.plan.mode {
+        let first = match self.mode {
             Mode::Pin | Mode::KillChild => 0,
             Mode::RoundRobin | Mode::Switch | Mode::Kill | Mode::Partition => self.current,
             Mode::KillSplit => usize::from(connection > 1) % self.backends.len(),
@@ -359,7 +344,7 @@ impl Router {
             return None;
         };
         let open = OpenConnection::new(backend, client, &upstream).ok()?;
-        self.current = if self.plan.mode == Mode::RoundRobin { self.after(backend) } else { backend };
+        self.current = if self.mode == Mode::RoundRobin { self.after(backend) } else { backend };
         self.open.insert(connection, open);
         self.log.note(Event::Routed { connection, backend });
         Some((connection, backend, upstream))
@@ -368,7 +353,7 @@ impl Router {
     /// Connects to the first node that accepts, starting with `first`. Modes that use one node try only that
     /// one.
     async fn connect(&self, first: usize) -> Option<(usize, TcpStream)> {
-        let candidates = match self.plan.mode {
+        let candidates = match self.mode {
             _ if self.broken => 0,
             Mode::Pin | Mode::KillChild => 1,
             _ => self.backends.len(),
@@ -489,7 +474,7 @@ mod tests {
         Node { address, task }
     }
 
-    async fn start(plan: Plan) -> (Proxy, Vec<SocketAddr>) {
+    async fn start(mode: Mode, faults_max: usize) -> (Proxy, Vec<SocketAddr>) {
         let nodes = [node(0).await, node(1).await, node(2).await];
         let addresses: Vec<SocketAddr> = nodes.iter().map(|node| node.address).collect();
         let inject_fault: InjectFault = Box::new(move |backend, fault| {
@@ -503,7 +488,7 @@ mod tests {
                 Ok(())
             })
         });
-        (Proxy::start(plan, addresses.clone(), inject_fault).await.unwrap(), addresses)
+        (Proxy::start(mode, faults_max, addresses.clone(), inject_fault).await.unwrap(), addresses)
     }
 
     fn said(proxy: &Proxy) -> Vec<String> {
@@ -529,16 +514,16 @@ mod tests {
     /// each connection, `-` for none, and `†` for each fault.
     #[tokio::test]
     async fn each_mode_routes_and_kills_as_it_says() {
-        for (plan, steps, path, dead) in [
-            (Mode::Pin.into(), "+1+", "0×2", &[][..]),
-            (Mode::RoundRobin.into(), "++++", "0 1 2 0", &[]),
-            (Mode::Switch.into(), "++1+", "0×2 1", &[]),
-            (Mode::Kill.into(), "+1+2+3+", "0 † 1 † 2 † -", &[0, 1, 2]),
-            (Plan { mode: Mode::Kill, faults_max: 1 }, "+1+2+3+", "0 † 1×3", &[0]),
-            (Mode::KillSplit.into(), "++2+1+", "0 1×2 † 1", &[0]),
-            (Mode::KillChild.into(), "+1+", "0 † 0", &[]),
+        for (mode, faults_max, steps, path, dead) in [
+            (Mode::Pin, usize::MAX, "+1+", "0×2", &[][..]),
+            (Mode::RoundRobin, usize::MAX, "++++", "0 1 2 0", &[]),
+            (Mode::Switch, usize::MAX, "++1+", "0×2 1", &[]),
+            (Mode::Kill, usize::MAX, "+1+2+3+", "0 † 1 † 2 † -", &[0, 1, 2]),
+            (Mode::Kill, 1, "+1+2+3+", "0 † 1×3", &[0]),
+            (Mode::KillSplit, usize::MAX, "++2+1+", "0 1×2 † 1", &[0]),
+            (Mode::KillChild, usize::MAX, "+1+", "0 † 0", &[]),
         ] {
-            let ((proxy, nodes), mut streams) = (start(plan).await, Vec::new());
+            let ((proxy, nodes), mut streams) = (start(mode, faults_max).await, Vec::new());
             for step in steps.chars() {
                 if let Some(number) = step.to_digit(10) {
                     close_with_data(&mut streams[number as usize - 1]).await;
@@ -550,12 +535,12 @@ mod tests {
                     Ok(node) => Event::Routed { connection, backend: node.into() },
                     Err(_) => Event::Refused { connection },
                 };
-                assert_eq!(proxy.log().last(), Some(&event), "{plan:?}");
+                assert_eq!(proxy.log().last(), Some(&event), "{mode}");
                 streams.push(stream);
             }
-            assert_eq!(crate::conformance::Path(proxy.log()).to_string(), path, "{plan:?}");
+            assert_eq!(crate::conformance::Path(proxy.log()).to_string(), path, "{mode}");
             for (node, address) in nodes.into_iter().enumerate() {
-                assert_eq!(TcpStream::connect(address).await.is_err(), dead.contains(&node), "{plan:?}");
+                assert_eq!(TcpStream::connect(address).await.is_err(), dead.contains(&node), "{mode}");
             }
         }
     }
@@ -567,7 +552,8 @@ mod tests {
         let lost = listener.local_addr().unwrap();
         let other = node(1).await;
         let inject_fault: InjectFault = Box::new(|_, _| Box::pin(async { Ok(()) }));
-        let proxy = Proxy::start(Mode::Partition, vec![lost, other.address], inject_fault).await.unwrap();
+        let proxy =
+            Proxy::start(Mode::Partition, usize::MAX, vec![lost, other.address], inject_fault).await.unwrap();
         let mut clients = Vec::new();
         let mut at_the_node = Vec::new();
         for _ in 0..2 {
@@ -608,7 +594,7 @@ mod tests {
             })
         });
         let backends = vec![first_node.address, survivor.local_addr().unwrap()];
-        let proxy = Proxy::start(Mode::KillSplit, backends, inject_fault).await.unwrap();
+        let proxy = Proxy::start(Mode::KillSplit, usize::MAX, backends, inject_fault).await.unwrap();
         let (mut first, _) = connect(&proxy).await;
         let mut second = TcpStream::connect(proxy.address()).await.unwrap();
         let mut at_the_survivor = survivor.accept().await.unwrap().0;
@@ -624,7 +610,7 @@ mod tests {
     async fn nothing_is_routed_after_a_fault_that_could_not_be_injected() {
         let node = node(0).await;
         let inject_fault: InjectFault = Box::new(|_, _| Box::pin(async { Err("it is not there".into()) }));
-        let proxy = Proxy::start(Mode::Kill, vec![node.address], inject_fault).await.unwrap();
+        let proxy = Proxy::start(Mode::Kill, usize::MAX, vec![node.address], inject_fault).await.unwrap();
         let (stream, _) = connect(&proxy).await;
         stream.set_zero_linger().unwrap();
         drop(stream);
