@@ -1003,7 +1003,7 @@ impl Cluster {
     pub fn cut_off(&self, node: usize) {
         match &self.fs {
             Some(fs) => fs.cut_off(node, true),
-            None => self.wires.as_ref().expect(WITHOUT_WIRES).cut_off(node),
+            None => self.wires.as_ref().expect(WITHOUT_WIRES).cut_off(node, true),
         }
     }
 
@@ -1014,7 +1014,7 @@ impl Cluster {
     pub fn rejoin(&self, node: usize) {
         match &self.fs {
             Some(fs) => fs.cut_off(node, false),
-            None => self.wires.as_ref().expect(WITHOUT_WIRES).rejoin(node),
+            None => self.wires.as_ref().expect(WITHOUT_WIRES).cut_off(node, false),
         }
     }
 

@@ -157,17 +157,10 @@ impl RelayNetwork {
         processes.insert(pid, node);
     }
 
-    /// Cuts the connections between a node and all others.
-    pub fn cut_off(&self, node: usize) {
+    /// Cuts the connections between a node and all others, or restores them. Other cuts stay.
+    pub fn cut_off(&self, node: usize, is_cut: bool) {
         self.cuts.send_modify(|cuts| {
-            cuts.nodes.insert(node);
-        });
-    }
-
-    /// Restores them, except those that [`RelayNetwork::drop_packets`] has cut.
-    pub fn rejoin(&self, node: usize) {
-        self.cuts.send_modify(|cuts| {
-            cuts.nodes.remove(&node);
+            _ = if is_cut { cuts.nodes.insert(node) } else { cuts.nodes.remove(&node) };
         });
     }
 
@@ -422,19 +415,13 @@ mod tests {
         time::timeout(TIMEOUT, stream.read_u8()).await.expect("it arrives").unwrap()
     }
 
-    async fn assert_silent_until_mended(
-        wires: &RelayNetwork,
-        cut: impl Fn(&RelayNetwork),
-        mend: impl Fn(&RelayNetwork),
-        near: &mut TcpStream,
-        far: &mut TcpStream,
-    ) {
-        cut(wires);
+    async fn assert_silent_until_mended(cut: impl Fn(bool), near: &mut TcpStream, far: &mut TcpStream) {
+        cut(true);
         near.write_u8(1).await.unwrap();
         far.write_u8(2).await.unwrap();
         time::timeout(SILENCE, far.read_u8()).await.expect_err("a byte came over a cut wire");
         time::timeout(SILENCE, near.read_u8()).await.expect_err("a byte came over a cut wire");
-        mend(wires);
+        cut(false);
         assert_eq!(
             (receive(far).await, receive(near).await),
             (1, 2),
@@ -448,16 +435,13 @@ mod tests {
         wires.note_process(0, i32::try_from(this::id()).unwrap());
         let (mut near, mut far) = connection(&mut wires, Callers::Processes, None).await;
         for node in [0, 1] {
-            let (cut, mend) =
-                (|wires: &RelayNetwork| wires.cut_off(node), |wires: &RelayNetwork| wires.rejoin(node));
-            assert_silent_until_mended(&wires, cut, mend, &mut near, &mut far).await;
+            assert_silent_until_mended(|is_cut| wires.cut_off(node, is_cut), &mut near, &mut far).await;
         }
-        let both_ways =
-            |drops| move |wires: &RelayNetwork| (0..2).for_each(|it| wires.drop_packets(it, 1 - it, drops));
-        assert_silent_until_mended(&wires, both_ways(true), both_ways(false), &mut near, &mut far).await;
+        let both_ways = |drops| (0..2).for_each(|it| wires.drop_packets(it, 1 - it, drops));
+        assert_silent_until_mended(both_ways, &mut near, &mut far).await;
         wires.drop_packets(1, 0, true);
         // The other direction, and cuts between other nodes, have no effect here.
-        wires.cut_off(2);
+        wires.cut_off(2, true);
         wires.drop_packets(0, 3, true);
         near.write_u8(3).await.unwrap();
         assert_eq!(receive(&mut far).await, 3);
@@ -471,15 +455,14 @@ mod tests {
         let mut wires = RelayNetwork::default();
         let (mut near, mut far) = connection(&mut wires, callers, Some(own)).await;
         assert_eq!(far.peer_addr().unwrap().ip(), shown_as);
-        let (cut, mend) = (|wires: &RelayNetwork| wires.cut_off(0), |wires: &RelayNetwork| wires.rejoin(0));
-        assert_silent_until_mended(&wires, cut, mend, &mut near, &mut far).await;
+        assert_silent_until_mended(|is_cut| wires.cut_off(0, is_cut), &mut near, &mut far).await;
     }
 
     #[tokio::test]
     async fn a_client_is_not_cut_off_and_a_close_comes_through() {
         let mut wires = RelayNetwork::default();
         let (mut near, mut far) = connection(&mut wires, Callers::Processes, None).await;
-        wires.cut_off(1);
+        wires.cut_off(1, true);
         near.write_u8(1).await.unwrap();
         assert_eq!(receive(&mut far).await, 1);
         near.shutdown().await.unwrap();
