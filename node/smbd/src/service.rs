@@ -406,7 +406,7 @@ pub(crate) async fn protect(
     connection.reply(&Reply::Welcome).await?;
     drop(pending_hello);
     incarnation.unconnected.connected(pid);
-    let served = serve_requests(&incarnation, connection, &registrar.context).await;
+    let served = serve_requests(&incarnation, connection).await;
     incarnation.unconnected.closed(pid);
     // If the process has already exited, clean up again: its last request may have added an open after
     // the first cleanup. A process that is still exiting is cleaned up when it has exited.
@@ -420,9 +420,8 @@ pub(crate) async fn protect(
 async fn serve_requests(
     incarnation: &Incarnation,
     connection: &mut SmbdConnection,
-    context: &Context,
 ) -> Result<(), ConnectionError> {
-    let mut in_storage = None;
+    let (context, mut in_storage) = (&incarnation.context, None);
     while let Some(request) = connection.next_request().await? {
         let (started_at, _pending) = (Instant::now(), context.requests.begin());
         drop(in_storage.take());

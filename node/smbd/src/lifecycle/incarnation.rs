@@ -27,7 +27,7 @@ use crate::process::file_state::{file_of, open_of, stamp_of};
 use crate::process::processes::Processes;
 use crate::process::refused::Refused;
 use crate::process::unconnected_processes::UnconnectedProcesses;
-use crate::setup::context::{Context, Crashes};
+use crate::setup::context::Context;
 
 /// How long the other processes may take to exit when the whole service is dying. They get their signals
 /// within microseconds, and the last one exits within milliseconds.
@@ -49,8 +49,6 @@ pub(crate) struct Incarnation {
     pub(crate) reconciled: Reconciled,
     pub(crate) ctdb: Ctdb,
     pub(crate) context: Context,
-    /// `None` if the storage needs no fence.
-    pub(crate) crashes: Option<watch::Sender<Crashes>>,
     /// Whether the process of every open is known. After a restart of this sidecar, the processes must first
     /// be read from Samba's records.
     pub(crate) is_known: watch::Sender<bool>,
@@ -165,7 +163,7 @@ impl Incarnation {
     /// Kills the remaining processes, and covers their last changes. On a cluster file system, a change can
     /// wait for other clients long after its announcement, and its killed process exits only when it is done.
     pub(crate) async fn cover_last_changes(&self) {
-        if self.crashes.is_some() {
+        if self.context.fences_storage {
             self.processes.kill_all();
             let covered = async {
                 let _ = tokio::time::timeout(LAST_CHANGE_TIMEOUT, self.processes.all_ended()).await;
@@ -191,7 +189,8 @@ impl Incarnation {
             return;
         }
         // Its opens and shares must not move while its last write may still arrive.
-        if let Some(crashes) = self.crashes.as_ref().filter(|_| !self.gate.entered(pid).is_empty()) {
+        if self.context.fences_storage && !self.gate.entered(pid).is_empty() {
+            let crashes = &self.context.crashes;
             renew_announcements(&self.opens, Some(pid)).await;
             crashes.send_modify(|crashes| crashes.reported += 1);
             let number = crashes.borrow().reported;

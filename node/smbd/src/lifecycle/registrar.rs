@@ -511,7 +511,6 @@ impl Registrar {
             reconciled: self.reconciled.clone(),
             ctdb: self.ctdb.clone(),
             context: self.context.clone(),
-            crashes: self.context.fences_storage.then(|| self.context.crashes.clone()),
             is_known: watch::Sender::new(false),
         }
     }
