@@ -156,7 +156,8 @@ impl Records {
         }
         // Of two orphans that conflict, only the first is placed. That must be the newer one: smbd has purged
         // the other, whose process was killed before its grant was committed.
-        plan.place.sort_by_key(|open| Reverse(state.open(open.durable_file_id).map(|open| open.opened_at)));
+        let opened_at = |id| state.open(id).map(|open| open.opened_at);
+        plan.place.sort_by_cached_key(|open| Reverse(opened_at(open.durable_file_id)));
         plan
     }
 
