@@ -264,6 +264,9 @@ impl Deletions {
             return Ok(());
         };
         match result {
+            Deleted::Done if status != 0 => {
+                info!(%file, %share, %path, "left the delete-on-close of a dead smbd process to Samba: the file is marked for deletion at its last CLOSE")
+            }
             Deleted::Done => {
                 info!(%file, %share, %path, "completed the delete-on-close of a dead smbd process")
             }
