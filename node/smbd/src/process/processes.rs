@@ -13,7 +13,6 @@ use std::{fs, io};
 
 use frame::proc_stat::ProcStat;
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, Signal, pidfd_getfd, pidfd_open, pidfd_send_signal};
@@ -35,12 +34,14 @@ pub struct Processes {
     /// The process that accepts clients. All others descend from it.
     pub main_process: u32,
     host: &'static dyn Host,
-    living: Mutex<BTreeMap<u32, Arc<dyn Process>>>,
-    /// The number of living processes. Changes wake the waiting tasks.
-    count: watch::Sender<usize>,
+    /// Changes wake the waiting tasks. No wait can fail, because the sender lives in `self`.
+    living: watch::Sender<BTreeMap<u32, Watched>>,
     /// See [`Self::spare`].
     is_spared: AtomicBool,
 }
+
+#[derive(Debug)]
+struct Watched(Arc<dyn Process>);
 
 impl Processes {
     /// Starts without processes, for an `smbd` with this main process.
@@ -49,13 +50,7 @@ impl Processes {
     }
 
     pub(crate) fn on(host: &'static dyn Host, main_process: u32) -> Self {
-        Self {
-            host,
-            main_process,
-            living: Mutex::default(),
-            count: watch::Sender::default(),
-            is_spared: AtomicBool::new(false),
-        }
+        Self { host, main_process, living: watch::Sender::default(), is_spared: AtomicBool::new(false) }
     }
 
     /// Watches a process from now on. Returns a future that resolves when it has exited, or `None` if it is
@@ -66,8 +61,7 @@ impl Processes {
     /// If there is no such process, or it does not belong to this `smbd`. The id may have been reused for an
     /// unrelated process, which `Self::kill_all` must not kill.
     pub fn watch(self: &Arc<Self>, pid: u32) -> io::Result<Option<impl Future<Output = ()> + use<>>> {
-        let mut living = self.living.lock();
-        if living.contains_key(&pid) {
+        if self.has(pid) {
             return Ok(None);
         }
         // Before the check, so that a later reuse of the pid cannot redirect a signal.
@@ -75,58 +69,52 @@ impl Processes {
         if !self.host.descends_from(pid, self.main_process) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        living.insert(pid, Arc::clone(&process));
-        self.count.send_replace(living.len());
-        drop(living);
+        let watched = Watched(Arc::clone(&process));
+        // Another task may have been faster.
+        if !self.living.send_if_modified(|living| living.insert(pid, watched).is_none()) {
+            return Ok(None);
+        }
 
         let processes = Arc::clone(self);
         Ok(Some(async move {
             if let Err(error) = process.exit().await {
                 debug!(pid, %error, "cannot wait for the end of a process");
             }
-            processes.forget(pid);
+            processes.living.send_modify(|living| _ = living.remove(&pid));
         }))
     }
 
     /// Resolves when the last process has exited. If none is watched yet, first waits for one.
     pub(crate) async fn all_ended_after_first(&self) {
-        let mut count = self.count.subscribe();
-        let _ = count.wait_for(|count| *count > 0).await;
+        let _ = self.living.subscribe().wait_for(|living| !living.is_empty()).await;
         self.all_ended().await;
     }
 
     /// Resolves when there is no process left.
     pub(crate) async fn all_ended(&self) {
-        let mut count = self.count.subscribe();
-        // The sender lives in `self`, so the wait cannot fail.
-        let _ = count.wait_for(|count| *count == 0).await;
+        let _ = self.living.subscribe().wait_for(|living| living.is_empty()).await;
     }
 
     /// Resolves when a process has exited, or at once if it is not watched.
     pub(crate) async fn without(&self, pid: u32) {
-        let mut count = self.count.subscribe();
-        while self.has(pid) {
-            // The sender lives in `self`, so the wait cannot fail.
-            let _ = count.changed().await;
-        }
+        let _ = self.living.subscribe().wait_for(|living| !living.contains_key(&pid)).await;
     }
 
     /// Whether a process is watched and has not exited.
     pub(crate) fn has(&self, pid: u32) -> bool {
-        self.living.lock().contains_key(&pid)
+        self.living.borrow().contains_key(&pid)
     }
 
     /// The ids of the living processes.
     pub(crate) fn ids(&self) -> Vec<u32> {
-        self.living.lock().keys().copied().collect()
+        self.living.borrow().keys().copied().collect()
     }
 
     /// Resolves when the main process has exited, and then no child has exited for `timeout`.
     pub(crate) async fn children_hang(&self, timeout: Duration) {
         self.without(self.main_process).await;
-        let mut count = self.count.subscribe();
-        // The sender lives in `self`, so only the timeout ends this loop.
-        while tokio::time::timeout(timeout, count.changed()).await.is_ok() {}
+        let mut living = self.living.subscribe();
+        while tokio::time::timeout(timeout, living.changed()).await.is_ok() {}
     }
 
     /// Lets the processes outlive their incarnation: they get no signal from now on.
@@ -142,17 +130,11 @@ impl Processes {
     /// Sends a signal to the processes for which `is_wanted` is true.
     pub(crate) fn send(&self, signal: Signal, is_wanted: impl Fn(u32) -> bool) {
         let is_spared = self.is_spared.load(Ordering::Relaxed);
-        for (pid, process) in self.living.lock().iter().filter(|(pid, _)| !is_spared && is_wanted(**pid)) {
-            if let Err(error) = process.signal(signal) {
+        for (pid, process) in self.living.borrow().iter().filter(|(pid, _)| !is_spared && is_wanted(**pid)) {
+            if let Err(error) = process.0.signal(signal) {
                 debug!(pid, %error, "the process has already exited");
             }
         }
-    }
-
-    fn forget(&self, pid: u32) {
-        let mut living = self.living.lock();
-        living.remove(&pid);
-        self.count.send_replace(living.len());
     }
 }
 
