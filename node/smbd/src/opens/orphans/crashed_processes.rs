@@ -18,19 +18,9 @@ use tokio::sync::{Notify, watch};
 #[derive(Debug, Default)]
 pub(crate) struct CrashedProcesses {
     opens: Mutex<BTreeSet<DurableFileId>>,
-    /// The number of crashed processes whose opens are being disconnected.
-    disconnecting: watch::Sender<usize>,
+    /// Has one receiver for each crashed process whose opens are being disconnected.
+    disconnecting: watch::Sender<()>,
     locks: Notify,
-}
-
-/// A guard that counts one process as being disconnected.
-#[derive(Debug)]
-pub(crate) struct Disconnecting<'a>(&'a CrashedProcesses);
-
-impl Drop for Disconnecting<'_> {
-    fn drop(&mut self) {
-        self.0.disconnecting.send_modify(|processes| *processes -= 1);
-    }
 }
 
 impl CrashedProcesses {
@@ -40,17 +30,14 @@ impl CrashedProcesses {
     }
 
     /// Notes that the opens of a process are being disconnected, until the result is dropped.
-    pub(crate) fn begin(&self) -> Disconnecting<'_> {
-        self.disconnecting.send_modify(|processes| *processes += 1);
-        Disconnecting(self)
+    pub(crate) fn begin(&self) -> watch::Receiver<()> {
+        self.disconnecting.subscribe()
     }
 
     /// A future that resolves when the opens of all crashed processes are disconnected. `None` if they
     /// already are.
-    pub(crate) fn disconnecting(&self) -> Option<impl Future<Output = ()> + use<>> {
-        let mut processes = self.disconnecting.subscribe();
-        let are_any = *processes.borrow() > 0;
-        are_any.then_some(async move { drop(processes.wait_for(|processes| *processes == 0).await) })
+    pub(crate) fn disconnecting(&self) -> Option<impl Future<Output = ()>> {
+        (!self.disconnecting.is_closed()).then(|| self.disconnecting.closed())
     }
 
     /// Removes an open that is reclaimed or closed.
