@@ -110,7 +110,7 @@ impl Registrar {
             Arc::clone(&crashed_processes),
             proposer.subscribe(),
         );
-        let reconciled = reconciler.reconciled();
+        let reconciled = reconciler.reconciled.clone();
         let registrar = Self {
             ctdb: Ctdb::new(&smbd.topology, &context, Arc::clone(&key_filter), reconciled.clone()),
             context,

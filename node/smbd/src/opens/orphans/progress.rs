@@ -90,14 +90,6 @@ struct WaitGuard<'a> {
     wanted: Wanted,
 }
 
-impl<'a> WaitGuard<'a> {
-    fn new(awaited: &'a Awaited, wanted: Wanted) -> Self {
-        *awaited.counts.lock().entry(wanted.clone()).or_default() += 1;
-        awaited.more.notify_one();
-        Self { awaited, wanted }
-    }
-}
-
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
         drop_one(&mut *self.awaited.counts.lock(), &self.wanted);
@@ -105,39 +97,34 @@ impl Drop for WaitGuard<'_> {
 }
 
 /// Waits for the reconciler. Cheap to clone.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Reconciled {
-    progress: watch::Receiver<Progress>,
-    awaited: Arc<Awaited>,
+    pub(super) progress: watch::Sender<Progress>,
+    pub(super) awaited: Arc<Awaited>,
 }
 
 impl Reconciled {
-    pub(super) fn new(progress: watch::Receiver<Progress>, awaited: Arc<Awaited>) -> Self {
-        Self { progress, awaited }
-    }
-
     /// Resolves when the orphans of a share are placed according to the log up to `index`.
     /// If that is impossible it never resolves: the caller needs a timeout.
     pub(crate) async fn through(&self, share: &ShareName, index: u64) {
-        let _guard = WaitGuard::new(&self.awaited, Wanted::Share(share.clone()));
-        self.reached(|progress| progress.is_through(share, index)).await;
+        self.reached(Wanted::Share(share.clone()), |progress| progress.is_through(share, index)).await;
     }
 
     /// Resolves when an orphan is placed according to the log up to `index`. If that is impossible it never
     /// resolves: the caller needs a timeout.
     pub(crate) async fn placed(&self, orphan: DurableFileId, index: u64) {
-        let _guard = WaitGuard::new(&self.awaited, Wanted::Orphan(orphan));
-        self.reached(|progress| {
+        self.reached(Wanted::Orphan(orphan), |progress| {
             progress.index.is_some_and(|done| done >= index) && !progress.missing.contains_key(&orphan)
         })
         .await;
     }
 
-    async fn reached(&self, is_reached: impl Fn(&Progress) -> bool) {
-        if self.progress.clone().wait_for(|progress| is_reached(progress)).await.is_err() {
-            // The reconciler has ended, so the sidecar is about to exit. Until then, callers time out.
-            std::future::pending().await
-        }
+    async fn reached(&self, wanted: Wanted, is_reached: impl Fn(&Progress) -> bool) {
+        *self.awaited.counts.lock().entry(wanted.clone()).or_default() += 1;
+        let _guard = WaitGuard { awaited: &self.awaited, wanted };
+        self.awaited.more.notify_one();
+        // The sender lives in `self`, so the wait cannot fail.
+        let _ = self.progress.subscribe().wait_for(|progress| is_reached(progress)).await;
     }
 }
 
@@ -150,9 +137,8 @@ mod tests {
     #[tokio::test]
     async fn a_share_is_waited_for_until_its_last_orphan_is_in_place() {
         let (data, home) = (ShareName::new("data"), ShareName::new("home"));
-        let progress = watch::Sender::new(Progress::default());
-        let awaited = Arc::new(Awaited::default());
-        let reconciled = Reconciled::new(progress.subscribe(), Arc::clone(&awaited));
+        let reconciled = Reconciled::default();
+        let Reconciled { progress, awaited } = &reconciled;
         progress.send_modify(|progress| {
             progress.index = Some(9);
             progress.add_missing(DurableFileId(1), &data);
@@ -177,10 +163,8 @@ mod tests {
 
     #[tokio::test]
     async fn what_is_waited_for_is_known() {
-        let progress = watch::Sender::new(Progress::default());
-        let awaited = Arc::new(Awaited::default());
-        let reconciled = Reconciled::new(progress.subscribe(), Arc::clone(&awaited));
-        let share = ShareName::new("data");
+        let reconciled = Reconciled::default();
+        let (awaited, share) = (&reconciled.awaited, ShareName::new("data"));
         let mut first = Box::pin(reconciled.through(&share, 1));
         let mut second = Box::pin(reconciled.through(&share, 1));
         let mut third = Box::pin(reconciled.placed(DurableFileId(7), 1));

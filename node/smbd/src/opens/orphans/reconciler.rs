@@ -70,8 +70,8 @@ pub(crate) struct Reconciler {
     /// Makes requests for the running incarnation.
     proposer: watch::Receiver<Option<Arc<Proposer>>>,
     state_changes: broadcast::Receiver<Arc<StateChange>>,
-    progress: watch::Sender<Progress>,
-    awaited: Arc<Awaited>,
+    /// The handle with which other tasks wait for the reconciler.
+    pub(crate) reconciled: Reconciled,
     found: watch::Sender<Option<FoundOpens>>,
     /// The log index up to which changes have been added to [`ToCompare`]. The replicated state may be ahead,
     /// if notifications are still in flight.
@@ -201,17 +201,11 @@ impl Reconciler {
             key_filter,
             crashed_processes,
             proposer,
-            progress: watch::Sender::default(),
-            awaited: Arc::default(),
+            reconciled: Reconciled::default(),
             found: watch::Sender::default(),
             notified_index: None,
             record_holders: BTreeSet::new(),
         }
-    }
-
-    /// The handle with which other tasks wait for the reconciler.
-    pub(crate) fn reconciled(&self) -> Reconciled {
-        Reconciled::new(self.progress.subscribe(), Arc::clone(&self.awaited))
     }
 
     /// The opens found in the databases of each incarnation, before the reconciler changes anything there.
@@ -228,7 +222,7 @@ impl Reconciler {
             if running != self.current.records.incarnation {
                 self.current = PerIncarnation::new(running, &self.smbd, &self.crashed_processes);
                 // No tree connect passes the gate before the new databases are compared.
-                self.progress.send_replace(Progress::default());
+                self.reconciled.progress.send_replace(Progress::default());
             }
             if !self.current.has_read_databases && !self.read_databases().await {
                 stop.run_until_cancelled(sleep(RETRY_INTERVAL)).await;
@@ -242,7 +236,7 @@ impl Reconciler {
                 continue;
             }
             self.context.history.failovers.all_placed();
-            let pause = self.current.retry_after(&self.awaited);
+            let pause = self.current.retry_after(&self.reconciled.awaited);
             retry_at = pause.map(|pause| retry_at.unwrap_or_else(|| Instant::now() + pause));
             let retry = async move {
                 let Some(at) = retry_at else { return std::future::pending().await };
@@ -256,7 +250,7 @@ impl Reconciler {
                 changed = incarnation.changed() => if changed.is_err() { return },
                 () = self.crashed_processes.stale_locks_reported() => self.current.stale_locks = StaleLocks::Possible,
                 // A new client is waiting, so the next retry is brought forward.
-                () = self.awaited.more(), if retry_at.is_some() => {
+                () = self.reconciled.awaited.more(), if retry_at.is_some() => {
                     retry_at = retry_at.min(Some(Instant::now() + RETRY_INTERVAL));
                 }
                 () = retry => {
@@ -370,7 +364,7 @@ impl Reconciler {
 
     /// Compares the next opens with the databases, and queues their work.
     fn compare_some(&mut self) {
-        let (replica, progress) = (self.context.replica.clone(), self.progress.clone());
+        let (replica, progress) = (self.context.replica.clone(), self.reconciled.progress.clone());
         progress.send_modify(|progress| {
             replica.read(|state| {
                 self.note_lost_nodes(state);
@@ -510,11 +504,11 @@ impl Reconciler {
     /// Plans and executes the next batch.
     async fn run_batch(&mut self) {
         let (replica, current) = (&self.context.replica, &mut self.current);
-        let (orphans, shares) = (self.awaited.orphans(), self.awaited.shares());
+        let (orphans, shares) = (self.reconciled.awaited.orphans(), self.reconciled.awaited.shares());
         let batch = replica.read(|state| current.queue.next_batch(state, &orphans, &shares));
         let plan = replica.read(|state| current.records.plan(state, &batch, &shares));
         let Unfinished { unplaced, unremoved, to_close } = self.execute(plan).await;
-        self.progress.send_modify(|progress| {
+        self.reconciled.progress.send_modify(|progress| {
             for id in batch.iter().filter(|id| !unplaced.contains(id)) {
                 progress.settle(*id);
             }
