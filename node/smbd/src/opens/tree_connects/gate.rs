@@ -34,7 +34,7 @@ use statedb::{
 use support::mounts::MountTable;
 use support::pending::Operation;
 use tokio::sync::{Mutex, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tracing::{debug, info, warn};
 
 use super::{Journal, TreeConnect, TreeConnects};
@@ -430,7 +430,10 @@ impl Gate {
                         return Ok(GateDecision::NotMounted);
                     }
                     // The lock stays held: a release of the share and the next client must also wait.
-                    if !self.orphans_are_placed(&together, log_id.index, held.since).await {
+                    let placed =
+                        join_all(together.iter().map(|share| self.reconciled.through(share, log_id.index)));
+                    if timeout_at(held.since + HELD_MAX, placed).await.is_err() {
+                        self.note_unplaced(&together);
                         return Ok(GateDecision::Undecided);
                     }
                     share_gate.served_at.extend(top);
@@ -447,7 +450,11 @@ impl Gate {
     }
 
     /// Handles the cluster's refusal, in the entry at `index`, to let this node serve a share. Returns the
-    /// decision for the client, or `None` if this node can retry.
+    /// decision for the client, or `None` if this node can retry because the other one has released the
+    /// share.
+    ///
+    /// A live node releases a share after its last tree connect. A dead node releases it once all its opens
+    /// have become orphans, which takes some time if there are many.
     async fn not_served(
         &self,
         share: &ShareName,
@@ -455,37 +462,20 @@ impl Gate {
         index: u64,
         held: &mut Held,
     ) -> Option<GateDecision> {
-        match outcome {
-            Outcome::Rejected(Rejection::NodeDrained(_)) => Some(GateDecision::Drained),
+        let (used, owner) = match outcome {
+            Outcome::Rejected(Rejection::NodeDrained(_)) => return Some(GateDecision::Drained),
             // Another node serves this share, or another share with the same files.
-            Outcome::Rejected(Rejection::ShareServedElsewhere { share: used, owner }) => {
-                self.wait_for_release(share, &used, owner, index, held).await
-            }
+            Outcome::Rejected(Rejection::ShareServedElsewhere { share: used, owner }) => (used, owner),
             other => {
                 warn!(%share, outcome = %other, "refusing a tree connect");
-                Some(GateDecision::Undecided)
+                return Some(GateDecision::Undecided);
             }
-        }
-    }
-
-    /// Waits until `owner` has released the share `used`, which it had at this log index. Returns a refusal
-    /// if the client must go elsewhere, or after a timeout.
-    ///
-    /// A live node releases a share after its last tree connect. A dead node releases it once all its opens
-    /// have become orphans, which takes some time if there are many.
-    async fn wait_for_release(
-        &self,
-        share: &ShareName,
-        used: &ShareName,
-        owner: Owner,
-        index: u64,
-        held: &mut Held,
-    ) -> Option<GateDecision> {
+        };
         debug!(%share, %used, served_by = %owner, "a tree connect waits: another node serves the share");
         let here = self.proposer.owner();
         let is_released = |state: &State| {
             state.applied().is_some_and(|applied| applied.index >= index)
-                && state.used_elsewhere(here, used) != Some(owner)
+                && state.used_elsewhere(here, &used) != Some(owner)
         };
         held.is_for(owner);
         tokio::select! {
@@ -506,22 +496,6 @@ impl Gate {
                 Some(refusal)
             }
         }
-    }
-
-    /// Waits until the orphans of these shares are placed. Returns false after a timeout.
-    async fn orphans_are_placed(
-        &self,
-        shares: &BTreeSet<ShareName>,
-        index: u64,
-        held_since: Instant,
-    ) -> bool {
-        let left = HELD_MAX.saturating_sub(held_since.elapsed());
-        let all = join_all(shares.iter().map(|share| self.reconciled.through(share, index)));
-        let are_placed = timeout(left, all).await.is_ok();
-        if !are_placed {
-            self.note_unplaced(shares);
-        }
-        are_placed
     }
 
     /// Reports that a tree connect is refused, because placing the orphans of these shares takes too long.
