@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
+use anyhow::Context as _;
 use frame::{PageWriter, Reply, Request, TdbError};
 use parking_lot::Mutex;
 use samba::databases::{LocalDatabases, NonDurableOpen, PlaceError};
@@ -18,7 +19,7 @@ use support::error_chain::chain;
 use support::health_warning::HealthWarning;
 use support::mounts::MountTable;
 use support::{os, tasks};
-use tokio::net::{UnixListener, UnixStream};
+use tokio::net::{UnixListener, UnixSocket, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
@@ -104,17 +105,15 @@ impl SmbService {
         // smbd may respond slowly. Other tasks of this thread, such as Raft's, must not wait for it.
         let (of_samba, reported) = (samba.clone(), Arc::clone(&context.problems));
         let smbd = Arc::new(os::run_blocking(move || SmbdSetup::read(&of_samba, reported, &Linux)).await?);
-        let was_open = frame::make_private_dir(&samba.run_dir).map_err(|source| SmbServiceError::RunDir {
-            operation: "make a private directory in",
-            path: samba.run_dir.clone(),
-            source,
-        })?;
+        let was_open = frame::make_private_dir(&samba.run_dir)
+            .with_context(|| cannot("make a private directory in", &samba.run_dir))?;
         if was_open {
             warn!(run_dir = %samba.run_dir.display(), "other users could enter the directory {} in the run directory; its permissions are corrected", frame::PRIVATE_DIR);
         }
         let run_dir_lock = lock_run_dir(&samba.run_dir)?;
         let key_filter = Arc::new(open_page(&samba.run_dir, &context)?);
-        let mounts = os::run_blocking(MountTable::read).await.map_err(SmbServiceError::Mounts)?;
+        let mounts = os::run_blocking(MountTable::read).await;
+        let mounts = mounts.context("cannot read the list of mounts; is /proc mounted?")?;
         let journal = Journal::of_relaxed(&smbd);
         let relaxed = match os::run_blocking(move || journal.entries()).await {
             Ok(entries) => entries.into_values().collect(),
@@ -446,39 +445,40 @@ async fn serve_requests(
 }
 
 /// Opens the page that `smbd` shares with this sidecar, and publishes the service lease there.
-pub(crate) fn open_page(run_dir: &Path, context: &Context) -> Result<KeyFilter, SmbServiceError> {
+pub(crate) fn open_page(run_dir: &Path, context: &Context) -> anyhow::Result<KeyFilter> {
     /// What a small open counts against the budget.
     const OPEN_BYTES: u64 = 2048;
     let opens_max = (context.replica.read(|state| state.limits().state_bytes_max) / OPEN_BYTES) as usize;
     let limits = frame::Limits { fence_tick_ns: FENCE_TICK_NS, opens_max };
-    let page = PageWriter::open(&run_dir.join(frame::PAGE_FILE), limits)?;
+    let page = PageWriter::open(&run_dir.join(frame::PAGE_FILE), limits)
+        .context("cannot use the memory page shared with smbd")?;
     context.lease.show_in(page.lease());
     Ok(KeyFilter::new(page))
 }
 
 /// Locks the run directory for this process until the file is closed. The lock file is in the private
 /// directory, because any user who can read a file can lock it.
-fn lock_run_dir(run_dir: &Path) -> Result<File, SmbServiceError> {
+fn lock_run_dir(run_dir: &Path) -> anyhow::Result<File> {
     let path = run_dir.join(frame::PRIVATE_DIR).join("lock");
-    let failed = |operation, source| SmbServiceError::RunDir { operation, path: path.clone(), source };
-    let file = File::create(&path).map_err(|source| failed("make", source))?;
-    file.try_lock().map_err(|error| failed("lock (is another sidecar running?)", error.into()))?;
+    let file = File::create(&path).with_context(|| cannot("make", &path))?;
+    let locked = file.try_lock().map_err(io::Error::from);
+    locked.with_context(|| cannot("lock (is another sidecar running?)", &path))?;
     Ok(file)
 }
 
 /// Listens for smbd processes. Removes the socket of an earlier run first.
-fn listen(path: &Path) -> Result<UnixListener, SmbServiceError> {
-    let failed =
-        |operation| move |source| SmbServiceError::RunDir { operation, path: path.to_owned(), source };
+fn listen(path: &Path) -> anyhow::Result<UnixListener> {
     match std::fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed("remove")(error)),
-        _ => {}
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        removed => removed.with_context(|| cannot("remove", path))?,
     }
-    let socket = socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::STREAM, None)
-        .map_err(failed("make a socket at"))?;
-    let address = socket2::SockAddr::unix(path).map_err(failed("make a socket at"))?;
-    socket.bind(&address).map_err(failed("make a socket at"))?;
-    socket.listen(i32::try_from(BACKLOG).expect("a small number")).map_err(failed("listen at"))?;
-    socket.set_nonblocking(true).map_err(failed("listen at"))?;
-    UnixListener::from_std(socket.into()).map_err(failed("listen at"))
+    let socket = UnixSocket::new_stream().with_context(|| cannot("make a socket at", path))?;
+    socket.bind(path).with_context(|| cannot("make a socket at", path))?;
+    socket.listen(BACKLOG).with_context(|| cannot("listen at", path))
+}
+
+/// The message for an operation that has failed in the run directory.
+fn cannot(operation: &str, path: &Path) -> String {
+    const ADVICE: &str = "the sidecar needs exclusive use of its run directory ([samba] run_dir)";
+    format!("cannot {operation} {}; {ADVICE}", path.display())
 }

@@ -1,6 +1,5 @@
 //! Version and configuration of the `smbd` on this node.
 
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -24,24 +23,9 @@ pub const VERSION_ADVICE: &str = "upgrade Holdfast, or install a Samba that it k
 /// Why the sidecar cannot serve the `smbd` beside it.
 #[derive(Debug, thiserror::Error)]
 pub enum SmbServiceError {
-    /// The run directory cannot be used.
-    #[error(
-        "cannot {operation} {path}; the sidecar needs exclusive use of its run directory ([samba] run_dir)"
-    )]
-    RunDir {
-        /// The step that failed.
-        operation: &'static str,
-        /// The path it was applied to.
-        path: PathBuf,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// The kernel's list of mounts cannot be read.
-    #[error("cannot read the list of mounts; is /proc mounted?")]
-    Mounts(#[source] io::Error),
-    /// The shared page cannot be used.
-    #[error("cannot use the memory page shared with smbd")]
-    Page(#[from] frame::PageError),
+    /// The run directory, the shared page or the list of mounts cannot be used.
+    #[error(transparent)]
+    Machine(#[from] anyhow::Error),
     /// libtdb is missing.
     #[error("cannot write to the databases of the smbd on this node")]
     Libtdb(#[from] samba::tdb::LibtdbError),
