@@ -52,6 +52,9 @@ const CLOSE_DELAY_MAX: Duration = Duration::from_millis(1);
 /// The placeholder for a process that is not known yet. No process has this id.
 pub(crate) const UNKNOWN_PROCESS: u32 = 0;
 
+/// A changed open: the digest of its committed image, and its new description.
+pub(crate) type Changed = (ImageDigest, OpenDescription);
+
 /// The opens of one incarnation.
 #[derive(Debug)]
 pub(crate) struct LocalOpens {
@@ -268,10 +271,7 @@ impl LocalOpens {
     /// Reports changed opens, each with the digest of its committed image. Returns the opens that have lost
     /// their protection instead. If another node has changed an open first, the call fails, but only after
     /// this node has applied that change.
-    pub(crate) async fn update(
-        &self,
-        changed: Vec<(ImageDigest, OpenDescription)>,
-    ) -> Result<BTreeSet<DurableFileId>, Refused> {
+    pub(crate) async fn update(&self, changed: Vec<Changed>) -> Result<BTreeSet<DurableFileId>, Refused> {
         for (_, description) in &changed {
             debug!(durable_file_id = %description.durable_file_id, "reporting a changed open");
             self.key_filter.track(description);
@@ -281,9 +281,8 @@ impl LocalOpens {
 
     /// Reports changes of opens that this node does not have. False if another node has changed one of them
     /// first. This node has then applied that change, so the caller can retry on top of it.
-    pub(crate) async fn update_others(&self, changed: Update) -> Result<bool, Refused> {
-        let changed: Vec<_> = changed.replaces.into_iter().zip(changed.opens).collect();
-        match self.propose_changed(&changed, true).await {
+    pub(crate) async fn update_others(&self, changed: &[Changed]) -> Result<bool, Refused> {
+        match self.propose_changed(changed, true).await {
             Err(Refused::Rejected(Outcome::Rejected(
                 Rejection::OpenChanged(_) | Rejection::OpenNotFound(_),
             ))) => Ok(false),
@@ -295,7 +294,7 @@ impl LocalOpens {
     /// one by one. Returns the opens that still fail, which lose their protection.
     async fn propose_changed(
         &self,
-        changed: &[(ImageDigest, OpenDescription)],
+        changed: &[Changed],
         compares: bool,
     ) -> Result<BTreeSet<DurableFileId>, Refused> {
         let mut lost = BTreeSet::new();
@@ -321,11 +320,7 @@ impl LocalOpens {
         Ok(lost)
     }
 
-    async fn propose_update(
-        &self,
-        changed: &[(ImageDigest, OpenDescription)],
-        compares: bool,
-    ) -> Result<(), Refused> {
+    async fn propose_update(&self, changed: &[Changed], compares: bool) -> Result<(), Refused> {
         let (mut replaces, opens): (Vec<_>, Vec<_>) = changed.iter().cloned().unzip();
         if !compares {
             replaces.clear();
@@ -465,7 +460,7 @@ impl LocalOpens {
 }
 
 /// Cuts changed opens into batches of at most [`UPDATE_BYTES_MAX`] bytes. A larger open is a batch by itself.
-fn batches(changed: &[(ImageDigest, OpenDescription)]) -> Vec<&[(ImageDigest, OpenDescription)]> {
+fn batches(changed: &[Changed]) -> Vec<&[Changed]> {
     let (mut batches, mut start, mut bytes) = (Vec::new(), 0, 0);
     for (at, (_, description)) in changed.iter().enumerate() {
         bytes += description.held_bytes();

@@ -13,7 +13,7 @@
 
 use samba::records::{OplockBreak, ServerId, SharedRecord};
 use samba::{ImageChange, ImageError, OpenImage};
-use statedb::{ImageDigest, LeaseId, OpenDescription, Update};
+use statedb::{ImageDigest, LeaseId, OpenDescription};
 use tracing::{debug, info};
 
 use crate::opens::local_opens::{LocalOpens, described};
@@ -65,7 +65,7 @@ async fn report_break_of_others(
     request: OplockBreak,
 ) -> Result<(), Refused> {
     loop {
-        let mut changed = Update::default();
+        let mut changed = Vec::new();
         for open in opens.others_sharing(record, |_| true) {
             let is_away = open.deadline().is_some();
             let description = open.description;
@@ -75,11 +75,10 @@ async fn report_break_of_others(
             }
             let mut image = OpenImage::of(&description, opens.smbd.layout()?)?;
             if break_lease(&mut image, request)? == ImageChange::Changed {
-                changed.replaces.push(ImageDigest::of(&description.image));
-                changed.opens.push(described(&image, &description));
+                changed.push((ImageDigest::of(&description.image), described(&image, &description)));
             }
         }
-        if opens.update_others(changed).await? {
+        if opens.update_others(&changed).await? {
             return Ok(());
         }
     }

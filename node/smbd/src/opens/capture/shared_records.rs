@@ -5,14 +5,12 @@ use std::cell::LazyCell;
 use frame::{Database, Record};
 use samba::records::{BrlockEntry, LockingRecord, ServerId, SharedRecord, lease_record_key};
 use samba::{ImageChange, ImageError, OpenImage};
-use statedb::{
-    CloseReason, DurableFileId, FileKey, ImageDigest, LeaseId, Open, OpenDescription, Outcome, Rejection,
-};
+use statedb::{CloseReason, DurableFileId, FileKey, LeaseId, Open, OpenDescription, Outcome, Rejection};
 use support::error_chain::chain;
 use tracing::{debug, info};
 
 use crate::opens::ctdb;
-use crate::opens::local_opens::{LocalOpen, LocalOpens, UNKNOWN_PROCESS, described, process_of};
+use crate::opens::local_opens::{Changed, LocalOpen, LocalOpens, UNKNOWN_PROCESS, described, process_of};
 use crate::process::connection::SmbdConnection;
 use crate::process::refused::Refused;
 
@@ -20,7 +18,7 @@ use crate::process::refused::Refused;
 #[derive(Debug, Default)]
 struct Effects {
     /// Opens that have changed, each with the digest of its committed image.
-    changed: Vec<(ImageDigest, OpenDescription)>,
+    changed: Vec<Changed>,
     /// Opens whose process has changed or is gone. The change is reported with the opens' own records, which
     /// smbd stores next. This saves one commit in each reclaim and each disconnect.
     moved: Vec<LocalOpen>,
@@ -138,10 +136,7 @@ async fn report_effects(
     }
 }
 
-async fn report_changed(
-    opens: &LocalOpens,
-    changed: Vec<(ImageDigest, OpenDescription)>,
-) -> Result<(), Refused> {
+async fn report_changed(opens: &LocalOpens, changed: Vec<Changed>) -> Result<(), Refused> {
     let lost = opens.update(changed.clone()).await?;
     let mut index = opens.index();
     for (_, description) in changed.into_iter().filter(|(_, open)| !lost.contains(&open.durable_file_id)) {

@@ -30,12 +30,12 @@ use samba::records::{
     BrlockEntry, LeaseRecord, LockingRecord, ServerId, ShareModeEntry, SharedRecord, lease_record_key,
 };
 use samba::{ImageChange, OpenImage};
-use statedb::{Arbiter, ClientGuid, DurableFileId, ImageDigest, LeaseKey, LeaseState, Update};
+use statedb::{Arbiter, ClientGuid, DurableFileId, ImageDigest, LeaseKey, LeaseState};
 use support::error_chain::chain;
 use tracing::{debug, info, warn};
 
 use super::call;
-use crate::opens::local_opens::{LocalOpens, described, opens_sharing};
+use crate::opens::local_opens::{Changed, LocalOpens, described, opens_sharing};
 use crate::process::connection::SmbdConnection;
 use crate::process::refused::Refused;
 
@@ -46,7 +46,7 @@ const CTDBD_TIMEOUT: Duration = Duration::from_secs(1);
 /// The effects of a new record on opens of other nodes, and on orphans.
 #[derive(Debug, Default)]
 struct Effects {
-    changed: Update,
+    changed: Vec<Changed>,
     missing: Vec<OpenImage>,
 }
 
@@ -73,7 +73,7 @@ pub(crate) async fn record_changed(
             let Some(value) = value else { break };
             close_if_contradicted(local, image, record, value, connection).await?;
         }
-        if local.update_others(changed).await? {
+        if local.update_others(&changed).await? {
             return Ok(());
         }
     }
@@ -129,8 +129,7 @@ fn effects(
             // The move is reported with the open's own record.
             ImageChange::Changed if image.has_only_moved_since(&known) => {}
             ImageChange::Changed if is_elsewhere => {
-                effects.changed.replaces.push(ImageDigest::of(&description.image));
-                effects.changed.opens.push(described(&image, &description));
+                effects.changed.push((ImageDigest::of(&description.image), described(&image, &description)));
             }
             ImageChange::Changed | ImageChange::Same => {}
         }
