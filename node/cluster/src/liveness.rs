@@ -61,7 +61,7 @@ use tracing::{debug, error, info, warn};
 use self::detector::Detector;
 use self::interim::Interim;
 use self::listening::LISTEN_MAX;
-use self::table::{PeerState, StepAside, Table};
+use self::table::{StepAside, Table};
 use crate::generation::{Entry, Generation};
 use crate::identity::Identity;
 use crate::net::transport::{Arrival, Transport};
@@ -96,14 +96,6 @@ pub struct Stalls {
     pub sync: bool,
     /// The peers to which the node's probes are stalled.
     pub probes: BTreeSet<u64>,
-}
-
-impl Stalls {
-    /// Whether the canary or a sync is stalled. Stalled probes do not count.
-    #[must_use]
-    pub fn any(&self) -> bool {
-        self.commit || self.sync
-    }
 }
 
 /// What the liveness thread needs of Raft. No method waits for the log or for the replicated state.
@@ -456,11 +448,11 @@ impl Liveness {
             is_recovering: peer.state.is_recovering,
             is_leaving: peer.state.is_leaving,
             has_fewer_voters: peer.state.has_fewer_voters,
-            is_stalled: peer.state.stalls.any(),
+            is_stalled: peer.state.commit_is_stalled || peer.state.sync_is_stalled,
             silent_for: peer.heard_at.map(|heard_at| now.since(heard_at)),
-            sync: peer.state.sync,
-            state_digest: peer.state.state_digest,
-            newest_version: peer.state.newest_version,
+            sync: Duration::from_micros(peer.state.sync_us),
+            state_digest: peer.state.state_digest.map(|it| StateDigest { index: it.index, sum: it.sum }),
+            newest_version: ClusterVersion(peer.state.newest_version),
             refusal_reason: peer.refusal_reason.clone(),
         };
         table.peers.iter().map(status).collect()
@@ -759,9 +751,7 @@ impl Shared {
             votes,
             last_log_id: raft.as_ref().and_then(|raft| raft.last_position()).map(Into::into),
             hears: table.reachable_nodes(now).into_iter().collect(),
-            sync_us: raft
-                .as_ref()
-                .map_or(0, |raft| u64::try_from(raft.sync_time().as_micros()).unwrap_or(u64::MAX)),
+            sync_us: raft.as_ref().map_or(0, |raft| heartbeats::micros(raft.sync_time())),
             successor: table.successor(),
             state_digest: raft
                 .and_then(|raft| raft.state_digest())
@@ -781,32 +771,10 @@ impl Shared {
     }
 
     fn update_peer_state(&self, peer: u64, state: pb::PeerState) {
-        let successor = state.successor;
-        let state = PeerState {
-            lacks_space: state.lacks_space,
-            votes: state.votes,
-            last: state.last_log_id.map(Into::into),
-            hears: state.hears.into_iter().collect(),
-            sync: Duration::from_micros(state.sync_us),
-            state_digest: state.state_digest.map(|pb::StateDigest { index, sum }| StateDigest { index, sum }),
-            newest_version: ClusterVersion(state.newest_version),
-            is_recovering: state.is_recovering,
-            is_leaving: state.is_leaving,
-            is_passive: state.is_passive,
-            has_fewer_voters: state.has_fewer_voters,
-            has_quorum: state.has_quorum,
-            stalls: Stalls {
-                commit: state.commit_is_stalled,
-                sync: state.sync_is_stalled,
-                probes: state.stalled_probes.into_iter().collect(),
-            },
-            has_failed_as_leader: state.has_failed_as_leader,
-            has_service: state.has_service,
-        };
         let has_changed = {
             let (mut table, now) = (self.table(), LeaseInstant::now());
             table.heard(peer, now);
-            if let Some(successor) = successor {
+            if let Some(successor) = state.successor {
                 table.succeeds(peer, successor, now);
             }
             let Some(peer) = table.peers.get_mut(&peer) else { return };

@@ -5,16 +5,15 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use proto::pb::raft::v1::PeerState;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use statedb::ClusterVersion;
 use statedb::store::log::Position;
 
 use super::Stalls;
 use super::listening::Listening;
 use crate::service_lease::LeaseInstant;
 use crate::settings::Timeouts;
-use crate::state_digest::StateDigest;
 use crate::voters::Voters;
 
 /// After this many missing heartbeats a node counts as silent. On a busy machine, two may be late.
@@ -61,41 +60,6 @@ pub(super) enum StepAside {
     Stalled,
 }
 
-/// What a peer said about itself in its last heartbeat.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct PeerState {
-    /// Whether it is ready to vote.
-    pub(super) votes: bool,
-    /// Whether its disk has too little space for new opens.
-    pub(super) lacks_space: bool,
-    /// The newest entry in its log.
-    pub(super) last: Option<Position>,
-    /// The nodes that it reaches.
-    pub(super) hears: BTreeSet<u64>,
-    /// The longest recent sync of the log on its disk.
-    pub(super) sync: Duration,
-    /// The newest digest of its replicated state.
-    pub(super) state_digest: Option<StateDigest>,
-    /// The newest cluster version that it supports.
-    pub(super) newest_version: ClusterVersion,
-    /// Whether it is non-voting, because it may have lost votes or entries.
-    pub(super) is_recovering: bool,
-    /// Whether its sidecar is being stopped.
-    pub(super) is_leaving: bool,
-    /// Whether the peer currently may not campaign.
-    pub(super) is_passive: bool,
-    /// Whether some nodes are not voters, according to the peer's log.
-    pub(super) has_fewer_voters: bool,
-    /// Whether it follows a leader, or leads a quorum.
-    pub(super) has_quorum: bool,
-    /// The peer's stalled operations.
-    pub(super) stalls: Stalls,
-    /// Whether the peer recently stepped down as the leader because nothing committed.
-    pub(super) has_failed_as_leader: bool,
-    /// Whether its SMB service has a lease.
-    pub(super) has_service: bool,
-}
-
 /// A peer of this node.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Peer {
@@ -103,7 +67,7 @@ pub(super) struct Peer {
     pub(super) heard_at: Option<LeaseInstant>,
     /// The term and the send time of this leader's newest heartbeat that the peer has accepted.
     followed: Option<(u64, LeaseInstant)>,
-    /// From its last heartbeat.
+    /// What it said about itself in its last heartbeat.
     pub(super) state: PeerState,
     /// Why the peer refuses this node's heartbeats. `None` if it accepts them.
     pub(super) refusal_reason: Option<String>,
@@ -117,7 +81,7 @@ struct Promise {
 }
 
 /// The elections since this node last had a leader.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Candidacy {
     /// Since when a quorum is ready to vote.
     electable_since: Option<LeaseInstant>,
@@ -127,25 +91,15 @@ struct Candidacy {
     newest_election_at: Option<LeaseInstant>,
     /// The random part of the timeout of that election, in `0.0..1.0`.
     jitter: f64,
-    /// Seeded with the id, because its numbers only have to differ from those of the peers.
-    random: StdRng,
     /// Whether this node has decided to campaign, but has not asked for votes yet.
     campaigns: bool,
 }
 
 impl Candidacy {
-    fn begin(&mut self, now: LeaseInstant) {
+    fn begin(&mut self, now: LeaseInstant, random: &mut StdRng) {
         self.elections = self.elections.saturating_add(1);
         self.newest_election_at = Some(now);
-        self.jitter = self.random.random();
-    }
-
-    /// Resets everything that belongs to an election.
-    fn end(&mut self) {
-        self.elections = 0;
-        self.newest_election_at = None;
-        self.campaigns = false;
-        self.electable_since = None;
+        self.jitter = random.random();
     }
 }
 
@@ -167,6 +121,8 @@ pub(super) struct Table {
     /// of an earlier term. `None` until the node has loaded its vote.
     term_min: Option<u64>,
     candidacy: Candidacy,
+    /// Seeded with the id, because its numbers only have to differ from those of the peers.
+    random: StdRng,
     /// The stalled operations of this node.
     pub(super) stalls: Stalls,
     /// Since when this leader has a reason to step down.
@@ -197,14 +153,8 @@ impl Table {
             quorum_seen_at: None,
             promise: None,
             term_min: None,
-            candidacy: Candidacy {
-                electable_since: None,
-                elections: 0,
-                newest_election_at: None,
-                jitter: 0.0,
-                random: StdRng::seed_from_u64(id),
-                campaigns: false,
-            },
+            candidacy: Candidacy::default(),
+            random: StdRng::seed_from_u64(id),
             stalls: Stalls::default(),
             unfit_since: None,
             failed_at: None,
@@ -280,14 +230,14 @@ impl Table {
     /// Whether all peers are reachable, and none is recovering or stalled. False if there are no peers.
     pub(super) fn all_peers_participate(&self, now: LeaseInstant) -> bool {
         !self.peers.is_empty()
-            && self.able_peers(now).filter(|(_, state)| !state.stalls.commit).count() == self.peers.len()
+            && self.able_peers(now).filter(|(_, state)| !state.commit_is_stalled).count() == self.peers.len()
     }
 
     /// The peers that could acknowledge entries: they are reachable and vote, and their disks work.
     fn able_peers(&self, now: LeaseInstant) -> impl Iterator<Item = (u64, &PeerState)> {
         let heard = self.peers.iter().filter(move |(_, peer)| self.hears(peer, now));
         let states = heard.map(|(id, peer)| (*id, &peer.state));
-        states.filter(|(_, state)| !state.is_recovering && !state.stalls.sync)
+        states.filter(|(_, state)| !state.is_recovering && !state.sync_is_stalled)
     }
 
     /// Records the stalled operations of this node.
@@ -305,7 +255,7 @@ impl Table {
     /// Whether the clients of this node should fail over. True if this node's commits have been stalled for
     /// some time, while a quorum of peers commits and one of these peers has an SMB service.
     pub(super) fn is_left_behind(&mut self, now: LeaseInstant) -> bool {
-        let working = || self.able_peers(now).filter(|(_, state)| !state.stalls.commit);
+        let working = || self.able_peers(now).filter(|(_, state)| !state.commit_is_stalled);
         let is_behind = self.stalls.commit
             && self.voters.is_quorum(|node| working().any(|(id, _)| id == node))
             && working().any(|(_, state)| state.has_service);
@@ -315,7 +265,7 @@ impl Table {
 
     /// The peers that are reachable, and have loaded their log.
     pub(super) fn reachable_nodes(&self, now: LeaseInstant) -> BTreeSet<u64> {
-        let has_log = |peer: &Peer| peer.state.last.is_some();
+        let has_log = |peer: &Peer| peer.state.last_log_id.is_some();
         let heard = self.peers.iter().filter(|(_, peer)| self.hears(peer, now) && has_log(peer));
         heard.map(|(id, _)| *id).collect()
     }
@@ -330,7 +280,7 @@ impl Table {
         }
         self.term_min = Some(term);
         self.promise = Some(Promise { leader, since: now });
-        self.candidacy.end();
+        self.candidacy = Candidacy::default();
         true
     }
 
@@ -360,7 +310,7 @@ impl Table {
             self.term_min = Some(term);
             // If this node is the candidate, `should_campaign` has already counted the election.
             if !std::mem::take(&mut self.candidacy.campaigns) {
-                self.candidacy.begin(now);
+                self.candidacy.begin(now, &mut self.random);
             }
         }
         true
@@ -383,7 +333,7 @@ impl Table {
     /// Notes that this node leads in this term.
     pub(super) fn leads(&mut self, term: u64) {
         self.note_term(term);
-        self.candidacy.end();
+        self.candidacy = Candidacy::default();
     }
 
     /// The send time of this leader's newest heartbeat in `term` that a quorum has accepted.
@@ -415,13 +365,14 @@ impl Table {
         let is_ready = |peer: &Peer| {
             peer.state.votes
                 && self.hears(peer, now)
-                && !(peer.state.has_fewer_voters && peer.state.last > last)
+                && !(peer.state.has_fewer_voters && peer.state.last_log_id.map(Position::from) > last)
         };
         let is_electable =
             self.voters.is_quorum(|node| self.peers.get(&node).map_or(node == self.id, is_ready));
         let rivals = self.peers.iter().filter(|(_, peer)| is_ready(peer) && !peer.state.is_passive);
         let ranks = rivals.map(|(id, Peer { state, .. })| {
-            rank(state.last, state.stalls.sync || state.has_failed_as_leader, state.hears.len(), *id)
+            let is_unfit = state.sync_is_stalled || state.has_failed_as_leader;
+            rank(state.last_log_id.map(Position::from), is_unfit, state.hears.len(), *id)
         });
         let ranks: Vec<_> = ranks.collect();
         if !is_electable || self.aside_until.is_some_and(|until| now < until) {
@@ -444,7 +395,7 @@ impl Table {
         let is_due = now >= turn;
         if is_due {
             self.candidacy.campaigns = true;
-            self.candidacy.begin(now);
+            self.candidacy.begin(now, &mut self.random);
         }
         is_due
     }
@@ -496,9 +447,10 @@ impl Table {
     /// Whether another leader would do better. True if a quorum of peers has stalled commits, although their
     /// disks and the links between them seem to work.
     fn has_replacement(&self, now: LeaseInstant) -> bool {
-        let waiting =
-            || self.able_peers(now).filter(|(_, state)| state.stalls.commit && !state.has_failed_as_leader);
-        let reaches = |from: &PeerState, to| from.hears.contains(&to) && !from.stalls.probes.contains(&to);
+        let waiting = || {
+            self.able_peers(now).filter(|(_, state)| state.commit_is_stalled && !state.has_failed_as_leader)
+        };
+        let reaches = |from: &PeerState, to| from.hears.contains(&to) && !from.stalled_probes.contains(&to);
         waiting().any(|(id, state)| {
             let follows = |node| {
                 waiting().any(|(other, its)| other == node && reaches(state, other) && reaches(its, id))
@@ -512,8 +464,7 @@ impl Table {
         let mut reached = self.reachable_nodes(now);
         reached.insert(self.id);
         self.peers.iter().filter(|(_, peer)| self.hears(peer, now)).any(|(id, peer)| {
-            let mut theirs = peer.state.hears.clone();
-            theirs.insert(*id);
+            let theirs: BTreeSet<_> = peer.state.hears.iter().copied().chain([*id]).collect();
             theirs.len() > reached.len() && theirs.is_superset(&reached)
         })
     }
@@ -521,7 +472,6 @@ impl Table {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::config::Profile;
 
@@ -529,13 +479,9 @@ mod tests {
     const LEASE: Duration = Duration::from_millis(120);
     const LONG: Duration = Duration::from_secs(60);
 
+    /// Timeouts with [`HEARTBEAT`] and [`LEASE`].
     fn timeouts() -> Timeouts {
-        let timing = Profile::Fast.timing();
-        Timeouts::from(statedb::Timing {
-            heartbeat_interval: HEARTBEAT.into(),
-            leader_lease: LEASE.into(),
-            ..timing.into()
-        })
+        statedb::Timing::from(Profile::Fast.timing()).into()
     }
 
     fn ms(millis: u64) -> Duration {
@@ -556,7 +502,8 @@ mod tests {
 
     /// A peer that is ready to vote and hears one other node.
     fn voter(last: u64) -> PeerState {
-        PeerState { votes: true, last: entry(last), hears: [9].into(), ..PeerState::default() }
+        let last_log_id = entry(last).map(Into::into);
+        PeerState { votes: true, last_log_id, hears: vec![9], ..PeerState::default() }
     }
 
     fn receives(table: &mut Table, peer: u64, state: PeerState, now: LeaseInstant) {
@@ -650,8 +597,8 @@ mod tests {
         assert!(!table.should_campaign(entry(7), now), "node 3 has a leader");
         receives(&mut table, 3, voter(8), now);
         assert!(!table.should_campaign(entry(7), now), "node 3 has a longer log");
-        let later = Some(Position { term: 5, index: 6 });
-        receives(&mut table, 3, PeerState { last: later, ..voter(0) }, now);
+        let later = Some(Position { term: 5, index: 6 }.into());
+        receives(&mut table, 3, PeerState { last_log_id: later, ..voter(0) }, now);
         assert!(!table.should_campaign(entry(7), now), "node 3 has an entry of a later term");
         receives(&mut table, 3, PeerState { hears: [1, 2].into(), ..voter(7) }, now);
         assert!(!table.should_campaign(entry(7), now), "node 3 hears more nodes");
@@ -728,18 +675,12 @@ mod tests {
     fn a_leader_steps_aside_for_a_node_that_reaches_more() {
         let (mut table, start) = table(1, 3);
         table.leads(5);
-        let hears = |hears: &[u64]| PeerState { hears: hears.iter().copied().collect(), ..voter(7) };
-        let mut aside_at = None;
-        for millis in (0..2_000).step_by(10) {
-            let now = start + ms(millis);
-            // This node does not hear node 3, but node 2 does.
-            receives(&mut table, 2, hears(&[1, 3]), now);
-            if table.should_step_aside(LONG, now) == Some(StepAside::Surpassed) {
-                aside_at = aside_at.or(Some(now));
-                break;
-            }
-        }
-        let aside_at = aside_at.expect("it steps aside");
+        // This node does not hear node 3, but node 2 does.
+        let second = PeerState { hears: vec![1, 3], ..voter(7) };
+        let after = first_true(&mut table, start, &[second], |table, now| {
+            table.should_step_aside(LONG, now) == Some(StepAside::Surpassed)
+        });
+        let aside_at = start + after.filter(|after| *after < ms(2000)).expect("it steps aside");
         assert!(aside_at.since(start) >= STEP_ASIDE_AFTER_LEASES * LEASE, "not for one lost message");
         assert!(!table.may_lead(5, aside_at) && !table.should_campaign(entry(7), aside_at));
         assert!(
@@ -749,48 +690,43 @@ mod tests {
 
         // The same, but node 2 does not hear node 3 either: it is down.
         let (mut table, start) = self::table(1, 3);
-        for millis in (0..2_000).step_by(10) {
-            let now = start + ms(millis);
-            receives(&mut table, 2, hears(&[1]), now);
-            assert_eq!(table.should_step_aside(LONG, now), None);
-        }
+        let second = PeerState { hears: vec![1], ..voter(7) };
+        let steps_aside = |table: &mut Table, now| table.should_step_aside(LONG, now).is_some();
+        assert_eq!(first_true(&mut table, start, &[second], steps_aside), None);
     }
 
     /// Node 2 or 3 of three, with a stalled canary.
     fn waiting(id: u64) -> PeerState {
-        let stalls = Stalls { commit: true, ..Stalls::default() };
-        PeerState { hears: [1, 5 - id].into(), stalls, has_service: true, ..voter(7) }
+        PeerState { hears: [1, 5 - id].into(), commit_is_stalled: true, has_service: true, ..voter(7) }
     }
 
-    /// Runs `check` for ten seconds while nodes 2 and 3 say this. Returns when it was first true.
+    /// Runs `check` for ten seconds while the nodes from 2 on say this. Returns when it was first true.
     fn first_true(
         table: &mut Table,
         start: LeaseInstant,
-        peers: [PeerState; 2],
+        peers: &[PeerState],
         check: impl Fn(&mut Table, LeaseInstant) -> bool,
     ) -> Option<Duration> {
         (0..10_000).step_by(10).map(ms).find(|after| {
-            (2..).zip(peers.clone()).for_each(|(id, state)| receives(table, id, state, start + *after));
+            (2..).zip(peers).for_each(|(id, state)| receives(table, id, state.clone(), start + *after));
             check(table, start + *after)
         })
     }
 
     #[test]
     fn a_leader_that_commits_nothing_steps_aside_only_if_the_others_could_do_better() {
-        let stalled =
-            |sync, probes: &[u64]| Stalls { commit: true, sync, probes: probes.iter().copied().collect() };
         for (third, steps_aside, why) in [
             (waiting(3), true, "both wait"),
-            (PeerState { stalls: stalled(false, &[1]), ..waiting(3) }, true, "the link to the leader is bad"),
-            (PeerState { stalls: Stalls::default(), ..waiting(3) }, false, "only node 2 waits"),
-            (PeerState { stalls: stalled(true, &[]), ..waiting(3) }, false, "a disk hangs"),
-            (PeerState { stalls: stalled(false, &[1, 2]), ..waiting(3) }, false, "all links are bad"),
+            (PeerState { stalled_probes: vec![1], ..waiting(3) }, true, "the link to the leader is bad"),
+            (PeerState { commit_is_stalled: false, ..waiting(3) }, false, "only node 2 waits"),
+            (PeerState { sync_is_stalled: true, ..waiting(3) }, false, "a disk hangs"),
+            (PeerState { stalled_probes: vec![1, 2], ..waiting(3) }, false, "all links are bad"),
             (PeerState { hears: [1].into(), ..waiting(3) }, false, "they do not reach each other"),
             (PeerState { has_failed_as_leader: true, ..waiting(3) }, false, "it has done no better"),
             (PeerState { is_recovering: true, ..waiting(3) }, false, "it does not vote"),
         ] {
             let (mut table, start) = table(1, 3);
-            let after = first_true(&mut table, start, [waiting(2), third], |table, now| {
+            let after = first_true(&mut table, start, &[waiting(2), third], |table, now| {
                 table.should_step_aside(now.since(start), now) == Some(StepAside::Stalled)
             });
             let expected = timeouts().stalled_after() + STEP_ASIDE_AFTER_LEASES * LEASE;
@@ -801,10 +737,10 @@ mod tests {
 
     #[test]
     fn a_node_that_has_failed_as_the_leader_or_whose_disk_hangs_stands_last_among_equals() {
-        let hung = Stalls { sync: true, ..Stalls::default() };
-        for first in
-            [PeerState { has_failed_as_leader: true, ..voter(7) }, PeerState { stalls: hung, ..voter(7) }]
-        {
+        for first in [
+            PeerState { has_failed_as_leader: true, ..voter(7) },
+            PeerState { sync_is_stalled: true, ..voter(7) },
+        ] {
             let (mut table, now) = table(2, 3);
             receives(&mut table, 1, first, now);
             assert!(table.should_campaign(entry(7), now));
@@ -813,7 +749,7 @@ mod tests {
 
     #[test]
     fn a_node_gives_up_its_service_only_if_others_commit_and_can_take_its_clients() {
-        let working = |id, has_service| PeerState { stalls: Stalls::default(), has_service, ..waiting(id) };
+        let working = |id, has_service| PeerState { commit_is_stalled: false, has_service, ..waiting(id) };
         for (is_stalled, peers, gives_up) in [
             (true, [working(2, true), working(3, false)], true),
             (false, [working(2, true), working(3, true)], false),
@@ -822,7 +758,7 @@ mod tests {
         ] {
             let (mut table, start) = table(1, 3);
             table.note_stalls(Stalls { commit: is_stalled, ..Stalls::default() }, start);
-            let after = first_true(&mut table, start, peers.clone(), Table::is_left_behind);
+            let after = first_true(&mut table, start, &peers, Table::is_left_behind);
             assert_eq!(after, gives_up.then_some(LEFT_BEHIND_AFTER), "{peers:?}");
         }
     }
