@@ -97,69 +97,56 @@ impl Detector {
 mod tests {
     use super::*;
 
-    const AFTER_ELECTION: Duration = Duration::from_millis(260);
     const AFTER: Duration = Duration::from_millis(500);
 
     fn owner(node: u64, incarnation: u64) -> Owner {
         Owner { node: NodeId(node), incarnation: Incarnation(incarnation) }
     }
 
-    fn overdue(
-        detector: &mut Detector,
-        up: impl IntoIterator<Item = Owner>,
-        now: LeaseInstant,
-    ) -> Vec<Owner> {
-        detector.overdue(up, now, AFTER, |_| now)
+    fn at(millis: u64) -> LeaseInstant {
+        LeaseInstant::from_ns(millis * 1_000_000)
+    }
+
+    fn overdue(detector: &mut Detector, up: &[Owner], millis: u64) -> Vec<Owner> {
+        detector.overdue(up.iter().copied(), at(millis), AFTER, |_| at(millis))
     }
 
     #[test]
     fn a_node_that_may_have_an_interim_lease_is_not_overdue() {
-        let start = LeaseInstant::now();
-        let mut detector = Detector::new(start + AFTER_ELECTION);
-        assert_eq!(detector.overdue([owner(1, 1)], start + 10 * AFTER, AFTER, |_| start), []);
+        let mut detector = Detector::new(at(260));
+        assert_eq!(detector.overdue([owner(1, 1)], at(5000), AFTER, |_| at(0)), []);
     }
 
     #[test]
     fn a_silent_node_is_overdue_after_node_down_after_and_not_before() {
-        let start = LeaseInstant::now();
-        let mut detector = Detector::new(start + AFTER_ELECTION);
-        let heard_at = start + Duration::from_secs(1);
-        assert!(detector.heard(owner(2, 1), heard_at, AFTER));
-        assert_eq!(overdue(&mut detector, [owner(2, 1)], heard_at + AFTER - Duration::from_millis(1)), []);
-        assert_eq!(overdue(&mut detector, [owner(2, 1)], heard_at + AFTER), [owner(2, 1)]);
+        let mut detector = Detector::new(at(260));
+        assert!(detector.heard(owner(2, 1), at(1000), AFTER));
+        assert_eq!(overdue(&mut detector, &[owner(2, 1)], 1499), []);
+        assert_eq!(overdue(&mut detector, &[owner(2, 1)], 1500), [owner(2, 1)]);
     }
 
     #[test]
     fn a_new_leader_waits_for_the_leases_of_its_predecessor() {
-        let start = LeaseInstant::now();
-        let mut detector = Detector::new(start + AFTER_ELECTION);
-        assert_eq!(
-            overdue(&mut detector, [owner(1, 1)], start + AFTER_ELECTION - Duration::from_millis(1)),
-            []
-        );
-        assert_eq!(overdue(&mut detector, [owner(1, 1)], start + AFTER_ELECTION), [owner(1, 1)]);
+        let mut detector = Detector::new(at(260));
+        assert_eq!(overdue(&mut detector, &[owner(1, 1)], 259), []);
+        assert_eq!(overdue(&mut detector, &[owner(1, 1)], 260), [owner(1, 1)]);
     }
 
     #[test]
     fn an_incarnation_that_registers_later_gets_its_full_time() {
-        let start = LeaseInstant::now();
-        let mut detector = Detector::new(start + AFTER_ELECTION);
-        let late = start + Duration::from_secs(10);
-        assert_eq!(overdue(&mut detector, [], late), []);
-        let registered = late + Duration::from_secs(1);
-        assert_eq!(overdue(&mut detector, [owner(1, 1)], registered), []);
-        assert_eq!(overdue(&mut detector, [owner(1, 1)], registered + AFTER - Duration::from_millis(1)), []);
-        assert_eq!(overdue(&mut detector, [owner(1, 1)], registered + AFTER), [owner(1, 1)]);
-        assert_eq!(overdue(&mut detector, [owner(1, 2)], registered + 2 * AFTER), [], "its successor");
+        let mut detector = Detector::new(at(260));
+        assert_eq!(overdue(&mut detector, &[], 10_000), []);
+        assert_eq!(overdue(&mut detector, &[owner(1, 1)], 11_000), []);
+        assert_eq!(overdue(&mut detector, &[owner(1, 1)], 11_499), []);
+        assert_eq!(overdue(&mut detector, &[owner(1, 1)], 11_500), [owner(1, 1)]);
+        assert_eq!(overdue(&mut detector, &[owner(1, 2)], 12_000), [], "its successor");
     }
 
     #[test]
     fn a_condemned_incarnation_gets_no_lease_but_its_successor_does() {
-        let start = LeaseInstant::now();
-        let mut detector = Detector::new(start + AFTER_ELECTION);
-        let late = start + AFTER_ELECTION;
-        assert_eq!(overdue(&mut detector, [owner(1, 1)], late), [owner(1, 1)]);
-        assert!(!detector.heard(owner(1, 1), late, AFTER));
-        assert!(detector.heard(owner(1, 2), late, AFTER));
+        let mut detector = Detector::new(at(260));
+        assert_eq!(overdue(&mut detector, &[owner(1, 1)], 260), [owner(1, 1)]);
+        assert!(!detector.heard(owner(1, 1), at(260), AFTER));
+        assert!(detector.heard(owner(1, 2), at(260), AFTER));
     }
 }
