@@ -17,16 +17,16 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use futures::{Stream, StreamExt, stream};
+use futures::{Stream, StreamExt};
 use nix::sys::stat::{Mode, fchmod};
 use nix::unistd::Group;
 use support::error_chain::chain;
 use support::tasks;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Sleep;
-use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream, UnixListenerStream};
 use tonic::transport::Server;
 use tonic::transport::server::Connected;
 use tower::layer::util::{Identity, Stack};
@@ -108,10 +108,9 @@ pub fn incoming(
     role: Role,
 ) -> impl Stream<Item = io::Result<Connection<UnixStream>>> {
     let limits = Arc::new(Semaphore::new(AT_SOCKET_MAX));
-    accepted(listener).then(move |stream| {
+    accepted(UnixListenerStream::new(listener), "an SMB server").then(move |stream| {
         let limits = Arc::clone(&limits);
         async move {
-            let stream = stream?;
             let credentials = stream.peer_cred()?;
             let process = credentials.pid().and_then(|process| u32::try_from(process).ok());
             // The kernel returns 0 for a process in a PID namespace that this process cannot see.
@@ -166,14 +165,14 @@ pub fn sorted(
         let _runtime = runtime.enter();
         TcpListener::from_std(listener)?
     };
-    let (sorted, accept) = sort_all(listener, transport, clusterd);
+    let (sorted, accept) = sort_all(TcpListenerStream::new(listener), transport, clusterd);
     tasks::spawn_thread("listener", move || runtime.block_on(accept))?;
     Ok(sorted)
 }
 
 /// The queues of [`sorted`], and the task that fills them from `listener`.
-pub(crate) fn sort_all<L: Listener<Stream: Into<os::TcpStream> + Send>>(
-    listener: L,
+pub(crate) fn sort_all<S: Into<os::TcpStream> + Send>(
+    listener: impl Stream<Item = io::Result<S>> + Send,
     transport: Transport,
     clusterd: Option<Arc<Path>>,
 ) -> (Sorted, impl Future<Output = ()> + Send) {
@@ -190,16 +189,16 @@ pub(crate) fn sort_all<L: Listener<Stream: Into<os::TcpStream> + Send>>(
     };
     let accept = async move {
         let limits = ConnectionLimits::default();
-        let mut accepted = std::pin::pin!(accepted(listener));
+        let mut accepted = std::pin::pin!(accepted(listener, "a peer or an operator"));
         loop {
             let stream = tokio::select! {
-                stream = accepted.next() => stream,
+                Some(stream) = accepted.next() => stream,
                 () = queues.calls.closed() => return,
             };
-            // A connection that is already broken has no address.
-            let Some(Ok(stream)) = stream else { continue };
             let stream: os::TcpStream = stream.into();
-            let Ok(remote) = stream.peer_addr() else { continue };
+            // Nagle's algorithm would delay a small message by up to 40 ms. A connection that is already
+            // broken has no address.
+            let Ok(remote) = stream.set_nodelay(true).and_then(|()| stream.peer_addr()) else { continue };
             let permit = limits.admit(remote.ip());
             let (transport, queues) = (transport.clone(), queues.clone());
             tasks::spawn_reader(async move {
@@ -274,52 +273,21 @@ async fn within_handshake<T>(step: impl Future<Output = io::Result<T>>) -> io::R
     tokio::time::timeout(HANDSHAKE_TIMEOUT, step).await.unwrap_or(Err(io::ErrorKind::TimedOut.into()))
 }
 
-/// The endless stream of connections from a listener.
+/// The connections that a listener has accepted. `of_whom` is the kind of callers, for the log.
 ///
 /// Logs `accept` errors and backs off. Otherwise tonic would spin silently when file descriptors run out.
-fn accepted<L: Listener>(listener: L) -> impl Stream<Item = io::Result<L::Stream>> {
-    stream::unfold(listener, |listener| async {
-        loop {
-            match listener.accept().await {
-                Ok(stream) => return Some((stream, listener)),
-                Err(error) => {
-                    error!(%error, "cannot accept a connection from {}", L::OF_WHOM);
-                    tokio::time::sleep(ACCEPT_AGAIN_AFTER).await;
-                }
-            }
+fn accepted<S: Send>(
+    listener: impl Stream<Item = io::Result<S>> + Send,
+    of_whom: &'static str,
+) -> impl Stream<Item = S> + Send {
+    listener.filter_map(move |accepted| async move {
+        match accepted {
+            Ok(stream) => return Some(stream),
+            Err(error) => error!(%error, "cannot accept a connection from {of_whom}"),
         }
+        tokio::time::sleep(ACCEPT_AGAIN_AFTER).await;
+        None
     })
-}
-
-/// A listening socket.
-pub trait Listener: Send + Sync {
-    /// The kind of callers, for the log.
-    const OF_WHOM: &'static str;
-    /// The accepted connection.
-    type Stream;
-    /// Waits for the next connection. An inner error affects only that connection, not the listener.
-    fn accept(&self) -> impl Future<Output = io::Result<io::Result<Self::Stream>>> + Send;
-}
-
-impl Listener for TcpListener {
-    const OF_WHOM: &'static str = "a peer or an operator";
-    type Stream = TcpStream;
-
-    async fn accept(&self) -> io::Result<io::Result<TcpStream>> {
-        let (stream, _) = Self::accept(self).await?;
-        // Nagle's algorithm would delay a small message by up to 40 ms.
-        Ok(stream.set_nodelay(true).map(|()| stream))
-    }
-}
-
-impl Listener for UnixListener {
-    const OF_WHOM: &'static str = "an SMB server";
-    type Stream = UnixStream;
-
-    async fn accept(&self) -> io::Result<io::Result<UnixStream>> {
-        let (stream, _) = Self::accept(self).await?;
-        Ok(Ok(stream))
-    }
 }
 
 /// A gRPC connection with a timeout for the HTTP/2 preface.
@@ -482,6 +450,7 @@ fn remove_stale(setting: &str, path: &Path) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+    use tokio::net::TcpStream;
 
     use super::*;
 

@@ -21,9 +21,9 @@ use rand::{RngExt, SeedableRng};
 use socket2::{Domain, Socket, Type};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::os::Machine;
-use crate::net::listen::Listener;
 use crate::net::transport::Stream;
 use crate::os::real;
 
@@ -94,7 +94,7 @@ struct State {
     links: BTreeMap<(u64, u64), Link>,
     /// The machines without power.
     off: BTreeSet<u64>,
-    listeners: BTreeMap<SocketAddr, mpsc::UnboundedSender<TcpStream>>,
+    listeners: BTreeMap<SocketAddr, mpsc::UnboundedSender<io::Result<TcpStream>>>,
     connections: BTreeMap<u64, [End; 2]>,
     opened: u64,
 }
@@ -285,10 +285,10 @@ impl Network {
     }
 
     /// Listens at the address of a node, until the listener is dropped.
-    pub(super) fn listen(&self, node: u64) -> SimulatedListener {
+    pub(super) fn listen(&self, node: u64) -> UnboundedReceiverStream<io::Result<TcpStream>> {
         let (accepted, connections) = mpsc::unbounded_channel();
         self.0.lock().listeners.insert(address(node), accepted);
-        SimulatedListener(tokio::sync::Mutex::new(connections))
+        UnboundedReceiverStream::new(connections)
     }
 
     /// Opens a connection if its first packets get through.
@@ -320,7 +320,7 @@ impl Network {
         state.connections.insert(connection, ends);
         drop(state);
         // If the process ends at this moment, the connection is closed.
-        let _ = listener.send(called);
+        let _ = listener.send(Ok(called));
         Some(Ok(caller))
     }
 
@@ -337,23 +337,6 @@ impl Network {
             }
             tokio::time::sleep(pause).await;
             pause *= 2;
-        }
-    }
-}
-
-/// Accepts the connections to one node.
-#[derive(Debug)]
-pub(super) struct SimulatedListener(tokio::sync::Mutex<mpsc::UnboundedReceiver<TcpStream>>);
-
-impl Listener for SimulatedListener {
-    const OF_WHOM: &'static str = "a simulated peer";
-    type Stream = TcpStream;
-
-    async fn accept(&self) -> io::Result<io::Result<TcpStream>> {
-        match self.0.lock().await.recv().await {
-            Some(stream) => Ok(Ok(stream)),
-            // Another process listens here now.
-            None => std::future::pending().await,
         }
     }
 }
