@@ -54,9 +54,8 @@ pub struct ConnectionLimits(Arc<Mutex<Taken>>);
 
 #[derive(Debug, Default)]
 struct Taken {
-    /// The authenticated connections that are not those of nodes.
-    known: usize,
-    of_certificates: BTreeMap<String, usize>,
+    /// The certificate of each authenticated connection. `None` in plain text.
+    known: BTreeMap<u64, Option<CertificateName>>,
     /// The unauthenticated connections by their order of arrival, the oldest first.
     strangers: BTreeMap<u64, Unauthenticated>,
     came: u64,
@@ -89,7 +88,7 @@ impl ConnectionLimits {
         let number = taken.came;
         taken.strangers.insert(number, Unauthenticated { host, leaves: leaves.clone() });
         drop(taken);
-        Permit { limits: self.clone(), kind: Kind::Unauthenticated { number, leaves } }
+        Permit { limits: self.clone(), number, leaves }
     }
 }
 
@@ -97,31 +96,16 @@ impl ConnectionLimits {
 #[derive(Debug)]
 pub struct Permit {
     limits: ConnectionLimits,
-    kind: Kind,
-}
-
-#[derive(Debug)]
-enum Kind {
-    Unauthenticated {
-        number: u64,
-        leaves: CancellationToken,
-    },
-    /// An admitted caller. `certificate` is `None` in plain text.
-    Known {
-        certificate: Option<String>,
-        is_node: bool,
-    },
+    /// Its key in [`Taken`].
+    number: u64,
+    leaves: CancellationToken,
 }
 
 impl Permit {
     /// Resolves when this connection must be closed to make room for another. Never resolves for a known
     /// caller.
     pub fn lost(&self) -> WaitForCancellationFutureOwned {
-        match &self.kind {
-            Kind::Unauthenticated { leaves, .. } => leaves.clone(),
-            Kind::Known { .. } => CancellationToken::new(),
-        }
-        .cancelled_owned()
+        self.leaves.clone().cancelled_owned()
     }
 
     /// Turns this into the permit of an authenticated caller. `certificate` is `None` in plain text.
@@ -129,47 +113,36 @@ impl Permit {
     /// # Errors
     ///
     /// If a connection limit is reached. Nodes are exempt from the limit for all callers together.
-    pub fn keep(self, certificate: Option<&CertificateName>) -> io::Result<Self> {
-        let is_node = certificate.is_some_and(|certificate| certificate.role == Role::Node);
-        let certificate = certificate.map(ToString::to_string);
-        let limits = self.limits.clone();
-        drop(self);
-        let mut taken = limits.0.lock();
-        if !is_node && taken.known >= KNOWN_MAX {
+    pub fn keep(mut self, certificate: Option<&CertificateName>) -> io::Result<Self> {
+        let is_node = |name: Option<&CertificateName>| name.is_some_and(|name| name.role == Role::Node);
+        let mut taken = self.limits.0.lock();
+        let non_nodes = taken.known.values().filter(|known| !is_node(known.as_ref())).count();
+        if !is_node(certificate) && non_nodes >= KNOWN_MAX {
             let why = format!("the port has reached its limit of {KNOWN_MAX} authenticated connections");
             return Err(io::Error::other(why));
         }
-        if let Some(name) = &certificate {
-            let max = if is_node { OF_NODE_MAX } else { OF_CERTIFICATE_MAX };
-            let count = taken.of_certificates.entry(name.clone()).or_default();
-            if *count >= max {
+        if let Some(name) = certificate {
+            let max = if is_node(certificate) { OF_NODE_MAX } else { OF_CERTIFICATE_MAX };
+            if taken.known.values().flatten().filter(|known| *known == name).count() >= max {
                 return Err(io::Error::other(format!(
                     "{name} already has {max} connections; close some, or issue a certificate for each caller"
                 )));
             }
-            *count += 1;
         }
-        taken.known += usize::from(!is_node);
+        taken.strangers.remove(&self.number);
+        taken.known.insert(self.number, certificate.cloned());
         drop(taken);
-        Ok(Self { limits, kind: Kind::Known { certificate, is_node } })
+        // The old token may have been cancelled since the handshake.
+        self.leaves = CancellationToken::new();
+        Ok(self)
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
         let mut taken = self.limits.0.lock();
-        match &self.kind {
-            // The entry is already gone if the connection was closed to make room for another.
-            Kind::Unauthenticated { number, .. } => drop(taken.strangers.remove(number)),
-            Kind::Known { certificate, is_node } => {
-                taken.known -= usize::from(!is_node);
-                if let Some(count) = certificate.as_ref().and_then(|name| taken.of_certificates.get_mut(name))
-                {
-                    *count -= 1;
-                }
-                taken.of_certificates.retain(|_, count| *count > 0);
-            }
-        }
+        taken.strangers.remove(&self.number);
+        taken.known.remove(&self.number);
     }
 }
 
@@ -197,7 +170,7 @@ mod tests {
             all.pop();
             known(&limits, name).expect("room again");
         }
-        assert!(limits.0.lock().of_certificates.is_empty());
+        assert!(limits.0.lock().known.is_empty());
     }
 
     fn is_lost(permit: &Permit) -> bool {
@@ -252,6 +225,6 @@ mod tests {
         drop((0..UNAUTHENTICATED_MAX).map(|_| admit(&limits, "10.1.0.2")).collect::<Vec<_>>());
         let taken = limits.0.lock();
         assert!(taken.strangers.is_empty());
-        assert_eq!(taken.known, 0);
+        assert!(taken.known.is_empty());
     }
 }
