@@ -69,11 +69,13 @@ pub struct AttachPoint {
     place: Arc<Mutex<Option<AttachedInstance>>>,
 }
 
-/// The identity of an attaching SMB server.
-#[derive(Clone, Copy, Debug)]
+/// An SMB server, as the task that serves it knows it.
+#[derive(Debug)]
 struct Server {
     instance: Instance,
     process: Option<u32>,
+    /// The streams with which it reattaches.
+    streams: mpsc::Receiver<Events>,
 }
 
 /// The SMB server that occupies the slot.
@@ -160,8 +162,8 @@ impl AttachPoint {
             None => {
                 let (sender, streams) = mpsc::channel(STREAMS_LEN);
                 *place = Some(AttachedInstance { instance, streams: sender, attached: None });
-                let server = Server { instance, process };
-                tasks::spawn("smb-server", self.clone().serve(server, events, streams));
+                let server = Server { instance, process, streams };
+                tasks::spawn("smb-server", self.clone().serve(server, events));
             }
             Some(occupant) if occupant.instance == instance => {
                 occupant.streams.try_send(events).map_err(|_| {
@@ -230,8 +232,8 @@ impl AttachPoint {
     }
 
     /// Serves one instance until its incarnation ends.
-    async fn serve(self, server: Server, events: Events, streams: mpsc::Receiver<Events>) {
-        let owner = self.serve_until_over(server, events, streams).await;
+    async fn serve(self, server: Server, events: Events) {
+        let owner = self.serve_until_over(server, events).await;
         if let Some(owner) = owner {
             Replica::of(&self.raft).declare_down(owner).await;
             warn!(incarnation = %owner.incarnation, "SMB server detached");
@@ -240,17 +242,8 @@ impl AttachPoint {
     }
 
     /// Serves one instance. Returns the incarnation that the caller must declare down, if any.
-    async fn serve_until_over(
-        &self,
-        server: Server,
-        mut events: Events,
-        mut streams: mpsc::Receiver<Events>,
-    ) -> Option<Owner> {
-        let registered = self.register(server, &mut events, &mut streams).await?;
-        let Some(proposer) = registered else {
-            let _ = events.try_send(event(Event::Fenced(pb::Fenced {})));
-            return None;
-        };
+    async fn serve_until_over(&self, mut server: Server, mut events: Events) -> Option<Owner> {
+        let proposer = self.register(&mut server, &mut events).await?;
         let (owner, ended) = (proposer.owner(), proposer.ended().clone());
         info!(incarnation = %owner.incarnation, "SMB server attached");
         let requests_max = usize::try_from(self.raft.read(|state| state.limits().outstanding_max));
@@ -262,14 +255,14 @@ impl AttachPoint {
             requests: Arc::new(Semaphore::new(requests_max)),
             bytes: Arc::new(Semaphore::new(BYTES_UNDER_WAY_MAX)),
         });
-        self.set_attached(Some(attached));
+        self.set_attached(Some(Arc::clone(&attached)));
         // The incarnation may have been declared down during registration, before `fence` could find it.
         if !self.raft.read(|state| state.is_up(owner)) {
             ended.cancel();
         }
-        let is_over = self.serve_streams(server, owner, &ended, events, &mut streams).await;
+        let is_over = self.serve_streams(&mut server, &attached, events).await;
         // From now on the server cannot reattach as this instance.
-        drop(streams);
+        drop(server);
         self.set_attached(None);
         // If the incarnation has not ended, the lease resumes after a restart of this process.
         is_over.then(|| {
@@ -280,20 +273,20 @@ impl AttachPoint {
     }
 
     /// Registers an instance. The server may replace the stream meanwhile. Returns `None` if the stream was
-    /// closed, and `Some(None)` if the registration was refused.
-    async fn register(
-        &self,
-        server: Server,
-        events: &mut Events,
-        streams: &mut mpsc::Receiver<Events>,
-    ) -> Option<Option<Arc<Proposer>>> {
+    /// closed, or if the registration was refused.
+    async fn register(&self, server: &mut Server, events: &mut Events) -> Option<Arc<Proposer>> {
         let replica = Replica::of(&self.raft);
         let registering = replica.register(server.instance, Arbiter::SmbServer);
         let mut registering = std::pin::pin!(registering);
         loop {
             tokio::select! {
-                registered = &mut registering => return Some(registered),
-                Some(next) = streams.recv() => *events = next,
+                registered = &mut registering => {
+                    if registered.is_none() {
+                        let _ = events.try_send(event(Event::Fenced(pb::Fenced {})));
+                    }
+                    return registered;
+                }
+                Some(next) = server.streams.recv() => *events = next,
                 // Without a quorum, registration blocks indefinitely. If the registration commits after the
                 // server has left, the incarnation requests no lease and is declared down.
                 () = events.closed() => return None,
@@ -307,19 +300,13 @@ impl AttachPoint {
 
     /// Serves the server's stream, and each stream that replaces it. Returns true when the incarnation ends,
     /// and false on shutdown.
-    async fn serve_streams(
-        &self,
-        server: Server,
-        owner: Owner,
-        ended: &CancellationToken,
-        mut events: Events,
-        streams: &mut mpsc::Receiver<Events>,
-    ) -> bool {
+    async fn serve_streams(&self, server: &mut Server, attached: &Attached, mut events: Events) -> bool {
+        let owner = attached.owner;
         self.lease.begin(owner);
         // The latest lease expiry that the server may have been told, even by the previous sidecar.
         let mut told = LeaseInstant::now() + self.raft.timeouts().now().self_fence_after();
         loop {
-            let end = self.send_lease_events(server, owner, &events, ended, streams, &mut told).await;
+            let end = self.send_lease_events(server, attached, &events, &mut told).await;
             let may_attach_again = match end {
                 StreamEnd::Replaced(next) => {
                     events = next;
@@ -341,7 +328,7 @@ impl AttachPoint {
             info!(incarnation = %owner.incarnation, "lost connection to SMB server; waiting for its service lease to expire");
             // The server may still be running, and may serve until the end of the lease.
             tokio::select! {
-                Some(next) = streams.recv(), if may_attach_again => {
+                Some(next) = server.streams.recv(), if may_attach_again => {
                     info!(incarnation = %owner.incarnation, "SMB server reattached");
                     events = next;
                     self.lease.begin(owner);
@@ -355,19 +342,19 @@ impl AttachPoint {
     /// Sends each lease renewal to the SMB server, until the stream ends.
     async fn send_lease_events(
         &self,
-        server: Server,
-        owner: Owner,
+        server: &mut Server,
+        attached: &Attached,
         events: &Events,
-        ended: &CancellationToken,
-        streams: &mut mpsc::Receiver<Events>,
         told: &mut LeaseInstant,
     ) -> StreamEnd {
+        let owner = attached.owner;
         let mut until = self.lease.until();
         let mut is_first = true;
         loop {
             let newest = *until.borrow_and_update();
             if let Some(until) = newest {
-                let lease_ms = milliseconds_left(until);
+                // Rounded down, so that the lease is never overstated.
+                let lease_ms = Millis::from(until.left()).0;
                 let lease_until_monotonic_ns = until.monotonic_ns();
                 let next = if is_first {
                     self.lease.bind(owner, server.instance, server.process.unwrap_or_default());
@@ -387,8 +374,8 @@ impl AttachPoint {
                 // Cannot fail: the sender lives as long as this process.
                 _ = until.changed() => {}
                 () = events.closed() => return StreamEnd::Broken,
-                Some(next) = streams.recv() => return StreamEnd::Replaced(next),
-                () = ended.cancelled() => return StreamEnd::Fenced,
+                Some(next) = server.streams.recv() => return StreamEnd::Replaced(next),
+                () = attached.ended.cancelled() => return StreamEnd::Fenced,
                 () = self.stop.cancelled() => return StreamEnd::Stopped,
             }
         }
@@ -403,9 +390,4 @@ impl AttachPoint {
 
 fn event(event: Event) -> Result<pb::AttachEvent, Status> {
     Ok(pb::AttachEvent { event: Some(event) })
-}
-
-/// The remaining time, rounded down so that the lease is never overstated.
-fn milliseconds_left(until: LeaseInstant) -> u64 {
-    Millis::from(until.left()).0
 }
