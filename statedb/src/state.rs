@@ -351,69 +351,12 @@ impl State {
         self.opens.iter()
     }
 
-    /// A copy of all opens, which can be read while further commands are applied.
-    #[must_use]
-    pub fn copy_opens(&self) -> CopiedOpens {
-        self.opens.copy()
-    }
-
-    /// How many opens there are.
-    #[must_use]
-    pub fn opens_len(&self) -> usize {
-        self.opens.len()
-    }
-
-    /// How many opens are disconnected.
-    #[must_use]
-    pub fn disconnected_len(&self) -> usize {
-        self.opens.disconnected_len()
-    }
-
     /// Whether any open is an orphan, or is about to become one.
     #[must_use]
     pub fn has_opens_of_dead(&self) -> bool {
         let owners = self.nodes().map(|(node, it)| Owner { node, incarnation: it.incarnation });
         let held: usize = owners.filter(|it| self.is_up(*it)).map(|it| self.open_counts(it).len()).sum();
         held < self.opens_len()
-    }
-
-    /// How many opens an SMB server has.
-    #[must_use]
-    pub fn open_counts(&self, owner: Owner) -> OpenCounts {
-        self.opens.counts(owner)
-    }
-
-    /// The opens of a file, by id.
-    pub fn opens_of_file(&self, file: FileKey) -> impl Iterator<Item = &Open> {
-        self.opens.of_file(file)
-    }
-
-    /// How many opens a share has.
-    #[must_use]
-    pub fn opens_in_share(&self, share: &ShareName) -> usize {
-        self.opens.len_of_share(share)
-    }
-
-    /// Whether a share has orphans.
-    #[must_use]
-    pub fn has_orphans(&self, share: &ShareName) -> bool {
-        self.opens.has_orphans(share)
-    }
-
-    /// The ids of the opens of a share, in an order that differs from replica to replica.
-    pub fn ids_in_share(&self, share: &ShareName) -> impl Iterator<Item = DurableFileId> + use<'_> {
-        self.opens.unsorted_in_share(share).map(|open| open.description.durable_file_id)
-    }
-
-    /// The opens of a lease, by id.
-    pub fn opens_of_lease(&self, lease: LeaseId) -> impl Iterator<Item = &Open> {
-        self.opens.of_lease(lease)
-    }
-
-    /// The delete-on-close opens of SMB servers that agree among themselves ([`Arbiter::SmbCluster`]), sorted
-    /// by id.
-    pub fn deleting_opens(&self) -> impl Iterator<Item = &Open> {
-        self.opens.deleting()
     }
 
     /// The deletion of a file, if it is pending or due.
@@ -425,12 +368,6 @@ impl State {
     /// All files that are to be deleted.
     pub fn deletes_pending(&self) -> impl ExactSizeIterator<Item = (FileKey, &DeletePending)> {
         self.deletes.iter().map(|(file, pending)| (*file, pending))
-    }
-
-    /// The earliest deadline of any disconnected open.
-    #[must_use]
-    pub fn next_deadline(&self) -> Option<Timestamp> {
-        self.opens.next_deadline()
     }
 
     /// The number that the next event will have.

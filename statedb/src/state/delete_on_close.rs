@@ -55,7 +55,7 @@ impl State {
     pub(super) fn delete_after_close(&mut self, description: &OpenDescription) {
         let pending = self.deletes.get(&description.file).map(|pending| (pending.state, pending.arbiter));
         let Some((DeleteState::Pending, arbiter)) = pending else { return };
-        if self.opens.of_file(description.file).next().is_none() {
+        if self.opens_of_file(description.file).next().is_none() {
             let deleter = self.some_deleter(arbiter, &description.share);
             self.assign_delete(description.file, deleter);
         }
@@ -110,7 +110,7 @@ impl State {
     pub fn is_delete_pending(&self, file: FileKey) -> bool {
         self.deletes.get(&file).is_some_and(|pending| {
             matches!(pending.state, DeleteState::Due(Some(_)))
-                || self.opens.of_file(file).any(|open| open.connected_through().is_some())
+                || self.opens_of_file(file).any(|open| open.connected_through().is_some())
         })
     }
 

@@ -96,6 +96,11 @@ impl Node {
         Self {
             incarnation: Incarnation(self.incarnation.0 + 1),
             superseded,
+            // The dead incarnations, the drain and the storage carry over to the new incarnation.
+            dead_incarnations: self.dead_incarnations.clone(),
+            drained_at: self.drained_at,
+            is_sick: self.is_sick,
+            storage: self.storage.clone(),
             ..Self::first(instance, arbiter, registered_at)
         }
     }
@@ -176,20 +181,12 @@ impl State {
                 if let Some(incarnation) = node.incarnation_of_superseded(instance) {
                     return Err(self.fenced(Owner { node: id, incarnation }));
                 }
-                node.superseded_by(instance, arbiter, registered_at)
+                self.node_down(id, node.incarnation);
+                self.nodes[&id].superseded_by(instance, arbiter, registered_at)
             }
         };
-        if let Some(before) = self.nodes.get(&id) {
-            self.node_down(id, before.incarnation);
-        }
         let incarnation = registered.incarnation;
-        // The dead incarnations, the drain and the storage carry over to the new incarnation.
-        let is_sick = self.node(id).is_some_and(|before| before.is_sick);
-        let (dead_incarnations, drained_at, storage) = match self.nodes.remove(&id) {
-            Some(before) => (before.dead_incarnations, before.drained_at, before.storage),
-            None => Default::default(),
-        };
-        self.nodes.insert(id, Node { dead_incarnations, drained_at, is_sick, storage, ..registered });
+        self.nodes.insert(id, registered);
         self.assign_unassigned_deletes();
         self.emit(None, EventKind::NodeUp { owner: Owner { node: id, incarnation } });
         Ok(self.registered(incarnation))
@@ -234,7 +231,7 @@ impl State {
         // reported.
         if protects {
             let [waiting, gone, left] =
-                [disconnected.len(), closed.len(), self.opens.counts(owner).len()].map(|len| len as u64);
+                [disconnected.len(), closed.len(), self.open_counts(owner).len()].map(|len| len as u64);
             self.emit(None, EventKind::NodeDown { owner, disconnected: waiting, closed: gone, left });
         }
         Outcome::NodeDown { disconnected, closed }
@@ -251,7 +248,7 @@ impl State {
         if !self.protects() {
             return (Vec::new(), self.forget_opens_of(dead));
         }
-        let are_few = self.opens.counts(dead).len() as u64 <= self.limits.opens_per_entry_max;
+        let are_few = self.open_counts(dead).len() as u64 <= self.limits.opens_per_entry_max;
         let opens = if are_few { self.opens.held_by(dead) } else { Vec::new() };
         let opens = opens.into_iter().partition(|open| self.disconnect_open(*open, None).is_some());
         self.reassign_deletes_of(dead);

@@ -232,26 +232,6 @@ pub struct Open {
     pub opened_at: Timestamp,
 }
 
-impl OpenState {
-    /// The owner or keeper: the incarnation whose SMB server has the open. `None` for an orphan.
-    #[must_use]
-    pub fn holder(&self) -> Option<Owner> {
-        match *self {
-            Self::Connected { owner, .. } => Some(owner),
-            Self::Disconnected { keeper, .. } => keeper,
-        }
-    }
-
-    /// The deadline of a disconnected open.
-    #[must_use]
-    pub fn deadline(&self) -> Option<Timestamp> {
-        match *self {
-            Self::Connected { .. } => None,
-            Self::Disconnected { durable_open_scavenger_timeout, .. } => Some(durable_open_scavenger_timeout),
-        }
-    }
-}
-
 impl Open {
     /// Whether the deadline of a disconnected open has passed, even if no log entry has closed the open yet.
     pub(super) fn has_expired(&self, now: Timestamp) -> bool {
@@ -261,13 +241,21 @@ impl Open {
     /// The owner or keeper: the incarnation whose SMB server has the open. `None` for an orphan.
     #[must_use]
     pub fn holder(&self) -> Option<Owner> {
-        self.state.holder()
+        match self.state {
+            OpenState::Connected { owner, .. } => Some(owner),
+            OpenState::Disconnected { keeper, .. } => keeper,
+        }
     }
 
     /// The deadline of a disconnected open.
     #[must_use]
     pub fn deadline(&self) -> Option<Timestamp> {
-        self.state.deadline()
+        match self.state {
+            OpenState::Connected { .. } => None,
+            OpenState::Disconnected { durable_open_scavenger_timeout, .. } => {
+                Some(durable_open_scavenger_timeout)
+            }
+        }
     }
 
     /// The owner of a connected open.

@@ -7,13 +7,12 @@ mod slots;
 mod unordered_map;
 
 pub use slots::CopiedOpens;
-use slots::Slot;
 
 use crate::state::{
-    Arbiter, DurableFileId, FileKey, LeaseId, Open, OpenDescription, OpenState, Owner, ShareName, Sid,
+    Arbiter, DurableFileId, FileKey, LeaseId, Open, OpenDescription, OpenState, Owner, ShareName, Sid, State,
     Timestamp,
 };
-use slots::{Index, Slots};
+use slots::{Index, Slot, Slots};
 use unordered_map::UnorderedMap;
 
 /// The opens by id, with one field for each secondary index.
@@ -77,13 +76,75 @@ pub struct OpenCounts {
     pub kept: usize,
 }
 
+impl State {
+    /// A copy of all opens, which can be read while further commands are applied.
+    #[must_use]
+    pub fn copy_opens(&self) -> CopiedOpens {
+        self.opens.slots.copy()
+    }
+
+    /// How many opens there are.
+    #[must_use]
+    pub fn opens_len(&self) -> usize {
+        self.opens.by_id.len()
+    }
+
+    /// How many opens are disconnected.
+    #[must_use]
+    pub fn disconnected_len(&self) -> usize {
+        self.opens.by_deadline.len()
+    }
+
+    /// How many opens an SMB server has.
+    #[must_use]
+    pub fn open_counts(&self, owner: Owner) -> OpenCounts {
+        self.opens.counts.get(&owner).copied().unwrap_or_default()
+    }
+
+    /// The opens of a file, by id.
+    pub fn opens_of_file(&self, file: FileKey) -> impl Iterator<Item = &Open> {
+        self.opens.slots.sorted(self.opens.by_file.get(&file), Index::File)
+    }
+
+    /// How many opens a share has.
+    #[must_use]
+    pub fn opens_in_share(&self, share: &ShareName) -> usize {
+        self.opens.counts_in_share.get(share).into_iter().flatten().map(|(_, counts)| counts.len()).sum()
+    }
+
+    /// Whether a share has orphans.
+    #[must_use]
+    pub fn has_orphans(&self, share: &ShareName) -> bool {
+        self.opens.counts_in_share.get(share).is_some_and(|counts| counts.contains_key(&None))
+    }
+
+    /// The ids of the opens of a share, in an order that differs from replica to replica.
+    pub fn ids_in_share(&self, share: &ShareName) -> impl Iterator<Item = DurableFileId> + use<'_> {
+        let opens = self.opens.slots.linked(self.opens.by_share.get(share), Index::Share);
+        opens.map(|open| open.description.durable_file_id)
+    }
+
+    /// The opens of a lease, by id.
+    pub fn opens_of_lease(&self, lease: LeaseId) -> impl Iterator<Item = &Open> {
+        self.opens.slots.sorted(self.opens.by_lease.get(&lease), Index::Lease)
+    }
+
+    /// The delete-on-close opens of SMB servers that agree among themselves ([`Arbiter::SmbCluster`]), sorted
+    /// by id.
+    pub fn deleting_opens(&self) -> impl Iterator<Item = &Open> {
+        self.opens.deleting.iter().filter_map(|id| self.open(*id))
+    }
+
+    /// The earliest deadline of any disconnected open.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Timestamp> {
+        self.opens.by_deadline.first().map(|(deadline, _)| *deadline)
+    }
+}
+
 impl OpenTable {
     pub(super) fn get(&self, id: DurableFileId) -> Option<&Open> {
         self.by_id.get(&id).map(|slot| self.slots.get(*slot))
-    }
-
-    pub(super) fn len(&self) -> usize {
-        self.by_id.len()
     }
 
     /// All opens, by id.
@@ -91,11 +152,6 @@ impl OpenTable {
         let mut opens: Vec<_> = self.slots.iter().collect();
         opens.sort_unstable_by_key(|open| open.description.durable_file_id);
         opens.into_iter()
-    }
-
-    /// The opens of a file, by id.
-    pub(super) fn of_file(&self, file: FileKey) -> impl Iterator<Item = &Open> {
-        self.slots.sorted(self.by_file.get(&file), Index::File)
     }
 
     /// The opens of a share, by id.
@@ -112,35 +168,6 @@ impl OpenTable {
         holders.filter_map(|(owner, counts)| Some(((*owner)?, *counts)))
     }
 
-    /// How many opens a share has.
-    pub(super) fn len_of_share(&self, share: &ShareName) -> usize {
-        self.counts_in_share.get(share).into_iter().flatten().map(|(_, counts)| counts.len()).sum()
-    }
-
-    /// Whether a share has orphans.
-    pub(super) fn has_orphans(&self, share: &ShareName) -> bool {
-        self.counts_in_share.get(share).is_some_and(|counts| counts.contains_key(&None))
-    }
-
-    /// The opens of a share, in an order that differs between replicas. Much faster than
-    /// [`Self::of_share`] if there are many.
-    pub(super) fn unsorted_in_share<'a>(
-        &'a self,
-        share: &ShareName,
-    ) -> impl Iterator<Item = &'a Open> + use<'a> {
-        self.slots.linked(self.by_share.get(share), Index::Share)
-    }
-
-    /// How many opens an SMB server has.
-    pub(super) fn counts(&self, owner: Owner) -> OpenCounts {
-        self.counts.get(&owner).copied().unwrap_or_default()
-    }
-
-    /// The opens of a lease, by id.
-    pub(super) fn of_lease(&self, lease: LeaseId) -> impl Iterator<Item = &Open> {
-        self.slots.sorted(self.by_lease.get(&lease), Index::Lease)
-    }
-
     /// The opens that an SMB server has, by id.
     pub(super) fn held_by(&self, owner: Owner) -> Vec<DurableFileId> {
         let opens = self.slots.sorted(self.by_holder.get(&owner), Index::Holder);
@@ -155,26 +182,6 @@ impl OpenTable {
     /// The disconnected opens whose deadline has passed at `now`, ordered by deadline.
     pub(super) fn due(&self, now: Timestamp) -> impl Iterator<Item = DurableFileId> {
         self.by_deadline.range(..=(now, DurableFileId(u64::MAX))).map(|(_, id)| *id)
-    }
-
-    /// How many opens are disconnected.
-    pub(super) fn disconnected_len(&self) -> usize {
-        self.by_deadline.len()
-    }
-
-    /// A copy of all opens.
-    pub(super) fn copy(&self) -> CopiedOpens {
-        self.slots.copy()
-    }
-
-    /// The opens for which [`deletes_in_smb_cluster`] is true, by id.
-    pub(super) fn deleting(&self) -> impl Iterator<Item = &Open> {
-        self.deleting.iter().filter_map(|id| self.get(*id))
-    }
-
-    /// The earliest deadline of a disconnected open.
-    pub(super) fn next_deadline(&self) -> Option<Timestamp> {
-        self.by_deadline.first().map(|(deadline, _)| *deadline)
     }
 
     /// The bytes that all opens count against the budgets.
@@ -267,35 +274,35 @@ impl OpenTable {
 
     fn index_state(&mut self, id: DurableFileId, slot: Slot) {
         let Self { slots, by_holder, by_deadline, counts, counts_in_share, .. } = self;
-        let Open { state, ref description, .. } = *slots.get(slot);
-        let share = &description.share;
+        let open = slots.get(slot);
+        let (state, share) = (open.state, &open.description.share);
+        by_deadline.extend(open.deadline().map(|deadline| (deadline, id)));
         if counts_in_share.get(share).is_none() {
             counts_in_share.insert(share.clone(), BTreeMap::new());
         }
         let of_share = counts_in_share.get_mut(share).expect("it is there by now");
-        *of_share.entry(state.holder()).or_default().number_of(state) += 1;
-        if let Some(holder) = state.holder() {
+        *of_share.entry(open.holder()).or_default().number_of(state) += 1;
+        if let Some(holder) = open.holder() {
             *counts.entry(holder).or_default().number_of(state) += 1;
             slots.chain(by_holder, Index::Holder, holder, slot);
         }
-        by_deadline.extend(state.deadline().map(|deadline| (deadline, id)));
     }
 
     fn unindex_state(&mut self, id: DurableFileId, slot: Slot) {
         let Self { slots, by_holder, by_deadline, counts, counts_in_share, .. } = self;
-        let Open { state, ref description, .. } = *slots.get(slot);
-        let share = &description.share;
+        let open = slots.get(slot);
+        let (state, share) = (open.state, &open.description.share);
+        if let Some(deadline) = open.deadline() {
+            by_deadline.remove(&(deadline, id));
+        }
         let of_share = counts_in_share.get_mut(share).expect("the open is in its share");
-        subtract_one(of_share, state.holder(), state);
+        subtract_one(of_share, open.holder(), state);
         if of_share.is_empty() {
             counts_in_share.remove(share);
         }
-        if let Some(holder) = state.holder() {
+        if let Some(holder) = open.holder() {
             subtract_one(counts, holder, state);
             slots.unchain(by_holder, Index::Holder, &holder, slot);
-        }
-        if let Some(deadline) = state.deadline() {
-            by_deadline.remove(&(deadline, id));
         }
     }
 
@@ -380,11 +387,9 @@ fn subtract_one<K: Ord>(counts: &mut BTreeMap<K, OpenCounts>, holder: K, state: 
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
     use crate::fixtures::{RWH, connected, disconnected, lease};
-    use crate::state::{Durability, Incarnation, NodeId, Oplock};
+    use crate::state::{Durability, Incarnation, Limits, NodeId, Oplock};
 
     /// How many different values each property of an open takes.
     const VALUES: u64 = 3;
@@ -432,6 +437,7 @@ mod tests {
 
     /// Checks that every index finds the same opens as a search of all opens, ordered by id.
     fn check(table: &OpenTable) {
+        let state = State { opens: table.clone(), ..State::new(Limits::DEFAULT) };
         let meant = |is_affected: &dyn Fn(&Open) -> bool| ids(table.iter().filter(|open| is_affected(open)));
         let count = |owner, is_affected: &dyn Fn(&Open) -> bool| {
             let held = || table.iter().filter(|open| open.holder() == Some(owner) && is_affected(open));
@@ -440,29 +446,32 @@ mod tests {
         };
         for open in table.iter() {
             let (file, share, lease) = keys(open);
-            assert_eq!(ids(table.of_file(file)), meant(&|open| open.description.file == file));
+            assert_eq!(ids(state.opens_of_file(file)), meant(&|open| open.description.file == file));
             assert_eq!(ids(table.of_share(&share)), meant(&|open| open.description.share == share));
-            assert_eq!(table.len_of_share(&share), table.of_share(&share).count());
-            assert_eq!(table.unsorted_in_share(&share).count(), table.of_share(&share).count());
-            assert_eq!(table.has_orphans(&share), table.of_share(&share).any(|open| open.holder().is_none()));
+            assert_eq!(state.opens_in_share(&share), table.of_share(&share).count());
+            assert_eq!(state.ids_in_share(&share).count(), table.of_share(&share).count());
+            assert_eq!(state.has_orphans(&share), table.of_share(&share).any(|open| open.holder().is_none()));
             for (owner, counts) in table.holders_in_share(&share) {
                 assert_eq!(counts, count(owner, &|open| open.description.share == share));
             }
             if let Some(id) = lease {
-                assert_eq!(ids(table.of_lease(id)), meant(&|open| open.description.lease_id() == lease));
+                assert_eq!(
+                    ids(state.opens_of_lease(id)),
+                    meant(&|open| open.description.lease_id() == lease)
+                );
             }
             if let Some(holder) = open.holder() {
                 assert_eq!(table.held_by(holder), meant(&|open| open.holder() == Some(holder)));
-                assert_eq!(table.counts(holder), count(holder, &|_| true));
+                assert_eq!(state.open_counts(holder), count(holder, &|_| true));
                 assert!(table.holders_in_share(&share).any(|(owner, _)| owner == holder));
             }
         }
-        assert_eq!(table.next_deadline(), table.iter().filter_map(Open::deadline).min());
-        assert_eq!(table.disconnected_len(), meant(&|open| open.deadline().is_some()).len());
+        assert_eq!(state.next_deadline(), table.iter().filter_map(Open::deadline).min());
+        assert_eq!(state.disconnected_len(), meant(&|open| open.deadline().is_some()).len());
         let due: Vec<_> = table.due(Timestamp(0)).collect();
         assert_eq!(due, meant(&|open| open.deadline() == Some(Timestamp(0))));
-        assert_eq!(ids(table.deleting()), meant(&deletes_in_smb_cluster));
-        assert_eq!(table.len(), table.iter().count());
+        assert_eq!(ids(state.deleting_opens()), meant(&deletes_in_smb_cluster));
+        assert_eq!(state.opens_len(), table.iter().count());
     }
 
     #[test]

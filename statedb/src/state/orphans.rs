@@ -24,7 +24,7 @@ impl State {
         let dead = self.nodes().flat_map(|(node, known)| {
             known.dead_incarnations.keys().map(move |incarnation| Owner { node, incarnation: *incarnation })
         });
-        dead.map(|owner| (owner, self.opens.counts(owner).len()))
+        dead.map(|owner| (owner, self.open_counts(owner).len()))
     }
 
     /// Selects up to `max` opens of dead incarnations for the next
@@ -36,7 +36,7 @@ impl State {
             return Vec::new();
         }
         let id = |open: &Open| open.description.durable_file_id;
-        let urgent = self.opens.deleting().take(max);
+        let urgent = self.deleting_opens().take(max);
         let urgent: BTreeSet<_> =
             urgent.filter(|open| self.declared_down_at(open).is_some()).map(id).collect();
         let others = self.dead_incarnations().flat_map(|(owner, _)| self.opens.some_held_by(owner));
@@ -82,7 +82,7 @@ impl State {
         if self.dead_incarnations().next().is_none() {
             return (Vec::new(), Vec::new());
         }
-        let left = self.opens.of_file(file).filter(|open| self.declared_down_at(open).is_some());
+        let left = self.opens_of_file(file).filter(|open| self.declared_down_at(open).is_some());
         let left: Vec<_> = left.map(|open| open.description.durable_file_id).collect();
         left.into_iter().partition(|id| self.disconnect_open(*id, None).is_some())
     }

@@ -122,7 +122,7 @@ impl State {
 
     fn is_in_use(&self, share: &ShareName) -> bool {
         self.shares.contains_key(share)
-            || self.opens.len_of_share(share) > 0
+            || self.opens_in_share(share) > 0
             || self.deletes.values().any(|pending| pending.share == *share)
     }
 

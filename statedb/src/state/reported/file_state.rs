@@ -50,8 +50,8 @@ enum Relation {
 impl State {
     pub(crate) fn file_changing(&mut self, owner: Owner, report: &FileChanging) -> Outcome {
         for (id, relation) in self.relations(owner, report.file, &report.opens) {
-            let Some(Open { description, state, .. }) = self.opens.get(id) else { continue };
-            let (caching, is_connected) = (description.oplock.caching(), state.deadline().is_none());
+            let Some(open @ Open { description, .. }) = self.opens.get(id) else { continue };
+            let (caching, is_connected) = (description.oplock.caching(), open.connected_through().is_some());
             let is_stale = report.changes_data
                 && caching.has_read_caching()
                 && matches!(relation, Relation::Known | Relation::Unknown);
@@ -100,7 +100,7 @@ impl State {
         own: &[DurableFileId],
     ) -> Vec<(DurableFileId, Relation)> {
         let is_named = |open: &Open| own.contains(&open.description.durable_file_id);
-        let own_opens = self.opens.of_file(file).filter(|open| is_named(open));
+        let own_opens = self.opens_of_file(file).filter(|open| is_named(open));
         let own_leases: Vec<_> = own_opens.filter_map(|open| open.description.lease_id()).collect();
         let relation = |open: &Open| match open.holder() {
             _ if is_named(open) && open.connected_through() == Some(owner) => Relation::Own,
@@ -111,6 +111,6 @@ impl State {
             Some(holder) if holder == owner || self.has_records_of(owner, open) => Relation::Known,
             _ => Relation::Unknown,
         };
-        self.opens.of_file(file).map(|open| (open.description.durable_file_id, relation(open))).collect()
+        self.opens_of_file(file).map(|open| (open.description.durable_file_id, relation(open))).collect()
     }
 }
