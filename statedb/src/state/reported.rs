@@ -100,8 +100,23 @@ impl State {
     /// the name and the file.
     pub(super) fn claim(&mut self, owner: Owner, reclaim: &Reclaim) -> Result<Outcome, Rejection> {
         let id = reclaim.durable_file_id;
-        self.take_over_open(owner, reclaim)?;
-        self.transitions.extend(self.opens.get(id).map(|open| Transition::of(open, TransitionKind::Claimed)));
+        let open = self.opens.get(id).ok_or(Rejection::OpenNotFound(id))?;
+        check_reclaimable(open, reclaim, self.now)?;
+        // Among SMB servers with common records, a client can reclaim its open through any server, not only
+        // through the keeper.
+        if let Some(keeper) = open.holder()
+            && keeper != owner
+            && !(self.has_records_of(owner, open) && self.is_up(keeper))
+        {
+            return Err(Rejection::NotOwner { open: id, holder: Some(keeper) });
+        }
+        self.check_serving_node(owner, &open.description.share)?;
+        self.transitions.push(Transition::of(open, TransitionKind::Claimed));
+        // The new owner may be another kind of SMB server than the one that had the open before.
+        let arbiter = self.arbiter_of(owner);
+        if open.arbiter != arbiter {
+            self.put_open(Open { arbiter, ..open.clone() });
+        }
         self.set_open_state(id, OpenState::Connected { owner });
         Ok(Outcome::Reclaimed)
     }
@@ -127,28 +142,6 @@ impl State {
         self.reported_open(owner, id)?;
         self.close_open(id, Some(reason));
         Ok(Outcome::Closed)
-    }
-
-    /// Checks that `owner` may take over a disconnected open, and sets the open's arbiter to that of `owner`.
-    fn take_over_open(&mut self, owner: Owner, reclaim: &Reclaim) -> Result<(), Rejection> {
-        let id = reclaim.durable_file_id;
-        let open = self.opens.get(id).ok_or(Rejection::OpenNotFound(id))?;
-        check_reclaimable(open, reclaim, self.now)?;
-        // Among SMB servers with common records, a client can reclaim its open through any server, not only
-        // through the keeper.
-        if let Some(keeper) = open.holder()
-            && keeper != owner
-            && !(self.has_records_of(owner, open) && self.is_up(keeper))
-        {
-            return Err(Rejection::NotOwner { open: id, holder: Some(keeper) });
-        }
-        self.check_serving_node(owner, &open.description.share)?;
-        // The new owner may be another kind of SMB server than the one that had the open before.
-        let arbiter = self.arbiter_of(owner);
-        if open.arbiter != arbiter {
-            self.put_open(Open { arbiter, ..open.clone() });
-        }
-        Ok(())
     }
 
     /// Whether `owner` has the records of an open, even if another server holds the open. This is true if

@@ -43,6 +43,7 @@ pub enum StorageState {
 
 /// A change of a [`StorageClient`]. One that its state does not allow has no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Display)]
+#[display(rename_all = "kebab-case")]
 pub enum StorageChange {
     /// The node's SMB service is about to admit clients.
     #[display("attach host={host}")]
@@ -51,10 +52,8 @@ pub enum StorageChange {
         host: Arc<str>,
     },
     /// The node reports that it has no writes in flight.
-    #[display("release")]
     Release,
     /// The node cannot release the storage, or an attempt at its fence has failed. Any node may try next.
-    #[display("request-fence")]
     RequestFence,
     /// A node begins an attempt at the fence.
     #[display("begin-fence by={by}")]
@@ -69,10 +68,8 @@ pub enum StorageChange {
         receipt: Arc<str>,
     },
     /// No attempt has succeeded in time.
-    #[display("abandon-fence")]
     AbandonFence,
     /// The node's storage needs no fence any more.
-    #[display("forget")]
     Forget,
 }
 
