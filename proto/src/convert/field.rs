@@ -148,16 +148,6 @@ impl<P, T: Field<P>> Field<Box<P>> for Box<T> {
     }
 }
 
-impl<P, T: Field<Option<P>>> Field<Option<P>> for Box<T> {
-    fn encode(&self) -> Option<P> {
-        T::encode(self)
-    }
-
-    fn decode(value: Option<P>, at: At) -> Result<Self, WireError> {
-        T::decode(value, at).map(Box::new)
-    }
-}
-
 impl<P, T: Field<P>> Field<Vec<P>> for Vec<T> {
     fn encode(&self) -> Vec<P> {
         self.iter().map(T::encode).collect()
