@@ -3,9 +3,7 @@
 //!
 //! Tests check this after every command. A running node does not, because each check reads the whole state.
 
-use crate::state::{
-    Arbiter, DeleteState, DurableFileId, NodeState, Open, OpenDescription, OpenState, Owner, State,
-};
+use crate::state::{Arbiter, DeleteState, DurableFileId, NodeState, Open, OpenDescription, Owner, State};
 
 impl State {
     /// Checks the invariants of this state.
@@ -22,10 +20,28 @@ impl State {
     ///
     /// # Panics
     ///
-    /// With all [`step_violations`], if there are any.
+    /// With the first violation.
     pub fn check_step_from(&self, before: &Self) {
-        let found = step_violations(before, self);
-        assert!(found.is_empty(), "no single command leads to this state:\n{}", found.join("\n"));
+        time_and_log_go_forward(before, self);
+        fenced_incarnations_stay_fenced(before, self);
+        windows_only_move_forward(before, self);
+        shares_are_released_before_they_move(before, self);
+        drained_nodes_get_nothing(before, self);
+        nothing_moves_before_the_fence(before, self);
+        event_numbers_only_grow(before, self);
+        for open in self.opens() {
+            if let Some(earlier) = before.open(open.description.durable_file_id) {
+                // One command can close an open of a dead node and use its id again.
+                let may_be_closed = before.declared_down_at(earlier).is_some();
+                if may_be_closed && !earlier.description.is_same_open(&open.description) {
+                    continue;
+                }
+                opens_stay_the_same_open(earlier, open);
+                opens_are_orphans_before_they_move(before, earlier, open);
+                deadlines_do_not_move(earlier, open);
+                expired_opens_do_not_come_back(earlier, open, self);
+            }
+        }
     }
 }
 
@@ -46,33 +62,6 @@ pub fn violations(state: &State) -> Vec<String> {
     indexes_agree_with_the_records(state, &mut found);
     limits_are_kept(state, &mut found);
     deletions_make_progress(state, &mut found);
-    found
-}
-
-/// All violations in the step from `before` to `after`, which is a single command.
-#[must_use]
-pub fn step_violations(before: &State, after: &State) -> Vec<String> {
-    let mut found = Vec::new();
-    time_and_log_go_forward(before, after, &mut found);
-    fenced_incarnations_stay_fenced(before, after, &mut found);
-    windows_only_move_forward(before, after, &mut found);
-    shares_are_released_before_they_move(before, after, &mut found);
-    drained_nodes_get_nothing(before, after, &mut found);
-    nothing_moves_before_the_fence(before, after, &mut found);
-    event_numbers_only_grow(before, after, &mut found);
-    for open in after.opens() {
-        if let Some(earlier) = before.open(open.description.durable_file_id) {
-            // One command can close an open of a dead node and use its id again.
-            let may_be_closed = before.declared_down_at(earlier).is_some();
-            if may_be_closed && !earlier.description.is_same_open(&open.description) {
-                continue;
-            }
-            opens_stay_the_same_open(earlier, open, &mut found);
-            opens_are_orphans_before_they_move(before, earlier, open, &mut found);
-            deadlines_do_not_move(earlier, open, &mut found);
-            expired_opens_do_not_come_back(earlier, open, after, &mut found);
-        }
-    }
     found
 }
 
@@ -226,127 +215,96 @@ fn deletions_make_progress(state: &State, found: &mut Vec<String>) {
     }
 }
 
-fn time_and_log_go_forward(before: &State, after: &State, found: &mut Vec<String>) {
-    if after.now() < before.now() {
-        found.push(format!("cluster time went back from {} to {}", before.now(), after.now()));
-    }
-    if after.applied() <= before.applied() {
-        found.push(format!("applied went from {:?} to {:?}", before.applied(), after.applied()));
+fn time_and_log_go_forward(before: &State, after: &State) {
+    assert!(after.now() >= before.now(), "cluster time went back from {} to {}", before.now(), after.now());
+    assert!(after.applied() > before.applied(), "applied did not move on from {:?}", before.applied());
+}
+
+fn fenced_incarnations_stay_fenced(before: &State, after: &State) {
+    for (node, earlier) in before.nodes() {
+        let later = after.node(node).expect("a node is never forgotten");
+        let owner = Owner { node, incarnation: earlier.incarnation };
+        assert!(later.incarnation >= earlier.incarnation, "{owner} went back to {}", later.incarnation);
+        assert!(before.is_up(owner) || !after.is_up(owner), "{owner} was fenced and is up again");
+        assert_eq!(
+            later.incarnation == earlier.incarnation,
+            later.instance == earlier.instance,
+            "the incarnation and the instance of {owner} did not change together"
+        );
     }
 }
 
-fn fenced_incarnations_stay_fenced(before: &State, after: &State, found: &mut Vec<String>) {
+fn windows_only_move_forward(before: &State, after: &State) {
     for (node, earlier) in before.nodes() {
-        let Some(later) = after.node(node) else {
-            found.push(format!("node {node} was forgotten"));
+        let Some(later) = after.node(node).filter(|it| it.incarnation == earlier.incarnation) else {
             continue;
         };
-        let owner = Owner { node, incarnation: earlier.incarnation };
-        if later.incarnation < earlier.incarnation {
-            found
-                .push(format!("node {node} went back from {} to {}", earlier.incarnation, later.incarnation));
-        }
-        if after.is_up(owner) && !before.is_up(owner) {
-            found.push(format!("{owner} was fenced and is up again"));
-        }
-        if (later.incarnation == earlier.incarnation) != (later.instance == earlier.instance) {
-            found.push(format!("the incarnation and the instance of {owner} did not change together"));
-        }
-    }
-}
-
-fn windows_only_move_forward(before: &State, after: &State, found: &mut Vec<String>) {
-    for (node, earlier) in before.nodes() {
-        if let Some(later) = after.node(node)
-            && later.incarnation == earlier.incarnation
-        {
-            if later.first_outstanding < earlier.first_outstanding {
-                found.push(format!("the window of node {node} went back"));
-            }
-            for (sequence, outcome) in &earlier.responses {
-                if later.responses.get(sequence).is_some_and(|later| later != outcome) {
-                    found.push(format!("node {node} would get another response to {sequence} than before"));
-                }
+        assert!(later.first_outstanding >= earlier.first_outstanding, "the window of node {node} went back");
+        for (sequence, outcome) in &earlier.responses {
+            if let Some(again) = later.responses.get(sequence) {
+                assert_eq!(again, outcome, "node {node} would get another response to {sequence}");
             }
         }
     }
 }
 
-fn shares_are_released_before_they_move(before: &State, after: &State, found: &mut Vec<String>) {
+fn shares_are_released_before_they_move(before: &State, after: &State) {
     for (share, later) in after.shares() {
-        if let Some(earlier) = before.serving_node(share)
-            && earlier != later
-        {
-            found.push(format!("share {share} went from {} straight to {}", earlier.owner, later.owner));
+        if let Some(earlier) = before.serving_node(share) {
+            assert_eq!(earlier, later, "share {share} went straight to another node");
         }
     }
 }
 
 /// An incarnation that awaits its storage fence keeps its shares, and those of its opens that are not closed.
-fn nothing_moves_before_the_fence(before: &State, after: &State, found: &mut Vec<String>) {
+fn nothing_moves_before_the_fence(before: &State, after: &State) {
     for dead in after.awaiting_fence() {
         let held = before.opens().filter(|open| open.holder() == Some(dead));
-        let mut opens = held.filter_map(|open| after.open(id(open)));
-        let mut shares = before.shares().filter(|(_, serving)| serving.owner == dead);
-        if opens.any(|open| open.holder() != Some(dead))
-            || shares.any(|(share, _)| !after.serves(dead, share))
-        {
-            found.push(format!("{dead} has lost an open or a share before its storage fence"));
+        for open in held.filter_map(|open| after.open(id(open))) {
+            assert_eq!(open.holder(), Some(dead), "open {} has moved before the storage fence", id(open));
+        }
+        for (share, _) in before.shares().filter(|(_, serving)| serving.owner == dead) {
+            assert!(after.serves(dead, share), "{dead} has lost share {share} before its storage fence");
         }
     }
 }
 
-fn drained_nodes_get_nothing(before: &State, after: &State, found: &mut Vec<String>) {
-    for (share, later) in after.shares() {
-        if before.is_drained(later.owner.node) && before.serving_node(share) != Some(later) {
-            found.push(format!("{} is drained and got share {share}", later.owner));
-        }
+fn drained_nodes_get_nothing(before: &State, after: &State) {
+    for (share, later) in after.shares().filter(|(_, later)| before.is_drained(later.owner.node)) {
+        assert_eq!(before.serving_node(share), Some(later), "a drained node got share {share}");
     }
-    for (address, owner) in after.public_addresses() {
-        if before.is_drained(owner.node) && before.address_owner(address) != Some(owner) {
-            found.push(format!("{owner} is drained and got address {address}"));
-        }
+    for (address, owner) in after.public_addresses().filter(|(_, owner)| before.is_drained(owner.node)) {
+        assert_eq!(before.address_owner(address), Some(owner), "a drained node got address {address}");
     }
 }
 
-fn opens_stay_the_same_open(earlier: &Open, later: &Open, found: &mut Vec<String>) {
-    if !earlier.description.is_same_open(&later.description) {
-        found.push(format!("the identity of open {} has changed", later.description.durable_file_id));
-    }
+fn opens_stay_the_same_open(earlier: &Open, later: &Open) {
+    assert!(earlier.description.is_same_open(&later.description), "open {} has another identity", id(later));
 }
 
 /// An open must become an orphan before it moves from a live incarnation to another incarnation. Only SMB
 /// servers with common records can reclaim a disconnected open through a node other than its keeper.
-fn opens_are_orphans_before_they_move(before: &State, earlier: &Open, later: &Open, found: &mut Vec<String>) {
+fn opens_are_orphans_before_they_move(before: &State, earlier: &Open, later: &Open) {
     let may_be_fetched = later.arbiter == Arbiter::SmbCluster && earlier.connected_through().is_none();
     if let (Some(from), Some(to)) = (earlier.holder(), later.holder())
-        && from != to
         && before.may_write(from)
-        && !may_be_fetched
     {
-        found.push(format!("open {} went from {from} straight to {to}", id(later)));
+        assert!(from == to || may_be_fetched, "open {} went from {from} straight to {to}", id(later));
     }
 }
 
-fn deadlines_do_not_move(earlier: &Open, later: &Open, found: &mut Vec<String>) {
-    if let (Some(promised), Some(deadline)) = (earlier.deadline(), later.deadline())
-        && promised != deadline
-    {
-        found.push(format!("the deadline of open {} moved from {promised} to {deadline}", id(later)));
+fn deadlines_do_not_move(earlier: &Open, later: &Open) {
+    if let (Some(promised), Some(deadline)) = (earlier.deadline(), later.deadline()) {
+        assert_eq!(promised, deadline, "the deadline of open {} has moved", id(later));
     }
 }
 
-fn expired_opens_do_not_come_back(earlier: &Open, later: &Open, after: &State, found: &mut Vec<String>) {
-    if let Some(deadline) = earlier.deadline()
-        && deadline <= after.now()
-        && let OpenState::Connected { owner, .. } = later.state
-    {
-        found.push(format!("open {} expired at {deadline} and was reclaimed through {owner}", id(later)));
+fn expired_opens_do_not_come_back(earlier: &Open, later: &Open, after: &State) {
+    if earlier.deadline().is_some_and(|deadline| deadline <= after.now()) {
+        assert_eq!(later.connected_through(), None, "open {} has expired and was reclaimed", id(later));
     }
 }
 
-fn event_numbers_only_grow(before: &State, after: &State, found: &mut Vec<String>) {
-    if after.next_event() < before.next_event() {
-        found.push(format!("the number of the next event went back to {}", after.next_event()));
-    }
+fn event_numbers_only_grow(before: &State, after: &State) {
+    assert!(after.next_event() >= before.next_event(), "the number of the next event went back");
 }

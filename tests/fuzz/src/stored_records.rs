@@ -6,7 +6,7 @@
 use prost::Message;
 use proto::convert::decode;
 use proto::pb::storage::v1 as pb;
-use statedb::state::invariants::{step_violations, violations};
+use statedb::state::invariants::violations;
 use statedb::store::format::{self, Kind};
 use statedb::{Command, Limits, LogId, Record, State, Timestamp};
 
@@ -103,8 +103,8 @@ fn replay(input: &[u8]) {
             return;
         }
         if is_first {
-            assert_eq!(violations(&state), [] as [String; 0]);
-            assert_eq!(step_violations(&before, &state), [] as [String; 0]);
+            state.check_invariants();
+            state.check_step_from(&before);
         }
     }
 }
