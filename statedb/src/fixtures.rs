@@ -95,11 +95,29 @@ pub fn connected(oplock: Oplock, durability: Durability) -> Open {
     Open { state, ..disconnected(oplock, durability) }
 }
 
-/// A cluster with one SMB server, [`OWNER`].
+impl State {
+    /// The log id of the next entry.
+    #[must_use]
+    pub fn next_log_id(&self, term: u64) -> LogId {
+        LogId { term, index: self.applied().map_or(0, |applied| applied.index + 1) }
+    }
+
+    /// A state restored from a snapshot of this one.
+    #[must_use]
+    pub fn restored(&self) -> Self {
+        Self::from_records(self.limits(), self.records()).expect("all records of a state are a state")
+    }
+}
+
+/// A cluster with one SMB server at a time, at first [`OWNER`].
 #[derive(Debug)]
 pub struct OneServer {
     /// The state after the last command.
     pub state: State,
+    /// When the next commands are proposed.
+    pub now: Timestamp,
+    /// The server that sends the next requests.
+    pub owner: Owner,
     next_sequence: u64,
 }
 
@@ -108,16 +126,16 @@ impl OneServer {
     #[must_use]
     #[expect(clippy::new_without_default, reason = "it registers a server")]
     pub fn new() -> Self {
-        let mut server = Self { state: State::new(Limits::DEFAULT), next_sequence: 0 };
+        let state = State::new(Limits::DEFAULT);
+        let mut server = Self { state, now: Timestamp(0), owner: OWNER, next_sequence: 0 };
         let instance = Instance([1; 16]);
         server.apply(&Command::RegisterNode { node: OWNER.node, instance, arbiter: Arbiter::SmbServer });
         server
     }
 
-    /// Applies a command at time 0, and checks the invariants.
+    /// Applies a command, and checks the invariants.
     pub fn apply(&mut self, command: &Command) -> Outcome {
-        let index = self.state.applied().map_or(0, |applied| applied.index + 1);
-        let outcome = self.state.apply(LogId { term: 1, index }, Timestamp(0), command);
+        let outcome = self.state.apply(self.state.next_log_id(1), self.now, command);
         self.state.check_invariants();
         outcome
     }
@@ -126,7 +144,7 @@ impl OneServer {
     pub fn ask(&mut self, request: Request) -> Outcome {
         let sequence = self.next_sequence;
         self.next_sequence += 1;
-        let origin = Origin { owner: OWNER, sequence, first_outstanding: sequence };
+        let origin = Origin { owner: self.owner, sequence, first_outstanding: sequence };
         self.apply(&Command::FromSmbServer { origin, request })
     }
 }

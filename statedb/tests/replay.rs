@@ -26,8 +26,6 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::{Config, TestCaseError, TestRunner};
 use statedb::{Changes, Limits, Millis, Outcome, Record, State, Timestamp};
 
-use crate::common;
-
 /// Small enough to be reached.
 const LIMITS: Limits = Limits {
     state_bytes_max: 7_000,
@@ -104,7 +102,7 @@ fn check(steps: Vec<Step>, log: &mut AppliedLog) {
         let before = replicas[0].clone();
         let command = proposers.command(action, &before);
 
-        let log_id = common::next_log_id(&before, 1);
+        let log_id = before.next_log_id(1);
         let outcome = replicas[0].apply(log_id, proposed_at, &command);
         let events = replicas[0].take_events();
         log.push(format!("{} {command:?}\n    {outcome}", replicas[0].now()));
@@ -114,7 +112,7 @@ fn check(steps: Vec<Step>, log: &mut AppliedLog) {
             assert_eq!(replica.take_events(), events, "{command}: events differ");
         }
         if restore {
-            replicas[2] = common::restored(&replicas[2]);
+            replicas[2] = replicas[2].restored();
         }
 
         let changes = replicas[0].take_changes();
@@ -183,7 +181,7 @@ fn random_logs_reach_every_answer() {
         {
             let proposed_at = Timestamp(state.now().0.saturating_add_signed(elapsed));
             let command = proposers.command(action, &state);
-            let outcome = state.apply(common::next_log_id(&state, 1), proposed_at, &command);
+            let outcome = state.apply(state.next_log_id(1), proposed_at, &command);
             proposers.learn(&command, &outcome);
             *reached.entry(kind(&outcome)).or_default() += 1;
         }

@@ -14,8 +14,6 @@ use statedb::{
     ChangeSettings, Command, Limits, Millis, Outcome, Settings, SettingsChange, State, Timestamp, Timing,
 };
 
-use crate::common;
-
 const NODES: usize = 3;
 const MAJORITY: usize = NODES / 2 + 1;
 
@@ -173,7 +171,7 @@ impl Cluster {
         for _ in 0..entries {
             let Some(command) = self.log.get(self.applied(node)) else { return };
             let node = &mut self.nodes[node];
-            let log_id = common::next_log_id(&node.state, 1);
+            let log_id = node.state.next_log_id(1);
             let outcome = node.state.apply(log_id, Timestamp(0), command);
             if outcome == Outcome::SettingsChanged {
                 node.changed_at = now;

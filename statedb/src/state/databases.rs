@@ -390,7 +390,7 @@ mod tests {
     use super::*;
     use crate::fixtures::TIMING;
     use crate::state::{
-        ChangeSettings, Command, Incarnation, Limits, LogId, Millis, SettingsChange, Silence, Timestamp,
+        ChangeSettings, Command, Incarnation, Limits, Millis, SettingsChange, Silence, Timestamp,
     };
 
     struct Log(State);
@@ -410,9 +410,8 @@ mod tests {
         }
 
         fn apply(&mut self, command: &Command) {
-            let index = self.0.applied().map_or(0, |applied| applied.index + 1);
-            self.0.apply(LogId { term: 1, index }, Timestamp(0), command);
-            assert!(State::from_records(Limits::DEFAULT, self.0.records()).as_ref() == Ok(&self.0));
+            self.0.apply(self.0.next_log_id(1), Timestamp(0), command);
+            assert!(self.0.restored() == self.0);
         }
 
         fn change(&mut self, change: DatabaseChange) {

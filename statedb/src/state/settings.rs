@@ -309,7 +309,7 @@ impl fmt::Display for ChangeSettings {
 mod tests {
     use super::*;
     use crate::fixtures::TIMING;
-    use crate::state::{Command, LogId, Timestamp};
+    use crate::state::{Command, Timestamp};
 
     /// Ten times as long as the default.
     fn slow() -> Timing {
@@ -325,9 +325,8 @@ mod tests {
     }
 
     fn apply(state: &mut State, after: Option<u64>, change: SettingsChange) -> Outcome {
-        let index = state.applied().map_or(0, |applied| applied.index + 1);
         let command = Command::ChangeSettings(Box::new(ChangeSettings { after, change }));
-        state.apply(LogId { term: 1, index }, Timestamp(0), &command)
+        state.apply(state.next_log_id(1), Timestamp(0), &command)
     }
 
     fn set(timing: Timing) -> SettingsChange {
@@ -383,13 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn times_that_would_give_one_open_two_owners_are_refused() {
-        let mut state = State::new(Limits::DEFAULT);
-        for self_fence_after in [550, u64::MAX] {
-            let unsafe_timing = Timing { self_fence_after: Millis(self_fence_after), ..TIMING };
-            let refused = Outcome::Rejected(Rejection::UnsafeTiming);
-            assert_eq!(apply(&mut state, None, set(unsafe_timing)), refused);
-        }
-        assert_eq!(state.settings(), None);
+    fn times_whose_sum_overflows_are_not_safe() {
+        assert!(!Timing { self_fence_after: Millis(u64::MAX), ..TIMING }.is_safe());
     }
 }

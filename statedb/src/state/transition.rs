@@ -85,70 +85,55 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{DEADLINE, OWNER, description};
+    use crate::fixtures::{DEADLINE, OWNER, OneServer, description};
     use crate::state::{
-        Arbiter, Command, Incarnation, Instance, Limits, LogId, NodeId, OpenDescription, Oplock, Origin,
-        Reclaim, Request, Timestamp,
+        Arbiter, Command, Incarnation, Instance, NodeId, OpenDescription, Oplock, Reclaim, Request, Timestamp,
     };
 
-    /// A state, and the index of its next entry.
-    struct Log(State, u64);
+    /// The transitions since the last call, by open.
+    fn transitions(server: &mut OneServer) -> Vec<(u64, TransitionKind)> {
+        let mut transitions = server.state.take_transitions();
+        transitions.sort_by_key(|transition| transition.open);
+        transitions.into_iter().map(|transition| (transition.open.0, transition.kind)).collect()
+    }
 
-    impl Log {
-        /// Applies a command at `at` and returns its transitions.
-        fn apply(&mut self, at: u64, command: Command) -> Vec<(u64, TransitionKind)> {
-            let log_id = LogId { term: 1, index: self.1 };
-            self.1 += 1;
-            self.0.apply(log_id, Timestamp(at), &command);
-            let transitions = self.0.take_transitions().into_iter();
-            transitions.map(|transition| (transition.open.0, transition.kind)).collect()
-        }
-
-        fn register(&mut self, node: u64) {
-            let instance = Instance([node.try_into().expect("a small number"); 16]);
-            let arbiter = Arbiter::SmbServer;
-            self.apply(0, Command::RegisterNode { node: NodeId(node), instance, arbiter });
-        }
-
-        /// A request, whose sequence is the log index at which its sender may begin to count.
-        fn ask(&mut self, at: u64, owner: Owner, request: Request) -> Vec<(u64, TransitionKind)> {
-            let sequence = self.1 * self.0.limits().outstanding_max;
-            let origin = Origin { owner, sequence, first_outstanding: sequence };
-            self.apply(at, Command::FromSmbServer { origin, request })
-        }
+    fn ask(server: &mut OneServer, request: Request) -> Vec<(u64, TransitionKind)> {
+        server.ask(request);
+        transitions(server)
     }
 
     #[test]
     fn after_a_death_each_open_has_one_transition_to_its_end_or_to_its_next_owner() {
         const OTHER: Owner = Owner { node: NodeId(2), incarnation: Incarnation(1) };
-        let mut log = Log(State::new(Limits::DEFAULT), 0);
-        log.register(1);
-        log.register(2);
+        let mut server = OneServer::new();
+        let instance = Instance([2; 16]);
+        server.apply(&Command::RegisterNode { node: OTHER.node, instance, arbiter: Arbiter::SmbServer });
         let serve = || Request::ServeShare(description(1).share);
-        log.ask(0, OWNER, serve());
+        server.ask(serve());
         let plain = OpenDescription { oplock: Oplock::None, ..description(4) };
         for open in [description(1), description(2), description(3), plain] {
-            assert_eq!(log.ask(0, OWNER, Request::Grant(Box::new(open))), []);
+            assert_eq!(ask(&mut server, Request::Grant(Box::new(open))), []);
         }
         let closed = |reason, loss| TransitionKind::Closed { reason, loss };
-        let by_its_client = log.ask(0, OWNER, Request::Close(DurableFileId(3)));
+        let by_its_client = ask(&mut server, Request::Close(DurableFileId(3)));
         assert_eq!(by_its_client, [(3, closed(None, Loss::Nothing))]);
 
-        let declaration = Command::NodeDown { node: NodeId(1), incarnation: Incarnation(1), silence: None };
-        let mut after_death = log.apply(0, declaration);
-        after_death.sort_by_key(|(open, _)| *open);
+        server.apply(&Command::NodeDown { node: NodeId(1), incarnation: Incarnation(1), silence: None });
         let orphaned = TransitionKind::Orphaned { from: OWNER };
         let not_durable = closed(None, Loss::SmbService(OWNER));
-        assert_eq!(after_death, [(1, orphaned), (2, orphaned), (4, not_durable)]);
+        assert_eq!(transitions(&mut server), [(1, orphaned), (2, orphaned), (4, not_durable)]);
 
-        log.ask(0, OTHER, serve());
+        (server.owner, server.now) = (OTHER, Timestamp(1_000));
+        server.ask(serve());
         let create_guid = description(1).create_guid;
         let claim = Request::Claim(Reclaim { durable_file_id: DurableFileId(1), create_guid });
-        assert_eq!(log.ask(1_000, OTHER, claim), [(1, TransitionKind::Claimed)]);
+        assert_eq!(ask(&mut server, claim), [(1, TransitionKind::Claimed)]);
         let left = Millis(DEADLINE.0 - 1_000);
         let grant = Request::GrantClaim { open: DurableFileId(1), left };
-        assert_eq!(log.ask(1_000, OTHER, grant), [(1, TransitionKind::Reclaimed { by: OTHER, left })]);
+        assert_eq!(ask(&mut server, grant), [(1, TransitionKind::Reclaimed { by: OTHER, left })]);
         let expired = closed(Some(CloseReason::Expired), Loss::Client);
-        assert_eq!(log.apply(DEADLINE.0, Command::ExpireOpens), [(2, expired)]);
+        server.now = DEADLINE;
+        server.apply(&Command::ExpireOpens);
+        assert_eq!(transitions(&mut server), [(2, expired)]);
     }
 }

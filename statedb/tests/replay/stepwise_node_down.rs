@@ -11,7 +11,6 @@ use proptest::test_runner::TestCaseError;
 use statedb::{Command, DeletePending, DeleteState, Limits, Open, Outcome, Request, State, Timestamp};
 
 use super::steps::{Action, Proposers, Step};
-use crate::common;
 
 /// Two states that apply the same log.
 struct Comparison {
@@ -36,7 +35,7 @@ impl Comparison {
 
     /// Applies a command to both, and compares the answers.
     fn apply(&mut self, command: &Command) -> Result<Outcome, TestCaseError> {
-        let log_id = common::next_log_id(&self.at_once, 1);
+        let log_id = self.at_once.next_log_id(1);
         let at_once = self.at_once.apply(log_id, self.now, command);
         let stepwise = self.stepwise.apply(log_id, self.now, command);
         self.stepwise.check_invariants();
@@ -130,7 +129,7 @@ pub(crate) fn check(steps: Vec<Step>) -> Result<u64, TestCaseError> {
         let outcome = states.apply(&command)?;
         if restore {
             // The next leader may have installed a snapshot meanwhile.
-            states.stepwise = common::restored(&states.stepwise);
+            states.stepwise = states.stepwise.restored();
         }
         proposers.learn(&command, &outcome);
         entries_in_between += u64::from(states.stepwise.dead_incarnations().next().is_some());

@@ -61,8 +61,6 @@ use statedb::{
     StorageChange, Timestamp, Timing, fixtures,
 };
 
-use crate::common;
-
 use arguments::{Arguments, bytes16, length, node_id, number, one_of, open_id, text};
 use requests::Files;
 
@@ -198,7 +196,7 @@ impl Runner {
     }
 
     fn skip(&mut self) -> String {
-        let log_id = common::next_log_id(&self.state, self.term);
+        let log_id = self.state.next_log_id(self.term);
         self.state.skip(log_id);
         self.restored.skip(log_id);
         String::new()
@@ -306,7 +304,7 @@ impl Runner {
 
     fn apply(&mut self, command: &Command) -> Result<String> {
         let before = self.state.clone();
-        let log_id = common::next_log_id(&before, self.term);
+        let log_id = before.next_log_id(self.term);
         let outcome = self.state.apply(log_id, self.at, command);
 
         self.state.check_invariants();
@@ -318,7 +316,7 @@ impl Runner {
         );
         let events = self.state.take_events();
         assert_eq!(self.restored.take_events(), events, "a restored replica has the same events");
-        self.restored = common::restored(&self.restored);
+        self.restored = self.restored.restored();
         assert_eq!(self.restored, self.state, "a restored replica is equal");
 
         if let (Command::RegisterNode { node, .. }, Outcome::Registered { incarnation, first_sequence }) =
