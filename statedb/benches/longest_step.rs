@@ -9,7 +9,7 @@
 use std::time::{Duration, Instant};
 
 use population::Population;
-use statedb::{Command, DurableFileId, Incarnation, LogId, Millis, NodeId, State};
+use statedb::{Command, DurableFileId, Incarnation, Millis, NodeId, State};
 
 #[expect(dead_code, reason = "the other benchmark uses the rest")]
 mod population;
@@ -100,8 +100,7 @@ fn main() {
 
     // An hour later. Cluster time never goes back after that.
     let now = population.state.now().after(Millis(3_600_000));
-    let index = population.state.applied().map_or(0, |applied| applied.index + 1);
-    steps.time(|| population.state.apply(LogId { term: 1, index }, now, &Command::ExpireOpens));
+    steps.time(|| population.state.apply(population.state.next_log_id(1), now, &Command::ExpireOpens));
     while population.state.next_deadline().is_some() {
         steps.time(|| population.apply(&Command::ExpireOpens));
         population.forget_changes();

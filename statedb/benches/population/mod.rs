@@ -3,9 +3,11 @@
 //! Ids, GUIDs, files and names are random, so that opens which follow each other are not close together in
 //! any table. The same seed gives the same cluster.
 
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
 use statedb::{
     Arbiter, ClientGuid, Command, CreateGuid, DurableFileId, FileKey, Incarnation, Instance, Lease, LeaseKey,
-    Limits, LogId, NodeId, OpenDescription, Oplock, Origin, Outcome, Owner, Request, ShareName, Sid, State,
+    Limits, NodeId, OpenDescription, Oplock, Origin, Outcome, Owner, Request, ShareName, Sid, State,
     Timestamp, fixtures,
 };
 
@@ -26,7 +28,7 @@ pub(crate) struct Population {
     pub(crate) state: State,
     owner: Owner,
     image_len: usize,
-    random: SplitMix64,
+    rng: SmallRng,
     sequence: u64,
     open: Vec<DurableFileId>,
 }
@@ -50,7 +52,7 @@ impl Population {
             state: State::new(limits),
             owner: Owner { node: NodeId(1), incarnation: Incarnation(1) },
             image_len,
-            random: SplitMix64(1),
+            rng: SmallRng::seed_from_u64(1),
             sequence: 0,
             open: Vec::with_capacity(opens + ROOM as usize),
         };
@@ -67,7 +69,7 @@ impl Population {
 
     /// A request for one more open. As when it is read from the log, it shares no memory with other requests.
     pub(crate) fn request_open(&mut self) -> Command {
-        let id = DurableFileId(self.random.next() >> 1);
+        let id = DurableFileId(self.rng.random::<u64>() >> 1);
         self.open.push(id);
         let request = Request::Grant(Box::new(self.description(id)));
         self.propose(request)
@@ -75,7 +77,7 @@ impl Population {
 
     /// A request to close a random open.
     pub(crate) fn request_close(&mut self) -> Command {
-        let position = self.random.below(self.open.len() as u64) as usize;
+        let position = self.rng.random_range(0..self.open.len());
         let id = self.open.swap_remove(position);
         self.propose(Request::Close(id))
     }
@@ -86,8 +88,8 @@ impl Population {
     ///
     /// If it is refused.
     pub(crate) fn apply(&mut self, command: &Command) {
-        let index = self.state.applied().map_or(0, |applied| applied.index + 1);
-        let outcome = self.state.apply(LogId { term: 1, index }, Timestamp(index), command);
+        let log_id = self.state.next_log_id(1);
+        let outcome = self.state.apply(log_id, Timestamp(log_id.index), command);
         assert!(!matches!(outcome, Outcome::Rejected(_)), "{command}: {outcome}");
     }
 
@@ -108,15 +110,15 @@ impl Population {
     }
 
     fn description(&mut self, id: DurableFileId) -> OpenDescription {
-        let client = self.random.below(CLIENTS);
+        let client = self.rng.random_range(0..CLIENTS);
         OpenDescription {
-            create_guid: CreateGuid(self.random.sixteen()),
-            client_guid: ClientGuid(SplitMix64(client).sixteen()),
+            create_guid: CreateGuid(self.rng.random()),
+            client_guid: ClientGuid(SmallRng::seed_from_u64(client).random()),
             durable_owner: Sid(format!("S-1-5-21-1004336348-1177238915-682003330-{client}").into()),
-            share: ShareName::new(&format!("projects-{}", self.random.below(SHARES))),
+            share: ShareName::new(&format!("projects-{}", self.rng.random_range(0..SHARES))),
             // The usual length, about 40 bytes.
-            path: format!("customers/{:016x}/report.docx", self.random.next()).into(),
-            file: FileKey { device: 0xFD01, inode: self.random.next(), extid: 0 },
+            path: format!("customers/{:016x}/report.docx", self.rng.random::<u64>()).into(),
+            file: FileKey { device: 0xFD01, inode: self.rng.random::<u64>(), extid: 0 },
             oplock: self.lease(),
             // Samba always stores the whole array.
             lock_sequence_array: vec![0xFF; 64],
@@ -127,30 +129,6 @@ impl Population {
 
     fn lease(&mut self) -> Oplock {
         let Oplock::Lease(lease) = fixtures::lease(0, fixtures::RWH) else { unreachable!("it is a lease") };
-        Oplock::Lease(Lease { key: LeaseKey(self.random.sixteen()), ..lease })
-    }
-}
-
-/// A small generator of random numbers (Steele, Lea, Flood: Fast splittable pseudorandom number generators,
-/// 2014).
-struct SplitMix64(u64);
-
-impl SplitMix64 {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        mixed ^ (mixed >> 31)
-    }
-
-    fn below(&mut self, end: u64) -> u64 {
-        self.next() % end
-    }
-
-    fn sixteen(&mut self) -> [u8; 16] {
-        let mut bytes = [0; 16];
-        bytes[..8].copy_from_slice(&self.next().to_le_bytes());
-        bytes[8..].copy_from_slice(&self.next().to_le_bytes());
-        bytes
+        Oplock::Lease(Lease { key: LeaseKey(self.rng.random()), ..lease })
     }
 }
