@@ -57,18 +57,20 @@ async fn main() -> Result<()> {
         .join("../samba/testdata")
         .join(format!("v{}", version.replace('.', "_")));
     fs::create_dir_all(&directory)?;
-    Scene::open(&version)?.play(&directory).await
+    Scene::open(&version, directory)?.play().await
 }
 
 /// One smbd with the shim, and a sidecar that records its requests.
 struct Scene {
     smbd: Smbd,
     site: SambaSite,
-    recorder: Recorder,
+    recorder: Arc<Recorder>,
+    /// The directory for the records.
+    directory: PathBuf,
 }
 
 impl Scene {
-    fn open(version: &str) -> Result<Self> {
+    fn open(version: &str, directory: PathBuf) -> Result<Self> {
         let tools = SambaTools::in_root(version)?;
         let net = tools.program("net")?;
         let site = SambaSite::new(tools)?;
@@ -88,12 +90,11 @@ impl Scene {
         if !status.success() {
             return Err(format!("net setlocalsid: {status}").into());
         }
-        Ok(Self { smbd, site, recorder })
+        Ok(Self { smbd, site, recorder, directory })
     }
 
-    async fn play(mut self, directory: &Path) -> Result<()> {
+    async fn play(mut self) -> Result<()> {
         self.smbd.start().await?;
-        let out = Output { directory: directory.to_owned() };
 
         // A client loses its connection and reclaims its open.
         let lease = rwh_lease(b"lease-key-report", LeaseVersion::V2 { epoch: 0 });
@@ -105,23 +106,23 @@ impl Scene {
         open.write(0, &[b'x'; 5000]).await?;
         open.lock(&[LockElement::exclusive(10, 20)]).await?;
         open.lock(&[LockElement::shared(100, 5)]).await?;
-        out.write(
+        self.write(
             "stores_of_a_create",
             "every store of one durable CREATE, a WRITE and two LOCKs on a new connection, in their order: what the \
              records look like in between. Then the tree connects",
             self.recorder.take().into_iter().chain(self.records_of(Database::TconGlobal)?).collect(),
         )?;
-        out.write(
+        self.write(
             "rwh_v2_locks",
             "durable v2, RWH lease (v2), two byte-range locks (exclusive 10+20, shared 100+5), 5000 bytes written",
             self.records()?,
         )?;
-        let (session, open) = self.lose_and_reclaim(&out, "rwh_v2_locks", &client, session, open).await?;
+        let (session, open) = self.lose_and_reclaim("rwh_v2_locks", &client, session, open).await?;
         self.end(session, &[open]).await?;
 
         let request = CreateRequest { share_access: ShareAccess::READ, ..durable_v2("plan.xlsx", 2, 30) };
         let (session, opens) = self.opened(2, vec![request.with_oplock(OplockLevel::Batch)]).await?;
-        out.write("batch_v2", "durable v2 (30 s), batch oplock, share read only", self.records()?)?;
+        self.write("batch_v2", "durable v2 (30 s), batch oplock, share read only", self.records()?)?;
         self.end(session, &opens).await?;
 
         let request = plain("notes.txt").with_oplock(OplockLevel::Batch).durable_v1();
@@ -130,17 +131,17 @@ impl Scene {
         let open = share.create(request).await?;
         let sequence = LockSequence { index: 3, number: 5 };
         open.lock_with_sequence(&[LockElement::exclusive(0, 8)], sequence).await?;
-        out.write(
+        self.write(
             "batch_v1_lock",
             "durable v1, batch oplock, one exclusive byte-range lock with a lock sequence",
             self.records()?,
         )?;
-        let (session, open) = self.lose_and_reclaim(&out, "batch_v1_lock", &client, session, open).await?;
+        let (session, open) = self.lose_and_reclaim("batch_v1_lock", &client, session, open).await?;
         self.end(session, &[open]).await?;
 
         let lease = rwh_lease(b"lease-key-old-v1", LeaseVersion::V1);
         let (session, opens) = self.opened(4, vec![plain("old.doc").with_lease(lease).durable_v1()]).await?;
-        out.write("rwh_v1", "durable v1, RWH lease (v1)", self.records()?)?;
+        self.write("rwh_v1", "durable v1, RWH lease (v1)", self.records()?)?;
         self.end(session, &opens).await?;
 
         fs::create_dir(self.site.share_dir().join("folder"))?;
@@ -151,7 +152,7 @@ impl Scene {
         };
         let requests = vec![plain("plain.txt").with_oplock(OplockLevel::Batch), folder];
         let (session, opens) = self.opened(5, requests).await?;
-        out.write(
+        self.write(
             "not_durable",
             "a file opened with a batch oplock and a directory, neither durable",
             self.records()?,
@@ -167,7 +168,7 @@ impl Scene {
         let (session, opens) = self.opened(6, requests).await?;
         opens[0].lock(&[LockElement::exclusive(0, 8)]).await?;
         opens[1].lock(&[LockElement::exclusive(8, 8)]).await?;
-        out.write(
+        self.write(
             "two_opens_one_lease",
             "one client, two durable v2 opens and one that is not durable, all on one lease; one lock each on the \
              durable ones",
@@ -180,14 +181,14 @@ impl Scene {
         let deleted = CreateRequest { desired_access: READ_AND_WRITE | AccessMask::DELETE, ..deleted };
         let (session, opens) = self.opened(8, vec![deleted]).await?;
         opens[0].set_delete_pending(true).await?;
-        out.write("delete_on_close", "durable v2, RWH lease, then marked for deletion", self.records()?)?;
+        self.write("delete_on_close", "durable v2, RWH lease, then marked for deletion", self.records()?)?;
         self.end(session, &opens).await?;
 
-        self.lease_break(&out).await
+        self.lease_break().await
     }
 
     /// Another client opens a leased file and waits for the break.
-    async fn lease_break(&self, out: &Output) -> Result<()> {
+    async fn lease_break(&self) -> Result<()> {
         let lease = rwh_lease(b"lease-key-wanted", LeaseVersion::V2 { epoch: 0 });
         let wanted = durable_v2("wanted.txt", 9, 60).with_lease(lease);
         self.watch(&wanted, 9)?;
@@ -199,13 +200,13 @@ impl Scene {
         breaks.next(TIMEOUT).await.ok_or("the lease is not broken")?;
         // The waiting smbd stores the record once more after it has sent the break.
         time::sleep(Duration::from_secs(1)).await;
-        out.write(
+        self.write(
             "stores_of_a_lease_break",
             "every store while another client waits for the file and the lease is broken: records with a watcher, and \
              held locks",
             self.recorder.take(),
         )?;
-        out.write(
+        self.write(
             "lease_break_in_flight",
             "durable v2, RWH lease being broken: another client waits for the file",
             self.records()?,
@@ -237,7 +238,6 @@ impl Scene {
     /// Writes the records after the connection was lost, and again after the open was reclaimed.
     async fn lose_and_reclaim(
         &self,
-        out: &Output,
         name: &str,
         client: &Client,
         session: Session,
@@ -246,11 +246,11 @@ impl Scene {
         session.drop_connection().await;
         self.settled(Database::TconGlobal).await?;
         let about = "the same after its client's connection was lost";
-        out.write(&format!("{name}_disconnected"), about, self.records()?)?;
+        self.write(&format!("{name}_disconnected"), about, self.records()?)?;
         let (session, share) = self.smbd.connect(client).await?;
         let open = share.create(open.reconnect_request()).await?;
         let about = "the same after the client has reconnected";
-        out.write(&format!("{name}_reclaimed"), about, self.records()?)?;
+        self.write(&format!("{name}_reclaimed"), about, self.records()?)?;
         Ok((session, open))
     }
 
@@ -291,7 +291,14 @@ impl Scene {
         Ok(())
     }
 
-    fn records(&self) -> Result<Vec<Stored>> {
+    fn write(&self, name: &str, about: &str, records: Vec<String>) -> Result<()> {
+        let path = self.directory.join(format!("{name}.txt"));
+        fs::write(&path, format!("# {about}\n{}", records.concat()))?;
+        println!("{}", path.display());
+        Ok(())
+    }
+
+    fn records(&self) -> Result<Vec<String>> {
         let mut records = Vec::new();
         for database in Database::ALL {
             records.extend(self.records_of(database)?);
@@ -299,9 +306,9 @@ impl Scene {
         Ok(records)
     }
 
-    fn records_of(&self, database: Database) -> Result<Vec<Stored>> {
+    fn records_of(&self, database: Database) -> Result<Vec<String>> {
         let records = self.smbd.database(database).records()?;
-        Ok(records.into_iter().map(|RawRecord { key, value }| Stored { database, key, value }).collect())
+        Ok(records.into_iter().map(|RawRecord { key, value }| line(database, &key, &value)).collect())
     }
 }
 
@@ -327,29 +334,9 @@ fn rwh_lease(key: &[u8; 16], version: LeaseVersion) -> Lease {
     Lease { key: LeaseKey(*key), state: LeaseState::READ_WRITE_HANDLE, version }
 }
 
-/// A record, or a store of one.
-struct Stored {
-    database: Database,
-    key: Vec<u8>,
-    value: Vec<u8>,
-}
-
-/// The directory for the records.
-struct Output {
-    directory: PathBuf,
-}
-
-impl Output {
-    fn write(&self, name: &str, about: &str, records: Vec<Stored>) -> Result<()> {
-        let mut text = format!("# {about}\n");
-        for Stored { database, key, value } in records {
-            text += &format!("{database} {} {}\n", hex(&key), hex(&value));
-        }
-        let path = self.directory.join(format!("{name}.txt"));
-        fs::write(&path, text)?;
-        println!("{}", path.display());
-        Ok(())
-    }
+/// A record, or a store of one, as a line of a golden file.
+fn line(database: Database, key: &[u8], value: &[u8]) -> String {
+    format!("{database} {} {}\n", hex(key), hex(value))
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -358,24 +345,24 @@ fn hex(bytes: &[u8]) -> String {
 
 /// A sidecar that lets every store proceed, and records it.
 struct Recorder {
-    page: Arc<Mutex<PageWriter>>,
-    stores: Arc<Mutex<Vec<Stored>>>,
+    page: Mutex<PageWriter>,
+    stores: Mutex<Vec<String>>,
 }
 
 impl Recorder {
-    fn start(run_directory: &Path) -> Result<Self> {
+    fn start(run_directory: &Path) -> Result<Arc<Self>> {
         // Without a minimum length, the shim reports every store of an open, durable or not.
         let limits = Limits { fence_tick_ns: 1_000_000_000, opens_max: 0 };
         frame::make_private_dir(run_directory)?;
-        let page = Arc::new(Mutex::new(PageWriter::open(&run_directory.join(frame::PAGE_FILE), limits)?));
-        let stores = Arc::new(Mutex::new(Vec::new()));
+        let page = Mutex::new(PageWriter::open(&run_directory.join(frame::PAGE_FILE), limits)?);
         let listener = UnixListener::bind(run_directory.join(frame::SOCKET_FILE))?;
-        let recorder = Self { page: Arc::clone(&page), stores: Arc::clone(&stores) };
+        let recorder = Arc::new(Self { page, stores: Mutex::default() });
+        let shared = Arc::clone(&recorder);
         // The thread ends with this program.
         thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {
-                let (page, stores) = (Arc::clone(&page), Arc::clone(&stores));
-                thread::spawn(move || serve(stream, &page, &stores));
+                let recorder = Arc::clone(&shared);
+                thread::spawn(move || serve(stream, &recorder));
             }
         });
         Ok(recorder)
@@ -391,12 +378,12 @@ impl Recorder {
     }
 
     /// The stores since the last call.
-    fn take(&self) -> Vec<Stored> {
+    fn take(&self) -> Vec<String> {
         std::mem::take(&mut self.stores.lock().expect("no thread panicked"))
     }
 }
 
-fn serve(mut stream: UnixStream, page: &Mutex<PageWriter>, stores: &Mutex<Vec<Stored>>) {
+fn serve(mut stream: UnixStream, Recorder { page, stores }: &Recorder) {
     let mut buffer = FrameBuffer::new();
     let mut chunk = [0; 4096];
     while let Ok(length @ 1..) = stream.read(&mut chunk) {
@@ -404,16 +391,13 @@ fn serve(mut stream: UnixStream, page: &Mutex<PageWriter>, stores: &Mutex<Vec<St
         while let Some(frame) = buffer.take_frame().expect("the shim sends sound frames") {
             let (request_id, request) = Request::decode(&frame).expect("the shim sends sound frames");
             let stored = match &request {
-                Request::Store { database, key, value } => Some((*database, key.clone(), value)),
+                Request::Store { database, key, value } => Some(line(*database, key, value)),
                 Request::StoreOpen { open, value, .. } => {
-                    Some((Database::OpenGlobal, open.to_be_bytes().into(), value))
+                    Some(line(Database::OpenGlobal, &open.to_be_bytes(), value))
                 }
                 _ => None,
             };
-            if let Some((database, key, value)) = stored {
-                let stored = Stored { database, key, value: value.clone() };
-                stores.lock().expect("no thread panicked").push(stored);
-            }
+            stores.lock().expect("no thread panicked").extend(stored);
             let reply = match request {
                 Request::Hello { instance, .. } => {
                     // The service lease lasts until this program ends.
