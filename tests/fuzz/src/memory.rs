@@ -13,7 +13,13 @@ const BYTES_MAX_AT_ALL: usize = 64 * 1024;
 const BYTES_MAX_PER_INPUT_BYTE: usize = 4 * 1024;
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting { live: AtomicUsize::new(0), peak: AtomicUsize::new(0) };
+static ALLOCATOR: Counting = Counting;
+
+/// The bytes that are allocated now.
+static LIVE: AtomicUsize = AtomicUsize::new(0);
+
+/// The most bytes that were allocated since the check began.
+static PEAK: AtomicUsize = AtomicUsize::new(0);
 
 /// Runs a check.
 ///
@@ -21,56 +27,30 @@ static ALLOCATOR: Counting = Counting { live: AtomicUsize::new(0), peak: AtomicU
 ///
 /// If the check does, or if it takes more memory than the length of its input justifies.
 pub fn check_bounded(input: &[u8], check: impl FnOnce(&[u8])) {
-    let before = ALLOCATOR.restart();
+    let before = LIVE.load(Ordering::Relaxed);
+    PEAK.store(before, Ordering::Relaxed);
     check(input);
-    let taken = ALLOCATOR.peak.load(Ordering::Relaxed) - before;
+    let taken = PEAK.load(Ordering::Relaxed) - before;
     let bytes_max = BYTES_MAX_AT_ALL + BYTES_MAX_PER_INPUT_BYTE * input.len();
     assert!(taken <= bytes_max, "{} bytes of input took {taken} bytes of memory", input.len());
 }
 
 /// The system's allocator, with a count of the allocated bytes.
-struct Counting {
-    live: AtomicUsize,
-    peak: AtomicUsize,
-}
-
-impl Counting {
-    /// Resets the peak to the current use, and returns it.
-    fn restart(&self) -> usize {
-        let live = self.live.load(Ordering::Relaxed);
-        self.peak.store(live, Ordering::Relaxed);
-        live
-    }
-
-    fn grow(&self, bytes: usize) {
-        let live = self.live.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        self.peak.fetch_max(live, Ordering::Relaxed);
-    }
-
-    fn shrink(&self, bytes: usize) {
-        self.live.fetch_sub(bytes, Ordering::Relaxed);
-    }
-}
+struct Counting;
 
 // SAFETY: every call goes to the system's allocator with the same arguments.
 #[expect(unsafe_code, reason = "an allocator is unsafe to implement")]
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        self.grow(layout.size());
+        let live = LIVE.fetch_add(layout.size(), Ordering::Relaxed) + layout.size();
+        PEAK.fetch_max(live, Ordering::Relaxed);
         // SAFETY: the caller has fulfilled the same requirements.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        self.shrink(layout.size());
+        LIVE.fetch_sub(layout.size(), Ordering::Relaxed);
         // SAFETY: the caller has fulfilled the same requirements.
         unsafe { System.dealloc(pointer, layout) }
-    }
-
-    unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
-        self.grow(new_size);
-        self.shrink(layout.size());
-        // SAFETY: the caller has fulfilled the same requirements.
-        unsafe { System.realloc(pointer, layout, new_size) }
     }
 }
