@@ -73,20 +73,16 @@
 //! back. The first start of a cluster, snapshots, and a node that is forced to serve alone are left out. Only
 //! a few terms, entries and faults are tried.
 
-#[cfg(test)]
+#![cfg(test)]
+
 mod cluster;
-#[cfg(test)]
 #[expect(dead_code, reason = "the model has no clock, no snapshots and no start numbers")]
 #[path = "../../../node/cluster/src/raft/recovery/rule.rs"]
 mod rule;
-#[cfg(test)]
 mod state;
-#[cfg(test)]
 mod tests;
-#[cfg(test)]
 #[path = "../../../node/cluster/src/voters.rs"]
 mod voters;
 
 // For `rule`.
-#[cfg(test)]
 use self::state::{LostState, Position};
