@@ -178,7 +178,7 @@ pub fn main(newest_version: ClusterVersion) -> ExitCode {
         Verb::Events(events) => events::run(&events),
         Verb::Failovers(failovers) => failovers::run(&failovers),
         Verb::Ui(ui) => ui::run(&ui),
-        Verb::Settings(settings) => settings::run(settings),
+        Verb::Settings(settings) => settings::run(&settings),
         Verb::Dfs(dfs) => dfs::run(&dfs),
         Verb::Config(config) => config::run(&config),
         Verb::Leader(leader) => leader::run(&leader),

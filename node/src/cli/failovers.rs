@@ -66,10 +66,7 @@ fn show(query: &Query, all: bool, id: Option<u64>) -> anyhow::Result<()> {
     let failover = query.ask(async |node| {
         let id = match id {
             Some(id) => id,
-            None => {
-                let newest = fetch(node, None).await?.into_iter().next();
-                newest.context("the history has no failover")?.id
-            }
+            None => fetch(node, None).await?.first().context("the history has no failover")?.id,
         };
         let found = fetch(node, Some(id)).await?.into_iter().next();
         found.with_context(|| format!("the history has no failover {id}; see `holdfast failovers`"))

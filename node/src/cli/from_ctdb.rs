@@ -80,14 +80,11 @@ impl Findings {
             Ok((directory, len)) => self.ok("databases", format!("{len} records in {}", directory.display())),
             Err(error) => self.problem("databases", format!("{error:#}"), "see `ctdb getdbmap`"),
         }
-        for address in cluster.public_addresses.iter().map(|it| it.address) {
-            let public = Vec::from_iter(cluster.public_addresses.iter().map(|it| it.address));
-            if let Err(error) = Interface::in_network_without(address, &public) {
-                self.problem(
-                    "addresses",
-                    format!("{address}: {error}"),
-                    "Holdfast finds the interface by that",
-                );
+        let public = Vec::from_iter(cluster.public_addresses.iter().map(|it| it.address));
+        for address in &public {
+            if let Err(error) = Interface::in_network_without(*address, &public) {
+                let advice = "Holdfast finds the interface by that";
+                self.problem("addresses", format!("{address}: {error}"), advice);
             }
         }
         let files = Path::new(EVENT_SCRIPTS).read_dir().into_iter().flatten().flatten();

@@ -1,12 +1,10 @@
 //! `holdfast handles`: the opens that survive the death of their node.
 
 use std::path::Path;
-use std::sync::Arc;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use daemon::config::Config;
-use parking_lot::Mutex;
 use proto::convert::close_reason;
 use proto::pb::ops::v1::{
     CloseHandleRequest, ClosedHandle, ExplainHandleRequest, Found, HandlesRequest, HandlesResponse,
@@ -87,12 +85,11 @@ struct One {
 }
 
 pub(super) fn run(handles: Handles) -> anyhow::Result<()> {
-    match handles.verb {
-        None => list(handles.list),
-        Some(Verb::List(list_args)) => list(list_args),
-        Some(Verb::Show(one)) => show(&one),
-        Some(Verb::Explain(one)) => explain(&one),
-        Some(Verb::Close(one)) => close(&one),
+    match handles.verb.unwrap_or(Verb::List(handles.list)) {
+        Verb::List(list_args) => list(list_args),
+        Verb::Show(one) => show(&one),
+        Verb::Explain(one) => explain(&one),
+        Verb::Close(one) => close(&one),
     }
 }
 
@@ -132,8 +129,7 @@ fn list(list: List) -> anyhow::Result<()> {
         let request = HandlesRequest { node_id: at.as_deref().map(names::id).transpose()?, ..request };
         let mut parts = node.answer(node.ops().handles(request).await)?;
         while let Some(part) = node.next(&mut parts).await? {
-            let (clock, opens) = decode(part)?;
-            names.learn(opens.iter().map(|open| &*open.description.durable_owner.0));
+            let (clock, opens) = decode(part, &mut names)?;
             listed += opens.len() as u64;
             last = opens.last().map(|open| open.description.durable_file_id).or(last);
             let read = print(&match query.output {
@@ -156,31 +152,9 @@ fn list(list: List) -> anyhow::Result<()> {
     print(&format!("{}{}{more}", rows.page([]), number_of_handles(listed))).map(drop)
 }
 
-/// The handles that a node returns for a request.
-pub(super) async fn handles_json(
-    node: &Connection,
-    request: HandlesRequest,
-    names: &Arc<Mutex<UserNames>>,
-) -> anyhow::Result<Vec<Value>> {
-    let mut parts = node.answer(node.ops().handles(request).await)?;
-    let mut handles = Vec::new();
-    while let Some(part) = node.next(&mut parts).await? {
-        let (clock, opens) = decode(part)?;
-        let names = Arc::clone(names);
-        // Samba's tools may take seconds to resolve a new SID.
-        let documents = tokio::task::spawn_blocking(move || {
-            let mut names = names.lock();
-            names.learn(opens.iter().map(|open| &*open.description.durable_owner.0));
-            opens.iter().map(|open| open_json(open, clock, &names)).collect::<Vec<_>>()
-        });
-        handles.extend(documents.await?);
-    }
-    Ok(handles)
-}
-
 /// The node's clocks at the time of its response.
 #[derive(Clone, Copy, Debug)]
-struct Clock {
+pub(super) struct Clock {
     now: Timestamp,
     unix_origin_ms: u64,
 }
@@ -193,11 +167,13 @@ impl Clock {
     }
 }
 
-/// Decodes one message of a listing.
-fn decode(part: HandlesResponse) -> anyhow::Result<(Clock, Vec<Open>)> {
+/// Decodes one message of a listing, and looks up the names of its users. That may take seconds.
+pub(super) fn decode(part: HandlesResponse, names: &mut UserNames) -> anyhow::Result<(Clock, Vec<Open>)> {
     let clock = Clock { now: Timestamp(part.now_ms), unix_origin_ms: part.unix_origin_ms };
     let opens: Result<Vec<_>, _> = part.opens.into_iter().map(Open::try_from).collect();
-    Ok((clock, opens.context("the node sent an invalid open")?))
+    let opens = opens.context("the node sent an invalid open")?;
+    names.learn(opens.iter().map(|open| &*open.description.durable_owner.0));
+    Ok((clock, opens))
 }
 
 const HEADER: [&str; 7] = ["ID", "FILE", "USER", "CLIENT", "SINCE", "CACHE", "STATE"];
@@ -240,7 +216,7 @@ fn cache(open: &Open) -> String {
     }
 }
 
-fn open_json(open: &Open, clock: Clock, names: &UserNames) -> Value {
+pub(super) fn open_json(open: &Open, clock: Clock, names: &UserNames) -> Value {
     let description = &open.description;
     let (state, node) = match open.state {
         OpenState::Connected { owner, .. } => ("connected", Some(owner.node.0)),
@@ -285,12 +261,9 @@ fn show(one: &One) -> anyhow::Result<()> {
         let mut parts = node.answer(node.ops().handles(request).await)?;
         node.next(&mut parts).await
     })?;
-    let (clock, opens) = decode(part.unwrap_or_default())?;
-    let open = opens.first().with_context(|| {
-        format!("there is no handle {}; `holdfast handles explain {0}` may say why", one.id)
-    })?;
     let mut names = user_names(&one.query.target);
-    names.learn([&*open.description.durable_owner.0]);
+    let (clock, opens) = decode(part.unwrap_or_default(), &mut names)?;
+    let open = opens.first().with_context(|| unknown(one.id))?;
     one.query.print([open_json(open, clock, &names)], &details(open, clock, &names))
 }
 
@@ -407,11 +380,13 @@ fn close(one: &One) -> anyhow::Result<()> {
     one.query.print([document], &format!("handle {} is closed\n", one.id))
 }
 
+fn unknown(id: DurableFileId) -> String {
+    format!("there is no handle {id}; `holdfast handles explain {id}` may say why")
+}
+
 fn refusal(node: &Connection, id: DurableFileId, status: &tonic::Status) -> anyhow::Error {
     match status.code() {
-        Code::NotFound => {
-            anyhow::anyhow!("there is no handle {id}; `holdfast handles explain {id}` may say why")
-        }
+        Code::NotFound => anyhow::Error::msg(unknown(id)),
         Code::FailedPrecondition => anyhow::anyhow!(
             "{}: only a handle of a disconnected client can be closed here. On that node, `smbstatus -L` names \
              its smbd process, and `smbcontrol PID close-share SHARE` closes the client's files",

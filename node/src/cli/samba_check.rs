@@ -7,10 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use daemon::config::ClusterConfig;
-use daemon::config::Config;
-use daemon::telemetry::chain;
-use nix::sys::statfs::{FsType, TMPFS_MAGIC, statfs};
+use daemon::config::{ClusterConfig, Config};
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use samba::config::{ConfigError, Overlap};
 use samba::ctdb::Connection;
 use samba::identity::Tools;
@@ -23,6 +21,7 @@ use smbd::process::unprotected::Flaw;
 use smbd::setup::config::SambaConfig;
 use smbd::setup::installation::{SHIM, VERSION_ADVICE};
 use steering::dfs;
+use support::error_chain::chain;
 
 use super::findings::{Findings, NeedsAttention, text};
 use super::output::{Output, print};
@@ -142,8 +141,7 @@ impl Findings {
     fn run_dir(&mut self, run_dir: &Path) {
         // The sidecar creates the directory when it starts, so check the nearest ancestor that exists.
         let there = run_dir.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("/"));
-        let in_memory = |kind: FsType| kind == TMPFS_MAGIC;
-        match statfs(there).map(|statistics| in_memory(statistics.filesystem_type())) {
+        match statfs(there).map(|statistics| statistics.filesystem_type() == TMPFS_MAGIC) {
             Ok(true) => self.ok("run directory", format!("{} is in memory", run_dir.display())),
             Ok(false) => self.warning(
                 "run directory",

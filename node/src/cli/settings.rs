@@ -1,7 +1,7 @@
 //! `holdfast settings`: the timeouts and limits of the cluster.
 
 use clap::Subcommand;
-use proto::pb::ops::v1::{ChangeSettingsRequest, Setting, SettingsRequest, SettingsResponse};
+use proto::pb::ops::v1::{ChangeSettingsRequest, Setting, SettingsRequest};
 use serde_json::json;
 use tonic::Code;
 
@@ -32,31 +32,19 @@ fn setting(text: &str) -> Result<Setting, String> {
     Ok(Setting { name: name.to_owned(), value })
 }
 
-pub(super) fn run(settings: Settings) -> anyhow::Result<()> {
-    match settings {
-        Settings::Show(query) => show(&query),
-        Settings::Set { query, values } => change(&query, values),
-    }
-}
-
-fn show(query: &Query) -> anyhow::Result<()> {
-    let settings = query.ask(async |node| node.answer(node.ops().settings(SettingsRequest {}).await))?;
-    print_settings(&settings, query)
-}
-
-fn change(query: &Query, settings: Vec<Setting>) -> anyhow::Result<()> {
-    let settings = query.ask(async |node| {
-        let answer = node.ops().change_settings(ChangeSettingsRequest { settings }).await;
-        let answer = answer.map_err(|status| match status.code() {
-            Code::InvalidArgument => anyhow::anyhow!("nothing was changed:\n{}", status.message()),
-            _ => node.failure(&status),
-        });
-        Ok(answer?.into_inner())
+pub(super) fn run(command: &Settings) -> anyhow::Result<()> {
+    let (Settings::Show(query) | Settings::Set { query, .. }) = command;
+    let response = query.ask(async |node| match command {
+        Settings::Show(_) => node.answer(node.ops().settings(SettingsRequest {}).await),
+        Settings::Set { values, .. } => {
+            match node.ops().change_settings(ChangeSettingsRequest { settings: values.clone() }).await {
+                Err(status) if status.code() == Code::InvalidArgument => {
+                    Err(anyhow::anyhow!("nothing was changed:\n{}", status.message()))
+                }
+                answer => node.answer(answer),
+            }
+        }
     })?;
-    print_settings(&settings, query)
-}
-
-fn print_settings(response: &SettingsResponse, query: &Query) -> anyhow::Result<()> {
     let values = response.settings.iter().map(|Setting { name, value }| (name.clone(), json!(value)));
     let document = json!({
         "settings": values.clone().collect::<serde_json::Map<_, _>>(),

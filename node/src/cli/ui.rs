@@ -83,23 +83,19 @@ struct Page {
 impl http::Site for Page {
     async fn answer(&self, uri: &Uri) -> Answer {
         let path = uri.path().strip_prefix('/').and_then(|path| path.split_once('/'));
+        // Comparing integers takes constant time, so timing does not leak the key.
+        let Some((_, path)) = path.filter(|(key, _)| u128::from_str_radix(key, 16) == Ok(self.key)) else {
+            let why = "the address is incomplete, or its `holdfast ui` has ended\n";
+            return text(StatusCode::NOT_FOUND, why);
+        };
         let data = match path {
-            // Comparing integers takes constant time, so timing does not leak the key.
-            Some((key, path)) if u128::from_str_radix(key, 16) == Ok(self.key) => match path {
-                "" => return page(),
-                "status.json" => self.status().await,
-                "handles.json" => self.handles(uri).await,
-                "failover.json" => self.failover(uri).await,
-                "events.json" => self.events(uri).await,
-                "activity.json" => self.activity().await,
-                _ => return text(StatusCode::NOT_FOUND, "there is no such page\n"),
-            },
-            _ => {
-                return text(
-                    StatusCode::NOT_FOUND,
-                    "the address is incomplete, or its `holdfast ui` has ended\n",
-                );
-            }
+            "" => return page(),
+            "status.json" => self.status().await,
+            "handles.json" => self.handles(uri).await,
+            "failover.json" => self.failover(uri).await,
+            "events.json" => self.events(uri).await,
+            "activity.json" => self.activity().await,
+            _ => return text(StatusCode::NOT_FOUND, "there is no such page\n"),
         };
         match data {
             Ok(data) => content(StatusCode::OK, "application/json", data.to_string()),
@@ -171,15 +167,22 @@ impl Page {
         }
         let limit = parameter("limit").and_then(|limit| limit.parse().ok()).unwrap_or(HANDLES_MAX);
         let request = HandlesRequest {
-            after: parameter("after")
-                .and_then(|after| after.parse().ok())
-                .map(|after: DurableFileId| after.0),
+            after: parameter("after").and_then(|after| Some(after.parse::<DurableFileId>().ok()?.0)),
             path: parameter("path"),
             durable_owner,
             limit: limit.clamp(1, HANDLES_MAX),
             ..HandlesRequest::default()
         };
-        Ok(handles::handles_json(&self.node, request, &self.user_names).await?.into())
+        let mut parts = self.node.answer(self.node.ops().handles(request).await)?;
+        let mut all: Vec<Value> = Vec::new();
+        while let Some(part) = self.node.next(&mut parts).await? {
+            let documents = self.with_names(move |names| {
+                let (clock, opens) = handles::decode(part, names)?;
+                anyhow::Ok(Vec::from_iter(opens.iter().map(|open| handles::open_json(open, clock, names))))
+            });
+            all.extend(documents.await??);
+        }
+        Ok(all.into())
     }
 }
 
