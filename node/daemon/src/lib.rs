@@ -381,17 +381,14 @@ async fn serve_grpc(
     let mut servers =
         vec![spawn_lasting("grpc-port", at_port), spawn_lasting("grpc-outsiders", for_outsiders)];
     require_to_be_alone(config, transport, process_nonce).await?;
-    let operators = listen::incoming(listen::for_operators(&config.node.operator_socket)?, Role::Operator);
-    servers.push(spawn_lasting(
-        "grpc-operators",
-        services(listen::server()).serve_with_incoming_shutdown(operators, stopped()),
-    ));
+    let mut serve_socket = |name, socket, role| {
+        let incoming = listen::incoming(socket, role);
+        let server = services(listen::server()).serve_with_incoming_shutdown(incoming, stopped());
+        servers.push(spawn_lasting(name, server));
+    };
+    serve_socket("grpc-operators", listen::for_operators(&config.node.operator_socket)?, Role::Operator);
     if let Some(path) = &config.node.handle_socket {
-        let incoming = listen::incoming(listen::at_socket("handle_socket", path)?, Role::SmbServer);
-        servers.push(spawn_lasting(
-            "grpc-handles",
-            services(listen::server()).serve_with_incoming_shutdown(incoming, stopped()),
-        ));
+        serve_socket("grpc-handles", listen::at_socket("handle_socket", path)?, Role::SmbServer);
         info!(path = %path.display(), "serving SMB servers on this machine at a unix socket");
     }
     Ok(servers)

@@ -192,13 +192,8 @@ impl Parts {
         let (mut nodes, free_addresses) = self.raft.read(|state| {
             let status = |(id, member): (u64, &Member)| {
                 let id = NodeId(id);
-                self.node_status(
-                    state,
-                    id,
-                    member,
-                    peers.iter().find(|peer| peer.node == id),
-                    reports.remove(&id),
-                )
+                let peer = peers.iter().find(|peer| peer.node == id);
+                self.node_status(state, id, member, peer, reports.remove(&id))
             };
             (members.active().map(status).collect::<Vec<_>>(), self.addresses_at(state, None))
         });

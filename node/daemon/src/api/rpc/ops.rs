@@ -111,12 +111,15 @@ impl OpsService {
         Ok(outcome)
     }
 
-    /// Proposes a drain or an undrain, and waits until this node has applied it.
-    async fn propose_drain(&self, command: Command) -> Result<(), Status> {
+    /// Like [`Self::commit`], but a rejection is an error.
+    async fn carry_out(&self, command: Command) -> Result<(), Status> {
         match self.commit(command).await? {
-            Outcome::Updated => Ok(()),
-            Outcome::Rejected(rejection @ Rejection::NodeNotFound(_)) => {
+            Outcome::Updated | Outcome::Closed => Ok(()),
+            Outcome::Rejected(rejection @ (Rejection::NodeNotFound(_) | Rejection::OpenNotFound(_))) => {
                 Err(Status::not_found(rejection.to_string()))
+            }
+            Outcome::Rejected(rejection @ Rejection::OpenConnected { .. }) => {
+                Err(Status::failed_precondition(rejection.to_string()))
             }
             Outcome::Rejected(Rejection::NodeDrained(other)) => Err(Status::failed_precondition(format!(
                 "no other node can take this node's clients: run `holdfast nodes undrain {other}` first"
@@ -143,10 +146,9 @@ impl OpsService {
 }
 
 /// The last [`EXPLAINED_MAX`] entries, in order.
-fn newest<T>(mut entries: Vec<T>) -> impl Iterator<Item = T> {
+fn newest<T>(entries: Vec<T>) -> impl Iterator<Item = T> {
     let surplus = entries.len().saturating_sub(EXPLAINED_MAX);
-    entries.drain(..surplus);
-    entries.into_iter()
+    entries.into_iter().skip(surplus)
 }
 
 /// A response that tells the audit log what was changed.
@@ -179,6 +181,8 @@ impl Ops for OpsService {
         let notes = self.raft.read(|state| self.notes(state)).into_iter().chain(upgrade);
         let notes = notes.map(|text| Topic::Settings.finding(pb::Cost::Nothing, text));
         let findings = Vec::from_iter(notes.chain(verdict.findings));
+        let notes = findings.iter().filter(|it| it.cost() == pb::Cost::Nothing);
+        let notes = notes.map(|it| it.text.clone()).collect();
         let raft = self.raft.status();
         let quorum_age_ms = self.raft.last_quorum_acked().map(|acked| Millis::from(acked.elapsed()).0);
         let troubles = self.raft.applied.events().troubles();
@@ -216,11 +220,7 @@ impl Ops for OpsService {
             conflicts_refused: troubles.conflicts_refused,
             next_event: state.next_event(),
             has_quorum,
-            notes: findings
-                .iter()
-                .filter(|it| it.cost() == pb::Cost::Nothing)
-                .map(|it| it.text.clone())
-                .collect(),
+            notes,
             findings,
             cluster_id: self.raft.members().cluster_id,
             cluster_version: self.raft.timeouts().version().0,
@@ -324,7 +324,7 @@ impl Ops for OpsService {
         if dry_run || answer.drain.is_some() || !(force || answer.warnings.is_empty()) {
             return Ok(Response::new(answer));
         }
-        self.propose_drain(Command::DrainNode { node: id }).await?;
+        self.carry_out(Command::DrainNode { node: id }).await?;
         let drain = self.raft.read(|state| state.node(id).and_then(|node| node.drained_at));
         Ok(audited(pb::DrainNodeResponse { drain, ..answer }, format!("node_id={id} drained=true")))
     }
@@ -359,7 +359,7 @@ impl Ops for OpsService {
         if self.raft.read(|state| state.node(id).is_none()) {
             return Err(Status::not_found(Rejection::NodeNotFound(id).to_string()));
         }
-        self.propose_drain(Command::UndrainNode { node: id }).await?;
+        self.carry_out(Command::UndrainNode { node: id }).await?;
         Ok(audited(pb::UndrainNodeResponse {}, format!("node_id={id} drained=false")))
     }
 
@@ -466,16 +466,8 @@ impl Ops for OpsService {
         request: Request<pb::CloseHandleRequest>,
     ) -> RpcResult<pb::CloseHandleResponse> {
         let open = DurableFileId(request.into_inner().durable_file_id);
-        match self.commit(Command::CloseOpen { open }).await? {
-            Outcome::Closed => Ok(audited(pb::CloseHandleResponse {}, format!("durable_file_id={open}"))),
-            Outcome::Rejected(rejection @ Rejection::OpenNotFound(_)) => {
-                Err(Status::not_found(rejection.to_string()))
-            }
-            Outcome::Rejected(rejection @ Rejection::OpenConnected { .. }) => {
-                Err(Status::failed_precondition(rejection.to_string()))
-            }
-            other => Err(Status::internal(other.to_string())),
-        }
+        self.carry_out(Command::CloseOpen { open }).await?;
+        Ok(audited(pb::CloseHandleResponse {}, format!("durable_file_id={open}")))
     }
 
     async fn failovers(&self, request: Request<pb::FailoversRequest>) -> RpcResult<pb::FailoversResponse> {

@@ -1,7 +1,6 @@
 //! This node's status report, for local operators and for peers.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -52,8 +51,9 @@ impl Parts {
         self.smbd.survey.set(Topic::Addresses, Found { facts, ..Found::default() });
         let (data_dir, space) = (self.config.node.data_dir.clone(), Arc::clone(&self.disk_space));
         self.smbd.survey.start(Topic::Disk, DISK_SPACE_INTERVAL, stop, move || {
-            let measured = disk_space(&data_dir).unwrap_or_default();
-            *space.lock() = measured;
+            let measured =
+                statvfs(&data_dir).map(|it| (it.f_blocks * it.f_frsize, it.f_bavail * it.f_frsize));
+            *space.lock() = measured.unwrap_or_default();
             Found::default()
         });
     }
@@ -65,6 +65,7 @@ impl Parts {
             self.smbd.survey.facts(|now| known_facts.is_some_and(|known| known != now));
         let (disk_bytes, disk_free_bytes) = *self.disk_space.lock();
         let shared = self.smbd.rehearsals.shared.borrow().clone();
+        let service = self.smb_service.get();
         NodeReport {
             version: crate::VERSION.to_owned(),
             role: self.raft.status().role.to_owned(),
@@ -76,16 +77,12 @@ impl Parts {
             facts_version,
             facts,
             unix_ms: os::unix_ms(),
-            relaxed_shares: self
-                .smb_service
-                .get()
-                .map(|service| service.relaxed_shares())
-                .unwrap_or_default(),
+            relaxed_shares: service.map(|service| service.relaxed_shares()).unwrap_or_default(),
             is_recovering: self.raft.recovery().is_some(),
             non_durable_opens: None,
             canary_age_ms: self.raft.canaries.age().map(|age| Millis::from(age).0),
             is_learner: self.raft.membership().is_learner(),
-            emptied_for: self.smb_service.get().map(|service| service.emptied_for()),
+            emptied_for: service.map(|service| service.emptied_for()),
             proofs: self.proofs(),
             storage_moves: shared.storage_moves,
             failed_shares: shared.failed_shares,
@@ -114,17 +111,14 @@ impl Parts {
         let (smbd, of) = (&self.smbd, Vec::from_iter::<Option<String>>);
         let is_starting = self.config.samba.is_some() && !smbd.survey.has(Topic::SmbConf);
         let has_opens = |share: &_| self.raft.read(|state| state.opens_in_share(share) > 0);
+        let strangers = self.smb_service.get().map(|it| it.strangers()).unwrap_or_default();
         let texts = [
             (Topic::Unverified, Service, of(is_starting.then(|| "it is still starting".to_owned()))),
             (Topic::Smbd, Service, smbd.problems.of_smbd()),
             (Topic::ShareOptions, Protection, smbd.problems.of_shares()),
             (Topic::Clients, Protection, of(smbd.hanging_request())),
             (Topic::Observing, Protection, of(self.observation())),
-            (
-                Topic::OtherSmbd,
-                Protection,
-                self.smb_service.get().map(|it| it.strangers()).unwrap_or_default(),
-            ),
+            (Topic::OtherSmbd, Protection, strangers),
             (Topic::NotDurable, Protection, smbd.degraded.problems()),
             (Topic::NotDurable, Protection, of(smbd.problems.not_granted(has_opens))),
             (Topic::NotDurable, Attention, smbd.degraded.warnings()),
@@ -133,7 +127,8 @@ impl Parts {
             (Topic::Addresses, Attention, self.dfs_warning.get()),
             (Topic::Addresses, Attention, self.own_addresses.warnings()),
             (Topic::Hook, Attention, smbd.hooks.warnings()),
-            (Topic::Settings, Attention, self.warnings()),
+            (Topic::Settings, Attention, of(self.wrong_list_of_nodes())),
+            (Topic::Settings, Attention, of(self.forgotten_upgrade())),
         ];
         let of_tls = if let Transport::Tls(tls) = &self.transport { tls.findings() } else { Vec::new() };
         let others = [
@@ -175,17 +170,15 @@ impl Parts {
         })
     }
 
-    fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::from_iter(self.wrong_list_of_nodes());
+    fn forgotten_upgrade(&self) -> Option<String> {
         let old = settings_changes::nodes_to_upgrade(&self.raft);
         let is_new = !old.is_empty() && !old.contains(&NodeId(self.config.node.id));
-        if is_new && self.started_at.elapsed() >= UPGRADE_TIMEOUT {
+        (is_new && self.started_at.elapsed() >= UPGRADE_TIMEOUT).then(|| {
             let old = old.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-            warnings.push(format!(
+            format!(
                 "this node has had its new release for a day, and the cluster still waits for node {old}: finish the upgrade there"
-            ));
-        }
-        warnings
+            )
+        })
     }
 
     /// The opens of this node's `smbd` that are not durable. Their number includes the opens that have lost
@@ -224,10 +217,4 @@ fn opens_to_pb(opens: &[NonDurableOpen]) -> NonDurableOpens {
     };
     let some = opens.iter().take(NON_DURABLE_OPENS_MAX).map(open).collect();
     NonDurableOpens { number: opens.len() as u64, some }
-}
-
-/// The size and the free space in bytes of the file system that contains `directory`.
-fn disk_space(directory: &Path) -> Option<(u64, u64)> {
-    let disk = statvfs(directory).ok()?;
-    Some((disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize))
 }
