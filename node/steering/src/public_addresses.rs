@@ -464,16 +464,13 @@ impl OwnAddresses {
             machine.free.clear();
             return None;
         };
+        let acquire = |it: &IpAddr| Command::MoveAddress { address: key(it), from: None, to: Some(own) };
         let later = if *self.is_last_resort.borrow() { LAST_RESORT_AFTER } else { Duration::ZERO };
         self.replica.read(|state| {
             if !state.protects() {
                 let address = machine.foreign.keys().find(|address| owner_of(state, address).is_none())?;
                 let is_armed = state.mode() == Mode::Arming && !state.is_drained(own.node);
-                return is_armed.then(|| Command::MoveAddress {
-                    address: key(address),
-                    from: None,
-                    to: Some(own),
-                });
+                return is_armed.then(|| acquire(address));
             }
             let is_drained = state.is_drained(own.node);
             let groups = groups(state, &self.configured);
@@ -504,7 +501,7 @@ impl OwnAddresses {
                     group.addresses.iter().find_map(|address| machine.free.get_key_value(address))?;
                 let is_first = group.addresses.is_disjoint(&machine.seen);
                 let is_next = since.elapsed() >= later + taken_after(state, group, own, is_first)?;
-                is_next.then(|| Command::MoveAddress { address: key(address), from: None, to: Some(own) })
+                is_next.then(|| acquire(address))
             })
         })
     }
@@ -628,19 +625,14 @@ pub fn transfer(address: &IpAddr, from: Owner, to: Owner) -> Command {
 
 #[cfg(test)]
 mod tests {
-    use serde::Deserialize;
     use statedb::{Instance, Limits, LogId, NodeId, PublicAddress, Timestamp};
 
     use super::*;
 
     /// The addresses in this list of tables.
     pub(crate) fn addresses(list: &str) -> Vec<PublicAddressConfig> {
-        #[derive(Deserialize)]
-        struct File {
-            public_addresses: Vec<PublicAddressConfig>,
-        }
-        let file: File = toml::from_str(&format!("public_addresses = [{list}]")).expect("well formed");
-        file.public_addresses
+        let file: toml::Table = format!("list = [{list}]").parse().expect("well formed");
+        file["list"].clone().try_into().expect("addresses")
     }
 
     /// A cluster to which the proposals of its nodes are applied.
@@ -674,11 +666,6 @@ mod tests {
             })
         }
 
-        fn give(&mut self, address: IpAddr, to: u64) {
-            let to = Some(self.owner(to));
-            self.apply(&Command::MoveAddress { address: key(&address), from: None, to });
-        }
-
         /// Lets the nodes acquire all addresses that need no delay. Returns the node of each address.
         fn settled(&mut self) -> Vec<Option<u64>> {
             let nodes: Vec<_> = self.state.nodes().map(|(id, _)| id.0).collect();
@@ -687,7 +674,8 @@ mod tests {
                 takers.find_map(|node| Some((cluster.next(*node, Duration::ZERO, false)?, *node)))
             };
             while let Some((address, node)) = next(self) {
-                self.give(address, node);
+                let to = Some(self.owner(node));
+                self.apply(&Command::MoveAddress { address: key(&address), from: None, to });
             }
             let addresses = self.configured.iter();
             addresses.map(|address| Some(owner_of(&self.state, &address.address)?.node.0)).collect()

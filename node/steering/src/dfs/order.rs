@@ -84,21 +84,16 @@ pub fn targets<'a>(
     let serving = services.serving.get(&ShareName::new(share)).filter(is_target);
     let kept = first.filter(|_| serving.is_none() && dfs.keeps_first_target());
     let target = |server: &'a DfsServer| {
+        let is_up = services.up.contains(&server.node);
         let rank = match server.priority {
+            _ if serving == Some(&server.node) => Rank::Serving,
+            // Without failover, clients wait for their previous node.
+            _ if kept == Some(&*server.target(share)) && (is_up || !dfs.failover) => Rank::Kept,
             Priority::First => Rank::First,
             Priority::Normal => costs.get(&*server.site).map_or(Rank::NotLinked, |cost| Rank::Cost(*cost)),
             Priority::Last => Rank::Last,
         };
-        let mut target = Target { server, share, rank, is_up: services.up.contains(&server.node) };
-        if serving == Some(&server.node) {
-            target.rank = Rank::Serving;
-        } else if kept == Some(&*target.to_string())
-            // Without failover, clients wait for their previous node.
-            && (target.is_up || !dfs.failover)
-        {
-            target.rank = Rank::Kept;
-        }
-        target
+        Target { server, share, rank, is_up }
     };
     let mut targets: Vec<_> = dfs.servers_of(link, site).map(target).collect();
     targets.sort_by_key(|target| {
