@@ -7,6 +7,8 @@ use std::thread;
 use proto::pb::handles::v1::handle_request::Request;
 use proto::pb::handles::v1::handle_service_client::HandleServiceClient;
 use proto::pb::smb::v1 as smb;
+use statedb::OpenDescription;
+use statedb::fixtures::description;
 
 use crate::sidecar::{Sidecar, Site, assert_says, end, free_endpoint, holdfast, refused};
 use crate::smb_server::{ask, attach, attached};
@@ -45,9 +47,7 @@ fn a_node_that_does_not_answer_is_reported_after_a_timeout() {
 #[test]
 fn the_error_for_a_missing_configuration_names_the_options() {
     for verb in VERBS {
-        let mut command = holdfast([verb, "--config", "/nonexistent/holdfast.toml"]);
-        command.env_remove("HOLDFAST_ADDRESS");
-        let error = refused(command);
+        let error = refused(holdfast([verb, "--config", "/nonexistent/holdfast.toml"]));
         assert_says(
             &error,
             &["--address HOST:PORT or --config FILE", "/nonexistent/holdfast.toml", "No such file"],
@@ -65,8 +65,7 @@ fn an_invalid_address_is_refused() {
 #[test]
 fn a_node_is_found_by_its_configuration() {
     let site = Site::alone();
-    let sidecar = Sidecar::spawn(site.run());
-    sidecar.wait_for_log("starting");
+    let sidecar = Sidecar::spawn_until(site.run(), "starting");
     let status = || {
         let mut by_config = holdfast(["status", "--config"]);
         by_config.arg(site.config());
@@ -88,8 +87,8 @@ async fn control_characters_of_names_do_not_reach_the_terminal() {
     let mut client = HandleServiceClient::new(site.connect().await);
     let (incarnation, _events) = attached(&mut client, attach(7)).await;
     let serve = smb::ServeShareAt { share: "data".to_owned(), directories: Vec::new() };
-    let open = open("plans/\u{1b}[2Jsecret.odt");
-    for wanted in [Request::ServeShareAt(serve), Request::Grant(Box::new(open))] {
+    let open = OpenDescription { path: "plans/\u{1b}[2Jsecret.odt".into(), ..description(0x1234) };
+    for wanted in [Request::ServeShareAt(serve), Request::Grant(Box::new((&open).into()))] {
         let answer = ask(&mut client, incarnation, wanted).await.expect("an answer");
         assert_eq!(answer.ntstatus, 0, "{}", answer.reason);
     }
@@ -137,24 +136,6 @@ async fn events_can_be_followed_and_continued() {
     wait::blocking_until!(follower.output().contains("\"sequence\":4"), "{}", follower.output());
     let none = end(holdfast(["events", "--after", "4", "--address", &address]));
     assert!(none.success && none.stdout.is_empty(), "{} {}", none.stdout, none.stderr);
-}
-
-/// A durable open of a file with this name.
-fn open(path: &str) -> smb::OpenDescription {
-    smb::OpenDescription {
-        durable_file_id: 0x1234,
-        create_guid: vec![1; 16],
-        client_guid: vec![2; 16],
-        durable_owner: "S-1-5-21-1-2-3-1000".to_owned(),
-        share: "data".to_owned(),
-        path: path.to_owned(),
-        file: Some(smb::FileKey { device: 1, inode: 2, extid: 0 }),
-        oplock: Some(smb::open_description::Oplock::OplockLevel(smb::OplockLevel::Batch.into())),
-        oplock_state: smb::OplockState::Held.into(),
-        durability: smb::Durability::V2.into(),
-        durable_open_timeout_ms: 60_000,
-        ..smb::OpenDescription::default()
-    }
 }
 
 /// Answers every connection with these bytes, and then stays silent.

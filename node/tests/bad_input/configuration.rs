@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::sidecar::{Site, assert_says, holdfast, refused};
+use crate::sidecar::{Site, assert_says, free_endpoint, holdfast, refused};
 
 /// A valid configuration. It sets all times, so that the tests do not depend on the defaults.
 const SOUND: &str = r#"
@@ -151,35 +151,29 @@ fn a_file_that_cannot_be_read_is_reported_with_the_reason() {
     assert_says(&refused_file(&binary), &[&binary.display().to_string(), "UTF-8"]);
 }
 
-/// A valid configuration for several machines. The certificates are missing.
-fn with_tls() -> String {
-    SOUND.replace("plain_text = true", "tls = \"/nonexistent/tls\"")
+/// The error of a node with this address, whose certificates are missing.
+fn refused_with_tls(address: &str) -> String {
+    let text = SOUND.replace("plain_text = true", "tls = \"/nonexistent/tls\"");
+    let site = Site::alone();
+    refused_file(&site.write_config(&text.replace("127.0.0.1:7400", address)))
 }
 
 #[test]
 fn missing_certificates_are_reported_with_a_remedy() {
-    let site = Site::alone();
-    let text = with_tls().replace("127.0.0.1:7400", &site.address().to_string());
-    let error = refused_file(&site.write_config(&text));
+    let error = refused_with_tls(&free_endpoint().to_string());
     assert_says(&error, &["certificates of this node", "/nonexistent/tls/cert.pem", "`holdfast pki issue`"]);
 }
 
 #[test]
 fn an_address_that_cannot_be_resolved_is_reported_with_a_remedy() {
-    let text = with_tls().replace("127.0.0.1:7400", "no-such-host.invalid:7400");
-    let site = Site::alone();
-    let error = refused_file(&site.write_config(&text));
-    assert_says(
-        &error,
-        &["cannot resolve the address of this node", "no-such-host.invalid:7400", "[node] listen"],
-    );
+    let address = "no-such-host.invalid:7400";
+    let error = refused_with_tls(address);
+    assert_says(&error, &["cannot resolve the address of this node", address, "[node] listen"]);
 }
 
 #[test]
 fn the_address_of_another_machine_is_refused() {
-    let text = with_tls().replace("127.0.0.1:7400", "192.0.2.1:7400");
-    let site = Site::alone();
-    assert_says(&refused_file(&site.write_config(&text)), &["cannot listen on 192.0.2.1:7400", "node 1"]);
+    assert_says(&refused_with_tls("192.0.2.1:7400"), &["cannot listen on 192.0.2.1:7400", "node 1"]);
 }
 
 #[test]

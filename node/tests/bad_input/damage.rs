@@ -12,63 +12,25 @@ use crate::smbd::Smbd;
 /// About how many bytes of each file are changed, one at a time.
 const OFFSETS_PER_FILE: usize = 32;
 
-/// A stopped node, and the shares that it has served.
-struct Stopped {
-    site: Site,
-    shares: serde_json::Value,
-}
-
-impl Stopped {
-    fn with_some_entries() -> Self {
-        let site = Site::with_scripted_samba();
-        let sidecar = site.start();
-        let mut smbd = Smbd::welcome(&site.run_dir);
-        for share in ["data", "home", "scans"] {
-            assert_eq!(smbd.tree_connect(share).expect("an answer"), Some(frame::Reply::Proceed));
-        }
-        let shares = site.status()["shares"].clone();
-        assert_eq!(shares.as_array().map(Vec::len), Some(3));
-        wait::blocking_until!(site.data_dir.join("applied").exists(), "the checkpoint with the settings");
+/// Starts a stopped node. If it refuses, its error must name the damage. If it runs, it must know all shares.
+fn is_refused(site: &Site, shares: &serde_json::Value, damage: &str) -> bool {
+    let mut sidecar = Sidecar::spawn(site.run());
+    let mut status;
+    wait::blocking_until!(
+        {
+            status = site.try_status().ok().filter(|status| status["role"] == "leader");
+            status.is_some() || sidecar.has_ended()
+        },
+        "{damage}: a node that runs or ends"
+    );
+    if let Some(status) = status {
+        assert_eq!(status["shares"], *shares, "{damage} changed what is served");
         sidecar.stop();
-        Self { site, shares }
+        return false;
     }
-
-    /// Starts the node. If it refuses, its error must name the damage. If it runs, it must know all shares.
-    fn is_refused(&self, file: &Path, damage: &str) -> bool {
-        // Without Samba, which is not needed to load the state.
-        let mut site = Site::alone();
-        site.members.clone_from(&self.site.members);
-        site.data_dir.clone_from(&self.site.data_dir);
-        let mut sidecar = Sidecar::spawn(site.run());
-        let mut status;
-        wait::blocking_until!(
-            {
-                status = site.try_status().ok().filter(|status| status["role"] == "leader");
-                status.is_some() || sidecar.has_ended()
-            },
-            "{damage} of {}: a node that runs or ends",
-            file.display()
-        );
-        if let Some(status) = status {
-            assert_eq!(
-                status["shares"],
-                self.shares,
-                "{damage} of {} changed what is served",
-                file.display()
-            );
-            sidecar.stop();
-            return false;
-        }
-        let ended = sidecar.wait_for_end();
-        assert!(!ended.success, "{}", ended.stderr);
-        ended.assert_no_panic();
-        let data_dir = self.site.data_dir.display().to_string();
-        assert_says(
-            &ended.stderr,
-            &["cannot start on", &data_dir, "is damaged", "move the node's data directory away"],
-        );
-        true
-    }
+    let (error, data_dir) = (sidecar.wait_for_failure(), site.data_dir.display().to_string());
+    assert_says(&error, &["cannot start on", &data_dir, "is damaged", "move the node's data directory away"]);
+    true
 }
 
 /// The offsets to change: the first and the last byte, and some of the bytes that are not zero, evenly
@@ -97,13 +59,24 @@ fn with_damage(file: &Path, offset: usize, look: impl FnOnce()) {
 /// parameters. But the node must never serve a different state than before.
 #[test(Libtdb, Long)]
 fn a_changed_byte_of_the_stored_state_is_reported_or_has_no_effect() {
-    let stopped = Stopped::with_some_entries();
+    let mut site = Site::with_scripted_samba();
+    let sidecar = site.start();
+    let mut smbd = Smbd::welcome(&site.run_dir);
+    for share in ["data", "home", "scans"] {
+        assert_eq!(smbd.tree_connect(share).expect("an answer"), Some(frame::Reply::Proceed));
+    }
+    let shares = site.status()["shares"].clone();
+    assert_eq!(shares.as_array().map(Vec::len), Some(3));
+    wait::blocking_until!(site.data_dir.join("applied").exists(), "the checkpoint with the settings");
+    sidecar.stop();
+
+    // Samba is not needed to load the state.
+    site.smbd = None;
     let mut refused = 0;
-    for file in files_under(&stopped.site.data_dir.join("applied")) {
+    for file in files_under(&site.data_dir.join("applied")) {
         for offset in offsets(&file) {
-            with_damage(&file, offset, || {
-                refused += usize::from(stopped.is_refused(&file, &format!("byte {offset}")));
-            });
+            let damage = format!("byte {offset} of {}", file.display());
+            with_damage(&file, offset, || refused += usize::from(is_refused(&site, &shares, &damage)));
         }
     }
     assert!(refused > 0, "no damage was noticed");

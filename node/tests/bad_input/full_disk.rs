@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use frame::Reply;
 use nix::sched::{CloneFlags, unshare};
 
-use crate::sidecar::{Ended, Sidecar, Site, assert_says};
+use crate::sidecar::{Sidecar, Site, assert_says, refused};
 use crate::smbd::Smbd;
 
 /// More entries than fit on the small disks of these tests.
@@ -34,12 +34,10 @@ fn fill_log(site: &Site, name_len: usize) -> BTreeSet<String> {
     panic!("the disk does not get full")
 }
 
-fn assert_says_full(site: &Site, ended: &Ended, cause: &str) {
-    assert!(!ended.success);
-    ended.assert_no_panic();
+fn assert_says_full(site: &Site, log: &str, cause: &str) {
     let data_dir = site.data_dir.display().to_string();
     // Not always the last line, because sled may log an error of its own later.
-    let error = ended.stderr.lines().rfind(|line| line.starts_with("holdfast: ")).unwrap_or_default();
+    let error = log.lines().rfind(|line| line.starts_with("holdfast: ")).unwrap_or_default();
     assert_says(
         error,
         &["this node cannot continue", &data_dir, "make space there and start the node again", cause],
@@ -66,20 +64,13 @@ fn a_full_disk_ends_the_node_and_loses_no_acknowledged_entry() {
     fs::write(&ballast, vec![0; 16 << 20]).expect_err("it is as large as the disk");
     let began = Instant::now();
     let acknowledged = fill_log(&site, 8000);
-    assert_says_full(&site, &sidecar.wait_for_end(), "No space left on device");
+    assert_says_full(&site, &sidecar.wait_for_failure(), "No space left on device");
     assert!(began.elapsed() < EXIT_TIMEOUT, "it took {:?}", began.elapsed());
 
     // The disk is still full, so the node reports it at the start.
-    let sidecar = Sidecar::spawn(site.run());
-    wait::blocking_until!(sidecar.log().contains("No space left on device"), "{}", sidecar.log());
-    let ended = sidecar.wait_for_end();
-    assert!(!ended.success);
-    ended.assert_no_panic();
+    let error = refused(site.run());
     let data_dir = site.data_dir.display().to_string();
-    assert_says(
-        &ended.stderr,
-        &["cannot start on", &data_dir, "make space there", "No space left on device"],
-    );
+    assert_says(&error, &["cannot start on", &data_dir, "make space there", "No space left on device"]);
 
     fs::remove_file(ballast).expect("it is there");
     let sidecar = site.start();
@@ -94,10 +85,9 @@ fn a_limit_of_the_file_size_ends_the_node_and_loses_no_acknowledged_entry() {
     let site = Site::with_scripted_samba();
     // The unit is 512 bytes. SIGXFSZ is ignored, so that the node gets an error instead of being killed.
     // The shared page of 2 MiB has to fit.
-    let sidecar = Sidecar::spawn(site.run_after("trap '' XFSZ; ulimit -f 5120"));
-    sidecar.wait_for_log("waiting for smbd");
+    let sidecar = Sidecar::spawn_until(site.run_after("trap '' XFSZ; ulimit -f 5120"), "waiting for smbd");
     let acknowledged = fill_log(&site, 8000);
-    assert_says_full(&site, &sidecar.wait_for_end(), "File too large");
+    assert_says_full(&site, &sidecar.wait_for_failure(), "File too large");
 
     let sidecar = site.start();
     assert_all_there(&site, &acknowledged);

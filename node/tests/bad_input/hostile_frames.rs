@@ -284,8 +284,7 @@ fn another_user_who_can_connect_is_not_answered() {
 fn silent_connections_do_not_block_others() {
     let site = Site::with_scripted_samba();
     // Fewer file descriptors than connections.
-    let mut sidecar = Sidecar::spawn(site.run_after("ulimit -n 512"));
-    sidecar.wait_for_log("waiting for smbd");
+    let mut sidecar = Sidecar::spawn_until(site.run_after("ulimit -n 512"), "waiting for smbd");
 
     let began = Instant::now();
     let mut silent = Vec::new();
@@ -310,8 +309,7 @@ fn silent_connections_do_not_block_others() {
 #[test(Libtdb)]
 fn a_soft_limit_of_open_files_does_not_limit_the_smb_service() {
     let site = Site::with_scripted_samba();
-    let mut sidecar = Sidecar::spawn(site.run_after("ulimit -Sn 64"));
-    sidecar.wait_for_log("waiting for smbd");
+    let mut sidecar = Sidecar::spawn_until(site.run_after("ulimit -Sn 64"), "waiting for smbd");
     let welcome: Vec<_> = (0..100).map(|_| Smbd::welcome(&site.run_dir)).collect();
     assert_serves(&mut sidecar, &site);
     drop(welcome);

@@ -1,11 +1,11 @@
 //! Invalid bytes and messages on the port for peers and operators: the node refuses them with a reason, and
 //! keeps running.
 
-use std::io::{self, Read, Write};
+use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
+use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use node::cluster::identity::checksum;
-use node::config::Config;
 use prost::Message;
 use proto::pb::raft::v1 as pb;
 use proto::pb::raft::v1::raft_client::RaftClient;
@@ -13,7 +13,7 @@ use proto::pb::storage::v1 as storage;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::sidecar::{Sidecar, Site, assert_says};
+use crate::sidecar::{CLUSTER, Sidecar, Site, assert_says};
 
 /// The first bytes of a peer stream. Repeated here, so that a change of the protocol is noticed.
 const PREFACE: &[u8; 8] = b"HOLDFAST";
@@ -22,30 +22,17 @@ const PREFACE: &[u8; 8] = b"HOLDFAST";
 pub(crate) struct Lonely {
     pub(crate) site: Site,
     sidecar: Sidecar,
-    cluster: u64,
 }
 
 impl Lonely {
-    pub(crate) fn start() -> Self {
+    pub(crate) async fn start() -> Self {
         let site = Site::with_members(3);
-        let sidecar = Sidecar::spawn(site.run());
-        sidecar.wait_for_log("waiting for all nodes of a new cluster");
-        let config = Config::load(&site.config()).expect("it is sound");
-        let node = Self { site, sidecar, cluster: checksum(&config.cluster.name).into() };
-        let form = || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            runtime.expect("a runtime").block_on(node.form());
-        };
-        // In a separate thread, because this one may already have a runtime.
-        std::thread::scope(|scope| scope.spawn(form).join()).expect("it is a new node");
-        node
-    }
-
-    /// Sends the message by which a new cluster is formed.
-    async fn form(&self) {
+        let sidecar = Sidecar::spawn_until(site.run(), "waiting for all nodes of a new cluster");
+        let node = Self { site, sidecar };
         let request =
-            pb::FormRequest { envelope: Some(self.envelope()), all_are_new: true, node_ids: vec![1, 2, 3] };
-        assert!(self.peer().await.form(request).await.expect("a peer is answered").into_inner().is_new);
+            pb::FormRequest { envelope: Some(envelope()), all_are_new: true, node_ids: vec![1, 2, 3] };
+        assert!(node.peer().await.form(request).await.expect("a peer is answered").into_inner().is_new);
+        node
     }
 
     fn connect(&self) -> TcpStream {
@@ -62,15 +49,10 @@ impl Lonely {
     fn peer_stream(&self, purpose: pb::PeerStream) -> PeerStream {
         let mut peer_stream = PeerStream(self.connect());
         peer_stream.send(PREFACE);
-        peer_stream.say(&pb::Hello { envelope: Some(self.envelope()), peer_stream: purpose.into() });
+        peer_stream.say(&pb::Hello { envelope: Some(envelope()), peer_stream: purpose.into() });
         let answer = peer_stream.hear::<pb::HelloResponse>().expect("an answer");
         assert_eq!(answer.refusal_reason, None);
         peer_stream
-    }
-
-    /// The envelope of a message from node 2.
-    fn envelope(&self) -> pb::Envelope {
-        pb::Envelope { cluster: self.cluster, from: 2, to: 1, ..pb::Envelope::default() }
     }
 
     #[track_caller]
@@ -79,6 +61,11 @@ impl Lonely {
         assert_eq!(self.site.status()["node_id"], 1);
         self.sidecar.stop();
     }
+}
+
+/// The envelope of a message from node 2.
+fn envelope() -> pb::Envelope {
+    pb::Envelope { cluster: checksum(CLUSTER).into(), from: 2, to: 1, ..pb::Envelope::default() }
 }
 
 /// A connection for frames.
@@ -99,13 +86,9 @@ impl PeerStream {
     /// The next message. `None` if the connection is closed.
     fn hear<M: Message + Default>(&mut self) -> Option<M> {
         let mut len = [0; 4];
-        match self.0.read_exact(&mut len) {
-            Ok(()) => {}
-            Err(error) => {
-                use io::ErrorKind::{ConnectionReset, UnexpectedEof};
-                assert!(matches!(error.kind(), ConnectionReset | UnexpectedEof), "{error}");
-                return None;
-            }
+        if let Err(error) = self.0.read_exact(&mut len) {
+            assert!(matches!(error.kind(), ConnectionReset | UnexpectedEof), "{error}");
+            return None;
         }
         let mut message = vec![0; u32::from_le_bytes(len) as usize];
         self.0.read_exact(&mut message).expect("the rest of it");
@@ -121,8 +104,8 @@ pub(crate) fn assert_refused<T: std::fmt::Debug>(answer: Result<T, Status>, code
 }
 
 #[test]
-fn connections_with_another_protocol_are_closed() {
-    let node = Lonely::start();
+async fn connections_with_another_protocol_are_closed() {
+    let node = Lonely::start().await;
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let huge_frame = [preface.as_slice(), &[0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 1]].concat();
     let garbage: Vec<u8> = (0..=255).cycle().skip(1).take(64 * 1024).collect();
@@ -137,11 +120,8 @@ fn connections_with_another_protocol_are_closed() {
         let _ = stream.write_all(&bytes);
         // If the bytes look like the beginning of a known protocol, the node waits for more.
         let _ = stream.shutdown(std::net::Shutdown::Write);
-        let mut answer = Vec::new();
-        match stream.read_to_end(&mut answer) {
-            Ok(_) => {}
-            Err(error) if error.kind() == io::ErrorKind::ConnectionReset => {}
-            Err(error) => panic!("{what}: {error}"),
+        if let Err(error) = stream.read_to_end(&mut Vec::new()) {
+            assert_eq!(error.kind(), ConnectionReset, "{what}: {error}");
         }
     }
     node.assert_well();
@@ -149,9 +129,9 @@ fn connections_with_another_protocol_are_closed() {
 
 #[test]
 async fn messages_from_strangers_are_refused_with_the_reason() {
-    let node = Lonely::start();
+    let node = Lonely::start().await;
     let mut peer = node.peer().await;
-    let sound = node.envelope();
+    let sound = envelope();
     let settled = |envelope| pb::SettledRequest { envelope, durable_file_id: 1, applied: 0 };
 
     let stranger = pb::Envelope { cluster: sound.cluster ^ 1, ..sound };
@@ -177,9 +157,9 @@ async fn messages_from_strangers_are_refused_with_the_reason() {
 
 #[test]
 async fn errors_for_invalid_messages_name_the_field() {
-    let node = Lonely::start();
+    let node = Lonely::start().await;
     let mut peer = node.peer().await;
-    let envelope = Some(node.envelope());
+    let envelope = Some(envelope());
     let mut proposals = node.peer_stream(pb::PeerStream::Proposals);
     let short =
         storage::RegisterNode { node_id: 2, instance: vec![1, 2, 3], ..storage::RegisterNode::default() };
@@ -218,11 +198,11 @@ async fn errors_for_invalid_messages_name_the_field() {
 /// again.
 #[test]
 async fn a_term_that_no_cluster_can_have_reached_is_refused() {
-    let node = Lonely::start();
+    let node = Lonely::start().await;
     let term = || node.site.status()["term"].as_u64().expect("a number");
     let mut peer = node.peer().await;
     let vote = |committed| Some(pb::Vote { term: u64::MAX, voted_for: 2, committed });
-    let request = pb::VoteRequest { envelope: Some(node.envelope()), vote: vote(false), last_log_id: None };
+    let request = pb::VoteRequest { envelope: Some(envelope()), vote: vote(false), last_log_id: None };
     let expected = ["VoteRequest.vote", "term 18446744073709551615"];
     assert_refused(peer.vote(request).await, Code::InvalidArgument, &expected);
     let mut peer_stream = node.peer_stream(pb::PeerStream::Entries);
@@ -242,16 +222,19 @@ async fn a_term_that_no_cluster_can_have_reached_is_refused() {
 /// Requests that only a faulty peer sends: a log that contradicts itself, or numbers at the end of their
 /// range.
 #[test]
-fn invalid_sequences_of_entries_are_refused() {
+async fn invalid_sequences_of_entries_are_refused() {
     let log_id = |index| storage::LogId { term: 1, index };
     let blank = || storage::LogEntry { payload: Some(storage::log_entry::Payload::Blank(storage::Blank {})) };
-    let entry = |log_id| pb::Entry { log_id: Some(log_id), payload: blank().encode_to_vec() };
-    let sound = pb::AppendRequest {
-        vote: Some(pb::Vote { term: 1, voted_for: 2, committed: true }),
-        prev_log_id: None,
-        entries: Vec::new(),
-        leader_commit: None,
-        padding: Vec::new(),
+    let entry = |term, index| pb::Entry {
+        log_id: Some(storage::LogId { term, index }),
+        payload: blank().encode_to_vec(),
+    };
+    let vote = |committed| Some(pb::Vote { term: 1, voted_for: 2, committed });
+    let append = |previous: Option<u64>, entries| pb::AppendRequest {
+        vote: vote(true),
+        prev_log_id: previous.map(log_id),
+        entries,
+        ..pb::AppendRequest::default()
     };
     let expire = storage::command::Command::ExpireOpens(storage::ExpireOpens {});
     let proposed = storage::ProposedCommand {
@@ -261,51 +244,20 @@ fn invalid_sequences_of_entries_are_refused() {
     };
     let proposed = storage::LogEntry { payload: Some(storage::log_entry::Payload::Command(proposed)) };
     let far_in_the_future = pb::Entry { log_id: Some(log_id(0)), payload: proposed.encode_to_vec() };
+    let sound = || append(None, Vec::new());
     let broken = [
-        ("a hole", pb::AppendRequest { entries: vec![entry(log_id(0)), entry(log_id(2))], ..sound.clone() }),
-        ("no beginning", pb::AppendRequest { entries: vec![entry(log_id(5))], ..sound.clone() }),
-        (
-            "a gap after what is before",
-            pb::AppendRequest {
-                prev_log_id: Some(log_id(3)),
-                entries: vec![entry(log_id(9))],
-                ..sound.clone()
-            },
-        ),
-        (
-            "an earlier term",
-            pb::AppendRequest {
-                entries: vec![entry(log_id(0)), entry(storage::LogId { term: 0, index: 1 })],
-                ..sound.clone()
-            },
-        ),
-        (
-            "a term after the leader's",
-            pb::AppendRequest { entries: vec![entry(storage::LogId { term: 2, index: 0 })], ..sound.clone() },
-        ),
-        (
-            "the last index",
-            pb::AppendRequest {
-                prev_log_id: Some(log_id(u64::MAX - 1)),
-                entries: vec![entry(log_id(u64::MAX))],
-                ..sound.clone()
-            },
-        ),
-        ("the last index before", pb::AppendRequest { prev_log_id: Some(log_id(u64::MAX)), ..sound.clone() }),
-        ("the last commit", pb::AppendRequest { leader_commit: Some(log_id(u64::MAX)), ..sound.clone() }),
-        (
-            "a time that no cluster can have reached",
-            pb::AppendRequest { entries: vec![far_in_the_future], ..sound.clone() },
-        ),
-        (
-            "a vote that is not granted",
-            pb::AppendRequest {
-                vote: sound.vote.map(|vote| pb::Vote { committed: false, ..vote }),
-                ..sound.clone()
-            },
-        ),
+        ("a hole", append(None, vec![entry(1, 0), entry(1, 2)])),
+        ("no beginning", append(None, vec![entry(1, 5)])),
+        ("a gap after what is before", append(Some(3), vec![entry(1, 9)])),
+        ("an earlier term", append(None, vec![entry(1, 0), entry(0, 1)])),
+        ("a term after the leader's", append(None, vec![entry(2, 0)])),
+        ("the last index", append(Some(u64::MAX - 1), vec![entry(1, u64::MAX)])),
+        ("the last index before", append(Some(u64::MAX), Vec::new())),
+        ("the last commit", pb::AppendRequest { leader_commit: Some(log_id(u64::MAX)), ..sound() }),
+        ("a time that no cluster can have reached", append(None, vec![far_in_the_future])),
+        ("a vote that is not granted", pb::AppendRequest { vote: vote(false), ..sound() }),
     ];
-    let mut node = Lonely::start();
+    let mut node = Lonely::start().await;
     for (what, request) in broken {
         let mut peer_stream = node.peer_stream(pb::PeerStream::Entries);
         peer_stream.say(&request);
@@ -318,7 +270,7 @@ fn invalid_sequences_of_entries_are_refused() {
 #[test]
 async fn invalid_snapshots_are_refused() {
     use pb::snapshot_chunk::Chunk;
-    let mut node = Lonely::start();
+    let mut node = Lonely::start().await;
     let mut peer = node.peer().await;
     let voters = storage::VoterSet { node_ids: vec![1, 2, 3] };
     let member =
@@ -327,7 +279,7 @@ async fn invalid_snapshots_are_refused() {
     let membership = storage::Membership { configs: vec![voters], members, ..Default::default() };
     let head = |index| {
         Chunk::Head(pb::SnapshotHead {
-            envelope: Some(node.envelope()),
+            envelope: Some(envelope()),
             vote: Some(pb::Vote { term: 1, voted_for: 2, committed: true }),
             last_log_id: Some(storage::LogId { term: 1, index }),
             membership: Some(storage::StoredMembership {
@@ -379,9 +331,9 @@ async fn invalid_snapshots_are_refused() {
 }
 
 #[test]
-fn peer_streams_of_strangers_are_refused_with_the_reason() {
-    let node = Lonely::start();
-    let sound = node.envelope();
+async fn peer_streams_of_strangers_are_refused_with_the_reason() {
+    let node = Lonely::start().await;
+    let sound = envelope();
     let entries = pb::PeerStream::Entries.into();
     for (envelope, peer_stream, expected) in [
         (None, entries, &["envelope"][..]),
@@ -406,8 +358,8 @@ fn peer_streams_of_strangers_are_refused_with_the_reason() {
 }
 
 #[test]
-fn an_invalid_frame_only_ends_its_peer_stream() {
-    let node = Lonely::start();
+async fn an_invalid_frame_only_ends_its_peer_stream() {
+    let node = Lonely::start().await;
     let length = |length: u32| length.to_le_bytes().to_vec();
     for (what, bytes) in [
         ("the largest length", length(u32::MAX)),
@@ -440,8 +392,7 @@ fn an_invalid_frame_only_ends_its_peer_stream() {
 #[test]
 fn a_node_survives_and_reports_a_lack_of_file_descriptors() {
     let site = Site::alone();
-    let mut sidecar = Sidecar::spawn(site.run_after("ulimit -n 128"));
-    sidecar.wait_for_log("a new cluster is formed");
+    let mut sidecar = Sidecar::spawn_until(site.run_after("ulimit -n 128"), "a new cluster is formed");
     // The election needs descriptors.
     wait::blocking_until!(site.status()["role"] == "leader", "its election");
     // Without a pause, because the node closes a silent connection after some seconds. All fit into the

@@ -7,7 +7,7 @@ use frame::Database;
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 
-use crate::sidecar::{Samba, Sidecar, Site, assert_says, holdfast, installed_smbd};
+use crate::sidecar::{Sidecar, Site, assert_says, holdfast};
 use crate::smbd::Smbd;
 
 /// Starts a sidecar, and waits until its status has a warning with these texts. The sidecar has to keep
@@ -74,26 +74,17 @@ fn a_missing_smbd_is_reported() {
 
 #[test]
 fn a_missing_testparm_is_reported() {
-    let mut site = Site::alone();
-    let smbd = site.script("smbd", "echo Version 4.17.12-Test");
-    site.samba = Some(Samba { smbd, smb_conf: site.path("smb.conf") });
+    let site = Site::with_scripted_samba();
+    fs::remove_file(site.path("testparm")).expect("the script exists");
     let mut command = site.run();
     // The script is called by its path, and only uses a builtin of the shell.
     command.env("PATH", site.path("nothing-here"));
     assert_warns(&site, command, &["testparm", "No such file"]);
 }
 
-/// A node beside the real Samba of this machine.
-fn beside_real_samba() -> Site {
-    let smbd = installed_smbd();
-    let mut site = Site::alone();
-    site.samba = Some(Samba { smbd, smb_conf: site.path("smb.conf") });
-    site
-}
-
 #[test(Samba)]
 fn a_sidecar_waits_for_an_smb_conf_that_is_missing_or_unreadable() {
-    let site = beside_real_samba();
+    let site = Site::with_real_samba();
     let (smb_conf, sidecar) = (site.path("smb.conf"), Sidecar::spawn(site.run()));
     let is_shown = |list: &str, text: &str| {
         let shown = || site.try_status().map_or_else(|error| error, |status| status[list].to_string());

@@ -7,14 +7,12 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::sidecar::{Ended, Samba, Sidecar, Site, assert_says, end, holdfast, installed_smbd};
+use crate::sidecar::{Ended, Sidecar, Site, assert_says, end, holdfast};
 use crate::smbd::Smbd;
 
 /// A node beside the real Samba of this machine. `shares` is the part of `smb.conf` with the shares.
 fn site(shares: &str) -> Site {
-    let smbd = installed_smbd();
-    let mut site = Site::alone();
-    let smb_conf = site.path("smb.conf");
+    let site = Site::with_real_samba();
     let directories = ["lock", "private", "state", "cache", "pid"].map(|name| {
         let dir = site.path(name);
         fs::create_dir(&dir).expect("a directory");
@@ -26,8 +24,7 @@ fn site(shares: &str) -> Site {
         site.path("log").display(),
         directories.concat()
     );
-    fs::write(&smb_conf, text + shares).expect("a configuration");
-    site.samba = Some(Samba { smbd, smb_conf });
+    fs::write(site.path("smb.conf"), text + shares).expect("a configuration");
     site
 }
 
@@ -57,7 +54,6 @@ fn check(site: &Site, shim: &Path) -> Ended {
 }
 
 fn report(ended: &Ended) -> Value {
-    ended.assert_no_panic();
     serde_json::from_str(&ended.stdout).expect("JSON on standard output")
 }
 

@@ -14,20 +14,13 @@ use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
 /// The name of the cluster in every test.
-const CLUSTER: &str = "bad-input";
+pub(crate) const CLUSTER: &str = "bad-input";
 
 /// Times for a node without peers: it is elected at once, and its SMB service is never declared down on a
 /// busy machine. A sidecar kills the processes of an `smbd` that is declared down, and here this is the test
 /// itself.
 const TIMING: &str = "heartbeat_interval_ms = 20\nleader_lease_ms = 120\n\
                       self_fence_after_ms = 10000\nnode_down_after_ms = 20000\n";
-
-/// The Samba beside a node.
-#[derive(Clone, Debug)]
-pub(crate) struct Samba {
-    pub(crate) smbd: PathBuf,
-    pub(crate) smb_conf: PathBuf,
-}
 
 /// The files and addresses of one node.
 #[derive(Debug)]
@@ -39,7 +32,8 @@ pub(crate) struct Site {
     pub(crate) data_dir: PathBuf,
     pub(crate) run_dir: PathBuf,
     pub(crate) handle_socket: Option<PathBuf>,
-    pub(crate) samba: Option<Samba>,
+    /// The Samba beside the node. Its `smb.conf` is in this site's directory.
+    pub(crate) smbd: Option<PathBuf>,
     pub(crate) end_unprotected_smbd: bool,
 }
 
@@ -63,7 +57,7 @@ impl Site {
             data_dir,
             run_dir,
             handle_socket: None,
-            samba: None,
+            smbd: None,
             end_unprotected_smbd: true,
         }
     }
@@ -71,14 +65,20 @@ impl Site {
     /// The only node of a cluster, beside a script that imitates Samba.
     pub(crate) fn with_scripted_samba() -> Self {
         let mut site = Self::alone();
-        let smbd = site.script("smbd", "echo Version 4.17.12-Test");
+        site.smbd = Some(site.script("smbd", "echo Version 4.17.12-Test"));
         // Only the options that are read before smbd is served: the directory of the databases, and the
         // shares.
         let lock_directory = site.path("");
         let printed = format!("printf '[global]\\n\\tlock directory = {}\\n'", lock_directory.display());
         site.script("testparm", &printed);
-        site.samba = Some(Samba { smbd, smb_conf: site.path("smb.conf") });
         site
+    }
+
+    /// The only node of a cluster, beside the real Samba of this machine.
+    pub(crate) fn with_real_samba() -> Self {
+        let script = "PATH=$PATH:/usr/sbin:/usr/local/sbin:/usr/local/samba/sbin; command -v smbd";
+        let found = Command::new("sh").args(["-c", script]).output().expect("there is a shell");
+        Self { smbd: Some(String::from_utf8_lossy(&found.stdout).trim().into()), ..Self::alone() }
     }
 
     /// A path in this site's directory.
@@ -113,12 +113,12 @@ impl Site {
         if let Some(path) = &self.handle_socket {
             text += &format!("handle_socket = \"{}\"\n", path.display());
         }
-        if let Some(Samba { smbd, smb_conf }) = &self.samba {
+        if let Some(smbd) = &self.smbd {
             text += &format!(
                 "[samba]\nrun_dir = \"{}\"\nsmbd = \"{}\"\nsmb_conf = \"{}\"\nend_unprotected_smbd = {}\n",
                 self.run_dir.display(),
                 smbd.display(),
-                smb_conf.display(),
+                self.path("smb.conf").display(),
                 self.end_unprotected_smbd,
             );
         }
@@ -162,16 +162,12 @@ impl Site {
 
     /// Runs this node until it serves the Samba beside it.
     pub(crate) fn start(&self) -> Sidecar {
-        let sidecar = Sidecar::spawn(self.run());
-        sidecar.wait_for_log("waiting for smbd");
-        sidecar
+        Sidecar::spawn_until(self.run(), "waiting for smbd")
     }
 
     /// Runs this node until it has formed its cluster.
     pub(crate) fn form_cluster(&self) -> Sidecar {
-        let sidecar = Sidecar::spawn(self.run());
-        sidecar.wait_for_log("a new cluster is formed");
-        sidecar
+        Sidecar::spawn_until(self.run(), "a new cluster is formed")
     }
 
     /// A gRPC connection to this node.
@@ -221,10 +217,7 @@ pub(crate) fn end(command: Command) -> Ended {
 
 /// Runs a command that must fail, and returns its standard error.
 pub(crate) fn refused(command: Command) -> String {
-    let ended = end(command);
-    assert!(!ended.success, "it was accepted: {}", ended.stderr);
-    ended.assert_no_panic();
-    ended.stderr
+    Sidecar::spawn(command).wait_for_failure()
 }
 
 /// Asserts that a text contains all these parts.
@@ -245,13 +238,6 @@ pub(crate) struct Ended {
     pub(crate) stderr: String,
 }
 
-impl Ended {
-    #[track_caller]
-    pub(crate) fn assert_no_panic(&self) {
-        assert!(!self.stderr.contains("panicked"), "it panicked: {}", self.stderr);
-    }
-}
-
 /// A running command. Killed when it is dropped.
 #[derive(Debug)]
 pub(crate) struct Sidecar {
@@ -262,6 +248,14 @@ pub(crate) struct Sidecar {
 impl Sidecar {
     pub(crate) fn spawn(command: Command) -> Self {
         Self::spawn_logging_to(command, None)
+    }
+
+    /// Starts a command, and waits until it has logged this text.
+    #[track_caller]
+    pub(crate) fn spawn_until(command: Command, text: &str) -> Self {
+        let sidecar = Self::spawn(command);
+        sidecar.wait_for_log(text);
+        sidecar
     }
 
     /// With a `log`, [`Self::log`] stays empty.
@@ -293,17 +287,22 @@ impl Sidecar {
         wait::blocking_until!(self.log().contains(text), "{text:?} in {}", self.log());
     }
 
-    /// Waits until it ends by itself.
+    /// Waits until it ends by itself. It must not have panicked.
     #[track_caller]
     pub(crate) fn wait_for_end(mut self) -> Ended {
         let status =
             wait::blocking_until!(self.child.try_wait().expect("it is our child"), "its end: {}", self.log());
-        Ended {
-            success: status.success(),
-            exit_code: status.code(),
-            stdout: self.read("stdout"),
-            stderr: self.log(),
-        }
+        let (stdout, stderr) = (self.output(), self.log());
+        assert!(!stderr.contains("panicked"), "it panicked: {stderr}");
+        Ended { success: status.success(), exit_code: status.code(), stdout, stderr }
+    }
+
+    /// Waits until it fails, and returns its standard error.
+    #[track_caller]
+    pub(crate) fn wait_for_failure(self) -> String {
+        let ended = self.wait_for_end();
+        assert!(!ended.success, "it has succeeded: {}", ended.stderr);
+        ended.stderr
     }
 
     pub(crate) fn has_ended(&mut self) -> bool {
@@ -312,12 +311,10 @@ impl Sidecar {
 
     /// Ends it with SIGTERM, as systemd does.
     #[track_caller]
-    pub(crate) fn stop(self) -> Ended {
+    pub(crate) fn stop(self) {
         kill(self.pid(), Signal::SIGTERM).expect("it is our child");
         let ended = self.wait_for_end();
         assert!(ended.success, "it does not end cleanly: {}", ended.stderr);
-        ended.assert_no_panic();
-        ended
     }
 
     /// Asserts that it is still running and has not panicked.
@@ -348,14 +345,6 @@ pub(crate) fn free_endpoint() -> SocketAddr {
     // 127.128.0.0 plus the process id, which has at most 22 bits.
     let address = Ipv4Addr::from(u32::from_be_bytes([127, 128, 0, 0]) | (process::id() & 0x3f_ffff));
     SocketAddr::new(IpAddr::V4(address), NEXT_PORT.fetch_add(1, Ordering::Relaxed))
-}
-
-/// The `smbd` of this machine.
-pub(crate) fn installed_smbd() -> PathBuf {
-    let found = Command::new("sh")
-        .args(["-c", "PATH=$PATH:/usr/sbin:/usr/local/sbin:/usr/local/samba/sbin; command -v smbd"])
-        .output();
-    String::from_utf8_lossy(&found.expect("there is a shell").stdout).trim().into()
 }
 
 /// Every file under a directory.

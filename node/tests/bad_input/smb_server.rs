@@ -157,7 +157,7 @@ async fn some_errors_end_the_stream_with_the_reason() {
 
 #[test]
 async fn only_one_smb_server_can_wait_for_a_quorum() {
-    let node = Lonely::start();
+    let node = Lonely::start().await;
     let mut client = HandleServiceClient::new(node.site.connect().await);
     let waiting = client.attach(attach(1)).await.expect("a stream");
     assert_refused(client.attach(attach(2)).await, Code::FailedPrecondition, &["is being registered"]);
@@ -183,8 +183,7 @@ async fn the_unix_socket_only_serves_smb_servers_and_survives_garbage() {
     let mut site = Site::alone();
     let path = site.path("handles.sock");
     site.handle_socket = Some(path.clone());
-    let mut sidecar = Sidecar::spawn(site.run());
-    sidecar.wait_for_log("at a unix socket");
+    let mut sidecar = Sidecar::spawn_until(site.run(), "at a unix socket");
     sidecar.wait_for_log("a new cluster is formed");
     let mode = std::fs::metadata(&path).expect("it is there").permissions().mode();
     assert_eq!(mode & 0o777, 0o660);
@@ -217,8 +216,7 @@ async fn the_unix_socket_only_serves_smb_servers_and_survives_garbage() {
 fn the_unix_socket_of_another_sidecar_is_not_replaced() {
     let mut first = Site::alone();
     first.handle_socket = Some(first.path("handles.sock"));
-    let mut running = Sidecar::spawn(first.run());
-    running.wait_for_log("at a unix socket");
+    let mut running = Sidecar::spawn_until(first.run(), "at a unix socket");
     let mut second = Site::alone();
     second.handle_socket = first.handle_socket.clone();
     let error = refused(second.run());

@@ -99,31 +99,19 @@ fn what_is_not_established_is_not_green() {
     let full = NodeReport { disk_bytes: 1 << 40, disk_free_bytes: 1 << 20, ..NodeReport::default() };
     let ahead = NodeReport { applied_index: Some(BEHIND_MAX + 1), ..NodeReport::default() };
     let refusing = NodeStatus { refusal_reason: Some("it differs".to_owned()), ..dead(2) };
+    let unreachable = NodeStatus { is_reachable: false, ..node(2) };
+    let silent = NodeStatus { report: None, ..node(2) };
+    let late = NodeStatus { clock_ahead_ms: -3_000, ..node(2) };
+    let slow = NodeStatus { sync_us: 70_000, ..node(2) };
     for (second, is_protected, warning) in [
         (dead(2), false, "the sidecar of node 2 has not answered for 12.3 s"),
-        (
-            NodeStatus { is_reachable: false, ..node(2) },
-            false,
-            "the sidecar of node 2 has not answered since",
-        ),
-        (
-            NodeStatus { report: None, ..node(2) },
-            false,
-            "the sidecar of node 2 sends heartbeats, but no report",
-        ),
+        (unreachable, false, "the sidecar of node 2 has not answered since"),
+        (silent, false, "the sidecar of node 2 sends heartbeats, but no report"),
         (refusing, false, "node 2 refuses this node: it differs"),
         (reporting(2, ahead), false, "node 1 is still catching up"),
-        (
-            NodeStatus { clock_ahead_ms: -3_000, ..node(2) },
-            true,
-            "the clock of node 3 is 3 s ahead of that of node 2",
-        ),
+        (late, true, "the clock of node 3 is 3 s ahead of that of node 2"),
         (reporting(2, full), true, "node 2 has only 1 MiB left"),
-        (
-            NodeStatus { sync_us: 70_000, ..node(2) },
-            true,
-            "the disk of node 2 is slow: a sync of the log took 70",
-        ),
+        (slow, true, "the disk of node 2 is slow: a sync of the log took 70"),
     ] {
         let verdict = judge(&[node(1), second, node(3)]);
         assert_eq!(
