@@ -397,20 +397,45 @@ pub enum Reply {
 
 /// Why bytes are not a valid frame, or a message does not fit into one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the messages explain the fields")]
 pub enum FrameError {
     /// The length in the header is invalid.
-    Length { length: u64 },
+    Length {
+        /// The length in the header.
+        length: u64,
+    },
     /// The frame ends inside a field.
-    Truncated { field: &'static str, offset: usize },
+    Truncated {
+        /// The field.
+        field: &'static str,
+        /// The offset of the field.
+        offset: usize,
+    },
     /// There are bytes after the last field.
-    Trailing { offset: usize, excess: usize },
+    Trailing {
+        /// Where the frame should end.
+        offset: usize,
+        /// The number of additional bytes.
+        excess: usize,
+    },
     /// A field has an unknown value.
-    Value { field: &'static str, offset: usize, value: u64 },
+    Value {
+        /// The field.
+        field: &'static str,
+        /// The offset of the field.
+        offset: usize,
+        /// The value.
+        value: u64,
+    },
     /// The message would need a frame longer than [`MAX_FRAME`].
-    TooLarge { length: usize },
+    TooLarge {
+        /// The length of that frame.
+        length: usize,
+    },
     /// There is not enough memory for the message.
-    NoMemory { length: usize },
+    NoMemory {
+        /// The requested length.
+        length: usize,
+    },
 }
 
 impl std::fmt::Display for FrameError {
