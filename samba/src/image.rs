@@ -30,12 +30,13 @@ use std::sync::Arc;
 
 use frame::{Database, HandleState, RecordKey};
 use statedb::{
-    AppInstance, AppInstanceVersion, ByteRangeLock, ClientGuid, CreateAction, CreateGuid, CreateOptions,
-    Durability, DurableFileId, FileKey, Lease, LeaseEpoch, LeaseKey, LeaseState, LeaseVersion,
-    OpenDescription, Oplock, OplockState, ShareName, Sid,
+    AppInstance, AppInstanceVersion, ByteRangeLock, CreateAction, CreateGuid, CreateOptions, Durability,
+    DurableFileId, FileKey, Lease, LeaseEpoch, LeaseState, LeaseVersion, OpenDescription, Oplock,
+    OplockState, ShareName, Sid,
 };
 use thiserror::Error;
 
+use self::ImageError::Invalid;
 use crate::Layout;
 use crate::records::{
     DeleteTokens, DurableCookie, Holder, LeaseRecord, LockingRecord, NtTime, OpenGlobal, RecordError,
@@ -110,9 +111,9 @@ impl OpenImage {
         };
 
         let locking = LockingRecord::decode(layout, locking.as_deref().unwrap_or_default())?;
-        let share_modes = locking.share_modes().ok_or(ImageError::NoShareModeEntry { id, file })?;
-        let entry = own_entry(share_modes, &open_global)?.ok_or(ImageError::NoShareModeEntry { id, file })?;
-        let data = share_modes.data.clone().ok_or(ImageError::NoShareModeData { id, file })?;
+        let share_modes = locking.share_modes().ok_or_else(|| no_entry(id, file))?;
+        let entry = own_entry(share_modes, &open_global)?.ok_or_else(|| no_entry(id, file))?;
+        let data = share_modes.data.clone().ok_or_else(|| no_data(id, file))?;
 
         let lease = match entry.lease() {
             None => None,
@@ -121,7 +122,7 @@ impl OpenImage {
                 let key = RecordKey { database: Database::Leases, key };
                 match records.get(&key) {
                     None => return Ok(CaptureResult::Need(vec![key])),
-                    Some(None) => return Err(ImageError::NoLease { id, client_guid, lease_key }),
+                    Some(None) => None,
                     Some(Some(value)) => Some(LeaseRecord::decode(layout, value)?),
                 }
             }
@@ -135,18 +136,22 @@ impl OpenImage {
     /// Checks the invariants.
     fn checked(self) -> Result<Self, ImageError> {
         let id = self.open_global.open_persistent_id;
-        let cookie = durable_cookie(&self.open_global)?;
-        if self.data.file != cookie.file {
-            return Err(ImageError::TwoFiles { id, cookie: cookie.file, other: self.data.file });
+        let (file, other) = (durable_cookie(&self.open_global)?.file, self.data.file);
+        if file != other {
+            return Err(Invalid(format!(
+                "the cookie of open {id} names file {file}, but its share modes name file {other}"
+            )));
         }
         oplock_level(&self.entry)?;
-        if let (Some((client_guid, lease_key)), None) = (self.entry.lease(), &self.lease) {
-            return Err(ImageError::NoLease { id, client_guid, lease_key });
+        match (self.entry.lease(), &self.lease) {
+            (Some((client, key)), None) => {
+                Err(Invalid(format!("open {id}: no record found for its lease {key} of client {client}")))
+            }
+            (None, Some(_)) => Err(Invalid(format!(
+                "the image of open {id} contains a lease record, but its share-mode entry names no lease"
+            ))),
+            _ => Ok(self),
         }
-        if let (None, Some(_)) = (self.entry.lease(), &self.lease) {
-            return Err(ImageError::LeaseWithoutEntry { id });
-        }
-        Ok(self)
     }
 
     /// Updates the image with a new value of the open's own record.
@@ -557,26 +562,32 @@ impl OpenImage {
         let mut rest = bytes;
         let version = take_u16(&mut rest, "format version")?;
         if version != FORMAT_VERSION {
-            return Err(ImageError::FormatVersion { version });
+            return Err(Invalid(format!(
+                "unknown image format {version}, expected {FORMAT_VERSION}; \
+                 was it stored by a newer Holdfast?"
+            )));
         }
         let number = take_u16(&mut rest, "layout")?;
-        let layout = Layout::ALL.into_iter().find(|layout| layout.number == number);
-        let layout = layout.ok_or(ImageError::UnknownLayout { number })?;
+        let Some(layout) = Layout::ALL.into_iter().find(|layout| layout.number == number) else {
+            return Err(Invalid(format!(
+                "unknown record layout {number} in an image; was it stored by a newer Holdfast?"
+            )));
+        };
         let open_global = OpenGlobal::decode(layout, take_section(&mut rest, "open_global")?)?;
         let share_modes = ShareModes::decode(layout, take_section(&mut rest, "share modes")?)?;
         let lease = take_section(&mut rest, "lease")?;
         let lease = if lease.is_empty() { None } else { Some(LeaseRecord::decode(layout, lease)?) };
         if !rest.is_empty() {
-            return Err(ImageError::Trailing { left: rest.len() });
+            return Err(Invalid(format!("{} bytes follow the end of the image", rest.len())));
         }
 
         let id = open_global.open_persistent_id;
         let file = durable_cookie(&open_global)?.file;
         let mut entries = share_modes.entries.into_iter();
         let (Some(entry), None) = (entries.next(), entries.next()) else {
-            return Err(ImageError::NoShareModeEntry { id, file });
+            return Err(no_entry(id, file));
         };
-        let data = share_modes.data.ok_or(ImageError::NoShareModeData { id, file })?;
+        let data = share_modes.data.ok_or_else(|| no_data(id, file))?;
         Self { layout, open_global, entry, data, lease, byte_range_locks: Vec::new() }.checked()
     }
 }
@@ -584,7 +595,7 @@ impl OpenImage {
 fn durable_cookie(open_global: &OpenGlobal) -> Result<&DurableCookie, ImageError> {
     match &open_global.backend_cookie {
         Some(cookie) if open_global.durable => Ok(cookie),
-        _ => Err(ImageError::NotDurable { id: open_global.open_persistent_id }),
+        _ => Err(Invalid(format!("open {} is not durable", open_global.open_persistent_id))),
     }
 }
 
@@ -604,7 +615,10 @@ fn own_entry<'a>(
     let found = own.next();
     match own.next() {
         None => Ok(found),
-        Some(_) => Err(ImageError::TwoShareModeEntries { id, file_opens: share_modes.entries.len() }),
+        Some(_) => Err(Invalid(format!(
+            "open {id} matches more than one of the {} share-mode entries of its file",
+            share_modes.entries.len()
+        ))),
     }
 }
 
@@ -615,18 +629,15 @@ fn oplock_level(entry: &ShareModeEntry) -> Result<Oplock, ImageError> {
         ShareModeEntry::EXCLUSIVE_OPLOCK => Ok(Oplock::Exclusive),
         ShareModeEntry::BATCH_OPLOCK => Ok(Oplock::Batch),
         ShareModeEntry::LEVEL_II_OPLOCK => Ok(Oplock::LevelII),
-        op_type => Err(ImageError::UnknownOplock { op_type }),
+        op_type => Err(Invalid(format!("{op_type:#x} is not a valid oplock type for a client's open"))),
     }
 }
 
 fn take<'a>(rest: &mut &'a [u8], what: &'static str, length: usize) -> Result<&'a [u8], ImageError> {
-    let (taken, left) = rest.split_at_checked(length).ok_or(ImageError::Truncated {
-        what,
-        wanted: length,
-        left: rest.len(),
-    })?;
-    *rest = left;
-    Ok(taken)
+    let left = rest.len();
+    rest.split_off(..length).ok_or_else(|| {
+        Invalid(format!("the image is truncated in its {what}: expected {length} bytes, found {left}"))
+    })
 }
 
 fn take_u16(rest: &mut &[u8], what: &'static str) -> Result<u16, ImageError> {
@@ -639,86 +650,23 @@ fn take_section<'a>(rest: &mut &'a [u8], what: &'static str) -> Result<&'a [u8],
     take(rest, what, usize::try_from(length).unwrap_or(usize::MAX))
 }
 
+fn no_entry(id: DurableFileId, file: FileKey) -> ImageError {
+    Invalid(format!("open {id} has no entry among the share modes of file {file}"))
+}
+
+fn no_data(id: DurableFileId, file: FileKey) -> ImageError {
+    Invalid(format!("open {id}: the share-mode record of file {file} lacks its per-file data"))
+}
+
 /// An open cannot be captured, or an image cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ImageError {
     /// A record does not have its layout.
     #[error(transparent)]
     Record(#[from] RecordError),
-    /// The open is not durable, or the VFS gave it no cookie.
-    #[error("open {id} is not durable")]
-    NotDurable {
-        /// The open.
-        id: DurableFileId,
-    },
-    /// The share modes of its file do not contain the open.
-    #[error("open {id} has no entry among the share modes of file {file}")]
-    NoShareModeEntry {
-        /// The open.
-        id: DurableFileId,
-        /// The file.
-        file: FileKey,
-    },
-    /// Two opens of the file cannot be distinguished.
-    #[error("open {id} matches more than one of the {file_opens} share-mode entries of its file")]
-    TwoShareModeEntries {
-        /// The open.
-        id: DurableFileId,
-        /// How many opens the file has.
-        file_opens: usize,
-    },
-    /// The share modes of its file lack the data that all opens share.
-    #[error("open {id}: the share-mode record of file {file} lacks its per-file data")]
-    NoShareModeData {
-        /// The open.
-        id: DurableFileId,
-        /// The file.
-        file: FileKey,
-    },
-    /// The open has a lease that has no record.
-    #[error("open {id}: no record found for its lease {lease_key} of client {client_guid}")]
-    NoLease {
-        /// The open.
-        id: DurableFileId,
-        /// The client.
-        client_guid: ClientGuid,
-        /// The lease.
-        lease_key: LeaseKey,
-    },
-    /// The image has a lease record, but the open's share-mode entry names no lease.
-    #[error("the image of open {id} contains a lease record, but its share-mode entry names no lease")]
-    LeaseWithoutEntry {
-        /// The open.
-        id: DurableFileId,
-    },
-    /// The records refer to two files.
-    #[error("the cookie of open {id} names file {cookie}, but its share modes name file {other}")]
-    TwoFiles {
-        /// The open.
-        id: DurableFileId,
-        /// The file that the cookie names.
-        cookie: FileKey,
-        /// The file that the share modes name.
-        other: FileKey,
-    },
-    /// The share-mode entry has an oplock type that is invalid for a client's open.
-    #[error("{op_type:#x} is not a valid oplock type for a client's open")]
-    UnknownOplock {
-        /// Samba's number.
-        op_type: u16,
-    },
-    /// The image was stored by another version of Holdfast.
-    #[error("unknown image format {version}, expected {FORMAT_VERSION}; was it stored by a newer Holdfast?")]
-    FormatVersion {
-        /// The version it has.
-        version: u16,
-    },
-    /// The image has the layout of an unknown version of Samba.
-    #[error("unknown record layout {number} in an image; was it stored by a newer Holdfast?")]
-    UnknownLayout {
-        /// The layout's number.
-        number: u16,
-    },
+    /// The records do not describe one durable open, or the image is damaged or has an unknown format.
+    #[error("{0}")]
+    Invalid(String),
     /// The open has a property that the records of the other layout cannot express.
     #[error("open {id} of Samba {from} has {what}, which cannot be converted to the records of Samba {to}")]
     NotInLayout {
@@ -730,21 +678,5 @@ pub enum ImageError {
         from: Layout,
         /// The wanted layout.
         to: Layout,
-    },
-    /// The image ends too soon.
-    #[error("the image is truncated in its {what}: expected {wanted} bytes, found {left}")]
-    Truncated {
-        /// The incomplete part.
-        what: &'static str,
-        /// The missing part's length, in bytes.
-        wanted: usize,
-        /// The number of bytes left.
-        left: usize,
-    },
-    /// Bytes follow the end of the image.
-    #[error("{left} bytes follow the end of the image")]
-    Trailing {
-        /// How many.
-        left: usize,
     },
 }

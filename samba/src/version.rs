@@ -78,7 +78,12 @@ pub fn installed(smbd: &Path, shim: Option<&Path>) -> Result<(&'static Release, 
     };
     let differences = fields.map(|fields| nearest.differences(&fields).join("; "));
     match (known, differences) {
-        (None, Some(differences)) => Err(VersionError::UnknownButCompared { version, nearest, differences }),
+        (None, Some(differences)) => {
+            let found =
+                if differences.is_empty() { "its records have the same fields" } else { &differences };
+            let unknown = not_in_table(&version.to_string());
+            Err(VersionError::Unknown(format!("{unknown}; compared with {nearest}, {found}")))
+        }
         (_, differences) => Ok((running(&version.to_string(), &differences.unwrap_or_default())?, version)),
     }
 }
@@ -96,16 +101,18 @@ fn fields_of(smbd: &Path, shim: &Path) -> Result<Option<String>, CommandError> {
 ///
 /// [`VersionError`] if its records are unknown.
 pub fn running(version: &str, differences: &str) -> Result<&'static Release, VersionError> {
-    let (known, version) = (Release::named(version), version.to_owned());
-    match known {
-        None => Err(VersionError::Unknown { version }),
+    match Release::named(version) {
+        None => Err(VersionError::Unknown(not_in_table(version))),
         Some(release) if differences.is_empty() => Ok(release),
-        Some(_) => Err(VersionError::Patched { version, differences: differences.to_owned() }),
+        Some(_) => Err(VersionError::Unknown(format!(
+            "Samba {version} stores other records than its version usually does: {differences}"
+        ))),
     }
 }
 
-fn known_versions() -> String {
-    Release::ALL.iter().map(Release::to_string).collect::<Vec<_>>().join(", ")
+fn not_in_table(version: &str) -> String {
+    let known = Release::ALL.iter().map(Release::to_string).collect::<Vec<_>>().join(", ");
+    format!("Samba {version} is unknown to this Holdfast, which knows {known}")
 }
 
 /// The version of Samba cannot be determined or is not supported.
@@ -120,34 +127,9 @@ pub enum VersionError {
         /// The output.
         printed: String,
     },
-    /// The version is not in the table.
-    #[error("Samba {version} is unknown to this Holdfast, which knows {}", known_versions())]
-    Unknown {
-        /// The version.
-        version: String,
-    },
-    /// The version is not in the table, and its structures were compared with those of the nearest one.
-    #[error(
-        "Samba {version} is unknown to this Holdfast, which knows {}; compared with {nearest}, {}",
-        known_versions(),
-        if differences.is_empty() { "its records have the same fields" } else { differences }
-    )]
-    UnknownButCompared {
-        /// The version.
-        version: SambaVersion,
-        /// The newest known version that is not newer, or else the oldest.
-        nearest: &'static Release,
-        /// See [`Release::differences`].
-        differences: String,
-    },
-    /// The version is known, but its structures are not those of the table. A vendor's patch can cause that.
-    #[error("Samba {version} stores other records than its version usually does: {differences}")]
-    Patched {
-        /// The version.
-        version: String,
-        /// See [`Release::differences`].
-        differences: String,
-    },
+    /// The version is not in the table, or a vendor's patch has changed its structures.
+    #[error("{0}")]
+    Unknown(String),
 }
 
 #[cfg(test)]

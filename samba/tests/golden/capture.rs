@@ -152,7 +152,7 @@ fn open_that_is_not_durable_is_not_captured() {
         let situation = Situation::load(layout, "not_durable");
         let value = situation.values(Database::OpenGlobal).next().unwrap();
         let error = OpenImage::capture(layout, value, &BTreeMap::new()).unwrap_err();
-        assert!(matches!(error, ImageError::NotDurable { .. }), "{error}");
+        assert!(error.to_string().contains("is not durable"), "{error}");
     }
 }
 
@@ -190,10 +190,10 @@ fn open_without_its_other_records_is_not_captured() {
         let mut records = situation.answers(&keys);
         records.insert(keys[1].clone(), None);
         let error = OpenImage::capture(layout, value, &records).unwrap_err();
-        assert!(matches!(error, ImageError::NoLease { .. }), "{error}");
+        assert!(error.to_string().contains("no record found for its lease"), "{error}");
         records.insert(keys[0].clone(), None);
         let error = OpenImage::capture(layout, value, &records).unwrap_err();
-        assert!(matches!(error, ImageError::NoShareModeEntry { .. }), "{error}");
+        assert!(error.to_string().contains("has no entry among the share modes"), "{error}");
     }
 }
 
@@ -205,7 +205,7 @@ fn truncated_image_is_refused_at_every_length() {
             OpenImage::decode(&bytes[..length]).unwrap_err();
         }
         let longer = [&bytes[..], &[0]].concat();
-        assert!(matches!(OpenImage::decode(&longer), Err(ImageError::Trailing { left: 1 })));
+        assert!(OpenImage::decode(&longer).unwrap_err().to_string().starts_with("1 bytes follow the end"));
     }
 }
 
@@ -228,9 +228,11 @@ fn image_of_a_newer_format_is_refused() {
     for layout in Layout::ALL {
         let mut bytes = Situation::load(layout, "rwh_v1").image().encode();
         bytes[0] = 3;
-        assert!(matches!(OpenImage::decode(&bytes), Err(ImageError::FormatVersion { version: 3 })));
+        assert!(OpenImage::decode(&bytes).unwrap_err().to_string().starts_with("unknown image format 3,"));
         bytes[..4].copy_from_slice(&[2, 0, 0xFF, 0xFF]);
-        assert!(matches!(OpenImage::decode(&bytes), Err(ImageError::UnknownLayout { number: 0xFFFF })));
+        assert!(
+            OpenImage::decode(&bytes).unwrap_err().to_string().starts_with("unknown record layout 65535")
+        );
     }
 }
 
