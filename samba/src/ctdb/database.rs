@@ -92,26 +92,13 @@ impl ClusterDatabase {
         deadline: Instant,
         decide: &mut Decide<'_>,
     ) -> Result<(), DatabaseError> {
-        loop {
-            let edited = match self.edit_here(key, connection.pnn(), deadline, decide) {
-                // The lock may have timed out because of a recovery, which locks all records at once.
-                Err(LibtdbError::ChainLockTimeout { .. }) if connection.is_recovering()? => {
-                    return Err(CtdbError::Recovering.into());
-                }
-                edited => edited?,
-            };
-            match edited {
-                Edited::OnDisk => return Err(CtdbError::OnDisk { name: self.name.clone() }.into()),
-                Edited::Here => return Ok(()),
-                Edited::Emptied(header) => {
-                    return Ok(connection.schedule_for_deletion(self.id, key, &header)?);
-                }
-                Edited::Elsewhere if Instant::now() >= deadline => {
-                    return Err(CtdbError::Elsewhere { name: self.name.clone() }.into());
-                }
-                Edited::Elsewhere => connection.migrate([(self.id, key)], deadline)?,
+        while !self.edit_here(connection, key, deadline, decide)? {
+            if Instant::now() >= deadline {
+                return Err(CtdbError::Elsewhere { name: self.name.clone() }.into());
             }
+            connection.migrate([(self.id, key)], deadline)?;
         }
+        Ok(())
     }
 
     /// The records whose master is this node, and its read-only copies, which may have no master.
@@ -142,45 +129,43 @@ impl ClusterDatabase {
         Ok(split.filter(|(header, _)| header.master() == here).map(|(_, value)| value.map(<[u8]>::to_vec)))
     }
 
+    /// Returns false, and changes nothing, if the record has to be migrated first.
     fn edit_here(
         &mut self,
+        connection: &mut Connection,
         key: &[u8],
-        here: Pnn,
         deadline: Instant,
         decide: &mut Decide<'_>,
-    ) -> Result<Edited, LibtdbError> {
-        let mut record = self.file.lock_chain(key, deadline.saturating_duration_since(Instant::now()))?;
+    ) -> Result<bool, DatabaseError> {
+        let mut record = match self.file.lock_chain(key, deadline.saturating_duration_since(Instant::now())) {
+            // The lock may have timed out because of a recovery, which locks all records at once.
+            Err(LibtdbError::ChainLockTimeout { .. }) if connection.is_recovering()? => {
+                return Err(CtdbError::Recovering.into());
+            }
+            locked => locked?,
+        };
         let stored = record.fetch()?;
         let split = stored.as_deref().and_then(RecordHeader::split);
-        let Some((header, value)) = split.filter(|(header, _)| header.is_writable_by(here)) else {
-            return Ok(Edited::Elsewhere);
+        let Some((header, value)) = split.filter(|(header, _)| header.is_writable_by(connection.pnn()))
+        else {
+            return Ok(false);
         };
         if header.is_on_disk() {
-            return Ok(Edited::OnDisk);
+            return Err(CtdbError::OnDisk { name: self.name.clone() }.into());
         }
         match decide(value) {
             Edit::Keep => {}
             Edit::Delete if value.is_none() => {}
             Edit::Delete => {
                 record.store(header.as_bytes())?;
-                return Ok(Edited::Emptied(header));
+                // No request is sent while the chain is locked.
+                drop(record);
+                connection.schedule_for_deletion(self.id, key, &header)?;
             }
             Edit::Store(value) => record.store(&[header.as_bytes(), &value].concat())?,
         }
-        Ok(Edited::Here)
+        Ok(true)
     }
-}
-
-/// The result of an edit.
-enum Edited {
-    /// Another node is the master. The record was not changed.
-    Elsewhere,
-    /// Samba keeps the record on disk. It was not changed.
-    OnDisk,
-    /// The edit that `decide` returned was applied.
-    Here,
-    /// The record was deleted. Only this header remains in the file.
-    Emptied(RecordHeader),
 }
 
 /// An operation on a [`ClusterDatabase`] has failed.

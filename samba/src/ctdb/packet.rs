@@ -76,31 +76,14 @@ pub(super) enum Opcode {
     ChangeKey = 0x4846_0001,
 }
 
-/// What a call does with its record.
+/// What a call does with its record. The numbers are those of ctdbd's built-in functions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u32)]
 pub(super) enum Call {
     /// Moves the record to this node.
-    Migrate,
+    Migrate = 0xFF00_0001,
     /// Moves the record to this node and returns its value.
-    Fetch,
-}
-
-impl Call {
-    /// The numbers of ctdbd's built-in functions.
-    fn function(self) -> u32 {
-        match self {
-            Self::Migrate => 0xFF00_0001,
-            Self::Fetch => 0xFF00_0002,
-        }
-    }
-
-    fn flags(self) -> u32 {
-        const IMMEDIATE_MIGRATION: u32 = 1;
-        match self {
-            Self::Migrate => IMMEDIATE_MIGRATION,
-            Self::Fetch => 0,
-        }
-    }
+    Fetch = 0xFF00_0002,
 }
 
 /// A request to ctdbd.
@@ -131,9 +114,11 @@ impl Request<'_> {
             Self::Control { opcode, data, .. } => encode_control(*opcode, 0, data, bytes)?,
             Self::Order { opcode, data } => encode_control(*opcode, CONTROL_FLAG_NO_REPLY, data, bytes)?,
             Self::Call { call, database, key } => {
+                const IMMEDIATE_MIGRATION: u32 = 1;
+                let flags = if *call == Call::Migrate { IMMEDIATE_MIGRATION } else { 0 };
                 let hop_count = 0;
                 let (key_length, data_length) = (length_of(key)?, 0);
-                for field in [call.flags(), database.0, call.function(), hop_count, key_length, data_length] {
+                for field in [flags, database.0, *call as u32, hop_count, key_length, data_length] {
                     bytes.extend(field.to_ne_bytes());
                 }
                 bytes.extend(*key);

@@ -44,7 +44,7 @@ impl RecordHeader {
     /// The node that may change the record.
     #[must_use]
     pub fn master(&self) -> Pnn {
-        Pnn(self.u32_at::<8>())
+        Pnn(u32::from_ne_bytes(std::array::from_fn(|byte| self.0[8 + byte])))
     }
 
     /// Whether this node may change the record.
@@ -70,9 +70,5 @@ impl RecordHeader {
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
-    }
-
-    fn u32_at<const OFFSET: usize>(&self) -> u32 {
-        u32::from_ne_bytes(std::array::from_fn(|byte| self.0[OFFSET + byte]))
     }
 }
