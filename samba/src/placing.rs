@@ -164,19 +164,16 @@ pub fn place_open_global(
     // reconnect.
     let can_come_back =
         |local: &OpenGlobal| local.backend_cookie.as_ref().is_some_and(|cookie| cookie.allow_reconnect);
-    match local.map(|local| (local.holder(), is_same_open(local))) {
-        Some((Holder::Disconnected, true))
-            if local.is_some_and(|local| is_older(local) || !can_come_back(local)) =>
-        {
-            Ok(Edit::Store(disconnected(image, disconnected_at)))
+    if let Some(local) = local {
+        let holder = local.holder();
+        if !is_same_open(local) || matches!(holder, Holder::Process(process) if is_alive(process)) {
+            return Err(EditError::Conflict { id: orphan.open_persistent_id, holder });
         }
-        Some((Holder::Disconnected, true)) => Ok(Edit::Keep),
-        Some((Holder::Process(server_id), true)) if !is_alive(server_id) => {
-            Ok(Edit::Store(disconnected(image, disconnected_at)))
+        if holder == Holder::Disconnected && !is_older(local) && can_come_back(local) {
+            return Ok(Edit::Keep);
         }
-        Some((holder, _)) => Err(EditError::Conflict { id: orphan.open_persistent_id, holder }),
-        None => Ok(Edit::Store(disconnected(image, disconnected_at))),
     }
+    Ok(Edit::Store(disconnected(image, disconnected_at)))
 }
 
 fn disconnected(image: &OpenImage, disconnected_at: NtTime) -> OpenGlobal {
