@@ -37,7 +37,7 @@ use frame::page::now_ns;
 use frame::{FrameBuffer, Record, RecordKey, Reply, Request, TdbError};
 
 use crate::abi::syslog::Problem;
-use crate::abi::{databases, errno, keeping_errno, libtdb, version};
+use crate::abi::{databases, errno, keeping_errno, version};
 use crate::fence;
 use crate::fence::event::Event;
 use crate::fence::exclusive::Exclusive;
@@ -260,18 +260,8 @@ impl Connection {
             return Err(Failure::Lost);
         }
         if !self.welcomed {
-            match self.receive(HELLO_ID, wait)? {
-                Reply::Welcome => self.welcome(),
-                Reply::Stranger => {
-                    fence::become_stranger();
-                    return Err(Failure::Lost);
-                }
-                Reply::Refuse { tdb_error } => {
-                    self.refused = Some((tdb_error, now_ns()));
-                    return Err(Failure::Lost);
-                }
-                _ => return Err(Failure::Lost),
-            }
+            let reply = self.receive(HELLO_ID, wait)?;
+            self.end_hello(&reply)?;
         }
         wait.check()?;
         self.send(frame, wait)?;
@@ -288,10 +278,19 @@ impl Connection {
         }
     }
 
-    fn welcome(&mut self) {
-        self.welcomed = true;
-        TIMED_OUT.store(false, Ordering::Relaxed);
-        self.refused = None;
+    /// Acts on the reply to the hello. Fails unless it is a welcome. Does not allocate memory.
+    fn end_hello(&mut self, reply: &Reply) -> Result<(), Failure> {
+        match *reply {
+            Reply::Welcome => {
+                (self.welcomed, self.refused) = (true, None);
+                TIMED_OUT.store(false, Ordering::Relaxed);
+                return Ok(());
+            }
+            Reply::Stranger => fence::become_stranger(),
+            Reply::Refuse { tdb_error } => self.refused = Some((tdb_error, now_ns())),
+            _ => {}
+        }
+        Err(Failure::Lost)
     }
 
     /// The error of the last hello, if it was refused recently.
@@ -378,17 +377,8 @@ impl Connection {
         if !self.welcomed {
             match self.hello_response() {
                 Some(Reply::Fence) if !fence::is_passive() => fence::end_process(),
-                Some(Reply::Stranger) => {
-                    fence::become_stranger();
-                    return true;
-                }
-                Some(Reply::Welcome) => self.welcome(),
-                Some(Reply::Refuse { tdb_error }) => {
-                    self.refused = Some((tdb_error, now_ns()));
-                    return true;
-                }
-                Some(_) => return true,
-                None => {}
+                Some(reply) if self.end_hello(&reply).is_err() => return true,
+                _ => {}
             }
         }
         // Poll for the hangup. A read would return unread data first and miss the end of the stream.
@@ -472,30 +462,14 @@ impl Connection {
     }
 }
 
-/// The records that the sidecar needs, as they are stored now. If this process has not opened a database, the
-/// record is reported as missing: that database has nothing about this process's opens.
+/// The records that the sidecar needs, as they are stored now.
 pub(crate) fn records_of(keys: Vec<RecordKey>) -> Result<Vec<Record>, TdbError> {
     let mut records = Vec::new();
     for RecordKey { database, key } in keys {
-        let value = match databases::context_of(database) {
-            // SAFETY: the table holds open contexts only.
-            Some((context, file)) => unsafe { libtdb::fetch(context, &key) }?
-                .and_then(|value| samba_value(file.value_offset(&value), value)),
-            None => None,
-        };
+        let value = databases::stored(database, &key)?;
         records.push(Record { database, key, value });
     }
     Ok(records)
-}
-
-/// A stored value without CTDB's header. A value that consists only of the header means that there is no
-/// record.
-fn samba_value(header_len: usize, mut value: Vec<u8>) -> Option<Vec<u8>> {
-    if header_len == 0 {
-        return Some(value);
-    }
-    value.drain(..header_len.min(value.len()));
-    (!value.is_empty()).then_some(value)
 }
 
 /// Moves a descriptor to a number of at least [`DESCRIPTOR_MIN`], if one is free.

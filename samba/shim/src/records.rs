@@ -13,7 +13,7 @@ mod recent;
 use std::ffi::{CStr, c_char, c_int, c_void};
 
 use frame::page::IN_USE_RECORD_MAX;
-use frame::{CtdbFlags, Database, DatabaseFile, Intent, Record, RecordKey, Reply, Request, TdbError};
+use frame::{CtdbFlags, Database, DatabaseFile, Intent, Record, Reply, Request, TdbError};
 
 use self::concern::TdbWrite;
 use crate::abi::libtdb::{self, Context, Data, Parser};
@@ -157,8 +157,10 @@ unsafe extern "C" fn tdb_storev(
 /// As for libtdb's function.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn tdb_delete(tdb: *mut Context, key: Data) -> c_int {
-    // SAFETY: the key is readable during the call.
-    if let Some(result) = unsafe { instead_of_delete(tdb, key) } {
+    if let Some(database) = databases::database_of(tdb)
+        // SAFETY: the key is readable during the call.
+        && let Some(result) = instead_of_deleting(database, unsafe { key.as_slice() })
+    {
         return result;
     }
     // SAFETY: passed through.
@@ -349,7 +351,7 @@ unsafe fn instead_of_store(tdb: *mut Context, key: Data, pieces: &[Data]) -> Opt
 /// Sends a record's new value, which begins at `offset` in `new`, to the other nodes that use the record.
 fn mirror(database: Database, key: &[u8], new: Vec<u8>, offset: usize) -> Option<Reply> {
     let prelude = fence::page()?.locking_prelude().filter(|_| database == Database::Locking);
-    let (old, value) = (stored(database, key)?.unwrap_or_default(), new.get(offset..)?);
+    let (old, value) = (databases::stored(database, key).ok()?.unwrap_or_default(), new.get(offset..)?);
     if prelude.map_or(old == value, |prelude| concern::describes_same_opens(prelude, &old, value)) {
         return None;
     }
@@ -402,15 +404,6 @@ fn open_of(database: Database, key: &[u8]) -> Option<u32> {
 }
 
 /// Like [`instead_of_store`], for a delete.
-///
-/// # Safety
-///
-/// The key is readable.
-unsafe fn instead_of_delete(tdb: *mut Context, key: Data) -> Option<c_int> {
-    // SAFETY: promised by the caller.
-    instead_of_deleting(databases::database_of(tdb)?, unsafe { key.as_slice() })
-}
-
 fn instead_of_deleting(database: Database, key: &[u8]) -> Option<c_int> {
     if database == Database::Brlock && is_postponed(database, key, || Some(Vec::new())) {
         return None;
@@ -441,7 +434,7 @@ unsafe fn refuses_read(tdb: *mut Context, key: Data) -> bool {
             return false;
         }
         // Without CTDB, a missing record means that no open has this id, as with a newly drawn id.
-        if !file.is_clustered && !is_there(database, key) {
+        if !file.is_clustered && databases::stored(database, key) == Ok(None) {
             return false;
         }
         let error = match copy_of(key).map(|key| connection::ask(&Request::Look { database, key })) {
@@ -577,13 +570,13 @@ fn relevant_change(request: Request) -> Result<Option<Request>, TdbError> {
     };
     match (database, page.locking_prelude(), page.lock_len()) {
         (Database::Locking, Some(prelude), _) => {
-            let is_known = stored(database, key).is_some_and(|stored| {
+            let is_known = databases::stored(database, key).is_ok_and(|stored| {
                 concern::describes_same_opens(prelude, stored.as_deref().unwrap_or_default(), new)
             });
             Ok((!is_known).then_some(request))
         }
         (Database::Brlock, _, Some(lock_len)) if !file.is_clustered => {
-            let stored = stored(database, key).ok_or(TdbError::Oom)?.unwrap_or_default();
+            let stored = databases::stored(database, key).map_err(|_| TdbError::Oom)?.unwrap_or_default();
             let (stored_version, stored) = concern::version_and_locks(lock_len, &stored);
             let (version, new) = concern::version_and_locks(lock_len, new);
             let [released, taken] = concern::changed_locks(lock_len, stored, new);
@@ -602,18 +595,6 @@ fn relevant_change(request: Request) -> Result<Option<Request>, TdbError> {
         }
         _ => Ok(Some(request)),
     }
-}
-
-/// The value of a record. The inner `None` means that there is no record, the outer one that it cannot be
-/// read.
-fn stored(database: Database, key: &[u8]) -> Option<Option<Vec<u8>>> {
-    let mut stored = connection::records_of(vec![RecordKey { database, key: copy_of(key)? }]).ok()?;
-    stored.pop().map(|record| record.value)
-}
-
-/// Whether the record exists. Also true if the database cannot be read.
-fn is_there(database: Database, key: &[u8]) -> bool {
-    stored(database, key) != Some(None)
 }
 
 /// A copy; `None` if there is not enough memory.

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU8, Ordering};
 
 use frame::{Database, DatabaseFile, TdbError};
 
-use super::libtdb::Context;
+use super::libtdb::{self, Context};
 
 struct Slot {
     context: AtomicPtr<Context>,
@@ -44,6 +44,18 @@ pub(crate) fn file_of(context: *mut Context) -> Option<DatabaseFile> {
 pub(crate) fn context_of(database: Database) -> Option<(*mut Context, DatabaseFile)> {
     let context = slot(database).context.load(Ordering::Relaxed);
     file_of(context).map(|file| (context, file))
+}
+
+/// The value of a record, without CTDB's header. If this process has not opened the database, the record
+/// counts as missing: that database has nothing about this process's opens.
+pub(crate) fn stored(database: Database, key: &[u8]) -> Result<Option<Vec<u8>>, TdbError> {
+    let Some((context, file)) = context_of(database) else { return Ok(None) };
+    // SAFETY: the table holds open contexts only.
+    let Some(mut value) = unsafe { libtdb::fetch(context, key) }? else { return Ok(None) };
+    let header_len = file.value_offset(&value).min(value.len());
+    value.drain(..header_len);
+    // A value that consists only of the header means that there is no record.
+    Ok(if file.is_clustered && value.is_empty() { None } else { Some(value) })
 }
 
 /// Adds a context. The caller has to [`forget`] its address first: libtdb may have closed an earlier context

@@ -20,9 +20,10 @@ use std::cell::{Cell, RefCell};
 use std::mem::ManuallyDrop;
 use std::time::{Duration, Instant};
 
-use frame::{Database, FileState, Record, RecordKey, Reply, Request};
+use frame::{Database, FileState, Record, Reply, Request};
 
 use super::chain_locks;
+use crate::abi::databases;
 use crate::abi::tevent::Events;
 use crate::fence;
 
@@ -226,8 +227,7 @@ fn send_if(is_due: impl Fn(&Deferred) -> bool) {
         // Another process may have set the write time. While a record is locked, the read could deadlock.
         for own in due.records.iter_mut().filter(|it| it.database == Database::Locking && !chain_locks::any())
         {
-            let stored = super::records_of(vec![RecordKey { database: own.database, key: own.key.clone() }]);
-            own.value = stored.ok().and_then(|mut it| it.pop()?.value).or(own.value.take());
+            own.value = databases::stored(own.database, &own.key).ok().flatten().or(own.value.take());
         }
         // It is too late to fail a request. The sidecar reports a refused open as unprotected.
         send(due);
