@@ -325,19 +325,27 @@ fn start_thread(after_check: fn()) -> bool {
     // SAFETY: all-zero bytes are valid for these types, and each is initialised before it is read.
     // `run_thread` gets a function pointer, and uses only statics.
     unsafe {
-        let (mut all, mut before): (libc::sigset_t, libc::sigset_t) = mem::zeroed();
-        libc::sigfillset(&mut all);
         let mut attributes: libc::pthread_attr_t = mem::zeroed();
         libc::pthread_attr_init(&mut attributes);
         libc::pthread_attr_setstacksize(&mut attributes, STACK_LEN);
         libc::pthread_attr_setdetachstate(&mut attributes, libc::PTHREAD_CREATE_DETACHED);
-        // The thread inherits the signal mask, so it never receives a signal.
-        libc::pthread_sigmask(libc::SIG_SETMASK, &all, &mut before);
-        let mut thread = mem::zeroed();
-        let error = libc::pthread_create(&mut thread, &attributes, run_thread, after_check as *mut c_void);
-        libc::pthread_sigmask(libc::SIG_SETMASK, &before, ptr::null_mut());
+        let (mut thread, argument) = (mem::zeroed(), after_check as *mut c_void);
+        let error = without_signals(|| libc::pthread_create(&mut thread, &attributes, run_thread, argument));
         libc::pthread_attr_destroy(&mut attributes);
         error == 0
+    }
+}
+
+/// Runs `spawn` with all signals blocked, so that the new thread never receives Samba's signals.
+pub(crate) fn without_signals<R>(spawn: impl FnOnce() -> R) -> R {
+    // SAFETY: all-zero bytes are a valid signal set, and both sets outlive the calls.
+    unsafe {
+        let (mut all, mut before) = (mem::zeroed(), mem::zeroed());
+        libc::sigfillset(&mut all);
+        libc::pthread_sigmask(libc::SIG_SETMASK, &all, &mut before);
+        let result = spawn();
+        libc::pthread_sigmask(libc::SIG_SETMASK, &before, ptr::null_mut());
+        result
     }
 }
 

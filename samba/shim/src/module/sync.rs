@@ -8,9 +8,9 @@
 
 use std::cell::{Cell, OnceCell};
 use std::ffi::{CStr, CString, c_int};
+use std::ptr;
 use std::rc::{Rc, Weak};
 use std::thread::{self, JoinHandle};
-use std::{mem, ptr};
 
 use super::unsynced::{self, Changes, Part};
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Name};
@@ -18,6 +18,7 @@ use crate::abi::status::{self, Status};
 use crate::abi::tevent::{Events, Frame, Request};
 use crate::abi::vfs::{self, AioState, OpenHow};
 use crate::abi::{Opaque, errno};
+use crate::fence::without_signals;
 
 /// The result of a sync; an error is an `errno`.
 pub(super) type Synced = Result<(), c_int>;
@@ -239,19 +240,6 @@ impl Detached {
         self.thread.join().unwrap_or(Err(libc::EIO))?;
         self.changes.into_iter().for_each(Changes::are_synced);
         Ok(())
-    }
-}
-
-/// Runs `spawn` with all signals blocked, so that the new thread never receives Samba's signals.
-fn without_signals<R>(spawn: impl FnOnce() -> R) -> R {
-    // SAFETY: all-zero bytes are a valid signal set, and both sets outlive the calls.
-    unsafe {
-        let (mut all, mut before) = (mem::zeroed(), mem::zeroed());
-        libc::sigfillset(&mut all);
-        libc::pthread_sigmask(libc::SIG_SETMASK, &all, &mut before);
-        let result = spawn();
-        libc::pthread_sigmask(libc::SIG_SETMASK, &before, ptr::null_mut());
-        result
     }
 }
 
