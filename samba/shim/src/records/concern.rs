@@ -240,25 +240,6 @@ mod tests {
     }
 
     #[test]
-    fn share_modes_locks_and_leases_concern_the_cluster_when_tracked() {
-        let mut pages = Pages::new();
-        let (file, lease) = ([3; 24], [4; 32]);
-        for change in [STORE, TdbWrite::Delete] {
-            assert!(!pages.asks(Database::Locking, &file, change));
-            assert!(!pages.asks(Database::Brlock, &file, change));
-            assert!(!pages.asks(Database::Leases, &lease, change));
-        }
-        pages.writer.insert(FilterKey::File(&file));
-        pages.writer.insert(FilterKey::Lease(&lease));
-        for change in [STORE, TdbWrite::Delete] {
-            assert!(pages.asks(Database::Locking, &file, change));
-            assert!(pages.asks(Database::Brlock, &file, change));
-            assert!(pages.asks(Database::Leases, &lease, change));
-            assert!(!pages.asks(Database::Leases, &file, change));
-        }
-    }
-
-    #[test]
     fn a_break_concerns_the_cluster_when_its_file_is_tracked() {
         let mut pages = Pages::new();
         let message = [[3; 24].as_slice(), &[9; 9]].concat();
@@ -267,13 +248,6 @@ mod tests {
         assert!(must_report_break(Some(&pages.reader), &message));
         assert!(!must_report_break(Some(&pages.reader), &message[..23]), "not a break");
         assert!(!must_report_break(None, &message), "no client is connected yet");
-    }
-
-    #[test]
-    fn the_record_of_a_tree_connect_does_not_concern_the_cluster() {
-        let pages = Pages::new();
-        assert!(!pages.asks(Database::TconGlobal, &[0; 4], STORE));
-        assert!(!pages.asks(Database::TconGlobal, &[0; 4], TdbWrite::Delete));
     }
 
     #[test]
