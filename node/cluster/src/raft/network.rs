@@ -5,6 +5,7 @@
 //! opened when it is needed, and again after it has failed.
 
 use std::collections::BTreeMap;
+use std::future::Future;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,9 +60,6 @@ const SNAPSHOT_CHUNKS_AHEAD: usize = 2;
 
 /// The pause between two attempts to reach a peer that needs a snapshot.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// A follower's response to entries, or why there is none.
-type AppendAnswer = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// The peers of this node and the connections to them.
 #[derive(Clone, Debug)]
@@ -126,7 +124,12 @@ impl Acknowledged {
     /// Records a follower's response to the leader of `term`. Fails if the follower has lost an entry that it
     /// acknowledged in the same term. openraft has only a debug assertion for this case, so a release build
     /// would still count the follower towards the quorum.
-    fn check(&self, peer: u64, term: u64, answer: StreamAppendResult<TypeConfig>) -> AppendAnswer {
+    fn check(
+        &self,
+        peer: u64,
+        term: u64,
+        answer: StreamAppendResult<TypeConfig>,
+    ) -> Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>> {
         match &answer {
             Ok(upto) => {
                 let mut newest = self.0.lock();
@@ -141,7 +144,8 @@ impl Acknowledged {
                          rebuilt; if that does not happen by itself, move its data directory away and start it \
                          with an empty one"
                     );
-                    return Err(unreachable_peer("it has lost entries that it had acknowledged"));
+                    let lost = "it has lost entries that it had acknowledged";
+                    return Err(RPCError::Unreachable(Unreachable::from_string(lost)));
                 }
             }
             Err(StreamAppendError::HigherVote(_)) => {}
@@ -191,12 +195,7 @@ impl Peers {
 
     /// `None` if the address is invalid.
     fn channel(&self, peer: u64, address: &str) -> Option<Channel> {
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .ok()?
-            .connect_timeout(self.shared.silence_max)
-            .http2_keep_alive_interval(self.shared.silence_max)
-            .keep_alive_timeout(self.shared.silence_max)
-            .keep_alive_while_idle(true);
+        let endpoint = endpoint(address, self.shared.silence_max).ok()?;
         Some(self.shared.transport.channel(&endpoint, address, Some(peer)))
     }
 
@@ -279,6 +278,14 @@ fn hello(envelope: pb::Envelope, peer_stream: pb::PeerStream) -> pb::Hello {
     pb::Hello { envelope: Some(envelope), peer_stream: peer_stream.into() }
 }
 
+fn endpoint(address: &str, silence_max: Duration) -> Result<Endpoint, tonic::transport::Error> {
+    Ok(Endpoint::from_shared(format!("http://{address}"))?
+        .connect_timeout(silence_max)
+        .http2_keep_alive_interval(silence_max)
+        .keep_alive_timeout(silence_max)
+        .keep_alive_while_idle(true))
+}
+
 /// A client for one peer, and the envelope for its requests.
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
@@ -330,11 +337,7 @@ fn note<T>(node_id: u64, is_reached: &mut bool, attempt: &Result<T, PeerStreamEr
 
 /// The error for a learner whose addition is not committed yet, or whose removal is.
 fn no_peer() -> RPCError<TypeConfig> {
-    unreachable_peer("the node is not a member of the cluster")
-}
-
-fn unreachable_peer(why: &'static str) -> RPCError<TypeConfig> {
-    RPCError::Unreachable(Unreachable::from_string(why))
+    RPCError::Unreachable(Unreachable::from_string("the node is not a member of the cluster"))
 }
 
 /// The error for a failed peer stream or an invalid response. An immediate retry would fail in the same way.
@@ -368,20 +371,36 @@ pub(super) async fn within<T>(
 impl RaftNetworkV2<TypeConfig> for PeerConnection {
     type SnapshotData = SnapshotState;
 
-    /// Only the default `stream_append` would call this.
     async fn append_entries(
         &mut self,
-        _: AppendEntriesRequest<TypeConfig>,
-        _: RPCOption,
+        rpc: AppendEntriesRequest<TypeConfig>,
+        option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        Err(unreachable_peer("entries are only sent in streams"))
+        let last_log_id = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
+        let input = futures::stream::iter([rpc]);
+        let silence_max = self.silence_max;
+        let mut output = self.stream_append(input, option).await?;
+        let first = tokio::time::timeout(silence_max, output.next()).await.ok().flatten();
+        let silent = || RPCError::Network(NetworkError::from_string("the peer has not responded"));
+        Ok(match first.ok_or_else(silent)?? {
+            Ok(upto) if upto < last_log_id => AppendEntriesResponse::PartialSuccess(upto),
+            Ok(_) => AppendEntriesResponse::Success,
+            Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
+            Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
+        })
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         _: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendAnswer>, RPCError<TypeConfig>>>
+    ) -> BoxFuture<
+        's,
+        Result<
+            BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>,
+            RPCError<TypeConfig>,
+        >,
+    >
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -424,7 +443,8 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         let mut peer = self.peer()?;
         // Check the leader lease here too: a candidate's vote for itself does not pass through `server`.
         if !self.peers.shared.liveness.may_vote(rpc.vote.leader_id.term) {
-            return Err(unreachable_peer("this node must not campaign before the leader lease expires"));
+            let why = "this node must not campaign before the leader lease expires";
+            return Err(RPCError::Unreachable(Unreachable::from_string(why)));
         }
         let request = pb::VoteRequest {
             envelope: Some(peer.envelope),
@@ -459,7 +479,9 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
                 () = again => {}
                 closed = cancel => return Err(StreamingError::Closed(closed)),
             }
-            return Err(unreachable_peer("the peer could not be reached").into());
+            return Err(StreamingError::Unreachable(Unreachable::from_string(
+                "the peer could not be reached",
+            )));
         }
         let mut peer = self.peer()?;
         let chunks =
@@ -603,7 +625,7 @@ mod tests {
             let (newest, _) = leader.propose_until_answered(Command::Barrier).await.unwrap();
             let (connection, follower) = (leader.peers.connection(follower), cluster.node(follower));
             follower.applied_through(newest.index).await;
-            // A busy machine must not end the wait for a connection.
+            // A busy machine must not end the wait for a response.
             let connection = PeerConnection { silence_max: Duration::from_secs(30), ..connection };
             Self { leader, follower, newest, connection }
         }
@@ -614,10 +636,8 @@ mod tests {
             let request =
                 AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
             let option = RPCOption::new(self.connection.silence_max);
-            let answers = self.connection.stream_append(futures::stream::iter([request]), option).await;
-            let mut answers = answers.map_err(|error| error.to_string())?;
-            let answer = tokio::time::timeout(wait::LIMIT, answers.next()).await.unwrap().unwrap();
-            answer.map(|upto| assert_eq!(upto.unwrap(), prev_log_id)).map_err(|error| error.to_string())
+            let answer = self.connection.append_entries(request, option).await;
+            answer.map(|answer| assert!(answer.is_success())).map_err(|error| error.to_string())
         }
     }
 
