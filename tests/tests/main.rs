@@ -35,6 +35,7 @@ mod prelude;
 mod production;
 mod quorum;
 mod real_storage;
+mod rebuilt_node;
 mod slow_disks_and_cut_links;
 mod timeout;
 mod vfs_modules;

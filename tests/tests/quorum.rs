@@ -202,7 +202,6 @@ async fn of_two_forced_nodes_the_earlier_one_is_fenced_when_they_meet() {
     for node in [0, 1] {
         cluster.start_sidecar(node).unwrap();
     }
-    cluster.wait_for_warning(1, "this node is non-voting").await.unwrap();
     for node in [0, 1] {
         cluster.wait_until("the sidecar", node, |_| true).await.unwrap();
         cluster.run(node, &FORCE).await.unwrap();

@@ -81,6 +81,35 @@ async fn the_owner_goes_on_when_the_leader_dies() {
     reclaim_at(&cluster, &client, leader, [&before, &after]).await;
 }
 
+/// A process dies while its sidecar is down, and another client writes to the file before the new sidecar has
+/// examined the databases. The dead process's client must not reclaim its cache.
+#[test(Samba, Long)]
+async fn a_cache_that_has_gone_stale_while_the_sidecar_was_away_is_not_given_back() {
+    /// With more opens, the new sidecar needs longer.
+    const OTHERS: usize = 300;
+    let mut cluster = Cluster::start(separate().with_time_for_sidecars()).await.unwrap();
+    let [owner, other] = [(); 2].map(|()| Client::new(cluster.credentials()));
+    let (session, share) = cluster.connect(&owner, 0).await.unwrap();
+    let cached = open_durable(&share, "file").await;
+    for number in 0..OTHERS {
+        open_durable(&share, &format!("other {number}")).await;
+    }
+    let (_session, others_share) = cluster.connect(&other, 0).await.unwrap();
+
+    cluster.kill_sidecar(0).unwrap();
+    cluster.smbd(0).kill_child(session.client_address()).await.unwrap();
+    let writing = tokio::spawn(async move {
+        let written = others_share.create(CreateRequest::new("file")).await?;
+        written.write(0, b"new").await?;
+        written.close().await
+    });
+    cluster.start_sidecar(0).unwrap();
+    writing.await.unwrap().unwrap();
+
+    let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
+    assert_no_reclaim(&share, &cached).await;
+}
+
 /// A node was paused so long that its opens were reclaimed elsewhere. When it continues, it must not serve
 /// its clients.
 #[test(Samba, Ci)]

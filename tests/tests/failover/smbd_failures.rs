@@ -12,6 +12,9 @@ use statedb::Open;
 
 use crate::prelude::*;
 
+/// How long a client's connection may last after its node's service lease has ended.
+const FENCE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The `smbd` process that serves a session.
 fn process_of(smbd: &Smbd, session: &Session) -> Pid {
     Pid::from_raw(smbd.child_of(session.client_address()).unwrap())
@@ -179,6 +182,41 @@ async fn a_child_that_hangs_does_not_keep_up_a_service_whose_main_process_has_di
     reclaim(&share, &open).await.unwrap();
     assert!(entering.await.unwrap().is_err());
     cluster.start_smbd(0).await.unwrap();
+}
+
+/// After the end of the service lease, requests are not answered, although the client sends them
+/// continuously. Only then can another node grant the open.
+#[test(Samba, Long)]
+async fn nothing_is_served_longer_after_the_end_of_the_sidecar_than_its_lease() {
+    // The lease ends at most this long after the sidecar.
+    let self_fence_after = Duration::from_millis(TimingConfig::default().self_fence_after_ms);
+    let mut cluster = start_cluster().await;
+    let (client, session, share) = new_client(&cluster, 0).await;
+    let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
+    let (begun, writer) = (Instant::now(), open.clone());
+    let (served, last_asked_at) = tokio::sync::watch::channel(begun);
+    let writer = tokio::spawn(async move {
+        let mut asked_at = Instant::now();
+        while writer.write(0, b"mine").await.is_ok() && writer.read(0, 4).await.is_ok() {
+            served.send_replace(std::mem::replace(&mut asked_at, Instant::now()));
+        }
+    });
+    // The control: with its sidecar, it is served for longer than that.
+    wait::until!(*last_asked_at.borrow() > begun + self_fence_after, "service after the first lease");
+    assert!(!writer.is_finished(), "not served for {:?}", begun.elapsed());
+
+    cluster.kill_sidecar(0).unwrap();
+    let dead_at = Instant::now();
+    tokio::time::timeout(FENCE_TIMEOUT, session.ended()).await.expect("smbd serves without its sidecar");
+
+    writer.await.unwrap();
+    let last_asked_at = *last_asked_at.borrow();
+    let outlived = last_asked_at.saturating_duration_since(dead_at);
+    assert!(outlived <= self_fence_after, "served for {outlived:?} without a lease");
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    let status = cluster.status(1).await.unwrap();
+    assert!(status.nodes.iter().any(|node| node.node_id == node_id(0) && !node.up), "{:?}", status.nodes);
+    reclaim(&share, &open).await.unwrap();
 }
 
 /// Log rotation renames the log file, and SIGHUP makes `smbd` open a new one and reload its configuration.
