@@ -5,11 +5,11 @@
 //! `[global]`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsStr;
-use std::fmt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
+use derive_more::Display;
 use statedb::{Directory, ShareName};
 use thiserror::Error;
 
@@ -242,7 +242,10 @@ impl ShareSection {
 }
 
 /// An unprotected share through which clients can reach the files of a protected share.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
+#[display(
+    "the unprotected share [{unprotected}] may have files in common with [{protected}], so its clients can change them at another node without breaking a lease"
+)]
 pub struct Overlap<'a> {
     unprotected: &'a ShareName,
     protected: &'a ShareName,
@@ -251,16 +254,6 @@ pub struct Overlap<'a> {
 impl Overlap<'_> {
     /// What the administrator can do about it.
     pub const ADVICE: &'static str = "protect both shares, or give them separate directories";
-}
-
-impl fmt::Display for Overlap<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { unprotected, protected } = self;
-        write!(
-            f,
-            "the unprotected share [{unprotected}] may have files in common with [{protected}], so its clients can change them at another node without breaking a lease"
-        )
-    }
 }
 
 impl SambaConfig {
@@ -280,7 +273,7 @@ impl SambaConfig {
     ///
     /// As for [`Self::read`].
     pub fn read_quickly(testparm: &Path, smb_conf: &Path) -> Result<Self, ConfigError> {
-        let option = OsStr::new("--option=registry shares=no");
+        let option = "--option=registry shares=no";
         Self::of(&TestparmOutput::of(testparm, smb_conf, &[option], QUICK_TIMEOUT)?, smb_conf)
     }
 
@@ -291,7 +284,7 @@ impl SambaConfig {
     /// If one is needed, and `smbd -b` fails.
     pub fn with_defaults_of(mut self, smbd: &Path) -> Result<Self, ConfigError> {
         if let Some(clustering) = self.clustering.as_mut().filter(|it| it.ctdbd_socket == Path::new("")) {
-            let build = process::output(smbd.as_os_str(), &[OsStr::new("-b")], QUICK_TIMEOUT)?;
+            let build = process::output(Command::new(smbd).arg("-b"), QUICK_TIMEOUT)?;
             let socket = build.lines().find_map(|line| line.trim().strip_prefix("CTDB_SOCKET: "));
             clustering.ctdbd_socket = socket.unwrap_or_default().into();
         }
@@ -401,16 +394,12 @@ struct TestparmOutput {
 }
 
 impl TestparmOutput {
-    fn of(
-        testparm: &Path,
-        smb_conf: &Path,
-        more: &[&OsStr],
-        timeout: Duration,
-    ) -> Result<Self, CommandError> {
+    fn of(testparm: &Path, smb_conf: &Path, more: &[&str], timeout: Duration) -> Result<Self, CommandError> {
         // Without `--skip-logic-checks`, testparm fails on some combinations of options that smbd accepts.
-        let options = ["--suppress-prompt", "--verbose", "--skip-logic-checks"].map(OsStr::new);
-        let arguments = [&options[..], more, &[smb_conf.as_os_str()]].concat();
-        Ok(Self::parse(&process::output(testparm.as_os_str(), &arguments, timeout)?))
+        let options = ["--suppress-prompt", "--verbose", "--skip-logic-checks"];
+        let printed =
+            process::output(Command::new(testparm).args(options).args(more).arg(smb_conf), timeout)?;
+        Ok(Self::parse(&printed))
     }
 
     fn parse(printed: &str) -> Self {

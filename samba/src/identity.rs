@@ -2,8 +2,8 @@
 //! only the same user reclaim an open.
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use crate::config::Domain;
@@ -128,13 +128,12 @@ impl Tools {
     }
 
     fn wbinfo(&self, argument: &str) -> Result<String, CommandError> {
-        process::output(self.directory.join("wbinfo").as_os_str(), &[OsStr::new(argument)], TIMEOUT)
+        process::output(Command::new(self.directory.join("wbinfo")).arg(argument), TIMEOUT)
     }
 
     fn ask(&self, tool: &str, arguments: &[&str]) -> Result<String, CommandError> {
-        let configfile = [OsStr::new("--configfile"), self.smb_conf.as_os_str()];
-        let arguments: Vec<_> = arguments.iter().map(OsStr::new).chain(configfile).collect();
-        process::output(self.directory.join(tool).as_os_str(), &arguments, TIMEOUT)
+        let mut command = Command::new(self.directory.join(tool));
+        process::output(command.args(arguments).arg("--configfile").arg(&self.smb_conf), TIMEOUT)
     }
 }
 
@@ -145,7 +144,7 @@ impl Tools {
 ///
 /// If the id is unknown, or `getent` cannot be run or times out.
 pub fn look_up(database: &str, id: u32) -> Result<(), CommandError> {
-    process::output(OsStr::new("getent"), &[database, &id.to_string()].map(OsStr::new), TIMEOUT).map(drop)
+    process::output(Command::new("getent").arg(database).arg(id.to_string()), TIMEOUT).map(drop)
 }
 
 /// Tells machine passwords apart. Nothing in it is derived from the password.

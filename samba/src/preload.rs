@@ -1,10 +1,10 @@
 //! Checks whether the shim can be preloaded into `smbd`, by asking the dynamic loader.
 
 use std::collections::HashSet;
-use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use crate::process::{self, CommandError};
@@ -58,8 +58,9 @@ impl Preload {
             return Ok(Self::Script);
         }
         // The loader lists the libraries and exits, as for `ldd`.
-        let environment = [("LD_TRACE_LOADED_OBJECTS", OsStr::new("1")), ("LD_PRELOAD", shim.as_os_str())];
-        let printed = process::printed(smbd.as_os_str(), &[], &environment, TIMEOUT)?;
+        let mut loader = Command::new(smbd);
+        loader.env("LD_TRACE_LOADED_OBJECTS", "1").env("LD_PRELOAD", shim);
+        let printed = process::printed(&mut loader, TIMEOUT)?;
         let shim = shim.to_string_lossy();
         let is_shim = |line: &str| line.trim_start().starts_with(shim.as_ref());
         let is_libtdb = |line: &str| line.trim_start().starts_with("libtdb.so");
@@ -81,10 +82,8 @@ impl Preload {
 /// The functions of [`REPLACED`] that the loader does not look up for any library of `smbd`.
 fn called_directly(smbd: &Path) -> Result<Vec<&'static str>, CommandError> {
     // The loader looks up all functions at once, prints a line for each, and exits.
-    let environment =
-        ["LD_TRACE_LOADED_OBJECTS", "LD_WARN", "LD_BIND_NOW"].map(|name| (name, OsStr::new("1")));
-    let environment = [&environment[..], &[("LD_DEBUG", OsStr::new("bindings"))]].concat();
-    let printed = process::printed(smbd.as_os_str(), &[], &environment, TIMEOUT)?;
+    let flags = ["LD_TRACE_LOADED_OBJECTS", "LD_WARN", "LD_BIND_NOW"].map(|name| (name, "1"));
+    let printed = process::printed(Command::new(smbd).envs(flags).env("LD_DEBUG", "bindings"), TIMEOUT)?;
     // "binding file … to …: normal symbol `messaging_send' [SAMBA_4.17.12]"
     let looked_up = printed.stderr.lines().filter_map(|line| line.split(['`', '\'']).nth(1));
     let looked_up: HashSet<_> = looked_up.collect();
@@ -103,7 +102,6 @@ fn is_script(path: &Path) -> io::Result<bool> {
 mod tests {
     use std::fmt::Write;
     use std::fs;
-    use std::process::Command;
 
     use super::*;
 

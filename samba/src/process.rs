@@ -1,6 +1,5 @@
 //! Runs Samba's own programs, with a timeout.
 
-use std::ffi::OsStr;
 use std::io::{self, Read};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
@@ -53,12 +52,8 @@ pub enum CommandError {
 }
 
 /// Runs `program` and returns its standard output. The program is killed at the timeout.
-pub(crate) fn output(
-    program: &OsStr,
-    arguments: &[&OsStr],
-    timeout: Duration,
-) -> Result<String, CommandError> {
-    printed(program, arguments, &[], timeout).map(|printed| printed.stdout)
+pub(crate) fn output(program: &mut Command, timeout: Duration) -> Result<String, CommandError> {
+    printed(program, timeout).map(|printed| printed.stdout)
 }
 
 /// The output of a successful program.
@@ -67,27 +62,15 @@ pub(crate) struct Printed {
     pub(crate) stderr: String,
 }
 
-/// Runs `program` with additional environment variables and returns its output. The program is killed at the
-/// timeout.
-pub(crate) fn printed(
-    program: &OsStr,
-    arguments: &[&OsStr],
-    environment: &[(&str, &OsStr)],
-    timeout: Duration,
-) -> Result<Printed, CommandError> {
+/// Like [`output`], but also returns the error output.
+pub(crate) fn printed(program: &mut Command, timeout: Duration) -> Result<Printed, CommandError> {
+    let deadline = Instant::now() + timeout;
+    let spawned = program.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let command = || {
-        let words = std::iter::once(program).chain(arguments.iter().copied());
+        let words = std::iter::once(program.get_program()).chain(program.get_args());
         words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
     };
-    let deadline = Instant::now() + timeout;
-    let mut child = Command::new(program)
-        .args(arguments)
-        .envs(environment.iter().copied())
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .map_err(|source| CommandError::Spawn { command: command(), source })?;
+    let mut child = spawned.map_err(|source| CommandError::Spawn { command: command(), source })?;
     let stdout = read_to_end(child.stdout.take().expect("it is piped"));
     let stderr = read_to_end(child.stderr.take().expect("it is piped"));
 
@@ -145,8 +128,7 @@ mod tests {
     use super::*;
 
     fn run(program: &str, arguments: &[&str], timeout: Duration) -> Result<String, CommandError> {
-        let arguments: Vec<_> = arguments.iter().map(OsStr::new).collect();
-        output(OsStr::new(program), &arguments, timeout)
+        output(Command::new(program).args(arguments), timeout)
     }
 
     #[test]

@@ -4,8 +4,8 @@
 //! Samba's user database and from the system's.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use nix::unistd::{Uid, User};
@@ -129,7 +129,7 @@ impl UserNames {
     }
 
     fn wbinfo(&self, argument: &str) -> Option<String> {
-        process::output(self.tools.join("wbinfo").as_os_str(), &[OsStr::new(argument)], TIMEOUT).ok()
+        process::output(Command::new(self.tools.join("wbinfo")).arg(argument), TIMEOUT).ok()
     }
 
     /// Reads the user database of this machine, once.
@@ -137,13 +137,13 @@ impl UserNames {
         if std::mem::replace(&mut self.has_read_local, true) {
             return;
         }
-        let configfile = self.smb_conf.iter().flat_map(|path| [OsStr::new("--configfile"), path.as_os_str()]);
-        let arguments: Vec<_> =
-            ["--list", "--verbose"].map(OsStr::new).into_iter().chain(configfile).collect();
+        let mut pdbedit = Command::new(self.tools.join("pdbedit"));
+        pdbedit.args(["--list", "--verbose"]);
+        if let Some(smb_conf) = &self.smb_conf {
+            pdbedit.arg("--configfile").arg(smb_conf);
+        }
         // Ignore a failure: only root may read the user database.
-        let Ok(printed) = process::output(self.tools.join("pdbedit").as_os_str(), &arguments, TIMEOUT) else {
-            return;
-        };
+        let Ok(printed) = process::output(&mut pdbedit, TIMEOUT) else { return };
         self.names.extend(users_in(&printed).into_iter().map(|(name, sid)| (sid, name)));
     }
 }

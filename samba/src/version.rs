@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use derive_more::Display;
@@ -34,8 +35,7 @@ impl SambaVersion {
     ///
     /// [`VersionError`] if `smbd -V` fails, times out or prints something else.
     pub fn of_smbd(smbd: impl AsRef<OsStr>) -> Result<Self, VersionError> {
-        let output = process::output(smbd.as_ref(), &[OsStr::new("-V")], VERSION_TIMEOUT)?;
-        Self::parse(&output)
+        Self::parse(&process::output(Command::new(smbd).arg("-V"), VERSION_TIMEOUT)?)
     }
 
     /// Parses the output of `smbd -V`: `Version 4.17.12-Debian`.
@@ -91,8 +91,8 @@ pub fn installed(smbd: &Path, shim: Option<&Path>) -> Result<(&'static Release, 
 /// The fields of the structures that `smbd` stores. `None` if the shim cannot be loaded.
 fn fields_of(smbd: &Path, shim: &Path) -> Result<Option<String>, CommandError> {
     let environment = [("LD_PRELOAD", shim.as_os_str()), (PRINT_FIELDS_ENV, OsStr::new("1"))];
-    let printed = process::printed(smbd.as_os_str(), &[OsStr::new("-V")], &environment, VERSION_TIMEOUT)?;
-    Ok(Some(printed.stdout).filter(|printed| printed.contains(": ")))
+    let printed = process::output(Command::new(smbd).arg("-V").envs(environment), VERSION_TIMEOUT)?;
+    Ok(Some(printed).filter(|printed| printed.contains(": ")))
 }
 
 /// The row of a running `smbd`, from the version and the differences that its shim has reported.

@@ -3,8 +3,8 @@
 //! CTDB considers a node dead when the connection to it closes, or (by default) after 25 s of silence. A
 //! machine that loses power or its network, or that hangs, closes no connection.
 
-use std::ffi::OsStr;
 use std::net::SocketAddr;
+use std::process::Command;
 use std::time::Duration;
 
 use crate::process::{self, CommandError};
@@ -34,5 +34,5 @@ pub fn close_connections(own: SocketAddr, other: SocketAddr) -> Result<(), Comma
         other.port(),
     );
     let arguments = ["--kill", "--tcp", "--numeric"].into_iter().chain(filter.split(' '));
-    process::output(OsStr::new(SS), &arguments.map(OsStr::new).collect::<Vec<_>>(), CLOSE_TIMEOUT).map(drop)
+    process::output(Command::new(SS).args(arguments), CLOSE_TIMEOUT).map(drop)
 }
