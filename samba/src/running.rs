@@ -96,7 +96,6 @@ fn is_file(path: &[u8], name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use std::process::{Child, Command};
-    use std::time::{Duration, Instant};
 
     use super::*;
 
@@ -118,10 +117,7 @@ mod tests {
             fs::write(dir.path().join("smbd.pid"), child.id().to_string()).unwrap();
             // The kernel shows a new program before it shows its environment.
             let environment = format!("/proc/{}/environ", child.id());
-            let deadline = Instant::now() + Duration::from_secs(10);
-            while fs::read(&environment).unwrap().is_empty() {
-                assert!(Instant::now() < deadline, "the program has no environment");
-            }
+            wait::blocking_until!(!fs::read(&environment).unwrap().is_empty(), "its environment");
             Self { child, dir }
         }
 
@@ -156,11 +152,8 @@ mod tests {
         assert_eq!(Sleeping::start("other", &[]).find(), None);
         let mut ended = Sleeping::start("smbd", &[]);
         ended.child.kill().unwrap();
-        let deadline = Instant::now() + Duration::from_secs(10);
         // It stays a zombie until its status is read.
-        while ended.find().is_some() {
-            assert!(Instant::now() < deadline);
-        }
+        wait::blocking_until!(ended.find().is_none(), "its end");
         ended.child.wait().unwrap();
         assert_eq!(ended.find(), None);
         fs::write(ended.dir.path().join("smbd.pid"), "no number").unwrap();

@@ -9,13 +9,14 @@
 use std::{
     fs, io,
     os::unix::process::{CommandExt, ExitStatusExt},
-    path::{Path, PathBuf},
+    path::Path,
     process::{Child, Command, ExitStatus, Stdio},
     sync::atomic::{AtomicBool, Ordering},
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, anyhow, bail};
+use frame::proc_stat::ProcStat;
 use nix::{
     errno::Errno,
     sys::{
@@ -26,6 +27,7 @@ use nix::{
     time::{clock_getcpuclockid, clock_gettime},
     unistd::{Pid, getpgid},
 };
+use node::support::tcp_table::sockets_of;
 
 /// Pause between two polls of a process that should end.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -227,9 +229,7 @@ impl ProcessGroup {
 
 /// Whether a process has ended but was not reaped.
 pub fn is_zombie(pid: i32) -> bool {
-    // Number, name in parentheses, state. The name may contain any character.
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('Z'))
+    matches!(ProcStat::of(pid.cast_unsigned().into()), Ok(Some(stat)) if stat.has_ended)
 }
 
 /// The processor time that a process has used so far. Zero if it does not exist.
@@ -247,17 +247,12 @@ pub fn peak_memory(pid: i32) -> u64 {
 
 /// The number of open file descriptors of a process. Zero if it does not exist.
 pub fn open_files(pid: i32) -> usize {
-    file_descriptors(pid).count()
+    fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().count()
 }
 
 /// Whether a process owns the socket with this inode.
 pub(crate) fn has_socket(pid: i32, inode: u64) -> bool {
-    let socket = PathBuf::from(format!("socket:[{inode}]"));
-    file_descriptors(pid).filter_map(|file| fs::read_link(file.path()).ok()).any(|file| file == socket)
-}
-
-fn file_descriptors(pid: i32) -> impl Iterator<Item = fs::DirEntry> {
-    fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten()
+    sockets_of(pid.cast_unsigned()).is_ok_and(|sockets| sockets.contains(&inode))
 }
 
 /// The last lines of these logs, for an error message. Unreadable files count as empty.

@@ -684,7 +684,5 @@ fn store_durable_open(key: &str) -> String {
 
 /// Waits until a process has ended that is not a child of this test. Init may or may not reap it.
 fn wait_until_ended(pid: &str) {
-    let is_running =
-        || std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "));
-    wait::blocking_until!(!is_running(), "the end of process {pid}");
+    wait::blocking_until!(!frame::proc_stat::lives(pid.parse().unwrap()), "the end of process {pid}");
 }
