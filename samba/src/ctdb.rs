@@ -25,7 +25,7 @@ mod packet;
 mod record;
 
 pub use connection::{Connection, CtdbError};
-pub use database::{ClusterDatabase, DatabaseError};
+pub use database::ClusterDatabase;
 pub use disconnect::close_connections;
 pub use membership::Membership;
 pub use node_map::NodeStatus;

@@ -19,7 +19,7 @@ use frame::proc_stat;
 use thiserror::Error;
 
 pub(crate) use self::cluster::ClusterStore;
-use crate::ctdb::{CtdbError, DatabaseError};
+use crate::ctdb::CtdbError;
 use crate::placing::{Decide, Edit};
 use crate::records::ServerId;
 use crate::tdb::{LibtdbError, RawRecord, Tdb, TdbFile};
@@ -177,15 +177,6 @@ pub enum StoreError {
     /// CTDB has failed.
     #[error("cannot access CTDB's databases")]
     Ctdb(#[from] CtdbError),
-}
-
-impl From<DatabaseError> for StoreError {
-    fn from(error: DatabaseError) -> Self {
-        match error {
-            DatabaseError::Tdb(error) => Self::Tdb(error),
-            DatabaseError::Ctdb(error) => Self::Ctdb(error),
-        }
-    }
 }
 
 impl StoreError {

@@ -6,6 +6,7 @@ use super::connection::{Connection, CtdbError};
 use super::packet::{DatabaseId, Pnn};
 use super::record::RecordHeader;
 use crate::placing::{Decide, Edit};
+use crate::record_store::StoreError;
 use crate::tdb::{LibtdbError, OpenFlags, RawRecord, Tdb, TdbFile};
 
 /// A volatile database of the cluster.
@@ -30,13 +31,13 @@ impl ClusterDatabase {
     ///
     /// # Errors
     ///
-    /// [`DatabaseError`] if ctdbd or libtdb fails, or the database is not volatile.
+    /// [`StoreError`] if ctdbd or libtdb fails, or the database is not volatile.
     pub fn open(
         libtdb: &Tdb,
         connection: &mut Connection,
         name: &str,
         id: DatabaseId,
-    ) -> Result<Self, DatabaseError> {
+    ) -> Result<Self, StoreError> {
         let flags = connection.open_flags(id)?;
         let flags = OpenFlags::of_ctdbd(flags)
             .ok_or_else(|| CtdbError::NotVolatile { name: name.to_owned(), flags })?;
@@ -64,13 +65,13 @@ impl ClusterDatabase {
     ///
     /// # Errors
     ///
-    /// [`DatabaseError`] if ctdbd or libtdb fails, or `deadline` passes.
+    /// [`StoreError`] if ctdbd or libtdb fails, or `deadline` passes.
     pub fn fetch(
         &mut self,
         connection: &mut Connection,
         key: &[u8],
         deadline: Instant,
-    ) -> Result<Option<Vec<u8>>, DatabaseError> {
+    ) -> Result<Option<Vec<u8>>, StoreError> {
         match self.fetch_here(key, connection.pnn())? {
             Some(value) => Ok(value),
             None => Ok(connection.fetch(self.id, key, deadline)?),
@@ -91,7 +92,7 @@ impl ClusterDatabase {
         key: &[u8],
         deadline: Instant,
         decide: &mut Decide<'_>,
-    ) -> Result<(), DatabaseError> {
+    ) -> Result<(), StoreError> {
         while !self.edit_here(connection, key, deadline, decide)? {
             if Instant::now() >= deadline {
                 return Err(CtdbError::Elsewhere { name: self.name.clone() }.into());
@@ -136,7 +137,7 @@ impl ClusterDatabase {
         key: &[u8],
         deadline: Instant,
         decide: &mut Decide<'_>,
-    ) -> Result<bool, DatabaseError> {
+    ) -> Result<bool, StoreError> {
         let mut record = match self.file.lock_chain(key, deadline.saturating_duration_since(Instant::now())) {
             // The lock may have timed out because of a recovery, which locks all records at once.
             Err(LibtdbError::ChainLockTimeout { .. }) if connection.is_recovering()? => {
@@ -166,15 +167,4 @@ impl ClusterDatabase {
         }
         Ok(true)
     }
-}
-
-/// An operation on a [`ClusterDatabase`] has failed.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum DatabaseError {
-    /// libtdb failed on this node's copy of the database.
-    #[error(transparent)]
-    Tdb(#[from] LibtdbError),
-    /// A request to ctdbd failed.
-    #[error(transparent)]
-    Ctdb(#[from] CtdbError),
 }

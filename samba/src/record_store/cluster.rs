@@ -42,7 +42,7 @@ impl ClusterStore {
 impl RecordStore for ClusterStore {
     fn fetch(&mut self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
         let deadline = self.deadline();
-        Ok(self.databases[table as usize].fetch(&mut self.connection, key, deadline)?)
+        self.databases[table as usize].fetch(&mut self.connection, key, deadline)
     }
 
     fn prefetch(&mut self, records: &[(Table, Vec<u8>)]) -> Result<(), StoreError> {
@@ -60,7 +60,7 @@ impl RecordStore for ClusterStore {
 
     fn edit(&mut self, table: Table, key: &[u8], decide: &mut Decide<'_>) -> Result<(), StoreError> {
         let deadline = self.deadline();
-        Ok(self.databases[table as usize].edit(&mut self.connection, key, deadline, decide)?)
+        self.databases[table as usize].edit(&mut self.connection, key, deadline, decide)
     }
 
     fn records(&mut self, table: Table) -> Result<Vec<RawRecord>, StoreError> {
