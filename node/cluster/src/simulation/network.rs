@@ -342,8 +342,9 @@ impl Network {
 }
 
 /// A connection of a node: a real one, or a simulated one if the caller is a simulated node.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub(crate) enum TcpStream {
+    #[from]
     Real(real::TcpStream),
     Simulated(Box<SimulatedStream>),
 }
@@ -365,12 +366,6 @@ pub(crate) struct SimulatedStream {
     options: Arc<Socket>,
     /// Of this end, and of the other one.
     addresses: [SocketAddr; 2],
-}
-
-impl From<real::TcpStream> for TcpStream {
-    fn from(stream: real::TcpStream) -> Self {
-        Self::Real(stream)
-    }
 }
 
 /// For tests with real connections.
