@@ -79,7 +79,6 @@ pub use outcome::Outcome;
 pub use public_address::PublicAddress;
 pub use rejection::Rejection;
 pub use settings::{ChangeSettings, Mode, Settings, SettingsChange, Timing};
-pub use share::ServingNode;
 pub use snapshot::{Record, Snapshot, SnapshotError};
 pub use staging::first_part;
 pub use storage_client::{StorageChange, StorageClient, StorageState};
@@ -113,7 +112,7 @@ pub struct State {
     applied: Option<LogId>,
     now: Timestamp,
     nodes: BTreeMap<NodeId, Node>,
-    shares: BTreeMap<ShareName, ServingNode>,
+    shares: BTreeMap<ShareName, Owner>,
     /// The directories of the shares in use.
     directories: BTreeMap<ShareName, BTreeSet<Directory>>,
     opens: OpenTable,
@@ -331,12 +330,12 @@ impl State {
 
     /// The serving node of a share.
     #[must_use]
-    pub fn serving_node(&self, share: &ShareName) -> Option<ServingNode> {
+    pub fn serving_node(&self, share: &ShareName) -> Option<Owner> {
         self.shares.get(share).copied()
     }
 
     /// All shares that have a serving node, by name.
-    pub fn shares(&self) -> impl Iterator<Item = (&ShareName, ServingNode)> {
+    pub fn shares(&self) -> impl Iterator<Item = (&ShareName, Owner)> {
         self.shares.iter().map(|(name, serving)| (name, *serving))
     }
 

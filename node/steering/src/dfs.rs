@@ -155,7 +155,7 @@ impl Services {
         };
         let serving = |link: &DfsLink| {
             let share = ShareName::new(link.share());
-            state.serving_node(&share).map(|serving| (share, serving.owner.node.0))
+            state.serving_node(&share).map(|serving| (share, serving.node.0))
         };
         Self {
             up: dfs.servers.iter().map(|server| server.node).filter(is_up).collect(),

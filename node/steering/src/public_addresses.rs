@@ -546,7 +546,7 @@ fn groups(state: &State, configured: &[PublicAddressConfig]) -> Vec<AddressGroup
 /// How many of the group's shares `owner` serves.
 fn shares_of(state: &State, owner: Owner, group: &AddressGroup) -> usize {
     let is_served = |share: &ShareName, by: Owner| by == owner && group.has_share(share);
-    state.shares().filter(|(share, serving)| is_served(share, serving.owner)).count()
+    state.shares().filter(|(share, serving)| is_served(share, *serving)).count()
 }
 
 /// How long an address of this group must be free before `own` acquires it. `None` if `own` is no candidate.

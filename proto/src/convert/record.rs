@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use statedb::{
-    DeletePending, DeleteState, Node, NodeState, Outcome, Owner, PublicAddress, Record, ServingNode,
-    StorageClient, StorageState,
+    DeletePending, DeleteState, Node, NodeState, Outcome, Owner, PublicAddress, Record, StorageClient,
+    StorageState,
 };
 
 use super::enumerations::ARBITER_CLUSTER;
@@ -23,8 +23,8 @@ impl From<&Record> for PbRecord {
                 next_event: *next_event,
             }),
             Record::Node(id, node) => Self::Node(pb::NodeRecord { node_id: id.encode(), ..node.into() }),
-            Record::Share(share, serving) => {
-                Self::Share(pb::ShareRecord { share: share.encode(), ..serving.into() })
+            Record::Share(share, owner) => {
+                Self::Share(pb::ShareRecord { share: share.encode(), owner: owner.encode() })
             }
             Record::Directories(share, directories) => Self::Directories(pb::DirectoriesRecord {
                 share: share.encode(),
@@ -60,7 +60,10 @@ impl TryFrom<PbRecord> for Record {
                 next_event: meta.next_event,
             },
             PbRecord::Node(record) => Self::Node(NodeId(record.node_id), record.try_into()?),
-            PbRecord::Share(record) => Self::Share(ShareName::new(&record.share), record.try_into()?),
+            PbRecord::Share(record) => Self::Share(
+                ShareName::new(&record.share),
+                Field::decode(record.owner, ("ShareRecord", "owner"))?,
+            ),
             PbRecord::Directories(record) => Self::Directories(
                 ShareName::new(&record.share),
                 Field::decode(record.directories, ("DirectoriesRecord", "directories"))?,
@@ -94,7 +97,6 @@ messages! {
         dead_incarnations, drained_at, is_sick, storage, clients_wait
     } + { encode(_) { node_id: 0 } }
     StorageClient = pb::StorageClient { host, state, incarnation, fencer, receipt, changed_at }
-    ServingNode = pb::ShareRecord { owner } + { encode(_) { share: String::new() } }
     DeletePending = pb::DeleteRecord { durable_owner, share, path, image, file_state, state } + {
         encode(pending) { file: None, arbiter: pending.arbiter.encode() }
         decode(pending) {

@@ -171,7 +171,7 @@ impl State {
     /// same arbiter. Among separate SMB servers, only the serving node knows that the file is not open.
     fn some_deleter(&self, arbiter: Arbiter, share: &ShareName) -> Option<Owner> {
         if arbiter == Arbiter::SmbServer {
-            return self.serving_node(share).map(|serving| serving.owner).filter(|owner| self.is_up(*owner));
+            return self.serving_node(share).filter(|owner| self.is_up(*owner));
         }
         let up = self.nodes().find(|(_, node)| node.can_serve() && node.arbiter == arbiter);
         up.map(|(id, node)| Owner { node: id, incarnation: node.incarnation })

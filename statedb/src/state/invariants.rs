@@ -93,14 +93,9 @@ fn opens_of_a_served_share_are_held_by_its_serving_node(state: &State, found: &m
     for open in state.opens() {
         if let Some(holder) = open.holder()
             && let Some(serving) = state.serving_node(&open.description.share)
-            && serving.owner != holder
+            && serving != holder
         {
-            found.push(format!(
-                "open {} is {}, its share is served by {}",
-                id(open),
-                open.state,
-                serving.owner
-            ));
+            found.push(format!("open {} is {}, its share is served by {serving}", id(open), open.state));
         }
     }
 }
@@ -128,8 +123,8 @@ fn deadlines_are_within_reach(state: &State, found: &mut Vec<String>) {
 
 fn shares_are_served_by_a_live_incarnation(state: &State, found: &mut Vec<String>) {
     for (share, serving) in state.shares() {
-        if !state.may_write(serving.owner) {
-            found.push(format!("share {share} is served by {}, which is not up", serving.owner));
+        if !state.may_write(serving) {
+            found.push(format!("share {share} is served by {serving}, which is not up"));
         }
     }
 }
@@ -146,9 +141,10 @@ fn shares_with_common_files_have_one_serving_node(state: &State, found: &mut Vec
     for (share, directories) in state.located_shares() {
         let Some(serving) = state.serving_node(share) else { continue };
         for other in state.shares_at(directories) {
-            if let Some(user) = state.serving_node(&other).filter(|user| user.owner != serving.owner) {
-                let (one, two) = (serving.owner, user.owner);
-                found.push(format!("{one} serves {share}, {two} serves {other}, which have files in common"));
+            if let Some(user) = state.serving_node(&other).filter(|user| *user != serving) {
+                found.push(format!(
+                    "{serving} serves {share}, {user} serves {other}, which have files in common"
+                ));
             }
         }
     }
@@ -263,14 +259,14 @@ fn nothing_moves_before_the_fence(before: &State, after: &State) {
         for open in held.filter_map(|open| after.open(id(open))) {
             assert_eq!(open.holder(), Some(dead), "open {} has moved before the storage fence", id(open));
         }
-        for (share, _) in before.shares().filter(|(_, serving)| serving.owner == dead) {
+        for (share, _) in before.shares().filter(|(_, serving)| *serving == dead) {
             assert!(after.serves(dead, share), "{dead} has lost share {share} before its storage fence");
         }
     }
 }
 
 fn drained_nodes_get_nothing(before: &State, after: &State) {
-    for (share, later) in after.shares().filter(|(_, later)| before.is_drained(later.owner.node)) {
+    for (share, later) in after.shares().filter(|(_, later)| before.is_drained(later.node)) {
         assert_eq!(before.serving_node(share), Some(later), "a drained node got share {share}");
     }
     for (address, owner) in after.public_addresses().filter(|(_, owner)| before.is_drained(owner.node)) {

@@ -21,13 +21,6 @@ use crate::state::{Directory, Outcome, Owner, Rejection, ShareName, State};
 /// ancestor replaces them.
 const DIRECTORIES_MAX: usize = 1024;
 
-/// The node that serves a share now.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ServingNode {
-    /// The incarnation that has the tree connects to the share.
-    pub owner: Owner,
-}
-
 impl State {
     /// Makes `owner` the serving node of a share. `directories` are the share's directories, as `owner`
     /// reports them.
@@ -54,7 +47,7 @@ impl State {
         if !self.shares.contains_key(share) && self.shares.len() as u64 >= limit {
             return Err(Rejection::TooManyShares { limit });
         }
-        self.shares.insert(share.clone(), ServingNode { owner });
+        self.shares.insert(share.clone(), owner);
         self.changes.shares.insert(share.clone());
         if !directories.is_empty() {
             self.directories.insert(share.clone(), directories);
@@ -128,14 +121,14 @@ impl State {
 
     /// Releases the shares of an incarnation that was declared down.
     pub(super) fn release_shares_of(&mut self, owner: Owner) {
-        let served = self.shares().filter(|(_, serving)| serving.owner == owner);
+        let served = self.shares().filter(|(_, serving)| *serving == owner);
         for share in served.map(|(share, _)| share.clone()).collect::<Vec<_>>() {
             self.remove_share(&share);
         }
     }
 
     pub(super) fn serves(&self, owner: Owner, share: &ShareName) -> bool {
-        self.shares.get(share).is_some_and(|serving| serving.owner == owner)
+        self.serving_node(share) == Some(owner)
     }
 
     /// Whether `owner` serves this share, or another share with the same files.
@@ -151,7 +144,7 @@ impl State {
     /// Or it is down, and its opens there are not orphans yet.
     #[must_use]
     pub fn used_elsewhere(&self, owner: Owner, share: &ShareName) -> Option<Owner> {
-        let serving = self.shares.get(share).map(|serving| serving.owner);
+        let serving = self.serving_node(share);
         let others = self.opens.holders_in_share(share).filter(|(other, _)| *other != owner);
         let mut in_use = others.filter(|(other, held)| held.connected > 0 || !self.is_up(*other));
         serving.filter(|other| *other != owner).or_else(|| in_use.next().map(|(other, _)| other))
@@ -159,9 +152,9 @@ impl State {
 
     /// Refuses a proposer while another node serves the share.
     pub(super) fn check_serving_node(&self, owner: Owner, share: &ShareName) -> Result<(), Rejection> {
-        match self.shares.get(share) {
-            Some(serving) if serving.owner != owner => {
-                Err(Rejection::ShareServedElsewhere { share: share.clone(), owner: serving.owner })
+        match self.serving_node(share) {
+            Some(serving) if serving != owner => {
+                Err(Rejection::ShareServedElsewhere { share: share.clone(), owner: serving })
             }
             _ => Ok(()),
         }

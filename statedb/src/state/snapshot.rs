@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::state::{
     CopiedOpens, DatabaseCluster, Databases, DeletePending, Directory, FileKey, Limits, LogId, Node, NodeId,
-    Open, Owner, PublicAddress, RowKey, ServingNode, Settings, ShareName, State, Timestamp, Transaction,
+    Open, Owner, PublicAddress, RowKey, Settings, ShareName, State, Timestamp, Transaction,
 };
 
 /// A row of one of the tables. A snapshot is the stream of all rows. A checkpoint keeps the rows by
@@ -24,7 +24,7 @@ pub enum Record {
     /// A node.
     Node(NodeId, Node),
     /// A share and its serving node.
-    Share(ShareName, ServingNode),
+    Share(ShareName, Owner),
     /// A share and its directories.
     Directories(ShareName, BTreeSet<Directory>),
     /// An open.
@@ -176,7 +176,7 @@ mod tests {
     #[test]
     fn a_state_is_restored_from_records_in_any_order() {
         let owner = Owner { node: NodeId(1), incarnation: Incarnation(1) };
-        let share = Record::Share(ShareName::new("data"), ServingNode { owner });
+        let share = Record::Share(ShareName::new("data"), owner);
         let state = State::from_records(Limits::DEFAULT, [share.clone(), META])
             .expect("a share, and where it stands");
         assert_eq!(state.records().collect::<Vec<_>>(), [META, share]);

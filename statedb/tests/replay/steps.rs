@@ -340,9 +340,7 @@ fn aimed(which: Index, owner: Owner, request: Request, state: &State) -> (Owner,
     let Some(open) = pick(which, state.opens()) else { return (owner, request) };
     let (target, by) = (&open.description, open.holder().unwrap_or(owner));
     match request {
-        Request::Grant(open) => {
-            (state.serving_node(&open.share).map_or(owner, |serving| serving.owner), Request::Grant(open))
-        }
+        Request::Grant(open) => (state.serving_node(&open.share).unwrap_or(owner), Request::Grant(open)),
         Request::Disconnect(_) => (by, Request::Disconnect(id(open))),
         Request::Close(_) => (by, Request::Close(id(open))),
         Request::GrantClaim { left, .. } => (by, Request::GrantClaim { open: id(open), left }),
@@ -364,7 +362,7 @@ fn aimed(which: Index, owner: Owner, request: Request, state: &State) -> (Owner,
             let Some(open) = pick(which, state.opens().filter(is_lost)) else {
                 return (owner, Request::Claim(reclaim));
             };
-            let serving = state.serving_node(&open.description.share).map(|serving| serving.owner);
+            let serving = state.serving_node(&open.description.share);
             let by = open.holder().or(serving).unwrap_or(owner);
             (by, Request::Claim(Reclaim { durable_file_id: id(open), ..reclaim }))
         }

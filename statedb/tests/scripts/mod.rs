@@ -387,7 +387,7 @@ impl Runner {
 
     fn show_share(&self, share: &ShareName, output: &mut String) -> Result<()> {
         match self.state.serving_node(share) {
-            Some(serving) => writeln!(output, "share {share} served by {}", serving.owner)?,
+            Some(serving) => writeln!(output, "share {share} served by {serving}")?,
             None => writeln!(output, "share {share} served by nobody")?,
         }
         for directory in self.state.directories_of(share).into_iter().flatten() {

@@ -355,7 +355,7 @@ impl Drainer {
     }
 
     fn serves_shares(&self) -> bool {
-        self.replica.read(|state| state.shares().any(|(_, serving)| serving.owner.node == self.replica.id()))
+        self.replica.read(|state| state.shares().any(|(_, serving)| serving.node == self.replica.id()))
     }
 
     /// Whether another node could serve the clients of this one.

@@ -322,7 +322,7 @@ impl Registrar {
     async fn earlier_tree_connects(&self, main_process: u32) -> Option<TreeConnects> {
         let (replica, smbd) = (&self.context.replica, Arc::clone(&self.smbd));
         let served = replica.read(|state| {
-            let served = state.shares().filter(|(_, serving)| serving.owner.node == replica.id());
+            let served = state.shares().filter(|(_, serving)| serving.node == replica.id());
             served.map(|(share, _)| share.clone()).collect()
         });
         let read = os::run_blocking(move || TreeConnects::read(&smbd, main_process, &served)).await;

@@ -362,7 +362,7 @@ impl Clusterd {
         status.peers.iter().filter(|_| status.view == cluster.view).find_map(|peer| {
             let node = cluster.member(NodeId(peer.node_id))?.node;
             // Of two members that cannot reach each other, the one that serves clients stays.
-            let rank = |node| (!state.is_drained(node), state.shares().any(|(_, it)| it.owner.node == node));
+            let rank = |node| (!state.is_drained(node), state.shares().any(|(_, it)| it.node == node));
             let factor = factor + u32::from(rank(self.replica.id()) < rank(node));
             let (silent, behind) = match (state.is_service_up(node), own.is_some()) {
                 (true, true) => (SILENT_GRACE * factor, BEHIND_GRACE),

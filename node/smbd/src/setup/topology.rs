@@ -107,7 +107,7 @@ impl Topology {
             return if is_keeper { Placer::OnlyHere } else { Placer::Elsewhere };
         }
         match state.serving_node(share) {
-            Some(serving) if serving.owner != here => Placer::Elsewhere,
+            Some(serving) if serving != here => Placer::Elsewhere,
             _ => Placer::Here,
         }
     }

@@ -23,8 +23,7 @@ pub(super) fn spawn(work: impl Future<Output = ()> + 'static) {
 
 /// Mostly the node that serves the share of a client.
 pub(super) fn node_for(client: u64) -> u64 {
-    let serving =
-        world(|world| Some(world.state.serving_node(&ShareName::new(share_of(client)))?.owner.node.0));
+    let serving = world(|world| Some(world.state.serving_node(&ShareName::new(share_of(client)))?.node.0));
     serving.filter(|_| below(8) != 0).unwrap_or_else(|| 1 + below(*NODES.end()))
 }
 

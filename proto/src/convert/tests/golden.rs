@@ -11,9 +11,9 @@ use statedb::{
     FileChanging, FileKey, FileStamp, FileState, FileSynced, HookReport, ImageDigest, Incarnation, Instance,
     Lease, LeaseEpoch, LeaseKey, LeaseState, LeaseVersion, Limits, LocksChange, LogId, Millis, Node, NodeId,
     NodeState, Observation, ObservationKind, Open, OpenDescription, OpenState, Oplock, OplockState, Origin,
-    Outcome, Owner, PublicAddress, Reclaim, Record, Rejection, Request, SealedRow, ServingNode, Settings,
-    SettingsChange, ShareAccess, ShareName, Sid, Silence, StorageChange, StorageClient, StorageState,
-    Timestamp, Timing, Transaction, Update,
+    Outcome, Owner, PublicAddress, Reclaim, Record, Rejection, Request, SealedRow, Settings, SettingsChange,
+    ShareAccess, ShareName, Sid, Silence, StorageChange, StorageClient, StorageState, Timestamp, Timing,
+    Transaction, Update,
 };
 
 use super::super::decode;
@@ -360,7 +360,7 @@ pub(super) fn records() -> Named<Record> {
         ("node-up", Record::Node(NodeId(1), node)),
         ("node-sick", Record::Node(NodeId(2), Node { is_sick: true, ..drained.clone() })),
         ("node-down", Record::Node(NodeId(2), down)),
-        ("share", Record::Share(share(), ServingNode { owner: OWNER })),
+        ("share", Record::Share(share(), OWNER)),
         ("directories", Record::Directories(share(), ["/srv/a", "/srv/b"].map(Directory::new).into())),
         ("open-connected", open(first_description(), Arbiter::SmbServer, connected)),
         ("open-kept", open(batch.clone(), Arbiter::SmbServer, waits(Some(OWNER)))),

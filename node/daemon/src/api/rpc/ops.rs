@@ -130,8 +130,7 @@ impl OpsService {
 
     /// Whether a node has clients, or may get some. In observe mode, clients do not depend on the node.
     fn may_have_clients(&self, id: u64) -> bool {
-        let has_shares =
-            self.raft.read(|state| state.shares().any(|(_, serving)| serving.owner.node.0 == id));
+        let has_shares = self.raft.read(|state| state.shares().any(|(_, serving)| serving.node.0 == id));
         let is_in_use =
             |node: &pb::NodeStatus| node.up && (node.drain.is_none() || node.opens > 0 || has_shares);
         self.raft.read(State::protects)
@@ -204,7 +203,7 @@ impl Ops for OpsService {
                 .shares()
                 .map(|(share, serving)| pb::ShareStatus {
                     share: share.to_string(),
-                    owner: Some(serving.owner.into()),
+                    owner: Some(serving.into()),
                     opens: state.opens_in_share(share) as u64,
                 })
                 .collect(),
@@ -311,7 +310,7 @@ impl Ops for OpsService {
         let answer = self.raft.read(|state| {
             let node =
                 state.node(id).ok_or_else(|| Status::not_found(Rejection::NodeNotFound(id).to_string()))?;
-            let shares = state.shares().filter(|(_, serving)| serving.owner.node == id);
+            let shares = state.shares().filter(|(_, serving)| serving.node == id);
             Ok::<_, Status>(pb::DrainNodeResponse {
                 warnings,
                 drain: node.drained_at.filter(|_| !node.is_sick),

@@ -242,7 +242,7 @@ impl Records {
 fn is_unchanged_orphan(state: &State, id: DurableFileId, here: Option<Owner>) -> bool {
     let orphan = state.open(id).filter(|open| open.holder().is_none());
     let serving = orphan.and_then(|open| state.serving_node(&open.description.share));
-    serving.is_some_and(|serving| Some(serving.owner) == here)
+    serving.is_some_and(|serving| Some(serving) == here)
 }
 
 /// The opens whose records need work.

@@ -560,7 +560,7 @@ impl Gate {
     pub(crate) async fn release_unused(&self) -> Result<(), RequestError> {
         let owner = self.proposer.owner();
         let served = self.replica.read(|state| {
-            let served = state.shares().filter(|(_, serving)| serving.owner == owner);
+            let served = state.shares().filter(|(_, serving)| *serving == owner);
             served.map(|(share, _)| share.clone()).collect()
         });
         self.release(served).await
@@ -615,8 +615,7 @@ impl Gate {
             let share_gate = self.share_gate(&share);
             let mut share_gate = share_gate.lock().await;
             // An earlier run of this sidecar may have requested the share.
-            let is_served =
-                |state: &State| state.serving_node(&share).is_some_and(|node| node.owner == owner);
+            let is_served = |state: &State| state.serving_node(&share) == Some(owner);
             if (!share_gate.served_at.is_empty() || self.replica.read(is_served))
                 && !self.tree_connects().has(&share)
             {
