@@ -355,10 +355,12 @@ impl SmbService {
         if let Some(reply) = self.reply_to_stranger(&hello).await {
             return connection.reply(&reply).await;
         }
-        if hello.protocol != frame::frame::PROTOCOL {
-            let refusal =
-                admission::Refusal::Protocol { theirs: hello.protocol, ours: frame::frame::PROTOCOL };
-            self.registrar.context.problems.report(refusal.to_string());
+        let (theirs, ours) = (hello.protocol, frame::frame::PROTOCOL);
+        if theirs != ours {
+            self.registrar.context.problems.report(format!(
+                "the library that smbd has loaded uses version {theirs} of the protocol, \
+                 but this holdfast uses version {ours}: restart holdfast, and then smbd"
+            ));
             return connection.reply(&Reply::Refuse { tdb_error: TdbError::Io }).await;
         }
         let route =
@@ -398,7 +400,7 @@ pub(crate) async fn protect(
         Ok(Some(incarnation)) => incarnation,
         Ok(None) => return connection.reply(&Reply::Fence).await,
         Err(refusal) => {
-            registrar.context.problems.report(refusal.to_string());
+            registrar.context.problems.report(refusal);
             return connection.reply(&Reply::Refuse { tdb_error: TdbError::Io }).await;
         }
     };

@@ -17,7 +17,7 @@ use frame::NodeSlot;
 use parking_lot::Mutex as SyncMutex;
 use proto::pb::ops::v1::{Cost, Finding};
 use samba::config::ConfigError;
-use statedb::{Instance, NodeState, Owner};
+use statedb::{Instance, NodeId, NodeState, Owner};
 use support::error_chain::chain;
 use support::health_warning::{Topic, finding};
 use support::mounts::MountTable;
@@ -36,7 +36,7 @@ use crate::opens::orphans::progress::Reconciled;
 use crate::opens::orphans::reconciler::{FoundOpens, Reconciler};
 use crate::opens::tree_connects::gate::Gate;
 use crate::opens::tree_connects::{Journal, TreeConnects};
-use crate::process::admission::{self, Refusal};
+use crate::process::admission;
 use crate::process::connection::Hello;
 use crate::process::processes::Processes;
 use crate::process::unconnected_processes::UnconnectedProcesses;
@@ -209,19 +209,29 @@ impl Registrar {
         owner.into_iter().for_each(|owner| self.end_incarnation(owner));
     }
 
-    /// The incarnation of a process, registered now if it is new. `None` if the process must exit.
+    /// The incarnation of a process, registered now if it is new. `None` if the process must exit. An error
+    /// tells the operator why the process is refused.
     pub(crate) async fn join(
         self: &Arc<Self>,
         hello: &Hello,
         pid: u32,
-    ) -> Result<Option<Arc<Incarnation>>, Refusal> {
+    ) -> Result<Option<Arc<Incarnation>>, String> {
         if hello.pid != pid {
-            return Err(Refusal::PidNamespace { theirs: hello.pid, ours: pid });
+            // The process ids in Samba's records would refer to other processes here, or to none.
+            return Err(format!(
+                "smbd runs in a different PID namespace from holdfast (its process {} is {pid} here), \
+                 so its processes cannot be watched: run both in one container, or both outside",
+                hello.pid
+            ));
         }
         let not_descended = || match self.smbd.host.is_ending(pid) {
             // A short-lived helper process that has already exited.
             true => Ok(None),
-            false => Err(Refusal::NotDescended { pid, main_process: hello.main_process }),
+            // If it were accepted, it could make this sidecar kill any other process.
+            false => Err(format!(
+                "process {pid} claims that {} is the main process of smbd, but does not descend from it",
+                hello.main_process
+            )),
         };
         let incarnation = {
             let _registration = self.registration.lock().await;
@@ -232,7 +242,7 @@ impl Registrar {
                     let register = async {
                         self.check_clustering(hello).await?;
                         self.check_open_databases(hello);
-                        Ok::<_, Refusal>(self.replace_current(hello).await)
+                        Ok::<_, String>(self.replace_current(hello).await)
                     };
                     let registered = tokio::select! {
                         biased;
@@ -255,7 +265,7 @@ impl Registrar {
 
     /// Refuses a newly started `smbd` that differs from this sidecar or a running `smbd` in whether the
     /// nodes share their opens.
-    async fn check_clustering(&self, hello: &Hello) -> Result<(), Refusal> {
+    async fn check_clustering(&self, hello: &Hello) -> Result<(), String> {
         let (replica, SmbdSetup { shares, topology, .. }) = (&self.context.replica, &*self.smbd);
         if replica.read(|state| state.node(replica.id()).is_some_and(|it| it.instance.0 == hello.instance)) {
             return Ok(());
@@ -275,7 +285,7 @@ impl Registrar {
             others.find(|(_, it)| it.arbiter != topology.arbiter()).map(|(id, _)| id)
         });
         if let Some(node) = other {
-            return Err(Refusal::MixedClustering(node));
+            return Err(mixed_clustering(node));
         }
         // Without serving nodes, nothing else prevents conflicts, so an edit of the last seconds matters.
         // Nor may a refusal rest on an old reading.
@@ -286,7 +296,9 @@ impl Registrar {
         if is_changed() {
             // It keeps the databases that it has opened, so it must exit even if smb.conf is corrected.
             self.remember_ended(instance);
-            return Err(Refusal::Clustering);
+            return Err(String::from(
+                "the clustering in smb.conf has changed since holdfast was started: restart holdfast, and then smbd",
+            ));
         }
         Ok(())
     }
@@ -470,9 +482,7 @@ impl Registrar {
             let mut earlier = state
                 .nodes()
                 .filter(|(_, it)| it.state == NodeState::Up && it.registered_at < own.registered_at);
-            earlier
-                .find(|(_, it)| it.arbiter != own.arbiter)
-                .map(|(id, _)| Refusal::MixedClustering(id).to_string())
+            earlier.find(|(_, it)| it.arbiter != own.arbiter).map(|(id, _)| mixed_clustering(id))
         })
     }
 
@@ -641,6 +651,14 @@ impl Registrar {
         }
         ended.push_back(instance);
     }
+}
+
+/// The problem if neither this `smbd` nor that of `node` would see the opens of the other.
+fn mixed_clustering(node: NodeId) -> String {
+    format!(
+        "of this smbd and that of node {node}, one shares its opens with the cluster and one does not: give all \
+         file servers the same \"clustering\" and \"ctdb:\" options, and stop Samba on all of them for a change"
+    )
 }
 
 /// The finding for an `smbd` that does not call the shim's functions in `unbound`. `None` if it calls all.

@@ -15,56 +15,6 @@ use samba::running::{self, RunningSmbd};
 /// The largest number of forks between `smbd` and one of its processes. `smbd` forks once for a client.
 const GENERATIONS_MAX: usize = 8;
 
-/// Why a process is not accepted. The text is for operators and names the remedy.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Refusal {
-    /// The library is from another release.
-    #[error(
-        "the library that smbd has loaded uses version {theirs} of the protocol, \
-         but this holdfast uses version {ours}: restart holdfast, and then smbd"
-    )]
-    Protocol {
-        /// The library's version.
-        theirs: u16,
-        /// This program's version.
-        ours: u16,
-    },
-    /// The nodes would grant conflicting opens.
-    #[error(
-        "the clustering in smb.conf has changed since holdfast was started: restart holdfast, and then smbd"
-    )]
-    Clustering,
-    /// Neither node would see the opens of the other.
-    #[error(
-        "of this smbd and that of node {0}, one shares its opens with the cluster and one does not: give all \
-         file servers the same \"clustering\" and \"ctdb:\" options, and stop Samba on all of them for a change"
-    )]
-    MixedClustering(statedb::NodeId),
-    /// The process ids in Samba's records would refer to other processes here, or to none.
-    #[error(
-        "smbd runs in a different PID namespace from holdfast (its process {theirs} is {ours} here), \
-         so its processes cannot be watched: run both in one container, or both outside"
-    )]
-    PidNamespace {
-        /// The process id as the process itself sees it.
-        theirs: u32,
-        /// Its process id in this sidecar's namespace; 0 if it has none there.
-        ours: u32,
-    },
-    /// The process does not descend from the main process that its hello names. Without this check, a process
-    /// could make this sidecar kill any other process.
-    #[error(
-        "process {pid} claims that {main_process} is the main process of smbd, \
-         but does not descend from it"
-    )]
-    NotDescended {
-        /// The process that connected.
-        pid: u32,
-        /// The main process that it names.
-        main_process: u32,
-    },
-}
-
 /// Whether processes of a user can belong to `smbd`: the user is root, or the sidecar's own user.
 pub(crate) fn is_trusted(uid: u32) -> bool {
     uid == 0 || uid == nix::unistd::geteuid().as_raw()
