@@ -1,6 +1,6 @@
 //! The replicated state of Holdfast, and how its bytes are stored on disk.
 //!
-//! The crate has two independent halves:
+//! The crate has two halves, which share only [`LogId`]:
 //!
 //! - [`state`] is pure. [`State::apply`] turns a committed [`Command`] into an [`Outcome`], the same on every
 //!   replica. It has no clock, no I/O, no randomness and no serialization.

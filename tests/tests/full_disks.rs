@@ -5,8 +5,8 @@ use std::sync::mpsc;
 
 use futures::{StreamExt, future::join_all, stream};
 use statedb::{
-    OpenDescription, Rejection,
-    store::log::{Entry, LogStore, Position},
+    LogId, OpenDescription, Rejection,
+    store::log::{Entry, LogStore},
 };
 use tokio::time;
 
@@ -92,7 +92,7 @@ fn an_entry_whose_sync_has_failed_on_a_thin_provisioned_disk_is_on_disk_after_a_
     fs::create_dir(&log_dir).unwrap();
     let mut disk = Storage::mount(&log_dir).unwrap();
     let log_dir = log_dir.join("log");
-    let entry = Entry { position: Position { term: 1, index: 0 }, payload: vec![7; 100_000].into() };
+    let entry = Entry { position: LogId { term: 1, index: 0 }, payload: vec![7; 100_000].into() };
 
     let log = LogStore::open(&log_dir).unwrap();
     pool.fill().unwrap();

@@ -30,27 +30,13 @@ pub(crate) struct Identity {
     pub(crate) timeouts: CurrentTimeouts,
 }
 
-/// A node has a release that is too old for the cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "the release of Holdfast on node {node} is too old: it supports cluster version {newest}, and the cluster has version {cluster}; install the release of the other nodes there"
-)]
-pub struct TooOld {
-    /// The node.
-    pub node: u64,
-    /// The newest cluster version that it supports.
-    pub newest: ClusterVersion,
-    /// The version of the cluster.
-    pub cluster: ClusterVersion,
-}
-
 /// Why a message is refused.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RefusedSender {
     /// The message does not name its sender.
     #[error(transparent)]
     Unnamed(#[from] WireError),
-    /// The sender or the receiver is not the node that the other one knows. The text says how they differ.
+    /// The sender or the receiver is not the node that the other one knows, or its release is too old.
     #[error("{0}")]
     Mismatch(String),
     /// The message names another sender than the caller's certificate does.
@@ -64,9 +50,6 @@ pub(crate) enum RefusedSender {
         /// The generation of this node.
         own: Generation,
     },
-    /// Its sender or this node has a release that is too old.
-    #[error(transparent)]
-    TooOld(#[from] TooOld),
 }
 
 /// What an envelope has in the place of a name or an address.
@@ -102,9 +85,8 @@ impl Identity {
     }
 
     /// Fails if this node's release is too old for the given cluster version.
-    pub(crate) fn supports(&self, cluster: ClusterVersion) -> Result<(), TooOld> {
-        let (node, newest) = (self.id, self.newest_version);
-        if cluster <= newest { Ok(()) } else { Err(TooOld { node, newest, cluster }) }
+    pub(crate) fn supports(&self, cluster: ClusterVersion) -> Result<(), String> {
+        check_release(self.id, self.newest_version, cluster)
     }
 
     /// Refuses a message that is from another cluster, is meant for another node, or has a forged sender.
@@ -160,11 +142,19 @@ impl Identity {
                 member.address
             )));
         }
-        self.supports(ClusterVersion(cluster_version))?;
-        let (newest, cluster) = (ClusterVersion(newest_version), self.timeouts.version());
-        if newest < cluster {
-            return Err(TooOld { node: from, newest, cluster }.into());
-        }
+        self.supports(ClusterVersion(cluster_version)).map_err(RefusedSender::Mismatch)?;
+        check_release(from, ClusterVersion(newest_version), self.timeouts.version())
+            .map_err(RefusedSender::Mismatch)?;
         Ok(from)
     }
+}
+
+/// Fails if the `newest` version that `node` supports is older than that of the `cluster`.
+fn check_release(node: u64, newest: ClusterVersion, cluster: ClusterVersion) -> Result<(), String> {
+    if newest < cluster {
+        return Err(format!(
+            "the release of Holdfast on node {node} is too old: it supports cluster version {newest}, and the cluster has version {cluster}; install the release of the other nodes there"
+        ));
+    }
+    Ok(())
 }

@@ -49,8 +49,7 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use proto::pb::raft::v1 as pb;
-use statedb::store::log::Position;
-use statedb::{ClusterVersion, NodeId, Owner};
+use statedb::{ClusterVersion, LogId, NodeId, Owner};
 use support::metrics::{Series, gauge, gauges, latencies};
 use support::tasks;
 use tokio::runtime::Handle;
@@ -123,7 +122,7 @@ pub(crate) trait Consensus: Send + Sync {
     /// Whether the membership lets this node campaign.
     fn may_campaign(&self) -> bool;
     /// The newest entry in the log.
-    fn last_position(&self) -> Option<Position>;
+    fn last_position(&self) -> Option<LogId>;
 
     /// The longest recent sync of the log.
     fn sync_time(&self) -> Duration;

@@ -13,7 +13,7 @@ use proto::WireError;
 use proto::convert::required;
 use proto::pb::storage::v1 as pb;
 pub use proto::pb::storage::v1::Standing;
-use statedb::store::log::Position;
+use statedb::LogId;
 
 use crate::config::{NODES_MAX, Peer};
 use crate::voters::{Presence, Voters};
@@ -22,7 +22,7 @@ use crate::voters::{Presence, Voters};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Members {
     /// The log entry of this membership. `None` if it is not from the log of the current generation.
-    pub(crate) position: Option<Position>,
+    pub(crate) position: Option<LogId>,
     /// A random number that the first leader draws. 0 until then.
     pub cluster_id: u64,
     /// The greatest id that a node has ever had. Ids are not reused, because certificates name them.
@@ -281,7 +281,7 @@ mod tests {
 
     fn three() -> Members {
         let nodes = [3, 1, 2].map(|id| Peer::unnamed(id, format!("node{id}:7400")));
-        Members { position: Some(Position { term: 1, index: 1 }), ..Members::of_file(7, &nodes) }
+        Members { position: Some(LogId { term: 1, index: 1 }), ..Members::of_file(7, &nodes) }
     }
 
     fn healthy(nodes: &[u64]) -> BTreeMap<u64, Presence> {

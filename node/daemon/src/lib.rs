@@ -13,7 +13,7 @@ use std::process::Command;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use cluster::attach::AttachPoint;
 use cluster::leader_tasks;
 use cluster::net::access::{CertificateName, Role};
@@ -210,9 +210,7 @@ async fn run_until_stopped(
     let ended = tokio::select! {
         biased;
         // Check Raft first: its failure also ends some tasks, and is the root cause to report.
-        failure = health::failed(&parts.raft) => {
-            Err(anyhow::Error::new(failure).context("this node cannot continue"))
-        }
+        failure = health::failed(&parts.raft) => Err(anyhow!(failure).context("this node cannot continue")),
         failure = tasks::failed() => Err(failure.context("this node cannot continue")),
         _ = terminate.recv() => Ok(Ended::BySignal("SIGTERM")),
         _ = interrupt.recv() => Ok(Ended::BySignal("SIGINT")),

@@ -1,6 +1,5 @@
 //! Conversions of `Command` and of the settings.
 
-use statedb::store::log::Position;
 use statedb::{
     ChangeSettings, Command, DatabaseChange, DatabaseCluster, DatabaseMember, Limits, LogId, Observation,
     ObservationKind, Origin, SealedRow, Settings, SettingsChange, Silence, Staged, StorageChange, Timing,
@@ -24,18 +23,6 @@ impl From<pb::LogId> for LogId {
     }
 }
 message_fields!(LogId = pb::LogId);
-
-impl From<Position> for pb::LogId {
-    fn from(Position { term, index }: Position) -> Self {
-        Self { term, index }
-    }
-}
-
-impl From<pb::LogId> for Position {
-    fn from(pb::LogId { term, index }: pb::LogId) -> Self {
-        Self { term, index }
-    }
-}
 
 oneofs! {
     Command = PbCommand {

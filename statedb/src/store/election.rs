@@ -28,8 +28,9 @@ use derive_more::{Display, From};
 
 use super::error::StoreError;
 use super::format::Kind;
-use super::log::{LogState, Position, Vote};
+use super::log::{LogState, Vote};
 use super::slot_file::SlotFile;
+use crate::LogId;
 
 /// The name of the file with the [`Record`].
 const ELECTION_FILE: &str = "election";
@@ -155,7 +156,7 @@ struct Record {
     /// Whether the node may have acknowledged entries that are not synced.
     acknowledges_early: bool,
     /// The node refuses to vote for a candidate whose log ends before this position.
-    oldest_log: Option<Position>,
+    oldest_log: Option<LogId>,
 }
 
 /// The newest start of the node that has its files in `dir`. [`Start::NONE`] if there was none.
@@ -361,7 +362,7 @@ impl ElectionStore {
 
     /// The oldest log that a candidate may have to get this node's vote; see [`Self::elect_from`].
     #[must_use]
-    pub fn oldest_log(&self) -> Option<Position> {
+    pub fn oldest_log(&self) -> Option<LogId> {
         self.record().oldest_log
     }
 
@@ -371,7 +372,7 @@ impl ElectionStore {
     /// # Errors
     ///
     /// If the file cannot be written or synced.
-    pub fn elect_from(&self, newest_log: Option<Position>) -> Result<(), StoreError> {
+    pub fn elect_from(&self, newest_log: Option<LogId>) -> Result<(), StoreError> {
         self.change(|record| {
             record.oldest_log = record.oldest_log.max(newest_log);
             if record.forgotten == LostState::NewestEntries {
@@ -498,7 +499,7 @@ impl Record {
             bytes.extend(start.0.to_le_bytes());
         }
         bytes.resize(PEERS_END, 0);
-        let Position { term, index } = self.oldest_log.unwrap_or(Position { term: 0, index: 0 });
+        let LogId { term, index } = self.oldest_log.unwrap_or(LogId { term: 0, index: 0 });
         bytes.extend([u8::from(self.acknowledges_early), u8::from(self.oldest_log.is_some())]);
         bytes.extend([term, index].map(u64::to_le_bytes).concat());
         bytes.push(u8::from(self.is_start_untold));
@@ -522,7 +523,7 @@ impl Record {
         // Ids begin at 1.
         let peers = peers.filter(|(peer, _)| *peer != 0).collect();
         let (acknowledges_early, has_oldest_log) = (fields.u8() != 0, fields.u8() != 0);
-        let oldest_log = Position { term: fields.u64(), index: fields.u64() };
+        let oldest_log = LogId { term: fields.u64(), index: fields.u64() };
         let oldest_log = has_oldest_log.then_some(oldest_log);
         let is_start_untold = fields.u8() != 0;
         Ok(Self {

@@ -50,6 +50,7 @@ use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 use self::codec::{Payload, StoreHeader, WalTypes};
 use super::error::StoreError;
 use super::{free_bytes, open_unlocked};
+use crate::LogId;
 
 /// The format version of the whole directory. Written once, when the directory is created.
 const LOG_FORMAT_VERSION: u32 = 1;
@@ -85,15 +86,6 @@ pub const SYNC_PAUSE: Duration = Duration::from_millis(10);
 /// The longest payload of one entry. Longer ones are refused when they are appended.
 pub const PAYLOAD_LEN_MAX: usize = 4 * 1024 * 1024;
 
-/// The position of an entry: a term and an index, as in the Raft paper.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Position {
-    /// The term of the leader that proposed the entry.
-    pub term: u64,
-    /// Its place in the log. The first entry has index 0.
-    pub index: u64,
-}
-
 /// A vote of this node.
 ///
 /// The field order defines which vote is newer: a later term wins, and within a term a committed vote wins.
@@ -111,7 +103,7 @@ pub struct Vote {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// Its position.
-    pub position: Position,
+    pub position: LogId,
     /// Its content; opaque here. At most [`PAYLOAD_LEN_MAX`] bytes.
     pub payload: Arc<[u8]>,
 }
@@ -122,11 +114,11 @@ pub struct LogState {
     /// The newest vote.
     pub vote: Option<Vote>,
     /// The newest committed entry that was recorded. There may be later ones.
-    pub committed: Option<Position>,
+    pub committed: Option<LogId>,
     /// The newest entry that was removed, because the applied state contains its effects.
-    pub purged: Option<Position>,
+    pub purged: Option<LogId>,
     /// The newest entry, or [`purged`](Self::purged) if none is left.
-    pub last: Option<Position>,
+    pub last: Option<LogId>,
 }
 
 /// Called once when a write is synced or has failed, with the duration of the sync or with the error.
@@ -319,7 +311,7 @@ impl LogStore {
     /// # Errors
     ///
     /// As for [`Self::append`].
-    pub fn save_committed(&self, position: Position) -> Result<(), StoreError> {
+    pub fn save_committed(&self, position: LogId) -> Result<(), StoreError> {
         self.shared.write("save the commit index in", None, |raft_log| {
             let state = raft_log.log_state();
             let Some(committed) = state.last().copied().map(|last| last.min(position)) else { return Ok(()) };
@@ -335,7 +327,7 @@ impl LogStore {
     /// # Errors
     ///
     /// As for [`Self::append`].
-    pub fn truncate_after(&self, keep: Option<Position>, on_synced: OnSynced) -> Result<(), StoreError> {
+    pub fn truncate_after(&self, keep: Option<LogId>, on_synced: OnSynced) -> Result<(), StoreError> {
         self.shared.write("truncate the log", Some(on_synced), |raft_log| {
             let next = keep.map_or(0, |keep| keep.index + 1);
             if raft_log.log_state().last().is_some_and(|last| next <= last.index) {
@@ -350,7 +342,7 @@ impl LogStore {
     /// # Errors
     ///
     /// As for [`Self::append`].
-    pub fn purge(&self, upto: Position, on_synced: OnSynced) -> Result<(), StoreError> {
+    pub fn purge(&self, upto: LogId, on_synced: OnSynced) -> Result<(), StoreError> {
         self.shared.write("purge the log", Some(on_synced), |raft_log| {
             // Entries of an earlier term cannot validly follow a purged position of a later term. raft-log
             // would keep them, so truncate them here.

@@ -20,8 +20,9 @@ use std::sync::{Mutex, PoisonError, mpsc};
 
 use super::error::StoreError;
 use super::format::{self, Kind};
-use super::log::{Entry, LogStore, Position};
+use super::log::{Entry, LogStore};
 use super::open_unlocked;
+use crate::LogId;
 
 /// The file size at which the tail switches to the other file, if all changes in that file are synced.
 const FILE_LEN_MAX: u64 = 8 * 1024 * 1024;
@@ -50,15 +51,15 @@ pub enum Change {
     },
     /// All entries up to this position are removed. If it is beyond the last entry, the log continues after
     /// it.
-    Purge(Position),
+    Purge(LogId),
 }
 
 impl Change {
     /// Appends its frame to `frames`.
     fn encode(&self, frames: &mut Vec<u8>) {
-        let (tag, Position { term, index }, payload) = match self {
+        let (tag, LogId { term, index }, payload) = match self {
             Self::Append(Entry { position, payload }) => (1, *position, &payload[..]),
-            Self::Truncate { from } => (2, Position { term: 0, index: *from }, &[][..]),
+            Self::Truncate { from } => (2, LogId { term: 0, index: *from }, &[][..]),
             Self::Purge(upto) => (3, *upto, &[][..]),
         };
         let parts = [&[tag][..], &term.to_le_bytes(), &index.to_le_bytes(), payload];
@@ -70,7 +71,7 @@ impl Change {
         let ([tag], rest) = payload.split_first_chunk()?;
         let (term, rest) = rest.split_first_chunk()?;
         let (index, payload) = rest.split_first_chunk()?;
-        let position = Position { term: u64::from_le_bytes(*term), index: u64::from_le_bytes(*index) };
+        let position = LogId { term: u64::from_le_bytes(*term), index: u64::from_le_bytes(*index) };
         match tag {
             1 => Some(Self::Append(Entry { position, payload: payload.into() })),
             2 => Some(Self::Truncate { from: position.index }),
@@ -218,7 +219,7 @@ struct LogEnd {
     first: Option<u64>,
     /// The entries from `first` on.
     entries: Vec<Entry>,
-    purged: Option<Position>,
+    purged: Option<LogId>,
 }
 
 impl LogEnd {
@@ -247,7 +248,7 @@ impl LogEnd {
 
     /// Applies the changes that `log` lacks. Returns false if there is a gap between the log and the tail.
     fn restore(self, log: &LogStore) -> Result<bool, StoreError> {
-        let next = |position: Option<Position>| position.map_or(0, |position| position.index + 1);
+        let next = |position: Option<LogId>| position.map_or(0, |position| position.index + 1);
         if let Some(purged) = self.purged
             && self.purged > log.state()?.purged
         {

@@ -6,7 +6,7 @@ use stateright::{Model, Property};
 
 use crate::rule::{self, Decision, Response};
 use crate::state::{
-    Faults, Log, LostState, NODES_MAX, Node, Nodes, Position, Reports, Role, State, TERMS, Term,
+    Faults, Log, LogId, LostState, NODES_MAX, Node, Nodes, Reports, Role, State, TERMS, Term,
 };
 use crate::voters::{Presence, Voters};
 
@@ -524,7 +524,7 @@ impl Cluster {
 }
 
 /// Whether the rule lets a node follow the leader that has committed this barrier.
-fn is_rebuilt(node: &Node, barrier: Position) -> bool {
+fn is_rebuilt(node: &Node, barrier: LogId) -> bool {
     let round = [(0, Response::Barrier(barrier))].into();
     let decision = rule::Recovery::default().decide(&node.own(), None, &round, Duration::ZERO);
     matches!(decision, Decision::Rebuild { .. })

@@ -85,4 +85,4 @@ mod tests;
 mod voters;
 
 // For `rule`.
-use self::state::{LostState, Position};
+use self::state::{LogId, LostState};

@@ -18,7 +18,7 @@ pub(crate) type Term = u8;
 
 /// As the type of the sidecar's log, with a smaller term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct Position {
+pub(crate) struct LogId {
     pub(crate) term: Term,
     pub(crate) index: u64,
 }
@@ -108,8 +108,8 @@ impl Log {
     }
 
     /// What Raft compares to find the newer one of two logs.
-    pub(crate) fn last(&self) -> Option<Position> {
-        self.terms().last().map(|term| Position { term: *term, index: u64::from(self.len) - 1 })
+    pub(crate) fn last(&self) -> Option<LogId> {
+        self.terms().last().map(|term| LogId { term: *term, index: u64::from(self.len) - 1 })
     }
 }
 
@@ -183,7 +183,7 @@ pub(crate) struct Node {
     /// How many entries of the log were synced for a report. Others may be lost in a crash.
     pub(crate) synced: usize,
     /// The node votes for no candidate with an older log ([`Log::last`]).
-    pub(crate) oldest_log: Option<Position>,
+    pub(crate) oldest_log: Option<LogId>,
     pub(crate) role: Role,
 }
 
@@ -216,7 +216,7 @@ pub(crate) struct Reports {
     /// How many of these nodes have forgotten nothing.
     pub(crate) remembering: usize,
     /// What Raft compares of the newest log of all, and of the recovering node itself.
-    pub(crate) newest_log: Option<Position>,
+    pub(crate) newest_log: Option<LogId>,
     /// The greatest term of a node that has lost nothing, whether that node leads, and its log.
     pub(crate) newest: (Term, bool, Log),
 }

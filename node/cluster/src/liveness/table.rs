@@ -8,7 +8,7 @@ use std::time::Duration;
 use proto::pb::raft::v1::PeerState;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use statedb::store::log::Position;
+use statedb::LogId;
 
 use super::Stalls;
 use super::listening::Listening;
@@ -353,7 +353,7 @@ impl Table {
     ///
     /// Nodes with different links or memberships may disagree about this order. So after three failed
     /// elections the timeout is random (Raft, 5.2): any node can be first, and a better one is more often.
-    pub(super) fn should_campaign(&mut self, last: Option<Position>, now: LeaseInstant) -> bool {
+    pub(super) fn should_campaign(&mut self, last: Option<LogId>, now: LeaseInstant) -> bool {
         let preferred = self.preferred.filter(|(_, until)| now < *until).map(|(successor, _)| successor);
         let rank = |last, is_unfit: bool, hears: usize, id| {
             (last, !is_unfit, preferred == Some(id), hears, Reverse(id))
@@ -365,14 +365,14 @@ impl Table {
         let is_ready = |peer: &Peer| {
             peer.state.votes
                 && self.hears(peer, now)
-                && !(peer.state.has_fewer_voters && peer.state.last_log_id.map(Position::from) > last)
+                && !(peer.state.has_fewer_voters && peer.state.last_log_id.map(LogId::from) > last)
         };
         let is_electable =
             self.voters.is_quorum(|node| self.peers.get(&node).map_or(node == self.id, is_ready));
         let rivals = self.peers.iter().filter(|(_, peer)| is_ready(peer) && !peer.state.is_passive);
         let ranks = rivals.map(|(id, Peer { state, .. })| {
             let is_unfit = state.sync_is_stalled || state.has_failed_as_leader;
-            rank(state.last_log_id.map(Position::from), is_unfit, state.hears.len(), *id)
+            rank(state.last_log_id.map(LogId::from), is_unfit, state.hears.len(), *id)
         });
         let ranks: Vec<_> = ranks.collect();
         if !is_electable || self.aside_until.is_some_and(|until| now < until) {
@@ -496,8 +496,8 @@ mod tests {
     }
 
     /// An entry of term 4.
-    fn entry(index: u64) -> Option<Position> {
-        Some(Position { term: 4, index })
+    fn entry(index: u64) -> Option<LogId> {
+        Some(LogId { term: 4, index })
     }
 
     /// A peer that is ready to vote and hears one other node.
@@ -597,7 +597,7 @@ mod tests {
         assert!(!table.should_campaign(entry(7), now), "node 3 has a leader");
         receives(&mut table, 3, voter(8), now);
         assert!(!table.should_campaign(entry(7), now), "node 3 has a longer log");
-        let later = Some(Position { term: 5, index: 6 }.into());
+        let later = Some(LogId { term: 5, index: 6 }.into());
         receives(&mut table, 3, PeerState { last_log_id: later, ..voter(0) }, now);
         assert!(!table.should_campaign(entry(7), now), "node 3 has an entry of a later term");
         receives(&mut table, 3, PeerState { hears: [1, 2].into(), ..voter(7) }, now);

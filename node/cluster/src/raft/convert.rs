@@ -121,7 +121,7 @@ fn members(membership: &Membership) -> Members {
 }
 
 pub(super) fn stored_members(stored: &StoredMembership) -> Members {
-    let position = stored.log_id().as_ref().map(|log_id| log_id_to_pb(log_id).into());
+    let position = stored.log_id().as_ref().map(state_log_id);
     Members { position, ..members(stored.membership()) }
 }
 

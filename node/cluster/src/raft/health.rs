@@ -15,44 +15,39 @@ use crate::state_digest::{self, Comparison, StateDigest};
 /// How often the stores and the digests are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Raft has failed on this node, and the sidecar must exit.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct RaftFailed(String);
-
 /// Waits until Raft has failed, and returns why: usually a store is damaged or full, or the state differs
 /// from that of a quorum. The sidecar must then exit. After [`RaftNode::shutdown`] this never returns.
-pub async fn failed(raft: &RaftNode) -> RaftFailed {
+pub async fn failed(raft: &RaftNode) -> String {
     tokio::select! {
         failure = raft_failed(raft) => failure,
         failure = found_faulty(raft) => failure,
     }
 }
 
-async fn raft_failed(raft: &RaftNode) -> RaftFailed {
+async fn raft_failed(raft: &RaftNode) -> String {
     let mut failure = raft.watched.failure.clone();
     let Ok(failure) = failure.wait_for(Option::is_some).await else {
         return std::future::pending().await;
     };
     let store_failure = raft.storage.status.failure().map(|error| chain(error).to_string());
-    RaftFailed(store_failure.or_else(|| failure.clone()).unwrap_or_default())
+    store_failure.or_else(|| failure.clone()).unwrap_or_default()
 }
 
 /// Waits until a store has failed, this node is removed, or its state differs from that of a quorum.
-async fn found_faulty(raft: &RaftNode) -> RaftFailed {
+async fn found_faulty(raft: &RaftNode) -> String {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         // Raft notices a failed store only when it writes, and it writes nothing during recovery.
         if let Some(failure) = raft.storage.status.failure() {
-            return RaftFailed(chain(failure).to_string());
+            return chain(failure).to_string();
         }
         if raft.members().is_removed(raft.identity.id) {
-            return RaftFailed(StartError::NoMember(raft.identity.id).to_string());
+            return StartError::NoMember(raft.identity.id).to_string();
         }
         let Some((digest, Comparison::Outvoted)) = compare_states(raft) else { continue };
         let data_dir = raft.storage.data_dir.clone();
         let error = os::run_blocking(move || state_digest::reject(&data_dir, digest.index)).await;
-        return RaftFailed(error.to_string());
+        return error.to_string();
     }
 }
 

@@ -17,9 +17,9 @@ use prometheus_client::metrics::counter::Counter;
 use statedb::store::StoreError;
 use statedb::store::applied::AppliedStore;
 use statedb::store::election::{self, ElectionStore};
-use statedb::store::log::{self, Position};
+use statedb::store::log;
 use statedb::store::tail::{LeftTail, Tail, Writer};
-use statedb::{ClusterVersion, Limits, Millis, NodeId, Owner, SettingsChange};
+use statedb::{ClusterVersion, Limits, LogId, Millis, NodeId, Owner, SettingsChange};
 use support::metrics::latencies;
 use support::tasks::{self, spawn_until};
 use tokio::sync::{oneshot, watch};
@@ -38,7 +38,7 @@ use super::voting::Voting;
 use super::{canary, discovery, membership, recovery, settings_changes};
 use crate::config::{Peer, TimingConfig};
 use crate::generation::{Entry, Generation, StoredGeneration};
-use crate::identity::{Identity, TooOld, checksum};
+use crate::identity::{Identity, checksum};
 use crate::known_members::{self, KnownMembers};
 use crate::liveness::{Consensus, Leading, Liveness, Stalls};
 use crate::members::{Members, Standing};
@@ -107,22 +107,14 @@ pub enum StartError {
     /// A store has failed, or its bytes are damaged.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The stored state is from a newer release, is incomplete, or ends before the log begins.
+    /// The stored state is from a newer release or another cluster, is incomplete, or ends before the log begins.
     #[error(transparent)]
     State(anyhow::Error),
-    /// The release of this node is too old for its cluster.
-    #[error(transparent)]
-    TooOld(#[from] TooOld),
     /// The membership does not have this node.
     #[error(
         "node {0} was removed from the cluster, or the data directory is another node's: if `holdfast nodes` on another node lists this id, empty the data directory; otherwise correct [node] id, or disable this service"
     )]
     NoMember(u64),
-    /// The data directory belongs to the cluster with this id, which the configuration does not name.
-    #[error(
-        "the data directory belongs to the cluster {0:016x}: correct [cluster] id, or move the directory away"
-    )]
-    OtherCluster(u64),
     /// Any other failure, which the next start may not have.
     #[error(transparent)]
     Other(#[from] anyhow::Error),
@@ -134,7 +126,7 @@ impl StartError {
     pub fn is_lasting(&self) -> bool {
         match self {
             Self::Store(error) => matches!(error, StoreError::Damaged { .. }),
-            Self::State(_) | Self::TooOld(_) | Self::NoMember(_) | Self::OtherCluster(_) => true,
+            Self::State(_) | Self::NoMember(_) => true,
             Self::Other(_) => false,
         }
     }
@@ -160,7 +152,10 @@ impl RaftNodeConfig {
     /// Checks that a stored membership is of the configured cluster, and has this node.
     fn check(&self, members: &Members) -> Result<(), StartError> {
         if members.cluster_id != 0 && self.cluster_id.is_some_and(|id| id != members.cluster_id) {
-            return Err(StartError::OtherCluster(members.cluster_id));
+            return Err(StartError::State(anyhow!(
+                "the data directory belongs to the cluster {:016x}: correct [cluster] id, or move the directory away",
+                members.cluster_id
+            )));
         }
         members.get(self.id.0).map(drop).ok_or(StartError::NoMember(self.id.0))
     }
@@ -192,7 +187,7 @@ impl RaftNodeConfig {
             let membership = convert::membership(&members).expect("the voter is a node");
             let payload = encode_payload(&Payload::Membership(membership));
             let (done, synced) = oneshot::channel();
-            let first = log::Entry { position: Position { term: 0, index: 0 }, payload };
+            let first = log::Entry { position: LogId { term: 0, index: 0 }, payload };
             log.append(vec![first], Box::new(move |result| drop(done.send(result))))?;
             synced.await.expect("the log calls each callback")?;
             voting.remember().await?;
@@ -357,7 +352,7 @@ impl Consensus for RaftNode {
         self.membership().may_campaign()
     }
 
-    fn last_position(&self) -> Option<Position> {
+    fn last_position(&self) -> Option<LogId> {
         *self.storage.last_position.lock()
     }
 
@@ -490,7 +485,7 @@ pub(super) fn open(
     let log_state = log.state()?;
     let state_machine = StateMachine::load(applied.load()?, applied, limits, identity, &log_state, observers)
         .map_err(StartError::State)?;
-    identity.supports(identity.timeouts.version())?;
+    identity.supports(identity.timeouts.version()).map_err(|too_old| StartError::State(anyhow!(too_old)))?;
     let election = ElectionStore::open(&data_dir, boot, rand::random(), &log_state, log_is_restored)?;
     let voting = recovery::voting_at_start(election, identity.peers());
     let writer = Writer { boot, nonce: voting.store().start().nonce() };

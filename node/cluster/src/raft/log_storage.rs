@@ -21,7 +21,7 @@ use openraft::{LogState, OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
 use statedb::store::StoreError;
 use statedb::store::election::ElectionStore;
-use statedb::store::log::{self, OnSynced, Position};
+use statedb::store::log::{self, OnSynced};
 use statedb::store::tail::{Change, Tail};
 use support::error_chain::chain;
 use support::tasks;
@@ -29,11 +29,11 @@ use tokio::sync::oneshot;
 use tracing::warn;
 
 use super::acknowledge::{self, Acknowledgements};
-use super::convert::{decode_payload, encode_payload, vote_from_parts};
+use super::convert::{decode_payload, encode_payload, log_id, state_log_id, vote_from_parts};
 use super::recent::Recent;
 use super::state_machine::StateMachine;
 use super::sync_time::SyncTimes;
-use super::types::{CommittedLeaderId, Entry, LogId, Payload, TypeConfig, Vote};
+use super::types::{Entry, LogId, Payload, TypeConfig, Vote};
 use crate::os::{self, LogStore};
 
 /// The limit on the payload bytes of one read for replication. A message stays below `MESSAGE_LEN_MAX` even
@@ -45,7 +45,7 @@ const REPLICATE_LEN_MAX: usize = 1024 * 1024;
 pub(super) struct LogStorage {
     store: Arc<LogStore>,
     /// The position of the newest entry, for threads that must not wait for the log.
-    pub(super) last: Arc<Mutex<Option<Position>>>,
+    pub(super) last: Arc<Mutex<Option<statedb::LogId>>>,
     recent: Arc<Mutex<Recent>>,
     pub(super) sync_times: Arc<SyncTimes>,
     /// Its checkpoint must cover an entry before the log purges it.
@@ -144,18 +144,8 @@ impl LogStorage {
 }
 
 /// The index after the newest entry.
-fn next_index(last: Option<Position>) -> u64 {
+fn next_index(last: Option<statedb::LogId>) -> u64 {
     last.map_or(0, |last| last.index + 1)
-}
-
-/// Converts openraft's log id to the stores' position.
-pub(super) fn position(log_id: &LogId) -> Position {
-    Position { term: log_id.leader_id.term, index: log_id.index }
-}
-
-/// Converts the stores' position to openraft's log id.
-pub(super) fn log_id(position: Position) -> LogId {
-    LogId { leader_id: CommittedLeaderId::from(position.term), index: position.index }
 }
 
 impl RaftLogReader<TypeConfig> for LogStorage {
@@ -209,7 +199,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let Some(committed) = committed else { return Ok(()) };
-        self.store.save_committed(position(&committed)).map_err(|error| self.failed(error))
+        self.store.save_committed(state_log_id(&committed)).map_err(|error| self.failed(error))
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
@@ -222,10 +212,10 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<_> = entries.into_iter().collect();
-        let last = entries.last().map(|entry| position(&entry.log_id));
+        let last = entries.last().map(|entry| state_log_id(&entry.log_id));
         let next = next_index(last);
         let stored = entries.iter().map(|entry| log::Entry {
-            position: position(&entry.log_id),
+            position: state_log_id(&entry.log_id),
             payload: encode_payload(&entry.payload),
         });
         let stored: Vec<_> = stored.collect();
@@ -268,9 +258,9 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
     }
 
     async fn truncate_after(&mut self, keep: Option<LogId>) -> io::Result<()> {
-        let keep = keep.as_ref().map(position);
+        let keep = keep.as_ref().map(state_log_id);
         let committed = self.store.state().map_err(|error| self.failed(error))?.committed;
-        if let Some(Position { index, .. }) = committed.filter(|committed| Some(*committed) > keep) {
+        if let Some(statedb::LogId { index, .. }) = committed.filter(|committed| Some(*committed) > keep) {
             let lost = format!(
                 "the leader does not have entry {index}, which was committed: most nodes have lost data; move \
                  the node's data directory away and start the node with an empty one: it will be rebuilt from \
@@ -297,9 +287,9 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         self.applied.store_through(upto.index).await?;
         self.recent.lock().purge(upto.index);
         self.acknowledgements.purged(upto.index + 1);
-        self.keep([Change::Purge(position(&upto))]);
+        self.keep([Change::Purge(state_log_id(&upto))]);
         // Do not wait for the sync. If a crash undoes the purge, the log only has extra entries.
-        self.store.purge(position(&upto), Box::new(drop)).map_err(|error| self.failed(error))?;
+        self.store.purge(state_log_id(&upto), Box::new(drop)).map_err(|error| self.failed(error))?;
         // After a snapshot is installed, the purge may remove all entries and so move the last position.
         *self.last.lock() = self.store.state().map_err(|error| self.failed(error))?.last;
         Ok(())

@@ -18,7 +18,6 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tracing::{debug, info, warn};
 
-use super::log_storage::{log_id, position};
 use super::node::Watched;
 use super::types::{CommittedLeaderId, Payload, StoredMembership};
 use super::{RaftNode, convert, network};
@@ -56,7 +55,7 @@ fn list(nodes: impl IntoIterator<Item = u64>) -> String {
 
 /// Publishes the committed membership of this node's log. Cheap if it is not new.
 pub(super) fn adopt_committed(members: &KnownMembers, committed: &StoredMembership) {
-    if committed.log_id().as_ref().map(position) > members.now().position {
+    if committed.log_id().as_ref().map(convert::state_log_id) > members.now().position {
         members.adopt(convert::stored_members(committed));
     }
 }
@@ -338,7 +337,7 @@ async fn commit_members(raft: &RaftNode, to: &Members) -> Option<()> {
     }
     let membership = convert::membership(to).ok()?;
     let unchanged = [
-        Precondition::LastMembershipLogId { last_membership_log_id: to.position.map(log_id) },
+        Precondition::LastMembershipLogId { last_membership_log_id: to.position.map(convert::log_id) },
         Precondition::CommittedLeaderId { committed_leader_id: CommittedLeaderId::from(leading.term) },
     ];
     let appended = raft.openraft.append_membership(membership, Payload::Blank, unchanged).await;

@@ -17,7 +17,6 @@ use proto::convert::required;
 use proto::pb::raft::v1 as pb;
 use statedb::store::StoreError;
 use statedb::store::election::Start;
-use statedb::store::log::Position;
 use statedb::{Limits, LogId, NodeId, State, Timestamp};
 use support::pending::Pending;
 use tokio::sync::{oneshot, watch};
@@ -112,7 +111,7 @@ pub struct Storage {
     pub(super) first_limits: Limits,
     pub(super) status: Arc<store_status::StoreStatus>,
     pub(super) log: Weak<LogStore>,
-    pub(super) last_position: Arc<Mutex<Option<Position>>>,
+    pub(super) last_position: Arc<Mutex<Option<LogId>>>,
     pub(super) sync_times: Arc<SyncTimes>,
     pub(super) acknowledgements: Arc<Acknowledgements>,
 }

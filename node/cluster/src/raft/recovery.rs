@@ -20,8 +20,7 @@ use openraft::type_config::alias::SnapshotOf;
 use proto::pb::raft::v1 as pb;
 use statedb::store::StoreError;
 use statedb::store::election::{ElectionStore, LostState};
-use statedb::store::log::Position;
-use statedb::{Command, NodeId, State};
+use statedb::{Command, LogId, NodeId, State};
 use tokio::time::Instant;
 use tonic::Status;
 use tracing::{info, warn};
@@ -29,7 +28,7 @@ use tracing::{info, warn};
 pub(super) use self::early_acknowledgement::{acknowledge_early, stop_early_acknowledgements};
 pub(super) use self::formation::form_cluster;
 use self::rule::{Decision, EXCLUDE_AFTER, Own, Recovery, Response, Unusable};
-use super::log_storage::{log_id, position};
+use super::convert::{log_id, state_log_id};
 use super::network::{self, Peers};
 use super::state_machine::SnapshotState;
 use super::types::{TypeConfig, Vote, vote_request};
@@ -131,7 +130,7 @@ impl RaftNode {
 }
 
 /// Whether this node may vote for a candidate (possibly itself) whose newest entry is `last`.
-pub(super) fn may_elect(raft: &RaftNode, last: Option<Position>) -> bool {
+pub(super) fn may_elect(raft: &RaftNode, last: Option<LogId>) -> bool {
     rule::may_elect(&own_state(raft), last)
 }
 
@@ -187,7 +186,7 @@ async fn run_round(raft: &RaftNode, recovery: &mut Recovery, began: Instant) -> 
         let response = match *response {
             Some(pb::ConfirmResponse { committed: Some(barrier), .. }) => Response::Barrier(barrier.into()),
             Some(pb::ConfirmResponse { start, last, leads, needs_leader, .. }) => {
-                Response::Report { start, last: last.map(Position::from), leads, needs_leader }
+                Response::Report { start, last: last.map(LogId::from), leads, needs_leader }
             }
             None => {
                 Response::Unreachable { by_all: !raft.liveness.is_reachable_from_some_node(NodeId(peer)) }
@@ -205,14 +204,9 @@ async fn run_round(raft: &RaftNode, recovery: &mut Recovery, began: Instant) -> 
 }
 
 /// Carries out [`Decision::Rebuild`].
-async fn rebuild(
-    raft: &RaftNode,
-    leader: u64,
-    barrier: Position,
-    applied: Option<u64>,
-) -> Result<(), String> {
+async fn rebuild(raft: &RaftNode, leader: u64, barrier: LogId, applied: Option<u64>) -> Result<(), String> {
     let (vote, snapshot) = copy_state(raft, leader).await.map_err(|status| status.message().to_owned())?;
-    let (last, own_vote) = (snapshot.meta.last_log_id.as_ref().map(position), raft.watched.vote());
+    let (last, own_vote) = (snapshot.meta.last_log_id.as_ref().map(state_log_id), raft.watched.vote());
     rule::check_snapshot(last, barrier, applied, own_vote > vote).map_err(|unusable| match unusable {
         Unusable::LacksBarrier => "the snapshot lacks a committed entry".to_owned(),
         Unusable::Diverged => format!(
@@ -251,7 +245,7 @@ async fn copy_state(
 pub(super) async fn resume(
     raft: &RaftNode,
     excluded: Vec<u64>,
-    oldest_log: Option<Position>,
+    oldest_log: Option<LogId>,
 ) -> Result<(), String> {
     for peer in excluded.iter().copied() {
         let written = raft.voting.write(move |store| store.exclude(peer)).await;

@@ -19,7 +19,7 @@ use super::network::{self, invalid};
 use super::recovery::{self, starts};
 use super::types::{TypeConfig, Vote, vote_request};
 use super::voting::IS_RECOVERING;
-use super::{RaftNode, convert, discovery, hand_over, log_storage, membership, snapshot};
+use super::{RaftNode, convert, discovery, hand_over, membership, snapshot};
 use crate::identity::RefusedSender;
 use crate::liveness::Consensus;
 use crate::net::RpcResult;
@@ -104,7 +104,7 @@ impl From<RefusedSender> for Status {
     fn from(refused: RefusedSender) -> Self {
         match refused {
             RefusedSender::Unnamed(error) => invalid(error),
-            RefusedSender::Mismatch(_) | RefusedSender::OtherGeneration { .. } | RefusedSender::TooOld(_) => {
+            RefusedSender::Mismatch(_) | RefusedSender::OtherGeneration { .. } => {
                 Self::failed_precondition(refused.to_string())
             }
             RefusedSender::Forged(_) => Self::permission_denied(refused.to_string()),
@@ -130,7 +130,7 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
         let vote = convert::vote_of_sender("VoteRequest", request.vote, from, &known).map_err(invalid)?;
         let last = request.last_log_id.map(convert::log_id_from_pb);
         let may_elect =
-            self.node.votes() && recovery::may_elect(&self.node, last.as_ref().map(log_storage::position));
+            self.node.votes() && recovery::may_elect(&self.node, last.as_ref().map(convert::state_log_id));
         let response = if may_elect && self.node.liveness.may_vote(vote.leader_id.term) {
             self.node.openraft.vote(vote_request(vote, last)).await.map_err(stopped)?
         } else {

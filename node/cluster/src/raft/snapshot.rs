@@ -114,7 +114,7 @@ async fn snapshot(
     }
     known.check_time("StateMeta", "now_ms", state.now())?;
     if let Some(settings) = state.settings() {
-        raft.identity.supports(settings.version).map_err(|error| invalid(error.to_string()))?;
+        raft.identity.supports(settings.version).map_err(invalid)?;
     }
     bounds::check_counters(&state)?;
     let meta = SnapshotMeta { last_log_id: last_log_id.map(convert::log_id_from_pb), last_membership };

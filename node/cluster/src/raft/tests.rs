@@ -16,7 +16,7 @@ use statedb::fixtures::{FILE, description, lease};
 use statedb::store::StoreError;
 use statedb::store::applied::AppliedStore;
 use statedb::store::election::{ElectionStore, Start};
-use statedb::store::log::{LogStore, Position};
+use statedb::store::log::LogStore;
 use statedb::{
     Arbiter, ChangeSettings, ClusterVersion, Command, Durability, FileChanging, FileKey, Incarnation,
     Instance, LeaseState, Limits, LogId, Millis, NodeId, OpenDescription, Outcome, Owner, Record, Request,
@@ -600,7 +600,7 @@ async fn an_old_copy_of_a_data_directory_is_recognised_and_rebuilt() {
 /// `recover` gets its election store, the leader and the leader's newest entry. Returns both nodes.
 async fn lose_newest_entries(
     cluster: &mut Cluster,
-    recover: impl FnOnce(&ElectionStore, u64, Option<Position>),
+    recover: impl FnOnce(&ElectionStore, u64, Option<LogId>),
 ) -> (u64, u64) {
     let (leader, node) = (cluster.leader().await, cluster.follower().await);
     cluster.register(node, 61).await;
@@ -1039,7 +1039,7 @@ async fn a_replica_with_another_state_than_the_majority_stops_until_it_is_rebuil
     cluster.start(late).await;
     cluster.rejoins(late).await;
     compare(&cluster).await;
-    let failure = within(health::failed(cluster.node(wrong))).await.to_string();
+    let failure = within(health::failed(cluster.node(wrong))).await;
     for part in ["the state differs from that of a majority", "move the node's data directory away"] {
         assert!(failure.contains(part), "{failure}");
     }
@@ -1091,11 +1091,11 @@ async fn a_node_stops_before_it_applies_entries_of_a_newer_release() {
     let (_, refused) =
         tokio::join!(propose::as_leader(node, register(86)), propose::as_leader(node, upgrade));
     assert!(refused.is_err(), "{refused:?}");
-    let first = within(health::failed(cluster.node(1))).await.to_string();
+    let first = within(health::failed(cluster.node(1))).await;
     cluster.kill(1).await;
     // The entry is still in the log.
     let again = match within(RaftNode::start(cluster.config(1))).await {
-        Ok(node) => within(health::failed(&node)).await.to_string(),
+        Ok(node) => within(health::failed(&node)).await,
         Err(error) => error.to_string(),
     };
     for failure in [first, again] {
@@ -1121,7 +1121,7 @@ async fn a_failed_sync_ends_a_node_that_waits_for_others() {
     let node = cluster.node(waiting);
     let source = Arc::new(std::io::Error::from_raw_os_error(libc::EIO));
     let _ = node.storage.status.fail(StoreError::Io { operation: "sync", path: "log".into(), source });
-    let failure = within(health::failed(node)).await.to_string();
+    let failure = within(health::failed(node)).await;
     assert!(failure.contains("Input/output error"), "{failure}");
 }
 
@@ -1233,5 +1233,5 @@ async fn a_panic_inside_openraft_is_a_failure_of_the_node() {
     let node = cluster.node(cluster.leader().await);
     node.openraft.external_request(|_| panic!("a planted panic")).await.expect("Raft still runs");
     let failure = within(health::failed(node)).await;
-    assert!(failure.to_string().contains("panicked"), "{failure}");
+    assert!(failure.contains("panicked"), "{failure}");
 }

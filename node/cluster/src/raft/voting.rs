@@ -14,10 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use statedb::NodeId;
 use statedb::store::StoreError;
 use statedb::store::election::{ElectionStore, LostState, Start};
-use statedb::store::log::Position;
+use statedb::{LogId, NodeId};
 use tokio::sync::watch;
 
 use crate::os;
@@ -141,7 +140,7 @@ impl Voting {
 
     /// Lets this node participate after its peers have reported their newest entries. From now on it refuses
     /// candidates whose log is older than `newest_log`.
-    pub(super) async fn elect_from(&self, newest_log: Option<Position>) -> Result<(), StoreError> {
+    pub(super) async fn elect_from(&self, newest_log: Option<LogId>) -> Result<(), StoreError> {
         self.write(move |store| store.elect_from(newest_log)).await?;
         // A peer may have revealed meanwhile that the data directory is stale.
         self.is_intact.send_replace(self.store.forgotten() == LostState::Nothing);

@@ -20,7 +20,7 @@ use rand::{RngExt, SeedableRng};
 use seeds::{CLOCK, Clock};
 use statedb::LogId;
 use statedb::store::StoreError;
-use statedb::store::log::{Entry, OnSynced, Position, Vote};
+use statedb::store::log::{Entry, OnSynced, Vote};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -139,7 +139,7 @@ struct DiskState {
     /// How many bytes of each file of the log are synced.
     synced: BTreeMap<PathBuf, u64>,
     /// The newest entry of the log at its last sync.
-    synced_entry: Option<Position>,
+    synced_entry: Option<LogId>,
 }
 
 impl Disk {
@@ -261,7 +261,7 @@ impl Disk {
 
     /// Notes that the log is synced up to these lengths of its files, and the entry `last`, unless the disk
     /// has failed.
-    fn sync_ended(&self, written: BTreeMap<PathBuf, u64>, last: Option<Position>) -> Result<(), DiskFailure> {
+    fn sync_ended(&self, written: BTreeMap<PathBuf, u64>, last: Option<LogId>) -> Result<(), DiskFailure> {
         let mut disk = self.0.lock();
         disk.has_failed = disk.has_failed.or(disk.faults.failure);
         if let Some(failure) = disk.has_failed {
@@ -297,7 +297,7 @@ struct Unsynced {
     on_synced: OnSynced,
     result: Result<Duration, StoreError>,
     /// The newest entry of the log after it.
-    last: Option<Position>,
+    last: Option<LogId>,
 }
 
 impl Deref for LogStore {
@@ -341,15 +341,11 @@ impl LogStore {
         self.write(on_synced, |log, on_synced| log.save_vote(vote, on_synced))
     }
 
-    pub(crate) fn truncate_after(
-        &self,
-        keep: Option<Position>,
-        on_synced: OnSynced,
-    ) -> Result<(), StoreError> {
+    pub(crate) fn truncate_after(&self, keep: Option<LogId>, on_synced: OnSynced) -> Result<(), StoreError> {
         self.write(on_synced, |log, on_synced| log.truncate_after(keep, on_synced))
     }
 
-    pub(crate) fn purge(&self, upto: Position, on_synced: OnSynced) -> Result<(), StoreError> {
+    pub(crate) fn purge(&self, upto: LogId, on_synced: OnSynced) -> Result<(), StoreError> {
         let Some(Machine { disk, .. }) = Machine::current() else { return self.log.purge(upto, on_synced) };
         let files = || lengths(self.dir()).expect("the directory of the log can be read").len();
         let before = files();

@@ -219,7 +219,7 @@ async fn run(
     tokio::spawn(smb_server::run(Arc::clone(&raft), lease, Arc::clone(&shared.smb_server), asked));
     let _ = shared.raft.set(Arc::clone(&raft));
     if let Some(failure) = shared.terminate.run_until_cancelled(health::failed(&raft)).await {
-        let _ = shared.failure.set(failure.to_string());
+        let _ = shared.failure.set(failure);
         return;
     }
     membership::leave(&raft).await;

@@ -1,4 +1,3 @@
-use super::super::log::Position;
 use super::*;
 
 const BOOT: u128 = 1;
@@ -15,7 +14,7 @@ fn vote(term: u64) -> Vote {
 
 /// A log that has some entries, and the vote of this term.
 fn log(term: u64) -> LogState {
-    let last = Some(Position { term: 1, index: 9 });
+    let last = Some(LogId { term: 1, index: 9 });
     LogState { vote: Some(vote(term)), last, ..LogState::default() }
 }
 
@@ -163,7 +162,7 @@ fn entries_may_be_forgotten_if_the_log_lacks_what_was_acknowledged_early() {
             "until it has recovered"
         );
     }
-    let [older, newest] = [8, 9].map(|index| Some(Position { term: 3, index }));
+    let [older, newest] = [8, 9].map(|index| Some(LogId { term: 3, index }));
     open(false).expect("opens").elect_from(newest).expect("written");
     let store = open(false).expect("opens");
     assert_eq!(store.forgotten(), LostState::Nothing);

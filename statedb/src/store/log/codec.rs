@@ -11,20 +11,20 @@ use std::sync::Arc;
 use raft_log::codeq::{Decode, Encode};
 
 use super::super::format::{self, Kind};
-use super::{PAYLOAD_LEN_MAX, Position, Sync, Vote};
+use super::{LogId, PAYLOAD_LEN_MAX, Sync, Vote};
 
 /// The types that `raft-log` stores.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct WalTypes;
 
 impl raft_log::Types for WalTypes {
-    type LogId = Position;
+    type LogId = LogId;
     type LogPayload = Payload;
     type Vote = Vote;
     type Callback = Sync;
     type UserData = StoreHeader;
 
-    fn log_index(position: &Position) -> u64 {
+    fn log_index(position: &LogId) -> u64 {
         position.index
     }
 
@@ -92,13 +92,13 @@ fn u64_at(fields: &[u8], offset: usize) -> u64 {
     u64::from_le_bytes(fields[offset..offset + 8].try_into().expect("the slice has eight bytes"))
 }
 
-impl Encode for Position {
+impl Encode for LogId {
     fn encode<W: io::Write>(&self, writer: W) -> io::Result<usize> {
         encode_checked(writer, b'L', &[&self.term.to_le_bytes(), &self.index.to_le_bytes()])
     }
 }
 
-impl Decode for Position {
+impl Decode for LogId {
     fn decode<R: io::Read>(reader: R) -> io::Result<Self> {
         let fields: [u8; 16] = decode_checked(reader, b'L')?;
         Ok(Self { term: u64_at(&fields, 0), index: u64_at(&fields, 8) })

@@ -18,7 +18,7 @@ const CHILD_DIR: &str = "HOLDFAST_TEST_LOG_DIR";
 
 fn entry(term: u64, index: u64) -> Entry {
     let payload: Vec<u8> = (0..index % 50).map(|n| (n + term) as u8).collect();
-    Entry { position: Position { term, index }, payload: payload.into() }
+    Entry { position: LogId { term, index }, payload: payload.into() }
 }
 
 fn signal() -> (OnSynced, mpsc::Receiver<Result<(), StoreError>>) {
@@ -51,14 +51,13 @@ fn write_varied_log(dir: &Path) {
     let vote = Vote { term: 1, committed: false, voted_for: 2 };
     synced(|on_synced| log.save_vote(vote, on_synced)).expect("saved");
     append(&log, (0..14).map(|index| entry(1, index))).expect("appended");
-    log.save_committed(Position { term: 1, index: 10 }).expect("saved");
-    synced(|on_synced| log.truncate_after(Some(Position { term: 1, index: 11 }), on_synced))
-        .expect("truncated");
+    log.save_committed(LogId { term: 1, index: 10 }).expect("saved");
+    synced(|on_synced| log.truncate_after(Some(LogId { term: 1, index: 11 }), on_synced)).expect("truncated");
     synced(|on_synced| log.save_vote(Vote { term: 2, committed: true, voted_for: 1 }, on_synced))
         .expect("saved");
     append(&log, (12..20).map(|index| entry(2, index))).expect("appended");
-    synced(|on_synced| log.purge(Position { term: 1, index: 3 }, on_synced)).expect("purged");
-    log.save_committed(Position { term: 2, index: 19 }).expect("saved");
+    synced(|on_synced| log.purge(LogId { term: 1, index: 3 }, on_synced)).expect("purged");
+    log.save_committed(LogId { term: 2, index: 19 }).expect("saved");
     append(&log, [entry(2, 20)]).expect("appended");
 }
 
@@ -80,9 +79,9 @@ fn a_reopened_log_is_as_it_was() {
     assert_eq!(indexes(&log), (4..=20).collect::<Vec<_>>());
     let state = LogState {
         vote: Some(Vote { term: 2, committed: true, voted_for: 1 }),
-        committed: Some(Position { term: 2, index: 19 }),
-        purged: Some(Position { term: 1, index: 3 }),
-        last: Some(Position { term: 2, index: 20 }),
+        committed: Some(LogId { term: 2, index: 19 }),
+        purged: Some(LogId { term: 1, index: 3 }),
+        last: Some(LogId { term: 2, index: 20 }),
     };
     assert_eq!(log.state().expect("a state"), state);
     append(&log, [entry(3, 21)]).expect("goes on");
@@ -253,10 +252,10 @@ fn gaps_and_changes_of_committed_entries_are_refused() {
     let dir = tempfile::tempdir().expect("a directory");
     let log = LogStore::open(dir.path()).expect("opens");
     append(&log, (0..10).map(|index| entry(1, index))).expect("appended");
-    log.save_committed(Position { term: 1, index: 5 }).expect("saved");
+    log.save_committed(LogId { term: 1, index: 5 }).expect("saved");
     let before = log.state().expect("a state");
     let too_long = Entry { payload: vec![0; PAYLOAD_LEN_MAX + 1].into(), ..entry(1, 10) };
-    let keep = Some(Position { term: 1, index: 4 });
+    let keep = Some(LogId { term: 1, index: 4 });
     for refused in [
         append(&log, [entry(1, 11)]),
         append(&log, [entry(1, 9)]),
@@ -274,7 +273,7 @@ fn a_purge_beyond_the_end_leaves_nothing_of_an_earlier_term() {
     let dir = tempfile::tempdir().expect("a directory");
     let log = LogStore::open(dir.path()).expect("opens");
     append(&log, (0..10).map(|index| entry(1, index))).expect("appended");
-    synced(|on_synced| log.purge(Position { term: 3, index: 7 }, on_synced)).expect("purged");
+    synced(|on_synced| log.purge(LogId { term: 3, index: 7 }, on_synced)).expect("purged");
     assert_eq!(indexes(&log), [0; 0]);
     append(&log, [entry(3, 8)]).expect("goes on after the purge");
     drop(log);

@@ -5,10 +5,10 @@ use super::*;
 const WRITER: Writer = Writer { boot: 1, nonce: 7 };
 
 fn entry(term: u64, index: u64) -> Entry {
-    Entry { position: Position { term, index }, payload: vec![7; (index % 9) as usize].into() }
+    Entry { position: LogId { term, index }, payload: vec![7; (index % 9) as usize].into() }
 }
 
-fn content(log: &LogStore) -> (Option<Position>, Vec<Entry>) {
+fn content(log: &LogStore) -> (Option<LogId>, Vec<Entry>) {
     let purged = log.state().expect("readable").purged;
     (purged, log.read(0..u64::MAX, usize::MAX).expect("readable"))
 }
@@ -28,10 +28,10 @@ fn make(log: &LogStore, change: &Change) {
 
 /// Turns numbers into changes that leaders can cause.
 fn changes(choices: &[(u8, u8)]) -> Vec<Change> {
-    let (mut term, mut purged, mut entries) = (1, None, Vec::<Position>::new());
+    let (mut term, mut purged, mut entries) = (1, None, Vec::<LogId>::new());
     let mut changes = Vec::new();
     for (kind, amount) in choices {
-        let next = |entries: &Vec<Position>, purged: Option<Position>| {
+        let next = |entries: &Vec<LogId>, purged: Option<LogId>| {
             entries.last().copied().or(purged).map_or(0, |last| last.index + 1)
         };
         match kind % 8 {
@@ -52,12 +52,12 @@ fn changes(choices: &[(u8, u8)]) -> Vec<Change> {
             // A snapshot of a new leader replaces the log.
             2 => {
                 term += 1;
-                let upto = Position { term, index: next(&entries, purged) + u64::from(amount % 3) };
+                let upto = LogId { term, index: next(&entries, purged) + u64::from(amount % 3) };
                 (purged, entries) = (Some(upto), Vec::new());
                 changes.push(Change::Purge(upto));
             }
             _ => {
-                let position = Position { term, index: next(&entries, purged) };
+                let position = LogId { term, index: next(&entries, purged) };
                 entries.push(position);
                 changes.push(Change::Append(entry(position.term, position.index)));
             }
@@ -100,7 +100,7 @@ fn two_files_take_turns_and_have_every_change_that_is_not_synced() {
     let tail = LeftTail::open(dir.path()).expect("opens").replace(WRITER).expect("begins");
     let payload: std::sync::Arc<[u8]> = vec![3; 1024 * 1024].into();
     for index in 0..60 {
-        let entry = Entry { position: Position { term: 1, index }, payload: std::sync::Arc::clone(&payload) };
+        let entry = Entry { position: LogId { term: 1, index }, payload: std::sync::Arc::clone(&payload) };
         let number = tail.write([Change::Append(entry.clone())]).expect("written");
         // Later on, the files may not take turns any more.
         if index < 40 {
@@ -113,7 +113,7 @@ fn two_files_take_turns_and_have_every_change_that_is_not_synced() {
     assert!(len < 4 * FILE_LEN_MAX, "{len} bytes");
     drop(tail);
     assert!(LeftTail::open(dir.path()).expect("opens").restore(WRITER, &log).expect("restores"));
-    assert_eq!(log.state().expect("readable").last, Some(Position { term: 1, index: 59 }));
+    assert_eq!(log.state().expect("readable").last, Some(LogId { term: 1, index: 59 }));
 }
 
 #[test]

@@ -30,7 +30,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{LostState, Position};
+use super::{LogId, LostState};
 
 /// How long a quorum waits for an unreachable peer, or for an up-to-date candidate. The value is the default
 /// timeout of a durable open: most clients have stopped reconnecting by then.
@@ -42,9 +42,9 @@ pub(crate) struct Own {
     pub(crate) id: u64,
     pub(crate) forgotten: LostState,
     /// The newest entry of the node's log.
-    pub(crate) last: Option<Position>,
+    pub(crate) last: Option<LogId>,
     /// The node refuses to vote for a candidate whose log ends before this position.
-    pub(crate) oldest_log: Option<Position>,
+    pub(crate) oldest_log: Option<LogId>,
     /// Whether the log of this node or of a peer has a membership in which not all nodes vote.
     pub(crate) knows_fewer_voters: bool,
 }
@@ -53,13 +53,13 @@ pub(crate) struct Own {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Response {
     /// The peer is the leader, and has committed this barrier without the recovering node.
-    Barrier(Position),
+    Barrier(LogId),
     /// The peer could not commit a barrier. It has synced its log, and reports its state.
     Report {
         /// Changes when the peer restarts.
         start: u64,
         /// The newest entry of the peer's log.
-        last: Option<Position>,
+        last: Option<LogId>,
         /// Whether the peer is a leader that has a quorum.
         leads: bool,
         /// Whether the peer must be rebuilt by a leader before it can vote.
@@ -77,9 +77,9 @@ pub(crate) enum Decision {
     /// The round is valid, but a second round must confirm it.
     Confirm,
     /// Install a snapshot of `leader`, if [`check_snapshot`] accepts it, and participate.
-    Rebuild { leader: u64, barrier: Position },
+    Rebuild { leader: u64, barrier: LogId },
     /// Exclude these peers, skip all reserved terms, and participate with this [`Own::oldest_log`].
-    Resume { exclude: Vec<u64>, oldest_log: Option<Position> },
+    Resume { exclude: Vec<u64>, oldest_log: Option<LogId> },
 }
 
 /// What a recovering node remembers between rounds.
@@ -90,7 +90,7 @@ pub(crate) struct Recovery {
     /// The start number of each peer in the previous round, if that round was valid.
     starts: BTreeMap<u64, u64>,
     /// The newest entry that was reported in any valid round.
-    newest: Option<Position>,
+    newest: Option<LogId>,
 }
 
 impl Recovery {
@@ -165,7 +165,7 @@ pub(crate) fn has_all_entries(forgotten: LostState) -> bool {
 }
 
 /// Whether a node may vote for a candidate (possibly itself) whose newest entry is `last`.
-pub(crate) fn may_elect(own: &Own, last: Option<Position>) -> bool {
+pub(crate) fn may_elect(own: &Own, last: Option<LogId>) -> bool {
     last >= own.oldest_log
 }
 
@@ -181,8 +181,8 @@ pub(crate) enum Unusable {
 
 /// Checks a snapshot that ends with the entry `last`.
 pub(crate) fn check_snapshot(
-    last: Option<Position>,
-    barrier: Position,
+    last: Option<LogId>,
+    barrier: LogId,
     applied: Option<u64>,
     own_vote_is_newer: bool,
 ) -> Result<(), Unusable> {

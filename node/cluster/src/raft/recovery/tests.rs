@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::rule::Decision::{Confirm, Rebuild, Resume, Wait};
 use super::rule::{self, Decision, EXCLUDE_AFTER, Own, Peer, Recalled, Recovery, Response, Unusable};
-use super::{LostState, Position};
+use super::{LogId, LostState};
 
 /// After a crash, with a log up to entry 5.
 const CRASHED: Own = Own {
@@ -25,8 +25,8 @@ const EMPTY: Response = Response::Report { start: 1, last: None, leads: false, n
 const PEER: Response = report(1, 9);
 const LATE: u64 = EXCLUDE_AFTER.as_secs();
 
-const fn entry(index: u64) -> Option<Position> {
-    Some(Position { term: 3, index })
+const fn entry(index: u64) -> Option<LogId> {
+    Some(LogId { term: 3, index })
 }
 
 const fn report(start: u64, last: u64) -> Response {
@@ -53,7 +53,7 @@ fn check(own: Own, rounds: &[(u64, Response, Response, Decision)]) {
 
 #[test]
 fn a_barrier_after_the_applied_entries_rebuilds_a_node() {
-    let [old, barrier] = [4, 5].map(|index| Position { term: 4, index });
+    let [old, barrier] = [4, 5].map(|index| LogId { term: 4, index });
     for forgotten in [LostState::NewestEntries, LostState::Everything] {
         let rebuild = Rebuild { leader: 3, barrier };
         check(
@@ -134,7 +134,7 @@ fn no_peer_is_excluded_if_the_others_cannot_elect_a_leader() {
 
 #[test]
 fn a_resumed_node_elects_no_log_older_than_the_newest_report() {
-    let later_term = Some(Position { term: 4, index: 1 });
+    let later_term = Some(LogId { term: 4, index: 1 });
     for (last, expected) in
         [(None, false), (entry(8), false), (entry(9), true), (entry(10), true), (later_term, true)]
     {
@@ -152,7 +152,7 @@ fn a_snapshot_must_have_the_barrier_and_be_ahead_of_the_node() {
         (entry(7), Some(7), false, Err(Unusable::Diverged)),
         (entry(7), Some(6), true, Err(Unusable::Diverged)),
     ] {
-        let checked = rule::check_snapshot(last, Position { term: 3, index: 7 }, applied, own_vote_is_newer);
+        let checked = rule::check_snapshot(last, LogId { term: 3, index: 7 }, applied, own_vote_is_newer);
         assert_eq!(checked, expected, "{last:?} {applied:?}");
     }
 }
@@ -177,7 +177,7 @@ fn an_election_is_stalled_only_for_a_quorum_that_lacks_the_newest_log() {
 #[test]
 fn a_data_directory_is_stale_if_a_peer_remembers_more_than_a_crash_explains() {
     let intact = Own { oldest_log: None, ..RESUMED };
-    let caught_up = Own { last: Some(Position { term: 4, index: 7 }), ..RESUMED };
+    let caught_up = Own { last: Some(LogId { term: 4, index: 7 }), ..RESUMED };
     for (own, knows_later_start, acknowledged, is_excluded, expected) in [
         (intact, false, None, false, false),
         (intact, false, Some(5), false, false),
