@@ -67,7 +67,6 @@ use crate::net::transport::{Arrival, Transport};
 use crate::os;
 use crate::service_lease::{LeaseInstant, ServiceLease};
 use crate::settings::Timeouts;
-use crate::state_digest::StateDigest;
 use crate::voters::Voters;
 
 /// If the other threads of this process make no progress for this time, the process counts as hung, and its
@@ -134,7 +133,7 @@ pub(crate) trait Consensus: Send + Sync {
     fn lacks_space(&self) -> bool;
 
     /// The newest digest of the replicated state.
-    fn state_digest(&self) -> Option<StateDigest>;
+    fn state_digest(&self) -> Option<pb::StateDigest>;
 
     /// Whether an incarnation is up, as far as this node has applied the log.
     fn is_up(&self, owner: Owner) -> bool;
@@ -165,7 +164,7 @@ pub struct PeerStatus {
     /// The longest recent sync of the log on its disk.
     pub sync: Duration,
     /// The newest digest of its replicated state. `None` if it has computed none since it was started.
-    pub state_digest: Option<StateDigest>,
+    pub state_digest: Option<pb::StateDigest>,
     /// The newest cluster version that it supports.
     pub newest_version: ClusterVersion,
     /// Why the peer refuses this node's connection, for example a different configuration. `None` if the
@@ -450,7 +449,7 @@ impl Liveness {
             is_stalled: peer.state.commit_is_stalled || peer.state.sync_is_stalled,
             silent_for: peer.heard_at.map(|heard_at| now.since(heard_at)),
             sync: Duration::from_micros(peer.state.sync_us),
-            state_digest: peer.state.state_digest.map(|it| StateDigest { index: it.index, sum: it.sum }),
+            state_digest: peer.state.state_digest,
             newest_version: ClusterVersion(peer.state.newest_version),
             refusal_reason: peer.refusal_reason.clone(),
         };
@@ -752,9 +751,7 @@ impl Shared {
             hears: table.reachable_nodes(now).into_iter().collect(),
             sync_us: raft.as_ref().map_or(0, |raft| heartbeats::micros(raft.sync_time())),
             successor: table.successor(),
-            state_digest: raft
-                .and_then(|raft| raft.state_digest())
-                .map(|StateDigest { index, sum }| pb::StateDigest { index, sum }),
+            state_digest: raft.and_then(|raft| raft.state_digest()),
             newest_version: self.identity.newest_version.0,
             is_recovering,
             is_leaving: self.is_leaving.load(Ordering::Relaxed),

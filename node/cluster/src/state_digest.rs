@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use prost::Message;
+use proto::pb::raft::v1::StateDigest;
 use proto::pb::storage::v1 as pb;
 use statedb::store::StoreError;
 use statedb::{NodeId, Snapshot, fnv_1a};
@@ -35,40 +36,30 @@ pub(crate) const COMPUTE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// The file that marks a data directory as diverged. It names the entry after which the state differs.
 const DIFFERS_FILE: &str = "differs";
 
-/// The digest of a node's state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StateDigest {
-    /// The index of the newest entry whose effects are in the state.
-    pub index: u64,
-    /// The sum of the hashes of all records, so their order does not matter.
-    pub sum: u64,
+/// The digest of a node's state: the sum of the hashes of all records, so their order does not matter.
+pub(crate) fn digest_of(index: u64, state: &Snapshot) -> StateDigest {
+    let mut encoded = Vec::new();
+    let hash = |record| {
+        encoded.clear();
+        pb::Record::from(&record).encode(&mut encoded).expect("a vector grows");
+        fnv_1a(&encoded)
+    };
+    StateDigest { index, sum: state.unordered_records().map(hash).fold(0, u64::wrapping_add) }
 }
 
-impl StateDigest {
-    pub(crate) fn of(index: u64, state: &Snapshot) -> Self {
-        let mut encoded = Vec::new();
-        let hash = |record| {
-            encoded.clear();
-            pb::Record::from(&record).encode(&mut encoded).expect("a vector grows");
-            fnv_1a(&encoded)
-        };
-        Self { index, sum: state.unordered_records().map(hash).fold(0, u64::wrapping_add) }
-    }
-
-    /// Compares the state of this node with those of its peers. `nodes` is the number of all nodes.
-    pub(crate) fn compare(self, peers: &BTreeMap<NodeId, Self>, nodes: usize) -> Comparison {
-        let majority = nodes / 2 + 1;
-        let comparable = || peers.iter().filter(|(_, digest)| digest.index == self.index);
-        let number_of = |sum| comparable().filter(|(_, digest)| digest.sum == sum).count();
-        let others: Vec<_> =
-            comparable().filter(|(_, digest)| digest.sum != self.sum).map(|(node, _)| *node).collect();
-        if others.iter().any(|node| number_of(peers[node].sum) >= majority) {
-            Comparison::Outvoted
-        } else if others.is_empty() || 1 + number_of(self.sum) >= majority {
-            Comparison::Agrees
-        } else {
-            Comparison::Undecided(others)
-        }
+/// Compares the state of this node with those of its peers. `nodes` is the number of all nodes.
+pub(crate) fn compare(own: StateDigest, peers: &BTreeMap<NodeId, StateDigest>, nodes: usize) -> Comparison {
+    let majority = nodes / 2 + 1;
+    let comparable = || peers.iter().filter(|(_, digest)| digest.index == own.index);
+    let number_of = |sum| comparable().filter(|(_, digest)| digest.sum == sum).count();
+    let others: Vec<_> =
+        comparable().filter(|(_, digest)| digest.sum != own.sum).map(|(node, _)| *node).collect();
+    if others.iter().any(|node| number_of(peers[node].sum) >= majority) {
+        Comparison::Outvoted
+    } else if others.is_empty() || 1 + number_of(own.sum) >= majority {
+        Comparison::Agrees
+    } else {
+        Comparison::Undecided(others)
     }
 }
 
@@ -136,7 +127,7 @@ impl Digests {
 
     fn compute_requested(&self) {
         while let Some((index, state)) = self.take_next() {
-            let digest = StateDigest::of(index, &state);
+            let digest = digest_of(index, &state);
             self.0.lock().digest = Some(digest);
         }
     }
@@ -206,7 +197,7 @@ mod tests {
             assert_eq!(pb::Command::from(&command), stored, "entry {index}");
             let outcome = state.apply(LogId { term: 1, index }, Timestamp(proposed.proposed_at_ms), &command);
             assert_eq!(smb::Outcome::from(&outcome), expected, "entry {index}: {command}");
-            let digest = StateDigest::of(index, &state.snapshot());
+            let digest = digest_of(index, &state.snapshot());
             assert_eq!(digest.sum, u64::from_le_bytes(*sum), "entry {index}: {command}");
             (log, index) = (rest, index + 1);
         }
@@ -219,7 +210,7 @@ mod tests {
             sum.map_or(StateDigest { index: 8, sum: 0 }, |sum| StateDigest { index: 9, sum })
         };
         let peers = (2..).map(NodeId).zip(peers.map(digest)).collect();
-        StateDigest { index: 9, sum: own }.compare(&peers, PEERS + 1)
+        super::compare(StateDigest { index: 9, sum: own }, &peers, PEERS + 1)
     }
 
     #[test]

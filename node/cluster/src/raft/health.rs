@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use prometheus_client::registry::Registry;
 use proto::pb::ops::v1::{Cost, Finding};
+use proto::pb::raft::v1::StateDigest;
 use support::error_chain::chain;
 use support::health_warning::finding;
 use support::metrics::{gauge, gauges};
 
 use super::{RaftNode, StartError, canary, membership};
 use crate::os;
-use crate::state_digest::{self, Comparison, StateDigest};
+use crate::state_digest::{self, Comparison};
 
 /// How often the stores and the digests are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -66,7 +67,7 @@ fn compare_states(raft: &RaftNode) -> Option<(StateDigest, Comparison)> {
     let digest = raft.applied.digests.digest()?;
     let peers = raft.liveness.peers().into_iter();
     let peers = peers.filter_map(|peer| Some((peer.node, peer.state_digest?))).collect();
-    Some((digest, digest.compare(&peers, raft.identity.nodes().len())))
+    Some((digest, state_digest::compare(digest, &peers, raft.identity.nodes().len())))
 }
 
 /// A one-sentence warning if the states of the nodes differ and no quorum has the same state.

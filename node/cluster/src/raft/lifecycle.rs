@@ -14,6 +14,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
+use proto::pb::raft::v1::StateDigest;
 use statedb::store::StoreError;
 use statedb::store::applied::AppliedStore;
 use statedb::store::election::{self, ElectionStore};
@@ -46,7 +47,7 @@ use crate::net::transport::Transport;
 use crate::os::{self, LogStore};
 use crate::service_lease::ServiceLease;
 use crate::settings::{CurrentTimeouts, Timeouts};
-use crate::state_digest::{self, StateDigest};
+use crate::state_digest;
 use crate::voters::Voters;
 
 /// How long a peer may take to respond to a vote request, unless its disk may take longer. If an election

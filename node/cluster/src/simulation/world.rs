@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, iter};
 
+use proto::pb::raft::v1::StateDigest;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use statedb::fnv_1a;
@@ -26,7 +27,7 @@ use super::os::{Disk, Machine};
 use super::process::{Process, Setup};
 use crate::config::Profile;
 use crate::raft::{LogLimits, StartError, copy_dir};
-use crate::state_digest::StateDigest;
+use crate::state_digest::digest_of;
 
 /// How long a cluster has faults, in its own time.
 const FAULTS_FOR_MS: u64 = 10_000;
@@ -305,7 +306,7 @@ impl World {
         }
         let rafts = self.nodes.values().filter_map(|node| node.process.as_ref()?.raft());
         let digests: BTreeSet<_> =
-            rafts.map(|raft| raft.read(|state| StateDigest::of(0, &state.snapshot()).sum)).collect();
+            rafts.map(|raft| raft.read(|state| digest_of(0, &state.snapshot()).sum)).collect();
         if digests.len() != 1 {
             return Err(format!("{when}, the nodes have different states"));
         }
@@ -400,7 +401,7 @@ impl World {
                 let compared = applied.filter(|index| is_new && index % COMPARE_INTERVAL == 0);
                 let digest = compared.map(|index| {
                     state.check_invariants();
-                    StateDigest::of(index, &state.snapshot())
+                    digest_of(index, &state.snapshot())
                 });
                 Ok::<_, Violation>((applied, digest))
             })?;
