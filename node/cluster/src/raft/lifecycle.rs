@@ -108,7 +108,8 @@ pub enum StartError {
     /// A store has failed, or its bytes are damaged.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The stored state is from a newer release or another cluster, is incomplete, or ends before the log begins.
+    /// The stored state is from a newer release or another cluster, is incomplete, or ends before the log
+    /// begins.
     #[error(transparent)]
     State(anyhow::Error),
     /// The membership does not have this node.
