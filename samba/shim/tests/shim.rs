@@ -38,8 +38,7 @@ fn a_record_is_stored_only_after_proceed() {
     assert_eq!(program.answer_so_far(), None);
     assert_eq!(observer.call(&format!("fetch {TRACKED} 00000001")), "-");
 
-    asked.reply(Reply::Proceed);
-    assert_eq!(program.answer(), "ok");
+    asked.succeed(&mut program);
     assert_eq!(observer.call(&format!("fetch {TRACKED} 00000001")), "aabb");
 }
 
@@ -50,8 +49,7 @@ fn a_delete_is_made_only_after_proceed() {
     let asked = rig.sidecar.request_of(&mut program, &format!("delete {TRACKED} 00000001"));
     assert_eq!(asked.request, Request::Delete { database: TRACKED, key: vec![0, 0, 0, 1] });
     assert_eq!(observer.call(&format!("fetch {TRACKED} 00000001")), "aa");
-    asked.reply(Reply::Proceed);
-    assert_eq!(program.answer(), "ok");
+    asked.succeed(&mut program);
     assert_eq!(observer.call(&format!("fetch {TRACKED} 00000001")), "-");
 }
 
@@ -63,8 +61,7 @@ fn a_value_in_pieces_is_asked_about_as_one() {
         asked.request,
         Request::Store { database: TRACKED, key: vec![0, 0, 0, 2], value: vec![1, 2, 3, 4] }
     );
-    asked.reply(Reply::Proceed);
-    assert_eq!(program.answer(), "ok");
+    asked.succeed(&mut program);
     assert_eq!(program.call(&format!("fetch {TRACKED} 00000002")), "01020304");
 }
 
@@ -78,7 +75,7 @@ fn a_refused_store_is_not_made_and_tdb_error_says_why() {
         assert_eq!(program.answer(), format!("error {}", tdb_error as u8));
         assert_eq!(program.call(&format!("fetch {OPEN} 00000009")), "-");
     }
-    assert_eq!(rig.sidecar.proceed(&mut program, &store_durable_open("00000009")), "ok");
+    rig.sidecar.proceed(&mut program, &store_durable_open("00000009"));
 }
 
 /// Samba stores locks, leases and share modes in the middle of a request.
@@ -95,10 +92,9 @@ fn a_change_that_is_skipped_is_not_made_and_succeeds() {
     let (mut rig, mut program) = Rig::bound(LONG);
     let mut observer = rig.observer();
     rig.sidecar.page.insert(FilterKey::Open(7));
-    assert_eq!(rig.sidecar.proceed(&mut program, &store(OPEN, "00000007", "aa")), "ok");
+    rig.sidecar.proceed(&mut program, &store(OPEN, "00000007", "aa"));
     for change in [store(OPEN, "00000007", "bb"), format!("delete {OPEN} 00000007")] {
-        let asked = rig.sidecar.request_of(&mut program, &change);
-        asked.reply(Reply::Skip);
+        rig.sidecar.request_of(&mut program, &change).reply(Reply::Skip);
         assert_eq!(program.answer(), "ok");
         assert_eq!(observer.call(&format!("fetch {OPEN} 00000007")), "aa");
     }
@@ -131,8 +127,8 @@ fn tracked_keys_are_asked_about_from_the_moment_they_are_tracked() {
         (Database::Brlock, FILE_ID),
         (Database::Leases, FILE_ID),
     ] {
-        assert_eq!(rig.sidecar.proceed(&mut program, &store(database, key, "aa")), "ok");
-        assert_eq!(rig.sidecar.proceed(&mut program, &format!("delete {database} {key}")), "ok");
+        rig.sidecar.proceed(&mut program, &store(database, key, "aa"));
+        rig.sidecar.proceed(&mut program, &format!("delete {database} {key}"));
     }
     rig.sidecar.page.remove(FilterKey::File(&file_id));
     assert_eq!(program.call(&store(Database::Locking, FILE_ID, "aa")), "ok");
@@ -157,8 +153,7 @@ fn needed_records_are_sent_as_they_are_stored() {
     assert_eq!(records.request, Request::Records { records: expected });
     assert_eq!(program.answer_so_far(), None);
 
-    asked.reply(Reply::Proceed);
-    assert_eq!(program.answer(), "ok");
+    asked.succeed(&mut program);
 }
 
 #[test(Libtdb)]
@@ -170,13 +165,13 @@ fn share_modes_that_stay_the_same_are_stored_without_a_question() {
         ["00000000aaaa00", "00000000aaaaff", "010000007777bbbbff", "00000000aaaafe"];
     let locking = |value| store(Database::Locking, FILE_ID, value);
     assert_eq!(program.call(&locking(empty)), "ok");
-    assert_eq!(rig.sidecar.proceed(&mut program, &locking(opened)), "ok");
+    rig.sidecar.proceed(&mut program, &locking(opened));
     assert_eq!(program.call(&locking(locked)), "ok");
-    assert_eq!(rig.sidecar.proceed(&mut program, &locking(changed)), "ok");
-    assert_eq!(rig.sidecar.proceed(&mut program, &locking(empty)), "ok");
+    rig.sidecar.proceed(&mut program, &locking(changed));
+    rig.sidecar.proceed(&mut program, &locking(empty));
     assert_eq!(program.call(&format!("delete {} {FILE_ID}", Database::Locking)), "ok");
     // For byte-range locks, every byte counts.
-    assert_eq!(rig.sidecar.proceed(&mut program, &store(Database::Brlock, FILE_ID, empty)), "ok");
+    rig.sidecar.proceed(&mut program, &store(Database::Brlock, FILE_ID, empty));
 }
 
 #[test(Libtdb, Long)]
@@ -209,8 +204,7 @@ fn share_modes_that_fit_no_frame_are_stored_after_the_sidecar_knows_that() {
         .sidecar
         .request_of(&mut program, &store(Database::Locking, FILE_ID, &"11".repeat(frame::frame::MAX_FRAME)));
     assert_eq!(told.request, Request::Unreported { database: Database::Locking, key });
-    told.reply(Reply::Proceed);
-    assert_eq!(program.answer(), "ok");
+    told.succeed(&mut program);
 }
 
 #[test(Libtdb)]
@@ -224,8 +218,7 @@ fn a_lost_connection_is_made_again_and_the_request_repeated() {
     let again = rig.sidecar.next();
     assert!(again.connection.is(&hello.connection));
     assert_eq!((again.request_id, &again.request), (first.request_id, &first.request));
-    again.reply(Reply::Proceed);
-    assert_eq!(program.answer(), "ok");
+    again.succeed(&mut program);
 }
 
 #[test(Libtdb)]
@@ -249,8 +242,7 @@ fn a_reply_cut_short_or_damaged_is_a_lost_connection() {
     rig.sidecar.welcome();
     let asked = rig.sidecar.next();
     assert_eq!(program.answer_so_far(), None);
-    asked.reply(Reply::Proceed);
-    assert_eq!(program.answer(), "ok");
+    asked.succeed(&mut program);
 }
 
 #[test(Libtdb)]
@@ -273,8 +265,7 @@ fn a_process_that_was_refused_the_hello_refuses_its_stores() {
         if let Some(answer) = program.answer_so_far() {
             break answer;
         }
-        let hello = rig.sidecar.hello();
-        hello.reply(Reply::Refuse { tdb_error: TdbError::RdOnly });
+        rig.sidecar.hello().reply(Reply::Refuse { tdb_error: TdbError::RdOnly });
     };
     assert_eq!(answer, format!("error {}", TdbError::RdOnly as u8));
 }
@@ -286,7 +277,7 @@ fn an_idle_process_finds_a_restarted_sidecar() {
     rig.sidecar.listen();
     let hello = rig.sidecar.welcome();
     assert!(matches!(hello.request, Request::Hello { pid, .. } if pid == program.pid()));
-    assert_eq!(rig.sidecar.proceed(&mut program, &store(TRACKED, "00000002", "bb")), "ok");
+    rig.sidecar.proceed(&mut program, &store(TRACKED, "00000002", "bb"));
 }
 
 #[test(Libtdb)]
@@ -297,9 +288,7 @@ fn a_process_started_before_its_sidecar_finds_it() {
     program.begin(&store(TRACKED, "00000002", "bb"));
     rig.sidecar.listen();
     rig.sidecar.bind(LONG);
-    let asked = rig.sidecar.next();
-    asked.reply(Reply::Proceed);
-    assert_eq!(program.answer(), "ok");
+    rig.sidecar.next().succeed(&mut program);
 }
 
 #[test(Libtdb, Ci)]
@@ -316,7 +305,7 @@ fn a_process_that_is_not_bound_gives_up_after_a_while_and_then_at_once() {
 
     rig.sidecar.listen();
     rig.sidecar.bind(LONG);
-    assert_eq!(rig.sidecar.proceed(&mut program, &store_durable_open("00000002")), "ok");
+    rig.sidecar.proceed(&mut program, &store_durable_open("00000002"));
 }
 
 /// A client that reconnects at once must not be faster than the end of its old process's connection.
@@ -390,7 +379,7 @@ fn a_process_that_has_become_another_user_connects_again() {
         rig.sidecar.stop();
         rig.sidecar.listen();
         rig.sidecar.welcome();
-        assert_eq!(rig.sidecar.proceed(&mut program, &store(TRACKED, "00000002", "bb")), "ok");
+        rig.sidecar.proceed(&mut program, &store(TRACKED, "00000002", "bb"));
         assert_eq!(program.call(&format!("open {}", private.display())), "failed", "it is root again");
     }
 }
@@ -412,8 +401,7 @@ fn a_process_ends_when_its_lease_is_withdrawn() {
 #[test(Libtdb)]
 fn a_process_that_is_told_to_end_stores_nothing_more() {
     let (rig, mut program) = Rig::bound(LONG);
-    let asked = rig.sidecar.request_of(&mut program, &store(TRACKED, "00000002", "bb"));
-    asked.reply(Reply::Fence);
+    rig.sidecar.request_of(&mut program, &store(TRACKED, "00000002", "bb")).reply(Reply::Fence);
     assert_eq!(program.ended_by(), Some(SIGKILL));
     assert_eq!(rig.observer().call(&format!("fetch {TRACKED} 00000002")), "-");
 }
@@ -422,8 +410,7 @@ fn a_process_that_is_told_to_end_stores_nothing_more() {
 fn an_idle_process_is_ended_by_the_answer_to_its_hello() {
     let rig = Rig::start();
     let mut program = rig.program();
-    let hello = rig.sidecar.hello();
-    hello.reply(Reply::Fence);
+    rig.sidecar.hello().reply(Reply::Fence);
     assert_eq!(program.ended_by(), Some(SIGKILL));
 }
 
@@ -450,8 +437,7 @@ fn a_forked_child_has_its_own_connection_and_the_same_instance() {
 
     let asked = rig.sidecar.request_of(&mut program, &store(TRACKED, "00000002", "bb"));
     assert!(asked.connection.is(&hello.connection));
-    asked.reply(Reply::Proceed);
-    assert_eq!(program.answer(), "ok");
+    asked.succeed(&mut program);
 }
 
 #[test(Libtdb)]
@@ -520,8 +506,7 @@ fn what_ctdb_puts_before_a_value_is_not_sent() {
         let value = vec![0xaa, 0xbb, 0xcc];
         let expected = Request::Store { database: Database::Leases, key: vec![0x11; 32], value };
         assert_eq!(asked.request, expected, "{pieces}");
-        asked.reply(Reply::Proceed);
-        assert_eq!(program.answer(), "ok");
+        asked.succeed(&mut program);
         assert_eq!(program.call(&format!("fetch {leases} {key}")), format!("{CTDB_HEADER}aabbcc"));
     }
 }
@@ -534,8 +519,7 @@ fn a_value_of_nothing_but_what_ctdb_puts_there_is_a_delete() {
     for pieces in [CTDB_HEADER.to_owned(), format!("{CTDB_HEADER} -"), "-".to_owned()] {
         let asked = rig.sidecar.request_of(&mut program, &format!("storev {open} 00000005 {pieces}"));
         assert_eq!(asked.request, Request::Delete { database: OPEN, key: vec![0, 0, 0, 5] }, "{pieces}");
-        asked.reply(Reply::Proceed);
-        assert_eq!(program.answer(), "ok");
+        asked.succeed(&mut program);
     }
 }
 
@@ -544,7 +528,7 @@ fn the_length_of_an_open_counts_without_what_ctdb_puts_before_it() {
     let (rig, mut program) = Rig::bound_clustered(LONG);
     let store = |length| format!("store {} 00000006 {CTDB_HEADER}{}", clustered(OPEN), "cc".repeat(length));
     assert_eq!(program.call(&store(support::DURABLE_LEN as usize - 1)), "ok");
-    assert_eq!(rig.sidecar.proceed(&mut program, &store(support::DURABLE_LEN as usize)), "ok");
+    rig.sidecar.proceed(&mut program, &store(support::DURABLE_LEN as usize));
 }
 
 #[test(Libtdb)]
@@ -601,12 +585,10 @@ fn a_refused_look_takes_no_lock_and_a_fenced_one_ends_the_process() {
     let (mut rig, mut program) = Rig::bound_clustered(LONG);
     let lock = format!("lock {} 00000007", clustered(OPEN));
     rig.sidecar.page.set_ask_before_all_reads(true);
-    let asked = rig.sidecar.request_of(&mut program, &lock);
-    asked.reply(Reply::Refuse { tdb_error: TdbError::Lock });
+    rig.sidecar.request_of(&mut program, &lock).reply(Reply::Refuse { tdb_error: TdbError::Lock });
     assert_eq!(program.answer(), format!("error {}", TdbError::Lock as u8));
     // The process holds no lock, so it asks again.
-    let asked = rig.sidecar.request_of(&mut program, &lock);
-    asked.reply(Reply::Fence);
+    rig.sidecar.request_of(&mut program, &lock).reply(Reply::Fence);
     assert_eq!(program.ended_by(), Some(SIGKILL));
 }
 
@@ -626,8 +608,7 @@ fn a_process_asks_before_it_locks_the_record_of_an_open_that_another_one_has_mad
     let asked = rig.sidecar.request_of(&mut program, &format!("lock {OPEN} 00000007"));
     assert_eq!(asked.request, Request::Look { database: OPEN, key: vec![0, 0, 0, 7] });
     locked(&mut another, "00000007");
-    asked.reply(Reply::Proceed);
-    assert_eq!(program.answer(), "ok");
+    asked.succeed(&mut program);
     assert_eq!(program.call(&format!("unlock {OPEN} 00000007")), "ok");
 }
 
@@ -642,8 +623,7 @@ fn no_look_is_requested_under_a_lock() {
     assert_eq!(program.call(&format!("unlock {locking} {FILE_ID}")), "ok");
     let asked = rig.sidecar.request_of(&mut program, &format!("lock {open} 00000007"));
     assert!(matches!(asked.request, Request::Look { .. }), "{:?}", asked.request);
-    asked.reply(Reply::Proceed);
-    assert_eq!(program.answer(), "ok");
+    asked.succeed(&mut program);
 }
 
 #[test(Libtdb)]

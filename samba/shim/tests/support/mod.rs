@@ -65,7 +65,7 @@ impl Rig {
         }
         rig.sidecar.bind(lease);
         let first_store = format!("store {} 00000001 {CTDB_HEADER}aa", clustered(TRACKED));
-        assert_eq!(rig.sidecar.proceed(&mut program, &first_store), "ok");
+        rig.sidecar.proceed(&mut program, &first_store);
         (rig, program)
     }
 
@@ -74,7 +74,7 @@ impl Rig {
         let mut program = self.program();
         let connection = self.sidecar.bind(lease);
         // The reply comes after the page names the instance, so the program is bound from here on.
-        assert_eq!(self.sidecar.proceed(&mut program, &store(TRACKED, "00000001", "aa")), "ok");
+        self.sidecar.proceed(&mut program, &store(TRACKED, "00000001", "aa"));
         (program, connection)
     }
 
@@ -135,6 +135,13 @@ impl Asked {
     /// Answers the request.
     pub(crate) fn reply(&self, reply: Reply) {
         self.connection.reply(self.request_id, reply);
+    }
+
+    /// Lets the call proceed, and asserts that it succeeds.
+    #[track_caller]
+    pub(crate) fn succeed(&self, program: &mut Program) {
+        self.reply(Reply::Proceed);
+        assert_eq!(program.answer(), "ok");
     }
 }
 
@@ -251,10 +258,10 @@ impl FakeSidecar {
         self.next()
     }
 
-    /// Makes a call, lets it proceed, and returns its result.
-    pub(crate) fn proceed(&self, program: &mut Program, call: &str) -> String {
-        self.request_of(program, call).reply(Reply::Proceed);
-        program.answer()
+    /// Makes a call, lets it proceed, and asserts that it succeeds.
+    #[track_caller]
+    pub(crate) fn proceed(&self, program: &mut Program, call: &str) {
+        self.request_of(program, call).succeed(program);
     }
 }
 
