@@ -38,6 +38,28 @@ impl Operator {
         command.env(RUN_AS, RUN_AS_HOLDFAST).args(verb.split(' ')).args(arguments);
         command.output().expect("it was built")
     }
+
+    /// The documents that a command prints with `--output json`. Their fields must be the documented ones.
+    #[track_caller]
+    fn json(&mut self, verb: &str, arguments: &[&str]) -> Vec<Value> {
+        let output = self.run(verb, &[arguments, &["--output", "json"]].concat());
+        let parse = |line: &str| serde_json::from_str(line).expect("a line is a document");
+        let documents: Vec<Value> = text(&output.stdout).lines().map(parse).collect();
+        assert!(!documents.is_empty(), "{}", text(&output.stderr));
+        let documented = documented_fields();
+        for document in &documents {
+            let fields: BTreeSet<_> = document.as_object().expect("an object").keys().cloned().collect();
+            assert_eq!(Some(&fields), documented.get(verb), "the fields of `holdfast {verb}`");
+        }
+        documents
+    }
+
+    /// The same for a command that asks a node.
+    #[track_caller]
+    fn ask_json(&mut self, cluster: &Cluster, node: usize, verb: &str, arguments: &[&str]) -> Vec<Value> {
+        let address = cluster.address(node).to_string();
+        self.json(verb, &[arguments, &["--address", &address]].concat())
+    }
 }
 
 fn text(output: &[u8]) -> String {
@@ -57,20 +79,6 @@ fn assert_says(output: &str, expected: &[&str]) {
     for part in expected {
         assert!(output.contains(part), "{part:?} is missing in:\n{output}");
     }
-}
-
-/// The documents that a command prints with `--output json`. Their fields must be those in the documentation.
-#[track_caller]
-fn documents(documented: &BTreeMap<String, BTreeSet<String>>, verb: &str, output: &Output) -> Vec<Value> {
-    let out = text(&output.stdout);
-    let documents: Vec<Value> =
-        out.lines().map(|line| serde_json::from_str(line).expect("a line is a document")).collect();
-    assert!(!documents.is_empty(), "{}", text(&output.stderr));
-    for document in &documents {
-        let fields: BTreeSet<_> = document.as_object().expect("an object").keys().cloned().collect();
-        assert_eq!(Some(&fields), documented.get(verb), "the fields of `holdfast {verb}`");
-    }
-    documents
 }
 
 /// The fields of each command in `docs/operating/command-line.md`.
@@ -111,7 +119,6 @@ fn leaves(command: &clap::Command, prefix: &str) -> BTreeSet<String> {
 async fn every_command_answers_its_question() {
     let mut cluster = Cluster::start(without_samba()).await.unwrap();
     let servers = cluster.attach_servers().await.unwrap();
-    let fields = documented_fields();
     let mut operator = Operator::default();
 
     // A healthy cluster, and a client with a file.
@@ -122,20 +129,16 @@ async fn every_command_answers_its_question() {
     cluster.catch_up(1).await.unwrap();
     let durable_file_id = open.durable_file_id;
     let id = durable_file_id.to_string();
-    let json = ["--output", "json"];
-    let status = operator.ask(&cluster, 1, "status", &json);
-    let status = &documents(&fields, "status", &status)[0];
+    let status = &operator.ask_json(&cluster, 1, "status", &[])[0];
     assert_eq!((&status["protected"], &status["failure_tolerance"]), (&true.into(), &1.into()), "{status:#}");
     assert_says(
         &text(&operator.ask(&cluster, 1, "status", &[]).stdout),
         &["Every durable handle is protected"],
     );
-    let nodes = operator.ask(&cluster, 1, "nodes list", &json);
-    assert_eq!(documents(&fields, "nodes list", &nodes).len(), 3);
+    assert_eq!(operator.ask_json(&cluster, 1, "nodes list", &[]).len(), 3);
     assert_says(&printed(&operator.ask(&cluster, 1, "shares", &[]), 0), &["data", "node 1"]);
 
-    let listed = operator.ask(&cluster, 1, "handles list", &[&json[..], &["--client", "192.0.2.7"]].concat());
-    let listed = &documents(&fields, "handles list", &listed)[0];
+    let listed = &operator.ask_json(&cluster, 1, "handles list", &["--client", "192.0.2.7"])[0];
     assert_eq!((&listed["id"], &listed["node_id"]), (&id.clone().into(), &node_id(0).into()), "{listed:#}");
     assert!(listed["opened_at"].is_string(), "{listed:#}");
     let table = printed(&operator.ask(&cluster, 1, "handles", &["--path", "REPORT"]), 0);
@@ -165,16 +168,13 @@ async fn every_command_answers_its_question() {
         &["is connected through node 2", "is reclaimed at node 2", "is not given back at node 2"],
     );
     leave(1).await;
-    let closed = operator.ask(&cluster, 2, "handles close", &[&[&*id], &json[..]].concat());
-    assert_eq!(documents(&fields, "handles close", &closed)[0]["closed"], true);
-    let explained = operator.ask(&cluster, 2, "handles explain", &[&[&*id], &json[..]].concat());
-    let explained = &documents(&fields, "handles explain", &explained)[0];
+    assert_eq!(operator.ask_json(&cluster, 2, "handles close", &[&id])[0]["closed"], true);
+    let explained = &operator.ask_json(&cluster, 2, "handles explain", &[&id])[0];
     assert_eq!((&explained["exists"], &explained["close_reason"]), (&false.into(), &"operator".into()));
     let gone = operator.ask(&cluster, 2, "handles show", &[&id]);
     assert_says(&text(&gone.stderr), &["there is no handle", "holdfast handles explain"]);
 
-    let events = operator.ask(&cluster, 2, "events", &json);
-    let events = documents(&fields, "events", &events);
+    let events = operator.ask_json(&cluster, 2, "events", &[]);
     let about = |kind: &str| {
         let found = events.iter().find(|event| event["kind"] == kind);
         found.unwrap_or_else(|| panic!("no {kind} in {events:#?}"))
@@ -191,32 +191,28 @@ async fn every_command_answers_its_question() {
     // Settings, configuration, and another leader.
     let set = operator.ask(&cluster, 0, "settings set", &["locks_max=77"]);
     assert_says(&printed(&set, 0), &["locks_max"]);
-    let shown = operator.ask(&cluster, 0, "settings show", &json);
-    assert_eq!(documents(&fields, "settings show", &shown)[0]["settings"]["locks_max"], 77);
+    assert_eq!(operator.ask_json(&cluster, 0, "settings show", &[])[0]["settings"]["locks_max"], 77);
     let config = cluster.config_file(0).to_str().expect("UTF-8").to_owned();
     assert_says(&printed(&operator.run("config check", &[&config]), 0), &["is valid: node 1 of 3"]);
     assert_eq!(operator.run("config check", &["/nonexistent"]).status.code(), Some(1));
-    let shown = operator.run("config show", &[&["--config", &config], &json[..]].concat());
-    let shown = documents(&fields, "config show", &shown);
+    let shown = operator.json("config show", &["--config", &config]);
     let locks_max =
         shown.iter().find(|value| value["name"] == "cluster.limits.locks_max").expect("it is shown");
     assert_eq!((&locks_max["value"], &locks_max["origin"]), (&77.into(), &"cluster".into()));
 
     // DFS links of a node whose Samba is only a configuration.
     let links = DfsLinks::new(&config);
-    let shown = operator.run("dfs show", &[&["--config", &links.config], &json[..]].concat());
-    let shown = &documents(&fields, "dfs show", &shown)[0];
+    let shown = &operator.json("dfs show", &["--config", &links.config])[0];
     assert_eq!((&shown["written"], &shown["targets"][0]["up"]), (&false.into(), &true.into()), "{shown:#}");
     let switch = ["--config", &links.config, "plans", "2"];
-    let switched = operator.run("dfs switch", &[&switch, &json[..]].concat());
-    assert_eq!(documents(&fields, "dfs switch", &switched)[0]["target"], r"\\files2\plans");
+    let switched = operator.json("dfs switch", &switch);
+    assert_eq!(switched[0]["target"], r"\\files2\plans");
     assert_says(
         &printed(&operator.run("dfs show", &["--config", &links.config]), 0),
         &[r"\\files2\plans  the link has led there before", r"\\files1\plans  site berlin, cost 0"],
     );
     let explain = ["--config", &links.config, "10.2.0.7"];
-    let explained = operator.run("dfs explain", &[&explain, &json[..]].concat());
-    let explained = &documents(&fields, "dfs explain", &explained)[0];
+    let explained = &operator.json("dfs explain", &explain)[0];
     assert_eq!((&explained["site"], &explained["nearest_servers"][0]), (&"hamburg".into(), &"files2".into()));
     assert_says(
         &printed(&operator.run("dfs explain", &explain), 0),
@@ -229,23 +225,20 @@ async fn every_command_answers_its_question() {
     // Not to node 3, whose drain would begin another election.
     let next = if leader == 2 { "1" } else { "2" };
     let asked = if leader == 3 { 0 } else { 2 };
-    let moved = operator.ask(&cluster, asked, "leader transfer", &[&[next], &json[..]].concat());
-    let moved = &documents(&fields, "leader transfer", &moved)[0];
+    let moved = &operator.ask_json(&cluster, asked, "leader transfer", &[next])[0];
     assert_eq!((moved["before"].as_u64(), moved["leader"].to_string()), (Some(leader), next.to_owned()));
     let refused = operator.ask(&cluster, asked, "leader transfer", &[next]);
     assert_says(&text(&refused.stderr), &["leads already"]);
 
     // A node is emptied before maintenance. It has no clients here.
-    let drain = [&["3"][..], &json[..]].concat();
-    let checked = operator.ask(&cluster, 0, "nodes drain", &[&drain[..], &["--dry-run"]].concat());
-    let checked = &documents(&fields, "nodes drain", &checked)[0];
+    let checked = &operator.ask_json(&cluster, 0, "nodes drain", &["3", "--dry-run"])[0];
     assert_eq!(
         (&checked["drained"], &checked["targets"]),
         (&false.into(), &vec![1, 2].into()),
         "{checked:#}"
     );
-    let drained = operator.ask(&cluster, 0, "nodes drain", &drain);
-    assert_eq!(documents(&fields, "nodes drain", &drained)[0]["failover"]["cause"], "drained");
+    let drained = operator.ask_json(&cluster, 0, "nodes drain", &["3"]);
+    assert_eq!(drained[0]["failover"]["cause"], "drained");
     assert_says(&printed(&operator.ask(&cluster, 0, "nodes", &[]), 0), &["up, drained"]);
     cluster.catch_up(2).await.unwrap();
     let mut ready = |node, code| {
@@ -256,8 +249,7 @@ async fn every_command_answers_its_question() {
         [ready(0, 0), ready(2, 2)],
         ["ready\n", "not ready: this node is drained; see `holdfast status`\n"]
     );
-    let undrained = operator.ask(&cluster, 0, "nodes undrain", &drain);
-    assert_eq!(documents(&fields, "nodes undrain", &undrained)[0]["drained"], false);
+    assert_eq!(operator.ask_json(&cluster, 0, "nodes undrain", &["3"])[0]["drained"], false);
     let unknown = operator.ask(&cluster, 0, "nodes drain", &["9"]);
     assert_says(&text(&unknown.stderr), &["node 9 has never had an SMB service"]);
     let alive = operator.ask(&cluster, 0, "nodes confirm-fence", &["1"]);
@@ -285,15 +277,13 @@ async fn every_command_answers_its_question() {
     assert!(pages.path().join("holdfast-handles-explain.1").exists());
 
     assert_says(&printed(&operator.run("samba versions", &[]), 0), &["4.17\n4.19\n"]);
-    let versions = operator.run("samba versions", &["--output", "json"]);
-    assert_eq!(documents(&documented_fields(), "samba versions", &versions)[0]["versions"][0], "4.17");
+    assert_eq!(operator.json("samba versions", &[])[0]["versions"][0], "4.17");
 
     // Without a Samba there is nothing to check.
     let unchecked = operator.run("samba check", &["--config", &config]);
     assert_says(&text(&unchecked.stderr), &["has no [samba]"]);
     cluster.wait_for_protection(0).await.unwrap();
-    let doctor = operator.run("doctor", &[&["--config", &config], &json[..]].concat());
-    let doctor = &documents(&fields, "doctor", &doctor)[0];
+    let doctor = &operator.json("doctor", &["--config", &config])[0];
     // On a busy machine, the disk may be slow enough for a warning.
     let is_unexpected = |finding: &Value| finding["verdict"] != "ok" && finding["what"] != "cluster";
     assert!(!doctor["findings"].as_array().expect("a list").iter().any(is_unexpected), "{doctor:#}");
@@ -316,8 +306,7 @@ async fn every_command_answers_its_question() {
     assert_says(&printed(&doctor, 1), &["PROBLEM", "without a spare"]);
     client.reclaim(&servers[0], &open).await.unwrap();
     cluster.wait_for_failover(0, |failover| failover.reclaimed == 1).await.unwrap();
-    let failovers = operator.ask(&cluster, 0, "failovers list", &json);
-    let failover = &documents(&fields, "failovers list", &failovers)[0];
+    let failover = &operator.ask_json(&cluster, 0, "failovers list", &[])[0];
     assert_eq!((&failover["node_id"], &failover["cause"]), (&3.into(), &"silent".into()), "{failover:#}");
     let timeline = printed(&operator.ask(&cluster, 0, "failovers show", &[]), 0);
     assert_says(
@@ -348,8 +337,7 @@ async fn every_command_answers_its_question() {
     let wrong_key = net::http(page.address, "GET", "/0/status.json", "localhost").await.unwrap();
     assert_eq!((without_key.0, wrong_key.0), (404, 404));
 
-    let drill = operator.ask(&cluster, 0, "drill", &["2", "--output", "json"]);
-    assert_eq!(documents(&fields, "drill", &drill)[0]["passed"], false, "there is no spare");
+    assert_eq!(operator.ask_json(&cluster, 0, "drill", &["2"])[0]["passed"], false, "there is no spare");
 
     // Two of three nodes are a quorum. quorum.rs tests these commands without one.
     for (verb, arguments, refusal) in [
@@ -363,10 +351,8 @@ async fn every_command_answers_its_question() {
 
     let (dir, config) = (TempDir::new().unwrap(), cluster.config_file(0).to_str().unwrap());
     let new = ["new=127.0.0.1:1", "--voter", "--dir", dir.path().to_str().unwrap(), "--config", config];
-    let added = operator.run("nodes add", &[&new[..], &json].concat());
-    assert_eq!(documents(&fields, "nodes add", &added)[0]["node_id"], 4);
-    let removed = operator.ask(&cluster, 0, "nodes remove", &["new", "--output", "json"]);
-    assert_eq!(documents(&fields, "nodes remove", &removed)[0]["node_id"], 4);
+    assert_eq!(operator.json("nodes add", &new)[0]["node_id"], 4);
+    assert_eq!(operator.ask_json(&cluster, 0, "nodes remove", &["new"])[0]["node_id"], 4);
 
     let mut all = leaves(&node::cli::command(), "");
     assert!(all.remove("run"), "the nodes of this cluster run it");
