@@ -36,9 +36,8 @@ type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 /// The machine's SID in the records: an artificial one.
 const MACHINE_SID: &str = "S-1-5-21-1-2-3";
 
-/// Time limit for each operation of smbd.
+/// Time limit for the break of a lease.
 const TIMEOUT: Duration = Duration::from_secs(20);
-const POLL: Duration = Duration::from_millis(20);
 
 /// The access that a Windows client asks for to read and write.
 const READ_AND_WRITE: AccessMask = AccessMask(0x0012_019F);
@@ -112,17 +111,16 @@ impl Scene {
              records look like in between. Then the tree connects",
             self.recorder.take().into_iter().chain(self.records_of(Database::TconGlobal)?).collect(),
         )?;
-        self.write(
+        self.dump(
             "rwh_v2_locks",
             "durable v2, RWH lease (v2), two byte-range locks (exclusive 10+20, shared 100+5), 5000 bytes written",
-            self.records()?,
         )?;
         let (session, open) = self.lose_and_reclaim("rwh_v2_locks", &client, session, open).await?;
         self.end(session, &[open]).await?;
 
         let request = CreateRequest { share_access: ShareAccess::READ, ..durable_v2("plan.xlsx", 2, 30) };
         let (session, opens) = self.opened(2, vec![request.with_oplock(OplockLevel::Batch)]).await?;
-        self.write("batch_v2", "durable v2 (30 s), batch oplock, share read only", self.records()?)?;
+        self.dump("batch_v2", "durable v2 (30 s), batch oplock, share read only")?;
         self.end(session, &opens).await?;
 
         let request = plain("notes.txt").with_oplock(OplockLevel::Batch).durable_v1();
@@ -131,17 +129,16 @@ impl Scene {
         let open = share.create(request).await?;
         let sequence = LockSequence { index: 3, number: 5 };
         open.lock_with_sequence(&[LockElement::exclusive(0, 8)], sequence).await?;
-        self.write(
+        self.dump(
             "batch_v1_lock",
             "durable v1, batch oplock, one exclusive byte-range lock with a lock sequence",
-            self.records()?,
         )?;
         let (session, open) = self.lose_and_reclaim("batch_v1_lock", &client, session, open).await?;
         self.end(session, &[open]).await?;
 
         let lease = rwh_lease(b"lease-key-old-v1", LeaseVersion::V1);
         let (session, opens) = self.opened(4, vec![plain("old.doc").with_lease(lease).durable_v1()]).await?;
-        self.write("rwh_v1", "durable v1, RWH lease (v1)", self.records()?)?;
+        self.dump("rwh_v1", "durable v1, RWH lease (v1)")?;
         self.end(session, &opens).await?;
 
         fs::create_dir(self.site.share_dir().join("folder"))?;
@@ -152,11 +149,7 @@ impl Scene {
         };
         let requests = vec![plain("plain.txt").with_oplock(OplockLevel::Batch), folder];
         let (session, opens) = self.opened(5, requests).await?;
-        self.write(
-            "not_durable",
-            "a file opened with a batch oplock and a directory, neither durable",
-            self.records()?,
-        )?;
+        self.dump("not_durable", "a file opened with a batch oplock and a directory, neither durable")?;
         self.end(session, &opens).await?;
 
         let lease = rwh_lease(b"lease-key-shared", LeaseVersion::V2 { epoch: 0 });
@@ -168,11 +161,10 @@ impl Scene {
         let (session, opens) = self.opened(6, requests).await?;
         opens[0].lock(&[LockElement::exclusive(0, 8)]).await?;
         opens[1].lock(&[LockElement::exclusive(8, 8)]).await?;
-        self.write(
+        self.dump(
             "two_opens_one_lease",
             "one client, two durable v2 opens and one that is not durable, all on one lease; one lock each on the \
              durable ones",
-            self.records()?,
         )?;
         self.end(session, &opens).await?;
 
@@ -181,7 +173,7 @@ impl Scene {
         let deleted = CreateRequest { desired_access: READ_AND_WRITE | AccessMask::DELETE, ..deleted };
         let (session, opens) = self.opened(8, vec![deleted]).await?;
         opens[0].set_delete_pending(true).await?;
-        self.write("delete_on_close", "durable v2, RWH lease, then marked for deletion", self.records()?)?;
+        self.dump("delete_on_close", "durable v2, RWH lease, then marked for deletion")?;
         self.end(session, &opens).await?;
 
         self.lease_break().await
@@ -206,10 +198,9 @@ impl Scene {
              held locks",
             self.recorder.take(),
         )?;
-        self.write(
+        self.dump(
             "lease_break_in_flight",
             "durable v2, RWH lease being broken: another client waits for the file",
-            self.records()?,
         )?;
         let to = LeaseState::READ_HANDLE;
         session.tree_connect(&self.smbd.share()).await?.acknowledge_lease_break(lease.key, to).await?;
@@ -246,11 +237,11 @@ impl Scene {
         session.drop_connection().await;
         self.settled(Database::TconGlobal).await?;
         let about = "the same after its client's connection was lost";
-        self.write(&format!("{name}_disconnected"), about, self.records()?)?;
+        self.dump(&format!("{name}_disconnected"), about)?;
         let (session, share) = self.smbd.connect(client).await?;
         let open = share.create(open.reconnect_request()).await?;
         let about = "the same after the client has reconnected";
-        self.write(&format!("{name}_reclaimed"), about, self.records()?)?;
+        self.dump(&format!("{name}_reclaimed"), about)?;
         Ok((session, open))
     }
 
@@ -269,13 +260,8 @@ impl Scene {
 
     /// Waits until a database is empty.
     async fn settled(&self, database: Database) -> Result<()> {
-        let is_empty = async {
-            while !self.records_of(database)?.is_empty() {
-                time::sleep(POLL).await;
-            }
-            Ok(())
-        };
-        time::timeout(TIMEOUT, is_empty).await.map_err(|_| format!("{database} still has records"))?
+        wait::until!(self.records_of(database)?.is_empty(), "an empty {database}");
+        Ok(())
     }
 
     /// Creates the file of a request, so that the shim can be told to report the stores of its records.
@@ -298,12 +284,13 @@ impl Scene {
         Ok(())
     }
 
-    fn records(&self) -> Result<Vec<String>> {
+    /// Writes the present records of all databases.
+    fn dump(&self, name: &str, about: &str) -> Result<()> {
         let mut records = Vec::new();
         for database in Database::ALL {
             records.extend(self.records_of(database)?);
         }
-        Ok(records)
+        self.write(name, about, records)
     }
 
     fn records_of(&self, database: Database) -> Result<Vec<String>> {

@@ -1,19 +1,13 @@
 //! Copies of this machine with a systemd of their own (`tests/machine/boot`), on which a test installs the
 //! package and follows the guides in `docs/operating`.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    process::{Command, Output, Stdio},
-};
+use std::process::{Command, Output, Stdio};
 
-use harness::{
-    process::ProcessGroup,
-    samba::SambaSite,
-    smb_client::{Client, Session, Tree},
-};
+use harness::process::ProcessGroup;
 use nix::sched::{CloneFlags, unshare};
 use pulldown_cmark::{Event, Parser, Tag, TagEnd};
+
+use crate::prelude::*;
 
 /// The machines of the guide and their addresses.
 pub(crate) const MACHINES: [(&str, &str); 3] =
@@ -278,7 +272,7 @@ pub(crate) fn package(dir: &Path) {
 
     let built = dir.join("built");
     fs::create_dir(&built).unwrap();
-    let holdfast = Path::new(env!("CARGO_BIN_EXE_demo")).with_file_name("holdfast");
+    let holdfast = Path::new(PROGRAM).with_file_name("holdfast");
     assert!(holdfast.exists(), "{} is missing: cargo build -p holdfast-node", holdfast.display());
     std::os::unix::fs::symlink(holdfast, built.join("holdfast")).unwrap();
     let shim = holdfast_tdb::built_library_path().unwrap();
@@ -301,7 +295,7 @@ pub(crate) async fn connect(client: &Client, address: &str) -> (Session, Tree) {
     let connect = async || {
         let session = client.connect(format!("{address}:445").parse().unwrap()).await?;
         let share = session.tree_connect(&format!(r"\\{address}\{SHARE}")).await?;
-        Ok::<_, harness::smb_client::SmbError>((session, share))
+        Ok::<_, SmbError>((session, share))
     };
     wait::until!(connect().await, "the share at {address}")
 }
@@ -318,6 +312,6 @@ pub(crate) fn in_own_network(test: impl Future<Output = ()>) {
 
 /// Runs commands outside the copies. They must succeed.
 #[track_caller]
-fn shell(commands: &str) {
+pub(crate) fn shell(commands: &str) {
     assert!(Command::new("sh").args(["-ec", commands]).status().unwrap().success(), "{commands}");
 }

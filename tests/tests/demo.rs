@@ -1,10 +1,6 @@
 //! The demo, which is the first thing that new users run.
 
-use std::{
-    fs::{File, Permissions},
-    os::unix::fs::PermissionsExt,
-    process::Command,
-};
+use std::{fs::File, process::Command};
 
 use harness::{net, process::ProcessGroup};
 
@@ -69,7 +65,7 @@ async fn wait_for(program: &mut ProcessGroup, output: &Path, text: &str, times: 
 async fn try_the_printed_commands(arguments: &[&str]) -> Vec<String> {
     let (outputs, temporary) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     // The SMB user has to reach the share.
-    fs::set_permissions(&temporary, Permissions::from_mode(0o755)).unwrap();
+    set_mode(temporary.path(), 0o755);
     let (output, ui_output) = (outputs.path().join("demo"), outputs.path().join("ui"));
     let mut command = Command::new(crate::PROGRAM);
     command.arg("--keep").args(arguments).env("TMPDIR", temporary.path());

@@ -3,27 +3,16 @@
 //!
 //! The three machines are copies of this one with a systemd of their own (`tests/machine/boot`).
 
-use std::{
-    fs,
-    path::Path,
-    process::Command,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
-    time::Duration,
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use harness::{
-    samba::{SambaSite, SambaTools},
-    smb_client::{Client, CreateRequest, Credentials, Opened},
-    workload::reclaim,
-};
 use nix::sched::{CloneFlags, unshare};
 
 use crate::{
-    booted::{MACHINES, Machine, SHARE, Step, connect, follow, follow_on, package, steps},
-    samba,
+    booted::{MACHINES, Machine, SHARE, Step, connect, follow, follow_on, package, shell, steps},
+    prelude::*,
 };
 
 #[test(Samba, Smbclient, Networks, Systemd, Ci, Alone)]
@@ -37,8 +26,7 @@ fn with_addresses(test: impl Future<Output = ()>) {
     // The last address is for a machine that gets another one.
     let addresses = MACHINES.iter().map(|(_, address)| *address).chain(["192.0.2.4"]);
     let addresses: String = addresses.map(|address| format!("ip address add {address}/24 dev lo;")).collect();
-    let network = format!("ip link set lo up; {addresses}");
-    assert!(Command::new("sh").args(["-ec", &network]).status().unwrap().success());
+    shell(&format!("ip link set lo up; {addresses}"));
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     runtime.block_on(test);
 }
@@ -137,8 +125,7 @@ async fn open_and_drain(
     let [files1, files2, _] = machines else { unreachable!("there are three") };
     namespace.iter().for_each(|step| follow(step, machines));
     let (_session, share) = connect(client, files1.address).await;
-    let open = share.create(CreateRequest::durable_v2_with_lease("report")).await.unwrap();
-    assert!(open.is_durable(), "{open:?}");
+    let open = open_durable(&share, "report").await;
     wait::blocking_until!(files2.run("holdfast handles").contains("/report"), "files2 knows the open");
     wait_for_link(smbclient, machines, site, "files2", "files1");
 
@@ -168,7 +155,7 @@ fn restart_and_stop(machine: &Machine) {
     machine.run(&format!("systemd-run --unit rival --uid nobody perl -MIO::Socket::INET -e '{script}'"));
     for command in ["systemctl restart holdfast", "systemctl kill --signal KILL holdfast"] {
         machine.run(command);
-        wait::blocking_until!(machine.output("holdfast status").status.success(), "it protects again");
+        machine.until_healthy();
         assert_eq!((socket(), machine.main_pid("smbd")), (before.clone(), smbd.clone()), "{command}");
     }
     machine.run("systemctl is-active rival");
@@ -178,7 +165,7 @@ fn restart_and_stop(machine: &Machine) {
     wait::blocking_until!(![&*smbd, "0\n"].contains(&&*machine.main_pid("smbd")), "smbd is restarted");
     assert_eq!(machine.main_pid("holdfast"), "0\n");
     machine.run("systemctl start holdfast");
-    wait::blocking_until!(machine.output("holdfast status").status.success(), "it protects again");
+    machine.until_healthy();
 }
 
 /// Installs the package in the directory of the site. Also returns the lines that were added to smb.conf.

@@ -114,12 +114,11 @@ fn disconnected_record_of_another_open_under_the_same_id_is_never_overwritten() 
 
 #[test]
 fn renamed_file_is_opened_by_its_new_name() {
-    for layout in Layout::ALL {
-        let situation = Situation::load(layout, "rwh_v2_locks");
+    for situation in situations("rwh_v2_locks") {
         let mut image = situation.image();
         let mut record = situation.locking();
         share_modes_of(&mut record).data.as_mut().unwrap().base_name = Some("renamed.docx".to_owned());
-        image.update_locking(Some(&record.encode(layout))).unwrap();
+        image.update_locking(Some(&record.encode(image.layout()))).unwrap();
         let open = stored(place_open_global(None, &image, NtTime(1), alive).unwrap());
         assert_eq!(open.backend_cookie.unwrap().base_name, "renamed.docx");
     }

@@ -1,13 +1,13 @@
 //! No client and no process relies on a cache that another node has made stale. With ctdbd they can.
 
+use super::two_clients;
 use crate::prelude::*;
 
 /// Node 0 cannot send to node 1, and its client writes. Then it dies, or the link returns. Returns whether
 /// a reader at node 1 keeps its lease although the write was acknowledged.
 async fn keeps_its_lease(options: ClusterOptions, dies: bool) -> bool {
     let mut cluster = Cluster::start(options.with_wires()).await.unwrap();
-    let (writer, reader) =
-        (ConnectedClient::connect(&cluster, 0).await, ConnectedClient::connect(&cluster, 1).await);
+    let [writer, reader] = two_clients(&cluster, [0, 1]).await;
     let mut breaks = reader.session.breaks();
     let cached = reader.share.create(CreateRequest::new("file").with_lease(Lease::request(LeaseState::READ)));
     assert_eq!(cached.await.unwrap().lease_state(), LeaseState::READ);
@@ -60,8 +60,7 @@ int dbwrap_parse_record(void *db, struct data key, void *parser, void *state) {
 #[test(EverySamba, Ctdb, Long)]
 async fn a_process_that_is_paused_before_it_fills_its_cache_respects_a_new_lock() {
     let preload = Preload::compile(PAUSE).unwrap();
-    for mut options in all_active().plain_and_protected() {
-        options.smbd.env.push(preload.variable());
+    for options in all_active().with_preload(&preload).plain_and_protected() {
         let cluster = Cluster::start(options).await.unwrap();
         let open = async |node| {
             ConnectedClient::connect(&cluster, node).await.share.create(CreateRequest::new("file")).await

@@ -4,15 +4,13 @@ use std::process::Command;
 
 use samba::{CtdbError, ctdb::Connection, records::ServerId};
 
-use super::{ctdb, socket};
+use super::{ctdb, socket, two_clients};
 use crate::prelude::*;
+
+const MEMBERS: &str = "holdfast_clusterd_members";
 
 async fn until_warning(cluster: &mut Cluster, text: &str) {
     assert!(!cluster.wait_for_warning(0, text).await.unwrap().is_protected);
-}
-
-async fn until_members(cluster: &Cluster, count: u8) {
-    wait::until!(cluster.metric(0, "holdfast_clusterd_members").await == f64::from(count), "{count} members");
 }
 
 #[test(Samba, Ci)]
@@ -24,7 +22,7 @@ async fn a_drained_or_removed_node_is_no_member() {
     cluster.drain(2).await.unwrap();
 
     // This client comes late.
-    until_members(&cluster, 2).await;
+    wait_for_metric(&cluster, 0, MEMBERS, 2.0).await;
     owner.reconnect(&cluster, 0).await;
     owner.reclaim(&open).await;
     cluster.wait_until("no alarm", 0, |it| it.is_protected && it.warnings.is_empty()).await.unwrap();
@@ -32,12 +30,12 @@ async fn a_drained_or_removed_node_is_no_member() {
     assert_eq!(cluster.run(0, &["failovers", "--output", "json"]).await.unwrap().lines().count(), 1);
     cluster.undrain(2).await.unwrap();
     cluster.start_node(2).await.unwrap();
-    until_members(&cluster, 3).await;
+    wait_for_metric(&cluster, 0, MEMBERS, 3.0).await;
 
     cluster.kill_smbd(2).unwrap();
     cluster.wait_until("the end of its smbd", 0, |it| !it.nodes[2].up).await.unwrap();
     cluster.run(0, &["nodes", "remove", "3"]).await.unwrap();
-    until_members(&cluster, 2).await;
+    wait_for_metric(&cluster, 0, MEMBERS, 2.0).await;
 }
 
 /// Waits until the exit code of `ctdb nodestatus` has one of these flags of a node.
@@ -121,9 +119,8 @@ int ctdbd_migrate(void *connection, unsigned database, struct data key) {
 
 /// Drains a node, and pauses its client's reclaim after the claim, before the share modes have moved.
 async fn reclaim_slowly(node_dies: bool) {
-    let (preload, mut options) = (Preload::compile(PAUSE).unwrap(), all_active());
-    options.smbd.env.push(preload.variable());
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let preload = Preload::compile(PAUSE).unwrap();
+    let mut cluster = Cluster::start(all_active().with_preload(&preload)).await.unwrap();
     let (mut owner, dir) = (ConnectedClient::connect(&cluster, 2).await, cluster.site().share_dir());
     let open = owner.open("file").await;
     open.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
@@ -136,7 +133,7 @@ async fn reclaim_slowly(node_dies: bool) {
         wait::until!(dir.join("paused").exists(), "the pause");
         if node_dies {
             cluster.kill(2).unwrap();
-            until_members(&cluster, 2).await;
+            wait_for_metric(&cluster, 0, MEMBERS, 2.0).await;
         }
         wait::let_pass("the time that a drained node needs to leave", Duration::from_secs(1)).await;
         fs::remove_file(dir.join("paused")).unwrap();
@@ -189,8 +186,7 @@ async fn a_full_run_directory_ends_no_other_client_as_with_ctdbd() {
         cluster.kill(1).unwrap();
         let run = Storage::mount_small(socket(&cluster, 1).parent().unwrap(), 64).unwrap();
         cluster.start_all().await.unwrap();
-        let (greedy, other) =
-            (ConnectedClient::connect(&cluster, 1).await, ConnectedClient::connect(&cluster, 1).await);
+        let [greedy, other] = two_clients(&cluster, [1, 1]).await;
         let open = other.share.create(alone("file")).await.unwrap();
 
         run.fill().unwrap();
@@ -211,11 +207,9 @@ async fn a_full_file_system_fails_only_the_requests_that_need_space() {
     let disks = ["run", "databases"]
         .map(|it| Storage::mount_small(&cluster.config_file(1).with_file_name(it), 64).unwrap());
     cluster.start_all().await.unwrap();
-    let (greedy, other) =
-        (ConnectedClient::connect(&cluster, 1).await, ConnectedClient::connect(&cluster, 1).await);
+    let [greedy, other] = two_clients(&cluster, [1, 1]).await;
     let open = other.share.create(alone("file")).await.unwrap();
-    let (elsewhere, late) =
-        (ConnectedClient::connect(&cluster, 0).await, ConnectedClient::connect(&cluster, 1).await);
+    let [elsewhere, late] = two_clients(&cluster, [0, 1]).await;
     let intruder = late.share.create(CreateRequest::new("locked")).await.unwrap();
     let locked = elsewhere.share.create(CreateRequest::new("locked")).await.unwrap();
     locked.lock(&Vec::from_iter((0..2000).map(|at| LockElement::exclusive(at, 1)))).await.unwrap();
@@ -246,8 +240,7 @@ async fn a_full_file_system_fails_only_the_requests_that_need_space() {
 #[test(Samba, Long)]
 async fn a_restart_of_the_sidecar_ends_no_client() {
     let mut cluster = Cluster::start(all_active().with_time_for_sidecars().with_tls()).await.unwrap();
-    let (one, other) =
-        (ConnectedClient::connect(&cluster, 1).await, ConnectedClient::connect(&cluster, 2).await);
+    let [one, other] = two_clients(&cluster, [1, 2]).await;
     let (plain, durable) = (one.share.create(alone("plain")).await.unwrap(), one.open("durable").await);
 
     cluster.kill_sidecar(1).unwrap();
@@ -325,7 +318,7 @@ async fn a_clusterd_that_hangs_dies_or_has_the_wrong_key_costs_only_its_node() {
     cluster.start_clusterd(1).unwrap();
     until_warning(&mut cluster, "its clusterd has the wrong key").await;
     (0..3).for_each(|node| cluster.kill_clusterd(node));
-    until_members(&cluster, 0).await;
+    wait_for_metric(&cluster, 0, MEMBERS, 0.0).await;
     let refused = cluster.run(0, &["settings", "set", "observe=true"]).await.unwrap_err();
     assert!(refused.to_string().contains("needs fencing"), "{refused}");
 }
@@ -333,8 +326,7 @@ async fn a_clusterd_that_hangs_dies_or_has_the_wrong_key_costs_only_its_node() {
 #[test(Samba, Long)]
 async fn one_of_two_nodes_that_cannot_reach_each_other_leaves_until_they_can() {
     let mut cluster = Cluster::start(all_active().with_wires()).await.unwrap();
-    let mut clients =
-        [ConnectedClient::connect(&cluster, 1).await, ConnectedClient::connect(&cluster, 2).await];
+    let mut clients = two_clients(&cluster, [1, 2]).await;
     let opens = [clients[0].open("one").await, clients[1].open("two").await];
 
     cluster.cut_link(1, 2);

@@ -1,27 +1,14 @@
 //! What an administrator of CTDB relies on: the change and the way back, `ctdb`, and the witness service.
 
-use std::{
-    fs,
-    process::Stdio,
-    time::{Duration, Instant},
-};
+use std::process::Stdio;
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    samba::SambaSite,
-    smb_client::{Client, CreateRequest, Credentials},
-};
-use tokio::{
-    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
-    time::timeout,
-};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 use super::ctdb;
 use crate::booted::{MACHINES, Machine, SHARE, Step, connect, follow, in_own_network, package, steps};
-use crate::common::{all_active, in_network};
 use crate::false_greens::damages::Site;
 use crate::moved_addresses::until_known;
-use crate::samba;
+use crate::prelude::*;
 
 const PUBLIC: &str = "192.0.2.100";
 

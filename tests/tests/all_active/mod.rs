@@ -15,6 +15,11 @@ use tokio::{io::AsyncWriteExt, process::Command, time};
 
 use crate::prelude::*;
 
+/// Connects a new client to each of two nodes.
+async fn two_clients(cluster: &Cluster, nodes: [usize; 2]) -> [ConnectedClient; 2] {
+    [ConnectedClient::connect(cluster, nodes[0]).await, ConnectedClient::connect(cluster, nodes[1]).await]
+}
+
 fn command(cluster: &Cluster, node: usize, program: &'static str, arguments: &[&str]) -> Command {
     let mut command = Command::new(cluster.site().tools().program(program).unwrap());
     command.arg("--configfile").arg(cluster.smbd(node).config_file()).args(arguments).kill_on_drop(true);

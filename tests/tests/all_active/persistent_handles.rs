@@ -1,5 +1,6 @@
 //! Samba 4.25's persistent handles. `ctdb::without_holdfast` has them on ctdbd.
 
+use super::two_clients;
 use crate::prelude::*;
 
 fn continuously_available() -> ClusterOptions {
@@ -17,8 +18,7 @@ async fn all_kinds_survive_a_node_and_then_all_nodes_with_their_data() {
     let options = continuously_available().with_volume(SHARE, FileSystem::Ext4);
     let mut cluster =
         Cluster::start(options.with_share_option("holdfast:durability", "relaxed")).await.unwrap();
-    let (mut owner, other) =
-        (ConnectedClient::connect(&cluster, 0).await, ConnectedClient::connect(&cluster, 2).await);
+    let [mut owner, other] = two_clients(&cluster, [0, 2]).await;
     other.share.create(CreateRequest::new("shared")).await.unwrap();
     let mut opens = Vec::new();
     for request in [
@@ -59,8 +59,7 @@ async fn all_kinds_survive_a_node_and_then_all_nodes_with_their_data() {
 /// Whether a lock holds while its client is away, and whether closed handles stay closed.
 async fn lock_and_close(options: ClusterOptions) -> [bool; 2] {
     let mut cluster = Cluster::start(options).await.unwrap();
-    let (mut owner, other) =
-        (ConnectedClient::connect(&cluster, 0).await, ConnectedClient::connect(&cluster, 2).await);
+    let [mut owner, other] = two_clients(&cluster, [0, 2]).await;
     let theirs = other.share.create(CreateRequest::new("locked")).await.unwrap();
     let locked = open(&owner, CreateRequest::new("locked")).await;
     locked.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();

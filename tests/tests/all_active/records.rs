@@ -1,6 +1,6 @@
 //! Clients of different nodes use the same files.
 
-use super::{records, tool, until_vacuumed};
+use super::{records, tool, two_clients, until_vacuumed};
 use crate::ctdb::failover;
 use crate::prelude::*;
 
@@ -8,8 +8,7 @@ use crate::prelude::*;
 async fn share_modes_leases_locks_and_tools_work_across_nodes() {
     let mut cluster = Cluster::start(all_active().with_tls()).await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();
-    let (one, other) =
-        (ConnectedClient::connect(&cluster, 0).await, ConnectedClient::connect(&cluster, 1).await);
+    let [one, other] = two_clients(&cluster, [0, 1]).await;
 
     let exclusive = one.share.create(alone("exclusive")).await.unwrap();
     assert_refused(other.share.create(alone("exclusive")).await, NtStatus::SHARING_VIOLATION);
@@ -75,8 +74,7 @@ async fn clients_find_their_files_as_they_should_after_the_death_of_a_node() {
 /// whether each change has lasted.
 async fn changes_of_a_dead_node(options: ClusterOptions) -> [bool; 2] {
     let mut cluster = Cluster::start(options).await.unwrap();
-    let (dying, holder) =
-        (ConnectedClient::connect(&cluster, 0).await, ConnectedClient::connect(&cluster, 1).await);
+    let [dying, holder] = two_clients(&cluster, [0, 1]).await;
     let lease = Lease::request(LeaseState::READ);
     let marked = holder.share.create(CreateRequest::new("marked")).await.unwrap();
     holder.share.create(CreateRequest::new("old").with_lease(lease)).await.unwrap();
@@ -111,8 +109,7 @@ async fn with_ctdbd_a_delete_mark_and_a_rename_are_rolled_back() {
 #[test(EverySamba, Long, Alone)]
 async fn an_orphan_is_in_its_record_before_another_client_gets_that() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();
-    let (mut owner, other) =
-        (ConnectedClient::connect(&cluster, 2).await, ConnectedClient::connect(&cluster, 1).await);
+    let [mut owner, other] = two_clients(&cluster, [2, 1]).await;
     let write_time = async |client: &ConnectedClient, path: &str| {
         let open = client.share.create(stat(path)).await.unwrap();
         let time = open.response().last_write_time;
@@ -142,8 +139,7 @@ async fn an_orphan_is_in_its_record_before_another_client_gets_that() {
 #[test(Samba, Ci)]
 async fn a_released_lock_does_not_come_back_with_an_older_copy() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();
-    let (dying, other) =
-        (ConnectedClient::connect(&cluster, 0).await, ConnectedClient::connect(&cluster, 1).await);
+    let [dying, other] = two_clients(&cluster, [0, 1]).await;
     let first = dying.share.create(CreateRequest::new("file")).await.unwrap();
     first.lock(&[LockElement::exclusive(10, 5)]).await.unwrap();
     let second = other.share.create(CreateRequest::new("file")).await.unwrap();

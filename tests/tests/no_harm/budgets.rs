@@ -205,10 +205,8 @@ async fn an_open_that_outgrows_the_budget_goes_on_and_is_never_reclaimed() {
     let mut cluster = Cluster::start(options).await.unwrap();
     let ([greedy, _], deep) = (two_users(&cluster), deep_directory(&cluster.site()));
     let (_session, share) = cluster.connect(&greedy, 0).await.unwrap();
-    let open =
-        async |share: &Tree, path| share.create(CreateRequest::durable_v2_with_lease(path)).await.unwrap();
-    let (renamed, locked) = (open(&share, "renamed").await, open(&share, "locked").await);
-    let kept = open(&share, "kept").await;
+    let (renamed, locked) = (open_durable(&share, "renamed").await, open_durable(&share, "locked").await);
+    let kept = open_durable(&share, "kept").await;
     renamed.rename(&format!("{deep}renamed"), false).await.unwrap();
     let locks: Vec<_> = (0..500).map(|at| LockElement::exclusive(2 * at, 1)).collect();
     locked.lock(&locks).await.unwrap();

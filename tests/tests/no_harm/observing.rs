@@ -13,8 +13,7 @@ async fn cluster(observe: bool) -> (Cluster, Client) {
 }
 
 async fn open(share: &Tree, name: &str) -> Opened {
-    let open = share.create(CreateRequest::durable_v2_with_lease(name)).await.unwrap();
-    assert!(open.is_durable(), "{name}");
+    let open = open_durable(share, name).await;
     open.write(0, b"data").await.unwrap();
     open
 }

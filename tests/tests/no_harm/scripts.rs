@@ -46,7 +46,7 @@ int execl(const char *path, const char *first, ...) {
 
 /// Appends one line about its own process to a file. Of its descriptors it counts those of event loops,
 /// because the shim has a loop of its own. The script for the many logons starts no further programs.
-const SCRIPT: &str = r#"#!/bin/sh
+const SCRIPT: &str = r#"
 name=${0##*/}
 if test $name = map; then echo "map $BEFORE_EXEC" >>${0%/*}/seen; exit; fi
 signals=$(grep SigBlk /proc/self/status)
@@ -103,17 +103,16 @@ async fn compare_scripts(logons: usize) {
     set_mode(dir.path(), 0o755);
     let command = |name: &str| {
         let script = dir.path().join(name);
-        fs::write(&script, SCRIPT).unwrap();
-        set_mode(&script, 0o755);
+        write_program(&script, SCRIPT);
         script.display().to_string()
     };
     let mut options = separate()
+        .with_preload(&witness)
         .with_share_option("root preexec", &command("root-preexec"))
         .with_share_option("preexec", &command("preexec"))
         .with_share_option("postexec", &command("postexec"))
         .with_share_option("dfree command", &command("dfree"));
     options.smbd.global_options.push(("username map script".to_owned(), command("map")));
-    options.smbd.env.push(witness.variable());
 
     let plain =
         run_scripts(ClusterOptions { nodes: 1, ..options.clone().unprotected() }, dir.path(), logons).await;
