@@ -4,12 +4,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use futures::{StreamExt, stream};
+use futures::{FutureExt, StreamExt, stream};
 use prost::bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
-use tokio::task::AbortHandle;
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
+use tokio_util::task::AbortOnDropHandle;
 
 /// The longest frame, in bytes: an update with all persistent databases.
 pub(crate) const FRAME_MAX: usize = 2 * statedb::DATABASE_BYTES_MAX as usize;
@@ -31,32 +31,13 @@ pub fn codec() -> LengthDelimitedCodec {
         .new_codec()
 }
 
-/// A task that ends when this value is dropped.
-pub(crate) struct Task(AbortHandle);
-
-impl Task {
-    pub(crate) fn spawn(task: impl Future<Output: Send> + Send + 'static) -> Self {
-        Self(tokio::spawn(task).abort_handle())
-    }
-
-    pub(crate) fn has_ended(&self) -> bool {
-        self.0.is_finished()
-    }
-}
-
-impl Drop for Task {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
 /// Dropping it closes the connection.
 pub(crate) struct Connection {
     /// Distinguishes its events from those of an earlier connection.
     pub(crate) id: u64,
     outgoing: mpsc::UnboundedSender<Vec<u8>>,
     queued: Arc<AtomicUsize>,
-    _task: Task,
+    _task: AbortOnDropHandle<()>,
 }
 
 impl Connection {
@@ -82,8 +63,8 @@ impl Connection {
             events.send(event(id, None)).await.ok()
         };
         // After a failed write the rest is still read: a process may send a message, and exit.
-        let _task = Task::spawn(futures::future::join(queue.forward(sink), read));
-        Self { id, outgoing, queued, _task }
+        let task = tokio::spawn(futures::future::join(queue.forward(sink), read).map(drop));
+        Self { id, outgoing, queued, _task: AbortOnDropHandle::new(task) }
     }
 
     pub(crate) fn send(&self, frame: Vec<u8>) {

@@ -27,11 +27,12 @@ use statedb::{DatabaseChange, DatabaseCluster, Instance, NodeId, Transaction};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::task::AbortOnDropHandle;
 use tracing::error;
 
 use self::peers::Members;
 use crate::Paths;
-use crate::connection::{Connection, Frames, Task, codec};
+use crate::connection::{Connection, Frames, codec};
 use crate::handshake::{Identity, Network};
 use crate::key::Key;
 use crate::packet::{DatabaseId, check_name, database_id};
@@ -375,14 +376,19 @@ fn prepare_directories(paths: &Paths) -> Result<File> {
 }
 
 /// Accepts connections at a socket that no other user could ever reach.
-fn listen(paths: &Paths, path: &Path, events: &Events, event: fn(UnixStream) -> Event) -> Result<Task> {
+fn listen(
+    paths: &Paths,
+    path: &Path,
+    events: &Events,
+    event: fn(UnixStream) -> Event,
+) -> Result<AbortOnDropHandle<()>> {
     let (private, events) = (paths.volatile().join("new"), events.sender.clone());
     let listener = UnixListener::bind(&private).and_then(|listener| {
         fs::set_permissions(&private, Permissions::from_mode(0o600))?;
         fs::rename(&private, path).map(|()| listener)
     });
     let listener = listener.with_context(|| format!("cannot listen at {}", path.display()))?;
-    Ok(Task::spawn(async move {
+    Ok(AbortOnDropHandle::new(tokio::spawn(async move {
         while !events.is_closed() {
             match listener.accept().await {
                 Ok((stream, _)) => drop(events.send(event(stream)).await),
@@ -392,5 +398,5 @@ fn listen(paths: &Paths, path: &Path, events: &Events, event: fn(UnixStream) -> 
                 }
             }
         }
-    }))
+    })))
 }

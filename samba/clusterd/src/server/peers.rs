@@ -16,10 +16,11 @@ use samba::ctdb::{Pnn, RecordHeader};
 use samba::records::ServerId;
 use samba::tdb::RawRecord;
 use statedb::{DatabaseCluster, DatabaseMember, Instance, Millis, NodeId};
+use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
 use super::{Event, Events, Question, Server, TICK, sidecar};
-use crate::connection::{Connection, Frames, Stream, Task};
+use crate::connection::{Connection, Frames, Stream};
 use crate::handshake::{Identity, Network};
 use crate::link::Link;
 use crate::packet::{self, CURRENT_NODE, DatabaseId, NO_NODE, Packet, database_id};
@@ -41,7 +42,7 @@ const MSG_DBWRAP_MODIFIED: u32 = 4003;
 struct Peer {
     link: Link,
     connection: Option<Connection>,
-    dialing: Option<Task>,
+    dialing: Option<AbortOnDropHandle<()>>,
     resources: Option<pb::Resources>,
     silent: Duration,
     behind: Duration,
@@ -138,12 +139,13 @@ impl Members {
         let older = self.cluster.members.iter().take_while(|it| it.instance != self.identity.instance);
         for DatabaseMember { node, instance, .. } in older {
             let is_idle =
-                |it: &Peer| it.connection.is_none() && it.dialing.as_ref().is_none_or(Task::has_ended);
+                |it: &Peer| it.connection.is_none() && it.dialing.as_ref().is_none_or(|it| it.is_finished());
             let address = self.addresses.get(&node.0);
             if let Some(address) = address.filter(|_| self.peers.get(instance).is_some_and(is_idle)) {
                 let dial =
                     self.greet(events, (network.dial)(*node, address.clone()), Some(*node), Some(*instance));
-                self.peers.entry(*instance).or_default().dialing = Some(Task::spawn(dial));
+                self.peers.entry(*instance).or_default().dialing =
+                    Some(AbortOnDropHandle::new(tokio::spawn(dial)));
             }
         }
         self.peers.retain(|instance, peer| {
