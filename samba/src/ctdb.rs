@@ -10,14 +10,13 @@
 //! - [`Connection`]: one connection to ctdbd, with blocking calls and timeouts.
 //! - [`RecordHeader`]: what CTDB puts in front of every value in the file.
 //! - [`Membership`]: whether this node's copies of records are current.
-//! - [`ClusterDatabase`]: a database, read and edited by these rules.
+//! - [`crate::databases::ClusterStore`]: the databases of opens, read and edited by these rules.
 //!
 //! This client does not support messages or public addresses. It can change the cluster in two ways. It can
 //! ban this node for a while ([`Connection::ban`]). It can also close the connections to another node, so
 //! that CTDB considers that node dead ([`close_connections`]).
 
 mod connection;
-mod database;
 mod disconnect;
 mod membership;
 mod node_map;
@@ -25,7 +24,6 @@ mod packet;
 mod record;
 
 pub use connection::{Connection, CtdbError};
-pub use database::ClusterDatabase;
 pub use disconnect::close_connections;
 pub use membership::Membership;
 pub use node_map::NodeStatus;

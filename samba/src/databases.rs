@@ -27,8 +27,8 @@ use thiserror::Error;
 use crate::Layout;
 use crate::image::OpenImage;
 use crate::placing::{self, Edit, EditError, EntryRemoval, LiveHolders, Removed, Traces};
-use crate::record_store::{ClusterStore, PlainStore};
-pub use crate::record_store::{RecordStore, StoreError, Table};
+use crate::record_store::PlainStore;
+pub use crate::record_store::{ClusterStore, RecordStore, StoreError, Table};
 use crate::records::{
     BrlockEntry, Holder, LeaseRecord, LockingRecord, OpenGlobal, RecordError, ServerId, ShareModes,
     UnixMicros, file_key, lease_record_key, open_global_key, open_of_key,

@@ -18,7 +18,7 @@ use frame::Database;
 use frame::proc_stat;
 use thiserror::Error;
 
-pub(crate) use self::cluster::ClusterStore;
+pub use self::cluster::ClusterStore;
 use crate::ctdb::CtdbError;
 use crate::placing::{Decide, Edit};
 use crate::records::ServerId;
@@ -46,10 +46,12 @@ impl From<Table> for Database {
 }
 
 impl Table {
-    pub(crate) const ALL: [Self; 4] = [Self::OpenGlobal, Self::Locking, Self::Leases, Self::Brlock];
+    /// All of them.
+    pub const ALL: [Self; 4] = [Self::OpenGlobal, Self::Locking, Self::Leases, Self::Brlock];
 
     /// The database's name, which is also the name of its file.
-    pub(crate) fn name(self) -> &'static str {
+    #[must_use]
+    pub fn name(self) -> &'static str {
         Database::from(self).file_name()
     }
 

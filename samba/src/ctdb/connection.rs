@@ -347,7 +347,7 @@ impl Connection {
 
     /// Tells ctdbd that a record on this node is now empty and can be deleted. Without this hint, ctdbd would
     /// notice that only later.
-    pub(super) fn schedule_for_deletion(
+    pub(crate) fn schedule_for_deletion(
         &mut self,
         database: DatabaseId,
         key: &[u8],

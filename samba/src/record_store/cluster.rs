@@ -3,24 +3,39 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use frame::proc_stat;
+use frame::{CtdbFlags, proc_stat};
 
 use super::{RecordStore, StoreError, Table};
-use crate::ctdb::{ClusterDatabase, Connection, CtdbError};
-use crate::placing::Decide;
+use crate::ctdb::{Connection, CtdbError, DatabaseId, RecordHeader};
+use crate::placing::{Decide, Edit};
 use crate::records::ServerId;
-use crate::tdb::{RawRecord, Tdb};
+use crate::tdb::{LibtdbError, OpenFlags, RawRecord, Tdb, TdbFile};
 
-/// The databases of opens, as this node of the cluster sees them.
-pub(crate) struct ClusterStore {
+/// The databases of opens, as this node of the cluster sees them. A request for a record of another node
+/// blocks while a recovery is in progress.
+///
+/// # What must stay true
+///
+/// - A record is changed only while its chain is locked, and only if its header, read under that lock, names
+///   this node as master. A recent migration is not enough: the record may have migrated away again, and a
+///   recovery gives every record a new master.
+/// - A store keeps the record's existing header.
+/// - A record that Samba keeps on disk is not changed.
+/// - To delete a record, only its header is stored. ctdbd removes the record when no node needs it any more.
+pub struct ClusterStore {
     connection: Connection,
-    databases: [ClusterDatabase; 4],
+    /// The id of each database, and this node's copy.
+    databases: [(DatabaseId, TdbFile); 4],
     lock_timeout: Duration,
 }
 
 impl ClusterStore {
-    /// Opens CTDB's databases through the ctdbd at `socket`. The databases must exist.
-    pub(crate) fn open(libtdb: &Tdb, socket: &Path, lock_timeout: Duration) -> Result<Self, StoreError> {
+    /// Opens CTDB's databases through the ctdbd at `socket`.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError`] if ctdbd or libtdb fails, or a database is missing or not volatile.
+    pub fn open(libtdb: &Tdb, socket: &Path, lock_timeout: Duration) -> Result<Self, StoreError> {
         let mut connection = Connection::open(socket, lock_timeout)?;
         // Look the databases up instead of attaching them, because ctdbd refuses to attach during a recovery
         // and for one second after it.
@@ -29,7 +44,10 @@ impl ClusterStore {
             let name = table.name();
             let no_such = || CtdbError::NoSuchDatabase { name: name.to_owned() };
             let id = *found.get(name).ok_or_else(no_such)?;
-            ClusterDatabase::open(libtdb, &mut connection, name, id)
+            let flags = connection.open_flags(id)?;
+            let flags = OpenFlags::of_ctdbd(flags)
+                .ok_or_else(|| CtdbError::NotVolatile { name: name.to_owned(), flags })?;
+            Ok::<_, StoreError>((id, TdbFile::open_with(libtdb, &connection.database_path(id)?, flags)?))
         })?;
         Ok(Self { connection, databases, lock_timeout })
     }
@@ -37,38 +55,116 @@ impl ClusterStore {
     fn deadline(&self) -> Instant {
         Instant::now() + self.lock_timeout
     }
+
+    fn id(&self, table: Table) -> DatabaseId {
+        self.databases[table as usize].0
+    }
+
+    fn file(&mut self, table: Table) -> &mut TdbFile {
+        &mut self.databases[table as usize].1
+    }
+
+    /// The values in this node's file whose headers are wanted.
+    fn values(
+        &mut self,
+        table: Table,
+        is_wanted: impl Fn(RecordHeader) -> bool,
+    ) -> Result<Vec<RawRecord>, StoreError> {
+        let values = self.file(table).records()?.into_iter().filter_map(|RawRecord { key, value }| {
+            let (header, value) = RecordHeader::split(&value)?;
+            Some(RawRecord { key, value: value.filter(|_| is_wanted(header))?.to_vec() })
+        });
+        Ok(values.collect())
+    }
+
+    /// The record's value. `None` if this node is not its master, `Some(None)` if the record is empty.
+    fn fetch_here(&mut self, table: Table, key: &[u8]) -> Result<Option<Option<Vec<u8>>>, LibtdbError> {
+        let (stored, here) = (self.file(table).fetch(key)?, self.connection.pnn());
+        let split = stored.as_deref().and_then(RecordHeader::split);
+        Ok(split.filter(|(header, _)| header.master() == here).map(|(_, value)| value.map(<[u8]>::to_vec)))
+    }
+
+    /// Returns false, and changes nothing, if the record has to be migrated first.
+    fn edit_here(
+        &mut self,
+        table: Table,
+        key: &[u8],
+        deadline: Instant,
+        decide: &mut Decide<'_>,
+    ) -> Result<bool, StoreError> {
+        let (connection, (id, file)) = (&mut self.connection, &mut self.databases[table as usize]);
+        let mut record = match file.lock_chain(key, deadline.saturating_duration_since(Instant::now())) {
+            // The lock may have timed out because of a recovery, which locks all records at once.
+            Err(LibtdbError::ChainLockTimeout { .. }) if connection.is_recovering()? => {
+                return Err(CtdbError::Recovering.into());
+            }
+            locked => locked?,
+        };
+        let stored = record.fetch()?;
+        let split = stored.as_deref().and_then(RecordHeader::split);
+        let Some((header, value)) = split.filter(|(header, _)| header.is_writable_by(connection.pnn()))
+        else {
+            return Ok(false);
+        };
+        if header.is_on_disk() {
+            return Err(CtdbError::OnDisk { name: table.name().to_owned() }.into());
+        }
+        match decide(value) {
+            Edit::Keep => {}
+            Edit::Delete if value.is_none() => {}
+            Edit::Delete => {
+                record.store(header.as_bytes())?;
+                // No request is sent while the chain is locked.
+                drop(record);
+                connection.schedule_for_deletion(*id, key, &header)?;
+            }
+            Edit::Store(value) => record.store(&[header.as_bytes(), &value].concat())?,
+        }
+        Ok(true)
+    }
 }
 
 impl RecordStore for ClusterStore {
+    /// If another node has the record, it or a copy comes here.
     fn fetch(&mut self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
-        let deadline = self.deadline();
-        self.databases[table as usize].fetch(&mut self.connection, key, deadline)
+        let (id, deadline) = (self.id(table), self.deadline());
+        match self.fetch_here(table, key)? {
+            Some(value) => Ok(value),
+            None => Ok(self.connection.fetch(id, key, deadline)?),
+        }
     }
 
     fn prefetch(&mut self, records: &[(Table, Vec<u8>)]) -> Result<(), StoreError> {
-        let here = self.connection.pnn();
         let mut elsewhere = Vec::new();
         for (table, key) in records {
-            let database = &mut self.databases[*table as usize];
-            if !database.is_here(key, here)? {
-                elsewhere.push((database.id(), key.as_slice()));
+            if self.fetch_here(*table, key)?.is_none() {
+                elsewhere.push((self.id(*table), key.as_slice()));
             }
         }
         let deadline = self.deadline();
         Ok(self.connection.migrate(elsewhere, deadline)?)
     }
 
+    /// Migrates the record to this node first. `decide` must not block.
     fn edit(&mut self, table: Table, key: &[u8], decide: &mut Decide<'_>) -> Result<(), StoreError> {
-        let deadline = self.deadline();
-        self.databases[table as usize].edit(&mut self.connection, key, deadline, decide)
+        let (id, deadline) = (self.id(table), self.deadline());
+        while !self.edit_here(table, key, deadline, decide)? {
+            if Instant::now() >= deadline {
+                return Err(CtdbError::Elsewhere { name: table.name().to_owned() }.into());
+            }
+            self.connection.migrate([(id, key)], deadline)?;
+        }
+        Ok(())
     }
 
+    /// The records whose master is this node, and its read-only copies, which may have no master.
     fn records(&mut self, table: Table) -> Result<Vec<RawRecord>, StoreError> {
-        Ok(self.databases[table as usize].records_here(self.connection.pnn())?)
+        let here = self.connection.pnn();
+        self.values(table, |header| header.master() == here || header.flags().has(CtdbFlags::IS_READABLE))
     }
 
     fn copies(&mut self, table: Table) -> Result<Vec<RawRecord>, StoreError> {
-        Ok(self.databases[table as usize].copies(|_| true)?)
+        self.values(table, |_| true)
     }
 
     /// ctdbd may not have noticed yet that a process of this node has ended, so the kernel is asked first.

@@ -4,7 +4,8 @@ use std::io::Write;
 
 use harness::ctdb::{CtdbAddresses, Ctdbd};
 use samba::{
-    ctdb::{ClusterDatabase, Connection},
+    ctdb::{Connection, DatabaseId},
+    databases::{ClusterStore, Table},
     records::ServerId,
     tdb::Tdb,
 };
@@ -80,13 +81,18 @@ impl Ctdbds {
         )
     }
 
-    /// A node's copy of a database, which is created if necessary, and a connection for it.
-    pub(crate) fn attach(&self, node: usize, name: &str) -> (Connection, ClusterDatabase) {
-        let mut connection = self.connect(node);
-        let id =
-            connection.attach(name).unwrap_or_else(|error| panic!("{error}\n{}", self.nodes[node].log()));
-        let database = ClusterDatabase::open(&Tdb::load().unwrap(), &mut connection, name, id);
-        (connection, database.unwrap_or_else(|error| panic!("{error:?}\n{}", self.nodes[node].log())))
+    /// Creates a database, unless it exists.
+    pub(crate) fn attach(&self, node: usize, name: &str) -> DatabaseId {
+        self.connect(node).attach(name).unwrap_or_else(|error| panic!("{error}\n{}", self.nodes[node].log()))
+    }
+
+    /// A node's databases of opens, which are created if necessary.
+    pub(crate) fn store(&self, node: usize) -> ClusterStore {
+        for table in Table::ALL {
+            self.attach(node, table.name());
+        }
+        ClusterStore::open(&Tdb::load().unwrap(), &self.socket(node), TIMEOUT)
+            .unwrap_or_else(|error| panic!("{error:?}\n{}", self.nodes[node].log()))
     }
 
     /// Kills a node: its `ctdbd` with all its children.

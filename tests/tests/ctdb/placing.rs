@@ -12,7 +12,7 @@ use harness::{
 };
 use samba::{
     CtdbError, EditError, ImageChange, Layout, LocalDatabases, Location, OpenImage, PlaceError, StoreError,
-    ctdb::{ClusterDatabase, Connection},
+    databases::{RecordStore, Table},
     placing::{Edit, Removed},
     records::{Holder, LockingRecord, OpenGlobal, file_key, open_global_key},
     tdb::Tdb,
@@ -66,13 +66,9 @@ impl Cluster {
         self.databases(node).place(&[orphan(image)]).pop().expect("one result for one orphan")
     }
 
-    fn database(&self, node: usize, database: Database) -> (Connection, ClusterDatabase) {
-        self.ctdbds.attach(node, database.file_name())
-    }
-
     fn record(&self, node: usize, database: Database, key: &[u8]) -> Option<Vec<u8>> {
-        let (mut connection, mut database) = self.database(node, database);
-        database.fetch(&mut connection, key, Instant::now() + TIMEOUT).expect("it can be fetched")
+        let table = Table::ALL.into_iter().find(|table| Database::from(*table) == database).unwrap();
+        self.ctdbds.store(node).fetch(table, key).expect("it can be fetched")
     }
 
     /// The records that an open shares with others.
@@ -81,10 +77,9 @@ impl Cluster {
         keys.filter_map(|(database, key)| Some((database, self.record(node, database, &key)?))).collect()
     }
 
-    fn store(&self, node: usize, database: Database, key: &[u8], value: &[u8]) {
-        let (mut connection, mut database) = self.database(node, database);
+    fn store(&self, node: usize, table: Table, key: &[u8], value: &[u8]) {
         let mut decide = |_: Option<&[u8]>| Edit::Store(value.to_vec());
-        database.edit(&mut connection, key, Instant::now() + TIMEOUT, &mut decide).expect("it can be stored");
+        self.ctdbds.store(node).edit(table, key, &mut decide).expect("it can be stored");
     }
 }
 
@@ -120,7 +115,7 @@ async fn orphans_are_placed_found_purged_and_removed_on_all_nodes() {
     let id = held.durable_file_id();
     let process = cluster.ctdbds.connect(1);
     let record = OpenGlobal { server_id: this_process(1), ..held.open_global().clone() };
-    cluster.store(0, Database::OpenGlobal, &open_global_key(id), &record.encode(cluster.layout));
+    cluster.store(0, Table::OpenGlobal, &open_global_key(id), &record.encode(cluster.layout));
     let error = cluster.place(0, &held).unwrap_err();
     assert!(matches!(error, PlaceError::Edit(EditError::Conflict { .. })), "{error}");
     assert_eq!(cluster.databases(0).remove(id, held.file()).unwrap(), Removed::Claimed);
@@ -176,7 +171,7 @@ fn a_contradicted_orphan_is_not_placed_and_leaves_no_trace(
     share_modes.entries[0].share_access = ShareAccess(0);
     let process = cluster.ctdbds.connect(1);
     let locking = locking.encode(cluster.layout);
-    cluster.store(1, Database::Locking, &key, &locking);
+    cluster.store(1, Table::Locking, &key, &locking);
 
     let error = cluster.place(0, image).unwrap_err();
     assert!(matches!(error, PlaceError::Contradicted { id } if id == image.durable_file_id()), "{error}");

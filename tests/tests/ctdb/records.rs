@@ -2,7 +2,8 @@
 
 use samba::{
     CtdbError, LocalDatabases, Location, StoreError,
-    ctdb::{ClusterDatabase, Connection, DatabaseId, Membership, Pnn},
+    ctdb::{Connection, DatabaseId, Membership, Pnn},
+    databases::{ClusterStore, RecordStore, Table},
     placing::Edit,
     records::ServerId,
     tdb::Tdb,
@@ -11,58 +12,58 @@ use samba::{
 use crate::ctdb::ctdbds::{Ctdbds, TIMEOUT, this_process};
 use crate::prelude::*;
 
-const DATABASE: &str = "records.tdb";
+const TABLE: Table = Table::Leases;
 
-/// A node's copy of a database, with a connection for it.
-type Node = (Connection, ClusterDatabase);
-
-fn deadline() -> Instant {
-    Instant::now() + TIMEOUT
+/// The keys of the records that a node has, in order.
+fn keys_on(node: &mut ClusterStore) -> Vec<Vec<u8>> {
+    let mut keys: Vec<_> = node.records(TABLE).unwrap().into_iter().map(|record| record.key).collect();
+    keys.sort();
+    keys
 }
 
 /// Stores a record and returns what it was before.
-fn store((connection, database): &mut Node, key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
+fn store(node: &mut ClusterStore, key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
     let mut before = None;
     let mut decide = |local: Option<&[u8]>| {
         before = local.map(<[u8]>::to_vec);
         if value.is_empty() { Edit::Delete } else { Edit::Store(value.to_vec()) }
     };
-    database.edit(connection, key, deadline(), &mut decide).expect("it can be edited");
+    node.edit(TABLE, key, &mut decide).expect("it can be edited");
     before
 }
 
-fn fetch((connection, database): &mut Node, key: &[u8]) -> Option<Vec<u8>> {
-    database.fetch(connection, key, deadline()).expect("it can be fetched")
+fn fetch(node: &mut ClusterStore, key: &[u8]) -> Option<Vec<u8>> {
+    node.fetch(TABLE, key).expect("it can be fetched")
 }
 
 #[test(Samba, Ctdb, Long)]
 fn one_node_returns_its_databases_and_records_and_refuses_what_it_does_not_know() {
     let tools = samba();
     let ctdbds = Ctdbds::start(&tools, 1, "");
-    let mut node = ctdbds.attach(0, DATABASE);
-    let (connection, database) = &mut node;
+    databases_that_no_smbd_has_attached_are_not_made(&ctdbds, &tools);
+    let (mut node, mut connection) = (ctdbds.store(0), ctdbds.connect(0));
     assert_eq!(connection.pnn(), Pnn(0));
     assert!(!connection.is_recovering().unwrap());
     assert!(connection.cluster_lock().unwrap().unwrap().ends_with("/cluster.lock"));
     let map = connection.node_map().unwrap();
     assert!(map.len() == 1 && map[0].pnn == Pnn(0) && map[0].is_active(), "{map:?}");
 
-    let id = database.id();
-    let found = connection.find_databases(&["no such.tdb", DATABASE]).unwrap();
-    assert_eq!(found.into_iter().collect::<Vec<_>>(), [(DATABASE.to_owned(), id)]);
+    let name = TABLE.name();
+    let id = ctdbds.attach(0, name);
+    let found = connection.find_databases(&["no such.tdb", name]).unwrap();
+    assert_eq!(found.into_iter().collect::<Vec<_>>(), [(name.to_owned(), id)]);
     let path = connection.database_path(id).unwrap();
-    assert!(path.ends_with(format!("volatile/{DATABASE}.0")), "{}", path.display());
+    assert!(path.ends_with(format!("volatile/{name}.0")), "{}", path.display());
 
     assert_eq!(fetch(&mut node, b"key"), None);
     assert_eq!(store(&mut node, b"key", b"value"), None);
     assert_eq!(fetch(&mut node, b"key").as_deref(), Some(&b"value"[..]));
-    assert_eq!(node.1.records_here(Pnn(0)).unwrap().len(), 1);
+    assert_eq!(node.records(TABLE).unwrap().len(), 1);
     assert_eq!(store(&mut node, b"key", b"").as_deref(), Some(&b"value"[..]));
     assert_eq!(fetch(&mut node, b"key"), None);
-    assert_eq!(node.1.records_here(Pnn(0)).unwrap(), []);
+    assert_eq!(node.records(TABLE).unwrap(), []);
 
     what_ctdbd_does_not_know_is_an_error(&ctdbds);
-    databases_that_no_smbd_has_attached_are_not_made(&ctdbds, &tools);
 }
 
 /// A refused request returns an error, and one without a reply ends at its time limit. Neither breaks the
@@ -88,7 +89,7 @@ fn records_move_between_nodes_and_outlive_them() {
     let mut ctdbds = Ctdbds::start(&samba(), 3, "");
     let (mut here, there) = (ctdbds.connect(0), ctdbds.connect(1));
     a_process_of_another_node_exists_while_it_is_connected(&mut here);
-    let mut nodes = [0, 1, 2].map(|node| ctdbds.attach(node, DATABASE));
+    let mut nodes = [0, 1, 2].map(|node| ctdbds.store(node));
     a_record_goes_back_and_forth_between_nodes(&mut nodes);
     many_records_come_at_once(&mut nodes);
 
@@ -116,7 +117,7 @@ fn records_move_between_nodes_and_outlive_them() {
 
 /// Records are fetched and stored immediately after a node was killed. That has to wait until CTDB has
 /// recovered. Then only the records that only the dead node had are missing.
-fn store_after_the_death_of(dead: usize, keys: &[Vec<u8>], survivor: &mut Node) {
+fn store_after_the_death_of(dead: usize, keys: &[Vec<u8>], survivor: &mut ClusterStore) {
     for (number, key) in keys.iter().enumerate().rev() {
         let before = store(survivor, key, b"after");
         let was_lost = number % 3 == dead;
@@ -126,7 +127,7 @@ fn store_after_the_death_of(dead: usize, keys: &[Vec<u8>], survivor: &mut Node) 
     }
 }
 
-fn a_record_goes_back_and_forth_between_nodes(nodes: &mut [Node; 3]) {
+fn a_record_goes_back_and_forth_between_nodes(nodes: &mut [ClusterStore; 3]) {
     let mut before = None;
     for round in 0..30_u32 {
         for (number, node) in nodes.iter_mut().enumerate() {
@@ -136,9 +137,9 @@ fn a_record_goes_back_and_forth_between_nodes(nodes: &mut [Node; 3]) {
             before = Some(value);
         }
     }
-    for (number, node) in (0..).zip(&mut *nodes) {
+    for node in &mut *nodes {
         assert_eq!(fetch(node, b"key"), before);
-        assert!(node.1.is_here(b"key", Pnn(number)).unwrap(), "a record moves to the node that reads it");
+        assert_eq!(keys_on(node), [b"key".to_vec()], "a record moves to the node that reads it");
     }
     // A deleted record is deleted everywhere.
     assert_eq!(store(&mut nodes[0], b"key", b""), before);
@@ -147,19 +148,15 @@ fn a_record_goes_back_and_forth_between_nodes(nodes: &mut [Node; 3]) {
     }
 }
 
-fn many_records_come_at_once(nodes: &mut [Node; 3]) {
+fn many_records_come_at_once(nodes: &mut [ClusterStore; 3]) {
     const RECORDS: u32 = 1000;
-    let keys: Vec<_> = (0..RECORDS).map(u32::to_be_bytes).collect();
+    let keys: Vec<_> = (0..RECORDS).map(|number| number.to_be_bytes().to_vec()).collect();
     for (number, key) in keys.iter().enumerate() {
         assert_eq!(store(&mut nodes[number % 3], key, b"value"), None);
     }
-    let (connection, database) = &mut nodes[1];
-    let records = keys.iter().map(|key| (database.id(), &key[..]));
-    connection.migrate(records.collect::<Vec<_>>(), deadline()).unwrap();
-    for key in &keys {
-        assert!(database.is_here(key, Pnn(1)).unwrap());
-    }
-    assert_eq!(database.records_here(Pnn(1)).unwrap().len(), keys.len());
+    let records: Vec<_> = keys.iter().map(|key| (TABLE, key.clone())).collect();
+    nodes[1].prefetch(&records).unwrap();
+    assert_eq!(keys_on(&mut nodes[1]), keys);
 }
 
 fn a_process_of_another_node_exists_while_it_is_connected(here: &mut Connection) {
@@ -180,15 +177,16 @@ fn a_process_of_another_node_exists_while_it_is_connected(here: &mut Connection)
 #[test(Samba, Ctdb, Long)]
 fn node_that_was_banned_forgets_its_records() {
     let ctdbds = Ctdbds::start(&samba(), 2, "[database]\n\ttdb mutexes = false\n");
-    let (mut node, mut other) = (ctdbds.attach(1, DATABASE), ctdbds.attach(0, DATABASE));
+    let (mut node, mut other) = (ctdbds.store(1), ctdbds.store(0));
+    let mut connection = ctdbds.connect(1);
     assert_eq!(store(&mut node, b"key", b"known to this node only"), None);
     assert_eq!(fetch(&mut node, b"key").as_deref(), Some(&b"known to this node only"[..]));
-    assert_eq!(node.0.membership().unwrap(), Membership::Member);
+    assert_eq!(connection.membership().unwrap(), Membership::Member);
 
-    node.0.ban(Duration::from_secs(2)).unwrap();
+    connection.ban(Duration::from_secs(2)).unwrap();
 
-    assert_eq!(node.0.membership().unwrap(), Membership::Outside);
-    assert_eq!(other.0.membership().unwrap(), Membership::Alone);
+    assert_eq!(connection.membership().unwrap(), Membership::Outside);
+    assert_eq!(ctdbds.connect(0).membership().unwrap(), Membership::Alone);
     wait::blocking_until!(
         (0..2).all(|node| matches!(ctdbds.connect(node).membership(), Ok(Membership::Member))),
         "both are in the cluster"
