@@ -359,7 +359,7 @@ impl Connection {
         let padding = [0; 4];
         let id = database.0.to_ne_bytes();
         let data = [&id[..], &padding, header.as_bytes(), &key_length.to_ne_bytes(), key].concat();
-        let order = Request::Order { opcode: Opcode::ScheduleForDeletion, data: &data };
+        let order = Request::Control { opcode: Opcode::ScheduleForDeletion, node: None, data: &data };
         self.send("schedule a record for deletion", &[(0, order)], deadline)
     }
 
@@ -432,14 +432,9 @@ impl Connection {
                 self.stream.set_write_timeout(Some(remaining))?;
                 self.stream.write(rest)
             });
-            match written {
-                Ok(length) => rest = &rest[length..],
-                Err(error) => {
-                    // A partly sent packet cannot be completed later, so the connection is unusable.
-                    self.close();
-                    return Err(error);
-                }
-            }
+            // A partly sent packet cannot be completed later, so the connection is unusable.
+            let length = written.inspect_err(|_| self.close())?;
+            rest = &rest[length..];
         }
         Ok(())
     }

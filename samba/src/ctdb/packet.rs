@@ -69,6 +69,7 @@ pub(super) enum Opcode {
     GetClusterLock = 99,
     SetBanState = 109,
     Commit = 119,
+    /// Sent without asking for a reply.
     ScheduleForDeletion = 128,
     GetOpenFlags = 149,
     CheckPidAndServiceId = 151,
@@ -91,8 +92,6 @@ pub(super) enum Call {
 pub(super) enum Request<'a> {
     /// A control for this node or another one.
     Control { opcode: Opcode, node: Option<Pnn>, data: &'a [u8] },
-    /// A control for this node, without a reply.
-    Order { opcode: Opcode, data: &'a [u8] },
     /// An operation on a record, on whichever node has it.
     Call { call: Call, database: DatabaseId, key: &'a [u8] },
 }
@@ -103,7 +102,6 @@ impl Request<'_> {
         let start = bytes.len();
         let (operation, node) = match self {
             Self::Control { node, .. } => (REQ_CONTROL, *node),
-            Self::Order { .. } => (REQ_CONTROL, None),
             Self::Call { .. } => (REQ_CALL, None),
         };
         let destination = node.map_or(CURRENT_NODE, |node| node.0);
@@ -111,8 +109,14 @@ impl Request<'_> {
             bytes.extend(field.to_ne_bytes());
         }
         match self {
-            Self::Control { opcode, data, .. } => encode_control(*opcode, 0, data, bytes)?,
-            Self::Order { opcode, data } => encode_control(*opcode, CONTROL_FLAG_NO_REPLY, data, bytes)?,
+            Self::Control { opcode, data, .. } => {
+                let flags = if *opcode == Opcode::ScheduleForDeletion { CONTROL_FLAG_NO_REPLY } else { 0 };
+                // The zeros are padding, the two halves of a service id, and a client id.
+                for field in [*opcode as u32, 0, 0, 0, 0, flags, length_of(data)?] {
+                    bytes.extend(field.to_ne_bytes());
+                }
+                bytes.extend(*data);
+            }
             Self::Call { call, database, key } => {
                 const IMMEDIATE_MIGRATION: u32 = 1;
                 let flags = if *call == Call::Migrate { IMMEDIATE_MIGRATION } else { 0 };
@@ -134,21 +138,8 @@ impl Request<'_> {
         match self {
             Self::Control { .. } => operation == REPLY_CONTROL,
             Self::Call { .. } => operation == REPLY_CALL || operation == REPLY_ERROR,
-            Self::Order { .. } => false,
         }
     }
-}
-
-fn encode_control(opcode: Opcode, flags: u32, data: &[u8], bytes: &mut Vec<u8>) -> Result<(), PacketError> {
-    let (padding, service_id, client_id) = (0_u32, 0_u64, 0_u32);
-    bytes.extend((opcode as u32).to_ne_bytes());
-    bytes.extend(padding.to_ne_bytes());
-    bytes.extend(service_id.to_ne_bytes());
-    for field in [client_id, flags, length_of(data)?] {
-        bytes.extend(field.to_ne_bytes());
-    }
-    bytes.extend(data);
-    Ok(())
 }
 
 /// The length of `bytes`, for a length field. A transaction may exceed [`PACKET_MAX`].
@@ -303,7 +294,7 @@ mod tests {
 
     #[test]
     fn requests_are_packets() {
-        let order = Request::Order { opcode: Opcode::ScheduleForDeletion, data: b"" };
+        let order = Request::Control { opcode: Opcode::ScheduleForDeletion, node: None, data: b"" };
         let bytes = encoded(&[CONTROL, CALL, order]);
         let mut rest = &bytes[..];
         let mut bodies = Vec::new();
