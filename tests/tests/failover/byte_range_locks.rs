@@ -57,3 +57,22 @@ async fn thousands_of_locks_survive_the_death_of_their_node() {
     open.lock(&[LockElement::unlock(2, 1)]).await.unwrap();
     other.lock(&[LockElement::exclusive(2, 1)]).await.unwrap();
 }
+
+/// If an open has more locks than the cluster allows, it is no longer durable. Its client can continue to use
+/// it.
+#[test(Samba, Long)]
+async fn an_open_with_too_many_locks_goes_on_and_is_not_durable_any_more() {
+    let mut options = separate();
+    options.limits.push(("locks_max", 20));
+    let cluster = Cluster::start(options).await.unwrap();
+    let (_, _session, share) = new_client(&cluster, 0).await;
+    let many = share.create(CreateRequest::durable_v2_with_lease("many")).await.unwrap();
+    let few = share.create(CreateRequest::durable_v2_with_lease("few")).await.unwrap();
+    lock_many(&many, 0..30).await;
+    lock_many(&few, 0..20).await;
+    let opens = cluster.opens(0).await.unwrap();
+    let paths: Vec<_> = opens.iter().map(|open| open.description.path.as_ref()).collect();
+    assert_eq!(paths, ["few"]);
+    many.write(0, b"the client has its file").await.unwrap();
+    many.close().await.unwrap();
+}
