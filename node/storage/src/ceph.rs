@@ -4,6 +4,7 @@
 //! but would also cut off the machine's OSDs and the disks of its virtual machines.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use futures::future::try_join_all;
 use proto::pb::ops::v1::{Cost, Finding};
 use serde_json::Value;
 use smbd::process::processes::{is_ending, is_ending_or_killed};
+use steering::idle_clients::own_addresses;
 use support::health_warning::finding;
 use support::mounts::Mounts;
 use support::program::stdout_of;
@@ -40,6 +42,9 @@ const COMMANDS_MAX: usize = 8;
 /// the two clocks could make a living mount seem older than the boot.
 const BOOT_IS_RECENT_FOR: Duration = Duration::from_secs(600);
 
+/// The uptime of a virtual machine may omit its pauses. After a longer one, Ceph drops its sessions anyway.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
 #[derive(Debug, Default)]
 pub(crate) struct Ceph {
     /// The Ceph users of Samba's modules. `None` before the first check.
@@ -64,12 +69,16 @@ struct Session {
 
 impl Session {
     /// Whether it is from an earlier boot of this machine, or from a killed ceph-fuse at one of these points.
-    fn has_ended(&self, points: &[String], uptime: Duration) -> bool {
+    /// A clone or a container may have this machine's host name, so it must have one of these addresses too.
+    fn has_ended(&self, addresses: &BTreeSet<IpAddr>, points: &[String], uptime: Duration) -> bool {
+        let socket = self.address.split_once('/').and_then(|(socket, _)| socket.parse::<SocketAddr>().ok());
         let is_killed = |(point, pid): &(PathBuf, u32)| {
             points.iter().any(|it| point == Path::new(it)) && is_ending_or_killed(*pid)
         };
-        let is_from_before_boot = uptime < BOOT_IS_RECENT_FOR && self.age_s > uptime.as_secs_f64();
-        is_from_before_boot || self.fuse.as_ref().is_some_and(is_killed)
+        let is_from_before_boot =
+            uptime < BOOT_IS_RECENT_FOR && self.age_s > (uptime + PAUSE_MAX).as_secs_f64();
+        socket.is_some_and(|socket| addresses.contains(&socket.ip()))
+            && (is_from_before_boot || self.fuse.as_ref().is_some_and(is_killed))
     }
 }
 
@@ -228,8 +237,8 @@ async fn sessions(servers: &[String], host: &str) -> Result<Vec<Session>> {
 /// capabilities for a minute unless a fence has covered it, and a machine may boot before it is fenced.
 async fn evict_ended(servers: &[String], points: &[String]) -> Result<Vec<Session>> {
     let mut sessions = sessions(servers, &host_name()).await?;
-    let uptime = Duration::from_nanos(frame::page::now_ns());
-    for ended in Vec::from_iter(sessions.extract_if(.., |it| it.has_ended(points, uptime))) {
+    let (addresses, uptime) = (own_addresses()?, Duration::from_nanos(frame::page::now_ns()));
+    for ended in Vec::from_iter(sessions.extract_if(.., |it| it.has_ended(&addresses, points, uptime))) {
         info!(address = ended.address, "evicting a CephFS session whose client has ended");
         evict(&ended.mds, format!("id={}", ended.id)).await?;
     }
@@ -270,10 +279,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_that_is_older_than_a_recent_boot_has_ended() {
-        for (age_s, uptime_s, has_ended) in [(90.0, 20, true), (15.0, 20, false), (86_405.0, 86_400, false)] {
-            let session = Session { age_s, ..Session::default() };
-            assert_eq!(session.has_ended(&[], Duration::from_secs(uptime_s)), has_ended, "{age_s}");
+    fn an_own_session_that_is_older_than_a_recent_boot_has_ended() {
+        let own = ["192.0.2.1", "2001:db8::1"].map(|it| it.parse().unwrap()).into();
+        for (address, age_s, uptime_s, has_ended) in [
+            ("192.0.2.1:0/7", 900.0, 20, true),
+            ("[2001:db8::1]:0/7", 900.0, 20, true),
+            ("192.0.2.2:0/7", 900.0, 20, false),
+            ("192.0.2.1:0/7", 50.0, 20, false),
+            ("192.0.2.1:0/7", 86_500.0, 86_400, false),
+        ] {
+            let session = Session { address: address.to_owned(), age_s, ..Session::default() };
+            assert_eq!(session.has_ended(&own, &[], Duration::from_secs(uptime_s)), has_ended, "{session:?}");
         }
     }
 }

@@ -153,17 +153,22 @@ fn a_node_that_boots_after_or_before_its_fence_leaves_no_session_behind() {
         fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
         cluster.start_node(0).await.unwrap();
         until_green(cluster).await;
+        assert_one_session_each(cluster);
         // Without a quorum, nobody fences the one that boots first.
         (1..=2).for_each(|node| cluster.kill(node).unwrap());
         cluster.start_node(1).await.unwrap();
         cluster.start_node(2).await.unwrap();
         until_green(cluster).await;
-        let sessions = cluster.fs().server.sh("ceph tell mds.0 session ls");
-        assert!(sessions.contains("\"uptime\": "), "the kernel's old sessions are known by their age");
-        for machine in &cluster.fs().machines {
-            assert_eq!(sessions.matches(&machine.sh("hostname")).count(), 1, "{sessions}");
-        }
+        assert_one_session_each(cluster);
     });
+}
+
+fn assert_one_session_each(cluster: &Cluster) {
+    let sessions = cluster.fs().server.sh("ceph tell mds.0 session ls");
+    assert!(sessions.contains("\"uptime\": "), "the kernel's old sessions are known by their age");
+    for machine in &cluster.fs().machines {
+        assert_eq!(sessions.matches(&machine.sh("hostname")).count(), 1, "{sessions}");
+    }
 }
 
 #[test(Samba, Ceph, Manual)]
