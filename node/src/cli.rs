@@ -53,7 +53,8 @@ Exit codes:
   0  The command has succeeded, and nothing needs attention.
   1  The command has failed. Standard error says why.
   2  The command line is wrong.
-  3  The command has succeeded, but has found something that needs attention.";
+  3  The command has succeeded, but has found something that needs attention.
+`status`, `doctor` and `ready` have those of Nagios: 0 OK, 1 warning, 2 critical, 3 unknown.";
 
 /// Keeps the durable handles of SMB clients alive when their file server node dies.
 #[derive(Debug, Parser)]

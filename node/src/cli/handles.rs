@@ -69,7 +69,7 @@ struct List {
     #[arg(long)]
     disconnected: bool,
     /// At most this many handles. Handles are ordered by id.
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
     /// Only handles after the one with this id, to continue a list.
     #[arg(long, value_name = "ID")]
