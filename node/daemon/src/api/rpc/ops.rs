@@ -8,7 +8,9 @@ use cluster::history::SAMPLE_MS;
 use cluster::net::RpcResult;
 use cluster::net::access::Caller;
 use cluster::net::audit::Changed;
-use cluster::raft::{REPORT_ON_OPENS_TIMEOUT, RaftNode, hand_over, membership, settings_changes};
+use cluster::raft::{
+    ProposeError, REPORT_ON_OPENS_TIMEOUT, RaftNode, hand_over, membership, settings_changes,
+};
 use cluster::settings::Values;
 use proto::pb::events::v1 as events;
 use proto::pb::ops::v1 as pb;
@@ -104,8 +106,13 @@ impl OpsService {
     }
 
     /// Proposes a command, and waits until this node has applied it, so that the caller's next read sees it.
+    /// The command must be idempotent.
     async fn commit(&self, command: Command) -> Result<Outcome, Status> {
-        let proposed = self.raft.propose(command).await;
+        let proposed = match self.raft.propose(command.clone()).await {
+            // The leader may have changed, as it does after each drain of a leader.
+            Err(ProposeError::Unknown) => self.raft.propose(command).await.or(Err(ProposeError::Unknown)),
+            proposed => proposed,
+        };
         let (log_id, outcome) = proposed.map_err(|error| Status::unavailable(error.to_string()))?;
         self.raft.applied_through(log_id.index).await;
         Ok(outcome)
