@@ -49,6 +49,7 @@ test-production:
 test-storage:
 	.ci/run install-storage
 	tests/roots/make 4.22
+	tests/machine/make-kernel
 	cargo build --release --bin holdfast
 	HOLDFAST_REQUIRE_SAMBA=1 $(NEXTEST) --profile storage --run-ignored all
 
