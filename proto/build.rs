@@ -40,6 +40,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".holdfast.handles.v1.ListShareResponse.item.open")
         .boxed(".holdfast.storage.v1.Record.record.open")
         .boxed(".holdfast.storage.v1.Command.command.change_settings")
+        .boxed(".holdfast.storage.v1.Command.command.remediate")
+        .boxed(".holdfast.storage.v1.NodeRecord.remediation")
         .boxed(".holdfast.storage.v1.FromSmbServer.request.grant")
         .boxed(".holdfast.handles.v1.HandleRequest.request.grant")
         .compile_fds(descriptors)?;

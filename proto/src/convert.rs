@@ -19,7 +19,7 @@ use prost::Message;
 
 use crate::WireError;
 
-pub use enumerations::close_reason;
+pub use enumerations::{close_reason, remediation_step};
 pub use handles::final_response;
 
 /// What to do about the state of a gRPC server of release 0.1.0, which could let the cluster decide

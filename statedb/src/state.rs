@@ -35,6 +35,8 @@ mod orphans;
 mod outcome;
 mod public_address;
 mod rejection;
+mod remediation;
+mod remedy;
 mod reported;
 mod revocation;
 mod settings;
@@ -78,6 +80,7 @@ pub use oplock::{Lease, LeaseEpoch, LeaseState, LeaseVersion, Oplock, OplockStat
 pub use outcome::Outcome;
 pub use public_address::PublicAddress;
 pub use rejection::Rejection;
+pub use remedy::{InForce, Remediation, RemediationLimit, Remedy, Repeated, Step, Votes};
 pub use settings::{ChangeSettings, Mode, Settings, SettingsChange, Timing};
 pub use snapshot::{Record, Snapshot, SnapshotError};
 pub use staging::first_part;
@@ -223,6 +226,8 @@ impl State {
                 Ok(Outcome::Updated)
             }
             Command::DrainNode { node } => self.drain_node(*node),
+            Command::Remediate(remedy) => self.remediate(remedy),
+            Command::SetSick { .. } if self.has_remediation() => Err(Rejection::RemedyOutdated),
             Command::SetSick { node, is_sick } => self.set_sick(*node, *is_sick),
             Command::UndrainNode { node } => self.undrain_node(*node),
             Command::ReportHook(report) => {

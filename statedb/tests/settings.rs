@@ -314,7 +314,15 @@ impl Cluster {
 }
 
 fn set(after: Option<u64>, timing: Timing) -> Command {
-    change(after, SettingsChange::Set { timing, limits: Limits::DEFAULT, observes: false })
+    change(
+        after,
+        SettingsChange::Set {
+            timing,
+            limits: Limits::DEFAULT,
+            observes: false,
+            remediation: Default::default(),
+        },
+    )
 }
 
 fn change(after: Option<u64>, change: SettingsChange) -> Command {

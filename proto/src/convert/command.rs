@@ -2,8 +2,8 @@
 
 use statedb::{
     ChangeSettings, Command, DatabaseChange, DatabaseCluster, DatabaseMember, Limits, LogId, Observation,
-    ObservationKind, Origin, SealedRow, Settings, SettingsChange, Silence, Staged, StorageChange, Timing,
-    Transaction,
+    ObservationKind, Origin, Remedy, SealedRow, Settings, SettingsChange, Silence, Staged, StorageChange,
+    Timing, Transaction, Votes,
 };
 
 use super::field::*;
@@ -27,7 +27,7 @@ message_fields!(LogId = pb::LogId);
 oneofs! {
     Command = PbCommand {
         empty: ExpireOpens ComputeDigest Barrier Canary;
-        value: ChangeSettings Observe ReportHook ChangeDatabases;
+        value: ChangeSettings Observe ReportHook ChangeDatabases Remediate;
         one:
             CloseOpen { open } = CloseOpen, DrainNode { node } = DrainNode,
             UndrainNode { node } = UndrainNode;
@@ -62,7 +62,7 @@ oneofs! {
     SettingsChange = Change {
         empty: Settle;
         value: Upgrade;
-        message: Set = pb::SetSettings { timing, limits, observes }
+        message: Set = pb::SetSettings { timing, limits, observes, remediation }
             Armed = pb::Armed { rank, nodes }
     }
 }
@@ -73,12 +73,14 @@ messages! {
     DatabaseMember = pb::DatabaseMember { instance, joined_at, is_expelled; node = node_id }
     Transaction = pb::Transaction { database, sequence, id, rows }
     SealedRow = pb::SealedRow { id, sealed, is_deleted }
+    Remedy = pb::Remedy { after, owner, step, probe, reason, moves_clients, votes }
+    Votes = pb::Votes { majority, working }
     Origin = pb::Origin { owner, sequence, first_outstanding }
     ChangeSettings = pb::ChangeSettings { after, change }
     Observation = pb::Observation { failover, kind; node = node_id }
     Silence = pb::Silence { ; lasted = lasted_ms, leader = leader_id, led_for = led_for_ms }
     Settings = pb::SettingsRecord {
-        changed_at, timing, earlier, limits, version, mode, armed_at, armed_nodes;
+        changed_at, timing, earlier, limits, version, mode, armed_at, armed_nodes, remediation;
         leader_lease_min = leader_lease_min_ms
     }
     Timing = pb::Timing {

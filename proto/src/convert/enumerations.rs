@@ -1,6 +1,8 @@
 //! Conversions of enumerations without data, with one table for each.
 
-use statedb::{Arbiter, CloseReason, CreateAction, Durability, LeaseVersion, Mode, OplockState};
+use statedb::{
+    Arbiter, CloseReason, CreateAction, Durability, LeaseVersion, Mode, OplockState, RemediationLimit, Step,
+};
 
 use super::ABOUT_0_1_0;
 use super::field::*;
@@ -54,12 +56,20 @@ enumerations! {
     // The default value is not stored. So a cluster that has never used observe mode stores no mode.
     Mode = storage::Mode { Observe, Arming; Protect = Unspecified }
     OplockState = pb::OplockState { Held, Breaking }
+    RemediationLimit = storage::RemediationLimit { Report, Cordon, Drain, EndSmbd; Fence = Unspecified }
+    Step = pb::RemediationStep { Report, Restore, Cordon, Yield, Drain, EndSmbd, Remount, Fence }
 }
 
 /// Converts a close reason from the wire format. `None` if the client itself closed the handle.
 #[must_use]
 pub fn close_reason(reason: events::CloseReason) -> Option<CloseReason> {
     <CloseReason as Field<i32>>::decode(reason.into(), ("ClosedHandle", "reason")).ok()
+}
+
+/// Converts a step of remediation from the wire format. `None` if there is none.
+#[must_use]
+pub fn remediation_step(step: pb::RemediationStep) -> Option<Step> {
+    <Step as Field<i32>>::decode(step.into(), ("NodeStatus", "remedy")).ok()
 }
 
 /// `ARBITER_CLUSTER` of release 0.1.0: the cluster decided the conflicts of a gRPC server.

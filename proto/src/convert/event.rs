@@ -22,6 +22,7 @@ oneofs! {
             NodeUp { owner } = NodeUp, NodeSick { owner } = NodeSick,
             NodeDrained { owner } = NodeDrained, NodeUndrained { owner } = NodeUndrained;
         message:
+            Remediation = pb::Remediation { owner, step, reason }
             Reclaimed = pb::Reclaimed { owner; open = durable_file_id }
             ReclaimRefused = pb::ReclaimRefused { owner, rejection; open = durable_file_id }
             OpenClosed = pb::OpenClosed { reason; open = durable_file_id }

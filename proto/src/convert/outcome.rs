@@ -22,10 +22,10 @@ oneofs! {
             Expired = pb::Expired { closed }
     }
     Rejection = PbRejection {
-        empty: DiskFull SettingsOutdated UnsafeTiming;
+        empty: DiskFull SettingsOutdated UnsafeTiming RemedyOutdated;
         value:
             CreateGuidMismatch DurableFileIdInUse FileClosed IdentityChanged OpenChanged OpenNotFound
-            DeletePending DeletionNotAssigned NodeDrained NodeNotFound;
+            DeletePending DeletionNotAssigned NodeDrained NodeNotFound CostsQuorum;
         one:
             ResponseEvicted { sequence } = ResponseEvicted,
             SharingViolation { with } = SharingViolationWith,

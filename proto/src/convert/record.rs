@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use statedb::{
-    DeletePending, DeleteState, Node, NodeState, Outcome, Owner, PublicAddress, Record, StorageClient,
-    StorageState,
+    DeletePending, DeleteState, InForce, Node, NodeState, Outcome, Owner, PublicAddress, Record, Remediation,
+    Repeated, StorageClient, StorageState,
 };
 
 use super::enumerations::ARBITER_CLUSTER;
@@ -94,8 +94,11 @@ oneof_messages! { Record = pb::Record { record } }
 messages! {
     Node = pb::NodeRecord {
         incarnation, instance, state, first_outstanding, superseded, responses, arbiter, registered_at,
-        dead_incarnations, drained_at, is_sick, storage, clients_wait
+        dead_incarnations, drained_at, is_sick, storage, clients_wait, remediation
     } + { encode(_) { node_id: 0 } }
+    Remediation = pb::Remediation { changed_at, in_force, held_back, last_step, last_move, moved_for }
+    InForce = pb::InForce { step, incarnation, probe, reason }
+    Repeated = pb::Repeated { index, repetitions; at = at_ms }
     StorageClient = pb::StorageClient { host, state, incarnation, fencer, receipt, changed_at }
     DeletePending = pb::DeleteRecord { durable_owner, share, path, image, file_state, state } + {
         encode(pending) { file: None, arbiter: pending.arbiter.encode() }

@@ -71,6 +71,7 @@ fn every_event_comes_back() {
         EventKind::OpenClosed { open, reason: CloseReason::Dirty },
         EventKind::DeleteFile { file: description.file, share: description.share, path: description.path },
         EventKind::NodeUp { owner },
+        EventKind::Remediation { owner, step: statedb::Step::Drain, reason: "its link is down".into() },
         EventKind::NodeSick { owner },
         EventKind::NodeDrained { owner },
         EventKind::NodeUndrained { owner },

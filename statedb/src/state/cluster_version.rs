@@ -17,6 +17,9 @@ impl ClusterVersion {
     /// The storage fence, sick nodes, timeouts that stand still while clients wait, and fewer conflicts.
     pub const STORAGE_FENCE: Self = Self(4);
 
+    /// Every automatic step is a remedy that the leader has decided on.
+    pub const REMEDIATION: Self = Self(5);
+
     /// The newest version that this release supports.
-    pub const NEWEST: Self = Self::STORAGE_FENCE;
+    pub const NEWEST: Self = Self::REMEDIATION;
 }

@@ -8,7 +8,7 @@ use derive_more::Display;
 use crate::state::{
     Arbiter, ByteRangeLock, ChangeSettings, CloseReason, ClusterVersion, CreateGuid, DatabaseChange,
     Directory, DurableFileId, FileChanging, FileKey, FileSynced, HookReport, ImageDigest, Incarnation,
-    Instance, Millis, NodeId, OpenDescription, Owner, PublicAddress, SettingsChange, ShareName,
+    Instance, Millis, NodeId, OpenDescription, Owner, PublicAddress, Remedy, SettingsChange, ShareName,
     StorageChange,
 };
 
@@ -101,8 +101,9 @@ pub enum Command {
         /// The step.
         change: StorageChange,
     },
-    /// Drains a node because it cannot serve, or ends that drain. Never changes an operator's drain, and
-    /// never drains the last node that serves. Needs [`ClusterVersion::STORAGE_FENCE`].
+    /// A step against a node's fault. Needs [`ClusterVersion::REMEDIATION`].
+    Remediate(Box<Remedy>),
+    /// How release 0.2.0 begins and ends an automatic drain. Refused from [`ClusterVersion::REMEDIATION`] on.
     SetSick {
         /// The node, which proposes this itself.
         node: NodeId,
@@ -363,6 +364,7 @@ impl fmt::Display for Command {
             Self::ChangeDatabases(change) => write!(f, "{change}"),
             Self::ChangeStorage { node, after, change } => write!(f, "storage {node} {change} after={after}"),
             Self::ClientsWait { owner, wait } => write!(f, "clients-wait {owner} wait={wait}"),
+            Self::Remediate(remedy) => write!(f, "remediate {remedy}"),
             Self::SetSick { node, is_sick } => write!(f, "set-sick {node} sick={is_sick}"),
             Self::Barrier => f.write_str("barrier"),
             Self::Canary => f.write_str("canary"),
@@ -484,7 +486,12 @@ mod tests {
             Command::FromSmbServer { origin, request }
         };
         let settings = |after, change| Command::ChangeSettings(Box::new(ChangeSettings { after, change }));
-        let set = SettingsChange::Set { timing: fixtures::TIMING, limits: Limits::DEFAULT, observes: false };
+        let set = SettingsChange::Set {
+            timing: fixtures::TIMING,
+            limits: Limits::DEFAULT,
+            observes: false,
+            remediation: Default::default(),
+        };
         let address = PublicAddress::new("192.0.2.10");
         let hook = HookReport {
             node: NodeId(1),

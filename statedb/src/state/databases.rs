@@ -533,7 +533,12 @@ mod tests {
     #[test]
     fn no_late_decision_expels_a_member() {
         let (mut log, node) = (Log::serving(), NodeId(3));
-        let set = SettingsChange::Set { timing: TIMING, limits: Limits::DEFAULT, observes: false };
+        let set = SettingsChange::Set {
+            timing: TIMING,
+            limits: Limits::DEFAULT,
+            observes: false,
+            remediation: Default::default(),
+        };
         for change in [set, SettingsChange::Upgrade(ClusterVersion::NEWEST)] {
             let after = log.0.settings().map(|it| it.changed_at);
             log.apply(&Command::ChangeSettings(Box::new(ChangeSettings { after, change })));

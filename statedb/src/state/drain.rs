@@ -34,22 +34,28 @@ impl State {
             self.emit(Some(owner).filter(|owner| self.is_up(*owner)), EventKind::NodeDrained { owner });
         }
         self.mark_sick(id, false)?;
+        self.end_step_in_force(id);
         Ok(Outcome::Updated)
     }
 
-    /// Lets clients use a drained node again. No effect if it is not drained.
+    /// Lets clients use a drained or cordoned node again.
     pub(super) fn undrain_node(&mut self, id: NodeId) -> Result<Outcome, Rejection> {
         if self.is_drained(id) {
             let owner = self.set_drained(id, None)?;
             self.emit(Some(owner).filter(|owner| self.is_up(*owner)), EventKind::NodeUndrained { owner });
         }
+        self.end_step_in_force(id);
         Ok(Outcome::Updated)
     }
 
+    /// Whether an undrained node other than this one can serve.
+    pub(super) fn has_other_server(&self, id: NodeId) -> bool {
+        self.nodes().any(|(other, node)| other != id && node.can_serve() && node.drained_at.is_none())
+    }
+
+    /// Begins or ends an automatic drain. Never changes an operator's drain, and never drains the last node.
     pub(super) fn set_sick(&mut self, id: NodeId, is_sick: bool) -> Result<Outcome, Rejection> {
-        let has_other =
-            self.nodes().any(|(other, it)| other != id && it.can_serve() && it.drained_at.is_none());
-        if is_sick && has_other && !self.is_drained(id) {
+        if is_sick && self.has_other_server(id) && !self.is_drained(id) {
             self.drain_node(id)?;
             let owner = self.mark_sick(id, true)?;
             self.emit(None, EventKind::NodeSick { owner });

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::state::{
     CloseReason, DurableFileId, FileKey, HookReport, OpenDescription, Owner, Rejection, ShareName, Sid,
-    State, Timestamp,
+    State, Step, Timestamp,
 };
 
 /// Something that happened, for the SMB server that has to act on it and for all listeners.
@@ -60,6 +60,7 @@ impl EventKind {
             | Self::NodeUp { .. }
             | Self::NodeDown { .. }
             | Self::NodeSick { .. }
+            | Self::Remediation { .. }
             | Self::NodeDrained { .. }
             | Self::NodeUndrained { .. }
             | Self::HookEnded(_) => None,
@@ -130,7 +131,16 @@ pub enum EventKind {
         /// are 0.
         left: u64,
     },
-    /// A node cannot serve, and has drained itself. Follows [`Self::NodeDrained`].
+    /// The cluster takes a step against a node's fault, or holds one back.
+    Remediation {
+        /// The newest incarnation of the node.
+        owner: Owner,
+        /// The step. [`Step::Report`] if one is held back.
+        step: Step,
+        /// Why, in a sentence for operators.
+        reason: Arc<str>,
+    },
+    /// A node was drained because it cannot serve. Follows [`Self::NodeDrained`].
     NodeSick {
         /// The newest incarnation of the node.
         owner: Owner,
@@ -208,6 +218,7 @@ impl fmt::Display for EventKind {
                 write!(f, "node-down {owner} disconnected={disconnected} closed={closed}")
             }
             Self::NodeDown { owner, left, .. } => write!(f, "node-down {owner} left={left}"),
+            Self::Remediation { owner, step, reason } => write!(f, "remediation {step} {owner}: {reason}"),
             Self::NodeSick { owner } => write!(f, "node-sick {owner}"),
             Self::NodeDrained { owner } => write!(f, "node-drained {owner}"),
             Self::NodeUndrained { owner } => write!(f, "node-undrained {owner}"),

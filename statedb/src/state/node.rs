@@ -7,7 +7,7 @@ use derive_more::Display;
 
 use crate::state::{
     Arbiter, DurableFileId, EventKind, Incarnation, Instance, NodeId, Origin, Outcome, Owner, Rejection,
-    State, StorageClient, StorageState, Timestamp,
+    Remediation, State, StorageClient, StorageState, Timestamp,
 };
 
 /// How many nodes may ever register. A cluster has at most seven, but the ids of removed machines stay known.
@@ -59,12 +59,14 @@ pub struct Node {
     pub responses: BTreeMap<u64, Outcome>,
     /// The log index of the `DrainNode` command. `None` if the node is not drained.
     pub drained_at: Option<u64>,
-    /// Whether the node has begun that drain itself, and may end it.
+    /// Whether remediation has begun that drain, and may end it.
     pub is_sick: bool,
     /// Its client of the storage. `None` if the storage needs no fence.
     pub storage: Option<StorageClient>,
     /// Whether clients of its SMB service wait for the sidecar, for CTDB or for the storage.
     pub clients_wait: bool,
+    /// What remediation has done about it. `None` before its first remedy.
+    pub remediation: Option<Box<Remediation>>,
 }
 
 impl Node {
@@ -83,6 +85,7 @@ impl Node {
             is_sick: false,
             storage: None,
             clients_wait: false,
+            remediation: None,
         }
     }
 
@@ -96,11 +99,12 @@ impl Node {
         Self {
             incarnation: Incarnation(self.incarnation.0 + 1),
             superseded,
-            // The dead incarnations, the drain and the storage carry over to the new incarnation.
+            // These concern the node, and so carry over to its new incarnation.
             dead_incarnations: self.dead_incarnations.clone(),
             drained_at: self.drained_at,
             is_sick: self.is_sick,
             storage: self.storage.clone(),
+            remediation: self.remediation.clone(),
             ..Self::first(instance, arbiter, registered_at)
         }
     }

@@ -174,6 +174,12 @@ with_ntstatus! {
         /// The proposer's node is drained.
         #[error("node {0} is drained: it gets no clients until an operator undrains it")]
         NodeDrained(NodeId) => FILE_NOT_AVAILABLE,
+        /// The state has changed since the leader decided on a remedy.
+        #[error("the remedy does not fit the state of the cluster any more")]
+        RemedyOutdated => INTERNAL_ERROR,
+        /// A remedy may switch off a machine whose vote is needed.
+        #[error("without node {0}, the cluster would have no quorum")]
+        CostsQuorum(NodeId) => INTERNAL_ERROR,
         /// The node has never registered an SMB service.
         #[error("node {0} has never had an SMB service, or is not in this cluster")]
         NodeNotFound(NodeId) => INTERNAL_ERROR,

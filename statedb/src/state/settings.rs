@@ -61,7 +61,7 @@ use std::fmt;
 
 use derive_more::Display;
 
-use crate::state::{ClusterVersion, Limits, Millis, Outcome, Rejection, State};
+use crate::state::{ClusterVersion, Limits, Millis, Outcome, Rejection, RemediationLimit, State};
 
 /// The timeouts for heartbeats, leases and declarations. The sample configuration explains what each of them
 /// costs.
@@ -157,6 +157,8 @@ pub struct Settings {
     /// A bitmap of the nodes that have armed their fence since `armed_at`. The bit number is the node's
     /// slot in the membership.
     pub armed_nodes: u32,
+    /// The harshest step that the cluster may take by itself.
+    pub remediation: RemediationLimit,
 }
 
 impl Settings {
@@ -200,6 +202,8 @@ pub enum SettingsChange {
         limits: Limits,
         /// Whether to use observe mode. If false, the cluster protects handles once all nodes are armed.
         observes: bool,
+        /// Any value but the default needs [`ClusterVersion::REMEDIATION`].
+        remediation: RemediationLimit,
     },
     /// A node has armed its fence: each of its `smbd` processes now serves only under a service lease.
     Armed {
@@ -227,7 +231,7 @@ impl State {
             return Err(Rejection::SettingsOutdated);
         }
         let settings = match (change.change, self.settings) {
-            (SettingsChange::Set { timing, limits, observes }, before) => {
+            (SettingsChange::Set { timing, limits, observes, remediation }, before) => {
                 if !timing.is_safe() {
                     return Err(Rejection::UnsafeTiming);
                 }
@@ -255,6 +259,7 @@ impl State {
                     mode,
                     armed_at,
                     armed_nodes,
+                    remediation,
                 }
             }
             (SettingsChange::Armed { rank, nodes }, Some(before)) if before.mode == Mode::Arming => {
@@ -334,6 +339,7 @@ mod tests {
             timing,
             limits: Limits { state_bytes_max: 7, ..Limits::DEFAULT },
             observes: false,
+            remediation: Default::default(),
         }
     }
 

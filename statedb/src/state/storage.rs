@@ -95,6 +95,10 @@ impl State {
             }),
             (Attached, Change::Release) if is_drained => to(Released, None, ""),
             (Due | Fenced | Unfenced, Change::Release) => to(Released, None, ""),
+            // Only a remedy starts a fence.
+            (Due, Change::RequestFence | Change::BeginFence { .. }) if self.has_remediation() => {
+                return Outcome::Updated;
+            }
             (Due | Fencing, Change::RequestFence) => to(Fencing, None, ""),
             (Due | Fencing, Change::BeginFence { by }) if !self.is_being_fenced(*by) => {
                 to(Fencing, Some(*by), "")
@@ -136,7 +140,7 @@ impl State {
         })
     }
 
-    fn set_storage(&mut self, id: NodeId, client: Option<StorageClient>) {
+    pub(super) fn set_storage(&mut self, id: NodeId, client: Option<StorageClient>) {
         let changed_at = self.applied.map_or(0, |applied| applied.index);
         if let Some(node) = self.nodes.get_mut(&id) {
             node.storage = client.map(|client| StorageClient { changed_at, ..client });

@@ -53,7 +53,7 @@ pub enum StorageChange {
     },
     /// The node reports that it has no writes in flight.
     Release,
-    /// The node cannot release the storage, or an attempt at its fence has failed. Any node may try next.
+    /// An attempt at the node's fence has failed. Any node may try next.
     RequestFence,
     /// A node begins an attempt at the fence.
     #[display("begin-fence by={by}")]

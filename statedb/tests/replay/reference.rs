@@ -75,6 +75,7 @@ impl Reference {
             | Command::ChangeStorage { .. }
             | Command::ClientsWait { .. }
             | Command::SetSick { .. }
+            | Command::Remediate(_)
             | Command::ReportHook(_)
             | Command::MoveAddress { .. } => assert_eq!(*outcome, Outcome::Updated),
             Command::FromSmbServer { origin, request } => self.answered(origin, request, outcome),

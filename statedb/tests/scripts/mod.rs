@@ -259,7 +259,8 @@ impl Runner {
                 let locks_max = args.take("locks", number)?.unwrap_or(limits.locks_max);
                 let limits = Limits { state_bytes_max, locks_max, ..limits };
                 let observes = args.take("observe", number)? == Some(1);
-                let change = SettingsChange::Set { timing, limits, observes };
+                let change =
+                    SettingsChange::Set { timing, limits, observes, remediation: Default::default() };
                 change_settings(args, change)?
             }
             "armed" => {

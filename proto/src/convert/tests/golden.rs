@@ -196,7 +196,12 @@ pub(super) fn commands() -> Named<Command> {
     let other_owner = Owner { node: NodeId(2), incarnation: Incarnation(1) };
     let silence = Silence { lasted: Millis(600), leader: NodeId(3), led_for: Millis(90) };
     let observe = |kind| Command::Observe(Observation { failover: 9, node: NodeId(2), kind });
-    let set = |limits, observes| SettingsChange::Set { timing: timing(0), limits, observes };
+    let set = |limits, observes| SettingsChange::Set {
+        timing: timing(0),
+        limits,
+        observes,
+        remediation: Default::default(),
+    };
     let budgets = Limits { state_bytes_max: 134, user_bytes_max: 135, ..limits() };
     let mut commands = vec![
         ("register-node", register(Arbiter::SmbServer)),
@@ -217,6 +222,7 @@ pub(super) fn commands() -> Named<Command> {
         ("barrier", Command::Barrier),
         ("canary", Command::Canary),
         ("drain-node", Command::DrainNode { node: NodeId(2) }),
+        ("remediate", Command::Remediate(Box::new(remedy()))),
         ("set-sick", Command::SetSick { node: NodeId(2), is_sick: true }),
         ("clients-wait", Command::ClientsWait { owner: OWNER, wait: true }),
         ("storage-attach", change_storage(StorageChange::Attach { host: "files2".into() })),
@@ -263,6 +269,8 @@ pub(super) fn outcomes() -> Named<Outcome> {
         ("rejected-disk-full", Outcome::Rejected(Rejection::DiskFull)),
         ("rejected-unsafe-timing", Outcome::Rejected(Rejection::UnsafeTiming)),
         ("rejected-too-many-nodes", Outcome::Rejected(Rejection::TooManyNodes { limit: 73 })),
+        ("rejected-remedy-outdated", Outcome::Rejected(Rejection::RemedyOutdated)),
+        ("rejected-costs-quorum", Outcome::Rejected(Rejection::CostsQuorum(NodeId(2)))),
         ("rejected-node-drained", Outcome::Rejected(Rejection::NodeDrained(NodeId(2)))),
         ("rejected-node-not-found", Outcome::Rejected(Rejection::NodeNotFound(NodeId(2)))),
     ]
@@ -311,6 +319,7 @@ pub(super) fn records() -> Named<Record> {
         responses: [(38, Outcome::Granted), (39, Outcome::Rejected(fenced()))].into(),
         drained_at: None,
         is_sick: false,
+        remediation: None,
         storage: None,
         clients_wait: false,
     };
@@ -358,6 +367,14 @@ pub(super) fn records() -> Named<Record> {
     vec![
         ("meta", meta(0)),
         ("node-up", Record::Node(NodeId(1), node)),
+        (
+            "node-remediated",
+            Record::Node(NodeId(2), Node { remediation: Some(remediation().into()), ..drained.clone() }),
+        ),
+        (
+            "settings-remediation",
+            Record::Settings(Settings { remediation: statedb::RemediationLimit::Drain, ..settings() }),
+        ),
         ("node-sick", Record::Node(NodeId(2), Node { is_sick: true, ..drained.clone() })),
         ("node-down", Record::Node(NodeId(2), down)),
         ("share", Record::Share(share(), OWNER)),
@@ -401,6 +418,31 @@ fn change_settings(after: Option<u64>, change: SettingsChange) -> Command {
     Command::ChangeSettings(Box::new(ChangeSettings { after, change }))
 }
 
+fn remedy() -> statedb::Remedy {
+    statedb::Remedy {
+        after: 90,
+        owner: statedb::Owner { node: NodeId(2), incarnation: statedb::Incarnation(3) },
+        step: statedb::Step::Fence,
+        probe: "mount /srv".into(),
+        reason: "it does not answer".into(),
+        moves_clients: true,
+        votes: Some(statedb::Votes { majority: 2, working: [1, 2, 3].map(NodeId).into() }),
+    }
+}
+
+fn remediation() -> statedb::Remediation {
+    let statedb::Remedy { owner, step, probe, reason, .. } = remedy();
+    let repeated = |index| Some(statedb::Repeated { index, at: statedb::Timestamp(7000), repetitions: 2 });
+    statedb::Remediation {
+        changed_at: 93,
+        in_force: Some(statedb::InForce { step, incarnation: owner.incarnation, probe, reason }),
+        held_back: "it would cost the quorum".into(),
+        last_step: repeated(92),
+        last_move: repeated(91),
+        moved_for: "link".into(),
+    }
+}
+
 fn settings() -> Settings {
     Settings {
         changed_at: 97,
@@ -412,6 +454,7 @@ fn settings() -> Settings {
         mode: statedb::Mode::Protect,
         armed_at: 0,
         armed_nodes: 0,
+        remediation: Default::default(),
     }
 }
 

@@ -1,0 +1,151 @@
+//! Records the steps that the cluster takes by itself, and refuses those that it must never take.
+//!
+//! The leader chooses a step from the nodes' reports, which are not replicated. Its decision may be outdated
+//! when it is committed. So the rules that only need the log are checked again here: the administrator's
+//! limit, the quorum, and that another node serves.
+
+use std::sync::Arc;
+
+use crate::state::{
+    ClusterVersion, EventKind, InForce, Millis, NodeId, Outcome, Rejection, Remediation, RemediationLimit,
+    Remedy, Repeated, State, Step, StorageClient, StorageState, Votes,
+};
+
+/// An action is no repetition if the previous one is this old: about three times the longest wait.
+const SERIES_ENDS_AFTER: Millis = Millis(30 * 60_000);
+
+impl State {
+    /// Whether every automatic step is a [`Remedy`]. That begins when all nodes know the command.
+    #[must_use]
+    pub fn has_remediation(&self) -> bool {
+        self.settings.is_some_and(|settings| settings.version >= ClusterVersion::REMEDIATION)
+    }
+
+    /// The harshest step that the cluster may take by itself.
+    #[must_use]
+    pub fn remediation_limit(&self) -> RemediationLimit {
+        self.settings.map(|settings| settings.remediation).unwrap_or_default()
+    }
+
+    /// What remediation has done about a node. `None` if it never had a remedy.
+    #[must_use]
+    pub fn remediation(&self, node: NodeId) -> Option<&Remediation> {
+        self.node(node)?.remediation.as_deref()
+    }
+
+    /// The step that keeps clients away from a node.
+    #[must_use]
+    pub fn step_in_force(&self, node: NodeId) -> Option<&InForce> {
+        self.remediation(node)?.in_force.as_ref()
+    }
+
+    /// The log index of the newest remedy for any node, or 0.
+    #[must_use]
+    pub fn remediated_at(&self) -> u64 {
+        self.nodes().filter_map(|(id, _)| Some(self.remediation(id)?.changed_at)).max().unwrap_or(0)
+    }
+
+    /// The newest step that has moved clients, and the node that they have left.
+    #[must_use]
+    pub fn last_move(&self) -> Option<(NodeId, Repeated)> {
+        let moves = self.nodes().filter_map(|(id, _)| Some((id, self.remediation(id)?.last_move?)));
+        moves.max_by_key(|(_, moved)| moved.index)
+    }
+
+    /// Whether a quorum is left without a node, and without all nodes whose fence has begun.
+    #[must_use]
+    pub fn keeps_quorum_without(&self, node: NodeId, votes: &Votes) -> bool {
+        let may_be_off = |voter: NodeId| {
+            self.storage(voter)
+                .is_some_and(|client| matches!(client.state, StorageState::Fencing | StorageState::Fenced))
+        };
+        let left = votes.working.iter().filter(|voter| **voter != node && !may_be_off(**voter));
+        left.count() as u64 >= votes.majority
+    }
+
+    pub(super) fn remediate(&mut self, remedy: &Remedy) -> Result<Outcome, Rejection> {
+        self.check_remedy(remedy)?;
+        let Remedy { owner, step, ref reason, .. } = *remedy;
+        let record = self.record_after(remedy);
+        if !reason.is_empty() {
+            self.emit(None, EventKind::Remediation { owner, step, reason: Arc::clone(reason) });
+        }
+        match step {
+            Step::Drain | Step::Restore => _ = self.set_sick(owner.node, step == Step::Drain)?,
+            Step::Fence => {
+                let fencing = |client| StorageClient { state: StorageState::Fencing, ..client };
+                self.set_storage(owner.node, self.storage(owner.node).cloned().map(fencing));
+            }
+            // The nodes read these from the record.
+            Step::Report | Step::Cordon | Step::Yield | Step::EndSmbd | Step::Remount => {}
+        }
+        self.nodes.get_mut(&owner.node).expect("it was checked").remediation = Some(Box::new(record));
+        Ok(Outcome::Updated)
+    }
+
+    fn check_remedy(&self, remedy: &Remedy) -> Result<(), Rejection> {
+        let id = remedy.owner.node;
+        let node = self.node(id).ok_or(Rejection::NodeNotFound(id))?;
+        let is_current = remedy.after == self.remediated_at() && remedy.owner.incarnation == node.incarnation;
+        let is_allowed =
+            self.remediation_limit().allows(remedy.step) && (self.protects() || remedy.step <= Step::Restore);
+        let is_possible = match remedy.step {
+            Step::Report | Step::Restore => true,
+            Step::Cordon | Step::Yield => !self.is_drained(id),
+            Step::Drain => !self.is_drained(id) && self.has_other_server(id),
+            Step::EndSmbd => self.is_drained(id) && self.is_up(remedy.owner),
+            Step::Remount => self.step_in_force(id).is_some(),
+            Step::Fence => node.storage.as_ref().is_some_and(|client| client.state == StorageState::Due),
+        };
+        if !(is_current && is_allowed && is_possible) {
+            return Err(Rejection::RemedyOutdated);
+        }
+        match &remedy.votes {
+            Some(votes) if !self.keeps_quorum_without(id, votes) => Err(Rejection::CostsQuorum(id)),
+            _ => Ok(()),
+        }
+    }
+
+    /// The node's record after a remedy. Nothing but time ends a series, so nothing cancels a wait.
+    fn record_after(&self, remedy: &Remedy) -> Remediation {
+        let index = self.applied.expect("a remedy is an applied entry").index;
+        let before = self.remediation(remedy.owner.node).cloned().unwrap_or_default();
+        let mut record = Remediation { changed_at: index, held_back: Arc::default(), ..before };
+        let following = |previous: Option<Repeated>, is_repetition: bool| {
+            let previous = previous.filter(|previous| self.now.since(previous.at) < SERIES_ENDS_AFTER);
+            let repetitions =
+                previous.map_or(0, |previous| previous.repetitions.saturating_add(is_repetition.into()));
+            Some(Repeated { index, at: self.now, repetitions })
+        };
+        match remedy.step {
+            Step::Report => record.held_back = Arc::clone(&remedy.reason),
+            Step::Restore => record.in_force = None,
+            // The state of the storage keeps clients away until the node has mounted it again.
+            Step::Fence => {}
+            step @ (Step::Cordon | Step::Yield | Step::Drain | Step::EndSmbd | Step::Remount) => {
+                let escalates = record.in_force.as_ref().is_some_and(|in_force| in_force.step < step);
+                record.last_step = following(record.last_step, !escalates);
+                record.in_force = Some(InForce {
+                    step,
+                    incarnation: remedy.owner.incarnation,
+                    probe: Arc::clone(&remedy.probe),
+                    reason: Arc::clone(&remedy.reason),
+                });
+            }
+        }
+        if remedy.moves_clients {
+            record.last_move = following(self.last_move().map(|(_, moved)| moved), true);
+            record.moved_for = Arc::clone(&remedy.probe);
+        } else if remedy.step >= Step::Remount {
+            record.moved_for = Arc::default();
+        }
+        record
+    }
+
+    /// Ends the step in force, because an operator has taken charge of the node.
+    pub(super) fn end_step_in_force(&mut self, id: NodeId) {
+        if let Some(record) = self.nodes.get_mut(&id).and_then(|node| node.remediation.as_mut()) {
+            record.in_force = None;
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! The steps that the cluster takes by itself against a fault. The rules are in `remediation`.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+
+use derive_more::Display;
+
+use crate::state::{Incarnation, NodeId, Owner, Timestamp};
+
+/// A step of remediation. A later one is harsher.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display)]
+#[display(rename_all = "kebab-case")]
+pub enum Step {
+    /// Records which step is held back, and why. An empty reason says that none is.
+    Report,
+    /// Ends the steps that are in force: the node may have clients again.
+    Restore,
+    /// Sends no new clients to the node. Its clients stay.
+    Cordon,
+    /// Asks a cluster manager, through `holdfast ready`, to move the service to a standby.
+    Yield,
+    /// Moves the node's clients to other nodes.
+    Drain,
+    /// Kills the node's `smbd`.
+    EndSmbd,
+    /// Replaces the dead mounts of a node that has no clients.
+    Remount,
+    /// Starts the storage fence of a node whose SMB service is down.
+    Fence,
+}
+
+/// The harshest step that the cluster may take by itself: the setting `remediation`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Display)]
+#[display(rename_all = "kebab-case")]
+pub enum RemediationLimit {
+    /// Faults are only reported.
+    Report,
+    /// Up to [`Step::Cordon`].
+    Cordon,
+    /// Up to [`Step::Drain`].
+    Drain,
+    /// Up to [`Step::EndSmbd`].
+    EndSmbd,
+    /// All steps.
+    #[default]
+    Fence,
+}
+
+impl RemediationLimit {
+    /// All limits, from the mildest. The operators' API names a limit by its position here.
+    pub const ALL: [Self; 5] = [Self::Report, Self::Cordon, Self::Drain, Self::EndSmbd, Self::Fence];
+
+    /// The limit at a position of [`Self::ALL`].
+    #[must_use]
+    pub fn at(position: u64) -> Option<Self> {
+        Self::ALL.get(usize::try_from(position).ok()?).copied()
+    }
+
+    /// Whether the cluster may take a step.
+    #[must_use]
+    pub fn allows(self, step: Step) -> bool {
+        let harshest = match self {
+            Self::Report => Step::Restore,
+            Self::Cordon => Step::Cordon,
+            Self::Drain => Step::Drain,
+            Self::EndSmbd => Step::EndSmbd,
+            Self::Fence => Step::Fence,
+        };
+        step <= harshest
+    }
+}
+
+/// A step that the leader has decided on. Nobody carries it out before it is committed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Remedy {
+    /// [`State::remediated_at`](super::State::remediated_at) as the leader knew it. With another value the
+    /// remedy is refused, so two decisions never rest on the same budget.
+    pub after: u64,
+    /// The newest incarnation of the node. The remedy is refused if the node has another one by now.
+    pub owner: Owner,
+    /// What to do.
+    pub step: Step,
+    /// The name of the probe that has failed, such as `share data`. Empty if there is none.
+    pub probe: Arc<str>,
+    /// Why, in a sentence for operators.
+    pub reason: Arc<str>,
+    /// Whether the step disconnects clients, and so counts against the cluster's budget.
+    pub moves_clients: bool,
+    /// The votes of the cluster, if the step may switch off a machine that votes now.
+    pub votes: Option<Votes>,
+}
+
+/// Raft's voters as the leader sees them. The replicated state does not have the membership.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Votes {
+    /// How many votes a quorum needs.
+    pub majority: u64,
+    /// The voters that can help to commit.
+    pub working: BTreeSet<NodeId>,
+}
+
+/// What remediation has done about one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Remediation {
+    /// The log index of the last remedy.
+    pub changed_at: u64,
+    /// The newest step, until the node is restored. Such a node gets no new clients.
+    pub in_force: Option<InForce>,
+    /// Which step is held back, and why. Empty if none is.
+    pub held_back: Arc<str>,
+    /// When a step last came into force, and how often this node has needed one lately.
+    pub last_step: Option<Repeated>,
+    /// When clients were last moved away from this node, and how often the cluster has moved clients lately.
+    pub last_move: Option<Repeated>,
+    /// The probe for which they were moved. Empty if the node has needed new mounts afterwards.
+    pub moved_for: Arc<str>,
+}
+
+/// A step that is in force.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InForce {
+    /// The step.
+    pub step: Step,
+    /// The node's incarnation at that time. [`Step::EndSmbd`] ends no other one.
+    pub incarnation: Incarnation,
+    /// See [`Remedy::probe`].
+    pub probe: Arc<str>,
+    /// See [`Remedy::reason`].
+    pub reason: Arc<str>,
+}
+
+/// The newest of a series of actions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Repeated {
+    /// Its log index.
+    pub index: u64,
+    /// Its cluster time.
+    pub at: Timestamp,
+    /// How many actions of the series came before it.
+    pub repetitions: u32,
+}
+
+impl fmt::Display for Remedy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.step, self.owner)?;
+        if self.reason.is_empty() { Ok(()) } else { write!(f, ": {}", self.reason) }
+    }
+}
