@@ -138,7 +138,7 @@ fn code_contains_no_words_that_are_forbidden_there() {
 }
 
 /// The crates, each with all that it may depend on. `None`: anything.
-const LAYERS: [(&str, Option<&[&str]>); 22] = [
+const LAYERS: [(&str, Option<&[&str]>); 23] = [
     ("statedb", Some(&[])),
     ("tests/raft-model", Some(&[])),
     ("tests/record-model", Some(&[])),
@@ -154,6 +154,7 @@ const LAYERS: [(&str, Option<&[&str]>); 22] = [
     ("tests/fuzz", Some(&["frame", "proto", "samba", "statedb"])),
     ("samba/clusterd", Some(&["frame", "proto", "samba", "statedb"])),
     ("node/support", Some(&["frame", "proto", "statedb"])),
+    ("node/remediation", Some(&["statedb", "support"])),
     ("node/verdict", Some(&["proto", "support"])),
     // Of Samba, it knows only the shared page with the service lease.
     ("node/cluster", Some(&["frame", "proto", "statedb", "support"])),

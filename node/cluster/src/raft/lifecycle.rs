@@ -303,6 +303,7 @@ fn start_tasks(raft: &Arc<RaftNode>, config: &RaftNodeConfig, state_machine: Sta
         timing: config.timing.into(),
         limits: config.limits,
         observes: config.observes,
+        remediation: Default::default(),
     };
     spawn_until(&raft.stop, "settings", settings_changes::propose_settings(node(), first));
     spawn_until(&raft.stop, "recovery", recovery::participate(node()));

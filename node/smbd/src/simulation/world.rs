@@ -170,6 +170,7 @@ impl World {
             timing: statedb::Timing::from(Profile::Fast.timing()),
             limits,
             observes: false,
+            remediation: Default::default(),
         };
         for change in [set, SettingsChange::Upgrade(ClusterVersion::NEWEST)] {
             let after = new.state.settings().map(|settings| settings.changed_at);

@@ -1,0 +1,113 @@
+//! Compares like with like. A fault is a node's own if the same probe has worked there, fails there now, and
+//! works on another node now. Numbers of faults are never compared.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use statedb::{Node, NodeId, State};
+use support::checks::{Check, CheckResult, Demand, Probe, Suspects};
+
+use crate::view::{Cluster, Report};
+
+/// For how long a probe must fail here while it works there. A daemon restarts within this time, a switch
+/// reconverges, and a fault of all nodes reaches each of them.
+const CONFIRMED_AFTER: Duration = Duration::from_secs(3);
+
+/// The same for a probe that hangs. Slow storage answers some nodes just in time.
+const HANG_CONFIRMED_AFTER: Duration = Duration::from_secs(5);
+
+/// The same if the other node has had the fault too. Clients of a storage reconnect at different times.
+const LATE_RECOVERY_CONFIRMED_AFTER: Duration = Duration::from_secs(15);
+
+/// An older attempt says nothing about now. A `monitor` hook may take 30 s.
+const ATTEMPT_AGE_MAX: Duration = Duration::from_secs(45);
+
+/// For how long all nodes repeat a probe quickly after it has begun to fail on one of them.
+const NEW_FOR: Duration = Duration::from_secs(8);
+
+/// Whose a fault is. A later variant is the stronger reason to act.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Comparison {
+    /// The probe has never worked on this node. That is a mistake in its setup, and not a failure.
+    NeverWorked,
+    /// No node that could take the clients does better.
+    NoBetterNode,
+    /// The nodes have not tried it for long enough.
+    Unconfirmed,
+    /// A cluster manager could start `smbd` on this standby, where the clients would not be worse off.
+    StoppedStandby(NodeId),
+    /// This standby cannot try the probe without the storage, but the clients would not be worse off there.
+    Standby(NodeId),
+    /// The probe works on this node.
+    WorksOn(NodeId),
+}
+
+/// Compares a fault in a node's report with the best of the other nodes.
+pub(crate) fn compare(cluster: &Cluster<'_>, id: NodeId, own: &Report, fault: &Check) -> Comparison {
+    if fault.has_lasted() < CONFIRMED_AFTER {
+        return Comparison::Unconfirmed;
+    }
+    // The administrator's hook is an instruction, also at its first run.
+    if !fault.has_worked && fault.probe != Probe::Monitor {
+        return Comparison::NeverWorked;
+    }
+    let candidates = cluster.others(id).filter(|(other, theirs)| {
+        cluster.is_in_service(*other) && theirs.could_serve && !is_worse_elsewhere(own, fault, theirs)
+    });
+    let comparisons =
+        candidates.map(|(other, theirs)| compare_with(cluster.state, own, fault, other, theirs));
+    comparisons.max().unwrap_or(Comparison::NoBetterNode)
+}
+
+fn compare_with(state: &State, own: &Report, fault: &Check, other: NodeId, theirs: &Report) -> Comparison {
+    let is_stopped = !state.is_service_up(other);
+    if !is_stopped && !state.node(other).is_some_and(Node::can_serve) {
+        return Comparison::NoBetterNode;
+    }
+    let nothing_to_lose = own.fails_all_clients(fault);
+    match theirs.check(&fault.probe) {
+        Some(check) if check.is_fault() => Comparison::NoBetterNode,
+        // The two shares have only their name in common.
+        Some(check) if check.works() && check.identity != fault.identity => Comparison::NoBetterNode,
+        Some(check) if check.works() && !is_confirmed(fault, check) => Comparison::Unconfirmed,
+        Some(check) if check.works() && is_stopped => Comparison::StoppedStandby(other),
+        Some(check) if check.works() => Comparison::WorksOn(other),
+        _ if is_stopped && nothing_to_lose => Comparison::StoppedStandby(other),
+        Some(check) if check.result == CheckResult::Standby && nothing_to_lose => Comparison::Standby(other),
+        _ => Comparison::NoBetterNode,
+    }
+}
+
+/// Whether a probe has lately failed on one node and worked on another one at the same time, for long enough.
+fn is_confirmed(fault: &Check, success: &Check) -> bool {
+    let needed = if success.has_recovered && success.changed_ago < fault.changed_ago {
+        LATE_RECOVERY_CONFIRMED_AFTER
+    } else if fault.result == CheckResult::Hangs {
+        HANG_CONFIRMED_AFTER
+    } else {
+        CONFIRMED_AFTER
+    };
+    let began_ago = fault.changed_ago.min(success.changed_ago);
+    let ended_ago = fault.tried_ago.max(success.tried_ago);
+    ended_ago < ATTEMPT_AGE_MAX && began_ago.saturating_sub(ended_ago) >= needed
+}
+
+/// Whether clients that are served here would fail there. A node that fails all clients is never better.
+fn is_worse_elsewhere(own: &Report, fault: &Check, theirs: &Report) -> bool {
+    let is_needed_here =
+        |probe| own.check(probe).is_some_and(|check| check.works() && check.demand == Demand::InUse);
+    theirs.faults().any(|their_fault| {
+        theirs.fails_all_clients(their_fault)
+            || (is_needed_here(&their_fault.probe) && !own.fails_all_clients(fault))
+    })
+}
+
+/// The probes that all nodes have to try, so that they can be compared.
+pub fn suspects(state: &State, reports: &BTreeMap<NodeId, Report>) -> Suspects {
+    let faults = || reports.values().flat_map(Report::faults);
+    let causes = reports.keys().filter_map(|id| Probe::named(&state.step_in_force(*id)?.probe));
+    Suspects {
+        all: faults().map(|fault| fault.probe.clone()).chain(causes).collect(),
+        new: faults().filter(|fault| fault.changed_ago < NEW_FOR).map(|fault| fault.probe.clone()).collect(),
+    }
+}

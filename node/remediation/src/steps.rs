@@ -1,0 +1,285 @@
+//! The steps that would help a node's clients. `holds` says whether they may be taken.
+
+use std::cmp::Reverse;
+use std::fmt;
+use std::time::Duration;
+
+use statedb::{InForce, Node, NodeId, Step, StorageState};
+use support::checks::{Check, CheckResult, Demand, Probe};
+
+use crate::comparison::{Comparison, compare};
+use crate::view::{Cluster, Report};
+
+/// For how long new clients must have failed before the connected ones are moved for their sake.
+const NEWCOMERS_FAIL_FOR: Duration = Duration::from_secs(60);
+
+/// A drain has stalled if no client has left for this long.
+const DRAIN_STALLS_AFTER: Duration = Duration::from_secs(3);
+
+/// For how long a living node's storage must fail before its client of the storage is ended. That discards
+/// buffers, so it waits longer than the move of the clients.
+const STORAGE_FAILS_FOR: Duration = Duration::from_secs(15);
+
+/// How long a node whose mounts work may take to end the writes of its `smbd`. Its shares are blocked on all
+/// nodes meanwhile, and clients give up after about a minute.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// For how long a probe must work again before its node is restored.
+const HEALTHY_FOR: Duration = Duration::from_secs(10);
+
+/// A step that would help.
+#[derive(Debug)]
+pub(crate) struct Wanted<'a> {
+    pub(crate) step: Step,
+    /// The fault that asks for it, if a probe has found one.
+    pub(crate) check: Option<&'a Check>,
+    /// Whose fault it is. `None` if the step needs no comparison.
+    pub(crate) comparison: Option<Comparison>,
+    pub(crate) reason: String,
+}
+
+impl<'a> Wanted<'a> {
+    pub(crate) fn because(step: Step, reason: impl Into<String>) -> Self {
+        Self { step, check: None, comparison: None, reason: reason.into() }
+    }
+
+    fn against(step: Step, fault: &'a Check, comparison: Comparison) -> Self {
+        let elsewhere = match comparison {
+            Comparison::WorksOn(other) => format!(", and works on node {other}"),
+            Comparison::Standby(other) | Comparison::StoppedStandby(other) => {
+                format!(", and node {other} is a standby")
+            }
+            Comparison::NeverWorked | Comparison::NoBetterNode | Comparison::Unconfirmed => String::new(),
+        };
+        let reason = format!("the probe \"{}\" fails{elsewhere}: {}", fault.probe, fault.reason);
+        Self { step, check: Some(fault), comparison: Some(comparison), reason }
+    }
+}
+
+impl fmt::Display for Wanted<'_> {
+    /// Leaves out the reason, which may be different at each attempt.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the step \"{}\"", self.step)?;
+        self.check.map_or(Ok(()), |check| write!(f, " for the failed probe \"{}\"", check.probe))
+    }
+}
+
+/// The steps that would help, the harshest first. A milder one is taken if a harsher one is held back.
+pub(crate) fn wanted<'a>(cluster: &'a Cluster<'a>, id: NodeId) -> Vec<Wanted<'a>> {
+    let Some(node) = cluster.state.node(id) else { return Vec::new() };
+    let in_force = cluster.state.step_in_force(id);
+    if !cluster.state.protects() {
+        return Vec::from_iter(in_force.map(|_| Wanted::because(Step::Restore, "the cluster only observes")));
+    }
+    let mut wanted = Vec::from_iter(fence_without_release(cluster, id));
+    if let Some(report) = cluster.reports.get(&id) {
+        let server = Server { cluster, id, node, report, in_force };
+        for fault in report.faults() {
+            let comparison = compare(cluster, id, report, fault);
+            let steps = server.steps_against(fault, comparison);
+            wanted.extend(steps.into_iter().map(|step| Wanted::against(step, fault, comparison)));
+        }
+        wanted.extend(server.end_stuck_drain());
+        wanted.extend(server.restore());
+    }
+    wanted.sort_by_key(|wanted| Reverse((wanted.step, wanted.comparison)));
+    wanted
+}
+
+/// The fence of a node whose `smbd` has ended, and whose writes may still reach the storage.
+fn fence_without_release<'a>(cluster: &Cluster<'_>, id: NodeId) -> Option<Wanted<'a>> {
+    let client = cluster.state.storage(id).filter(|client| client.state == StorageState::Due)?;
+    if cluster.silent.contains(&id) {
+        return Some(Wanted::because(Step::Fence, "it is down, and its writes may still reach the storage"));
+    }
+    // Without a mount, only `smbd` could try the storage. The fault for which it was ended still counts.
+    let was_ended = cluster
+        .state
+        .step_in_force(id)
+        .is_some_and(|in_force| in_force.step == Step::EndSmbd && in_force.incarnation == client.incarnation);
+    let timeout = if was_ended { STORAGE_FAILS_FOR } else { RELEASE_TIMEOUT };
+    (cluster.ages.of_entry(client.changed_at) >= timeout).then(|| {
+        let reason =
+            format!("it has not released the storage within {} s after smbd ended", timeout.as_secs());
+        Wanted { comparison: Some(storage_elsewhere(cluster, id)), ..Wanted::because(Step::Fence, reason) }
+    })
+}
+
+/// Whether another node could serve some of the shares that this node blocks.
+fn storage_elsewhere(cluster: &Cluster<'_>, id: NodeId) -> Comparison {
+    let has_storage = |report: &Report| {
+        let of_storage = || report.checks.iter().filter(|check| check.probe.is_of_storage());
+        let is_working_mount = |check: &Check| matches!(check.probe, Probe::Mount(_)) && check.works();
+        of_storage().any(is_working_mount) || !of_storage().any(|check| check.is_outage() && check.has_worked)
+    };
+    let better = cluster.others(id).find(|(other, report)| {
+        !cluster.state.is_drained(*other) && report.could_serve && has_storage(report)
+    });
+    better.map_or(Comparison::NoBetterNode, |(other, _)| Comparison::WorksOn(other))
+}
+
+/// A file server that has sent a report.
+struct Server<'a> {
+    cluster: &'a Cluster<'a>,
+    id: NodeId,
+    node: &'a Node,
+    report: &'a Report,
+    in_force: Option<&'a InForce>,
+}
+
+impl<'a> Server<'a> {
+    fn steps_against(&self, fault: &Check, comparison: Comparison) -> Vec<Step> {
+        let mut steps = Vec::new();
+        if comparison == Comparison::Unconfirmed {
+            return steps;
+        }
+        if self.should_cordon() {
+            steps.push(Step::Cordon);
+        }
+        if self.should_move_clients(fault) {
+            match comparison {
+                Comparison::StoppedStandby(_) if self.has_taken(Step::Yield) => {}
+                Comparison::StoppedStandby(_) => steps.push(Step::Yield),
+                _ => steps.push(Step::Drain),
+            }
+        }
+        if self.should_end_smbd(fault) {
+            steps.push(Step::EndSmbd);
+        }
+        steps.extend(self.step_against_mount(fault));
+        steps
+    }
+
+    /// The clients of a serving node can go to no other node, so keeping them away would help nobody.
+    fn should_cordon(&self) -> bool {
+        let serves_shares = self.cluster.state.shares().any(|(_, serving)| serving.node == self.id);
+        self.cluster.is_in_service(self.id) && !serves_shares
+    }
+
+    fn should_move_clients(&self, fault: &Check) -> bool {
+        if self.node.drained_at.is_some() || !self.cluster.state.is_service_up(self.id) {
+            return false;
+        }
+        match (fault.result, fault.demand) {
+            // A full server is healthy, and its clients would fill the next one.
+            (CheckResult::Overloaded, _) => false,
+            // Nobody is disconnected, and the address goes where newcomers are served.
+            _ if self.report.is_idle() => self.may_have_address(),
+            (_, Demand::Unspecified) => false,
+            (CheckResult::Fails | CheckResult::Hangs, Demand::InUse) => true,
+            _ => fault.has_lasted() >= NEWCOMERS_FAIL_FOR,
+        }
+    }
+
+    fn may_have_address(&self) -> bool {
+        !self.cluster.moves_addresses
+            || self.cluster.state.public_addresses().any(|(_, owner)| owner.node == self.id)
+    }
+
+    /// A drain waits for the writes of its clients, and those do not end without the storage.
+    fn should_end_smbd(&self, fault: &Check) -> bool {
+        let Some(drain) = self.running_drain() else { return false };
+        if !fault.probe.is_of_storage() || !fault.is_outage() {
+            return false;
+        }
+        let is_attached = self.cluster.storage_state(self.id) == Some(StorageState::Attached);
+        let has_stalled = self.cluster.ages.of_drain(drain, self.report.clients) >= DRAIN_STALLS_AFTER;
+        if self.report.clients == 0 {
+            // The clients have left, but this node's client of the storage still has their locks.
+            let last_move = self.node.remediation.as_ref().and_then(|record| record.last_move);
+            let has_moved_clients = last_move.is_some_and(|moved| moved.index == drain);
+            return has_moved_clients && is_attached && has_stalled && matches!(fault.probe, Probe::Mount(_));
+        }
+        // Where the storage needs a fence, only the end of `smbd` keeps the files here until the last write.
+        let cannot_end = is_attached && self.report.fails_all_clients(fault);
+        fault.demand == Demand::InUse && (has_stalled || cannot_end)
+    }
+
+    fn end_stuck_drain(&self) -> Option<Wanted<'a>> {
+        self.running_drain().filter(|_| self.report.has_stuck_processes).map(|_| Wanted {
+            comparison: Some(storage_elsewhere(self.cluster, self.id)),
+            ..Wanted::because(Step::EndSmbd, "its drain cannot end, because killed processes do not exit")
+        })
+    }
+
+    /// The log index of the node's drain, while it has an `smbd` that was not told to end.
+    fn running_drain(&self) -> Option<u64> {
+        let is_running = self.cluster.state.is_service_up(self.id) && !self.has_taken(Step::EndSmbd);
+        self.node.drained_at.filter(|_| is_running)
+    }
+
+    /// Whether a step is in force, and was taken for the current `smbd`.
+    fn has_taken(&self, step: Step) -> bool {
+        self.in_force.is_some_and(|taken| taken.step == step && taken.incarnation == self.node.incarnation)
+    }
+
+    fn step_against_mount(&self, fault: &Check) -> Option<Step> {
+        if !matches!(fault.probe, Probe::Mount(_)) || fault.has_lasted() < STORAGE_FAILS_FOR {
+            return None;
+        }
+        // A mount that only hangs may come back with its buffers, and without clients nobody waits for it.
+        let is_replaceable = fault.result == CheckResult::Fails && fault.demand != Demand::InUse;
+        match self.cluster.storage_state(self.id)? {
+            StorageState::Due => Some(Step::Fence),
+            StorageState::Attached | StorageState::Released if is_replaceable && self.in_force.is_some() => {
+                Some(Step::Remount)
+            }
+            _ => None,
+        }
+    }
+
+    fn restore(&self) -> Option<Wanted<'a>> {
+        // Release 0.2.0 has recorded no step for its drains.
+        if self.in_force.is_none() && !self.node.is_sick {
+            return None;
+        }
+        let last_step = self.node.remediation.as_ref().and_then(|record| record.last_step);
+        if self.is_needed() {
+            Some(Wanted::because(Step::Restore, "no other node can serve clients"))
+        } else if last_step.and_then(|step| self.cluster.pending_wait(step)).is_none() && self.is_healthy() {
+            Some(Wanted::because(Step::Restore, "no other node does better any more"))
+        } else {
+            None
+        }
+    }
+
+    /// Whether clients would fail at every other node. They are then better off here, at once.
+    fn is_needed(&self) -> bool {
+        let cluster = self.cluster;
+        let is_useless = |theirs: &Report| {
+            let fails_only_there =
+                |fault: &Check| theirs.fails_all_clients(fault) && self.report.works(&fault.probe);
+            theirs.faults().any(fails_only_there)
+                && !self.report.faults().any(|own| self.report.fails_all_clients(own))
+        };
+        // Only a drain makes this node refuse clients. Otherwise a standby counts, because it is about to start.
+        let has_standby = self.node.drained_at.is_none()
+            && cluster.others(self.id).any(|(other, theirs)| {
+                cluster.is_in_service(other) && theirs.could_serve && !cluster.state.is_service_up(other)
+            });
+        let serves = |other: NodeId| {
+            cluster.is_in_service(other)
+                && cluster.state.is_service_up(other)
+                && !cluster.reports.get(&other).is_some_and(is_useless)
+        };
+        !has_standby && !cluster.state.nodes().any(|(other, _)| serves(other))
+    }
+
+    fn is_healthy(&self) -> bool {
+        let is_own = |fault| compare(self.cluster, self.id, self.report, fault) >= Comparison::Unconfirmed;
+        let cause = self.in_force.and_then(|in_force| self.report.check(&Probe::named(&in_force.probe)?));
+        let is_cause_gone = cause.is_none_or(|check| match check.result {
+            CheckResult::Works => check.changed_ago >= HEALTHY_FOR,
+            // Unknown does not replace bad. But a standby can try nothing until it may serve again.
+            CheckResult::Unspecified => !self.cluster.state.is_service_up(self.id),
+            CheckResult::Standby => true,
+            // It was not this node's fault if the others have it too. One without a report may not have it.
+            _ => {
+                let mut theirs =
+                    self.cluster.others(self.id).filter_map(|(_, other)| other.check(&check.probe));
+                theirs.any(Check::is_fault)
+            }
+        });
+        self.report.could_serve && is_cause_gone && !self.report.faults().any(is_own)
+    }
+}

@@ -1,0 +1,168 @@
+//! What a decision rests on.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use statedb::{NodeId, Repeated, State, Step, StorageState, Votes};
+use support::checks::{Check, Demand, Probe};
+
+/// The wait after an action. It doubles with each repetition, up to the maximum.
+const WAIT: Duration = Duration::from_secs(10);
+const WAIT_MAX: Duration = Duration::from_secs(640);
+
+/// The cluster as the leader sees it.
+#[derive(Debug)]
+pub struct Cluster<'a> {
+    /// The replicated state.
+    pub state: &'a State,
+    /// The current report of each file server that has sent one.
+    pub reports: &'a BTreeMap<NodeId, Report>,
+    /// The nodes whose sidecars no node has heard for the cluster's timeout.
+    pub silent: BTreeSet<NodeId>,
+    /// Raft's voters.
+    pub votes: Votes,
+    /// Whether Holdfast moves the clients' addresses. Otherwise any node may have one.
+    pub moves_addresses: bool,
+    /// The time.
+    pub ages: &'a Ages,
+}
+
+/// What a file server says of itself. `NodeReport` in `ops.proto` describes the fields of the same names.
+#[derive(Clone, Debug, Default)]
+pub struct Report {
+    /// The results of its probes.
+    pub checks: Vec<Check>,
+    /// How many clients are in its protected shares.
+    pub clients: u64,
+    /// Whether any other machine is connected to it.
+    pub has_connections: bool,
+    /// Whether its drain waits for killed processes.
+    pub has_stuck_processes: bool,
+    /// Whether its storage fence may switch it off.
+    pub fence_may_reboot: bool,
+    /// Whether it could serve, apart from its `checks`: it can commit, it has finished its start, and its
+    /// `smbd` runs or would be started by a cluster manager.
+    pub could_serve: bool,
+}
+
+impl Report {
+    pub(crate) fn check(&self, probe: &Probe) -> Option<&Check> {
+        self.checks.iter().find(|check| check.probe == *probe)
+    }
+
+    pub(crate) fn works(&self, probe: &Probe) -> bool {
+        self.check(probe).is_some_and(Check::works)
+    }
+
+    pub(crate) fn faults(&self) -> impl Iterator<Item = &Check> {
+        self.checks.iter().filter(|check| check.is_fault())
+    }
+
+    /// Whether a drain would disconnect nobody.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.clients == 0 && !self.has_connections
+    }
+
+    /// Whether a fault makes all clients of this node fail, so that no step can make it worse for them.
+    pub(crate) fn fails_all_clients(&self, fault: &Check) -> bool {
+        let serves_others = |check: &Check| {
+            let is_of_same_kind =
+                std::mem::discriminant(&check.probe) == std::mem::discriminant(&fault.probe);
+            is_of_same_kind && check.works() && check.demand == Demand::InUse
+        };
+        fault.is_outage()
+            && fault.demand == Demand::InUse
+            && fault.probe != Probe::Monitor
+            && !self.checks.iter().any(serves_others)
+    }
+}
+
+impl Cluster<'_> {
+    /// The reports of all nodes but one.
+    pub(crate) fn others(&self, id: NodeId) -> impl Iterator<Item = (NodeId, &Report)> {
+        self.reports.iter().map(|(other, report)| (*other, report)).filter(move |(other, _)| *other != id)
+    }
+
+    /// Whether neither an operator nor remediation keeps clients away from a node.
+    pub(crate) fn is_in_service(&self, id: NodeId) -> bool {
+        !self.state.is_drained(id) && self.state.step_in_force(id).is_none()
+    }
+
+    pub(crate) fn storage_state(&self, id: NodeId) -> Option<StorageState> {
+        self.state.storage(id).map(|client| client.state)
+    }
+
+    pub(crate) fn moves_clients(&self, id: NodeId, step: Step) -> bool {
+        matches!(step, Step::Yield | Step::Drain) && !self.reports.get(&id).is_some_and(Report::is_idle)
+    }
+
+    pub(crate) fn may_cost_vote(&self, id: NodeId, step: Step) -> bool {
+        step == Step::Fence
+            && !self.silent.contains(&id)
+            && self.reports.get(&id).is_none_or(|report| report.fence_may_reboot)
+    }
+
+    /// How long ago an action was taken, at least. Cluster time stands still while clients wait, and this
+    /// sidecar may have been started since, so each of the two clocks can be behind.
+    pub(crate) fn age(&self, action: Repeated) -> Duration {
+        Duration::from_millis(self.state.now().since(action.at).0).max(self.ages.of_entry(action.index))
+    }
+
+    /// The length of the wait after an action, if that wait is not over.
+    pub(crate) fn pending_wait(&self, action: Repeated) -> Option<Duration> {
+        Some(wait_after(action)).filter(|wait| self.age(action) < *wait)
+    }
+}
+
+pub(crate) fn wait_after(action: Repeated) -> Duration {
+    WAIT.saturating_mul(2_u32.saturating_pow(action.repetitions)).min(WAIT_MAX)
+}
+
+/// For how long this node has known the parts of the state that a rule waits on. Every node keeps these, so a
+/// new leader continues where the previous one was.
+#[derive(Debug, Default)]
+pub struct Ages {
+    now: Duration,
+    first_seen_at: BTreeMap<Seen, Duration>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Seen {
+    Entry { index: u64 },
+    Drain { index: u64, clients: u64 },
+}
+
+impl Ages {
+    /// Advances to `now`, a reading of a monotonic clock.
+    pub fn advance(&mut self, state: &State, reports: &BTreeMap<NodeId, Report>, now: Duration) {
+        let mut current = Vec::new();
+        for (id, node) in state.nodes() {
+            let mut entries = Vec::from_iter(node.storage.as_ref().map(|client| client.changed_at));
+            if let Some(record) = &node.remediation {
+                entries.push(record.changed_at);
+                entries
+                    .extend([record.last_step, record.last_move].iter().flatten().map(|action| action.index));
+            }
+            current.extend(entries.into_iter().map(|index| Seen::Entry { index }));
+            if let Some((index, report)) = node.drained_at.zip(reports.get(&id)) {
+                current.push(Seen::Drain { index, clients: report.clients });
+            }
+        }
+        let with_time = |seen| (seen, self.first_seen_at.get(&seen).copied().unwrap_or(now));
+        self.first_seen_at = current.into_iter().map(with_time).collect();
+        self.now = now;
+    }
+
+    pub(crate) fn of_entry(&self, index: u64) -> Duration {
+        self.of(Seen::Entry { index })
+    }
+
+    /// For how long the drain that began at `index` has had this many clients left.
+    pub(crate) fn of_drain(&self, index: u64, clients: u64) -> Duration {
+        self.of(Seen::Drain { index, clients })
+    }
+
+    fn of(&self, seen: Seen) -> Duration {
+        self.first_seen_at.get(&seen).map_or(Duration::ZERO, |at| self.now.saturating_sub(*at))
+    }
+}

@@ -1,0 +1,270 @@
+//! The newest result of each probe on which remediation may act. Probes only write here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use derive_more::Display;
+use parking_lot::Mutex;
+use proto::pb::ops::v1 as pb;
+pub use proto::pb::ops::v1::{CheckResult, Demand};
+use statedb::{Millis, ShareName};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+/// How many failing shares a report has. One fault of the storage can make thousands fail.
+const FAILING_SHARES_MAX: usize = 8;
+
+/// The longest reason, in bytes. It may contain a program's output, and goes into the log.
+const REASON_LEN_MAX: usize = 400;
+
+/// The pause between two attempts while the cluster finds out whether a new fault is one node's.
+pub const HURRIED_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Something that each file server tries in the same way, so that the results can be compared.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Display)]
+#[display(rename_all = "kebab-case")]
+pub enum Probe {
+    /// The interfaces for the clients are up.
+    Link,
+    /// Packets pass between this node and another file server, in the network of the clients.
+    Network,
+    /// `smbd` answers a NEGOTIATE.
+    Negotiate,
+    /// Users of the domain can log on.
+    Logon,
+    /// The administrator's `monitor` hooks succeed.
+    Monitor,
+    /// The file system at this mount point of `[storage] mounts` answers.
+    #[display("mount {_0}")]
+    Mount(String),
+    /// A process of `smbd` enters this share.
+    #[display("share {_0}")]
+    Share(ShareName),
+}
+
+impl Probe {
+    /// The probe that is displayed as `name`. `None` for one of a newer release.
+    pub fn named(name: &str) -> Option<Self> {
+        match name.split_once(' ') {
+            Some(("mount", point)) => Some(Self::Mount(point.to_owned())),
+            Some(("share", share)) => Some(Self::Share(ShareName::new(share))),
+            _ => [Self::Link, Self::Network, Self::Negotiate, Self::Logon, Self::Monitor]
+                .into_iter()
+                .find(|probe| probe.to_string() == name),
+        }
+    }
+
+    /// Whether it tries the storage.
+    pub fn is_of_storage(&self) -> bool {
+        matches!(self, Self::Mount(_) | Self::Share(_))
+    }
+}
+
+/// What a probe has found on one node. [`pb::Check`] describes the fields.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the message has them")]
+pub struct Check {
+    pub probe: Probe,
+    pub result: CheckResult,
+    pub reason: String,
+    pub tried_ago: Duration,
+    pub changed_ago: Duration,
+    pub has_worked: bool,
+    pub has_recovered: bool,
+    pub demand: Demand,
+    pub identity: u32,
+}
+
+impl Check {
+    /// Whether the last attempt has succeeded.
+    pub fn works(&self) -> bool {
+        self.result == CheckResult::Works
+    }
+
+    /// Whether the last attempt has shown that some clients cannot be served.
+    pub fn is_fault(&self) -> bool {
+        is_fault(self.result)
+    }
+
+    /// Whether clients that are connected and depend on this probe's subject fail.
+    pub fn is_outage(&self) -> bool {
+        is_outage(self.result)
+    }
+
+    /// The time from the first to the last attempt with this result.
+    pub fn has_lasted(&self) -> Duration {
+        self.changed_ago.saturating_sub(self.tried_ago)
+    }
+
+    /// Reads a check of a report that is `age` old. `None` if its probe is unknown.
+    pub fn of_report(check: &pb::Check, age: Duration) -> Option<Self> {
+        Some(Self {
+            probe: Probe::named(&check.probe)?,
+            result: check.result(),
+            reason: bounded(&check.reason),
+            tried_ago: Duration::from_millis(check.tried_ms_ago) + age,
+            changed_ago: Duration::from_millis(check.changed_ms_ago) + age,
+            has_worked: check.has_worked,
+            has_recovered: check.has_recovered,
+            demand: check.demand(),
+            identity: check.identity,
+        })
+    }
+}
+
+impl From<Check> for pb::Check {
+    fn from(check: Check) -> Self {
+        Self {
+            probe: check.probe.to_string(),
+            result: check.result.into(),
+            reason: check.reason,
+            tried_ms_ago: Millis::from(check.tried_ago).0,
+            changed_ms_ago: Millis::from(check.changed_ago).0,
+            has_worked: check.has_worked,
+            has_recovered: check.has_recovered,
+            demand: check.demand.into(),
+            identity: check.identity,
+        }
+    }
+}
+
+fn is_outage(result: CheckResult) -> bool {
+    matches!(result, CheckResult::Fails | CheckResult::Hangs)
+}
+
+fn is_fault(result: CheckResult) -> bool {
+    is_outage(result) || matches!(result, CheckResult::RefusesNewcomers | CheckResult::Overloaded)
+}
+
+fn bounded(reason: &str) -> String {
+    reason[..reason.floor_char_boundary(REASON_LEN_MAX)].to_owned()
+}
+
+/// The probes that fail on some node, or have kept one out of service. All nodes try and report them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Suspects {
+    /// All of them.
+    pub all: BTreeSet<Probe>,
+    /// Those that have only just begun to fail. Clients may be waiting for the comparison.
+    pub new: BTreeSet<Probe>,
+}
+
+/// This node's results.
+#[derive(Debug, Default)]
+pub struct Checks {
+    results: Mutex<BTreeMap<Probe, Noted>>,
+    /// Set from the reports of all nodes.
+    pub suspects: watch::Sender<Suspects>,
+}
+
+#[derive(Debug)]
+struct Noted {
+    result: CheckResult,
+    reason: String,
+    tried_at: Instant,
+    changed_at: Instant,
+    has_failed: bool,
+    /// The identity of the subject when it last worked. `None` if it never has.
+    worked_as: Option<u32>,
+}
+
+impl Checks {
+    /// Notes the result of an attempt that began at `tried_at`. An attempt that hangs is noted again and
+    /// again, with the current time.
+    pub fn note(&self, probe: Probe, tried_at: Instant, result: CheckResult, reason: &str) {
+        let mut results = self.results.lock();
+        let before = results.get(&probe);
+        // A broken storage may give errors and timeouts in turn.
+        let continued = before
+            .filter(|before| before.result == result || (is_outage(before.result) && is_outage(result)));
+        let worked_as = before.and_then(|before| before.worked_as);
+        let noted = Noted {
+            result,
+            reason: bounded(reason),
+            tried_at,
+            changed_at: continued.map_or(tried_at, |before| before.changed_at),
+            has_failed: is_fault(result) || before.is_some_and(|before| before.has_failed),
+            worked_as: worked_as.or((result == CheckResult::Works).then_some(0)),
+        };
+        results.insert(probe, noted);
+    }
+
+    /// Says that a probe has worked, possibly before this sidecar started, and on which subject.
+    pub fn note_has_worked(&self, probe: &Probe, identity: u32) {
+        if let Some(noted) = self.results.lock().get_mut(probe) {
+            noted.worked_as = Some(identity);
+        }
+    }
+
+    /// Drops the results of the probes that cannot be tried now. It is still known whether they have worked.
+    pub fn suspend(&self, is_suspended: impl Fn(&Probe) -> bool) {
+        for (_, noted) in self.results.lock().iter_mut().filter(|(probe, _)| is_suspended(probe)) {
+            noted.result = CheckResult::Unspecified;
+        }
+    }
+
+    /// Drops all about a probe whose subject was removed, or is another one now.
+    pub fn forget(&self, probe: &Probe) {
+        self.results.lock().remove(probe);
+    }
+
+    /// Waits for the next attempt of a probe: for `usual`, or less if it has begun to fail on any node.
+    pub async fn pause(&self, probe: &Probe, usual: Duration) {
+        sleep(HURRIED_INTERVAL).await;
+        let mut suspects = self.suspects.subscribe();
+        let is_new = suspects.wait_for(|suspects| suspects.new.contains(probe));
+        let _ = timeout(usual.saturating_sub(HURRIED_INTERVAL), is_new).await;
+    }
+
+    /// The checks for this node's report. There may be thousands of shares, so it has only the suspects, the
+    /// failing ones that matter most, and one that serves clients.
+    pub fn report(&self, now: Instant, demand: impl Fn(&Probe) -> Demand) -> Vec<Check> {
+        let suspects = self.suspects.borrow();
+        let results = self.results.lock();
+        let shares = || results.iter().filter(|(probe, _)| matches!(probe, Probe::Share(_)));
+        let mut failing = Vec::from_iter(shares().filter(|(_, noted)| is_fault(noted.result)));
+        failing.sort_by_cached_key(|(probe, noted)| (noted.worked_as.is_some(), demand(probe)));
+        let serving = shares()
+            .find(|(probe, noted)| noted.result == CheckResult::Works && demand(probe) == Demand::InUse);
+        let chosen = failing.into_iter().rev().take(FAILING_SHARES_MAX).chain(serving);
+        let chosen = BTreeSet::from_iter(chosen.map(|(probe, _)| probe).chain(&suspects.all));
+        results
+            .iter()
+            .filter(|(probe, _)| !matches!(probe, Probe::Share(_)) || chosen.contains(probe))
+            .map(|(probe, noted)| Check {
+                probe: probe.clone(),
+                result: noted.result,
+                reason: noted.reason.clone(),
+                tried_ago: now - noted.tried_at,
+                changed_ago: now - noted.changed_at,
+                has_worked: noted.worked_as.is_some(),
+                has_recovered: noted.has_failed && noted.result == CheckResult::Works,
+                demand: demand(probe),
+                identity: noted.worked_as.unwrap_or(0),
+            })
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failing_share_with_clients_is_reported_among_thousands_of_failing_ones() {
+        let checks = Checks::default();
+        let share = |number: u32| Probe::Share(ShareName::new(&format!("team {number}")));
+        for number in 0..2000 {
+            checks.note(share(number), Instant::now(), CheckResult::Fails, &"é".repeat(REASON_LEN_MAX));
+        }
+        let demand = |probe: &Probe| if *probe == share(1234) { Demand::InUse } else { Demand::Unspecified };
+        let report = checks.report(Instant::now(), demand);
+        assert_eq!(report.len(), FAILING_SHARES_MAX);
+        let used = report.into_iter().find(|check| check.probe == share(1234)).expect("it is reported");
+        assert_eq!(used.reason.len(), REASON_LEN_MAX);
+        assert_eq!(
+            Check::of_report(&used.into(), Duration::ZERO).map(|check| check.probe),
+            Some(share(1234))
+        );
+    }
+}
