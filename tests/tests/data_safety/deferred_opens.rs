@@ -236,3 +236,34 @@ async fn a_death_at_a_random_moment_loses_only_opens_within_their_delay() {
         }
     }
 }
+
+/// The process syncs and reports one file after the other while it exits. So the cluster never knows of a
+/// dirty open, and slow syncs make the process look as if it hung.
+#[test(Samba, Long)]
+async fn a_drain_waits_for_the_opens_that_the_cluster_does_not_know_yet() {
+    for sync_delay in [Duration::from_millis(100), Duration::ZERO] {
+        let slow = harness::slow_disk::for_smbd(sync_delay, Path::new("/dev/null")).unwrap();
+        for options in [separate(), all_active()] {
+            let mut cluster = Scene::start_with(Mode::Relaxed, options.with_preload(&slow)).await.cluster;
+            // The opens would be reported during a transfer of the leadership.
+            cluster.lead(1).await.unwrap();
+            let mut client = ConnectedClient::connect(&cluster, 0).await;
+            // The first open of a process is never deferred.
+            client.open("first").await.close().await.unwrap();
+            let mut opens = Vec::new();
+            for number in 0..32 {
+                let open = client.open(&number.to_string()).await;
+                open.write(0, NEW).await.unwrap();
+                opens.push(open);
+            }
+
+            cluster.drain(0).await.unwrap();
+
+            client.session.ended().await;
+            client.reconnect(&cluster, 1).await;
+            for open in &opens {
+                assert_eq!(client.reclaim(open).await.read(0, 100).await.unwrap(), NEW);
+            }
+        }
+    }
+}

@@ -22,6 +22,7 @@ use cluster::proposer::RequestError;
 use cluster::replica::Replica;
 use futures::future::join_all;
 use rustix::process::Signal;
+use samba::LocalDatabases;
 use statedb::{Command, Owner};
 use steering::public_addresses::OwnAddresses;
 use tokio::time::{Instant, sleep, timeout};
@@ -30,6 +31,7 @@ use tracing::{debug, error, info, warn};
 
 use super::incarnation::Incarnation;
 use super::registrar::Registrar;
+use crate::opens::orphans::databases::with_databases;
 use crate::opens::tree_connects::gate::drain_of;
 use crate::setup::hooks::{HOOK_RETRY_INTERVAL, HookEvent, Hooks};
 use crate::setup::topology::DrainRules;
@@ -37,8 +39,11 @@ use crate::setup::topology::DrainRules;
 /// Pause between two steps of a drain. The steps are polled, because they also depend on processes.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long a process may take to sync the files of dirty opens. Killing it earlier would lose these opens.
+/// How long a process may take to sync and report its opens. Killing it earlier would lose these opens.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How long one reading of Samba's records may take. A process that hangs may have locked one of them.
+const RECORDS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often the drain checks for processes that are slow to exit. A process with a few dozen opens exits
 /// within this time.
@@ -367,9 +372,8 @@ impl Drainer {
     }
 }
 
-/// Waits until these processes have exited, and kills those that take too long. The opens of a killed process
-/// survive: see [`Capture::process_ended`](crate::opens::capture::Capture::process_ended). Returns false if a
-/// process cannot be killed.
+/// Waits until these processes have exited, and kills those that take too long. Returns false if a process
+/// cannot be killed.
 pub(crate) async fn all_exit(incarnation: &Incarnation, mut clients: Vec<u32>, rules: DrainRules) -> bool {
     let (processes, began_at) = (&incarnation.processes, Instant::now());
     let mut synced_at = began_at;
@@ -379,9 +383,9 @@ pub(crate) async fn all_exit(incarnation: &Incarnation, mut clients: Vec<u32>, r
             return true;
         }
         clients.retain(|process| processes.has(*process));
-        let is_dirty = clients.iter().any(|process| incarnation.opens.has_dirty_opens(*process));
+        let must_wait = began_at.elapsed() < SYNC_TIMEOUT && kill_may_lose_opens(incarnation, &clients).await;
         let write_back = incarnation.opens.smbd.shares.write_back_timeout();
-        if began_at.elapsed() < if is_dirty { SYNC_TIMEOUT } else { write_back } {
+        if must_wait || began_at.elapsed() < write_back {
             synced_at = Instant::now();
             continue;
         }
@@ -399,4 +403,29 @@ pub(crate) async fn all_exit(incarnation: &Incarnation, mut clients: Vec<u32>, r
             processes.send(Signal::KILL, |process| slow.contains(&process));
         }
     }
+}
+
+/// Whether one of these processes may have an open that is dirty or not replicated yet. All other durable
+/// opens survive a kill: see [`Capture::process_ended`](crate::opens::capture::Capture::process_ended).
+async fn kill_may_lose_opens(incarnation: &Incarnation, clients: &[u32]) -> bool {
+    let opens = &incarnation.opens;
+    if clients.iter().any(|process| opens.has_dirty_opens(*process)) {
+        return true;
+    }
+    // In a `relaxed` share, a process reports an open after it has granted the open. Samba's own records say
+    // what the process has, even while it is blocked in a sync and could answer no request.
+    let mut relaxed = incarnation.gate.tree_connects().relaxed_processes();
+    relaxed.retain(|process| clients.contains(process));
+    if relaxed.is_empty() {
+        return false;
+    }
+    let read =
+        with_databases(&opens.smbd, &opens.replica, &opens.key_filter, LocalDatabases::connected_opens);
+    // Records that cannot be read may have any open.
+    let Ok(Some(Ok(mut records))) = timeout(RECORDS_TIMEOUT, read).await else { return true };
+    records.retain(|record| u32::try_from(record.server_id.pid).is_ok_and(|pid| relaxed.contains(&pid)));
+    opens.replica.read(|state| {
+        let mut replicated = records.iter().map(|record| state.open(record.open_persistent_id));
+        replicated.any(|open| open.is_none_or(|open| open.description.is_dirty()))
+    })
 }

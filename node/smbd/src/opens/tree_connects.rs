@@ -150,6 +150,11 @@ impl TreeConnects {
         self.relaxed.keys().map(|(_, share)| share.clone()).collect()
     }
 
+    /// The processes that have tree connects without write-through.
+    pub(crate) fn relaxed_processes(&self) -> BTreeSet<u32> {
+        self.relaxed.keys().map(|(process, _)| *process).collect()
+    }
+
     fn has_entered(&self, process: u32, share: &ShareName) -> bool {
         self.of_process(process).any(|(_, entered)| entered == share)
     }
