@@ -451,6 +451,9 @@ async fn serve_smb(
     stop: &CancellationToken,
 ) -> anyhow::Error {
     let lease = Arc::clone(&parts.smbd.lease);
+    if parts.smbd.clusterd.is_none() {
+        spawn_until(stop, "without-clusterd", smbd::setup::clusterd::stay_out(parts.smbd.replica.clone()));
+    }
     let Some(samba) = &parts.config.samba else {
         info!("no [samba] section: this node votes, and accepts an SMB server over gRPC");
         lease.serves_again();

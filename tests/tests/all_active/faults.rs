@@ -237,6 +237,30 @@ async fn a_full_file_system_fails_only_the_requests_that_need_space() {
     cluster.kill_all().unwrap();
 }
 
+/// No member runs that could expel the old one, and the sidecar of its node answers.
+#[test(Samba, Long)]
+async fn a_file_server_that_returns_as_a_voter_or_without_clusterd_blocks_no_other_node() {
+    for first_removed_section in ["[samba]", "[samba.clusterd]"] {
+        let mut cluster = Cluster::start(all_active()).await.unwrap();
+        cluster.kill_smbd(2).unwrap();
+        cluster.wait_until("the end of its smbd", 0, |status| !status.nodes[2].up).await.unwrap();
+        cluster.kill_all().unwrap();
+        let config = fs::read_to_string(cluster.config_file(2)).unwrap();
+        let (kept, _) = config.split_once(first_removed_section).unwrap();
+        fs::write(cluster.config_file(2), kept).unwrap();
+
+        for node in [2, 1, 0] {
+            cluster.start_sidecar(node).unwrap();
+        }
+
+        for node in [0, 1] {
+            cluster.start_node(node).await.unwrap();
+            ConnectedClient::connect(&cluster, node).await.open(&node.to_string()).await;
+        }
+        wait_for_metric(&cluster, 0, MEMBERS, 2.0).await;
+    }
+}
+
 #[test(Samba, Long)]
 async fn a_restart_of_the_sidecar_ends_no_client() {
     let mut cluster = Cluster::start(all_active().with_time_for_sidecars().with_tls()).await.unwrap();

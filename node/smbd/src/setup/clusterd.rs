@@ -443,6 +443,25 @@ impl Clusterd {
     }
 }
 
+/// Runs in the place of [`Clusterd::run`] on a node that is configured without `clusterd`. Never returns.
+///
+/// The node may still have a member from its time as a file server. Every join would wait for that member,
+/// and nodes that have not joined leave its expulsion to this sidecar as long as this sidecar answers.
+pub async fn stay_out(replica: Replica) {
+    let node = replica.id();
+    replica.caught_up().await;
+    loop {
+        replica.changed(&false, |state| state.databases().cluster().member(node).is_some()).await;
+        info!("removing this node from the clusterd membership: its configuration has no [samba.clusterd]");
+        let view = replica.read(|state| state.databases().cluster().view);
+        let expel = Command::ChangeDatabases(DatabaseChange::Expel { node, by: node, view });
+        if let Some((log_id, _)) = replica.propose_until_answered(expel).await {
+            replica.applied_through(log_id.index).await;
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
 /// What `clusterd` has received.
 #[derive(Default)]
 struct Sent {
