@@ -249,9 +249,9 @@ impl Rehearser<'_> {
     async fn connect(&mut self) -> anyhow::Result<(Process, String)> {
         let public = &self.site.public_addresses;
         let (socket, to) = self.reach.prepare(self.smbd.processes.main_process, public).await?;
-        let port = socket.local_addr()?.port();
-        let requests = self.context.rehearsals.expect(port);
-        self.smbd.opens.key_filter.page().set_rehearsal_port(port);
+        let source = socket.local_addr()?;
+        let requests = self.context.rehearsals.expect(source);
+        self.smbd.opens.key_filter.page().set_rehearsal_port(source.port());
         let negotiated = async {
             let mut stream = socket.connect(to).await?;
             TcpCounters::ignore_own_connection();
@@ -260,7 +260,7 @@ impl Rehearser<'_> {
         let (mut lines, stream) = negotiated.await.with_context(|| {
             format!("a NEGOTIATE at {to} fails (check the log of smbd, its limits, \"hosts deny\" and the firewall)")
         })?;
-        self.context.rehearsals.admit(port);
+        self.context.rehearsals.admit(source);
         self.context
             .rehearsals
             .shared

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
+use std::net::IpAddr;
 use std::time::Instant;
 
-use frame::{FileState, Rehearsal, Rehearsed};
+use frame::{Appended, FileState, Rehearsal, Rehearsed};
 use proto::pb::ops::v1::{Cost, Facts};
 use samba::OpenImage;
 use samba::config::SambaConfig;
@@ -118,12 +119,13 @@ pub(super) fn reclaim_of(open: &Open, here: NodeId, config: &SambaConfig) -> Opt
         share: open.share.as_str().into(),
         has_fixed_path: config.section_of(&open.share)?.has_fixed_path(),
         owner: image.open_global().open_owner.to_string().into(),
-        client: open.client_address.as_bytes().into(),
+        client: open.client_address.parse::<IpAddr>().map(|ip| ip.to_string()).unwrap_or_default().into(),
         directory: image.cookie().service_path.clone().into(),
         path: open.path.as_bytes().into(),
         file: file_key(open.file),
         state: at_rest.map_or(any_state, |_| file_state::for_smbd(at_rest, 0)),
         access: open.granted_access.0,
+        groups: Appended(image.groups().map(Vec::from)),
     })
 }
 
