@@ -3,6 +3,7 @@
 
 mod waits;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -146,7 +147,9 @@ impl Incarnation {
                 self.deletions.ended(file_of(file), result, status).await?
             }
             Request::Rehearse { port, ref result } => {
-                return Ok(self.context.rehearsals.reply(port, result.clone()).await);
+                if let Ok(client) = connection.client_address().parse::<IpAddr>() {
+                    return Ok(self.context.rehearsals.reply((client, port).into(), result.clone()).await);
+                }
             }
             Request::NotGranted { tree_id } => self.gate.note_not_granted(&connect(tree_id)),
             Request::Break { .. } => return Err(Refused::Message),

@@ -1,6 +1,7 @@
 //! What the SMB service gets from the rest of the sidecar.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -152,8 +153,9 @@ pub(crate) type RehearsalRequest = (Option<Rehearsed>, oneshot::Sender<Reply>);
 /// Passes on the requests of the processes that serve the sidecar's own connections.
 #[derive(Debug, Default)]
 pub struct Rehearsals {
-    /// By the port of the connection, with whether it has negotiated.
-    processes: watch::Sender<BTreeMap<u16, (mpsc::Sender<RehearsalRequest>, bool)>>,
+    /// By the source of the connection, with whether it has negotiated. The port alone would not do: any
+    /// account can connect from the same port of another loopback address.
+    processes: watch::Sender<BTreeMap<SocketAddr, (mpsc::Sender<RehearsalRequest>, bool)>>,
     pub shared: watch::Sender<Shared>,
 }
 
@@ -166,32 +168,62 @@ pub struct Shared {
     pub suspects: Vec<String>,
     /// Whether a step has failed on any node.
     pub has_fault: bool,
-    pub smb_address: Option<std::net::SocketAddr>,
+    pub smb_address: Option<SocketAddr>,
     pub reaches: BTreeMap<u64, bool>,
     pub was_reached: bool,
 }
 
 impl Rehearsals {
-    pub(crate) fn expect(&self, port: u16) -> mpsc::Receiver<RehearsalRequest> {
+    pub(crate) fn expect(&self, source: SocketAddr) -> mpsc::Receiver<RehearsalRequest> {
         let (sender, requests) = mpsc::channel(1);
         self.processes.send_modify(|all| {
             all.retain(|_, (sender, _)| !sender.is_closed());
-            all.insert(port, (sender, false));
+            all.insert(canonical(source), (sender, false));
         });
         requests
     }
 
-    pub(crate) fn admit(&self, port: u16) {
-        self.processes.send_modify(|all| all.get_mut(&port).into_iter().for_each(|it| it.1 = true));
+    pub(crate) fn admit(&self, source: SocketAddr) {
+        self.processes.send_modify(|all| {
+            if let Some((_, has_negotiated)) = all.get_mut(&canonical(source)) {
+                *has_negotiated = true;
+            }
+        });
     }
 
-    pub(crate) async fn reply(&self, port: u16, result: Option<Rehearsed>) -> Reply {
-        let ((reply, replied), known) = (oneshot::channel(), self.processes.borrow().get(&port).cloned());
+    pub(crate) async fn reply(&self, source: SocketAddr, result: Option<Rehearsed>) -> Reply {
+        let (reply, replied) = oneshot::channel();
+        let known = self.processes.borrow().get(&canonical(source)).cloned();
         match known.filter(|(sender, _)| !sender.is_closed()) {
             Some((_, false)) => return Reply::Retry,
             Some((sender, true)) => drop(sender.try_send((result, reply))),
             None => drop(reply),
         }
         replied.await.unwrap_or(Reply::Proceed)
+    }
+}
+
+/// An address as both ends of a connection know it: without a scope, and not mapped to IPv6.
+fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn a_connection_from_the_same_port_of_another_address_is_no_rehearsal() {
+        let [own, other] = [1, 2].map(|host| SocketAddr::from(([127, 0, 0, host], 40_000)));
+        let rehearsals = Rehearsals::default();
+        let mut requests = rehearsals.expect(own);
+        rehearsals.admit(own);
+
+        assert_eq!(rehearsals.reply(other, None).now_or_never(), Some(Reply::Proceed));
+        assert!(requests.try_recv().is_err());
+        assert_eq!(rehearsals.reply(own, None).now_or_never(), None);
+        assert!(requests.try_recv().is_ok());
     }
 }

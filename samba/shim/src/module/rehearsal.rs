@@ -36,8 +36,9 @@ const NOT_ADMITTED: &str =
 /// As for libtevent's function.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn _tevent_loop_wait(events: Events, location: *const c_char) -> c_int {
-    let is_sidecar = |port| fence::page().is_some_and(|page| page.rehearsal_port() == u32::from(port));
-    if client::local_port().is_some_and(is_sidecar) && version::known().is_some() {
+    // The sidecar compares the whole address, and gives a job only to the process of its own connection.
+    let may_be_sidecar = |port| fence::page().is_some_and(|page| page.rehearsal_port() == u32::from(port));
+    if client::local_port().is_some_and(may_be_sidecar) && version::known().is_some() {
         events.after(POLL_INTERVAL, run);
     }
     // SAFETY: passed through.
