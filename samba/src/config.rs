@@ -187,7 +187,7 @@ pub struct ShareSection {
     pub is_available: bool,
     /// Whether a `root preexec` may create or mount its root when a client connects.
     pub has_preexec: bool,
-    /// The options that can refuse a tree connect and that no rehearsal tries, as lines.
+    /// The options that can refuse a client and that no rehearsal tries, as lines.
     pub refusals: String,
     /// Its `vfs objects`.
     modules: Vec<String>,
@@ -466,7 +466,11 @@ impl TestparmOutput {
             refusals: ["preexec", "root preexec"]
                 .into_iter()
                 .filter(|it| self.is_set(section, &format!("{it} close")))
-                .chain(Some("msdfs proxy").filter(|it| !self.parameter(section, it).is_empty()))
+                .chain(
+                    ["msdfs proxy", "virusfilter:scanner"]
+                        .into_iter()
+                        .filter(|option| !self.parameter(section, option).is_empty()),
+                )
                 .map(|it| format!("{it} = {}\n", self.parameter(section, it)))
                 .collect(),
             has_preexec: !self.parameter(section, "root preexec").is_empty(),

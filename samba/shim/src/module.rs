@@ -121,8 +121,9 @@ unsafe extern "C" fn lp_vfs_objects(share: c_int) -> *const *const c_char {
         }
         Problem::NoModule.log_once();
     }
+    let is_left_out = |name: &CStr| impersonation::is_for_rehearsal() && rehearsal::leaves_out(name);
     // SAFETY: the names are valid as long as those in Samba's own result.
-    let configured = unsafe { smbd::modules_of(share) }.map(CStr::as_ptr);
+    let configured = unsafe { smbd::modules_of(share) }.filter(|name| !is_left_out(name)).map(CStr::as_ptr);
     MODULES.with(|modules| {
         modules.replace([NAME.as_ptr()].into_iter().chain(configured).chain([ptr::null()]).collect());
         modules.borrow().as_ptr()

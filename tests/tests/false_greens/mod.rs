@@ -6,6 +6,7 @@ mod differences;
 mod hooks;
 mod sick_nodes;
 mod standby;
+mod traces;
 
 use serde_json::Value;
 

@@ -646,7 +646,8 @@ real! {
     fn loadparm_s3_global_substitution() -> Opaque, else ptr::null_mut();
     fn lp_path(parent: Opaque, substitution: Opaque, share: c_int) -> *const c_char, else c"".as_ptr();
     fn lp_read_only(share: c_int) -> bool, else false;
-    fn smb_pam_accountcheck(user: *const c_char, host: *const c_char) -> Status, else 0;
+    fn lp_do_parameter(share: c_int, name: *const c_char, value: *const c_char) -> bool, else false;
+    fn get_dyn_MODULESDIR() -> *const c_char, else c"".as_ptr();
     fn sub_set_socket_ids(client: *const c_char, name: *const c_char, server: *const c_char) -> (), else ();
     fn set_current_user_info(smb_name: *const c_char, name: *const c_char, domain: *const c_char) -> (), else ();
     fn reload_services(connection: Opaque, is_used: Opaque, only_if_changed: bool) -> bool, else true;

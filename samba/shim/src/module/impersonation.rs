@@ -49,6 +49,11 @@ thread_local! {
     static ERRNO: Cell<Option<c_int>> = const { Cell::new(None) };
 }
 
+/// Whether the connection that Samba is making is for a rehearsal.
+pub(super) fn is_for_rehearsal() -> bool {
+    ERRNO.get().is_some()
+}
+
 /// Checks the ACL of a share, except while a rehearsal connects: the ACL need not admit the system, and a
 /// user is checked afterwards.
 ///
@@ -64,7 +69,7 @@ unsafe extern "C" fn share_access_check(
 ) -> bool {
     // SAFETY: passed through. `granted` is null or writable.
     unsafe {
-        if ERRNO.get().is_none() {
+        if !is_for_rehearsal() {
             return smbd::share_access_check(token, share, desired, granted);
         }
         granted.as_mut().map(|granted| *granted = FILE_READ_DATA).is_some()
@@ -88,8 +93,15 @@ pub(super) fn connect_unchecked<'a>(
     entered.map_err(|_| error)
 }
 
+/// Keeps Samba from recording a logon for each token that this process makes, until it reloads `smb.conf`.
+fn disable_token_log() {
+    // SAFETY: both are C strings, and -1 stands for `[global]`.
+    unsafe { smbd::lp_do_parameter(-1, c"log nt token command".as_ptr(), c"".as_ptr()) };
+}
+
 /// Runs `action` as the user with whose session the connection was made.
 pub(super) fn as_user<R>(conn: Conn, session: Opaque, action: impl FnOnce() -> R) -> Result<R, Status> {
+    disable_token_log();
     // SAFETY: the connection and the session exist.
     unsafe {
         checked(smbd::set_conn_force_user_group(conn, conn.share_number()))?;
@@ -116,6 +128,7 @@ pub(super) fn as_user<R>(conn: Conn, session: Opaque, action: impl FnOnce() -> R
 pub(super) fn session_of(frame: &Frame, owner: &[u8], known_uid: u32) -> Result<(Opaque, CString), Status> {
     let (owner, mut sid, mut uid) = (c_string(owner)?, Sid::default(), known_uid);
     let (parent, mut session) = (frame.as_parent(), ptr::null_mut());
+    disable_token_log();
     // SAFETY: the strings are C strings, and there is room for each result. This process has no other thread
     // that looks up users.
     unsafe {

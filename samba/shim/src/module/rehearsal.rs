@@ -3,8 +3,14 @@
 //! The sidecar connects like a client, and the process that `smbd` forks for it does this after the
 //! NEGOTIATE. So it has the configuration, the mounts and the limits of a client's process. It touches no
 //! record of an open and no data, so it breaks no lease.
+//!
+//! A rehearsal leaves no trace in a user's name. It makes no session and no tree connect, so there is no
+//! entry in utmp or `smbstatus`, and no `preexec`. It never calls PAM, where even the check of an account
+//! resets the count of failed logons. And it leaves out the [`OBSERVING_MODULES`].
 
-use std::ffi::{CStr, c_char, c_int};
+use std::ffi::{CStr, CString, OsStr, c_char, c_int};
+use std::net::IpAddr;
+use std::path::Path;
 use std::time::Duration;
 use std::{io, ptr};
 
@@ -25,6 +31,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// FILE_READ_DATA, and FILE_WRITE_DATA with FILE_APPEND_DATA (MS-SMB2 2.2.13.1.1).
 const READS: u32 = 0x1;
 const WRITES: u32 = 0x2 | 0x4;
+
+/// The VFS modules that record an access to a file, or react to it. None changes which file a name leads to.
+const OBSERVING_MODULES: [&str; 5] = ["audit", "extd_audit", "full_audit", "time_audit", "virusfilter"];
 
 const NOT_ADMITTED: &str =
     "the share does not admit its user: check \"valid users\", \"invalid users\" and `sharesec --view-all`";
@@ -64,6 +73,17 @@ fn run() {
         let _ = std::env::set_current_dir("/");
         ask(Some(Rehearsed { cpu_ns: cpu_ns() - began_ns, ..result }));
     }
+}
+
+/// Whether a rehearsal leaves out this entry of `vfs objects`, which is a name or a path, and perhaps an
+/// argument. A module that is not installed stays, so that the rehearsal fails as a tree connect would.
+pub(super) fn leaves_out(entry: &CStr) -> bool {
+    let entry = entry.to_string_lossy();
+    let module = Path::new(entry.split(':').next().unwrap_or_default());
+    // SAFETY: the result is a C string that Samba keeps.
+    let directory = unsafe { CStr::from_ptr(smbd::get_dyn_MODULESDIR()) }.to_string_lossy();
+    module.file_stem().and_then(OsStr::to_str).is_some_and(|name| OBSERVING_MODULES.contains(&name))
+        && Path::new(&*directory).join("vfs").join(module).with_extension("so").exists()
 }
 
 fn cpu_ns() -> u64 {
@@ -116,22 +136,28 @@ fn rehearse(frame: &Frame, job: &Rehearsal, result: &mut Rehearsed) -> Result<()
     Err(format!("{root}: {error}: check its path and its storage, with `findmnt --target {root}`"))
 }
 
-/// Does what a logon does besides the check of the password.
+/// The client's address; empty unless it is an IP address. It comes from another node, and Samba puts it
+/// into paths as `%I`.
+fn client_of(job: &Rehearsal) -> CString {
+    let address = String::from_utf8_lossy(&job.client).parse::<IpAddr>().ok();
+    address.and_then(|address| CString::new(address.to_string()).ok()).unwrap_or_default()
+}
+
+/// Makes the token of the handle's user, and loads the configuration for that user and client.
 fn log_on(frame: &Frame, job: &Rehearsal) -> Result<Opaque, &'static str> {
     let (session, user) = session_of(frame, &job.owner, 0)
         .map_err(|_| "its user has no account here: see `pdbedit -Lv` and `getent passwd`")?;
-    let client = c_string(&job.client).unwrap_or_default();
+    let client = client_of(job);
     let (user, client) = (user.as_ptr(), client.as_ptr());
     // SAFETY: all are C strings, and this process is in no share.
-    let status = unsafe {
+    unsafe {
         // An `include` may depend on the client or the user.
         let server = smbd::talloc_sub_basic(frame.as_parent(), user, c"".as_ptr(), c"%i".as_ptr());
         smbd::sub_set_socket_ids(client, client, if server.is_null() { client } else { server });
         smbd::set_current_user_info(user, user, c"".as_ptr());
         smbd::reload_services(ptr::null_mut(), ptr::null_mut(), true);
-        smbd::smb_pam_accountcheck(user, client)
-    };
-    checked(status).map(|()| session).map_err(|_| "PAM refuses its user: see /etc/pam.d/samba and `chage -l`")
+    }
+    Ok(session)
 }
 
 fn describe_root(conn: Conn, result: &mut Rehearsed) -> Result<(), c_int> {
@@ -161,7 +187,8 @@ fn describe_root(conn: Conn, result: &mut Rehearsed) -> Result<(), c_int> {
 
 /// Makes the checks of a tree connect, and those of `vfs_default_durable_reconnect` that need no record.
 fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) -> Result<(), String> {
-    let [client, path] = [&job.client, &job.path].map(|text| c_string(text).unwrap_or_default());
+    let client = client_of(job);
+    let path = c_string(&job.path).unwrap_or_default();
     let (address, mut is_read_only) = (client.as_ptr(), false);
     // SAFETY: the address is a C string, and -1 stands for `[global]`.
     let is_allowed = |share| unsafe {
@@ -225,4 +252,17 @@ fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) ->
     };
     as_user(conn, session, open)
         .map_err(|_| "its \"force user\" or \"force group\" is unknown: see `getent`")?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_ip_address_reaches_samba_as_the_client() {
+        for (client, expected) in [("192.0.2.7", c"192.0.2.7"), ("::1", c"::1"), ("../../home/eve/x", c"")] {
+            let job = Rehearsal { client: client.into(), ..Rehearsal::default() };
+            assert_eq!(client_of(&job).as_c_str(), expected);
+        }
+    }
 }

@@ -1,0 +1,41 @@
+//! A rehearsal must not look like a visit of its user.
+
+use super::damages::Site;
+use crate::prelude::*;
+
+/// Makes a node write a line to the log of `smbd` for each call of PAM, and for each new token.
+const RECORD_LOGONS: &str = r#"
+    printf '#!/bin/sh\necho "traced $1" >>%s\n' $TMP/log >$TMP/trace; chmod 755 $TMP/trace
+    mkdir $TMP/pam.d; cp -rL /etc/pam.d/. $TMP/pam.d; mount --bind $TMP/pam.d /etc/pam.d
+    echo "account required pam_exec.so $TMP/trace PAM" >$TMP/pam.d/samba
+    echo "session required pam_permit.so" >>$TMP/pam.d/samba
+    global obey pam restrictions = yes
+    global log nt token command = $TMP/trace %s
+    global log level = 1"#;
+
+/// The control is the first node, which the user really visits.
+#[test(Samba, VfsModules, Networks, Long)]
+fn a_rehearsal_leaves_no_trace() {
+    in_network(async {
+        let options = separate()
+            .with_share_option("vfs objects", "full_audit")
+            .with_share_option("full_audit:prefix", "traced access")
+            .with_share_option("full_audit:success", "connect openat")
+            .with_share_option("full_audit:syslog", "no");
+        let mut site = Site::start(options).await;
+        for node in 0..3 {
+            site.sh(node, RECORD_LOGONS);
+        }
+        let _client = site.client().await;
+        // This finding shows that the second node has entered the share as the user.
+        site.sh(1, "share read list = daemon");
+        site.until_finding("its user may not write").await;
+
+        let [serving, spare] = [0, 1].map(|node| site.sh(node, "cat $TMP/log"));
+        let user = site.sh(0, "pdbedit -s $CONF -v daemon | sed -n 's/^User SID: *//p'");
+        for trace in ["traced PAM", "traced access", &format!("traced {}", user.trim())] {
+            assert!(serving.contains(trace), "{trace}: {serving}");
+            assert!(!spare.contains(trace), "{trace}: {spare}");
+        }
+    });
+}
