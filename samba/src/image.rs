@@ -50,7 +50,10 @@ const NO_VERSION: AppInstanceVersion = AppInstanceVersion { high: 0, low: 0 };
 const FILE_OPENED: u32 = 1;
 
 /// The version of the stored format of images.
-const FORMAT_VERSION: u16 = 2;
+const FORMAT_VERSION: u16 = 3;
+
+/// The format of an image without groups, which is the only one that release 0.2.0 decodes.
+const FORMAT_WITHOUT_GROUPS: u16 = 2;
 
 /// One durable open, self-contained.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,6 +63,7 @@ pub struct OpenImage {
     entry: ShareModeEntry,
     data: ShareModeData,
     lease: Option<LeaseRecord>,
+    groups: Option<Arc<[u8]>>,
     /// The open's byte-range locks, in no particular order. They are not part of the encoded image, which
     /// would otherwise change with every lock.
     byte_range_locks: Vec<ByteRangeLock>,
@@ -129,7 +133,8 @@ impl OpenImage {
         };
 
         let entry = entry.clone();
-        let image = Self { layout, open_global, entry, data, lease, byte_range_locks: Vec::new() };
+        let image =
+            Self { layout, open_global, entry, data, lease, groups: None, byte_range_locks: Vec::new() };
         Ok(CaptureResult::Complete(Box::new(image.checked()?)))
     }
 
@@ -334,6 +339,18 @@ impl OpenImage {
         Self { byte_range_locks, ..self }
     }
 
+    /// Sets [`Self::groups`]. Only a cluster with [`statedb::ClusterVersion::REMEDIATION`] can store them.
+    pub fn set_groups(&mut self, groups: &[u8]) {
+        self.groups = Some(groups.into());
+    }
+
+    /// The groups of the session that made the open, as in [`frame::Request::StoreOpen`]. They do not depend
+    /// on the layout. `None` if they are unknown.
+    #[must_use]
+    pub fn groups(&self) -> Option<&[u8]> {
+        self.groups.as_deref()
+    }
+
     fn replace(&mut self, image: Self) -> Result<ImageChange, ImageError> {
         *self = image.checked()?;
         Ok(ImageChange::Changed)
@@ -533,7 +550,7 @@ impl OpenImage {
         }
     }
 
-    /// Encodes the format version, the layout and the length-prefixed records, but not the byte-range locks.
+    /// Encodes the format version, the layout, the records and the groups, but not the byte-range locks.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let share_modes = ShareModes { data: Some(self.data.clone()), entries: vec![self.entry.clone()] };
@@ -542,13 +559,14 @@ impl OpenImage {
             share_modes.encode(self.layout),
             self.lease.as_ref().map(|lease| lease.encode(self.layout)).unwrap_or_default(),
         ];
+        let version = if self.groups.is_some() { FORMAT_VERSION } else { FORMAT_WITHOUT_GROUPS };
         let mut bytes = Vec::new();
-        bytes.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
+        bytes.extend_from_slice(&version.to_le_bytes());
         bytes.extend_from_slice(&self.layout.number.to_le_bytes());
-        for section in sections {
+        for section in sections.iter().map(Vec::as_slice).chain(self.groups()) {
             let length = u32::try_from(section.len()).expect("a tdb record is smaller than 4 GiB");
             bytes.extend_from_slice(&length.to_le_bytes());
-            bytes.extend_from_slice(&section);
+            bytes.extend_from_slice(section);
         }
         bytes
     }
@@ -561,7 +579,7 @@ impl OpenImage {
     pub fn decode(bytes: &[u8]) -> Result<Self, ImageError> {
         let mut rest = bytes;
         let version = take_u16(&mut rest, "format version")?;
-        if version != FORMAT_VERSION {
+        if ![FORMAT_WITHOUT_GROUPS, FORMAT_VERSION].contains(&version) {
             return Err(Invalid(format!(
                 "unknown image format {version}, expected {FORMAT_VERSION}; \
                  was it stored by a newer Holdfast?"
@@ -577,6 +595,10 @@ impl OpenImage {
         let share_modes = ShareModes::decode(layout, take_section(&mut rest, "share modes")?)?;
         let lease = take_section(&mut rest, "lease")?;
         let lease = if lease.is_empty() { None } else { Some(LeaseRecord::decode(layout, lease)?) };
+        let groups = match version {
+            FORMAT_WITHOUT_GROUPS => None,
+            _ => Some(Arc::from(take_section(&mut rest, "groups")?)),
+        };
         if !rest.is_empty() {
             return Err(Invalid(format!("{} bytes follow the end of the image", rest.len())));
         }
@@ -588,7 +610,7 @@ impl OpenImage {
             return Err(no_entry(id, file));
         };
         let data = share_modes.data.ok_or_else(|| no_data(id, file))?;
-        Self { layout, open_global, entry, data, lease, byte_range_locks: Vec::new() }.checked()
+        Self { layout, open_global, entry, data, lease, groups, byte_range_locks: Vec::new() }.checked()
     }
 }
 

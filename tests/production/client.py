@@ -4,6 +4,7 @@
 
 NAME is the prefix of their files. ADDRESS is the serving node's own address, for a second channel. The local
 file NAME.ready appears when all clients write. Prints one result for each client. Needs a ticket (kinit).
+A further client has NAME-temporary open with FILE_DELETE_ON_CLOSE, and never returns.
 
 The protocol is that of PyPI's smbprotocol. The contexts are those that Windows sends.
 """
@@ -110,13 +111,18 @@ class Client:
             parent_lease_key=bytes(16),
             epoch=bytes(2),
         )
+        access = smb.FilePipePrinterAccessMask.GENERIC_READ | smb.FilePipePrinterAccessMask.GENERIC_WRITE
+        options = smb.CreateOptions.FILE_NON_DIRECTORY_FILE
+        if self.kind == "temporary":
+            access |= smb.FilePipePrinterAccessMask.DELETE
+            options |= smb.CreateOptions.FILE_DELETE_ON_CLOSE
         create, parse = self.file.create(
             smb.ImpersonationLevel.Impersonation,
-            smb.FilePipePrinterAccessMask.GENERIC_READ | smb.FilePipePrinterAccessMask.GENERIC_WRITE,
+            access,
             smb.FileAttributes.FILE_ATTRIBUTE_NORMAL,
             smb.ShareAccess.FILE_SHARE_READ,
             smb.CreateDisposition.FILE_OVERWRITE_IF,
-            smb.CreateOptions.FILE_NON_DIRECTORY_FILE,
+            options,
             [*more, lease],
             smb.RequestedOplockLevel.SMB2_OPLOCK_LEVEL_LEASE,
             send=False,
@@ -173,6 +179,10 @@ class Client:
 
 
 def main(name, address):
+    temporary = Client(name, "temporary")
+    temporary.connect(address)
+    durable = context(contexts.SMB2CreateDurableHandleRequestV2, create_guid=temporary.create_guid)
+    granted(temporary.open(durable), contexts.SMB2CreateDurableHandleResponseV2)
     all_write = threading.Barrier(len(KINDS), pathlib.Path(f"{name}.ready").touch, TIMEOUT)
 
     def result(kind):

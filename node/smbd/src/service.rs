@@ -356,7 +356,7 @@ impl SmbService {
             return connection.reply(&reply).await;
         }
         let (theirs, ours) = (hello.protocol, frame::frame::PROTOCOL);
-        if theirs != ours {
+        if !(frame::frame::PROTOCOL_MIN..=ours).contains(&theirs) {
             self.registrar.context.problems.report(format!(
                 "the library that smbd has loaded uses version {theirs} of the protocol, \
                  but this holdfast uses version {ours}: restart holdfast, and then smbd"

@@ -20,7 +20,15 @@ pub(crate) struct Smbd {
 /// The request to store the own record of open 1.
 pub(crate) fn store_open(intent: Intent, tree_id: u32, value: Vec<u8>) -> Request {
     let file_state = frame::FileState::default();
-    Request::StoreOpen { open: 1, intent, value, tree_id, deletes_file: false, file_state }
+    Request::StoreOpen {
+        open: 1,
+        intent,
+        value,
+        tree_id,
+        deletes_file: false,
+        file_state,
+        groups: frame::Appended(None),
+    }
 }
 
 impl Smbd {

@@ -2,6 +2,8 @@
 //!
 //! All times are those of the file system, in nanoseconds since 1970.
 
+use crate::Appended;
+
 /// The metadata that distinguish two states of a file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileStamp {
@@ -92,6 +94,8 @@ pub struct Deletion {
     pub owner: Vec<u8>,
     /// The Unix user as which `smbd` acted for the client.
     pub uid: u32,
+    /// The groups of the user's logon, from [`crate::Request::StoreOpen`]. `None` if they are unknown.
+    pub groups: Appended<Vec<u8>>,
 }
 
 /// The result of a [`Deletion`]. The numbers are part of the protocol.
@@ -139,6 +143,8 @@ pub struct Rehearsal {
     pub state: FileState,
     /// The granted access (MS-SMB2 2.2.13.1.1).
     pub access: u32,
+    /// The groups of the user's logon, from [`crate::Request::StoreOpen`]. `None` if they are unknown.
+    pub groups: Appended<Vec<u8>>,
 }
 
 /// The [`Rehearsed::failure`] for a share that `smbd` does not have.

@@ -42,7 +42,14 @@ use crate::file::{Deleted, Deletion, FileStamp, FileState, HandleState, Refusal,
 use crate::tdb::{Database, TdbError};
 
 /// The version of this protocol, checked in [`Request::Hello`].
-pub const PROTOCOL: u16 = 10;
+pub const PROTOCOL: u16 = 11;
+
+/// The oldest version that the sidecar serves: that of release 0.2.0. It lacks the [`Appended`] fields.
+pub const PROTOCOL_MIN: u16 = 10;
+
+/// A field at the end of a frame, which [`PROTOCOL_MIN`] lacks. `None` is encoded as no bytes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Appended<T>(pub Option<T>);
 
 /// A key that no file has. It counts as due for deletion while any file does.
 pub const ANY_FILE: [u8; 24] = [0; 24];
@@ -135,8 +142,8 @@ pub enum Request {
         /// The complete new value.
         value: Vec<u8>,
     },
-    /// Asks whether the record of this open may be stored. The last two fields matter only for a new open; no
-    /// record contains them.
+    /// Asks whether the record of this open may be stored. The last three fields matter only for a new open;
+    /// no record contains them.
     StoreOpen {
         /// The open: the low half of its persistent id.
         open: u32,
@@ -150,6 +157,9 @@ pub enum Request {
         deletes_file: bool,
         /// The file state for the open that most recently became durable in this process.
         file_state: FileState,
+        /// The groups that the logon has brought into the token of the open's session. Only the shim decodes
+        /// them.
+        groups: Appended<Vec<u8>>,
     },
     /// Samba has admitted a client to a file share, but has not accessed the share's storage yet. After
     /// [`Reply::Proceed`], the tree connect lasts until [`Request::LeaveShare`]. After [`Reply::Skip`] the
@@ -395,6 +405,19 @@ pub enum Reply {
     NotDurable,
 }
 
+impl Reply {
+    /// The same reply for a shim that speaks [`PROTOCOL_MIN`].
+    #[must_use]
+    pub fn without_appended_fields(mut self) -> Self {
+        match &mut self {
+            Self::Delete(deletion) => deletion.groups = Appended(None),
+            Self::Rehearse(rehearsal) => rehearsal.groups = Appended(None),
+            _ => {}
+        }
+        self
+    }
+}
+
 /// Why bytes are not a valid frame, or a message does not fit into one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FrameError {
@@ -520,7 +543,7 @@ messages!(Request {
     0x06 => Look { database, key },
     0x08 => Break { receiver, message },
     0x0B => Locks { key, released, taken },
-    0x0C => StoreOpen { open, intent, value, tree_id, deletes_file, file_state },
+    0x0C => StoreOpen { open, intent, value, tree_id, deletes_file, file_state, groups },
     0x0E => Handle { open, state },
     0x0F => Changing { file, opens, until_ns, changes_data, is_dirty },
     0x10 => Synced { file, opens, until_ns, synced },
@@ -685,8 +708,8 @@ fields!(structures:
     FileStamp { size, write_time_ns, change_time_ns }
     FileState { synced, changing_until_ns, is_dirty, root_device }
     HandleState { position, allocation_size, is_write_time_sticky, has_marked_file }
-    Deletion { share, directory, path, file, state, owner, uid }
-    Rehearsal { share, has_fixed_path, owner, client, directory, path, file, state, access }
+    Deletion { share, directory, path, file, state, owner, uid, groups }
+    Rehearsal { share, has_fixed_path, owner, client, directory, path, file, state, access, groups }
     Rehearsed { failure, root, is_empty, is_restricted, cpu_ns }
 );
 
@@ -745,6 +768,17 @@ impl<T: Field> Field for Option<T> {
 
     fn decode(decoder: &mut Decoder<'_>, field: &'static str) -> Result<Self, FrameError> {
         bool::decode(decoder, field)?.then(|| T::decode(decoder, field)).transpose()
+    }
+}
+
+impl<T: Field> Field for Appended<T> {
+    fn encode(&self, put: &mut dyn FnMut(&[u8])) {
+        self.0.iter().for_each(|value| value.encode(put));
+    }
+
+    fn decode(decoder: &mut Decoder<'_>, field: &'static str) -> Result<Self, FrameError> {
+        let is_present = !decoder.rest().is_empty();
+        is_present.then(|| T::decode(decoder, field)).transpose().map(Self)
     }
 }
 
@@ -837,6 +871,17 @@ mod tests {
         let request = Request::Delete { database: Database::Brlock, key: vec![0xAA, 0xBB] };
         let expected = [19, 0, 0, 0, 3, 0, 0, 0, 0x2A, 0, 0, 0, 3, 2, 0, 0, 0, 0xAA, 0xBB];
         assert_eq!(encoded_request(&request, 0x2A), expected);
+    }
+
+    #[test]
+    fn a_reply_for_the_oldest_protocol_ends_before_the_appended_fields() {
+        let rehearsal = Rehearsal { access: 3, groups: Appended(Some(vec![7])), ..Rehearsal::default() };
+        let newest = Reply::Rehearse(Box::new(rehearsal));
+        assert!(encoded_reply(&newest, 1).ends_with(&[3, 0, 0, 0, 1, 0, 0, 0, 7]));
+        let oldest = newest.without_appended_fields();
+        let frame = encoded_reply(&oldest, 1);
+        assert!(frame.ends_with(&[3, 0, 0, 0]));
+        assert_eq!(Reply::decode(&frame), Ok((1, oldest)));
     }
 
     #[test]

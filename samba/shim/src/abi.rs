@@ -14,6 +14,7 @@ pub(crate) mod release;
 pub(crate) mod smbd;
 pub(crate) mod syslog;
 pub(crate) mod tevent;
+pub(crate) mod token;
 pub(crate) mod version;
 pub(crate) mod vfs;
 

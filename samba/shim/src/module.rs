@@ -15,6 +15,7 @@
 //! | `deletion` | files that a dead process should have deleted |
 //! | `rehearsal` | dry runs of a tree connect and of a reclaim |
 //! | `impersonation` | connections to shares without a client, for those two |
+//! | `groups` | the part of a session's token that an open carries, for the same two |
 //! | `durability` | `strict` and `relaxed`: when a change is announced, synced and reported |
 //! | `files` | the files with durable opens in this process |
 //! | `sync` | syncs of files and directories |
@@ -35,6 +36,7 @@ mod dead_mount;
 mod deletion;
 mod durability;
 mod files;
+mod groups;
 mod impersonation;
 mod moved_file;
 mod other_mounts;
@@ -59,8 +61,8 @@ use std::sync::{Once, OnceLock};
 
 pub(crate) use self::create_contexts::is_reclaim;
 pub(crate) use self::create_file::{
-    NewOpen, deferrable, has_changed_nothing, is_claiming, new_open, sync_new_open_during,
-    withhold_durability,
+    NewOpen, deferrable, groups_of_new_open, has_changed_nothing, is_claiming, new_open,
+    sync_new_open_during, withhold_durability,
 };
 pub(crate) use self::files::{closes_only_open, may_postpone};
 pub(crate) use self::own_opens::own_opens;

@@ -13,7 +13,7 @@ mod recent;
 use std::ffi::{CStr, c_char, c_int, c_void};
 
 use frame::page::IN_USE_RECORD_MAX;
-use frame::{CtdbFlags, Database, DatabaseFile, Intent, Record, Reply, Request, TdbError};
+use frame::{Appended, CtdbFlags, Database, DatabaseFile, Intent, Record, Reply, Request, TdbError};
 
 use self::concern::TdbWrite;
 use crate::abi::libtdb::{self, Context, Data, Parser};
@@ -379,7 +379,9 @@ fn instead_of_storing(
         let value = value()?;
         Some(match open {
             Some((open, intent)) => {
-                Request::StoreOpen { open, intent, value, tree_id, deletes_file, file_state }
+                let groups =
+                    Appended(if intent == Intent::New { module::groups_of_new_open() } else { None });
+                Request::StoreOpen { open, intent, value, tree_id, deletes_file, file_state, groups }
             }
             None => Request::Store { database, key, value },
         })

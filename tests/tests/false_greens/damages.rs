@@ -89,6 +89,12 @@ impl Site {
         self.cluster.0.start_all().await.unwrap();
     }
 
+    /// Waits until a finding of the status contains this text.
+    pub(crate) async fn until_finding(&mut self, text: &str) {
+        let has_it = |status: &StatusResponse| status.findings.iter().any(|found| found.text.contains(text));
+        self.cluster.0.wait_until(text, 0, has_it).await.unwrap();
+    }
+
     /// A client with a handle at the first node.
     pub(crate) async fn client(&mut self) -> FaithfulClient {
         let cluster = &mut self.cluster.0;

@@ -1,15 +1,58 @@
-//! Members of a domain whose winbindd cannot log users on. Scripts stand in for the domain.
+//! Members of a domain with groups, or whose winbindd cannot log users on. Scripts stand in for the domain.
 
 use std::{os::unix::fs::symlink, sync::Arc};
 
 use harness::machines::Machine;
+use statedb::ClusterVersion;
 
 use super::{at_all_addresses, public_addresses::node_with_address};
+use crate::false_greens::damages::Site;
 use crate::prelude::*;
 
 #[test(Samba, Networks, Long)]
 fn a_member_that_can_log_nobody_on_is_not_ready_and_takes_no_address() {
     on_machines(3, lose_winbindd);
+}
+
+/// Samba's cache of ids stands in for winbindd. All nodes map a group of the domain to `staff`, but the user
+/// is its member only during one logon at the first node.
+#[test(EverySamba, Networks, Long)]
+fn rehearsals_and_deletions_have_the_groups_of_the_logon() {
+    const GROUP: &str = "S-1-5-21-7-8-9-2000";
+    const MEMBERSHIP: &str = "IDMAP/GID2SID/$(id -g daemon)";
+    in_network(async {
+        let mut site = Site::start(separate().with_share_option("valid users", "@staff")).await;
+        site.cluster.0.wait_for_version(ClusterVersion::NEWEST).await.unwrap();
+        site.sh(0, "chown root:staff $SHARE/team; chmod 2770 $SHARE/team");
+        for node in 0..3 {
+            site.sh(
+                node,
+                &format!("net -s $CONF cache add IDMAP/SID2XID/{GROUP} $(stat -c %g $SHARE/team):G 1h"),
+            );
+        }
+        site.sh(0, &format!("net -s $CONF cache add {MEMBERSHIP} {GROUP} 1h"));
+        let _client = site.client().await;
+        let (_, session, share) = new_client(&site.cluster.0, 0).await;
+        site.sh(0, &format!("net -s $CONF cache del {MEMBERSHIP}"));
+
+        // A rehearsal gets as far as this option only if the share admits the group.
+        site.sh(1, "share read list = @staff");
+        site.until_finding("its user may not write").await;
+        site.sh(1, "share invalid users = @staff");
+        site.until_finding("does not admit its user").await;
+        site.sh(1, "share read list =; share invalid users =");
+        let is_green = |status: &StatusResponse| {
+            status.is_protected && status.findings.iter().all(|finding| !finding.text.contains("the handle"))
+        };
+        site.cluster.0.wait_until("a successful rehearsal", 0, is_green).await.unwrap();
+
+        let options = CreateOptions::NON_DIRECTORY_FILE | CreateOptions::DELETE_ON_CLOSE;
+        let request = CreateRequest { options, ..CreateRequest::durable_v2_with_lease(r"team\~$file") };
+        let _open = share.create(request).await.unwrap();
+        let cluster = &site.cluster.0;
+        cluster.smbd(0).kill_child(session.client_address()).await.unwrap();
+        wait::until!(!cluster.site().share_dir().join("team/~$file").exists(), "the deletion");
+    });
 }
 
 /// Makes a node's next sidecar take its Samba for a member of a domain. Its winbindd works unless the

@@ -10,6 +10,9 @@ const PASSWORD: &str = "PASSWD=Test-1234";
 /// The address of `files.example.test`.
 const ADDRESS: &str = "192.0.2.10";
 
+/// The only group that may use the share `projects`, and its directory.
+const STAFF: &str = r"EXAMPLE\staff";
+
 /// Where `tests/production/install` puts the packages from PyPI.
 const PYTHON_PACKAGES: &str = "/opt/holdfast-tests/python";
 
@@ -92,7 +95,7 @@ impl Domain {
         let machines = MACHINES.map(boot);
         let conf = format!(
             "[global]\ndisable netbios = yes\nload printers = no\nposix locking = no\nserver signing = mandatory\n\
-             read only = no\n[projects]\npath = {0}/projects\n\
+             read only = no\n[projects]\npath = {0}/projects\nvalid users = @\"{STAFF}\"\n\
              [encrypted]\npath = {0}/encrypted\nserver smb encrypt = required\n",
             dir.display()
         );
@@ -119,6 +122,7 @@ impl Domain {
     /// Asserts what becomes of the handles of all clients, which write at `files1` during the `fault`.
     fn assert_clients(&mut self, expected: &str, fault: impl FnOnce(&mut [Machine; 3])) {
         assert!(self.standby_accepts_a_ticket());
+        self.machines[0].run(&format!("chown 'root:{STAFF}' projects && chmod 2770 projects"));
         let run =
             format!("PYTHONPATH={PYTHON_PACKAGES} timeout 400 python3 client.py {expected} 192.0.2.1 2>&1");
         let printed = thread::scope(|scope| {
@@ -256,8 +260,22 @@ impl Domain {
         self.machines[0].run(&format!("ip address | grep {ADDRESS}/"));
         self.assert_clients("reclaimed", |[files1, files2, _]| {
             let handles = files2.run("holdfast handles");
+            a_denied_group_is_named(files2);
+            files2.run("test -e projects/reclaimed-temporary");
             files1.cut_power();
-            assert_eq!(handles.matches(r"EXAMPLE\alice").count(), 4, "{handles}");
+            assert_eq!(handles.matches(r"EXAMPLE\alice").count(), 5, "{handles}");
         });
+        let is_deleted = || self.dc.output("test ! -e projects/reclaimed-temporary").status.success();
+        wait::blocking_until!(is_deleted(), "the deletion in the group's directory");
     }
+}
+
+/// The status is healthy again only when a rehearsal has succeeded with the group of the open handles.
+fn a_denied_group_is_named(spare: &Machine) {
+    let file = spare.path("/etc/samba/smb.conf");
+    let right = fs::read_to_string(&file).unwrap();
+    fs::write(&file, format!("{right}\n[projects]\ninvalid users = @\"{STAFF}\"\n")).unwrap();
+    spare.until_status_warns(&["does not admit its user"]);
+    fs::write(&file, right).unwrap();
+    spare.until_healthy();
 }

@@ -34,8 +34,8 @@ use parking_lot::Mutex;
 use samba::records::{BrlockEntry, OpenGlobal, ServerId, SharedRecord, file_key};
 use samba::{CaptureResult, OpenImage};
 use statedb::{
-    CreateOptions, DurableFileId, FileChanging, OpenDescription, Outcome, Rejection, Request, ShareName,
-    Subject,
+    ClusterVersion, CreateOptions, DurableFileId, FileChanging, OpenDescription, Outcome, Rejection, Request,
+    ShareName, Subject,
 };
 use support::error_chain::chain;
 use support::tasks;
@@ -72,10 +72,11 @@ const GRANT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What the records do not say about the last CREATE of a process: see [`frame::Request::StoreOpen`].
 #[derive(Clone, Copy, Debug)]
-struct Create {
+struct Create<'a> {
     tree_id: u32,
     deletes_file: bool,
     file_state: frame::FileState,
+    groups: Option<&'a [u8]>,
 }
 
 /// Turns changes of the opens' own records into requests.
@@ -183,8 +184,8 @@ impl Capture {
             return Ok(Reply::Skip);
         }
         match (request, scope) {
-            (&StoreOpen { intent, ref value, tree_id, deletes_file, file_state, .. }, _) => {
-                let create = Create { tree_id, deletes_file, file_state };
+            (&StoreOpen { intent, ref value, tree_id, deletes_file, file_state, ref groups, .. }, _) => {
+                let create = Create { tree_id, deletes_file, file_state, groups: groups.0.as_deref() };
                 return self.open_stored(intent, value, create, connection).await;
             }
             (Delete { .. }, Scope::Open(open)) => self.open_deleted(open, connection).await?,
@@ -223,7 +224,7 @@ impl Capture {
         &self,
         intent: Intent,
         value: &[u8],
-        create: Create,
+        create: Create<'_>,
         connection: &mut SmbdConnection,
     ) -> Result<Reply, Refused> {
         let record = OpenGlobal::decode(self.opens.smbd.layout()?, value)?;
@@ -335,12 +336,18 @@ impl Capture {
         &self,
         share: ShareName,
         value: &[u8],
-        create: Create,
+        create: Create<'_>,
         connection: &mut SmbdConnection,
     ) -> Result<Reply, Refused> {
         // A process cannot read a record that another process has locked, and that process may be waiting for
         // this file. So the records are fetched before the file is locked.
-        let image = self.image_of_new(value, connection).await?;
+        let mut image = self.image_of_new(value, connection).await?;
+        // An older release cannot decode an image with groups.
+        if let Some(groups) = create.groups
+            && self.opens.replica.timeouts().version() >= ClusterVersion::REMEDIATION
+        {
+            image.set_groups(groups);
+        }
         let create_options =
             CreateOptions(if create.deletes_file { CreateOptions::DELETE_ON_CLOSE } else { 0 });
         let client_address = Arc::clone(connection.client_address());

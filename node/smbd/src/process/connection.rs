@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use frame::frame::{PROTOCOL, PROTOCOL_MIN};
 use frame::{Database, FrameBuffer, FrameError, Record, RecordKey, Reply, Request};
 use statedb::{DurableFileId, FileKey, Instance, Millis};
 use tokio::io::unix::AsyncFd;
@@ -95,6 +96,8 @@ pub(crate) struct SmbdConnection {
     socket: Socket,
     received: FrameBuffer,
     pid: u32,
+    /// The version of the protocol in the process's hello.
+    protocol: u16,
     /// The request that is being decided.
     request_id: u32,
     /// How many requests the process has sent.
@@ -128,6 +131,7 @@ impl SmbdConnection {
             socket: Socket::new(stream)?,
             received,
             pid,
+            protocol: PROTOCOL,
             claim: None,
             request_id: 0,
             requests: 0,
@@ -181,6 +185,7 @@ impl SmbdConnection {
                 },
             ) => {
                 self.request_id = request_id;
+                self.protocol = protocol;
                 self.client_address = text_of_address(&client).into();
                 let smb_conf = OsString::from_vec(smb_conf).into();
                 let [samba_version, unbound_hooks, differences] = [samba_version, unbound_hooks, differences]
@@ -259,6 +264,8 @@ impl SmbdConnection {
 
     /// Replies to the request that is being decided.
     pub(crate) async fn reply(&mut self, reply: &Reply) -> Result<(), ConnectionError> {
+        let for_old_shim = (self.protocol == PROTOCOL_MIN).then(|| reply.clone().without_appended_fields());
+        let reply = for_old_shim.as_ref().unwrap_or(reply);
         let mut bytes = Vec::new();
         reply.encode(self.request_id, &mut bytes).map_err(|source| self.frame_error(source))?;
         Ok(self.socket.write_all(&bytes).await?)

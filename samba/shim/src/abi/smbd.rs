@@ -14,6 +14,7 @@ use super::libtdb::Data;
 use super::release;
 use super::status::{INTERNAL_ERROR, Status, checked};
 use super::tevent::{self, Events, Frame, Request};
+use super::token::Sid;
 use super::{Opaque, Symbol, real};
 
 /// `struct file_id`. Its bytes are the key of the file in `locking.tdb`.
@@ -431,6 +432,11 @@ impl<'a> Fsp<'a> {
         self.get(|fsp| fsp.open)
     }
 
+    /// The SessionId of the session that has opened it.
+    pub(super) fn session_id(self) -> u64 {
+        self.get(|fsp| fsp.vuid)
+    }
+
     /// The allocation size that its client has set, in bytes.
     pub(crate) fn allocation_size(self) -> u64 {
         self.get(|fsp| fsp.initial_allocation_size)
@@ -572,9 +578,6 @@ impl ServerId {
         bytes
     }
 }
-
-/// `struct dom_sid`; opaque.
-pub(crate) type Sid = [u32; 17];
 
 real! {
     fn get_dyn_CONFIGFILE() -> *const c_char, else std::ptr::null();

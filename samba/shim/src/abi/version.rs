@@ -87,7 +87,7 @@ fn fields() -> String {
     lines
 }
 
-fn fields_of(structure: &str) -> Option<String> {
+pub(super) fn fields_of(structure: &str) -> Option<String> {
     let (print, zeros) = (address_of(&format!("ndr_print_{structure}"))?, vec![0_u64; STRUCTURE_LEN_MAX]);
     // SAFETY: the function only reads the structure, and accepts null pointers in it. The result is a C
     // string from talloc, or null.

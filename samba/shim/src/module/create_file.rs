@@ -17,7 +17,7 @@ use frame::{FileState, Intent};
 
 use super::own_opens::own_opens;
 use super::unsynced::{self, Part};
-use super::{deletion, durability, files, stamp, sticky_time, storage_clock, tree_connect};
+use super::{deletion, durability, files, groups, stamp, sticky_time, storage_clock, tree_connect};
 use crate::abi::cookie::DurableFlag;
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Name};
 use crate::abi::status::{SUCCESS, Status, UNEXPECTED_IO_ERROR};
@@ -72,6 +72,12 @@ pub(super) fn begin_create(conn: Option<Conn>, is_reclaim: bool) {
 /// The open that most recently became durable. Samba stores it before it handles the next CREATE.
 pub(crate) fn new_open() -> NewOpen {
     NEW_OPEN.get().map(|(open, _)| open).unwrap_or_default()
+}
+
+/// The encoded groups of the session, if the current CREATE has made its open durable.
+pub(crate) fn groups_of_new_open() -> Option<Vec<u8>> {
+    let (_, fsp) = NEW_OPEN.get()?;
+    groups::of_open(fsp?)
 }
 
 /// Whether Samba has certainly changed nothing for the current request when it accesses the record of an

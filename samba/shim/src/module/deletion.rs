@@ -129,7 +129,7 @@ fn run_deleter() {
 fn delete_as_user(frame: &Frame, deletion: &Deletion) -> Result<Deleted, Status> {
     // SAFETY: this process is in no share. The main process may not have read a new share yet.
     unsafe { smbd::reload_services(ptr::null_mut(), ptr::null_mut(), true) };
-    let (session, _) = session_of(frame, &deletion.owner, deletion.uid)?;
+    let (session, _) = session_of(frame, &deletion.owner, deletion.groups.0.as_deref(), deletion.uid)?;
     let share = share_named(frame, &deletion.share).ok_or(status::BAD_NETWORK_NAME)?;
     match connect(frame, share, &c_string(&deletion.directory)?, session) {
         Ok(conn) => as_user(conn, session, || delete(conn, deletion))?,

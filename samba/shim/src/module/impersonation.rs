@@ -4,9 +4,11 @@ use std::cell::Cell;
 use std::ffi::{CStr, CString, c_int};
 use std::ptr;
 
-use crate::abi::smbd::{self, Conn, Sid};
+use super::groups;
+use crate::abi::smbd::{self, Conn};
 use crate::abi::status::{self, Status, checked};
 use crate::abi::tevent::Frame;
+use crate::abi::token::{self, Sid};
 use crate::abi::{Opaque, errno, release};
 
 const FILE_READ_DATA: u32 = 0x1;
@@ -125,7 +127,15 @@ pub(super) fn as_user<R>(conn: Conn, session: Opaque, action: impl FnOnce() -> R
 
 /// A `struct auth_session_info` for a SID, before `admin users` and `force group` apply. If this node cannot
 /// map the SID, it takes `known_uid`, unless that is 0. Also returns the user's name.
-pub(super) fn session_of(frame: &Frame, owner: &[u8], known_uid: u32) -> Result<(Opaque, CString), Status> {
+///
+/// Without the encoded groups of the logon, a user of a domain has only the groups that this node knows.
+pub(super) fn session_of(
+    frame: &Frame,
+    owner: &[u8],
+    groups_of_logon: Option<&[u8]>,
+    known_uid: u32,
+) -> Result<(Opaque, CString), Status> {
+    let groups = groups::decode(groups_of_logon.unwrap_or_default()).ok_or(status::INVALID_PARAMETER)?;
     let (owner, mut sid, mut uid) = (c_string(owner)?, Sid::default(), known_uid);
     let (parent, mut session) = (frame.as_parent(), ptr::null_mut());
     disable_token_log();
@@ -138,6 +148,9 @@ pub(super) fn session_of(frame: &Frame, owner: &[u8], known_uid: u32) -> Result<
         let name =
             CStr::from_ptr(libc::getpwuid(uid).as_ref().ok_or(status::NO_SUCH_USER)?.pw_name).to_owned();
         checked(smbd::make_session_info_from_username(parent, name.as_ptr(), false, &mut session))?;
+        if !groups.is_empty() {
+            token::add_groups(session, &groups)?;
+        }
         Ok((session, name))
     }
 }

@@ -145,7 +145,7 @@ fn client_of(job: &Rehearsal) -> CString {
 
 /// Makes the token of the handle's user, and loads the configuration for that user and client.
 fn log_on(frame: &Frame, job: &Rehearsal) -> Result<Opaque, &'static str> {
-    let (session, user) = session_of(frame, &job.owner, 0)
+    let (session, user) = session_of(frame, &job.owner, job.groups.0.as_deref(), 0)
         .map_err(|_| "its user has no account here: see `pdbedit -Lv` and `getent passwd`")?;
     let client = client_of(job);
     let (user, client) = (user.as_ptr(), client.as_ptr());

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use cluster::proposer::RequestError;
 use cluster::raft::StateChange;
-use frame::{Deleted, Deletion, Reply};
+use frame::{Appended, Deleted, Deletion, Reply};
 use parking_lot::Mutex;
 use samba::OpenImage;
 use samba::records::{file_key, file_of_key};
@@ -328,5 +328,6 @@ fn describe(file: FileKey, pending: &DeletePending) -> Result<Deletion, Deleted>
         state: file_state::for_smbd(pending.file_state, frame::time_of_day_ns()),
         owner: image.open_global().open_owner.to_string().into(),
         uid: image.entry().uid,
+        groups: Appended(image.groups().map(Vec::from)),
     })
 }

@@ -1,0 +1,155 @@
+//! The token of a session: its SIDs, and its Unix groups.
+//!
+//! The NDR form of a token differs between Samba's versions, but the first members of its structures do not.
+//! They are in Samba's public headers, and [`verify`] compares them with the running Samba.
+
+use std::ffi::c_int;
+use std::{ptr, slice};
+
+use super::smbd::Fsp;
+use super::status::{INTERNAL_ERROR, Status, checked};
+use super::{Opaque, Symbol, real, version};
+
+/// `struct dom_sid` (MS-DTYP 2.4.2.3).
+#[repr(C)]
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Sid {
+    revision: u8,
+    count: u8,
+    authority: [u8; 6],
+    sub_authorities: [u32; 15],
+}
+
+impl Sid {
+    /// The SID with these numbers after `S-1-`. `None` if there are none, or too many.
+    pub(crate) fn new(numbers: &[u32]) -> Option<Self> {
+        let (authority, rest) = numbers.split_first()?;
+        let mut sid = Self { revision: 1, count: rest.len().try_into().ok()?, ..Self::default() };
+        sid.authority[2..].copy_from_slice(&authority.to_be_bytes());
+        sid.sub_authorities.get_mut(..rest.len())?.copy_from_slice(rest);
+        Some(sid)
+    }
+
+    fn of_unix_group(gid: libc::gid_t) -> Option<Self> {
+        Self::new(&[22, 2, gid])
+    }
+
+    /// The numbers after `S-1-`. `None` for an authority of more than 32 bits, which no domain issues.
+    pub(crate) fn numbers(&self) -> Option<Vec<u32>> {
+        let [0, 0, authority @ ..] = self.authority else { return None };
+        let mut numbers = vec![u32::from_be_bytes(authority)];
+        numbers.extend_from_slice(self.sub_authorities.get(..usize::from(self.count))?);
+        Some(numbers)
+    }
+
+    /// Whether the SID belongs to the user database of this machine.
+    pub(crate) fn is_of_this_machine(&self) -> bool {
+        // SAFETY: the function only reads the SID.
+        unsafe { sid_check_is_in_our_sam(self) }
+    }
+}
+
+/// The first members of `struct auth_session_info`.
+#[repr(C)]
+struct SessionStart {
+    token: *mut TokenStart,
+    unix_token: *mut UnixToken,
+}
+
+/// The first members of `struct security_token`. The user's SID comes first.
+#[repr(C)]
+struct TokenStart {
+    count: u32,
+    sids: *mut Sid,
+}
+
+/// `struct security_unix_token`.
+#[repr(C)]
+struct UnixToken {
+    uid: libc::uid_t,
+    gid: libc::gid_t,
+    count: u32,
+    groups: *mut libc::gid_t,
+}
+
+/// `struct unixid`.
+#[repr(C)]
+#[derive(Clone, Copy, Default)]
+pub(crate) struct UnixId {
+    id: u32,
+    kind: c_int,
+}
+
+/// ID_TYPE_GID and ID_TYPE_BOTH.
+const KINDS_OF_GROUPS: [c_int; 2] = [2, 3];
+
+real! {
+    fn smbXsrv_session_info_lookup(
+        client: Opaque, id: u64, session: &mut Opaque
+    ) -> Status, else INTERNAL_ERROR;
+    fn sid_check_is_in_our_sam(sid: &Sid) -> bool, else false;
+    fn add_sid_to_array_unique(
+        parent: Opaque, sid: &Sid, sids: *mut *mut Sid, count: *mut u32
+    ) -> Status, else INTERNAL_ERROR;
+    fn add_gid_to_array_unique(
+        parent: Opaque, gid: libc::gid_t, gids: *mut *mut libc::gid_t, count: *mut u32
+    ) -> bool, else false;
+    fn finalize_local_nt_token(token: Opaque, flags: u32) -> Status, else INTERNAL_ERROR;
+    fn sids_to_unixids(sids: *const Sid, count: u32, ids: *mut UnixId) -> bool, else false;
+}
+
+/// The error names the first structure that does not begin as this module expects.
+pub(super) fn verify() -> Result<(), &'static str> {
+    for (structure, members) in [
+        ("auth_session_info", "security_token unix_token "),
+        ("security_token", "num_sids/4 sids/0 "),
+        ("security_unix_token", "uid/8 gid/8 ngroups/4 groups/0"),
+    ] {
+        version::fields_of(structure).filter(|fields| fields.starts_with(members)).ok_or(structure)?;
+    }
+    Ok(())
+}
+
+/// The groups of the session that has opened a file. Options such as `force user` do not affect them.
+pub(crate) fn groups_of(fsp: Fsp) -> Option<Vec<Sid>> {
+    static CLIENT: Symbol = Symbol::new(&["global_smbXsrv_client\0"]);
+    let mut session = ptr::null_mut();
+    // SAFETY: the variable is null or points to the client. A session has a token with at least one SID.
+    unsafe {
+        let client = *CLIENT.address().cast::<Opaque>().as_ref().filter(|client| !client.is_null())?;
+        checked(smbXsrv_session_info_lookup(client, fsp.session_id(), &mut session)).ok()?;
+        let token = session.cast::<SessionStart>().as_ref()?.token.as_ref()?;
+        Some(slice::from_raw_parts(token.sids, token.count as usize).get(1..)?.to_vec())
+    }
+}
+
+/// Adds groups to a session, and all that a logon at this machine derives from them: aliases, privileges and
+/// Unix groups.
+///
+/// # Safety
+///
+/// `session` is a `struct auth_session_info` of a user that nothing else uses, and there is a talloc frame.
+pub(crate) unsafe fn add_groups(session: Opaque, groups: &[Sid]) -> Result<(), Status> {
+    let succeeded = |is_done: bool| is_done.then_some(()).ok_or(INTERNAL_ERROR);
+    // SAFETY: Samba has allocated both tokens and their arrays with talloc. There is one id for each SID.
+    unsafe {
+        let SessionStart { token, unix_token } = session.cast::<SessionStart>().read();
+        let sids = &raw mut (*token).sids;
+        let sid_count = &raw mut (*token).count;
+        let add = |sid: &Sid| checked(add_sid_to_array_unique(token.cast(), sid, sids, sid_count));
+        for group in groups {
+            add(group)?;
+        }
+        checked(finalize_local_nt_token(token.cast(), 0))?;
+
+        let mut ids = vec![UnixId::default(); *sid_count as usize];
+        succeeded(sids_to_unixids(*sids, *sid_count, ids.as_mut_ptr()))?;
+        let gids = &raw mut (*unix_token).groups;
+        let gid_count = &raw mut (*unix_token).count;
+        for group in ids.iter().skip(1).filter(|id| KINDS_OF_GROUPS.contains(&id.kind)) {
+            succeeded(add_gid_to_array_unique(unix_token.cast(), group.id, gids, gid_count))?;
+            add(&Sid::of_unix_group(group.id).ok_or(INTERNAL_ERROR)?)?;
+        }
+    }
+    Ok(())
+}
