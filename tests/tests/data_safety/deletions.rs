@@ -184,6 +184,11 @@ async fn a_pending_deletion_has_only_the_rights_of_its_user() {
         wait::let_pass("the time for a wrong deletion", NO_DELETION_WITHIN).await;
         set_mode(&scene.path("archive"), 0o777);
         assert!(scene.path("archive/file").exists(), "{mode:?}");
+        if mode != Mode::Plain {
+            let log = String::from_iter((0..scene.cluster.len()).map(|node| scene.cluster.sidecar_log(node)));
+            let is_reported = |line: &str| line.contains("archive/file") && line.contains("by hand");
+            assert!(log.lines().any(is_reported), "{log}");
+        }
     }
 }
 

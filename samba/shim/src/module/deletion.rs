@@ -163,7 +163,16 @@ fn delete(conn: Conn, deletion: &Deletion) -> Result<Deleted, Status> {
         Ok(name) => open(conn, name, create::DELETE_ON_CLOSE).and_then(close).map(|()| Deleted::Done),
         Err(result) => Ok(result),
     });
-    let result = close(guard).and(marked)?;
+    let mut result = close(guard).and(marked)?;
+    // A successful CLOSE does not prove that the file is gone.
+    if result == Deleted::Done {
+        match find()? {
+            // The open fails with DELETE_PENDING if the file only waits for another client's CLOSE.
+            Ok(name) => return open(conn, name, 0).and_then(close).and(Err(status::CANNOT_DELETE)),
+            Err(Deleted::Changed) => result = Deleted::Changed,
+            Err(_) => {}
+        }
+    }
     // Sync the directory before the deletion is reported as done. Bypass the VFS, because this connection has
     // no thread pool.
     if let Ok(directory) = sync::open(conn, &sync::split(&path).0, sync::CURRENT) {
