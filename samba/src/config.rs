@@ -129,6 +129,8 @@ pub struct SambaConfig {
     pub shares: Vec<ShareSection>,
     /// `None` if users may not create shares.
     usershares: Option<Usershares>,
+    /// The output of testparm, from which [`Self::parse`] makes this configuration again.
+    pub printed: String,
 }
 
 /// The options of a domain member.
@@ -264,7 +266,7 @@ impl SambaConfig {
     /// [`ConfigError::Testparm`] if `testparm` fails, [`ConfigError::Wrong`] if a global option prevents
     /// durable handles.
     pub fn read(testparm: &Path, smb_conf: &Path) -> Result<Self, ConfigError> {
-        Self::of(&TestparmOutput::of(testparm, smb_conf, &[], TESTPARM_TIMEOUT)?, smb_conf)
+        Self::parse(run_testparm(testparm, smb_conf, &[], TESTPARM_TIMEOUT)?, smb_conf)
     }
 
     /// Like [`Self::read`], but quick, because it leaves out the shares of the registry.
@@ -274,7 +276,7 @@ impl SambaConfig {
     /// As for [`Self::read`].
     pub fn read_quickly(testparm: &Path, smb_conf: &Path) -> Result<Self, ConfigError> {
         let option = "--option=registry shares=no";
-        Self::of(&TestparmOutput::of(testparm, smb_conf, &[option], QUICK_TIMEOUT)?, smb_conf)
+        Self::parse(run_testparm(testparm, smb_conf, &[option], QUICK_TIMEOUT)?, smb_conf)
     }
 
     /// Fills in the defaults that only the build of `smbd` knows.
@@ -291,7 +293,13 @@ impl SambaConfig {
         Ok(self)
     }
 
-    fn of(dump: &TestparmOutput, smb_conf: &Path) -> Result<Self, ConfigError> {
+    /// Parses what testparm has printed for `smb_conf`. Runs no program, and reads no file.
+    ///
+    /// # Errors
+    ///
+    /// If a global option prevents durable handles.
+    pub fn parse(printed: String, smb_conf: &Path) -> Result<Self, ConfigError> {
+        let dump = TestparmOutput::parse(&printed);
         let is_clustered = dump.is_set(GLOBAL, "clustering");
         let is_shared = |name: &&str| {
             let value = dump.parameter(GLOBAL, &format!("ctdb:{}", name.to_lowercase())).to_lowercase();
@@ -334,6 +342,7 @@ impl SambaConfig {
             address_problem: dump.wrong_among(GLOBAL, &[(BIND_INTERFACES_ONLY, false)]).next(),
             shares: dump.shares().map(|section| dump.share(section)).collect(),
             usershares: dump.usershares(),
+            printed,
         })
     }
 
@@ -384,6 +393,17 @@ const GLOBAL: &str = "global";
 /// The section from which smbd creates a share for each user, with the user's name.
 pub const HOMES: &str = "homes";
 
+fn run_testparm(
+    testparm: &Path,
+    smb_conf: &Path,
+    more: &[&str],
+    timeout: Duration,
+) -> Result<String, CommandError> {
+    // Without `--skip-logic-checks`, testparm fails on some combinations of options that smbd accepts.
+    let options = ["--suppress-prompt", "--verbose", "--skip-logic-checks"];
+    process::output(Command::new(testparm).args(options).args(more).arg(smb_conf), timeout)
+}
+
 /// The output of testparm. `[global]` lists all parameters. The section of a share lists only the parameters
 /// that differ from `[global]`.
 struct TestparmOutput {
@@ -394,14 +414,6 @@ struct TestparmOutput {
 }
 
 impl TestparmOutput {
-    fn of(testparm: &Path, smb_conf: &Path, more: &[&str], timeout: Duration) -> Result<Self, CommandError> {
-        // Without `--skip-logic-checks`, testparm fails on some combinations of options that smbd accepts.
-        let options = ["--suppress-prompt", "--verbose", "--skip-logic-checks"];
-        let printed =
-            process::output(Command::new(testparm).args(options).args(more).arg(smb_conf), timeout)?;
-        Ok(Self::parse(&printed))
-    }
-
     fn parse(printed: &str) -> Self {
         let mut sections: Vec<(String, BTreeMap<String, String>)> = Vec::new();
         for line in printed.lines().map(str::trim) {

@@ -103,8 +103,9 @@ impl SmbService {
         stop: &CancellationToken,
     ) -> Result<(Arc<Self>, UnixListener), SmbServiceError> {
         // smbd may respond slowly. Other tasks of this thread, such as Raft's, must not wait for it.
-        let (of_samba, reported) = (samba.clone(), Arc::clone(&context.problems));
-        let smbd = Arc::new(os::run_blocking(move || SmbdSetup::read(&of_samba, reported, &Linux)).await?);
+        let of_samba = samba.clone();
+        let of_node = context.clone();
+        let smbd = Arc::new(os::run_blocking(move || SmbdSetup::read(&of_samba, &of_node, &Linux)).await?);
         let was_open = frame::make_private_dir(&samba.run_dir)
             .with_context(|| cannot("make a private directory in", &samba.run_dir))?;
         if was_open {
@@ -112,6 +113,8 @@ impl SmbService {
         }
         let run_dir_lock = lock_run_dir(&samba.run_dir)?;
         let key_filter = Arc::new(open_page(&samba.run_dir, &context)?);
+        let shares = Arc::clone(&smbd.shares);
+        os::run_blocking(move || shares.save()).await;
         let mounts = os::run_blocking(MountTable::read).await;
         let mounts = mounts.context("cannot read the list of mounts; is /proc mounted?")?;
         let journal = Journal::of_relaxed(&smbd);

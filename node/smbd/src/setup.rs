@@ -10,5 +10,6 @@ pub mod installation;
 pub(crate) mod key_filter;
 pub mod observed;
 pub(crate) mod problems;
+mod saved_options;
 pub(crate) mod shares;
 pub(crate) mod topology;

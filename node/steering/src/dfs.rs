@@ -168,7 +168,7 @@ impl Services {
 pub async fn run(source: DfsSource, replica: &Replica, warning: &HealthWarning) {
     let namespace = loop {
         let source = source.clone();
-        match os::run_blocking(move || Namespace::read(source)).await {
+        match os::run_detached(move || Namespace::read(source)).await {
             Ok(namespace) => break namespace,
             Err(problems) => warning.set(problems),
         }

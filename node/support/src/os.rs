@@ -1,6 +1,7 @@
 //! Blocking calls, and the time of day.
 
 use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, SystemTime};
 
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -16,6 +17,20 @@ pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
     // Not generic, because tokio compiles its whole task for each type.
     run_boxed(Box::new(move || drop(sender.send(work())))).await;
     result.try_recv().expect("the work is done")
+}
+
+/// Like [`run_blocking`], for a check that may hang and can be abandoned at any point. The end of the process
+/// does not wait for it, because clients wait while the sidecar restarts.
+pub async fn run_detached<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    // The work is handed over after the start of the thread, so that a failed start does not drop it.
+    let (work_sender, work_receiver) = std::sync::mpsc::channel::<Box<dyn FnOnce() + Send>>();
+    if std::thread::Builder::new().spawn(move || work_receiver.recv().map(|work| work())).is_err() {
+        return run_blocking(work).await;
+    }
+    let (sender, result) = tokio::sync::oneshot::channel();
+    let work = move || drop(sender.send(catch_unwind(AssertUnwindSafe(work))));
+    work_sender.send(Box::new(work)).expect("the thread waits for its work");
+    result.await.expect("the work is done").unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 async fn run_boxed(work: Box<dyn FnOnce() + Send>) {
@@ -38,4 +53,26 @@ pub async fn joined<T>(task: JoinHandle<T>) -> T {
 pub fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     since.ok().and_then(|since| u64::try_from(since.as_millis()).ok()).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+
+    #[test]
+    fn the_shutdown_does_not_wait_for_detached_work() {
+        const TIMEOUT: Duration = Duration::from_secs(10);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let (_sender, never) = std::sync::mpsc::channel::<()>();
+        runtime.block_on(async {
+            assert_eq!(run_detached(|| 7).await, 7);
+            let hanging = run_detached(move || never.recv());
+            tokio::time::timeout(Duration::from_millis(50), hanging).await.unwrap_err();
+        });
+        let began_at = Instant::now();
+        runtime.shutdown_timeout(TIMEOUT);
+        assert!(began_at.elapsed() < TIMEOUT);
+    }
 }

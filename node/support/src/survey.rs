@@ -76,7 +76,7 @@ impl Survey {
                 let (survey, started_at) = (Arc::clone(&survey), Instant::now());
                 survey.0.lock().probes.entry(what).or_default().running_since = Some(started_at);
                 let is_urgent;
-                (probe, is_urgent) = os::run_blocking(move || {
+                (probe, is_urgent) = os::run_detached(move || {
                     let found = probe();
                     // A cluster manager moves the clients if such a finding lasts.
                     let is_urgent = found.findings.iter().any(|finding| finding.cost() == Cost::Service);

@@ -389,12 +389,18 @@ async fn a_change_of_the_clustering_in_smb_conf_is_reported_and_its_smbd_is_neve
 }
 
 #[test(Samba, Long)]
-async fn a_sidecar_that_restarts_with_other_clustering_ends_its_smbd() {
-    let mut cluster = Cluster::start(all_active()).await.unwrap();
+async fn a_restart_with_other_clustering_ends_smbd_only_if_its_options_were_not_saved() {
+    let mut cluster = Cluster::start(all_active().with_time_for_sidecars()).await.unwrap();
     let smb_conf = cluster.smbd(1).config_file();
     let lines = samba::config::DATABASES_OF_OPENS.map(|name| format!("ctdb:{name} = no\n")).concat();
     fs::write(&smb_conf, fs::read_to_string(&smb_conf).unwrap() + "\n[global]\n" + &lines).unwrap();
 
+    restart_sidecar(&mut cluster, 1);
+
+    until_warning(&mut cluster, "the clustering in its smb.conf has changed").await;
+    assert!(cluster.smbd_mut(1).is_running());
+
+    fs::remove_file(cluster.config_file(1).with_file_name("run").join("private/options")).unwrap();
     restart_sidecar(&mut cluster, 1);
 
     until_warning(&mut cluster, "the clustering of Samba differs").await;

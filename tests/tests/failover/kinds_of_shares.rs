@@ -198,9 +198,8 @@ async fn a_share_without_durable_handles_is_served_and_reported() {
         r#"[wrong] has "durable handles = No"; set "durable handles = yes""#,
         r#"[removed] has "posix locking = Yes"; set "posix locking = no""#,
     ];
-    let warnings = cluster.status(0).await.unwrap().warnings;
     for problem in problems {
-        assert!(warnings.iter().any(|warning| warning.contains(problem)), "{problem}: {warnings:?}");
+        cluster.wait_for_warning(0, problem).await.unwrap();
         cluster.wait_for_log(0, problem).await.unwrap();
     }
 

@@ -269,6 +269,40 @@ async fn serve_beside_a_slow_testparm(options: ClusterOptions) {
     assert!(!cluster.sidecar_log(0).contains("cannot reload smb.conf"), "{}", cluster.sidecar_log(0));
 }
 
+#[test(Samba, Long)]
+async fn a_restarted_sidecar_serves_its_smbd_while_all_programs_of_samba_hang() {
+    for options in [separate(), all_active()] {
+        let mut cluster = Cluster::start(options.with_time_for_sidecars()).await.unwrap();
+        let (client, _session, share) = new_client(&cluster, 0).await;
+        let mut opens = vec![open_durable(&share, "before").await];
+        let programs = make_dir(&cluster.site().dir().join("hanging"));
+        for name in ["testparm", "smbd", "net", "pdbedit", "wbinfo"] {
+            write_program(&programs.join(name), "exec sleep 120");
+        }
+        for name in ["testparm", "smbd"] {
+            reconfigure(&cluster, 0, name, &programs.join(name));
+        }
+
+        // The second restart follows a sidecar for which no program has ever ended.
+        for path in ["first", "second"] {
+            restart_sidecar(&mut cluster, 0);
+
+            let work = async {
+                opens[0].write(0, path.as_bytes()).await.unwrap();
+                new_client(&cluster, 0).await;
+                open_durable(&share, path).await
+            };
+            // This is less than the timeout of any of the programs.
+            let open = timeout(Duration::from_secs(8), work).await.expect("no client waits for a program");
+            opens.push(open);
+            assert!(!cluster.status(0).await.unwrap().is_protected, "saved options prove nothing");
+        }
+
+        cluster.kill_smbd(0).unwrap();
+        reclaim_at(&cluster, &client, 1, &opens).await;
+    }
+}
+
 /// `testparm` hangs, so the sidecar never learns of the share. By the options that it knows, the name would
 /// be that of a home share, which is not protected.
 #[test(Samba, Ci)]

@@ -90,10 +90,8 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
     let (survey, tools) = (&context.survey, Tools::beside(&samba.testparm, &samba.smb_conf));
     let (of_options, has_dfs) = (Arc::clone(shares), samba.dfs.is_some());
     let daemon = if samba.clusterd.is_some() { "clusterd" } else { "ctdbd" };
-    let at_start = shares.config().clustering.clone();
-    survey.start(Topic::SmbConf, INTERVAL, stop, move || {
-        options(&of_options, has_dfs, daemon, at_start.as_ref())
-    });
+    let at_start = shares.config();
+    survey.start(Topic::SmbConf, INTERVAL, stop, move || options(&of_options, has_dfs, daemon, &at_start));
 
     let mut sids = Sids { tools: tools.clone(), smb_conf: samba.smb_conf.clone(), read: None };
     let of_sids = Arc::clone(shares);
@@ -110,12 +108,7 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
     survey.start(Topic::Winbindd, LOGON_INTERVAL, stop, move || member.probe(&shares.config()));
 }
 
-fn options(
-    shares: &Shares,
-    has_dfs: bool,
-    daemon: &str,
-    at_start: Option<&samba::config::Clustering>,
-) -> Found {
+fn options(shares: &Shares, has_dfs: bool, daemon: &str, at_start: &samba::config::SambaConfig) -> Found {
     let config = shares.config();
     // With DFS the servers may have different names, so `netbios name` is not compared.
     let of_server =
@@ -133,8 +126,12 @@ fn options(
         (true, true) => "shared and persistent",
     });
     let topology = opens.map_or_else(|| "none".to_owned(), |opens| format!("{daemon} with {opens} opens"));
-    let changed = (config.clustering.as_ref() != at_start).then(|| {
+    let changed = (config.clustering != at_start.clustering).then(|| {
         finding(Cost::Service, "the clustering in its smb.conf has changed: stop Samba, and restart holdfast")
+    });
+    let moved = (!config.shares_opens() && config.lock_directory != at_start.lock_directory).then(|| {
+        let text = "the lock directory in its smb.conf has changed: stop Samba, and restart holdfast";
+        finding(Cost::Protection, text)
     });
     let unusable = shares.error().map(|error| finding(Cost::Protection, chain(&*error).to_string()));
     let in_database = ["acl_tdb", "xattr_tdb"].into_iter().filter_map(|module| {
@@ -148,7 +145,7 @@ fn options(
     let findings =
         overlaps.map(|overlap| finding(Cost::Attention, format!("{overlap}: {}", Overlap::ADVICE)));
     Found {
-        findings: findings.chain(in_database).chain(changed).chain(unusable).collect(),
+        findings: findings.chain(in_database).chain(changed).chain(moved).chain(unusable).collect(),
         facts: [
             SERVER_OPTION.facts(of_server),
             LOGON_OPTION.facts(of_logon),

@@ -297,7 +297,7 @@ impl Registrar {
             // It keeps the databases that it has opened, so it must exit even if smb.conf is corrected.
             self.remember_ended(instance);
             return Err(String::from(
-                "the clustering in smb.conf has changed since holdfast was started: restart holdfast, and then smbd",
+                "the clustering in smb.conf has changed since holdfast was started: stop Samba, and restart holdfast",
             ));
         }
         Ok(())

@@ -48,7 +48,7 @@ pub(crate) async fn watch(
         tokio::time::sleep(POLL_INTERVAL).await;
         // On a blocking thread, because the storage may hang.
         let sentences;
-        (sentences, watch) = os::run_blocking(move || (watch.look(), watch)).await;
+        (sentences, watch) = os::run_detached(move || (watch.look(), watch)).await;
         found.set(sentences);
     }
 }

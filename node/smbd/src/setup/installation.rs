@@ -8,8 +8,9 @@ use samba::Layout;
 use samba::tdb::Tdb;
 use tracing::info;
 
+use super::context::Context;
 use super::host::Host;
-use super::problems::Problems;
+use super::saved_options::SavedOptions;
 use super::shares::Shares;
 use super::topology::Topology;
 use crate::setup::config::SambaConfig;
@@ -70,17 +71,23 @@ pub(crate) struct SmbdSetup {
 }
 
 impl SmbdSetup {
-    /// Reads the configuration by running `testparm`, which may take seconds.
+    /// Reads the configuration by running `testparm`, which may take seconds. If an `smbd` has outlived the
+    /// previous sidecar, its clients are waiting, so the saved configuration is used instead.
     ///
     /// # Errors
     ///
     /// If this Samba cannot be served. The error says what to change.
     pub(crate) fn read(
         config: &SambaConfig,
-        problems: Arc<Problems>,
+        context: &Context,
         host: &'static dyn Host,
     ) -> Result<Self, SmbServiceError> {
-        let shares = Arc::new(Shares::read(config, problems)?);
+        let is_smbd_running = context.lease.owner().borrow().is_some();
+        let problems = Arc::clone(&context.problems);
+        let shares = Arc::new(match SavedOptions::load(config) {
+            Some(saved) if is_smbd_running => Shares::new(config, saved, problems),
+            _ => Shares::read(config, problems)?,
+        });
         if let Some(problem) = config.clustering_problem(&shares.config()) {
             return Err(SmbServiceError::Clustering(problem));
         }

@@ -7,18 +7,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use samba::config::{ConfigError, HOMES, Problem, SambaConfig, ShareSection};
 use statedb::ShareName;
 use support::error_chain::chain;
-use tokio::sync::{Notify, oneshot};
+use support::os;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use super::problems::Problems;
+use super::saved_options::SavedOptions;
 
 /// How often `smb.conf` is read if no client enters a new share.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
@@ -41,6 +42,7 @@ pub(crate) struct Shares {
     /// Shares that are not protected, including `IPC$`.
     unprotected: BTreeSet<ShareName>,
     problems: Arc<Problems>,
+    saved: SavedOptions,
     known: Mutex<Known>,
     /// Brings the next reading forward.
     read_soon: Notify,
@@ -94,6 +96,7 @@ impl Shares {
             smb_conf: config.smb_conf.clone(),
             unprotected: config.unprotected(),
             problems,
+            saved: SavedOptions::new(config, &first),
             known: Mutex::new(Known::new(first)),
             read_soon: Notify::new(),
         }
@@ -102,6 +105,11 @@ impl Shares {
     /// The configuration that was read last.
     pub(crate) fn config(&self) -> Arc<SambaConfig> {
         Arc::clone(&self.known.lock().config)
+    }
+
+    /// Saves the first configuration for the next sidecar. Each later reading is saved when it ends. Blocks.
+    pub(crate) fn save(&self) {
+        self.saved.save(&self.config());
     }
 
     /// Why `smb.conf` is unusable now. A missing file is no error on a node that may be a standby without the
@@ -229,7 +237,7 @@ impl Shares {
         let read = |shares: &Self| {
             SambaConfig::read_quickly(&shares.testparm, &shares.smb_conf)?.with_defaults_of(&shares.smbd)
         };
-        let Some(result) = self.on_a_thread(read).await else { return };
+        let result = self.on_a_thread(read).await;
         let mut known = self.known.lock();
         match result {
             Ok(quick) => {
@@ -247,7 +255,7 @@ impl Shares {
     /// Reads all of `smb.conf` now.
     async fn refresh(self: &Arc<Self>) {
         let read = |shares: &Self| (shares.read_again(), matches!(shares.smb_conf.try_exists(), Ok(false)));
-        let Some((result, is_missing)) = self.on_a_thread(read).await else { return };
+        let (result, is_missing) = self.on_a_thread(read).await;
         let mut known = self.known.lock();
         if let Err(error) = &result
             && (known.error.is_none() || known.is_missing != is_missing)
@@ -257,12 +265,10 @@ impl Shares {
         (known.error, known.is_missing) = (result.err().map(Arc::new), is_missing);
     }
 
-    /// Runs `read` outside the runtime, because a restart of the sidecar must not wait for `testparm`. `None`
-    /// if no thread can be started.
-    async fn on_a_thread<T: Send + 'static>(self: &Arc<Self>, read: fn(&Self) -> T) -> Option<T> {
-        let ((sender, result), shares) = (oneshot::channel(), Arc::clone(self));
-        thread::Builder::new().spawn(move || drop(sender.send(read(&shares)))).ok()?;
-        Some(result.await.expect("the thread has not panicked"))
+    /// Runs `read` outside the runtime, because a restart of the sidecar must not wait for `testparm`.
+    async fn on_a_thread<T: Send + 'static>(self: &Arc<Self>, read: fn(&Self) -> T) -> T {
+        let shares = Arc::clone(self);
+        os::run_detached(move || read(&shares)).await
     }
 
     /// Runs `testparm`, and reports the problems of the shares that clients have used. Blocks.
@@ -270,6 +276,7 @@ impl Shares {
         let began_at = Instant::now();
         let config =
             Arc::new(SambaConfig::read(&self.testparm, &self.smb_conf)?.with_defaults_of(&self.smbd)?);
+        self.saved.save(&config);
         // The used shares are checked outside the lock, because there may be thousands of them.
         let used = self.known.lock().used.clone();
         let troubled: Vec<_> = used.iter().filter_map(|share| with_problems(&config, share)).collect();
@@ -328,6 +335,7 @@ mod tests {
             smb_conf: dir.path().to_owned(),
             unprotected: [ShareName::new("IPC$"), ShareName::new("scratch")].into(),
             problems: Arc::default(),
+            saved: SavedOptions::default(),
             known: Mutex::new(Known { read_at: Some(Instant::now()), ..known }),
             read_soon: Notify::new(),
         };
