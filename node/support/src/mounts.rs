@@ -24,6 +24,13 @@ use crate::os;
 /// The kernel's list.
 const MOUNTINFO: &str = "/proc/self/mountinfo";
 
+/// The types of file systems that only one machine has at a time.
+const LOCAL_FILE_SYSTEMS: &[&str] = &[
+    "bcachefs", "btrfs", "erofs", "exfat", "ext2", "ext3", "ext4", "f2fs", "fuseblk", "iso9660", "jfs",
+    "nilfs2", "ntfs", "ntfs3", "overlay", "ramfs", "reiserfs", "rootfs", "squashfs", "tmpfs", "udf", "vfat",
+    "xfs", "zfs",
+];
+
 /// How often the list is checked for changes while no client needs it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -208,6 +215,13 @@ fn upwards(directory: &Directory) -> impl Iterator<Item = &str> {
 }
 
 impl Mount {
+    /// Whether the type of the file system is one that only one machine has at a time. That includes a volume
+    /// that moves between machines. An unknown type is not local.
+    #[must_use]
+    pub fn is_local_disk(&self) -> bool {
+        LOCAL_FILE_SYSTEMS.contains(&self.file_system.as_str())
+    }
+
     /// Converts a path at or below the mount point into a path of the file system.
     fn seen_at_root(&self, path: &Directory) -> Directory {
         moved(path, &self.point, &self.root)
