@@ -28,6 +28,7 @@ mod quorum;
 mod ready;
 mod samba_check;
 mod settings;
+mod shares;
 mod status;
 mod ui;
 
@@ -90,8 +91,8 @@ enum Verb {
     /// removes a node.
     #[command(visible_alias = "node")]
     Nodes(nodes::Nodes),
-    /// Lists the shares and the nodes that serve them.
-    Shares(query::Query),
+    /// Lists the shares and the nodes that serve them. Excludes shares from protection.
+    Shares(shares::Shares),
     /// Lists, explains and closes the handles that survive the death of their node.
     Handles(Box<handles::Handles>),
     /// Shows the event log: handles that were reclaimed, refused or closed, nodes that went up or down,
@@ -174,7 +175,7 @@ pub fn main(newest_version: ClusterVersion) -> ExitCode {
         Verb::Status(status) => return as_check(status::status(&status)),
         Verb::Drill(node) => drill::run(&node),
         Verb::Nodes(nodes) => nodes::run(&nodes),
-        Verb::Shares(query) => status::shares(&query),
+        Verb::Shares(shares) => shares::run(&shares),
         Verb::Handles(handles) => handles::run(*handles),
         Verb::Events(events) => events::run(&events),
         Verb::Failovers(failovers) => failovers::run(&failovers),

@@ -269,6 +269,10 @@ async fn every_command_answers_its_question() {
     assert!(dir.path().join("cluster/tls/key.pem").exists());
     assert_says(&printed(&operator.run("config check", &[&of_voter]), 0), &["only votes"]);
     assert_says(&text(&operator.run("init", &init).stderr), &["exists, so nothing was written"]);
+    let of_server = format!("{cluster_dir}/holdfast.toml");
+    let unprotected = operator.run("shares unprotect", &["Scratch", "--config", &of_server]);
+    assert_says(&printed(&unprotected, 0), &["on each file server", "systemctl restart holdfast"]);
+    assert_says(&fs::read_to_string(&of_server).unwrap(), &["\nunprotected_shares = [\"scratch\""]);
 
     // What the program writes for others.
     assert_says(&printed(&operator.run("completions", &["bash"]), 0), &["handles"]);
@@ -360,7 +364,7 @@ async fn every_command_answers_its_question() {
     all.retain(|verb| !verb.starts_with("pki "));
     // Tested with Samba in all_active and public_addresses.rs.
     all.retain(|verb| !["clusterd", "databases ", "addresses "].iter().any(|it| verb.starts_with(it)));
-    operator.ran.retain(|verb| !["handles", "nodes"].contains(&verb.as_str()));
+    operator.ran.retain(|verb| !["handles", "nodes", "shares"].contains(&verb.as_str()));
     assert_eq!(operator.ran, all, "every command is tested here");
 }
 

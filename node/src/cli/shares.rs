@@ -1,0 +1,138 @@
+//! `holdfast shares`: lists the shares, and excludes some from protection.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, fchown};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use clap::{Args, Subcommand};
+use daemon::config::Config;
+use serde::Deserialize;
+use statedb::ShareName;
+use toml::{Spanned, Value};
+
+use super::output::print;
+use super::query::Query;
+use super::status;
+
+/// `holdfast shares` with or without a verb.
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(super) struct Shares {
+    #[command(subcommand)]
+    verb: Option<Verb>,
+    #[command(flatten)]
+    list: Query,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// Excludes shares from protection, such as those on a local disk. Run it on each file server.
+    Unprotect {
+        /// The configuration of this node, which is changed.
+        #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG")]
+        #[arg(default_value = "/etc/holdfast/holdfast.toml")]
+        config: PathBuf,
+        /// The names of the shares, as in smb.conf.
+        #[arg(value_name = "NAME", required = true)]
+        names: Vec<String>,
+    },
+}
+
+pub(super) fn run(shares: &Shares) -> anyhow::Result<()> {
+    match &shares.verb {
+        None => status::shares(&shares.list),
+        Some(Verb::Unprotect { config, names }) => unprotect(config, names),
+    }
+}
+
+fn unprotect(path: &Path, names: &[String]) -> anyhow::Result<()> {
+    let file = path.display();
+    let samba = Config::load(path)?.samba;
+    let samba =
+        samba.with_context(|| format!("{file} has no [samba]: run this command on the file servers"))?;
+    let mut text = fs::read_to_string(path).with_context(|| format!("cannot read {file}"))?;
+    let conf = samba::config::SambaConfig::read(&samba.testparm, &samba.smb_conf).ok();
+    let mut message = String::new();
+    for name in names.iter().map(|name| ShareName::new(name)) {
+        text = with_unprotected(&text, &name)
+            .with_context(|| format!("cannot change {file}: edit [samba] unprotected_shares by hand"))?;
+        message += &format!("[{name}] is in unprotected_shares of {file}.\n");
+        // This is no error, because a share may exist on another file server only.
+        if conf.as_ref().is_some_and(|conf| conf.shares.iter().all(|share| share.name != name)) {
+            message += &format!("This machine's smb.conf has no section [{name}]. Check the spelling.\n");
+        }
+    }
+    replace_file(path, &text).with_context(|| format!("cannot write {file}"))?;
+    message += "\nRun this command on each file server. It takes effect when the sidecar restarts. Restart one at a time:\n\n    systemctl restart holdfast\n";
+    print(&message).map(drop)
+}
+
+/// The positions in a configuration's text at which a share can be added.
+#[derive(Deserialize)]
+struct Positions {
+    samba: SambaPositions,
+}
+
+#[derive(Deserialize)]
+struct SambaPositions {
+    smb_conf: Spanned<String>,
+    unprotected_shares: Option<Spanned<Vec<String>>>,
+}
+
+/// Adds a share to `unprotected_shares`, unless it is there. Only inserts text, so all comments stay.
+fn with_unprotected(text: &str, name: &ShareName) -> anyhow::Result<String> {
+    let samba = toml::from_str::<Positions>(text)?.samba;
+    let quoted = Value::from(name.as_str());
+    let mut text = text.to_owned();
+    match samba.unprotected_shares {
+        Some(list) if list.get_ref().iter().any(|listed| ShareName::new(listed) == *name) => {}
+        Some(list) => {
+            let separator = if list.get_ref().is_empty() { "" } else { ", " };
+            text.insert_str(list.span().start + 1, &format!("{quoted}{separator}"));
+        }
+        None => {
+            let value_end = samba.smb_conf.span().end;
+            let line_end = text[value_end..].find(['\r', '\n']).map_or(text.len(), |rest| value_end + rest);
+            text.insert_str(line_end, &format!("\nunprotected_shares = [{quoted}]"));
+        }
+    }
+    let changed = toml::from_str::<Config>(&text)?.samba;
+    ensure!(changed.is_some_and(|samba| samba.unprotected().contains(name)), "[samba] has an unusual form");
+    Ok(text)
+}
+
+/// Replaces a file atomically. Its owner, its mode and symbolic links to it stay.
+fn replace_file(path: &Path, text: &str) -> io::Result<()> {
+    let path = path.canonicalize()?;
+    let old = path.metadata()?;
+    let new = path.with_extension(format!("new-{}", std::process::id()));
+    let mut file = File::create_new(&new)?;
+    fchown(&file, Some(old.uid()), Some(old.gid()))
+        .and_then(|()| file.set_permissions(old.permissions()))
+        .and_then(|()| file.write_all(text.as_bytes()))
+        .and_then(|()| file.sync_all())
+        .and_then(|()| fs::rename(&new, &path))
+        .inspect_err(|_| drop(fs::remove_file(&new)))?;
+    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::init::SAMPLE;
+
+    #[test]
+    fn a_share_is_added_once_and_all_other_text_stays() {
+        let config = |line: &str| SAMPLE.replace("/smb.conf\"\n", &format!("/smb.conf\" # ours\n{line}"));
+        for (before, after) in [
+            ("", "unprotected_shares = [\"new\"]\n"),
+            ("unprotected_shares = [] # none\n", "unprotected_shares = [\"new\"] # none\n"),
+            ("unprotected_shares = ['a', # why\n]\n", "unprotected_shares = [\"new\", 'a', # why\n]\n"),
+            ("unprotected_shares = ['NEW']\n", "unprotected_shares = ['NEW']\n"),
+        ] {
+            assert_eq!(with_unprotected(&config(before), &ShareName::new("New")).unwrap(), config(after));
+        }
+    }
+}
