@@ -18,6 +18,7 @@ mod from_ctdb;
 mod handles;
 mod init;
 mod leader;
+mod local_shares;
 mod membership;
 mod names;
 mod nodes;

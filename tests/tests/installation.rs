@@ -20,6 +20,23 @@ fn the_guides_lead_from_the_package_to_a_protected_file_and_back() {
     with_addresses(install_and_use(samba()));
 }
 
+#[test(Samba, Networks, Systemd, Long, Alone)]
+fn the_guide_leads_to_a_green_status_with_debians_own_smb_conf() {
+    with_addresses(async {
+        let site = SambaSite::new(samba()).unwrap();
+        package(site.dir());
+        let (machines, _) = install(&site, "include = /usr/share/samba/smb.conf\n");
+        steps("install.md", "Protect").iter().for_each(|step| follow(step, &machines));
+        machines.iter().for_each(Machine::until_healthy);
+
+        let list_in = |dir: &str| format!("grep ^unprotected_shares /etc/holdfast/{dir}/holdfast.toml");
+        machines[0].run("holdfast nodes add files3=192.0.2.4");
+        for list in [machines[1].run(&list_in(".")), machines[0].run(&list_in("machines/files3"))] {
+            assert!(list.contains("print$") && !list.contains(SHARE), "{list}");
+        }
+    });
+}
+
 fn with_addresses(test: impl Future<Output = ()>) {
     // This thread, and everything that it starts, gets a network of its own.
     unshare(CloneFlags::CLONE_NEWNET).expect("root makes namespaces; a container needs CAP_SYS_ADMIN");
@@ -38,7 +55,7 @@ fn an_upgrade_from_an_earlier_package_loses_no_handle_of_a_busy_client() {
     with_addresses(async {
         let site = SambaSite::new(samba()).unwrap();
         fs::copy(earlier, site.dir().join("holdfast_earlier.deb")).unwrap();
-        let (machines, _) = install(&site);
+        let (machines, _) = install(&site, "");
         steps("install.md", "Protect").iter().for_each(|step| follow(step, &machines));
         fs::remove_file(site.dir().join("holdfast_earlier.deb")).unwrap();
         package(site.dir());
@@ -169,7 +186,8 @@ fn restart_and_stop(machine: &Machine) {
 }
 
 /// Installs the package in the directory of the site. Also returns the lines that were added to smb.conf.
-fn install(site: &SambaSite) -> ([Machine; 3], String) {
+/// They end with `more`.
+fn install(site: &SambaSite, more: &str) -> ([Machine; 3], String) {
     let machines = MACHINES.map(|machine| Machine::boot(machine, site.dir()));
     let [files1, files2, _] = &machines;
     for machine in [files1, files2] {
@@ -180,7 +198,7 @@ fn install(site: &SambaSite) -> ([Machine; 3], String) {
 
     for step in steps("install.md", "Install") {
         if step.block.contains("durable handles = yes") {
-            options = step.block;
+            options = step.block + more;
             for machine in [files1, files2] {
                 machine.configure_samba(site, &options);
             }
@@ -199,7 +217,7 @@ fn install(site: &SambaSite) -> ([Machine; 3], String) {
 async fn install_and_use(samba: SambaTools) {
     let site = SambaSite::new(samba).unwrap();
     package(site.dir());
-    let (mut machines, options) = install(&site);
+    let (mut machines, options) = install(&site, "");
     let files1 = &machines[0];
 
     // While Holdfast observes, smbd needs no sidecar.

@@ -26,6 +26,7 @@ use support::mounts::Mounts;
 
 use super::findings::{Findings, Verdict, text};
 use super::from_ctdb;
+use super::local_shares::LocalShares;
 use super::output::print;
 use super::pki::VALID_FOR;
 use super::samba_check::RUNNING_SMBD;
@@ -77,6 +78,9 @@ pub(super) struct Init {
     /// The shares of this machine whose storage was recognised.
     #[arg(skip)]
     shares: Vec<Recognised>,
+    /// `None` if this machine is no file server, or its `smb.conf` cannot be read.
+    #[arg(skip)]
+    local_shares: Option<LocalShares>,
     /// How long a node may be silent before its clients fail over.
     #[arg(long, value_enum, default_value_t)]
     profile: Profile,
@@ -113,10 +117,9 @@ fn ask<T: ValueEnum>(question: &str) -> anyhow::Result<T> {
 }
 
 /// `None` if this machine has no Samba.
-fn local_shares() -> Option<Vec<Recognised>> {
+fn read_smb_conf() -> Option<samba::config::SambaConfig> {
     let samba = toml::from_str::<Config>(SAMPLE).ok()?.samba?;
-    let conf = samba::config::SambaConfig::read(&samba.testparm, &samba.smb_conf).ok()?;
-    Some(recognise(&conf.shares, &Mounts::read().ok()?))
+    samba::config::SambaConfig::read(&samba.testparm, &samba.smb_conf).ok()
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -189,6 +192,9 @@ impl Init {
             let lines = self.public_addresses.iter().map(|it| format!("    {{ address = \"{it}\" }},\n"));
             set(&mut text, "public_addresses", &format!("[\n{}]", String::from_iter(lines)));
         }
+        if let Some(local) = self.local_shares.as_ref().filter(|local| !local.certain.is_empty()) {
+            set(&mut text, "unprotected_shares", &toml::Value::from(local.certain.clone()).to_string());
+        }
         if self.observe {
             set(&mut text, "observe", "true");
         }
@@ -225,7 +231,10 @@ pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
         init.storage = Some(Storage::AllActive);
         ensure!(init.machines().count() > 2, "a quorum needs a third machine: add --voter NAME=ADDRESS");
     }
-    init.shares = local_shares().unwrap_or_default();
+    if let Some((conf, mounts)) = read_smb_conf().zip(Mounts::read().ok()) {
+        init.shares = recognise(&conf.shares, &mounts);
+        init.local_shares = init.nodes.iter().any(Machine::is_here).then(|| LocalShares::find(&conf, mounts));
+    }
     init.storage_kind = init.storage_kind.or(decisive(&init.shares).map(|share| share.kind));
     if !init.observe && !init.nodes.is_empty() && io::stdin().is_terminal() && io::stderr().is_terminal() {
         if init.storage.is_none() {
@@ -319,6 +328,11 @@ fn next_steps(init: &Init, here: Option<u64>) -> String {
             format!("None of the addresses belongs to this machine, so {dir} has no configuration for it.\n")
         }
     };
+    if let Some(local) = &init.local_shares {
+        text += &local.message();
+    } else if !init.nodes.is_empty() {
+        text += "\nThe shares of the file servers are not known here. For each share on a local disk, such as [print$],\nrun `holdfast shares unprotect NAME` on each file server.\n";
+    }
     if let Some(problems) = here.filter(|id| init.has_samba(*id)).and_then(|_| samba_problems(init)) {
         text += &format!("\nSamba on this machine:\n\n{problems}");
         steps.push(

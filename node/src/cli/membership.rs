@@ -47,7 +47,8 @@ pub(super) struct Add {
 
 pub(super) fn add(Add { query, voter, dir, machine }: &Add) -> anyhow::Result<()> {
     let own = &query.target.config;
-    Config::load(own).context("run this command on a node, whose configuration the new node inherits")?;
+    let inherited =
+        Config::load(own).context("run this command on a node, whose configuration the new node inherits")?;
     let template = fs::read_to_string(own)?.parse()?;
     let (Machine { name, address }, files) = (machine.clone(), dir.join(MACHINES_DIR).join(&machine.name));
     ensure!(!files.exists(), "{} exists: copy it to the new machine, or move it away", files.display());
@@ -62,6 +63,9 @@ pub(super) fn add(Add { query, voter, dir, machine }: &Add) -> anyhow::Result<()
     init::write(&files.join(CONFIG_FILE), &config)?;
     let config: Config = toml::from_str(&config)?;
     let mut left = config.problems();
+    if !voter && inherited.samba.is_none() {
+        left.push("copy [samba] unprotected_shares from a file server".to_owned());
+    }
     if !config.node.plain_text
         && let Err(error) = init::issue(&Authority::at(&dir.join(PKI_DIR)), id, &files)
     {

@@ -142,6 +142,11 @@ impl Mounts {
         self.0.iter().rfind(|mount| Path::new(mount.point.as_str()) == point && mount.file_system != "autofs")
     }
 
+    /// All mount points, including those at which the automounter has mounted nothing yet.
+    pub fn points(&self) -> impl Iterator<Item = &Path> {
+        self.0.iter().map(|mount| Path::new(mount.point.as_str()))
+    }
+
     /// The mount that has a directory, and those below it.
     pub fn with_files_of(&self, directory: &Path) -> impl Iterator<Item = &Mount> {
         let is_below = move |it: &&Mount| {
@@ -155,7 +160,8 @@ impl Mounts {
     }
 
     /// Parses the format of `proc_pid_mountinfo(5)`. Ignores lines of another form.
-    fn parse(mounts: &[u8]) -> Self {
+    #[must_use]
+    pub fn parse(mounts: &[u8]) -> Self {
         let mount = |line: &[u8]| {
             let mut fields = line.split(|byte| *byte == b' ').skip(2).map(unescape);
             let device = fields.next()?;

@@ -1,0 +1,228 @@
+//! Finds the shares on this machine's own disks, which `holdfast init` excludes from protection.
+//!
+//! The type of the file system does not decide that. A volume that moves has a local type too, and on a
+//! standby its mount point is a directory of the system's disk. A share in doubt stays protected.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use samba::config::{HOMES, SambaConfig, ShareSection};
+use support::mounts::{Mount, Mounts};
+
+/// Where installers put further partitions of the operating system.
+const SYSTEM_MOUNT_POINTS: [&str; 5] = ["/home", "/tmp", "/usr", "/var", "/var/tmp"];
+
+/// The directory of `[print$]` is below this one. Samba's package creates it, and may leave it empty.
+const SAMBA_STATE_DIR: &str = "/var/lib/samba";
+
+/// The modules for which a share's path is not a directory of this machine.
+const STORAGE_MODULES: [&str; 3] = ["ceph", "ceph_new", "glusterfs"];
+
+/// Where files are. The greatest location among the parts of a share is that of the share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Location {
+    Local,
+    Unknown,
+    Shared,
+}
+
+/// The names of the shares that are not on shared storage now.
+#[derive(Debug, Default)]
+pub(super) struct LocalShares {
+    /// These are on the disks of the operating system.
+    pub(super) certain: Vec<String>,
+    /// These may also be on a volume that moves, or on storage that is not mounted.
+    possible: Vec<String>,
+}
+
+impl LocalShares {
+    /// Examines this machine. Blocks.
+    pub(super) fn find(conf: &SambaConfig, mounts: Mounts) -> Self {
+        let disks =
+            Disks { mounts, fstab: parse_fstab(&fs::read_to_string("/etc/fstab").unwrap_or_default()) };
+        let located = Vec::from_iter(conf.shares.iter().map(|share| (share, disks.of_share(conf, share))));
+        let protected = located.iter().filter(|(_, location)| *location != Location::Local);
+        let protected = Vec::from_iter(protected.filter_map(|(share, _)| share.fixed_directory()));
+        let overlaps = |share: &ShareSection| {
+            let own = share.fixed_directory();
+            own.is_some_and(|own| protected.iter().any(|other| own.contains(other) || other.contains(&own)))
+        };
+        let mut found = Self::default();
+        for (share, location) in located {
+            match location {
+                Location::Local if !overlaps(share) => found.certain.push(share.name.as_str().to_owned()),
+                Location::Local | Location::Unknown => found.possible.push(share.name.as_str().to_owned()),
+                Location::Shared => {}
+            }
+        }
+        found
+    }
+
+    /// The paragraphs that tell the administrator what was decided.
+    pub(super) fn message(&self) -> String {
+        let mut text = String::new();
+        if !self.certain.is_empty() {
+            text += &format!(
+                "\nThese shares are on a local disk, so they are NOT PROTECTED: [{}]\nIf one belongs on shared storage, remove it from unprotected_shares in each {}.\n",
+                self.certain.join("], ["),
+                super::init::CONFIG_FILE
+            );
+        }
+        if !self.possible.is_empty() {
+            text += &format!(
+                "\nThese shares are protected, because their storage may move or be mounted later: [{}]\nIf one is on a local disk, run `holdfast shares unprotect NAME` on each file server.\n",
+                self.possible.join("], [")
+            );
+        }
+        text
+    }
+}
+
+/// A line of `/etc/fstab`.
+struct FstabEntry {
+    point: PathBuf,
+    /// Whether it is mounted at each boot, without the network.
+    is_permanent: bool,
+}
+
+fn parse_fstab(text: &str) -> Vec<FstabEntry> {
+    let entry = |line: &str| {
+        let mut fields = line.split_whitespace().take_while(|field| !field.starts_with('#'));
+        let point = PathBuf::from(fields.nth(1)?.replace("\\040", " "));
+        let mut options = fields.nth(1).unwrap_or_default().split(',');
+        Some(FstabEntry {
+            point,
+            is_permanent: !options.any(|option| matches!(option, "noauto" | "_netdev")),
+        })
+    };
+    text.lines().filter_map(entry).collect()
+}
+
+/// What is mounted on this machine, and what may be mounted later.
+struct Disks {
+    mounts: Mounts,
+    fstab: Vec<FstabEntry>,
+}
+
+impl Disks {
+    fn of_share(&self, conf: &SambaConfig, share: &ShareSection) -> Location {
+        if STORAGE_MODULES.iter().any(|module| share.has_module(module)) {
+            return Location::Shared;
+        }
+        let location = if share.has_fixed_path() {
+            self.of_share_root(&share.path)
+        } else if let Some(above) = share.fixed_directory() {
+            self.of_directory(Path::new(above.as_str())).max(Location::Unknown)
+        } else if share.name.as_str() == HOMES && share.path == Path::new("") && conf.domain.is_none() {
+            self.of_homes().unwrap_or(Location::Unknown)
+        } else {
+            Location::Unknown
+        };
+        let may_lead_elsewhere = share.has_preexec || share.options.contains("wide links = Yes");
+        if may_lead_elsewhere { location.max(Location::Unknown) } else { location }
+    }
+
+    /// An empty directory may be the mount point of a cluster manager, which needs no entry in `/etc/fstab`.
+    fn of_share_root(&self, root: &Path) -> Location {
+        let has_entries = || root.read_dir().is_ok_and(|mut entries| entries.next().is_some());
+        match self.of_directory(root) {
+            Location::Local if !root.starts_with(SAMBA_STATE_DIR) && !has_entries() => Location::Unknown,
+            location => location,
+        }
+    }
+
+    /// The location of `/home`, and of the home directories of all users except the system's accounts.
+    fn of_homes(&self) -> Option<Location> {
+        const UID_MIN: u32 = 1000;
+        const NOBODY: u32 = 65534;
+
+        let passwd = Command::new("getent").arg("passwd").output().ok()?;
+        let passwd = String::from_utf8_lossy(&passwd.stdout);
+        let homes = passwd.lines().filter_map(|line| {
+            let mut fields = line.split(':');
+            let uid: u32 = fields.nth(2)?.parse().ok()?;
+            fields.nth(2).filter(|home| uid >= UID_MIN && uid != NOBODY && *home != "/nonexistent")
+        });
+        homes.chain(["/home"]).map(|home| self.of_directory(Path::new(home))).max()
+    }
+
+    /// Asks the tables first, because an access to shared storage can hang.
+    fn of_directory(&self, directory: &Path) -> Location {
+        match self.by_tables(directory) {
+            Location::Local => {
+                directory.canonicalize().map_or(Location::Unknown, |real| self.by_tables(&real))
+            }
+            location => location,
+        }
+    }
+
+    /// Judges by all that is or may be mounted above and below a directory.
+    fn by_tables(&self, directory: &Path) -> Location {
+        let expected = self.fstab.iter().map(|entry| entry.point.as_path()).chain(self.mounts.points());
+        let unmounted = expected
+            .filter(|point| directory.starts_with(point) || point.starts_with(directory))
+            .filter(|point| self.mounts.at(point).is_none());
+        let mounted = self.mounts.with_files_of(directory).map(|mount| self.of_mount(mount));
+        mounted.chain(unmounted.map(|_| Location::Unknown)).max().unwrap_or(Location::Unknown)
+    }
+
+    fn of_mount(&self, mount: &Mount) -> Location {
+        let point = mount.point.as_str();
+        let is_permanent =
+            self.fstab.iter().any(|entry| entry.is_permanent && entry.point == Path::new(point));
+        if !mount.is_local_disk() || mount.source.starts_with("/dev/drbd") {
+            Location::Shared
+        } else if point == "/" || (is_permanent && SYSTEM_MOUNT_POINTS.contains(&point)) {
+            Location::Local
+        } else {
+            Location::Unknown
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn disks() -> Disks {
+        let mounts = b"\
+21 1 8:1 / / rw - ext4 /dev/sda1 rw
+22 21 8:2 / /usr rw - ext4 /dev/sda2 rw
+23 21 8:3 / /home rw - xfs /dev/mapper/san-home rw
+24 21 8:4 / /srv/san rw - xfs /dev/mapper/san-data rw
+25 21 147:0 / /srv/drbd rw - ext4 /dev/drbd0 rw
+26 21 0:40 / /srv/ceph rw - ceph :/ rw
+27 21 0:41 / /net rw - autofs auto.net rw
+";
+        let fstab = "\
+#/dev/sda9 /var ext4 defaults
+/dev/sda2 /usr ext4 defaults
+/dev/san/home /home xfs rw,noauto
+server:/ /mnt/not\\040now nfs defaults
+";
+        Disks { mounts: Mounts::parse(mounts), fstab: parse_fstab(fstab) }
+    }
+
+    #[test]
+    fn only_the_disks_of_the_system_are_certainly_local() {
+        for (expected, directories) in [
+            (Location::Local, &["/var/lib/samba/printers", "/usr/share", "/srv/scratch"][..]),
+            (Location::Unknown, &["/home/ann", "/srv/san", "/mnt/not now/data", "/mnt", "/net/data"][..]),
+            (Location::Shared, &["/srv/drbd/data", "/srv/ceph", "/srv"][..]),
+        ] {
+            for directory in directories {
+                assert_eq!(disks().by_tables(Path::new(directory)), expected, "{directory}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_mount_point_on_a_standby_is_not_local() {
+        let point = tempfile::tempdir_in("/tmp").unwrap();
+        assert_eq!(disks().of_share_root(point.path()), Location::Unknown);
+        assert_eq!(disks().of_share_root(&point.path().join("missing")), Location::Unknown);
+        fs::write(point.path().join("file"), "").unwrap();
+        assert_eq!(disks().of_share_root(point.path()), Location::Local);
+    }
+}
