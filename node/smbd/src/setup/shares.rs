@@ -181,11 +181,20 @@ impl Shares {
     }
 
     /// Whether the cluster knows all durable opens of the share with this path. False if an unprotected share
-    /// may have the same path.
+    /// may have the same path. A `[homes]` without a path does not count where a protected share is.
     pub(crate) fn protect_path(&self, service_path: &str) -> bool {
         let config = self.config();
         let mut unprotected = self.unprotected.iter().filter(|name| name.as_str() != IPC);
-        let may_be_there = |section: &ShareSection| section.may_be_at(service_path);
+        let is_protected_there = |section: &ShareSection| {
+            self.is_offered(section) && section.fixed_directory().is_some() && section.may_be_at(service_path)
+        };
+        let may_be_there = |section: &ShareSection| {
+            if section.name.as_str() == HOMES && section.fixed_directory().is_none() {
+                !config.shares.iter().any(is_protected_there)
+            } else {
+                section.may_be_at(service_path)
+            }
+        };
         !unprotected.any(|name| config.section_of(name).map_or(!self.is_complete(), may_be_there))
     }
 
@@ -345,6 +354,13 @@ mod tests {
         let shares = Shares { unprotected, ..shares };
         assert!(!shares.protect_path("/srv/data"));
         let unprotected = [ShareName::new("removed")].into();
-        assert!(Shares { unprotected, ..shares }.protect_path("/srv/data"));
+        let shares = Shares { unprotected, ..shares };
+        assert!(shares.protect_path("/srv/data"));
+
+        crate::write_script(&shares.testparm, "echo '[global]\n[homes]\n[data]\npath = /srv/data'");
+        let known = Known::new(SambaConfig::read(&shares.testparm, dir.path()).expect("a configuration"));
+        let unprotected = [ShareName::new(HOMES)].into();
+        let shares = Shares { unprotected, known: Mutex::new(known), ..shares };
+        assert!(shares.protect_path("/srv/data") && !shares.protect_path("/home/ann"));
     }
 }
