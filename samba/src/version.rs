@@ -105,7 +105,7 @@ pub fn running(version: &str, differences: &str) -> Result<&'static Release, Ver
         None => Err(VersionError::Unknown(not_in_table(version))),
         Some(release) if differences.is_empty() => Ok(release),
         Some(_) => Err(VersionError::Unknown(format!(
-            "Samba {version} stores other records than its version usually does: {differences}"
+            "Samba {version} differs from other builds of its version: {differences}"
         ))),
     }
 }
@@ -127,7 +127,7 @@ pub enum VersionError {
         /// The output.
         printed: String,
     },
-    /// The version is not in the table, or a vendor's patch has changed its structures.
+    /// The version is not in the table, or a vendor's patch has changed its structures or symbols.
     #[error("{0}")]
     Unknown(String),
 }

@@ -167,6 +167,9 @@ impl Release {
     /// Begins a line among the fields that names a member of a private structure at an unexpected offset.
     pub const MOVED: &str = "moved ";
 
+    /// Begins a line among the fields that names a symbol which the shim uses, and which Samba lacks.
+    pub const MISSING: &str = "missing ";
+
     /// The row for a version in Samba's format, such as `4.17.12-Debian`. `None` if it is unknown.
     #[must_use]
     pub fn named(version: &str) -> Option<&'static Self> {
@@ -174,7 +177,7 @@ impl Release {
         Self::ALL.iter().find(|release| minor.parse() == Ok(release.minor))
     }
 
-    /// How the structures of a Samba differ from those of this version: one phrase for each structure.
+    /// How a Samba differs from this version: one phrase for each symbol or structure.
     ///
     /// `fields` has a line `STRUCTURE: FIELD FIELD …` for each structure. A field is its name, followed by
     /// `/` and its length if Samba shows one. The shim gets them from Samba's `ndr_print_*` functions.
@@ -197,7 +200,9 @@ impl Release {
         };
         let moved =
             fields.lines().filter_map(|line| Some(format!("{} has moved", line.strip_prefix(Self::MOVED)?)));
-        names.into_iter().filter_map(difference).chain(moved).collect()
+        let symbols = fields.lines().filter_map(|line| line.strip_prefix(Self::MISSING));
+        let missing = symbols.map(|symbol| format!("the symbol {symbol} is missing"));
+        missing.chain(names.into_iter().filter_map(difference)).chain(moved).collect()
     }
 }
 
@@ -260,6 +265,7 @@ mod tests {
             ("one: a/8 b\ntwo: c d\n", "one has a/8 and lacks a/4"),
             ("one: a/4 b x\ntwo: d c\n", "one has x; two has its fields in another order"),
             ("one: a/4\nthree: c d\n", "one lacks b; three is new; two is missing"),
+            ("one: a/4 b\ntwo: c d\nmissing lp_path\n", "the symbol lp_path is missing"),
             ("", "one is missing; two is missing"),
         ] {
             assert_eq!(release.differences(fields).join("; "), expected);

@@ -1,7 +1,4 @@
 //! The ABI of Samba and its libraries: types, and the real functions. This layer contains no policy.
-//!
-//! The functions are looked up at their first use and not when this library is loaded, because their
-//! libraries may not be loaded yet at that time.
 
 #![expect(unsafe_code, reason = "Samba is a C program")]
 
@@ -12,17 +9,16 @@ mod layout;
 pub(crate) mod libtdb;
 pub(crate) mod release;
 pub(crate) mod smbd;
+pub(crate) mod symbols;
 pub(crate) mod syslog;
 pub(crate) mod tevent;
 pub(crate) mod token;
 pub(crate) mod version;
 pub(crate) mod vfs;
 
-use std::ffi::{CStr, c_int, c_void};
-use std::ptr;
-use std::sync::atomic::{AtomicPtr, Ordering};
+use std::ffi::{c_int, c_void};
 
-use self::syslog::Problem;
+pub(crate) use self::symbols::real;
 
 /// A pointer that this library never dereferences.
 pub(crate) type Opaque = *mut c_void;
@@ -71,68 +67,3 @@ pub(crate) fn keeping_errno<R>(action: impl FnOnce() -> R) -> R {
     set_errno(before);
     result
 }
-
-/// A function or variable that is looked up at its first use.
-pub(crate) struct Symbol {
-    /// The symbol's names in the different Samba versions, each NUL-terminated.
-    names: &'static [&'static str],
-    address: AtomicPtr<c_void>,
-}
-
-impl Symbol {
-    pub(crate) const fn new(names: &'static [&'static str]) -> Self {
-        Self { names, address: AtomicPtr::new(ptr::null_mut()) }
-    }
-
-    pub(crate) fn address(&self) -> *mut c_void {
-        let known = self.address.load(Ordering::Relaxed);
-        if !known.is_null() {
-            return known;
-        }
-        // SAFETY: both take C strings. The handle from RTLD_NOLOAD is never closed, so libtdb stays loaded.
-        let find = |name: &CStr| unsafe {
-            let next = libc::dlsym(libc::RTLD_NEXT, name.as_ptr());
-            if next.is_null() {
-                // libtdb was loaded later, with its own scope.
-                let libtdb = libc::dlopen(c"libtdb.so.1".as_ptr(), libc::RTLD_LAZY | libc::RTLD_NOLOAD);
-                if libtdb.is_null() { ptr::null_mut() } else { libc::dlsym(libtdb, name.as_ptr()) }
-            } else {
-                next
-            }
-        };
-        let names = self.names.iter().filter_map(|name| CStr::from_bytes_with_nul(name.as_bytes()).ok());
-        let found = names.map(find).find(|address| !address.is_null()).unwrap_or(ptr::null_mut());
-        if found.is_null() {
-            Problem::NoFunction.log_once();
-        }
-        self.address.store(found, Ordering::Relaxed);
-        found
-    }
-}
-
-/// Defines a wrapper for a real function from its C signature. `else` gives the result if the function is
-/// missing, and `or` gives its name in older versions.
-macro_rules! real {
-    ($(fn $name:ident $(or $former:ident)? ($($argument:ident: $type:ty),*) -> $result:ty, else $missing:expr;)*) => {$(
-        /// # Safety
-        ///
-        /// As for the function of this name in its library.
-        #[allow(non_snake_case, reason = "it is Samba's name")]
-        #[allow(clippy::too_many_arguments, reason = "one of Samba's functions has so many")]
-        #[allow(clippy::unused_unit, reason = "some of Samba's functions return nothing")]
-        pub(crate) unsafe fn $name($($argument: $type),*) -> $result {
-            static SYMBOL: $crate::abi::Symbol =
-                $crate::abi::Symbol::new(&[concat!(stringify!($name), "\0") $(, concat!(stringify!($former), "\0"))?]);
-            let address = SYMBOL.address();
-            if address.is_null() {
-                return $missing;
-            }
-            // SAFETY: the symbol has this signature in its library's ABI. The caller promises the rest.
-            unsafe {
-                let function: unsafe extern "C" fn($($type),*) -> $result = std::mem::transmute(address);
-                function($($argument),*)
-            }
-        }
-    )*};
-}
-pub(crate) use real;

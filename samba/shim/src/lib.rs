@@ -39,6 +39,7 @@
 //!   but the library cannot work, the process refuses all tree connects, and writes the reason to syslog
 //!   once.
 //! - In a Samba whose structures are unknown, the library accesses none of them (`module::without_module`).
+//! - A Samba that lacks a declared symbol is unknown (`abi::symbols`).
 //! - Only functions that Samba calls from another library are interposed. The linker may bind calls within
 //!   one library (`-Bsymbolic-functions`).
 //! - No request is refused after Samba has changed something for it (`records::refuse`,

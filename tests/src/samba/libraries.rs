@@ -55,10 +55,10 @@ pub(super) fn copy(
     Ok(())
 }
 
-/// Replaces each constant C string that ends with `from`. `to` has the same length.
-pub(super) fn replace(library: &[u8], from: &str, to: &str) -> Changed {
+/// Replaces a C string in one section by another of the same length.
+pub(super) fn replace(library: &[u8], section: &str, from: &str, to: &str) -> Changed {
     let constants = ElfFile64::<Endianness>::parse(library)?;
-    let constants = constants.section_by_name(".rodata").and_then(|section| section.file_range());
+    let constants = constants.section_by_name(section).and_then(|section| section.file_range());
     let (start, len) = constants.unwrap_or_default();
     let (mut changed, start) = (library.to_vec(), usize::try_from(start)?);
     for at in memchr::memmem::find_iter(&library[start..][..usize::try_from(len)?], &format!("{from}\0")) {

@@ -106,7 +106,12 @@ impl SambaTools {
     /// # Panics
     /// If the two texts differ in length.
     pub fn with_text(self, from: &str, to: &str) -> Result<Self> {
-        self.with_libraries(|library| libraries::replace(library, from, to))
+        self.with_libraries(|library| libraries::replace(library, ".rodata", from, to))
+    }
+
+    /// The same Samba with another name for a symbol. Both names must have the same length and GNU hash.
+    pub fn with_symbol(self, from: &str, to: &str) -> Result<Self> {
+        self.with_libraries(|library| libraries::replace(library, ".dynstr", from, to))
     }
 
     fn with_libraries(self, change: impl Fn(&[u8]) -> libraries::Changed) -> Result<Self> {

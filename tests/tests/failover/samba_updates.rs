@@ -126,6 +126,27 @@ async fn a_patched_samba_is_named_and_the_orphans_are_closed_before_it_serves() 
     cluster.wait_for_protection(2).await.unwrap();
 }
 
+/// Each new name has the GNU hash of the old one, so Samba's libraries still find the function. The first is
+/// used only by the VFS module, and the others also by the gate of an unknown Samba.
+#[test(EverySamba, Long)]
+async fn a_samba_that_lacks_a_symbol_serves_without_protection_and_the_symbol_is_named() {
+    for (symbol, renamed) in [
+        ("allow_access_nolog", "allow_access_nolpF"),
+        ("lp_autoloaded", "lp_autoloadfC"),
+        ("lp_const_servicename", "lp_const_servicenanD"),
+    ] {
+        let mut cluster = start(samba().with_symbol(symbol, renamed).unwrap()).await;
+
+        until_unprotected(&mut cluster, &format!("the symbol {symbol} is missing")).await;
+
+        let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
+        let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
+        assert!(!open.is_durable());
+        open.write(0, b"data").await.unwrap();
+        assert!(!enters(&cluster, 1).await, "two nodes serve the share");
+    }
+}
+
 /// Imitates a Samba with one more member, in the first two handles. Those are the ones that the shim checks.
 const BACKPORT: &str = r#"
 #define _GNU_SOURCE

@@ -73,7 +73,7 @@ impl DurableFlag {
 }
 
 real! {
-    fn ndr_pull_vfs_default_durable_cookie(ndr: Opaque, flags: c_int, cookie: Cookie) -> c_int, else NDR_INVALID;
+    fn ndr_pull_vfs_default_durable_cookie(ndr: Opaque, flags: c_int, cookie: Cookie) -> c_int;
 }
 
 impl<'a> Cookie<'a> {

@@ -24,15 +24,15 @@ pub(super) const STRUCTURE_LEN_MAX: usize = 1024;
 type Visitor = extern "C" fn(Opaque, c_int, c_int, c_int, &mut Vec<Opaque>);
 
 real! {
-    fn conn_new(server: Opaque) -> Opaque, else null_mut();
-    fn fsp_new(conn: Opaque, parent: Opaque, fsp: &mut Opaque) -> Opaque, else null_mut();
-    fn fsp_set_base_fsp(stream: Opaque, base: Opaque) -> (), else ();
-    fn fsp_set_smb_fname(fsp: Opaque, name: Opaque) -> (), else ();
-    fn init_stat_ex_from_stat(to: Opaque, from: &libc::stat, fakes_times: bool) -> (), else ();
-    fn talloc_get_size(memory: Opaque) -> usize, else 0;
+    fn conn_new(server: Opaque) -> Opaque;
+    fn fsp_new(conn: Opaque, parent: Opaque, fsp: &mut Opaque) -> Opaque;
+    fn fsp_set_base_fsp(stream: Opaque, base: Opaque) -> ();
+    fn fsp_set_smb_fname(fsp: Opaque, name: Opaque) -> ();
+    fn init_stat_ex_from_stat(to: Opaque, from: &libc::stat, fakes_times: bool) -> ();
+    fn talloc_get_size(memory: Opaque) -> usize;
     fn talloc_report_depth_cb(
         parent: Opaque, depth: c_int, depth_max: c_int, visit: Visitor, found: &mut Vec<Opaque>
-    ) -> (), else ();
+    ) -> ();
 }
 
 /// A structure that Samba has allocated with talloc.

@@ -6,7 +6,7 @@ use std::ptr;
 use frame::TdbError;
 
 use super::real;
-use super::status::{INTERNAL_ERROR, Status};
+use super::status::Status;
 
 /// An open database (`TDB_CONTEXT`); opaque.
 #[repr(C)]
@@ -49,23 +49,19 @@ real! {
     fn tdb_open_ex(
         name: *const c_char, hash_size: c_int, tdb_flags: c_int, open_flags: c_int, mode: libc::mode_t,
         log_ctx: *const c_void, hash_fn: *const c_void
-    ) -> *mut Context, else ptr::null_mut();
-    fn tdb_reopen_all(parent_lives_long: c_int) -> c_int, else -1;
-    fn tdb_get_seqnum(tdb: *mut Context) -> c_int, else 0;
-    fn tdb_close(tdb: *mut Context) -> c_int, else -1;
-    fn tdb_store(tdb: *mut Context, key: Data, dbuf: Data, flag: c_int) -> c_int, else -1;
-    fn tdb_storev(
-        tdb: *mut Context, key: Data, dbufs: *const Data, num_dbufs: c_int, flag: c_int
-    ) -> c_int, else -1;
-    fn tdb_delete(tdb: *mut Context, key: Data) -> c_int, else -1;
-    fn tdb_error(tdb: *mut Context) -> c_int, else TdbError::Io as c_int;
-    fn tdb_parse_record(
-        tdb: *mut Context, key: Data, parser: Parser, private_data: *mut c_void
-    ) -> c_int, else -1;
-    fn tdb_fetch(tdb: *mut Context, key: Data) -> Data, else Data::NULL;
-    fn tdb_chainlock(tdb: *mut Context, key: Data) -> c_int, else -1;
-    fn tdb_chainunlock(tdb: *mut Context, key: Data) -> c_int, else -1;
-    fn map_nt_error_from_tdb(error: c_int) -> Status, else INTERNAL_ERROR;
+    ) -> *mut Context;
+    fn tdb_reopen_all(parent_lives_long: c_int) -> c_int;
+    fn tdb_get_seqnum(tdb: *mut Context) -> c_int;
+    fn tdb_close(tdb: *mut Context) -> c_int;
+    fn tdb_store(tdb: *mut Context, key: Data, dbuf: Data, flag: c_int) -> c_int;
+    fn tdb_storev(tdb: *mut Context, key: Data, dbufs: *const Data, num_dbufs: c_int, flag: c_int) -> c_int;
+    fn tdb_delete(tdb: *mut Context, key: Data) -> c_int;
+    fn tdb_error(tdb: *mut Context) -> c_int;
+    fn tdb_parse_record(tdb: *mut Context, key: Data, parser: Parser, private_data: *mut c_void) -> c_int;
+    fn tdb_fetch(tdb: *mut Context, key: Data) -> Data;
+    fn tdb_chainlock(tdb: *mut Context, key: Data) -> c_int;
+    fn tdb_chainunlock(tdb: *mut Context, key: Data) -> c_int;
+    fn map_nt_error_from_tdb(error: c_int) -> Status;
 }
 
 /// Fetches a stored record, bypassing the interposed functions.

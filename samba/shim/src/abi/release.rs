@@ -8,10 +8,14 @@ use frame::Release;
 use super::real;
 
 real! {
-    fn samba_version_string() -> *const c_char, else c"".as_ptr();
+    fn samba_version_string() -> *const c_char;
 }
 
+/// The version of the running Samba. Empty if it does not say.
 pub(super) fn name() -> String {
+    if !samba_version_string::SYMBOL.exists() {
+        return String::new();
+    }
     // SAFETY: takes nothing, and returns a C string that is never freed.
     unsafe { CStr::from_ptr(samba_version_string()) }.to_string_lossy().into_owned()
 }

@@ -13,9 +13,10 @@ use std::ptr::{self, NonNull};
 use super::libtdb::Data;
 use super::release;
 use super::status::{INTERNAL_ERROR, Status, checked};
+use super::symbols::symbol;
 use super::tevent::{self, Events, Frame, Request};
 use super::token::Sid;
-use super::{Opaque, Symbol, real};
+use super::{Opaque, real};
 
 /// `struct file_id`. Its bytes are the key of the file in `locking.tdb`.
 #[repr(C)]
@@ -208,9 +209,8 @@ impl<'a> Conn<'a> {
     ///
     /// Samba is currently handling a request for a share.
     pub(crate) unsafe fn of_request() -> Option<Self> {
-        static CURRENT_USER: Symbol = Symbol::new(&["current_user\0"]);
-        // SAFETY: the address is null or that of the structure.
-        unsafe { *CURRENT_USER.address().cast::<Option<Self>>().as_ref()? }
+        // SAFETY: the address is that of the structure.
+        unsafe { current_user::SYMBOL.address().cast::<Option<Self>>().read() }
     }
 
     /// # Safety
@@ -579,96 +579,94 @@ impl ServerId {
     }
 }
 
+symbol!(current_user);
+
 real! {
-    fn get_dyn_CONFIGFILE() -> *const c_char, else std::ptr::null();
-    fn pidfile_create(directory: *const c_char, name: *const c_char) -> (), else ();
-    fn listen(socket: c_int, backlog: c_int) -> c_int, else -1;
-    fn recvmsg(socket: c_int, message: *mut libc::msghdr, flags: c_int) -> isize, else -1;
-    fn lp_vfs_objects(share: c_int) -> *const *const c_char, else ptr::null();
-    fn lp_const_servicename(share: c_int) -> *const c_char, else ptr::null();
-    fn lp_autoloaded(share: c_int) -> bool, else false;
-    fn lp_durable_handles(share: c_int) -> bool, else true;
-    fn lp_kernel_share_modes(share: c_int) -> bool, else false;
-    fn lp_kernel_oplocks(share: c_int) -> bool, else false;
-    fn lp_widelinks(share: c_int) -> bool, else true;
+    fn get_dyn_CONFIGFILE() -> *const c_char;
+    fn pidfile_create(directory: *const c_char, name: *const c_char) -> ();
+    fn listen(socket: c_int, backlog: c_int) -> c_int;
+    fn recvmsg(socket: c_int, message: *mut libc::msghdr, flags: c_int) -> isize;
+    fn lp_vfs_objects(share: c_int) -> *const *const c_char;
+    fn lp_const_servicename(share: c_int) -> *const c_char;
+    fn lp_autoloaded(share: c_int) -> bool;
+    fn lp_durable_handles(share: c_int) -> bool;
+    fn lp_kernel_share_modes(share: c_int) -> bool;
+    fn lp_kernel_oplocks(share: c_int) -> bool;
+    fn lp_widelinks(share: c_int) -> bool;
     fn lp_parm_const_string(
         share: c_int, module: *const c_char, name: *const c_char, default: *const c_char
-    ) -> *const c_char, else default;
-    fn map_nt_error_from_unix(errno: c_int) -> Status, else INTERNAL_ERROR;
-    fn serverid_exists(process: &ServerId) -> bool, else true;
-    fn messaging_send(
-        messaging: Opaque, server: ServerId, kind: u32, data: *const Data
-    ) -> Status, else INTERNAL_ERROR;
-    fn smb2_create_blob_parse(parent: Opaque, buffer: Data, blobs: Opaque) -> Status, else INTERNAL_ERROR;
+    ) -> *const c_char;
+    fn map_nt_error_from_unix(errno: c_int) -> Status;
+    fn serverid_exists(process: &ServerId) -> bool;
+    fn messaging_send(messaging: Opaque, server: ServerId, kind: u32, data: *const Data) -> Status;
+    fn smb2_create_blob_parse(parent: Opaque, buffer: Data, blobs: Opaque) -> Status;
     fn synthetic_smb_fname(
         parent: Opaque, path: *const c_char, stream: *const c_char, stat: *const Stat, twrp: u64, flags: u32
-    ) -> Option<Name<'static>>, else None;
+    ) -> Option<Name<'static>>;
     fn synthetic_pathref(
         parent: Opaque, directory: Fsp, path: *const c_char, stream: *const c_char, stat: *const Stat,
         twrp: u64, flags: u32, name: &mut Option<Name>
-    ) -> Status, else INTERNAL_ERROR;
-    fn vfs_file_id_from_sbuf(conn: Conn, stat: &Stat) -> FileId, else FileId::default();
-    fn fh_get_position_information(fd_handle: Opaque) -> u64, else 0;
-    fn fsp_get_pathref_fd(fsp: Fsp) -> c_int, else -1;
-    fn fsp_set_fd(fsp: Fsp, fd: c_int) -> (), else ();
-    fn create_internal_fsp(conn: Conn, name: Name, fsp: &mut Option<Fsp>) -> Status, else INTERNAL_ERROR;
-    fn fsp_lease_type(fsp: Fsp) -> u32, else 0;
-    fn fd_close(fsp: Fsp) -> Status, else INTERNAL_ERROR;
-    fn file_free(request: Opaque, fsp: Fsp) -> (), else ();
-    fn close_file_free(request: Opaque, fsp: &mut Option<Fsp>, how: Close) -> Status, else INTERNAL_ERROR;
-    fn smbXsrv_open_close(open: Opaque, now: u64) -> Status, else INTERNAL_ERROR;
-    fn aio_add_req_to_fsp(fsp: Fsp, request: Request) -> (), else ();
-    fn chdir_current_service(conn: Conn) -> bool, else false;
-    fn change_to_user_and_service_by_fsp(fsp: Fsp) -> bool, else false;
-    fn become_root() -> (), else ();
-    fn unbecome_root() -> (), else ();
-    fn global_messaging_context() -> Opaque, else ptr::null_mut();
+    ) -> Status;
+    fn vfs_file_id_from_sbuf(conn: Conn, stat: &Stat) -> FileId;
+    fn fh_get_position_information(fd_handle: Opaque) -> u64;
+    fn fsp_get_pathref_fd(fsp: Fsp) -> c_int;
+    fn fsp_set_fd(fsp: Fsp, fd: c_int) -> ();
+    fn create_internal_fsp(conn: Conn, name: Name, fsp: &mut Option<Fsp>) -> Status;
+    fn fsp_lease_type(fsp: Fsp) -> u32;
+    fn fd_close(fsp: Fsp) -> Status;
+    fn file_free(request: Opaque, fsp: Fsp) -> ();
+    fn close_file_free(request: Opaque, fsp: &mut Option<Fsp>, how: Close) -> Status;
+    fn smbXsrv_open_close(open: Opaque, now: u64) -> Status;
+    fn aio_add_req_to_fsp(fsp: Fsp, request: Request) -> ();
+    fn chdir_current_service(conn: Conn) -> bool;
+    fn change_to_user_and_service_by_fsp(fsp: Fsp) -> bool;
+    fn become_root() -> ();
+    fn unbecome_root() -> ();
+    fn global_messaging_context() -> Opaque;
     fn smbd_reinit_after_fork(
         messaging: Opaque, events: Events, parent_lives_long: bool, name_before_4_18: *const c_char
-    ) -> Status, else INTERNAL_ERROR;
-    fn dom_sid_parse(text: *const c_char, sid: &mut Sid) -> bool, else false;
-    fn sid_to_uid(sid: &Sid, uid: &mut libc::uid_t) -> bool, else false;
+    ) -> Status;
+    fn dom_sid_parse(text: *const c_char, sid: &mut Sid) -> bool;
+    fn sid_to_uid(sid: &Sid, uid: &mut libc::uid_t) -> bool;
     fn make_session_info_from_username(
         parent: Opaque, name: *const c_char, is_guest: bool, session: &mut Opaque
-    ) -> Status, else INTERNAL_ERROR;
-    fn find_service(parent: Opaque, name: *const c_char, found_as: &mut *mut c_char) -> c_int, else -1;
+    ) -> Status;
+    fn find_service(parent: Opaque, name: *const c_char, found_as: &mut *mut c_char) -> c_int;
     fn create_conn_struct_tos_cwd(
         messaging: Opaque, share: c_int, path: *const c_char, session: Opaque, conn: &mut *const Conn
-    ) -> Status, else INTERNAL_ERROR;
+    ) -> Status, if |release| !release.wraps_connections;
     fn create_conn_struct_chdir(
         parent: Opaque, messaging: Opaque, share: c_int, path: *const c_char, session: Opaque,
         wrapped: &mut *mut c_void
-    ) -> Status, else INTERNAL_ERROR;
-    fn conn_wrap_connection(wrapped: Opaque) -> Option<Conn<'static>>, else None;
-    fn set_conn_force_user_group(conn: Conn, share: c_int) -> Status, else INTERNAL_ERROR;
-    fn become_user_without_service_by_session(conn: Conn, session: Opaque) -> bool, else false;
-    fn smbd_become_authenticated_pipe_user(session: Opaque) -> bool, else false;
-    fn smbd_unbecome_authenticated_pipe_user() -> bool, else false;
-    fn share_access_check(token: Opaque, share: Opaque, desired: u32, granted: *mut u32) -> bool, else false;
-    fn get_session_info_system() -> Opaque, else ptr::null_mut();
-    fn loadparm_s3_global_substitution() -> Opaque, else ptr::null_mut();
-    fn lp_path(parent: Opaque, substitution: Opaque, share: c_int) -> *const c_char, else c"".as_ptr();
-    fn lp_read_only(share: c_int) -> bool, else false;
-    fn lp_do_parameter(share: c_int, name: *const c_char, value: *const c_char) -> bool, else false;
-    fn get_dyn_MODULESDIR() -> *const c_char, else c"".as_ptr();
-    fn sub_set_socket_ids(client: *const c_char, name: *const c_char, server: *const c_char) -> (), else ();
-    fn set_current_user_info(smb_name: *const c_char, name: *const c_char, domain: *const c_char) -> (), else ();
-    fn reload_services(connection: Opaque, is_used: Opaque, only_if_changed: bool) -> bool, else true;
+    ) -> Status, if |release| release.wraps_connections;
+    fn conn_wrap_connection(wrapped: Opaque) -> Option<Conn<'static>>, if |release| release.wraps_connections;
+    fn set_conn_force_user_group(conn: Conn, share: c_int) -> Status;
+    fn become_user_without_service_by_session(conn: Conn, session: Opaque) -> bool;
+    fn smbd_become_authenticated_pipe_user(session: Opaque) -> bool;
+    fn smbd_unbecome_authenticated_pipe_user() -> bool;
+    fn share_access_check(token: Opaque, share: Opaque, desired: u32, granted: *mut u32) -> bool;
+    fn get_session_info_system() -> Opaque;
+    fn loadparm_s3_global_substitution() -> Opaque;
+    fn lp_path(parent: Opaque, substitution: Opaque, share: c_int) -> *const c_char;
+    fn lp_read_only(share: c_int) -> bool;
+    fn lp_do_parameter(share: c_int, name: *const c_char, value: *const c_char) -> bool;
+    fn get_dyn_MODULESDIR() -> *const c_char;
+    fn sub_set_socket_ids(client: *const c_char, name: *const c_char, server: *const c_char) -> ();
+    fn set_current_user_info(smb_name: *const c_char, name: *const c_char, domain: *const c_char) -> ();
+    fn reload_services(connection: Opaque, is_used: Opaque, only_if_changed: bool) -> bool;
     fn talloc_sub_basic(
         parent: Opaque, user: *const c_char, domain: *const c_char, text: *const c_char
-    ) -> *const c_char, else std::ptr::null();
-    fn lp_oplocks(share: c_int) -> bool, else true;
-    fn lp_snum_ok(share: c_int) -> bool, else true;
-    fn lp_hostname_lookups() -> bool, else false;
-    fn lp_hosts_allow(share: c_int) -> Opaque, else ptr::null_mut();
-    fn lp_hosts_deny(share: c_int) -> Opaque, else ptr::null_mut();
-    fn allow_access_nolog(
-        deny: Opaque, allow: Opaque, name: *const c_char, address: *const c_char
-    ) -> bool, else true;
+    ) -> *const c_char;
+    fn lp_oplocks(share: c_int) -> bool;
+    fn lp_snum_ok(share: c_int) -> bool;
+    fn lp_hostname_lookups() -> bool;
+    fn lp_hosts_allow(share: c_int) -> Opaque;
+    fn lp_hosts_deny(share: c_int) -> Opaque;
+    fn allow_access_nolog(deny: Opaque, allow: Opaque, name: *const c_char, address: *const c_char) -> bool;
     fn check_user_share_access(
         conn: Conn, session: Opaque, access: &mut u32, is_read_only: &mut bool
-    ) -> Status, else INTERNAL_ERROR;
-    fn smb2_create_blob_find(blobs: usize, tag: *const c_char) -> Opaque, else ptr::null_mut();
-    fn _tevent_loop_wait(events: Events, location: *const c_char) -> c_int, else -1;
-    fn unbecome_user_without_service() -> bool, else false;
+    ) -> Status;
+    fn smb2_create_blob_find(blobs: usize, tag: *const c_char) -> Opaque;
+    fn _tevent_loop_wait(events: Events, location: *const c_char) -> c_int;
+    fn unbecome_user_without_service() -> bool;
 }

@@ -11,8 +11,6 @@ use std::sync::atomic::{AtomicU32, Ordering};
 /// A problem that is logged to syslog, at most once per process.
 #[derive(Clone, Copy)]
 pub(crate) enum Problem {
-    /// A function of Samba or libtdb was not found.
-    NoFunction,
     /// The run directory is unusable.
     RunDir,
     /// The random instance id could not be generated.
@@ -34,7 +32,6 @@ static LOGGED: AtomicU32 = AtomicU32::new(0);
 impl Problem {
     fn message(self) -> &'static CStr {
         match self {
-            Self::NoFunction => c"holdfast: a required function is missing in libtdb or Samba; calls fail",
             Self::RunDir => {
                 c"holdfast: HOLDFAST_RUN_DIR is not an absolute path, or is too long for a socket address; \
                   tree connects are refused, because nothing could be protected"
@@ -69,15 +66,20 @@ impl Problem {
     pub(crate) fn log_once(self) {
         let bit = 1 << (self as u32);
         if LOGGED.fetch_or(bit, Ordering::Relaxed) & bit == 0 {
-            let _ = super::keeping_errno(|| send(self.message()));
+            let _ = super::keeping_errno(|| send(&self.message().to_string_lossy()));
         }
     }
 }
 
+/// Says why this process is about to abort.
+pub(super) fn log_missing_symbol(name: &str) {
+    let _ = send(&format!("holdfast: no loaded library has the symbol {name}; aborting"));
+}
+
 /// Sends a message in the format of RFC 3164. The reader adds the time.
-fn send(message: &CStr) -> io::Result<usize> {
+fn send(message: &str) -> io::Result<usize> {
     let priority = libc::LOG_DAEMON | libc::LOG_ERR;
-    let line = format!("<{priority}>smbd[{}]: {}", std::process::id(), message.to_string_lossy());
+    let line = format!("<{priority}>smbd[{}]: {message}", std::process::id());
     let socket = UnixDatagram::unbound()?;
     socket.set_nonblocking(true)?;
     socket.send_to(line.as_bytes(), "/dev/log")

@@ -30,27 +30,27 @@ pub(crate) struct Frame(Opaque);
 type TimerHandler = extern "C" fn(Opaque, Opaque, libc::timeval, Opaque);
 
 real! {
-    fn _tevent_req_done(req: Request, location: *const c_char) -> (), else ();
-    fn _tevent_req_nterror(req: Request, status: Status, location: *const c_char) -> bool, else false;
+    fn _tevent_req_done(req: Request, location: *const c_char) -> ();
+    fn _tevent_req_nterror(req: Request, status: Status, location: *const c_char) -> bool;
     fn _tevent_req_create(
         parent: Opaque, state: *mut Opaque, len: usize, name: *const c_char, location: *const c_char
-    ) -> Option<Request>, else None;
-    fn _tevent_req_data(req: Request) -> Opaque, else ptr::null_mut();
-    fn _tevent_req_callback_data(req: Request) -> Opaque, else ptr::null_mut();
-    fn tevent_req_set_callback(req: Request, callback: extern "C" fn(Request), data: Opaque) -> (), else ();
+    ) -> Option<Request>;
+    fn _tevent_req_data(req: Request) -> Opaque;
+    fn _tevent_req_callback_data(req: Request) -> Opaque;
+    fn tevent_req_set_callback(req: Request, callback: extern "C" fn(Request), data: Opaque) -> ();
     fn _tevent_add_timer(
         events: Events, parent: Opaque, at: libc::timeval, handler: TimerHandler, data: Opaque,
         name: *const c_char, location: *const c_char
-    ) -> Opaque, else ptr::null_mut();
-    fn _tevent_loop_once(events: Events, location: *const c_char) -> c_int, else -1;
-    fn global_event_context() -> Option<Events>, else None;
-    fn samba_tevent_context_init(parent: Opaque) -> Option<Events>, else None;
-    fn tevent_threaded_context_create(parent: Opaque, events: Events) -> Opaque, else ptr::null_mut();
-    fn talloc_named_const(parent: Opaque, len: usize, name: *const c_char) -> Opaque, else ptr::null_mut();
-    fn talloc_get_name(memory: Opaque) -> *const c_char, else c"".as_ptr();
-    fn _talloc_set_destructor(memory: Opaque, destructor: extern "C" fn(Opaque) -> c_int) -> (), else ();
-    fn _talloc_stackframe(location: *const c_char) -> Opaque, else ptr::null_mut();
-    fn _talloc_free(memory: Opaque, location: *const c_char) -> c_int, else -1;
+    ) -> Opaque;
+    fn _tevent_loop_once(events: Events, location: *const c_char) -> c_int;
+    fn global_event_context() -> Option<Events>;
+    fn samba_tevent_context_init(parent: Opaque) -> Option<Events>;
+    fn tevent_threaded_context_create(parent: Opaque, events: Events) -> Opaque;
+    fn talloc_named_const(parent: Opaque, len: usize, name: *const c_char) -> Opaque;
+    fn talloc_get_name(memory: Opaque) -> *const c_char;
+    fn _talloc_set_destructor(memory: Opaque, destructor: extern "C" fn(Opaque) -> c_int) -> ();
+    fn _talloc_stackframe(location: *const c_char) -> Opaque;
+    fn _talloc_free(memory: Opaque, location: *const c_char) -> c_int;
 }
 
 /// Keeps a value until `parent` is freed, and returns its address. `None` if there is not enough memory.
@@ -74,8 +74,11 @@ pub(super) unsafe fn keep<T>(parent: Opaque, value: T) -> Option<NonNull<T>> {
 }
 
 impl Events {
-    /// The loop in which `smbd` serves its client.
+    /// The loop in which `smbd` serves its client. `None` in a Samba that lacks what [`Self::after`] needs.
     pub(crate) fn main() -> Option<Self> {
+        if !global_event_context::SYMBOL.exists() || !_talloc_stackframe::SYMBOL.exists() {
+            return None;
+        }
         // SAFETY: takes nothing.
         unsafe { global_event_context() }
     }

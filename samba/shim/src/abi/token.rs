@@ -8,7 +8,8 @@ use std::{ptr, slice};
 
 use super::smbd::Fsp;
 use super::status::{INTERNAL_ERROR, Status, checked};
-use super::{Opaque, Symbol, real, version};
+use super::symbols::symbol;
+use super::{Opaque, real, version};
 
 /// `struct dom_sid` (MS-DTYP 2.4.2.3).
 #[repr(C)]
@@ -83,19 +84,21 @@ pub(crate) struct UnixId {
 /// ID_TYPE_GID and ID_TYPE_BOTH.
 const KINDS_OF_GROUPS: [c_int; 2] = [2, 3];
 
+symbol!(global_smbXsrv_client);
+
 real! {
     fn smbXsrv_session_info_lookup(
         client: Opaque, id: u64, session: &mut Opaque
-    ) -> Status, else INTERNAL_ERROR;
-    fn sid_check_is_in_our_sam(sid: &Sid) -> bool, else false;
+    ) -> Status;
+    fn sid_check_is_in_our_sam(sid: &Sid) -> bool;
     fn add_sid_to_array_unique(
         parent: Opaque, sid: &Sid, sids: *mut *mut Sid, count: *mut u32
-    ) -> Status, else INTERNAL_ERROR;
+    ) -> Status;
     fn add_gid_to_array_unique(
         parent: Opaque, gid: libc::gid_t, gids: *mut *mut libc::gid_t, count: *mut u32
-    ) -> bool, else false;
-    fn finalize_local_nt_token(token: Opaque, flags: u32) -> Status, else INTERNAL_ERROR;
-    fn sids_to_unixids(sids: *const Sid, count: u32, ids: *mut UnixId) -> bool, else false;
+    ) -> bool;
+    fn finalize_local_nt_token(token: Opaque, flags: u32) -> Status;
+    fn sids_to_unixids(sids: *const Sid, count: u32, ids: *mut UnixId) -> bool;
 }
 
 /// The error names the first structure that does not begin as this module expects.
@@ -112,11 +115,14 @@ pub(super) fn verify() -> Result<(), &'static str> {
 
 /// The groups of the session that has opened a file. Options such as `force user` do not affect them.
 pub(crate) fn groups_of(fsp: Fsp) -> Option<Vec<Sid>> {
-    static CLIENT: Symbol = Symbol::new(&["global_smbXsrv_client\0"]);
     let mut session = ptr::null_mut();
     // SAFETY: the variable is null or points to the client. A session has a token with at least one SID.
     unsafe {
-        let client = *CLIENT.address().cast::<Opaque>().as_ref().filter(|client| !client.is_null())?;
+        let client = *global_smbXsrv_client::SYMBOL
+            .address()
+            .cast::<Opaque>()
+            .as_ref()
+            .filter(|client| !client.is_null())?;
         checked(smbXsrv_session_info_lookup(client, fsp.session_id(), &mut session)).ok()?;
         let token = session.cast::<SessionStart>().as_ref()?.token.as_ref()?;
         Some(slice::from_raw_parts(token.sids, token.count as usize).get(1..)?.to_vec())

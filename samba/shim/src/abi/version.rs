@@ -9,7 +9,7 @@ use frame::Release;
 
 use super::layout::{self, STRUCTURE_LEN_MAX};
 use super::release::name;
-use super::{Opaque, real};
+use super::{Opaque, real, symbols};
 
 /// The stored structures, and the message of a break. Samba 4.25 has dropped the suffix `0`.
 const STRUCTURES: [&str; 11] = [
@@ -32,14 +32,14 @@ const TCON_START: &str = "table db_rec local_id/4 global";
 real! {
     fn ndr_print_struct_string(
         parent: Opaque, print: *mut c_void, name: *const c_char, structure: *const u64
-    ) -> *const c_char, else std::ptr::null();
+    ) -> *const c_char;
 }
 
 /// The Samba of this process.
 pub(crate) struct Running {
     /// Its version, such as `4.17.12-Debian`. Empty if Samba does not say.
     pub(crate) name: String,
-    /// How its structures differ from those of its version. Empty if they do not, or the version is unknown.
+    /// How its symbols and structures differ from those of its version. Empty if the version is unknown.
     pub(crate) differences: String,
     known: Option<&'static Release>,
     is_unknown: bool,
@@ -49,7 +49,7 @@ pub(crate) fn running() -> &'static Running {
     static RUNNING: OnceLock<Running> = OnceLock::new();
     RUNNING.get_or_init(|| {
         let is_samba = ["samba_version_string", "smb_register_vfs"].map(address_of) != [None; 2];
-        let name = if is_samba { name() } else { String::new() };
+        let name = name();
         let release = Release::named(&name);
         let differences =
             release.map(|release| release.differences(&fields()).join("; ")).unwrap_or_default();
@@ -74,12 +74,18 @@ fn address_of(name: &str) -> Option<*mut c_void> {
     Some(unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) }).filter(|address| !address.is_null())
 }
 
-/// Samba's own description of its structures, for [`Release::differences`].
+/// Samba's own description of its structures, and the symbols that it lacks, for [`Release::differences`].
 fn fields() -> String {
     let line = |structure: &&str| Some(format!("{structure}: {}\n", fields_of(structure)?));
     let mut lines = String::from_iter(STRUCTURES.iter().filter_map(line));
-    if let Some(release) = address_of("smb_register_vfs").and_then(|_| Release::named(&name())) {
-        let has_tcon = fields_of("smbXsrv_tcon").is_some_and(|it| it.starts_with(TCON_START));
+    let Some(release) = Release::named(&name()) else { return lines };
+    let missing = symbols::missing(release);
+    for symbol in &missing {
+        let _ = writeln!(lines, "{}{symbol}", Release::MISSING);
+    }
+    // The offsets are verified by calls of Samba's functions.
+    if missing.is_empty() {
+        let has_tcon = fields_of("smbXsrv_tcon").is_some_and(|fields| fields.starts_with(TCON_START));
         if let Err(member) = if has_tcon { layout::verify(release) } else { Err("smbXsrv_tcon.global") } {
             let _ = writeln!(lines, "{}{member}", Release::MOVED);
         }
@@ -88,6 +94,9 @@ fn fields() -> String {
 }
 
 pub(super) fn fields_of(structure: &str) -> Option<String> {
+    if !ndr_print_struct_string::SYMBOL.exists() {
+        return None;
+    }
     let (print, zeros) = (address_of(&format!("ndr_print_{structure}"))?, vec![0_u64; STRUCTURE_LEN_MAX]);
     // SAFETY: the function only reads the structure, and accepts null pointers in it. The result is a C
     // string from talloc, or null.

@@ -10,7 +10,7 @@ use std::marker::PhantomData;
 use std::ptr::{self, NonNull};
 
 use super::smbd::{Conn, FileId, FileTimes, Fsp, Name, Stat};
-use super::status::{INTERNAL_ERROR, SUCCESS, Status};
+use super::status::{SUCCESS, Status};
 use super::tevent::{Events, Frame, Request};
 use super::{Opaque, real};
 
@@ -195,58 +195,46 @@ fn place_of(operation: &str) -> Option<usize> {
 }
 
 real! {
-    fn smb_register_vfs(version: c_int, name: *const c_char, table: &Table) -> Status, else INTERNAL_ERROR;
-    fn smb_vfs_call_connect(handle: Handle, share: Word, user: Word) -> c_int, else -1;
-    fn smb_vfs_call_realpath(handle: Handle, parent: Opaque, name: Name) -> Option<Name<'static>>, else None;
-    fn smb_vfs_call_chdir(handle: Handle, name: Name) -> c_int, else -1;
-    fn smb_vfs_call_stat(handle: Handle, name: Name) -> c_int, else -1;
-    fn smb_vfs_call_file_id_create(handle: Handle, stat: *const Stat) -> FileId, else FileId::default();
-    fn smb_vfs_call_fdopendir(handle: Handle, fsp: Fsp, mask: Word, attributes: Word) -> Opaque,
-        else std::ptr::null_mut();
-    fn smb_vfs_call_readdir(handle: Handle, fsp: Fsp, dir: Opaque, stat: Word) -> *const libc::dirent,
-        else std::ptr::null();
-    fn smb_vfs_call_closedir(handle: Handle, dir: Opaque) -> c_int, else -1;
-    fn smb_vfs_call_fstat(handle: Handle, fsp: Fsp, stat: *mut Stat) -> c_int, else -1;
-    fn smb_vfs_call_fget_dos_attributes(
-        handle: Handle, fsp: Fsp, attributes: *mut u32
-    ) -> Status, else INTERNAL_ERROR;
-    fn smb_vfs_call_openat(handle: Handle, directory: Fsp, name: Name, fsp: Fsp, how: &OpenHow) -> c_int, else -1;
+    fn smb_register_vfs(version: c_int, name: *const c_char, table: &Table) -> Status;
+    fn smb_vfs_call_connect(handle: Handle, share: Word, user: Word) -> c_int;
+    fn smb_vfs_call_realpath(handle: Handle, parent: Opaque, name: Name) -> Option<Name<'static>>;
+    fn smb_vfs_call_chdir(handle: Handle, name: Name) -> c_int;
+    fn smb_vfs_call_stat(handle: Handle, name: Name) -> c_int;
+    fn smb_vfs_call_file_id_create(handle: Handle, stat: *const Stat) -> FileId;
+    fn smb_vfs_call_fdopendir(handle: Handle, fsp: Fsp, mask: Word, attributes: Word) -> Opaque;
+    fn smb_vfs_call_readdir(handle: Handle, fsp: Fsp, dir: Opaque, stat: Word) -> *const libc::dirent;
+    fn smb_vfs_call_closedir(handle: Handle, dir: Opaque) -> c_int;
+    fn smb_vfs_call_fstat(handle: Handle, fsp: Fsp, stat: *mut Stat) -> c_int;
+    fn smb_vfs_call_fget_dos_attributes(handle: Handle, fsp: Fsp, attributes: *mut u32) -> Status;
+    fn smb_vfs_call_openat(handle: Handle, directory: Fsp, name: Name, fsp: Fsp, how: &OpenHow) -> c_int;
     fn smb_vfs_call_create_file(
         handle: Handle, request: Opaque, directory: Option<Fsp>, name: Name, access: u32, share_access: u32,
         disposition: u32, options: u32, attributes: u32, oplock: u32, lease: Word, allocation_size: u64,
         private_flags: u32, security: Word, eas: Word, result: *mut Option<Fsp>, action: *mut c_int,
         contexts_in: Word, contexts_out: Word
-    ) -> Status, else INTERNAL_ERROR;
-    fn smb_vfs_call_brl_lock_windows(handle: Handle, locks: Word, lock: Word) -> Status, else INTERNAL_ERROR;
-    fn smb_vfs_call_strict_lock_check(handle: Handle, fsp: Word, range: Word) -> bool, else false;
-    fn smb_vfs_call_close(handle: Handle, fsp: Fsp) -> c_int, else -1;
-    fn smb_vfs_call_durable_cookie(
-        handle: Handle, fsp: Fsp, parent: Word, cookie: Word
-    ) -> Status, else INTERNAL_ERROR;
+    ) -> Status;
+    fn smb_vfs_call_brl_lock_windows(handle: Handle, locks: Word, lock: Word) -> Status;
+    fn smb_vfs_call_strict_lock_check(handle: Handle, fsp: Word, range: Word) -> bool;
+    fn smb_vfs_call_close(handle: Handle, fsp: Fsp) -> c_int;
+    fn smb_vfs_call_durable_cookie(handle: Handle, fsp: Fsp, parent: Word, cookie: Word) -> Status;
     fn smb_vfs_call_durable_disconnect(
         handle: Handle, fsp: Fsp, cookie: Word, cookie_len: Word, parent: Word, new_cookie: Word
-    ) -> Status, else INTERNAL_ERROR;
+    ) -> Status;
     fn smb_vfs_call_durable_reconnect(
         handle: Handle, request: Word, open: Opaque, a4: Word, a5: Word, a6: Word, a7: Word, a8: Word, a9: Word
-    ) -> Status, else INTERNAL_ERROR;
+    ) -> Status;
     fn smb_vfs_call_pwrite_send(
         handle: Handle, parent: Opaque, events: Events, fsp: Fsp, data: Word, len: Word, offset: Word
-    ) -> Option<Request>, else None;
-    fn smb_vfs_call_pwrite_recv or SMB_VFS_PWRITE_RECV(
-        request: Request, state: &mut AioState
-    ) -> isize, else -1;
-    fn smb_vfs_call_fsync_send(
-        handle: Handle, parent: Opaque, events: Events, fsp: Fsp
-    ) -> Option<Request>, else None;
-    fn smb_vfs_call_fsync_recv or SMB_VFS_FSYNC_RECV(
-        request: Request, state: &mut AioState
-    ) -> c_int, else -1;
-    fn smb_vfs_call_fntimes(handle: Handle, fsp: Fsp, times: *const FileTimes) -> c_int, else -1;
+    ) -> Option<Request>;
+    fn smb_vfs_call_pwrite_recv or SMB_VFS_PWRITE_RECV(request: Request, state: &mut AioState) -> isize;
+    fn smb_vfs_call_fsync_send(handle: Handle, parent: Opaque, events: Events, fsp: Fsp) -> Option<Request>;
+    fn smb_vfs_call_fsync_recv or SMB_VFS_FSYNC_RECV(request: Request, state: &mut AioState) -> c_int;
+    fn smb_vfs_call_fntimes(handle: Handle, fsp: Fsp, times: *const FileTimes) -> c_int;
     fn smb_vfs_call_renameat(
         handle: Handle, from_directory: Fsp, from: Name, to_directory: Fsp, to: Name, how_since_4_22: Word
-    ) -> c_int, else -1;
+    ) -> c_int;
     fn smb_vfs_call_linkat(
         handle: Handle, from_directory: Word, from: Name, to_directory: Fsp, to: Name, flags: Word
-    ) -> c_int, else -1;
-    fn smb_vfs_call_unlinkat(handle: Handle, directory: Fsp, name: Name, flags: Word) -> c_int, else -1;
+    ) -> c_int;
+    fn smb_vfs_call_unlinkat(handle: Handle, directory: Fsp, name: Name, flags: Word) -> c_int;
 }

@@ -59,7 +59,10 @@ static IS_SMBD: AtomicBool = AtomicBool::new(false);
 unsafe extern "C" fn pidfile_create(directory: *const c_char, name: *const c_char) {
     // SAFETY: passed through. The name is a C string.
     unsafe {
-        smbd::pidfile_create(directory, name);
+        // The program that takes the place of `smbd` in tests has no PID file.
+        if smbd::pidfile_create::SYMBOL.exists() {
+            smbd::pidfile_create(directory, name);
+        }
         IS_SMBD.store(CStr::from_ptr(name) == c"smbd", Ordering::Relaxed);
     }
 }
@@ -182,7 +185,10 @@ impl Process {
 }
 
 fn smb_conf() -> Option<PathBuf> {
-    // SAFETY: takes nothing, and returns a C string. It is null only if the function is missing.
+    if !smbd::get_dyn_CONFIGFILE::SYMBOL.exists() {
+        return None;
+    }
+    // SAFETY: takes nothing, and returns a C string.
     let path = unsafe { CStr::from_ptr(smbd::get_dyn_CONFIGFILE().as_ref()?) };
     path::absolute(OsStr::from_bytes(path.to_bytes())).ok()
 }

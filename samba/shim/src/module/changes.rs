@@ -10,16 +10,16 @@ use super::durability::{self, Change};
 use super::sync::{Outcome, Waiter};
 use super::{files, sticky_time, tree_connect};
 use crate::abi::smbd::{FileId, FileTimes, Flag, Fsp, Name, TIME_OMITTED};
-use crate::abi::status::{INTERNAL_ERROR, Status};
+use crate::abi::status::Status;
 use crate::abi::tevent::{Events, Request};
 use crate::abi::vfs::{self, AioState, Handle, Table, Word};
 use crate::abi::{Opaque, keeping_errno, real, release, set_errno};
 
 /// Defines the operations that need no special handling. `;` marks the place of the file argument.
 macro_rules! operations {
-    ($($change:ident: $name:ident = $next:ident($($before:ident),* ; $($after:ident),*) -> $result:ty, else $missing:expr;)*) => {
+    ($($change:ident: $name:ident = $next:ident($($before:ident),* ; $($after:ident),*) -> $result:ty;)*) => {
         real! {
-            $(fn $next(handle: Handle, $($before: Word,)* fsp: Fsp $(, $after: Word)*) -> $result, else $missing;)*
+            $(fn $next(handle: Handle, $($before: Word,)* fsp: Fsp $(, $after: Word)*) -> $result;)*
         }
 
         $(unsafe extern "C" fn $name(handle: Handle, $($before: Word,)* fsp: Fsp $(, $after: Word)*) -> $result {
@@ -35,26 +35,27 @@ macro_rules! operations {
 }
 
 operations! {
-    Data: pwrite = smb_vfs_call_pwrite(; data, len, offset) -> isize, else -1;
-    Data: recvfile = smb_vfs_call_recvfile(socket; offset, len) -> isize, else -1;
-    Data: ftruncate = smb_vfs_call_ftruncate(; len) -> c_int, else -1;
-    Data: fallocate = smb_vfs_call_fallocate(; mode, offset, len) -> c_int, else -1;
-    Metadata: fchmod = smb_vfs_call_fchmod(; mode) -> c_int, else -1;
-    Metadata: fchown = smb_vfs_call_fchown(; uid, gid) -> c_int, else -1;
-    Metadata: fsetxattr = smb_vfs_call_fsetxattr(; name, value, len, flags) -> c_int, else -1;
-    Metadata: fremovexattr = smb_vfs_call_fremovexattr(; name) -> c_int, else -1;
-    Metadata: fset_dos_attributes = smb_vfs_call_fset_dos_attributes(; attributes) -> Status, else INTERNAL_ERROR;
-    Metadata: fset_nt_acl = smb_vfs_call_fset_nt_acl(; parts, descriptor) -> Status, else INTERNAL_ERROR;
-    Metadata: sys_acl_set_fd = smb_vfs_call_sys_acl_set_fd(; kind, acl) -> c_int, else -1;
-    Metadata: set_compression = smb_vfs_call_set_compression(parent; format) -> Status, else INTERNAL_ERROR;
+    Data: pwrite = smb_vfs_call_pwrite(; data, len, offset) -> isize;
+    Data: recvfile = smb_vfs_call_recvfile(socket; offset, len) -> isize;
+    Data: ftruncate = smb_vfs_call_ftruncate(; len) -> c_int;
+    Data: fallocate = smb_vfs_call_fallocate(; mode, offset, len) -> c_int;
+    Metadata: fchmod = smb_vfs_call_fchmod(; mode) -> c_int;
+    Metadata: fchown = smb_vfs_call_fchown(; uid, gid) -> c_int;
+    Metadata: fsetxattr = smb_vfs_call_fsetxattr(; name, value, len, flags) -> c_int;
+    Metadata: fremovexattr = smb_vfs_call_fremovexattr(; name) -> c_int;
+    Metadata: fset_dos_attributes = smb_vfs_call_fset_dos_attributes(; attributes) -> Status;
+    Metadata: fset_nt_acl = smb_vfs_call_fset_nt_acl(; parts, descriptor) -> Status;
+    Metadata: sys_acl_set_fd = smb_vfs_call_sys_acl_set_fd(; kind, acl) -> c_int;
+    Metadata: set_compression = smb_vfs_call_set_compression(parent; format) -> Status;
 }
 
 real! {
-    fn smb_vfs_call_rename_stream(handle: Handle, fsp: Fsp, to: Word, replaces: Word) -> c_int, else -1;
+    fn smb_vfs_call_rename_stream(handle: Handle, fsp: Fsp, to: Word, replaces: Word) -> c_int,
+        if |release| release.renames_streams;
     fn smb_vfs_call_offload_write_send(
         handle: Handle, parent: Word, events: Word, fsctl: Word, token: Word, token_offset: Word, fsp: Fsp,
         offset: Word, len: Word
-    ) -> Option<Request>, else None;
+    ) -> Option<Request>;
 }
 
 /// Adds all operations that change a file. `None` if Samba lacks one of them.

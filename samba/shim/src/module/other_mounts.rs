@@ -32,7 +32,7 @@ thread_local! {
 }
 
 real! {
-    fn getmntent(table: *mut libc::FILE) -> *mut libc::mntent, else std::ptr::null_mut();
+    fn getmntent(table: *mut libc::FILE) -> *mut libc::mntent;
 }
 
 /// Runs the `connect` of a share's modules. `glusterfs_fuse` begins its search there. Other modules may have

@@ -2,7 +2,7 @@
 //!
 //! No VFS module is registered, and no record is read. The fence works as always, and one node at a time
 //! serves the protected shares, without durable handles. All this needs only accessors of `smb.conf`, which
-//! take the number of a share.
+//! take the number of a share. If Samba lacks those too, no share can be recognised as unprotected.
 //!
 //! A tree connect asks for the `vfs objects` of its share after its access checks. The directory of the share
 //! is unknown then, so the node claims all files. The end of a tree connect is unknown too, so the node
@@ -57,7 +57,7 @@ pub(super) unsafe fn vfs_objects(number: c_int) -> *const *const c_char {
     let is_new = index == shares.len();
     if is_new {
         // SAFETY: the function accepts any share number.
-        let is_home = unsafe { smbd::lp_autoloaded(number) };
+        let is_home = smbd::lp_autoloaded::SYMBOL.exists() && unsafe { smbd::lp_autoloaded(number) };
         shares.push(Share { name, is_home, is_protected: false, known_to: None });
     }
     if (is_new || shares[index].is_unknown())
@@ -162,6 +162,9 @@ fn tree_id_of(index: usize) -> u32 {
 }
 
 fn name_of(number: c_int) -> Option<Vec<u8>> {
+    if !smbd::lp_const_servicename::SYMBOL.exists() {
+        return Some(format!("#{number}").into_bytes());
+    }
     // SAFETY: the function accepts any share number, and returns a C string or null.
     unsafe { smbd::lp_const_servicename(number).as_ref().map(|name| CStr::from_ptr(name).to_bytes().into()) }
 }

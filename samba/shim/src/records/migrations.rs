@@ -30,8 +30,8 @@ thread_local! {
 }
 
 real! {
-    fn messaging_ctdb_send(node: u32, srvid: u64, data: *const libc::iovec, count: c_int) -> c_int, else 0;
-    fn epoll_wait(epoll: c_int, events: Opaque, max: c_int, timeout: c_int) -> c_int, else -1;
+    fn messaging_ctdb_send(node: u32, srvid: u64, data: *const libc::iovec, count: c_int) -> c_int;
+    fn epoll_wait(epoll: c_int, events: Opaque, max: c_int, timeout: c_int) -> c_int;
 }
 
 fn clustered(tdb: *mut Context) -> Option<Database> {
