@@ -56,6 +56,20 @@ async fn all_kinds_survive_a_node_and_then_all_nodes_with_their_data() {
     cluster.wait_until("a spare node", 0, |status| status.failure_tolerance == 1).await.unwrap();
 }
 
+/// The client asks for handle caching, which Samba does not grant on such a share.
+#[test(SambaVersion("4.25"), Long)]
+async fn a_new_file_with_a_persistent_handle_is_not_reported_as_not_durable() {
+    let mut cluster = Cluster::start(continuously_available()).await.unwrap();
+    cluster.wait_for_protection(0).await.unwrap();
+    let client = ConnectedClient::connect(&cluster, 0).await;
+
+    open(&client, CreateRequest::durable_v2_with_lease("new")).await.close().await.unwrap();
+
+    wait::let_pass("the next reports of the nodes", Duration::from_secs(3)).await;
+    let status = cluster.status(0).await.unwrap();
+    assert!(status.is_protected, "{:?}", status.warnings);
+}
+
 /// Whether a lock holds while its client is away, and whether closed handles stay closed.
 async fn lock_and_close(options: ClusterOptions) -> [bool; 2] {
     let mut cluster = Cluster::start(options).await.unwrap();

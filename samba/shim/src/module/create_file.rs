@@ -28,6 +28,9 @@ use crate::connection;
 /// FILE_CREATED, a CreateAction (MS-SMB2 2.2.14).
 const CREATED: c_int = 2;
 
+/// Samba's NTCREATEX_FLAG_PERSISTENT_OPEN, since 4.25. Such an open becomes durable whatever its lease is.
+const PERSISTENT_OPEN: u32 = 0x4;
+
 /// DELETE, MAXIMUM_ALLOWED and GENERIC_ALL (MS-SMB2 2.2.13.1.2).
 const MAY_DELETE: u32 = 0x0001_0000 | 0x0200_0000 | 0x1000_0000;
 
@@ -201,6 +204,7 @@ pub(super) unsafe extern "C" fn create_file(
     }
     // SAFETY: both are null or Samba's structures.
     if let Some(fsp) = opened.filter(|_| action == Some(CREATED))
+        && private_flags & PERSISTENT_OPEN == 0
         && unsafe { is_denied_handle_caching(fsp, oplock, lease, contexts_in) }
     {
         report_not_granted(fsp);
