@@ -115,16 +115,31 @@ impl Tools {
         }
     }
 
-    /// The gid to which winbindd maps a group. `None` if the group has none, or winbindd does not answer.
-    #[must_use]
-    pub fn gid(&self, sid: &str) -> Option<u32> {
-        self.wbinfo(&format!("--sid-to-gid={sid}")).ok()?.trim().parse().ok()
+    /// The gid to which winbindd maps a group. `None` if the group has none.
+    ///
+    /// # Errors
+    ///
+    /// If `wbinfo` cannot be run or times out.
+    pub fn gid(&self, sid: &str) -> Result<Option<u32>, CommandError> {
+        let printed = self.look_up_in_winbindd(&format!("--sid-to-gid={sid}"))?;
+        Ok(printed.and_then(|gid| gid.trim().parse().ok()))
     }
 
-    /// The uid of a user. `None` if winbindd has no Unix account for the user, or does not answer.
-    #[must_use]
-    pub fn uid(&self, sid: &str) -> Option<u32> {
-        self.wbinfo(&format!("--user-sidinfo={sid}")).ok()?.split(':').nth(2)?.parse().ok()
+    /// The uid of a user. `None` if winbindd has no Unix account for the user.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::gid`].
+    pub fn uid(&self, sid: &str) -> Result<Option<u32>, CommandError> {
+        let printed = self.look_up_in_winbindd(&format!("--user-sidinfo={sid}"))?;
+        Ok(printed.and_then(|account| account.split(':').nth(2)?.parse().ok()))
+    }
+
+    fn look_up_in_winbindd(&self, argument: &str) -> Result<Option<String>, CommandError> {
+        match self.wbinfo(argument) {
+            Err(CommandError::Failed { .. }) => Ok(None),
+            printed => printed.map(Some),
+        }
     }
 
     fn wbinfo(&self, argument: &str) -> Result<String, CommandError> {

@@ -66,19 +66,22 @@ impl Storage {
 
     pub(crate) async fn check_repeatedly(&self) {
         let (mut checked, mut due_at) = (None, Instant::now());
+        // What the last complete check of the driver has found. A check that fails does not refute that.
+        let mut of_driver = Vec::new();
         loop {
             let others = self.other_hosts();
             if let Some(service) = self.service.get()
                 && (Instant::now() >= due_at || checked.as_ref() != Some(&others))
             {
                 let shares = service.protected_shares();
-                let findings =
+                let of_node =
                     match os::run_blocking(move || Mounts::read().map(|it| recognise(&shares, &it))).await {
-                        Ok(shares) => self.check(&shares, &others).await,
+                        Ok(shares) => self.check(&shares, &others, &mut of_driver).await,
                         Err(error) => {
                             vec![finding(Cost::Protection, format!("cannot read the mount table: {error}"))]
                         }
                     };
+                let findings = [of_driver.clone(), of_node].concat();
                 let works = self.fencer.driver.is_some() && findings.is_empty();
                 due_at = Instant::now() + if works { INTERVAL_OF_WORKING_FENCE } else { INTERVAL };
                 let kind = self.config.as_ref().map_or("none".to_owned(), |config| config.kind.to_string());
@@ -99,10 +102,15 @@ impl Storage {
         })
     }
 
-    async fn check(&self, shares: &[Recognised], others: &[String]) -> Vec<Finding> {
+    /// Returns the findings about this node. Replaces `of_driver` only if the driver's check is complete.
+    async fn check(
+        &self,
+        shares: &[Recognised],
+        others: &[String],
+        of_driver: &mut Vec<Finding>,
+    ) -> Vec<Finding> {
         let Some(config) = &self.config else { return Vec::from_iter(undeclared(shares)) };
         let mut texts: Vec<_> = shares.iter().filter_map(|share| about_share(config, share)).collect();
-        let mut findings = Vec::new();
         let points = shares.iter().filter_map(|it| Some((it.kind, it.mount.as_ref()?.point.as_str())));
         for (kind, point) in BTreeSet::from_iter(points) {
             texts.extend(about_caches(kind, point).await);
@@ -129,12 +137,12 @@ impl Storage {
             }
             let shares: Vec<_> = shares.iter().filter(|share| share.kind == config.kind).cloned().collect();
             match driver.check(&shares, others).await {
-                Ok(found) => findings = found,
+                Ok(found) => *of_driver = found,
                 Err(error) => texts
                     .push(format!("it cannot fence other nodes: {error:#}; see docs/operating/storage.md")),
             }
         }
-        findings.into_iter().chain(texts.into_iter().map(|text| finding(Cost::Protection, text))).collect()
+        texts.into_iter().map(|text| finding(Cost::Protection, text)).collect()
     }
 }
 

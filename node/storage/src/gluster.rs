@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 use proto::pb::ops::v1::{Cost, Finding};
 use smbd::HELD_MAX;
 use support::health_warning::finding;
@@ -40,6 +41,10 @@ pub(crate) struct Gluster {
     delay_s: AtomicU64,
     /// Has the last delay, for a sidecar that starts while no glusterd answers.
     file: PathBuf,
+    /// The last output of `volume info` for each volume. It counts while no glusterd answers.
+    volumes: Mutex<BTreeMap<String, String>>,
+    /// Keeps `volumes` over a restart.
+    volumes_file: PathBuf,
     /// Whether the last check has found no share with Samba's module.
     has_only_mounts: AtomicBool,
 }
@@ -52,7 +57,10 @@ impl Gluster {
     pub(crate) const DEFAULT_DELAY: Duration = Duration::from_secs(88);
 
     pub(crate) fn new(data_dir: &Path) -> Self {
-        Self { file: data_dir.join("gluster-delay"), ..Self::default() }
+        let volumes_file = data_dir.join("gluster-volumes");
+        let stored = fs::read(&volumes_file).unwrap_or_default();
+        let volumes = Mutex::new(serde_json::from_slice(&stored).unwrap_or_default());
+        Self { file: data_dir.join("gluster-delay"), volumes, volumes_file, ..Self::default() }
     }
 
     pub(crate) fn delay(&self) -> Result<Duration> {
@@ -78,22 +86,38 @@ impl Gluster {
         self.has_only_mounts.store(shares.iter().all(|it| it.mount.is_some()), Ordering::Relaxed);
         let volumes: BTreeSet<_> = shares.iter().filter_map(volume_of).collect();
         ensure!(!volumes.is_empty(), "no share is on a GlusterFS volume that is mounted");
-        let (mut findings, mut delay_s) = (Vec::new(), 0);
+        let mut answers = Vec::new();
         for (servers, volume) in volumes {
-            let info = match info(servers, volume).await {
-                Ok(info) => info,
-                // The server may be the dead node.
-                Err(error) if self.delay().is_ok() => {
-                    return Ok(vec![finding(
-                        Cost::Attention,
-                        format!("cannot check volume {volume}: {error}"),
-                    )]);
+            answers.push((volume, info(servers, volume).await));
+        }
+        Ok(self.judge(answers).await)
+    }
+
+    /// Judges each volume by its last known options. An unanswered request alone costs no protection, because
+    /// the server may be the dead node.
+    async fn judge(&self, answers: Vec<(&str, Result<String>)>) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        let mut delay_s = 0;
+        let mut are_all_known = true;
+        for (volume, answer) in answers {
+            match answer {
+                Ok(info) => self.remember(volume, info).await,
+                Err(error) => {
+                    findings.push(finding(Cost::Attention, format!("cannot check volume {volume}: {error}")));
                 }
-                Err(error) => return Err(error),
+            }
+            let Some(info) = self.volumes.lock().get(volume).cloned() else {
+                let text = format!("the options and timeouts of volume {volume} are unknown: start glusterd");
+                findings.push(finding(Cost::Protection, text));
+                are_all_known = false;
+                continue;
             };
             let options = Options::parse(&info);
             findings.extend(options.findings(volume));
             delay_s = delay_s.max(options.delay_s());
+        }
+        if !are_all_known {
+            return findings;
         }
         let before = self.delay_s.fetch_max(delay_s, Ordering::Relaxed);
         if before < delay_s {
@@ -109,7 +133,17 @@ impl Gluster {
                 text,
             ));
         }
-        Ok(findings)
+        findings
+    }
+
+    async fn remember(&self, volume: &str, info: String) {
+        let before = self.volumes.lock().insert(volume.to_owned(), info.clone());
+        if before != Some(info) {
+            let json = serde_json::to_vec(&*self.volumes.lock()).expect("a map of strings is valid JSON");
+            let file = self.volumes_file.clone();
+            // With an incomplete file, the next sidecar reports the options as unknown.
+            let _ = support::os::run_blocking(move || fs::write(file, json)).await;
+        }
     }
 }
 
@@ -182,6 +216,36 @@ impl<'a> Options<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const SAFE: &str = "performance.write-behind: off\nperformance.quick-read: off\n\
+        features.cache-invalidation: on\nperformance.cache-invalidation: on\nnetwork.ping-timeout: 8\n\
+        client.tcp-user-timeout: 8\nserver.tcp-user-timeout: 8\nserver.keepalive-time: 2\n\
+        server.keepalive-interval: 1\n";
+
+    /// The texts of the findings that cost protection. `None` means that no glusterd answers.
+    async fn harms(gluster: &Gluster, answers: &[(&str, Option<&str>)]) -> String {
+        let answers: Vec<_> =
+            answers.iter().map(|&(volume, info)| (volume, info.map(str::to_owned).context("down"))).collect();
+        let findings = gluster.judge(answers).await.into_iter();
+        findings.filter(|found| found.cost() == Cost::Protection).map(|found| found.text).collect()
+    }
+
+    #[tokio::test]
+    async fn a_volume_keeps_its_last_verdict_while_no_glusterd_answers() {
+        let dir = tempfile::tempdir().unwrap();
+        let gluster = Gluster::new(dir.path());
+        let wrong = SAFE.replace("write-behind: off", "write-behind: on");
+        let known = harms(&gluster, &[("one", Some(wrong.as_str())), ("two", Some(SAFE))]).await;
+        assert!(known.contains("write-behind"), "{known}");
+
+        assert_eq!(harms(&gluster, &[("one", Some(wrong.as_str())), ("two", None)]).await, known);
+        assert_eq!(harms(&gluster, &[("one", None), ("two", None)]).await, known);
+        let restarted = Gluster::new(dir.path());
+        assert_eq!(harms(&restarted, &[("one", None), ("two", None)]).await, known);
+
+        assert_eq!(harms(&restarted, &[("one", Some(SAFE)), ("two", None)]).await, "");
+        assert!(harms(&restarted, &[("new", None)]).await.contains("are unknown"));
+    }
 
     #[test]
     fn the_fence_outlasts_the_connection_at_both_ends() {

@@ -38,11 +38,20 @@ pub(super) struct Member {
     has_dfs: bool,
     /// Read again after a failure of winbindd, because the machine may have joined another domain.
     domain_sid: Option<String>,
+    /// The last answer of winbindd. A lookup that times out must not hide an id that is known to be wrong.
+    ids: Ids,
+}
+
+/// The ids of [`ADMINISTRATOR`] and [`DOMAIN_USERS`], if they have any.
+#[derive(Clone, Copy, Default)]
+struct Ids {
+    uid: Option<u32>,
+    gid: Option<u32>,
 }
 
 impl Member {
     pub(super) fn new(tools: Tools, has_dfs: bool) -> Self {
-        Self { tools, has_dfs, domain_sid: None }
+        Self { tools, has_dfs, domain_sid: None, ids: Ids::default() }
     }
 
     pub(super) fn probe(&mut self, config: &SambaConfig) -> Found {
@@ -52,15 +61,14 @@ impl Member {
         if failure.is_none() {
             self.domain_sid = known_sid.or_else(|| self.tools.domain_sid().ok());
         }
+        let Ids { uid, gid } = if failure.is_none() { self.newest_ids() } else { Ids::default() };
         let faults = failure.as_ref().is_some_and(|it| it.cost() == Cost::Service).into();
         let mut found = Found { faults, ..failure.into() };
-        // Equal options can still give different ids: `autorid` allocates ranges, and old ids stay cached.
-        let gid = self.domain_sid.as_ref().and_then(|sid| self.tools.gid(&format!("{sid}-{DOMAIN_USERS}")));
-        let uid = self.domain_sid.as_ref().and_then(|sid| self.tools.uid(&format!("{sid}-{ADMINISTRATOR}")));
         if let Some((faults, text)) = nss_problem(uid, gid) {
             found.findings.push(finding(Cost::Protection, text));
             found.faults = faults;
         }
+        // Equal options can still give different ids: `autorid` allocates ranges, and old ids stay cached.
         let gid = gid.map(|gid| ("of the group Domain Users", gid.to_string()));
         found.facts.push(ID_MAPPING.facts([("in smb.conf", domain.idmap.clone())].into_iter().chain(gid)));
         // Under CTDB, all nodes share the machine password and the allocated ids.
@@ -68,6 +76,14 @@ impl Member {
             self.own_databases(config, domain, &mut found);
         }
         found
+    }
+
+    fn newest_ids(&mut self) -> Ids {
+        if let Some(sid) = &self.domain_sid {
+            self.ids.gid = self.tools.gid(&format!("{sid}-{DOMAIN_USERS}")).unwrap_or(self.ids.gid);
+            self.ids.uid = self.tools.uid(&format!("{sid}-{ADMINISTRATOR}")).unwrap_or(self.ids.uid);
+        }
+        self.ids
     }
 
     fn own_databases(&self, config: &SambaConfig, domain: &Domain, found: &mut Found) {
@@ -166,6 +182,20 @@ fn has_only_groups_of_winbind(nsswitch: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_id_is_kept_until_winbindd_gives_another_answer() {
+        let dir = tempfile::tempdir().unwrap();
+        let wbinfo = dir.path().join("wbinfo");
+        let mut member = Member::new(Tools::beside(&wbinfo, dir.path()), false);
+        member.domain_sid = Some("S-1-5-21-1".to_owned());
+        crate::write_script(&wbinfo, "echo 7");
+        assert_eq!(member.newest_ids().gid, Some(7));
+        fs::remove_file(&wbinfo).unwrap();
+        assert_eq!(member.newest_ids().gid, Some(7));
+        crate::write_script(&wbinfo, "exit 1");
+        assert_eq!(member.newest_ids().gid, None);
+    }
 
     #[test]
     fn winbind_for_groups_without_a_source_of_users_is_found() {
