@@ -125,7 +125,7 @@ fn logon(tools: &Tools) -> Option<Finding> {
             Cost::Service,
             "winbindd does not answer, so no user of the domain can log on: start winbindd".to_owned(),
         ),
-        // All nodes may be in this state, and clients with a Kerberos ticket can still log on.
+        // All nodes may be in this state, and clients that have logged on are still served.
         Logon::NoDomainController => (
             Cost::Protection,
             "winbindd reaches no domain controller, so logons fail, and the node takes a public address only if no other node does: see `wbinfo --ping-dc`".to_owned(),
