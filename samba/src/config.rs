@@ -187,6 +187,8 @@ pub struct ShareSection {
     pub maps_file_ids: bool,
     /// Whether it has `available = yes`.
     pub is_available: bool,
+    /// Whether a client without an account may enter it.
+    pub admits_guests: bool,
     /// Whether a `root preexec` may create or mount its root when a client connects.
     pub has_preexec: bool,
     /// The options that can refuse a client and that no rehearsal tries, as lines.
@@ -380,6 +382,13 @@ impl SambaConfig {
         })
     }
 
+    /// The template of the usershares, if users have created any. Reads their directory.
+    #[must_use]
+    pub fn template_of_existing_usershares(&self) -> Option<&ShareSection> {
+        let usershares = self.usershares.as_ref()?;
+        usershares.directory.read_dir().ok()?.next().map(|_| &usershares.template)
+    }
+
     /// The file that defines a usershare.
     fn usershare(&self, share: &ShareName) -> Option<PathBuf> {
         let file = self.usershares.as_ref()?.directory.join(share.as_str());
@@ -485,6 +494,7 @@ impl TestparmOutput {
                 )
                 .map(|it| format!("{it} = {}\n", self.parameter(section, it)))
                 .collect(),
+            admits_guests: self.is_set(section, "guest ok"),
             has_preexec: !self.parameter(section, "root preexec").is_empty(),
             modules,
             ceph_user: users.into_iter().find(|user| !user.is_empty()).unwrap_or("admin").to_owned(),
@@ -543,7 +553,11 @@ impl TestparmOutput {
         are_allowed.then(|| Usershares {
             directory: self.parameter(GLOBAL, "usershare path").into(),
             // Each usershare has a path of its own.
-            template: ShareSection { path: PathBuf::new(), ..self.share(template) },
+            template: ShareSection {
+                path: PathBuf::new(),
+                admits_guests: self.is_set(GLOBAL, "usershare allow guests"),
+                ..self.share(template)
+            },
         })
     }
 

@@ -104,6 +104,17 @@ impl Tools {
         Ok(self.ask("pdbedit", &["--list", "--smbpasswd-style"])?.lines().filter_map(account).collect())
     }
 
+    /// Whether the machine's own user database has a user who is not disabled.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::users`].
+    pub fn has_enabled_user(&self) -> Result<bool, CommandError> {
+        let printed = self.ask("pdbedit", &["--list", "--smbpasswd-style"])?;
+        let mut flags = printed.lines().filter_map(|account| account.split(':').nth(4));
+        Ok(flags.any(|flags| flags.contains('U') && !flags.contains('D')))
+    }
+
     /// Checks whether winbindd responds, and whether it reaches a domain controller.
     #[must_use]
     pub fn logon(&self) -> Logon {

@@ -3,6 +3,7 @@
 mod clocks;
 pub(crate) mod damages;
 mod differences;
+mod empty_servers;
 mod hooks;
 mod sick_nodes;
 mod standby;

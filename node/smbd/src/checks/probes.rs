@@ -3,6 +3,7 @@
 //! The other settings are compared only to explain a failed step.
 
 mod domain;
+mod empty_server;
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -103,6 +104,8 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
         let needed = SPACE_MIN + SPACE_PER_OPEN * replica.read(State::opens_len) as u64;
         directories.iter().find_map(|directory| lack_of_space(directory, needed)).into()
     });
+
+    empty_server::start(samba, shares, context, stop);
 
     let (shares, mut member) = (Arc::clone(shares), Member::new(tools, has_dfs));
     survey.start(Topic::Winbindd, LOGON_INTERVAL, stop, move || member.probe(&shares.config()));

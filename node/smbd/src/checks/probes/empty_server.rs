@@ -1,0 +1,130 @@
+//! Finds a server without users or without protected shares.
+//!
+//! The other checks try each share, and compare each user between the nodes. They all pass if there is none.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use proto::pb::ops::v1::{Cost, Finding};
+use samba::CommandError;
+use samba::config::ShareSection;
+use samba::identity::Tools;
+use statedb::State;
+use support::error_chain::chain;
+use support::health_warning::Topic;
+use support::survey::Found;
+use tokio_util::sync::CancellationToken;
+
+use crate::setup::config::SambaConfig;
+use crate::setup::context::Context;
+use crate::setup::shares::Shares;
+
+/// The pause between two runs of the probe.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Once a user is found, the database is not read again for this long. It may have thousands of users.
+const USER_COUNTS_FOR: Duration = Duration::from_secs(60);
+
+/// Where CTDB keeps its persistent databases by default.
+const CTDB_DATABASES: &str = "/var/lib/ctdb/persistent";
+
+/// The last answer of Samba's own user database.
+#[derive(Clone, Copy)]
+enum Users {
+    Unknown,
+    Missing,
+    FoundAt(Instant),
+}
+
+pub(super) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context, stop: &CancellationToken) {
+    let tools = Tools::beside(&samba.testparm, &samba.smb_conf);
+    let has_clusterd = samba.clusterd.is_some();
+    let shares = Arc::clone(shares);
+    let replica = context.replica.clone();
+    let mut users = Users::Unknown;
+    context.survey.start(Topic::Users, INTERVAL, stop, move || {
+        if !shares.is_complete() {
+            return Found::default();
+        }
+        let config = shares.config();
+        let sections = config.shares.iter().filter(|share| shares.is_offered(share));
+        let protected: Vec<_> = sections.chain(config.template_of_existing_usershares()).collect();
+        let mut findings = Vec::new();
+        // `pdbedit` creates the databases that it misses, and an import refuses to overwrite them. So in a
+        // Samba cluster it runs only after `smbd`, which creates them too.
+        if !needs_local_users(&config, &protected) {
+            users = Users::Unknown;
+        } else if (config.clustering.is_none() || replica.read(|state| state.is_service_up(replica.id())))
+            && let Err(error) = users.refresh(&tools)
+            && matches!(users, Users::Unknown)
+        {
+            let text = format!("it is unknown whether any user can log on: {}", chain(&error));
+            findings.push(Topic::Users.finding(Cost::Attention, text));
+        }
+        let may_lack_import = has_clusterd && !matches!(users, Users::FoundAt(_));
+        let lack = |topic: Topic, text: &str| -> Finding {
+            let advice = if may_lack_import { advice_to_import() } else { String::new() };
+            topic.finding(Cost::Protection, format!("{text}{advice}"))
+        };
+        if matches!(users, Users::Missing) {
+            findings.push(lack(Topic::Users, "no user can log on: add one with `smbpasswd -a`"));
+        }
+        // An `include` may define shares for some clients only. Then only their opens show that they exist.
+        if protected.is_empty() && replica.read(State::opens_len) == 0 {
+            let text = "it has no protected share: add one, or remove one from [samba] unprotected_shares";
+            findings.push(lack(Topic::ShareOptions, text));
+        }
+        Found { findings, ..Found::default() }
+    });
+}
+
+/// Whether only the users in this node's `passdb.tdb` can enter a protected share. False for a standby whose
+/// databases are on the storage of another node. The logons of a domain member have their own probe.
+fn needs_local_users(config: &samba::config::SambaConfig, protected: &[&ShareSection]) -> bool {
+    config.has_own_passdb
+        && config.domain.is_none()
+        && !protected.iter().any(|share| share.admits_guests)
+        && (config.clustering.is_some() || config.private_dir.join("secrets.tdb").exists())
+}
+
+impl Users {
+    /// After an error, the last answer stays.
+    fn refresh(&mut self, tools: &Tools) -> Result<(), CommandError> {
+        if !matches!(*self, Self::FoundAt(time) if time.elapsed() < USER_COUNTS_FOR) {
+            *self = if tools.has_enabled_user()? { Self::FoundAt(Instant::now()) } else { Self::Missing };
+        }
+        Ok(())
+    }
+}
+
+fn advice_to_import() -> String {
+    let has_used_ctdb = Path::new(CTDB_DATABASES).read_dir().is_ok_and(|mut files| files.next().is_some());
+    let sources = if has_used_ctdb { CTDB_DATABASES } else { "/var/lib/samba /var/lib/samba/private" };
+    format!(
+        "; if Samba's earlier databases were never imported, stop Samba everywhere, and run \
+         `holdfast databases import --replace {sources}`"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn servers_for_guests_and_domain_members_need_no_local_users() {
+        for (option, are_needed) in [
+            ("guest ok = No", true),
+            ("guest ok = Yes", false),
+            ("security = ADS", false),
+            ("passdb backend = ldapsam", false),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let testparm = dir.path().join("testparm");
+            let global = "[global]\nclustering = Yes\npassdb backend = tdbsam";
+            crate::write_script(&testparm, &format!("echo '{global}\n{option}\n[data]\npath = /srv'"));
+            let config = samba::config::SambaConfig::read(&testparm, dir.path()).unwrap();
+            assert_eq!(needs_local_users(&config, &[&config.shares[0]]), are_needed, "{option}");
+        }
+    }
+}
