@@ -2,7 +2,7 @@
 # The tests need cargo-nextest: cargo install --locked cargo-nextest
 
 .PHONY: quick check lint test test-readme test-long test-production fix fuzz planted-bugs evidence docs demo
-.PHONY: test-status test-storage deb release test-packages
+.PHONY: test-status test-ordinary-days test-storage deb release test-packages
 
 # Always with `--workspace`: other features would compile the dependencies again.
 NEXTEST = cargo nextest run --workspace
@@ -58,6 +58,10 @@ test-status:
 	.ci/run install-storage
 	tests/roots/make 4.22
 	HOLDFAST_REQUIRE_SAMBA=1 $(NEXTEST) --profile status --run-ignored all
+
+# Whether Holdfast does harm where plain Samba or CTDB does none. Needs root. EVENTS="one another" names some.
+test-ordinary-days:
+	HOLDFAST_REQUIRE_SAMBA=1 $(NEXTEST) --profile ordinary-days --run-ignored all
 
 # How long each fuzz target runs.
 FUZZ_SECONDS ?= 60

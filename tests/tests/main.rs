@@ -31,6 +31,7 @@ mod many_opens;
 mod membership;
 mod moved_addresses;
 mod no_harm;
+mod ordinary_days;
 mod prelude;
 mod production;
 mod quorum;

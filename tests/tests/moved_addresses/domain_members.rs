@@ -57,7 +57,7 @@ fn rehearsals_and_deletions_have_the_groups_of_the_logon() {
 
 /// Makes a node's next sidecar take its Samba for a member of a domain. Its winbindd works unless the
 /// returned file exists.
-fn join(cluster: &Cluster, node: usize) -> PathBuf {
+pub(crate) fn join(cluster: &Cluster, node: usize) -> PathBuf {
     let (site, config) = (cluster.site(), cluster.config_file(node).to_owned());
     let tool = |name: &str| config.with_file_name(name);
     let (testparm, is_down) = (site.tools().testparm().display().to_string(), tool("winbindd-is-down"));

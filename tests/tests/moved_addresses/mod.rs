@@ -1,6 +1,6 @@
 //! The address of a file server moves to another machine, and its clients follow it with their handles.
 
-mod domain_members;
+pub(crate) mod domain_members;
 mod idle_clients;
 pub(crate) mod public_addresses;
 mod stranded_clients;

@@ -1,0 +1,41 @@
+//! What counts as harm.
+
+use harness::samba::DurabilityMode;
+
+use super::events::{Event, Flag, Role};
+
+/// Harm to a node, or to a client that began there. It has no details, so that two runs can be compared.
+#[derive(Clone, Copy, PartialEq, derive_more::Display)]
+#[display("{role}: {kind:?}")]
+pub(super) struct Harm {
+    pub(super) role: Role,
+    pub(super) kind: HarmKind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum HarmKind {
+    Disconnect(DurabilityMode),
+    LostDurableHandle(DurabilityMode),
+    LostPlainHandle(DurabilityMode),
+    LostWrite(DurabilityMode),
+    NotServedAfterwards(DurabilityMode),
+    LongWait,
+    SmbdEnded,
+    MountEnded,
+    AddressLeft,
+    Fenced,
+}
+
+impl Harm {
+    /// Whether it is a part of moving clients that the event has made fail.
+    pub(super) fn is_allowed_by(self, event: &Event) -> bool {
+        use HarmKind::{AddressLeft, Disconnect, Fenced, LostPlainHandle, MountEnded, SmbdEnded};
+
+        event.has(Flag::FailsClients)
+            && event.roles().contains(&self.role)
+            && matches!(
+                self.kind,
+                Disconnect(_) | LostPlainHandle(_) | AddressLeft | SmbdEnded | MountEnded | Fenced
+            )
+    }
+}
