@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use statedb::{ClusterVersion, Millis, Mode, Settings, SettingsChange, Timing};
+use statedb::{ClusterVersion, Millis, Mode, RemediationLimit, Settings, SettingsChange, Timing};
 use support::config::Problems;
 use tokio::sync::watch;
 use tracing::info;
@@ -25,6 +25,8 @@ pub struct Values {
     pub limits: LimitsConfig,
     /// `[cluster] observe`, as 0 or 1.
     pub observe: u64,
+    /// The position in [`RemediationLimit::ALL`]. No file has this setting.
+    pub remediation: u64,
 }
 
 impl Values {
@@ -35,13 +37,15 @@ impl Values {
             timing: settings.timing.into(),
             limits: settings.limits.into(),
             observe: (settings.mode == Mode::Observe).into(),
+            remediation: settings.remediation as u64,
         }
     }
 
     fn fields(&mut self) -> impl Iterator<Item = (&'static str, &mut u64)> {
-        let Self { timing, limits, observe } = self;
+        let Self { timing, limits, observe, remediation } = self;
         let others = [
             ("observe", observe),
+            ("remediation", remediation),
             ("heartbeat_interval_ms", &mut timing.heartbeat_interval_ms),
             ("leader_lease_ms", &mut timing.leader_lease_ms),
             ("disk_sync_max_ms", &mut timing.disk_sync_max_ms),
@@ -76,6 +80,9 @@ impl Values {
         }
         self.timing = timing.change(self.timing);
         problems.extend((self.observe > 1).then(|| "observe: must be true or false".to_owned()));
+        if RemediationLimit::at(self.remediation).is_none() {
+            problems.push("remediation: must be report, cordon, drain, end-smbd or fence".to_owned());
+        }
         self.timing.problems(&mut problems);
         self.limits.problems(&mut problems);
         if problems.is_empty() { Ok(self) } else { Err(Problems(problems)) }
@@ -99,6 +106,7 @@ impl From<Values> for SettingsChange {
             timing: values.timing.into(),
             limits: values.limits.into(),
             observes: values.observe != 0,
+            remediation: RemediationLimit::at(values.remediation).unwrap_or_default(),
         }
     }
 }
@@ -247,18 +255,23 @@ mod tests {
     use super::*;
 
     fn defaults() -> Values {
-        Values { timing: config::TimingConfig::default(), limits: LimitsConfig::default(), observe: 0 }
+        Values {
+            timing: config::TimingConfig::default(),
+            limits: LimitsConfig::default(),
+            observe: 0,
+            remediation: 4,
+        }
     }
 
     #[test]
     fn every_setting_of_the_file_has_a_name_here() {
         let text: String =
             defaults().named().iter().map(|(name, value)| format!("{name} = {value}\n")).collect();
-        let text = text.strip_prefix("observe = 0\n").expect("the mode is first");
+        let text = text.strip_prefix("observe = 0\nremediation = 4\n").expect("the modes are first");
         let (timing, limits) = text.split_at(text.find("state_bytes_max").expect("the first limit"));
         let timing: config::TimingConfig = toml::from_str(timing).expect("all of them are timeouts");
         let limits: LimitsConfig = toml::from_str(limits).expect("all of them are limits");
-        assert_eq!(Values { timing, limits, observe: 0 }, defaults());
+        assert_eq!(Values { timing, limits, observe: 0, remediation: 4 }, defaults());
     }
 
     #[test]

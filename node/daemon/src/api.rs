@@ -4,5 +4,6 @@ pub(crate) mod exchange;
 pub mod http;
 pub(crate) mod parts;
 pub(crate) mod readiness;
+pub(crate) mod remediate;
 pub(crate) mod reports;
 pub mod rpc;

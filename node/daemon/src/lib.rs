@@ -61,7 +61,7 @@ use crate::api::reports::Reports;
 use crate::api::rpc::events::EventService;
 use crate::api::rpc::handles::HandleService;
 use crate::api::rpc::ops::OpsService;
-use crate::api::{exchange, http, readiness, rpc};
+use crate::api::{exchange, http, readiness, remediate, rpc};
 use crate::config::Config;
 
 /// The version of this program. That of a release build names its commit.
@@ -395,21 +395,21 @@ async fn serve_grpc(
 /// Starts the long-running tasks that every node has, with or without Samba.
 fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     let raft = || Arc::clone(&parts.raft);
-    let service::Context { replica, lease, history, hooks, .. } = parts.smbd.clone();
+    let service::Context { replica, lease, history, hooks, survey, checks, .. } = parts.smbd.clone();
     spawn_until(stop, "leader-tasks", leader_tasks::run(raft()));
     spawn_until(stop, "canaries", canary::send_canaries(raft()));
     spawn_until(stop, "leader-follows-load", leader_tasks::follow_load(raft()));
     spawn_until(stop, "drained-leader", leader_tasks::hand_over_while_drained(raft()));
     spawn_until(stop, "reports", exchange::run(Arc::clone(parts)));
+    spawn_until(stop, "remediation", remediate::run(Arc::clone(parts)));
     spawn_until(stop, "certificate-renewal", renewal::run(parts.transport.clone(), raft()));
-    spawn_until(stop, "monitor-hooks", Arc::clone(&hooks).monitor(Arc::clone(&parts.smbd.survey)));
+    spawn_until(stop, "monitor-hooks", Arc::clone(&hooks).monitor(survey, checks));
     spawn_lasting("node-hooks", hooks.follow_nodes(stop.clone()));
     let judge = Arc::clone(parts);
     let addresses = Arc::clone(&parts.own_addresses).run(move || judge.able_to_take_over());
     spawn_until(stop, "public-addresses", addresses);
-    let judge = Arc::clone(parts);
-    let storage = async move { judge.storage.run(|| judge.able_to_take_over()).await };
-    spawn_until(stop, "storage", storage);
+    let with_storage = Arc::clone(parts);
+    spawn_until(stop, "storage", async move { with_storage.storage.run().await });
     spawn_until(stop, "failure-detector", leader_tasks::declare_nodes_down(raft()));
     spawn_until(stop, "idle-clients", Arc::clone(&parts.idle_clients).run(replica.clone(), lease));
     let report = async move { history.failovers.report(&replica).await };

@@ -36,7 +36,7 @@ use crate::process::connection::{ConnectionError, Hello, SmbdConnection};
 use crate::process::processes::{Linux, is_ending};
 use crate::process::{admission, strangers, unprotected};
 use crate::setup::config::SambaConfig;
-pub use crate::setup::context::Context;
+pub use crate::setup::context::{ClusterResults, Context};
 use crate::setup::installation::{SmbServiceError, SmbdSetup};
 use crate::setup::key_filter::KeyFilter;
 
@@ -269,6 +269,19 @@ impl SmbService {
     /// are gone and the hooks have run. 0 if there is none.
     pub fn emptied_for(&self) -> u64 {
         self.emptied_for.load(Ordering::Relaxed)
+    }
+
+    /// How many clients are in the protected shares. `None` while no `smbd` is connected to this sidecar.
+    pub fn clients(&self) -> Option<usize> {
+        Some(self.registrar.running()?.gate.processes().len())
+    }
+
+    /// Whether a drain has killed processes that still do not exit.
+    pub fn has_stuck_processes(&self) -> bool {
+        let running = self.registrar.running();
+        running.is_some_and(|smbd| {
+            smbd.stuck_processes.lock().iter().any(|process| smbd.processes.has(*process))
+        })
     }
 
     /// Whether this node confirms to a peer that the records of an open are final, according to the log up to

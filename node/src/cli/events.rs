@@ -5,7 +5,7 @@ use clap::Args;
 use proto::pb::events::v1::WatchRequest;
 use proto::pb::events::v1::watch_response::Response as Told;
 use serde_json::json;
-use statedb::{CloseReason, Event, EventKind, HookReport};
+use statedb::{CloseReason, Event, EventKind, HookReport, Step};
 use unicode_width::UnicodeWidthStr;
 
 use super::names;
@@ -141,8 +141,14 @@ pub(super) fn sentence(event: &Event) -> String {
             };
             format!("{}: its SMB service is down; {handles}", names::of(owner.node.0))
         }
+        EventKind::Remediation { owner, step: Step::Report, reason } => {
+            format!("{}: {reason}", names::of(owner.node.0))
+        }
+        EventKind::Remediation { owner, step, reason } => {
+            format!("{}: Holdfast takes the step \"{step}\", because {reason}", names::of(owner.node.0))
+        }
         EventKind::NodeSick { owner } => {
-            format!("{} is sick, and has drained itself: see `holdfast status`", names::of(owner.node.0))
+            format!("{} was drained because it is sick: see `holdfast status`", names::of(owner.node.0))
         }
         EventKind::NodeDrained { owner } => {
             format!("{} is drained: its clients go to other nodes", names::of(owner.node.0))
@@ -206,6 +212,9 @@ fn kind_json(kind: &EventKind) -> (&'static str, serde_json::Value) {
             "node-down",
             json!({ "owner": owner(*down), "disconnected": disconnected, "closed": closed, "left": left }),
         ),
+        EventKind::Remediation { owner: sick, step, reason } => {
+            ("remediation", json!({ "owner": owner(*sick), "step": step.to_string(), "reason": &**reason }))
+        }
         EventKind::NodeSick { owner: sick } => ("node-sick", json!({ "owner": owner(*sick) })),
         EventKind::NodeDrained { owner: drained } => ("node-drained", json!({ "owner": owner(*drained) })),
         EventKind::NodeUndrained { owner: undrained } => {

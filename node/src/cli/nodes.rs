@@ -52,7 +52,7 @@ enum Verb {
     /// Moves a node's clients, handles and leadership to other nodes, and refuses new clients there. The node
     /// stays drained across restarts, until `holdfast nodes undrain`.
     Drain(Drain),
-    /// Lets a drained node accept clients again. Also aborts a drain in progress.
+    /// Lets a drained or cordoned node accept clients again. Also aborts a drain in progress.
     Undrain(OneNode),
     /// Confirms that a dead node cannot write to the storage any more, so that its clients fail over. Switch
     /// its machine off first: otherwise its old writes can overwrite newer data.
@@ -181,6 +181,7 @@ fn plan(id: u64, checked: &DrainNodeResponse, target: &Target) -> String {
     let targets = if targets.is_empty() { "no node".to_owned() } else { targets.join(" or ") };
     let mut text = format!("{} has {handles}{shares}. Its clients can go to {targets}.\n", names::of(id));
     text += &warning_lines(warnings);
+    text.extend(checked.notes.iter().map(|note| format!("note: {}\n", names::added_to(&printable(note)))));
     let not_durable = checked.non_durable_opens.clone().unwrap_or_default();
     if !not_durable.some.is_empty() {
         let mut names = user_names(target);
@@ -272,6 +273,7 @@ fn drain_json(id: u64, checked: &DrainNodeResponse, moved: Option<&Failover>) ->
         "node_id": id,
         "drained": checked.drain.is_some(),
         "warnings": checked.warnings,
+        "notes": checked.notes,
         "opens": checked.opens,
         "shares": checked.shares,
         "targets": checked.targets,

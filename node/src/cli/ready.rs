@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use proto::pb::ops::v1::{NodeStatus, StatusResponse};
+use proto::pb::smb::v1::RemediationStep;
 
 use super::connect::{ask, connect_to_socket};
 use super::findings::Severity;
@@ -82,13 +83,20 @@ fn answer_from(status: &StatusResponse) -> Answer {
     let has_alternative = status.nodes.iter().any(|node| could_serve(node) || is_unknown(node));
     match status.nodes.iter().find(|node| node.node_id == status.node_id) {
         None => Answer::NotReady("this node is not a member of the cluster".to_owned()),
-        Some(own) if own.is_sick => Answer::NotReady(format!("it is sick; {}", own.obstacles.join("; "))),
+        Some(own) if status.has_quorum && keeps_its_clients(own) => Answer::Ready,
+        Some(own) if own.is_sick => Answer::NotReady(format!("it is sick: {}", own.remedy_reason)),
         Some(own) if own.drain.is_some() => Answer::Drained,
         Some(own) if own.is_ready => Answer::Ready,
         Some(_) if !status.has_quorum => Answer::NotReady("no leader with a quorum is reachable".to_owned()),
         Some(own) if (own.up || own.votes) && !has_alternative => Answer::LastServer,
         Some(own) => Answer::NotReady(own.obstacles.join("; ")),
     }
+}
+
+/// A cluster manager moves the clients of a node that is not ready. Only remediation may decide that.
+fn keeps_its_clients(node: &NodeStatus) -> bool {
+    let has_clients = node.report.as_ref().is_some_and(|report| report.clients > 0);
+    has_clients && node.up && node.votes && node.drain.is_none() && node.remedy() != RemediationStep::Yield
 }
 
 #[cfg(test)]
@@ -108,7 +116,12 @@ mod tests {
         let impaired_standby = NodeStatus { is_ready: false, ..standby.clone() };
         let impaired = NodeStatus { up: true, ..impaired_standby.clone() };
         let without_winbindd = NodeStatus { votes: true, ..impaired_standby.clone() };
+        let with_clients = Some(NodeReport { clients: 12, ..NodeReport::default() });
+        let full = NodeStatus { votes: true, is_sick: true, report: with_clients, ..impaired.clone() };
+        let yielding = NodeStatus { remedy: RemediationStep::Yield.into(), ..full.clone() };
         for (own, other, has_quorum, expected) in [
+            (&full, &standby, true, "Ready"),
+            (&yielding, &standby, true, "NotReady"),
             (&standby, &dead, true, "Ready"),
             (&drained, &standby, true, "Drained"),
             (&impaired, &standby, true, "NotReady"),

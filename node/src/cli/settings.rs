@@ -3,6 +3,7 @@
 use clap::Subcommand;
 use proto::pb::ops::v1::{ChangeSettingsRequest, Setting, SettingsRequest};
 use serde_json::json;
+use statedb::RemediationLimit;
 use tonic::Code;
 
 use super::output::Rows;
@@ -17,7 +18,8 @@ pub(super) enum Settings {
     Set {
         #[command(flatten)]
         query: Query,
-        /// New values. Names that end in _ms take milliseconds, and `observe` takes true or false. If one
+        /// New values. Names that end in _ms take milliseconds, and `observe` takes true or false.
+        /// `remediation` is the harshest automatic step: report, cordon, drain, end-smbd or fence. If one
         /// value is refused, none is changed. node_down_after_ms is how long a node may be silent: with it,
         /// the other timing values follow from it, unless they are given too.
         #[arg(required = true, value_name = "NAME=VALUE", value_parser = setting)]
@@ -27,6 +29,11 @@ pub(super) enum Settings {
 
 fn setting(text: &str) -> Result<Setting, String> {
     let (name, value) = text.split_once('=').ok_or("write it as NAME=VALUE")?;
+    if name == "remediation" {
+        let limit = RemediationLimit::ALL.into_iter().find(|limit| limit.to_string() == value);
+        let limit = limit.ok_or("it must be report, cordon, drain, end-smbd or fence")?;
+        return Ok(Setting { name: name.to_owned(), value: limit as u64 });
+    }
     let flag = value.parse::<bool>().ok().filter(|_| name == "observe").map(u64::from);
     let value = flag.or(value.parse().ok()).ok_or_else(|| format!("{value:?} is not a whole number"))?;
     Ok(Setting { name: name.to_owned(), value })
@@ -45,13 +52,19 @@ pub(super) fn run(command: &Settings) -> anyhow::Result<()> {
             }
         }
     })?;
-    let values = response.settings.iter().map(|Setting { name, value }| (name.clone(), json!(value)));
+    let values = response.settings.iter().map(|Setting { name, value }| match RemediationLimit::at(*value) {
+        Some(limit) if name == "remediation" => (name.clone(), json!(limit.to_string())),
+        _ => (name.clone(), json!(value)),
+    });
     let document = json!({
         "settings": values.clone().collect::<serde_json::Map<_, _>>(),
         "earlier_times_apply": response.earlier_times_apply,
     });
     let table =
-        Rows::new(["SETTING", "VALUE"], 0).page(values.map(|(name, value)| [name, value.to_string()]));
+        Rows::new(["SETTING", "VALUE"], 0)
+            .page(values.map(|(name, value)| {
+                [name, value.as_str().map_or_else(|| value.to_string(), str::to_owned)]
+            }));
     let settling = "\nThe earlier timeouts also apply until the longer node_down_after_ms has passed.\n";
     query.print([document], &format!("{table}{}", if response.earlier_times_apply { settling } else { "" }))
 }

@@ -31,6 +31,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use cluster::replica::Replica;
@@ -73,6 +74,7 @@ pub struct IdleClients {
     /// Each peer's latest list.
     lists: Mutex<BTreeMap<NodeId, List>>,
     told: Counter,
+    has_own_clients: AtomicBool,
     /// Why this process cannot send tickle ACKs. Empty until a peer has listed clients.
     warning: HealthWarning,
     /// Why this process cannot list the channels of its clients.
@@ -108,6 +110,11 @@ impl IdleClients {
         registry.register("clients_told_to_reconnect", help, self.told.clone());
     }
 
+    /// Whether another machine is connected to this node's SMB server, whatever share it uses.
+    pub fn has_own_clients(&self) -> bool {
+        self.has_own_clients.load(Ordering::Relaxed)
+    }
+
     /// Why clients may not be told to reconnect.
     pub fn warnings(&self) -> Vec<String> {
         [self.warning.get(), self.channel_warning.get()].concat()
@@ -127,6 +134,7 @@ impl IdleClients {
                 machine
             });
             machine = looked.await;
+            self.has_own_clients.store(machine.own.has_any(&machine.network), Ordering::Relaxed);
             list_to_others(&replica, machine.own.list(), &mut listed).await;
         }
     }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use proto::pb::ops::v1::{Cost, Finding};
-use statedb::{NodeId, State, StorageState};
+use statedb::{NodeId, State, Step, StorageState};
 use support::health_warning::{Kind, Topic, finding};
 use support::mounts::Mounts;
 use support::os;
@@ -44,17 +44,22 @@ impl Storage {
         replica.read(|state| {
             let others = state.nodes().filter(|(id, _)| is_leader && members.get(id.0).is_some());
             findings.extend(others.filter_map(|(id, _)| about_fence_of(state, id)));
-            if self.fencer.driver.is_none() || !state.protects() || state.is_drained(here) {
+            let is_in_maintenance = state.is_drained(here) && state.step_in_force(here).is_none();
+            if self.fencer.driver.is_none() || !state.protects() || is_in_maintenance {
                 return;
             }
             findings
                 .extend(self.mounts.fault().map(|fault| Topic::Mount.finding(Cost::Protection, fault.text)));
+            if !state.remediation_limit().allows(Step::Fence) {
+                let text = "a failover would wait for `holdfast nodes confirm-fence`, because no fence starts by itself: after the maintenance, run `holdfast settings set remediation=fence`";
+                findings.push(Topic::Remediation.finding(Cost::Protection, text));
+            }
             findings.extend(match state.storage(here).map_or(StorageState::Released, |own| own.state) {
                 _ if !is_active(state) => {
                     Some(finding(Cost::Protection, "no storage is fenced until all nodes are upgraded"))
                 }
                 StorageState::Attached => None,
-                StorageState::Released if !state.is_service_up(here) => None,
+                StorageState::Released if !state.is_service_up(here) || state.is_drained(here) => None,
                 _ => Some(
                     Topic::StorageClient
                         .finding(Cost::Service, "it admits no client until it has its storage back"),
@@ -85,9 +90,10 @@ impl Storage {
                 let works = self.fencer.driver.is_some() && findings.is_empty();
                 due_at = Instant::now() + if works { INTERVAL_OF_WORKING_FENCE } else { INTERVAL };
                 let kind = self.config.as_ref().map_or("none".to_owned(), |config| config.kind.to_string());
-                self.context
-                    .survey
-                    .set(Topic::Fence, Found { findings, facts: vec![KIND.facts([("", kind)])], faults: 0 });
+                self.context.survey.set(
+                    Topic::Fence,
+                    Found { findings, facts: vec![KIND.facts([("", kind)])], ..Found::default() },
+                );
                 checked = Some(others);
             }
             sleep(INTERVAL / 10).await;

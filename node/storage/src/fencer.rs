@@ -1,5 +1,7 @@
-//! Fences other nodes. An attempt begins with a commit, so a minority fences nobody, and one node acts at a
-//! time. A node pauses after a failed attempt, so that another one makes the next.
+//! Carries out the fences that remediation has started. An attempt begins with a commit, so a minority fences
+//! nobody, and one node acts at a time.
+//!
+//! A node pauses after a failed attempt, so that another one makes the next.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -13,9 +15,10 @@ use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
 use crate::config::FENCE_TIMEOUT_MAX_MS;
-use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, RETRY_INTERVAL};
+use crate::{POLL_INTERVAL, RETRY_INTERVAL};
 
-/// When a node that cannot fence gives up. That matters only if no other node is left to do so.
+/// When a node that cannot fence gives up. That matters only if no other node is left to do so, or if
+/// the setting `remediation` holds the fence back.
 pub(crate) const LAST_TIMEOUT: Duration = Duration::from_millis(2 * FENCE_TIMEOUT_MAX_MS);
 
 /// Cuts machines off from one kind of storage.
@@ -64,7 +67,12 @@ impl<D: Fence> Fencer<D> {
         while let Some(client) =
             self.client(node).filter(|it| it.awaits_fence() && it.incarnation == incarnation)
         {
-            if std::mem::replace(&mut state, client.state) != client.state || !replica.has_quorum() {
+            // A node that answers releases the storage itself, and is waited for.
+            let is_releasing = client.state == StorageState::Due && replica.is_reachable(node);
+            if std::mem::replace(&mut state, client.state) != client.state
+                || is_releasing
+                || !replica.has_quorum()
+            {
                 since = Instant::now();
             }
             if client.fencer.is_none_or(|fencer| replica.is_reachable(fencer)) {
@@ -74,8 +82,7 @@ impl<D: Fence> Fencer<D> {
                 _ if replica.read(|state| state.is_being_fenced(here)) => false,
                 // By then it has noticed that it has no quorum, and has ended its attempt.
                 Some(_) => heard_at.elapsed() >= replica.timeouts().now().node_down_after(),
-                None if state == StorageState::Fencing || !replica.is_reachable(node) => true,
-                None => since.elapsed() >= RELEASE_TIMEOUT + 2 * RETRY_INTERVAL,
+                None => state == StorageState::Fencing,
             };
             let left = self.fence_timeout(state).saturating_sub(since.elapsed());
             match &self.driver {

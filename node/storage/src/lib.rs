@@ -30,7 +30,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use smbd::service::{Context, SmbService};
-use statedb::{NodeId, StorageClient, StorageState};
+use statedb::{StorageClient, StorageState};
 use support::os;
 use support::tcp_table::{TcpSocket, TcpState, TcpTable};
 use tokio::time::timeout;
@@ -43,7 +43,7 @@ use self::mounts::OwnMounts;
 /// How long a program may take that asks the storage something, or mounts it.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long a node may take to end its writes before it is fenced. Its clients wait meanwhile.
+/// How long the end of `smbd`'s writes may take before it is reported, or before this sidecar stops anyway.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The pause before a failed step is retried.
@@ -71,7 +71,11 @@ impl Storage {
         service: Arc<OnceLock<Arc<SmbService>>>,
     ) -> Self {
         let points = context.storage_mounts.to_vec();
-        let mounts = OwnMounts::new(points, config.as_ref().is_some_and(|it| it.kind == StorageKind::Cephfs));
+        let mounts = OwnMounts::new(
+            points,
+            config.as_ref().is_some_and(|it| it.kind == StorageKind::Cephfs),
+            Arc::clone(&context.checks),
+        );
         Self {
             fencer: Fencer {
                 replica: context.replica.clone(),
@@ -85,12 +89,13 @@ impl Storage {
         }
     }
 
-    /// Never returns. `able` lists the nodes that could take over clients.
-    pub async fn run(&self, able: impl Fn() -> Vec<NodeId>) {
+    /// Never returns.
+    pub async fn run(&self) {
         self.context.replica.caught_up().await;
         tokio::join!(
             self.fencer.fence_others(),
-            self.follow_own_client(able),
+            self.follow_own_client(),
+            self.follow_remounts(),
             self.follow_crashes(),
             self.check_repeatedly(),
             self.mounts.watch(),

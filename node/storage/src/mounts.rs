@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -12,6 +13,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use smbd::process::processes;
+use support::checks::{CheckResult, Checks, Probe};
 use support::mounts::{Mount, Mounts};
 use support::os;
 use support::program::stdout_of;
@@ -44,6 +46,9 @@ pub(crate) struct OwnMounts {
     is_ceph: bool,
     /// By mount point and probe.
     faults: Mutex<BTreeMap<(String, &'static str), Fault>>,
+    /// When the last attempt that has succeeded began.
+    worked_at: Mutex<BTreeMap<(String, &'static str), Instant>>,
+    checks: Arc<Checks>,
 }
 
 /// Why a mount does not work.
@@ -51,9 +56,15 @@ pub(crate) struct OwnMounts {
 pub(crate) struct Fault {
     pub(crate) point: String,
     pub(crate) text: String,
-    /// Whether a new mount or another node may do better. A request for attributes can also hang because of
-    /// an MDS or another client, while other nodes have them cached.
-    pub(crate) may_be_local: bool,
+    /// `Unspecified` unless a new mount or another node may do better. A request for attributes can also hang
+    /// because of an MDS or another client, while other nodes have them cached.
+    result: CheckResult,
+}
+
+impl Fault {
+    pub(crate) fn may_be_local(&self) -> bool {
+        self.result != CheckResult::Unspecified
+    }
 }
 
 /// The process behind a FUSE mount.
@@ -65,33 +76,20 @@ pub(crate) struct FuseClient {
 }
 
 impl OwnMounts {
-    pub(crate) fn new(points: Vec<String>, is_ceph: bool) -> Self {
-        let mounts = Self { points, is_ceph, faults: Mutex::default() };
+    pub(crate) fn new(points: Vec<String>, is_ceph: bool, checks: Arc<Checks>) -> Self {
+        let mounts = Self { points, is_ceph, checks, worked_at: Mutex::default(), faults: Mutex::default() };
         mounts.points.iter().for_each(|point| mounts.forget_probes(point));
         mounts
     }
 
     /// The worst fault, if there is any.
     pub(crate) fn fault(&self) -> Option<Fault> {
-        self.faults.lock().values().max_by_key(|fault| fault.may_be_local).cloned()
-    }
-
-    /// The points at which a new mount may do better.
-    pub(crate) fn replaceable(&self) -> Vec<String> {
-        let faults = self.faults.lock();
-        faults.values().filter(|fault| fault.may_be_local).map(|fault| fault.point.clone()).collect()
+        self.faults.lock().values().max_by_key(|fault| fault.may_be_local()).cloned()
     }
 
     /// Whether some mount has no fault.
     pub(crate) fn does_any_work(&self) -> bool {
         self.points.iter().any(|point| self.faults.lock().values().all(|fault| fault.point != *point))
-    }
-
-    /// Whether a probe of each mount has ended with an error.
-    pub(crate) fn are_all_dead(&self) -> bool {
-        let has_failed = |fault: &&Fault| fault.may_be_local && !fault.text.ends_with(HANGS);
-        let faults = self.faults.lock();
-        self.points.iter().all(|point| faults.values().filter(has_failed).any(|it| it.point == *point))
     }
 
     /// Probes all mounts again and again.
@@ -117,13 +115,19 @@ impl OwnMounts {
                         let may_be_monitor = self.is_ceph
                             && began.elapsed() < MONITOR_TIMEOUT
                             && !self.faults.lock().contains_key(&(point.to_owned(), ATTRIBUTES));
-                        self.note(point, probe, HANGS, probe == STATFS && !may_be_monitor);
+                        let may_be_local = probe == STATFS && !may_be_monitor;
+                        let result = if may_be_local { CheckResult::Hangs } else { CheckResult::Unspecified };
+                        self.note(point, probe, HANGS, result);
                     }
                 }
             };
             match result {
-                Ok(_) => drop(self.faults.lock().remove(&(point.to_owned(), probe))),
-                Err(error) => self.note(point, probe, &error.to_string(), true),
+                Ok(_) => {
+                    self.faults.lock().remove(&(point.to_owned(), probe));
+                    self.worked_at.lock().insert((point.to_owned(), probe), began);
+                    self.note_check(point);
+                }
+                Err(error) => self.note(point, probe, &error.to_string(), CheckResult::Fails),
             }
             sleep(PROBE_INTERVAL).await;
         }
@@ -169,7 +173,7 @@ impl OwnMounts {
         if mount_at(point).await?.is_some() {
             return Ok(());
         }
-        self.note(point, STATFS, NOT_MOUNTED, true);
+        self.note(point, STATFS, NOT_MOUNTED, CheckResult::Fails);
         // A FUSE client must not inherit the priority of this process.
         let nicer = (-rustix::process::getpriority_process(None)?).max(0).to_string();
         let words: &[&str] = if is_in_a_unit() {
@@ -187,13 +191,32 @@ impl OwnMounts {
     fn forget_probes(&self, point: &str) {
         [STATFS, ATTRIBUTES]
             .into_iter()
-            .for_each(|probe| self.note(point, probe, "it is being examined", false));
+            .for_each(|probe| self.note(point, probe, "it is being examined", CheckResult::Unspecified));
     }
 
-    fn note(&self, point: &str, probe: &'static str, why: &str, may_be_local: bool) {
+    fn note(&self, point: &str, probe: &'static str, why: &str, result: CheckResult) {
         let text = format!("it cannot use the storage at {point}: {why}");
-        let fault = Fault { point: point.to_owned(), text, may_be_local };
+        let fault = Fault { point: point.to_owned(), text, result };
         self.faults.lock().insert((point.to_owned(), probe), fault);
+        self.note_check(point);
+    }
+
+    /// Combines the two probes of a mount. It works as of the older of their successes.
+    fn note_check(&self, point: &str) {
+        let probe = Probe::Mount(point.to_owned());
+        let faults = self.faults.lock();
+        let own = faults.values().filter(|fault| fault.point == point);
+        if let Some(fault) =
+            own.max_by_key(|fault| (fault.may_be_local(), fault.result == CheckResult::Fails))
+        {
+            self.checks.note(probe.clone(), Instant::now(), fault.result, &fault.text);
+        } else if let Some(at) =
+            self.worked_at.lock().iter().filter(|((of, _), _)| of == point).map(|(_, at)| *at).min()
+        {
+            self.checks.note(probe.clone(), at, CheckResult::Works, "");
+        }
+        // The administrator has declared it, so it counts even if it was dead when this sidecar started.
+        self.checks.note_has_worked(&probe, 0);
     }
 }
 

@@ -1,26 +1,29 @@
 //! This node's client of the storage. Each state of it has one step, which is repeated until it succeeds, and
 //! cancelled if another node changes the state.
+//!
+//! Nothing here decides to end `smbd` or a mount, with one exception: see [`Storage::end_client_without_lease`].
 
 use std::future::pending;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use proto::pb::ops::v1::Cost;
 use smbd::process::processes;
-use statedb::{ClusterVersion, NodeId, Owner, State, StorageChange, StorageClient, StorageState};
+use statedb::{ClusterVersion, NodeId, State, Step, StorageChange, StorageClient, StorageState};
+use support::checks::Probe;
 use support::health_warning::{Topic, finding};
 use support::os;
 use tokio::time::{sleep, timeout};
-use tracing::{error, info, warn};
+use tracing::{debug, info, warn};
 
 use crate::ceph::Ceph;
 use crate::driver::Driver;
 use crate::fencer::LAST_TIMEOUT;
+use crate::mounts::Fault;
 use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, RETRY_INTERVAL, Storage, host_name};
 
-/// For how long a mount must fail, while another node reports no fault, before the clients fail over. A fault
-/// of the whole storage shows in all reports within this time.
-const LEAVES_AFTER: Duration = Duration::from_secs(5);
+/// How long a new `smbd` waits for all mounts before it serves the shares on those that work.
+const MOUNTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a fenced `smbd` may wait for GlusterFS. The fence has a second to spare for this.
 const LAST_WRITE_TIMEOUT: Duration = Duration::from_millis(800);
@@ -35,7 +38,7 @@ fn may_have_clients(state: &State, node: NodeId) -> bool {
 }
 
 impl Storage {
-    pub(crate) async fn follow_own_client(&self, able: impl Fn() -> Vec<NodeId>) {
+    pub(crate) async fn follow_own_client(&self) {
         let (replica, survey, id) = (&self.context.replica, &self.context.survey, self.context.replica.id());
         // What was unmounted is mounted again in observe mode, too.
         let is_fenced =
@@ -45,12 +48,14 @@ impl Storage {
             replica.changed(&false, is_active).await;
             let own = self.fencer.client(id);
             let result = tokio::select! {
-                result = self.step(own.as_ref(), &able) => result,
+                result = self.step(own.as_ref()) => result,
                 () = self.fencer.changed(id, own.as_ref()) => Ok(None),
                 () = replica.changed(&true, is_active) => Ok(None),
             };
-            let failure =
-                result.as_ref().err().map(|error| format!("it cannot get its storage back: {error:#}"));
+            let failure = result
+                .as_ref()
+                .err()
+                .map(|error| format!("it cannot release or mount its storage: {error:#}"));
             survey.set(Topic::StorageClient, failure.map(|text| finding(Cost::Service, text)).into());
             match result {
                 Ok(Some(change)) => {
@@ -65,14 +70,10 @@ impl Storage {
     }
 
     /// Does what the state of this node's client asks for. Returns the change to report.
-    async fn step(
-        &self,
-        own: Option<&StorageClient>,
-        able: &impl Fn() -> Vec<NodeId>,
-    ) -> Result<Option<StorageChange>> {
+    async fn step(&self, own: Option<&StorageClient>) -> Result<Option<StorageChange>> {
         let (driver, own) = match (&self.fencer.driver, own) {
             (Some(driver), Some(own)) => (driver, own),
-            (Some(driver), None) => return self.attach(driver, able).await,
+            (Some(driver), None) => return self.attach(driver).await,
             (None, Some(own)) if own.state != StorageState::Fencing => {
                 return Ok(Some(StorageChange::Forget));
             }
@@ -80,7 +81,7 @@ impl Storage {
         };
         let points = &self.mounts.points;
         Ok(Some(match own.state {
-            StorageState::Released => return self.attach(driver, able).await,
+            StorageState::Released => return self.attach(driver).await,
             StorageState::Attached => {
                 let mount_the_rest = async {
                     // Without a lease, this node may have been fenced already.
@@ -90,22 +91,17 @@ impl Storage {
                     pending().await
                 };
                 tokio::select! {
-                    () = self.serve_until_drained(own, able) => {}
+                    () = self.until_drained() => {}
+                    () = self.end_client_without_lease() => {}
                     () = mount_the_rest => {}
                 }
-                self.release(driver, own).await?;
+                self.release(driver).await?;
                 StorageChange::Release
             }
-            StorageState::Due => match self.release(driver, own).await {
-                Ok(()) => StorageChange::Release,
-                Err(error) => {
-                    warn!(%error, "cannot release the storage; unmounting it, and requesting a fence");
-                    // First, so that a frozen client is dead when the wait for GlusterFS begins. An error
-                    // shows in the next step.
-                    let _ = timeout(RETRY_INTERVAL, self.mounts.unmount(points)).await;
-                    StorageChange::RequestFence
-                }
-            },
+            StorageState::Due => {
+                self.release(driver).await?;
+                StorageChange::Release
+            }
             StorageState::Fencing => {
                 self.mounts
                     .unmount(points)
@@ -132,13 +128,8 @@ impl Storage {
         }))
     }
 
-    /// Waits until `smbd` may have clients and all mounts work. Replaces a mount that does not. If no other
-    /// node is better, one working mount is enough: the shares there must not wait for the others.
-    async fn attach(
-        &self,
-        driver: &Driver,
-        able: &impl Fn() -> Vec<NodeId>,
-    ) -> Result<Option<StorageChange>> {
+    /// Waits until `smbd` may have clients and a mount works. The shares there must not wait for the others.
+    async fn attach(&self, driver: &Driver) -> Result<Option<StorageChange>> {
         let (replica, id) = (&self.context.replica, self.context.replica.id());
         let is_wanted = |state: &State| may_have_clients(state, id);
         if !replica.read(is_wanted) {
@@ -157,11 +148,10 @@ impl Storage {
                     sleep(POLL_INTERVAL).await;
                 }
             };
-            if timeout(LEAVES_AFTER, is_mended).await.is_ok() || !replica.read(is_wanted) {
+            if timeout(MOUNTS_TIMEOUT, is_mended).await.is_ok() || !replica.read(is_wanted) {
                 continue;
             }
-            self.end_mounts(driver, &self.mounts.replaceable()).await?;
-            if self.mounts.does_any_work() && !self.is_another_better(able) {
+            if self.mounts.does_any_work() {
                 break;
             }
             self.mounts.mount_missing().await?;
@@ -181,60 +171,70 @@ impl Storage {
         Ok(())
     }
 
-    /// Whether another node serves without any fault.
-    fn is_another_better(&self, able: &impl Fn() -> Vec<NodeId>) -> bool {
-        let (replica, able) = (&self.context.replica, able());
-        replica.read(|state| able.iter().any(|other| *other != replica.id() && state.is_service_up(*other)))
+    /// Returns when a drain has emptied this node.
+    async fn until_drained(&self) {
+        let replica = &self.context.replica;
+        let drain = || replica.read(|state| state.node(replica.id())?.drained_at);
+        while !self.service.get().is_some_and(|service| drain() == Some(service.emptied_for())) {
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
-    /// Returns when a drain has emptied this node. Until then, ends `smbd` if its storage fails only here,
-    /// or if only new mounts can help.
-    async fn serve_until_drained(&self, own: &StorageClient, able: &impl Fn() -> Vec<NodeId>) {
-        let (replica, id) = (&self.context.replica, self.context.replica.id());
-        let mut worse_since = None;
-        loop {
+    /// A part of the expiry of the service lease. The fence of GlusterFS only waits, and a node without a
+    /// quorum does not learn of it. So that node ends a client that still has a request of its killed `smbd`.
+    /// Never returns.
+    async fn end_client_without_lease(&self) {
+        while matches!(self.fencer.driver, Some(Driver::Gluster(_))) {
             sleep(POLL_INTERVAL).await;
-            // The others only wait for GlusterFS, and a node without a quorum does not learn of that. So it
-            // ends a client that still has a request of its fenced `smbd`.
-            let is_cut_off = || !replica.has_quorum() && !self.context.lease.runs();
-            if matches!(self.fencer.driver, Some(Driver::Gluster(_)))
-                && is_cut_off()
+            if !self.context.replica.has_quorum()
+                && !self.context.lease.runs()
                 && timeout(LAST_WRITE_TIMEOUT, until_no_smbd_is_dying()).await.is_err()
                 && let Err(error) = self.mounts.unmount(&self.mounts.points).await
             {
                 warn!(%error, "cannot unmount the storage");
             }
-            let Some(service) = self.service.get() else { continue };
-            if replica.read(|state| state.node(id)?.drained_at) == Some(service.emptied_for()) {
-                return;
-            }
-            // During a fence, the storage may be waiting for the dead node.
-            let is_worse =
-                || replica.read(|it| it.awaiting_fence().next().is_none()) && self.is_another_better(able);
-            match self
-                .mounts
-                .fault()
-                .filter(|fault| self.mounts.are_all_dead() || (fault.may_be_local && is_worse()))
-            {
-                None => worse_since = None,
-                Some(_) if worse_since.get_or_insert_with(Instant::now).elapsed() < LEAVES_AFTER => {}
-                Some(fault) => {
-                    error!(
-                        reason = fault.text,
-                        "ending smbd, so that its clients fail over to a node with storage"
-                    );
-                    service.end(Owner { node: id, incarnation: own.incarnation });
-                    worse_since = None;
+        }
+        pending().await
+    }
+
+    /// Carries out each [`Step::Remount`] of this node.
+    pub(crate) async fn follow_remounts(&self) {
+        let replica = &self.context.replica;
+        let ordered = |state: &State| {
+            let record = state.remediation(replica.id())?;
+            let in_force = record.in_force.as_ref().filter(|in_force| in_force.step == Step::Remount)?;
+            Some((Probe::named(&in_force.probe)?, record.last_step))
+        };
+        // An order from before this start is repeated by the leader if it is still needed.
+        let mut known = replica.read(ordered);
+        while let Some(driver) = &self.fencer.driver {
+            replica.changed(&known, ordered).await;
+            known = replica.read(ordered);
+            let Some((Probe::Mount(point), _)) = &known else { continue };
+            let replaced = async {
+                // The order comes from another node, and must not name any other directory.
+                ensure!(self.mounts.points.contains(point), "it is not in [storage] mounts");
+                self.end_mounts(driver, std::slice::from_ref(point)).await?;
+                while let Err(error) = self.mounts.mount_missing().await {
+                    debug!(%error, "cannot mount the storage yet");
+                    sleep(RETRY_INTERVAL).await;
                 }
+                Ok(())
+            };
+            tokio::select! {
+                result = replaced => match result {
+                    Ok(()) => info!(point, "replaced a dead mount"),
+                    Err(error) => warn!(point, %error, "cannot replace a dead mount"),
+                },
+                () = replica.changed(&known, ordered) => {}
             }
         }
     }
 
     /// Waits until no write of an `smbd` that has ended is in flight.
-    async fn release(&self, driver: &Driver, own: &StorageClient) -> Result<()> {
-        // An agent may reboot this machine, so then a fault gets time to pass.
-        let is_urgent = own.state == StorageState::Due && !matches!(driver, Driver::Agents(_));
-        if let Some(fault) = self.mounts.fault().filter(|fault| fault.may_be_local && is_urgent) {
+    async fn release(&self, driver: &Driver) -> Result<()> {
+        // A sync proves nothing about a mount that is dead or gone.
+        if let Some(fault) = self.mounts.fault().filter(Fault::may_be_local) {
             bail!(fault.text);
         }
         let released = timeout(RELEASE_TIMEOUT, async {

@@ -177,12 +177,14 @@ impl Checks {
         // A broken storage may give errors and timeouts in turn.
         let continued = before
             .filter(|before| before.result == result || (is_outage(before.result) && is_outage(result)));
+        // An attempt that succeeds after it has hung began before its failure ended.
+        let new_since = before.map_or(tried_at, |before| before.tried_at.max(tried_at));
         let worked_as = before.and_then(|before| before.worked_as);
         let noted = Noted {
             result,
             reason: bounded(reason),
             tried_at,
-            changed_at: continued.map_or(tried_at, |before| before.changed_at),
+            changed_at: continued.map_or(new_since, |before| before.changed_at),
             has_failed: is_fault(result) || before.is_some_and(|before| before.has_failed),
             worked_as: worked_as.or((result == CheckResult::Works).then_some(0)),
         };

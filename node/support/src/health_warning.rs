@@ -60,6 +60,11 @@ topics! {
     Fence "fence" Fence;
     Monitor "monitor" Monitor;
     Unverified "unverified" Unspecified;
+    Untried "untried" Unspecified;
+    Handle "handle" Unspecified;
+    LocalShare "local-share" Unspecified;
+    Remediation "remediation" Unspecified;
+    Slow "slow" Unspecified;
     Standby "standby" Unspecified;
     Stopped "smbd-stopped" Unspecified;
     InstalledSamba "installed-samba" Unspecified;
@@ -127,7 +132,7 @@ impl Kind {
             advice: self.advice.to_owned(),
             id: self.topic.id().into(),
             step: self.topic.step().into(),
-            empty: Vec::new(),
+            ..Facts::default()
         }
     }
 }

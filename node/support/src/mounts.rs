@@ -110,7 +110,7 @@ impl MountTable {
 }
 
 /// The mounts, the oldest first.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mounts(Vec<Mount>);
 
 /// One line of `/proc/self/mountinfo`.
@@ -135,6 +135,22 @@ impl Mounts {
     /// If `/proc` cannot be read.
     pub fn read() -> io::Result<Self> {
         fs::read(MOUNTINFO).map(|mounts| Self::parse(&mounts))
+    }
+
+    /// Reads the list of another process, which may have a mount namespace of its own.
+    ///
+    /// # Errors
+    ///
+    /// If the process has ended.
+    pub fn of_process(pid: u32) -> io::Result<Self> {
+        fs::read(format!("/proc/{pid}/mountinfo")).map(|mounts| Self::parse(&mounts))
+    }
+
+    /// The mount that has a directory. For an automount that is its trigger, which stays when it expires.
+    pub fn lasting_of(&self, directory: &Path) -> Option<&Mount> {
+        let above = || self.0.iter().filter(|mount| directory.starts_with(mount.point.as_str()));
+        let trigger = above().find(|mount| mount.file_system == "autofs");
+        trigger.or_else(|| above().max_by_key(|mount| mount.point.as_str().len()))
     }
 
     /// The file system that is mounted at a directory.

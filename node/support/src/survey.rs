@@ -32,6 +32,8 @@ pub struct Found {
     pub facts: Vec<Facts>,
     /// See `Proof.faults`.
     pub faults: u32,
+    /// When the probe's input was read, if that was before its run.
+    pub read_at: Option<Instant>,
 }
 
 impl From<Option<Finding>> for Found {
@@ -136,6 +138,11 @@ impl Survey {
             // The version is random, so that a restarted sidecar does not reuse an earlier version.
             results.facts_version = rand::random_range(1..u64::MAX);
         }
+    }
+
+    /// The age of the input behind a probe's result: see [`Found::read_at`].
+    pub fn input_age(&self, what: Topic) -> Option<Duration> {
+        Some(self.0.lock().probes.get(&what)?.found.as_ref()?.read_at?.elapsed())
     }
 
     /// Whether this probe was started, or has a result.

@@ -13,6 +13,8 @@ pub const NO_RUNNING_TARGET: &str =
 pub struct Checks {
     /// See `DrainNodeResponse.warnings`.
     pub warnings: Vec<String>,
+    /// See `DrainNodeResponse.notes`.
+    pub notes: Vec<String>,
     /// The nodes that can take over the drained node's clients.
     pub targets: Vec<u64>,
 }
@@ -30,16 +32,17 @@ impl Checks {
                 nodes.len()
             ));
         }
-        let report = nodes.iter().find(|node| node.node_id == drained).and_then(|node| node.report.as_ref());
-        match report.map(|report| (report.has_samba, non_durable)) {
-            None => warnings.push(format!("node {drained} is unreachable")),
-            Some((true, None)) => {
-                warnings.push(format!("node {drained} cannot tell which of its handles are not durable"));
-            }
-            Some((_, Some(number @ 1..))) => {
+        let mut notes = Vec::new();
+        match (nodes.iter().find(|node| node.node_id == drained && node.is_reachable), non_durable) {
+            (None, _) => warnings.push(format!("node {drained} is unreachable")),
+            (Some(_), Some(number @ 1..)) => {
                 warnings.push(format!("{number} of its handles are not durable: their clients lose them"));
             }
-            Some(_) => {}
+            // A node is often drained because it is slow, so its slowness must not prevent the drain.
+            (Some(node), None) if node.report.as_ref().is_none_or(|report| report.has_samba) => notes.push(format!(
+                "node {drained} has not said in time which of its handles are not durable: their clients lose them"
+            )),
+            (Some(_), _) => {}
         }
         for obstacle in others.iter().filter(|node| node.drain.is_none()).flat_map(|node| &node.obstacles) {
             if !warnings.contains(obstacle) {
@@ -52,7 +55,7 @@ impl Checks {
         } else if !sound.iter().any(|node| node.up) {
             warnings.push(NO_RUNNING_TARGET.to_owned());
         }
-        Self { warnings, targets: sound.iter().map(|node| node.node_id).collect() }
+        Self { warnings, notes, targets: sound.iter().map(|node| node.node_id).collect() }
     }
 }
 
@@ -71,12 +74,19 @@ mod tests {
     #[test]
     fn handles_that_would_be_lost_speak_against_a_drain() {
         for (first, non_durable, warning) in [
-            (pb::NodeStatus { report: None, ..node(1) }, None, "is unreachable"),
-            (node(1), None, "cannot tell"),
+            (pb::NodeStatus { is_reachable: false, ..node(1) }, None, "is unreachable"),
             (node(1), Some(3), "3 of its handles"),
         ] {
             let Checks { warnings, .. } = Checks::of(&judged([first, node(2), node(3)]), 1, non_durable);
             assert!(warnings.len() == 1 && warnings[0].contains(warning), "{warnings:?}");
+        }
+    }
+
+    #[test]
+    fn a_node_that_is_too_slow_to_answer_can_be_drained() {
+        for slow in [node(1), pb::NodeStatus { report: None, ..node(1) }] {
+            let checks = Checks::of(&judged([slow, node(2), node(3)]), 1, None);
+            assert!(checks.warnings.is_empty() && checks.notes.len() == 1, "{checks:?}");
         }
     }
 
@@ -98,7 +108,7 @@ mod tests {
             ([faulty, node(3)], &["node 2: smbd runs alone"], vec![3]),
         ] {
             let nodes = judged([node(1), second, third]);
-            let Checks { warnings: found, targets: serving } = Checks::of(&nodes, 1, Some(0));
+            let Checks { warnings: found, targets: serving, .. } = Checks::of(&nodes, 1, Some(0));
             assert_eq!((found.len(), serving), (warnings.len(), targets), "{found:?}");
             for (found, expected) in found.iter().zip(warnings) {
                 assert!(found.contains(expected), "{found:?}");

@@ -8,17 +8,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use proto::pb::ops::v1::{Facts, Finding};
+use proto::pb::ops::v1::{Cost, Facts, Finding};
+use support::health_warning::Topic;
 
 /// A fact that is not equal on the nodes.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Difference {
     /// The nodes that were compared.
     pub(crate) nodes: BTreeSet<u64>,
     /// Names the fact, two nodes, their values, and the remedy. It concerns the minority, or else all nodes.
-    pub(crate) finding: Finding,
+    pub finding: Finding,
     /// The subject, if it is an empty directory on all nodes that the finding concerns.
     pub(crate) absent: Option<String>,
+    /// All subjects that differ in this way.
+    pub subjects: Vec<String>,
+    /// Whether the subjects are shares that the nodes have configured differently.
+    pub is_of_smb_conf: bool,
 }
 
 /// The differences between the facts of these nodes.
@@ -37,7 +42,10 @@ fn compare_kind(of_nodes: &BTreeMap<u64, &Facts>) -> Vec<Difference> {
     let Some(kind) = of_nodes.values().max_by_key(|facts| &facts.id) else { return Vec::new() };
     let subjects: BTreeSet<_> = of_nodes.values().flat_map(|facts| facts.values.keys()).collect();
     let (mut absences, mut others) = (Vec::new(), Vec::new());
-    for subject in subjects {
+    let (local, shared): (Vec<_>, Vec<_>) =
+        subjects.into_iter().partition(|subject| is_local(of_nodes, subject));
+    let local = about_local_shares(of_nodes, &local, shared.is_empty());
+    for subject in shared {
         let mut groups = BTreeMap::<_, Vec<u64>>::new();
         let values = of_nodes.iter().map(|(node, facts)| (*node, facts.values.get(subject)));
         for (node, value) in values.filter(|(_, value)| kind.is_complete || value.is_some()) {
@@ -67,20 +75,67 @@ fn compare_kind(of_nodes: &BTreeMap<u64, &Facts>) -> Vec<Difference> {
             let node_ids = blamed().flat_map(|(_, nodes)| nodes.clone()).collect();
             let finding = Finding { cost: kind.cost, text, id: kind.id.clone(), step: kind.step, node_ids };
             let (nodes, absent) = (of_nodes.keys().copied().collect(), are_empty.then(|| subject.clone()));
-            found.push(Difference { nodes, finding, absent });
+            let is_of_smb_conf = kind.is_complete && Topic::Share.is_of(&finding);
+            found.push(Difference {
+                nodes,
+                finding,
+                absent,
+                subjects: vec![subject.clone()],
+                is_of_smb_conf,
+            });
         }
     }
-    [absences, others].into_iter().flat_map(first_for_each_node).collect()
+    [absences, others].into_iter().flat_map(first_for_each_node).chain(local).collect()
+}
+
+/// Whether each node has a directory of its own for a share, on a local disk at the same mount point. A
+/// volume that moves is mounted on one node only, and a node that lacks shared storage is the only such node.
+fn is_local(of_nodes: &BTreeMap<u64, &Facts>, share: &str) -> bool {
+    let having = of_nodes.values().filter(|facts| facts.values.contains_key(share));
+    let Some(all) = having.map(|facts| facts.local.get(share)).collect::<Option<Vec<_>>>() else {
+        return false;
+    };
+    all.len() > 1
+        && BTreeSet::from_iter(all.iter().map(|directory| directory.id)).len() == all.len()
+        && all.iter().all(|directory| directory.mount_point == all[0].mount_point)
+        && !all.iter().all(|directory| directory.may_get_volume)
+}
+
+/// Such shares are not protected. That is no fault of the cluster, unless it has no other share.
+fn about_local_shares(
+    of_nodes: &BTreeMap<u64, &Facts>,
+    shares: &[&String],
+    are_all: bool,
+) -> Option<Difference> {
+    /// The next ones are named when these are settled.
+    const NAMED_MAX: usize = 8;
+
+    shares.first()?;
+    let named = Vec::from_iter(shares.iter().take(NAMED_MAX).map(|share| share.as_str()));
+    let quoted = Vec::from_iter(named.iter().map(|share| format!("'{}'", share.replace('\'', r"'\''"))));
+    let text = format!(
+        "share {} is on a local disk of each node, so its handles are not protected: put it on the shared storage, or run `holdfast shares unprotect {}` on each file server",
+        named.join(", "),
+        quoted.join(" "),
+    );
+    let finding = Topic::LocalShare.finding(if are_all { Cost::Protection } else { Cost::Attention }, text);
+    Some(Difference {
+        finding: Finding { node_ids: of_nodes.keys().copied().collect(), ..finding },
+        subjects: shares.iter().copied().cloned().collect(),
+        ..Difference::default()
+    })
 }
 
 /// One cause makes many values differ, so only the first is named for the same nodes.
 fn first_for_each_node(all: Vec<Difference>) -> impl Iterator<Item = Difference> {
-    let mut firsts = BTreeMap::new();
-    for difference in all {
-        firsts.entry(difference.finding.node_ids.clone()).or_insert((difference, 0)).1 += 1;
+    let mut firsts = BTreeMap::<_, Difference>::new();
+    for mut difference in all {
+        let subjects = std::mem::take(&mut difference.subjects);
+        firsts.entry(difference.finding.node_ids.clone()).or_insert(difference).subjects.extend(subjects);
     }
-    firsts.into_values().map(|(mut first, count): (_, usize)| {
-        first.finding.text.extend((count > 1).then(|| format!(" ({} more differ in this way)", count - 1)));
+    firsts.into_values().map(|mut first| {
+        let more = first.subjects.len() - 1;
+        first.finding.text.extend((more > 0).then(|| format!(" ({more} more differ in this way)")));
         first
     })
 }
@@ -99,8 +154,8 @@ fn shown(value: Option<&String>, other: Option<&String>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use proto::pb::ops::v1::Cost;
-    use support::health_warning::{Kind, Topic};
+    use proto::pb::ops::v1::LocalDirectory;
+    use support::health_warning::Kind;
 
     use super::*;
 
@@ -155,6 +210,34 @@ mod tests {
         ];
         for (kind, nodes, expected) in cases {
             assert_eq!(differences(kind, nodes).concat(), expected, "{nodes:?}");
+        }
+    }
+
+    #[test]
+    fn a_share_is_local_only_if_each_node_has_a_directory_of_its_own() {
+        let at = |point: &str, id| {
+            Some(LocalDirectory { mount_point: point.to_owned(), id, may_get_volume: false })
+        };
+        let mount_point =
+            |id| at("/", id).map(|directory| LocalDirectory { may_get_volume: true, ..directory });
+        for (case, directories, expected) in [
+            ("system disks, also of clones", [at("/", 1), at("/", 2)], true),
+            ("one is empty", [at("/", 1), mount_point(2)], true),
+            ("containers with one directory", [at("/", 1), at("/", 1)], false),
+            ("one node lacks the shared storage", [None, at("/", 2)], false),
+            ("a volume that moves", [at("/srv", 1), at("/", 2)], false),
+            ("that volume is mounted nowhere", [mount_point(1), mount_point(2)], false),
+        ] {
+            let nodes = directories.map(|directory| {
+                let local = BTreeMap::from_iter(directory.map(|directory| ("print$".to_owned(), directory)));
+                [Facts { local, ..DEVICE.facts([("print$", "7"), ("data", "8")]) }]
+            });
+            let found = compare((1..).zip(nodes.iter().map(|facts| &facts[..])));
+            assert_eq!(found.len(), usize::from(expected), "{case}");
+            for Difference { finding, .. } in found {
+                assert_eq!(finding.cost(), Cost::Attention);
+                assert!(finding.text.contains("`holdfast shares unprotect 'print$'`"), "{finding:?}");
+            }
         }
     }
 

@@ -13,7 +13,6 @@
 
 pub mod drain;
 pub mod facts;
-pub mod sickness;
 mod steps;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -25,7 +24,6 @@ use proto::pb::ops::v1::{Condition, Cost, Finding, NodeStatus, TakeoverStep};
 use support::health_warning::Topic;
 
 use self::facts::Difference;
-use self::sickness::Health;
 
 /// Warning threshold for free space in the data directory. The log takes about 300 MiB while a peer lags, and
 /// the stored copies of a large state 128 MiB.
@@ -34,6 +32,9 @@ const DISK_FREE_MIN: u64 = 512 * 1024 * 1024;
 /// Maximum lag in entries for a healthy node. A node that is catching up cannot help to commit. Under load,
 /// the applied indexes in the reports of healthy nodes differ by less than this.
 const BEHIND_MAX: u64 = 10_000;
+
+/// A node that usually takes this long to answer delays every request that needs it. Usual are 1 to 5 ms.
+const SLOW_RESPONSE_MS: u64 = 250;
 
 /// How far the clocks of two file servers may differ. A change time in the future can hide a change by
 /// another program from a reclaim. Synchronised clocks differ by milliseconds.
@@ -58,6 +59,8 @@ pub struct Evidence<'a> {
     pub disk_sync_max: Duration,
     /// The result of [`facts::compare`] for these reports.
     pub differences: &'a [Difference],
+    /// Whether the shares may differ only because the nodes have read `smb.conf` at different times.
+    pub awaits_readings: bool,
     /// The public addresses that are not assigned to any node.
     pub free_addresses: Vec<String>,
     /// The time of day, in ms since 1970.
@@ -77,8 +80,8 @@ pub struct Verdict {
     pub relaxed_shares: BTreeSet<String>,
     /// One for each cause.
     pub findings: Vec<Finding>,
-    /// The nodes that can have clients, unless they are sick.
-    servers: BTreeSet<u64>,
+    /// Whether a node without a running `smbd` is useless. Otherwise a cluster manager may start one.
+    needs_smbd: bool,
     /// The nodes, each with the verdict on it.
     pub nodes: Vec<NodeStatus>,
 }
@@ -93,28 +96,21 @@ impl Verdict {
         // Otherwise a cluster manager may start smbd on a standby.
         let needs_smbd = moves_addresses || evidence.are_all_active || !nodes.iter().any(|node| node.up);
         let mut all = steps::merged(gather(&mut nodes, &evidence, needs_smbd));
-        let has = |all: &[Finding], node: &_, topic: Topic| {
-            all.iter().any(|it| concerns(it, node) && topic.is_of(it))
-        };
-        let mut servers = BTreeSet::new();
         for node in &mut nodes {
             judge_node(node, has_quorum, &all);
-            node.can_take_over &= node.up || !needs_smbd;
-            let lacks_storage = has(&all, node, Topic::Mount)
-                || (has(&all, node, Topic::Standby) && has_failed(node, TakeoverStep::Fence));
-            let is_known = (node.up || !needs_smbd) && !has(&all, node, Topic::Unverified);
-            servers.extend(
-                (node.is_ready && is_file_server(node) && is_known && !lacks_storage).then_some(node.node_id),
-            );
+            node.can_take_over &= (node.up || !needs_smbd) && !node.is_sick;
         }
         // A node without a report may serve, but its handles cannot be assumed to be protected.
         let is_silent = |node: &NodeStatus| node.up && !has_reported(node);
         let serves = nodes.iter().any(|it| it.up && it.drain.is_none() && (it.is_ready || is_silent(it)));
         let reports = nodes.iter().filter_map(|node| node.report.as_ref());
         let relaxed_shares = reports.flat_map(|report| report.relaxed_shares.iter().cloned()).collect();
-        // No client goes to an empty drained node. Without public addresses, only an operator sees to that.
-        let is_out =
-            |it: &NodeStatus| it.drain.is_some() && it.opens == 0 && (moves_addresses || !it.is_sick);
+        // No client goes to an empty node that is drained or cordoned. Without public addresses, only an
+        // operator sees to that.
+        let is_out = |node: &NodeStatus| {
+            let is_empty = node.opens == 0 && (node.drain.is_some() || node.public_addresses.is_empty());
+            is_empty && if node.is_sick { moves_addresses } else { node.drain.is_some() }
+        };
         let counts = |found: &&Finding| {
             let is_of_service = ![TakeoverStep::Commit, TakeoverStep::Fence, TakeoverStep::Unspecified]
                 .contains(&found.step())
@@ -130,57 +126,53 @@ impl Verdict {
         let is_sound =
             has_quorum && !observes && !all.iter().any(|it| counts(&it)) && !nodes.iter().any(is_silent);
         let failure_tolerance = if is_sound { tolerance(&nodes, &mut all) } else { 0 };
+        let is_unproved = |found: &Finding| {
+            let is_of_spare = || nodes.iter().any(|node| concerns(found, node) && !is_out(node));
+            Topic::Standby.is_of(found) || (Topic::Untried.is_of(found) && is_of_spare())
+        };
         let condition = match () {
             () if observes => Condition::Observing,
             () if !has_quorum || !serves => Condition::NotServing,
             () if would_fail => Condition::WouldFail,
             () if is_sound && failure_tolerance == 0 => Condition::NoSpare,
-            () if !is_sound || all.iter().any(|found| Topic::Standby.is_of(found)) => Condition::Unverified,
+            () if !is_sound || all.iter().any(is_unproved) => Condition::Unverified,
             () => Condition::Protected,
         };
-        let mut verdict =
-            Self { has_quorum, condition, failure_tolerance, relaxed_shares, findings: all, servers, nodes };
-        for index in 0..verdict.nodes.len() {
-            let is_worse = verdict.better_than(&verdict.nodes[index]).any(|(_, age)| age.is_some());
-            let node = &mut verdict.nodes[index];
-            let own = verdict.findings.iter().filter(|it| concerns(it, node) && cost(it) >= Cost::Protection);
+        for node in &mut nodes {
+            let own = all.iter().filter(|found| concerns(found, node) && cost(found) >= Cost::Protection);
             node.obstacles = own.map(|found| found.text.clone()).collect();
             node.can_take_over &= node.obstacles.is_empty();
-            node.is_sick |= is_worse && is_file_server(node);
             node.is_ready = (node.is_ready && !node.is_sick) || (observes && has_reported(node));
+        }
+        let mut verdict = Self {
+            has_quorum,
+            condition,
+            failure_tolerance,
+            relaxed_shares,
+            findings: all,
+            needs_smbd,
+            nodes,
+        };
+        for index in 0..verdict.nodes.len() {
+            verdict.nodes[index].admits_clients =
+                verdict.admits_no_clients_because(verdict.nodes[index].node_id).is_none();
         }
         verdict
     }
 
-    /// The nodes that do better than this one in some step. Each has the age of the attempts that show it,
-    /// unless it does worse in another step, and this node can still serve.
-    fn better_than(&self, node: &NodeStatus) -> impl Iterator<Item = (&NodeStatus, Option<Duration>)> {
-        let is_useless = self.findings.iter().any(|it| concerns(it, node) && cost(it) == Cost::Service);
-        let is_server =
-            |it: &&NodeStatus| self.servers.contains(&it.node_id) && self.condition != Condition::Observing;
-        self.nodes.iter().filter(is_server).filter_map(move |other| {
-            // A share may fail on a standby as well. The storage's own rules handle a declared mount.
-            let is_known = other.up
-                && (is_useless || !self.has(other, Topic::Standby) || self.has(node, Topic::Standby));
-            let (ages, is_worse) = steps::compare(node, other, is_known && !self.has(node, Topic::Mount));
-            // Handles that work here must not be lost there.
-            let is_worse = is_worse
-                || (has_failed(other, TakeoverStep::Reclaim) && !has_failed(node, TakeoverStep::Share));
-            Some((other, Some(ages.into_iter().min()?).filter(|_| is_useless || !is_worse)))
-        })
-    }
-
-    /// Whether a node should hand its clients over. Only a cluster manager can start a standby's `smbd`.
-    pub fn health(&self, node: &NodeStatus) -> Health {
-        let better = Vec::from_iter(self.better_than(node).filter(|(other, _)| other.up).map(|(_, age)| age));
-        let was_reached = node.report.as_ref().is_some_and(|report| report.was_reached);
-        match better.iter().flatten().min() {
-            Some(age) => Health::Worse(*age, node.steps.iter().map(|step| step.faults).sum()),
-            None if !better.is_empty() || self.has(node, Topic::Unverified) => Health::Unknown,
-            // It does not return only because one of the peers that have missed it is gone.
-            None if was_reached && self.has(node, Topic::Network) => Health::Unknown,
-            None => Health::Good,
-        }
+    /// Whether a node could serve, apart from a drain and from the probes that remediation compares.
+    pub fn could_serve(&self, node: &NodeStatus) -> bool {
+        let is_obstacle = |found: &Finding| {
+            let is_compared =
+                [Topic::Reach, Topic::Winbindd, Topic::Share].iter().any(|topic| topic.is_of(found));
+            (cost(found) >= Cost::Service && !is_compared) || Topic::Unverified.is_of(found)
+        };
+        // A volume that moves is of no use while its replica is outdated.
+        let lacks_replica = self.has(node, Topic::Standby) && has_failed(node, TakeoverStep::Fence);
+        has_reported(node)
+            && (node.up || !self.needs_smbd)
+            && !lacks_replica
+            && !self.findings.iter().any(|found| concerns(found, node) && is_obstacle(found))
     }
 
     fn has(&self, node: &NodeStatus, topic: Topic) -> bool {
@@ -195,8 +187,14 @@ impl Verdict {
 
     /// The nodes that can have clients, and can fence the node that has them now.
     pub fn able(&self) -> impl Iterator<Item = u64> {
-        let able = self.nodes.iter().filter(|node| !node.is_sick && !has_failed(node, TakeoverStep::Fence));
-        able.map(|node| node.node_id).filter(|id| self.servers.contains(id))
+        let is_able = |node: &&NodeStatus| {
+            node.is_ready
+                && is_file_server(node)
+                && !self.is_last_resort(node)
+                && !self.has(node, Topic::Mount)
+                && !has_failed(node, TakeoverStep::Fence)
+        };
+        self.nodes.iter().filter(is_able).map(|node| node.node_id)
     }
 
     /// The findings that need an operator's attention.
@@ -206,7 +204,12 @@ impl Verdict {
 
     /// See `StatusResponse.is_protected`.
     pub fn is_protected(&self) -> bool {
-        self.condition == Condition::Protected && self.relaxed_shares.is_empty()
+        self.condition == Condition::Protected && self.relaxed_shares.is_empty() && !self.has_exceptions()
+    }
+
+    /// Whether single shares or handles would not survive a failover, although the cluster works.
+    fn has_exceptions(&self) -> bool {
+        self.findings.iter().any(|found| Topic::LocalShare.is_of(found) || Topic::Handle.is_of(found))
     }
 
     /// The verdict in one sentence.
@@ -235,6 +238,9 @@ impl Verdict {
             Condition::Protected if self.is_protected() => {
                 &format!("Every durable handle is protected: {failures}.")
             }
+            Condition::Protected if self.relaxed_shares.is_empty() => {
+                &format!("Durable handles are protected, except those that the warnings name: {failures}.")
+            }
             Condition::Protected => &format!(
                 "Durable handles are protected except while they are new or dirty, in shares without write-through{relaxed_shares}: {failures}."
             ),
@@ -243,14 +249,27 @@ impl Verdict {
         sick.fold(verdict.to_owned(), |text, node| format!("{text} Node {} is sick.", node.node_id))
     }
 
-    /// Why a node is not ready, without names of shares or files. `None` if it is ready.
-    pub fn not_ready_because(&self, node_id: u64) -> Option<&'static str> {
-        match self.nodes.iter().find(|node| node.node_id == node_id) {
-            Some(node) if node.is_ready => None,
-            _ if !self.has_quorum => Some("no leader with a quorum is reachable"),
-            Some(node) if node.votes => Some("this node cannot serve clients; `holdfast status` says why"),
-            _ => Some("this node cannot commit; `holdfast status` says why"),
-        }
+    /// Why no new clients should be sent to a node, without names of shares or files. That is another
+    /// question than whether it could take over: a spare could, but refuses clients until it does.
+    pub fn admits_no_clients_because(&self, node_id: u64) -> Option<&'static str> {
+        let Some(node) = self.nodes.iter().find(|node| node.node_id == node_id) else {
+            return Some("this node is not a member of the cluster");
+        };
+        let is_spare = !node.serves_shares
+            && node.public_addresses.is_empty()
+            && self.nodes.iter().any(|other| other.serves_shares && other.up && other.drain.is_none());
+        Some(match () {
+            () if self.condition == Condition::Observing && node.is_ready => return None,
+            () if !self.has_quorum => "no leader with a quorum is reachable",
+            () if node.drain.is_some() => "this node is drained",
+            () if !node.is_ready && node.votes => {
+                "this node cannot serve clients; `holdfast status` says why"
+            }
+            () if !node.is_ready => "this node cannot commit; `holdfast status` says why",
+            () if !node.up => "no SMB service runs on this node",
+            () if is_spare => "other nodes serve the shares",
+            () => return None,
+        })
     }
 }
 
@@ -271,13 +290,19 @@ fn gather(nodes: &mut [NodeStatus], evidence: &Evidence<'_>, needs_smbd: bool) -
         );
     }
     steps::add_unreached(nodes, &mut all);
-    steps::add_differences(nodes, evidence.differences, &mut all);
+    steps::add_differences(nodes, evidence, &mut all);
     for node in nodes.iter_mut().filter(|_| !evidence.observes) {
         node.steps = steps::results(node, &all);
         let is_own = |found: &Finding| concerns(found, node) && Topic::Standby.is_of(found);
         let standby = all.extract_if(.., |found| is_own(found)).last().map(|found| found.text);
         let found = why_unproved(node, standby, needs_smbd, evidence.unix_ms);
-        all.extend(found.into_iter().chain(why_drained(node)).map(|it| about(node, it)));
+        all.extend(
+            found
+                .into_iter()
+                .chain(why_drained(node))
+                .chain(about_remediation(node))
+                .map(|it| about(node, it)),
+        );
     }
     // No drill excuses a share that no node may have.
     let standbys = Vec::from_iter(all.iter_mut().filter(|found| Topic::Standby.is_of(found)));
@@ -331,7 +356,7 @@ fn judge_node(node: &mut NodeStatus, has_quorum: bool, all: &[Finding]) {
 }
 
 /// How many votes a quorum needs.
-pub(crate) fn majority(nodes: &[NodeStatus]) -> usize {
+pub fn majority(nodes: &[NodeStatus]) -> usize {
     nodes.iter().filter(|node| !node.is_joining).count() / 2 + 1
 }
 
@@ -409,14 +434,20 @@ fn why_unproved(
 }
 
 fn why_drained(node: &NodeStatus) -> Option<Finding> {
-    let id = node.drain.and(Some(node.node_id))?;
-    let text = match node.is_sick {
-        true => {
-            format!("node {id} has given up its clients: it returns when it has been healthy for a while")
-        }
-        false => format!("node {id} is drained: it gets no clients until `holdfast nodes undrain {id}`"),
-    };
-    Some(Topic::Drained.finding(Cost::Nothing, text))
+    let id = node.node_id;
+    let text = format!("node {id} is drained: it gets no clients until `holdfast nodes undrain {id}`");
+    (node.drain.is_some() && !node.is_sick).then(|| Topic::Drained.finding(Cost::Nothing, text))
+}
+
+/// What remediation has done, and what it holds back. The fault itself has a finding of its own.
+fn about_remediation(node: &NodeStatus) -> Vec<Finding> {
+    let id = node.node_id;
+    let done = proto::convert::remediation_step(node.remedy()).map(|step| {
+        let reason = &node.remedy_reason;
+        format!("node {id} gets no clients until it has been healthy for a while. Holdfast has taken the step \"{step}\", because {reason}")
+    });
+    let held_back = (!node.held_back.is_empty()).then(|| format!("node {id}: {}", node.held_back));
+    done.into_iter().chain(held_back).map(|text| Topic::Remediation.finding(Cost::Nothing, text)).collect()
 }
 
 /// The findings that a node reports, plus findings about its lag, sync time and free space. `newest` is the
@@ -440,6 +471,13 @@ fn findings_about(node: &NodeStatus, newest: u64, disk_sync_max: Duration) -> Ve
     if !report.is_recovering && newest - report.applied_index.unwrap_or_default() > BEHIND_MAX {
         let text = format!("node {id} is still catching up: wait before you stop another node");
         findings.push(Topic::Commit.finding(Cost::Vote, text));
+    }
+    if node.response_ms >= SLOW_RESPONSE_MS {
+        let text = format!(
+            "node {id} takes {} ms to answer this node, which can delay all clients: check the load and the network of both, and drain the slow one",
+            node.response_ms
+        );
+        findings.push(Topic::Slow.finding(Cost::Attention, text));
     }
     let sync = Duration::from_micros(node.sync_us);
     if sync > disk_sync_max / 2 {

@@ -1,21 +1,13 @@
 //! What the steps of a takeover say about each node.
 
-use std::time::Duration;
-
 use proto::pb::ops::v1::{Cost, Finding, NodeStatus, Proof, TakeoverStep as Step};
 use support::health_warning::Topic;
 
 use crate::facts::Difference;
-use crate::{concerns, cost};
+use crate::{Evidence, concerns, cost};
 
-/// A success counts for this long. With thousands of shares, it takes hours to enter each.
-fn counts_for_ms(step: Step) -> u64 {
-    match step {
-        Step::Share | Step::Durable => 86_400_000,
-        Step::Reclaim => 600_000,
-        _ => 180_000,
-    }
-}
+/// A step that was not tried for this long is unverified. The slowest probe runs once a minute.
+const COUNTS_FOR_MS: u64 = 180_000;
 
 fn proof(node: &NodeStatus, step: Step) -> Option<&Proof> {
     node.report.as_ref()?.proofs.iter().find(|proof| proof.step() == step)
@@ -32,7 +24,7 @@ pub(crate) fn results(node: &NodeStatus, findings: &[Finding]) -> Vec<Proof> {
         let has_failed = own().any(|found| found.step() == step && cost(found) >= Cost::Protection);
         // The share's options are checked when it is entered.
         let tried = proof(node, if step == Step::Durable { Step::Share } else { step });
-        let is_recent = tried.is_some_and(|it| it.tried_ms_ago < counts_for_ms(step));
+        let is_recent = tried.is_some_and(|it| it.tried_ms_ago < COUNTS_FOR_MS);
         is_blocked |= is_standby && step >= Step::Share;
         let works = is_recent && !(is_rehearsed && is_blocked);
         is_blocked |= has_failed && is_rehearsed && tried.is_some_and(|it| it.faults > 0);
@@ -52,64 +44,44 @@ pub(crate) fn results(node: &NodeStatus, findings: &[Finding]) -> Vec<Proof> {
     (1..).map_while(|number| Step::try_from(number).ok()).filter_map(result).collect()
 }
 
-/// The steps in which `other` has fewer faults than `node`, each with the age of the older attempt. Also
-/// whether it has more in any step.
-pub(crate) fn compare(node: &NodeStatus, other: &NodeStatus, with_shares: bool) -> (Vec<Duration>, bool) {
-    let of =
-        |node, step| proof(node, step).filter(|it| it.tried_ms_ago != u64::MAX).cloned().unwrap_or_default();
-    let steps =
-        [Step::Reach, Step::Logon, Step::Monitor].into_iter().chain(with_shares.then_some(Step::Share));
-    let pairs = Vec::from_iter(steps.map(|step| (of(node, step), of(other, step))));
-    let better = pairs.iter().filter(|(own, theirs)| theirs.faults < own.faults);
-    let ages = better.map(|(own, theirs)| Duration::from_millis(own.tried_ms_ago.max(theirs.tried_ms_ago)));
-    (ages.collect(), pairs.iter().any(|(own, theirs)| theirs.faults > own.faults))
-}
-
 /// Adds a finding for each node that none of its peers reaches.
-///
-/// It is that node's fault only if it was reached before, and two peers that reach another node agree.
-/// Otherwise its firewall may admit only clients, or the peers or the whole network may have failed.
-pub(crate) fn add_unreached(nodes: &mut [NodeStatus], all: &mut Vec<Finding>) {
-    let listening = nodes.iter().filter_map(|it| it.report.as_ref()).filter(|it| !it.smb_address.is_empty());
-    let results = Vec::from_iter(listening.map(|report| report.reaches.clone()));
-    for node in nodes {
-        let (id, Some(report)) = (node.node_id, node.report.as_mut()) else { continue };
-        let of_peers = || results.iter().filter(|it| it.contains_key(&id));
-        if report.smb_address.is_empty() || of_peers().map(|it| it[&id]).max() != Some(false) {
-            continue;
-        }
-        let text = format!(
-            "node {id}: no other node can connect to {}: check its firewall, its MTU, and its port of the switch",
-            report.smb_address
-        );
-        all.push(Finding { node_ids: vec![id], ..Topic::Network.finding(Cost::Protection, text) });
-        if report.was_reached && of_peers().filter(|it| it.values().any(|works| *works)).count() > 1 {
-            report.proofs.iter_mut().filter(|it| it.step() == Step::Reach).for_each(|it| it.faults += 1);
+pub(crate) fn add_unreached(nodes: &[NodeStatus], all: &mut Vec<Finding>) {
+    let listening = || {
+        let reports = nodes.iter().filter_map(|node| Some((node.node_id, node.report.as_ref()?)));
+        reports.filter(|(_, report)| !report.smb_address.is_empty())
+    };
+    for (id, report) in listening() {
+        if listening().filter_map(|(_, peer)| peer.reaches.get(&id)).max() == Some(&false) {
+            let text = format!(
+                "node {id}: no other node can connect to {}: check its firewall, its MTU, and its port of the switch",
+                report.smb_address
+            );
+            all.push(Finding { node_ids: vec![id], ..Topic::Network.finding(Cost::Protection, text) });
         }
     }
 }
 
-/// Turns differences into findings. A node with an empty directory in the place of the others' storage is a
-/// standby, or has a fault.
-pub(crate) fn add_differences(nodes: &mut [NodeStatus], differences: &[Difference], all: &mut Vec<Finding>) {
-    for Difference { finding, absent, .. } in
-        differences.iter().filter(|it| cost(&it.finding) != Cost::Nothing)
-    {
-        let mut left = finding.clone();
-        for node in nodes.iter_mut().filter(|node| concerns(finding, node)) {
-            let (id, Some((share, report))) = (node.node_id, absent.as_ref().zip(node.report.as_mut()))
-            else {
-                continue;
-            };
-            if report.storage_moves && node.opens == 0 {
+/// Turns differences into findings. If the storage moves, a node with an empty directory in the place of the
+/// others' storage is a standby.
+pub(crate) fn add_differences(nodes: &[NodeStatus], evidence: &Evidence<'_>, all: &mut Vec<Finding>) {
+    for difference in evidence.differences.iter().filter(|found| cost(&found.finding) != Cost::Nothing) {
+        let mut finding = difference.finding.clone();
+        if difference.is_of_smb_conf && evidence.awaits_readings {
+            let text = "the shares have changed, and not all nodes have read them again yet";
+            finding = Finding { node_ids: finding.node_ids, ..Topic::Untried.finding(Cost::Nothing, text) };
+        }
+        for node in nodes.iter().filter(|node| concerns(&difference.finding, node)) {
+            let id = node.node_id;
+            if let Some(share) = &difference.absent
+                && node.opens == 0
+                && node.report.as_ref().is_some_and(|report| report.storage_moves)
+            {
                 let text = format!("node {id}: it lacks the storage of share {share}");
                 all.push(Finding { node_ids: vec![id], ..Topic::Standby.finding(Cost::Attention, text) });
-                left.node_ids.retain(|other| *other != id);
-            } else {
-                report.proofs.iter_mut().filter(|it| it.step() == Step::Share).for_each(|it| it.faults += 1);
+                finding.node_ids.retain(|other| *other != id);
             }
         }
-        all.extend((!left.node_ids.is_empty()).then_some(left));
+        all.extend((!finding.node_ids.is_empty()).then_some(finding));
     }
 }
 
@@ -129,7 +101,8 @@ pub(crate) fn drop_consequences(all: &mut Vec<Finding>, counts: impl Fn(&&Findin
     all.retain(|found| {
         let is_apart = |it: &Finding| !Topic::Share.is_of(it) || it.node_ids.len() > found.node_ids.len();
         let is_cause = |node| cause(node).is_none_or(|it| it == found || (it.id == found.id && is_apart(it)));
-        !(is_in_chain(found) || [Topic::Unverified, Topic::Stopped].iter().any(|it| it.is_of(found)))
+        !(is_in_chain(found)
+            || [Topic::Unverified, Topic::Untried, Topic::Stopped].iter().any(|it| it.is_of(found)))
             || found.node_ids.iter().any(is_cause)
     });
 }

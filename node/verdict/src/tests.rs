@@ -88,8 +88,8 @@ fn each_cost_takes_what_it_names() {
             (node_2, can_take_over),
             "{cost:?}"
         );
-        assert_eq!(verdict.not_ready_because(2).is_none(), is_ready, "{cost:?}");
-        assert_eq!(verdict.not_ready_because(1), None, "a missing spare makes no other node unready");
+        assert_eq!(verdict.admits_no_clients_because(2).is_none(), is_ready, "{cost:?}");
+        assert_eq!(verdict.admits_no_clients_because(1), None, "a missing spare makes no other node unready");
         assert_eq!(texts(&verdict), ["node 2: it"]);
     }
 }
@@ -111,6 +111,7 @@ fn what_is_not_established_is_not_green() {
         (reporting(2, ahead), false, "node 1 is still catching up"),
         (late, true, "the clock of node 3 is 3 s ahead of that of node 2"),
         (reporting(2, full), true, "node 2 has only 1 MiB left"),
+        (NodeStatus { response_ms: 700, ..node(2) }, true, "node 2 takes 700 ms to answer"),
         (slow, true, "the disk of node 2 is slow: a sync of the log took 70"),
     ] {
         let verdict = judge(&[node(1), second, node(3)]);
@@ -143,7 +144,7 @@ fn votes_alone_protect_nothing_if_no_other_node_can_serve() {
         let verdict = judge(&nodes);
         assert_eq!(verdict.failure_tolerance, 0, "{verdict:#?}");
         assert!(texts(&verdict).concat().contains("take over from node 1"), "{verdict:#?}");
-        assert_eq!(verdict.not_ready_because(1), None);
+        assert_eq!(verdict.admits_no_clients_because(1), None);
     }
 }
 
@@ -151,20 +152,20 @@ fn votes_alone_protect_nothing_if_no_other_node_can_serve() {
 fn a_node_that_only_observes_is_ready_without_a_quorum() {
     let nodes = [with_finding(1, Cost::Vote), dead(2), dead(3)];
     let verdict = Verdict::of(Evidence { has_quorum: false, observes: true, ..evidence(&nodes) });
-    assert_eq!((verdict.failure_tolerance, verdict.not_ready_because(1)), (0, None));
+    assert_eq!((verdict.failure_tolerance, verdict.admits_no_clients_because(1)), (0, None));
 }
 
 #[test]
 fn a_learner_serves_but_is_no_spare() {
     let verdict =
         judge(&[node(1), reporting(2, NodeReport { is_learner: true, ..NodeReport::default() }), node(3)]);
-    assert_eq!((verdict.failure_tolerance, verdict.not_ready_because(2)), (0, None));
+    assert_eq!((verdict.failure_tolerance, verdict.admits_no_clients_because(2)), (0, None));
 }
 
 #[test]
 fn a_difference_costs_protection_but_not_readiness() {
     let finding = Finding { node_ids: vec![1, 2], ..finding(Cost::Protection, "it differs") };
-    let differences = [Difference { nodes: [1, 2].into(), finding, absent: None }];
+    let differences = [Difference { nodes: [1, 2].into(), finding, ..Difference::default() }];
     let verdict =
         Verdict::of(Evidence { differences: &differences, ..evidence(&[node(1), node(2), voter(3)]) });
     assert_eq!((verdict.failure_tolerance, &texts(&verdict)[..]), (0, &["it differs"][..]));
@@ -190,7 +191,7 @@ fn without_a_quorum_nothing_is_protected_and_no_node_is_ready() {
         let verdict = Verdict::of(Evidence { has_quorum: false, ..evidence(&nodes) });
         assert_eq!((verdict.is_protected(), verdict.failure_tolerance), (false, 0));
         assert!(texts(&verdict)[0].contains("of 2 other nodes are unreachable"), "{:?}", texts(&verdict));
-        assert_eq!(verdict.not_ready_because(1), Some("no leader with a quorum is reachable"));
+        assert_eq!(verdict.admits_no_clients_because(1), Some("no leader with a quorum is reachable"));
     }
 }
 
@@ -207,7 +208,7 @@ fn failing(node_id: u64, faults: &[(Topic, u32)]) -> NodeStatus {
 /// A node that reaches these peers through the network of the clients, or does not.
 fn reaching(node_id: u64, peers: &[(u64, bool)]) -> NodeStatus {
     let (smb_address, reaches) = (format!("192.0.2.{node_id}:445"), peers.iter().copied().collect());
-    reporting(node_id, NodeReport { smb_address, reaches, was_reached: true, ..NodeReport::default() })
+    reporting(node_id, NodeReport { smb_address, reaches, ..NodeReport::default() })
 }
 
 #[test]
@@ -222,72 +223,99 @@ fn the_condition_follows_from_the_proofs_and_each_cause_has_one_finding() {
     let with_address = NodeStatus { public_addresses: vec!["192.0.2.10".to_owned()], ..node(1) };
     let left = || NodeStatus { drain: Some(1), is_sick: true, ..share(2, 1) };
     let unprotected = NodeStatus { drain: Some(1), ..failing(2, &[(Topic::SmbConf, 0), (Topic::Smbd, 0)]) };
-    for (nodes, condition, ids, sick) in [
-        ([node(1), unproved, node(3)], Unverified, "unverified", 0),
-        ([node(1), standby(2), voter(3)], Unverified, "standby", 0),
-        ([node(1), drilled, voter(3)], Unverified, "", 0),
-        ([node(1), dead(2), node(3)], NoSpare, "sidecar", 0),
-        ([node(1), NodeStatus { drain: Some(1), ..dead(2) }, node(3)], NoSpare, "", 0),
-        ([1, 2, 3].map(standby), NotServing, "smbd-stopped", 0),
-        ([node(1), share(2, 1), node(3)], WouldFail, "share", 2),
-        ([1, 2, 3].map(|id| share(id, 1)), WouldFail, "share", 0),
-        ([share(1, 1), share(2, 2), voter(3)], WouldFail, "share", 2),
-        ([failing(1, &[(Topic::Reach, 1)]), share(2, 9), voter(3)], WouldFail, "reach share", 0),
-        ([node(1), failing(2, &[(Topic::Reclaim, 0)]), node(3)], WouldFail, "reclaim", 0),
-        ([with_address, left(), node(3)], Protected, "share", 2),
-        ([node(1), left(), node(3)], WouldFail, "share", 2),
-        ([node(1), unprotected, node(3)], WouldFail, "smbd", 0),
-        // A share that fails everywhere does not keep clients at a node that they cannot reach.
+    for (nodes, condition, ids) in [
+        ([node(1), unproved, node(3)], Unverified, "unverified"),
+        ([node(1), standby(2), voter(3)], Unverified, "standby"),
+        ([node(1), drilled, voter(3)], Unverified, ""),
+        ([node(1), dead(2), node(3)], NoSpare, "sidecar"),
+        ([node(1), NodeStatus { drain: Some(1), ..dead(2) }, node(3)], NoSpare, ""),
+        ([1, 2, 3].map(standby), NotServing, "smbd-stopped"),
+        ([node(1), share(2, 1), node(3)], WouldFail, "share"),
+        ([1, 2, 3].map(|id| share(id, 1)), WouldFail, "share"),
+        ([share(1, 1), share(2, 2), voter(3)], WouldFail, "share"),
+        ([failing(1, &[(Topic::Reach, 1)]), share(2, 9), voter(3)], WouldFail, "reach share"),
+        ([node(1), failing(2, &[(Topic::Reclaim, 0)]), node(3)], WouldFail, "reclaim"),
+        ([with_address, left(), node(3)], Protected, "share"),
+        ([node(1), left(), node(3)], WouldFail, "share"),
+        ([node(1), unprotected, node(3)], WouldFail, "smbd"),
         (
             [failing(1, &[(Topic::Reach, 1), (Topic::Share, 1)]), share(2, 1), voter(3)],
             WouldFail,
             "reach share",
-            1,
         ),
         // A node is cut off from the clients. Two nodes cannot tell which one is.
         (
             [reaching(1, &[(2, false), (3, true)]), reaching(2, &[]), reaching(3, &[(1, true), (2, false)])],
             WouldFail,
             "network",
-            2,
         ),
-        ([reaching(1, &[(2, false)]), reaching(2, &[(1, true)]), voter(3)], WouldFail, "network", 0),
-        ([reaching(1, &[(2, false)]), reaching(2, &[]), reaching(3, &[(2, true)])], Protected, "", 0),
-        // No handle moves to a node that would lose it.
+        ([reaching(1, &[(2, false)]), reaching(2, &[(1, true)]), voter(3)], WouldFail, "network"),
+        ([reaching(1, &[(2, false)]), reaching(2, &[]), reaching(3, &[(2, true)])], Protected, ""),
         (
             [failing(1, &[(Topic::Monitor, 1)]), failing(2, &[(Topic::Reclaim, 0)]), voter(3)],
             WouldFail,
             "monitor reclaim",
-            0,
         ),
-        ([failing(1, &[(Topic::Monitor, 1)]), node(2), voter(3)], WouldFail, "monitor", 1),
+        ([failing(1, &[(Topic::Monitor, 1)]), node(2), voter(3)], WouldFail, "monitor"),
     ] {
         let verdict = judge(&nodes);
         let found = Vec::from_iter(verdict.warnings().map(|it| &*it.id)).join(" ");
-        let unready = verdict.nodes.iter().filter(|it| it.is_sick && !it.is_ready).map(|it| it.node_id).sum();
-        assert_eq!((verdict.condition, &*found, unready), (condition, ids, sick), "{verdict:#?}");
+        assert_eq!((verdict.condition, &*found), (condition, ids), "{verdict:#?}");
     }
 }
 
 #[test]
 fn a_share_that_fails_on_all_nodes_hides_no_other_one() {
     let finding = Finding { node_ids: vec![3], ..Topic::Share.finding(Cost::Protection, "it differs") };
-    let differences = [Difference { nodes: [1, 2, 3].into(), finding, absent: Some("other".to_owned()) }];
+    let differences = [Difference {
+        nodes: [1, 2, 3].into(),
+        finding,
+        absent: Some("other".to_owned()),
+        ..Difference::default()
+    }];
     let nodes = [1, 2, 3].map(|id| failing(id, &[(Topic::Share, 1)]));
     let verdict = Verdict::of(Evidence { differences: &differences, ..evidence(&nodes) });
     assert_eq!(texts(&verdict), ["node 1, node 2, node 3: share", "it differs"]);
 }
 
 #[test]
-fn an_unreached_node_leaves_only_if_it_was_reached_and_stays_away_without_witnesses() {
-    let mut never = reaching(2, &[]);
-    never.report.as_mut().expect("it has one").was_reached = false;
-    let (first, third) = (reaching(1, &[(2, false), (3, true)]), reaching(3, &[(1, true), (2, false)]));
-    for (nodes, health) in [
-        ([first, never, third], Health::Good),
-        ([reaching(1, &[(2, false)]), reaching(2, &[]), dead(3)], Health::Unknown),
+fn a_finding_about_one_handle_or_one_share_leaves_the_others_protected() {
+    for topic in [Topic::Handle, Topic::LocalShare] {
+        let report =
+            NodeReport { findings: vec![topic.finding(Cost::Attention, "it")], ..NodeReport::default() };
+        let verdict = judge(&[node(1), reporting(2, report), voter(3)]);
+        assert_eq!((verdict.condition, verdict.is_protected()), (Condition::Protected, false));
+        assert!(verdict.nodes[1].can_take_over && verdict.summary().contains("except those"));
+    }
+}
+
+#[test]
+fn a_new_user_is_unverified_until_it_was_tried_and_prevents_no_drain() {
+    let report =
+        NodeReport { findings: vec![Topic::Untried.finding(Cost::Attention, "it")], ..NodeReport::default() };
+    let verdict = judge(&[node(1), reporting(2, report), voter(3)]);
+    assert_eq!((verdict.condition, verdict.nodes[1].can_take_over), (Condition::Unverified, true));
+}
+
+#[test]
+fn a_node_that_could_take_over_gets_clients_only_if_it_would_admit_them() {
+    let serving = || NodeStatus { serves_shares: true, ..node(1) };
+    let with_address = NodeStatus { public_addresses: vec!["192.0.2.10".to_owned()], ..node(2) };
+    for (first, second, can_take_over, admits_clients) in [
+        (node(1), node(2), true, true),
+        (serving(), node(2), true, false),
+        (serving(), with_address, true, true),
+        (NodeStatus { drain: Some(1), ..serving() }, node(2), true, true),
+        (node(1), standby(2), true, false),
+        (node(1), NodeStatus { drain: Some(1), ..node(2) }, false, false),
+        (node(1), NodeStatus { is_sick: true, ..node(2) }, false, false),
+        (node(1), voter(2), false, false),
     ] {
-        let verdict = judge(&nodes);
-        assert_eq!(verdict.health(&verdict.nodes[1]), health);
+        let second = judge(&[first, second, node(3)]).nodes.swap_remove(1);
+        assert_eq!(
+            (second.can_take_over, second.admits_clients),
+            (can_take_over, admits_clients),
+            "{second:#?}"
+        );
     }
 }

@@ -150,6 +150,9 @@ pub struct Rehearsal {
 /// The [`Rehearsed::failure`] for a share that `smbd` does not have.
 pub const NOT_OFFERED: &str = "smbd does not offer it: check its section and \"available\" with `testparm`";
 
+/// How the line of [`Rehearsed::root`] begins that has the device number.
+pub const DEVICE_LINE: &str = "device number";
+
 /// The result of a [`Rehearsal`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rehearsed {
@@ -164,6 +167,8 @@ pub struct Rehearsed {
     pub is_restricted: bool,
     /// The processor time that the rehearsal has taken, in ns.
     pub cpu_ns: u64,
+    /// The error of the file system, if that is why the share's root could not be entered.
+    pub errno: Appended<u32>,
 }
 
 /// The time of day, in nanoseconds since 1970.

@@ -710,7 +710,7 @@ fields!(structures:
     HandleState { position, allocation_size, is_write_time_sticky, has_marked_file }
     Deletion { share, directory, path, file, state, owner, uid, groups }
     Rehearsal { share, has_fixed_path, owner, client, directory, path, file, state, access, groups }
-    Rehearsed { failure, root, is_empty, is_restricted, cpu_ns }
+    Rehearsed { failure, root, is_empty, is_restricted, cpu_ns, errno }
 );
 
 /// Encodes a length or count. It fits into 32 bits if the whole frame does.

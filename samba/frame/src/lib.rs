@@ -39,8 +39,8 @@ mod tdb;
 mod version;
 
 pub use file::{
-    Deleted, Deletion, FileStamp, FileState, HandleState, NOT_OFFERED, Refusal, Rehearsal, Rehearsed,
-    time_of_day_ns,
+    DEVICE_LINE, Deleted, Deletion, FileStamp, FileState, HandleState, NOT_OFFERED, Refusal, Rehearsal,
+    Rehearsed, time_of_day_ns,
 };
 pub use frame::{ANY_FILE, Appended, FrameBuffer, FrameError, Intent, Record, RecordKey, Reply, Request};
 pub use page::{

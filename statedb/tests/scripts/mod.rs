@@ -228,6 +228,28 @@ impl Runner {
                 let after = args.take("after", text)?.map_or(Ok(current), |after| after.parse())?;
                 Command::ChangeStorage { node, after, change }
             }
+            "remediate" => {
+                use statedb::Step::{Cordon, Drain, EndSmbd, Fence, Restore};
+
+                let owner = self.owner(args)?;
+                let step = arguments::one_of(
+                    &[Cordon, Drain, EndSmbd, Fence, Restore],
+                    args.next_word("the step")?,
+                )?;
+                let of_three = |working| statedb::Votes {
+                    majority: 2,
+                    working: (1..=working).map(statedb::NodeId).collect(),
+                };
+                Command::Remediate(Box::new(statedb::Remedy {
+                    after: args.take("after", number)?.unwrap_or(self.state.remediated_at()),
+                    owner,
+                    step,
+                    probe: "link".into(),
+                    reason: "why".into(),
+                    moves_clients: step == Drain,
+                    votes: args.take("votes", number)?.map(of_three),
+                }))
+            }
             "expire-opens" => Command::ExpireOpens,
             "drain-node" => Command::DrainNode { node: node_id(args.next_word("the node")?)? },
             "sick" => Command::SetSick { node: node_id(args.next_word("the node")?)?, is_sick: true },
@@ -259,8 +281,9 @@ impl Runner {
                 let locks_max = args.take("locks", number)?.unwrap_or(limits.locks_max);
                 let limits = Limits { state_bytes_max, locks_max, ..limits };
                 let observes = args.take("observe", number)? == Some(1);
-                let change =
-                    SettingsChange::Set { timing, limits, observes, remediation: Default::default() };
+                let limit = |name: &str| arguments::one_of(&statedb::RemediationLimit::ALL, name);
+                let remediation = args.take("remediation", limit)?.unwrap_or_default();
+                let change = SettingsChange::Set { timing, limits, observes, remediation };
                 change_settings(args, change)?
             }
             "armed" => {

@@ -35,7 +35,13 @@ impl Harm {
             && event.roles().contains(&self.role)
             && matches!(
                 self.kind,
-                Disconnect(_) | LostPlainHandle(_) | AddressLeft | SmbdEnded | MountEnded | Fenced
+                Disconnect(_)
+                    | LostPlainHandle(_)
+                    | AddressLeft
+                    | SmbdEnded
+                    | MountEnded
+                    | Fenced
+                    | HarmKind::LostDurableHandle(DurabilityMode::Relaxed)
             )
     }
 }

@@ -1,7 +1,6 @@
 //! Requests to other nodes that do not concern Raft. [`PeerRequestHandler`](super::PeerRequestHandler)
 //! handles them there.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use proto::pb::ops::v1::{NodeReport, NonDurableOpens};
@@ -71,15 +70,11 @@ impl PeerClient<'_> {
         Ok(response.into_inner().certificate)
     }
 
-    /// Asks all peers that are reachable about themselves. A peer that does not respond in time is left out.
-    /// `facts_version` returns which version of a peer's facts this node already has.
-    pub async fn reports(self, facts_version: impl Fn(NodeId) -> u64) -> BTreeMap<NodeId, NodeReport> {
-        let asked = self.reachable().map(|node| {
-            let request =
-                pb::ReportRequest { facts_version: Some(facts_version(node)), ..Default::default() };
-            async move { Some((node, self.report(node, request, REPORT_TIMEOUT).await?)) }
-        });
-        futures::future::join_all(asked).await.into_iter().flatten().collect()
+    /// Asks a peer about itself. `None` if it does not respond in time. `facts_version` is the version of its
+    /// facts that this node already has.
+    pub async fn report_of(self, peer: NodeId, facts_version: u64) -> Option<NodeReport> {
+        let request = pb::ReportRequest { facts_version: Some(facts_version), ..Default::default() };
+        self.report(peer, request, REPORT_TIMEOUT).await
     }
 
     /// Asks a peer for its non-durable opens. `None` if the peer cannot list them, or on a timeout.

@@ -3,7 +3,7 @@
 //! The exchange runs on the request thread, not on the heartbeat thread. So a node whose requests hang sends
 //! no report, and does not count as healthy.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,15 +12,16 @@ use cluster::history::opens_of;
 use cluster::liveness::PeerStatus;
 use cluster::members::{Member, Standing};
 use proto::pb::ops::v1 as pb;
+use proto::pb::smb::v1::RemediationStep;
 use smbd::checks::rehearsal;
-use statedb::{ClusterVersion, Command, Millis, Node, NodeId, NodeState, Owner, State};
+use smbd::service::ClusterResults;
+use statedb::{DurableFileId, Millis, Node, NodeId, NodeState, Owner, ShareName, State};
 use steering::public_addresses::are_all_active;
 use steering::public_addresses::config::key;
+use support::checks::{CheckResult, Probe};
 use support::health_warning::Topic;
 use support::os;
-use tokio::time::{sleep, timeout};
-use tracing::{info, warn};
-use verdict::sickness::{Health, Sickness};
+use tokio::time::sleep;
 use verdict::{Evidence, Verdict};
 
 use super::parts::Parts;
@@ -35,14 +36,13 @@ const INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// How often one of its peers connects to a node's `smbd`, which then forks.
 const REACH_INTERVAL: Duration = Duration::from_secs(7);
 
-/// Keeps the reports current, and drains this node while it is sick. Never returns.
+/// Keeps the reports current. Never returns.
 pub(crate) async fn run(parts: Arc<Parts>) {
-    let mut sickness = Sickness::default();
     let exchange = async {
         loop {
             crate::telemetry::learn_names(parts.raft.members().entries());
             parts.exchange_reports().await;
-            parts.follow_health(&mut sickness).await;
+            parts.pass_on_verdict();
             sleep(INTERVAL).await;
         }
     };
@@ -57,7 +57,13 @@ impl Parts {
             return;
         }
         let (here, asked_at) = (NodeId(self.config.node.id), Instant::now());
-        let mut reports = self.raft.peer_client().reports(|node| self.reports.facts_version(node)).await;
+        let peers = self.raft.peer_client();
+        let asked = peers.reachable().map(async |node| {
+            let report = peers.report_of(node, self.reports.facts_version(node)).await;
+            self.reports.note_response_time(node, asked_at.elapsed());
+            Some((node, report?))
+        });
+        let mut reports = BTreeMap::from_iter(futures::future::join_all(asked).await.into_iter().flatten());
         reports.insert(here, self.report(Some(self.reports.facts_version(here))));
         self.reports.replace(reports, asked_at).await;
         *exchanged_at = Some(Instant::now());
@@ -71,6 +77,7 @@ impl Parts {
         let mut have_worked = BTreeSet::new();
         loop {
             let (peers, failures) = (self.peer_addresses(), self.failures_of_peers());
+            let began_at = Instant::now();
             let tried = peers.iter().map(async |peer| (*peer, rehearsal::is_reachable(peer.1).await));
             let results = futures::future::join_all(tried).await;
             have_worked.extend(results.iter().filter(|(_, works)| *works).map(|((_, address), _)| *address));
@@ -90,7 +97,8 @@ impl Parts {
                 current.contains(peer) && ((works_anywhere && is_one_site) || have_worked.contains(&peer.1))
             });
             let reaches = results.map(|((node, _), works)| (node, works)).collect();
-            self.smbd.rehearsals.shared.send_modify(|it| it.reaches = reaches);
+            self.note_network(began_at, &reaches);
+            self.smbd.rehearsals.own.send_modify(|own| own.reaches = reaches);
             // A failure counts only when all peers have confirmed it, so it is tried at once.
             let due_at = Instant::now() + pause;
             loop {
@@ -103,9 +111,26 @@ impl Parts {
         }
     }
 
+    /// The network has failed only if nothing passes in either direction. A firewall that admits only clients
+    /// still lets this node connect to others.
+    fn note_network(&self, began_at: Instant, reaches: &BTreeMap<u64, bool>) {
+        let here = self.raft.id();
+        let (reports, _) = self.reports.current();
+        let inbound = reports.values().filter_map(|received| received.report.reaches.get(&here.0)).max();
+        let (result, reason) = match (reaches.values().max(), inbound) {
+            (Some(true), _) => (CheckResult::Works, ""),
+            (Some(false), Some(false)) => (
+                CheckResult::Fails,
+                "no packet passes between it and the other file servers in the network of the clients",
+            ),
+            _ => (CheckResult::Unspecified, ""),
+        };
+        self.smbd.checks.note(Probe::Network, began_at, result, reason);
+    }
+
     /// Where the `smbd` of each peer answers. Empty while this node's own does not.
     fn peer_addresses(&self) -> Vec<(u64, SocketAddr)> {
-        let answers = self.smbd.rehearsals.shared.borrow().smb_address.is_some();
+        let answers = self.smbd.rehearsals.own.borrow().smb_address.is_some();
         let peers =
             self.reports.current().0.into_iter().filter(|(node, _)| answers && *node != self.raft.id());
         peers.filter_map(|(node, it)| Some((node.0, it.report.smb_address.parse().ok()?))).collect()
@@ -121,50 +146,46 @@ impl Parts {
             .collect()
     }
 
-    async fn follow_health(&self, sickness: &mut Sickness) {
-        let (verdict, node, replica) = (self.verdict(), self.raft.id(), &self.smbd.replica);
-        let Some(own) = verdict.nodes.iter().find(|it| it.node_id == node.0) else { return };
+    /// Tells the other parts of this sidecar what they need to know of the reports.
+    fn pass_on_verdict(&self) {
+        let verdict = self.verdict();
+        let here = self.raft.id().0;
+        let Some(own) = verdict.nodes.iter().find(|node| node.node_id == here) else { return };
         self.own_addresses.set_last_resort(self.config.samba.is_some() && verdict.is_last_resort(own));
-        let reports = || verdict.nodes.iter().filter(|it| it.up).filter_map(|it| it.report.as_ref());
-        let suspects = reports().flat_map(|it| it.failed_shares.clone()).collect();
-        let has_fault = verdict.nodes.iter().flat_map(|it| &it.steps).any(|step| step.result == "failed");
-        let is_reached = reports().any(|it| it.reaches.get(&node.0) == Some(&true));
-        self.smbd.rehearsals.shared.send_modify(|it| {
-            (it.suspects, it.has_fault) = (suspects, has_fault);
-            it.was_reached |= is_reached;
-        });
-        if let Some(clusterd) = &self.smbd.clusterd {
-            let failed = verdict.nodes.iter().filter(|it| it.steps.iter().any(|step| step.faults > 0));
-            clusterd.unhealthy.send_replace(failed.map(|it| it.node_id).collect());
-        }
-        let has_left = replica.read(|state| state.node(node).is_some_and(|it| it.is_sick));
-        let health = match verdict.health(own) {
-            _ if !verdict.has_quorum || replica.timeouts().version() < ClusterVersion::STORAGE_FENCE => {
-                return;
-            }
-            _ if own.drain.is_some() && !has_left => Health::Good,
-            health => health,
+        let (_, differences) = self.reports.current();
+        let shares_of = |topic: Topic| {
+            let of_topic = differences.iter().filter(|difference| topic.is_of(&difference.finding));
+            of_topic.flat_map(|difference| &difference.subjects).map(|share| ShareName::new(share)).collect()
         };
-        let is_needed = verdict.condition == pb::Condition::NotServing;
-        let Some(is_sick) = sickness.next(Instant::now(), health, has_left, is_needed) else { return };
-        match is_sick {
-            true => warn!(reason = own.obstacles.join("; "), "this node is sick; draining it"),
-            false => info!("ending the automatic drain: no other node is healthier"),
+        let others = || {
+            verdict.nodes.iter().filter(|node| node.node_id != here).filter_map(|node| node.report.as_ref())
+        };
+        let results = ClusterResults {
+            differing_shares: shares_of(Topic::Share),
+            local_shares: shares_of(Topic::LocalShare),
+            failed_handles: others()
+                .flat_map(|report| report.failed_handles.clone())
+                .map(DurableFileId)
+                .collect(),
+            own_handles: others().flat_map(|report| report.own_handles.clone()).collect(),
+        };
+        if *self.smbd.rehearsals.of_cluster.borrow() != results {
+            self.smbd.rehearsals.of_cluster.send_replace(results);
         }
-        // A drain waits for writes that may never end. The end of smbd leads to the storage fence instead.
-        let failed = own.report.as_ref().map_or(0, |it| it.failed_shares.len());
-        let lacks_storage = reports().any(|it| it.has_samba && it.failed_shares.len() < failed);
-        let (owner, has_clients) = (*self.smbd.lease.owner().borrow(), own.opens > 0);
-        if let Some((service, owner)) = self.smb_service.get().zip(owner)
-            && is_sick
-            && lacks_storage
-            && has_clients
-            && self.smbd.fences_storage
-        {
-            service.end(owner);
+        if let Some(clusterd) = &self.smbd.clusterd {
+            let is_unhealthy = |node: &&pb::NodeStatus| {
+                let mut checks = node.report.iter().flat_map(|report| &report.checks);
+                checks.any(|check| {
+                    matches!(
+                        check.result(),
+                        CheckResult::Fails | CheckResult::Hangs | CheckResult::RefusesNewcomers
+                    )
+                })
+            };
+            clusterd
+                .unhealthy
+                .send_replace(verdict.nodes.iter().filter(is_unhealthy).map(|node| node.node_id).collect());
         }
-        // After an error, a later round decides the same.
-        let _ = timeout(INTERVAL, replica.propose(Command::SetSick { node, is_sick })).await;
     }
 
     /// Whether a node has a `clusterd`, running or not, or may still have one.
@@ -214,6 +235,7 @@ impl Parts {
             are_all_active: self.raft.read(are_all_active),
             disk_sync_max: self.raft.timeouts().now().disk_sync_max(),
             differences: &differences,
+            awaits_readings: self.reports.awaits_readings(),
             free_addresses,
             unix_ms: os::unix_ms(),
         })
@@ -235,6 +257,7 @@ impl Parts {
         };
         let sync = peer.map_or(self.raft.storage.sync_time(), |peer| peer.sync);
         let is_reachable = peer.is_none_or(|peer| peer.is_reachable);
+        let in_force = state.step_in_force(id);
         pb::NodeStatus {
             node_id: id.0,
             name: member.name.clone(),
@@ -253,7 +276,14 @@ impl Parts {
             report: received.filter(|_| is_reachable).map(|received| received.report),
             reclaimed: self.smbd.history.reclaims.reclaimed_through(id),
             drain: node.and_then(|node| node.drained_at),
-            is_sick: node.is_some_and(|node| node.is_sick),
+            // An operator's drain stays the operator's, even if it has needed the end of `smbd`.
+            is_sick: node
+                .is_some_and(|node| node.is_sick || (in_force.is_some() && node.drained_at.is_none())),
+            remedy: in_force.map_or(0, |in_force| RemediationStep::from(in_force.step).into()),
+            remedy_reason: in_force.map(|in_force| in_force.reason.to_string()).unwrap_or_default(),
+            held_back: state.remediation(id).map(|record| record.held_back.to_string()).unwrap_or_default(),
+            serves_shares: state.shares().any(|(_, serving)| serving.node == id),
+            response_ms: Millis::from(self.reports.response_time(id)).0,
             public_addresses: self.addresses_at(state, Some(id)),
             ..pb::NodeStatus::default()
         }

@@ -3,7 +3,7 @@
 //! | path | response |
 //! |---|---|
 //! | `/livez` | 200 while this process is alive |
-//! | `/readyz` | 200 if this node can serve clients, otherwise 503; the body has the cluster's verdict |
+//! | `/readyz` | 200 if new clients should come here, otherwise 503; the body has the cluster's verdict |
 //! | `/metrics` | all metrics, in the Prometheus text format |
 //!
 //! Responses contain no names of users, files or shares, so the port may be exposed to other machines. To

@@ -99,17 +99,18 @@ impl Parts {
         let conditions = (1..).map_while(|number| Condition::try_from(number).ok());
         let conditions = conditions.map(|it| (condition_name(it), it == verdict.condition));
         registry.register("condition", "1 for the verdict on the cluster", gauges("condition", conditions));
-        let (help, nodes) =
-            ("Whether a node gives up its clients, because it cannot serve", verdict.nodes.iter());
+        let (help, nodes) = ("Whether remediation keeps clients away from a node", verdict.nodes.iter());
         registry.register("sick", help, gauges("node", nodes.map(|node| (node.node_id, node.is_sick))));
         let names = Family::<[(&str, String); 2], Gauge>::default();
         for node in &verdict.nodes {
             names.get_or_create(&[("node", node.node_id.to_string()), ("name", node.name.clone())]).set(1);
         }
         registry.register("node_info", "The name of each node", names);
-        let is_ready = verdict.not_ready_because(self.config.node.id).is_none();
-        registry.register("ready", "Whether this node can serve clients, as /readyz says", gauge(is_ready));
         let own = verdict.nodes.iter().find(|node| node.node_id == self.config.node.id);
+        let is_ready = own.is_some_and(|own| own.is_ready);
+        registry.register("ready", "Whether this node could serve clients", gauge(is_ready));
+        let help = "Whether new clients should be sent to this node, as /readyz says";
+        registry.register("admits_clients", help, gauge(own.is_some_and(|own| own.admits_clients)));
         let serves = is_ready && self.smbd.lease.runs() && own.is_some_and(|own| own.drain.is_none());
         let help = "Whether this node is ready, is not drained, and has an SMB service with a lease";
         registry.register("serving", help, gauge(serves));

@@ -1,4 +1,4 @@
-//! Readiness probe for load balancers and service managers: this node's part of the verdict.
+//! Readiness probe for load balancers and service managers: whether to send new clients to this node.
 //!
 //! The response has no names of users, files or shares. `holdfast status` has the details.
 
@@ -24,7 +24,7 @@ const WHOLE_SERVER: &str = "";
 /// reason why the node is not ready. The second line is the verdict on the cluster.
 pub(super) fn answer(parts: &Parts) -> (bool, String) {
     let verdict = parts.verdict();
-    let reason = verdict.not_ready_because(parts.config.node.id);
+    let reason = verdict.admits_no_clients_because(parts.config.node.id);
     (reason.is_none(), format!("{}\n{}\n", reason.unwrap_or("ok"), verdict.public_summary()))
 }
 

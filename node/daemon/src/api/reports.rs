@@ -3,7 +3,7 @@
 //! Facts are values that must be equal on the nodes. They can be large, and seldom change. So a report
 //! includes them only if the requester lacks their current version. They are compared only after a change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,10 +16,18 @@ use verdict::facts::{self, Difference};
 /// A report expires at this age. The next report is due after 0.5 s, and may take 1 s to arrive.
 const AGE_MAX: Duration = Duration::from_secs(3);
 
+/// How many response times of each peer are kept. Their median ignores a single pause.
+const RESPONSE_TIMES: usize = 9;
+
+/// How long a difference waits for all nodes to read `smb.conf` again.
+const READING_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// The newest report that this node has received from each node.
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
     known: Mutex<Known>,
+    /// The newest last.
+    response_times: Mutex<BTreeMap<NodeId, VecDeque<Duration>>>,
     /// When the last exchange of reports ended. Locked during an exchange.
     pub(super) exchanged_at: tokio::sync::Mutex<Option<Instant>>,
 }
@@ -28,6 +36,8 @@ pub(crate) struct Reports {
 struct Known {
     of_nodes: BTreeMap<NodeId, Received>,
     differences: Arc<[Difference]>,
+    /// Since when each share has been configured differently on the nodes.
+    differing_since: BTreeMap<String, Instant>,
 }
 
 /// A report, without its facts.
@@ -50,7 +60,7 @@ impl Reports {
     pub(super) async fn replace(&self, reports: BTreeMap<NodeId, NodeReport>, asked_at: Instant) {
         let now_ms = os::unix_ms();
         let asked_ms = now_ms.saturating_sub(statedb::Millis::from(asked_at.elapsed()).0);
-        let Known { of_nodes: before, mut differences } = self.known.lock().clone();
+        let Known { of_nodes: before, mut differences, differing_since } = self.known.lock().clone();
         let mut is_changed = !before.keys().eq(reports.keys());
         let received = reports.into_iter().map(|(node, mut report)| {
             let facts = std::mem::take(&mut report.facts);
@@ -69,12 +79,47 @@ impl Reports {
             let compare = move || facts::compare(all.iter().map(|(node, facts)| (*node, &facts[..])));
             differences = os::run_blocking(compare).await.into();
         }
-        *self.known.lock() = Known { of_nodes, differences };
+        let shares =
+            differences.iter().filter(|found| found.is_of_smb_conf).flat_map(|found| &found.subjects);
+        let since = |share: &String| {
+            (share.clone(), differing_since.get(share).copied().unwrap_or_else(Instant::now))
+        };
+        let differing_since = shares.map(since).collect();
+        *self.known.lock() = Known { of_nodes, differences, differing_since };
+    }
+
+    /// Whether the shares may differ only because the nodes have read `smb.conf` at different times.
+    pub(super) fn awaits_readings(&self) -> bool {
+        let known = self.known.lock();
+        let Some(lasted) = known.differing_since.values().map(Instant::elapsed).max() else { return false };
+        let is_older = |received: &Received| {
+            received.asked_at.elapsed() + Duration::from_millis(received.report.smb_conf_age_ms) > lasted
+        };
+        lasted < READING_TIMEOUT && known.of_nodes.values().any(is_older)
+    }
+
+    /// How long ago a node's report was requested.
+    pub(super) fn age(&self, node: NodeId) -> Duration {
+        self.known.lock().of_nodes.get(&node).map_or(AGE_MAX, |received| received.asked_at.elapsed())
+    }
+
+    pub(super) fn note_response_time(&self, node: NodeId, time: Duration) {
+        let mut all = self.response_times.lock();
+        let times = all.entry(node).or_insert_with(|| [Duration::ZERO; RESPONSE_TIMES].into());
+        times.pop_front();
+        times.push_back(time);
+    }
+
+    /// See `NodeStatus.response_ms`.
+    pub(super) fn response_time(&self, node: NodeId) -> Duration {
+        let mut times = Vec::from(self.response_times.lock().get(&node).cloned().unwrap_or_default());
+        times.sort_unstable();
+        times.get(RESPONSE_TIMES / 2).copied().unwrap_or_default()
     }
 
     /// The reports that have not expired, and the differences between them.
     pub(super) fn current(&self) -> (BTreeMap<NodeId, Received>, Arc<[Difference]>) {
-        let Known { mut of_nodes, differences } = self.known.lock().clone();
+        let Known { mut of_nodes, differences, .. } = self.known.lock().clone();
         of_nodes.retain(|_, received| received.asked_at.elapsed() < AGE_MAX);
         (of_nodes, differences)
     }

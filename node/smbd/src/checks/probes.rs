@@ -40,6 +40,11 @@ const SHARE_OPTIONS: Kind =
 const UID: Kind = Kind { what: "the uid of user", advice: "change one with `usermod`", ..SERVER_OPTION };
 const LOGON_OPTION: Kind =
     Kind { topic: Topic::Identity, what: "the logon option", cost: Cost::Protection, ..SERVER_OPTION };
+const PAM: Kind = Kind {
+    what: "the PAM configuration",
+    advice: "a rehearsal cannot try it, so make /etc/pam.d/samba and the files that it includes the same",
+    ..LOGON_OPTION
+};
 const TOPOLOGY: Kind = Kind {
     topic: Topic::SmbConf,
     what: "the clustering of Samba",
@@ -108,10 +113,12 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
     empty_server::start(samba, shares, context, stop);
 
     let (shares, mut member) = (Arc::clone(shares), Member::new(tools, has_dfs));
-    survey.start(Topic::Winbindd, LOGON_INTERVAL, stop, move || member.probe(&shares.config()));
+    let checks = Arc::clone(&context.checks);
+    survey.start(Topic::Winbindd, LOGON_INTERVAL, stop, move || member.probe(&shares.config(), &checks));
 }
 
 fn options(shares: &Shares, has_dfs: bool, daemon: &str, at_start: &samba::config::SambaConfig) -> Found {
+    let read_at = shares.read_at().filter(|_| shares.error().is_none());
     let config = shares.config();
     // With DFS the servers may have different names, so `netbios name` is not compared.
     let of_server =
@@ -157,9 +164,41 @@ fn options(shares: &Shares, has_dfs: bool, daemon: &str, at_start: &samba::confi
         ]
         .into_iter()
         .chain(names)
+        .chain(pam_rules(&config))
         .collect(),
         faults: 0,
+        read_at,
     }
+}
+
+/// The account rules of PAM, if Samba obeys them. Calling PAM would leave traces, such as cleared failed
+/// logons, so the rules are compared instead.
+fn pam_rules(config: &samba::config::SambaConfig) -> Option<Facts> {
+    /// Files may include each other in a circle.
+    const FILES_MAX: usize = 16;
+
+    config
+        .logon_options
+        .iter()
+        .find(|(option, value)| *option == "obey pam restrictions" && value.eq_ignore_ascii_case("yes"))?;
+    let mut files = vec!["samba".to_owned()];
+    let mut rules = Vec::new();
+    for _ in 0..FILES_MAX {
+        let Some(file) = files.pop() else { break };
+        for line in fs::read_to_string(Path::new("/etc/pam.d").join(file)).unwrap_or_default().lines() {
+            match Vec::from_iter(line.split_whitespace())[..] {
+                ["@include", file] | ["account", "include" | "substack", file] => files.push(file.to_owned()),
+                // The arguments of a module may contain a password.
+                ref words @ ["account", ..] => {
+                    rules.extend(
+                        words.split_inclusive(|word| word.ends_with(".so")).next().map(|rule| rule.join(" ")),
+                    );
+                }
+                _ => {}
+            }
+        }
+    }
+    Some(PAM.facts([("", rules.join("\n"))]))
 }
 
 #[expect(clippy::useless_conversion, reason = "the types differ between platforms")]

@@ -6,25 +6,27 @@
 //! A process that hangs is not killed: it may be unable to exit, and with libcephfs it would leave a session
 //! behind. Its job counts as failed until it answers, and the other jobs go on in new processes.
 //!
-//! Limit: users and `[homes]` are tried only through their handles. Thousands of shares take many minutes.
+//! Limit: users and `[homes]` are tried only through their handles.
 
-mod jobs;
+mod handles;
+mod job;
+mod plan;
 mod reach;
+mod shares;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::Context as _;
-use frame::{Rehearsal, Rehearsed, Reply};
+use frame::Reply;
 use futures::FutureExt;
 use proto::pb::ops::v1::Cost;
-use statedb::{ShareName, State, StorageState};
+use statedb::{State, StorageState};
+use support::checks::{CheckResult, HURRIED_INTERVAL, Probe};
 use support::health_warning::{Kind, Topic, finding};
-use support::os;
+use support::mounts::Mounts;
 use support::survey::Found;
 use support::tcp_table::TcpCounters;
 use tokio::io::AsyncReadExt;
@@ -32,14 +34,15 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use self::jobs::{Circumstances, FAULTS_MAX, Job, Key, Roots, SAMPLE_LEN};
-use self::reach::Reach;
+use self::job::Attempt;
+use self::plan::{Key, Plan};
 pub use self::reach::is_reachable;
+use self::reach::{Reach, Unreached};
 use crate::lifecycle::incarnation::Incarnation;
 use crate::lifecycle::registrar::Registrar;
 use crate::opens::orphans::databases::with_databases;
 use crate::process::processes::is_ending_or_killed;
-use crate::setup::context::{Context, RehearsalRequest};
+use crate::setup::context::{Context, OwnResults, RehearsalRequest};
 
 const NEGOTIATE: Kind = Kind {
     topic: Topic::Negotiate,
@@ -49,15 +52,14 @@ const NEGOTIATE: Kind = Kind {
     is_complete: false,
 };
 
-/// The pause between two rounds, and before a failure is tried again.
+/// The pause between two rounds on a node that has clients, and the longest round.
 const INTERVAL: Duration = Duration::from_secs(2);
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// While no node has a fault, the pause grows to this. A round costs `smbd` and the sidecar about 30 ms.
-const INTERVAL_MAX: Duration = Duration::from_secs(5);
+/// The pause on a node without clients, while no node has a fault. A round costs about 30 ms.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often a new sample of handles is drawn.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+/// How often a pause looks for urgent jobs.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A step that takes this long has failed.
 const HANGS_AFTER: Duration = Duration::from_secs(10);
@@ -65,7 +67,8 @@ const HANGS_AFTER: Duration = Duration::from_secs(10);
 /// How many processes may hang.
 const HANGING_MAX: usize = 4;
 
-/// Shares and handles each get one part in this many of a core, but wait no longer than the maximum.
+/// After a routine job, wait this many times as long as it took, up to the maximum. That limits shares and
+/// handles to 0.25 % of a core each.
 const PAUSE_FACTOR: u32 = 400;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
@@ -100,38 +103,40 @@ pub(crate) async fn run(registrar: Arc<Registrar>, site: Site) {
             context.replica.until(State::protects).await;
             // The clients from before pass the gate again, and one that is at the wrong node waits there.
             sleep(INTERVAL / 2).await;
-            while context.requests.age() > RETRY_INTERVAL {
-                sleep(RETRY_INTERVAL).await;
+            while context.requests.age() > POLL_INTERVAL {
+                sleep(POLL_INTERVAL).await;
             }
         }
         let Some(smbd) = registrar.running().filter(|it| !it.ended().is_cancelled()) else {
-            let _ = timeout(RETRY_INTERVAL, phase.changed()).await;
+            let _ = timeout(POLL_INTERVAL, phase.changed()).await;
             continue;
         };
-        let file = site.roots.clone();
-        let roots = os::run_blocking(move || serde_json::from_slice(&fs::read(file).ok()?).ok()).await;
         let mut rehearser = Rehearser {
             context,
             site: &site,
             smbd: &smbd,
-            roots: roots.unwrap_or_default(),
             reach: Reach::default(),
-            jobs: BTreeMap::new(),
-            hanging: BTreeMap::new(),
-            retries: (0, Instant::now(), Vec::new()),
-            jobs_due_at: [Instant::now(); 2],
-            sample_due_at: Instant::now(),
+            plan: Plan::new(context, &site, &smbd).await,
+            hanging: Hanging::default(),
+            shares_due_at: Instant::now(),
+            handles_due_at: Instant::now(),
+            was_cut_short: false,
             silent: BTreeMap::new(),
             has_databases: false,
             unanswered: 0,
-            backoff: Duration::ZERO,
-            had_files: BTreeSet::new(),
         };
         smbd.ended().run_until_cancelled(rehearser.repeat()).await;
-        [Topic::Reach, Topic::Share, Topic::Reclaim].into_iter().for_each(|it| context.survey.forget(it));
-        context.rehearsals.shared.send_modify(|it| (it.smb_address, it.failed_shares) = Default::default());
+        [Topic::Reach, Topic::Share, Topic::Reclaim]
+            .into_iter()
+            .for_each(|topic| context.survey.forget(topic));
+        context.checks.suspend(is_rehearsed);
+        context.rehearsals.own.send_replace(OwnResults::default());
         smbd.ended().cancelled().await;
     }
+}
+
+fn is_rehearsed(probe: &Probe) -> bool {
+    matches!(probe, Probe::Link | Probe::Negotiate | Probe::Share(_))
 }
 
 struct Rehearser<'a> {
@@ -139,24 +144,56 @@ struct Rehearser<'a> {
     site: &'a Site,
     smbd: &'a Incarnation,
     reach: Reach,
-    jobs: BTreeMap<Key, Job>,
-    roots: Roots,
-    /// The shares that had files before the current drain.
-    had_files: BTreeSet<ShareName>,
-    hanging: BTreeMap<Key, Process>,
-    /// How often and when jobs that hang were last retried, and the mounts of `smbd` then.
-    retries: (u32, Instant, Vec<u8>),
+    plan: Plan<'a>,
+    hanging: Hanging,
     /// How many processes in a row have not asked for a job.
     unanswered: u32,
-    /// What is added to the next pause.
-    backoff: Duration,
-    /// For shares, and for handles.
-    jobs_due_at: [Instant; 2],
-    sample_due_at: Instant,
+    /// When the next routine job of each kind may begin.
+    shares_due_at: Instant,
+    handles_due_at: Instant,
+    /// Whether shares have used up the last round, so that handles get the next. Some modules take seconds to
+    /// leave a share.
+    was_cut_short: bool,
     /// Since when each unreachable node has been so.
     silent: BTreeMap<statedb::NodeId, Instant>,
     /// Whether this sidecar could open the databases, as it must to place orphans.
     has_databases: bool,
+}
+
+/// The processes whose jobs have not returned.
+#[derive(Default)]
+struct Hanging {
+    processes: BTreeMap<Key, Process>,
+    /// How often such processes were given up, when that last happened, and the mounts of `smbd` then.
+    retries: u32,
+    retried_at: Option<Instant>,
+    mounts: Mounts,
+}
+
+impl Hanging {
+    fn blocks(&self, key: &Key) -> bool {
+        self.processes.contains_key(key) || self.processes.len() >= HANGING_MAX
+    }
+
+    /// The jobs that can be tried again: their processes have answered, or their mounts may be new ones. Each
+    /// attempt of the second kind may leave another process hanging, so it has a backoff.
+    fn take_retries(&mut self, mounts: &Mounts) -> Vec<Key> {
+        let backoff = HANGS_AFTER.saturating_mul(2_u32.saturating_pow(self.retries));
+        let has_new_mounts = !self.processes.is_empty()
+            && *mounts != self.mounts
+            && self.retried_at.is_none_or(|at| at.elapsed() > backoff);
+        if has_new_mounts {
+            self.retries += 1;
+            self.retried_at = Some(Instant::now());
+        }
+        if has_new_mounts || self.processes.is_empty() {
+            self.mounts.clone_from(mounts);
+        }
+        let ended = self
+            .processes
+            .extract_if(.., |_, process| has_new_mounts || process.next().now_or_never().is_some());
+        ended.map(|(key, _)| key).collect()
+    }
 }
 
 /// The process of `smbd` that serves the sidecar's connection.
@@ -177,62 +214,107 @@ impl Process {
 }
 
 impl Rehearser<'_> {
-    /// Returns when `smbd` is being stopped, which is no sickness.
+    /// Returns when `smbd` is being stopped, which is no fault.
     async fn repeat(&mut self) {
         // A new `smbd` registers before it listens.
-        let (mut counts_at, mut has_failed) = (Instant::now() + HANGS_AFTER / 2, false);
+        let mut counts_at = Instant::now() + HANGS_AFTER / 2;
+        let mut has_failed = false;
         loop {
-            let (began_at, may_wait) = (Instant::now(), self.may_wait());
-            let connected = timeout(HANGS_AFTER, self.connect()).await;
+            let began_at = Instant::now();
+            let may_wait = self.may_wait();
+            let connected = timeout(HANGS_AFTER, self.connect()).await.unwrap_or(Err(Unreached::Silent));
             if is_ending_or_killed(self.smbd.processes.main_process) {
                 return;
             }
-            let (why, hangs) = match connected {
-                Ok(Ok((process, response))) => {
+            match connected {
+                Ok((process, response)) => {
                     let found = Found { facts: vec![NEGOTIATE.facts([("", response)])], ..Found::default() };
                     self.context.survey.prove(Topic::Reach, began_at, found);
-                    (counts_at, has_failed) = (began_at, false);
-                    match self.round(process).await {
-                        true => sleep(RETRY_INTERVAL).await,
-                        false => self.pause().await,
-                    }
-                    continue;
+                    self.context.checks.note(Probe::Link, began_at, CheckResult::Works, "");
+                    self.context.checks.note(Probe::Negotiate, began_at, CheckResult::Works, "");
+                    counts_at = began_at;
+                    has_failed = false;
+                    let takes_jobs = self.round(process).await;
+                    self.pause(takes_jobs).await;
                 }
-                Ok(Err(error)) => (format!("{error:#}"), false),
-                Err(_) => (
-                    "smbd answers no NEGOTIATE in time: check the firewall, the load and its log".into(),
-                    true,
-                ),
-            };
-            self.reach.has_failed();
-            let counts = (std::mem::replace(&mut has_failed, true) || hangs) && Instant::now() >= counts_at;
-            if counts {
-                self.context.rehearsals.shared.send_modify(|it| it.smb_address = None);
-                let has_counted = self.context.survey.proof(Topic::Reach).is_some_and(|it| it.faults > 0);
-                let is_excused = hangs && !has_counted && (may_wait || self.may_wait());
-                let cost = if is_excused { Cost::Protection } else { Cost::Service };
-                let found = Some(finding(cost, format!("clients cannot reach it: {why}"))).into();
-                self.context.survey.prove(
-                    Topic::Reach,
-                    began_at,
-                    Found { faults: (!is_excused).into(), ..found },
-                );
+                Err(why) => {
+                    self.reach.has_failed();
+                    let hangs = matches!(why, Unreached::Silent);
+                    if (std::mem::replace(&mut has_failed, true) || hangs) && Instant::now() >= counts_at {
+                        let is_excused = hangs && (may_wait || self.may_wait());
+                        self.report_unreached(began_at, &why, is_excused);
+                        self.pause(false).await;
+                    } else {
+                        sleep(POLL_INTERVAL).await;
+                    }
+                }
             }
-            sleep(if counts { INTERVAL } else { RETRY_INTERVAL }).await;
         }
     }
 
-    /// Waits for the next round. A fault on any node shortens the wait: a sick node leaves only after a
-    /// better one has tried the step again.
-    async fn pause(&mut self) {
-        sleep(INTERVAL).await;
-        let mut shared = self.context.rehearsals.shared.subscribe();
-        let has_fault = timeout(self.backoff, shared.wait_for(|it| it.has_fault)).await.is_ok();
-        self.backoff = if has_fault {
-            Duration::ZERO
-        } else {
-            (self.backoff + INTERVAL / 4).min(INTERVAL_MAX - INTERVAL)
+    fn report_unreached(&self, began_at: Instant, why: &Unreached, is_excused: bool) {
+        use CheckResult::{Fails, Overloaded, RefusesNewcomers, Unspecified, Works};
+
+        let Context { checks, survey, rehearsals, .. } = self.context;
+        let (link, negotiate) = match why {
+            Unreached::LinkDown(_) | Unreached::NoAddress(_) => (Fails, Unspecified),
+            // These say nothing about clients.
+            Unreached::Denied(_) | Unreached::Untried(_) => (Works, Unspecified),
+            Unreached::Silent if is_excused => (Works, Unspecified),
+            // This is how every limit shows: that of processes, of descriptors, of memory or of time.
+            Unreached::Silent | Unreached::Closed(_) => (Works, Overloaded),
+            Unreached::Other(_) => (Works, RefusesNewcomers),
         };
+        let reason = why.to_string();
+        checks.note(Probe::Link, began_at, link, if link == Works { "" } else { &reason });
+        checks.note(Probe::Negotiate, began_at, negotiate, &reason);
+        if matches!(why, Unreached::LinkDown(_)) {
+            // A missing carrier is no mistake in the setup, even if this sidecar has never seen one.
+            checks.note_has_worked(&Probe::Link, 0);
+        }
+        rehearsals.own.send_modify(|own| own.smb_address = None);
+        let serves = is_excused || (link == Works && self.plan.has_clients());
+        let cost = if serves { Cost::Protection } else { Cost::Service };
+        let findings = vec![finding(cost, format!("new clients cannot reach it: {reason}"))];
+        survey.prove(
+            Topic::Reach,
+            began_at,
+            Found { findings, faults: (!is_excused).into(), ..Found::default() },
+        );
+    }
+
+    /// Waits for the next round. If `smbd` takes jobs, an urgent one ends the wait.
+    async fn pause(&mut self, takes_jobs: bool) {
+        let began_at = Instant::now();
+        let mut of_cluster = self.context.rehearsals.of_cluster.subscribe();
+        loop {
+            // Jobs are made a moment after the scan, so a handle that is closed at once costs no round.
+            self.plan.scan().await;
+            sleep(POLL_INTERVAL).await;
+            let has_new_reading = self.plan.has_new_reading();
+            if has_new_reading {
+                self.plan.follow_machine().await;
+            }
+            self.plan.follow_clients();
+            let has_news = (has_new_reading && self.plan.awaits_reading())
+                || of_cluster.borrow_and_update().has_changed();
+            let has_urgent_job =
+                self.plan.due().any(|(key, job)| job.is_urgent() && !self.hanging.blocks(&key));
+            if (takes_jobs && (has_urgent_job || has_news)) || began_at.elapsed() >= self.interval() {
+                return;
+            }
+        }
+    }
+
+    fn interval(&self) -> Duration {
+        let suspects = self.context.checks.suspects.borrow();
+        if suspects.new.iter().any(is_rehearsed) {
+            HURRIED_INTERVAL
+        } else if self.plan.has_clients() || !suspects.all.is_empty() || !self.plan.has_tried_all_shares {
+            INTERVAL
+        } else {
+            IDLE_INTERVAL
+        }
     }
 
     /// Whether a step may hang because another node has died, and not because of this one.
@@ -246,232 +328,161 @@ impl Rehearser<'_> {
         self.silent.values().any(|since| since.elapsed() < RECOVERY_TIMEOUT)
     }
 
-    async fn connect(&mut self) -> anyhow::Result<(Process, String)> {
-        let public = &self.site.public_addresses;
-        let (socket, to) = self.reach.prepare(self.smbd.processes.main_process, public).await?;
+    /// Returns the new process, and what a client compares in its response.
+    async fn connect(&mut self) -> Result<(Process, String), Unreached> {
+        let rehearsals = &self.context.rehearsals;
+        let (socket, to) =
+            self.reach.prepare(self.smbd.processes.main_process, &self.site.public_addresses).await?;
         let source = socket.local_addr()?;
-        let requests = self.context.rehearsals.expect(source);
+        let requests = rehearsals.expect(source);
         self.smbd.opens.key_filter.page().set_rehearsal_port(source.port());
-        let negotiated = async {
-            let mut stream = socket.connect(to).await?;
-            TcpCounters::ignore_own_connection();
-            anyhow::Ok((reach::negotiate(&mut stream).await?, stream))
-        };
-        let (mut lines, stream) = negotiated.await.with_context(|| {
-            format!("a NEGOTIATE at {to} fails (check the log of smbd, its limits, \"hosts deny\" and the firewall)")
+        let mut stream = socket.connect(to).await.map_err(|error| {
+            Unreached::Other(format!(
+                "a connection to {to} fails (check the log of smbd and the firewall): {error}"
+            ))
         })?;
-        self.context.rehearsals.admit(source);
-        self.context
-            .rehearsals
-            .shared
-            .send_modify(|it| it.smb_address = Some(to).filter(|to| !to.ip().is_loopback()));
+        TcpCounters::ignore_own_connection();
+        let mut lines = reach::negotiate(&mut stream, to).await?;
+        rehearsals.admit(source);
+        rehearsals.own.send_modify(|own| own.smb_address = Some(to).filter(|to| !to.ip().is_loopback()));
         lines.extend(self.reach.port());
         Ok((Process { stream, requests }, lines[usize::from(self.site.has_dfs)..].join("\n")))
     }
 
-    /// Does the jobs that are due, and reports all results. Returns whether urgent jobs are left.
+    /// Does the jobs that are due, and publishes all results. Returns whether `smbd` takes jobs now.
     async fn round(&mut self, process: Process) -> bool {
-        let (Context { replica, survey, hooks, .. }, opens) = (self.context, &self.smbd.opens);
-        let is_fenced = |it| !matches!(it, StorageState::Attached | StorageState::Released);
+        let Context { replica, hooks, .. } = self.context;
+        let opens = &self.smbd.opens;
+        let storage = replica.read(|state| state.storage(replica.id()).map(|own| own.state));
         if opens.smbd.layout().is_err()
-            || replica.read(|state| state.storage(replica.id()).is_some_and(|own| is_fenced(own.state)))
+            || !matches!(storage, None | Some(StorageState::Attached | StorageState::Released))
         {
             return false;
         }
         if !opens.smbd.shares.is_complete() {
-            return opens.smbd.shares.error().is_none() && self.sample_due_at.elapsed() < INTERVAL;
+            return true;
         }
-        self.plan().await;
-        self.retry_hanging();
-        let suspects = self.context.rehearsals.shared.borrow().suspects.clone();
+        self.plan.follow_machine().await;
+        self.plan.follow_clients();
+        for key in self.hanging.take_retries(self.plan.mounts()) {
+            self.plan.job(&key).into_iter().for_each(job::Job::try_again);
+        }
         if let Some(_in_use) = hooks.use_storage() {
-            self.run_jobs(process, &suspects).await;
+            self.run_jobs(process).await;
+        }
+        let may_wait = self.may_wait();
+        for key in self.hanging.processes.keys() {
+            let may_wait = may_wait || self.plan.is_on_declared_mount(key);
+            self.plan.job(key).into_iter().for_each(|job| job.note_hang(may_wait));
         }
         if !self.has_databases {
             let opened = with_databases(&opens.smbd, replica, &opens.key_filter, |_| ());
             self.has_databases = matches!(timeout(HANGS_AFTER, opened).await, Ok(Some(())));
         }
-        let (config, gate) = (opens.smbd.shares.config(), &self.smbd.gate);
-        let is_released = hooks.known_drain().is_some() && hooks.exist();
-        if !is_released {
-            let with_files = self
-                .jobs
-                .iter()
-                .filter(|(_, job)| job.result.as_ref().is_some_and(|it| !it.is_empty && !it.root.is_empty()));
-            self.had_files = with_files.map(|((share, _), _)| share.clone()).collect();
-        }
-        let here = Circumstances {
-            config: &config,
-            released: if is_released { self.had_files.clone() } else { BTreeSet::new() },
-            storage_moves: self.site.storage_moves(self.context, config.shares_opens()),
-            entered: gate.processes().into_iter().flat_map(|process| gate.entered(process)).collect(),
-            offered: config.shares.iter().filter(|it| opens.smbd.shares.is_offered(it)).count(),
-        };
-        // The probes of declared mounts can tell whose fault a hang is.
-        let may_wait = self.may_wait() || !self.context.storage_mounts.is_empty();
-        self.jobs.values_mut().for_each(|job| job.is_excused &= may_wait);
-        let before = self.roots.clone();
-        let [mut shares, mut handles] = jobs::judge(&self.jobs, &mut self.roots, &here);
-        handles.findings.extend(self.other_failure().map(|text| finding(Cost::Protection, text)));
-        let jobs = |of_handles| self.jobs.iter().filter(move |((_, open), _)| open.is_some() == of_handles);
-        let failed = jobs(false).filter(|(_, job)| job.failure().is_some() && !job.is_excused);
-        let failed = Vec::from_iter(failed.take(FAULTS_MAX).map(|((share, _), _)| share.to_string()));
-        self.context
-            .rehearsals
-            .shared
-            .send_modify(|it| (it.storage_moves, it.failed_shares) = (here.storage_moves, failed));
-        if self.unanswered > 1 {
-            let text = "its smbd does not rehearse (after an upgrade, it needs a restart)";
-            shares.findings.push(Topic::Standby.finding(Cost::Attention, text));
-        }
-        if !shares.findings.is_empty() || jobs(false).all(|(_, job)| job.result.is_some()) {
-            // If shares fail anywhere, these decide which node is better.
-            let oldest = jobs(false).map(|(key, job)| (!is_among(key, &suspects), job.tried_at)).min();
-            survey.prove(Topic::Share, oldest.map_or_else(Instant::now, |(_, at)| at), shares);
-        }
-        let oldest = jobs(true).map(|(_, job)| job.tried_at).min();
-        survey.prove(Topic::Reclaim, oldest.unwrap_or_else(Instant::now), handles);
-        if self.roots != before {
-            let (file, text) = (self.site.roots.clone(), serde_json::to_vec(&self.roots).unwrap_or_default());
-            // Without the file, a standby has nothing to compare after its next start.
-            let _ = timeout(RETRY_INTERVAL, os::run_blocking(move || fs::write(file, text))).await;
-        }
-        self.hanging.len() < HANGING_MAX && self.unanswered < 2 && self.jobs.values().any(Job::is_urgent)
+        let takes_jobs = self.unanswered < 2;
+        let text = "its smbd does not rehearse (after an upgrade, it needs a restart)";
+        let about_shares = (!takes_jobs).then(|| Topic::Standby.finding(Cost::Attention, text));
+        let about_handles = self.other_failure().map(|text| finding(Cost::Protection, text));
+        self.plan.publish(about_shares, about_handles).await;
+        self.plan.follow_clients();
+        takes_jobs
     }
 
     /// What a reclaim needs besides `smbd`.
     fn other_failure(&mut self) -> Option<String> {
-        // The serving node has no sample, but needs the link of its clients, too.
-        let any = self
-            .context
-            .replica
-            .read(|state| state.opens().next().map(|it| it.description.client_address.clone()));
-        let sampled = self.jobs.values().filter_map(|job| str::from_utf8(&job.rehearsal.client).ok());
-        let clients =
-            sampled.chain(any.as_deref()).filter_map(|it| Some(it.parse::<IpAddr>().ok()?.to_canonical()));
-        let mut clients = clients.filter(|it| !matches!(it, IpAddr::V6(it) if it.is_unicast_link_local()));
+        // The serving node rehearses no handle, but needs the link of its clients, too.
+        let first = |state: &State| state.opens().next().map(|open| open.description.client_address.clone());
+        let any = self.context.replica.read(first);
+        let sampled =
+            self.plan.handles.iter().filter_map(|(_, job)| str::from_utf8(&job.rehearsal.client).ok());
+        let clients = sampled
+            .chain(any.as_deref())
+            .filter_map(|client| Some(client.parse::<IpAddr>().ok()?.to_canonical()));
+        let mut clients =
+            clients.filter(|client| !matches!(client, IpAddr::V6(ip) if ip.is_unicast_link_local()));
         Some(match clients.find(|client| self.reach.route_to(*client).is_err()) {
             Some(client) => format!("it has no route to a client: see `ip route get {client}`"),
             None if !self.has_databases => {
                 "it cannot open Samba's databases: run `holdfast samba check`".into()
             }
-            None if self.hanging.len() >= HANGING_MAX => "its rehearsals hang: check the storage".into(),
+            None if self.hanging.processes.len() >= HANGING_MAX => {
+                "its rehearsals hang: check the storage".into()
+            }
             None => return None,
         })
     }
 
-    /// Tries a job again when its process has answered, or, with a backoff, when its mount may be a new one.
-    fn retry_hanging(&mut self) {
-        self.hanging.retain(|_, process| process.next().now_or_never().is_none());
-        let (count, at, known) = &mut self.retries;
-        if !self.hanging.is_empty() && at.elapsed() > HANGS_AFTER * 2_u32.saturating_pow(*count) {
-            let mounts =
-                fs::read(format!("/proc/{}/mountinfo", self.smbd.processes.main_process)).unwrap_or_default();
-            if mounts != *known {
-                self.retries = (*count + 1, Instant::now(), mounts);
-                self.hanging.clear();
-            }
-        }
-    }
-
-    /// Makes the jobs follow `smb.conf` and the replicated state. A handle that fails stays in the sample.
-    async fn plan(&mut self) {
-        let (replica, shares) = (&self.context.replica, &self.smbd.opens.smbd.shares);
-        let (config, here, mut known) = (shares.config(), replica.id(), std::mem::take(&mut self.jobs));
-        for section in config.shares.iter().filter(|it| shares.is_offered(it)) {
-            // If the path has variables, the part before them is entered.
-            let Some(directory) = section.fixed_directory().map(|it| it.as_str().into()) else { continue };
-            let (key, share) = ((section.name.clone(), None), section.name.as_str().into());
-            let rehearsal =
-                Rehearsal { share, directory, has_fixed_path: section.has_fixed_path(), ..<_>::default() };
-            let job = Job::renewed(known.remove(&key), rehearsal);
-            self.jobs.insert(key, job);
-        }
-        known.retain(|(_, open), _| open.is_some());
-        let mut drawn = Vec::new();
-        if Instant::now() >= self.sample_due_at && known.values().all(|job| job.result.is_some()) {
-            known.retain(|_, job| job.is_suspect || job.failure().is_some());
-            let opens = replica.read(State::copy_opens);
-            // A microsecond for each open.
-            let cost = Duration::from_micros(replica.read(State::opens_len) as u64);
-            drawn = os::run_blocking(move || jobs::sample(&opens, here)).await;
-            let pause = if drawn.is_empty() { Duration::ZERO } else { SAMPLE_INTERVAL };
-            self.sample_due_at = Instant::now() + pause.max(cost * PAUSE_FACTOR / 4);
-        }
-        drawn.retain(|key| !known.contains_key(key));
-        let known = known.into_iter().map(|(key, job)| (key, Some(job))).take(2 * SAMPLE_LEN);
-        for (key, job) in known.chain(drawn.into_iter().map(|key| (key, None))) {
-            let open = replica.read(|state| state.open(key.1?).cloned());
-            let Some(rehearsal) = open.and_then(|open| jobs::reclaim_of(&open, here, &config)) else {
-                continue;
+    /// The jobs of a round in their order, each with whether it is urgent.
+    fn order(&self) -> Vec<(Key, bool)> {
+        let suspects = self.context.checks.suspects.borrow();
+        let mut due = Vec::new();
+        for (key, job) in self.plan.due().filter(|(key, _)| !self.hanging.blocks(key)) {
+            let probe = match &key {
+                Key::Share(share) => Some(Probe::Share(share.clone())),
+                Key::Handle(_) => None,
             };
-            // The client's own change explains a single failure.
-            let job = job.filter(|job| !job.is_suspect || job.rehearsal == rehearsal);
-            self.jobs.insert(key, Job::renewed(job, rehearsal));
-        }
-    }
-
-    async fn run_jobs(&mut self, mut process: Process, suspects: &[String]) {
-        let (round_at, mut due) = (Instant::now(), Vec::new());
-        for (key, job) in &mut self.jobs {
-            if self.hanging.contains_key(key) || self.hanging.len() >= HANGING_MAX {
-                job.tried_at = round_at.checked_sub(HANGS_AFTER).unwrap_or(round_at);
-            } else if key.1.is_none() || job.result.as_ref().is_none_or(|it| !it.failure.is_empty()) {
-                due.push((key, job));
+            // Remediation needs a new result of each suspect, however many shares take turns.
+            let is_awaited = probe.as_ref().is_some_and(|probe| {
+                suspects.new.contains(probe)
+                    || (suspects.all.contains(probe) && job.tried_at.elapsed() > PAUSE_MAX)
+            });
+            let is_urgent = is_awaited || job.is_urgent();
+            let is_handle = probe.is_none();
+            if is_urgent || is_handle || !self.was_cut_short {
+                due.push(((is_handle, !is_awaited, job.urgency, job.tried_at), (key, is_urgent)));
             }
         }
-        // Suspects take turns with the other shares, of which there may be thousands.
-        let are_first: bool = rand::random();
-        let is_first = |key: &Key| is_among(key, suspects) && are_first;
-        // A round may end before the handles, if it takes long to leave a share.
-        let is_overdue = |job: &Job| job.tried_at.max(self.jobs_due_at[1]) + 2 * INTERVAL_MAX < round_at;
-        if !are_first && due.iter().any(|(key, job)| key.1.is_some() && is_overdue(job)) {
-            due.retain(|(key, job)| key.1.is_some() || job.is_urgent());
-        }
-        // After a handle, the process has the configuration of that handle's client.
-        due.sort_by_key(|(key, job)| (key.1.is_some(), !job.is_urgent(), !is_first(key), job.tried_at));
-        let mut is_new = true;
-        for (key, job) in due.into_iter().take_while(|_| round_at.elapsed() < INTERVAL) {
-            let due_at = &mut self.jobs_due_at[usize::from(key.1.is_some())];
-            if !job.is_urgent() && *due_at > round_at + INTERVAL + self.backoff {
+        due.sort();
+        due.into_iter().map(|(_, job)| job).collect()
+    }
+
+    async fn run_jobs(&mut self, mut process: Process) {
+        let round_at = Instant::now();
+        let next_round_at = round_at + self.interval();
+        let order = self.order();
+        self.was_cut_short = false;
+        let mut is_first = true;
+        let mut has_begun_with_share = false;
+        for (key, is_urgent) in order {
+            let is_handle = matches!(key, Key::Handle(_));
+            let due_at = if is_handle { &mut self.handles_due_at } else { &mut self.shares_due_at };
+            if !is_urgent && *due_at > next_round_at {
                 continue;
             }
             // The process may still be leaving the previous share.
-            let within = if is_new { HANGS_AFTER } else { RETRY_INTERVAL };
-            let Ok(Some((None, reply))) = timeout(within, process.next()).await else {
-                self.unanswered += u32::from(is_new);
+            let request = timeout(if is_first { HANGS_AFTER } else { POLL_INTERVAL }, process.next()).await;
+            let (Ok(Some((None, reply))), true) = (request, is_first || round_at.elapsed() < INTERVAL) else {
+                self.unanswered += u32::from(is_first);
+                self.was_cut_short = has_begun_with_share;
                 return;
             };
-            (self.unanswered, is_new) = (0, false);
+            has_begun_with_share |= !is_handle;
+            self.unanswered = 0;
+            is_first = false;
+            let job = self.plan.job(&key).expect("the plan does not change during a round");
             let _ = reply.send(Reply::Rehearse(Box::new(job.rehearsal.clone())));
-            let (began_at, failed) =
-                (Instant::now(), |why: &str| Rehearsed { failure: why.into(), ..<_>::default() });
+            let began_at = Instant::now();
+            let has_failed_before = job.failure().is_some();
             match timeout(HANGS_AFTER, process.next()).await {
                 Ok(Some((Some(result), _))) => {
-                    let pause = Duration::from_nanos(result.cpu_ns).saturating_mul(PAUSE_FACTOR);
-                    *due_at = (round_at.max(*due_at) + pause).min(round_at + PAUSE_MAX);
-                    if !job.may_be_deleted(&result, &self.smbd.opens.smbd.shares) {
-                        job.note(began_at, result, false);
+                    if !is_urgent {
+                        let pause = Duration::from_nanos(result.cpu_ns).saturating_mul(PAUSE_FACTOR);
+                        *due_at = (round_at.max(*due_at) + pause.min(PAUSE_MAX)).min(round_at + PAUSE_MAX);
+                    }
+                    job.note(began_at, Attempt::Answered(result));
+                    if has_failed_before && !is_urgent && job.failure().is_none() {
+                        self.plan.retry_failures();
                     }
                 }
                 Ok(_) => {
                     // Each panic may write a core and send a mail.
-                    *due_at = job.failure().map_or(*due_at, |_| round_at + PAUSE_MAX);
-                    return job.note(began_at, failed("the process of smbd has died: see its log"), false);
+                    if has_failed_before {
+                        *due_at = round_at + PAUSE_MAX;
+                    }
+                    return job.note(began_at, Attempt::Died);
                 }
-                Err(_) => {
-                    job.note(
-                        began_at,
-                        failed("the storage does not answer: check it, and its network"),
-                        true,
-                    );
-                    return drop(self.hanging.insert(key.clone(), process));
-                }
+                Err(_) => return drop(self.hanging.processes.insert(key, process)),
             }
         }
     }
-}
-
-fn is_among((share, _): &Key, names: &[String]) -> bool {
-    names.iter().any(|name| name == share.as_str())
 }

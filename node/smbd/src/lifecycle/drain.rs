@@ -53,9 +53,6 @@ const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// delay the reclaims.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the processes of a node that has lost its storage may take to exit.
-const WITHOUT_STORAGE_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// How long killed processes may take to exit. One that is stuck in the kernel may still write to a file.
 const KILLED_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -291,15 +288,7 @@ impl Drainer {
         if entered.is_empty() {
             return gate.release_unused().await;
         }
-        let (mut rules, context) = (self.registrar.smbd.topology.drain_rules(), &self.registrar.context);
-        let is_sick = self.replica.read(|state| state.node(self.replica.id()).is_some_and(|it| it.is_sick));
-        // A process without its storage may hang. No client waits for it elsewhere before its address moves.
-        if is_sick
-            && context.clusterd.is_some()
-            && !context.rehearsals.shared.borrow().failed_shares.is_empty()
-        {
-            rules.exit_timeout = WITHOUT_STORAGE_EXIT_TIMEOUT;
-        }
+        let rules = self.registrar.smbd.topology.drain_rules();
         let clients = entered.into_iter().filter(|process| processes.has(*process));
         let clients: Vec<_> = clients.take(rules.batch_max).collect();
         if clients.is_empty() {
@@ -323,9 +312,13 @@ impl Drainer {
         }
         info!(clients = clients.len(), "this node is drained; disconnecting its clients");
         processes.send(Signal::TERM, |process| clients.contains(&process));
-        if !all_exit(incarnation, clients, rules).await {
-            error!("cannot disconnect all clients; ending this smbd so that they can move to another node");
-            self.registrar.end_incarnation(incarnation.owner());
+        // A process may hang for minutes, but neither the next `smbd` nor the end of the drain waits for it.
+        tokio::select! {
+            have_exited = all_exit(incarnation, clients.clone(), rules) => {
+                *incarnation.stuck_processes.lock() = if have_exited { Vec::new() } else { clients };
+            }
+            () = incarnation.ended().cancelled() => {}
+            () = self.replica.changed(&self.progress.drain, |state| drain_of(state, self.replica.id())) => {}
         }
         Ok(())
     }

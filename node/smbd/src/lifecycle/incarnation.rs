@@ -40,6 +40,8 @@ const LAST_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// One registered start of the SMB service.
 #[derive(Debug)]
 pub(crate) struct Incarnation {
+    /// The processes that a drain has killed, and has waited for in vain.
+    pub(crate) stuck_processes: parking_lot::Mutex<Vec<u32>>,
     pub(crate) instance: Instance,
     pub(crate) processes: Arc<Processes>,
     pub(crate) unconnected: UnconnectedProcesses,

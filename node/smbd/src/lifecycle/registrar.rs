@@ -506,6 +506,7 @@ impl Registrar {
         let (reconciled, mounts) = (self.reconciled.clone(), Arc::clone(&self.mounts));
         let gate = Arc::new(Gate::new(Arc::clone(&opens), reconciled, &self.context, mounts, tree_connects));
         Incarnation {
+            stuck_processes: Default::default(),
             instance: Instance(hello.instance),
             processes: Arc::new(Processes::on(self.smbd.host, hello.main_process)),
             unconnected: UnconnectedProcesses::default(),

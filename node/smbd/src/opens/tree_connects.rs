@@ -159,6 +159,11 @@ impl TreeConnects {
         self.of_process(process).any(|(_, entered)| entered == share)
     }
 
+    /// The shares that have tree connects.
+    pub(crate) fn entered(&self) -> impl Iterator<Item = &ShareName> {
+        self.numbers.keys()
+    }
+
     /// Whether a share has tree connects.
     pub(crate) fn has(&self, share: &ShareName) -> bool {
         self.numbers.contains_key(share)

@@ -1,10 +1,10 @@
 //! What the SMB service gets from the rest of the sidecar.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cluster::replica::Replica;
 use cluster::service_lease::ServiceLease;
@@ -12,7 +12,8 @@ use frame::{Rehearsed, Reply};
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
-use statedb::{ClusterVersion, Command, Owner};
+use statedb::{ClusterVersion, Command, DurableFileId, Owner, ShareName};
+use support::checks::{Checks, Demand, Probe};
 use support::pending::Pending;
 use support::survey::Survey;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -45,6 +46,8 @@ pub struct Context {
     pub problems: Arc<Problems>,
     /// The results of the probes.
     pub survey: Arc<Survey>,
+    /// Those results on which remediation may act.
+    pub checks: Arc<Checks>,
     /// Connects the rehearsal with its processes of `smbd`.
     pub rehearsals: Arc<Rehearsals>,
     /// What this node would have done, in observe mode.
@@ -86,6 +89,7 @@ impl Context {
             history,
             problems: Arc::default(),
             survey: Arc::default(),
+            checks: Arc::default(),
             rehearsals: Arc::default(),
             waits: support::metrics::latencies(),
             requests: Pending::default(),
@@ -156,21 +160,43 @@ pub struct Rehearsals {
     /// By the source of the connection, with whether it has negotiated. The port alone would not do: any
     /// account can connect from the same port of another loopback address.
     processes: watch::Sender<BTreeMap<SocketAddr, (mpsc::Sender<RehearsalRequest>, bool)>>,
-    pub shared: watch::Sender<Shared>,
+    pub own: watch::Sender<OwnResults>,
+    pub of_cluster: watch::Sender<ClusterResults>,
 }
 
-/// What the rehearsals of the nodes tell each other. `NodeReport` describes the fields.
+/// What this node's rehearsals add to its report. `NodeReport` describes the fields of the same names.
 #[derive(Clone, Debug, Default)]
-pub struct Shared {
+pub struct OwnResults {
     pub storage_moves: bool,
-    pub failed_shares: Vec<String>,
-    /// The `failed_shares` of all nodes.
-    pub suspects: Vec<String>,
-    /// Whether a step has failed on any node.
-    pub has_fault: bool,
     pub smb_address: Option<SocketAddr>,
     pub reaches: BTreeMap<u64, bool>,
-    pub was_reached: bool,
+    pub failed_handles: Vec<u64>,
+    pub own_handles: BTreeMap<u64, bool>,
+    /// The shares and mounts that clients of this node use, or have asked for.
+    pub demand: BTreeMap<Probe, Demand>,
+    pub untried: Option<Untried>,
+}
+
+/// A share or a user that still has to be rehearsed.
+#[derive(Clone, Debug)]
+pub struct Untried {
+    /// One of them, in words.
+    pub what: String,
+    /// Since when there has been any.
+    pub since: Instant,
+}
+
+/// What the rehearsals need to know of the reports of all nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterResults {
+    /// The shares whose roots differ between the nodes.
+    pub differing_shares: BTreeSet<ShareName>,
+    /// The shares that are on a local disk of each node.
+    pub local_shares: BTreeSet<ShareName>,
+    /// The `failed_handles` of the other nodes.
+    pub failed_handles: BTreeSet<DurableFileId>,
+    /// The `own_handles` of the other nodes.
+    pub own_handles: BTreeMap<u64, bool>,
 }
 
 impl Rehearsals {

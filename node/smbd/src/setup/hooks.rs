@@ -17,6 +17,7 @@ use cluster::replica::Replica;
 use proto::pb::ops::v1::Cost;
 use rustix::process::geteuid;
 use statedb::{Command, EventKind, HookReport, Incarnation, NodeId, ShareName};
+use support::checks::{CheckResult, Checks, Probe};
 use support::health_warning::{HealthWarning, Topic, finding};
 use support::os;
 use support::program::{self, end_of};
@@ -155,7 +156,7 @@ impl Hooks {
     }
 
     /// Runs the `monitor` hooks again and again. Their results are no events, because there are so many.
-    pub async fn monitor(self: Arc<Self>, survey: Arc<Survey>) {
+    pub async fn monitor(self: Arc<Self>, survey: Arc<Survey>, checks: Arc<Checks>) {
         loop {
             let (began_at, dir, mut failure) = (Instant::now(), self.dir.clone(), None);
             let (programs, others) = os::run_blocking(move || executables(&dir)).await;
@@ -177,11 +178,17 @@ impl Hooks {
                     path.display()
                 )
             }));
+            match &failure {
+                Some(failure) => {
+                    checks.note(Probe::Monitor, began_at.into(), CheckResult::Fails, &failure.text)
+                }
+                None => checks.note(Probe::Monitor, began_at.into(), CheckResult::Works, ""),
+            }
             if !programs.is_empty() || survey.has(Topic::Monitor) {
                 let found = Found { faults: failure.is_some().into(), ..failure.into() };
                 survey.prove(Topic::Monitor, began_at.into(), found);
             }
-            sleep(MONITOR_INTERVAL).await;
+            checks.pause(&Probe::Monitor, MONITOR_INTERVAL).await;
         }
     }
 

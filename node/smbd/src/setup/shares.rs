@@ -30,6 +30,9 @@ const PAUSE_FACTOR: u32 = 10;
 /// See [`Shares::write_back_timeout`]. It leaves the clients most of their 60 s.
 const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// For how long a share counts as in demand after a tree connect, even one that has failed.
+const REQUESTED_FOR: Duration = Duration::from_secs(60);
+
 /// The share for named pipes. It has no files.
 const IPC: &str = "ipc$";
 
@@ -59,14 +62,23 @@ struct Known {
     read_at: Option<Instant>,
     /// The shares that clients have used.
     used: BTreeSet<ShareName>,
+    /// When a client has last tried to enter each share.
+    requested_at: BTreeMap<ShareName, Instant>,
     /// The sections of `used` shares that have had problems, each with the name of one of its shares.
     troubled: BTreeMap<ShareName, ShareName>,
 }
 
 impl Known {
     fn new(config: SambaConfig) -> Self {
-        let (error, is_missing, used, troubled) = Default::default();
-        Self { config: Arc::new(config), error, is_missing, read_at: None, used, troubled }
+        Self {
+            config: Arc::new(config),
+            error: None,
+            is_missing: false,
+            read_at: None,
+            used: BTreeSet::new(),
+            requested_at: BTreeMap::new(),
+            troubled: BTreeMap::new(),
+        }
     }
 }
 
@@ -166,13 +178,21 @@ impl Shares {
         self.known.lock().read_at.is_some()
     }
 
-    /// Whether [`Self::config`] has all edits up to this time. If not, the next reading is brought forward.
-    pub(crate) fn has_caught_up_with(&self, time: Instant) -> bool {
-        let has_caught_up = self.known.lock().read_at >= Some(time);
-        if !has_caught_up {
-            self.read_soon.notify_one();
-        }
-        has_caught_up
+    /// [`Self::config`] has all edits up to this time. `None` before the first complete reading.
+    pub(crate) fn read_at(&self) -> Option<std::time::Instant> {
+        self.known.lock().read_at.map(Instant::into_std)
+    }
+
+    /// Brings the next reading forward.
+    pub(crate) fn read_soon(&self) {
+        self.read_soon.notify_one();
+    }
+
+    /// The shares that clients have lately tried to enter.
+    pub(crate) fn requested(&self) -> Vec<ShareName> {
+        let requested_at = &mut self.known.lock().requested_at;
+        requested_at.retain(|_, at| at.elapsed() < REQUESTED_FOR);
+        requested_at.keys().cloned().collect()
     }
 
     /// Whether clients may enter a share, and it is protected.
@@ -202,6 +222,7 @@ impl Shares {
     /// fixed.
     pub(crate) fn note_use(&self, share: &ShareName) {
         let mut known = self.known.lock();
+        known.requested_at.insert(share.clone(), Instant::now());
         if !known.used.insert(share.clone()) {
             return;
         }

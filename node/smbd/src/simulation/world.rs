@@ -263,6 +263,23 @@ impl World {
             drop(answer.send(self.commit(command)));
         }
         NODES.for_each(|node| self.follow(NodeId(node)));
+        self.remediate();
+    }
+
+    /// These machines have no probes, so the only remedy is the fence of a silent node.
+    fn remediate(&mut self) {
+        let is_silent = |node: &u64| self.machines[node].heard_at_ms + 10 * TICK_MS <= self.now_ms;
+        let cluster = remediation::Cluster {
+            state: &self.state,
+            reports: &BTreeMap::new(),
+            silent: NODES.filter(is_silent).map(NodeId).collect(),
+            votes: statedb::Votes::default(),
+            moves_addresses: false,
+            ages: &remediation::Ages::default(),
+        };
+        if let Some(remedy) = remediation::decide(&cluster) {
+            self.commit(Command::Remediate(Box::new(remedy)));
+        }
     }
 
     /// What the failure detector does about a node, and that node's own client of the storage.

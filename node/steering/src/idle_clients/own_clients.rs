@@ -28,6 +28,12 @@ impl OwnClients {
         &self.list
     }
 
+    /// Whether another machine is connected.
+    pub(super) fn has_any(&self, network: &Network) -> bool {
+        let is_remote = |connection: &Connection| !network.addresses.contains(&connection.client.ip());
+        self.connections.iter().any(|connection| is_remote(connection) && !self.left.contains_key(connection))
+    }
+
     /// Updates the list from the local sockets. `is_own` selects the SMB server's listening sockets.
     pub(super) fn update(
         &mut self,

@@ -1,7 +1,6 @@
 //! The types of libtdb's ABI, and the real functions behind the interposed ones.
 
 use std::ffi::{c_char, c_int, c_void};
-use std::ptr;
 
 use frame::TdbError;
 
@@ -23,8 +22,6 @@ pub(crate) struct Data {
 }
 
 impl Data {
-    pub(crate) const NULL: Self = Self { dptr: ptr::null_mut(), dsize: 0 };
-
     /// Libtdb does not change keys or values through this type; its declaration only lacks `const`.
     pub(crate) fn from_slice(bytes: &[u8]) -> Self {
         Self { dptr: bytes.as_ptr().cast_mut(), dsize: bytes.len() }

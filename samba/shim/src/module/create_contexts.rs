@@ -121,7 +121,7 @@ mod tests {
 
     fn left_of(tags: &[&CStr]) -> Vec<CString> {
         let mut all: Vec<_> =
-            tags.iter().map(|tag| CreateContext { tag: tag.as_ptr(), data: Data::NULL }).collect();
+            tags.iter().map(|tag| CreateContext { tag: tag.as_ptr(), data: Data::from_slice(&[]) }).collect();
         let count = u32::try_from(all.len()).expect("a few");
         let mut contexts = CreateContexts { count, first: all.as_mut_ptr() };
         // SAFETY: they look like Samba's.

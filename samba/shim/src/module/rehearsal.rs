@@ -14,7 +14,7 @@ use std::path::Path;
 use std::time::Duration;
 use std::{io, ptr};
 
-use frame::{Refusal, Rehearsal, Rehearsed, Reply, Request};
+use frame::{Appended, DEVICE_LINE, Refusal, Rehearsal, Rehearsed, Reply, Request};
 
 use super::impersonation::{as_user, c_string, connect_unchecked, session_of, share_named};
 use super::{moved_file, reclaim, sync, tree_connect};
@@ -132,6 +132,7 @@ fn rehearse(frame: &Frame, job: &Rehearsal, result: &mut Rehearsed) -> Result<()
         Err(error) => error,
     };
     result.is_empty = error == libc::ENOENT;
+    result.errno = Appended(Some(error.cast_unsigned()));
     let (root, error) = (root.to_string_lossy(), io::Error::from_raw_os_error(error));
     Err(format!("{root}: {error}: check its path and its storage, with `findmnt --target {root}`"))
 }
@@ -172,7 +173,7 @@ fn describe_root(conn: Conn, result: &mut Rehearsed) -> Result<(), c_int> {
         };
     let (FileId { device, inode, .. }, path) = (fsp.file_id(), conn.directory().to_string_lossy());
     let mode = if is_read_only { "read-only" } else { "writable" };
-    result.root = format!("path {path}\ndevice number {device}\ninode {inode}\na {mode} file system").into();
+    result.root = format!("path {path}\n{DEVICE_LINE} {device}\ninode {inode}\na {mode} file system").into();
     let mut size = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: `size` is writable.
     if unsafe { libc::getrlimit(libc::RLIMIT_FSIZE, &mut size) } == 0 && size.rlim_cur != libc::RLIM_INFINITY

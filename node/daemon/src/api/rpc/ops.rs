@@ -17,8 +17,8 @@ use proto::pb::ops::v1 as pb;
 use proto::pb::ops::v1::change_nodes_request::Change;
 use proto::pb::ops::v1::ops_server::{Ops, OpsServer};
 use statedb::{
-    ChangeSettings, Command, DurableFileId, Millis, NodeId, Outcome, Rejection, Settings, State,
-    StorageChange, StorageState,
+    ChangeSettings, Command, DurableFileId, Millis, NodeId, Outcome, Rejection, RemediationLimit, Settings,
+    State, StorageChange, StorageState,
 };
 use steering::public_addresses;
 use support::config::is_loopback;
@@ -73,6 +73,7 @@ impl OpsService {
             timing: cluster.timing.or(settings.timing.into()),
             limits: cluster.limits,
             observe: cluster.observe.into(),
+            ..Values::of_cluster(settings)
         };
         let difference = here.difference_from(Values::of_cluster(settings));
         let difference = difference.map(|difference| {
@@ -85,7 +86,10 @@ impl OpsService {
             "the timeouts were changed: the safer of the earlier and the new ones apply until the longer node_down_after_ms has passed"
                 .to_owned()
         });
-        difference.into_iter().chain(earlier).collect()
+        let limit = (settings.remediation != RemediationLimit::default()).then(|| {
+            format!("automatic steps are limited by the setting remediation={}", settings.remediation)
+        });
+        difference.into_iter().chain(earlier).chain(limit).collect()
     }
 
     /// A note on the nodes that still need the upgrade. `None` if no upgrade is in progress.
@@ -229,6 +233,7 @@ impl Ops for OpsService {
             notes,
             findings,
             cluster_id: self.raft.members().cluster_id,
+            remediation: state.remediation_limit().to_string(),
             cluster_version: self.raft.timeouts().version().0,
         });
         Ok(Response::new(response))
@@ -250,6 +255,11 @@ impl Ops for OpsService {
             let values = values.map_err(|problems| Status::invalid_argument(problems.to_string()))?;
             if values.observe != 0 && before.mode != statedb::Mode::Observe && self.parts.has_clusterd() {
                 return Err(Status::invalid_argument("observe: not with clusterd, which needs fencing"));
+            }
+            if values.remediation != before.remediation as u64 && !self.raft.read(State::has_remediation) {
+                return Err(Status::invalid_argument(
+                    "remediation: not until all nodes run this release; see `holdfast status`",
+                ));
             }
             let change = ChangeSettings { after: Some(before.changed_at), change: values.into() };
             match self.commit(Command::ChangeSettings(Box::new(change))).await? {
@@ -307,12 +317,13 @@ impl Ops for OpsService {
         }
         // Finding the non-durable opens takes seconds on a busy node, so a forced drain skips it.
         let looks_for_opens = !force && !opens_are_checked;
-        let non_durable_opens = if looks_for_opens { self.non_durable_opens(id).await } else { None };
-        self.parts.exchange_reports().await;
+        let search = async { if looks_for_opens { self.non_durable_opens(id).await } else { None } };
+        // A slow node uses up the timeouts of both.
+        let (non_durable_opens, ()) = tokio::join!(search, self.parts.exchange_reports());
         let nodes = self.parts.verdict().nodes;
         let checked_opens =
             if looks_for_opens { non_durable_opens.as_ref().map(|opens| opens.number) } else { Some(0) };
-        let Checks { warnings, targets } = Checks::of(&nodes, node_id, checked_opens);
+        let Checks { warnings, notes, targets } = Checks::of(&nodes, node_id, checked_opens);
         let opens = nodes.iter().find(|node| node.node_id == node_id).map_or(0, |node| node.opens);
         let answer = self.raft.read(|state| {
             let node =
@@ -320,6 +331,7 @@ impl Ops for OpsService {
             let shares = state.shares().filter(|(_, serving)| serving.node == id);
             Ok::<_, Status>(pb::DrainNodeResponse {
                 warnings,
+                notes,
                 drain: node.drained_at.filter(|_| !node.is_sick),
                 opens,
                 shares: shares.map(|(share, _)| share.to_string()).collect(),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cluster::net::transport::Transport;
 use cluster::raft::{health, settings_changes};
@@ -11,6 +11,8 @@ use rustix::fs::statvfs;
 use samba::databases::NonDurableOpen;
 use statedb::{Millis, NodeId};
 use steering::public_addresses;
+use storage::config::StorageKind;
+use support::checks::{Demand, Probe};
 use support::health_warning::{Kind, Topic};
 use support::survey::Found;
 use support::{os, tasks};
@@ -27,6 +29,9 @@ const NON_DURABLE_OPENS_MAX: usize = 100;
 
 /// Maximum number of findings of one kind in a report. Thousands of shares could each cause a finding.
 const FINDINGS_MAX: usize = 16;
+
+/// A new share or user is usually rehearsed within this time, so that each logon is no warning.
+const TRIED_WITHIN: Duration = Duration::from_secs(1);
 
 /// How often the free space of the data directory is measured.
 const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(1);
@@ -61,10 +66,18 @@ impl Parts {
     /// Builds this node's report without blocking. The report includes the facts only if `known_facts`, the
     /// version that the requester has, is given and out of date.
     pub(crate) fn report(&self, known_facts: Option<u64>) -> NodeReport {
+        // Before the facts, so that they are at least as new.
+        let smb_conf_age = self.smbd.survey.input_age(Topic::SmbConf).unwrap_or_default();
         let (facts_version, facts) =
             self.smbd.survey.facts(|now| known_facts.is_some_and(|known| known != now));
         let (disk_bytes, disk_free_bytes) = *self.disk_space.lock();
-        let shared = self.smbd.rehearsals.shared.borrow().clone();
+        let findings = bounded(self.findings());
+        let clients = self.smb_service.get().and_then(|service| service.clients());
+        let own = self.smbd.rehearsals.own.borrow();
+        let demand = |probe: &Probe| match probe.is_of_storage() {
+            true => own.demand.get(probe).copied().unwrap_or_default(),
+            false => Demand::InUse,
+        };
         let service = self.smb_service.get();
         NodeReport {
             version: crate::VERSION.to_owned(),
@@ -73,7 +86,7 @@ impl Parts {
             has_samba: self.config.samba.is_some(),
             disk_bytes,
             disk_free_bytes,
-            findings: bounded(self.findings()),
+            findings,
             facts_version,
             facts,
             unix_ms: os::unix_ms(),
@@ -84,12 +97,30 @@ impl Parts {
             is_learner: self.raft.membership().is_learner(),
             emptied_for: service.map(|service| service.emptied_for()),
             proofs: self.proofs(),
-            storage_moves: shared.storage_moves,
-            failed_shares: shared.failed_shares,
-            smb_address: shared.smb_address.map(|it| it.to_string()).unwrap_or_default(),
-            was_reached: shared.was_reached,
-            reaches: shared.reaches.into_iter().collect(),
+            storage_moves: own.storage_moves,
+            smb_address: own.smb_address.map(|address| address.to_string()).unwrap_or_default(),
+            reaches: own.reaches.clone(),
+            checks: self.smbd.checks.report(Instant::now(), demand).into_iter().map(Into::into).collect(),
+            clients: clients.unwrap_or(0) as u64,
+            // After a restart of this sidecar, the clients are not known at once.
+            has_connections: self.idle_clients.has_own_clients()
+                || (clients.is_none() && self.smbd.lease.runs()),
+            has_stuck_processes: service.is_some_and(|service| service.has_stuck_processes()),
+            fence_may_reboot: self
+                .config
+                .storage
+                .as_ref()
+                .is_some_and(|storage| storage.kind == StorageKind::FenceAgent),
+            failed_handles: own.failed_handles.clone(),
+            own_handles: own.own_handles.clone(),
+            smb_conf_age_ms: Millis::from(smb_conf_age).0,
         }
+    }
+
+    fn untried(&self) -> Option<String> {
+        let untried = self.smbd.rehearsals.own.borrow().untried.clone()?;
+        (untried.since.elapsed() >= TRIED_WITHIN)
+            .then(|| format!("it has not rehearsed {} yet", untried.what))
     }
 
     fn proofs(&self) -> Vec<ops::Proof> {
@@ -114,6 +145,7 @@ impl Parts {
         let strangers = self.smb_service.get().map(|it| it.strangers()).unwrap_or_default();
         let texts = [
             (Topic::Unverified, Service, of(is_starting.then(|| "it is still starting".to_owned()))),
+            (Topic::Untried, Attention, of(self.untried())),
             (Topic::Smbd, Service, smbd.problems.of_smbd()),
             (Topic::ShareOptions, Protection, smbd.problems.of_shares()),
             (Topic::Clients, Protection, of(smbd.hanging_request())),

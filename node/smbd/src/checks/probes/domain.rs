@@ -1,12 +1,14 @@
 //! The probe of a domain member: whether users can log on here, and are the same users as on other nodes.
 
 use std::fs;
+use std::time::Instant;
 
 use chrono::DateTime;
 use proto::pb::ops::v1::{Cost, Finding};
 use samba::CommandError;
 use samba::config::{Domain, SambaConfig};
 use samba::identity::{self, Logon, PasswordOrigin, Tools};
+use support::checks::{CheckResult, Checks, Probe};
 use support::error_chain::chain;
 use support::health_warning::{Kind, Topic, finding};
 use support::survey::Found;
@@ -54,8 +56,12 @@ impl Member {
         Self { tools, has_dfs, domain_sid: None, ids: Ids::default() }
     }
 
-    pub(super) fn probe(&mut self, config: &SambaConfig) -> Found {
-        let Some(domain) = &config.domain else { return Found::default() };
+    pub(super) fn probe(&mut self, config: &SambaConfig, checks: &Checks) -> Found {
+        let Some(domain) = &config.domain else {
+            checks.forget(&Probe::Logon);
+            return Found::default();
+        };
+        let began_at = Instant::now();
         let failure = logon(&self.tools);
         let known_sid = self.domain_sid.take();
         if failure.is_none() {
@@ -67,6 +73,13 @@ impl Member {
         if let Some((faults, text)) = nss_problem(uid, gid) {
             found.findings.push(finding(Cost::Protection, text));
             found.faults = faults;
+        }
+        match found.findings.first() {
+            None => checks.note(Probe::Logon, began_at, CheckResult::Works, ""),
+            Some(fault) if found.faults > 0 => {
+                checks.note(Probe::Logon, began_at, CheckResult::RefusesNewcomers, &fault.text)
+            }
+            Some(doubt) => checks.note(Probe::Logon, began_at, CheckResult::Unspecified, &doubt.text),
         }
         // Equal options can still give different ids: `autorid` allocates ranges, and old ids stay cached.
         let gid = gid.map(|gid| ("of the group Domain Users", gid.to_string()));

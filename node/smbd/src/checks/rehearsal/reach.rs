@@ -1,10 +1,10 @@
 //! Reaches an `smbd` as a client does: over a link that is up, with a NEGOTIATE.
 
+use std::io;
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
 use steering::idle_clients::own_addresses;
 use steering::public_addresses::interface::{Interface, check_link};
 use support::os;
@@ -31,6 +31,25 @@ const CAPABILITIES: [&str; 8] = [
     "notifications",
 ];
 
+/// Why a NEGOTIATE has failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Unreached {
+    #[error("{0}")]
+    LinkDown(String),
+    #[error("it has no fixed address in the network of {0}: see `ip address`")]
+    NoAddress(IpAddr),
+    #[error("smbd at {0} does not admit this machine: check \"hosts allow\" and \"hosts deny\"")]
+    Denied(SocketAddr),
+    #[error("smbd at {0} closes a new connection: check the log of smbd, and its limits")]
+    Closed(SocketAddr),
+    #[error("smbd answers no NEGOTIATE in time: check the firewall, the load and its log")]
+    Silent,
+    #[error("{0}")]
+    Other(String),
+    #[error("the sidecar cannot try it: {0}")]
+    Untried(#[from] io::Error),
+}
+
 /// The way to one `smbd`.
 #[derive(Default)]
 pub(super) struct Reach {
@@ -43,37 +62,45 @@ pub(super) struct Reach {
 
 impl Reach {
     /// Checks the links. Returns a bound socket, and where to connect it.
-    pub(super) async fn prepare(&mut self, smbd: u32, public: &[IpAddr]) -> Result<(TcpSocket, SocketAddr)> {
+    pub(super) async fn prepare(
+        &mut self,
+        smbd: u32,
+        public: &[IpAddr],
+    ) -> Result<(TcpSocket, SocketAddr), Unreached> {
         if self.listeners.is_empty() {
-            let read = move || anyhow::Ok((TcpTable::of(smbd)?, sockets_of(smbd)?));
-            let (table, own) = os::run_blocking(read).await.context("cannot read the sockets of smbd")?;
+            let read = move || io::Result::Ok((TcpTable::of(smbd)?, sockets_of(smbd)?));
+            let (table, own) = os::run_blocking(read).await?;
             let listeners =
                 table.iter().filter(|it| it.state == TcpState::Listening && own.contains(&it.inode));
             self.listeners = listeners.map(|it| it.local).collect();
             self.listeners.sort_by_key(|it| (it.port() != 445, it.port() == 139, it.ip().is_loopback(), *it));
         }
-        let mut to = *self.listeners.first().context("smbd does not listen: see its log")?;
+        let mut to =
+            *self.listeners.first().ok_or(Unreached::Other("smbd does not listen: see its log".into()))?;
         let mut fixed = Vec::new();
         for address in public {
             let accepts =
                 |ip: IpAddr| ip == *address || (ip.is_unspecified() && ip.is_ipv4() == address.is_ipv4());
-            ensure!(
-                self.listeners.iter().any(|it| accepts(it.ip())),
-                "smbd would not listen at {address}: set \"bind interfaces only = no\", and restart it"
-            );
+            if !self.listeners.iter().any(|listener| accepts(listener.ip())) {
+                return Err(Unreached::Other(format!(
+                    "smbd would not listen at {address}: set \"bind interfaces only = no\", and restart it"
+                )));
+            }
             fixed.extend(Interface::in_network_of(*address).map(|interface| interface.fixed_address));
         }
         if let Some(address) = public.first() {
-            ensure!(
-                !fixed.is_empty(),
-                "it has no fixed address in the network of {address}: see `ip address`"
-            );
+            if fixed.is_empty() {
+                return Err(Unreached::NoAddress(*address));
+            }
         } else if !to.ip().is_unspecified() && !to.ip().is_loopback() {
             fixed.push(to.ip());
         } else if to.ip().is_unspecified() {
             fixed.extend(self.towards_clients.filter(|it| own_addresses().is_ok_and(|own| own.contains(it))));
         }
-        fixed.iter().try_for_each(|address| check_link(*address))?;
+        fixed
+            .iter()
+            .try_for_each(|address| check_link(*address))
+            .map_err(|error| Unreached::LinkDown(error.to_string()))?;
         let loopback = |ip: IpAddr| match ip {
             IpAddr::V4(_) => IpAddr::from(Ipv4Addr::LOCALHOST),
             IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
@@ -134,16 +161,25 @@ pub async fn is_reachable(peer: SocketAddr) -> bool {
 }
 
 /// Returns, as lines, what a reconnecting client compares (MS-SMB2 3.2.5.2). The ServerGuid comes first.
-pub(super) async fn negotiate(stream: &mut TcpStream) -> Result<Vec<String>> {
-    stream.write_all(&request(0)).await?;
-    let len = stream.read_u32().await.context("it closes the connection")?;
-    ensure!((64..1 << 16).contains(&len), "it refuses the connection");
+pub(super) async fn negotiate(stream: &mut TcpStream, to: SocketAddr) -> Result<Vec<String>, Unreached> {
+    let closed = |_| Unreached::Closed(to);
+    stream.write_all(&request(0)).await.map_err(closed)?;
+    let len = stream.read_u32().await.map_err(closed)?;
+    // `smbd` sends a negative session response (RFC 1002, 4.3.4) to a host that it does not admit.
+    if !(64..1 << 16).contains(&len) {
+        return Err(Unreached::Denied(to));
+    }
     let mut response = vec![0; len as usize];
-    stream.read_exact(&mut response).await?;
+    stream.read_exact(&mut response).await.map_err(closed)?;
     response.resize(128, 0);
     let number =
         |at: usize, len| response[at..at + len].iter().rfold(0, |sum, it| sum << 8 | u128::from(*it));
-    ensure!(response.starts_with(b"\xFESMB") && number(8, 4) == 0, "the status is {:#x}", number(8, 4));
+    if !response.starts_with(b"\xFESMB") || number(8, 4) != 0 {
+        let status = number(8, 4);
+        return Err(Unreached::Other(format!(
+            "a NEGOTIATE at {to} gets the status {status:#x}: see the log of smbd"
+        )));
+    }
     let flags = CAPABILITIES.iter().enumerate().map(|(bit, name)| (*name, number(88, 4) >> bit));
     let flags = flags.chain([("required signing", number(66, 2) >> 1)]);
     let lines = [format!("ServerGuid {:032x}", number(72, 16)), format!("dialect {:#x}", number(68, 2))];

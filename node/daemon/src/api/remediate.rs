@@ -1,0 +1,166 @@
+//! Gives the reports to [`remediation::decide`], proposes its remedies, and carries out those for this node
+//! that no other part reads from the replicated state.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use remediation::{Ages, Cluster, Report};
+use statedb::{ClusterVersion, Command, NodeId, Outcome, Owner, Remedy, State, Step, StorageChange, Votes};
+use support::checks::Check;
+use tokio::time::sleep;
+use tracing::{debug, error, info, warn};
+use verdict::Verdict;
+
+use super::parts::Parts;
+
+/// The pause between two decisions while no remedy is due.
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// The same while clients wait for a node to release the storage, or for its fence.
+const SHORT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Never returns.
+pub(crate) async fn run(parts: Arc<Parts>) {
+    tokio::join!(parts.decide_repeatedly(), parts.follow_own_steps());
+}
+
+impl Parts {
+    async fn decide_repeatedly(&self) {
+        let replica = &self.smbd.replica;
+        let awaits_fence = |state: &State| state.awaiting_fence().next().is_some();
+        let mut ages = Ages::default();
+        loop {
+            if let Some(remedy) = self.decide(&mut ages)
+                && self.propose(remedy).await
+            {
+                continue;
+            }
+            let is_urgent = replica.read(awaits_fence);
+            tokio::select! {
+                () = sleep(if is_urgent { SHORT_INTERVAL } else { INTERVAL }) => {}
+                () = replica.changed(&is_urgent, awaits_fence) => {}
+            }
+        }
+    }
+
+    /// Every node runs this, because each may be the next leader.
+    fn decide(&self, ages: &mut Ages) -> Option<Remedy> {
+        let replica = &self.smbd.replica;
+        let verdict = self.verdict();
+        let reports = self.reports_for_remediation(&verdict);
+        let known = replica.read(|state| Vec::from_iter(state.nodes().map(|(id, _)| id)));
+        let silent = known.into_iter().filter(|id| self.is_silent(*id, &verdict)).collect();
+        let working = verdict.nodes.iter().filter(|node| node.votes).map(|node| NodeId(node.node_id));
+        let votes = Votes { majority: verdict::majority(&verdict.nodes) as u64, working: working.collect() };
+        let moves_addresses = !self.config.cluster.public_addresses.is_empty();
+        let is_leader = replica.is_leader();
+        let suspects = replica.read(|state| remediation::suspects(state, &reports));
+        self.smbd.checks.suspects.send_replace(suspects);
+        replica.read(|state| {
+            ages.advance(state, &reports, self.started_at.elapsed());
+            // During an upgrade, the leader may be of a release that does not decide for others.
+            if !verdict.has_quorum || (state.has_remediation() && !is_leader) {
+                return None;
+            }
+            remediation::decide(&Cluster { state, reports: &reports, silent, votes, moves_addresses, ages })
+        })
+    }
+
+    fn reports_for_remediation(&self, verdict: &Verdict) -> BTreeMap<NodeId, Report> {
+        let mut reports = BTreeMap::new();
+        for node in &verdict.nodes {
+            let id = NodeId(node.node_id);
+            let Some(report) = node.report.as_ref().filter(|report| report.has_samba || node.up) else {
+                continue;
+            };
+            let age = if id == self.raft.id() { Duration::ZERO } else { self.reports.age(id) };
+            let report = Report {
+                checks: report.checks.iter().filter_map(|check| Check::of_report(check, age)).collect(),
+                // A server without a shim does not count its clients.
+                clients: if report.has_samba { report.clients } else { node.opens },
+                has_connections: report.has_connections || !report.has_samba,
+                has_stuck_processes: report.has_stuck_processes,
+                fence_may_reboot: report.fence_may_reboot,
+                could_serve: verdict.could_serve(node),
+            };
+            reports.insert(id, report);
+        }
+        reports
+    }
+
+    /// A sidecar that only restarts is not silent.
+    fn is_silent(&self, id: NodeId, verdict: &Verdict) -> bool {
+        let silent_for_ms =
+            verdict.nodes.iter().find(|node| node.node_id == id.0).and_then(|node| node.silent_for_ms);
+        let silent_for = silent_for_ms.map_or_else(|| self.started_at.elapsed(), Duration::from_millis);
+        !self.smbd.replica.is_reachable(id) && silent_for >= self.raft.timeouts().now().node_down_after()
+    }
+
+    /// Returns whether the remedy is applied here. Otherwise a later decision finds the same, or a better one.
+    async fn propose(&self, remedy: Remedy) -> bool {
+        let replica = &self.smbd.replica;
+        let Some(command) = replica.read(|state| command_for(state, replica.id(), &remedy)) else {
+            return false;
+        };
+        let Remedy { owner, step, reason, .. } = remedy;
+        match replica.propose(command).await {
+            Ok((log_id, Outcome::Updated)) => {
+                match step {
+                    Step::Report if reason.is_empty() => {}
+                    Step::Report | Step::Restore => {
+                        info!(node_id = %owner.node, %step, %reason, "remediation")
+                    }
+                    _ => warn!(node_id = %owner.node, %step, %reason, "remediation"),
+                }
+                replica.applied_through(log_id.index).await;
+                true
+            }
+            refused => {
+                debug!(node_id = %owner.node, %step, ?refused, "a remedy was not committed");
+                false
+            }
+        }
+    }
+
+    /// Logs the steps against this node, and ends its `smbd` if one says so.
+    async fn follow_own_steps(&self) {
+        let replica = &self.smbd.replica;
+        let node = replica.id();
+        let in_force = |state: &State| state.step_in_force(node).cloned();
+        let mut known = None;
+        loop {
+            replica.changed(&known, in_force).await;
+            // After a restart, the log is replayed from an older state.
+            replica.caught_up().await;
+            known = replica.read(in_force);
+            let Some(taken) = &known else { continue };
+            warn!(step = %taken.step, reason = %taken.reason, "this node is sick");
+            let owner = Owner { node, incarnation: taken.incarnation };
+            if taken.step == Step::EndSmbd && replica.read(|state| state.is_up(owner)) {
+                error!("ending smbd, so that its clients fail over to another node");
+                self.smbd.lease.end(owner);
+                self.smb_service.get().inspect(|service| service.end(owner));
+            }
+        }
+    }
+}
+
+/// Until all nodes know remedies, a fence and the end of a drain use the commands of release 0.2.0.
+fn command_for(state: &State, here: NodeId, remedy: &Remedy) -> Option<Command> {
+    let node = remedy.owner.node;
+    match remedy.step {
+        _ if state.has_remediation() => Some(Command::Remediate(Box::new(remedy.clone()))),
+        _ if state.settings()?.version < ClusterVersion::STORAGE_FENCE => None,
+        Step::Fence => {
+            let client = state.storage(node).filter(|client| client.state == statedb::StorageState::Due)?;
+            Some(Command::ChangeStorage {
+                node,
+                after: client.changed_at,
+                change: StorageChange::RequestFence,
+            })
+        }
+        Step::Restore if node == here => Some(Command::SetSick { node, is_sick: false }),
+        _ => None,
+    }
+}

@@ -1,0 +1,348 @@
+//! The machines, their probes and their clients.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use statedb::{
+    Arbiter, ChangeSettings, ClusterVersion, Command, Instance, Limits, Millis, NodeId, Outcome,
+    RemediationLimit, Remedy, SettingsChange, ShareName, State, Step, StorageChange, StorageState, Timestamp,
+    Votes, fixtures,
+};
+use support::checks::{CheckResult, Checks, Demand, Probe};
+
+use crate::{Ages, Cluster, Report, decide, suspects};
+
+pub(super) const TICK: Duration = Duration::from_millis(500);
+const NODE_DOWN_AFTER: Duration = Duration::from_secs(3);
+const SMBD_STARTS_AFTER: Duration = Duration::from_secs(2);
+const FENCE_TAKES: Duration = Duration::from_secs(4);
+const REBOOT_TAKES: Duration = Duration::from_secs(40);
+
+/// How the storage is fenced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fence {
+    None,
+    Blocklist,
+    Reboot,
+}
+
+/// The share that all clients use.
+pub(super) fn used_share() -> Probe {
+    Probe::Share(ShareName::new("data"))
+}
+
+pub(super) fn unused_share() -> Probe {
+    Probe::Share(ShareName::new("archive"))
+}
+
+pub(super) fn mount() -> Probe {
+    Probe::Mount("/srv".to_owned())
+}
+
+#[derive(Default)]
+pub(super) struct Machine {
+    pub(super) is_file_server: bool,
+    /// What is wrong with it in truth.
+    pub(super) faults: BTreeMap<Probe, CheckResult>,
+    pub(super) clients: u64,
+    /// Whether only a cluster manager would start its `smbd`.
+    pub(super) is_standby: bool,
+    /// Whether the writes of its `smbd` do not end, although its probes work.
+    pub(super) has_slow_writes: bool,
+    /// The pause between two attempts of a probe that is no suspect.
+    pub(super) probe_interval: Duration,
+    pub(super) off_since: Option<Duration>,
+    pub(super) boots_at: Option<Duration>,
+    has_clients_since: Option<Duration>,
+    smbd_starts_at: Duration,
+    fenced_at: Duration,
+    checks: Checks,
+    tried_at: BTreeMap<Probe, Duration>,
+}
+
+/// A fault that each node has from some time after it has got clients, until they leave.
+pub(super) struct Following {
+    pub(super) probe: Probe,
+    pub(super) result: CheckResult,
+    pub(super) after: Duration,
+}
+
+pub(super) struct World {
+    pub(super) now: Duration,
+    pub(super) state: State,
+    pub(super) machines: BTreeMap<NodeId, Machine>,
+    pub(super) fence: Fence,
+    pub(super) following: Option<Following>,
+    /// Those of the leader.
+    pub(super) ages: Ages,
+    origin: Instant,
+    cluster_time: Duration,
+    /// The clients that have lost their node, and have no new one yet.
+    waiting: u64,
+}
+
+impl World {
+    /// A cluster whose probes have all worked. Node 1 has the clients.
+    pub(super) fn new(servers: u64, voters: u64, fence: Fence) -> Self {
+        let machine =
+            |id| Machine { is_file_server: id <= servers, probe_interval: 4 * TICK, ..Machine::default() };
+        let mut world = Self {
+            now: Duration::ZERO,
+            state: State::new(Limits::DEFAULT),
+            machines: (1..=servers + voters).map(|id| (NodeId(id), machine(id))).collect(),
+            fence,
+            following: None,
+            ages: Ages::default(),
+            origin: Instant::now(),
+            cluster_time: Duration::ZERO,
+            waiting: 10,
+        };
+        world.set_limit(RemediationLimit::Fence);
+        world.change_settings(SettingsChange::Upgrade(ClusterVersion::NEWEST));
+        for _ in 0..20 {
+            world.tick(|_, remedy| panic!("a healthy cluster has got the remedy {remedy}"));
+        }
+        world
+    }
+
+    pub(super) fn machine(&mut self, id: NodeId) -> &mut Machine {
+        self.machines.get_mut(&id).expect("a node")
+    }
+
+    pub(super) fn servers(&self) -> Vec<NodeId> {
+        self.machines.iter().filter(|(_, machine)| machine.is_file_server).map(|(id, _)| *id).collect()
+    }
+
+    pub(super) fn majority(&self) -> usize {
+        self.machines.len() / 2 + 1
+    }
+
+    pub(super) fn running(&self) -> BTreeSet<NodeId> {
+        self.machines.iter().filter(|(_, machine)| machine.off_since.is_none()).map(|(id, _)| *id).collect()
+    }
+
+    pub(super) fn storage_state(&self, id: NodeId) -> Option<StorageState> {
+        self.state.storage(id).map(|client| client.state)
+    }
+
+    pub(super) fn commit(&mut self, command: &Command) -> Outcome {
+        let at = Timestamp(Millis::from(self.cluster_time).0);
+        let outcome = self.state.apply(self.state.next_log_id(1), at, command);
+        self.state.take_events();
+        outcome
+    }
+
+    pub(super) fn set_limit(&mut self, remediation: RemediationLimit) {
+        let timing = fixtures::TIMING;
+        self.change_settings(SettingsChange::Set {
+            timing,
+            limits: Limits::DEFAULT,
+            observes: false,
+            remediation,
+        });
+    }
+
+    fn change_settings(&mut self, change: SettingsChange) {
+        let after = self.state.settings().map(|settings| settings.changed_at);
+        self.commit(&Command::ChangeSettings(Box::new(ChangeSettings { after, change })));
+    }
+
+    pub(super) fn power_off(&mut self, id: NodeId) {
+        let now = self.now;
+        let machine = self.machine(id);
+        machine.off_since.get_or_insert(now);
+        machine.checks.suspend(|_| true);
+    }
+
+    pub(super) fn end_smbd(&mut self, id: NodeId) {
+        let Some(incarnation) = self.state.node(id).map(|node| node.incarnation) else { return };
+        self.commit(&Command::NodeDown { node: id, incarnation, silence: None });
+        self.waiting += std::mem::take(&mut self.machine(id).clients);
+        self.machine(id).smbd_starts_at = self.now + SMBD_STARTS_AFTER;
+        self.machine(id).checks.suspend(needs_smbd);
+    }
+
+    /// What a probe would find on a machine now.
+    pub(super) fn truth(&self, id: NodeId, probe: &Probe) -> CheckResult {
+        let machine = &self.machines[&id];
+        let has_followed = |fault: &&Following| {
+            fault.probe == *probe
+                && machine.has_clients_since.is_some_and(|since| self.now - since >= fault.after)
+        };
+        let following = self.following.as_ref().filter(has_followed).map(|fault| fault.result);
+        match machine.faults.get(probe).copied().or(following) {
+            Some(result) => result,
+            None if matches!(probe, Probe::Share(_)) => self.truth(id, &mount()),
+            None => CheckResult::Works,
+        }
+    }
+
+    /// Lets time pass. `watch` sees each remedy before it is committed.
+    pub(super) fn tick(&mut self, mut watch: impl FnMut(&Self, &Remedy)) {
+        self.now += TICK;
+        if self.state.has_service() && !self.state.clients_wait() {
+            self.cluster_time += TICK;
+        }
+        self.commit(&Command::Canary);
+        for id in Vec::from_iter(self.machines.keys().copied()) {
+            self.run_machine(id);
+        }
+        self.connect_clients();
+        let reports = self.reports();
+        let suspects = suspects(&self.state, &reports);
+        for machine in self.machines.values() {
+            machine.checks.suspects.send_replace(suspects.clone());
+        }
+        for _ in 0..100 {
+            let Some(remedy) = self.decide(&reports) else { return };
+            watch(self, &remedy);
+            assert_eq!(
+                self.commit(&Command::Remediate(Box::new(remedy.clone()))),
+                Outcome::Updated,
+                "{remedy}"
+            );
+            match remedy.step {
+                Step::EndSmbd => self.end_smbd(remedy.owner.node),
+                Step::Fence => self.machine(remedy.owner.node).fenced_at = self.now + FENCE_TAKES,
+                _ => {}
+            }
+        }
+        panic!("the remedies do not end");
+    }
+
+    fn decide(&mut self, reports: &BTreeMap<NodeId, Report>) -> Option<Remedy> {
+        self.ages.advance(&self.state, reports, self.now);
+        decide(&Cluster {
+            state: &self.state,
+            reports,
+            silent: self.machines.keys().copied().filter(|id| self.is_silent(*id)).collect(),
+            votes: Votes { majority: self.majority() as u64, working: self.running() },
+            moves_addresses: true,
+            ages: &self.ages,
+        })
+    }
+
+    fn is_silent(&self, id: NodeId) -> bool {
+        self.machines[&id].off_since.is_some_and(|since| self.now - since >= NODE_DOWN_AFTER)
+    }
+
+    fn run_machine(&mut self, id: NodeId) {
+        let now = self.now;
+        if self.machine(id).boots_at.take_if(|at| *at <= now).is_some() {
+            self.machine(id).off_since = None;
+        }
+        if self.is_silent(id) && self.state.is_service_up(id) {
+            self.end_smbd(id);
+        }
+        if self.storage_state(id) == Some(StorageState::Fencing) && self.machine(id).fenced_at <= now {
+            self.change_storage(id, StorageChange::ConfirmFence { receipt: "".into() });
+            if self.fence == Fence::Reboot && self.machine(id).off_since.is_none() {
+                self.power_off(id);
+                self.machine(id).boots_at = Some(now + REBOOT_TAKES);
+            }
+        }
+        let machine = &self.machines[&id];
+        if !machine.is_file_server || machine.off_since.is_some() {
+            return;
+        }
+        if !self.state.is_service_up(id) && !machine.is_standby && machine.smbd_starts_at <= now {
+            let instance = Instance(now.as_nanos().to_le_bytes());
+            self.commit(&Command::RegisterNode { node: id, instance, arbiter: Arbiter::SmbCluster });
+        }
+        let can_write =
+            self.truth(id, &used_share()) != CheckResult::Hangs && !self.machine(id).has_slow_writes;
+        if self.state.is_drained(id) && can_write {
+            self.waiting += std::mem::take(&mut self.machine(id).clients);
+        }
+        self.follow_storage(id);
+        self.probe(id);
+    }
+
+    fn follow_storage(&mut self, id: NodeId) {
+        let machine = &self.machines[&id];
+        let works = self.truth(id, &mount()) == CheckResult::Works && !machine.has_slow_writes;
+        let is_drained = self.state.is_drained(id);
+        let change = match self.storage_state(id).unwrap_or(StorageState::Released) {
+            _ if self.fence == Fence::None => return,
+            StorageState::Released if works && !is_drained => StorageChange::Attach { host: "".into() },
+            StorageState::Attached if works && is_drained && machine.clients == 0 => StorageChange::Release,
+            StorageState::Due if works => StorageChange::Release,
+            StorageState::Fenced => StorageChange::Release,
+            _ => return,
+        };
+        self.change_storage(id, change);
+    }
+
+    fn change_storage(&mut self, node: NodeId, change: StorageChange) {
+        let after = self.state.storage(node).map_or(0, |client| client.changed_at);
+        self.commit(&Command::ChangeStorage { node, after, change });
+    }
+
+    fn probe(&mut self, id: NodeId) {
+        let mut probes = BTreeSet::from([
+            Probe::Link,
+            Probe::Negotiate,
+            Probe::Logon,
+            Probe::Monitor,
+            used_share(),
+            unused_share(),
+        ]);
+        probes.extend((self.fence != Fence::None).then(mount));
+        // A share that has a fault anywhere is configured on all nodes.
+        probes.extend(self.machines.values().flat_map(|machine| machine.faults.keys().cloned()));
+        probes.extend(self.machines[&id].tried_at.keys().cloned());
+        for probe in probes {
+            let machine = &self.machines[&id];
+            let is_due = machine.checks.suspects.borrow().new.contains(&probe)
+                || machine.tried_at.get(&probe).is_none_or(|at| self.now - *at >= machine.probe_interval);
+            if is_due && (self.state.is_service_up(id) || !needs_smbd(&probe)) {
+                machine.checks.note(probe.clone(), self.origin + self.now, self.truth(id, &probe), "why");
+                let now = self.now;
+                self.machine(id).tried_at.insert(probe, now);
+            }
+        }
+    }
+
+    /// As the public addresses do, clients go to a cordoned node only if there is no other.
+    fn connect_clients(&mut self) {
+        let serving = self.state.nodes().filter(|(_, node)| node.can_serve() && node.drained_at.is_none());
+        let best = serving.map(|(id, _)| id).min_by_key(|id| self.state.step_in_force(*id).is_some());
+        if let Some(id) = best.filter(|_| !self.state.clients_wait()) {
+            self.machine(id).clients += std::mem::take(&mut self.waiting);
+        }
+        for machine in self.machines.values_mut() {
+            machine.has_clients_since =
+                machine.has_clients_since.or(Some(self.now)).filter(|_| machine.clients > 0);
+        }
+    }
+
+    fn reports(&self) -> BTreeMap<NodeId, Report> {
+        let report = |id: NodeId| {
+            let machine = &self.machines[&id];
+            let demand = |probe: &Probe| {
+                let is_used = machine.clients > 0 && [used_share(), mount()].contains(probe);
+                if is_used || !probe.is_of_storage() { Demand::InUse } else { Demand::Unspecified }
+            };
+            let has_storage = matches!(
+                self.storage_state(id),
+                None | Some(StorageState::Attached | StorageState::Released)
+            );
+            Report {
+                checks: machine.checks.report(self.origin + self.now, demand),
+                clients: machine.clients,
+                fence_may_reboot: self.fence == Fence::Reboot,
+                could_serve: has_storage && (self.state.is_service_up(id) || machine.is_standby),
+                ..Report::default()
+            }
+        };
+        self.running()
+            .into_iter()
+            .filter(|id| self.machines[id].is_file_server)
+            .map(|id| (id, report(id)))
+            .collect()
+    }
+}
+
+fn needs_smbd(probe: &Probe) -> bool {
+    matches!(probe, Probe::Link | Probe::Negotiate | Probe::Share(_))
+}

@@ -1,0 +1,319 @@
+//! Which handles are rehearsed, and what their results say.
+//!
+//! Each user of a share is tried at once, and again after each change of `smb.conf` or of the local accounts.
+//! Then the handles take turns, those first that were never tried.
+//!
+//! If a handle fails here, its own node rehearses it too. If it also fails there, no node could give it back,
+//! and the finding concerns that handle alone. Otherwise this node differs from that one.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::hash::{BuildHasher, RandomState};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use frame::{Appended, FileState, Rehearsal};
+use proto::pb::ops::v1::{Cost, Finding};
+use samba::OpenImage;
+use samba::config::SambaConfig;
+use samba::records::file_key;
+use statedb::{CopiedOpens, DurableFileId, NodeId, Open, OpenDescription, ShareName, Sid};
+use support::health_warning::{Topic, finding};
+
+use super::job::{Job, Urgency};
+use crate::process::file_state;
+
+/// How many handles wait for their turn.
+const ROUTINE_MAX: usize = 4;
+
+/// How many handles are urgent at a time. About so many fit into a round.
+const URGENT_MAX: usize = 64;
+
+/// How many failed handles are kept, and how many of one user. One user must not fill the list.
+const FAILED_MAX: usize = 256;
+const FAILED_OF_USER_MAX: usize = 2;
+
+/// How long the proof of a user outlasts that user's last handle.
+const PROOF_KEPT_FOR: Duration = Duration::from_secs(60);
+
+/// How long a handle's own node may take to rehearse it. One of an older release never does.
+const OWNER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// FILE_WRITE_DATA and FILE_APPEND_DATA (MS-SMB2 2.2.13.1.1).
+const WRITES: u32 = 0x2 | 0x4;
+
+/// A user of a share, as a reader or as a writer.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct User {
+    share: ShareName,
+    sid: Sid,
+    writes: bool,
+}
+
+impl User {
+    fn of(open: &OpenDescription) -> Self {
+        Self {
+            share: open.share.clone(),
+            sid: open.durable_owner.clone(),
+            writes: open.granted_access.0 & WRITES != 0,
+        }
+    }
+}
+
+/// A handle that could be tried next. The least one is the best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    was_tried: bool,
+    /// On a cluster file system, a look at a file slows its writer down.
+    is_changing: bool,
+    random: u64,
+    id: DurableFileId,
+}
+
+struct HandleJob {
+    job: Job,
+    user: User,
+    /// Whether it is a handle of this node, which has failed on another one.
+    is_own: bool,
+    failing_since: Option<Instant>,
+}
+
+/// Whose fault it is that a handle fails here.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    Unknown,
+    Handle,
+    Node,
+}
+
+#[derive(Default)]
+pub(super) struct HandleJobs {
+    jobs: BTreeMap<DurableFileId, HandleJob>,
+    /// The best handle of each user of the other nodes, as of the last scan.
+    candidates: BTreeMap<User, Candidate>,
+    /// When each user was last tried with success.
+    proved_at: BTreeMap<User, Instant>,
+    tried: HashSet<DurableFileId>,
+    /// The shares that have handles on any node.
+    pub(super) shares: BTreeSet<ShareName>,
+}
+
+impl HandleJobs {
+    /// Finds the users of the other nodes. Blocks for about a microsecond for each open.
+    pub(super) fn scan(&mut self, opens: &CopiedOpens, here: NodeId) {
+        let random = RandomState::new();
+        let tried = std::mem::take(&mut self.tried);
+        self.candidates.clear();
+        self.shares.clear();
+        for open in opens.iter() {
+            let description = &open.description;
+            let id = description.durable_file_id;
+            self.shares.insert(description.share.clone());
+            self.tried.extend(tried.get(&id));
+            if node_of(open).is_some_and(|node| node != here) && !self.jobs.contains_key(&id) {
+                let candidate = Candidate {
+                    was_tried: tried.contains(&id),
+                    is_changing: description.file_state.is_none_or(|state| state.changing_until_ns != 0),
+                    random: random.hash_one(id),
+                    id,
+                };
+                let best = self.candidates.entry(User::of(description)).or_insert(candidate);
+                *best = candidate.min(*best);
+            }
+        }
+        let waiting = BTreeSet::from_iter(self.jobs.values().map(|handle| &handle.user));
+        self.proved_at.retain(|user, at| {
+            self.candidates.contains_key(user) || waiting.contains(user) || at.elapsed() < PROOF_KEPT_FOR
+        });
+    }
+
+    /// Drops all proofs, because something has changed that they depend on.
+    pub(super) fn invalidate(&mut self) {
+        self.proved_at.clear();
+        self.tried.clear();
+        self.jobs.values_mut().for_each(|handle| handle.job.try_again());
+    }
+
+    /// Makes the jobs follow the replicated state. `asked` are the handles that have failed on other nodes.
+    /// `find` returns an open, unless this node cannot enter its share.
+    pub(super) fn plan(
+        &mut self,
+        here: NodeId,
+        config: &SambaConfig,
+        asked: &BTreeSet<DurableFileId>,
+        find: impl Fn(DurableFileId) -> Option<Open>,
+    ) {
+        let new_job = |id, is_own, urgency| {
+            let open = find(id).filter(|open| node_of(open).is_some_and(|node| (node == here) == is_own))?;
+            let job = Job::new(reclaim_of(&open.description, config)?, urgency);
+            Some(HandleJob { job, user: User::of(&open.description), is_own, failing_since: None })
+        };
+        self.jobs.retain(|id, handle| {
+            let Some(HandleJob { job: current, .. }) = new_job(*id, handle.is_own, Urgency::Routine) else {
+                return false;
+            };
+            // The client's own change explains a single failure.
+            if handle.job.urgency == Urgency::FailedOnce && handle.job.rehearsal != current.rehearsal {
+                handle.job.urgency = Urgency::Untried;
+            }
+            handle.job.rehearsal = current.rehearsal;
+            !handle.is_own || asked.contains(id)
+        });
+        for id in asked {
+            if !self.jobs.contains_key(id) {
+                self.jobs.extend(new_job(*id, true, Urgency::Untried).map(|handle| (*id, handle)));
+            }
+        }
+        for (user, urgency) in self.next_users() {
+            let id = self.candidates.remove(&user).expect("only candidates are chosen").id;
+            self.jobs.extend(new_job(id, false, urgency).map(|handle| (id, handle)));
+        }
+    }
+
+    /// The users for whom there is room among the jobs.
+    fn next_users(&self) -> Vec<(User, Urgency)> {
+        let waiting = Vec::from_iter(self.jobs.values().filter(|handle| handle.job.last.is_none()));
+        let urgent = waiting.iter().filter(|handle| handle.job.is_urgent()).count();
+        let has_room = self.failed().count() < FAILED_MAX;
+        let mut users = Vec::from_iter(self.eligible().filter(|_| has_room));
+        users.sort_by_key(|(user, candidate)| (candidate.was_tried, self.proved_at.get(user)));
+        let (proved, new): (Vec<_>, Vec<_>) =
+            users.into_iter().map(|(user, _)| user).partition(|user| self.proved_at.contains_key(user));
+        let new = new.into_iter().take(URGENT_MAX.saturating_sub(urgent));
+        let proved = proved.into_iter().take(ROUTINE_MAX.saturating_sub(waiting.len() - urgent));
+        let new = new.map(|user| (user.clone(), Urgency::Untried));
+        new.chain(proved.map(|user| (user.clone(), Urgency::Routine))).collect()
+    }
+
+    /// The candidates whose users have no handle waiting, and not too many that have failed.
+    fn eligible(&self) -> impl Iterator<Item = (&User, &Candidate)> {
+        let mut taken = BTreeMap::<_, usize>::new();
+        for handle in self.jobs.values().filter(|handle| !handle.is_own) {
+            *taken.entry(&handle.user).or_default() +=
+                if handle.job.last.is_none() { FAILED_OF_USER_MAX } else { 1 };
+        }
+        self.candidates
+            .iter()
+            .filter(move |(user, _)| taken.get(user).is_none_or(|count| *count < FAILED_OF_USER_MAX))
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (DurableFileId, &Job)> {
+        self.jobs.iter().map(|(id, handle)| (*id, &handle.job))
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (DurableFileId, &mut Job)> {
+        self.jobs.iter_mut().map(|(id, handle)| (*id, &mut handle.job))
+    }
+
+    pub(super) fn get_mut(&mut self, id: DurableFileId) -> Option<&mut Job> {
+        self.jobs.get_mut(&id).map(|handle| &mut handle.job)
+    }
+
+    /// Turns the successes of a round into proofs.
+    pub(super) fn settle(&mut self) {
+        self.jobs.retain(|id, handle| {
+            if handle.job.failure().is_some() {
+                if handle.failing_since.is_none() {
+                    handle.failing_since = Some(Instant::now());
+                    // Another handle of this user shows whether the user is the cause.
+                    self.proved_at.remove(&handle.user);
+                }
+            } else if handle.job.last.is_some() && !handle.is_own {
+                self.proved_at.insert(handle.user.clone(), handle.job.tried_at);
+                self.tried.insert(*id);
+                return false;
+            }
+            true
+        });
+    }
+
+    fn failed(&self) -> impl Iterator<Item = (&DurableFileId, &HandleJob)> {
+        self.jobs.iter().filter(|(_, handle)| !handle.is_own && handle.job.failure().is_some())
+    }
+
+    /// See `NodeReport.failed_handles`.
+    pub(super) fn failed_ids(&self) -> Vec<u64> {
+        self.failed().filter(|(_, handle)| !handle.job.hangs()).map(|(id, _)| id.0).collect()
+    }
+
+    /// See `NodeReport.own_handles`.
+    pub(super) fn own_results(&self) -> BTreeMap<u64, bool> {
+        let tried = self.jobs.iter().filter(|(_, handle)| handle.is_own && handle.job.last.is_some());
+        tried.map(|(id, handle)| (id.0, handle.job.failure().is_none())).collect()
+    }
+
+    /// A share with a user of whom it is not known whether a handle would come back. `of_owners` has the
+    /// `own_handles` of all nodes.
+    pub(super) fn untried(&self, of_owners: &BTreeMap<u64, bool>) -> Option<&ShareName> {
+        let urgent = self.jobs.values().filter(|handle| !handle.is_own && handle.job.is_urgent());
+        let undecided = self.failed().filter(|(id, handle)| cause(**id, handle, of_owners) == Cause::Unknown);
+        let in_jobs = urgent.chain(undecided.map(|(_, handle)| handle)).map(|handle| &handle.user);
+        let without_room =
+            self.eligible().map(|(user, _)| user).filter(|user| !self.proved_at.contains_key(user));
+        in_jobs.chain(without_room).next().map(|user| &user.share)
+    }
+
+    /// `may_get_storage` says whether something may mount a share's storage before a client enters it.
+    pub(super) fn findings(
+        &self,
+        of_owners: &BTreeMap<u64, bool>,
+        may_get_storage: impl Fn(&ShareName) -> bool,
+    ) -> Vec<Finding> {
+        let (absent, failed): (Vec<_>, Vec<_>) = self.failed().partition(|(_, handle)| {
+            handle.job.answer().is_some_and(|result| result.is_empty) && may_get_storage(&handle.user.share)
+        });
+        let mut findings = Vec::from_iter(absent.first().map(|(_, handle)| {
+            Topic::Standby
+                .finding(Cost::Attention, format!("it lacks the storage of share {}", handle.user.share))
+        }));
+        let mut describe = |wanted, finding_with: &dyn Fn(String) -> Finding| {
+            let mut matching = failed.iter().filter(|(id, handle)| cause(**id, handle, of_owners) == wanted);
+            let Some((id, handle)) = matching.next() else { return };
+            let more = if matching.next().is_some() { ", nor some others" } else { "" };
+            let why = handle.job.failure().unwrap_or_default();
+            findings
+                .push(finding_with(format!("the handle {id} of share {}{more}: {why}", handle.user.share)));
+        };
+        describe(Cause::Node, &|what| finding(Cost::Protection, format!("it could not give back {what}")));
+        // What makes all users fail everywhere is not the fault of their handles.
+        let failed_users = BTreeSet::from_iter(failed.iter().map(|(_, handle)| &handle.user.sid));
+        let do_all_fail = failed_users.len() > 1 && self.proved_at.is_empty();
+        let (topic, cost) =
+            if do_all_fail { (Topic::Reclaim, Cost::Protection) } else { (Topic::Handle, Cost::Attention) };
+        describe(Cause::Handle, &|what| topic.finding(cost, format!("no node could give back {what}")));
+        findings
+    }
+}
+
+fn cause(id: DurableFileId, handle: &HandleJob, of_owners: &BTreeMap<u64, bool>) -> Cause {
+    let may_get_answer = handle.failing_since.is_none_or(|since| since.elapsed() < OWNER_TIMEOUT);
+    match of_owners.get(&id.0) {
+        _ if handle.job.hangs() => Cause::Node,
+        Some(false) => Cause::Handle,
+        None if may_get_answer => Cause::Unknown,
+        Some(true) | None => Cause::Node,
+    }
+}
+
+/// The node whose death would make the client reclaim an open.
+fn node_of(open: &Open) -> Option<NodeId> {
+    open.connected_through().filter(|_| !open.description.delete_on_close).map(|owner| owner.node)
+}
+
+/// The dry run of a reclaim. `None` if this node does not know the share.
+fn reclaim_of(open: &OpenDescription, config: &SambaConfig) -> Option<Rehearsal> {
+    let image = OpenImage::decode(&open.image).ok()?;
+    let any_state = FileState { changing_until_ns: i64::MAX, ..FileState::default() };
+    let at_rest = open.file_state.filter(|state| state.changing_until_ns == 0 && !state.is_dirty);
+    Some(Rehearsal {
+        share: open.share.as_str().into(),
+        has_fixed_path: config.section_of(&open.share)?.has_fixed_path(),
+        owner: image.open_global().open_owner.to_string().into(),
+        client: open.client_address.parse::<IpAddr>().map(|ip| ip.to_string()).unwrap_or_default().into(),
+        directory: image.cookie().service_path.clone().into(),
+        path: open.path.as_bytes().into(),
+        file: file_key(open.file),
+        state: at_rest.map_or(any_state, |_| file_state::for_smbd(at_rest, 0)),
+        access: open.granted_access.0,
+        groups: Appended(image.groups().map(Vec::from)),
+    })
+}

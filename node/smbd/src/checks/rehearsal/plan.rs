@@ -1,0 +1,297 @@
+//! What has to be rehearsed: follows `smb.conf`, the mounts, the clients and the other nodes' reports. Also
+//! publishes the results.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use proto::pb::ops::v1::Finding;
+use samba::config::SambaConfig;
+use statedb::{DurableFileId, ShareName, State};
+use support::checks::{Demand, Probe};
+use support::health_warning::Topic;
+use support::mounts::Mounts;
+use support::os;
+use support::survey::Found;
+use tokio::time::timeout;
+
+use super::handles::HandleJobs;
+use super::job::Job;
+use super::shares::{Circumstances, ShareJobs, Standing};
+use super::{INTERVAL, POLL_INTERVAL, Site};
+use crate::lifecycle::incarnation::Incarnation;
+use crate::setup::context::{Context, Untried};
+
+/// After a scan of the opens, wait this long for each open. That limits scans to 0.25 % of a core.
+const SCAN_PAUSE_PER_OPEN: Duration = Duration::from_micros(400);
+
+/// The same after the number of opens has changed, when there may be a new user: 2 % of a core.
+const SHORT_SCAN_PAUSE_PER_OPEN: Duration = Duration::from_micros(50);
+
+/// What is rehearsed. Shares come first: after a handle, a process has the configuration of its client.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Key {
+    Share(ShareName),
+    Handle(DurableFileId),
+}
+
+pub(super) struct Plan<'a> {
+    context: &'a Context,
+    site: &'a Site,
+    smbd: &'a Incarnation,
+    pub(super) shares: ShareJobs,
+    pub(super) handles: HandleJobs,
+    /// The reading of `smb.conf` that the jobs follow, and when it began.
+    config: Arc<SambaConfig>,
+    read_at: Option<Instant>,
+    machine: Machine,
+    /// The sections of the shares that have clients here.
+    entered: BTreeSet<ShareName>,
+    scanned_at: Instant,
+    scanned_len: usize,
+    /// Whether each share has had a result since `smbd` started.
+    pub(super) has_tried_all_shares: bool,
+}
+
+/// What `smbd` sees of its machine.
+#[derive(Default)]
+struct Machine {
+    mounts: Mounts,
+    /// The inode and the change time of the files with the local users and groups.
+    accounts: [Option<[i64; 3]>; 2],
+    kernel_id: String,
+}
+
+impl Machine {
+    fn of(smbd: u32) -> Self {
+        let stamp = |name| {
+            let file = fs::metadata(format!("/etc/{name}")).ok()?;
+            Some([file.ino().cast_signed(), file.ctime(), file.ctime_nsec()])
+        };
+        Self {
+            mounts: Mounts::of_process(smbd).unwrap_or_default(),
+            accounts: ["passwd", "group"].map(stamp),
+            kernel_id: fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default(),
+        }
+    }
+}
+
+impl<'a> Plan<'a> {
+    pub(super) async fn new(context: &'a Context, site: &'a Site, smbd: &'a Incarnation) -> Self {
+        let file = site.roots.clone();
+        let roots = os::run_blocking(move || serde_json::from_slice(&fs::read(file).ok()?).ok()).await;
+        Self {
+            context,
+            site,
+            smbd,
+            shares: ShareJobs { roots: roots.unwrap_or_default(), ..ShareJobs::default() },
+            handles: HandleJobs::default(),
+            config: smbd.opens.smbd.shares.config(),
+            read_at: None,
+            machine: Machine::default(),
+            entered: BTreeSet::new(),
+            scanned_at: Instant::now(),
+            scanned_len: 0,
+            has_tried_all_shares: false,
+        }
+    }
+
+    pub(super) fn mounts(&self) -> &Mounts {
+        &self.machine.mounts
+    }
+
+    pub(super) fn has_clients(&self) -> bool {
+        !self.entered.is_empty()
+    }
+
+    /// The jobs that take part in the next round.
+    pub(super) fn due(&self) -> impl Iterator<Item = (Key, &Job)> {
+        let shares = self.shares.all.iter().filter(|(_, share)| share.is_due());
+        let handles = self.handles.iter().map(|(id, job)| (Key::Handle(id), job));
+        shares.map(|(name, share)| (Key::Share(name.clone()), &share.job)).chain(handles)
+    }
+
+    pub(super) fn job(&mut self, key: &Key) -> Option<&mut Job> {
+        match key {
+            Key::Share(name) => self.shares.all.get_mut(name).map(|share| &mut share.job),
+            Key::Handle(id) => self.handles.get_mut(*id),
+        }
+    }
+
+    /// Tries all failed jobs at once. One of them works again, and the others may have had the same cause.
+    pub(super) fn retry_failures(&mut self) {
+        let shares = self.shares.all.values_mut().map(|share| &mut share.job);
+        let all = shares.chain(self.handles.iter_mut().map(|(_, job)| job));
+        all.filter(|job| job.failure().is_some()).for_each(Job::try_again);
+    }
+
+    /// Whether a probe of `[storage] mounts` covers a job. That probe can tell whose fault a hang is.
+    pub(super) fn is_on_declared_mount(&self, key: &Key) -> bool {
+        let Key::Share(name) = key else { return false };
+        let share = self.shares.all.get(name);
+        share.is_some_and(|share| self.context.storage_mounts.iter().any(|point| share.has_files_in(point)))
+    }
+
+    /// Whether `smb.conf` was read again since [`Self::follow_machine`].
+    pub(super) fn has_new_reading(&self) -> bool {
+        self.smbd.opens.smbd.shares.read_at() != self.read_at
+    }
+
+    /// Follows `smb.conf`, the mounts and the local accounts.
+    pub(super) async fn follow_machine(&mut self) {
+        let main_process = self.smbd.processes.main_process;
+        let machine = os::run_blocking(move || Machine::of(main_process)).await;
+        let shares = &self.smbd.opens.smbd.shares;
+        let read_at = shares.read_at();
+        let config = shares.config();
+        let is_edited = self.read_at.is_none() || config.printed != self.config.printed;
+        if is_edited || machine.accounts != self.machine.accounts {
+            self.handles.invalidate();
+        }
+        if is_edited || machine.mounts != self.machine.mounts {
+            let offered = config.shares.iter().filter(|section| shares.is_offered(section));
+            self.shares.follow(offered, &machine.mounts, &self.context.checks);
+        }
+        self.machine = machine;
+        self.config = config;
+        self.read_at = read_at;
+    }
+
+    /// Follows the clients of all nodes.
+    pub(super) fn follow_clients(&mut self) {
+        let Context { replica, rehearsals, checks, .. } = self.context;
+        let of_cluster = rehearsals.of_cluster.borrow().clone();
+        self.entered = self.sections(self.smbd.gate.tree_connects().entered());
+        let requested = self.sections(self.smbd.opens.smbd.shares.requested().iter());
+        let mut wanted = replica.read(|state| self.sections(state.shares().map(|(share, _)| share)));
+        wanted.extend(self.sections(self.handles.shares.iter()));
+        wanted.extend(self.entered.iter().chain(&requested).chain(&of_cluster.differing_shares).cloned());
+        wanted.extend(checks.suspects.borrow().all.iter().filter_map(|probe| match probe {
+            Probe::Share(share) => Some(share.clone()),
+            _ => None,
+        }));
+        self.shares.want(&wanted);
+        let mut handles = std::mem::take(&mut self.handles);
+        let is_usable = |share: &ShareName| {
+            let section = self.section_name(share);
+            let job = section.and_then(|section| self.shares.all.get(section));
+            job.is_none_or(|job| job.has_files())
+                && section.is_some_and(|name| !of_cluster.local_shares.contains(name))
+        };
+        let find = |id| {
+            replica.read(|state| state.open(id).filter(|open| is_usable(&open.description.share)).cloned())
+        };
+        handles.plan(replica.id(), &self.config, &of_cluster.failed_handles, find);
+        let untried = match (self.shares.untried(), handles.untried(&of_cluster.own_handles)) {
+            (Some(share), _) => Some(format!("share {share}")),
+            (None, share) => share.map(|share| format!("all users of share {share}")),
+        };
+        let demand = self.demand(&requested);
+        rehearsals.own.send_modify(|own| {
+            let since = own.untried.as_ref().map_or_else(Instant::now, |untried| untried.since);
+            own.untried = untried.map(|what| Untried { what, since });
+            own.demand = demand;
+        });
+        self.handles = handles;
+    }
+
+    /// Looks for new users, if that is due.
+    pub(super) async fn scan(&mut self) {
+        let replica = &self.context.replica;
+        let len = replica.read(State::opens_len);
+        let pause = match u32::try_from(len).unwrap_or(u32::MAX) {
+            count if len == self.scanned_len => (SCAN_PAUSE_PER_OPEN * count).max(INTERVAL / 2),
+            count => SHORT_SCAN_PAUSE_PER_OPEN * count,
+        };
+        if self.scanned_at.elapsed() < pause {
+            return;
+        }
+        let opens = replica.read(State::copy_opens);
+        let here = replica.id();
+        let mut handles = std::mem::take(&mut self.handles);
+        let scan = move || {
+            handles.scan(&opens, here);
+            handles
+        };
+        self.handles = os::run_blocking(scan).await;
+        self.scanned_at = Instant::now();
+        self.scanned_len = len;
+    }
+
+    /// A user's home directory is a share with the section `[homes]`.
+    fn section_name<'b>(&'b self, share: &'b ShareName) -> Option<&'b ShareName> {
+        if self.shares.all.contains_key(share) {
+            Some(share)
+        } else {
+            Some(&self.config.section_of(share)?.name)
+        }
+    }
+
+    fn sections<'b>(&self, shares: impl Iterator<Item = &'b ShareName>) -> BTreeSet<ShareName> {
+        shares.filter_map(|share| self.section_name(share).cloned()).collect()
+    }
+
+    fn demand(&self, requested: &BTreeSet<ShareName>) -> BTreeMap<Probe, Demand> {
+        let mut all = BTreeMap::new();
+        for (names, demand) in [(requested, Demand::Requested), (&self.entered, Demand::InUse)] {
+            for name in names {
+                // A share without a job has no fixed directory, so its files may be anywhere.
+                let has_files =
+                    |point: &&String| self.shares.all.get(name).is_none_or(|share| share.has_files_in(point));
+                let mounts = self.context.storage_mounts.iter().filter(has_files).cloned().map(Probe::Mount);
+                all.extend(mounts.chain([Probe::Share(name.clone())]).map(|probe| (probe, demand)));
+            }
+        }
+        all
+    }
+
+    /// Publishes the results of a round, with further findings about the two steps.
+    pub(super) async fn publish(&mut self, about_shares: Option<Finding>, about_handles: Option<Finding>) {
+        let Context { survey, checks, hooks, rehearsals, .. } = self.context;
+        let shares = &self.smbd.opens.smbd.shares;
+        let here = Circumstances {
+            storage_moves: self.site.storage_moves(self.context, self.config.shares_opens()),
+            is_released: hooks.known_drain().is_some() && hooks.exist(),
+            entered: &self.entered,
+            offered: self.config.shares.iter().filter(|section| shares.is_offered(section)).count(),
+            read_at: self.read_at,
+            kernel_id: &self.machine.kernel_id,
+        };
+        let roots_before = self.shares.roots.clone();
+        let mut of_shares = self.shares.judge(&here, checks);
+        of_shares.findings.extend(about_shares);
+        if self.awaits_reading() {
+            shares.read_soon();
+        }
+        self.has_tried_all_shares |= self.shares.untried().is_none();
+        if self.has_tried_all_shares || !of_shares.findings.is_empty() {
+            survey.set(Topic::Share, of_shares);
+        }
+        self.handles.settle();
+        let may_get_storage = |share: &ShareName| {
+            self.config.section_of(share).is_some_and(|section| here.may_bring_storage(section))
+        };
+        let mut findings =
+            self.handles.findings(&rehearsals.of_cluster.borrow().own_handles, may_get_storage);
+        findings.extend(about_handles);
+        survey.set(Topic::Reclaim, Found { findings, ..Found::default() });
+        rehearsals.own.send_modify(|own| {
+            own.storage_moves = here.storage_moves;
+            own.failed_handles = self.handles.failed_ids();
+            own.own_handles = self.handles.own_results();
+        });
+        if self.shares.roots != roots_before {
+            let file = self.site.roots.clone();
+            let text = serde_json::to_vec(&self.shares.roots).unwrap_or_default();
+            // Without the file, a standby has nothing to compare after its next start.
+            let _ = timeout(POLL_INTERVAL, os::run_blocking(move || fs::write(file, text))).await;
+        }
+    }
+
+    /// Whether the next reading of `smb.conf` decides what a failure means.
+    pub(super) fn awaits_reading(&self) -> bool {
+        self.shares.all.values().any(|share| share.standing == Standing::MayBeEdited)
+    }
+}

@@ -1,0 +1,398 @@
+//! Which shares are rehearsed, and what their results say.
+//!
+//! A share is tried when it is configured, when its mount changes, and then only while it has clients or is
+//! in doubt. So a disk that nobody uses can sleep, and an automount can expire.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use frame::{Rehearsal, Rehearsed};
+use nix::errno::Errno;
+use proto::pb::ops::v1::{Cost, Facts, LocalDirectory};
+use samba::config::ShareSection;
+use serde::{Deserialize, Serialize};
+use statedb::ShareName;
+use support::checks::{CheckResult, Checks, Probe};
+use support::health_warning::{Kind, Topic, finding};
+use support::mounts::{Mount, Mounts};
+use support::survey::Found;
+
+use super::job::{Attempt, Job, Urgency};
+
+const ROOT: Kind = Kind {
+    topic: Topic::Share,
+    what: "the root of share",
+    advice: "handles and share modes need the same file ids on all nodes: mount the same storage in the same way (`findmnt`)",
+    cost: Cost::Protection,
+    is_complete: false,
+};
+
+/// How many shares a finding names.
+const NAMED_MAX: usize = 4;
+
+/// Release 0.2.0 compares the numbers of failed shares up to this one, also during an upgrade.
+const FAULTS_MAX: usize = 8;
+
+/// A share that gets its first client is tried at once, unless its last attempt is this new.
+const NEW_FOR: Duration = Duration::from_secs(5);
+
+/// How long a failure waits for the next reading of `smb.conf`, which may be on the storage that has failed.
+const READING_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The root of each share as it was last seen with files, and a checksum of the share's options then. Storage
+/// that moves is never on two nodes, so this is what they compare.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Roots(BTreeMap<String, (u32, String)>);
+
+impl Roots {
+    fn of(&self, section: &ShareSection) -> Option<&String> {
+        let (options, root) = self.0.get(section.name.as_str())?;
+        (*options == checksum(&section.options)).then_some(root)
+    }
+}
+
+/// What the results mean on this node.
+pub(super) struct Circumstances<'a> {
+    pub(super) storage_moves: bool,
+    /// Whether the hooks of a drain may have unmounted the storage.
+    pub(super) is_released: bool,
+    /// The shares that have clients here.
+    pub(super) entered: &'a BTreeSet<ShareName>,
+    /// How many protected shares clients may enter.
+    pub(super) offered: usize,
+    /// When the reading of `smb.conf` began that the jobs follow.
+    pub(super) read_at: Option<Instant>,
+    /// Differs between machines, also between clones.
+    pub(super) kernel_id: &'a str,
+}
+
+impl Circumstances<'_> {
+    /// Whether something may mount a share's storage before a client enters it.
+    pub(super) fn may_bring_storage(&self, section: &ShareSection) -> bool {
+        (self.storage_moves || self.is_released || section.has_preexec)
+            && !self.entered.contains(&section.name)
+    }
+}
+
+#[derive(Default)]
+pub(super) struct ShareJobs {
+    pub(super) all: BTreeMap<ShareName, ShareJob>,
+    pub(super) roots: Roots,
+}
+
+pub(super) struct ShareJob {
+    pub(super) job: Job,
+    pub(super) section: ShareSection,
+    /// The mount that has its root, as `smbd` sees it. `None` if a module of Samba reaches the storage.
+    mount: Option<Mount>,
+    /// Whether it has clients on any node, or is in doubt on any node.
+    is_wanted: bool,
+    /// Its root when it last worked with these options.
+    worked_as: Option<Root>,
+    /// When the first attempt of its current failure began.
+    failing_since: Option<Instant>,
+    /// Whether it is empty, and may be the mount point of a volume that this node has never had.
+    may_be_mount_point: bool,
+    pub(super) standing: Standing,
+}
+
+#[derive(Clone, Copy)]
+struct Root {
+    /// See `Check.identity`.
+    identity: u32,
+    is_on_local_disk: Option<bool>,
+}
+
+/// What a share's last attempt means.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    Untried,
+    Works,
+    /// Its storage comes with a takeover, or with a client.
+    Absent,
+    /// It fails, perhaps only because of an edit that `smbd` has read before the sidecar.
+    MayBeEdited,
+    /// Another directory is in the place of its root, as after an unmount.
+    Displaced,
+    Fails,
+}
+
+impl ShareJobs {
+    /// Makes the jobs follow `smb.conf`, and the mounts of `smbd`.
+    pub(super) fn follow<'a>(
+        &mut self,
+        offered: impl Iterator<Item = &'a ShareSection>,
+        mounts: &Mounts,
+        checks: &Checks,
+    ) {
+        let mut known = std::mem::take(&mut self.all);
+        for section in offered {
+            // If the path has variables, the part before them is entered.
+            let Some(directory) = section.fixed_directory() else { continue };
+            let mount =
+                mounts.lasting_of(directory.as_str().as_ref()).filter(|_| !has_storage_module(section));
+            let mut share = match known.remove(&section.name) {
+                Some(share)
+                    if share.section.options == section.options && share.section.path == section.path =>
+                {
+                    share
+                }
+                Some(edited) => {
+                    // Connected clients keep the old options, so a failure says nothing about them.
+                    checks.forget(&Probe::Share(edited.section.name));
+                    ShareJob::new(section, directory.as_str(), None)
+                }
+                None => ShareJob::new(section, directory.as_str(), self.roots.of(section)),
+            };
+            if share.mount.as_ref() != mount {
+                share.mount = mount.cloned();
+                share.job.try_again();
+            }
+            self.all.insert(section.name.clone(), share);
+        }
+        known.into_keys().for_each(|removed| checks.forget(&Probe::Share(removed)));
+    }
+
+    /// Sets the shares that are tried again and again.
+    pub(super) fn want(&mut self, wanted: &BTreeSet<ShareName>) {
+        for (name, share) in &mut self.all {
+            let was_wanted = std::mem::replace(&mut share.is_wanted, wanted.contains(name));
+            let is_outdated = share.job.tried_at.elapsed() > NEW_FOR || share.may_be_mount_point;
+            if share.is_wanted && !was_wanted && is_outdated {
+                share.job.try_again();
+            }
+        }
+    }
+
+    /// A share of which it is not known whether it works.
+    pub(super) fn untried(&self) -> Option<&ShareName> {
+        let is_untried = |share: &&ShareJob| share.job.is_urgent() || share.standing == Standing::MayBeEdited;
+        self.all.values().find(is_untried).map(|share| &share.section.name)
+    }
+
+    /// Notes each share's check, and returns the findings and the roots.
+    pub(super) fn judge(&mut self, here: &Circumstances<'_>, checks: &Checks) -> Found {
+        let mut facts = ROOT.facts([("", ""); 0]);
+        for (name, share) in &mut self.all {
+            share.judge(self.roots.of(&share.section), here);
+            share.note_check(checks);
+            match (share.standing, share.job.answer()) {
+                (Standing::Absent, _) => {
+                    facts
+                        .values
+                        .extend(self.roots.of(&share.section).map(|root| (name.to_string(), root.clone())));
+                }
+                (Standing::Works | Standing::Displaced, Some(result)) if !result.root.is_empty() => {
+                    let root = root_of(result);
+                    if result.is_empty || result.is_restricted || share.standing == Standing::Displaced {
+                        facts.empty.push(name.to_string());
+                    } else {
+                        self.roots
+                            .0
+                            .insert(name.to_string(), (checksum(&share.section.options), root.clone()));
+                    }
+                    facts
+                        .local
+                        .extend(share.local_directory(result, here).map(|local| (name.to_string(), local)));
+                    facts.values.insert(name.to_string(), root);
+                }
+                _ => {}
+            }
+        }
+        let has_fileid = self.all.values().any(|share| share.section.maps_file_ids);
+        let module =
+            if has_fileid { "" } else { "; if only device numbers differ, add Samba's module fileid" };
+        Found { facts: vec![Facts { advice: facts.advice.clone() + module, ..facts }], ..self.findings(here) }
+    }
+
+    fn findings(&self, here: &Circumstances<'_>) -> Found {
+        let with = |standing| Vec::from_iter(self.all.values().filter(|share| share.standing == standing));
+        let mut found = Found::default();
+        let failing = with(Standing::Fails);
+        if let Some(why) = failing.first().and_then(|share| share.job.failure()) {
+            let counts = |share: &&&ShareJob| share.check_result() != CheckResult::Unspecified;
+            let faults = failing.iter().filter(counts).count();
+            let cost = if faults < here.offered { Cost::Protection } else { Cost::Service };
+            found
+                .findings
+                .push(finding(cost, format!("clients cannot enter share {}: {why}", listed(&failing))));
+            found.faults = faults.min(FAULTS_MAX) as u32;
+        }
+        let absent = with(Standing::Absent);
+        if !absent.is_empty() {
+            let text = format!("it lacks the storage of share {}", listed(&absent));
+            found.findings.push(Topic::Standby.finding(Cost::Attention, text));
+        }
+        found
+    }
+}
+
+impl ShareJob {
+    fn new(section: &ShareSection, directory: &str, known_root: Option<&String>) -> Self {
+        let rehearsal = Rehearsal {
+            share: section.name.as_str().into(),
+            directory: directory.into(),
+            has_fixed_path: section.has_fixed_path(),
+            ..Rehearsal::default()
+        };
+        Self {
+            job: Job::new(rehearsal, Urgency::Untried),
+            section: section.clone(),
+            mount: None,
+            is_wanted: false,
+            worked_as: known_root.map(|root| Root { identity: identity_of(root), is_on_local_disk: None }),
+            failing_since: None,
+            may_be_mount_point: false,
+            standing: Standing::Untried,
+        }
+    }
+
+    /// Whether it takes part in the next round.
+    pub(super) fn is_due(&self) -> bool {
+        self.is_wanted || self.job.is_urgent() || self.standing != Standing::Works
+    }
+
+    /// Whether it has files in the file system at a mount point.
+    pub(super) fn has_files_in(&self, point: &str) -> bool {
+        self.mount.is_some()
+            && (self.section.path.starts_with(point) || Path::new(point).starts_with(&self.section.path))
+    }
+
+    /// Whether handles can be tried in it. Otherwise their failures would only repeat the share's.
+    pub(super) fn has_files(&self) -> bool {
+        self.standing == Standing::Works && !self.may_be_mount_point
+    }
+
+    fn is_on_local_disk(&self) -> bool {
+        self.mount.as_ref().is_some_and(Mount::is_local_disk)
+    }
+
+    /// `known_root` is its root as it was last seen with files.
+    fn judge(&mut self, known_root: Option<&String>, here: &Circumstances<'_>) {
+        let has_failed = self.job.failure().is_some();
+        let is_absent = |result: &Rehearsed| {
+            let is_other_root =
+                known_root.map_or(self.section.has_preexec, |known| *known != root_of(result));
+            result.is_empty && here.may_bring_storage(&self.section) && (has_failed || is_other_root)
+        };
+        self.standing = match self.job.answer() {
+            _ if self.job.last.is_none() => Standing::Untried,
+            Some(result) if is_absent(result) => Standing::Absent,
+            _ if has_failed => Standing::Fails,
+            Some(result) if self.is_displaced(result) => Standing::Displaced,
+            _ => Standing::Works,
+        };
+        self.may_be_mount_point = self.standing == Standing::Works
+            && here.storage_moves
+            && here.may_bring_storage(&self.section)
+            && known_root.is_none()
+            && self.job.answer().is_some_and(|result| result.is_empty);
+        if matches!(self.standing, Standing::Fails | Standing::Displaced) {
+            let since = *self.failing_since.get_or_insert(self.job.tried_at);
+            if here.read_at < Some(since) && self.may_be_edited(since) {
+                self.standing = Standing::MayBeEdited;
+            }
+        } else {
+            self.failing_since = None;
+        }
+        // After a change of the mounts, the last result is of another file system.
+        if let (Standing::Works, Some(result), false) =
+            (self.standing, self.job.answer(), self.job.is_urgent())
+        {
+            let identity = identity_of(&root_of(result));
+            self.worked_as = Some(Root { identity, is_on_local_disk: Some(self.is_on_local_disk()) });
+        }
+    }
+
+    /// An empty directory alone is no fault. It is one where another directory has been.
+    fn is_displaced(&self, result: &Rehearsed) -> bool {
+        self.worked_as.is_some_and(|before| {
+            let has_lost_mount = before.is_on_local_disk == Some(false) && self.is_on_local_disk();
+            before.identity != identity_of(&root_of(result))
+                && (result.is_empty || result.is_restricted || has_lost_mount)
+        })
+    }
+
+    fn may_be_edited(&self, failing_since: Instant) -> bool {
+        match self.job.answer() {
+            Some(result) if result.failure == frame::NOT_OFFERED.as_bytes() => true,
+            Some(result) if errno_of(result).is_some_and(|errno| errno != Errno::ENOENT) => false,
+            _ => !self.job.hangs() && failing_since.elapsed() < READING_TIMEOUT,
+        }
+    }
+
+    fn check_result(&self) -> CheckResult {
+        match (self.standing, &self.job.last) {
+            (Standing::Untried | Standing::MayBeEdited, _) => CheckResult::Unspecified,
+            (Standing::Works, _) => CheckResult::Works,
+            (Standing::Absent, _) => CheckResult::Standby,
+            (Standing::Displaced, _) => CheckResult::Fails,
+            (Standing::Fails, Some(Attempt::Hangs { is_excused: true })) => CheckResult::Unspecified,
+            (Standing::Fails, Some(Attempt::Hangs { is_excused: false })) => CheckResult::Hangs,
+            (Standing::Fails, Some(Attempt::Answered(result))) => match errno_of(result) {
+                Some(Errno::EMFILE | Errno::ENFILE | Errno::ENOMEM | Errno::EAGAIN) => {
+                    CheckResult::Overloaded
+                }
+                Some(_) => CheckResult::Fails,
+                // A module does not load or connect. The processes of connected clients have theirs.
+                None => CheckResult::RefusesNewcomers,
+            },
+            (Standing::Fails, Some(Attempt::Died) | None) => CheckResult::RefusesNewcomers,
+        }
+    }
+
+    fn note_check(&self, checks: &Checks) {
+        let probe = Probe::Share(self.section.name.clone());
+        let reason = match self.standing {
+            Standing::Displaced => "its storage is not mounted any more, or is read-only".to_owned(),
+            _ => self.job.failure().unwrap_or_default(),
+        };
+        let result = if self.may_be_mount_point { CheckResult::Standby } else { self.check_result() };
+        checks.note(probe.clone(), self.job.tried_at, result, &reason);
+        if let Some(root) = self.worked_as {
+            checks.note_has_worked(&probe, root.identity);
+        }
+    }
+
+    fn local_directory(&self, result: &Rehearsed, here: &Circumstances<'_>) -> Option<LocalDirectory> {
+        let mount =
+            self.mount.as_ref().filter(|mount| mount.is_local_disk() && self.standing == Standing::Works)?;
+        Some(LocalDirectory {
+            mount_point: mount.point.to_string(),
+            id: checksum(&(root_of(result) + here.kernel_id)),
+            may_get_volume: self.may_be_mount_point,
+        })
+    }
+}
+
+fn has_storage_module(section: &ShareSection) -> bool {
+    ["ceph", "ceph_new", "glusterfs"].iter().any(|module| section.has_module(module))
+}
+
+fn errno_of(result: &Rehearsed) -> Option<Errno> {
+    result.errno.0.map(|errno| Errno::from_raw(errno.cast_signed()))
+}
+
+fn root_of(result: &Rehearsed) -> String {
+    String::from_utf8_lossy(&result.root).into_owned()
+}
+
+/// A checksum of a root without its device number, which may change with each mount.
+fn identity_of(root: &str) -> u32 {
+    checksum(&String::from_iter(root.lines().filter(|line| !line.starts_with(frame::DEVICE_LINE))))
+}
+
+fn checksum(text: &str) -> u32 {
+    crc32fast::hash(text.as_bytes())
+}
+
+/// Several names, so that a share which fails on all nodes does not hide one that fails only here.
+fn listed(shares: &[&ShareJob]) -> String {
+    let names =
+        Vec::from_iter(shares.iter().take(NAMED_MAX).map(|share| share.section.name.as_str())).join(", ");
+    match shares.len().saturating_sub(NAMED_MAX) {
+        0 => names,
+        more => format!("{names} and {more} more"),
+    }
+}
