@@ -488,7 +488,7 @@ impl TestparmOutput {
                 .into_iter()
                 .filter(|it| self.is_set(section, &format!("{it} close")))
                 .chain(
-                    ["msdfs proxy", "virusfilter:scanner"]
+                    ["msdfs proxy", "virusfilter:scanner", "full_audit:success", "full_audit:failure"]
                         .into_iter()
                         .filter(|option| !self.parameter(section, option).is_empty()),
                 )

@@ -78,6 +78,12 @@ fn compare_with(state: &State, own: &Report, fault: &Check, other: NodeId, their
     }
 }
 
+/// Whether a node that is out of service would be a better place for the clients of a node with this fault.
+pub(crate) fn does_better(own: &Report, fault: &Check, theirs: &Report) -> bool {
+    theirs.check(&fault.probe).is_some_and(|check| check.works() && is_confirmed(fault, check))
+        && !is_worse_elsewhere(own, fault, theirs)
+}
+
 /// Whether a probe has lately failed on one node and worked on another one at the same time, for long enough.
 fn is_confirmed(fault: &Check, success: &Check) -> bool {
     let needed = if success.has_recovered && success.changed_ago < fault.changed_ago {

@@ -13,6 +13,9 @@ use crate::view::{Cluster, wait_after};
 /// How long clients take to arrive at their new node, and a probe there to notice what they cause.
 const FOLLOWS_WITHIN: Duration = Duration::from_secs(20);
 
+/// A drain that has not ended after this time holds no other action back.
+const ACTION_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// The reason, in words for operators. No text changes with the time, because each change is a log entry.
 #[derive(Clone, Copy, Debug, Display)]
 pub(crate) enum Hold {
@@ -78,7 +81,10 @@ fn other_action(cluster: &Cluster<'_>, id: NodeId, step: Step) -> Option<NodeId>
     let is_being_drained = |other| {
         let has_clients = cluster.reports.get(&other).is_some_and(|report| report.clients > 0);
         let is_unreleased = cluster.storage_state(other) == Some(StorageState::Due);
-        cluster.state.node(other).is_some_and(|node| node.is_sick) && (has_clients || is_unreleased)
+        let last_step = cluster.state.remediation(other).and_then(|record| record.last_step);
+        cluster.state.node(other).is_some_and(|node| node.is_sick)
+            && (has_clients || is_unreleased)
+            && last_step.is_some_and(|step| cluster.age(step) < ACTION_TIMEOUT)
     };
     let mut others = cluster.state.nodes().map(|(other, _)| other).filter(|other| *other != id);
     match step {

@@ -7,21 +7,25 @@ use std::time::Duration;
 use statedb::{InForce, Node, NodeId, Step, StorageState};
 use support::checks::{Check, CheckResult, Demand, Probe};
 
-use crate::comparison::{Comparison, compare};
+use crate::comparison::{Comparison, compare, does_better};
 use crate::view::{Cluster, Report};
 
 /// For how long new clients must have failed before the connected ones are moved for their sake.
 const NEWCOMERS_FAIL_FOR: Duration = Duration::from_secs(60);
 
-/// A drain has stalled if no client has left for this long.
+/// A drain has stalled if no client has left for this long. If other storage of the node works, its clients
+/// get the longer time to sync their files.
 const DRAIN_STALLS_AFTER: Duration = Duration::from_secs(3);
+const PARTIAL_DRAIN_STALLS_AFTER: Duration = Duration::from_secs(30);
+
+/// An `smbd` that has ended under a living sidecar is expected back for this long.
+const SMBD_RESTARTS_WITHIN: Duration = Duration::from_secs(10);
 
 /// For how long a living node's storage must fail before its client of the storage is ended. That discards
 /// buffers, so it waits longer than the move of the clients.
 const STORAGE_FAILS_FOR: Duration = Duration::from_secs(15);
 
-/// How long a node whose mounts work may take to end the writes of its `smbd`. Its shares are blocked on all
-/// nodes meanwhile, and clients give up after about a minute.
+/// How long a node may take to give up a volume that moves. Clients give up after about a minute.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// For how long a probe must work again before its node is restored.
@@ -92,12 +96,19 @@ fn fence_without_release<'a>(cluster: &Cluster<'_>, id: NodeId) -> Option<Wanted
     if cluster.silent.contains(&id) {
         return Some(Wanted::because(Step::Fence, "it is down, and its writes may still reach the storage"));
     }
+    // A node that answers is waited for, because a slow storage is no dead node. If it has mounts, only the
+    // comparison of their probes can end that wait.
+    let report = cluster.reports.get(&id).filter(|report| !report.has_mounts())?;
     // Without a mount, only `smbd` could try the storage. The fault for which it was ended still counts.
     let was_ended = cluster
         .state
         .step_in_force(id)
         .is_some_and(|in_force| in_force.step == Step::EndSmbd && in_force.incarnation == client.incarnation);
-    let timeout = if was_ended { STORAGE_FAILS_FOR } else { RELEASE_TIMEOUT };
+    let timeout = match (was_ended, report.fence_may_reboot) {
+        (true, _) => STORAGE_FAILS_FOR,
+        (false, true) => RELEASE_TIMEOUT,
+        (false, false) => return None,
+    };
     (cluster.ages.of_entry(client.changed_at) >= timeout).then(|| {
         let reason =
             format!("it has not released the storage within {} s after smbd ended", timeout.as_secs());
@@ -105,13 +116,10 @@ fn fence_without_release<'a>(cluster: &Cluster<'_>, id: NodeId) -> Option<Wanted
     })
 }
 
-/// Whether another node could serve some of the shares that this node blocks.
+/// Whether another node could serve the shares that this node blocks.
 fn storage_elsewhere(cluster: &Cluster<'_>, id: NodeId) -> Comparison {
-    let has_storage = |report: &Report| {
-        let of_storage = || report.checks.iter().filter(|check| check.probe.is_of_storage());
-        let is_working_mount = |check: &Check| matches!(check.probe, Probe::Mount(_)) && check.works();
-        of_storage().any(is_working_mount) || !of_storage().any(|check| check.is_outage() && check.has_worked)
-    };
+    let has_storage =
+        |report: &Report| !report.faults().any(|fault| fault.probe.is_of_storage() && fault.has_worked);
     let better = cluster.others(id).find(|(other, report)| {
         !cluster.state.is_drained(*other) && report.could_serve && has_storage(report)
     });
@@ -146,7 +154,7 @@ impl<'a> Server<'a> {
         if self.should_end_smbd(fault) {
             steps.push(Step::EndSmbd);
         }
-        steps.extend(self.step_against_mount(fault));
+        steps.extend(self.step_against_storage_client(fault));
         steps
     }
 
@@ -161,10 +169,10 @@ impl<'a> Server<'a> {
             return false;
         }
         match (fault.result, fault.demand) {
-            // A full server is healthy, and its clients would fill the next one.
-            (CheckResult::Overloaded, _) => false,
             // Nobody is disconnected, and the address goes where newcomers are served.
             _ if self.report.is_idle() => self.may_have_address(),
+            // A full server is healthy, and its clients would fill the next one.
+            (CheckResult::Overloaded, _) => false,
             (_, Demand::Unspecified) => false,
             (CheckResult::Fails | CheckResult::Hangs, Demand::InUse) => true,
             _ => fault.has_lasted() >= NEWCOMERS_FAIL_FOR,
@@ -183,7 +191,9 @@ impl<'a> Server<'a> {
             return false;
         }
         let is_attached = self.cluster.storage_state(self.id) == Some(StorageState::Attached);
-        let has_stalled = self.cluster.ages.of_drain(drain, self.report.clients) >= DRAIN_STALLS_AFTER;
+        let serves_some = self.report.clients > 0 && !self.report.fails_all_clients(fault);
+        let patience = if serves_some { PARTIAL_DRAIN_STALLS_AFTER } else { DRAIN_STALLS_AFTER };
+        let has_stalled = self.cluster.ages.of_drain(drain, self.report.clients) >= patience;
         if self.report.clients == 0 {
             // The clients have left, but this node's client of the storage still has their locks.
             let last_move = self.node.remediation.as_ref().and_then(|record| record.last_move);
@@ -191,7 +201,7 @@ impl<'a> Server<'a> {
             return has_moved_clients && is_attached && has_stalled && matches!(fault.probe, Probe::Mount(_));
         }
         // Where the storage needs a fence, only the end of `smbd` keeps the files here until the last write.
-        let cannot_end = is_attached && self.report.fails_all_clients(fault);
+        let cannot_end = is_attached && !serves_some;
         fault.demand == Demand::InUse && (has_stalled || cannot_end)
     }
 
@@ -213,8 +223,11 @@ impl<'a> Server<'a> {
         self.in_force.is_some_and(|taken| taken.step == step && taken.incarnation == self.node.incarnation)
     }
 
-    fn step_against_mount(&self, fault: &Check) -> Option<Step> {
-        if !matches!(fault.probe, Probe::Mount(_)) || fault.has_lasted() < STORAGE_FAILS_FOR {
+    fn step_against_storage_client(&self, fault: &Check) -> Option<Step> {
+        let is_mount = matches!(fault.probe, Probe::Mount(_));
+        // With Samba's modules there is no mount, and a share that hangs shows that the storage is cut off.
+        let is_cut_off = !self.report.has_mounts() && fault.result == CheckResult::Hangs;
+        if !(is_mount || is_cut_off) || fault.has_lasted() < STORAGE_FAILS_FOR {
             return None;
         }
         // A mount that only hangs may come back with its buffers, and without clients nobody waits for it.
@@ -247,19 +260,23 @@ impl<'a> Server<'a> {
     fn is_needed(&self) -> bool {
         let cluster = self.cluster;
         let is_useless = |theirs: &Report| {
-            let fails_only_there =
-                |fault: &Check| theirs.fails_all_clients(fault) && self.report.works(&fault.probe);
-            theirs.faults().any(fails_only_there)
-                && !self.report.faults().any(|own| self.report.fails_all_clients(own))
+            theirs.faults().any(|fault| {
+                let fails_clients = fault.demand == Demand::InUse && fault.result != CheckResult::Overloaded;
+                fails_clients && does_better(theirs, fault, self.report)
+            })
         };
-        // Only a drain makes this node refuse clients. Otherwise a standby counts, because it is about to start.
+        let is_restarting = |other: NodeId| {
+            cluster.reports.contains_key(&other) && cluster.ages.of_outage(other) < SMBD_RESTARTS_WITHIN
+        };
+        // Only a drain makes this node refuse clients. Otherwise a standby counts, because it is about to
+        // start.
         let has_standby = self.node.drained_at.is_none()
             && cluster.others(self.id).any(|(other, theirs)| {
                 cluster.is_in_service(other) && theirs.could_serve && !cluster.state.is_service_up(other)
             });
         let serves = |other: NodeId| {
             cluster.is_in_service(other)
-                && cluster.state.is_service_up(other)
+                && (cluster.state.is_service_up(other) || is_restarting(other))
                 && !cluster.reports.get(&other).is_some_and(is_useless)
         };
         !has_standby && !cluster.state.nodes().any(|(other, _)| serves(other))

@@ -50,8 +50,8 @@ impl Report {
         self.checks.iter().find(|check| check.probe == *probe)
     }
 
-    pub(crate) fn works(&self, probe: &Probe) -> bool {
-        self.check(probe).is_some_and(Check::works)
+    pub(crate) fn has_mounts(&self) -> bool {
+        self.checks.iter().any(|check| matches!(check.probe, Probe::Mount(_)))
     }
 
     pub(crate) fn faults(&self) -> impl Iterator<Item = &Check> {
@@ -130,6 +130,7 @@ pub struct Ages {
 enum Seen {
     Entry { index: u64 },
     Drain { index: u64, clients: u64 },
+    ServiceDown(NodeId),
 }
 
 impl Ages {
@@ -144,6 +145,7 @@ impl Ages {
                     .extend([record.last_step, record.last_move].iter().flatten().map(|action| action.index));
             }
             current.extend(entries.into_iter().map(|index| Seen::Entry { index }));
+            current.extend((!state.is_service_up(id)).then_some(Seen::ServiceDown(id)));
             if let Some((index, report)) = node.drained_at.zip(reports.get(&id)) {
                 current.push(Seen::Drain { index, clients: report.clients });
             }
@@ -160,6 +162,11 @@ impl Ages {
     /// For how long the drain that began at `index` has had this many clients left.
     pub(crate) fn of_drain(&self, index: u64, clients: u64) -> Duration {
         self.of(Seen::Drain { index, clients })
+    }
+
+    /// For how long a node's SMB service has been down.
+    pub(crate) fn of_outage(&self, id: NodeId) -> Duration {
+        self.of(Seen::ServiceDown(id))
     }
 
     fn of(&self, seen: Seen) -> Duration {

@@ -64,9 +64,8 @@ impl LocalShares {
         let mut text = String::new();
         if !self.certain.is_empty() {
             text += &format!(
-                "\nThese shares are on a local disk, so they are NOT PROTECTED: [{}]\nIf one belongs on shared storage, remove it from unprotected_shares in each {}.\n",
+                "\nThese shares are on a local disk, so they are NOT PROTECTED: [{}]\nIf one belongs on shared storage, remove it from unprotected_shares in each holdfast.toml.\n",
                 self.certain.join("], ["),
-                super::init::CONFIG_FILE
             );
         }
         if !self.possible.is_empty() {
@@ -144,7 +143,16 @@ impl Disks {
             let uid: u32 = fields.nth(2)?.parse().ok()?;
             fields.nth(2).filter(|home| uid >= UID_MIN && uid != NOBODY && *home != "/nonexistent")
         });
-        homes.chain(["/home"]).map(|home| self.of_directory(Path::new(home))).max()
+        // An account need not have its directory. But if none has, `/home` may be a volume that is not
+        // mounted.
+        let is_missing = |home: &&str| {
+            Path::new(home).parent() == Some(Path::new("/home"))
+                && self.by_tables(Path::new(home)) == Location::Local
+                && !Path::new(home).exists()
+        };
+        let (missing, others): (Vec<_>, Vec<_>) = homes.partition(is_missing);
+        let homes = if others.is_empty() { missing } else { others };
+        homes.into_iter().chain(["/home"]).map(|home| self.of_directory(Path::new(home))).max()
     }
 
     /// Asks the tables first, because an access to shared storage can hang.

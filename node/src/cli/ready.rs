@@ -95,7 +95,7 @@ fn answer_from(status: &StatusResponse) -> Answer {
 
 /// A cluster manager moves the clients of a node that is not ready. Only remediation may decide that.
 fn keeps_its_clients(node: &NodeStatus) -> bool {
-    let has_clients = node.report.as_ref().is_some_and(|report| report.clients > 0);
+    let has_clients = node.report.as_ref().is_some_and(|report| report.clients > 0 || report.has_connections);
     has_clients && node.up && node.votes && node.drain.is_none() && node.remedy() != RemediationStep::Yield
 }
 

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use cluster::replica::Replica;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use statedb::{Command, HookReport, NodeId, Owner, State, StorageChange, StorageClient, StorageState};
+use statedb::{Command, HookReport, NodeId, Owner, State, Step, StorageChange, StorageClient, StorageState};
 use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
@@ -18,7 +18,7 @@ use crate::config::FENCE_TIMEOUT_MAX_MS;
 use crate::{POLL_INTERVAL, RETRY_INTERVAL};
 
 /// When a node that cannot fence gives up. That matters only if no other node is left to do so, or if
-/// the setting `remediation` holds the fence back.
+/// remediation holds the fence back.
 pub(crate) const LAST_TIMEOUT: Duration = Duration::from_millis(2 * FENCE_TIMEOUT_MAX_MS);
 
 /// Cuts machines off from one kind of storage.
@@ -67,8 +67,11 @@ impl<D: Fence> Fencer<D> {
         while let Some(client) =
             self.client(node).filter(|it| it.awaits_fence() && it.incarnation == incarnation)
         {
-            // A node that answers releases the storage itself, and is waited for.
-            let is_releasing = client.state == StorageState::Due && replica.is_reachable(node);
+            // A node that answers releases the storage itself, and is waited for, unless it is known to
+            // have lost the storage.
+            let was_ended = replica
+                .read(|state| state.step_in_force(node).is_some_and(|taken| taken.step == Step::EndSmbd));
+            let is_releasing = client.state == StorageState::Due && replica.is_reachable(node) && !was_ended;
             if std::mem::replace(&mut state, client.state) != client.state
                 || is_releasing
                 || !replica.has_quorum()

@@ -96,6 +96,8 @@ impl Storage {
             self.fencer.fence_others(),
             self.follow_own_client(),
             self.follow_remounts(),
+            self.end_client_without_lease(),
+            self.follow_demand(),
             self.follow_crashes(),
             self.check_repeatedly(),
             self.mounts.watch(),

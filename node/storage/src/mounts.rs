@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use frame::proc_stat::ProcStat;
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -16,7 +16,8 @@ use smbd::process::processes;
 use support::checks::{CheckResult, Checks, Probe};
 use support::mounts::{Mount, Mounts};
 use support::os;
-use support::program::stdout_of;
+use support::program::{last_lines, run, stdout_of};
+use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
 use crate::PROGRAM_TIMEOUT;
@@ -44,6 +45,8 @@ const ATTRIBUTES: &str = "--cached=never";
 pub(crate) struct OwnMounts {
     pub(crate) points: Vec<String>,
     is_ceph: bool,
+    /// The points that no client has used since this node attached the storage.
+    pub(crate) unused: Mutex<Vec<String>>,
     /// By mount point and probe.
     faults: Mutex<BTreeMap<(String, &'static str), Fault>>,
     /// When the last attempt that has succeeded began.
@@ -62,7 +65,7 @@ pub(crate) struct Fault {
 }
 
 impl Fault {
-    pub(crate) fn may_be_local(&self) -> bool {
+    fn may_be_local(&self) -> bool {
         self.result != CheckResult::Unspecified
     }
 }
@@ -77,7 +80,14 @@ pub(crate) struct FuseClient {
 
 impl OwnMounts {
     pub(crate) fn new(points: Vec<String>, is_ceph: bool, checks: Arc<Checks>) -> Self {
-        let mounts = Self { points, is_ceph, checks, worked_at: Mutex::default(), faults: Mutex::default() };
+        let mounts = Self {
+            points,
+            is_ceph,
+            checks,
+            unused: Mutex::default(),
+            worked_at: Mutex::default(),
+            faults: Mutex::default(),
+        };
         mounts.points.iter().for_each(|point| mounts.forget_probes(point));
         mounts
     }
@@ -102,10 +112,7 @@ impl OwnMounts {
     async fn watch_one(&self, point: &str, probe: &'static str) {
         loop {
             // A probe that hangs may be unkillable, so no second one is started.
-            let mut result = pin!(async {
-                ensure!(mount_at(point).await?.is_some(), NOT_MOUNTED);
-                stdout_of(&["stat", probe, "--format=%i %s", point], "", Duration::MAX).await
-            });
+            let mut result = pin!(failure_of(point, probe));
             let began = Instant::now();
             let result = loop {
                 match timeout(PROBE_INTERVAL, &mut result).await {
@@ -122,12 +129,18 @@ impl OwnMounts {
                 }
             };
             match result {
-                Ok(_) => {
+                Ok(None) => {
                     self.faults.lock().remove(&(point.to_owned(), probe));
                     self.worked_at.lock().insert((point.to_owned(), probe), began);
                     self.note_check(point);
                 }
-                Err(error) => self.note(point, probe, &error.to_string(), CheckResult::Fails),
+                Ok(Some(why)) => self.note(point, probe, &why, CheckResult::Fails),
+                Err(error) => self.note(
+                    point,
+                    probe,
+                    &format!("it cannot be examined: {error}"),
+                    CheckResult::Unspecified,
+                ),
             }
             sleep(PROBE_INTERVAL).await;
         }
@@ -136,6 +149,21 @@ impl OwnMounts {
     /// Waits until the kernel has no unwritten data for these mounts.
     pub(crate) async fn sync(&self) -> Result<()> {
         for point in &self.points {
+            let fault = self
+                .faults
+                .lock()
+                .values()
+                .find(|fault| fault.point == *point && fault.may_be_local())
+                .cloned();
+            let is_gone = mount_at(point).await?.is_none() && fuse_clients(point).await.is_empty();
+            match fault {
+                _ if is_gone => continue,
+                // The shares on other mounts must not wait for one that has none of their writes.
+                Some(_) if self.unused.lock().contains(point) => continue,
+                // A sync proves nothing about a dead mount.
+                Some(fault) => bail!(fault.text),
+                None => {}
+            }
             stdout_of(&["sync", "--file-system", point], "", PROGRAM_TIMEOUT).await?;
         }
         Ok(())
@@ -226,6 +254,22 @@ const OUTSIDE_THE_UNIT: [&str; 4] = ["systemd-run", "--quiet", "--collect", "--s
 
 fn is_in_a_unit() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
+}
+
+/// What is wrong with a mount. An error means that the probe itself has failed, for example because this
+/// process lacks descriptors. That says nothing about the storage.
+async fn failure_of(point: &str, probe: &str) -> Result<Option<String>> {
+    if mount_at(point).await?.is_none() {
+        return Ok(Some(NOT_MOUNTED.to_owned()));
+    }
+    let mut stat = Command::new("stat");
+    stat.args([probe, "--format=%i %s", point]).env("LC_ALL", "C");
+    let output = run(&mut stat, "", Duration::MAX).await.map_err(|why| anyhow!("stat: {why}"))?;
+    match output.status.code() {
+        Some(0) => Ok(None),
+        Some(1) if !output.stderr.is_empty() => Ok(Some(last_lines(output))),
+        _ => bail!("stat: {}", last_lines(output)),
+    }
 }
 
 async fn mount_at(point: &str) -> Result<Option<Mount>> {

@@ -1,12 +1,13 @@
 //! This node's client of the storage. Each state of it has one step, which is repeated until it succeeds, and
 //! cancelled if another node changes the state.
 //!
-//! Nothing here decides to end `smbd` or a mount, with one exception: see [`Storage::end_client_without_lease`].
+//! Nothing here decides to end `smbd` or a mount, with one exception: see
+//! [`Storage::end_client_without_lease`].
 
 use std::future::pending;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use proto::pb::ops::v1::Cost;
 use smbd::process::processes;
 use statedb::{ClusterVersion, NodeId, State, Step, StorageChange, StorageClient, StorageState};
@@ -19,7 +20,6 @@ use tracing::{debug, info, warn};
 use crate::ceph::Ceph;
 use crate::driver::Driver;
 use crate::fencer::LAST_TIMEOUT;
-use crate::mounts::Fault;
 use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, RETRY_INTERVAL, Storage, host_name};
 
 /// How long a new `smbd` waits for all mounts before it serves the shares on those that work.
@@ -83,6 +83,9 @@ impl Storage {
         Ok(Some(match own.state {
             StorageState::Released => return self.attach(driver).await,
             StorageState::Attached => {
+                if !self.context.replica.read(|state| state.is_drained(self.context.replica.id())) {
+                    self.context.survey.set(Topic::StorageClient, None.into());
+                }
                 let mount_the_rest = async {
                     // Without a lease, this node may have been fenced already.
                     while !self.context.lease.runs() || self.mounts.mount_missing().await.is_err() {
@@ -92,14 +95,15 @@ impl Storage {
                 };
                 tokio::select! {
                     () = self.until_drained() => {}
-                    () = self.end_client_without_lease() => {}
                     () = mount_the_rest => {}
                 }
                 self.release(driver).await?;
                 StorageChange::Release
             }
             StorageState::Due => {
-                self.release(driver).await?;
+                self.release(driver).await.context(
+                    "its clients wait; repair the storage, or switch this node off and run `holdfast nodes confirm-fence`",
+                )?;
                 StorageChange::Release
             }
             StorageState::Fencing => {
@@ -156,6 +160,7 @@ impl Storage {
             }
             self.mounts.mount_missing().await?;
         }
+        self.mounts.unused.lock().clone_from(&self.mounts.points);
         Ok(Some(StorageChange::Attach { host: host_name().into() }))
     }
 
@@ -182,11 +187,13 @@ impl Storage {
 
     /// A part of the expiry of the service lease. The fence of GlusterFS only waits, and a node without a
     /// quorum does not learn of it. So that node ends a client that still has a request of its killed `smbd`.
-    /// Never returns.
-    async fn end_client_without_lease(&self) {
+    pub(crate) async fn end_client_without_lease(&self) {
         while matches!(self.fencer.driver, Some(Driver::Gluster(_))) {
             sleep(POLL_INTERVAL).await;
-            if !self.context.replica.has_quorum()
+            let state = self.fencer.client(self.context.replica.id()).map(|own| own.state);
+            if matches!(state, Some(StorageState::Attached | StorageState::Due))
+                && self.context.replica.read(is_active)
+                && !self.context.replica.has_quorum()
                 && !self.context.lease.runs()
                 && timeout(LAST_WRITE_TIMEOUT, until_no_smbd_is_dying()).await.is_err()
                 && let Err(error) = self.mounts.unmount(&self.mounts.points).await
@@ -194,7 +201,15 @@ impl Storage {
                 warn!(%error, "cannot unmount the storage");
             }
         }
-        pending().await
+    }
+
+    /// Notes which mounts the clients of this node use.
+    pub(crate) async fn follow_demand(&self) {
+        let mut own = self.context.rehearsals.own.subscribe();
+        while own.changed().await.is_ok() {
+            let demand = &own.borrow_and_update().demand;
+            self.mounts.unused.lock().retain(|point| !demand.contains_key(&Probe::Mount(point.clone())));
+        }
     }
 
     /// Carries out each [`Step::Remount`] of this node.
@@ -233,10 +248,6 @@ impl Storage {
 
     /// Waits until no write of an `smbd` that has ended is in flight.
     async fn release(&self, driver: &Driver) -> Result<()> {
-        // A sync proves nothing about a mount that is dead or gone.
-        if let Some(fault) = self.mounts.fault().filter(Fault::may_be_local) {
-            bail!(fault.text);
-        }
         let released = timeout(RELEASE_TIMEOUT, async {
             until_no_smbd_is_dying().await;
             driver.release_dead_processes(false).await?;

@@ -98,7 +98,6 @@ fn is_local(of_nodes: &BTreeMap<u64, &Facts>, share: &str) -> bool {
     all.len() > 1
         && BTreeSet::from_iter(all.iter().map(|directory| directory.id)).len() == all.len()
         && all.iter().all(|directory| directory.mount_point == all[0].mount_point)
-        && !all.iter().all(|directory| directory.may_get_volume)
 }
 
 /// Such shares are not protected. That is no fault of the cluster, unless it has no other share.
@@ -113,12 +112,22 @@ fn about_local_shares(
     shares.first()?;
     let named = Vec::from_iter(shares.iter().take(NAMED_MAX).map(|share| share.as_str()));
     let quoted = Vec::from_iter(named.iter().map(|share| format!("'{}'", share.replace('\'', r"'\''"))));
-    let text = format!(
-        "share {} is on a local disk of each node, so its handles are not protected: put it on the shared storage, or run `holdfast shares unprotect {}` on each file server",
-        named.join(", "),
-        quoted.join(" "),
-    );
-    let finding = Topic::LocalShare.finding(if are_all { Cost::Protection } else { Cost::Attention }, text);
+    let named = named.join(", ");
+    let quoted = quoted.join(" ");
+    let command = format!("run `holdfast shares unprotect {quoted}` on each file server");
+    let mut directories =
+        shares.iter().flat_map(|share| of_nodes.values().filter_map(|facts| facts.local.get(*share)));
+    let finding = if directories.all(|directory| directory.may_get_volume) {
+        let text = format!(
+            "share {named} is an empty directory on a local disk of each node: unless a takeover mounts its volume, {command}"
+        );
+        Topic::Untried.finding(Cost::Attention, text)
+    } else {
+        let text = format!(
+            "share {named} is on a local disk of each node, so its handles are not protected: put it on the shared storage, or {command}"
+        );
+        Topic::LocalShare.finding(if are_all { Cost::Protection } else { Cost::Attention }, text)
+    };
     Some(Difference {
         finding: Finding { node_ids: of_nodes.keys().copied().collect(), ..finding },
         subjects: shares.iter().copied().cloned().collect(),
@@ -226,7 +235,7 @@ mod tests {
             ("containers with one directory", [at("/", 1), at("/", 1)], false),
             ("one node lacks the shared storage", [None, at("/", 2)], false),
             ("a volume that moves", [at("/srv", 1), at("/", 2)], false),
-            ("that volume is mounted nowhere", [mount_point(1), mount_point(2)], false),
+            ("both are empty", [mount_point(1), mount_point(2)], true),
         ] {
             let nodes = directories.map(|directory| {
                 let local = BTreeMap::from_iter(directory.map(|directory| ("print$".to_owned(), directory)));

@@ -2,7 +2,9 @@
 //!
 //! All times are those of the file system, in nanoseconds since 1970.
 
-use crate::Appended;
+/// A field at the end of a frame, which the protocol of release 0.2.0 lacks. `None` is encoded as no bytes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Appended<T>(pub Option<T>);
 
 /// The metadata that distinguish two states of a file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -135,7 +137,7 @@ pub struct Rehearsal {
     pub client: Vec<u8>,
     /// The absolute path of the share's root, as resolved for the client.
     pub directory: Vec<u8>,
-    /// The path of the file, relative to `directory`.
+    /// The path of the file, relative to `directory`. If it is empty, only the user's access is tried.
     pub path: Vec<u8>,
     /// Samba's id of the file.
     pub file: [u8; 24],
@@ -167,8 +169,19 @@ pub struct Rehearsed {
     pub is_restricted: bool,
     /// The processor time that the rehearsal has taken, in ns.
     pub cpu_ns: u64,
-    /// The error of the file system, if that is why the share's root could not be entered.
-    pub errno: Appended<u32>,
+    /// More about the share's root.
+    pub details: Appended<RootDetails>,
+}
+
+/// What the sidecar needs to tell a fault of the storage from a mistake in the configuration.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RootDetails {
+    /// The error with which the file system has refused to enter or to list the root, or 0.
+    pub errno: u32,
+    /// The root's path without symbolic links. Empty if it was not entered.
+    pub resolved: Vec<u8>,
+    /// Whether `smbd` has read another path for the share than [`Rehearsal::directory`].
+    pub has_other_path: bool,
 }
 
 /// The time of day, in nanoseconds since 1970.

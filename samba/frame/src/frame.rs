@@ -38,7 +38,10 @@
 //!   ([`crate::LeaseWriter::bind`]) and the page tracks all keys that the reply grants.
 //! - It treats a reset connection like a closed one: a process may exit without reading a reply.
 
-use crate::file::{Deleted, Deletion, FileStamp, FileState, HandleState, Refusal, Rehearsal, Rehearsed};
+use crate::file::{
+    Appended, Deleted, Deletion, FileStamp, FileState, HandleState, Refusal, Rehearsal, Rehearsed,
+    RootDetails,
+};
 use crate::tdb::{Database, TdbError};
 
 /// The version of this protocol, checked in [`Request::Hello`].
@@ -46,10 +49,6 @@ pub const PROTOCOL: u16 = 11;
 
 /// The oldest version that the sidecar serves: that of release 0.2.0. It lacks the [`Appended`] fields.
 pub const PROTOCOL_MIN: u16 = 10;
-
-/// A field at the end of a frame, which [`PROTOCOL_MIN`] lacks. `None` is encoded as no bytes.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Appended<T>(pub Option<T>);
 
 /// A key that no file has. It counts as due for deletion while any file does.
 pub const ANY_FILE: [u8; 24] = [0; 24];
@@ -710,7 +709,8 @@ fields!(structures:
     HandleState { position, allocation_size, is_write_time_sticky, has_marked_file }
     Deletion { share, directory, path, file, state, owner, uid, groups }
     Rehearsal { share, has_fixed_path, owner, client, directory, path, file, state, access, groups }
-    Rehearsed { failure, root, is_empty, is_restricted, cpu_ns, errno }
+    Rehearsed { failure, root, is_empty, is_restricted, cpu_ns, details }
+    RootDetails { errno, resolved, has_other_path }
 );
 
 /// Encodes a length or count. It fits into 32 bits if the whole frame does.

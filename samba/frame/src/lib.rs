@@ -39,10 +39,10 @@ mod tdb;
 mod version;
 
 pub use file::{
-    DEVICE_LINE, Deleted, Deletion, FileStamp, FileState, HandleState, NOT_OFFERED, Refusal, Rehearsal,
-    Rehearsed, time_of_day_ns,
+    Appended, DEVICE_LINE, Deleted, Deletion, FileStamp, FileState, HandleState, NOT_OFFERED, Refusal,
+    Rehearsal, Rehearsed, RootDetails, time_of_day_ns,
 };
-pub use frame::{ANY_FILE, Appended, FrameBuffer, FrameError, Intent, Record, RecordKey, Reply, Request};
+pub use frame::{ANY_FILE, FrameBuffer, FrameError, Intent, Record, RecordKey, Reply, Request};
 pub use page::{
     BoundService, FilterKey, LeaseWriter, Limits, Mode, NodeSlot, PageError, PageLease, PageReader,
     PageWriter, Prelude,

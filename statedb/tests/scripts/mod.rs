@@ -112,6 +112,7 @@ scripts! {
     persistent_and_resilient,
     public_addresses,
     purge_of_an_orphan,
+    remediation,
     restarted_sidecar,
     same_persistent_id,
     serving_node,

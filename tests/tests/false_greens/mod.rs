@@ -5,6 +5,7 @@ pub(crate) mod damages;
 mod differences;
 mod empty_servers;
 mod hooks;
+mod proofs;
 mod sick_nodes;
 mod standby;
 mod traces;

@@ -7,10 +7,12 @@ use crate::all_active::tool;
 use crate::moved_addresses::{public_addresses::node_with_address, until_known};
 use crate::prelude::*;
 
-const FAULTS: [&str; 3] = [
+const FAULTS: [&str; 4] = [
     "mount -i -t fuse -o fd=9,rootmode=40000,user_id=0,group_id=0,allow_other none $SHARE 9<>/dev/fuse",
     "switch link set client$NODE down",
     "kill -9 $SMBD",
+    // The hook is also an event script, if the node has CTDB.
+    "hook 'test $1 != monitor'; cp $HOOKS/hook $HOOKS/../ctdb/events/legacy/60.site.script || true",
 ];
 
 /// After this time, rehearsals have their longest interval.
@@ -133,6 +135,39 @@ fn nothing_moves_while_all_nodes_are_equally_sick_and_a_healthy_node_returns() {
         site.cluster.0.run(2, &["nodes", "drain", "3"]).await.expect_err("the others are sick");
         site.sh(0, "hook true");
         site.cluster.0.wait_until("its return", 2, |it| it.nodes[0].can_take_over).await.unwrap();
+    });
+}
+
+/// Also checks the two lines of output in `remediation.md`.
+#[test(Samba, Networks, Long)]
+fn the_setting_holds_a_drain_back_and_the_status_and_the_events_say_why() {
+    in_network(async {
+        let guide = fs::read_to_string("../docs/operating/remediation.md").unwrap();
+        let shown = Vec::from_iter(
+            guide.lines().filter(|line| line.starts_with("    ") && line.contains("step")).map(str::trim),
+        );
+        let [held_back, taken] = shown[..] else { panic!("{shown:?}") };
+        let mut site = Site::start(separate()).await;
+        let mut client = site.client().await;
+        site.cluster.0.drain(1).await.unwrap();
+        site.cluster.0.run(1, &["settings", "set", "remediation=report"]).await.unwrap();
+        site.sh(0, "hook 'test $1 != monitor'");
+
+        let cluster = &mut site.cluster.0;
+        cluster.wait_until(held_back, 2, |status| status.notes.concat().contains(held_back)).await.unwrap();
+        client.open.write(0, b"still connected").await.unwrap();
+        for (node, code) in [200, 503, 503].into_iter().enumerate() {
+            assert_eq!(http_get(cluster, node, "/readyz").await.0, code, "node {node}");
+        }
+
+        cluster.run(1, &["settings", "set", "remediation=drain"]).await.unwrap();
+        client.follow(cluster).await;
+        let events = cluster.run(2, &["events"]).await.unwrap();
+        assert!(events.contains(held_back) && events.contains(taken), "{events}");
+        assert!(cluster.status(2).await.unwrap().notes.concat().contains("has taken the step \"drain\""));
+        for (node, code) in [503, 503, 200].into_iter().enumerate() {
+            assert_eq!(http_get(cluster, node, "/readyz").await.0, code, "node {node}");
+        }
     });
 }
 

@@ -34,5 +34,6 @@ async fn restart_the_sidecar_and_end_smbd(cluster: &mut Cluster) {
     cluster.kill_smbd(1).unwrap();
     let status = cluster.wait_until("a standby", 0, |status| status.failure_tolerance == 1).await.unwrap();
     assert!(status.notes.concat().contains("smb.conf does not exist now"), "{:?}", status.notes);
-    assert_eq!(http_get(cluster, 1, "/readyz").await.0, 200);
+    assert!(status.nodes[1].is_ready && status.nodes[1].can_take_over);
+    assert_eq!(http_get(cluster, 1, "/readyz").await.0, 503, "without smbd it would refuse clients");
 }

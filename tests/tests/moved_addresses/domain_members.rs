@@ -3,6 +3,7 @@
 use std::{os::unix::fs::symlink, sync::Arc};
 
 use harness::machines::Machine;
+use proto::pb::smb::v1::RemediationStep;
 use statedb::ClusterVersion;
 
 use super::{at_all_addresses, public_addresses::node_with_address};
@@ -87,15 +88,17 @@ async fn lose_winbindd(machines: &[Arc<Machine>]) {
     let wbinfo = is_down[others[0]].with_file_name("wbinfo");
     let working = fs::read(&wbinfo).unwrap();
     write_program(&wbinfo, "echo administrator:x:1900500:1900513");
-    let is_named = |status: &StatusResponse| status.warnings.concat().contains("getent passwd 1900500");
-    assert!(
-        cluster.wait_until("a warning of NSS", serving, is_named).await.unwrap().nodes[others[0]].is_sick
-    );
+    let is_named = |status: &StatusResponse| {
+        warns_of(status, "getent passwd 1900500") && status.nodes[others[0]].is_sick
+    };
+    cluster.wait_until("a warning of NSS, and a sick node", serving, is_named).await.unwrap();
     fs::write(&wbinfo, working).unwrap();
 
     others.iter().for_each(|node| fs::write(&is_down[*node], "").unwrap());
     let is_named = |status: &StatusResponse| {
-        others.iter().all(|node| status.nodes[*node].is_sick && status.nodes[*node].drain.is_some())
+        others.iter().all(|node| {
+            status.nodes[*node].is_sick && status.nodes[*node].remedy() == RemediationStep::Cordon
+        })
     };
     assert!(!cluster.wait_until("two sick nodes", serving, is_named).await.unwrap().is_protected);
     for (node, expected) in [(serving, 200), (others[0], 503)] {

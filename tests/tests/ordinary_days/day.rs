@@ -4,6 +4,7 @@ use std::{mem, net::IpAddr};
 
 use clap::ValueEnum;
 use harness::{cluster::Clustering, samba::DurabilityMode};
+use proto::pb::ops::v1::Condition;
 
 use super::{
     clients::{PUBLIC_ADDRESS, WorkingClient},
@@ -295,7 +296,8 @@ impl Day {
             let status = self.cluster().status(asked).await.map_err(|error| format!("{error:#}"))?;
             let out = status.nodes.iter().filter(|node| node.drain.is_some() || !node.can_take_over);
             let out = Vec::from_iter(out.map(|node| node.node_id));
-            if !status.is_protected || !out.is_empty() {
+            // `is_protected` is false because of the relaxed share.
+            if status.condition() != Condition::Protected || !status.warnings.is_empty() || !out.is_empty() {
                 return Err(format!("{} {:?}; drained or unable: {out:?}", status.summary, status.warnings));
             }
         }

@@ -4,7 +4,7 @@ use clap::ValueEnum;
 
 use crate::prelude::*;
 
-const DEFAULT_SECONDS: u64 = 6;
+const DEFAULT_SECONDS: u64 = 8;
 
 /// A node, by its part at the start of a cluster. CTDB chooses freely which node gets the public address.
 #[derive(Clone, Copy, PartialEq, derive_more::Display)]

@@ -67,7 +67,7 @@ fn a_second_volume_fails(fail: &str, repair: &str) {
         until_warned(cluster, &["node 1, node 2, node 3: it cannot use the storage at /run/other"]).await;
         cluster.kill_smbd(0).unwrap();
         cluster.start_smbd(0).await.unwrap();
-        fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
+        fail_over(cluster, &mut files, 1, Step::StorageReleased).await;
         cluster.kill(1).unwrap();
         fail_over(cluster, &mut files, 0, Step::StorageFenced).await;
         cluster.fs().server.sh(repair);

@@ -161,6 +161,7 @@ impl Parts {
             verdict.nodes.iter().filter(|node| node.node_id != here).filter_map(|node| node.report.as_ref())
         };
         let results = ClusterResults {
+            is_reached: others().any(|report| report.reaches.get(&here) == Some(&true)),
             differing_shares: shares_of(Topic::Share),
             local_shares: shares_of(Topic::LocalShare),
             failed_handles: others()

@@ -97,7 +97,8 @@ impl Parts {
         !self.smbd.replica.is_reachable(id) && silent_for >= self.raft.timeouts().now().node_down_after()
     }
 
-    /// Returns whether the remedy is applied here. Otherwise a later decision finds the same, or a better one.
+    /// Returns whether the remedy is applied here. Otherwise a later decision finds the same, or a better
+    /// one.
     async fn propose(&self, remedy: Remedy) -> bool {
         let replica = &self.smbd.replica;
         let Some(command) = replica.read(|state| command_for(state, replica.id(), &remedy)) else {

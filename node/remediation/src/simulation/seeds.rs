@@ -250,8 +250,11 @@ fn check_budget(world: &World, remedy: &Remedy, moves: &[Duration]) {
         let wait = Duration::from_secs((5 << moves.len()).min(640));
         assert!(world.now - *previous >= wait, "{remedy} comes too soon after {moves:?}");
     }
+    let is_recent = moves.last().is_some_and(|previous| world.now - *previous < Duration::from_secs(120));
+    let last_drained = world.state.last_move().filter(|_| is_recent).map(|(id, _)| id);
     for id in world.running().into_iter().filter(|id| *id != remedy.owner.node) {
-        let is_being_drained = world.state.is_drained(id) && world.machines[&id].clients > 0;
+        let is_being_drained =
+            world.state.is_drained(id) && world.machines[&id].clients > 0 && last_drained == Some(id);
         let is_being_fenced = world.storage_state(id) == Some(StorageState::Fencing);
         assert!(!is_being_drained && !is_being_fenced, "{remedy} begins during an action on node {id}");
     }

@@ -64,7 +64,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A step that takes this long has failed.
 const HANGS_AFTER: Duration = Duration::from_secs(10);
 
-/// How many processes may hang.
+/// How many processes may hang. As many again are reserved for the shares that have clients here.
 const HANGING_MAX: usize = 4;
 
 /// After a routine job, wait this many times as long as it took, up to the maximum. That limits shares and
@@ -171,8 +171,9 @@ struct Hanging {
 }
 
 impl Hanging {
-    fn blocks(&self, key: &Key) -> bool {
-        self.processes.contains_key(key) || self.processes.len() >= HANGING_MAX
+    fn blocks(&self, key: &Key, plan: &Plan<'_>) -> bool {
+        let max = if plan.is_in_use(key) { 2 * HANGING_MAX } else { HANGING_MAX };
+        self.processes.contains_key(key) || self.processes.len() >= max
     }
 
     /// The jobs that can be tried again: their processes have answered, or their mounts may be new ones. Each
@@ -263,7 +264,9 @@ impl Rehearser<'_> {
             Unreached::Silent if is_excused => (Works, Unspecified),
             // This is how every limit shows: that of processes, of descriptors, of memory or of time.
             Unreached::Silent | Unreached::Closed(_) => (Works, Overloaded),
-            Unreached::Other(_) => (Works, RefusesNewcomers),
+            // A firewall may block only the connections of this machine.
+            Unreached::Blocked(..) if rehearsals.of_cluster.borrow().is_reached => (Works, Unspecified),
+            Unreached::Blocked(..) | Unreached::Other(_) => (Works, RefusesNewcomers),
         };
         let reason = why.to_string();
         checks.note(Probe::Link, began_at, link, if link == Works { "" } else { &reason });
@@ -272,7 +275,9 @@ impl Rehearser<'_> {
             // A missing carrier is no mistake in the setup, even if this sidecar has never seen one.
             checks.note_has_worked(&Probe::Link, 0);
         }
-        rehearsals.own.send_modify(|own| own.smb_address = None);
+        if !matches!(why, Unreached::Blocked(..)) {
+            rehearsals.own.send_modify(|own| own.smb_address = None);
+        }
         let serves = is_excused || (link == Works && self.plan.has_clients());
         let cost = if serves { Cost::Protection } else { Cost::Service };
         let findings = vec![finding(cost, format!("new clients cannot reach it: {reason}"))];
@@ -288,9 +293,8 @@ impl Rehearser<'_> {
         let began_at = Instant::now();
         let mut of_cluster = self.context.rehearsals.of_cluster.subscribe();
         loop {
-            // Jobs are made a moment after the scan, so a handle that is closed at once costs no round.
-            self.plan.scan().await;
             sleep(POLL_INTERVAL).await;
+            self.plan.scan().await;
             let has_new_reading = self.plan.has_new_reading();
             if has_new_reading {
                 self.plan.follow_machine().await;
@@ -299,7 +303,7 @@ impl Rehearser<'_> {
             let has_news = (has_new_reading && self.plan.awaits_reading())
                 || of_cluster.borrow_and_update().has_changed();
             let has_urgent_job =
-                self.plan.due().any(|(key, job)| job.is_urgent() && !self.hanging.blocks(&key));
+                self.plan.due().any(|(key, job)| job.is_urgent() && !self.hanging.blocks(&key, &self.plan));
             if (takes_jobs && (has_urgent_job || has_news)) || began_at.elapsed() >= self.interval() {
                 return;
             }
@@ -336,11 +340,9 @@ impl Rehearser<'_> {
         let source = socket.local_addr()?;
         let requests = rehearsals.expect(source);
         self.smbd.opens.key_filter.page().set_rehearsal_port(source.port());
-        let mut stream = socket.connect(to).await.map_err(|error| {
-            Unreached::Other(format!(
-                "a connection to {to} fails (check the log of smbd and the firewall): {error}"
-            ))
-        })?;
+        let connected =
+            timeout(HANGS_AFTER / 2, socket.connect(to)).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        let mut stream = connected.map_err(|error| Unreached::Blocked(to, error))?;
         TcpCounters::ignore_own_connection();
         let mut lines = reach::negotiate(&mut stream, to).await?;
         rehearsals.admit(source);
@@ -355,13 +357,17 @@ impl Rehearser<'_> {
         let opens = &self.smbd.opens;
         let storage = replica.read(|state| state.storage(replica.id()).map(|own| own.state));
         if opens.smbd.layout().is_err()
-            || !matches!(storage, None | Some(StorageState::Attached | StorageState::Released))
+            || !matches!(
+                storage,
+                None | Some(StorageState::Attached | StorageState::Released | StorageState::Due)
+            )
         {
             return false;
         }
         if !opens.smbd.shares.is_complete() {
             return true;
         }
+        self.plan.scan().await;
         self.plan.follow_machine().await;
         self.plan.follow_clients();
         for key in self.hanging.take_retries(self.plan.mounts()) {
@@ -416,7 +422,7 @@ impl Rehearser<'_> {
     fn order(&self) -> Vec<(Key, bool)> {
         let suspects = self.context.checks.suspects.borrow();
         let mut due = Vec::new();
-        for (key, job) in self.plan.due().filter(|(key, _)| !self.hanging.blocks(key)) {
+        for (key, job) in self.plan.due().filter(|(key, _)| !self.hanging.blocks(key, &self.plan)) {
             let probe = match &key {
                 Key::Share(share) => Some(Probe::Share(share.clone())),
                 Key::Handle(_) => None,
@@ -429,7 +435,8 @@ impl Rehearser<'_> {
             let is_urgent = is_awaited || job.is_urgent();
             let is_handle = probe.is_none();
             if is_urgent || is_handle || !self.was_cut_short {
-                due.push(((is_handle, !is_awaited, job.urgency, job.tried_at), (key, is_urgent)));
+                let is_first = is_awaited || (is_urgent && self.plan.is_in_use(&key));
+                due.push(((is_handle, !is_first, job.urgency, job.tried_at), (key, is_urgent)));
             }
         }
         due.sort();
@@ -470,8 +477,10 @@ impl Rehearser<'_> {
                         *due_at = (round_at.max(*due_at) + pause.min(PAUSE_MAX)).min(round_at + PAUSE_MAX);
                     }
                     job.note(began_at, Attempt::Answered(result));
-                    if has_failed_before && !is_urgent && job.failure().is_none() {
-                        self.plan.retry_failures();
+                    match job.failure() {
+                        None if has_failed_before && !is_urgent => self.plan.retry_failures(),
+                        Some(_) if !has_failed_before && !is_handle => self.plan.retry_shares_in_use(),
+                        _ => {}
                     }
                 }
                 Ok(_) => {
@@ -481,7 +490,10 @@ impl Rehearser<'_> {
                     }
                     return job.note(began_at, Attempt::Died);
                 }
-                Err(_) => return drop(self.hanging.processes.insert(key, process)),
+                Err(_) => {
+                    self.hanging.processes.insert(key, process);
+                    return self.plan.retry_shares_in_use();
+                }
             }
         }
     }

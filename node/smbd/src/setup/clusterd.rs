@@ -48,6 +48,9 @@ const SILENT_GRACE: Duration = Duration::from_secs(2);
 /// disk is slow.
 const BEHIND_GRACE: Duration = Duration::from_secs(10);
 
+/// `clusterd` reports ten times a second. If it is later than this for a third of the time, it is slow.
+const LATE_AFTER: Duration = Duration::from_millis(300);
+
 /// A member that is silent or behind for this many ms is named in the status.
 const REPORTED_AFTER_MS: u64 = 1000;
 
@@ -65,6 +68,8 @@ pub struct Clusterd {
     public_addresses: Vec<String>,
     replica: Replica,
     condition: watch::Sender<Condition>,
+    /// One bit for each of the last ticks, the newest lowest: whether `clusterd` was late then.
+    late_ticks: watch::Sender<u64>,
     requests: (mpsc::UnboundedSender<Request>, Mutex<mpsc::UnboundedReceiver<Request>>),
     key_filter: watch::Sender<Option<Arc<KeyFilter>>>,
     /// The nodes on which a step that clients need has failed.
@@ -96,6 +101,7 @@ impl Clusterd {
             key_filter,
             unhealthy: <_>::default(),
             ips: <_>::default(),
+            late_ticks: <_>::default(),
         }
     }
 
@@ -253,7 +259,10 @@ impl Clusterd {
                 }
                 () = self.replica.until(|state| state.databases().cluster().revision != revision) => {}
                 // Ticks are counted, so that a pause of this sidecar is not taken for one of `clusterd`.
-                _ = ticks.tick() => silent += INTERVAL,
+                _ = ticks.tick() => {
+                    silent += INTERVAL;
+                    self.late_ticks.send_modify(|late| *late = *late << 1 | u64::from(silent > LATE_AFTER));
+                }
             }
             ensure!(silent < silent_max, "it has been silent for {silent:?}");
             let addresses = self.replica.members().entries().map(|peer| (peer.id, peer.address)).collect();
@@ -406,6 +415,10 @@ impl Clusterd {
                 "another program has changed or removed {path}: drain the node, and restart holdfast-clusterd, which rebuilds the file"
             );
             finding(Cost::Protection, text)
+        } else if self.late_ticks.borrow().count_ones() > u64::BITS / 3 {
+            let text =
+                "its clusterd is slow, which delays the opens of all nodes: check its load, or drain it";
+            Topic::Slow.finding(Cost::Attention, text)
         } else if let Some(path) = &status.newer_copy {
             let text = format!(
                 "users, passwords or shares may have gone back: {path} has changes that the cluster lacks. To restore them, run `holdfast databases import --replace {path}` there, which discards the later changes of these databases. Then, or instead, remove that directory"

@@ -189,6 +189,8 @@ pub struct Untried {
 /// What the rehearsals need to know of the reports of all nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterResults {
+    /// Whether another node can connect to this node's `smbd`.
+    pub is_reached: bool,
     /// The shares whose roots differ between the nodes.
     pub differing_shares: BTreeSet<ShareName>,
     /// The shares that are on a local disk of each node.

@@ -159,16 +159,18 @@ impl Hooks {
     pub async fn monitor(self: Arc<Self>, survey: Arc<Survey>, checks: Arc<Checks>) {
         loop {
             let (began_at, dir, mut failure) = (Instant::now(), self.dir.clone(), None);
+            let mut result = CheckResult::Works;
             let (programs, others) = os::run_blocking(move || executables(&dir)).await;
             for program in programs.iter().filter(|_| self.replica.read(statedb::State::protects)) {
-                let ran = async {
-                    check_mode(program).map_err(|why| (why, String::new()))?;
-                    run(program, &["monitor".to_owned()], began_at + MONITOR_TIMEOUT, self.replica.id()).await
-                };
-                if let Err((why, output)) = ran.await {
+                if let Err((found, why)) =
+                    run_monitor(program, began_at + MONITOR_TIMEOUT, self.replica.id()).await
+                {
                     let name = program.file_name().unwrap_or_default().display();
-                    let text = format!("the hook `{name} monitor` has failed ({why}): {output}");
-                    failure = Some(finding(Cost::Protection, text));
+                    failure = Some(finding(
+                        Cost::Protection,
+                        format!("the hook `{name} monitor` has failed {why}"),
+                    ));
+                    result = found;
                     break;
                 }
             }
@@ -178,12 +180,12 @@ impl Hooks {
                     path.display()
                 )
             }));
-            match &failure {
-                Some(failure) => {
-                    checks.note(Probe::Monitor, began_at.into(), CheckResult::Fails, &failure.text)
-                }
-                None => checks.note(Probe::Monitor, began_at.into(), CheckResult::Works, ""),
-            }
+            checks.note(
+                Probe::Monitor,
+                began_at.into(),
+                result,
+                failure.as_ref().map_or("", |found| &found.text),
+            );
             if !programs.is_empty() || survey.has(Topic::Monitor) {
                 let found = Found { faults: failure.is_some().into(), ..failure.into() };
                 survey.prove(Topic::Monitor, began_at.into(), found);
@@ -431,6 +433,21 @@ async fn run(
     let Output { status, stdout, stderr } = ended.map_err(|why| (why, String::new()))?;
     let output = end_of(&[stdout, stderr].concat());
     if status.success() { Ok(output) } else { Err((status.to_string(), output)) }
+}
+
+/// Runs a hook for `monitor`. A hook that cannot be started has said nothing about the node.
+async fn run_monitor(program: &Path, deadline: Instant, node: NodeId) -> Result<(), (CheckResult, String)> {
+    check_mode(program).map_err(|why| (CheckResult::Unspecified, format!("({why})")))?;
+    let mut command = process::Command::new(program);
+    command.arg("monitor").env("HOLDFAST_NODE", node.to_string());
+    match program::run(&mut command, "", deadline.duration_since(Instant::now())).await {
+        Ok(output) if output.status.success() => Ok(()),
+        Ok(Output { status, stdout, stderr }) => {
+            Err((CheckResult::Fails, format!("({status}): {}", end_of(&[stdout, stderr].concat()))))
+        }
+        Err(why) if Instant::now() >= deadline => Err((CheckResult::Fails, format!("({why})"))),
+        Err(why) => Err((CheckResult::Unspecified, format!("({why})"))),
+    }
 }
 
 /// Like [`run`], with up to [`ATTEMPTS`] attempts. The timeout applies to each.

@@ -215,6 +215,18 @@ pub(super) fn commands() -> Named<Command> {
         ("change-settings", change_settings(None, set(limits(), false))),
         ("change-budgets", change_settings(None, set(budgets, false))),
         ("observe", change_settings(Some(96), set(limits(), true))),
+        (
+            "limit-remediation",
+            change_settings(
+                Some(96),
+                SettingsChange::Set {
+                    timing: timing(0),
+                    limits: limits(),
+                    observes: false,
+                    remediation: statedb::RemediationLimit::Cordon,
+                },
+            ),
+        ),
         ("armed", change_settings(Some(96), SettingsChange::Armed { rank: 2, nodes: 3 })),
         ("settle-settings", change_settings(Some(96), SettingsChange::Settle)),
         ("close-open", Command::CloseOpen { open: OPEN }),

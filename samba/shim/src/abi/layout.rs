@@ -73,7 +73,6 @@ pub(crate) fn verify(release: &Release) -> Result<(), &'static str> {
     extern "C" fn free_data(data: &mut Opaque) {
         *data = std::ptr::dangling_mut();
     }
-    super::token::verify()?;
     let (_frame, mut server, mut module) = (Frame::new(), zeros(), zeros());
     let module = module.as_mut_ptr().cast::<HandleStruct>();
     // SAFETY: Samba only links the connection into the server. The one offset at which this function writes

@@ -15,7 +15,6 @@ use super::release;
 use super::status::{INTERNAL_ERROR, Status, checked};
 use super::symbols::symbol;
 use super::tevent::{self, Events, Frame, Request};
-use super::token::Sid;
 use super::{Opaque, real};
 
 /// `struct file_id`. Its bytes are the key of the file in `locking.tdb`.
@@ -626,8 +625,6 @@ real! {
     fn smbd_reinit_after_fork(
         messaging: Opaque, events: Events, parent_lives_long: bool, name_before_4_18: *const c_char
     ) -> Status;
-    fn dom_sid_parse(text: *const c_char, sid: &mut Sid) -> bool;
-    fn sid_to_uid(sid: &Sid, uid: &mut libc::uid_t) -> bool;
     fn make_session_info_from_username(
         parent: Opaque, name: *const c_char, is_guest: bool, session: &mut Opaque
     ) -> Status;

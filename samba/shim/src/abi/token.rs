@@ -3,13 +3,13 @@
 //! The NDR form of a token differs between Samba's versions, but the first members of its structures do not.
 //! They are in Samba's public headers, and [`verify`] compares them with the running Samba.
 
-use std::ffi::c_int;
+use std::ffi::{c_char, c_int};
 use std::{ptr, slice};
 
 use super::smbd::Fsp;
 use super::status::{INTERNAL_ERROR, Status, checked};
 use super::symbols::symbol;
-use super::{Opaque, real, version};
+use super::{Opaque, real};
 
 /// `struct dom_sid` (MS-DTYP 2.4.2.3).
 #[repr(C)]
@@ -87,6 +87,8 @@ const KINDS_OF_GROUPS: [c_int; 2] = [2, 3];
 symbol!(global_smbXsrv_client);
 
 real! {
+    fn dom_sid_parse(text: *const c_char, sid: &mut Sid) -> bool;
+    fn sid_to_uid(sid: &Sid, uid: &mut libc::uid_t) -> bool;
     fn smbXsrv_session_info_lookup(
         client: Opaque, id: u64, session: &mut Opaque
     ) -> Status;
@@ -102,13 +104,13 @@ real! {
 }
 
 /// The error names the first structure that does not begin as this module expects.
-pub(super) fn verify() -> Result<(), &'static str> {
+pub(super) fn verify(fields_of: fn(&str) -> Option<String>) -> Result<(), &'static str> {
     for (structure, members) in [
         ("auth_session_info", "security_token unix_token "),
         ("security_token", "num_sids/4 sids/0 "),
         ("security_unix_token", "uid/8 gid/8 ngroups/4 groups/0"),
     ] {
-        version::fields_of(structure).filter(|fields| fields.starts_with(members)).ok_or(structure)?;
+        fields_of(structure).filter(|fields| fields.starts_with(members)).ok_or(structure)?;
     }
     Ok(())
 }

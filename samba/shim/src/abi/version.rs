@@ -86,14 +86,18 @@ fn fields() -> String {
     // The offsets are verified by calls of Samba's functions.
     if missing.is_empty() {
         let has_tcon = fields_of("smbXsrv_tcon").is_some_and(|fields| fields.starts_with(TCON_START));
-        if let Err(member) = if has_tcon { layout::verify(release) } else { Err("smbXsrv_tcon.global") } {
+        if let Err(member) = if has_tcon {
+            super::token::verify(fields_of).and_then(|()| layout::verify(release))
+        } else {
+            Err("smbXsrv_tcon.global")
+        } {
             let _ = writeln!(lines, "{}{member}", Release::MOVED);
         }
     }
     lines
 }
 
-pub(super) fn fields_of(structure: &str) -> Option<String> {
+fn fields_of(structure: &str) -> Option<String> {
     if !ndr_print_struct_string::SYMBOL.exists() {
         return None;
     }

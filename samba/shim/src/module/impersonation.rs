@@ -142,7 +142,7 @@ pub(super) fn session_of(
     // SAFETY: the strings are C strings, and there is room for each result. This process has no other thread
     // that looks up users.
     unsafe {
-        if !(smbd::dom_sid_parse(owner.as_ptr(), &mut sid) && smbd::sid_to_uid(&sid, &mut uid)) {
+        if !(token::dom_sid_parse(owner.as_ptr(), &mut sid) && token::sid_to_uid(&sid, &mut uid)) {
             uid = Some(known_uid).filter(|uid| *uid != 0).ok_or(status::NO_SUCH_USER)?;
         }
         let name =

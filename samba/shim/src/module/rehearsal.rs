@@ -10,11 +10,12 @@
 
 use std::ffi::{CStr, CString, OsStr, c_char, c_int};
 use std::net::IpAddr;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 use std::time::Duration;
 use std::{io, ptr};
 
-use frame::{Appended, DEVICE_LINE, Refusal, Rehearsal, Rehearsed, Reply, Request};
+use frame::{Appended, DEVICE_LINE, Refusal, Rehearsal, Rehearsed, Reply, Request, RootDetails};
 
 use super::impersonation::{as_user, c_string, connect_unchecked, session_of, share_named};
 use super::{moved_file, reclaim, sync, tree_connect};
@@ -68,10 +69,11 @@ fn run() {
         };
         // The frame is dropped after the report, because libgfapi takes seconds to disconnect.
         let (frame, began_ns, mut result) = (Frame::new(), cpu_ns(), Rehearsed::default());
-        result.failure = rehearse(&frame, &job, &mut result).err().unwrap_or_default().into();
+        let mut details = RootDetails::default();
+        result.failure = rehearse(&frame, &job, &mut result, &mut details).err().unwrap_or_default().into();
         // A working directory in the share would block an unmount while the sidecar does not reply.
         let _ = std::env::set_current_dir("/");
-        ask(Some(Rehearsed { cpu_ns: cpu_ns() - began_ns, ..result }));
+        ask(Some(Rehearsed { cpu_ns: cpu_ns() - began_ns, details: Appended(Some(details)), ..result }));
     }
 }
 
@@ -93,7 +95,12 @@ fn cpu_ns() -> u64 {
     super::stamp::nanoseconds(time.tv_sec, time.tv_nsec).cast_unsigned()
 }
 
-fn rehearse(frame: &Frame, job: &Rehearsal, result: &mut Rehearsed) -> Result<(), String> {
+fn rehearse(
+    frame: &Frame,
+    job: &Rehearsal,
+    result: &mut Rehearsed,
+    details: &mut RootDetails,
+) -> Result<(), String> {
     // SAFETY: takes nothing.
     let system = unsafe { smbd::get_session_info_system() };
     let session = if job.owner.is_empty() { system } else { log_on(frame, job)? };
@@ -106,6 +113,8 @@ fn rehearse(frame: &Frame, job: &Rehearsal, result: &mut Rehearsed) -> Result<()
         CStr::from_ptr(smbd::lp_path(frame.as_parent(), smbd::loadparm_s3_global_substitution(), share))
     };
     let root = if job.has_fixed_path { configured() } else { &directory };
+    details.has_other_path =
+        Path::new(OsStr::from_bytes(root.to_bytes())) != Path::new(OsStr::from_bytes(&job.directory));
     let enter = || connect_unchecked(frame, share, root, session);
     let mut entered = enter();
     // Root has no privileges on some storage, such as NFS with root_squash.
@@ -122,7 +131,12 @@ fn rehearse(frame: &Frame, job: &Rehearsal, result: &mut Rehearsed) -> Result<()
     if let Some(conn) = entered.ok().filter(|_| session != system) {
         return reclaim_as(conn, session, job, &directory);
     }
-    let error = match entered.and_then(|conn| describe_root(conn, result)) {
+    if entered.is_ok_and(|conn| !tree_connect::bypasses_kernel(conn)) {
+        details.resolved = std::env::current_dir().unwrap_or_default().into_os_string().into_vec();
+    }
+    let described = entered.and_then(|conn| describe_root(conn, result));
+    details.errno = described.err().unwrap_or(0).cast_unsigned();
+    let error = match described {
         Ok(()) => return Ok(()),
         Err(0) => return Err("its \"vfs objects\" do not load or connect: see the log of smbd".into()),
         Err(libc::EACCES) if session == system => {
@@ -132,7 +146,6 @@ fn rehearse(frame: &Frame, job: &Rehearsal, result: &mut Rehearsed) -> Result<()
         Err(error) => error,
     };
     result.is_empty = error == libc::ENOENT;
-    result.errno = Appended(Some(error.cast_unsigned()));
     let (root, error) = (root.to_string_lossy(), io::Error::from_raw_os_error(error));
     Err(format!("{root}: {error}: check its path and its storage, with `findmnt --target {root}`"))
 }
@@ -226,6 +239,9 @@ fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) ->
         (true, true) => (libc::O_RDWR, libc::R_OK | libc::W_OK),
     };
     let open = || {
+        if job.path.is_empty() {
+            return Ok(());
+        }
         // SAFETY: takes nothing.
         let (uid, file) = (unsafe { libc::geteuid() }, FileId::of_key(job.file));
         let denied = |what: &str| format!("uid {uid} {what}: compare the permissions with `id {uid}`");

@@ -11,6 +11,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use cluster::replica::Replica;
 use frame::{Appended, FileState, Rehearsal};
 use proto::pb::ops::v1::{Cost, Finding};
 use samba::OpenImage;
@@ -59,14 +60,19 @@ impl User {
     }
 }
 
-/// A handle that could be tried next. The least one is the best.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// A handle that could be tried next.
 struct Candidate {
+    rank: Rank,
+    open: OpenDescription,
+}
+
+/// The least one is the best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
     was_tried: bool,
     /// On a cluster file system, a look at a file slows its writer down.
     is_changing: bool,
     random: u64,
-    id: DurableFileId,
 }
 
 struct HandleJob {
@@ -75,6 +81,25 @@ struct HandleJob {
     /// Whether it is a handle of this node, which has failed on another one.
     is_own: bool,
     failing_since: Option<Instant>,
+}
+
+impl HandleJob {
+    /// Follows the changes of its open. When that is closed, only the user's access to the share is left to
+    /// try. So a user whose handles all live for a moment is tried too.
+    fn follow(&mut self, open: Option<&OpenDescription>) {
+        let Job { rehearsal, urgency, last, .. } = &mut self.job;
+        let path = open.map_or("", |open| &open.path).as_bytes();
+        let state = open.map_or(rehearsal.state, expected_state);
+        let is_renamed_or_closed = rehearsal.path != path;
+        // The client's own change explains a single failure.
+        let is_explained =
+            *urgency == Urgency::FailedOnce && (is_renamed_or_closed || rehearsal.state != state);
+        if is_explained || (is_renamed_or_closed && last.is_some()) {
+            *urgency = Urgency::Untried;
+        }
+        rehearsal.path = path.into();
+        rehearsal.state = state;
+    }
 }
 
 /// Whose fault it is that a handle fails here.
@@ -90,6 +115,8 @@ pub(super) struct HandleJobs {
     jobs: BTreeMap<DurableFileId, HandleJob>,
     /// The best handle of each user of the other nodes, as of the last scan.
     candidates: BTreeMap<User, Candidate>,
+    /// All users of the other nodes, as of the last scan.
+    users: BTreeSet<User>,
     /// When each user was last tried with success.
     proved_at: BTreeMap<User, Instant>,
     tried: HashSet<DurableFileId>,
@@ -103,27 +130,29 @@ impl HandleJobs {
         let random = RandomState::new();
         let tried = std::mem::take(&mut self.tried);
         self.candidates.clear();
+        self.users.clear();
         self.shares.clear();
         for open in opens.iter() {
             let description = &open.description;
             let id = description.durable_file_id;
             self.shares.insert(description.share.clone());
             self.tried.extend(tried.get(&id));
-            if node_of(open).is_some_and(|node| node != here) && !self.jobs.contains_key(&id) {
-                let candidate = Candidate {
-                    was_tried: tried.contains(&id),
-                    is_changing: description.file_state.is_none_or(|state| state.changing_until_ns != 0),
-                    random: random.hash_one(id),
-                    id,
-                };
-                let best = self.candidates.entry(User::of(description)).or_insert(candidate);
-                *best = candidate.min(*best);
+            if node_of(open).is_none_or(|node| node == here) {
+                continue;
             }
+            let user = User::of(description);
+            let rank = Rank {
+                was_tried: tried.contains(&id),
+                is_changing: description.file_state.is_none_or(|state| state.changing_until_ns != 0),
+                random: random.hash_one(id),
+            };
+            if !self.jobs.contains_key(&id) && self.candidates.get(&user).is_none_or(|best| rank < best.rank)
+            {
+                self.candidates.insert(user.clone(), Candidate { rank, open: description.clone() });
+            }
+            self.users.insert(user);
         }
-        let waiting = BTreeSet::from_iter(self.jobs.values().map(|handle| &handle.user));
-        self.proved_at.retain(|user, at| {
-            self.candidates.contains_key(user) || waiting.contains(user) || at.elapsed() < PROOF_KEPT_FOR
-        });
+        self.proved_at.retain(|user, at| self.users.contains(user) || at.elapsed() < PROOF_KEPT_FOR);
     }
 
     /// Drops all proofs, because something has changed that they depend on.
@@ -134,39 +163,44 @@ impl HandleJobs {
     }
 
     /// Makes the jobs follow the replicated state. `asked` are the handles that have failed on other nodes.
-    /// `find` returns an open, unless this node cannot enter its share.
+    /// `is_usable` says whether handles can be tried in a share.
     pub(super) fn plan(
         &mut self,
-        here: NodeId,
+        replica: &Replica,
         config: &SambaConfig,
         asked: &BTreeSet<DurableFileId>,
-        find: impl Fn(DurableFileId) -> Option<Open>,
+        is_usable: impl Fn(&ShareName) -> bool,
     ) {
-        let new_job = |id, is_own, urgency| {
-            let open = find(id).filter(|open| node_of(open).is_some_and(|node| (node == here) == is_own))?;
-            let job = Job::new(reclaim_of(&open.description, config)?, urgency);
-            Some(HandleJob { job, user: User::of(&open.description), is_own, failing_since: None })
+        let find = |id, is_own| {
+            let is_there = |open: &&Open| node_of(open).is_some_and(|node| (node == replica.id()) == is_own);
+            replica.read(|state| state.open(id).filter(is_there).map(|open| open.description.clone()))
         };
-        self.jobs.retain(|id, handle| {
-            let Some(HandleJob { job: current, .. }) = new_job(*id, handle.is_own, Urgency::Routine) else {
-                return false;
-            };
-            // The client's own change explains a single failure.
-            if handle.job.urgency == Urgency::FailedOnce && handle.job.rehearsal != current.rehearsal {
-                handle.job.urgency = Urgency::Untried;
-            }
-            handle.job.rehearsal = current.rehearsal;
-            !handle.is_own || asked.contains(id)
-        });
+        let new_job = |open: OpenDescription, is_own, urgency| {
+            let job = Job::new(reclaim_of(&open, config)?, urgency);
+            Some((
+                open.durable_file_id,
+                HandleJob { job, user: User::of(&open), is_own, failing_since: None },
+            ))
+        };
         for id in asked {
             if !self.jobs.contains_key(id) {
-                self.jobs.extend(new_job(*id, true, Urgency::Untried).map(|handle| (*id, handle)));
+                self.jobs.extend(find(*id, true).and_then(|open| new_job(open, true, Urgency::Untried)));
             }
         }
+        self.candidates.retain(|user, _| is_usable(&user.share));
         for (user, urgency) in self.next_users() {
-            let id = self.candidates.remove(&user).expect("only candidates are chosen").id;
-            self.jobs.extend(new_job(id, false, urgency).map(|handle| (id, handle)));
+            let candidate = self.candidates.remove(&user).expect("only candidates are chosen");
+            self.jobs.extend(new_job(candidate.open, false, urgency));
         }
+        self.jobs.retain(|id, handle| {
+            let open = find(*id, handle.is_own);
+            let is_needed = match handle.is_own {
+                true => open.is_some() && asked.contains(id),
+                false => self.users.contains(&handle.user),
+            };
+            handle.follow(open.as_ref());
+            is_needed && is_usable(&handle.user.share)
+        });
     }
 
     /// The users for whom there is room among the jobs.
@@ -175,7 +209,7 @@ impl HandleJobs {
         let urgent = waiting.iter().filter(|handle| handle.job.is_urgent()).count();
         let has_room = self.failed().count() < FAILED_MAX;
         let mut users = Vec::from_iter(self.eligible().filter(|_| has_room));
-        users.sort_by_key(|(user, candidate)| (candidate.was_tried, self.proved_at.get(user)));
+        users.sort_by_key(|(user, candidate)| (candidate.rank.was_tried, self.proved_at.get(user)));
         let (proved, new): (Vec<_>, Vec<_>) =
             users.into_iter().map(|(user, _)| user).partition(|user| self.proved_at.contains_key(user));
         let new = new.into_iter().take(URGENT_MAX.saturating_sub(urgent));
@@ -211,7 +245,10 @@ impl HandleJobs {
     /// Turns the successes of a round into proofs.
     pub(super) fn settle(&mut self) {
         self.jobs.retain(|id, handle| {
-            if handle.job.failure().is_some() {
+            // The shim of release 0.2.0 cannot try a user without a file.
+            let is_unsupported = handle.job.rehearsal.path.is_empty()
+                && handle.job.answer().is_some_and(|result| result.details.0.is_none());
+            if handle.job.failure().is_some() && !is_unsupported {
                 if handle.failing_since.is_none() {
                     handle.failing_since = Some(Instant::now());
                     // Another handle of this user shows whether the user is the cause.
@@ -302,8 +339,6 @@ fn node_of(open: &Open) -> Option<NodeId> {
 /// The dry run of a reclaim. `None` if this node does not know the share.
 fn reclaim_of(open: &OpenDescription, config: &SambaConfig) -> Option<Rehearsal> {
     let image = OpenImage::decode(&open.image).ok()?;
-    let any_state = FileState { changing_until_ns: i64::MAX, ..FileState::default() };
-    let at_rest = open.file_state.filter(|state| state.changing_until_ns == 0 && !state.is_dirty);
     Some(Rehearsal {
         share: open.share.as_str().into(),
         has_fixed_path: config.section_of(&open.share)?.has_fixed_path(),
@@ -312,8 +347,15 @@ fn reclaim_of(open: &OpenDescription, config: &SambaConfig) -> Option<Rehearsal>
         directory: image.cookie().service_path.clone().into(),
         path: open.path.as_bytes().into(),
         file: file_key(open.file),
-        state: at_rest.map_or(any_state, |_| file_state::for_smbd(at_rest, 0)),
+        state: expected_state(open),
         access: open.granted_access.0,
         groups: Appended(image.groups().map(Vec::from)),
     })
+}
+
+/// A file that is being changed may have any state.
+fn expected_state(open: &OpenDescription) -> FileState {
+    let any_state = FileState { changing_until_ns: i64::MAX, ..FileState::default() };
+    let at_rest = open.file_state.filter(|state| state.changing_until_ns == 0 && !state.is_dirty);
+    at_rest.map_or(any_state, |_| file_state::for_smbd(at_rest, 0))
 }

@@ -2,8 +2,11 @@
 //! publishes the results.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::fs;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,7 +22,7 @@ use tokio::time::timeout;
 
 use super::handles::HandleJobs;
 use super::job::Job;
-use super::shares::{Circumstances, ShareJobs, Standing};
+use super::shares::{Circumstances, HOME, ShareJobs, Standing};
 use super::{INTERVAL, POLL_INTERVAL, Site};
 use crate::lifecycle::incarnation::Incarnation;
 use crate::setup::context::{Context, Untried};
@@ -49,7 +52,9 @@ pub(super) struct Plan<'a> {
     machine: Machine,
     /// The sections of the shares that have clients here.
     entered: BTreeSet<ShareName>,
-    scanned_at: Instant,
+    /// The section of each share that clients have used. A lookup is slow, and may read a directory.
+    section_names: BTreeMap<ShareName, Option<ShareName>>,
+    scanned_at: Option<Instant>,
     scanned_len: usize,
     /// Whether each share has had a result since `smbd` started.
     pub(super) has_tried_all_shares: bool,
@@ -92,7 +97,8 @@ impl<'a> Plan<'a> {
             read_at: None,
             machine: Machine::default(),
             entered: BTreeSet::new(),
-            scanned_at: Instant::now(),
+            section_names: BTreeMap::new(),
+            scanned_at: None,
             scanned_len: 0,
             has_tried_all_shares: false,
         }
@@ -150,7 +156,10 @@ impl<'a> Plan<'a> {
         if is_edited || machine.accounts != self.machine.accounts {
             self.handles.invalidate();
         }
-        if is_edited || machine.mounts != self.machine.mounts {
+        let has_found_homes = !self.shares.has_local_homes && self.has_local_home();
+        if is_edited || has_found_homes || machine.mounts != self.machine.mounts {
+            self.shares.has_local_homes |= has_found_homes;
+            self.section_names.clear();
             let offered = config.shares.iter().filter(|section| shares.is_offered(section));
             self.shares.follow(offered, &machine.mounts, &self.context.checks);
         }
@@ -163,10 +172,12 @@ impl<'a> Plan<'a> {
     pub(super) fn follow_clients(&mut self) {
         let Context { replica, rehearsals, checks, .. } = self.context;
         let of_cluster = rehearsals.of_cluster.borrow().clone();
-        self.entered = self.sections(self.smbd.gate.tree_connects().entered());
-        let requested = self.sections(self.smbd.opens.smbd.shares.requested().iter());
-        let mut wanted = replica.read(|state| self.sections(state.shares().map(|(share, _)| share)));
-        wanted.extend(self.sections(self.handles.shares.iter()));
+        let entered = Vec::from_iter(self.smbd.gate.tree_connects().entered().cloned());
+        self.entered = self.sections(entered);
+        let requested = self.sections(self.smbd.opens.smbd.shares.requested());
+        let mut used = replica.read(|state| Vec::from_iter(state.shares().map(|(share, _)| share.clone())));
+        used.extend(self.handles.shares.iter().cloned());
+        let mut wanted = self.sections(used);
         wanted.extend(self.entered.iter().chain(&requested).chain(&of_cluster.differing_shares).cloned());
         wanted.extend(checks.suspects.borrow().all.iter().filter_map(|probe| match probe {
             Probe::Share(share) => Some(share.clone()),
@@ -175,15 +186,12 @@ impl<'a> Plan<'a> {
         self.shares.want(&wanted);
         let mut handles = std::mem::take(&mut self.handles);
         let is_usable = |share: &ShareName| {
-            let section = self.section_name(share);
+            let section = self.section_names.get(share).and_then(Option::as_ref);
             let job = section.and_then(|section| self.shares.all.get(section));
             job.is_none_or(|job| job.has_files())
                 && section.is_some_and(|name| !of_cluster.local_shares.contains(name))
         };
-        let find = |id| {
-            replica.read(|state| state.open(id).filter(|open| is_usable(&open.description.share)).cloned())
-        };
-        handles.plan(replica.id(), &self.config, &of_cluster.failed_handles, find);
+        handles.plan(replica, &self.config, &of_cluster.failed_handles, is_usable);
         let untried = match (self.shares.untried(), handles.untried(&of_cluster.own_handles)) {
             (Some(share), _) => Some(format!("share {share}")),
             (None, share) => share.map(|share| format!("all users of share {share}")),
@@ -205,7 +213,7 @@ impl<'a> Plan<'a> {
             count if len == self.scanned_len => (SCAN_PAUSE_PER_OPEN * count).max(INTERVAL / 2),
             count => SHORT_SCAN_PAUSE_PER_OPEN * count,
         };
-        if self.scanned_at.elapsed() < pause {
+        if self.scanned_at.is_some_and(|at| at.elapsed() < pause) {
             return;
         }
         let opens = replica.read(State::copy_opens);
@@ -216,21 +224,42 @@ impl<'a> Plan<'a> {
             handles
         };
         self.handles = os::run_blocking(scan).await;
-        self.scanned_at = Instant::now();
+        self.scanned_at = Some(Instant::now());
         self.scanned_len = len;
     }
 
-    /// A user's home directory is a share with the section `[homes]`.
-    fn section_name<'b>(&'b self, share: &'b ShareName) -> Option<&'b ShareName> {
-        if self.shares.all.contains_key(share) {
-            Some(share)
-        } else {
-            Some(&self.config.section_of(share)?.name)
-        }
+    /// The sections of these shares. For example, a user's home directory has the section `[homes]`.
+    fn sections(&mut self, shares: Vec<ShareName>) -> BTreeSet<ShareName> {
+        let look_up = |share: &ShareName| self.config.section_of(share).map(|section| section.name.clone());
+        shares
+            .into_iter()
+            .filter_map(|share| self.section_names.entry(share).or_insert_with_key(look_up).clone())
+            .collect()
     }
 
-    fn sections<'b>(&self, shares: impl Iterator<Item = &'b ShareName>) -> BTreeSet<ShareName> {
-        shares.filter_map(|share| self.section_name(share).cloned()).collect()
+    /// Whether a handle is in a home directory on a local disk.
+    fn has_local_home(&self) -> bool {
+        let home = self.machine.mounts.lasting_of(HOME.as_ref()).filter(|mount| mount.is_local_disk());
+        self.handles.iter().any(|(_, Job { rehearsal, .. })| {
+            let directory = Path::new(OsStr::from_bytes(&rehearsal.directory));
+            !rehearsal.has_fixed_path
+                && directory.starts_with(HOME)
+                && home.is_some()
+                && self.machine.mounts.lasting_of(directory) == home
+        })
+    }
+
+    /// Whether clients of this node depend on a job.
+    pub(super) fn is_in_use(&self, key: &Key) -> bool {
+        matches!(key, Key::Share(name) if self.entered.contains(name))
+    }
+
+    /// Tries the shares of this node's clients at once. Another share has failed, and they may have too.
+    pub(super) fn retry_shares_in_use(&mut self) {
+        let in_use = self.shares.all.iter_mut().filter(|(name, _)| self.entered.contains(*name));
+        in_use
+            .filter(|(_, share)| share.job.failure().is_none())
+            .for_each(|(_, share)| share.job.try_again());
     }
 
     fn demand(&self, requested: &BTreeSet<ShareName>) -> BTreeMap<Probe, Demand> {
@@ -251,6 +280,7 @@ impl<'a> Plan<'a> {
     pub(super) async fn publish(&mut self, about_shares: Option<Finding>, about_handles: Option<Finding>) {
         let Context { survey, checks, hooks, rehearsals, .. } = self.context;
         let shares = &self.smbd.opens.smbd.shares;
+        let of_cluster = rehearsals.of_cluster.borrow().clone();
         let here = Circumstances {
             storage_moves: self.site.storage_moves(self.context, self.config.shares_opens()),
             is_released: hooks.known_drain().is_some() && hooks.exist(),
@@ -258,6 +288,8 @@ impl<'a> Plan<'a> {
             offered: self.config.shares.iter().filter(|section| shares.is_offered(section)).count(),
             read_at: self.read_at,
             kernel_id: &self.machine.kernel_id,
+            mounts: &self.machine.mounts,
+            differing: &of_cluster.differing_shares,
         };
         let roots_before = self.shares.roots.clone();
         let mut of_shares = self.shares.judge(&here, checks);
@@ -273,8 +305,7 @@ impl<'a> Plan<'a> {
         let may_get_storage = |share: &ShareName| {
             self.config.section_of(share).is_some_and(|section| here.may_bring_storage(section))
         };
-        let mut findings =
-            self.handles.findings(&rehearsals.of_cluster.borrow().own_handles, may_get_storage);
+        let mut findings = self.handles.findings(&of_cluster.own_handles, may_get_storage);
         findings.extend(about_handles);
         survey.set(Topic::Reclaim, Found { findings, ..Found::default() });
         rehearsals.own.send_modify(|own| {

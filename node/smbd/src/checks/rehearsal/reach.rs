@@ -38,6 +38,8 @@ pub(super) enum Unreached {
     LinkDown(String),
     #[error("it has no fixed address in the network of {0}: see `ip address`")]
     NoAddress(IpAddr),
+    #[error("a connection to {0} fails (check the log of smbd and the firewall): {1}")]
+    Blocked(SocketAddr, io::Error),
     #[error("smbd at {0} does not admit this machine: check \"hosts allow\" and \"hosts deny\"")]
     Denied(SocketAddr),
     #[error("smbd at {0} closes a new connection: check the log of smbd, and its limits")]
@@ -77,6 +79,8 @@ impl Reach {
         }
         let mut to =
             *self.listeners.first().ok_or(Unreached::Other("smbd does not listen: see its log".into()))?;
+        // First, so that a sidecar without descriptors does not take its interfaces for missing.
+        let own = own_addresses()?;
         let mut fixed = Vec::new();
         for address in public {
             let accepts =
@@ -95,7 +99,7 @@ impl Reach {
         } else if !to.ip().is_unspecified() && !to.ip().is_loopback() {
             fixed.push(to.ip());
         } else if to.ip().is_unspecified() {
-            fixed.extend(self.towards_clients.filter(|it| own_addresses().is_ok_and(|own| own.contains(it))));
+            fixed.extend(self.towards_clients.filter(|address| own.contains(address)));
         }
         fixed
             .iter()
@@ -106,7 +110,7 @@ impl Reach {
             IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
         };
         if to.ip().is_unspecified() {
-            let mut own = own_addresses()?.into_iter().filter(|_| self.is_from_own_address);
+            let mut own = own.into_iter().filter(|_| self.is_from_own_address);
             let any = own.find(|it| it.is_ipv4() && !it.is_loopback());
             to.set_ip(fixed.first().copied().or(any).unwrap_or(loopback(to.ip())));
         }

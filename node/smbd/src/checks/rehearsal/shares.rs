@@ -4,15 +4,17 @@
 //! in doubt. So a disk that nobody uses can sleep, and an automount can expire.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use frame::{Rehearsal, Rehearsed};
+use frame::{Rehearsal, Rehearsed, RootDetails};
 use nix::errno::Errno;
 use proto::pb::ops::v1::{Cost, Facts, LocalDirectory};
-use samba::config::ShareSection;
+use samba::config::{HOMES, ShareSection};
 use serde::{Deserialize, Serialize};
-use statedb::ShareName;
+use statedb::{Directory, ShareName};
 use support::checks::{CheckResult, Checks, Probe};
 use support::health_warning::{Kind, Topic, finding};
 use support::mounts::{Mount, Mounts};
@@ -27,6 +29,11 @@ const ROOT: Kind = Kind {
     cost: Cost::Protection,
     is_complete: false,
 };
+
+pub(super) const HOME: &str = "/home";
+
+/// A new root is the right one if no other node has reported a different one for this long.
+const ADOPTED_AFTER: Duration = Duration::from_secs(15);
 
 /// How many shares a finding names.
 const NAMED_MAX: usize = 4;
@@ -65,6 +72,9 @@ pub(super) struct Circumstances<'a> {
     pub(super) read_at: Option<Instant>,
     /// Differs between machines, also between clones.
     pub(super) kernel_id: &'a str,
+    pub(super) mounts: &'a Mounts,
+    /// The shares whose roots differ between the nodes.
+    pub(super) differing: &'a BTreeSet<ShareName>,
 }
 
 impl Circumstances<'_> {
@@ -79,11 +89,16 @@ impl Circumstances<'_> {
 pub(super) struct ShareJobs {
     pub(super) all: BTreeMap<ShareName, ShareJob>,
     pub(super) roots: Roots,
+    /// Whether a handle has shown that home directories are on the local disk with [`HOME`]. That directory
+    /// then stands for the root of a `[homes]` without a path.
+    pub(super) has_local_homes: bool,
 }
 
 pub(super) struct ShareJob {
     pub(super) job: Job,
     pub(super) section: ShareSection,
+    /// Its root: without symbolic links, once `smbd` has entered it.
+    directory: PathBuf,
     /// The mount that has its root, as `smbd` sees it. `None` if a module of Samba reaches the storage.
     mount: Option<Mount>,
     /// Whether it has clients on any node, or is in doubt on any node.
@@ -129,9 +144,9 @@ impl ShareJobs {
         let mut known = std::mem::take(&mut self.all);
         for section in offered {
             // If the path has variables, the part before them is entered.
-            let Some(directory) = section.fixed_directory() else { continue };
-            let mount =
-                mounts.lasting_of(directory.as_str().as_ref()).filter(|_| !has_storage_module(section));
+            let homes =
+                (self.has_local_homes && section.name.as_str() == HOMES).then(|| Directory::new(HOME));
+            let Some(directory) = section.fixed_directory().or(homes) else { continue };
             let mut share = match known.remove(&section.name) {
                 Some(share)
                     if share.section.options == section.options && share.section.path == section.path =>
@@ -145,6 +160,7 @@ impl ShareJobs {
                 }
                 None => ShareJob::new(section, directory.as_str(), self.roots.of(section)),
             };
+            let mount = share.mount_in(mounts);
             if share.mount.as_ref() != mount {
                 share.mount = mount.cloned();
                 share.job.try_again();
@@ -239,6 +255,7 @@ impl ShareJob {
         Self {
             job: Job::new(rehearsal, Urgency::Untried),
             section: section.clone(),
+            directory: directory.into(),
             mount: None,
             is_wanted: false,
             worked_as: known_root.map(|root| Root { identity: identity_of(root), is_on_local_disk: None }),
@@ -256,7 +273,7 @@ impl ShareJob {
     /// Whether it has files in the file system at a mount point.
     pub(super) fn has_files_in(&self, point: &str) -> bool {
         self.mount.is_some()
-            && (self.section.path.starts_with(point) || Path::new(point).starts_with(&self.section.path))
+            && (self.directory.starts_with(point) || Path::new(point).starts_with(&self.directory))
     }
 
     /// Whether handles can be tried in it. Otherwise their failures would only repeat the share's.
@@ -264,12 +281,35 @@ impl ShareJob {
         self.standing == Standing::Works && !self.may_be_mount_point
     }
 
+    fn mount_in<'a>(&self, mounts: &'a Mounts) -> Option<&'a Mount> {
+        mounts.lasting_of(&self.directory).filter(|_| !has_storage_module(&self.section))
+    }
+
+    /// Follows the symbolic links in its path, as `smbd` has found them.
+    fn resolve(&mut self, mounts: &Mounts) {
+        let details = self.details().filter(|details| !details.resolved.is_empty());
+        let resolved = details.map(|details| PathBuf::from(OsStr::from_bytes(&details.resolved)));
+        if let Some(resolved) = resolved.filter(|resolved| *resolved != self.directory) {
+            self.directory = resolved;
+            self.mount = self.mount_in(mounts).cloned();
+        }
+    }
+
+    fn details(&self) -> Option<&RootDetails> {
+        self.job.answer()?.details.0.as_ref()
+    }
+
     fn is_on_local_disk(&self) -> bool {
-        self.mount.as_ref().is_some_and(Mount::is_local_disk)
+        self.details().is_some_and(|details| !details.resolved.is_empty())
+            && self.mount.as_ref().is_some_and(Mount::is_local_disk)
     }
 
     /// `known_root` is its root as it was last seen with files.
     fn judge(&mut self, known_root: Option<&String>, here: &Circumstances<'_>) {
+        self.resolve(here.mounts);
+        let is_adopted = self.standing == Standing::Displaced
+            && self.failing_since.is_some_and(|since| since.elapsed() >= ADOPTED_AFTER)
+            && !here.differing.contains(&self.section.name);
         let has_failed = self.job.failure().is_some();
         let is_absent = |result: &Rehearsed| {
             let is_other_root =
@@ -280,7 +320,7 @@ impl ShareJob {
             _ if self.job.last.is_none() => Standing::Untried,
             Some(result) if is_absent(result) => Standing::Absent,
             _ if has_failed => Standing::Fails,
-            Some(result) if self.is_displaced(result) => Standing::Displaced,
+            Some(result) if self.is_displaced(result) && !is_adopted => Standing::Displaced,
             _ => Standing::Works,
         };
         self.may_be_mount_point = self.standing == Standing::Works
@@ -307,11 +347,13 @@ impl ShareJob {
 
     /// An empty directory alone is no fault. It is one where another directory has been.
     fn is_displaced(&self, result: &Rehearsed) -> bool {
-        self.worked_as.is_some_and(|before| {
-            let has_lost_mount = before.is_on_local_disk == Some(false) && self.is_on_local_disk();
-            before.identity != identity_of(&root_of(result))
-                && (result.is_empty || result.is_restricted || has_lost_mount)
-        })
+        // Users may be able to work in a directory that root may not read.
+        errno_of(result).is_none()
+            && self.worked_as.is_some_and(|before| {
+                let has_lost_mount = before.is_on_local_disk == Some(false) && self.is_on_local_disk();
+                before.identity != identity_of(&root_of(result))
+                    && (result.is_empty || result.is_restricted || has_lost_mount)
+            })
     }
 
     fn may_be_edited(&self, failing_since: Instant) -> bool {
@@ -327,6 +369,8 @@ impl ShareJob {
             (Standing::Untried | Standing::MayBeEdited, _) => CheckResult::Unspecified,
             (Standing::Works, _) => CheckResult::Works,
             (Standing::Absent, _) => CheckResult::Standby,
+            // Connected clients still have the path that the sidecar knows.
+            _ if self.details().is_some_and(|details| details.has_other_path) => CheckResult::Unspecified,
             (Standing::Displaced, _) => CheckResult::Fails,
             (Standing::Fails, Some(Attempt::Hangs { is_excused: true })) => CheckResult::Unspecified,
             (Standing::Fails, Some(Attempt::Hangs { is_excused: false })) => CheckResult::Hangs,
@@ -356,8 +400,8 @@ impl ShareJob {
     }
 
     fn local_directory(&self, result: &Rehearsed, here: &Circumstances<'_>) -> Option<LocalDirectory> {
-        let mount =
-            self.mount.as_ref().filter(|mount| mount.is_local_disk() && self.standing == Standing::Works)?;
+        let was_shared = self.worked_as.is_some_and(|before| before.is_on_local_disk == Some(false));
+        let mount = self.mount.as_ref().filter(|_| self.is_on_local_disk() && !was_shared)?;
         Some(LocalDirectory {
             mount_point: mount.point.to_string(),
             id: checksum(&(root_of(result) + here.kernel_id)),
@@ -371,7 +415,8 @@ fn has_storage_module(section: &ShareSection) -> bool {
 }
 
 fn errno_of(result: &Rehearsed) -> Option<Errno> {
-    result.errno.0.map(|errno| Errno::from_raw(errno.cast_signed()))
+    let errno = result.details.0.as_ref()?.errno;
+    (errno != 0).then(|| Errno::from_raw(errno.cast_signed()))
 }
 
 fn root_of(result: &Rehearsed) -> String {

@@ -1,0 +1,166 @@
+//! A proof covers what it has tried, and a finding has the scope of its cause.
+
+use proto::pb::ops::v1::Condition;
+
+use super::damages::Site;
+use crate::prelude::*;
+
+fn has_finding(status: &StatusResponse, id: &str) -> bool {
+    status.findings.iter().any(|finding| finding.id == id)
+}
+
+/// The access time of the share's directory shows each listing.
+#[test(Samba, Networks, Long)]
+fn a_share_is_entered_when_it_is_configured_and_then_only_while_it_has_clients() {
+    in_network(async {
+        let site = Site::start(separate()).await;
+        let cluster = &site.cluster.0;
+        let directory = make_dir(&cluster.site().dir().join("archive"));
+        let forget = || {
+            fs::File::open(&directory)
+                .unwrap()
+                .set_times(fs::FileTimes::new().set_accessed(std::time::UNIX_EPOCH))
+                .unwrap()
+        };
+        let was_listed = || directory.metadata().unwrap().accessed().unwrap() != std::time::UNIX_EPOCH;
+        for node in 0..3 {
+            cluster.smbd(node).configure(&format!("[archive]\npath = {}\n", directory.display())).unwrap();
+        }
+        forget();
+        wait::until!(was_listed(), "the first rehearsal");
+        wait::let_pass("those of the other nodes", Duration::from_secs(12)).await;
+
+        forget();
+        wait::let_pass("two rounds", Duration::from_secs(11)).await;
+        assert!(!was_listed() && cluster.status(0).await.unwrap().is_protected);
+
+        let _share =
+            connect_to_share(cluster, &Client::new(cluster.credentials()), 0, "archive").await.unwrap();
+        forget();
+        wait::until!(was_listed(), "a rehearsal for the client");
+    });
+}
+
+/// The fault changes neither `smb.conf` nor a mount, so only the client can lead to it.
+#[test(Samba, Networks, Long)]
+fn one_share_of_hundreds_that_has_lost_its_storage_is_found_when_it_gets_a_client() {
+    in_network(async {
+        let mut site = Site::start(separate()).await;
+        let links = make_dir(&site.cluster.0.site().dir().join("links"));
+        for node in 0..3 {
+            site.sh(node, &format!(
+                "mount -t tmpfs none {links:?}; cd {links:?}
+                for n in $(seq 500); do ln -s $SHARE $n; printf '[team%s]\npath = %s\n' $n $PWD/$n; done >$TMP/new
+                cat $TMP/new >>$CONF"
+            ));
+        }
+        wait::let_pass("the next reading of smb.conf", Duration::from_secs(8)).await;
+        site.cluster.0.wait_for_protection(0).await.unwrap();
+        site.sh(1, &format!("rm {links:?}/321"));
+        wait::let_pass("the time in which an attempt is new", Duration::from_secs(6)).await;
+
+        let cluster = &mut site.cluster.0;
+        let _share =
+            connect_to_share(cluster, &Client::new(cluster.credentials()), 0, "team321").await.unwrap();
+        cluster.wait_for_warning(0, "node 2: clients cannot enter share team321").await.unwrap();
+    });
+}
+
+/// Samba cannot open a file for writing again after it has become read-only, on any node.
+#[test(Samba, Networks, Long)]
+fn a_handle_that_no_node_could_give_back_is_a_warning_and_prevents_no_handover() {
+    in_network(async {
+        let mut site = Site::start(separate()).await;
+        let mut client = site.client().await;
+        let (_other, _session, share) = new_client(&site.cluster.0, 0).await;
+        let _open = open_durable(&share, "read-only").await;
+        site.sh(0, "chmod 444 $SHARE/read-only");
+
+        let is_named = |status: &StatusResponse| {
+            has_finding(status, "handle") && status.condition() == Condition::Protected
+        };
+        let status = site.cluster.0.wait_until("a warning about the handle", 0, is_named).await.unwrap();
+        assert!(!status.is_protected && status.nodes.iter().all(|node| node.can_take_over), "{status:?}");
+        site.cluster.0.run(0, &["nodes", "drain", "--dry-run", "1"]).await.unwrap();
+
+        site.sh(0, "hook 'test $1 != monitor'");
+        client.follow(&site.cluster.0).await;
+    });
+}
+
+#[test(Samba, Networks, Long)]
+fn a_local_share_that_is_added_later_is_a_warning_with_the_command_that_settles_it() {
+    in_network(async {
+        let mut site = Site::start(separate().with_time_for_sidecars()).await;
+        let client = site.client().await;
+        let local = make_dir(&site.cluster.0.site().dir().join("local")).display().to_string();
+        for node in 0..3 {
+            site.sh(
+                node,
+                &format!("mount -t tmpfs none {local}; printf '[scratch]\npath = {local}\n' >>$CONF"),
+            );
+        }
+        site.sh(0, &format!("touch {local}/file"));
+
+        let cluster = &mut site.cluster.0;
+        let is_named = |status: &StatusResponse| {
+            assert_ne!(status.condition(), Condition::WouldFail, "{:?}", status.warnings);
+            warns_of(status, "`holdfast shares unprotect 'scratch'`")
+                && status.condition() == Condition::Protected
+        };
+        assert!(!cluster.wait_until("the warning", 0, is_named).await.unwrap().is_protected);
+        for node in 0..3 {
+            cluster.run(node, &["shares", "unprotect", "scratch"]).await.unwrap();
+            restart_sidecar(cluster, node);
+            cluster
+                .wait_until("its vote", node, |status| status.nodes.iter().all(|node| node.votes))
+                .await
+                .unwrap();
+        }
+        cluster.wait_for_protection(0).await.unwrap();
+        client.open.write(0, b"still connected").await.unwrap();
+    });
+}
+
+#[test(Samba, Long)]
+async fn a_new_share_of_the_registry_is_never_an_alarm() {
+    let mut options = all_active();
+    options.smbd.more_lines = "[global]\nregistry shares = yes\nposix locking = no\n".to_owned();
+    let mut cluster = Cluster::start(options).await.unwrap();
+    cluster.wait_for_protection(0).await.unwrap();
+    let path = cluster.site().share_dir().display().to_string();
+    for name in ["one", "two"] {
+        crate::all_active::tool(&cluster, 0, "net", &["conf", "addshare", name, &path], "").await;
+        // Its node reads the registry at once, and the others later.
+        let _share = connect_to_share(&cluster, &Client::new(cluster.credentials()), 0, name).await.unwrap();
+        let added_at = Instant::now();
+        let is_over = |status: &StatusResponse| {
+            assert_ne!(status.condition(), Condition::WouldFail, "{:?}", status.warnings);
+            status.is_protected && added_at.elapsed() > Duration::from_secs(8)
+        };
+        cluster.wait_until("the readings of all nodes", 0, is_over).await.unwrap();
+    }
+}
+
+#[test(Samba, Long)]
+async fn a_slow_node_is_a_warning_and_can_be_drained() {
+    let mut cluster = Cluster::start(all_active().with_time_for_sidecars()).await.unwrap();
+    cluster.lead(0).await.unwrap();
+    cluster.wait_for_protection(0).await.unwrap();
+    let slow_down = async {
+        loop {
+            cluster.pause_sidecar(1);
+            wait::let_pass("more than the timeout of a report", Duration::from_millis(1200)).await;
+            cluster.resume_sidecar(1);
+            wait::let_pass("a moment of work", Duration::from_millis(100)).await;
+        }
+    };
+    let drain = async {
+        wait::until!(has_finding(&cluster.status(0).await.unwrap(), "slow"), "the warning");
+        cluster.run(0, &["nodes", "drain", "2"]).await.unwrap();
+    };
+    tokio::select! {
+        () = slow_down => {}
+        () = drain => cluster.resume_sidecar(1),
+    }
+}
