@@ -86,7 +86,11 @@ pub(crate) fn does_better(own: &Report, fault: &Check, theirs: &Report) -> bool 
 
 /// Whether a probe has lately failed on one node and worked on another one at the same time, for long enough.
 fn is_confirmed(fault: &Check, success: &Check) -> bool {
-    let needed = if success.has_recovered && success.changed_ago < fault.changed_ago {
+    let has_had_it = success.has_recovered && success.changed_ago < fault.changed_ago;
+    // A busy node may have tried the storage only before a fault of all nodes, and after its own recovery.
+    let may_have_missed_it =
+        fault.probe.is_of_storage() && success.resumed_ago + CONFIRMED_AFTER < fault.changed_ago;
+    let needed = if has_had_it || may_have_missed_it {
         LATE_RECOVERY_CONFIRMED_AFTER
     } else if fault.result == CheckResult::Hangs {
         HANG_CONFIRMED_AFTER

@@ -20,6 +20,9 @@ const REASON_LEN_MAX: usize = 400;
 /// The pause between two attempts while the cluster finds out whether a new fault is one node's.
 pub const HURRIED_INTERVAL: Duration = Duration::from_millis(500);
 
+/// A longer pause between two attempts may hide a fault.
+const PAUSE_MAX: Duration = Duration::from_secs(3);
+
 /// Something that each file server tries in the same way, so that the results can be compared.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Display)]
 #[display(rename_all = "kebab-case")]
@@ -69,6 +72,7 @@ pub struct Check {
     pub reason: String,
     pub tried_ago: Duration,
     pub changed_ago: Duration,
+    pub resumed_ago: Duration,
     pub has_worked: bool,
     pub has_recovered: bool,
     pub demand: Demand,
@@ -104,6 +108,7 @@ impl Check {
             reason: bounded(&check.reason),
             tried_ago: Duration::from_millis(check.tried_ms_ago) + age,
             changed_ago: Duration::from_millis(check.changed_ms_ago) + age,
+            resumed_ago: Duration::from_millis(check.resumed_ms_ago) + age,
             has_worked: check.has_worked,
             has_recovered: check.has_recovered,
             demand: check.demand(),
@@ -120,6 +125,7 @@ impl From<Check> for pb::Check {
             reason: check.reason,
             tried_ms_ago: Millis::from(check.tried_ago).0,
             changed_ms_ago: Millis::from(check.changed_ago).0,
+            resumed_ms_ago: Millis::from(check.resumed_ago).0,
             has_worked: check.has_worked,
             has_recovered: check.has_recovered,
             demand: check.demand.into(),
@@ -163,6 +169,7 @@ struct Noted {
     reason: String,
     tried_at: Instant,
     changed_at: Instant,
+    resumed_at: Instant,
     has_failed: bool,
     /// The identity of the subject when it last worked. `None` if it never has.
     worked_as: Option<u32>,
@@ -185,6 +192,9 @@ impl Checks {
             reason: bounded(reason),
             tried_at,
             changed_at: continued.map_or(new_since, |before| before.changed_at),
+            resumed_at: before
+                .filter(|before| tried_at - before.tried_at <= PAUSE_MAX)
+                .map_or(tried_at, |before| before.resumed_at),
             has_failed: is_fault(result) || before.is_some_and(|before| before.has_failed),
             worked_as: worked_as.or((result == CheckResult::Works).then_some(0)),
         };
@@ -239,6 +249,7 @@ impl Checks {
                 reason: noted.reason.clone(),
                 tried_ago: now - noted.tried_at,
                 changed_ago: now - noted.changed_at,
+                resumed_ago: now - noted.resumed_at,
                 has_worked: noted.worked_as.is_some(),
                 has_recovered: noted.has_failed && noted.result == CheckResult::Works,
                 demand: demand(probe),

@@ -1,13 +1,11 @@
 //! Plays the golden scripts in `node/remediation/scripts`.
 //!
-//! | command | what happens |
-//! |---|---|
-//! | `cluster [servers=3] [voters=0] [fence=blocklist or reboot]` | a new cluster; node 1 has the clients |
-//! | `fails`, `hangs`, `refuses`, `overloaded`, `absent` or `works`, then `PROBE NODE…` | the probe has this result |
-//! | the same with `follows=SECONDS` | it has this result on each node that has had clients for so long |
-//! | `clients`, `standby`, `slow-writes`, `restart-smbd`, `power-off`, `boot`, `drain`, `undrain`, then `NODE…` | that |
-//! | `limit STEP` | the setting `remediation` |
-//! | `wait SECONDS` | prints each remedy with its time, and then where the clients are |
+//! - `cluster [servers=3] [voters=0] [fence=blocklist|reboot]` starts anew. Node 1 has the clients.
+//! - `RESULT PROBE NODE…` gives a probe one of the results of [`result_named`]. With `follows=SECONDS`, it
+//!   has that result on each node that has had clients for so long.
+//! - `EVENT NODE…` is one of the events of [`World::happen`].
+//! - `limit STEP` changes the setting `remediation`.
+//! - `wait SECONDS` prints each remedy with its time, and then where the clients are.
 
 use std::error::Error;
 use std::fmt::Write;
@@ -91,6 +89,7 @@ impl World {
         match event {
             "clients" => self.machine(node).clients += 10,
             "slow-writes" => self.machine(node).has_slow_writes = true,
+            "busy" | "idle" => self.machine(node).is_busy = event == "busy",
             "restart-smbd" => self.end_smbd(node),
             "standby" => {
                 self.machine(node).is_standby = true;

@@ -51,6 +51,8 @@ pub(super) struct Machine {
     pub(super) has_slow_writes: bool,
     /// The pause between two attempts of a probe that is no suspect.
     pub(super) probe_interval: Duration,
+    /// Whether it is too busy for any probe.
+    pub(super) is_busy: bool,
     pub(super) off_since: Option<Duration>,
     pub(super) boots_at: Option<Duration>,
     has_clients_since: Option<Duration>,
@@ -295,7 +297,7 @@ impl World {
             let machine = &self.machines[&id];
             let is_due = machine.checks.suspects.borrow().new.contains(&probe)
                 || machine.tried_at.get(&probe).is_none_or(|at| self.now - *at >= machine.probe_interval);
-            if is_due && (self.state.is_service_up(id) || !needs_smbd(&probe)) {
+            if is_due && !machine.is_busy && (self.state.is_service_up(id) || !needs_smbd(&probe)) {
                 machine.checks.note(probe.clone(), self.origin + self.now, self.truth(id, &probe), "why");
                 let now = self.now;
                 self.machine(id).tried_at.insert(probe, now);
