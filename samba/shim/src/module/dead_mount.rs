@@ -13,8 +13,10 @@ use crate::abi::status::Status;
 use crate::abi::vfs::{self, Handle};
 use crate::abi::{errno, keeping_errno, smbd};
 
-/// The errors of FUSE without its process, of GlusterFS without its bricks, and of an evicted ceph-fuse.
-const DISCONNECTED: [c_int; 3] = [libc::ENOTCONN, libc::ECONNABORTED, libc::ESHUTDOWN];
+/// The errors of FUSE without its process, of GlusterFS without its bricks, of an evicted ceph-fuse, of
+/// NFS without its export, and of a file system that has shut down.
+const DISCONNECTED: [c_int; 5] =
+    [libc::ENOTCONN, libc::ECONNABORTED, libc::ESHUTDOWN, libc::ESTALE, libc::EIO];
 
 /// The sidecar needs about 6 s to find and confirm the fault. Clients wait for 35 s or more.
 const HELD_FOR: Duration = Duration::from_secs(15);
@@ -39,7 +41,7 @@ fn hold_back_in(directory: &CStr, error: c_int) {
     }
     let began = Instant::now();
     keeping_errno(|| {
-        // Sockets have these errors, too.
+        // Sockets and single files have these errors, too.
         while tree_connect::any_protected() && is_dead(directory) {
             if began.elapsed() >= HELD_FOR {
                 return GAVE_UP_AT.set(Some(Instant::now()));
