@@ -11,6 +11,8 @@ pub struct ProcStat {
     pub has_ended: bool,
     /// Whether it is exiting. The kernel sets this before it closes the files of the process.
     pub is_exiting: bool,
+    /// Whether a signal or a debugger has stopped it.
+    pub is_stopped: bool,
     /// The parent's process id. That is the process that forked this one or, after its exit, the adopting
     /// process.
     pub parent: u32,
@@ -59,6 +61,7 @@ impl ProcStat {
         Some(Self {
             has_ended: state.starts_with(['Z', 'X']),
             is_exiting: flags & EXITING != 0,
+            is_stopped: state.starts_with(['T', 't']),
             parent,
             started_at,
         })
@@ -104,8 +107,10 @@ mod tests {
     fn fields_are_found_whatever_the_name() {
         let rest = "1 2 3 4 5 4194564 7 8 9 10 11 12 13 14 15 16 17 18 4711 20 21";
         let stat = |state| ProcStat::parse(&format!("42 (a) S (b) {state} {rest}\n"));
-        let running = ProcStat { has_ended: false, is_exiting: true, parent: 1, started_at: 4711 };
+        let running =
+            ProcStat { has_ended: false, is_exiting: true, is_stopped: false, parent: 1, started_at: 4711 };
         assert_eq!(stat('R'), Some(running));
+        assert_eq!(stat('T'), Some(ProcStat { is_stopped: true, ..running }));
         assert_eq!(stat('Z'), Some(ProcStat { has_ended: true, ..running }));
         assert_eq!(ProcStat::parse(""), None);
     }

@@ -53,6 +53,11 @@ fn a_node_whose_switch_port_forwards_nothing_hands_its_client_over() {
     });
 }
 
+#[test(Samba, Networks, Long)]
+fn a_node_whose_smbd_is_frozen_hands_its_client_over() {
+    in_network(async { _ = hand_over(separate(), "kill -STOP -$SMBD", Duration::ZERO).await });
+}
+
 /// The script for Samba is enabled late, because at its start it would kill every smbd of this machine.
 async fn with_event_scripts(fault: &str) -> Duration {
     let mut site = Site::start(with_ctdb().unprotected()).await;

@@ -266,7 +266,9 @@ impl Rehearser<'_> {
             Unreached::Silent | Unreached::Closed(_) => (Works, Overloaded),
             // A firewall may block only the connections of this machine.
             Unreached::Blocked(..) if rehearsals.of_cluster.borrow().is_reached => (Works, Unspecified),
-            Unreached::Blocked(..) | Unreached::Other(_) => (Works, RefusesNewcomers),
+            // Processes of clients that were stopped too have been killed by their timers.
+            Unreached::Stopped if !self.plan.has_clients() => (Works, Fails),
+            Unreached::Stopped | Unreached::Blocked(..) | Unreached::Other(_) => (Works, RefusesNewcomers),
         };
         let reason = why.to_string();
         checks.note(Probe::Link, began_at, link, if link == Works { "" } else { &reason });

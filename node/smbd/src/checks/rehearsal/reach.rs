@@ -5,6 +5,7 @@ use std::io::ErrorKind::{BrokenPipe, ConnectionReset};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use frame::proc_stat::ProcStat;
 use steering::idle_clients::own_addresses;
 use steering::public_addresses::interface::{Interface, check_link};
 use support::os;
@@ -44,6 +45,8 @@ pub(super) enum Unreached {
     Denied(SocketAddr),
     #[error("smbd at {0} closes a new connection: check the log of smbd, and its limits")]
     Closed(SocketAddr),
+    #[error("the main process of smbd is stopped: see `ps -C smbd -o pid,stat`")]
+    Stopped,
     #[error("smbd answers no NEGOTIATE in time: check the firewall, the load and its log")]
     Silent,
     #[error("{0}")]
@@ -105,6 +108,9 @@ impl Reach {
             .iter()
             .try_for_each(|address| check_link(*address))
             .map_err(|error| Unreached::LinkDown(error.to_string()))?;
+        if ProcStat::of(smbd.into())?.is_some_and(|stat| stat.is_stopped) {
+            return Err(Unreached::Stopped);
+        }
         let loopback = |ip: IpAddr| match ip {
             IpAddr::V4(_) => IpAddr::from(Ipv4Addr::LOCALHOST),
             IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
