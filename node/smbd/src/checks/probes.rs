@@ -23,6 +23,7 @@ use support::survey::Found;
 use tokio_util::sync::CancellationToken;
 
 use self::domain::Member;
+use super::startup;
 use crate::setup::config::SambaConfig;
 use crate::setup::context::Context;
 use crate::setup::installation::{SHIM, VERSION_ADVICE};
@@ -97,7 +98,15 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
     let (of_options, has_dfs) = (Arc::clone(shares), samba.dfs.is_some());
     let daemon = if samba.clusterd.is_some() { "clusterd" } else { "ctdbd" };
     let at_start = shares.config();
-    survey.start(Topic::SmbConf, INTERVAL, stop, move || options(&of_options, has_dfs, daemon, &at_start));
+    let (smb_conf, run_dir) = (samba.smb_conf.clone(), samba.run_dir.clone());
+    survey.start(Topic::SmbConf, INTERVAL, stop, move || {
+        let mut found = options(&of_options, has_dfs, daemon, &at_start);
+        // A restarted sidecar begins with the options that its predecessor has saved.
+        if !of_options.is_complete() {
+            found.findings.extend(startup::why_missing(&smb_conf, &run_dir));
+        }
+        found
+    });
 
     let mut sids = Sids { tools: tools.clone(), smb_conf: samba.smb_conf.clone(), read: None };
     let of_sids = Arc::clone(shares);

@@ -98,7 +98,7 @@ fn is_of_smb_conf(error: &SmbServiceError) -> bool {
 }
 
 /// The finding if `smb.conf` does not exist. That is an error only if an `smbd` is waiting for this sidecar.
-fn why_missing(smb_conf: &Path, run_dir: &Path) -> Option<Finding> {
+pub(super) fn why_missing(smb_conf: &Path, run_dir: &Path) -> Option<Finding> {
     if smb_conf.try_exists().unwrap_or(true) {
         return None;
     }
