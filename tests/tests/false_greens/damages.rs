@@ -33,7 +33,8 @@ impl Site {
         (options.smbd, options.log) = (at_all_addresses(), LOG_CLIENTS.to_owned());
         options.smbd.first_lines =
             "[global]\nposix locking = no\ninclude = /usr/share/samba/smb.conf\n".into();
-        options.unprotected_shares.push("print$".to_owned());
+        // As `holdfast init` does.
+        options.unprotected_shares.extend(["print$", "homes"].map(str::to_owned));
         let mut machines =
             Vec::from_iter((0..3).filter(|_| options.fs.is_none()).map(|_| Arc::new(Machine::separate())));
         // The nodes check the clients' network from their start. Only a cluster file system's machines come
@@ -157,9 +158,12 @@ async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4
         own.any(|it| status.warnings.contains(&it.text) && it.text.contains(named))
     };
     let within = if named == "-" { WATCHED_FOR } else { NOTICED_WITHIN };
-    let _ =
-        timeout(within, cluster.wait_until(name, 0, |it| !it.is_protected && (named == "-" || is_named(it))))
-            .await;
+    let is_noticed = |status: &StatusResponse| match named {
+        // Even a harmless change is unverified until it was rehearsed.
+        "-" => status.findings.iter().any(|it| status.warnings.contains(&it.text) && it.id != "untried"),
+        _ => !status.is_protected && is_named(status),
+    };
+    let _ = timeout(within, cluster.wait_until(name, 0, is_noticed)).await;
     let status = cluster.status(0).await.unwrap();
 
     // A recovery of CTDB would outlast the time in which a failover has to fail.

@@ -3,7 +3,7 @@
 use super::damages::Site;
 use crate::prelude::*;
 
-/// Makes a node write a line to the log of `smbd` for each call of PAM, and for each new token.
+/// Makes a node write a line to the log of `smbd` for each call of PAM, each new token and each access.
 const RECORD_LOGONS: &str = r#"
     printf '#!/bin/sh\necho "traced $1" >>%s\n' $TMP/log >$TMP/trace; chmod 755 $TMP/trace
     mkdir $TMP/pam.d; cp -rL /etc/pam.d/. $TMP/pam.d; mount --bind $TMP/pam.d /etc/pam.d
@@ -11,18 +11,18 @@ const RECORD_LOGONS: &str = r#"
     echo "session required pam_permit.so" >>$TMP/pam.d/samba
     global obey pam restrictions = yes
     global log nt token command = $TMP/trace %s
+    share vfs objects = full_audit
+    share full_audit:prefix = traced access
+    share full_audit:success = connect openat
+    share full_audit:failure = none
+    share full_audit:syslog = no
     global log level = 1"#;
 
 /// The control is the first node, which the user really visits.
 #[test(Samba, VfsModules, Networks, Long)]
 fn a_rehearsal_leaves_no_trace() {
     in_network(async {
-        let options = separate()
-            .with_share_option("vfs objects", "full_audit")
-            .with_share_option("full_audit:prefix", "traced access")
-            .with_share_option("full_audit:success", "connect openat")
-            .with_share_option("full_audit:syslog", "no");
-        let mut site = Site::start(options).await;
+        let mut site = Site::start(separate()).await;
         for node in 0..3 {
             site.sh(node, RECORD_LOGONS);
         }
