@@ -11,8 +11,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
+use nix::errno::Errno;
+use nix::sys::resource::{Resource, getrlimit};
 use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
@@ -144,6 +147,20 @@ impl Drop for Permit {
         taken.strangers.remove(&self.number);
         taken.known.remove(&self.number);
     }
+}
+
+/// Checks that a newly accepted socket leaves this process some file descriptors for its own work, such as
+/// renewing its public addresses. The kernel always assigns the lowest free number.
+///
+/// # Errors
+///
+/// `EMFILE` if the socket should be closed.
+pub fn check_reserve(socket: &impl AsRawFd) -> io::Result<()> {
+    const RESERVE: u64 = 32;
+
+    let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    let number = u64::from(socket.as_raw_fd().unsigned_abs());
+    if number + RESERVE < limit { Ok(()) } else { Err(Errno::EMFILE.into()) }
 }
 
 #[cfg(test)]

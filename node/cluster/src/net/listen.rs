@@ -34,7 +34,7 @@ use tracing::{debug, error, warn};
 
 use super::authorize::Authorize;
 use crate::net::access::{CALLS_MAX, Caller, Role};
-use crate::net::connection_limits::{ConnectionLimits, Permit};
+use crate::net::connection_limits::{ConnectionLimits, Permit, check_reserve};
 use crate::net::peer_stream::{HEARTBEATS_PREFACE, PREFACE};
 use crate::net::transport::{self, Arrival, Transport, has_left};
 use crate::net::{audit, hand_off};
@@ -165,7 +165,9 @@ pub fn sorted(
         let _runtime = runtime.enter();
         TcpListener::from_std(listener)?
     };
-    let (sorted, accept) = sort_all(TcpListenerStream::new(listener), transport, clusterd);
+    let streams = TcpListenerStream::new(listener)
+        .map(|stream| stream.and_then(|stream| check_reserve(&stream).map(|()| stream)));
+    let (sorted, accept) = sort_all(streams, transport, clusterd);
     tasks::spawn_thread("listener", move || runtime.block_on(accept))?;
     Ok(sorted)
 }

@@ -14,7 +14,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::net::connection_limits::ConnectionLimits;
+use cluster::net::connection_limits::{ConnectionLimits, check_reserve};
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HOST, HeaderMap, HeaderValue, X_CONTENT_TYPE_OPTIONS};
@@ -57,7 +57,8 @@ pub async fn serve(listener: TcpListener, site: impl Site, stop: CancellationTok
     let (site, limits) = (Arc::new(site), ConnectionLimits::default());
     let accept = async {
         loop {
-            let (stream, remote) = match listener.accept().await {
+            let accepted = listener.accept().await;
+            let (stream, remote) = match accepted.and_then(|it| check_reserve(&it.0).map(|()| it)) {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     debug!(%error, "failed to accept an HTTP connection");
