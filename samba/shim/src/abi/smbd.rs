@@ -281,10 +281,15 @@ impl<'a> Conn<'a> {
 
     /// The value of `holdfast:NAME` for the share, or else in `[global]`. Empty if it is not set.
     pub(crate) fn option(self, name: &CStr) -> &'a CStr {
+        self.option_of(c"holdfast", name)
+    }
+
+    /// The same for `MODULE:NAME`.
+    pub(crate) fn option_of(self, module: &CStr, name: &CStr) -> &'a CStr {
         // SAFETY: all are C strings, and so is the result.
         unsafe {
             let share = self.share_number();
-            CStr::from_ptr(lp_parm_const_string(share, c"holdfast".as_ptr(), name.as_ptr(), c"".as_ptr()))
+            CStr::from_ptr(lp_parm_const_string(share, module.as_ptr(), name.as_ptr(), c"".as_ptr()))
         }
     }
 

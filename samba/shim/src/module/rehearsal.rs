@@ -11,6 +11,7 @@
 use std::ffi::{CStr, CString, OsStr, c_char, c_int};
 use std::net::IpAddr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 use std::{io, ptr};
@@ -230,6 +231,7 @@ fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) ->
                 .into(),
         );
     }
+    reach_virus_scanner(conn)?;
     let (flags, mode) = match (job.access & READS != 0, job.access & WRITES != 0) {
         (_, false) => (libc::O_RDONLY, libc::R_OK),
         _ if is_read_only => {
@@ -269,6 +271,27 @@ fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) ->
     };
     as_user(conn, session, open)
         .map_err(|_| "its \"force user\" or \"force group\" is unknown: see `getent`")?
+}
+
+/// Connects to the share's virus scanner, if opens fail without it. A scan could quarantine a file, so none
+/// is requested. The options and their defaults are those of vfs_virusfilter(8).
+fn reach_virus_scanner(conn: Conn) -> Result<(), String> {
+    let option = |name| conn.option_of(c"virusfilter", name).to_string_lossy();
+    let blocks = matches!(&*option(c"block access on error").to_lowercase(), "yes" | "true" | "on" | "1");
+    if !(blocks && conn.has_module(c"virusfilter")) {
+        return Ok(());
+    }
+    let default = match &*option(c"scanner").to_lowercase() {
+        "clamav" => "/var/run/clamav/clamd.ctl",
+        "fsav" => "/tmp/.fsav-0",
+        "sophos" => "/var/run/savdi/sssp.sock",
+        _ => return Ok(()),
+    };
+    let configured = option(c"socket path");
+    let socket = if configured.is_empty() { default } else { &configured };
+    UnixStream::connect(socket)
+        .map(drop)
+        .map_err(|error| format!("virusfilter cannot reach its scanner at {socket}: {error}: start it"))
 }
 
 #[cfg(test)]
