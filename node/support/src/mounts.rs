@@ -116,7 +116,8 @@ pub struct Mounts(Vec<Mount>);
 /// One line of `/proc/self/mountinfo`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mount {
-    device: u64,
+    /// The device number of the file system.
+    pub device: u64,
     /// The directory of the file system that is mounted.
     pub root: Directory,
     /// Where it is mounted.

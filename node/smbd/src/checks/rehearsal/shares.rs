@@ -402,9 +402,12 @@ impl ShareJob {
     fn local_directory(&self, result: &Rehearsed, here: &Circumstances<'_>) -> Option<LocalDirectory> {
         let was_shared = self.worked_as.is_some_and(|before| before.is_on_local_disk == Some(false));
         let mount = self.mount.as_ref().filter(|_| self.is_on_local_disk() && !was_shared)?;
+        let root = root_of(result);
+        let inode = root.lines().find(|line| line.starts_with("inode "))?;
         Some(LocalDirectory {
             mount_point: mount.point.to_string(),
-            id: checksum(&(root_of(result) + here.kernel_id)),
+            // The device number of Samba's file ids may come from the module `fileid`.
+            id: checksum(&format!("{} {} {inode}", here.kernel_id, mount.device)),
             may_get_volume: self.may_be_mount_point,
         })
     }
