@@ -13,8 +13,9 @@ use crate::view::{Cluster, Report};
 /// reconverges, and a fault of all nodes reaches each of them.
 const CONFIRMED_AFTER: Duration = Duration::from_secs(3);
 
-/// The same for a probe that hangs. Slow storage answers some nodes just in time.
-const HANG_CONFIRMED_AFTER: Duration = Duration::from_secs(5);
+/// The same for a probe that hangs. Slow storage answers some nodes just in time, and a snapshot may pause
+/// one node longer than the others. Its clients only wait meanwhile, which they do for 35 s or more.
+const HANG_CONFIRMED_AFTER: Duration = Duration::from_secs(10);
 
 /// The same if the other node has had the fault too. Clients of a storage reconnect at different times.
 const LATE_RECOVERY_CONFIRMED_AFTER: Duration = Duration::from_secs(15);

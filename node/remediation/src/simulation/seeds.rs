@@ -61,7 +61,7 @@ fn a_node_that_really_fails_is_left() {
     for_each_seed(|run| {
         let (probe, result) = run.choose(&run.outages());
         run.world.machine(FIRST).faults.insert(probe, result);
-        run.pass(16);
+        run.pass(if result == Hangs { 21 } else { 16 });
         assert_eq!(run.world.machine(FIRST).clients, 0);
         run.pass(20);
         assert_eq!(run.world.machine(NodeId(2)).clients, 10);
