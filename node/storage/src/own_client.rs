@@ -180,7 +180,7 @@ impl Storage {
     async fn until_drained(&self) {
         let replica = &self.context.replica;
         let drain = || replica.read(|state| state.node(replica.id())?.drained_at);
-        while !self.service.get().is_some_and(|service| drain() == Some(service.emptied_for())) {
+        while self.service.get().is_none_or(|service| drain() != Some(service.emptied_for())) {
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -188,7 +188,8 @@ impl Storage {
     /// A part of the expiry of the service lease. The fence of GlusterFS only waits, and a node without a
     /// quorum does not learn of it. So that node ends a client that still has a request of its killed `smbd`.
     pub(crate) async fn end_client_without_lease(&self) {
-        while matches!(self.fencer.driver, Some(Driver::Gluster(_))) {
+        let Some(Driver::Gluster(_)) = self.fencer.driver else { return };
+        loop {
             sleep(POLL_INTERVAL).await;
             let state = self.fencer.client(self.context.replica.id()).map(|own| own.state);
             if matches!(state, Some(StorageState::Attached | StorageState::Due))

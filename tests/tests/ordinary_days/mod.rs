@@ -19,6 +19,12 @@ use self::{
 };
 use crate::prelude::*;
 
+/// Events of one group can share a cluster. Those that move clients need new handles: a handle whose sync has
+/// failed in an earlier event can no longer be reclaimed.
+fn group(event: &Event) -> (bool, bool) {
+    (event.has(Flag::Domain), event.has(Flag::FailsClients))
+}
+
 /// Runs events on one new cluster, up to the first that does harm or needs another cluster. Returns at least
 /// one outcome. `None` stands for a panic, such as that of a script which fails.
 fn run_on_one_cluster(options: ClusterOptions, fence: Fence, events: &[Event]) -> Vec<Option<Outcome>> {
@@ -27,8 +33,7 @@ fn run_on_one_cluster(options: ClusterOptions, fence: Fence, events: &[Event]) -
         in_network(async {
             let first = &events[0];
             let mut day = Day::start(options, fence, first).await;
-            for event in events.iter().take_while(|event| event.has(Flag::Domain) == first.has(Flag::Domain))
-            {
+            for event in events.iter().take_while(|event| group(event) == group(first)) {
                 let outcome = day.run(event).await;
                 let is_harmless = outcome.is_harmless();
                 outcomes.push(Some(outcome));
@@ -89,8 +94,7 @@ fn try_events(options: ClusterOptions, fence: Fence, names: &str) {
     let other_topology =
         if options.clustering == Clustering::Separate { Flag::Clustered } else { Flag::Separate };
     events.retain(|event| !event.has(other_topology));
-    // Those that can share a cluster follow each other.
-    events.sort_by_key(|event| (event.has(Flag::Domain), event.has(Flag::FailsClients)));
+    events.sort_by_key(group);
 
     let mut failed = Vec::new();
     let mut remaining = events.iter();
