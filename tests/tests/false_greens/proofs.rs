@@ -1,10 +1,7 @@
 //! A proof covers what it has tried, and a finding has the scope of its cause.
 
-use std::time::UNIX_EPOCH;
-
-use nix::sys::stat::lutimes;
-use nix::sys::time::TimeVal;
 use proto::pb::ops::v1::Condition;
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 
 use super::damages::Site;
 use crate::prelude::*;
@@ -18,26 +15,26 @@ fn a_share_is_entered_when_it_is_configured_and_then_only_while_it_has_clients()
     in_network(async {
         let site = Site::start(separate()).await;
         let cluster = &site.cluster.0;
-        // The access time of a symbolic link shows whether it was followed.
-        let directory = cluster.site().dir().join("archive");
-        std::os::unix::fs::symlink(make_dir(&cluster.site().dir().join("old")), &directory).unwrap();
-        let forget = || lutimes(&directory, &TimeVal::new(0, 0), &TimeVal::new(0, 0)).unwrap();
-        let was_entered = || directory.symlink_metadata().unwrap().accessed().unwrap() != UNIX_EPOCH;
-        forget();
+        let directory = make_dir(&cluster.site().dir().join("archive"));
+        let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).unwrap();
+        inotify::add_watch(&events, &directory, WatchFlags::ACCESS).unwrap();
+        let was_listed = || rustix::io::read(&events, &mut [0; 4096]).is_ok();
+        let forget = || while was_listed() {};
         for node in 0..3 {
             cluster.smbd(node).configure(&format!("[archive]\npath = {}\n", directory.display())).unwrap();
         }
-        wait::until!(was_entered(), "the first rehearsal");
+        wait::until!(was_listed(), "the first rehearsal");
         wait::let_pass("those of the other nodes", Duration::from_secs(12)).await;
 
         forget();
         wait::let_pass("two rounds", Duration::from_secs(11)).await;
-        assert!(!was_entered() && cluster.status(0).await.unwrap().is_protected);
+        assert!(!was_listed());
+        assert!(cluster.status(0).await.unwrap().is_protected);
 
         let _share =
             connect_to_share(cluster, &Client::new(cluster.credentials()), 0, "archive").await.unwrap();
         forget();
-        wait::until!(was_entered(), "a rehearsal for the client");
+        wait::until!(was_listed(), "a rehearsal for the client");
     });
 }
 

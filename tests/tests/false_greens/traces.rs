@@ -12,10 +12,10 @@ const RECORD_LOGONS: &str = r#"
     global obey pam restrictions = yes
     global log nt token command = $TMP/trace %s
     share vfs objects = full_audit
-    share full_audit:prefix = traced access
-    share full_audit:success = connect openat
-    share full_audit:failure = none
-    share full_audit:syslog = no
+    global full_audit:prefix = traced access
+    global full_audit:success = connect openat
+    global full_audit:failure = none
+    global full_audit:syslog = no
     global log level = 1"#;
 
 /// The control is the first node, which the user really visits.

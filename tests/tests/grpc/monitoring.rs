@@ -33,9 +33,11 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
     assert_eq!(http_get(&cluster, leader, "/livez").await, (200, "ok\n".to_owned()));
     let ready = |verdict: &str| (200, format!("ok\n{verdict}\n"));
     let protected = ready("Every durable handle is protected: one more node may fail.");
-    assert_eq!(http_get(&cluster, leader, "/readyz").await, protected);
+    wait::until!(http_get(&cluster, dead, "/readyz").await == protected, "the readiness of the serving node");
+    let is_spare = |(code, body): (_, String)| code == 503 && body.starts_with("other nodes serve");
+    wait::until!(is_spare(http_get(&cluster, leader, "/readyz").await), "a spare that wants no clients");
     // This answer is not asked for but updated, twice in a second.
-    wait::until!(grpc_health(&cluster, leader).await == ServingStatus::Serving, "gRPC health");
+    wait::until!(grpc_health(&cluster, dead).await == ServingStatus::Serving, "gRPC health");
     wait_for_metric(&cluster, leader, r#"holdfast_opens{durability="durable-v2",state="connected"}"#, 3.0)
         .await;
     for (method, host, refusal) in [("POST", "localhost", 405), ("GET", "holdfast.example", 421)] {
@@ -48,6 +50,7 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
     wait_for_metric(&cluster, leader, &of_dead, 0.0).await;
     let without_spare = ready("Serving, but without a spare: no more node may fail.");
     assert_eq!(http_get(&cluster, leader, "/readyz").await, without_spare);
+    wait::until!(grpc_health(&cluster, leader).await == ServingStatus::Serving, "gRPC health of the spare");
     for open in &opens[..2] {
         assert_eq!(client.reclaim(&servers[leader], open).await.unwrap(), *open);
     }

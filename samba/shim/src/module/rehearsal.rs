@@ -277,16 +277,19 @@ fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) ->
 /// is requested. The options and their defaults are those of vfs_virusfilter(8).
 fn reach_virus_scanner(conn: Conn) -> Result<(), String> {
     let option = |name| conn.option_of(c"virusfilter", name).to_string_lossy();
-    let blocks = matches!(&*option(c"block access on error").to_lowercase(), "yes" | "true" | "on" | "1");
-    if !(blocks && conn.has_module(c"virusfilter")) {
+    if !conn.has_module(c"virusfilter") {
         return Ok(());
     }
     let default = match &*option(c"scanner").to_lowercase() {
         "clamav" => "/var/run/clamav/clamd.ctl",
         "fsav" => "/tmp/.fsav-0",
         "sophos" => "/var/run/savdi/sssp.sock",
-        _ => return Ok(()),
+        "dummy" => return Ok(()),
+        _ => return Err("virusfilter knows no such scanner: check \"virusfilter:scanner\"".into()),
     };
+    if !matches!(&*option(c"block access on error").to_lowercase(), "yes" | "true" | "on" | "1") {
+        return Ok(());
+    }
     let configured = option(c"socket path");
     let socket = if configured.is_empty() { default } else { &configured };
     UnixStream::connect(socket)
