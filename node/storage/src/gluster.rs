@@ -77,9 +77,14 @@ impl Gluster {
     /// The kernel goes on sending what a dead process with libgfapi has left in its sockets.
     pub(crate) async fn until_sent(&self) -> Result<()> {
         if !self.has_only_mounts.load(Ordering::Relaxed) {
-            timeout(self.delay().unwrap_or(Self::DEFAULT_DELAY), until_closed()).await.unwrap_or(Ok(()))?;
+            self.until_ended_clients_have_sent().await?;
         }
         Ok(())
+    }
+
+    /// Waits until nothing can arrive any more from a client process that has ended.
+    pub(crate) async fn until_ended_clients_have_sent(&self) -> std::io::Result<()> {
+        timeout(self.delay().unwrap_or(Self::DEFAULT_DELAY), until_closed()).await.unwrap_or(Ok(()))
     }
 
     pub(crate) async fn check(&self, shares: &[Recognised]) -> Result<Vec<Finding>> {

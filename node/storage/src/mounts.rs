@@ -146,6 +146,16 @@ impl OwnMounts {
         }
     }
 
+    /// Whether some point has no mount now.
+    pub(crate) async fn is_any_missing(&self) -> Result<bool> {
+        for point in &self.points {
+            if mount_at(point).await?.is_none() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Waits until the kernel has no unwritten data for these mounts.
     pub(crate) async fn sync(&self) -> Result<()> {
         for point in &self.points {

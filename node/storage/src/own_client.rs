@@ -197,6 +197,8 @@ impl Storage {
                 && !self.context.replica.has_quorum()
                 && !self.context.lease.runs()
                 && timeout(LAST_WRITE_TIMEOUT, until_no_smbd_is_dying()).await.is_err()
+                // An election may have ended meanwhile.
+                && !self.context.replica.has_quorum()
                 && let Err(error) = self.mounts.unmount(&self.mounts.points).await
             {
                 warn!(%error, "cannot unmount the storage");
@@ -256,7 +258,14 @@ impl Storage {
             while matches!(driver, Driver::Agents(_)) && self.context.hooks.storage_user().await.is_some() {
                 sleep(POLL_INTERVAL).await;
             }
-            self.mounts.sync().await
+            self.mounts.sync().await?;
+            // The process of a missing mount may have been killed with a write in its socket.
+            if let Driver::Gluster(gluster) = driver
+                && self.mounts.is_any_missing().await?
+            {
+                gluster.until_ended_clients_have_sent().await?;
+            }
+            Ok(())
         });
         released.await.context("the writes of smbd have not ended")?
     }

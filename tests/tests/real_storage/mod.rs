@@ -106,6 +106,8 @@ async fn a_node_is_cut_off_and_returns(cluster: &mut Cluster) {
 async fn mounts_fail(cluster: &mut Cluster) {
     let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
     for (node, signal) in [(0, None), (1, Some(Signal::SIGSTOP)), (2, Some(Signal::SIGKILL))] {
+        // During an election, a node may end its frozen mount by itself, and then needs no fence.
+        cluster.lead((node + 2) % 3).await.unwrap();
         match signal {
             Some(signal) => cluster.fs().signal_client(node, signal),
             None => cluster.fs().cut_storage_link(node, true),
