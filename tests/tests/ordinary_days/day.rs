@@ -138,7 +138,7 @@ impl Day {
     fn join_domain(&self, role: Role) {
         let wbinfo = domain_members::join(self.cluster(), self.node(role)).with_file_name("wbinfo");
         write_program(&wbinfo, r#"case "$*" in *--ping-dc*) test ! -e /etc/no-domain-controller; esac"#);
-        self.sh(role, r"printf '[global]\nmachine password timeout = 0\n' >>$CONF");
+        self.sh(role, r"printf '[global]\nmachine password timeout = 0\n' | tee -a $CONF $TMP/usual.conf");
     }
 
     async fn start_with_public_address(&mut self) {
