@@ -60,7 +60,7 @@ fn a_node_answers_while_its_search_for_opens_hangs() {
     while !drain.has_ended() {
         site.status();
     }
-    assert_says(&drain.wait_for_end().stdout, &["node 1 cannot tell which of its handles are not durable"]);
+    assert_says(&drain.wait_for_end().stdout, &["node 1 has not said in time which of its handles"]);
 }
 
 #[test(Libtdb)]
