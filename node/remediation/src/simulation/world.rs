@@ -295,8 +295,13 @@ impl World {
         probes.extend(self.machines[&id].tried_at.keys().cloned());
         for probe in probes {
             let machine = &self.machines[&id];
-            let is_due = machine.checks.suspects.borrow().new.contains(&probe)
-                || machine.tried_at.get(&probe).is_none_or(|at| self.now - *at >= machine.probe_interval);
+            // As in a sidecar, whose rounds are at most two seconds apart while any node has a fault.
+            let interval = match &*machine.checks.suspects.borrow() {
+                suspects if suspects.new.contains(&probe) => Duration::ZERO,
+                suspects if suspects.all.contains(&probe) => machine.probe_interval.min(4 * TICK),
+                _ => machine.probe_interval,
+            };
+            let is_due = machine.tried_at.get(&probe).is_none_or(|at| self.now - *at >= interval);
             if is_due && !machine.is_busy && (self.state.is_service_up(id) || !needs_smbd(&probe)) {
                 machine.checks.note(probe.clone(), self.origin + self.now, self.truth(id, &probe), "why");
                 let now = self.now;
