@@ -7,7 +7,7 @@
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::fs;
 use std::marker::PhantomData;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{BorrowedFd, RawFd};
 use std::ptr::{self, NonNull};
 
 use super::libtdb::Data;
@@ -148,7 +148,8 @@ impl<'a> Name<'a> {
         unsafe { self.stat_at().add(Stat::len() + size_of::<u64>()).cast::<Option<Fsp>>().read() }
     }
 
-    fn stat_at(self) -> *const u8 {
+    /// The address of its `struct stat_ex`.
+    pub(crate) fn stat_at(self) -> *const u8 {
         // SAFETY: the name exists.
         unsafe { &raw const (*self.0.as_ptr()).stat }.cast()
     }
@@ -310,6 +311,11 @@ impl<'a> Conn<'a> {
         unsafe { modules_of(self.share_number()) }.any(|name| name == module)
     }
 
+    /// Whether a module reaches the storage through a library, so that the buffers are in this process.
+    pub(crate) fn bypasses_kernel(self) -> bool {
+        [c"ceph", c"ceph_new", c"glusterfs"].into_iter().any(|module| self.has_module(module))
+    }
+
     /// The file id that the share's VFS modules derive from `stat`.
     pub(crate) fn file_id(self, stat: &Stat) -> FileId {
         // SAFETY: the connection and `stat` exist.
@@ -459,18 +465,30 @@ impl<'a> Fsp<'a> {
         unsafe { tevent::keep(self.0.as_ptr().cast(), value) };
     }
 
-    /// Duplicates the descriptor. `None` if the share bypasses the kernel (as with `vfs_ceph`), or for a
-    /// named stream that is not stored as a separate file.
+    /// Its descriptor. `None` if the share bypasses the kernel (as with `vfs_ceph`), or for a named stream
+    /// that is not stored as a separate file.
+    pub(crate) fn kernel_descriptor(self) -> Option<RawFd> {
+        if self.conn().bypasses_kernel() {
+            return None;
+        }
+        // SAFETY: the handle exists, and all-zero bytes are a valid `stat`.
+        unsafe {
+            let descriptor = fsp_get_pathref_fd(self);
+            let mut stat: libc::stat = std::mem::zeroed();
+            let is_known = libc::fstat(descriptor, &mut stat) == 0
+                && match self.name().stream() {
+                    Some(_) => stat.st_mode & libc::S_IFMT == libc::S_IFREG,
+                    None => stat.st_ino == self.name().stat().inode,
+                };
+            is_known.then_some(descriptor)
+        }
+    }
+
+    /// Duplicates [`Self::kernel_descriptor`].
     pub(crate) fn duplicate(self) -> Option<fs::File> {
-        // SAFETY: the handle exists.
-        let fd = Some(unsafe { fsp_get_pathref_fd(self) }).filter(|fd| *fd >= 0)?;
-        // SAFETY: the descriptor is only duplicated, which fails if it is not open.
-        let file = fs::File::from(unsafe { BorrowedFd::borrow_raw(fd) }.try_clone_to_owned().ok()?);
-        let is_known = match self.name().stream() {
-            Some(_) => file.metadata().ok()?.is_file(),
-            None => self.kernel_stat().is_some(),
-        };
-        is_known.then_some(file)
+        // SAFETY: the descriptor is open.
+        let descriptor = unsafe { BorrowedFd::borrow_raw(self.kernel_descriptor()?) };
+        descriptor.try_clone_to_owned().ok().map(fs::File::from)
     }
 
     /// Makes the kernel fetch the attributes from a network or FUSE file system, whatever it has cached.
@@ -617,6 +635,7 @@ real! {
     fn fsp_set_fd(fsp: Fsp, fd: c_int) -> ();
     fn create_internal_fsp(conn: Conn, name: Name, fsp: &mut Option<Fsp>) -> Status;
     fn fsp_lease_type(fsp: Fsp) -> u32;
+    fn smb_vfs_fsync_sync(fsp: Fsp) -> c_int;
     fn fd_close(fsp: Fsp) -> Status;
     fn file_free(request: Opaque, fsp: Fsp) -> ();
     fn close_file_free(request: Opaque, fsp: &mut Option<Fsp>, how: Close) -> Status;

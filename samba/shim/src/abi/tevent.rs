@@ -42,10 +42,7 @@ real! {
         events: Events, parent: Opaque, at: libc::timeval, handler: TimerHandler, data: Opaque,
         name: *const c_char, location: *const c_char
     ) -> Opaque;
-    fn _tevent_loop_once(events: Events, location: *const c_char) -> c_int;
     fn global_event_context() -> Option<Events>;
-    fn samba_tevent_context_init(parent: Opaque) -> Option<Events>;
-    fn tevent_threaded_context_create(parent: Opaque, events: Events) -> Opaque;
     fn talloc_named_const(parent: Opaque, len: usize, name: *const c_char) -> Opaque;
     fn talloc_get_name(memory: Opaque) -> *const c_char;
     fn _talloc_set_destructor(memory: Opaque, destructor: extern "C" fn(Opaque) -> c_int) -> ();
@@ -81,27 +78,6 @@ impl Events {
         }
         // SAFETY: takes nothing.
         unsafe { global_event_context() }
-    }
-
-    /// Creates a private event loop, which runs none of `smbd`'s own events. It is never freed.
-    pub(crate) fn separate() -> Option<Self> {
-        // SAFETY: null is a valid parent. The calls with descriptors take no memory.
-        unsafe {
-            let events = samba_tevent_context_init(ptr::null_mut())?;
-            // For its first thread, libtevent opens an eventfd that the programs of `smbd` would inherit. It
-            // does not tell the number, which is the lowest free one.
-            let lowest_free = libc::eventfd(0, libc::EFD_CLOEXEC);
-            libc::close(lowest_free);
-            _talloc_free(tevent_threaded_context_create(ptr::null_mut(), events), NAME);
-            libc::fcntl(lowest_free, libc::F_SETFD, libc::FD_CLOEXEC);
-            Some(events)
-        }
-    }
-
-    /// Waits for one event and handles it. False if the loop has failed.
-    pub(crate) fn run_once(self) -> bool {
-        // SAFETY: the loop exists.
-        unsafe { _tevent_loop_once(self, NAME) == 0 }
     }
 
     /// Calls `action` once, after `delay`. False if there is not enough memory.

@@ -30,7 +30,7 @@ use frame::{FileStamp, FileState, Reply, Request, time_of_day_ns};
 
 use super::files::{self, Announced, File, Open};
 use super::stamp::{Found, is_announced_behind};
-use super::sync::{NOT_STARTED, Plan, Synced, Waiter};
+use super::sync::{self, Detached, NOT_STARTED, Plan, Synced, Waiter};
 use super::tree_connect::Protected;
 use super::unsynced::{self, Part};
 use super::{dead_mount, storage_clock};
@@ -545,8 +545,9 @@ fn sync_now(file: FileId) -> Synced {
 /// Syncs a file, if there is one, and runs `meanwhile`. So a request waits once for its sync and its commit.
 pub(super) fn sync_during<R>(file: Option<FileId>, meanwhile: impl FnOnce() -> R) -> (R, Synced) {
     let begun = file.and_then(|file| Some((file, begin_sync(file, None, true)?)));
-    let begun = begun.map(|(file, (plan, changes))| (file, plan.begin(), changes));
-    (meanwhile(), begun.map_or(Ok(()), |(file, wait, changes)| end_sync(file, changes, wait())))
+    let Some((file, (plan, changes))) = begun else { return (meanwhile(), Ok(())) };
+    let (result, synced) = plan.run_during(meanwhile);
+    (result, end_sync(file, changes, synced))
 }
 
 fn any_open(file: FileId) -> Option<Fsp<'static>> {
@@ -588,6 +589,9 @@ fn sync_waiting(file: FileId) {
 /// Starts the sync for a FLUSH, as a talloc child of `parent`. After the sync, the opens of the file are
 /// clean. Returns `flush` to the caller if the file is not protected.
 pub(super) fn flush(parent: Opaque, events: Events, flush: Waiter) -> Option<Waiter> {
+    if sync::is_own() {
+        return Some(flush);
+    }
     let base = flush.fsp.base().unwrap_or(flush.fsp);
     let file = base.file_id();
     let is_dirty = files::with(file, |known| known.announced.is_dirty) == Some(true);
@@ -686,9 +690,12 @@ fn settle(file: FileId) {
     // SAFETY: the file is open. Samba's own timers do this, too.
     unsafe { smbd::change_to_user_and_service_by_fsp(fsp) };
     let Some((changes, stamp, is_unsynced)) = unreported(fsp) else { return };
-    match is_unsynced.then(|| begin_sync(file, None, false)).flatten().map(|(plan, _)| plan.detach()) {
-        Some(Ok(sync)) => drop(files::with(file, |known| known.background = Some((sync, changes, stamp)))),
-        Some(Err(plan)) => end_settling(file, changes, stamp, plan.begin()()),
+    match is_unsynced.then(|| begin_sync(file, None, false)).flatten().map(|(plan, _)| plan.duplicate()) {
+        Some(Ok(duplicates)) => {
+            let sync = Detached::start(move || duplicates.sync());
+            files::with(file, |known| known.background = Some((sync, changes, stamp)));
+        }
+        Some(Err(plan)) => end_settling(file, changes, stamp, plan.run()),
         None => report(file, changes, stamp),
     }
 }

@@ -19,7 +19,7 @@ use std::{io, ptr};
 use frame::{Appended, DEVICE_LINE, Refusal, Rehearsal, Rehearsed, Reply, Request, RootDetails};
 
 use super::impersonation::{as_user, c_string, connect_unchecked, session_of, share_named};
-use super::{moved_file, reclaim, sync, tree_connect};
+use super::{moved_file, reclaim, sync};
 use crate::abi::smbd::{self, Conn, FileId};
 use crate::abi::status::checked;
 use crate::abi::tevent::{Events, Frame};
@@ -132,7 +132,7 @@ fn rehearse(
     if let Some(conn) = entered.ok().filter(|_| session != system) {
         return reclaim_as(conn, session, job, &directory);
     }
-    if entered.is_ok_and(|conn| !tree_connect::bypasses_kernel(conn)) {
+    if entered.is_ok_and(|conn| !conn.bypasses_kernel()) {
         details.resolved = std::env::current_dir().unwrap_or_default().into_os_string().into_vec();
     }
     let described = entered.and_then(|conn| describe_root(conn, result));
@@ -261,7 +261,7 @@ fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) ->
         // SAFETY: the path is a C string.
         let is_granted =
             || unsafe { libc::faccessat(libc::AT_FDCWD, path.as_ptr(), mode, libc::AT_EACCESS) == 0 };
-        let opened = match tree_connect::bypasses_kernel(conn) {
+        let opened = match conn.bypasses_kernel() {
             true => sync::open_with(conn, &folder, &name, flags).map(sync::close),
             false => is_granted().then_some(()).ok_or_else(errno),
         };

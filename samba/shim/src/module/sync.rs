@@ -1,17 +1,24 @@
-//! Syncs of files and directories. They go through the share's modules, and ignore `strict sync`.
+//! Syncs of files and directories. They ignore `strict sync`.
 //!
-//! All parts of a sync run concurrently in Samba's thread pool. A background sync, for which no request
-//! waits, cannot run there: Samba panics if the tree connect ends first. Such a sync uses duplicated
-//! descriptors and a thread of its own ([`Detached`]).
+//! | who waits | how it runs |
+//! |---|---|
+//! | an asynchronous request | through the share's modules, in `smbd`'s event loop ([`Plan::start`]) |
+//! | the whole process | fsync(2) in threads, or else Samba's own blocking sync ([`Plan::run_during`]) |
+//! | nobody | fsync(2) of duplicated descriptors, which may outlive the tree connect ([`Detached`]) |
+//!
+//! This library has no event loop of its own, because a module may assume that it only sees `smbd`'s.
 //!
 //! Limit: with `vfs_ceph` and `vfs_glusterfs`, a background sync blocks the client.
 
-use std::cell::{Cell, OnceCell};
+use std::cell::Cell;
 use std::ffi::{CStr, CString, c_int};
-use std::ptr;
+use std::os::fd::{AsRawFd, RawFd};
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
+use std::{fs, ptr};
 
+use super::tree_connect;
 use super::unsynced::{self, Changes, Part};
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Name};
 use crate::abi::status::{self, Status};
@@ -177,47 +184,111 @@ impl Plan {
         job.finish_if_last();
     }
 
-    /// Starts the sync in a thread. Returns the plan if that fails, for example if a file has no kernel
-    /// descriptor.
-    pub(super) fn detach(self) -> Result<Detached, Self> {
+    /// Duplicates the descriptors. Returns the plan if that fails, for example if a file has none.
+    pub(super) fn duplicate(self) -> Result<Duplicates, Self> {
         let files: Option<Vec<_>> =
             self.handles.iter().chain(&self.opened).map(|fsp| fsp.duplicate()).collect();
         let Some(files) = files.filter(|_| self.error.is_none()) else { return Err(self) };
-        let sync = move || {
-            let errors = files.iter().filter_map(|file| file.sync_all().err());
-            let mut errors = errors.map(|error| error.raw_os_error().unwrap_or(libc::EIO));
-            errors.find(|error| !is_unsupported(*error)).map_or(Ok(()), Err)
-        };
-        let Ok(thread) = without_signals(|| thread::Builder::new().spawn(sync)) else { return Err(self) };
         self.opened.into_iter().for_each(close);
-        Ok(Detached { thread, changes: self.changes })
+        Ok(Duplicates { files, changes: self.changes })
     }
 
-    /// Starts the sync, and returns the function that waits for it. No other request of the client is handled
-    /// until then.
-    pub(super) fn begin(self) -> Box<dyn FnOnce() -> Synced> {
-        thread_local! {
-            static EVENTS: OnceCell<Option<Events>> = const { OnceCell::new() };
+    /// Syncs, and blocks until that is done.
+    pub(super) fn run(self) -> Synced {
+        self.run_during(|| ()).1
+    }
+
+    /// Like [`Self::run`]. Files with a kernel descriptor are synced concurrently, and during `meanwhile`.
+    pub(super) fn run_during<R>(self, meanwhile: impl FnOnce() -> R) -> (R, Synced) {
+        let mut threads = Vec::new();
+        let mut others = Vec::new();
+        for &fsp in self.handles.iter().chain(&self.opened) {
+            // The descriptor stays open, because Samba handles no request until the thread is joined.
+            match fsp.kernel_descriptor().filter(|_| fsp.name().stream().is_none()) {
+                Some(descriptor) => threads.push((descriptor, spawn(move || fsync(descriptor)))),
+                None => others.push(fsp),
+            }
         }
-        let needs_thread = self.handles.iter().chain(&self.opened).any(|fsp| needs_main_loop(*fsp));
-        let Some(events) = EVENTS.with(|it| *it.get_or_init(Events::separate)).filter(|_| !needs_thread)
-        else {
-            let detached = self.detach();
-            return Box::new(|| detached.map_or_else(Self::abandon, Detached::wait));
-        };
-        let result = Rc::new(Cell::new(None));
-        let set = Rc::clone(&result);
-        self.start(ptr::null_mut(), events, move |synced| set.set(Some(synced)));
-        Box::new(move || {
-            while result.get().is_none() && events.run_once() {}
-            result.get().unwrap_or(Err(libc::EIO))
-        })
-    }
-
-    fn abandon(self) -> Synced {
+        let result = meanwhile();
+        let mut synced = Ok(());
+        for fsp in others {
+            synced = synced.and(sync_through_modules(fsp));
+        }
+        for (descriptor, thread) in threads {
+            synced = synced.and(thread.map_or_else(|| fsync(descriptor), join));
+        }
+        synced = synced.and(self.error.map_or(Ok(()), Err));
         self.opened.into_iter().for_each(close);
-        Err(self.error.unwrap_or(NOT_STARTED))
+        if synced.is_ok() {
+            self.changes.into_iter().for_each(Changes::are_synced);
+        }
+        (result, synced)
     }
+}
+
+thread_local! {
+    static IS_BLOCKING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether the sync that Samba begins now is this module's own, and not a client's FLUSH.
+pub(super) fn is_own() -> bool {
+    IS_BLOCKING.get()
+}
+
+/// Blocks in the function that `smbd` uses for `sync always`.
+fn sync_through_modules(fsp: Fsp) -> Synced {
+    if needs_main_loop(fsp) {
+        return Err(NOT_STARTED);
+    }
+    bind_to_main_loop(fsp.conn())?;
+    IS_BLOCKING.set(true);
+    // SAFETY: the file is open.
+    let synced = result_of(unsafe { smbd::smb_vfs_fsync_sync(fsp) });
+    IS_BLOCKING.set(false);
+    // Samba needs descriptors for its temporary event loop.
+    synced.map_err(|error| if [libc::EMFILE, libc::ENFILE].contains(&error) { NOT_STARTED } else { error })
+}
+
+/// `ceph_new` completes all reads and writes in the event loop of its first asynchronous call. So that must
+/// not be the temporary loop of Samba's blocking sync.
+fn bind_to_main_loop(conn: Conn) -> Synced {
+    let Some(is_bound) = tree_connect::knows_main_loop(conn) else { return Ok(()) };
+    if is_bound.get() || !conn.has_module(c"ceph_new") {
+        return Ok(());
+    }
+    let events = Events::main().ok_or(NOT_STARTED)?;
+    // SAFETY: the connection exists. Samba does this for each request, too.
+    unsafe { smbd::chdir_current_service(conn) };
+    let root = open(conn, CURRENT, CURRENT).map_err(|_| NOT_STARTED)?;
+    let frame = Frame::new();
+    // SAFETY: the directory is open. This module syncs within the call, so the frame may free the request.
+    let request = unsafe { vfs::smb_vfs_call_fsync_send(conn.top().next(), frame.as_parent(), events, root) };
+    is_bound.set(request.is_some());
+    drop(frame);
+    close(root);
+    is_bound.get().then_some(()).ok_or(NOT_STARTED)
+}
+
+fn fsync(descriptor: RawFd) -> Synced {
+    // SAFETY: takes no memory.
+    result_of(unsafe { libc::fsync(descriptor) })
+}
+
+/// The result of a sync that has returned `returned`, and has set `errno`.
+pub(super) fn result_of(returned: c_int) -> Synced {
+    match errno() {
+        error if returned == 0 || is_unsupported(error) => Ok(()),
+        0 => Err(libc::EIO),
+        error => Err(error),
+    }
+}
+
+fn spawn(sync: impl FnOnce() -> Synced + Send + 'static) -> Option<JoinHandle<Synced>> {
+    without_signals(|| thread::Builder::new().spawn(sync)).ok()
+}
+
+fn join(thread: JoinHandle<Synced>) -> Synced {
+    thread.join().unwrap_or(Err(libc::EIO))
 }
 
 /// Whether the share has a VFS module that completes its I/O only in Samba's main event loop.
@@ -225,21 +296,47 @@ fn needs_main_loop(fsp: Fsp) -> bool {
     fsp.conn().has_module(c"io_uring")
 }
 
-/// A sync that runs in its own thread, independently of Samba.
-pub(super) struct Detached {
-    thread: JoinHandle<Synced>,
+/// A [`Plan`] that no longer depends on Samba's handles.
+pub(super) struct Duplicates {
+    files: Vec<fs::File>,
     changes: Vec<Changes>,
 }
 
+impl Duplicates {
+    /// Blocks.
+    pub(super) fn sync(&self) -> Synced {
+        self.files.iter().try_for_each(|file| fsync(file.as_raw_fd()))?;
+        self.changes.iter().copied().for_each(Changes::are_synced);
+        Ok(())
+    }
+}
+
+/// A sync that runs independently of Samba.
+pub(super) enum Detached {
+    Running(JoinHandle<Synced>),
+    Ended(Synced),
+}
+
 impl Detached {
+    /// Runs `sync` in a new thread. Blocks if there can be no further thread.
+    pub(super) fn start(sync: impl Fn() -> Synced + Send + Sync + 'static) -> Self {
+        let sync = Arc::new(sync);
+        let in_thread = Arc::clone(&sync);
+        spawn(move || in_thread()).map_or_else(|| Self::Ended(sync()), Self::Running)
+    }
+
     pub(super) fn has_ended(&self) -> bool {
-        self.thread.is_finished()
+        match self {
+            Self::Running(thread) => thread.is_finished(),
+            Self::Ended(_) => true,
+        }
     }
 
     pub(super) fn wait(self) -> Synced {
-        self.thread.join().unwrap_or(Err(libc::EIO))?;
-        self.changes.into_iter().for_each(Changes::are_synced);
-        Ok(())
+        match self {
+            Self::Running(thread) => join(thread),
+            Self::Ended(synced) => synced,
+        }
     }
 }
 
@@ -356,6 +453,10 @@ pub(super) fn open_with<'a>(
             return Err(error);
         }
         smbd::fsp_set_fd(fsp, fd);
+        // The inode shows whether the descriptor is the kernel's. A directory's name has it already.
+        if kind != libc::O_DIRECTORY {
+            vfs::smb_vfs_call_fstat(conn.top().next(), fsp, fsp.name().stat_at().cast_mut().cast());
+        }
         Ok(fsp)
     }
 }

@@ -68,6 +68,8 @@ struct TreeConnect {
     known_to: Cell<Option<u64>>,
     /// Whether the client has opened or renamed a file. A reclaim does not count.
     has_opened: Cell<bool>,
+    /// Whether its modules are known to have had a call in the main event loop.
+    knows_main_loop: Cell<bool>,
 }
 
 impl TreeConnect {
@@ -82,6 +84,7 @@ impl TreeConnect {
             gate: Cell::new(Gate::Unprotected),
             known_to: Cell::default(),
             has_opened: Cell::default(),
+            knows_main_loop: Cell::default(),
         }
     }
 
@@ -193,6 +196,11 @@ fn gate_of(conn: Conn<'_>) -> Option<&Cell<Gate>> {
     tree_connect_of(conn).map(|connect| &connect.gate)
 }
 
+/// `None` unless the connection is a client's tree connect to a file share.
+pub(super) fn knows_main_loop(conn: Conn<'_>) -> Option<&Cell<bool>> {
+    tree_connect_of(conn).map(|connect| &connect.knows_main_loop)
+}
+
 fn tree_connect_of(conn: Conn<'_>) -> Option<&TreeConnect> {
     // SAFETY: this module is the first one, and `connect` sets this type.
     unsafe { conn.top().data() }
@@ -248,7 +256,7 @@ pub(super) fn entered(conn: Conn) -> Result<Option<Protected>, Status> {
 pub(super) fn enter_for(conn: Conn, parts: &[&CStr], may_move: bool) -> Result<(), Status> {
     /// MAXSYMLINKS of Linux.
     const LINKS_MAX: usize = 40;
-    if entered(conn)?.is_none() || !conn.follows_wide_links() || bypasses_kernel(conn) {
+    if entered(conn)?.is_none() || !conn.follows_wide_links() || conn.bypasses_kernel() {
         return Ok(());
     }
     let root = Path::new(OsStr::from_bytes(conn.directory().to_bytes()));
@@ -265,16 +273,12 @@ pub(super) fn enter_for(conn: Conn, parts: &[&CStr], may_move: bool) -> Result<(
     if is_served { Ok(()) } else { Err(SHARE_UNAVAILABLE) }
 }
 
-pub(super) fn bypasses_kernel(conn: Conn) -> bool {
-    [c"ceph", c"ceph_new", c"glusterfs"].into_iter().any(|module| conn.has_module(module))
-}
-
 fn ask_for(conn: Conn, directory: &[u8], device: u64) -> Option<Reply> {
     let request = Request::EnterShare {
         tree_id: conn.tree_id(),
         directory: directory.into(),
         device,
-        follows_wide_links: conn.follows_wide_links() && bypasses_kernel(conn),
+        follows_wide_links: conn.follows_wide_links() && conn.bypasses_kernel(),
     };
     connection::ask(&request)
 }

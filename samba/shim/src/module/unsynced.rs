@@ -42,6 +42,7 @@ pub(super) enum Part {
 }
 
 /// A snapshot of a file's unsynced changes, taken before a sync.
+#[derive(Clone, Copy)]
 pub(super) struct Changes {
     slot: Option<&'static AtomicU64>,
     /// The value of the slot at the time of the snapshot. `None` if the slot was shared with other files.
