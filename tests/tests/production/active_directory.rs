@@ -236,13 +236,10 @@ impl Domain {
 
     fn a_stopped_winbindd_is_named(&self) {
         let files2 = &self.machines[1];
-        let readiness = || {
-            files2.run("curl --silent --output /dev/null --write-out '%{http_code}' 127.0.0.1:7480/readyz")
-        };
-        assert_eq!(readiness(), "200");
+        files2.run("holdfast ready");
         files2.run("systemctl stop winbind");
         self.assert_unprotected(&["winbindd does not answer"]);
-        assert_eq!(readiness(), "503");
+        assert!(!files2.output("holdfast ready").status.success());
         assert!(!self.standby_accepts_a_ticket());
         self.repair();
     }
