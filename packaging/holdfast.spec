@@ -17,6 +17,7 @@ URL:            https://github.com/holdfast/holdfast
 Requires(post): /usr/bin/systemd-sysusers
 # `ip` adds public addresses.
 Recommends:     (iproute or iproute2)
+Recommends:     e2fsprogs
 
 %description
 A client of Samba that holds a durable handle survives a short network break,

@@ -197,8 +197,6 @@ pub struct ShareSection {
     modules: Vec<String>,
     /// `SERVERS:VOLUME` for the module `glusterfs`. Without servers, that asks `localhost`.
     pub gluster_volume: String,
-    /// The Ceph user of the module `ceph` or `ceph_new`.
-    pub ceph_user: String,
     /// Whether `ceph_new` may share a session through libcephfsd.
     pub has_ceph_proxy: bool,
     /// The reasons why clients may lose handles on this share.
@@ -477,7 +475,6 @@ impl TestparmOutput {
         let modules =
             Vec::from_iter(self.parameter(section, "vfs objects").split([' ', '\t', ',']).map(str::to_owned));
         let volume = Some(self.parameter(section, "glusterfs:volume")).filter(|name| !name.is_empty());
-        let users = ["ceph_new:user_id", "ceph:user_id"].map(|option| self.parameter(section, option));
         let servers = self.parameter(section, "glusterfs:volfile_server");
         ShareSection {
             name: ShareName::new(section),
@@ -497,8 +494,8 @@ impl TestparmOutput {
             admits_guests: self.is_set(section, "guest ok"),
             has_preexec: !self.parameter(section, "root preexec").is_empty(),
             modules,
-            ceph_user: users.into_iter().find(|user| !user.is_empty()).unwrap_or("admin").to_owned(),
-            has_ceph_proxy: !["", "no"].contains(&&*self.parameter(section, "ceph_new:proxy").to_lowercase()),
+            has_ceph_proxy: !["", "no", "false", "off", "disable"]
+                .contains(&&*self.parameter(section, "ceph_new:proxy").to_lowercase()),
             gluster_volume: format!("{servers}:{}", volume.unwrap_or(section)),
             options: OF_SHARE
                 .map(|option| format!("{option} = {}\n", self.parameter(section, option)))

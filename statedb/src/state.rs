@@ -19,6 +19,7 @@ mod databases;
 mod delete_on_close;
 mod drain;
 mod event;
+mod fence_target;
 mod file_state;
 mod hash;
 mod hook;
@@ -62,6 +63,7 @@ pub use databases::{
 };
 pub use delete_on_close::{DeletePending, DeleteState};
 pub use event::{Event, EventKind, Subject};
+pub use fence_target::{FenceTarget, FenceTerms, SESSIONS_MAX, StorageSession, TargetChange};
 pub use file_state::{FileChanging, FileStamp, FileState, FileSynced};
 pub use hash::fnv_1a;
 pub use hook::HookReport;
@@ -217,6 +219,7 @@ impl State {
             }
             Command::ChangeDatabases(change) => Ok(self.change_databases(change)),
             Command::ChangeStorage { node, after, change } => Ok(self.change_storage(*node, *after, change)),
+            Command::ChangeFenceTarget(change) => Ok(self.change_fence_target(change)),
             Command::ClientsWait { owner, wait } => Ok(self.set_clients_wait(*owner, *wait)),
             Command::ExpireOpens => Ok(self.expire_opens()),
             Command::OrphanOpens { opens } => Ok(self.orphan_opens(opens)),

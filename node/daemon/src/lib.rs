@@ -222,7 +222,7 @@ async fn run_until_stopped(
     // An error is not logged here, because the caller reports it.
     if let Ok(Ended::BySignal(reason)) = &ended {
         info!(reason, "shutting down");
-        parts.storage.settle().await;
+        parts.storage.release_at_exit().await;
         membership::leave(&parts.raft).await;
     }
     stop.cancel();
@@ -295,6 +295,7 @@ async fn start_parts(
     let smbd = service::Context {
         clusterd,
         fences_storage: config.storage.as_ref().is_some_and(|storage| storage.kind.needs_fence()),
+        orders_writes: config.storage.as_ref().is_some_and(|storage| storage.kind == StorageKind::Cephfs),
         storage_mounts: config.storage.iter().flat_map(|storage| storage.mounts.clone()).collect(),
         ..service::Context::new(replica, lease, history, config.node.hooks_dir.clone(), &config.node.data_dir)
     };
@@ -509,6 +510,10 @@ impl PeerRequestHandler for Parts {
     async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
         let Some(service) = self.smb_service.get() else { return false };
         service.is_settled(open, applied).await
+    }
+
+    fn are_writers_settled(&self, writers: &[u32]) -> bool {
+        self.smb_service.get().is_some_and(|service| service.are_writers_settled(writers))
     }
 
     async fn renew_certificate(&self, of: NodeId, serial: Vec<u8>) -> anyhow::Result<Option<String>> {

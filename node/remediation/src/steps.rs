@@ -94,7 +94,10 @@ pub(crate) fn wanted<'a>(cluster: &'a Cluster<'a>, id: NodeId) -> Vec<Wanted<'a>
 fn fence_without_release<'a>(cluster: &Cluster<'_>, id: NodeId) -> Option<Wanted<'a>> {
     let client = cluster.state.storage(id).filter(|client| client.state == StorageState::Due)?;
     if cluster.silent.contains(&id) {
-        return Some(Wanted::because(Step::Fence, "it is down, and its writes may still reach the storage"));
+        // The fence discards buffers, which a machine that has only paused would still write.
+        let grace = Duration::from_millis(cluster.state.fence_terms(id).grace.0);
+        return (cluster.ages.of_silence(id) >= grace)
+            .then(|| Wanted::because(Step::Fence, "it is down, and its writes may still reach the storage"));
     }
     // A node that answers is waited for, because a slow storage is no dead node. If it has mounts, only the
     // comparison of their probes can end that wait.

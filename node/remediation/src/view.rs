@@ -131,11 +131,18 @@ enum Seen {
     Entry { index: u64 },
     Drain { index: u64, clients: u64 },
     ServiceDown(NodeId),
+    SilentSinceDown(NodeId),
 }
 
 impl Ages {
     /// Advances to `now`, a reading of a monotonic clock.
-    pub fn advance(&mut self, state: &State, reports: &BTreeMap<NodeId, Report>, now: Duration) {
+    pub fn advance(
+        &mut self,
+        state: &State,
+        reports: &BTreeMap<NodeId, Report>,
+        silent: &BTreeSet<NodeId>,
+        now: Duration,
+    ) {
         let mut current = Vec::new();
         for (id, node) in state.nodes() {
             let mut entries = Vec::from_iter(node.storage.as_ref().map(|client| client.changed_at));
@@ -146,6 +153,8 @@ impl Ages {
             }
             current.extend(entries.into_iter().map(|index| Seen::Entry { index }));
             current.extend((!state.is_service_up(id)).then_some(Seen::ServiceDown(id)));
+            let awaits_fence = node.storage.as_ref().is_some_and(|client| client.awaits_fence());
+            current.extend((awaits_fence && silent.contains(&id)).then_some(Seen::SilentSinceDown(id)));
             if let Some((index, report)) = node.drained_at.zip(reports.get(&id)) {
                 current.push(Seen::Drain { index, clients: report.clients });
             }
@@ -167,6 +176,11 @@ impl Ages {
     /// For how long a node's SMB service has been down.
     pub(crate) fn of_outage(&self, id: NodeId) -> Duration {
         self.of(Seen::ServiceDown(id))
+    }
+
+    /// For how long a node has been silent without a break while its release of the storage was awaited.
+    pub(crate) fn of_silence(&self, id: NodeId) -> Duration {
+        self.of(Seen::SilentSinceDown(id))
     }
 
     fn of(&self, seen: Seen) -> Duration {

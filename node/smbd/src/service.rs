@@ -184,6 +184,7 @@ impl SmbService {
         let drainer = Drainer::new(registrar(), addresses, Arc::clone(&self.emptied_for));
         tasks::spawn_lasting("drain", drainer.run(stop.clone()));
         tasks::spawn_lasting("storage-hooks", storage::run(registrar(), stop.clone()));
+        tasks::spawn_until(stop, "storage-in-page", storage::show_in_page(registrar()));
         tasks::spawn_until(stop, "departed-addresses", departed_addresses::run(registrar()));
         tasks::spawn_until(stop, "watch-smb-conf", Arc::clone(&smbd.shares).watch());
         tasks::spawn_lasting("watch-mounts", Arc::clone(&self.registrar.mounts).follow(stop.clone()));
@@ -288,6 +289,11 @@ impl SmbService {
     /// `applied` at least.
     pub async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
         self.registrar.ctdb.is_settled(open, applied).await
+    }
+
+    /// Whether this node confirms to a peer that no late write can come from these processes.
+    pub fn are_writers_settled(&self, writers: &[u32]) -> bool {
+        self.registrar.running().is_some_and(|smbd| smbd.are_writers_settled(writers))
     }
 
     /// Waits, with a timeout, until each CLOSE that `smbd` has acknowledged is committed. Without this wait,

@@ -1,183 +1,124 @@
-//! CephFS: the sessions of a machine are put on the blocklist of the OSDs, and evicted from the MDS.
+//! CephFS: the recorded sessions of a node's `smbd` are put on the blocklist of the OSDs, and the MDS then
+//! drops them.
 //!
-//! An entry names one session, by its address and nonce. An entry for the whole IP address would need no MDS,
-//! but would also cut off the machine's OSDs and the disks of its virtual machines.
+//! An entry names one session, by its address and nonce. So it hits no other mount of the machine, and none
+//! of its OSDs or virtual disks.
 
-use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+mod connection;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, ensure};
-use futures::future::try_join_all;
+use cluster::replica::Replica;
+use parking_lot::Mutex;
 use proto::pb::ops::v1::{Cost, Finding};
-use serde_json::Value;
-use smbd::process::processes::{is_ending, is_ending_or_killed};
-use steering::idle_clients::own_addresses;
+use serde_json::{Value, json};
+use smbd::process::processes::{self, is_ending_or_killed};
+use statedb::{Command, FenceTarget, NodeId, StorageSession, TargetChange};
 use support::health_warning::finding;
-use support::mounts::Mounts;
-use support::program::stdout_of;
 use support::{os, tasks};
-use tokio::sync::watch;
+use tokio::time::error::Elapsed;
+use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::config::Recognised;
+use self::connection::{Connection, Listed};
 use crate::mounts::fuse_clients;
-use crate::{PROGRAM_TIMEOUT, host_name, until_closed};
+use crate::{POLL_INTERVAL, PROGRAM_TIMEOUT, until_closed};
 
 /// A mount delivers its old writes whenever its entry expires, so the entry lasts for five years.
-const FENCED_FOR_S: &str = "157680000";
-
-/// The states in which an MDS has loaded its sessions. In `reconnect`, it waits for the dead one.
-const STATES_WITH_SESSIONS: [&str; 5] =
-    ["up:reconnect", "up:rejoin", "up:clientreplay", "up:active", "up:stopping"];
+const FENCED_FOR_S: f64 = 157_680_000.0;
 
 /// Without these options of the MDS, an evicted client can still write to the OSDs.
 const NEEDED_OPTIONS: [&str; 2] = ["mds_session_blocklist_on_evict", "mds_session_blocklist_on_timeout"];
 
-/// How many `ceph` commands run at a time.
-const COMMANDS_MAX: usize = 8;
+/// The most sessions that one log entry forgets.
+const REMOVED_MAX: usize = 4096;
 
-/// For how long after a boot the age of a session is compared with the machine's uptime. Later, the drift of
-/// the two clocks could make a living mount seem older than the boot.
-const BOOT_IS_RECENT_FOR: Duration = Duration::from_secs(600);
-
-/// The uptime of a virtual machine may omit its pauses. After a longer one, Ceph drops its sessions anyway.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
-
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Ceph {
-    /// The Ceph users of Samba's modules. `None` before the first check.
-    users: watch::Sender<Option<BTreeSet<String>>>,
-}
-
-/// A client's session with one MDS.
-#[derive(Debug, Default)]
-struct Session {
-    mds: String,
-    id: u64,
-    user: String,
-    /// `IP:0/NONCE`
-    address: String,
-    /// The process that uses libcephfs. `None` for a mount.
-    process: Option<u32>,
-    /// The mount point and the process of ceph-fuse.
-    fuse: Option<(PathBuf, u32)>,
-    /// For how many seconds the MDS has known it.
-    age_s: f64,
-}
-
-impl Session {
-    /// Whether it is from an earlier boot of this machine, or from a killed ceph-fuse at one of these points.
-    /// A clone or a container may have this machine's host name, so it must have one of these addresses too.
-    fn has_ended(&self, addresses: &BTreeSet<IpAddr>, points: &[String], uptime: Duration) -> bool {
-        let socket = self.address.split_once('/').and_then(|(socket, _)| socket.parse::<SocketAddr>().ok());
-        let is_killed = |(point, pid): &(PathBuf, u32)| {
-            points.iter().any(|it| point == Path::new(it)) && is_ending_or_killed(*pid)
-        };
-        let is_from_before_boot =
-            uptime < BOOT_IS_RECENT_FOR && self.age_s > (uptime + PAUSE_MAX).as_secs_f64();
-        socket.is_some_and(|socket| addresses.contains(&socket.ip()))
-            && (is_from_before_boot || self.fuse.as_ref().is_some_and(is_killed))
-    }
+    replica: Replica,
+    /// The cluster that this node's commands reach. `None` before the first check.
+    pub(crate) fsid: Mutex<Option<String>>,
 }
 
 impl Ceph {
-    /// Returns the addresses of the mounts. The MDS drops a session when it has the new blocklist, and its
-    /// clients get that list with the session's capabilities. So the fence is complete only then.
-    pub(crate) async fn fence(host: &str) -> Result<String> {
-        let (servers, mut listed) = (servers().await?, BTreeSet::new());
-        loop {
-            let sessions = sessions(&servers, host).await?;
-            if sessions.is_empty() {
-                return Ok(Vec::from_iter(listed).join(" "));
-            }
-            let mounts = || sessions.iter().filter(|session| session.process.is_none());
-            let new: Vec<_> = mounts().filter(|mount| listed.insert(mount.address.clone())).collect();
-            try_join_all(new.into_iter().map(|mount| blocklist(&mount.address))).await?;
-            // Only after the mounts: an eviction makes entries for an hour, which cannot be extended.
-            if mounts().next().is_none() {
-                evict_host(&servers, host).await?;
-            }
-        }
+    pub(crate) fn new(replica: Replica) -> Self {
+        Self { replica, fsid: Mutex::default() }
     }
 
-    /// In doubt, an entry stays. A new mount has another nonce, so it does not wait for this.
-    pub(crate) async fn lift(receipt: &str) -> Result<()> {
-        let mounts = os::run_blocking(Mounts::read).await?;
-        let is_mounted = mounts.with_files_of("/".as_ref()).any(|it| it.file_system.contains("ceph"));
-        for address in receipt.split_whitespace().map(str::to_owned) {
-            tasks::spawn("blocklist entry", async move {
-                let lifted = async {
-                    ensure!(!is_mounted, "a mount of CephFS is not in [storage] mounts");
-                    until_closed().await?;
-                    ceph(&["osd", "blocklist", "rm", &address]).await
-                };
-                if let Err(error) = lifted.await {
-                    warn!(address, %error, "cannot remove this node's former CephFS client from the OSD blocklist; new mounts are not affected; after this node's next reboot, run `ceph osd blocklist rm {address}`");
-                }
-            });
+    /// Returns the addresses of the entries that last.
+    pub(crate) async fn fence(&self, node: NodeId) -> Result<String> {
+        let target = self.target(node);
+        let mut ceph = Connection::open()?;
+        let fsid = ceph.fsid().await?;
+        let (sessions, foreign): (Vec<_>, Vec<_>) =
+            target.sessions_to_end().partition(|session| *session.cluster == fsid);
+        let lasting = end_sessions(&mut ceph, &sessions, |session| session.is_shared).await?;
+        ensure!(foreign.is_empty(), "its smbd has used another Ceph cluster than {fsid}");
+        ensure!(target.terms.is_identified, "it has not recorded all CephFS sessions of its smbd");
+        Ok(lasting.join(" "))
+    }
+
+    /// The mounts and proxies of this node that its fence has hit, and that still exist.
+    pub(crate) fn fenced_clients(&self) -> Vec<StorageSession> {
+        let target = self.target(self.replica.id());
+        target.sessions_to_end().filter(|session| session.is_shared && !has_ended(session)).cloned().collect()
+    }
+
+    /// Removes the entries of clients that have ended. A new mount has another nonce, so nothing waits.
+    pub(crate) fn lift(receipt: &str) {
+        let addresses = receipt.to_owned();
+        let commands = Vec::from_iter(receipt.split_whitespace().map(|address| blocklist("rm", address)));
+        if commands.is_empty() {
+            return;
         }
+        tasks::spawn("blocklist entries", async move {
+            let lifted = async {
+                until_closed().await?;
+                Connection::open()?.run(&commands).await
+            };
+            if let Err(error) = lifted.await {
+                warn!(addresses, %error, "cannot remove this node's former CephFS clients from the OSD blocklist; new mounts are not affected; run `ceph osd blocklist rm` for each");
+            }
+        });
+    }
+
+    /// Waits while the monitors do not answer. Any other failure says nothing about a mount.
+    pub(crate) async fn until_reachable() {
+        let ask = async || Connection::open()?.fsid().await;
+        while ask().await.is_err_and(|error| error.is::<Elapsed>()) {}
+    }
+
+    /// Evicts this node's sessions whose clients have ended, or were mounted at `unmounted`. They would block
+    /// their files for a minute.
+    pub(crate) async fn evict_ended(&self, unmounted: &[String]) -> Result<()> {
+        let is_unmounted = |session: &StorageSession| {
+            session.process.is_none() && unmounted.iter().any(|point| **point == *session.mount_point)
+        };
+        let own = self.target(self.replica.id());
+        let mut ended = Vec::from_iter(own.sessions.iter().filter(|own| has_ended(own) || is_unmounted(own)));
+        if ended.is_empty() {
+            return Ok(());
+        }
+        let mut ceph = Connection::open()?;
+        let fsid = ceph.fsid().await?;
+        ended.retain(|session| *session.cluster == fsid);
+        timeout(PROGRAM_TIMEOUT, end_sessions(&mut ceph, &ended, |_| false))
+            .await
+            .context("the MDS does not drop the sessions of ended clients")??;
         Ok(())
     }
 
-    /// Evicts the sessions of the mounts that were ended at these points.
-    pub(crate) async fn evict_ended_mounts(points: &[String]) -> Result<()> {
-        evict_ended(&servers().await?, points).await.map(drop)
-    }
-
-    /// The files of a killed process are blocked for a minute, unless its session is evicted.
-    pub(crate) async fn evict_dead_processes(&self, is_serving: bool) -> Result<()> {
-        let users = self.users.subscribe().wait_for(Option::is_some).await?.clone().unwrap_or_default();
-        if users.is_empty() {
-            return Ok(());
-        }
-        let (servers, host) = (servers().await?, host_name());
-        let sessions = sessions(&servers, &host).await?;
-        // Other programs may report the pid of a container.
-        let dead: Vec<_> = sessions
-            .iter()
-            .filter(|it| users.contains(&it.user) && it.process.is_some_and(is_ending))
-            .collect();
-        if dead.is_empty() {
-            return Ok(());
-        }
-        info!(sessions = dead.len(), "evicting the CephFS sessions of dead processes");
-        if dead.len() == sessions.len() && !is_serving {
-            return evict_host(&servers, &host).await;
-        }
-        for batch in dead.chunks(COMMANDS_MAX) {
-            let evictions: Vec<_> = batch.iter().map(|it| evict(&it.mds, format!("id={}", it.id))).collect();
-            try_join_all(evictions).await?;
-        }
-        Ok(())
-    }
-
-    pub(crate) async fn check(&self, shares: &[Recognised]) -> Result<Vec<Finding>> {
-        let points =
-            BTreeSet::from_iter(shares.iter().filter_map(|it| Some(it.mount.as_ref()?.point.as_str())));
-        let with_module = || shares.iter().filter(|it| it.mount.is_none()).map(|it| &it.share);
-        self.users.send_replace(Some(with_module().map(|share| share.ceph_user.clone()).collect()));
-        ensure!(
-            !with_module().any(|it| it.has_ceph_proxy),
-            "libcephfsd outlives smbd: set \"ceph_new:proxy = no\""
-        );
+    pub(crate) async fn check(&self) -> Result<Vec<Finding>> {
+        let mut ceph = Connection::open()?;
+        let fsid = ceph.fsid().await?;
+        *self.fsid.lock() = Some(fsid.clone());
         // Tries the right to change the blocklist. No client has this address.
-        ceph(&["osd", "blocklist", "rm", "192.0.2.0:0/1"]).await?;
-        let (servers, host, mut texts) = (servers().await?, host_name(), BTreeSet::new());
-        // A ceph-fuse that this process cannot see would seem to have ended.
-        let mut visible = Vec::new();
-        for &point in &points {
-            visible.extend(fuse_clients(point).await.first().map(|_| point.to_owned()));
-        }
-        let sessions = evict_ended(&servers, &visible).await?;
-        if !points.is_empty() && sessions.iter().all(|it| it.process.is_some()) {
-            texts.insert(format!(
-                "CephFS knows no mount of host {host}, so no node could fence it: mount it again"
-            ));
-        }
-        for mds in &servers {
-            let options = json(&["tell", mds, "config", "show"]).await?;
+        ceph.run(&[blocklist("rm", "192.0.2.0:0/1")]).await?;
+        self.update_own_sessions(&mut ceph, &fsid).await?;
+        let mut texts = BTreeSet::new();
+        for mds in ceph.servers().await? {
+            let options = ceph.ask(json!({"mds": mds, "prefix": "config show"})).await?;
             texts.extend(NEEDED_OPTIONS.iter().filter(|option| options[**option] != "true").map(|option| {
                 format!(
                     "an evicted client of CephFS can still write: run `ceph config set mds {option} true`"
@@ -186,92 +127,94 @@ impl Ceph {
         }
         Ok(texts.into_iter().map(|text| finding(Cost::Protection, text)).collect())
     }
-}
 
-/// The MDS of each rank of each file system, named by its global id: a successor that has not loaded the
-/// sessions yet must not answer in its place.
-async fn servers() -> Result<Vec<String>> {
-    let (dump, mut servers) = (json(&["fs", "dump"]).await?, Vec::new());
-    for map in list(&dump["filesystems"])?.iter().map(|file_system| &file_system["mdsmap"]) {
-        for rank in list(&map["in"])? {
-            let id = &map["up"][format!("mds_{rank}")];
-            let state = map["info"][format!("gid_{id}")]["state"].as_str().unwrap_or("failed");
-            ensure!(
-                STATES_WITH_SESSIONS.contains(&state),
-                "rank {rank} of CephFS {} is {state}",
-                map["fs_name"]
-            );
-            servers.push(format!("mds.{id}"));
-        }
-    }
-    ensure!(!servers.is_empty(), "Ceph has no file system that is up");
-    Ok(servers)
-}
-
-async fn sessions(servers: &[String], host: &str) -> Result<Vec<Session>> {
-    let mut sessions = Vec::new();
-    for mds in servers {
-        for session in list(&json(&["tell", mds, "session", "ls"]).await?)? {
-            let client = &session["client_metadata"];
-            if client["hostname"] != host || session["state"] == "closed" {
-                continue;
+    /// Forgets the sessions that Ceph no longer has, and records the processes of new mounts.
+    async fn update_own_sessions(&self, ceph: &mut Connection, fsid: &str) -> Result<()> {
+        let node = self.replica.id();
+        // Before the list, which could lack a newer session.
+        let own = self.target(node);
+        let listed =
+            BTreeMap::from_iter(ceph.sessions().await?.into_iter().map(|listed| (listed.id, listed)));
+        let mut change = TargetChange { node, terms: None, added: Vec::new(), removed: Vec::new() };
+        let mut is_any_left_behind = false;
+        for session in own.sessions {
+            match listed.get(&session.id).filter(|_| *session.cluster == *fsid) {
+                None if change.removed.len() < REMOVED_MAX => change.removed.push(session),
+                Some(_) if has_ended(&session) => is_any_left_behind = true,
+                Some(listed) if session.process.is_none() && is_visible(listed).await => {
+                    change.added.push(StorageSession { process: listed.process, ..session.clone() });
+                    change.removed.push(session);
+                }
+                _ => {}
             }
-            let address = session["inst"].as_str().and_then(|instance| instance.split_once(' '));
-            let (id, (_, address)) = session["id"].as_u64().zip(address).context(UNKNOWN_FORMAT)?;
-            // The kernel's client reports no pid, and libcephfs no mount point.
-            let pid = client["pid"].as_str().and_then(|pid| pid.parse().ok());
-            let fuse = client["mount_point"].as_str().map(PathBuf::from).zip(pid);
-            let process = pid.filter(|_| fuse.is_none());
-            // `ceph` rejects some addresses with their type.
-            let address =
-                ["v1:", "v2:", "any:"].into_iter().fold(address, str::trim_start_matches).to_owned();
-            let user = client["entity_id"].as_str().unwrap_or_default().to_owned();
-            let age_s = session["uptime"].as_f64().unwrap_or_default();
-            sessions.push(Session { mds: mds.clone(), id, user, address, process, fuse, age_s });
+        }
+        if !change.removed.is_empty() {
+            self.replica.propose_until_answered(Command::ChangeFenceTarget(change)).await;
+        }
+        if is_any_left_behind { self.evict_ended(&[]).await } else { Ok(()) }
+    }
+
+    fn target(&self, node: NodeId) -> FenceTarget {
+        self.replica.read(|state| state.fence_target(node).cloned()).unwrap_or_default()
+    }
+}
+
+/// Whether the client of one of this node's sessions is known to be gone.
+fn has_ended(session: &StorageSession) -> bool {
+    let boot = os::boot_id();
+    let is_of_earlier_boot = !boot.is_empty() && !session.boot.is_empty() && *session.boot != *boot;
+    is_of_earlier_boot || session.process.is_some_and(is_ending_or_killed)
+}
+
+/// Whether the process id that a session reports means the same here. It may be that of a container.
+async fn is_visible(listed: &Listed) -> bool {
+    let Some(process) = listed.process else { return false };
+    match &listed.mount_point {
+        Some(point) => fuse_clients(point).await.iter().any(|client| client.pid == process),
+        None => {
+            os::run_blocking(move || processes::named(|name| name == "libcephfsd").any(|pid| pid == process))
+                .await
         }
     }
-    Ok(sessions)
 }
 
-/// Evicts the ended sessions of this machine, and returns the others. An ended session keeps its
-/// capabilities for a minute unless a fence has covered it, and a machine may boot before it is fenced.
-async fn evict_ended(servers: &[String], points: &[String]) -> Result<Vec<Session>> {
-    let mut sessions = sessions(servers, &host_name()).await?;
-    let (addresses, uptime) = (own_addresses()?, Duration::from_nanos(frame::page::now_ns()));
-    for ended in Vec::from_iter(sessions.extract_if(.., |it| it.has_ended(&addresses, points, uptime))) {
-        info!(address = ended.address, "evicting a CephFS session whose client has ended");
-        evict(&ended.mds, format!("id={}", ended.id)).await?;
+/// Returns when no MDS has any of these sessions. An MDS drops a session when it has the new blocklist, and
+/// its other clients get that list with the session's capabilities. So the fence is complete only then.
+///
+/// The entry of a client that `may_return` lasts, and its address is returned. Others expire after an hour.
+async fn end_sessions(
+    ceph: &mut Connection,
+    sessions: &[&StorageSession],
+    may_return: fn(&StorageSession) -> bool,
+) -> Result<Vec<String>> {
+    let wanted = BTreeMap::from_iter(sessions.iter().map(|session| (session.id, may_return(session))));
+    let mut blocked = BTreeSet::new();
+    let mut lasting = Vec::new();
+    loop {
+        let mut left = ceph.sessions().await?;
+        left.retain(|listed| wanted.contains_key(&listed.id));
+        if left.is_empty() {
+            return Ok(lasting);
+        }
+        let mut commands = Vec::new();
+        for listed in left.into_iter().filter(|listed| blocked.insert(listed.address.clone())) {
+            let mut command = blocklist("add", &listed.address);
+            if wanted[&listed.id] {
+                command["expire"] = json!(FENCED_FOR_S);
+                lasting.push(listed.address);
+            }
+            commands.push(command);
+        }
+        if !commands.is_empty() {
+            info!(sessions = commands.len(), "putting CephFS sessions on the blocklist");
+            ceph.run(&commands).await?;
+        }
+        sleep(POLL_INTERVAL).await;
     }
-    Ok(sessions)
 }
 
-async fn evict_host(servers: &[String], host: &str) -> Result<()> {
-    for mds in servers {
-        evict(mds, format!("client_metadata.hostname={host}")).await?;
-    }
-    Ok(())
-}
-
-async fn evict(mds: &str, filter: String) -> Result<String> {
-    ceph(&["tell", mds, "client", "evict", &filter]).await
-}
-
-async fn blocklist(address: &str) -> Result<String> {
-    ceph(&["osd", "blocklist", "add", address, FENCED_FOR_S]).await
-}
-
-const UNKNOWN_FORMAT: &str = "the output of `ceph` has an unknown format";
-
-fn list(value: &Value) -> Result<&Vec<Value>> {
-    value.as_array().context(UNKNOWN_FORMAT)
-}
-
-async fn json(arguments: &[&str]) -> Result<Value> {
-    serde_json::from_str(&ceph(&[arguments, &["--format", "json"]].concat()).await?).context(UNKNOWN_FORMAT)
-}
-
-async fn ceph(arguments: &[&str]) -> Result<String> {
-    stdout_of(&[&["ceph", "--id", "holdfast"], arguments].concat(), "", PROGRAM_TIMEOUT).await
+fn blocklist(operation: &str, address: &str) -> Value {
+    json!({"prefix": "osd blocklist", "blocklistop": operation, "addr": address})
 }
 
 #[cfg(test)]
@@ -279,17 +222,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_own_session_that_is_older_than_a_recent_boot_has_ended() {
-        let own = ["192.0.2.1", "2001:db8::1"].map(|it| it.parse().unwrap()).into();
-        for (address, age_s, uptime_s, has_ended) in [
-            ("192.0.2.1:0/7", 900.0, 20, true),
-            ("[2001:db8::1]:0/7", 900.0, 20, true),
-            ("192.0.2.2:0/7", 900.0, 20, false),
-            ("192.0.2.1:0/7", 50.0, 20, false),
-            ("192.0.2.1:0/7", 86_500.0, 86_400, false),
+    fn a_session_has_ended_only_with_its_process_or_its_kernel() {
+        const NO_PROCESS: u32 = 1 << 30;
+        for (boot, process, expected) in [
+            (os::boot_id(), None, false),
+            (os::boot_id(), Some(std::process::id()), false),
+            (os::boot_id(), Some(NO_PROCESS), true),
+            ("earlier", None, true),
+            ("", None, false),
         ] {
-            let session = Session { address: address.to_owned(), age_s, ..Session::default() };
-            assert_eq!(session.has_ended(&own, &[], Duration::from_secs(uptime_s)), has_ended, "{session:?}");
+            let session = StorageSession {
+                id: 1,
+                cluster: "".into(),
+                boot: boot.into(),
+                mount_point: "".into(),
+                is_shared: true,
+                process,
+            };
+            assert_eq!(has_ended(&session), expected, "{session:?}");
         }
     }
 }

@@ -14,9 +14,10 @@ use support::survey::Found;
 use tokio::time::sleep;
 
 use crate::config::{Recognised, StorageConfig, StorageKind, decisive, recognise, section};
-use crate::mounts::{FuseClient, fuse_clients};
+use crate::driver::Driver;
+use crate::mounts::{FuseClient, fuse_clients, mount_at, seal};
 use crate::own_client::is_active;
-use crate::{PROGRAM_TIMEOUT, Storage, host_name};
+use crate::{PROGRAM_TIMEOUT, Storage, bystanders, host_name};
 
 const KIND: Kind = Kind {
     topic: Topic::Fence,
@@ -30,6 +31,18 @@ const KIND: Kind = Kind {
 const INTERVAL: Duration = Duration::from_secs(5);
 const INTERVAL_OF_WORKING_FENCE: Duration = Duration::from_secs(60);
 
+/// How often all processes are searched for users of the mounts.
+const BYSTANDERS_INTERVAL: Duration = Duration::from_secs(15);
+
+/// What a check depends on. If it changes, the check is repeated at once.
+#[derive(PartialEq)]
+struct Checked {
+    other_hosts: Vec<String>,
+    smbd: Option<u32>,
+    /// The ids of this node's sessions that outlive `smbd`.
+    shared_sessions: BTreeSet<u64>,
+}
+
 impl Storage {
     /// The findings about the fences and the mounts at this moment.
     pub fn findings(&self) -> Vec<Finding> {
@@ -41,6 +54,7 @@ impl Storage {
             is_unchecked
                 .then(|| Topic::Unverified.finding(Cost::Protection, "its storage is not checked yet")),
         );
+        let unidentified = self.why_unidentified();
         replica.read(|state| {
             let others = state.nodes().filter(|(id, _)| is_leader && members.get(id.0).is_some());
             findings.extend(others.filter_map(|(id, _)| about_fence_of(state, id)));
@@ -50,6 +64,13 @@ impl Storage {
             }
             findings
                 .extend(self.mounts.fault().map(|fault| Topic::Mount.finding(Cost::Protection, fault.text)));
+            if self.context.orders_writes && state.is_service_up(here) && !state.fence_terms(here).is_identified {
+                let why = unidentified.as_deref().unwrap_or(match state.has_remediation() {
+                    true => "smbd has not reported a session with CephFS yet (after an upgrade, restart it)",
+                    false => "its sessions with CephFS are recorded only when all nodes are upgraded",
+                });
+                findings.push(finding(Cost::Protection, format!("no node could fence it, because {why}")));
+            }
             if !state.remediation_limit().allows(Step::Fence) {
                 let text = "a failover would wait for `holdfast nodes confirm-fence`, because no fence starts by itself: after the maintenance, run `holdfast settings set remediation=fence`";
                 findings.push(Topic::Remediation.finding(Cost::Protection, text));
@@ -74,38 +95,95 @@ impl Storage {
         // What the last complete check of the driver has found. A check that fails does not refute that.
         let mut of_driver = Vec::new();
         loop {
-            let others = self.other_hosts();
+            let now = self.circumstances();
             if let Some(service) = self.service.get()
-                && (Instant::now() >= due_at || checked.as_ref() != Some(&others))
+                && (Instant::now() >= due_at || checked.as_ref() != Some(&now))
             {
                 let shares = service.protected_shares();
-                let of_node =
-                    match os::run_blocking(move || Mounts::read().map(|it| recognise(&shares, &it))).await {
-                        Ok(shares) => self.check(&shares, &others, &mut of_driver).await,
-                        Err(error) => {
-                            vec![finding(Cost::Protection, format!("cannot read the mount table: {error}"))]
-                        }
-                    };
+                let smbd = now.smbd;
+                let read = move || {
+                    let of_smbd = smbd.and_then(|smbd| Mounts::of_process(smbd).ok());
+                    of_smbd.map_or_else(Mounts::read, Ok).map(|mounts| recognise(&shares, &mounts))
+                };
+                let of_node = match os::run_blocking(read).await {
+                    Ok(shares) => self.check(&shares, &now.other_hosts, &mut of_driver).await,
+                    Err(error) => {
+                        vec![finding(Cost::Protection, format!("cannot read the mount table: {error}"))]
+                    }
+                };
                 let findings = [of_driver.clone(), of_node].concat();
-                let works = self.fencer.driver.is_some() && findings.is_empty();
+                let works = self.fencer.driver.is_some()
+                    && findings.iter().all(|found| found.cost() == Cost::Nothing);
                 due_at = Instant::now() + if works { INTERVAL_OF_WORKING_FENCE } else { INTERVAL };
                 let kind = self.config.as_ref().map_or("none".to_owned(), |config| config.kind.to_string());
                 self.context.survey.set(
                     Topic::Fence,
                     Found { findings, facts: vec![KIND.facts([("", kind)])], ..Found::default() },
                 );
-                checked = Some(others);
+                checked = Some(now);
             }
             sleep(INTERVAL / 10).await;
         }
     }
 
-    fn other_hosts(&self) -> Vec<String> {
-        let (replica, members) = (&self.context.replica, self.context.replica.members());
+    fn circumstances(&self) -> Checked {
+        let replica = &self.context.replica;
+        let members = replica.members();
+        let smbd = self.context.lease.main_process();
         replica.read(|state| {
             let others = state.nodes().filter(|(id, _)| *id != replica.id() && members.get(id.0).is_some());
-            others.filter_map(|(_, node)| Some(node.storage.as_ref()?.host.to_string())).collect()
+            let sessions = state.fence_target(replica.id()).into_iter().flat_map(|own| &own.sessions);
+            Checked {
+                other_hosts: others
+                    .filter_map(|(_, node)| Some(node.storage.as_ref()?.host.to_string()))
+                    .collect(),
+                smbd,
+                shared_sessions: sessions.filter(|own| own.is_shared).map(|own| own.id).collect(),
+            }
         })
+    }
+
+    /// Seals each mount point once, and keeps looking for other programs on the mounts. Never returns.
+    pub(crate) async fn watch_mount_points(&self) {
+        let mut unsealed = self.mounts.points.clone();
+        while self.fencer.driver.is_some() {
+            let mut texts = Vec::new();
+            let may_seal = self.context.replica.read(is_active);
+            for point in std::mem::take(&mut unsealed) {
+                // Only the mounted storage proves that this directory is meant.
+                let is_mounted = matches!(mount_at(&point).await, Ok(Some(mount)) if !mount.is_local_disk());
+                if may_seal && is_mounted {
+                    let Err(error) = seal(&point).await else { continue };
+                    texts.push(format!(
+                        "programs could write to {point} while the storage is not mounted, because that directory cannot be made immutable: {error:#}"
+                    ));
+                }
+                unsealed.push(point);
+            }
+            texts.extend(self.about_bystanders().await);
+            let findings = texts.into_iter().map(|text| finding(Cost::Attention, text)).collect();
+            self.context.survey.set(Topic::MountUsers, Found { findings, ..Found::default() });
+            sleep(BYSTANDERS_INTERVAL).await;
+        }
+    }
+
+    /// An agent ends all programs of the machine, whichever mounts they use.
+    async fn about_bystanders(&self) -> Vec<String> {
+        let mut mounts =
+            Vec::from_iter(self.shares.lock().iter().flatten().filter_map(|found| found.mount.clone()));
+        mounts.sort_by_key(|mount| mount.device);
+        mounts.dedup_by_key(|mount| mount.device);
+        if mounts.is_empty() || matches!(self.fencer.driver, Some(Driver::Agents(_))) {
+            return Vec::new();
+        }
+        let describe = |(point, names): (String, BTreeSet<String>)| {
+            let names =
+                Vec::from_iter(names.iter().take(5).map(|name| name.escape_debug().to_string())).join(", ");
+            format!(
+                "other programs use {point} ({names}), and a fence would discard their unsynced writes: give Samba a mount of its own, see docs/operating/storage.md"
+            )
+        };
+        os::run_detached(move || bystanders::of(&mounts)).await.into_iter().map(describe).collect()
     }
 
     /// Returns the findings about this node. Replaces `of_driver` only if the driver's check is complete.
@@ -116,6 +194,16 @@ impl Storage {
         of_driver: &mut Vec<Finding>,
     ) -> Vec<Finding> {
         let Some(config) = &self.config else { return Vec::from_iter(undeclared(shares)) };
+        // Without `smbd`, its own mounts are invisible.
+        if !shares.is_empty() {
+            *self.shares.lock() = Some(shares.to_vec());
+        }
+        let mut findings = Vec::new();
+        if config.kind.needs_fence() {
+            let own = os::run_blocking(Mounts::read).await.unwrap_or_default();
+            findings.extend(shares.iter().filter_map(|share| about_way_back(config, share, &own)));
+            findings.dedup();
+        }
         let mut texts: Vec<_> = shares.iter().filter_map(|share| about_share(config, share)).collect();
         let points = shares.iter().filter_map(|it| Some((it.kind, it.mount.as_ref()?.point.as_str())));
         for (kind, point) in BTreeSet::from_iter(points) {
@@ -124,7 +212,7 @@ impl Storage {
         if config.kind == StorageKind::Drbd {
             texts.extend(about_drbd(stdout_of(&["drbdadm", "dstate", "all"], "", PROGRAM_TIMEOUT).await));
         }
-        if let Some(driver) = &self.fencer.driver {
+        if let Some(Driver::Agents(_)) = &self.fencer.driver {
             let (host, own) = (host_name(), self.fencer.client(self.context.replica.id()));
             if others.contains(&host) {
                 texts.push(format!(
@@ -134,13 +222,8 @@ impl Storage {
             if own.is_some_and(|own| own.state == StorageState::Attached && *own.host != host) {
                 texts.push("its host name has changed, so it cannot be fenced: reboot it".to_owned());
             }
-            for mount in shares.iter().filter_map(|it| it.mount.as_ref()).filter(|it| it.root.as_str() != "/")
-            {
-                let point = &mount.point;
-                texts.push(format!(
-                    "the bind mount {point} would stay dead after a fence: share its source instead"
-                ));
-            }
+        }
+        if let Some(driver) = &self.fencer.driver {
             let shares: Vec<_> = shares.iter().filter(|share| share.kind == config.kind).cloned().collect();
             match driver.check(&shares, others).await {
                 Ok(found) => *of_driver = found,
@@ -148,7 +231,7 @@ impl Storage {
                     .push(format!("it cannot fence other nodes: {error:#}; see docs/operating/storage.md")),
             }
         }
-        texts.into_iter().map(|text| finding(Cost::Protection, text)).collect()
+        texts.into_iter().map(|text| finding(Cost::Protection, text)).chain(findings).collect()
     }
 }
 
@@ -189,17 +272,35 @@ fn about_share(config: &StorageConfig, Recognised { share, kind, mount }: &Recog
     if kind.needs_fence() && *kind != config.kind && !fits_all {
         return Some(format!("share {name} is not on {}: set kind = \"{kind}\" in [storage]", config.kind));
     }
-    let point = mount.as_ref().filter(|_| kind.needs_fence())?.point.as_str();
-    if config.kind.needs_fence() && !config.mounts.iter().any(|known| Path::new(known) == Path::new(point)) {
-        return Some(format!(
-            "share {name} would be unusable after a fence: add {point:?} to [storage] mounts"
-        ));
-    }
+    mount.as_ref().filter(|_| kind.needs_fence())?;
     // With `fileid`, the ids on GlusterFS depend on the server that the mount names.
     let module = if *kind == StorageKind::Glusterfs { "glusterfs_fuse" } else { "fileid" };
     (!share.has_module(module)).then(|| {
         format!("the file ids of share {name} change with each mount: add {module} to its \"vfs objects\"")
     })
+}
+
+/// Whether this sidecar, which has the mounts `own`, could replace a share's mount after a fence.
+fn about_way_back(config: &StorageConfig, found: &Recognised, own: &Mounts) -> Option<Finding> {
+    let mount = found.mount.as_ref().filter(|_| found.kind.needs_fence())?;
+    let point = mount.point.as_str();
+    if own.at(point.as_ref()).is_none_or(|own| own.device != mount.device) {
+        let text = format!(
+            "only smbd sees the mount at {point}, so the start of smbd has to replace it after a fence"
+        );
+        return Some(finding(Cost::Nothing, text));
+    }
+    let text = if mount.root.as_str() != "/" {
+        format!("the bind mount {point} would stay dead after a fence: share its source instead")
+    } else if !config.mounts.iter().any(|known| Path::new(known) == Path::new(point)) {
+        format!(
+            "share {} would be unusable after a fence: add {point:?} to [storage] mounts",
+            found.share.name
+        )
+    } else {
+        return None;
+    };
+    Some(finding(Cost::Protection, text))
 }
 
 /// Only the command line of a FUSE client shows these options.

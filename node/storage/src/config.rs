@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use derive_more::Display;
 use samba::config::ShareSection;
@@ -10,6 +11,12 @@ use support::mounts::{Mount, Mounts};
 
 /// The longest `fence_timeout_ms`. Few clients wait longer.
 pub(crate) const FENCE_TIMEOUT_MAX_MS: u64 = 120_000;
+
+/// With the default timeout, a machine is fenced after 15 s of silence.
+const GRACE: Duration = Duration::from_secs(12);
+
+/// An administrator who sets a shorter timeout, as the profile `fast` does, expects no pauses.
+const TIMEOUT_WITH_GRACE_MIN: Duration = Duration::from_secs(1);
 
 /// The storage of the protected shares.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -21,6 +28,10 @@ pub struct StorageConfig {
     /// and mounted again after a fence. Empty if Samba's modules reach the storage.
     #[serde(default)]
     pub mounts: Vec<String>,
+    /// How long this machine may be silent before a fence discards its buffers: up to 120,000 ms. By default
+    /// it follows from the cluster's timeout.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fence_after_ms: Option<u64>,
     /// How long a fence is retried before the handles are given up: 1,000 to 120,000 ms.
     #[serde(default = "default_fence_timeout_ms")]
     pub fence_timeout_ms: u64,
@@ -65,8 +76,20 @@ impl StorageKind {
 }
 
 impl StorageConfig {
+    /// See [`statedb::FenceTerms::grace`].
+    pub(crate) fn grace(&self, node_down_after: Duration) -> Duration {
+        match self.fence_after_ms {
+            Some(ms) => Duration::from_millis(ms).saturating_sub(node_down_after),
+            None if node_down_after < TIMEOUT_WITH_GRACE_MIN => Duration::ZERO,
+            None => GRACE,
+        }
+    }
+
     /// Appends one message for each invalid value.
     pub fn problems(&self, problems: &mut Vec<String>) {
+        if self.fence_after_ms > Some(FENCE_TIMEOUT_MAX_MS) {
+            problems.push(format!("[storage] fence_after_ms: must be at most {FENCE_TIMEOUT_MAX_MS}"));
+        }
         if !(1000..=FENCE_TIMEOUT_MAX_MS).contains(&self.fence_timeout_ms) {
             problems.push(format!("[storage] fence_timeout_ms: must be 1000 to {FENCE_TIMEOUT_MAX_MS}"));
         }
@@ -155,6 +178,19 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
+
+    #[test]
+    fn the_fence_waits_longer_than_the_timeout_except_in_the_fast_profile() {
+        for (line, timeout_ms, grace_ms) in [
+            ("", 3000, 12_000),
+            ("", 600, 0),
+            ("fence_after_ms = 5000", 600, 4400),
+            ("fence_after_ms = 0", 3000, 0),
+        ] {
+            let config: StorageConfig = toml::from_str(&format!("kind = 'cephfs'\n{line}")).unwrap();
+            assert_eq!(config.grace(Duration::from_millis(timeout_ms)).as_millis(), grace_ms, "{line}");
+        }
+    }
 
     #[test]
     fn links_are_followed_to_the_storage_and_not_inside_it() {

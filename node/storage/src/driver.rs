@@ -3,8 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result, ensure};
+use cluster::replica::Replica;
 use proto::pb::ops::v1::Finding;
+use statedb::{NodeId, State, StorageState};
 
 use crate::agent::Agents;
 use crate::ceph::Ceph;
@@ -21,29 +23,20 @@ pub(crate) enum Driver {
 }
 
 impl Driver {
-    pub(crate) fn of(config: &StorageConfig, data_dir: &Path) -> Option<Self> {
+    pub(crate) fn of(config: &StorageConfig, data_dir: &Path, replica: &Replica) -> Option<Self> {
         match config.kind {
-            StorageKind::Cephfs => Some(Self::Ceph(Ceph::default())),
+            StorageKind::Cephfs => Some(Self::Ceph(Ceph::new(replica.clone()))),
             StorageKind::Glusterfs => Some(Self::Gluster(Gluster::new(data_dir))),
             StorageKind::FenceAgent => Some(Self::Agents(Agents(config.agents_dir.clone()))),
             StorageKind::Drbd | StorageKind::SelfFencing => None,
         }
     }
 
-    /// Lifts this machine's fence. Its old clients must be gone.
-    pub(crate) async fn lift(&self, host: &str, receipt: &str) -> Result<()> {
-        match self {
-            Self::Ceph(_) => Ceph::lift(receipt).await,
-            Self::Gluster(_) => Ok(()),
-            Self::Agents(agents) => agents.lift(host).await,
-        }
-    }
-
     /// Ends what dead processes of this machine have left at the storage. With Samba's modules, each process
     /// is a client of its own.
-    pub(crate) async fn release_dead_processes(&self, is_serving: bool) -> Result<()> {
+    pub(crate) async fn release_dead_processes(&self) -> Result<()> {
         match self {
-            Self::Ceph(ceph) => ceph.evict_dead_processes(is_serving).await,
+            Self::Ceph(ceph) => ceph.evict_ended(&[]).await,
             Self::Gluster(gluster) => gluster.until_sent().await,
             Self::Agents(_) => Ok(()),
         }
@@ -52,7 +45,7 @@ impl Driver {
     /// Finds unsafe settings. An error means that this node could not fence the `others`.
     pub(crate) async fn check(&self, shares: &[Recognised], others: &[String]) -> Result<Vec<Finding>> {
         match self {
-            Self::Ceph(ceph) => ceph.check(shares).await,
+            Self::Ceph(ceph) => ceph.check().await,
             Self::Gluster(gluster) => gluster.check(shares).await,
             Self::Agents(agents) => agents.check(others).await.map(|()| Vec::new()),
         }
@@ -60,12 +53,13 @@ impl Driver {
 }
 
 impl Fence for Driver {
-    async fn fence(&self, host: &str) -> Result<String> {
+    async fn fence(&self, replica: &Replica, node: NodeId) -> Result<String> {
         match self {
-            Self::Ceph(_) => Ceph::fence(host).await,
-            Self::Gluster(gluster) => gluster.fence().await.map(|()| String::new()),
-            Self::Agents(agents) => agents.fence(host).await.map(|()| String::new()),
+            Self::Ceph(ceph) => return ceph.fence(node).await,
+            Self::Gluster(gluster) => gluster.fence(replica, node).await?,
+            Self::Agents(agents) => agents.fence(&replica.read(|state| host_of(state, node))?).await?,
         }
+        Ok(String::new())
     }
 
     fn delay(&self) -> Duration {
@@ -74,4 +68,12 @@ impl Fence for Driver {
             Self::Ceph(_) | Self::Agents(_) => Duration::ZERO,
         }
     }
+}
+
+fn host_of(state: &State, node: NodeId) -> Result<String> {
+    let host = &state.storage(node).context("it needs no fence any more")?.host;
+    let mut clients = state.nodes().filter_map(|(_, node)| node.storage.as_ref());
+    let is_ambiguous = clients.any(|other| other.host == *host && other.state == StorageState::Attached);
+    ensure!(!is_ambiguous, "a living node has the host name {host}, too");
+    Ok(host.to_string())
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use cluster::replica::Replica;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -25,7 +25,7 @@ pub(crate) const LAST_TIMEOUT: Duration = Duration::from_millis(2 * FENCE_TIMEOU
 pub trait Fence {
     /// Returns when no write of another machine can reach the storage any more, with a receipt by which the
     /// fence is lifted. Idempotent, and may be cancelled.
-    fn fence(&self, host: &str) -> impl Future<Output = Result<String>> + Send;
+    fn fence(&self, replica: &Replica, node: NodeId) -> impl Future<Output = Result<String>> + Send;
 
     /// How long a fence waits by design. The timeout of the fence begins after that.
     fn delay(&self) -> Duration;
@@ -94,7 +94,7 @@ impl<D: Fence> Fencer<D> {
                     self.change(node, Some(&client), StorageChange::AbandonFence).await;
                 }
                 Some(driver) if client.fencer == Some(here) && replica.has_quorum() => tokio::select! {
-                    Ok(result) = timeout(left, self.attempt(driver, &client)) => {
+                    Ok(result) = timeout(left, self.attempt(driver, node)) => {
                         self.report(node, &client, result).await;
                     }
                     () = self.until_no_quorum() => {}
@@ -121,17 +121,13 @@ impl<D: Fence> Fencer<D> {
         }
     }
 
-    async fn attempt(&self, driver: &D, client: &StorageClient) -> Result<String> {
-        let host = &client.host;
-        info!(%host, "fencing a dead node at the storage");
-        let is_ambiguous = self.replica.read(|state| {
-            let mut clients = state.nodes().filter_map(|(_, node)| node.storage.as_ref());
-            clients.any(|other| other.host == *host && other.state == StorageState::Attached)
-        });
-        ensure!(!is_ambiguous, "a living node has the host name {host}, too");
+    async fn attempt(&self, driver: &D, node: NodeId) -> Result<String> {
+        info!(node_id = %node, "fencing a dead node at the storage");
         // Half of the time for retries is left to another node.
-        let limit = (driver.delay() + self.fence_timeout(client.state)) / 2;
-        timeout(limit, driver.fence(host)).await.with_context(|| format!("no result within {limit:?}"))?
+        let limit = (driver.delay() + self.fence_timeout(StorageState::Fencing)) / 2;
+        timeout(limit, driver.fence(&self.replica, node))
+            .await
+            .with_context(|| format!("no result within {limit:?}"))?
     }
 
     async fn report(&self, node: NodeId, client: &StorageClient, result: Result<String>) {

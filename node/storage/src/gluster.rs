@@ -8,11 +8,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use cluster::replica::Replica;
 use parking_lot::Mutex;
 use proto::pb::ops::v1::{Cost, Finding};
 use smbd::HELD_MAX;
+use statedb::NodeId;
 use support::health_warning::finding;
 use support::program::stdout_of;
+use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use crate::config::Recognised;
@@ -34,6 +37,15 @@ const NEEDED: [(&str, bool, bool, &str); 7] = [
 ];
 const STALE: &str = "can show a node an old state of a file";
 
+const FROZEN: &str = "its kernel answers but its sidecar does not, so a frozen client of GlusterFS may still \
+    write: resume the machine, or switch it off and run `holdfast nodes confirm-fence`";
+
+const NEEDS_AGENT: &str = "GlusterFS cannot cut a machine off, so only a fence agent stops the late write of one \
+    that is suspended, or frozen for over a minute: see docs/operating/glusterfs.md";
+
+/// How long a living kernel may take to accept a connection. This allows for one lost packet.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
+
 #[derive(Debug, Default)]
 pub(crate) struct Gluster {
     /// The longest [`Options::delay_s`] so far, because a connection keeps the timeouts of its start. 0 until
@@ -47,6 +59,8 @@ pub(crate) struct Gluster {
     volumes_file: PathBuf,
     /// Whether the last check has found no share with Samba's module.
     has_only_mounts: AtomicBool,
+    /// Whether it has found only such shares.
+    has_no_mounts: AtomicBool,
 }
 
 /// The options of a volume that differ from the defaults.
@@ -69,8 +83,13 @@ impl Gluster {
         seconds.map(Duration::from_secs).context("the timeouts of the GlusterFS volumes are unknown")
     }
 
-    pub(crate) async fn fence(&self) -> Result<()> {
-        sleep(self.delay()?).await;
+    pub(crate) async fn fence(&self, replica: &Replica, node: NodeId) -> Result<()> {
+        // The buffers of Samba's module end with `smbd`, which a kernel timer kills even if it is frozen.
+        let may_be_frozen =
+            async || !self.has_no_mounts.load(Ordering::Relaxed) && is_frozen(replica, node).await;
+        let wait = sleep(self.delay()?);
+        ensure!(!may_be_frozen().await, FROZEN);
+        wait.await;
         Ok(())
     }
 
@@ -89,13 +108,17 @@ impl Gluster {
 
     pub(crate) async fn check(&self, shares: &[Recognised]) -> Result<Vec<Finding>> {
         self.has_only_mounts.store(shares.iter().all(|it| it.mount.is_some()), Ordering::Relaxed);
+        self.has_no_mounts
+            .store(!shares.is_empty() && shares.iter().all(|it| it.mount.is_none()), Ordering::Relaxed);
         let volumes: BTreeSet<_> = shares.iter().filter_map(volume_of).collect();
         ensure!(!volumes.is_empty(), "no share is on a GlusterFS volume that is mounted");
         let mut answers = Vec::new();
         for (servers, volume) in volumes {
             answers.push((volume, info(servers, volume).await));
         }
-        Ok(self.judge(answers).await)
+        let mut findings = self.judge(answers).await;
+        findings.push(finding(Cost::Nothing, NEEDS_AGENT));
+        Ok(findings)
     }
 
     /// Judges each volume by its last known options. An unanswered request alone costs no protection, because
@@ -150,6 +173,14 @@ impl Gluster {
             let _ = support::os::run_blocking(move || fs::write(file, json)).await;
         }
     }
+}
+
+/// Whether a node's kernel accepts connections for a sidecar that is silent, as after `docker pause`. That
+/// kernel also keeps the connections to the bricks alive, so their timeouts prove nothing.
+async fn is_frozen(replica: &Replica, node: NodeId) -> bool {
+    let peer = replica.members().entries().find(|peer| peer.id == node.0);
+    let Some(peer) = peer.filter(|_| !replica.is_reachable(node)) else { return false };
+    matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(peer.address)).await, Ok(Ok(_)))
 }
 
 /// The servers of a share's volume, and its name.

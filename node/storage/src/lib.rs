@@ -5,7 +5,8 @@
 //! |---|---|
 //! | `fencer` | fences other nodes |
 //! | `own_client` | attaches, releases and replaces this node's client of the storage |
-//! | `checks` | finds unsafe settings before a failure |
+//! | `terms` | records when and how this node is to be fenced |
+//! | `checks`, `bystanders` | find unsafe settings, and other users of a mount, before a failure |
 //! | `driver` | the one interface of `ceph`, `gluster` and `agent` |
 //! | `mounts` | probes, unmounts and mounts |
 //! | [`config`] | `[storage]`, and what the shares say about it |
@@ -16,6 +17,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test waits for its tasks"))]
 
 mod agent;
+mod bystanders;
 mod ceph;
 mod checks;
 pub mod config;
@@ -24,18 +26,19 @@ pub mod fencer;
 mod gluster;
 mod mounts;
 mod own_client;
+mod terms;
 
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use smbd::service::{Context, SmbService};
-use statedb::{StorageClient, StorageState};
 use support::os;
 use support::tcp_table::{TcpSocket, TcpState, TcpTable};
-use tokio::time::timeout;
 
-use self::config::{StorageConfig, StorageKind};
+use self::config::{Recognised, StorageConfig, StorageKind};
 use self::driver::Driver;
 use self::fencer::Fencer;
 use self::mounts::OwnMounts;
@@ -58,6 +61,14 @@ pub struct Storage {
     config: Option<StorageConfig>,
     fencer: Fencer<Driver>,
     mounts: OwnMounts,
+    /// The protected shares on known storage, as `smbd` sees them. `None` before the first check.
+    shares: Mutex<Option<Vec<Recognised>>>,
+    /// The `changed_at` of the last fence whose clients this sidecar has ended.
+    lifted_fence: AtomicU64,
+    /// Whether this sidecar is about to exit, and so attaches no new `smbd`.
+    is_exiting: AtomicBool,
+    /// See [`statedb::FenceTerms::is_stopped`].
+    is_stopped: AtomicBool,
     context: Context,
     service: Arc<OnceLock<Arc<SmbService>>>,
 }
@@ -70,7 +81,8 @@ impl Storage {
         context: Context,
         service: Arc<OnceLock<Arc<SmbService>>>,
     ) -> Self {
-        let points = context.storage_mounts.to_vec();
+        let points =
+            context.storage_mounts.iter().map(|point| point.trim_end_matches('/').to_owned()).collect();
         let mounts = OwnMounts::new(
             points,
             config.as_ref().is_some_and(|it| it.kind == StorageKind::Cephfs),
@@ -79,11 +91,15 @@ impl Storage {
         Self {
             fencer: Fencer {
                 replica: context.replica.clone(),
-                driver: config.as_ref().and_then(|it| Driver::of(it, data_dir)),
+                driver: config.as_ref().and_then(|it| Driver::of(it, data_dir, &context.replica)),
                 timeout: Duration::from_millis(config.as_ref().map_or(0, |it| it.fence_timeout_ms)),
             },
             config,
             mounts,
+            shares: Mutex::default(),
+            lifted_fence: AtomicU64::default(),
+            is_stopped: AtomicBool::default(),
+            is_exiting: AtomicBool::default(),
             context,
             service,
         }
@@ -95,6 +111,8 @@ impl Storage {
         tokio::join!(
             self.fencer.fence_others(),
             self.follow_own_client(),
+            self.follow_terms(),
+            self.watch_mount_points(),
             self.follow_remounts(),
             self.end_client_without_lease(),
             self.follow_demand(),
@@ -103,25 +121,9 @@ impl Storage {
             self.mounts.watch(),
         );
     }
-
-    /// Waits until the storage of an `smbd` that has ended is released. Otherwise the shutdown of a machine
-    /// would get it fenced.
-    pub async fn settle(&self) {
-        let Context { replica, lease, .. } = &self.context;
-        let has_ended = || self.service.get().is_some_and(|service| service.is_ending()) || !lease.runs();
-        let is_unsettled = |client: StorageClient| {
-            client.state == StorageState::Due || (client.state == StorageState::Attached && has_ended())
-        };
-        let settled = async {
-            while replica.has_quorum() && self.fencer.client(replica.id()).is_some_and(is_unsettled) {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        };
-        let _ = timeout(RELEASE_TIMEOUT, settled).await;
-    }
 }
 
-/// The name by which the storage knows this machine.
+/// The name by which the fence agents know this machine.
 fn host_name() -> String {
     std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
 }

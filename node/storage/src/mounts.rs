@@ -1,6 +1,6 @@
 //! This node's mounts of the storage: whether they work, and how they are replaced.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::pin::pin;
@@ -19,8 +19,10 @@ use support::os;
 use support::program::{last_lines, run, stdout_of};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
+use tracing::warn;
 
 use crate::PROGRAM_TIMEOUT;
+use crate::ceph::Ceph;
 
 /// The pause between two probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,6 +49,9 @@ pub(crate) struct OwnMounts {
     is_ceph: bool,
     /// The points that no client has used since this node attached the storage.
     pub(crate) unused: Mutex<Vec<String>>,
+    /// The points whose FUSE client was killed. Such a mount stays until it is replaced, because it gives
+    /// errors where an empty directory would not.
+    killed: Mutex<BTreeSet<String>>,
     /// By mount point and probe.
     faults: Mutex<BTreeMap<(String, &'static str), Fault>>,
     /// When the last attempt that has succeeded began.
@@ -72,7 +77,7 @@ impl Fault {
 
 /// The process behind a FUSE mount.
 pub(crate) struct FuseClient {
-    pid: u32,
+    pub(crate) pid: u32,
     started_at: u64,
     /// Its command line.
     pub(crate) words: Vec<String>,
@@ -85,6 +90,7 @@ impl OwnMounts {
             is_ceph,
             checks,
             unused: Mutex::default(),
+            killed: Mutex::default(),
             worked_at: Mutex::default(),
             faults: Mutex::default(),
         };
@@ -149,11 +155,51 @@ impl OwnMounts {
     /// Whether some point has no mount now.
     pub(crate) async fn is_any_missing(&self) -> Result<bool> {
         for point in &self.points {
-            if mount_at(point).await?.is_none() {
+            if self.is_missing(point).await? {
                 return Ok(true);
             }
         }
         Ok(false)
+    }
+
+    async fn is_missing(&self, point: &str) -> Result<bool> {
+        let is_killed = self.killed.lock().contains(point);
+        // An administrator may have replaced it.
+        Ok(mount_at(point).await?.is_none() || (is_killed && own_fuse_clients(point).await?.is_empty()))
+    }
+
+    /// The FUSE mounts whose process has crashed.
+    pub(crate) async fn without_client(&self) -> Result<Vec<String>> {
+        let mut crashed = Vec::new();
+        for point in &self.points {
+            let is_fuse = mount_at(point).await?.is_some_and(|mount| mount.file_system.starts_with("fuse"));
+            // The process may only be invisible to this sidecar.
+            if is_fuse
+                && own_fuse_clients(point).await?.is_empty()
+                && matches!(timeout(HANGS_AFTER, failure_of(point, STATFS)).await, Ok(Ok(Some(_))))
+            {
+                crashed.push(point.clone());
+            }
+        }
+        Ok(crashed)
+    }
+
+    /// Finds the mounts whose clients an earlier sidecar has killed.
+    pub(crate) async fn find_killed(&self) {
+        let killed = self.without_client().await.unwrap_or_default();
+        self.killed.lock().extend(killed);
+    }
+
+    /// The points that give an error now, or do not answer.
+    pub(crate) async fn failing(&self) -> Vec<String> {
+        let mut failing = Vec::new();
+        for point in &self.points {
+            let probe = if self.is_ceph { ATTRIBUTES } else { STATFS };
+            if matches!(timeout(HANGS_AFTER, failure_of(point, probe)).await, Err(_) | Ok(Ok(Some(_)))) {
+                failing.push(point.clone());
+            }
+        }
+        failing
     }
 
     /// Waits until the kernel has no unwritten data for these mounts.
@@ -165,7 +211,7 @@ impl OwnMounts {
                 .values()
                 .find(|fault| fault.point == *point && fault.may_be_local())
                 .cloned();
-            let is_gone = mount_at(point).await?.is_none() && fuse_clients(point).await.is_empty();
+            let is_gone = self.is_missing(point).await? && own_fuse_clients(point).await?.is_empty();
             match fault {
                 _ if is_gone => continue,
                 // The shares on other mounts must not wait for one that has none of their writes.
@@ -180,21 +226,18 @@ impl OwnMounts {
     }
 
     /// Ends the clients behind these mounts. What they have not sent is dropped.
-    pub(crate) async fn unmount(&self, points: &[String]) -> Result<()> {
+    pub(crate) async fn end_clients(&self, points: &[String]) -> Result<()> {
         for point in points {
-            for FuseClient { pid, started_at, .. } in fuse_clients(point).await {
+            let mut clients = own_fuse_clients(point).await?;
+            if clients.is_empty() && !self.killed.lock().contains(point) {
+                unmount(point).await?;
+            }
+            while let Some(FuseClient { pid, started_at, .. }) = clients.pop() {
+                warn!(point, pid, "killing the client of a mount");
+                self.killed.lock().insert(point.clone());
                 // It may have ended meanwhile.
                 let _ = processes::signal(pid, started_at, Signal::KILL);
             }
-        }
-        for point in points {
-            let Some(mount) = mount_at(point).await? else { continue };
-            // `--force` ends only these clients for good. Any other would live on after a lazy unmount.
-            let is_ended = mount.file_system == "ceph" || mount.file_system.starts_with("fuse");
-            let mut words = Vec::from_iter(OUTSIDE_THE_UNIT.into_iter().filter(|_| is_in_a_unit()));
-            words.extend(["umount", "--force", "--no-canonicalize", "--internal-only", mount.point.as_str()]);
-            words.extend(is_ended.then_some("--lazy"));
-            stdout_of(&words, "", PROGRAM_TIMEOUT).await?;
         }
         Ok(())
     }
@@ -208,10 +251,31 @@ impl OwnMounts {
     }
 
     async fn mount(&self, point: &str) -> Result<()> {
-        if mount_at(point).await?.is_some() {
+        if !self.is_missing(point).await? {
             return Ok(());
         }
         self.note(point, STATFS, NOT_MOUNTED, CheckResult::Fails);
+        if self.is_ceph {
+            // The mount point would be an empty directory for as long as the attempt hangs.
+            Ceph::until_reachable().await;
+            // ceph-fuse refuses a directory with files. Without an entry, the point may be a mistake.
+            if stdout_of(
+                &["findmnt", "--fstab", "--nocanonicalize", "--mountpoint", point],
+                "",
+                PROGRAM_TIMEOUT,
+            )
+            .await
+            .is_ok()
+            {
+                // The status reports a failure.
+                let _ = seal(point).await;
+            }
+            if !self.is_missing(point).await? {
+                return Ok(());
+            }
+        }
+        unmount(point).await?;
+        self.killed.lock().remove(point);
         // A FUSE client must not inherit the priority of this process.
         let nicer = (-rustix::process::getpriority_process(None)?).max(0).to_string();
         let words: &[&str] = if is_in_a_unit() {
@@ -258,11 +322,40 @@ impl OwnMounts {
     }
 }
 
+async fn unmount(point: &str) -> Result<()> {
+    let Some(mount) = mount_at(point).await? else { return Ok(()) };
+    // `--force` ends only these clients for good. Any other would live on after a lazy unmount.
+    let is_ended = mount.file_system == "ceph" || mount.file_system.starts_with("fuse");
+    let mut words = Vec::from_iter(OUTSIDE_THE_UNIT.into_iter().filter(|_| is_in_a_unit()));
+    words.extend(["umount", "--force", "--no-canonicalize", "--internal-only", mount.point.as_str()]);
+    words.extend(is_ended.then_some("--lazy"));
+    stdout_of(&words, "", PROGRAM_TIMEOUT).await.map(drop)
+}
+
+/// Makes the directory below a mount point immutable, so that not even root writes to the system's disk while
+/// the storage is not mounted. That outlasts this sidecar, and a reboot.
+pub(crate) async fn seal(point: &str) -> Result<()> {
+    // Otherwise the directory below may be the storage itself, through another mount.
+    let mounts = os::run_blocking(Mounts::read).await?;
+    let above = Path::new(point).ancestors().skip(1).find_map(|above| mounts.at(above));
+    ensure!(above.is_some_and(Mount::is_local_disk), "it is not on a local disk");
+    let words = ["unshare", "--mount", "sh", "-s", point];
+    let directory = stdout_of(&words, include_str!("mounts/seal.sh"), PROGRAM_TIMEOUT).await?;
+    if !directory.is_empty() {
+        warn!(
+            point,
+            directory = directory.trim(),
+            "moved files aside that were written while the storage was not mounted"
+        );
+    }
+    Ok(())
+}
+
 /// `holdfast.service` has a mount namespace of its own, and its end would kill a FUSE client. `--wait` would
 /// need D-Bus.
 const OUTSIDE_THE_UNIT: [&str; 4] = ["systemd-run", "--quiet", "--collect", "--service-type=oneshot"];
 
-fn is_in_a_unit() -> bool {
+pub(crate) fn is_in_a_unit() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
@@ -282,8 +375,21 @@ async fn failure_of(point: &str, probe: &str) -> Result<Option<String>> {
     }
 }
 
-async fn mount_at(point: &str) -> Result<Option<Mount>> {
+pub(crate) async fn mount_at(point: &str) -> Result<Option<Mount>> {
     Ok(os::run_blocking(Mounts::read).await?.at(point.as_ref()).cloned())
+}
+
+/// Those of [`fuse_clients`] that are not killed, and serve this sidecar's mount. A container may have
+/// another mount at the same path.
+async fn own_fuse_clients(point: &str) -> Result<Vec<FuseClient>> {
+    let own = mount_at(point).await?.map(|mount| mount.device);
+    let mut clients = fuse_clients(point).await;
+    clients.retain(|client| {
+        let theirs = Mounts::of_process(client.pid).unwrap_or_default();
+        !processes::is_ending_or_killed(client.pid)
+            && theirs.at(point.as_ref()).is_none_or(|mount| Some(mount.device) == own)
+    });
+    Ok(clients)
 }
 
 /// The clients of CephFS and GlusterFS that were started for a mount point.

@@ -5,12 +5,15 @@
 //! [`Storage::end_client_without_lease`].
 
 use std::future::pending;
-use std::time::Duration;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use proto::pb::ops::v1::Cost;
 use smbd::process::processes;
-use statedb::{ClusterVersion, NodeId, State, Step, StorageChange, StorageClient, StorageState};
+use statedb::{
+    ClusterVersion, NodeId, State, Step, StorageChange, StorageClient, StorageSession, StorageState,
+};
 use support::checks::Probe;
 use support::health_warning::{Topic, finding};
 use support::os;
@@ -44,6 +47,9 @@ impl Storage {
         let is_fenced =
             |own: &StorageClient| matches!(own.state, StorageState::Fenced | StorageState::Unfenced);
         let is_active = |state: &State| is_active(state) || state.storage(id).is_some_and(is_fenced);
+        if self.fencer.client(id).is_some_and(|own| own.awaits_fence()) {
+            self.mounts.find_killed().await;
+        }
         loop {
             replica.changed(&false, is_active).await;
             let own = self.fencer.client(id);
@@ -79,7 +85,6 @@ impl Storage {
             }
             (None, _) => return pending().await,
         };
-        let points = &self.mounts.points;
         Ok(Some(match own.state {
             StorageState::Released => return self.attach(driver).await,
             StorageState::Attached => {
@@ -107,21 +112,23 @@ impl Storage {
                 StorageChange::Release
             }
             StorageState::Fencing => {
-                self.mounts
-                    .unmount(points)
-                    .await
-                    .unwrap_or_else(|error| warn!(%error, "cannot unmount the storage"));
+                // CephFS keeps its mounts until it is known which of them the fence has hit.
+                if !matches!(driver, Driver::Ceph(_))
+                    && let Err(error) = self.mounts.end_clients(&self.unsafe_mounts(driver).await).await
+                {
+                    warn!(%error, "cannot unmount the storage");
+                }
                 // No other node may be left to fence this one. Each of their attempts ends this wait.
                 sleep(if own.fencer.is_some() { LAST_TIMEOUT } else { self.fencer.fence_timeout(own.state) })
                     .await;
                 StorageChange::AbandonFence
             }
             StorageState::Fenced | StorageState::Unfenced => {
-                self.end_mounts(driver, points).await?;
-                timeout(RELEASE_TIMEOUT, until_no_smbd_is_dying())
-                    .await
-                    .context("a killed smbd hangs: reboot")?;
-                driver.lift(&own.host, &own.receipt).await?;
+                // A retry must not end the new mounts.
+                if self.lifted_fence.load(Ordering::Relaxed) != own.changed_at {
+                    self.end_fenced_clients(driver, own).await?;
+                    self.lifted_fence.store(own.changed_at, Ordering::Relaxed);
+                }
                 let (mounted, replica) = (self.mounts.mount_missing().await, &self.context.replica);
                 // A node that may have clients does not wait for all mounts. Its next step retries them.
                 if !replica.read(|state| is_active(state) && may_have_clients(state, replica.id())) {
@@ -142,7 +149,9 @@ impl Storage {
         loop {
             replica.changed(&false, is_wanted).await;
             // SCSI reservations need this after each boot.
-            driver.lift(&host_name(), "").await?;
+            if let Driver::Agents(agents) = driver {
+                agents.lift(&host_name()).await?;
+            }
             if self.mounts.fault().is_none() {
                 break;
             }
@@ -160,16 +169,65 @@ impl Storage {
             }
             self.mounts.mount_missing().await?;
         }
+        if self.is_exiting.load(Ordering::Relaxed) {
+            return pending().await;
+        }
         self.mounts.unused.lock().clone_from(&self.mounts.points);
         Ok(Some(StorageChange::Attach { host: host_name().into() }))
     }
 
+    /// The mounts that could still deliver an old write after a fence, or do not work any more.
+    async fn unsafe_mounts(&self, driver: &Driver) -> Vec<String> {
+        let replica = &self.context.replica;
+        let mut points = self.mounts.points.clone();
+        match driver {
+            Driver::Agents(_) => {}
+            // Without write-behind, a client of GlusterFS has a write only while its process waits for it.
+            Driver::Gluster(_) if has_stuck_smbd().await => {}
+            Driver::Gluster(_) => points = self.mounts.failing().await,
+            // Release 0.2.0 records nothing, and fences all mounts of the machine.
+            Driver::Ceph(_) if replica.read(|state| state.fence_target(replica.id()).is_none()) => {}
+            Driver::Ceph(ceph) => {
+                let fenced = ceph.fenced_clients();
+                points.retain(|point| fenced.iter().any(|session| *session.mount_point == **point));
+            }
+        }
+        points
+    }
+
+    /// The first step of the way back: ends what the fence has hit, and lifts the fence.
+    async fn end_fenced_clients(&self, driver: &Driver, own: &StorageClient) -> Result<()> {
+        let mut points = self.unsafe_mounts(driver).await;
+        // A failed fence of CephFS has probably hit nothing, and a mount that works is safe there.
+        if matches!(driver, Driver::Ceph(_)) && own.state == StorageState::Unfenced {
+            let failing = self.mounts.failing().await;
+            points.retain(|point| failing.contains(point));
+        }
+        points.extend(self.mounts.without_client().await?);
+        self.end_mounts(driver, &points).await?;
+        timeout(RELEASE_TIMEOUT, until_no_smbd_is_dying()).await.context("a killed smbd hangs: reboot")?;
+        match driver {
+            Driver::Ceph(ceph) => {
+                let is_ended = |session: &StorageSession| {
+                    session.process.is_none() && points.iter().any(|point| **point == *session.mount_point)
+                };
+                if ceph.fenced_clients().iter().all(is_ended) {
+                    Ceph::lift(&own.receipt);
+                } else if !own.receipt.is_empty() {
+                    warn!(addresses = %own.receipt, "a fenced client of CephFS is not in [storage] mounts, and stays on the blocklist; mount it again, or restart libcephfsd");
+                }
+                Ok(())
+            }
+            Driver::Gluster(_) => Ok(()),
+            Driver::Agents(agents) => agents.lift(&own.host).await,
+        }
+    }
+
     /// Ends mounts that are to be replaced, here and at the storage.
     async fn end_mounts(&self, driver: &Driver, points: &[String]) -> Result<()> {
-        self.mounts.unmount(points).await?;
-        if matches!(driver, Driver::Ceph(_))
-            && !points.is_empty()
-            && let Err(error) = Ceph::evict_ended_mounts(points).await
+        self.mounts.end_clients(points).await?;
+        if let Driver::Ceph(ceph) = driver
+            && let Err(error) = ceph.evict_ended(points).await
         {
             warn!(?points, %error, "cannot evict the MDS sessions of these former CephFS mounts; their capabilities may block other clients until session_timeout; run `holdfast doctor`");
         }
@@ -186,20 +244,27 @@ impl Storage {
     }
 
     /// A part of the expiry of the service lease. The fence of GlusterFS only waits, and a node without a
-    /// quorum does not learn of it. So that node ends a client that still has a request of its killed `smbd`.
+    /// quorum does not learn of it. So when that fence may have begun, the node ends a client that still has
+    /// a request of its killed `smbd`.
     pub(crate) async fn end_client_without_lease(&self) {
         let Some(Driver::Gluster(_)) = self.fencer.driver else { return };
+        let replica = &self.context.replica;
+        let mut connected_at = Instant::now();
         loop {
             sleep(POLL_INTERVAL).await;
-            let state = self.fencer.client(self.context.replica.id()).map(|own| own.state);
+            if replica.has_quorum() || self.context.lease.runs() {
+                connected_at = Instant::now();
+                continue;
+            }
+            let state = self.fencer.client(replica.id()).map(|own| own.state);
+            let grace = replica.read(|state| state.fence_terms(replica.id()).grace);
             if matches!(state, Some(StorageState::Attached | StorageState::Due))
-                && self.context.replica.read(is_active)
-                && !self.context.replica.has_quorum()
-                && !self.context.lease.runs()
-                && timeout(LAST_WRITE_TIMEOUT, until_no_smbd_is_dying()).await.is_err()
+                && connected_at.elapsed() >= Duration::from_millis(grace.0)
+                && replica.read(is_active)
+                && has_stuck_smbd().await
                 // An election may have ended meanwhile.
-                && !self.context.replica.has_quorum()
-                && let Err(error) = self.mounts.unmount(&self.mounts.points).await
+                && !replica.has_quorum()
+                && let Err(error) = self.mounts.end_clients(&self.mounts.points).await
             {
                 warn!(%error, "cannot unmount the storage");
             }
@@ -253,7 +318,13 @@ impl Storage {
     async fn release(&self, driver: &Driver) -> Result<()> {
         let released = timeout(RELEASE_TIMEOUT, async {
             until_no_smbd_is_dying().await;
-            driver.release_dead_processes(false).await?;
+            match driver.release_dead_processes().await {
+                // That only costs time.
+                Err(error) if self.context.orders_writes => {
+                    warn!(%error, "the files of smbd stay blocked until the storage's timeout");
+                }
+                released => released?,
+            }
             // A volume that moves is released by hooks.
             while matches!(driver, Driver::Agents(_)) && self.context.hooks.storage_user().await.is_some() {
                 sleep(POLL_INTERVAL).await;
@@ -276,12 +347,16 @@ impl Storage {
             let crashes = &self.context.crashes;
             let _ = crashes.subscribe().wait_for(|crashes| crashes.reported > crashes.released).await;
             let reported = crashes.borrow().reported;
-            if let Err(error) = driver.release_dead_processes(true).await {
+            if let Err(error) = driver.release_dead_processes().await {
                 warn!(%error, "the files of a crashed smbd process stay blocked until the storage's timeout");
             }
             crashes.send_modify(|crashes| crashes.released = reported);
         }
     }
+}
+
+async fn has_stuck_smbd() -> bool {
+    timeout(LAST_WRITE_TIMEOUT, until_no_smbd_is_dying()).await.is_err()
 }
 
 /// A killed process exits only when its requests to the storage have ended. This sidecar may have been

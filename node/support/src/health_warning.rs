@@ -64,6 +64,7 @@ topics! {
     Handle "handle" Unspecified;
     LocalShare "local-share" Unspecified;
     Remediation "remediation" Unspecified;
+    MountUsers "mount-users" Unspecified;
     Slow "slow" Unspecified;
     Standby "standby" Unspecified;
     Stopped "smbd-stopped" Unspecified;

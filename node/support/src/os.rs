@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
 
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -47,6 +48,13 @@ pub async fn joined<T>(task: JoinHandle<T>) -> T {
         // The runtime is shutting down, and will drop this task.
         Err(Err(_)) => std::future::pending().await,
     }
+}
+
+/// The random id of this start of the kernel. Empty if `/proc` hides it.
+pub fn boot_id() -> &'static str {
+    static ID: LazyLock<String> =
+        LazyLock::new(|| std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default());
+    ID.trim()
 }
 
 /// Unix time in ms. 0 if the clock is before 1970.

@@ -132,7 +132,8 @@ async fn messages_from_strangers_are_refused_with_the_reason() {
     let node = Lonely::start().await;
     let mut peer = node.peer().await;
     let sound = envelope();
-    let settled = |envelope| pb::SettledRequest { envelope, durable_file_id: 1, applied: 0 };
+    let settled =
+        |envelope| pb::SettledRequest { envelope, durable_file_id: 1, applied: 0, writers: Vec::new() };
 
     let stranger = pb::Envelope { cluster: sound.cluster ^ 1, ..sound };
     assert_refused(

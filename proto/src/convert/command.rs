@@ -27,7 +27,7 @@ message_fields!(LogId = pb::LogId);
 oneofs! {
     Command = PbCommand {
         empty: ExpireOpens ComputeDigest Barrier Canary;
-        value: ChangeSettings Observe ReportHook ChangeDatabases Remediate;
+        value: ChangeSettings Observe ReportHook ChangeDatabases Remediate ChangeFenceTarget;
         one:
             CloseOpen { open } = CloseOpen, DrainNode { node } = DrainNode,
             UndrainNode { node } = UndrainNode;

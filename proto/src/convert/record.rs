@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use statedb::{
-    DeletePending, DeleteState, InForce, Node, NodeState, Outcome, Owner, PublicAddress, Record, Remediation,
-    Repeated, StorageClient, StorageState,
+    DeletePending, DeleteState, FenceTarget, FenceTerms, InForce, Node, NodeState, Outcome, Owner,
+    PublicAddress, Record, Remediation, Repeated, StorageClient, StorageSession, StorageState, TargetChange,
 };
 
 use super::enumerations::ARBITER_CLUSTER;
@@ -94,9 +94,13 @@ oneof_messages! { Record = pb::Record { record } }
 messages! {
     Node = pb::NodeRecord {
         incarnation, instance, state, first_outstanding, superseded, responses, arbiter, registered_at,
-        dead_incarnations, drained_at, is_sick, storage, clients_wait, remediation
+        dead_incarnations, drained_at, is_sick, storage, clients_wait, remediation, fence_target
     } + { encode(_) { node_id: 0 } }
     Remediation = pb::Remediation { changed_at, in_force, held_back, last_step, last_move, moved_for }
+    FenceTarget = pb::FenceTarget { terms, sessions }
+    FenceTerms = pb::FenceTerms { orders_writes, is_identified, is_stopped; grace = grace_ms }
+    StorageSession = pb::StorageSession { id, cluster, boot, mount_point, is_shared, process }
+    TargetChange = pb::TargetChange { terms, added, removed; node = node_id }
     InForce = pb::InForce { step, incarnation, probe, reason }
     Repeated = pb::Repeated { index, repetitions; at = at_ms }
     StorageClient = pb::StorageClient { host, state, incarnation, fencer, receipt, changed_at }

@@ -184,6 +184,19 @@ pub struct RootDetails {
     pub has_other_path: bool,
 }
 
+/// A session with CephFS, as a process of `smbd` sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StorageSession {
+    /// The attribute `ceph.cluster_fsid`. Empty if it cannot be read.
+    pub cluster: Vec<u8>,
+    /// The attribute `ceph.client_id`, such as `client4305`. Empty if it cannot be read.
+    pub client: Vec<u8>,
+    /// Where it is mounted. Empty if a module of Samba reaches the storage.
+    pub mount_point: Vec<u8>,
+    /// Whether the process itself is the client of the storage.
+    pub ends_with_process: bool,
+}
+
 /// The time of day, in nanoseconds since 1970.
 #[must_use]
 pub fn time_of_day_ns() -> i64 {

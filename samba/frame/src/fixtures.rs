@@ -72,6 +72,17 @@ pub fn requests() -> Vec<Request> {
         Request::ReclaimRefused { open: 9, tree_id: 7, refusal: Refusal::NotTriedReadOnly },
         Request::Opening { file: [7; 24], path: b"a/b".to_vec(), may_write: true },
         Request::NextDeletion,
+        Request::AwaitWrites { file: [7; 24] },
+        Request::UsesStorage {
+            share: b"data".to_vec(),
+            is_home: false,
+            session: crate::StorageSession {
+                cluster: b"fsid".to_vec(),
+                client: b"client4305".to_vec(),
+                mount_point: b"/srv".to_vec(),
+                ends_with_process: true,
+            },
+        },
         Request::CatchUp { open: 9 },
         Request::Mirror { database: Database::Leases, key: vec![1; 32], stored: vec![2; 40] },
         Request::Unreported { database: Database::Locking, key: vec![1; 24] },

@@ -40,7 +40,7 @@
 
 use crate::file::{
     Appended, Deleted, Deletion, FileStamp, FileState, HandleState, Refusal, Rehearsal, Rehearsed,
-    RootDetails,
+    RootDetails, StorageSession,
 };
 use crate::tdb::{Database, TdbError};
 
@@ -323,6 +323,22 @@ pub enum Request {
         /// The TreeId.
         tree_id: u32,
     },
+    /// Reports a session through which the process is about to use a share. The reply comes when the cluster
+    /// has recorded it. Sent only with [`crate::StorageTraits::has_sessions`].
+    UsesStorage {
+        /// The name of the share.
+        share: Vec<u8>,
+        /// Whether `smbd` has made the share from `[homes]`.
+        is_home: bool,
+        /// The session.
+        session: StorageSession,
+    },
+    /// Waits until no write of a killed process can reach a file that a client opens. Sent without a chain
+    /// lock, and only with [`crate::StorageTraits::has_late_writes`].
+    AwaitWrites {
+        /// The key of the file in `locking.tdb`.
+        file: [u8; 24],
+    },
     /// Reports a change of this record that is too large for a frame or for the available memory. The opens
     /// in the record lose their protection. Then the sidecar replies, and `smbd` makes the change.
     Unreported {
@@ -553,6 +569,8 @@ messages!(Request {
     0x16 => Rehearse { port, result },
     0x17 => NotGranted { tree_id },
     0x18 => CatchUp { open },
+    0x19 => UsesStorage { share, is_home, session },
+    0x1A => AwaitWrites { file },
     0x20 => Unreported { database, key },
     0x21 => Mirror { database, key, stored },
     0x30 => TreeConnect { tree_id, share, is_home, is_smb1 },
@@ -710,6 +728,7 @@ fields!(structures:
     Deletion { share, directory, path, file, state, owner, uid, groups }
     Rehearsal { share, has_fixed_path, owner, client, directory, path, file, state, access, groups }
     Rehearsed { failure, root, is_empty, is_restricted, cpu_ns, details }
+    StorageSession { cluster, client, mount_point, ends_with_process }
     RootDetails { errno, resolved, has_other_path }
 );
 

@@ -40,12 +40,12 @@ mod version;
 
 pub use file::{
     Appended, DEVICE_LINE, Deleted, Deletion, FileStamp, FileState, HandleState, NOT_OFFERED, Refusal,
-    Rehearsal, Rehearsed, RootDetails, time_of_day_ns,
+    Rehearsal, Rehearsed, RootDetails, StorageSession, time_of_day_ns,
 };
 pub use frame::{ANY_FILE, FrameBuffer, FrameError, Intent, Record, RecordKey, Reply, Request};
 pub use page::{
     BoundService, FilterKey, LeaseWriter, Limits, Mode, NodeSlot, PageError, PageLease, PageReader,
-    PageWriter, Prelude,
+    PageWriter, Prelude, StorageTraits,
 };
 pub use run_dir::make_private_dir;
 pub use tdb::{CTDB_HEADER_LEN, CtdbFlags, Database, DatabaseFile, TdbError};

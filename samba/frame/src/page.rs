@@ -26,6 +26,7 @@
 //!    1116        4  deleters_wanted              grows by one for each process that smbd is to fork
 //!    1120        8  expected_until_ns            until when an smbd without a lease holds its clients
 //!    1128        4  rehearsal_port               the source port of the sidecar's last SMB connection
+//!    1132        4  storage                      one bit for each field of StorageTraits
 //!    2048        4  mode                         see Mode; 0 until it is known
 //!    4088        8  times_fenced                 how often an instance was fenced, for restarted sidecars
 //!    4096     rest  filter                       a Bloom filter with two bits for each tracked key
@@ -74,6 +75,12 @@ pub const IN_USE_RECORD_MAX: usize = 1024;
 /// The flags in `look_at_all`.
 const ALL_OPENS: u32 = 1;
 const ALL_FILES: u32 = 2;
+const NEW_OPENS: u32 = 4;
+
+/// The flags in `storage`.
+const IS_FENCED: u32 = 1;
+const HAS_SESSIONS: u32 = 2;
+const HAS_LATE_WRITES: u32 = 4;
 
 /// The number of slots into which the persistent ids are partitioned.
 pub const NODE_SLOTS: u32 = 8;
@@ -109,7 +116,8 @@ struct PageLayout {
     deleters_wanted: AtomicU32,
     expected_until_ns: AtomicU64,
     rehearsal_port: AtomicU32,
-    zero_to_mode: [u8; 916],
+    storage: AtomicU32,
+    zero_to_mode: [u8; 912],
     mode: AtomicU32,
     zero_to_page_end: [u8; 2036],
     times_fenced: AtomicU64,
@@ -140,6 +148,17 @@ impl PageLayout {
         let number = self.mode.load(Ordering::SeqCst);
         [Mode::Observe, Mode::Arming, Mode::Protect].into_iter().find(|mode| *mode as u32 == number)
     }
+}
+
+/// What `smbd` has to know about the declared kind of storage.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StorageTraits {
+    /// Whether a fence can discard this machine's buffers.
+    pub is_fenced: bool,
+    /// Whether the fence needs the ids of `smbd`'s sessions with the storage.
+    pub has_sessions: bool,
+    /// Whether a write of a killed process can overwrite a later write of another node.
+    pub has_late_writes: bool,
 }
 
 /// Parameters that the sidecar sets once, when it opens the page.
@@ -423,6 +442,21 @@ impl PageWriter {
         self.set_look_at(ALL_FILES, asks);
     }
 
+    /// Sets whether processes must ask before they open any file. This is needed while a dead node's writes
+    /// may still arrive, because its share modes may be lost.
+    pub fn set_ask_before_opens(&mut self, asks: bool) {
+        self.set_look_at(NEW_OPENS, asks);
+    }
+
+    /// Describes the storage.
+    pub fn set_storage(&mut self, traits: StorageTraits) {
+        let flag = |is_set, flag| if is_set { flag } else { 0 };
+        let flags = flag(traits.is_fenced, IS_FENCED)
+            | flag(traits.has_sessions, HAS_SESSIONS)
+            | flag(traits.has_late_writes, HAS_LATE_WRITES);
+        self.mapping.layout().storage.store(flags, Ordering::SeqCst);
+    }
+
     fn set_look_at(&mut self, flag: u32, is_set: bool) {
         let flags = &self.mapping.layout().look_at_all;
         let others = flags.load(Ordering::SeqCst) & !flag;
@@ -698,6 +732,21 @@ impl PageReader {
     pub fn must_ask_before_share_modes(&self, file_id: &[u8]) -> bool {
         self.mapping.layout().look_at_all.load(Ordering::SeqCst) & ALL_FILES != 0
             && self.may_track_file(file_id)
+    }
+
+    /// See [`PageWriter::set_ask_before_opens`].
+    pub fn must_ask_before_opens(&self) -> bool {
+        self.mapping.layout().look_at_all.load(Ordering::SeqCst) & NEW_OPENS != 0
+    }
+
+    /// See [`PageWriter::set_storage`].
+    pub fn storage(&self) -> StorageTraits {
+        let flags = self.mapping.layout().storage.load(Ordering::SeqCst);
+        StorageTraits {
+            is_fenced: flags & IS_FENCED != 0,
+            has_sessions: flags & HAS_SESSIONS != 0,
+            has_late_writes: flags & HAS_LATE_WRITES != 0,
+        }
     }
 
     /// Whether this file id may be tracked. Never a false negative.

@@ -29,9 +29,9 @@
 //!
 //! The library does not decode records. It knows only their keys, the length of CTDB's header, and where a
 //! byte-range lock has the id of its open. It keeps no records and links only libc. It starts
-//! a fence thread in each process that serves, and a thread for each background sync; neither uses a
-//! database. It does not interpose `tdb_append`, `tdb_wipe_all` and transactions, because Samba does not use
-//! them on these databases.
+//! a fence thread in each process that serves, and a thread for each sync outside Samba's pool; neither uses
+//! a database. It does not interpose `tdb_append`, `tdb_wipe_all` and transactions, because Samba does not
+//! use them on these databases.
 //!
 //! # What must stay true
 //!

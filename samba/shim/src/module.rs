@@ -17,11 +17,13 @@
 //! | `impersonation` | connections to shares without a client, for those two |
 //! | `groups` | the part of a session's token that an open carries, for the same two |
 //! | `durability` | `strict` and `relaxed`: when a change is announced, synced and reported |
+//! | `closed_files` | the sync of a changed file that is closed |
 //! | `files` | the files with durable opens in this process |
 //! | `sync` | syncs of files and directories |
 //! | `unsynced` | which files of this machine have changes that are not synced |
 //! | `stamp` | the state of a file, and its comparison |
 //! | `storage_clock` | the clock that gives files their times |
+//! | `storage_session` | the sessions of CephFS that a fence has to end |
 //! | `dead_mount` | errors that wait for a failover |
 //! | `other_mounts` | file ids that do not wait for the mounts of other shares |
 //!
@@ -30,6 +32,7 @@
 #![expect(unsafe_code, reason = "these are C functions")]
 
 mod changes;
+mod closed_files;
 mod create_contexts;
 mod create_file;
 mod dead_mount;
@@ -48,6 +51,7 @@ mod response;
 mod stamp;
 mod sticky_time;
 mod storage_clock;
+mod storage_session;
 mod sync;
 mod tree_connect;
 mod unsynced;
@@ -61,7 +65,7 @@ use std::sync::{Once, OnceLock};
 
 pub(crate) use self::create_contexts::is_reclaim;
 pub(crate) use self::create_file::{
-    NewOpen, deferrable, groups_of_new_open, has_changed_nothing, is_claiming, new_open,
+    NewOpen, deferrable, groups_of_new_open, has_changed_nothing, is_claiming, is_opening, new_open,
     sync_new_open_during, withhold_durability,
 };
 pub(crate) use self::files::{closes_only_open, may_postpone};

@@ -425,6 +425,10 @@ unsafe fn refuses_read(tdb: *mut Context, key: Data) -> bool {
     databases::set_refused(file.database, None);
     // SAFETY: promised by the caller.
     let key = unsafe { key.as_slice() };
+    if file.database == Database::Locking && file.is_clustered && module::is_opening() && !chain_locks::any()
+    {
+        keeping_errno(|| wait_for_late_writes(key));
+    }
     let is_own = |open| own_opens(|own| own.contain(open));
     if !concern::must_ask_before_read(fence::page(), file, key, is_own) || chain_locks::any() {
         return false;
@@ -448,6 +452,17 @@ unsafe fn refuses_read(tdb: *mut Context, key: Data) -> bool {
         refuse(database, error);
         true
     })
+}
+
+/// Holds an open while a write of a killed process may still reach its file. Samba locks the share modes
+/// again when it has fetched them from another node, so this also sees that node's opens.
+fn wait_for_late_writes(key: &[u8]) -> Option<Reply> {
+    let page = fence::page().filter(|page| page.storage().has_late_writes)?;
+    let stored = databases::stored(Database::Locking, key).ok()?.unwrap_or_default();
+    if concern::describes_same_opens(page.locking_prelude()?, &stored, &[]) && !page.must_ask_before_opens() {
+        return None;
+    }
+    connection::ask(&Request::AwaitWrites { file: key.try_into().ok()? })
 }
 
 fn instead_of(

@@ -9,7 +9,7 @@ use crate::state::{
     Arbiter, ByteRangeLock, ChangeSettings, CloseReason, ClusterVersion, CreateGuid, DatabaseChange,
     Directory, DurableFileId, FileChanging, FileKey, FileSynced, HookReport, ImageDigest, Incarnation,
     Instance, Millis, NodeId, OpenDescription, Owner, PublicAddress, Remedy, SettingsChange, ShareName,
-    StorageChange,
+    StorageChange, TargetChange,
 };
 
 /// One entry of the log that changes the state.
@@ -101,6 +101,8 @@ pub enum Command {
         /// The step.
         change: StorageChange,
     },
+    /// A node describes itself for its storage fence. Needs [`ClusterVersion::REMEDIATION`].
+    ChangeFenceTarget(TargetChange),
     /// A step against a node's fault. Needs [`ClusterVersion::REMEDIATION`].
     Remediate(Box<Remedy>),
     /// How release 0.2.0 begins and ends an automatic drain. Refused from [`ClusterVersion::REMEDIATION`] on.
@@ -363,6 +365,7 @@ impl fmt::Display for Command {
             Self::ComputeDigest => f.write_str("compute-digest"),
             Self::ChangeDatabases(change) => write!(f, "{change}"),
             Self::ChangeStorage { node, after, change } => write!(f, "storage {node} {change} after={after}"),
+            Self::ChangeFenceTarget(change) => write!(f, "fence-target {change}"),
             Self::ClientsWait { owner, wait } => write!(f, "clients-wait {owner} wait={wait}"),
             Self::Remediate(remedy) => write!(f, "remediate {remedy}"),
             Self::SetSick { node, is_sick } => write!(f, "set-sick {node} sick={is_sick}"),

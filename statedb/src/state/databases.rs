@@ -354,11 +354,10 @@ impl State {
         }
     }
 
-    /// Removes the expelled members whose SMB services are down, and fenced at the storage.
+    /// Removes the expelled members whose SMB services are down, and can overwrite no newer data.
     pub(super) fn remove_expelled(&mut self) {
         let mut members = self.databases.cluster.members.clone();
-        let may_write =
-            |node| self.is_service_up(node) || self.awaiting_fence().any(|dead| dead.node == node);
+        let may_write = |node| self.is_service_up(node) || self.late_writers().any(|dead| dead.node == node);
         members.retain(|member| !member.is_expelled || may_write(member.node));
         if members != self.databases.cluster.members {
             let cluster = self.revise();

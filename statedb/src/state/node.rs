@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use derive_more::Display;
 
 use crate::state::{
-    Arbiter, DurableFileId, EventKind, Incarnation, Instance, NodeId, Origin, Outcome, Owner, Rejection,
-    Remediation, State, StorageClient, StorageState, Timestamp,
+    Arbiter, DurableFileId, EventKind, FenceTarget, Incarnation, Instance, NodeId, Origin, Outcome, Owner,
+    Rejection, Remediation, State, StorageClient, StorageState, Timestamp,
 };
 
 /// How many nodes may ever register. A cluster has at most seven, but the ids of removed machines stay known.
@@ -63,6 +63,8 @@ pub struct Node {
     pub is_sick: bool,
     /// Its client of the storage. `None` if the storage needs no fence.
     pub storage: Option<StorageClient>,
+    /// What its storage fence would hit. `None` until the node has recorded it.
+    pub fence_target: Option<Box<FenceTarget>>,
     /// Whether clients of its SMB service wait for the sidecar, for CTDB or for the storage.
     pub clients_wait: bool,
     /// What remediation has done about it. `None` before its first remedy.
@@ -84,6 +86,7 @@ impl Node {
             drained_at: None,
             is_sick: false,
             storage: None,
+            fence_target: None,
             clients_wait: false,
             remediation: None,
         }
@@ -104,6 +107,7 @@ impl Node {
             drained_at: self.drained_at,
             is_sick: self.is_sick,
             storage: self.storage.clone(),
+            fence_target: self.fence_target.clone(),
             remediation: self.remediation.clone(),
             ..Self::first(instance, arbiter, registered_at)
         }
@@ -228,7 +232,11 @@ impl State {
         // All further requests of this incarnation are refused, so these responses are not needed any more.
         node.responses.clear();
 
-        self.restate_attached(id, if protects { StorageState::Due } else { StorageState::Released });
+        let is_released = !protects || self.fence_target(id).is_some_and(FenceTarget::is_released_in_advance);
+        self.restate_attached(id, if is_released { StorageState::Released } else { StorageState::Due });
+        if self.fence_terms(id).orders_writes {
+            self.free_addresses_of(owner);
+        }
         let (disconnected, closed) =
             if self.may_write(owner) { <_>::default() } else { self.hand_over(owner) };
         // Without protection, emit no `NodeDown` event, because no hook may run and no failover may be

@@ -1,8 +1,9 @@
 //! The storage fence: the step of a failover between `NodeDown` and the first orphan.
 //!
 //! The end of an SMB service does not stop its machine's client of the storage, which may still have writes
-//! in flight. So a dead incarnation keeps its opens, shares, addresses and its member of the cluster
-//! databases, until its node has released the storage or another node has fenced it.
+//! in flight. So a dead incarnation keeps its opens and shares until its node has released the storage or
+//! another node has fenced it. Unless the storage orders writes by itself, it also keeps its addresses and
+//! its member of the cluster databases.
 //!
 //! ```text
 //!   Released ──► Attached ── NodeDown ──► Due ──► Fencing ──► Fenced or Unfenced
@@ -16,7 +17,8 @@
 use std::sync::Arc;
 
 use crate::state::{
-    Node, NodeId, NodeState, Open, Outcome, Owner, State, StorageChange, StorageClient, StorageState,
+    FenceTarget, FenceTerms, Node, NodeId, NodeState, Open, Outcome, Owner, State, StorageChange,
+    StorageClient, StorageState, TargetChange,
 };
 
 impl Node {
@@ -41,6 +43,38 @@ impl State {
             let client = known.storage.as_ref().filter(|client| client.awaits_fence())?;
             Some(Owner { node, incarnation: client.incarnation })
         })
+    }
+
+    /// Those of [`Self::awaiting_fence`] whose writes could overwrite newer data.
+    pub fn late_writers(&self) -> impl Iterator<Item = Owner> {
+        self.awaiting_fence().filter(|dead| !self.fence_terms(dead.node).orders_writes)
+    }
+
+    /// Up to `max` opens of each incarnation for whose fence only its own files wait.
+    pub fn opens_awaiting_fence(&self, max: usize) -> impl Iterator<Item = &Open> {
+        let ordered = self.awaiting_fence().filter(|dead| self.fence_terms(dead.node).orders_writes);
+        ordered.flat_map(move |dead| self.opens.some_held_by(dead).take(max))
+    }
+
+    /// What a fence of a node would hit.
+    #[must_use]
+    pub fn fence_target(&self, node: NodeId) -> Option<&FenceTarget> {
+        self.node(node)?.fence_target.as_deref()
+    }
+
+    /// When and how a node is fenced.
+    #[must_use]
+    pub fn fence_terms(&self, node: NodeId) -> FenceTerms {
+        self.fence_target(node).map(|target| target.terms).unwrap_or_default()
+    }
+
+    pub(super) fn change_fence_target(&mut self, change: &TargetChange) -> Outcome {
+        let only_adds = change.terms.is_none() && change.removed.is_empty();
+        let is_kept = self.storage(change.node).is_some_and(StorageClient::keeps_target);
+        if let Some(node) = self.nodes.get_mut(&change.node).filter(|_| only_adds || !is_kept) {
+            node.fence_target.get_or_insert_default().apply(change);
+        }
+        Outcome::Updated
     }
 
     /// Whether an incarnation is up, or [awaits its fence](Self::awaiting_fence).

@@ -74,6 +74,12 @@ pub enum StorageChange {
 }
 
 impl StorageClient {
+    /// Whether its node's fence target may only grow, because the node has yet to replace what was hit.
+    #[must_use]
+    pub fn keeps_target(&self) -> bool {
+        matches!(self.state, StorageState::Fencing | StorageState::Fenced | StorageState::Unfenced)
+    }
+
     /// Whether a failover waits for this client's release or fence.
     #[must_use]
     pub fn awaits_fence(&self) -> bool {

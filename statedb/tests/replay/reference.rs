@@ -73,6 +73,7 @@ impl Reference {
             | Command::Canary
             | Command::UndrainNode { .. }
             | Command::ChangeStorage { .. }
+            | Command::ChangeFenceTarget(_)
             | Command::ClientsWait { .. }
             | Command::SetSick { .. }
             | Command::Remediate(_)

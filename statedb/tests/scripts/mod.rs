@@ -229,6 +229,29 @@ impl Runner {
                 let after = args.take("after", text)?.map_or(Ok(current), |after| after.parse())?;
                 Command::ChangeStorage { node, after, change }
             }
+            "fence-target" => {
+                let node = node_id(args.next_word("the node")?)?;
+                let is_shared = args.next_word("mount or module")? == "mount";
+                let is_stopped = args.required("sidecar", text)? == "stopped";
+                let session = statedb::StorageSession {
+                    id: 1,
+                    cluster: "ceph".into(),
+                    boot: "boot".into(),
+                    mount_point: "".into(),
+                    is_shared,
+                    process: None,
+                };
+                Command::ChangeFenceTarget(statedb::TargetChange {
+                    node,
+                    terms: Some(statedb::FenceTerms {
+                        orders_writes: true,
+                        is_stopped,
+                        ..Default::default()
+                    }),
+                    added: vec![session],
+                    removed: Vec::new(),
+                })
+            }
             "remediate" => {
                 use statedb::Step::{Cordon, Drain, EndSmbd, Fence, Restore};
 

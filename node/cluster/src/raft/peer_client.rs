@@ -43,9 +43,19 @@ impl PeerClient<'_> {
         applied: u64,
         timeout: Duration,
     ) -> bool {
+        let request = pb::SettledRequest { durable_file_id: open.0, applied, ..Default::default() };
+        self.confirms(peer, request, timeout).await
+    }
+
+    /// Asks a peer to confirm that no late write can come from these processes. Returns false if there is no
+    /// response within `timeout`.
+    pub async fn are_writers_settled_at(self, peer: NodeId, writers: Vec<u32>, timeout: Duration) -> bool {
+        self.confirms(peer, pb::SettledRequest { writers, ..Default::default() }, timeout).await
+    }
+
+    async fn confirms(self, peer: NodeId, mut request: pb::SettledRequest, timeout: Duration) -> bool {
         let Some(mut peer) = self.peers.control(peer.0) else { return false };
-        let envelope = Some(peer.envelope);
-        let request = pb::SettledRequest { envelope, durable_file_id: open.0, applied };
+        request.envelope = Some(peer.envelope);
         let response = network::within(timeout, peer.client.settled(request)).await;
         response.is_ok_and(|response| response.into_inner().is_settled)
     }

@@ -32,6 +32,9 @@ pub trait PeerRequestHandler: Send + Sync + 'static {
     /// See `SettledResponse`.
     fn is_settled(&self, open: DurableFileId, applied: u64) -> impl Future<Output = bool> + Send;
 
+    /// See `SettledRequest.writers`.
+    fn are_writers_settled(&self, writers: &[u32]) -> bool;
+
     /// This node's status report.
     fn report(&self, request: pb::ReportRequest) -> impl Future<Output = NodeReport> + Send;
 
@@ -62,6 +65,10 @@ impl PeerRequestHandler for NoPeerRequests {
 
     async fn is_settled(&self, _: DurableFileId, _: u64) -> bool {
         false
+    }
+
+    fn are_writers_settled(&self, _: &[u32]) -> bool {
+        true
     }
 
     async fn renew_certificate(&self, _: NodeId, _: Vec<u8>) -> anyhow::Result<Option<String>> {
@@ -160,7 +167,10 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
     async fn settled(&self, request: Request<pb::SettledRequest>) -> RpcResult<pb::SettledResponse> {
         let (_, request) = self.admit(request, |it| it.envelope)?;
         let open = DurableFileId(request.durable_file_id);
-        let is_settled = self.handler.is_settled(open, request.applied).await;
+        let is_settled = match request.writers.as_slice() {
+            [] => self.handler.is_settled(open, request.applied).await,
+            writers => self.handler.are_writers_settled(writers),
+        };
         Ok(Response::new(pb::SettledResponse { is_settled }))
     }
 

@@ -50,7 +50,9 @@ impl Parts {
         let verdict = self.verdict();
         let reports = self.reports_for_remediation(&verdict);
         let known = replica.read(|state| Vec::from_iter(state.nodes().map(|(id, _)| id)));
-        let silent = known.into_iter().filter(|id| self.is_silent(*id, &verdict)).collect();
+        // Without a quorum, it may be this node that is cut off.
+        let silent =
+            known.into_iter().filter(|id| verdict.has_quorum && self.is_silent(*id, &verdict)).collect();
         let working = verdict.nodes.iter().filter(|node| node.votes).map(|node| NodeId(node.node_id));
         let votes = Votes { majority: verdict::majority(&verdict.nodes) as u64, working: working.collect() };
         let moves_addresses = !self.config.cluster.public_addresses.is_empty();
@@ -58,7 +60,7 @@ impl Parts {
         let suspects = replica.read(|state| remediation::suspects(state, &reports));
         self.smbd.checks.suspects.send_replace(suspects);
         replica.read(|state| {
-            ages.advance(state, &reports, self.started_at.elapsed());
+            ages.advance(state, &reports, &silent, self.started_at.elapsed());
             // During an upgrade, the leader may be of a release that does not decide for others.
             if !verdict.has_quorum || (state.has_remediation() && !is_leader) {
                 return None;

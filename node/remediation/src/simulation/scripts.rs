@@ -95,6 +95,12 @@ impl World {
                 self.machine(node).is_standby = true;
                 self.end_smbd(node);
             }
+            "buffers" => {
+                let terms =
+                    Some(statedb::FenceTerms { grace: statedb::Millis(12_000), ..Default::default() });
+                let change = statedb::TargetChange { node, terms, added: Vec::new(), removed: Vec::new() };
+                self.commit(&Command::ChangeFenceTarget(change));
+            }
             "power-off" => self.power_off(node),
             "boot" => self.machine(node).off_since = None,
             "drain" => _ = self.commit(&Command::DrainNode { node }),

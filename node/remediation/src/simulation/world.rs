@@ -213,11 +213,12 @@ impl World {
     }
 
     fn decide(&mut self, reports: &BTreeMap<NodeId, Report>) -> Option<Remedy> {
-        self.ages.advance(&self.state, reports, self.now);
+        let silent = self.machines.keys().copied().filter(|id| self.is_silent(*id)).collect();
+        self.ages.advance(&self.state, reports, &silent, self.now);
         decide(&Cluster {
             state: &self.state,
             reports,
-            silent: self.machines.keys().copied().filter(|id| self.is_silent(*id)).collect(),
+            silent,
             votes: Votes { majority: self.majority() as u64, working: self.running() },
             moves_addresses: true,
             ages: &self.ages,

@@ -1,6 +1,7 @@
 //! One registered start of the SMB service: it serves the requests of its processes, and notices when one
 //! of them has died.
 
+mod storage;
 mod waits;
 
 use std::net::IpAddr;
@@ -96,7 +97,8 @@ impl Incarnation {
         let share_of = |name| ShareName::new(&String::from_utf8_lossy(name));
         match *request {
             Request::TreeConnect { tree_id, ref share, is_home, is_smb1 } => {
-                return Ok(self.tree_connect(connect(tree_id), &share_of(share), is_home, is_smb1).await?);
+                let (share, client) = (share_of(share), connection.client_address());
+                return Ok(self.tree_connect(connect(tree_id), &share, &client, is_home, is_smb1).await?);
             }
             Request::EnterShare { tree_id, ref directory, device, follows_wide_links } => {
                 let directory = Directory::new(&String::from_utf8_lossy(directory));
@@ -153,6 +155,10 @@ impl Incarnation {
                     return Ok(self.context.rehearsals.reply((client, port).into(), result.clone()).await);
                 }
             }
+            Request::UsesStorage { ref share, is_home, ref session } => {
+                self.record_session(process, share_of(share), is_home, session).await;
+            }
+            Request::AwaitWrites { file } => self.await_writes(file_of(file), connection).await?,
             Request::NotGranted { tree_id } => self.gate.note_not_granted(&connect(tree_id)),
             Request::Break { .. } => return Err(Refused::Message),
             // The key belongs to no open.

@@ -1,4 +1,4 @@
-//! Runs the hooks that release the storage of this node when the `smbd` that used it has ended.
+//! Tells `smbd` about the storage, and runs the hooks that release it when the `smbd` that used it has ended.
 //!
 //! The machine may keep running while another node takes over the shares and the public addresses. That node
 //! cannot use the storage until this node releases it. If the next `smbd` here gets the shares, hooks take
@@ -6,12 +6,32 @@
 
 use std::sync::Arc;
 
+use frame::StorageTraits;
 use statedb::State;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::registrar::Registrar;
 use crate::setup::hooks::HOOK_RETRY_INTERVAL;
+
+/// Keeps what the shared page says about the storage current. Never returns.
+pub(crate) async fn show_in_page(registrar: Arc<Registrar>) {
+    let context = &registrar.context;
+    let read = |state: &State| {
+        let traits = StorageTraits {
+            is_fenced: context.fences_storage,
+            has_sessions: context.orders_writes && state.has_remediation(),
+            has_late_writes: context.fences_storage && !context.orders_writes,
+        };
+        (traits, state.late_writers().next().is_some())
+    };
+    loop {
+        let (traits, has_late_writers) = context.replica.read(read);
+        registrar.key_filter.page().set_storage(traits);
+        registrar.key_filter.page().set_ask_before_opens(has_late_writers);
+        context.replica.changed(&(traits, has_late_writers), read).await;
+    }
+}
 
 /// Releases the storage after the end of each `smbd`, until `stop` is cancelled.
 pub(crate) async fn run(registrar: Arc<Registrar>, stop: CancellationToken) {

@@ -23,9 +23,10 @@ use super::degraded::Degraded;
 use super::hooks::Hooks;
 use super::observed::Observed;
 use super::problems::Problems;
+use crate::HELD_MAX;
 use crate::history::History;
 
-/// A request of `smbd` counts as hung after this time. Clients are held for at most half as long.
+/// A request of `smbd` counts as hung after this time. No client is held for longer.
 const REQUEST_HANGS_AFTER: Duration = Duration::from_secs(30);
 
 /// The timeouts of disconnected opens stand still when a client has waited for this long.
@@ -63,6 +64,11 @@ pub struct Context {
     pub waiting_clients: Pending,
     /// Whether the storage needs a fence. Then clients wait until this node has attached it.
     pub fences_storage: bool,
+    /// Whether the storage is CephFS: see [`statedb::FenceTerms::orders_writes`].
+    pub orders_writes: bool,
+    /// The fsid that `smbd` has last found for each share and mount point on CephFS. `None` if it could not
+    /// identify its session there. The mount point is empty for a module of Samba.
+    pub storage_ids: watch::Sender<BTreeMap<(ShareName, String), Option<String>>>,
     /// `[storage] mounts`.
     pub storage_mounts: Arc<[String]>,
     /// The processes of `smbd` that have ended without leaving their shares.
@@ -95,10 +101,20 @@ impl Context {
             requests: Pending::default(),
             waiting_clients: Pending::default(),
             fences_storage: false,
+            orders_writes: false,
+            storage_ids: watch::Sender::default(),
             storage_mounts: Arc::default(),
             crashes: watch::Sender::default(),
             clusterd: None,
         }
+    }
+
+    /// How long a client is held for a dead node: [`HELD_MAX`], after the time for which its fence is
+    /// delayed.
+    pub(crate) fn held_max(&self) -> Duration {
+        let grace =
+            self.replica.read(|state| state.nodes().map(|(node, _)| state.fence_terms(node).grace).max());
+        (HELD_MAX + Duration::from_millis(grace.unwrap_or_default().0)).min(REQUEST_HANGS_AFTER)
     }
 
     /// A message for the operator if a request of `smbd` hangs.

@@ -257,8 +257,7 @@ impl Consensus for Log {
 struct Machine(u64);
 
 impl Fence for Machine {
-    async fn fence(&self, host: &str) -> anyhow::Result<String> {
-        let node = host.parse()?;
+    async fn fence(&self, _: &Replica, NodeId(node): NodeId) -> anyhow::Result<String> {
         sleep(5 * TICK).await;
         let fails = world(|world| world.machine(node).has_broken_fence || world.machine(self.0).is_cut_off);
         anyhow::ensure!(!fails, "no response");

@@ -235,6 +235,15 @@ pub(super) fn commands() -> Named<Command> {
         ("canary", Command::Canary),
         ("drain-node", Command::DrainNode { node: NodeId(2) }),
         ("remediate", Command::Remediate(Box::new(remedy()))),
+        (
+            "change-fence-target",
+            Command::ChangeFenceTarget(statedb::TargetChange {
+                node: NodeId(2),
+                terms: Some(fence_target().terms),
+                added: Vec::from_iter(fence_target().sessions),
+                removed: Vec::from_iter(fence_target().sessions),
+            }),
+        ),
         ("set-sick", Command::SetSick { node: NodeId(2), is_sick: true }),
         ("clients-wait", Command::ClientsWait { owner: OWNER, wait: true }),
         ("storage-attach", change_storage(StorageChange::Attach { host: "files2".into() })),
@@ -332,6 +341,7 @@ pub(super) fn records() -> Named<Record> {
         drained_at: None,
         is_sick: false,
         remediation: None,
+        fence_target: None,
         storage: None,
         clients_wait: false,
     };
@@ -387,6 +397,10 @@ pub(super) fn records() -> Named<Record> {
             "settings-remediation",
             Record::Settings(Settings { remediation: statedb::RemediationLimit::Drain, ..settings() }),
         ),
+        (
+            "node-fence-target",
+            Record::Node(NodeId(2), Node { fence_target: Some(fence_target().into()), ..drained.clone() }),
+        ),
         ("node-sick", Record::Node(NodeId(2), Node { is_sick: true, ..drained.clone() })),
         ("node-down", Record::Node(NodeId(2), down)),
         ("share", Record::Share(share(), OWNER)),
@@ -428,6 +442,24 @@ pub(super) fn records() -> Named<Record> {
 
 fn change_settings(after: Option<u64>, change: SettingsChange) -> Command {
     Command::ChangeSettings(Box::new(ChangeSettings { after, change }))
+}
+
+fn fence_target() -> statedb::FenceTarget {
+    let terms = statedb::FenceTerms {
+        grace: statedb::Millis(12_000),
+        orders_writes: true,
+        is_identified: true,
+        is_stopped: true,
+    };
+    let session = statedb::StorageSession {
+        id: 4305,
+        cluster: "fsid".into(),
+        boot: "boot".into(),
+        mount_point: "/srv/data".into(),
+        is_shared: true,
+        process: Some(143),
+    };
+    statedb::FenceTarget { terms, sessions: [session].into() }
 }
 
 fn remedy() -> statedb::Remedy {

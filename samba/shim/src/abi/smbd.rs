@@ -410,7 +410,7 @@ impl Flag {
 
 /// A `struct files_struct`: an open file of this process.
 #[repr(transparent)]
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Fsp<'a>(NonNull<FspStart>, PhantomData<&'a ()>);
 
 impl<'a> Fsp<'a> {
@@ -445,6 +445,11 @@ impl<'a> Fsp<'a> {
     /// The SessionId of the session that has opened it.
     pub(super) fn session_id(self) -> u64 {
         self.get(|fsp| fsp.vuid)
+    }
+
+    /// The granted access (MS-SMB2 2.2.13.1.1).
+    pub(crate) fn access_mask(self) -> u32 {
+        self.get(|fsp| fsp.access_mask)
     }
 
     /// The allocation size that its client has set, in bytes.
@@ -502,7 +507,7 @@ impl<'a> Fsp<'a> {
     }
 
     /// Whether the file is reached through FUSE, the kernel's client of CephFS, or a library.
-    fn is_remote(self) -> bool {
+    pub(crate) fn is_remote(self) -> bool {
         /// From linux/magic.h.
         const CEPH_SUPER_MAGIC: libc::c_long = 0x00C3_6400;
 

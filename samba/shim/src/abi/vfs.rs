@@ -206,6 +206,9 @@ real! {
     fn smb_vfs_call_closedir(handle: Handle, dir: Opaque) -> c_int;
     fn smb_vfs_call_fstat(handle: Handle, fsp: Fsp, stat: *mut Stat) -> c_int;
     fn smb_vfs_call_fget_dos_attributes(handle: Handle, fsp: Fsp, attributes: *mut u32) -> Status;
+    fn smb_vfs_call_fgetxattr(
+        handle: Handle, fsp: Fsp, name: *const c_char, value: Opaque, len: usize
+    ) -> isize;
     fn smb_vfs_call_openat(handle: Handle, directory: Fsp, name: Name, fsp: Fsp, how: &OpenHow) -> c_int;
     fn smb_vfs_call_create_file(
         handle: Handle, request: Opaque, directory: Option<Fsp>, name: Name, access: u32, share_access: u32,

@@ -8,7 +8,7 @@ use std::ffi::c_int;
 
 use super::durability::{self, Change};
 use super::sync::{Outcome, Waiter};
-use super::{files, sticky_time, tree_connect};
+use super::{closed_files, files, sticky_time, tree_connect};
 use crate::abi::smbd::{FileId, FileTimes, Flag, Fsp, Name, TIME_OMITTED};
 use crate::abi::status::Status;
 use crate::abi::tevent::{Events, Request};
@@ -79,6 +79,7 @@ fn subject(fsp: Fsp, change: Change) -> Option<(FileId, Change)> {
     if !tree_connect::serves_files(fsp.conn()) {
         return None;
     }
+    closed_files::note_change(fsp);
     let Some(base) = fsp.base() else {
         if change == Change::Data {
             sticky_time::before_write(fsp);

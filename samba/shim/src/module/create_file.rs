@@ -17,7 +17,9 @@ use frame::{FileState, Intent};
 
 use super::own_opens::own_opens;
 use super::unsynced::{self, Part};
-use super::{deletion, durability, files, groups, stamp, sticky_time, storage_clock, tree_connect};
+use super::{
+    closed_files, deletion, durability, files, groups, stamp, sticky_time, storage_clock, tree_connect,
+};
 use crate::abi::cookie::DurableFlag;
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Name};
 use crate::abi::status::{SUCCESS, Status, UNEXPECTED_IO_ERROR};
@@ -92,6 +94,11 @@ pub(crate) fn has_changed_nothing() -> bool {
 /// Whether the current CREATE is a reclaim for which Samba has not touched the file yet.
 pub(crate) fn is_claiming() -> bool {
     IS_CLAIMING.get()
+}
+
+/// Whether Samba is opening a file for a client, other than in a reclaim.
+pub(crate) fn is_opening() -> bool {
+    IS_OPENING.get()
 }
 
 /// Notes that Samba has stored the claim, and goes on to the file.
@@ -194,6 +201,7 @@ pub(super) unsafe extern "C" fn create_file(
     // SAFETY: Samba sets `action` if the call succeeds, unless the pointer is null.
     let action = (opened.is_some() && !action.is_null()).then(|| unsafe { action.read() });
     if let Some(fsp) = opened.filter(|_| action == Some(CREATED)) {
+        closed_files::note_change(fsp);
         [Part::Inode, Part::Entry].into_iter().for_each(|part| unsynced::note(fsp.file_id(), part));
     }
     if let Some(fsp) = opened.filter(|_| before.nlink != 0) {
@@ -338,7 +346,7 @@ pub(super) unsafe extern "C" fn durable_disconnect(
 }
 
 pub(super) unsafe extern "C" fn close(handle: Handle, fsp: Fsp) -> c_int {
-    let released = durability::release(fsp);
+    let released = closed_files::before_close(fsp);
     // SAFETY: passed through.
     let result = unsafe { vfs::smb_vfs_call_close(handle.next(), fsp) };
     released.inspect_err(|error| set_errno(*error)).map_or(-1, |()| result)

@@ -396,7 +396,8 @@ fn is_unsynced(file: FileId) -> bool {
     files::with(file, |known| known.of_clients > known.synced) == Some(true)
 }
 
-fn is_strict(file: FileId) -> bool {
+/// Whether the changes of a file are synced before they are acknowledged.
+pub(super) fn is_strict(file: FileId) -> bool {
     files::with(file, |known| known.is_strict) == Some(true) && !fence::is_passive()
 }
 
@@ -536,6 +537,11 @@ fn end_sync(file: FileId, changes: u64, synced: Synced) -> Synced {
         announce(file, Change::Metadata, 0);
     }
     synced
+}
+
+/// Runs the sync of a handle that is being closed. A failure also concerns the file's other opens.
+pub(super) fn sync_at_close(file: FileId, plan: Plan) -> Synced {
+    plan.run().or_else(|error| end_sync(file, 0, Err(error)))
 }
 
 fn sync_now(file: FileId) -> Synced {

@@ -219,6 +219,10 @@ fn update_cookie(fsp: Fsp) -> bool {
 pub(super) unsafe extern "C" fn fstat(handle: Handle, fsp: Fsp, stat: *mut Stat) -> c_int {
     // SAFETY: passed through.
     let result = unsafe { vfs::smb_vfs_call_fstat(handle.next(), fsp, stat) };
+    if result == 0 {
+        // SAFETY: the call has set the member.
+        super::storage_session::examine_mount(fsp, unsafe { (*stat).device });
+    }
     response::examines(fsp);
     update_cookie(fsp);
     result

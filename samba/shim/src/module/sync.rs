@@ -110,7 +110,15 @@ impl Plan {
         let mut directories = other_directories.to_vec();
         let (mut directory, name) = split(path);
         match fsp.has(Flag::Pathref) {
-            true => plan.open(conn, &directory, &name),
+            // A symbolic link, a socket or a device has nothing to sync but its entry.
+            true if ![libc::S_IFREG, libc::S_IFDIR].contains(&(fsp.name().stat().mode & libc::S_IFMT)) => {}
+            true => {
+                plan.open(conn, &directory, &name);
+                // Another process has renamed the file.
+                if plan.opened.is_empty() {
+                    plan.changes.clear();
+                }
+            }
             false => plan.handles.push(fsp),
         }
         if let Some(entry) = entry {
@@ -127,6 +135,17 @@ impl Plan {
         directories.sort();
         directories.dedup();
         directories.iter().for_each(|directory| plan.open(conn, directory, CURRENT));
+        plan
+    }
+
+    /// Plans a sync of the directory that has, or has had, a handle's file.
+    pub(super) fn of_directory_with(fsp: Fsp) -> Self {
+        let mut plan = Self::default();
+        // SAFETY: the connection exists, and a plan begins within the current callback.
+        unsafe {
+            smbd::chdir_current_service(fsp.conn());
+            plan.open(fsp.conn().kept(), &split(fsp.name().path()).0, CURRENT);
+        }
         plan
     }
 
@@ -303,6 +322,15 @@ pub(super) struct Duplicates {
 }
 
 impl Duplicates {
+    pub(super) fn with(mut self, file: Option<fs::File>) -> Self {
+        self.files.extend(file);
+        self
+    }
+
+    pub(super) fn into_any_file(mut self) -> Option<fs::File> {
+        self.files.pop()
+    }
+
     /// Blocks.
     pub(super) fn sync(&self) -> Synced {
         self.files.iter().try_for_each(|file| fsync(file.as_raw_fd()))?;

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use frame::{Reply, Request};
 
-use super::{impersonation, other_mounts};
+use super::{closed_files, impersonation, other_mounts, storage_session};
 use crate::abi::smbd::{Conn, Name};
 use crate::abi::status::{SHARE_UNAVAILABLE, Status};
 use crate::abi::tevent::{Events, Frame};
@@ -110,6 +110,7 @@ impl TreeConnect {
 
 impl Drop for TreeConnect {
     fn drop(&mut self) {
+        keeping_errno(closed_files::finish);
         TREE_CONNECTS.with(|all| all.borrow_mut().remove(&self.tree_id));
         if !matches!(self.gate.get(), Gate::Unprotected) && !self.is_unknown() {
             keeping_errno(|| connection::ask(&Request::LeaveShare { tree_id: self.tree_id }));
@@ -162,8 +163,20 @@ pub(super) fn any() -> bool {
 
 /// Whether the client has entered a protected share.
 pub(super) fn any_protected() -> bool {
-    let is_protected = |conn: &Conn| matches!(gate_of(*conn).map(Cell::get), Some(Gate::Entered(_)));
-    TREE_CONNECTS.with(|all| all.borrow().values().any(is_protected))
+    TREE_CONNECTS.with(|all| all.borrow().values().any(|conn| protection(*conn).is_some()))
+}
+
+/// The share of a connection, if it is protected and the client has entered it.
+pub(super) fn protection(conn: Conn) -> Option<Protected> {
+    match gate_of(conn)?.get() {
+        Gate::Entered(share) => Some(share),
+        _ => None,
+    }
+}
+
+/// Has the storage sessions of all tree connects recorded.
+pub(super) fn report_storage_sessions() {
+    TREE_CONNECTS.with(|all| all.borrow().clone()).into_values().for_each(storage_session::examine_module);
 }
 
 /// Notes that the client has named a previous session (MS-SMB2 3.3.5.5.3).
@@ -215,6 +228,7 @@ fn poll_mode() {
     if unknown.any(|(_, conn)| entered(conn).is_err()) {
         client::reset();
     }
+    report_storage_sessions();
     IS_POLLING.set(Events::main().is_some_and(|events| events.after(MODE_POLL_INTERVAL, poll_mode)));
 }
 
@@ -285,6 +299,7 @@ fn ask_for(conn: Conn, directory: &[u8], device: u64) -> Option<Reply> {
 
 pub(super) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, user: Word) -> c_int {
     fence::before_tree_connect();
+    handle.conn().into_iter().for_each(storage_session::forget);
     let mut connect = None;
     if let Some(conn) = handle.conn().filter(|conn| conn.serves_files()) {
         // SAFETY: Samba passes the name of the share.

@@ -78,7 +78,7 @@ impl Machine {
         Self {
             mounts: Mounts::of_process(smbd).unwrap_or_default(),
             accounts: ["passwd", "group"].map(stamp),
-            kernel_id: fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default(),
+            kernel_id: support::os::boot_id().to_owned(),
         }
     }
 }

@@ -1,11 +1,13 @@
 //! The steps at which a returning client is held. All follow Samba's access checks, and none runs under a
 //! record lock.
 //!
-//! | step | before | waits for | after [`HELD_MAX`] |
+//! | step | before | waits for | after [`crate::HELD_MAX`] |
 //! |---|---|---|---|
 //! | `tree_connect` | `smbd` uses the storage | a drain, the storage, its fence | a retryable status |
 //! | `enter_share` | the response | the serving node, the share's orphans | the same |
 //! | `look_up` | a reclaim reads its open | its previous process or node | in a Samba cluster, a reset |
+//!
+//! A wait for a dead node is longer by the grace of its fence.
 //!
 //! The timeouts of disconnected opens stand still meanwhile, unless the client has come to the wrong node.
 
@@ -19,7 +21,7 @@ use super::Incarnation;
 use crate::opens::tree_connects::TreeConnect;
 use crate::opens::tree_connects::gate::{GateDecision, Root};
 use crate::process::connection::SmbdConnection;
-use crate::{CLIENT_POLL_INTERVAL, HELD_MAX, history};
+use crate::{CLIENT_POLL_INTERVAL, history};
 
 impl Incarnation {
     /// Holds a tree connect until the storage of its share is available on this node.
@@ -27,6 +29,7 @@ impl Incarnation {
         &self,
         connect: TreeConnect,
         share: &ShareName,
+        client: &str,
         is_home: bool,
         is_smb1: bool,
     ) -> Result<Reply, RequestError> {
@@ -40,7 +43,7 @@ impl Incarnation {
         } else {
             shares.note_use(share);
             let _held = self.gate.hold(process);
-            reply_to(&self.bring_storage(connect, share).await?)
+            reply_to(&self.bring_storage(connect, share, client).await?)
         };
         // A restarted sidecar may already know this tree connect from its record. It is removed here, because
         // `smbd` reports the end only of tree connects that got `Proceed`.
@@ -54,17 +57,18 @@ impl Incarnation {
         &self,
         connect: TreeConnect,
         share: &ShareName,
+        client: &str,
     ) -> Result<GateDecision, RequestError> {
         self.gate.wait_while_drained(share).await;
         if self.gate.keeps_clients_out() {
             return Ok(GateDecision::Drained);
         }
         let waiting = self.context.waiting_clients.begin();
-        if timeout(HELD_MAX, self.gate.until_storage_is_ready()).await.is_err() {
+        self.ctdb.wait_for_declaration().await;
+        if timeout(self.context.held_max(), self.gate.until_storage_is_ready(client)).await.is_err() {
             warn!(%share, "refusing a tree connect: timed out waiting for this node to attach the storage, or for the storage fence of a dead node; see `holdfast status`");
             return Ok(GateDecision::Undecided);
         }
-        self.ctdb.wait_for_declaration().await;
         drop(waiting);
         Ok(match self.gate.take_over(share).await? {
             GateDecision::Enter => self.gate.admit(connect, share),
@@ -75,7 +79,7 @@ impl Incarnation {
     /// Holds a tree connect until this node serves its directory, and has placed the orphans.
     pub(super) async fn enter_share(&self, connect: TreeConnect, root: &Root) -> Result<Reply, RequestError> {
         let Some(share) = self.gate.share_of(&connect) else { return Ok(reply_to(&GateDecision::Undecided)) };
-        let deadline = Instant::now() + HELD_MAX;
+        let deadline = Instant::now() + self.context.held_max();
         // The gate comes first, because only the serving node may close an orphan that it cannot place.
         let decision = self.gate.enter(&share, root).await?;
         // A process that has died during the wait had no share to release then.
@@ -118,7 +122,8 @@ impl Incarnation {
     pub(super) async fn look_up(&self, open: DurableFileId, connection: &SmbdConnection) -> Reply {
         let _waiting = self.context.waiting_clients.begin();
         let disconnected = self.capture.wait_for_previous_process(open, connection.pid(), &self.reconciled);
-        let is_final = timeout(HELD_MAX, self.ctdb.until_settled(open, disconnected)).await.is_ok();
+        let is_final =
+            timeout(self.context.held_max(), self.ctdb.until_settled(open, disconnected)).await.is_ok();
         let found = self.opens.replica.read(|state| history::opens::found(state.open(open)));
         self.context.history.opens.asked(open, connection.client_address(), found);
         if is_final {

@@ -67,7 +67,9 @@ pub(super) async fn watch(replica: Replica, socket: PathBuf) {
                     // the state.
                     let left = state.opens_to_orphan(OPENS_EXAMINED_MAX);
                     let opens = lost.into_iter().flatten().chain(&left).take(OPENS_EXAMINED_MAX);
-                    let opens = opens.filter_map(|id| state.open(*id));
+                    let opens = opens
+                        .filter_map(|id| state.open(*id))
+                        .chain(state.opens_awaiting_fence(OPENS_EXAMINED_MAX));
                     opens.map(|open| Arc::clone(&open.description.image)).collect()
                 });
                 if !images.is_empty() {

@@ -191,7 +191,10 @@ impl OpenLookup {
             let (to_probe, applied) = self.replica.read(|state| {
                 let mut to_probe = BTreeMap::new();
                 for open in state.deleting_opens() {
-                    let through = open.connected_through().map(|owner| owner.node);
+                    let through = open
+                        .connected_through()
+                        .filter(|owner| state.awaiting_fence().all(|dead| dead != *owner));
+                    let through = through.map(|owner| owner.node);
                     if let Some(node) =
                         through.filter(|node| *node != self.replica.id() && !living.contains(node))
                     {

@@ -176,11 +176,8 @@ impl Held {
     }
 
     /// Resolves with a refusal when the client has waited long enough for `owner`.
-    async fn wait_for_refusal(
-        &mut self,
-        owner: Owner,
-        Context { replica, waiting_clients, .. }: &Context,
-    ) -> GateDecision {
+    async fn wait_for_refusal(&mut self, owner: Owner, context: &Context) -> GateDecision {
+        let Context { replica, waiting_clients, .. } = context;
         let mut waits_since = self.owner.map_or(self.since, |(_, since)| since);
         let mut fewest_opens = None;
         loop {
@@ -193,7 +190,7 @@ impl Held {
                 (!could_serve).then(|| self.waiting.take().unwrap_or_else(|| waiting_clients.begin()));
             let loses_clients = fewest_opens.is_some_and(|fewest| opens < fewest);
             fewest_opens = Some(opens.min(fewest_opens.unwrap_or(opens)));
-            if self.since.elapsed() >= HELD_MAX {
+            if self.since.elapsed() >= if is_up { HELD_MAX } else { context.held_max() } {
                 return if is_up { GateDecision::ServedBy(owner) } else { GateDecision::Undecided };
             }
             // Keep waiting if the serving node is likely to release the share soon: because it is drained
@@ -292,8 +289,9 @@ impl Gate {
     }
 
     /// Resolves when the cluster knows that it would have to fence this node. Without serving nodes, it also
-    /// waits for all fences: a dead node may have written to any share.
-    pub(crate) async fn until_storage_is_ready(&self) {
+    /// waits for the fence of a dead node whose writes could overwrite newer data, or which has yet to delete
+    /// a file for this client.
+    pub(crate) async fn until_storage_is_ready(&self, client: &str) {
         let is_ready = |state: &State| {
             let is_attached = match state.storage(self.replica.id()) {
                 Some(own) => own.state == StorageState::Attached,
@@ -302,7 +300,13 @@ impl Gate {
                         || self.replica.timeouts().version() < ClusterVersion::STORAGE_FENCE
                 }
             };
-            let is_fenced = self.smbd.topology.has_serving_nodes() || state.awaiting_fence().next().is_none();
+            let deletes_for_client = |dead| {
+                state
+                    .deleting_opens()
+                    .any(|open| open.holder() == Some(dead) && *open.description.client_address == *client)
+            };
+            let is_fenced = self.smbd.topology.has_serving_nodes()
+                || (state.late_writers().next().is_none() && !state.awaiting_fence().any(deletes_for_client));
             (is_attached && is_fenced) || !state.protects()
         };
         self.replica.until(is_ready).await;
@@ -322,7 +326,7 @@ impl Gate {
             }
             // A failed hook is retried: the storage may still be leaving another machine.
             let retry_at = share_gate.retry_at.filter(|retry_at| *retry_at > Instant::now());
-            if retry_at.unwrap_or_else(Instant::now) >= held.since + HELD_MAX {
+            if retry_at.unwrap_or_else(Instant::now) >= held.since + self.context.held_max() {
                 warn!(%share, "refusing a tree connect: the takeover hooks did not make the storage available in time");
                 return Ok(GateDecision::Undecided);
             }
@@ -432,7 +436,7 @@ impl Gate {
                     // The lock stays held: a release of the share and the next client must also wait.
                     let placed =
                         join_all(together.iter().map(|share| self.reconciled.through(share, log_id.index)));
-                    if timeout_at(held.since + HELD_MAX, placed).await.is_err() {
+                    if timeout_at(held.since + self.context.held_max(), placed).await.is_err() {
                         self.note_unplaced(&together);
                         return Ok(GateDecision::Undecided);
                     }

@@ -1,0 +1,145 @@
+//! The requests by which `smbd` takes part in the storage fence.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use samba::records::ServerId;
+use statedb::{
+    AccessMask, Command, FileKey, NodeId, ShareName, State, StorageSession, StorageState, TargetChange,
+};
+use support::mounts::Mounts;
+use support::os;
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+use super::Incarnation;
+use crate::process::connection::SmbdConnection;
+use crate::process::refused::Refused;
+
+/// How long an open waits for a node that is up, but does not confirm that its writes have ended.
+const WRITERS_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// How often that node is asked.
+const WRITERS_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+impl Incarnation {
+    /// Records a session of CephFS. One without an id is served too, and the status says so.
+    pub(super) async fn record_session(
+        &self,
+        process: u32,
+        share: ShareName,
+        is_home: bool,
+        found: &frame::StorageSession,
+    ) {
+        // A mount that only unprotected shares use has nothing for which a failover waits.
+        if !found.ends_with_process && self.opens.smbd.shares.is_unprotected(&share, is_home) {
+            return;
+        }
+        let text = |bytes| String::from_utf8_lossy(bytes).trim_end_matches('\0').to_owned();
+        let cluster = text(&found.cluster);
+        let mount_point = text(&found.mount_point);
+        let id = text(&found.client).strip_prefix("client").and_then(|id| id.parse().ok());
+        let id = id.filter(|_| !cluster.is_empty());
+        let share = if is_home { ShareName::new(samba::config::HOMES) } else { share };
+        let fsid = id.map(|_| cluster.clone());
+        self.context
+            .storage_ids
+            .send_if_modified(|all| all.insert((share, mount_point.clone()), fsid.clone()) != Some(fsid));
+        let Some(id) = id else { return };
+
+        let replica = &self.context.replica;
+        let node = replica.id();
+        let is_same = |known: &StorageSession| known.id == id && *known.cluster == cluster;
+        if replica.read(|state| state.fence_target(node).is_some_and(|own| own.sessions.iter().any(is_same)))
+        {
+            return;
+        }
+        let session = StorageSession {
+            id,
+            cluster: cluster.into(),
+            boot: os::boot_id().into(),
+            mount_point: self.declared_mount(process, mount_point).await.unwrap_or_default().into(),
+            is_shared: !found.ends_with_process,
+            process: found.ends_with_process.then_some(process),
+        };
+        let change = TargetChange { node, terms: None, added: vec![session], removed: Vec::new() };
+        let recorded = replica.propose_until_answered(Command::ChangeFenceTarget(change));
+        self.ended().run_until_cancelled(recorded).await;
+    }
+
+    /// The one of `[storage] mounts` that a process sees at `point`. The same path may be another mount
+    /// there.
+    async fn declared_mount(&self, process: u32, point: String) -> Option<&str> {
+        if point.is_empty() {
+            return None;
+        }
+        let (theirs, own) =
+            os::run_blocking(move || Mounts::of_process(process).ok().zip(Mounts::read().ok())).await?;
+        let device = theirs.at(point.as_ref())?.device;
+        let is_same =
+            |declared: &&String| own.at(declared.as_ref()).is_some_and(|mount| mount.device == device);
+        self.context.storage_mounts.iter().find(is_same).map(|declared| declared.trim_end_matches('/'))
+    }
+
+    /// Holds the open of a file until no write of a killed process can reach it.
+    ///
+    /// The nodes are asked, because a client can be faster than the commit that declares a process dead.
+    pub(super) async fn await_writes(
+        &self,
+        file: FileKey,
+        connection: &mut SmbdConnection,
+    ) -> Result<(), Refused> {
+        let record = self.opens.share_modes_of(file, connection).await?;
+        // Others would wait for the holder of the lock, which has asked before it took it.
+        if record.lock_holder().is_some_and(|holder| holder.pid == u64::from(connection.pid())) {
+            return Ok(());
+        }
+        let entries = record.share_modes().into_iter().flat_map(|modes| &modes.entries);
+        let writers: Vec<_> = entries
+            .filter(|entry| entry.access_mask.0 & (AccessMask::WRITE_DATA | AccessMask::APPEND_DATA) != 0)
+            .filter(|entry| entry.server_id != ServerId::DISCONNECTED)
+            .filter_map(|entry| u32::try_from(entry.server_id.pid).ok())
+            .collect();
+        let replica = &self.context.replica;
+        if !writers.is_empty() {
+            let nodes = replica.read(|state| Vec::from_iter(state.nodes().map(|(node, _)| node)));
+            let settled =
+                join_all(nodes.into_iter().map(|node| self.until_writers_are_settled(node, &writers)));
+            if timeout(WRITERS_TIMEOUT, settled).await.is_err() {
+                warn!(%file, "opening a file although a killed smbd process may still write to it; see `holdfast status`");
+            }
+        }
+        // A fence ends by its own timeout.
+        replica.until(|state| state.late_writers().next().is_none()).await;
+        Ok(())
+    }
+
+    async fn until_writers_are_settled(&self, node: NodeId, writers: &[u32]) {
+        let replica = &self.context.replica;
+        while replica.read(|state| is_attached(state, node)) {
+            let is_settled = if node == replica.id() {
+                self.are_writers_settled(writers)
+            } else {
+                let within = replica.timeouts().now().node_down_after();
+                replica.peers().are_writers_settled_at(node, writers.to_vec(), within).await
+            };
+            if is_settled {
+                return;
+            }
+            sleep(WRITERS_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Whether none of these is a process of this node that is ending, and may have a write in flight. The
+    /// gate knows a process until its writes have ended.
+    pub(crate) fn are_writers_settled(&self, writers: &[u32]) -> bool {
+        let is_ending = |process| self.opens.smbd.host.is_ending_or_killed(process);
+        self.context.replica.read(|state| is_attached(state, self.owner().node))
+            && !is_ending(self.processes.main_process)
+            && writers.iter().all(|writer| self.gate.entered(*writer).is_empty() || !is_ending(*writer))
+    }
+}
+
+fn is_attached(state: &State, node: NodeId) -> bool {
+    state.storage(node).is_some_and(|client| client.state == StorageState::Attached)
+}

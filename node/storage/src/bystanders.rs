@@ -1,0 +1,41 @@
+//! Finds the programs that would lose a mount together with `smbd`. Reads only `/proc`, so a frozen mount
+//! does not block it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::PathBuf;
+
+use support::mounts::{Mount, Mounts};
+
+/// Prefixes of the names of Samba's programs, and of the clients of the storage.
+const OWN_PROGRAMS: [&str; 7] = ["smbd", "cleanupd", "samba-", "rpcd_", "ctdb", "ceph-fuse", "glusterfs"];
+
+/// For each of these mounts, the names of the other programs that have a file or their working directory
+/// there. A bind mount or a container counts too, because it has the same client of the storage. Blocks.
+pub(crate) fn of(mounts: &[Mount]) -> BTreeMap<String, BTreeSet<String>> {
+    let mut found = BTreeMap::<_, BTreeSet<_>>::new();
+    let mut namespaces = BTreeMap::new();
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    for pid in entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok()) {
+        let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+        let Ok(namespace) = fs::read_link(format!("/proc/{pid}/ns/mnt")) else { continue };
+        if OWN_PROGRAMS.iter().any(|own| name.starts_with(own)) {
+            continue;
+        }
+        let table =
+            namespaces.entry(namespace).or_insert_with(|| Mounts::of_process(pid).unwrap_or_default());
+        for path in paths_in_use(pid) {
+            let device = path.ancestors().find_map(|above| table.at(above)).map(|mount| mount.device);
+            for mount in mounts.iter().filter(|mount| Some(mount.device) == device) {
+                found.entry(mount.point.to_string()).or_default().insert(name.trim_end().to_owned());
+            }
+        }
+    }
+    found
+}
+
+fn paths_in_use(pid: u32) -> impl Iterator<Item = PathBuf> {
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    let links = descriptors.map(|entry| entry.path()).chain([format!("/proc/{pid}/cwd").into()]);
+    links.filter_map(|link| link.read_link().ok()).filter(|path| path.is_absolute())
+}

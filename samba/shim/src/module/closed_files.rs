@@ -1,0 +1,212 @@
+//! Syncs a changed file when a client closes it, whatever its handle was.
+//!
+//! A client takes a successful CLOSE for a saved file, and has no handle left by which it could learn of a
+//! loss. So where a fence can discard buffers, the CLOSE waits for the sync. Elsewhere a `relaxed` share
+//! syncs in the background, within its second.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::mem::{self, ManuallyDrop};
+use std::os::fd::AsRawFd;
+use std::time::Duration;
+
+use super::sync::{self, Detached, Duplicates, NOT_STARTED, Plan, Synced};
+use super::unsynced::{self, Part};
+use super::{create_file, durability, tree_connect};
+use crate::abi::smbd::{Flag, Fsp, Stat};
+use crate::abi::syslog::Problem;
+use crate::abi::tevent::Events;
+use crate::abi::{errno, vfs};
+use crate::fence;
+
+/// The right that a rename or a deletion needs (MS-SMB2 2.2.13.1.1). Their VFS calls name no handle.
+const DELETE: u32 = 0x1_0000;
+
+/// For how long closed files are collected for one background sync.
+const BATCH_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A disk that takes 8 ms syncs this many files and their directories in a quarter of a second. For more, one
+/// syncfs(2) is cheaper, although it also writes the changes of other programs.
+const BATCH_FILES_MAX: usize = 16;
+
+/// The files that were closed since the last background sync began.
+#[derive(Default)]
+struct Batch {
+    files: Vec<Duplicates>,
+    /// For each device whose whole file system is synced, any file there.
+    file_systems: BTreeMap<u64, fs::File>,
+}
+
+#[derive(Default)]
+struct Background {
+    next: Batch,
+    running: Option<Detached>,
+    is_polling: bool,
+}
+
+thread_local! {
+    // Never dropped: Samba may still close files while the process exits.
+    static BACKGROUND: ManuallyDrop<RefCell<Background>> = ManuallyDrop::default();
+    /// The handles of clients that have created or changed their files.
+    static WRITERS: ManuallyDrop<RefCell<BTreeSet<Fsp<'static>>>> = ManuallyDrop::default();
+}
+
+/// Removes a handle from `WRITERS` when Samba frees it.
+struct Writer(Fsp<'static>);
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        WRITERS.with(|writers| writers.borrow_mut().remove(&self.0));
+    }
+}
+
+/// Notes that a handle has created or changed its file.
+pub(super) fn note_change(fsp: Fsp) {
+    // SAFETY: it is only compared.
+    let fsp = unsafe { fsp.kept() };
+    if !fsp.open().is_null() && WRITERS.with(|writers| writers.borrow_mut().insert(fsp)) {
+        fsp.keep(Writer(fsp));
+    }
+}
+
+/// Called before Samba closes a handle. An error must be passed on to the client.
+pub(super) fn before_close(fsp: Fsp) -> Synced {
+    let is_written_through = durability::is_strict(fsp.base().unwrap_or(fsp).file_id());
+    durability::release(fsp)?;
+    if !has_changes_to_keep(fsp, is_written_through) {
+        return Ok(());
+    }
+    let share = tree_connect::protection(fsp.conn());
+    // The end of the service lease kills this process, and with it the buffers of a library.
+    let may_lose_buffers = fsp.conn().bypasses_kernel()
+        || (fence::page().is_some_and(|page| page.storage().is_fenced)
+            && (share.is_some() || fsp.is_remote()));
+    let plan = match share {
+        _ if may_lose_buffers => plan_for(fsp),
+        Some(share) if share.is_relaxed => match sync_later(fsp) {
+            Ok(()) => return Ok(()),
+            Err(plan) => plan,
+        },
+        _ => return Ok(()),
+    };
+    match durability::sync_at_close(fsp.base().unwrap_or(fsp).file_id(), plan) {
+        Err(NOT_STARTED) => Ok(()),
+        synced => synced,
+    }
+}
+
+/// Waits for the background syncs, because the process may exit or the storage may be unmounted next.
+pub(super) fn finish() {
+    let (running, next) = background(|state| (state.running.take(), mem::take(&mut state.next)));
+    log_failure(next.sync().and(running.map_or(Ok(()), Detached::wait)));
+}
+
+fn has_changes_to_keep(fsp: Fsp, is_written_through: bool) -> bool {
+    // During an open, Samba closes a descriptor that it replaces.
+    if fsp.open().is_null() || create_file::is_opening() || fence::is_passive() {
+        return false;
+    }
+    // Samba detaches a stream from its file if the client leaves without a CLOSE.
+    if !tree_connect::serves_files(fsp.conn()) || (fsp.name().stream().is_some() && fsp.base().is_none()) {
+        return false;
+    }
+    let is_unsynced = |part| unsynced::changes(fsp.base().unwrap_or(fsp).file_id(), part).is_some();
+    // SAFETY: it is only compared.
+    let has_written = WRITERS.with(|writers| writers.borrow().contains(&unsafe { fsp.kept() }));
+    let may_have_renamed = fsp.has(Flag::Closing) && fsp.access_mask() & DELETE != 0;
+    // Even with write-through, Samba's update of the write time may be left.
+    (has_written && (!is_written_through || is_unsynced(Part::Inode)))
+        || (may_have_renamed && is_unsynced(Part::Entry))
+}
+
+fn plan_for(fsp: Fsp) -> Plan {
+    let Some(base) = fsp.base() else {
+        return if is_deleted(fsp) { Plan::of_directory_with(fsp) } else { Plan::of_file(fsp, &[]) };
+    };
+    let mut plan = Plan::of_file(base, &[]);
+    if !fsp.has(Flag::Pathref) {
+        plan.add_stream(fsp);
+    }
+    plan
+}
+
+/// Whether this CLOSE has removed the last name of its file, whose data then need no sync.
+fn is_deleted(fsp: Fsp) -> bool {
+    // Samba has cleared the handle's flag by now.
+    if unsynced::changes(fsp.file_id(), Part::Entry).is_none() {
+        return false;
+    }
+    let mut stat = Stat::zeroed();
+    // SAFETY: the file is open, and `stat` is writable.
+    match unsafe { vfs::smb_vfs_call_fstat(fsp.conn().top().next(), fsp, &raw mut stat) } {
+        0 => stat.nlink == 0,
+        _ => [libc::ENOENT, libc::ESTALE].contains(&errno()),
+    }
+}
+
+/// Adds a file to the next batch. If that fails, returns the plan for a sync now.
+fn sync_later(fsp: Fsp) -> Result<(), Plan> {
+    let file = fsp.base().unwrap_or(fsp);
+    let device = file.name().stat().device;
+    if background(|state| state.next.file_systems.contains_key(&device)) {
+        return Ok(());
+    }
+    let duplicates = plan_for(file).duplicate()?;
+    // A stream without a descriptor is an extended attribute of its file.
+    let stream = fsp.base().filter(|_| !fsp.has(Flag::Pathref)).and_then(|_| fsp.duplicate());
+    background(|state| {
+        if state.next.files.len() < BATCH_FILES_MAX {
+            state.next.files.push(duplicates.with(stream));
+        } else {
+            state.next.file_systems.extend(duplicates.into_any_file().map(|file| (device, file)));
+        }
+        state.poll_later();
+    });
+    Ok(())
+}
+
+fn poll() {
+    background(|state| {
+        state.is_polling = false;
+        if let Some(ended) = state.running.take_if(|running| running.has_ended()) {
+            log_failure(ended.wait());
+        }
+        if state.running.is_none() && !state.next.files.is_empty() {
+            let batch = mem::take(&mut state.next);
+            state.running = Some(Detached::start(move || batch.sync()));
+        }
+        if state.running.is_some() {
+            state.poll_later();
+        }
+    });
+}
+
+/// `action` must not call the VFS.
+fn background<R>(action: impl FnOnce(&mut Background) -> R) -> R {
+    BACKGROUND.with(|state| action(&mut state.borrow_mut()))
+}
+
+/// No client is left to get the error, as after a failed writeback in plain Samba.
+fn log_failure(synced: Synced) {
+    if synced.is_err() {
+        Problem::SyncFailed.log_once();
+    }
+}
+
+impl Background {
+    fn poll_later(&mut self) {
+        if !self.is_polling {
+            self.is_polling = Events::main().is_some_and(|events| events.after(BATCH_INTERVAL, poll));
+        }
+    }
+}
+
+impl Batch {
+    fn sync(&self) -> Synced {
+        // SAFETY: takes no memory.
+        let sync_all = |file: &fs::File| sync::result_of(unsafe { libc::syncfs(file.as_raw_fd()) });
+        let file_systems = self.file_systems.values().map(sync_all);
+        file_systems.chain(self.files.iter().map(Duplicates::sync)).fold(Ok(()), Result::and)
+    }
+}

@@ -1,0 +1,129 @@
+//! Finds the CephFS sessions through which this process reaches its files, and has them recorded before it
+//! uses them. The storage fence hits these sessions and no others.
+//!
+//! Every client of CephFS names its session in two virtual extended attributes of any file: ceph-fuse and
+//! libcephfs since Ceph 16, and Linux since 5.11. So a mount is asked like a module or the proxy.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::ffi::{CStr, CString};
+use std::fs;
+use std::mem::ManuallyDrop;
+
+use frame::{Request, StorageSession};
+
+use super::sync::{self, CURRENT, as_root};
+use crate::abi::smbd::{self, Conn, Fsp};
+use crate::abi::{keeping_errno, vfs};
+use crate::{connection, fence};
+
+/// The types of file system in `mountinfo`.
+const CEPH_MOUNTS: [&str; 2] = ["ceph", "fuse.ceph-fuse"];
+
+/// A module has one session for all files of a share.
+const ANY_DEVICE: libc::dev_t = libc::dev_t::MAX;
+
+thread_local! {
+    /// The numbers of the shares and the devices that were examined since the last connect.
+    static EXAMINED: ManuallyDrop<RefCell<BTreeSet<(libc::c_int, libc::dev_t)>>> =
+        const { ManuallyDrop::new(RefCell::new(BTreeSet::new())) };
+}
+
+fn is_wanted() -> bool {
+    fence::page().is_some_and(|page| page.storage().has_sessions) && !fence::is_passive()
+}
+
+/// Called when a share's modules connect: they may make a new session, and a new mount may have an old
+/// device number.
+pub(super) fn forget(conn: Conn) {
+    EXAMINED.with(|examined| examined.borrow_mut().retain(|(share, _)| *share != conn.share_number()));
+}
+
+/// Reports the session of a module. It has capabilities for the share's root even if no file is opened.
+pub(super) fn examine_module(conn: Conn) {
+    if !is_wanted() || !(conn.has_module(c"ceph") || conn.has_module(c"ceph_new")) {
+        return;
+    }
+    until_it_succeeds(conn, ANY_DEVICE, || {
+        as_root(|| {
+            // SAFETY: the connection exists. Samba does this for each request, too.
+            unsafe { smbd::chdir_current_service(conn) };
+            // In Samba 4.17, the module reads no attribute through a pathref.
+            let root = sync::open(conn, CURRENT, CURRENT).ok()?;
+            report(root, "", !uses_proxy(conn));
+            sync::close(root);
+            Some(())
+        })
+    });
+}
+
+/// Reports the session of a mount. Called after each fstat, which is the first thing that Samba does with a
+/// new handle. So it also finds a mount inside a share, or behind a wide link.
+pub(super) fn examine_mount(fsp: Fsp, device: libc::dev_t) {
+    if !is_wanted() || fsp.name().stream().is_some() || fsp.conn().bypasses_kernel() {
+        return;
+    }
+    until_it_succeeds(fsp.conn(), device, || {
+        let mounts = fs::read("/proc/self/mountinfo").ok()?;
+        if let Some(point) = ceph_mount(&String::from_utf8_lossy(&mounts), device) {
+            as_root(|| report(fsp, &point, false));
+        }
+        Some(())
+    });
+}
+
+/// Calls `examine`, unless an earlier call for this share and device has succeeded.
+fn until_it_succeeds(conn: Conn, device: libc::dev_t, examine: impl FnOnce() -> Option<()>) {
+    let key = (conn.share_number(), device);
+    if !EXAMINED.with(|examined| examined.borrow().contains(&key)) && keeping_errno(examine).is_some() {
+        EXAMINED.with(|examined| examined.borrow_mut().insert(key));
+    }
+}
+
+fn report(fsp: Fsp, mount_point: &str, ends_with_process: bool) {
+    let session = StorageSession {
+        cluster: attribute(fsp, c"ceph.cluster_fsid").unwrap_or_default(),
+        client: attribute(fsp, c"ceph.client_id").unwrap_or_default(),
+        mount_point: mount_point.into(),
+        ends_with_process,
+    };
+    let conn = fsp.conn();
+    // SAFETY: the share exists, and its name is a C string.
+    let share = unsafe { CStr::from_ptr(smbd::lp_const_servicename(conn.share_number())) }.to_bytes().into();
+    connection::ask(&Request::UsesStorage { share, is_home: conn.is_home(), session });
+}
+
+fn attribute(fsp: Fsp, name: &CStr) -> Option<Vec<u8>> {
+    let mut value = [0_u8; 64];
+    let buffer = value.as_mut_ptr().cast();
+    // SAFETY: the handle is open, the names are C strings, and the buffer has this length.
+    let len = unsafe {
+        if fsp.conn().bypasses_kernel() {
+            vfs::smb_vfs_call_fgetxattr(fsp.conn().top().next(), fsp, name.as_ptr(), buffer, value.len())
+        } else {
+            // Not through the modules, because `xattr_tdb` would hide it. The descriptor may have O_PATH.
+            let path = CString::new(format!("/proc/self/fd/{}", smbd::fsp_get_pathref_fd(fsp))).ok()?;
+            libc::getxattr(path.as_ptr(), name.as_ptr(), buffer, value.len())
+        }
+    };
+    Some(value.get(..usize::try_from(len).ok()?)?.to_vec())
+}
+
+/// Whether the session is one of libcephfsd. With `proxy = auto`, that depends on what is installed.
+fn uses_proxy(conn: Conn) -> bool {
+    let option = conn.option_of(c"ceph_new", c"proxy").to_string_lossy().to_lowercase();
+    // SAFETY: takes a C string, and loads nothing.
+    let is_loaded = || unsafe {
+        !libc::dlopen(c"libcephfs_proxy.so.2".as_ptr(), libc::RTLD_LAZY | libc::RTLD_NOLOAD).is_null()
+    };
+    conn.has_module(c"ceph_new") && !["", "no", "false", "off", "disable"].contains(&&*option) && is_loaded()
+}
+
+/// The first mount point of a device, if that is CephFS. `mounts` has the format of `proc_pid_mountinfo(5)`.
+fn ceph_mount(mounts: &str, device: libc::dev_t) -> Option<String> {
+    let number = format!("{}:{}", libc::major(device), libc::minor(device));
+    let line = mounts.lines().find(|line| line.split(' ').nth(2) == Some(&number))?;
+    let file_system = line.split_once(" - ")?.1.split(' ').next()?;
+    let point = line.split(' ').nth(4)?;
+    CEPH_MOUNTS.contains(&file_system).then(|| point.replace(r"\040", " "))
+}

@@ -1,0 +1,90 @@
+//! What a storage fence of a node would hit, and when. The node records this while it is healthy, because
+//! nobody can ask it afterwards.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use derive_more::Display;
+
+use crate::state::{Millis, NodeId};
+
+/// How many sessions a node may have. With Samba's modules, that is one for each client.
+pub const SESSIONS_MAX: usize = 32_768;
+
+/// What the other nodes need to know to fence a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FenceTarget {
+    /// When and how it is fenced.
+    pub terms: FenceTerms,
+    /// The sessions of its `smbd` with CephFS. Some may have ended.
+    pub sessions: BTreeSet<StorageSession>,
+}
+
+/// When and how a node is fenced.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Display)]
+#[display(
+    "grace={grace} orders_writes={orders_writes} is_identified={is_identified} is_stopped={is_stopped}"
+)]
+pub struct FenceTerms {
+    /// For how long after its `NodeDown` the node may stay silent before the fence discards its buffers.
+    pub grace: Millis,
+    /// Whether the storage keeps an older write of a living client from overwriting a newer one. Then the
+    /// fence only saves time, and only the dead node's files wait for it.
+    pub orders_writes: bool,
+    /// Whether [`FenceTarget::sessions`] is complete.
+    pub is_identified: bool,
+    /// Whether its sidecar was stopped on purpose. Its silence then says nothing about its mounts.
+    pub is_stopped: bool,
+}
+
+/// A session with CephFS.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StorageSession {
+    /// The global id of the client. Ceph never reuses one.
+    pub id: u64,
+    /// The fsid of the Ceph cluster.
+    pub cluster: Arc<str>,
+    /// The boot id of the node's kernel.
+    pub boot: Arc<str>,
+    /// Which of `[storage] mounts` it is. Empty if it is none of them.
+    pub mount_point: Arc<str>,
+    /// Whether it outlives `smbd`, and so may have buffers that can be saved: a mount, or libcephfsd.
+    pub is_shared: bool,
+    /// The process that has the session, if the node's sidecar can see one.
+    pub process: Option<u32>,
+}
+
+/// A change of a node's [`FenceTarget`]. Idempotent.
+#[derive(Clone, Debug, PartialEq, Eq, Display)]
+#[display("{node} added={} removed={}", added.len(), removed.len())]
+pub struct TargetChange {
+    /// The node.
+    pub node: NodeId,
+    /// The new terms, if they change.
+    pub terms: Option<FenceTerms>,
+    /// New sessions.
+    pub added: Vec<StorageSession>,
+    /// Sessions that the storage no longer has.
+    pub removed: Vec<StorageSession>,
+}
+
+impl FenceTarget {
+    /// The sessions that a fence ends.
+    pub fn sessions_to_end(&self) -> impl Iterator<Item = &StorageSession> {
+        self.sessions.iter().filter(|session| !(session.is_shared && self.terms.is_stopped))
+    }
+
+    /// Whether the end of the node's SMB service leaves nothing to wait for.
+    pub(super) fn is_released_in_advance(&self) -> bool {
+        self.terms.is_stopped && self.terms.orders_writes && self.sessions_to_end().next().is_none()
+    }
+
+    pub(super) fn apply(&mut self, change: &TargetChange) {
+        self.terms = change.terms.unwrap_or(self.terms);
+        for session in &change.removed {
+            self.sessions.remove(session);
+        }
+        let room = SESSIONS_MAX.saturating_sub(self.sessions.len());
+        self.sessions.extend(change.added.iter().take(room).cloned());
+    }
+}
