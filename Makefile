@@ -48,7 +48,7 @@ test-production:
 # On real CephFS, GlusterFS, DRBD and OCFS2, and with a fence agent. Installs them, and needs root.
 test-storage:
 	.ci/run install-storage
-	tests/roots/make 4.22
+	tests/roots/make
 	tests/machine/make-kernel
 	cargo build --release --bin holdfast
 	HOLDFAST_REQUIRE_SAMBA=1 $(NEXTEST) --profile storage --run-ignored all

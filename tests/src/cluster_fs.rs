@@ -8,6 +8,7 @@ use std::{
     path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::Arc,
+    time::Duration,
 };
 
 use nix::sys::signal::Signal;
@@ -81,6 +82,17 @@ pub struct ClusterFs {
     pub server: Machine,
     /// Where all machines mount it.
     pub point: PathBuf,
+    _unsealed: Unsealed,
+}
+
+/// When it is dropped, the mount point that the sidecars have made immutable can be removed again.
+#[derive(Debug)]
+struct Unsealed(PathBuf);
+
+impl Drop for Unsealed {
+    fn drop(&mut self) {
+        let _ = Command::new("chattr").arg("-i").arg(&self.0).output();
+    }
 }
 
 impl ClusterFs {
@@ -168,7 +180,15 @@ impl ClusterFs {
             symlink(point.join(name), site.dir().join(name))?;
         }
         let ceph_module = if site.tools().release() < (21, 0) { "ceph" } else { "ceph_new" };
-        let this = Self { options, ceph_module, _own_client, machines, server, point };
+        let this = Self {
+            options,
+            ceph_module,
+            _own_client,
+            machines,
+            server,
+            _unsealed: Unsealed(point.clone()),
+            point,
+        };
         (0..nodes).for_each(|node| this.boot(node));
         Ok(this)
     }
@@ -235,6 +255,13 @@ impl ClusterFs {
              install {:?} /run/clock.so; echo /run/clock.so >/etc/ld.so.preload",
             clock.variable().1
         ));
+    }
+
+    /// Stops the OSD or the bricks for a time, and returns at once.
+    pub fn stall(&self, time: Duration) {
+        let daemons = self.server.processes(|name| ["ceph-osd", "glusterfsd"].contains(&name));
+        let pids: String = daemons.iter().map(|pid| format!(" {pid}")).collect();
+        self.server.sh(&format!("kill -STOP{pids}; (sleep {}; kill -CONT{pids}) >&- 2>&- &", time.as_secs()));
     }
 
     /// Kills the active MDS, and lets its standby take over. It returns as the next standby.

@@ -483,6 +483,9 @@ impl Handle {
         if is_change {
             self.changes.acknowledged();
         }
+        if result.is_ok() {
+            self.changes.closed();
+        }
         self.history.note("closed");
         Ok(result.map_err(|err| format!("{} ({}): close: {err}", self.path, self.kind)))
     }

@@ -491,13 +491,16 @@ impl Chaos {
                 states.iter().enumerate().filter_map(|(client, state)| Some((client, at_victims(state)?)));
             there.collect::<Vec<_>>()
         });
-        let stays = matches!(round.fault, Fault::Child | Fault::Restart | Fault::SidecarForAMoment);
+        let stays = matches!(
+            round.fault,
+            Fault::Child | Fault::Restart | Fault::SlowStorage | Fault::SidecarForAMoment
+        );
         self.move_addresses(round, if stays { &[] } else { victims });
         let mut displaced: Vec<usize> = there.iter().map(|(client, _)| *client).collect();
         // Recorded before the fault, so that no later answer counts as an earlier one.
         let at = Instant::now();
         self.shared.oracle.injected(InjectedFault { fault: round.fault, at, victims: victims.to_vec() });
-        let is_of_process = matches!(round.fault, Fault::Smbd | Fault::Child);
+        let is_of_process = matches!(round.fault, Fault::Smbd | Fault::Child | Fault::SlowStorage);
         let kills_client = |kind: FsKind| kind.is_ceph() && !(kind.is_mounted() && is_of_process);
         if round.fault.may_kill_smbd()
             && round.fault != Fault::Restart
@@ -529,6 +532,13 @@ impl Chaos {
             Fault::Pause => self.cluster.pause(victims[0]),
             Fault::CutOff => self.cluster.cut_off(victims[0]),
             Fault::StorageLink => self.cluster.fs().cut_storage_link(victims[0], true),
+            Fault::SlowStorage => {
+                // After 8 s, GlusterFS would count its bricks as dead.
+                let is_ceph = self.options.cluster.fs.is_some_and(|fs| fs.kind.is_ceph());
+                self.cluster.fs().stall(Duration::from_secs(if is_ceph { 20 } else { 5 }));
+                time::sleep(round.meanwhile).await;
+                self.cluster.restart_smbd(victims[0]).await?;
+            }
             Fault::FrozenMount => self.cluster.fs().signal_client(victims[0], Signal::SIGSTOP),
             Fault::CrashedMount => self.cluster.fs().signal_client(victims[0], Signal::SIGKILL),
             Fault::SkewedClock => {
@@ -604,11 +614,6 @@ impl Chaos {
             KnownFile::empty(path, Presence::Must, history)
         }));
         files.iter_mut().for_each(KnownFile::allow_for_power_cuts);
-        // An eviction replaces the write times of files that were just closed, also without Holdfast. Those
-        // of open files are checked at each reclaim.
-        if self.options.cluster.fs.is_some_and(|fs| fs.kind.is_ceph()) {
-            files.iter_mut().for_each(|file| file.write_time = None);
-        }
         let deadline = Instant::now() + DELETE_TIMEOUT;
         let look =
             |last| files::check(&folders, &files, &self.shared.oracle, last).map_err(failed(site.dir()));

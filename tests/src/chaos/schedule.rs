@@ -77,13 +77,16 @@ pub enum Fault {
     /// The file system with the run directory of a node is full. Needs root.
     #[display("full run directory")]
     FullRun,
-    /// A node is cut off from the others and from the storage, and comes back alive. This and the next five
+    /// A node is cut off from the others and from the storage, and comes back alive. This and the next six
     /// need a cluster file system.
     #[display("node cut off")]
     CutOff,
     /// Only the link between a node and the storage fails.
     #[display("storage link down")]
     StorageLink,
+    /// The storage answers no write for some seconds, and a node's `smbd` is restarted meanwhile.
+    #[display("storage slow, and smbd restarted")]
+    SlowStorage,
     /// SIGSTOP of the process behind a node's mount.
     #[display("mount frozen")]
     FrozenMount,
@@ -146,7 +149,7 @@ impl Fault {
             .into_iter()
             .filter(|_| kind.is_mounted());
         usual
-            .chain([Self::CutOff, Self::SkewedClock])
+            .chain([Self::CutOff, Self::SlowStorage, Self::SkewedClock])
             .chain(of_mounts)
             .chain(kind.is_ceph().then_some(Self::NodeAndMds))
             .collect()
@@ -157,6 +160,7 @@ impl Fault {
             self,
             Self::CutOff
                 | Self::StorageLink
+                | Self::SlowStorage
                 | Self::FrozenMount
                 | Self::CrashedMount
                 | Self::SkewedClock

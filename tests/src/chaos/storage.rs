@@ -138,6 +138,14 @@ impl Changes {
         }
     }
 
+    /// Notes an acknowledged CLOSE. Without power cuts, only a fence or a killed module can discard changes,
+    /// and then the CLOSE has synced them, whatever the handle and the mode.
+    pub(super) fn closed(&mut self) {
+        if !self.storage.loses_power {
+            self.own = Unsynced::default();
+        }
+    }
+
     /// Notes a reclaim, which promises that no power cut has undone anything.
     pub(super) fn reclaimed(&mut self) {
         for changes in [&mut self.inherited, &mut self.own, &mut self.in_flight] {

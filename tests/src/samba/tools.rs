@@ -30,7 +30,8 @@ pub const SAMBA_ROOTS: &str = "HOLDFAST_SAMBA_ROOTS";
 const DEFAULT_ROOTS: &str = "/var/cache/holdfast/samba-roots";
 
 /// The programs that tests run from a root directory.
-const ROOT_PROGRAMS: [&str; 11] = [
+const ROOT_PROGRAMS: [&str; 12] = [
+    "libcephfsd",
     "smbd",
     "ctdbd",
     "ctdb",

@@ -77,30 +77,31 @@ fn slow_syncs(delay: Duration) -> Preload {
 }
 
 /// ext4 and XFS commit the directory of a file with the file, so no power cut here shows a missing sync of a
-/// directory. The audit log of the share does. It also tells a sync before the response from one in the
-/// background, which does not go through the modules.
-#[test(Samba, VfsModules, Long)]
-async fn syncs_of_files_and_directories_go_through_the_modules_of_the_share() {
+/// directory. A log of the calls does.
+#[test(Samba, Long)]
+async fn each_request_syncs_its_file_and_the_directories_that_it_has_changed() {
     const WRITES: usize = 32;
-    let slow = slow_syncs(Duration::from_millis(200));
-    let mut options = separate();
-    options.smbd.log_level = 1;
-    options.smbd.env.push(slow.variable());
-    let options = options
-        .with_share_option("vfs objects", "full_audit")
-        .with_share_option("full_audit:success", "fsync_recv")
-        .with_share_option("full_audit:failure", "none")
-        .with_share_option("full_audit:syslog", "no");
-    let scene = Scene::start_with(Mode::Strict, options).await;
+    let logging = Preload::compile(
+        r#"#include <stdio.h>
+        #include <sys/syscall.h>
+        #include <unistd.h>
+        int fsync(int fd) {
+            char link[32], path[4096] = "";
+            sprintf(link, "/proc/self/fd/%d", fd);
+            if (readlink(link, path, sizeof path - 1) > 0) dprintf(2, "fsync %s\n", path);
+            if (syscall(SYS_gettid) != getpid()) usleep(200000);
+            return syscall(SYS_fsync, fd);
+        }"#,
+    )
+    .unwrap();
+    let scene = Scene::start_with(Mode::Strict, separate().with_preload(&logging)).await;
     for directory in ["from", "to"] {
         make_dir(&scene.path(directory));
     }
     let log = scene.cluster.smbd(0).config_file().with_file_name("log");
     let syncs = || {
         let log = fs::read_to_string(&log).unwrap();
-        let of = |name| {
-            log.lines().filter(|line| line.contains("|fsync_recv|ok|") && line.ends_with(name)).count()
-        };
+        let of = |name| log.lines().filter(|line| line.starts_with("fsync ") && line.ends_with(name)).count();
         ["/file", "/from", "/to"].map(of)
     };
 
@@ -135,9 +136,40 @@ async fn a_client_can_leave_its_share_during_a_sync_in_the_background() {
 /// This module of Samba ends its syncs only in the main loop.
 #[test(Samba, VfsModules, Ext4)]
 async fn changes_are_synced_in_a_share_with_io_uring() {
-    let options = separate()
-        .with_volume(SHARE, FileSystem::Ext4)
-        .with_share_option("vfs objects", "streams_xattr io_uring");
+    changes_are_synced_with("streams_xattr io_uring").await;
+}
+
+#[test(Samba, VfsModules, Ext4)]
+async fn changes_are_synced_in_a_share_with_aio_pthread() {
+    changes_are_synced_with("streams_xattr aio_pthread\naio_pthread:aio open = yes").await;
+}
+
+/// The first batch is synced file by file, and the second with its whole file system.
+#[test(Samba, Ext4, Ci)]
+async fn a_relaxed_share_syncs_closed_files_in_the_background() {
+    for (mode, count) in [(Mode::Plain, 2), (Mode::Relaxed, 2), (Mode::Relaxed, 80)] {
+        let mut scene = Scene::on_volume(mode, FileSystem::Ext4).await;
+        let names = Vec::from_iter((0..count).map(|number| format!("file{number}")));
+        names.iter().for_each(|name| make_file(&scene.path(name), OLD));
+        scene.cluster.volume(SHARE).sync().unwrap();
+        let client = scene.client().await;
+        for name in &names {
+            let open = client.tree.create(CreateRequest::new(name)).await.unwrap();
+            open.write(0, NEW).await.unwrap();
+            open.close().await.unwrap();
+        }
+        wait::let_pass("the second of a relaxed share, on a busy machine", Duration::from_secs(3)).await;
+
+        scene.cluster.kill_all().unwrap();
+        scene.cluster.lose_page_cache().unwrap();
+
+        let saved = names.iter().filter(|name| fs::read(scene.path(name)).unwrap().starts_with(NEW)).count();
+        assert_eq!(saved, if mode == Mode::Plain { 0 } else { count }, "{mode:?}");
+    }
+}
+
+async fn changes_are_synced_with(modules: &str) {
+    let options = separate().with_volume(SHARE, FileSystem::Ext4).with_share_option("vfs objects", modules);
     let mut scene = Scene::start_with(Mode::Strict, options).await;
     let client = scene.client().await;
     let open = client.open("file").await;

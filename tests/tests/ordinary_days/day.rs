@@ -70,6 +70,8 @@ pub(super) struct Day {
     site: Site,
     serving_node: usize,
     has_clusterd: bool,
+    /// On real storage, the processes behind the mount of each role.
+    mounts: Option<[Vec<i32>; 3]>,
     outcome: Outcome,
 }
 
@@ -79,11 +81,21 @@ impl Day {
         let has_clusterd = options.clusterd;
         let nodes_with_clients = if options.clustering == Clustering::Separate { 1 } else { ROLES.len() };
         let site = Site::start(options).await;
-        let mut day =
-            Self { clients: Vec::new(), site, serving_node: 0, has_clusterd, outcome: Outcome::default() };
+        let mut day = Self {
+            clients: Vec::new(),
+            site,
+            serving_node: 0,
+            has_clusterd,
+            mounts: None,
+            outcome: Outcome::default(),
+        };
         // The paths and the host names are known only now.
-        day.site.cluster.0.kill_all().unwrap();
-        day.prepare_machines();
+        if first.has(Flag::RealStorage) {
+            ROLES.into_iter().for_each(|role| drop(day.sh(role, "prepare_real_storage")));
+        } else {
+            day.site.cluster.0.kill_all().unwrap();
+            day.prepare_machines();
+        }
         for role in ROLES {
             if fence == Fence::Agent {
                 day.install_fence_agent(role);
@@ -93,6 +105,10 @@ impl Day {
             }
         }
         day.start_with_public_address().await;
+        if first.has(Flag::RealStorage) {
+            day.mounts = Some(ROLES.map(|role| day.cluster().fs().clients(day.node(role))));
+            day.sh(Role::Serving, "start_other_programs");
+        }
 
         for role in ROLES.into_iter().take(nodes_with_clients) {
             let address = if role == Role::Serving { PUBLIC_ADDRESS } else { day.own_address(role) };
@@ -247,7 +263,10 @@ impl Day {
         if cluster.smbd_mut(node).has_ended() {
             self.outcome.note(role, HarmKind::SmbdEnded);
         }
-        if !cluster.smbd_mut(node).is_running() {
+        // Its children may hang in the storage until the event ends.
+        if !cluster.smbd_mut(node).is_running()
+            && (self.mounts.is_none() || cluster.smbd_mut(node).try_kill())
+        {
             // It may wait for its `clusterd`, or end again. Neither must prolong the event.
             let _ = timeout(POLL_INTERVAL, cluster.smbd_mut(node).start()).await;
         }
@@ -281,11 +300,26 @@ impl Day {
             }
         }
         for role in ROLES {
-            if self.sh(role, "count_first_mounts") == "0" {
+            let has_mount_ended = match &self.mounts {
+                Some(mounts) => mounts[role as usize] != self.cluster().fs().clients(self.node(role)),
+                None => self.sh(role, "count_first_mounts") == "0",
+            };
+            if has_mount_ended {
                 outcome.note(role, HarmKind::MountEnded);
             }
             if fs::read(self.fence_calls(role)).is_ok_and(|calls| !calls.is_empty()) {
                 outcome.note(role, HarmKind::Fenced);
+            }
+        }
+        let of_other_programs = [
+            ("errors_of_other_programs", HarmKind::OtherProgramFailed),
+            ("losses_of_other_programs", HarmKind::OtherProgramLostData),
+        ];
+        for (word, kind) in of_other_programs.into_iter().filter(|_| self.mounts.is_some()) {
+            let found = self.sh(Role::Serving, word);
+            if !found.is_empty() {
+                outcome.note(Role::Serving, kind);
+                outcome.logs += &format!("{word}: {found}\n");
             }
         }
         outcome
@@ -294,7 +328,8 @@ impl Day {
     /// Fails unless each sidecar says that the cluster is protected, and that no node is drained.
     async fn check_status(&self) -> Result<(), String> {
         for asked in (0..ROLES.len()).filter(|_| self.cluster().has_holdfast()) {
-            let status = self.cluster().status(asked).await.map_err(|error| format!("{error:#}"))?;
+            let mut status = self.cluster().status(asked).await.map_err(|error| format!("{error:#}"))?;
+            status.warnings.retain(|text| !text.contains("give Samba a mount of its own"));
             let out = status.nodes.iter().filter(|node| node.drain.is_some() || !node.can_take_over);
             let out = Vec::from_iter(out.map(|node| node.node_id));
             // `is_protected` is false because of the relaxed share.

@@ -32,6 +32,7 @@ pub(super) enum Flag {
     Domain,
     Separate,
     Clustered,
+    RealStorage,
 }
 
 pub(super) struct Event {

@@ -24,6 +24,8 @@ pub(super) enum HarmKind {
     MountEnded,
     AddressLeft,
     Fenced,
+    OtherProgramFailed,
+    OtherProgramLostData,
 }
 
 impl Harm {
@@ -33,6 +35,7 @@ impl Harm {
 
         event.has(Flag::FailsClients)
             && event.roles().contains(&self.role)
+            && !(event.has(Flag::RealStorage) && self.kind == MountEnded)
             && matches!(
                 self.kind,
                 Disconnect(_)

@@ -10,7 +10,7 @@ mod harm;
 
 use std::{env, slice, thread};
 
-use harness::cluster::Clustering;
+use harness::{cluster::Clustering, cluster_fs::FsKind};
 
 use self::{
     day::{Day, Fence, Outcome},
@@ -35,9 +35,10 @@ fn run_on_one_cluster(options: ClusterOptions, fence: Fence, events: &[Event]) -
             let mut day = Day::start(options, fence, first).await;
             for event in events.iter().take_while(|event| group(event) == group(first)) {
                 let outcome = day.run(event).await;
-                let is_harmless = outcome.is_harmless();
+                // Each repetition of a step lasts longer, so the next event would be blamed for this one's.
+                let is_as_new = outcome.is_harmless() && !outcome.logs.contains("this node is sick");
                 outcomes.push(Some(outcome));
-                if !is_harmless {
+                if !is_as_new {
                     break;
                 }
             }
@@ -93,7 +94,7 @@ fn try_events(options: ClusterOptions, fence: Fence, names: &str) {
     let mut events = Event::named(&env::var("EVENTS").unwrap_or(names.to_owned()));
     let other_topology =
         if options.clustering == Clustering::Separate { Flag::Clustered } else { Flag::Separate };
-    events.retain(|event| !event.has(other_topology));
+    events.retain(|event| !event.has(other_topology) && event.has(Flag::RealStorage) == options.fs.is_some());
     events.sort_by_key(group);
 
     let mut failed = Vec::new();
@@ -142,4 +143,14 @@ fn no_event_does_harm_beside_ctdb() {
 #[test(Samba, Ctdb, Networks, Manual)]
 fn no_event_does_harm_beside_ctdb_with_a_fence() {
     try_events(with_ctdb(), Fence::Agent, "");
+}
+
+#[test(Samba, Ctdb, Ceph, Manual)]
+fn other_programs_on_cephfs_are_not_harmed() {
+    try_events(ClusterOptions { fs: Some(FsKind::Cephfs.into()), ..all_active() }, Fence::None, "");
+}
+
+#[test(Samba, Ctdb, Gluster, Manual)]
+fn other_programs_on_glusterfs_are_not_harmed() {
+    try_events(ClusterOptions { fs: Some(FsKind::Glusterfs.into()), ..all_active() }, Fence::None, "");
 }

@@ -27,6 +27,20 @@ pause_sidecar() {
     background "sleep $1; kill -CONT $SIDECAR"
 }
 
+pause_machine() {
+    pids=$(pgrep --ns $$ --nslist net | grep -vx -e $$ -e $PPID | xargs)
+    kill -STOP $pids || true
+    afterwards "kill -CONT $pids || true"
+    background "sleep $1; kill -CONT $pids"
+}
+
+cut_link() {
+    nft 'add table inet cut
+        add chain inet cut in { type filter hook input priority 0; }; add rule inet cut in iif eth0 drop
+        add chain inet cut out { type filter hook output priority 0; }; add rule inet cut out oif eth0 drop'
+    afterwards nft delete table inet cut
+}
+
 storage_fault() { ln -sfn "$1 $2 ${3-$STORAGE}" /etc/storage-fault; }
 storage_slow() { storage_fault 0 "$@"; }
 storage_frozen() { storage_fault 0 600000 "$@"; }
@@ -59,6 +73,38 @@ prepare_machine() {
     sed -i "s,path = $SITE/share\$,path = $SHARE," $CONF
     add_share relaxed $RELAXED 'holdfast:durability = relaxed'
     cp $CONF $TMP/usual.conf
+}
+
+prepare_real_storage() {
+    mkdir -pm 777 $RELAXED
+    mount --bind $CONF /etc/samba/smb.conf
+    add_share relaxed $RELAXED "holdfast:durability = relaxed
+        $(grep '^vfs objects' $CONF)"
+    cp $CONF $TMP/usual.conf
+}
+
+# A logger, a cron job and a backup. They note on the local disk what the storage has acknowledged.
+start_other_programs() {
+    export STORAGE TMP
+    setsid bash -c 'exec 3>>$STORAGE/log
+        for n in {1..9999}; do
+            echo $n >&3 && echo $n >>$TMP/logged
+            mkdir -p $STORAGE/cron && echo $n >$STORAGE/cron/$n && echo $n >>$TMP/created
+            names=$(ls $STORAGE) && test -z "$names" && echo "the backup is empty" >>$TMP/losses
+            sleep 0.3
+        done' >>$TMP/errors 2>&1 &
+    until test -e $TMP/created; do sleep 0.1; done
+}
+
+errors_of_other_programs() { head -n 3 $TMP/errors; }
+
+losses_of_other_programs() {
+    logged=$(cat $TMP/logged)
+    created=$(cat $TMP/created)
+    cat $STORAGE/cron/* >$TMP/found || true
+    echo "$logged" | grep -vxFf $STORAGE/log 2>&1 || true
+    echo "$created" | grep -vxFf $TMP/found || true
+    cat $TMP/losses 2>/dev/null || true
 }
 
 # The kernel reuses the ids of mounts, so the first mount has an option that /etc/fstab lacks.

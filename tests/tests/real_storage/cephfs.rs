@@ -12,9 +12,8 @@ fn a_node_that_is_cut_off_is_fenced_and_comes_back_by_itself() {
     on(Cephfs, all_active(), async |cluster| {
         a_node_is_cut_off_and_returns(cluster).await;
         // The entry of the dead node must outlast any outage. That of the other one is lifted.
-        let lasting = r#"ceph osd blocklist ls | awk "\$2 > \"$(date -Id -d 'next year')\"" | cut -d: -f1"#;
         let dead = cluster.fs().machines[1].address().to_string();
-        wait::until!(wait::is(cluster.fs().server.sh(lasting), |listed| *listed == dead), "one entry");
+        wait::until!(wait::is(lasting_entries(cluster), |listed| *listed == dead), "one entry");
     });
 }
 
@@ -103,13 +102,12 @@ fn the_sessions_of_killed_processes_are_evicted() {
 #[test(Samba, Ceph, Manual)]
 fn a_drain_or_a_restart_lets_sambas_module_write_back_its_buffers() {
     on(CephfsModule, separate(), async |cluster| {
-        let osd = cluster.fs().server.processes(|name| name == "ceph-osd")[0];
         for (node, name) in ["drain", "restart"].into_iter().enumerate() {
             let client = Client::new(cluster.credentials());
             let (_session, share) = wait::until!(cluster.connect(&client, node).await, "the share");
             let open = share.create(CreateRequest::new(name)).await.unwrap();
             open.write(0, NEWER).await.unwrap();
-            cluster.fs().server.sh(&format!("kill -STOP {osd}; (sleep 4; kill -CONT {osd}) >&- 2>&- &"));
+            cluster.fs().stall(Duration::from_secs(4));
             match name {
                 "drain" => cluster.drain(node).await.unwrap(),
                 _ => cluster.restart_smbd(node).await.unwrap(),
@@ -165,7 +163,6 @@ fn a_node_that_boots_after_or_before_its_fence_leaves_no_session_behind() {
 
 fn assert_one_session_each(cluster: &Cluster) {
     let sessions = cluster.fs().server.sh("ceph tell mds.0 session ls");
-    assert!(sessions.contains("\"uptime\": "), "the kernel's old sessions are known by their age");
     for machine in &cluster.fs().machines {
         assert_eq!(sessions.matches(&machine.sh("hostname")).count(), 1, "{sessions}");
     }

@@ -1,7 +1,5 @@
 //! A real fence agent, whose power switch is a file. The storage is local.
 
-use std::sync::Arc;
-
 use harness::machines::Machine;
 use proto::pb::events::v1::CloseReason;
 use proto::pb::ops::v1::FailoversRequest;

@@ -95,7 +95,10 @@ fn sambas_module_finds_a_file_that_was_being_renamed() {
 fn no_client_enters_the_directory_below_a_missing_mount() {
     on(distributed(), separate(), async |cluster| {
         let point = &cluster.fs().point;
-        cluster.fs().machines[0].sh(&format!("umount --lazy {point:?}; mkdir -m 777 {point:?}/share"));
+        cluster.fs().machines[0].sh(&format!(
+            "umount --lazy {point:?}; chattr -i {point:?}; chmod 755 {point:?}
+            mkdir -m 777 {point:?}/share"
+        ));
         cluster.connect(&Client::new(cluster.credentials()), 0).await.expect_err("its files would be hidden");
     });
 }
@@ -160,5 +163,60 @@ fn unsafe_options_are_found_and_the_printed_commands_correct_them() {
         let is_corrected = |status: &StatusResponse| !status.warnings.concat().contains("gluster volume set");
         cluster.wait_until("no wrong option", 1, is_corrected).await.unwrap();
         until_warned(cluster, &["still takes 88 s"]).await;
+    });
+}
+
+/// The file has no durable handle, and both clients share it. The link returns before TCP gives up.
+fn another_node_opens_a_file_with_a_write_in_flight(fs: FsOptions) {
+    beside_ctdb(fs, identity, async |cluster| {
+        let (_client, _session, dying) = new_client(cluster, 0).await;
+        let (_client, _session, other) = new_client(cluster, 1).await;
+        let open = dying.create(CreateRequest::new("file0")).await.unwrap();
+        open.write(5, b"last").await.unwrap();
+        wait::let_pass("Samba's update of the write time", Duration::from_secs(4)).await;
+        open.write(5, b"last").await.unwrap();
+        cluster.fs().cut_storage_link(0, true);
+        timeout(Duration::from_millis(300), open.write(5, LATE)).await.expect_err("the WRITE waits");
+        cluster.smbd_mut(0).try_kill();
+        let overwrite = async {
+            let open = other.create(CreateRequest::new("file0")).await.unwrap();
+            open.write(5, NEWER).await.unwrap();
+            open.flush().await.unwrap();
+        };
+        let mend = async {
+            wait::let_pass("the outage", Duration::from_secs(2)).await;
+            cluster.fs().cut_storage_link(0, false);
+            wait::let_pass("the last retransmission", Duration::from_secs(7)).await;
+        };
+        tokio::join!(overwrite, mend);
+        assert_eq!(written_last(cluster), if cluster.has_holdfast() { NEWER } else { LATE });
+    });
+}
+
+#[test(Samba, Gluster, Ctdb, Manual)]
+fn no_file_is_opened_elsewhere_while_a_killed_smbd_may_write_to_it() {
+    another_node_opens_a_file_with_a_write_in_flight(distributed());
+}
+
+#[test(Samba, Gluster, Ctdb, Manual)]
+fn no_file_is_opened_elsewhere_while_the_socket_of_a_killed_module_has_a_write() {
+    another_node_opens_a_file_with_a_write_in_flight(FsOptions { kind: GlusterfsModule, ..distributed() });
+}
+
+/// As after `docker pause`. The freeze outlasts the timeout of the fence, and its wait for TCP.
+#[test(Samba, Gluster, Manual)]
+fn no_handle_moves_while_the_kernel_of_a_frozen_machine_keeps_its_connections() {
+    on(distributed(), separate(), async |cluster| {
+        let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+        cluster.pause(0);
+        cluster.fs().cut_off(0, false);
+        timeout(Duration::from_secs(35), files.move_to(cluster, 1))
+            .await
+            .expect_err("its client could write");
+        let mount = cluster.fs().clients(0);
+        cluster.resume(0);
+        fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
+        until_green(cluster).await;
+        assert_eq!(cluster.fs().clients(0), mount);
     });
 }

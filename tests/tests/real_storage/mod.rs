@@ -1,14 +1,18 @@
 //! The storage's part in a failover. `make test-storage` runs all of these.
 
+mod buffers;
 mod cephfs;
 mod clocks;
 mod fence_agents;
 mod glusterfs;
 mod kernels;
+mod target;
 mod waiting;
 
+use std::{convert::identity, sync::Arc};
+
 use harness::{benchmark::TenFiles, cluster_fs::FsOptions};
-use proto::pb::ops::v1::FailoverStepKind as Step;
+use proto::pb::ops::v1::{Condition, FailoverStepKind as Step};
 
 use crate::prelude::*;
 
@@ -22,6 +26,27 @@ fn on(fs: impl Into<FsOptions>, options: ClusterOptions, test: impl AsyncFnOnce(
         }
         test(&mut logged.0).await;
     });
+}
+
+/// Runs a test with Samba and CTDB alone, and then with all nodes active under Holdfast.
+fn beside_ctdb(
+    fs: impl Into<FsOptions>,
+    configure: fn(ClusterOptions) -> ClusterOptions,
+    test: impl AsyncFn(&mut Cluster) + Sync,
+) {
+    let fs = fs.into();
+    for options in [with_ctdb().unprotected(), all_active()] {
+        // Each cluster has a thread, and so a network, of its own.
+        std::thread::scope(|scope| drop(scope.spawn(|| on(fs, configure(options), &test))));
+    }
+}
+
+/// The IP addresses that Ceph's blocklist has for more than a year, one in each line.
+fn lasting_entries(cluster: &Cluster) -> String {
+    cluster
+        .fs()
+        .server
+        .sh(r#"ceph osd blocklist ls | awk "\$2 > \"$(date -Id -d 'next year')\"" | cut -d: -f1"#)
 }
 
 /// Prints the logs of the sidecars if the test fails.
@@ -42,7 +67,8 @@ async fn until_green(cluster: &mut Cluster) {
             {
                 cluster.restart_fenced().await;
                 let status = cluster.status(node).await.unwrap();
-                let is_green = status.is_protected && status.nodes.iter().all(|it| it.up && it.can_take_over);
+                let is_green = status.condition() == Condition::Protected
+                    && status.nodes.iter().all(|it| it.up && it.can_take_over);
                 wait::is(status.warnings, |_| is_green)
             },
             "a green status"
@@ -60,7 +86,9 @@ async fn until_warned(cluster: &mut Cluster, texts: &[&str]) -> StatusResponse {
 
 /// Moves a client with all its handles. The newest failover must have had `step` before any reclaim.
 async fn fail_over(cluster: &mut Cluster, files: &mut TenFiles, node: usize, step: Step) {
-    assert_eq!(files.move_to(cluster, node).await.unwrap().0, 10, "handles at node {node}");
+    let (reclaimed, time) = files.move_to(cluster, node).await.unwrap();
+    eprintln!("{reclaimed} handles are at node {node} after {time:.1?}");
+    assert_eq!(reclaimed, 10);
     let failover = cluster.wait_for_failover(node, |it| it.reclaimed == 10).await.unwrap();
     let mut before = failover.steps.iter().map(|it| it.kind()).take_while(|it| *it != Step::FirstReclaimed);
     assert!(before.any(|it| it == step), "no {step:?}: {failover:?}");

@@ -1,0 +1,127 @@
+//! Nothing is discarded that could be saved. Samba with CTDB is the control.
+
+use harness::cluster_fs::FsKind::{self, Cephfs, CephfsModule, Glusterfs, GlusterfsModule};
+use harness::samba::DurabilityMode;
+
+use super::*;
+use crate::data_safety::scene::LONG_AGO;
+
+const SAVED: [&str; 2] = ["plain", "durable"];
+
+fn relaxed(options: ClusterOptions) -> ClusterOptions {
+    options.with_share_option("holdfast:durability", &DurabilityMode::Relaxed.to_string())
+}
+
+/// Opens the files [`SAVED`], whose old contents are on stable storage.
+async fn open_old_files(cluster: &Cluster) -> [Opened; 2] {
+    let client = Client { request_timeout: wait::LIMIT, ..Client::new(cluster.credentials()) };
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let plain = share.create(CreateRequest::new(SAVED[0])).await.unwrap();
+    let durable = share.create(CreateRequest::durable_v2_with_lease(SAVED[1])).await.unwrap();
+    for open in [&plain, &durable] {
+        open.write(0, LATE).await.unwrap();
+        open.flush().await.unwrap();
+    }
+    [plain, durable]
+}
+
+async fn save(opens: [Opened; 2]) {
+    for open in opens {
+        open.write(0, NEWER).await.unwrap();
+        open.close().await.unwrap();
+    }
+}
+
+fn count_saved(cluster: &Cluster) -> usize {
+    SAVED.iter().filter(|name| fs::read(cluster.site().share_dir().join(name)).unwrap() == NEWER).count()
+}
+
+#[test(Samba, Ceph, Ctdb, Manual)]
+fn a_restart_of_smbd_while_the_storage_is_slow_loses_no_saved_file() {
+    beside_ctdb(Cephfs, relaxed, async |cluster| {
+        let mount = cluster.fs().clients(0);
+        let opens = open_old_files(cluster).await;
+        let unfinished = TenFiles::open(cluster, 0, "unfinished").await.unwrap();
+        cluster.fs().stall(Duration::from_secs(20));
+        save(opens).await;
+        // This write is still in the mount when `smbd` ends.
+        if cluster.has_holdfast() {
+            cluster.fs().stall(Duration::from_secs(20));
+        }
+        unfinished.opens[0].write(0, NEWER).await.unwrap();
+        cluster.restart_smbd(0).await.unwrap();
+        assert_eq!(count_saved(cluster), 2);
+        assert!(fs::read(cluster.site().share_dir().join("unfinished0")).unwrap().starts_with(NEWER));
+        assert_eq!(cluster.fs().clients(0), mount);
+    });
+}
+
+/// The control shows that the death takes the buffers.
+#[test(Samba, Ceph, Ctdb, Manual)]
+fn a_closed_file_survives_the_fence_of_its_machine() {
+    beside_ctdb(Cephfs, relaxed, async |cluster| {
+        let opens = open_old_files(cluster).await;
+        cluster.fs().stall(Duration::from_secs(5));
+        cluster.fs().cut_storage_link(0, !cluster.has_holdfast());
+        save(opens).await;
+        cluster.kill(0).unwrap();
+        assert_eq!(count_saved(cluster), if cluster.has_holdfast() { 2 } else { 0 });
+    });
+}
+
+#[test(Samba, Gluster, Ctdb, Manual)]
+fn a_restart_of_all_bricks_costs_no_connection_no_handle_and_no_mount() {
+    beside_ctdb(Glusterfs, identity, async |cluster| {
+        let files = TenFiles::open(cluster, 0, "file").await.unwrap();
+        let mounts = [0, 1, 2].map(|node| cluster.fs().clients(node));
+        wait::let_pass("Samba's update of the write times", Duration::from_secs(4)).await;
+        cluster.fs().server.sh("gluster --mode=script volume stop data; sleep 10; gluster volume start data");
+        wait::until!(files.opens[0].write(5, NEWER).await, "a write through the old handle");
+        if cluster.has_holdfast() {
+            until_green(cluster).await;
+        }
+        files.opens[1].write(5, NEWER).await.unwrap();
+        assert_eq!([0, 1, 2].map(|node| cluster.fs().clients(node)), mounts);
+    });
+}
+
+#[test(Samba, Ceph, Manual)]
+fn a_mount_point_without_its_mount_refuses_root_and_stray_files_do_not_block_the_way_back() {
+    on(Cephfs, separate(), async |cluster| {
+        let (point, machine) = (cluster.fs().point.clone(), Arc::clone(&cluster.fs().machines[0]));
+        let is_immutable = format!("unshare -m sh -c 'umount -l {point:?}; lsattr -dl {point:?}'");
+        wait::until!(machine.sh(&is_immutable).contains("Immutable"), "the sealed mount point");
+        machine.sh(&format!("umount {point:?}; ! touch {point:?}/file"));
+        machine.sh(&format!("chattr -i {point:?}; echo stray >{point:?}/file"));
+        until_warned(cluster, &["it is not mounted"]).await;
+        until_green(cluster).await;
+        assert_eq!(machine.sh(&format!("cat {point:?}.stray.*/file")), "stray");
+    });
+}
+
+/// Mixes requests whose sync blocks with those whose sync is asynchronous, beginning with a blocking one.
+fn strict_answers_and_keeps_each_change(kind: FsKind) {
+    on(kind, separate(), async |cluster| {
+        let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+        let open = &files.opens[0];
+        open.write_pipelined(4096, &[1; 1 << 16], 4096, 8).await.unwrap();
+        open.set_end_of_file(5).await.unwrap();
+        open.set_last_write_time(LONG_AGO).await.unwrap();
+        open.flush().await.unwrap();
+        save(open_old_files(cluster).await).await;
+        open.write(5, NEWER).await.unwrap();
+        cluster.kill(0).unwrap();
+        fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
+        assert_eq!((&*written_last(cluster), count_saved(cluster)), (NEWER, 2));
+    });
+}
+
+#[test(EverySamba, Ceph, Manual)]
+fn strict_works_with_sambas_module_for_cephfs() {
+    strict_answers_and_keeps_each_change(CephfsModule);
+}
+
+#[test(Samba, Gluster, Manual)]
+fn strict_works_with_sambas_module_for_glusterfs() {
+    strict_answers_and_keeps_each_change(GlusterfsModule);
+}
