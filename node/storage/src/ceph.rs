@@ -10,8 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, ensure};
 use cluster::replica::Replica;
+use frame::proc_stat::ProcStat;
 use parking_lot::Mutex;
 use proto::pb::ops::v1::{Cost, Finding};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 use smbd::process::processes::{self, is_ending_or_killed};
 use statedb::{Command, FenceTarget, NodeId, StorageSession, TargetChange};
@@ -63,6 +65,30 @@ impl Ceph {
     pub(crate) fn fenced_clients(&self) -> Vec<StorageSession> {
         let target = self.target(self.replica.id());
         target.sessions_to_end().filter(|session| session.is_shared && !has_ended(session)).cloned().collect()
+    }
+
+    /// Kills each libcephfsd whose session was fenced, so that its service manager starts it again. It would
+    /// give that session to every new process of `smbd`. One that serves other programs too is left alone.
+    pub(crate) async fn end_fenced_proxies(&self) -> Result<()> {
+        let fenced = self.fenced_clients();
+        let mut proxies = proxies().await;
+        proxies.retain(|proxy| fenced.iter().any(|session| session.process == Some(*proxy)));
+        if proxies.is_empty() {
+            return Ok(());
+        }
+        Self::until_reachable().await;
+        let mut others = Connection::open()?.sessions().await?;
+        let own = self.target(self.replica.id()).sessions;
+        others.retain(|listed| own.iter().all(|session| session.id != listed.id));
+        for pid in
+            proxies.into_iter().filter(|proxy| others.iter().all(|other| other.process != Some(*proxy)))
+        {
+            if let Some(stat) = ProcStat::of(pid.into())? {
+                warn!(pid, "killing libcephfsd, because its session is fenced");
+                processes::signal(pid, stat.started_at, Signal::KILL)?;
+            }
+        }
+        Ok(())
     }
 
     /// Removes the entries of clients that have ended. A new mount has another nonce, so nothing waits.
@@ -141,15 +167,19 @@ impl Ceph {
             match listed.get(&session.id).filter(|_| *session.cluster == *fsid) {
                 None if change.removed.len() < REMOVED_MAX => change.removed.push(session),
                 Some(_) if has_ended(&session) => is_any_left_behind = true,
-                Some(listed) if session.process.is_none() && is_visible(listed).await => {
+                Some(listed) if session.process.is_none() && is_visible(&session, listed).await => {
+                    is_any_left_behind |= listed.process.is_some_and(is_ending_or_killed);
                     change.added.push(StorageSession { process: listed.process, ..session.clone() });
                     change.removed.push(session);
                 }
                 _ => {}
             }
         }
-        if !change.removed.is_empty() {
-            self.replica.propose_until_answered(Command::ChangeFenceTarget(change)).await;
+        if !change.removed.is_empty()
+            && let Some((log_id, _)) =
+                self.replica.propose_until_answered(Command::ChangeFenceTarget(change)).await
+        {
+            self.replica.applied_through(log_id.index).await;
         }
         if is_any_left_behind { self.evict_ended(&[]).await } else { Ok(()) }
     }
@@ -167,15 +197,18 @@ fn has_ended(session: &StorageSession) -> bool {
 }
 
 /// Whether the process id that a session reports means the same here. It may be that of a container.
-async fn is_visible(listed: &Listed) -> bool {
+async fn is_visible(session: &StorageSession, listed: &Listed) -> bool {
     let Some(process) = listed.process else { return false };
     match &listed.mount_point {
+        // The process may have been replaced already, by one in the same PID namespace.
+        Some(point) if **point == *session.mount_point => !fuse_clients(point).await.is_empty(),
         Some(point) => fuse_clients(point).await.iter().any(|client| client.pid == process),
-        None => {
-            os::run_blocking(move || processes::named(|name| name == "libcephfsd").any(|pid| pid == process))
-                .await
-        }
+        None => proxies().await.contains(&process),
     }
+}
+
+async fn proxies() -> Vec<u32> {
+    os::run_blocking(|| processes::named(|name| name == "libcephfsd").collect()).await
 }
 
 /// Returns when no MDS has any of these sessions. An MDS drops a session when it has the new blocklist, and

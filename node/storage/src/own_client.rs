@@ -208,6 +208,11 @@ impl Storage {
         timeout(RELEASE_TIMEOUT, until_no_smbd_is_dying()).await.context("a killed smbd hangs: reboot")?;
         match driver {
             Driver::Ceph(ceph) => {
+                if own.state == StorageState::Fenced
+                    && let Err(error) = ceph.end_fenced_proxies().await
+                {
+                    warn!(%error, "cannot restart libcephfsd, whose session is fenced");
+                }
                 let is_ended = |session: &StorageSession| {
                     session.process.is_none() && points.iter().any(|point| **point == *session.mount_point)
                 };

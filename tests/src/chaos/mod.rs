@@ -614,6 +614,11 @@ impl Chaos {
             KnownFile::empty(path, Presence::Must, history)
         }));
         files.iter_mut().for_each(KnownFile::allow_for_power_cuts);
+        // After an eviction, the MDS raises the write times of files that were closed just before, also
+        // without Holdfast. Those of open files are checked at each reclaim.
+        if self.options.cluster.fs.is_some_and(|fs| fs.kind.is_ceph()) {
+            files.iter_mut().for_each(|file| file.write_time = None);
+        }
         let deadline = Instant::now() + DELETE_TIMEOUT;
         let look =
             |last| files::check(&folders, &files, &self.shared.oracle, last).map_err(failed(site.dir()));
