@@ -22,6 +22,7 @@
 //! | `sync` | syncs of files and directories |
 //! | `unsynced` | which files of this machine have changes that are not synced |
 //! | `stamp` | the state of a file, and its comparison |
+//! | `unchanged` | up to when a file on CephFS is known not to have changed |
 //! | `storage_clock` | the clock that gives files their times |
 //! | `storage_session` | the sessions of CephFS that a fence has to end |
 //! | `dead_mount` | errors that wait for a failover |
@@ -54,6 +55,7 @@ mod storage_clock;
 mod storage_session;
 mod sync;
 mod tree_connect;
+mod unchanged;
 mod unsynced;
 mod without_module;
 

@@ -17,8 +17,9 @@ const WATCHED_FOR: Duration = Duration::from_secs(9);
 
 /// Three machines with the distribution's `smb.conf`, and with a second network for the clients.
 pub(crate) struct Site {
-    pub(crate) cluster: Logged,
+    // Dropped first, so that their programs end before the cluster's directories are removed.
     pub(crate) machines: Vec<Arc<Machine>>,
+    pub(crate) cluster: Logged,
     /// Where a client finds the first node, and the second one after a failover.
     pub(crate) addresses: [IpAddr; 2],
 }

@@ -85,6 +85,26 @@ fn a_write_time_that_was_set_survives_the_death_of_the_node_and_of_the_mds() {
     });
 }
 
+/// The MDS then writes each file's path into its first object, whose time the eviction gives to the file.
+#[test(Samba, Ceph, Manual)]
+fn handles_survive_an_eviction_after_the_mds_has_trimmed_its_journal() {
+    on(CephfsModule, separate(), async |cluster| {
+        let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+        let dir = cluster.site().share_dir();
+        ["old", "foreign"].into_iter().for_each(|name| _ = make_file(&dir.join(name), LATE));
+        let foreign = files.share().create(CreateRequest::durable_v2_with_lease("foreign")).await.unwrap();
+        fs::write(dir.join("foreign"), NEWER).unwrap();
+        wait::let_pass("the reports of the writes", Duration::from_secs(6)).await;
+        cluster.fs().server.sh("ceph tell mds.0 flush journal");
+        wait::let_pass("the next report that the files are unchanged", Duration::from_secs(10)).await;
+        let old = files.share().create(CreateRequest::durable_v2_with_lease("old")).await.unwrap();
+        cluster.kill(0).unwrap();
+        fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
+        reclaim(files.share(), &old).await.unwrap();
+        reclaim(files.share(), &foreign).await.expect_err("its client has a stale cache");
+    });
+}
+
 #[test(Samba, Ceph, Manual)]
 fn the_sessions_of_killed_processes_are_evicted() {
     on(CephfsModule, separate(), async |cluster| {

@@ -120,6 +120,31 @@ fn nor_one_after_the_write_of_an_earlier_open() {
     });
 }
 
+/// The handle begins as dirty, and is reported as synced without a change of its own.
+#[test(Samba, Ceph, Manual)]
+fn a_handle_that_inherits_unsynced_writes_keeps_the_later_time() {
+    on(FsKind::Cephfs, separate().with_share_option("holdfast:durability", "relaxed"), async |cluster| {
+        cluster.kill(2).unwrap();
+        cluster.fs().set_clock(2, 300);
+        cluster.start_node(2).await.unwrap();
+        let file = cluster.site().share_dir().join("file");
+        cluster.fs().machines[2].sh(&format!("umask 0; echo old >{file:?}; sync {file:?}"));
+        let (client, _session, share) = new_client(cluster, 0).await;
+        let durable = CreateRequest::durable_v2_with_lease("file");
+        let writer = CreateRequest { durability: CreateRequest::new("").durability, ..durable.clone() };
+        let writer = share.create(writer).await.unwrap();
+        writer.write(0, NEWER).await.unwrap();
+        wait::let_pass("Samba's update of the write time", Duration::from_secs(3)).await;
+        writer.write(0, NEWER).await.unwrap();
+        let open = share.create(durable).await.unwrap();
+        assert!(open.is_durable());
+        wait::let_pass("the background sync", Duration::from_secs(3)).await;
+        cluster.kill_smbd(0).unwrap();
+        let (_session, share) = wait::until!(cluster.connect(&client, 1).await, "the share");
+        reclaim(&share, &open).await.unwrap();
+    });
+}
+
 /// If that time were taken for the storage's clock, the announcements for all files would last for years.
 #[test(Samba, Ceph, Manual)]
 fn a_write_time_in_the_future_hides_no_change_of_another_file() {

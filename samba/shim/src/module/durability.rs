@@ -33,7 +33,7 @@ use super::stamp::{Found, is_announced_behind};
 use super::sync::{self, Detached, NOT_STARTED, Plan, Synced, Waiter};
 use super::tree_connect::Protected;
 use super::unsynced::{self, Part};
-use super::{dead_mount, storage_clock};
+use super::{dead_mount, storage_clock, unchanged};
 use crate::abi::smbd::{self, FileId, Flag, Fsp};
 use crate::abi::syslog::Problem;
 use crate::abi::tevent::Events;
@@ -98,7 +98,7 @@ pub(super) fn protect(
     created_after_ns: Option<i64>,
 ) -> Result<FileState, libc::c_int> {
     let file = fsp.file_id();
-    let synced = Found::of(fsp).ok_or(libc::EIO)?.stamp;
+    let (synced, unchanged_until_ns) = unchanged::examine(fsp).ok_or(libc::EIO)?;
     if let Some(began_ns) = created_after_ns {
         read_clock(file, began_ns, synced);
     }
@@ -125,6 +125,7 @@ pub(super) fn protect(
     if is_dirty || until_ns != 0 {
         poll_later();
     }
+    let until_ns = until_ns.max(unchanged_until_ns);
     let mut state =
         FileState { synced, changing_until_ns: until_ns, is_dirty, root_device: share.root_device };
     // The file may have two times already: see `report`.
@@ -135,7 +136,7 @@ pub(super) fn protect(
     {
         (state.synced.change_time_ns, state.changing_until_ns) =
             (time_ns, until_ns.max(synced.change_time_ns));
-        files::with(file, |known| known.note_stamp(state.synced));
+        files::with(file, |known| known.note_later_time(state.synced));
     }
     Ok(state)
 }
@@ -166,7 +167,7 @@ pub(super) fn protect_reclaimed(fsp: Fsp, id: u32, share: Protected, known: &Fil
     if is_announced_behind(known) && known.synced.change_time_ns > horizon_ns(file) && fsp.may_be_on_cephfs()
     {
         // The file still has two times: see `report`.
-        files::with(file, |own| own.note_stamp(known.synced));
+        files::with(file, |own| own.note_later_time(known.synced));
     } else if is_announced_behind(known) || known.changing_until_ns > horizon_ns(file) {
         withdraw(file, known.changing_until_ns);
     }
@@ -231,6 +232,7 @@ fn add(fsp: Fsp, id: u32, share: Protected, stamp: FileStamp) {
     files::all(|files| {
         let known = files.entry(file).or_default();
         known.opens.push(open);
+        known.opened_at_ns = now_ns();
         known.is_strict |= !share.is_relaxed;
         known.is_persistent |= share.is_persistent;
         known.note_stamp(stamp);
@@ -795,6 +797,12 @@ impl File {
 
     fn note_stamp(&mut self, stamp: FileStamp) {
         self.highest_change_time_ns = self.highest_change_time_ns.max(stamp.change_time_ns);
+    }
+
+    /// Notes the later one of a file's two times. A report keeps it, even if this process changes nothing.
+    fn note_later_time(&mut self, stamp: FileStamp) {
+        self.note_stamp(stamp);
+        self.is_behind = true;
     }
 
     fn is_writing(&self) -> bool {

@@ -66,6 +66,9 @@ pub(super) struct File {
     pub(super) synced: u64,
     /// The time of the last change by a client, on the clock of [`frame::page::now_ns`].
     pub(super) changed_at_ns: u64,
+    /// When it got its newest durable open, and when `unchanged` has last examined it, on the same clock.
+    pub(super) opened_at_ns: u64,
+    pub(super) examined_at_ns: u64,
     /// Other directories to sync besides the file's parent, because a link, unlink or rename changed them.
     pub(super) directories: Vec<CString>,
     /// Whether a sync has failed. The page cache may then differ from the storage forever.

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use frame::{Reply, Request};
 
-use super::{closed_files, impersonation, other_mounts, storage_session};
+use super::{closed_files, impersonation, other_mounts, storage_session, unchanged};
 use crate::abi::smbd::{Conn, Name};
 use crate::abi::status::{SHARE_UNAVAILABLE, Status};
 use crate::abi::tevent::{Events, Frame};
@@ -229,6 +229,7 @@ fn poll_mode() {
         client::reset();
     }
     report_storage_sessions();
+    unchanged::report_due();
     IS_POLLING.set(Events::main().is_some_and(|events| events.after(MODE_POLL_INTERVAL, poll_mode)));
 }
 
