@@ -161,10 +161,24 @@ impl Storage {
                 unsealed.push(point);
             }
             texts.extend(self.about_bystanders().await);
+            texts.extend(self.about_dependent_mounts().await);
             let findings = texts.into_iter().map(|text| finding(Cost::Attention, text)).collect();
             self.context.survey.set(Topic::MountUsers, Found { findings, ..Found::default() });
             sleep(BYSTANDERS_INTERVAL).await;
         }
+    }
+
+    async fn about_dependent_mounts(&self) -> Option<String> {
+        let table = os::run_blocking(Mounts::read).await.ok()?;
+        let points = &self.mounts.points;
+        let declared = points.iter().filter_map(|point| table.at(point.as_ref()));
+        declared.filter(|mount| !mount.is_local_disk()).find_map(|mount| {
+            let other = table.depending_on(mount).find(|other| !points.contains(&other.point.to_string()))?;
+            Some(format!(
+                "the mount at {} depends on {}, and would not come back after a fence: mount it independently, see docs/operating/storage.md",
+                other.point, mount.point
+            ))
+        })
     }
 
     /// An agent ends all programs of the machine, whichever mounts they use.

@@ -323,7 +323,11 @@ impl OwnMounts {
 }
 
 async fn unmount(point: &str) -> Result<()> {
-    let Some(mount) = mount_at(point).await? else { return Ok(()) };
+    let table = os::run_blocking(Mounts::read).await?;
+    let Some(mount) = table.at(point.as_ref()) else { return Ok(()) };
+    for other in table.depending_on(mount).filter(|_| !mount.is_local_disk()) {
+        warn!(point = %other.point, "this mount ends together with the storage's; mount it again");
+    }
     // `--force` ends only these clients for good. Any other would live on after a lazy unmount.
     let is_ended = mount.file_system == "ceph" || mount.file_system.starts_with("fuse");
     let mut words = Vec::from_iter(OUTSIDE_THE_UNIT.into_iter().filter(|_| is_in_a_unit()));

@@ -164,6 +164,12 @@ impl Mounts {
         self.0.iter().map(|mount| Path::new(mount.point.as_str()))
     }
 
+    /// The mounts that do not outlast the replacement of one: those inside it, and its bind mounts.
+    pub fn depending_on<'a>(&'a self, mount: &'a Mount) -> impl Iterator<Item = &'a Mount> {
+        let others = self.0.iter().filter(|other| other.point != mount.point);
+        others.filter(|other| other.device == mount.device || mount.point.contains(&other.point))
+    }
+
     /// The mount that has a directory, and those below it.
     pub fn with_files_of(&self, directory: &Path) -> impl Iterator<Item = &Mount> {
         let is_below = move |it: &&Mount| {

@@ -125,3 +125,50 @@ fn strict_works_with_sambas_module_for_cephfs() {
 fn strict_works_with_sambas_module_for_glusterfs() {
     strict_answers_and_keeps_each_change(GlusterfsModule);
 }
+
+/// Samba closes each of these in another way, and some have no descriptor that can be synced.
+fn each_kind_of_handle_is_closed_without_an_error(kind: FsKind, module: &str) {
+    let options = separate()
+        .with_share_option("vfs objects", &format!("fruit streams_xattr acl_xattr {module}"))
+        .with_share_option("fruit:metadata", "stream");
+    on(kind, options, async |cluster| {
+        let (_client, session, share) = new_client(cluster, 0).await;
+        let directory = CreateRequest { options: CreateOptions::DIRECTORY_FILE, ..CreateRequest::new("dir") };
+        share.create(directory).await.unwrap().close().await.unwrap();
+        let unsynced = share.create(CreateRequest::new(r"dir\file")).await.unwrap();
+        unsynced.write(0, LATE).await.unwrap();
+        for name in [r"dir\file", r"dir\file:stream"] {
+            let open = share.create(CreateRequest::new(name)).await.unwrap();
+            open.write(0, NEWER).await.unwrap();
+            open.close().await.unwrap();
+        }
+        unsynced.close().await.unwrap();
+        let only_delete =
+            |name| CreateRequest { desired_access: AccessMask::DELETE, ..CreateRequest::new(name) };
+        let renamed = share.create(only_delete(r"dir\file")).await.unwrap();
+        renamed.rename("renamed", false).await.unwrap();
+        renamed.close().await.unwrap();
+        let deleted = share.create(only_delete("renamed")).await.unwrap();
+        deleted.set_delete_pending(true).await.unwrap();
+        deleted.close().await.unwrap();
+        assert!(!cluster.site().share_dir().join("renamed").exists());
+        let _left_open = share.create(CreateRequest::new("other:AFP_AfpInfo")).await.unwrap();
+        share.disconnect().await.unwrap();
+        session.echo().await.unwrap();
+    });
+}
+
+#[test(Samba, VfsModules, Ceph, Manual)]
+fn the_sync_at_a_close_fails_no_request_on_a_mount() {
+    each_kind_of_handle_is_closed_without_an_error(Cephfs, "fileid");
+}
+
+#[test(SambaVersion("4.25"), Ceph, Manual)]
+fn the_sync_at_a_close_fails_no_request_with_ceph_new() {
+    each_kind_of_handle_is_closed_without_an_error(CephfsModule, "ceph_new");
+}
+
+#[test(Samba, VfsModules, Gluster, Manual)]
+fn the_sync_at_a_close_fails_no_request_with_the_module_glusterfs() {
+    each_kind_of_handle_is_closed_without_an_error(GlusterfsModule, "glusterfs");
+}

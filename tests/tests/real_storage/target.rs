@@ -90,10 +90,12 @@ fn a_session_without_an_id_is_red_beforehand_and_its_fence_fails() {
 }
 
 #[test(Samba, Ceph, Manual)]
-fn the_status_names_another_program_on_the_mount() {
+fn the_status_names_another_program_on_the_mount_and_a_mount_inside_it() {
     on(Cephfs, separate(), async |cluster| {
         let point = &cluster.fs().point;
-        cluster.fs().machines[0].sh(&format!("setsid sleep 600 >{point:?}/log 2>&1 &"));
+        cluster.fs().machines[0]
+            .sh(&format!("mount -t tmpfs none {point:?}/apart; setsid sleep 600 >{point:?}/log 2>&1 &"));
+        cluster.wait_for_warning(1, "apart depends on").await.unwrap();
         let status = cluster.wait_for_warning(1, "(sleep), and a fence would discard").await.unwrap();
         assert!(status.is_protected, "{status:?}");
     });
