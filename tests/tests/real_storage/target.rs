@@ -67,18 +67,36 @@ fn the_session_of_the_libcephfs_proxy_is_fenced_and_its_node_comes_back() {
     });
 }
 
-/// The library stands for a client that is too old to name its session.
-#[test(Samba, Ceph, Manual)]
-fn a_session_without_an_id_is_red_beforehand_and_its_fence_fails() {
-    let old_client = Preload::compile(
-        "#include <string.h>
+/// A library with which the id of a session cannot be read while `condition`, an expression of C, holds.
+fn without_client_id(condition: &str, error: &str) -> Preload {
+    let source = format!(
+        r#"#include <errno.h>
+        #include <string.h>
         #include <sys/syscall.h>
         #include <unistd.h>
-        long getxattr(const char *path, const char *name, void *value, size_t size) {
-            return strcmp(name, \"ceph.client_id\") ? syscall(SYS_getxattr, path, name, value, size) : -1;
-        }",
-    )
-    .unwrap();
+        long getxattr(const char *path, const char *name, void *value, size_t size) {{
+            if (!strcmp(name, "ceph.client_id") && {condition}) return errno = {error}, -1;
+            return syscall(SYS_getxattr, path, name, value, size);
+        }}"#
+    );
+    Preload::compile(&source).unwrap()
+}
+
+/// Found by `chaos`: a mount crashed while a new process asked for its id, and the fence failed.
+#[test(Samba, Ceph, Manual)]
+fn an_error_of_a_dying_mount_does_not_make_its_session_unknown() {
+    let dying = without_client_id(r#"!access("/run/dying", F_OK)"#, "ENOTCONN");
+    on(Cephfs, separate().with_preload(&dying), async |cluster| {
+        cluster.fs().machines[0].sh("touch /run/dying");
+        let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+        cluster.kill(0).unwrap();
+        fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
+    });
+}
+
+#[test(Samba, Ceph, Manual)]
+fn a_session_without_an_id_is_red_beforehand_and_its_fence_fails() {
+    let old_client = without_client_id("1", "ENODATA");
     in_network(async {
         let options = ClusterOptions { fs: Some(Cephfs.into()), ..separate().with_preload(&old_client) };
         let Logged(cluster) = &mut Logged(Cluster::start(options).await.unwrap());

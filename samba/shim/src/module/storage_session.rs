@@ -14,7 +14,7 @@ use frame::{Request, StorageSession};
 
 use super::sync::{self, CURRENT, as_root};
 use crate::abi::smbd::{self, Conn, Fsp};
-use crate::abi::{keeping_errno, vfs};
+use crate::abi::{errno, keeping_errno, vfs};
 use crate::{connection, fence};
 
 /// The types of file system in `mountinfo`.
@@ -50,9 +50,9 @@ pub(super) fn examine_module(conn: Conn) {
             unsafe { smbd::chdir_current_service(conn) };
             // In Samba 4.17, the module reads no attribute through a pathref.
             let root = sync::open(conn, CURRENT, CURRENT).ok()?;
-            report(root, "", !uses_proxy(conn));
+            let reported = report(root, "", !uses_proxy(conn));
             sync::close(root);
-            Some(())
+            reported
         })
     });
 }
@@ -66,7 +66,7 @@ pub(super) fn examine_mount(fsp: Fsp, device: libc::dev_t) {
     until_it_succeeds(fsp.conn(), device, || {
         let mounts = fs::read("/proc/self/mountinfo").ok()?;
         if let Some(point) = ceph_mount(&String::from_utf8_lossy(&mounts), device) {
-            as_root(|| report(fsp, &point, false));
+            as_root(|| report(fsp, &point, false))?;
         }
         Some(())
     });
@@ -80,19 +80,21 @@ fn until_it_succeeds(conn: Conn, device: libc::dev_t, examine: impl FnOnce() -> 
     }
 }
 
-fn report(fsp: Fsp, mount_point: &str, ends_with_process: bool) {
+fn report(fsp: Fsp, mount_point: &str, ends_with_process: bool) -> Option<()> {
     let session = StorageSession {
-        cluster: attribute(fsp, c"ceph.cluster_fsid").unwrap_or_default(),
-        client: attribute(fsp, c"ceph.client_id").unwrap_or_default(),
+        cluster: attribute(fsp, c"ceph.cluster_fsid")?,
+        client: attribute(fsp, c"ceph.client_id")?,
         mount_point: mount_point.into(),
         ends_with_process,
     };
     let conn = fsp.conn();
     // SAFETY: the share exists, and its name is a C string.
     let share = unsafe { CStr::from_ptr(smbd::lp_const_servicename(conn.share_number())) }.to_bytes().into();
-    connection::ask(&Request::UsesStorage { share, is_home: conn.is_home(), session });
+    connection::ask(&Request::UsesStorage { share, is_home: conn.is_home(), session }).map(drop)
 }
 
+/// Empty if the client has no such attribute. `None` after another error: a mount that has just died was
+/// identified before, and its fence must not fail.
 fn attribute(fsp: Fsp, name: &CStr) -> Option<Vec<u8>> {
     let mut value = [0_u8; 64];
     let buffer = value.as_mut_ptr().cast();
@@ -106,7 +108,10 @@ fn attribute(fsp: Fsp, name: &CStr) -> Option<Vec<u8>> {
             libc::getxattr(path.as_ptr(), name.as_ptr(), buffer, value.len())
         }
     };
-    Some(value.get(..usize::try_from(len).ok()?)?.to_vec())
+    match usize::try_from(len) {
+        Ok(len) => value.get(..len).map(<[u8]>::to_vec),
+        Err(_) => [libc::ENODATA, libc::EOPNOTSUPP].contains(&errno()).then(Vec::new),
+    }
 }
 
 /// Whether the session is one of libcephfsd. With `proxy = auto`, that depends on what is installed.
