@@ -100,6 +100,7 @@ scripts! {
     drained_node,
     exactly_once,
     expiry,
+    fence_target,
     fencing,
     file_states,
     grant_and_close,

@@ -213,7 +213,7 @@ impl Domain {
             self.assert_unprotected(&[
                 "gives a user another uid",
                 "in smb.conf differs",
-                "Domain Users differs",
+                "1 more differ in this way",
             ]);
             let [first, second] = uids();
             assert_ne!(first, second);

@@ -131,7 +131,7 @@ fn one_fence_ends_the_sessions_of_many_clients_even_if_they_have_opened_nothing(
         cluster.kill(0).unwrap();
         fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
         let sessions = cluster.fs().server.sh("ceph tell mds.0 session ls");
-        // A rehearsal may just have connected.
+        // A rehearsal may have died while it connected.
         assert!(sessions.matches(&cluster.fs().machines[0].sh("hostname")).count() <= 1, "{sessions}");
     });
 }

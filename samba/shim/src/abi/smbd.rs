@@ -275,6 +275,11 @@ impl<'a> Conn<'a> {
         unsafe { CStr::from_ptr(self.get(|conn| conn.connectpath)) }
     }
 
+    /// The handle that stands for the working directory.
+    pub(crate) fn working_directory(self) -> Fsp<'a> {
+        self.get(|conn| conn.cwd_fsp)
+    }
+
     /// The `struct vfs_handle_struct` of its first VFS module.
     pub(super) fn vfs_handles(self) -> NonNull<c_void> {
         self.get(|conn| conn.vfs_handles)

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::ffi::{CStr, CString, c_int};
 use std::ptr;
 
-use super::{groups, storage_session};
+use super::groups;
 use crate::abi::smbd::{self, Conn};
 use crate::abi::status::{self, Status, checked};
 use crate::abi::tevent::Frame;
@@ -33,20 +33,17 @@ pub(super) fn connect<'a>(
     session: Opaque,
 ) -> Result<Conn<'a>, Status> {
     // SAFETY: the path is a C string, and there is room for each result.
-    let conn = unsafe {
+    unsafe {
         let (messaging, path, parent) = (smbd::global_messaging_context(), root.as_ptr(), frame.as_parent());
         if release::current().wraps_connections {
             let mut wrapped = ptr::null_mut();
             checked(smbd::create_conn_struct_chdir(parent, messaging, share, path, session, &mut wrapped))?;
-            smbd::conn_wrap_connection(wrapped).ok_or(status::INTERNAL_ERROR)?
-        } else {
-            let mut conn = ptr::null();
-            checked(smbd::create_conn_struct_tos_cwd(messaging, share, path, session, &mut conn))?;
-            conn.read()
+            return smbd::conn_wrap_connection(wrapped).ok_or(status::INTERNAL_ERROR);
         }
-    };
-    storage_session::examine_module(conn);
-    Ok(conn)
+        let mut conn = ptr::null();
+        checked(smbd::create_conn_struct_tos_cwd(messaging, share, path, session, &mut conn))?;
+        Ok(conn.read())
+    }
 }
 
 thread_local! {

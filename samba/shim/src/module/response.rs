@@ -56,9 +56,6 @@ unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const
     if instance::current().is_some() && version::is_unknown() {
         end_without_module(request.kind(), true);
     }
-    if tree_connect::any() && request.kind() == TREE_CONNECT {
-        tree_connect::report_storage_sessions();
-    }
     let synced = match durability::is_sync_owed()
         && (kind == CREATE || kind == SET_INFO || ABOUT_DATA.contains(&kind))
     {

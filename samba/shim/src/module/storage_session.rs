@@ -12,7 +12,7 @@ use std::mem::ManuallyDrop;
 
 use frame::{Request, StorageSession};
 
-use super::sync::{self, CURRENT, as_root};
+use super::sync::{self, as_root};
 use crate::abi::smbd::{self, Conn, Fsp};
 use crate::abi::{errno, keeping_errno, vfs};
 use crate::{connection, fence};
@@ -39,17 +39,15 @@ pub(super) fn forget(conn: Conn) {
     EXAMINED.with(|examined| examined.borrow_mut().retain(|(share, _)| *share != conn.share_number()));
 }
 
-/// Reports the session of a module. It has capabilities for the share's root even if no file is opened.
+/// Reports the session of a module. Called as soon as it has connected, because even the resolution of the
+/// share's path gives it capabilities for which other clients would wait after its death.
 pub(super) fn examine_module(conn: Conn) {
     if !is_wanted() || !(conn.has_module(c"ceph") || conn.has_module(c"ceph_new")) {
         return;
     }
     until_it_succeeds(conn, ANY_DEVICE, || {
         as_root(|| {
-            // SAFETY: the connection exists. Samba does this for each request, too.
-            unsafe { smbd::chdir_current_service(conn) };
-            // In Samba 4.17, the module reads no attribute through a pathref.
-            let root = sync::open(conn, CURRENT, CURRENT).ok()?;
+            let root = sync::open_working_directory(conn).ok()?;
             let reported = report(root, "", !uses_proxy(conn));
             sync::close(root);
             reported

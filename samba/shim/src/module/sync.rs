@@ -453,12 +453,6 @@ pub(super) fn open_with<'a>(
     name: &CStr,
     access: c_int,
 ) -> Result<Fsp<'a>, c_int> {
-    let errno_of = |status: Status| match status {
-        status::OBJECT_NAME_NOT_FOUND | status::OBJECT_PATH_NOT_FOUND => libc::ENOENT,
-        status::ACCESS_DENIED => libc::EACCES,
-        status::TOO_MANY_OPENED_FILES => libc::EMFILE,
-        _ => libc::EIO,
-    };
     let frame = Frame::new();
     let (directory_name, directory_fsp) = conn.find(&frame, directory).map_err(errno_of)?;
     let (path, kind) = match name == CURRENT {
@@ -469,7 +463,35 @@ pub(super) fn open_with<'a>(
         }
     };
     let (path, name) = path.zip(Name::new(&frame, name)).ok_or(libc::ENOMEM)?;
-    let (how, mut fsp) = (OpenHow { flags: access | libc::O_CLOEXEC | kind, mode: 0, resolve: 0 }, None);
+    open_at(conn, directory_fsp, name, path, access | kind)
+}
+
+/// Opens the working directory of the share's modules, which need not be inside the share.
+pub(super) fn open_working_directory(conn: Conn<'_>) -> Result<Fsp<'_>, c_int> {
+    let frame = Frame::new();
+    let name = Name::new(&frame, CURRENT).ok_or(libc::ENOMEM)?;
+    open_at(conn, conn.working_directory(), name, name, libc::O_RDONLY | libc::O_DIRECTORY)
+}
+
+fn errno_of(status: Status) -> c_int {
+    match status {
+        status::OBJECT_NAME_NOT_FOUND | status::OBJECT_PATH_NOT_FOUND => libc::ENOENT,
+        status::ACCESS_DENIED => libc::EACCES,
+        status::TOO_MANY_OPENED_FILES => libc::EMFILE,
+        _ => libc::EIO,
+    }
+}
+
+/// Opens `name` in a directory. The new handle is called `path`.
+fn open_at<'a>(
+    conn: Conn<'a>,
+    directory_fsp: Fsp,
+    name: Name,
+    path: Name,
+    flags: c_int,
+) -> Result<Fsp<'a>, c_int> {
+    let how = OpenHow { flags: flags | libc::O_CLOEXEC, mode: 0, resolve: 0 };
+    let mut fsp = None;
     // SAFETY: all arguments are valid. The new handle is freed here unless it is returned.
     unsafe {
         status::checked(smbd::create_internal_fsp(conn, path, &mut fsp)).map_err(errno_of)?;
@@ -482,7 +504,7 @@ pub(super) fn open_with<'a>(
         }
         smbd::fsp_set_fd(fsp, fd);
         // The inode shows whether the descriptor is the kernel's. A directory's name has it already.
-        if kind != libc::O_DIRECTORY {
+        if flags & libc::O_DIRECTORY == 0 {
             vfs::smb_vfs_call_fstat(conn.top().next(), fsp, fsp.name().stat_at().cast_mut().cast());
         }
         Ok(fsp)

@@ -174,8 +174,8 @@ pub(super) fn protection(conn: Conn) -> Option<Protected> {
     }
 }
 
-/// Has the storage sessions of all tree connects recorded.
-pub(super) fn report_storage_sessions() {
+/// Reports the storage sessions that were not wanted at their tree connect, as in observe mode.
+fn report_storage_sessions() {
     TREE_CONNECTS.with(|all| all.borrow().clone()).into_values().for_each(storage_session::examine_module);
 }
 
@@ -318,6 +318,7 @@ pub(super) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, us
     // SAFETY: passed through.
     let next = || unsafe { vfs::smb_vfs_call_connect(handle.next(), share as Word, user) };
     let result = other_mounts::connect(handle.conn(), next);
+    handle.conn().filter(|_| result == 0).into_iter().for_each(storage_session::examine_module);
     if let Some(connect) = connect.filter(|_| result == 0) {
         handle.set_data(connect);
     }
