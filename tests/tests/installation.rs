@@ -37,6 +37,42 @@ fn the_guide_leads_to_a_green_status_with_debians_own_smb_conf() {
     });
 }
 
+#[test(Samba, Networks, Systemd, Long, Alone)]
+fn a_restart_of_the_sidecar_keeps_smbd_and_a_stop_gets_no_machine_rebooted() {
+    with_addresses(async {
+        let site = SambaSite::new(samba()).unwrap();
+        package(site.dir());
+        let (machines, _) = install(&site, "");
+        steps("install.md", "Protect").iter().for_each(|step| follow(step, &machines));
+        let [agent, calls] = ["agent", "calls"].map(|name| site.dir().join(name));
+        write_program(&agent, &format!("cat >>{calls:?}"));
+        for machine in &machines[..2] {
+            machine.run(&format!(
+                r#"cd /etc/holdfast; umask 077; mkdir fence; echo agent={agent:?} | tee fence/files1 fence/files2
+                printf '[storage]\nkind = "fence-agent"\nfence_after_ms = 0\n' >>holdfast.toml
+                systemctl restart holdfast"#
+            ));
+        }
+        let was_rebooted = || fs::read_to_string(&calls).unwrap().contains("reboot");
+        machines.iter().for_each(Machine::until_healthy);
+        let smbd = "systemctl show --property MainPID smbd";
+        let before = machines[0].run(smbd);
+        machines[0].run("systemctl restart holdfast");
+        machines[0].until_healthy();
+        assert_eq!(machines[0].run(smbd), before);
+
+        machines[0].run("systemctl stop holdfast");
+        wait::let_pass("the timeout of the node", Duration::from_secs(15)).await;
+        assert!(!was_rebooted());
+
+        // The control: a sidecar that is silent without a stop.
+        machines[0].run("systemctl start holdfast");
+        machines.iter().for_each(Machine::until_healthy);
+        machines[0].run("systemctl kill --signal STOP holdfast");
+        wait::blocking_until!(was_rebooted(), "the fence");
+    });
+}
+
 fn with_addresses(test: impl Future<Output = ()>) {
     // This thread, and everything that it starts, gets a network of its own.
     unshare(CloneFlags::CLONE_NEWNET).expect("root makes namespaces; a container needs CAP_SYS_ADMIN");

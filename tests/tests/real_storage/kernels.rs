@@ -223,11 +223,6 @@ fn the_kernels_client_of_cephfs_is_fenced_and_systemd_mounts_it_again() {
         assert!(guests.holdfast("failovers show").contains("is fenced at the storage"));
         guests.sh("ip link set files1 master bridge");
         guests.until_status("Every durable handle is protected");
-        // A stop releases the storage, so nothing is fenced.
-        run(0, "systemctl stop holdfast; journalctl -u holdfast | grep 'this sidecar is being stopped'");
-        wait::let_pass("the timeout of the fence", Duration::from_millis(3 * TIMEOUT_MS)).await;
-        run(0, "touch /srv/data/alive; systemctl start holdfast");
-        guests.until_status("Every durable handle is protected");
         guests.fail_over(1, |guests| guests.processes[1].kill().unwrap()).await;
     });
 }
