@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use self::connection::{Connection, Listed};
-use crate::mounts::fuse_clients;
+use crate::fuse::fuse_clients;
 use crate::{POLL_INTERVAL, PROGRAM_TIMEOUT, until_closed};
 
 /// A mount delivers its old writes whenever its entry expires, so the entry lasts for five years.

@@ -15,7 +15,8 @@ use tokio::time::sleep;
 
 use crate::config::{Recognised, StorageConfig, StorageKind, decisive, recognise, section};
 use crate::driver::Driver;
-use crate::mounts::{FuseClient, fuse_clients, mount_at, seal};
+use crate::fuse::{FuseClient, fuse_clients};
+use crate::mounts::{mount_at, seal};
 use crate::own_client::is_active;
 use crate::{PROGRAM_TIMEOUT, Storage, bystanders, host_name};
 

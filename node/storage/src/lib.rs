@@ -9,6 +9,7 @@
 //! | `checks`, `bystanders` | find unsafe settings, and other users of a mount, before a failure |
 //! | `driver` | the one interface of `ceph`, `gluster` and `agent` |
 //! | `mounts` | probes, unmounts and mounts |
+//! | `fuse` | finds the processes behind a FUSE mount |
 //! | [`config`] | `[storage]`, and what the shares say about it |
 //!
 //! Only child processes touch the storage, because a thread that hangs there would outlive a SIGKILL.
@@ -23,6 +24,7 @@ mod checks;
 pub mod config;
 mod driver;
 pub mod fencer;
+mod fuse;
 mod gluster;
 mod mounts;
 mod own_client;

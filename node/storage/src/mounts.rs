@@ -1,14 +1,12 @@
 //! This node's mounts of the storage: whether they work, and how they are replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, bail, ensure};
-use frame::proc_stat::ProcStat;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use rustix::process::Signal;
@@ -23,6 +21,7 @@ use tracing::warn;
 
 use crate::PROGRAM_TIMEOUT;
 use crate::ceph::Ceph;
+use crate::fuse::{FuseClient, fuse_clients};
 
 /// The pause between two probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -73,14 +72,6 @@ impl Fault {
     fn may_be_local(&self) -> bool {
         self.result != CheckResult::Unspecified
     }
-}
-
-/// The process behind a FUSE mount.
-pub(crate) struct FuseClient {
-    pub(crate) pid: u32,
-    started_at: u64,
-    /// Its command line.
-    pub(crate) words: Vec<String>,
 }
 
 impl OwnMounts {
@@ -394,19 +385,4 @@ async fn own_fuse_clients(point: &str) -> Result<Vec<FuseClient>> {
             && theirs.at(point.as_ref()).is_none_or(|mount| Some(mount.device) == own)
     });
     Ok(clients)
-}
-
-/// The clients of CephFS and GlusterFS that were started for a mount point.
-pub(crate) async fn fuse_clients(point: &str) -> Vec<FuseClient> {
-    let client = |pid: u32| {
-        let started_at = ProcStat::of(pid.into()).ok()??.started_at;
-        let words = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
-        Some(FuseClient { pid, started_at, words: words.split('\0').map(str::to_owned).collect() })
-    };
-    let find = move || {
-        processes::named(|name| ["ceph-fuse", "glusterfs"].contains(&name)).filter_map(client).collect()
-    };
-    let mut clients: Vec<_> = os::run_blocking(find).await;
-    clients.retain(|client| client.words.iter().any(|word| Path::new(word) == Path::new(point)));
-    clients
 }

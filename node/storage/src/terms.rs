@@ -112,10 +112,10 @@ impl Storage {
         self.is_exiting.store(true, Ordering::Relaxed);
         // The next sidecar needs most of the lease for its start.
         let within = replica.timeouts().now().node_down_after() / 8;
-        let is_for_good = is_unit_stopping(within).await;
+        let exit = why_exiting(within).await;
         let owner = *lease.owner().borrow();
         if let Some((owner, service)) = owner.zip(self.service.get())
-            && is_for_good
+            && exit == Exit::Stop
             && !service.is_ending()
         {
             info!("ending smbd and releasing the storage, because this sidecar is being stopped");
@@ -130,16 +130,29 @@ impl Storage {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        if timeout(RELEASE_TIMEOUT, settled).await.is_ok() && lease.runs() && !is_in_a_unit() {
+        if timeout(RELEASE_TIMEOUT, settled).await.is_ok() && lease.runs() && exit == Exit::Unknown {
             self.is_stopped.store(true, Ordering::Relaxed);
             let _ = timeout(within, self.record_terms()).await;
         }
     }
 }
 
-/// Whether systemd stops this sidecar, and will not start it again.
-async fn is_unit_stopping(within: Duration) -> bool {
-    let list = ["systemctl", "list-jobs", "--no-legend", "holdfast.service"];
-    is_in_a_unit()
-        && stdout_of(&list, "", within).await.is_ok_and(|job| job.split_whitespace().nth(2) == Some("stop"))
+/// Why this sidecar has got its SIGTERM.
+#[derive(Clone, Copy, PartialEq)]
+enum Exit {
+    Stop,
+    Restart,
+    Unknown,
+}
+
+async fn why_exiting(within: Duration) -> Exit {
+    if !is_in_a_unit() {
+        return Exit::Unknown;
+    }
+    let job = stdout_of(&["systemctl", "list-jobs", "--no-legend", "holdfast.service"], "", within).await;
+    match job.unwrap_or_default().split_whitespace().nth(2) {
+        Some("stop") => Exit::Stop,
+        Some("restart") => Exit::Restart,
+        _ => Exit::Unknown,
+    }
 }

@@ -142,6 +142,7 @@ unsafe extern "C" fn lp_vfs_objects(share: c_int) -> *const *const c_char {
 fn table() -> Option<Table> {
     let mut table = Table::EMPTY;
     table.set("connect", &[tree_connect::connect as _])?;
+    table.set("disconnect", &[closed_files::disconnect as _])?;
     table.set("realpath", &[tree_connect::realpath as _])?;
     table.set("create_file", &[create_file::create_file as _])?;
     table.set("openat", &[create_file::openat as _])?;

@@ -91,7 +91,7 @@ fn handles_survive_an_eviction_after_the_mds_has_trimmed_its_journal() {
     on(CephfsModule, separate(), async |cluster| {
         let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
         let dir = cluster.site().share_dir();
-        ["old", "foreign"].into_iter().for_each(|name| _ = make_file(&dir.join(name), LATE));
+        ["old", "foreign"].into_iter().for_each(|name| make_file(&dir.join(name), LATE));
         let foreign = files.share().create(CreateRequest::durable_v2_with_lease("foreign")).await.unwrap();
         fs::write(dir.join("foreign"), NEWER).unwrap();
         wait::let_pass("the reports of the writes", Duration::from_secs(6)).await;

@@ -98,7 +98,7 @@ impl Incarnation {
         match *request {
             Request::TreeConnect { tree_id, ref share, is_home, is_smb1 } => {
                 let (share, client) = (share_of(share), connection.client_address());
-                return Ok(self.tree_connect(connect(tree_id), &share, &client, is_home, is_smb1).await?);
+                return Ok(self.tree_connect(connect(tree_id), &share, client, is_home, is_smb1).await?);
             }
             Request::EnterShare { tree_id, ref directory, device, follows_wide_links } => {
                 let directory = Directory::new(&String::from_utf8_lossy(directory));

@@ -197,6 +197,7 @@ fn place_of(operation: &str) -> Option<usize> {
 real! {
     fn smb_register_vfs(version: c_int, name: *const c_char, table: &Table) -> Status;
     fn smb_vfs_call_connect(handle: Handle, share: Word, user: Word) -> c_int;
+    fn smb_vfs_call_disconnect(handle: Handle) -> ();
     fn smb_vfs_call_realpath(handle: Handle, parent: Opaque, name: Name) -> Option<Name<'static>>;
     fn smb_vfs_call_chdir(handle: Handle, name: Name) -> c_int;
     fn smb_vfs_call_stat(handle: Handle, name: Name) -> c_int;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::sync::{self, Detached, Duplicates, NOT_STARTED, Plan, Synced};
 use super::unsynced::{self, Part};
-use super::{create_file, durability, tree_connect};
+use super::{durability, tree_connect};
 use crate::abi::smbd::{Flag, Fsp, Stat};
 use crate::abi::syslog::Problem;
 use crate::abi::tevent::Events;
@@ -97,14 +97,15 @@ pub(super) fn before_close(fsp: Fsp) -> Synced {
 }
 
 /// Waits for the background syncs, because the process may exit or the storage may be unmounted next.
-pub(super) fn finish() {
+pub(super) unsafe extern "C" fn disconnect(handle: vfs::Handle) {
     let (running, next) = background(|state| (state.running.take(), mem::take(&mut state.next)));
     log_failure(next.sync().and(running.map_or(Ok(()), Detached::wait)));
+    // SAFETY: passed through.
+    unsafe { vfs::smb_vfs_call_disconnect(handle.next()) }
 }
 
 fn has_changes_to_keep(fsp: Fsp, is_written_through: bool) -> bool {
-    // During an open, Samba closes a descriptor that it replaces.
-    if fsp.open().is_null() || create_file::is_opening() || fence::is_passive() {
+    if fsp.open().is_null() || fence::is_passive() {
         return false;
     }
     // Samba detaches a stream from its file if the client leaves without a CLOSE.

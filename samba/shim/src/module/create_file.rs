@@ -346,7 +346,8 @@ pub(super) unsafe extern "C" fn durable_disconnect(
 }
 
 pub(super) unsafe extern "C" fn close(handle: Handle, fsp: Fsp) -> c_int {
-    let released = closed_files::before_close(fsp);
+    // During an open, Samba closes a descriptor that it replaces.
+    let released = if is_opening() { durability::release(fsp) } else { closed_files::before_close(fsp) };
     // SAFETY: passed through.
     let result = unsafe { vfs::smb_vfs_call_close(handle.next(), fsp) };
     released.inspect_err(|error| set_errno(*error)).map_or(-1, |()| result)

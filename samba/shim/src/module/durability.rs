@@ -241,6 +241,7 @@ fn add(fsp: Fsp, id: u32, share: Protected, stamp: FileStamp) {
             known.note_change(Change::Data);
         }
     });
+    unchanged::poll_later();
 }
 
 /// Stops protecting a handle that Samba closes. An error must be passed on to the client.

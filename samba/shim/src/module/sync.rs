@@ -10,15 +10,15 @@
 //!
 //! Limit: with `vfs_ceph` and `vfs_glusterfs`, a background sync blocks the client.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::ffi::{CStr, CString, c_int};
+use std::mem::ManuallyDrop;
 use std::os::fd::{AsRawFd, RawFd};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::{fs, ptr};
 
-use super::tree_connect;
 use super::unsynced::{self, Changes, Part};
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Name};
 use crate::abi::status::{self, Status};
@@ -247,6 +247,13 @@ impl Plan {
 
 thread_local! {
     static IS_BLOCKING: Cell<bool> = const { Cell::new(false) };
+    /// The connections for which [`bind_to_main_loop`] has succeeded. They are only compared.
+    static BOUND: ManuallyDrop<RefCell<Vec<Conn<'static>>>> = ManuallyDrop::default();
+}
+
+/// Called for a new connection, which may have the address of an old one.
+pub(super) fn forget(conn: Conn) {
+    BOUND.with(|bound| bound.borrow_mut().retain(|known| *known != conn));
 }
 
 /// Whether the sync that Samba begins now is this module's own, and not a client's FLUSH.
@@ -255,7 +262,7 @@ pub(super) fn is_own() -> bool {
 }
 
 /// Blocks in the function that `smbd` uses for `sync always`.
-fn sync_through_modules(fsp: Fsp) -> Synced {
+fn sync_through_modules(fsp: Fsp<'static>) -> Synced {
     if needs_main_loop(fsp) {
         return Err(NOT_STARTED);
     }
@@ -270,9 +277,8 @@ fn sync_through_modules(fsp: Fsp) -> Synced {
 
 /// `ceph_new` completes all reads and writes in the event loop of its first asynchronous call. So that must
 /// not be the temporary loop of Samba's blocking sync.
-fn bind_to_main_loop(conn: Conn) -> Synced {
-    let Some(is_bound) = tree_connect::knows_main_loop(conn) else { return Ok(()) };
-    if is_bound.get() || !conn.has_module(c"ceph_new") {
+fn bind_to_main_loop(conn: Conn<'static>) -> Synced {
+    if BOUND.with(|bound| bound.borrow().contains(&conn)) || !conn.has_module(c"ceph_new") {
         return Ok(());
     }
     let events = Events::main().ok_or(NOT_STARTED)?;
@@ -282,10 +288,11 @@ fn bind_to_main_loop(conn: Conn) -> Synced {
     let frame = Frame::new();
     // SAFETY: the directory is open. This module syncs within the call, so the frame may free the request.
     let request = unsafe { vfs::smb_vfs_call_fsync_send(conn.top().next(), frame.as_parent(), events, root) };
-    is_bound.set(request.is_some());
     drop(frame);
     close(root);
-    is_bound.get().then_some(()).ok_or(NOT_STARTED)
+    request.ok_or(NOT_STARTED)?;
+    BOUND.with(|bound| bound.borrow_mut().push(conn));
+    Ok(())
 }
 
 fn fsync(descriptor: RawFd) -> Synced {

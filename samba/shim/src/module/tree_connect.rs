@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use frame::{Reply, Request};
 
-use super::{closed_files, impersonation, other_mounts, storage_session, unchanged};
+use super::{impersonation, other_mounts, storage_session, sync};
 use crate::abi::smbd::{Conn, Name};
 use crate::abi::status::{SHARE_UNAVAILABLE, Status};
 use crate::abi::tevent::{Events, Frame};
@@ -68,8 +68,6 @@ struct TreeConnect {
     known_to: Cell<Option<u64>>,
     /// Whether the client has opened or renamed a file. A reclaim does not count.
     has_opened: Cell<bool>,
-    /// Whether its modules are known to have had a call in the main event loop.
-    knows_main_loop: Cell<bool>,
 }
 
 impl TreeConnect {
@@ -84,7 +82,6 @@ impl TreeConnect {
             gate: Cell::new(Gate::Unprotected),
             known_to: Cell::default(),
             has_opened: Cell::default(),
-            knows_main_loop: Cell::default(),
         }
     }
 
@@ -110,7 +107,6 @@ impl TreeConnect {
 
 impl Drop for TreeConnect {
     fn drop(&mut self) {
-        keeping_errno(closed_files::finish);
         TREE_CONNECTS.with(|all| all.borrow_mut().remove(&self.tree_id));
         if !matches!(self.gate.get(), Gate::Unprotected) && !self.is_unknown() {
             keeping_errno(|| connection::ask(&Request::LeaveShare { tree_id: self.tree_id }));
@@ -209,11 +205,6 @@ fn gate_of(conn: Conn<'_>) -> Option<&Cell<Gate>> {
     tree_connect_of(conn).map(|connect| &connect.gate)
 }
 
-/// `None` unless the connection is a client's tree connect to a file share.
-pub(super) fn knows_main_loop(conn: Conn<'_>) -> Option<&Cell<bool>> {
-    tree_connect_of(conn).map(|connect| &connect.knows_main_loop)
-}
-
 fn tree_connect_of(conn: Conn<'_>) -> Option<&TreeConnect> {
     // SAFETY: this module is the first one, and `connect` sets this type.
     unsafe { conn.top().data() }
@@ -229,7 +220,6 @@ fn poll_mode() {
         client::reset();
     }
     report_storage_sessions();
-    unchanged::report_due();
     IS_POLLING.set(Events::main().is_some_and(|events| events.after(MODE_POLL_INTERVAL, poll_mode)));
 }
 
@@ -301,6 +291,7 @@ fn ask_for(conn: Conn, directory: &[u8], device: u64) -> Option<Reply> {
 pub(super) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, user: Word) -> c_int {
     fence::before_tree_connect();
     handle.conn().into_iter().for_each(storage_session::forget);
+    handle.conn().into_iter().for_each(sync::forget);
     let mut connect = None;
     if let Some(conn) = handle.conn().filter(|conn| conn.serves_files()) {
         // SAFETY: Samba passes the name of the share.

@@ -7,12 +7,16 @@
 //! But if the file was unchanged at some moment, no earlier time can be that of a foreign change. So that
 //! moment is recorded like the end of an announcement: at the open, and then ever more rarely.
 
+use std::cell::Cell;
+use std::time::Duration;
+
 use frame::page::now_ns;
 use frame::{FileStamp, Request, time_of_day_ns};
 
 use super::files::{self, File};
 use super::stamp::Found;
 use crate::abi::smbd::{FileId, Flag, Fsp};
+use crate::abi::tevent::Events;
 use crate::{connection, fence};
 
 /// A foreign change may take its time from a coarse clock, or from one that is a little behind.
@@ -26,6 +30,12 @@ const PAUSE_MIN_NS: u64 = 5_000_000_000;
 /// How many files one call of [`report_due`] examines. The client waits meanwhile.
 const FILES_MAX: usize = 16;
 
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+thread_local! {
+    static IS_POLLING: Cell<bool> = const { Cell::new(false) };
+}
+
 /// Reads the state of a handle's file, and the time of day up to which it is known to have had that state.
 /// That time is 0 if no eviction can change the file's times.
 pub(super) fn examine(fsp: Fsp) -> Option<(FileStamp, i64)> {
@@ -35,11 +45,16 @@ pub(super) fn examine(fsp: Fsp) -> Option<(FileStamp, i64)> {
     Some((stamp, if matters { until_ns } else { 0 }))
 }
 
-/// Called twice a second.
-pub(super) fn report_due() {
-    if !is_on_cephfs() {
-        return;
+/// Makes sure that the files of this process are examined, for as long as it has any.
+pub(super) fn poll_later() {
+    if is_on_cephfs() && !IS_POLLING.get() && files::all(|files| !files.is_empty()) {
+        IS_POLLING.set(Events::main().is_some_and(|events| events.after(POLL_INTERVAL, report_due)));
     }
+}
+
+fn report_due() {
+    IS_POLLING.set(false);
+    poll_later();
     let due: Vec<_> = files::all(|files| {
         let due = files.iter_mut().filter_map(|(file, known)| Some((*file, take_turn(known)?)));
         due.take(FILES_MAX).collect()
