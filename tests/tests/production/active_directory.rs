@@ -228,7 +228,7 @@ impl Domain {
             self.assert_unprotected(&[
                 r#""realm" differs"#,
                 r#""server signing" differs"#,
-                r#""server smb encrypt" differs"#,
+                "1 more differ in this way",
                 "winbindd will change the machine password",
             ]);
         });
