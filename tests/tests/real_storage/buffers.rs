@@ -25,7 +25,7 @@ async fn open_old_files(cluster: &Cluster) -> [Opened; 2] {
     [plain, durable]
 }
 
-async fn save(opens: [Opened; 2]) {
+async fn save(opens: impl IntoIterator<Item = Opened>) {
     for open in opens {
         open.write(0, NEWER).await.unwrap();
         open.close().await.unwrap();
@@ -60,10 +60,16 @@ fn a_restart_of_smbd_while_the_storage_is_slow_loses_no_saved_file() {
 #[test(Samba, Ceph, Ctdb, Manual)]
 fn a_closed_file_survives_the_fence_of_its_machine() {
     beside_ctdb(Cephfs, relaxed, async |cluster| {
-        let opens = open_old_files(cluster).await;
-        cluster.fs().stall(Duration::from_secs(5));
-        cluster.fs().cut_storage_link(0, !cluster.has_holdfast());
-        save(opens).await;
+        // The plain handle is last, so that no wait for the durable one can save its data.
+        for open in open_old_files(cluster).await.into_iter().rev() {
+            // A stall would not do, because a stopped daemon still receives the write.
+            cluster.fs().cut_storage_link(0, true);
+            let mut saved = std::pin::pin!(save([open]));
+            if tokio::time::timeout(Duration::from_secs(2), &mut saved).await.is_err() {
+                cluster.fs().cut_storage_link(0, !cluster.has_holdfast());
+                saved.await;
+            }
+        }
         cluster.kill(0).unwrap();
         assert_eq!(count_saved(cluster), if cluster.has_holdfast() { 2 } else { 0 });
     });
