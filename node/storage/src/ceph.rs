@@ -48,7 +48,7 @@ impl Ceph {
         Self { replica, fsid: Mutex::default() }
     }
 
-    /// Returns the addresses of the entries that last.
+    /// Blocklists a node's sessions. Returns the addresses that stay on the blocklist until [`Self::lift`].
     pub(crate) async fn fence(&self, node: NodeId) -> Result<String> {
         let target = self.target(node);
         let mut ceph = Connection::open()?;
@@ -61,7 +61,7 @@ impl Ceph {
         Ok(lasting.join(" "))
     }
 
-    /// The mounts and proxies of this node that its fence has hit, and that still exist.
+    /// This node's fenced sessions whose mount or libcephfsd still exists.
     pub(crate) fn fenced_clients(&self) -> Vec<StorageSession> {
         let target = self.target(self.replica.id());
         target.sessions_to_end().filter(|session| session.is_shared && !has_ended(session)).cloned().collect()
@@ -118,11 +118,9 @@ impl Ceph {
     /// Evicts this node's sessions whose clients have ended, or were mounted at `unmounted`. They would block
     /// their files for a minute.
     pub(crate) async fn evict_ended(&self, unmounted: &[String]) -> Result<()> {
-        let is_unmounted = |session: &StorageSession| {
-            session.process.is_none() && unmounted.iter().any(|point| **point == *session.mount_point)
-        };
         let own = self.target(self.replica.id());
-        let mut ended = Vec::from_iter(own.sessions.iter().filter(|own| has_ended(own) || is_unmounted(own)));
+        let mut ended =
+            Vec::from_iter(own.sessions.iter().filter(|own| has_ended(own) || is_unmounted(own, unmounted)));
         if ended.is_empty() {
             return Ok(());
         }
@@ -194,6 +192,11 @@ fn has_ended(session: &StorageSession) -> bool {
     let boot = os::boot_id();
     let is_of_earlier_boot = !boot.is_empty() && !session.boot.is_empty() && *session.boot != *boot;
     is_of_earlier_boot || session.process.is_some_and(is_ending_or_killed)
+}
+
+/// Whether a session without a known process, such as the kernel's, was mounted at one of `unmounted`.
+pub(crate) fn is_unmounted(session: &StorageSession, unmounted: &[String]) -> bool {
+    session.process.is_none() && unmounted.iter().any(|point| **point == *session.mount_point)
 }
 
 /// Whether the process id that a session reports means the same here. It may be that of a container.

@@ -59,7 +59,7 @@ pub(crate) struct Gluster {
     volumes_file: PathBuf,
     /// Whether the last check has found no share with Samba's module.
     has_only_mounts: AtomicBool,
-    /// Whether it has found only such shares.
+    /// Whether the last check has found only shares that use Samba's module.
     has_no_mounts: AtomicBool,
 }
 

@@ -224,7 +224,7 @@ impl OwnMounts {
                 unmount(point).await?;
             }
             while let Some(FuseClient { pid, started_at, .. }) = clients.pop() {
-                warn!(point, pid, "killing the client of a mount");
+                warn!(point, pid, "killing the FUSE process of a mount, which discards its unwritten data");
                 self.killed.lock().insert(point.clone());
                 // It may have ended meanwhile.
                 let _ = processes::signal(pid, started_at, Signal::KILL);
@@ -317,7 +317,7 @@ async fn unmount(point: &str) -> Result<()> {
     let table = os::run_blocking(Mounts::read).await?;
     let Some(mount) = table.at(point.as_ref()) else { return Ok(()) };
     for other in table.depending_on(mount).filter(|_| !mount.is_local_disk()) {
-        warn!(point = %other.point, "this mount ends together with the storage's; mount it again");
+        warn!(point = %other.point, "unmounting the storage also breaks this nested or bind mount; mount it again");
     }
     // `--force` ends only these clients for good. Any other would live on after a lazy unmount.
     let is_ended = mount.file_system == "ceph" || mount.file_system.starts_with("fuse");

@@ -11,16 +11,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use proto::pb::ops::v1::Cost;
 use smbd::process::processes;
-use statedb::{
-    ClusterVersion, NodeId, State, Step, StorageChange, StorageClient, StorageSession, StorageState,
-};
+use statedb::{ClusterVersion, NodeId, State, Step, StorageChange, StorageClient, StorageState};
 use support::checks::Probe;
 use support::health_warning::{Topic, finding};
 use support::os;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
-use crate::ceph::Ceph;
+use crate::ceph::{Ceph, is_unmounted};
 use crate::driver::Driver;
 use crate::fencer::LAST_TIMEOUT;
 use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, RETRY_INTERVAL, Storage, host_name};
@@ -195,7 +193,7 @@ impl Storage {
         points
     }
 
-    /// The first step of the way back: ends what the fence has hit, and lifts the fence.
+    /// Ends this node's fenced clients of the storage, and lifts the fence, so that it can mount again.
     async fn end_fenced_clients(&self, driver: &Driver, own: &StorageClient) -> Result<()> {
         let mut points = self.unsafe_mounts(driver).await;
         // A failed fence of CephFS has probably hit nothing, and a mount that works is safe there.
@@ -211,12 +209,9 @@ impl Storage {
                 if own.state == StorageState::Fenced
                     && let Err(error) = ceph.end_fenced_proxies().await
                 {
-                    warn!(%error, "cannot restart libcephfsd, whose session is fenced");
+                    warn!(%error, "cannot restart libcephfsd, whose CephFS session is fenced; restart it by hand");
                 }
-                let is_ended = |session: &StorageSession| {
-                    session.process.is_none() && points.iter().any(|point| **point == *session.mount_point)
-                };
-                if ceph.fenced_clients().iter().all(is_ended) {
+                if ceph.fenced_clients().iter().all(|session| is_unmounted(session, &points)) {
                     Ceph::lift(&own.receipt);
                 } else if !own.receipt.is_empty() {
                     warn!(addresses = %own.receipt, "a fenced client of CephFS is not in [storage] mounts, and stays on the blocklist; mount it again, or restart libcephfsd");
@@ -326,7 +321,7 @@ impl Storage {
             match driver.release_dead_processes().await {
                 // That only costs time.
                 Err(error) if self.context.orders_writes => {
-                    warn!(%error, "the files of smbd stay blocked until the storage's timeout");
+                    warn!(%error, "cannot evict the CephFS sessions of smbd; its files stay blocked until they time out");
                 }
                 released => released?,
             }
