@@ -30,10 +30,13 @@ async fn moves_after(site: &Site, fault: &str) -> Duration {
     began.elapsed()
 }
 
+/// The fault comes halfway between two runs of the `monitor` hooks, as in the control with CTDB.
 async fn hand_over(options: ClusterOptions, fault: &str, after: Duration) -> Duration {
     let mut site = Site::start(options).await;
     let mut client = site.client().await;
     wait::let_pass("the time before the fault", after).await;
+    site.sh(0, r#"hook "touch $TMP/\$1"; until test -e $TMP/monitor; do sleep 0.1; done"#);
+    wait::let_pass("half of an interval", Duration::from_millis(2500)).await;
     let time = moves_after(&site, fault).await;
     client.follow(&site.cluster.0).await;
     assert_eq!(client.open.read(0, 4).await.unwrap(), b"data");
@@ -74,7 +77,7 @@ async fn with_event_scripts(fault: &str) -> Duration {
     moves_after(&site, fault).await
 }
 
-#[test(Samba, Ctdb, Networks, Manual)]
+#[test(Samba, Ctdb, Networks, Manual, Alone)]
 fn an_address_leaves_a_sick_node_at_least_as_fast_as_with_ctdb() {
     for fault in FAULTS {
         let mut times = [Duration::ZERO; 2];
@@ -94,7 +97,7 @@ fn time_with_children(pid: i32) -> Duration {
 
 /// Run it with `--release`, on an idle machine. The control observes, and so does not rehearse. Each node has
 /// a network of its own, because a new connection makes a sidecar read the TCP table.
-#[test(Samba, Networks, Manual)]
+#[test(Samba, Networks, Manual, Alone)]
 fn rehearsals_cost_an_idle_node_less_than_a_percent_of_a_core() {
     const PERIOD: Duration = Duration::from_secs(40);
     let measure = |observes: bool| {

@@ -52,11 +52,14 @@ const NEGOTIATE: Kind = Kind {
     is_complete: false,
 };
 
-/// The pause between two rounds on a node that has clients, and the longest round.
+/// The pause between two rounds while any node has a fault, and the longest round.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// The pause on a node without clients, while no node has a fault. A round costs about 30 ms.
+/// The pause while no node has a fault. A round costs about 30 ms, mostly for the new process of `smbd`.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How often a pause looks at the links and the mounts. That is cheap, and a change ends the pause.
+const MACHINE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often a pause looks for urgent jobs.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -293,12 +296,17 @@ impl Rehearser<'_> {
     /// Waits for the next round. If `smbd` takes jobs, an urgent one ends the wait.
     async fn pause(&mut self, takes_jobs: bool) {
         let began_at = Instant::now();
+        let mut looked_at = began_at;
         let mut of_cluster = self.context.rehearsals.of_cluster.subscribe();
         loop {
             sleep(POLL_INTERVAL).await;
             self.plan.scan().await;
             let has_new_reading = self.plan.has_new_reading();
-            if has_new_reading {
+            if has_new_reading || looked_at.elapsed() >= MACHINE_INTERVAL {
+                looked_at = Instant::now();
+                if self.reach.has_lost_link() {
+                    return;
+                }
                 self.plan.follow_machine().await;
             }
             self.plan.follow_clients();
@@ -316,7 +324,7 @@ impl Rehearser<'_> {
         let suspects = self.context.checks.suspects.borrow();
         if suspects.new.iter().any(is_rehearsed) {
             HURRIED_INTERVAL
-        } else if self.plan.has_clients() || !suspects.all.is_empty() || !self.plan.has_tried_all_shares {
+        } else if !suspects.all.is_empty() || !self.plan.has_tried_all_shares {
             INTERVAL
         } else {
             IDLE_INTERVAL

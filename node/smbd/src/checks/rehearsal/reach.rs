@@ -63,6 +63,8 @@ pub(super) struct Reach {
     is_from_own_address: bool,
     /// The address from which this machine would respond to the last client that it knew.
     towards_clients: Option<IpAddr>,
+    /// The addresses whose links were up at the last attempt.
+    links: Vec<IpAddr>,
 }
 
 impl Reach {
@@ -108,6 +110,7 @@ impl Reach {
             .iter()
             .try_for_each(|address| check_link(*address))
             .map_err(|error| Unreached::LinkDown(error.to_string()))?;
+        self.links.clone_from(&fixed);
         if ProcStat::of(smbd.into())?.is_some_and(|stat| stat.is_stopped) {
             return Err(Unreached::Stopped);
         }
@@ -133,8 +136,14 @@ impl Reach {
         })
     }
 
+    /// Whether a link is down that was up at the last attempt.
+    pub(super) fn has_lost_link(&self) -> bool {
+        self.links.iter().any(|address| check_link(*address).is_err())
+    }
+
     /// Makes the next attempt take another way.
     pub(super) fn has_failed(&mut self) {
+        self.links.clear();
         self.listeners.clear();
         self.is_from_own_address ^= true;
     }
