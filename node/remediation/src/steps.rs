@@ -15,7 +15,7 @@ const NEWCOMERS_FAIL_FOR: Duration = Duration::from_secs(60);
 
 /// A drain has stalled if no client has left for this long. If other storage of the node works, its clients
 /// get the longer time to sync their files.
-const DRAIN_STALLS_AFTER: Duration = Duration::from_secs(3);
+const DRAIN_STALLS_AFTER: Duration = Duration::from_secs(2);
 const PARTIAL_DRAIN_STALLS_AFTER: Duration = Duration::from_secs(30);
 
 /// An `smbd` that has ended under a living sidecar is expected back for this long.

@@ -55,8 +55,10 @@ const NEGOTIATE: Kind = Kind {
 /// The pause between two rounds while any node has a fault, and the longest round.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// The pause while no node has a fault. A round costs about 30 ms, mostly for the new process of `smbd`.
-const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+/// The pauses while no node has a fault, on a node with clients and on one without. A round costs about 30
+/// ms, mostly for the new process of `smbd`.
+const SERVING_INTERVAL: Duration = Duration::from_secs(5);
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How often a pause looks at the links and the mounts. That is cheap, and a change ends the pause.
 const MACHINE_INTERVAL: Duration = Duration::from_secs(1);
@@ -326,6 +328,8 @@ impl Rehearser<'_> {
             HURRIED_INTERVAL
         } else if !suspects.all.is_empty() || !self.plan.has_tried_all_shares {
             INTERVAL
+        } else if self.plan.has_clients() {
+            SERVING_INTERVAL
         } else {
             IDLE_INTERVAL
         }
