@@ -139,9 +139,9 @@ impl Changes {
     }
 
     /// Notes an acknowledged CLOSE. Without power cuts, only a fence or a killed module can discard changes,
-    /// and then the CLOSE has synced them, whatever the handle and the mode.
+    /// and then the CLOSE has synced them, whatever the handle and the mode. In a strict share it always has.
     pub(super) fn closed(&mut self) {
-        if !self.storage.loses_power {
+        if !self.storage.loses_power || !self.is_relaxed() {
             self.own = Unsynced::default();
         }
     }

@@ -52,10 +52,14 @@ enum Change {
     /// A durable open reads what an ordinary open has written.
     ReadOthersWrite,
     ReadOthersWriteAndCommitTimes,
+    /// Linux does these through opens that are not durable, and closes them at once.
+    DeleteAsLinux,
+    RenameAsLinux,
+    RenameDirectoryAsLinux,
 }
 
 impl Change {
-    const ALL: [Self; 21] = [
+    const ALL: [Self; 24] = [
         Self::Append,
         Self::WriteInPlace,
         Self::WriteWithoutAio,
@@ -77,6 +81,9 @@ impl Change {
         Self::WriteStream,
         Self::ReadOthersWrite,
         Self::ReadOthersWriteAndCommitTimes,
+        Self::DeleteAsLinux,
+        Self::RenameAsLinux,
+        Self::RenameDirectoryAsLinux,
     ];
 
     fn share_option(self) -> &'static str {
@@ -90,7 +97,7 @@ impl Change {
         }
     }
 
-    fn is_through_durable_open(self) -> bool {
+    fn must_survive(self) -> bool {
         !matches!(self, Self::WriteStream | Self::ReadOthersWrite | Self::ReadOthersWriteAndCommitTimes)
     }
 
@@ -117,9 +124,21 @@ impl Change {
                 client.durable(CreateRequest { disposition: CreateDisposition::OverwriteIf, ..request }).await
             }
             Self::ReadOthersWrite | Self::ReadOthersWriteAndCommitTimes => {
-                client.write(FILE, NEW).await;
+                // It stays open, because its CLOSE would sync the file.
+                client
+                    .tree
+                    .create(CreateRequest::new(FILE).with_lease(Lease::request(LeaseState::READ)))
+                    .await
+                    .unwrap()
+                    .write(0, NEW)
+                    .await
+                    .unwrap();
                 client.durable(reading(FILE)).await
             }
+            Self::DeleteAsLinux | Self::RenameAsLinux => {
+                client.tree.create(CreateRequest::new(FILE)).await.unwrap()
+            }
+            Self::RenameDirectoryAsLinux => client.tree.create(directory("directory")).await.unwrap(),
             _ => client.open(FILE).await,
         };
         let write = async |offset| open.write_pipelined(offset, &vec![2; LEN], WRITE_LEN, 8).await.unwrap();
@@ -144,7 +163,12 @@ impl Change {
                 path = if self == Self::MoveToOtherDirectory { r"directory\file" } else { "renamed" };
                 open.rename(path, false).await.unwrap();
             }
-            Self::Delete => {
+            Self::RenameAsLinux | Self::RenameDirectoryAsLinux => {
+                open.rename("renamed", false).await.unwrap();
+                open.close().await.unwrap();
+                return None;
+            }
+            Self::Delete | Self::DeleteAsLinux => {
                 open.set_delete_pending(true).await.unwrap();
                 open.close().await.unwrap();
                 return None;
@@ -162,9 +186,12 @@ impl Change {
     }
 }
 
+fn directory(path: &str) -> CreateRequest {
+    CreateRequest { options: CreateOptions::DIRECTORY_FILE, ..CreateRequest::new(path) }
+}
+
 async fn make_directory(client: &Visitor, path: &str) {
-    let request = CreateRequest { options: CreateOptions::DIRECTORY_FILE, ..CreateRequest::new(path) };
-    client.tree.create(request).await.unwrap().close().await.unwrap();
+    client.tree.create(directory(path)).await.unwrap().close().await.unwrap();
 }
 
 /// What clients can change about a file.
@@ -225,7 +252,7 @@ impl Outcome {
 
     fn breaks_strict_durability(&self) -> bool {
         let has_lost_something = !self.is_kept || self.is_reclaimed == Some(false);
-        self.is_silent_loss() || (self.change.is_through_durable_open() && has_lost_something)
+        self.is_silent_loss() || (self.change.must_survive() && has_lost_something)
     }
 }
 
@@ -251,6 +278,7 @@ async fn wrong_outcomes(
         let client = scene.client_of(share).await;
         client.write(FILE, &vec![1; LEN]).await;
         make_directory(&client, "directory").await;
+        client.write(r"directory\other", NEW).await;
         clients.push(client);
     }
     cases.iter().for_each(|(_, _, share)| scene.cluster.volume(share).sync().unwrap());

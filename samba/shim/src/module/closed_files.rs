@@ -1,8 +1,9 @@
 //! Syncs a changed file when a client closes it, whatever its handle was.
 //!
 //! A client takes a successful CLOSE for a saved file, and has no handle left by which it could learn of a
-//! loss. So where a fence can discard buffers, the CLOSE waits for the sync. Elsewhere a `relaxed` share
-//! syncs in the background, within its second.
+//! loss. Linux also renames and deletes through opens that are never durable, and SQLite commits by deleting
+//! its journal. So the CLOSE waits for the sync in a `strict` share, and wherever a fence can discard
+//! buffers. Elsewhere a `relaxed` share syncs in the background, within its second.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -88,6 +89,8 @@ pub(super) fn before_close(fsp: Fsp) -> Synced {
             Ok(()) => return Ok(()),
             Err(plan) => plan,
         },
+        // After write-through, only Samba's own update of the write time can be left.
+        Some(_) if !is_written_through => plan_for(fsp),
         _ => return Ok(()),
     };
     match durability::sync_at_close(fsp.base().unwrap_or(fsp).file_id(), plan) {
