@@ -73,10 +73,10 @@ groups:
           runbook: docs/operating/runbook.md#holdfastfailover
 
       - alert: HoldfastHandlesLost
-        expr: max by (cluster, result) (increase(holdfast_failover_opens_total{result=~"expired|purged|refused"}[10m])) > 0
+        expr: max by (cluster) (increase(holdfast_lost_opens_total[10m])) > 0
         labels: { severity: warning }
         annotations:
-          summary: Handles were lost in a failover ({{ $labels.result }}).
+          summary: Clients have asked for their handles after a failover, and were refused.
           runbook: docs/operating/runbook.md#holdfasthandleslost
 
       - alert: HoldfastFenced

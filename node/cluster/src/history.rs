@@ -24,7 +24,7 @@ use statedb::{
     State, StorageState, Transition, TransitionKind,
 };
 
-pub use self::failover::{OpenResult, opens_of};
+pub use self::failover::{OpenResult, opens_of, unclaimed_in};
 use self::failover::{described, is_complete, note_step, note_transition, summary};
 use self::rows::Rows;
 
@@ -87,8 +87,19 @@ pub enum FailoverProgress {
     Began(Cause),
     /// The open of the command's transition with this index was reclaimed or closed.
     Resolved(usize, OpenResult),
+    /// A client has asked for a closed open of a failover.
+    Lost,
     /// All opens of this failover are reclaimed or closed.
     Completed(Box<Failover>),
+}
+
+/// The open that a client has tried to reclaim.
+fn asked_for(command: &Command) -> Option<DurableFileId> {
+    match command {
+        Command::FromSmbServer { request: Request::Claim(reclaim), .. } => Some(reclaim.durable_file_id),
+        Command::FromSmbServer { request: Request::RefuseClaim { open, .. }, .. } => Some(*open),
+        _ => None,
+    }
 }
 
 /// Reading.
@@ -116,6 +127,18 @@ impl ReplicatedHistory {
         let in_failovers = self.failovers.values().rev().flat_map(|failover| &failover.opens);
         let mut all = self.lost.values().rev().chain(in_failovers);
         all.find(|known| known.durable_file_id == open.0 && known.node_id.is_none())
+    }
+
+    /// Whether the cluster has closed an open, and no client has asked for it since.
+    #[must_use]
+    pub fn is_unclaimed(&self, open: DurableFileId) -> bool {
+        self.row_of_unclaimed(open).is_some()
+    }
+
+    fn row_of_unclaimed(&self, open: DurableFileId) -> Option<u64> {
+        let mut rows = self.lost.keys().rev().zip(self.lost.values().rev());
+        let (row, closed) = rows.find(|(_, closed)| closed.durable_file_id == open.0)?;
+        (!closed.is_lost).then_some(row)
     }
 
     /// The samples of the hour before the newest command, oldest first.
@@ -193,11 +216,15 @@ impl ReplicatedHistory {
         };
         let mut advanced = BTreeSet::new();
         for (index, transition) in input.transitions.iter().enumerate() {
-            self.note_loss(transition);
-            if let Some((id, result)) = self.note_in_failover(transition, drained) {
+            let resolved = self.note_in_failover(transition, drained);
+            self.note_close(transition, resolved.map(|(id, _)| id));
+            if let Some((id, result)) = resolved {
                 progress.push(FailoverProgress::Resolved(index, result));
                 advanced.insert(id);
             }
+        }
+        if let Some(open) = asked_for(input.command).filter(|open| state.open(*open).is_none()) {
+            progress.extend(self.note_loss(open));
         }
         let advanced = advanced.into_iter().filter_map(|id| self.failovers.get(id));
         let completed = advanced.filter(|failover| is_complete(failover, state));
@@ -329,16 +356,28 @@ impl ReplicatedHistory {
         Some(id)
     }
 
-    fn note_loss(&mut self, transition: &Transition) {
+    fn note_close(&mut self, transition: &Transition, failover: Option<u64>) {
         let TransitionKind::Closed { reason: Some(_), .. } = transition.kind else { return };
         let next = self.lost.keys().next_back().map_or(0, |last| last.saturating_add(1));
-        *self.lost.entry(next) = described(transition, self.position.unix_ms);
+        *self.lost.entry(next) = FailoverOpen { failover, ..described(transition, self.position.unix_ms) };
         while self.lost.keys().len() > LOST_MAX {
             let Some(oldest) = self.lost.keys().next() else { break };
             self.lost.remove(oldest);
         }
+    }
+
+    /// Records that a client has asked for a closed open. Only its first attempt counts.
+    fn note_loss(&mut self, open: DurableFileId) -> Option<FailoverProgress> {
+        let closed = self.lost.get_mut(self.row_of_unclaimed(open)?)?;
+        closed.is_lost = true;
+        let lost = closed.clone();
         let sample = self.sample();
         sample.lost = sample.lost.saturating_add(1);
+        let failover = self.failovers.get_mut(lost.failover?)?;
+        failover.lost = failover.lost.saturating_add(1);
+        failover.opens.retain(|known| known.durable_file_id != open.0);
+        failover::add_open(failover, lost);
+        Some(FailoverProgress::Lost)
     }
 
     fn note_observation(&mut self, Observation { failover, node, kind }: &Observation) {

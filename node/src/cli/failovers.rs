@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use cluster::history::opens_of;
+use cluster::history::{opens_of, unclaimed_in};
 use proto::convert::close_reason;
 use proto::pb::ops::v1::{
     Failover, FailoverCause, FailoverOpen, FailoverStep, FailoverStepKind, FailoversRequest,
@@ -104,6 +104,7 @@ pub(super) fn failover_json(failover: &Failover) -> Value {
             "after_ms": after(failover, open.unix_ms),
             "reclaimed_at": open.node_id,
             "margin_ms": open.margin_ms,
+            "lost": open.is_lost,
             "close_reason": close_reason(open.reason()).map(|reason| reason.to_string()),
             "explanation": close_reason(open.reason()).map(explained),
         })
@@ -121,6 +122,8 @@ pub(super) fn failover_json(failover: &Failover) -> Value {
         "expired": failover.expired,
         "purged": failover.purged,
         "refused": failover.refused,
+        "lost": failover.lost,
+        "unclaimed": unclaimed_in(failover),
         "not_durable": failover.not_durable,
         "smallest_margin_ms": failover.smallest_margin_ms,
         "outage_ms": outage(failover).map(|(ms, _)| ms),
@@ -142,14 +145,15 @@ fn table(failovers: &[Failover]) -> String {
     Rows::whole(["ID", "TIME", "NODE", "CAUSE", "OUTAGE", "HANDLES"]).page(failovers.iter().map(row))
 }
 
-/// One line that says how many handles of a failover were reclaimed, are waiting, or were lost.
+/// One line that says how many handles of a failover were reclaimed, are waiting, were lost or have expired.
 pub(super) fn result(failover: &Failover) -> String {
     let last = failover.steps.iter().filter(|step| step.kind() == FailoverStepKind::LastReclaimed);
     let last = last.map(|step| after(failover, step.unix_ms)).max().unwrap_or(0);
     let counts = [
         (failover.reclaimed, format!("reclaimed within {}", seconds(last))),
         (failover.waiting, "waiting".to_owned()),
-        (failover.expired + failover.purged + failover.refused, "lost".to_owned()),
+        (failover.lost, "lost".to_owned()),
+        (unclaimed_in(failover), "expired".to_owned()),
         (failover.not_durable, "not durable".to_owned()),
     ];
     let counts = counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
@@ -173,6 +177,7 @@ pub(super) fn timeline(failover: &Failover, handles_max: usize) -> String {
     }
     let row = |open: &FailoverOpen| {
         let subject = subject(open);
+        let reason = close_reason(open.reason()).map_or("closed".to_owned(), |reason| reason.to_string());
         let file = subject.as_ref().map(|subject| format!("{}/{}", subject.share, subject.path));
         [
             DurableFileId(open.durable_file_id).to_string(),
@@ -180,7 +185,8 @@ pub(super) fn timeline(failover: &Failover, handles_max: usize) -> String {
             printable(subject.as_ref().map_or("-", |subject| &*subject.client_address)),
             match open.node_id {
                 Some(node) => format!("reclaimed at {}", names::of(node)),
-                None => close_reason(open.reason()).map_or("closed".to_owned(), |reason| reason.to_string()),
+                None if open.is_lost => format!("lost: {reason}"),
+                None => reason,
             },
             seconds(after(failover, open.unix_ms)),
             open.margin_ms.map_or("-".to_owned(), seconds),

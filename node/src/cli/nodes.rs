@@ -132,9 +132,8 @@ fn drain(Drain { query, dry_run, force, wait, node: id }: &Drain) -> anyhow::Res
         moved.as_ref().map(|moved| format!("\nNode {id} is drained. {}", timeline(moved, HANDLES_MAX)));
     query.print([drain_json(id, &checked, moved.as_ref())], &text.unwrap_or_default())?;
     match moved {
-        Some(moved) if moved.expired + moved.purged + moved.refused > 0 => {
-            Err(NeedsAttention::as_printed().into())
-        }
+        // The client of a dirty handle may not have asked yet.
+        Some(moved) if moved.lost + moved.refused > 0 => Err(NeedsAttention::as_printed().into()),
         Some(_) => Ok(()),
         None if dry_run && checked.warnings.is_empty() => Ok(()),
         None if dry_run => Err(NeedsAttention::as_printed().into()),

@@ -22,7 +22,7 @@ NoNodeServes       | serving; instance="active"; 0x30; 1x30 | serving; instance=
 NoNodeServes       | serving;; 0x30; 0x30 | observing;; 0x30; 1x30
 NeedsAttention     | finding; id="share"; 1x30; 0x25 1x4
 Failover           | failovers_total; cause="silent"; 0x28 1 1; 1x30 | failovers_total; cause="drained"; 0x30; 0+1x30
-HandlesLost        | failover_opens_total; result="expired"; 0x28 1 1; 1x30
+HandlesLost        | lost_opens_total;; 0x28 1 1; 1x30 | failover_opens_total; result="expired"; 0x30; 0+1x30
 Fenced             | fenced_total;; 0x28 1 1; 0x5 1x24
 Fenced             | fenced_total;; 0x5 _x23 1 1; 1x5 _x23 1 1
 Fenced             | fenced_total;; 3x26 0 0 1 1; 3x26 0x3

@@ -58,6 +58,13 @@ pub fn opens_of(failover: &Failover) -> u64 {
     [waiting, reclaimed, expired, purged, refused, not_durable].into_iter().fold(0, u64::saturating_add)
 }
 
+/// The number of opens that were closed, and that no client has asked for.
+#[must_use]
+pub fn unclaimed_in(failover: &Failover) -> u64 {
+    let closed = failover.expired.saturating_add(failover.purged).saturating_add(failover.refused);
+    closed.saturating_sub(failover.lost)
+}
+
 /// Whether the SMB service lives on after a failover with this cause.
 pub(super) fn is_drain(cause: FailoverCause) -> bool {
     matches!(cause, FailoverCause::Drained | FailoverCause::Sick)
@@ -146,15 +153,18 @@ pub(super) fn note_transition(
         }
         TransitionKind::Closed { .. } => {}
     }
-    // The closed opens come first, then the reclaimed ones by ascending margin.
-    let (open, rank) =
-        (described(transition, unix_ms), |open: &FailoverOpen| (open.margin_ms, open.durable_file_id));
+    add_open(failover, FailoverOpen { failover: Some(failover.id), ..described(transition, unix_ms) });
+    result
+}
+
+/// The lost opens come first, then the other closed ones, then the reclaimed ones by ascending margin.
+pub(super) fn add_open(failover: &mut Failover, open: FailoverOpen) {
+    let rank = |open: &FailoverOpen| (!open.is_lost, open.margin_ms, open.durable_file_id);
     let at = failover.opens.partition_point(|known| rank(known) < rank(&open));
     if at < OPENS_MAX {
         failover.opens.truncate(OPENS_MAX - 1);
         failover.opens.insert(at, open);
     }
-    result
 }
 
 /// The record of an open that was reclaimed or closed.

@@ -8,7 +8,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cluster::history::opens_of;
 use cluster::liveness::PeerStatus;
 use cluster::members::{Member, Standing};
 use proto::pb::ops::v1 as pb;
@@ -222,7 +221,10 @@ impl Parts {
         if let Some(own) = nodes.iter_mut().find(|node| node.node_id == self.config.node.id) {
             own.report = Some(self.report(None));
         }
-        for failover in self.raft.applied.history().failovers().filter(|it| it.reclaimed == opens_of(it)) {
+        let has_worked = |failover: &pb::Failover| {
+            [failover.waiting, failover.lost, failover.refused, failover.not_durable] == [0; 4]
+        };
+        for failover in self.raft.applied.history().failovers().filter(has_worked) {
             let from = failover.died.unwrap_or_default().node_id;
             for step in failover.steps.iter().filter(|it| it.kind() == pb::FailoverStepKind::LastReclaimed) {
                 let to = nodes.iter_mut().filter(|it| Some(it.node_id) == step.node_id && it.node_id != from);

@@ -10,6 +10,7 @@ use cluster::history::{FailoverProgress, OpenResult, ReplicatedHistory};
 use cluster::raft::AppliedEntry;
 use cluster::replica::Replica;
 use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use proto::pb::ops::v1::{Failover, FailoverCause as Cause, FailoverStepKind as StepKind};
@@ -35,6 +36,8 @@ struct Kept {
     deaths: BTreeMap<Cause, u64>,
     /// Their opens, by their results.
     opens: BTreeMap<OpenResult, u64>,
+    /// Their opens that clients have asked for in vain.
+    lost: Counter,
     /// What this node has done for the orphans of each failover, by the failover's id.
     here: BTreeMap<u64, Here>,
     /// Observations that are not in the log yet.
@@ -63,6 +66,7 @@ impl FailoverReports {
                         warn!(durable_file_id = %open, %share, %path, reason = %"dirty", "handle lost with unsynced changes");
                     }
                 }
+                FailoverProgress::Lost => _ = self.kept.lock().lost.inc(),
                 FailoverProgress::Completed(failover) => {
                     let Failover {
                         id, died, reclaimed, expired, purged, refused, smallest_margin_ms, ..
@@ -156,6 +160,8 @@ impl FailoverReports {
                 results.map(|(name, result)| (name, opens.get(&result).copied().unwrap_or(0))),
             ),
         );
+        let help = "Opens in failovers that a client has asked for, and was refused";
+        registry.register("lost_opens", help, self.kept.lock().lost.clone());
         let phases = Series::<Gauge<f64, AtomicU64>>::default();
         let steps = history.failovers().next().unwrap_or_default().steps;
         for (name, kind) in [
