@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
-use statedb::{ClientGuid, DurableFileId, FileKey, LeaseKey, LeaseState};
+use statedb::{ClientGuid, DurableFileId, FileKey, LeaseId, LeaseKey, LeaseState};
 use thiserror::Error;
 
 use crate::Layout;
@@ -395,6 +395,51 @@ impl LocalDatabases {
             })?;
         }
         Ok(())
+    }
+
+    /// Sets the name that a lease has for a file, if the lease has a record.
+    ///
+    /// # Errors
+    ///
+    /// [`PlaceError::Store`] if the database cannot be used, [`PlaceError::Record`] if the record is damaged.
+    pub fn rename_lease(&mut self, lease: LeaseId, file: FileKey, path: &str) -> Result<(), PlaceError> {
+        let layout = self.layout;
+        self.edit(Table::Leases, &lease_record_key(lease.client_guid, lease.key), |local, _| {
+            let Some(value) = local else { return Ok((Edit::Keep, ())) };
+            let mut record = LeaseRecord::decode(layout, value)?;
+            for known in record.files.iter_mut().filter(|known| known.file == file) {
+                known.base_name = Some(path.to_owned());
+            }
+            Ok((Edit::Store(record.encode(layout)), ()))
+        })
+    }
+
+    /// Whether a lease has another name than `path` for a file, and no live process has it for that file.
+    ///
+    /// # Errors
+    ///
+    /// [`PlaceError::Store`] if a database cannot be read, [`PlaceError::Record`] if a record is damaged.
+    pub fn is_outdated_lease(
+        &mut self,
+        lease: LeaseId,
+        file: FileKey,
+        path: &str,
+    ) -> Result<bool, PlaceError> {
+        let Some(value) = self.store.fetch(Table::Leases, &lease_record_key(lease.client_guid, lease.key))?
+        else {
+            return Ok(false);
+        };
+        let files = LeaseRecord::decode(self.layout, &value)?.files;
+        if !files.iter().any(|known| known.file == file && known.base_name.as_deref() != Some(path)) {
+            return Ok(false);
+        }
+        let value = self.store.fetch(Table::Locking, &file_key(file))?.unwrap_or_default();
+        let record = LockingRecord::decode(self.layout, &value)?;
+        self.decide(|is_alive| {
+            !record
+                .entries_of_lease(lease)
+                .any(|entry| entry.server_id != ServerId::DISCONNECTED && is_alive(entry.server_id))
+        })
     }
 
     /// Changes a record under the lock of its chain.

@@ -5,4 +5,5 @@ pub(crate) mod ctdb;
 pub(crate) mod group_commit;
 pub(crate) mod local_opens;
 pub(crate) mod orphans;
+pub(crate) mod persistent;
 pub(crate) mod tree_connects;

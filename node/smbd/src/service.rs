@@ -126,7 +126,11 @@ impl SmbService {
         let (registrar, reconciler) = Registrar::new(context, smbd, Arc::clone(&key_filter), mounts);
         // The reconciler is subscribed already, so it learns of every later change.
         let opens = registrar.context.replica.read(State::copy_opens);
-        os::run_blocking(move || key_filter.begin_with(opens.iter().map(|open| &open.description))).await;
+        os::run_blocking(move || {
+            key_filter
+                .begin_with(opens.iter().map(|open| &open.description).filter(|open| !open.is_only_listed()))
+        })
+        .await;
         let listener = listen(&samba.run_dir.join(frame::SOCKET_FILE))?;
         tasks::spawn_lasting("reconciler", reconciler.run(stop.clone()));
         let service = Self {

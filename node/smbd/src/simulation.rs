@@ -20,7 +20,7 @@
 //! # What is left out
 //!
 //! - Raft, which the crate `cluster` simulates. This log never loses its quorum or an entry.
-//! - Samba clusters, hooks, deletions, lease breaks, and a node's own mounts.
+//! - Samba clusters, hooks, deletions, breaks that are acknowledged, and a node's own mounts.
 //! - The shim's code, and on purpose its comparison of the file, which would hide mistakes of the sidecar.
 
 mod clients;
@@ -43,6 +43,9 @@ const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts");
 
 /// The clients of a seed. Those with even numbers use the `relaxed` share.
 const CLIENTS: u64 = 4;
+
+/// Seeds from this one on also have a reader and a writer of one file. The earlier ones stay reproducible.
+const SEEDS_WITH_BREAKS: u64 = 1_000_000;
 
 /// How many faults a seed has.
 const FAULTS: usize = 10;
@@ -117,9 +120,13 @@ impl Simulation<'_> {
         true
     }
 
-    fn run_seed(&mut self) {
+    fn run_seed(&mut self, seed: u64) {
         world(|world| world.has_faults = true);
         (1..=CLIENTS).for_each(|client| clients::spawn(clients::work(client)));
+        if seed >= SEEDS_WITH_BREAKS {
+            clients::spawn(clients::work(smbd::READER));
+            clients::spawn(clients::write_beside_reader());
+        }
         let mut repairs: Vec<(u64, &str, u64)> = Vec::new();
         let mut faults = 0..FAULTS;
         while !faults.is_empty() || !repairs.is_empty() {
@@ -184,7 +191,9 @@ fn no_fault_on_sambas_path_breaks_a_promise() {
     // In seed 314, a process is killed between the commit of a disconnect and its store. In 288, a claim
     // reaches a restarted sidecar before the report of its deferred open. In 540, a process dies at the gate.
     // In 59, the dirty mark of a killed process is slow, and in 1799 its grant.
-    seeds::assert_all_pass(seeds::named_or((0..20).chain([59, 288, 314, 540, 1799])));
+    seeds::assert_all_pass(seeds::named_or(
+        (0..10).chain(SEEDS_WITH_BREAKS..SEEDS_WITH_BREAKS + 10).chain([59, 288, 314, 540, 1799]),
+    ));
 }
 
 #[test]
@@ -208,7 +217,7 @@ fn one_case() {
         simulation.run_for(200);
         world(|world| world.lines.clear());
         match seed {
-            Some(_) => simulation.run_seed(),
+            Some(seed) => simulation.run_seed(seed),
             None => goldenscript::run(&mut simulation, Path::new(SCRIPTS).join(&case)).expect("a script"),
         }
         world(|World { log, lines, .. }| {

@@ -288,6 +288,21 @@ pub enum Request {
         /// The reason for the refusal.
         refusal: Refusal,
     },
+    /// Reports that `smbd` has refused a reclaim before its claim.
+    OpenNotFound {
+        /// The open that the client has asked for.
+        open: u32,
+    },
+    /// Reports that `smbd` has refused a CREATE, perhaps because its lease is known for another name of the
+    /// file. Sent without a lock. After [`Reply::Retry`], the lease has the new name.
+    LeaseRefused {
+        /// The key of the lease in `leases.tdb`.
+        lease: [u8; 32],
+        /// The key of the file in `locking.tdb`.
+        file: [u8; 24],
+        /// The path by which the client opens it.
+        path: Vec<u8>,
+    },
     /// Asks whether a client may open a file that is possibly due for deletion
     /// ([`crate::PageReader::may_delete_file`]). After [`Reply::Refuse`], the client gets DELETE_PENDING.
     Opening {
@@ -397,7 +412,7 @@ pub enum Reply {
     /// The process must exit at once, without another store or response. Its instance was superseded, or any
     /// response to its client would be wrong. The client reconnects.
     Fence,
-    /// The storage of the share may not be mounted yet. Retry shortly.
+    /// Try again, because the obstacle may be gone. For example, the storage of a share was not mounted yet.
     Retry,
     /// This node cannot serve the share of a tree connect now. The process refuses the tree connect, or
     /// resets the connection.
@@ -410,6 +425,20 @@ pub enum Reply {
         /// The states of the file that the client may have seen. `None` for a persistent handle, whose file
         /// other clients may have changed.
         known: Option<FileState>,
+    },
+    /// Like [`Reply::Proceed`], for share modes that lack disconnected opens. The process then removes the
+    /// leases of these opens.
+    Purged {
+        /// Their keys in `leases.tdb`, 32 bytes each.
+        leases: Vec<u8>,
+    },
+    /// Send the break of [`Request::Break`] to this open of the same lease, because its receiver is
+    /// disconnected.
+    Redirect {
+        /// Its process: the server id in Samba's format.
+        receiver: [u8; 24],
+        /// Its number in that process.
+        share_file_id: u64,
     },
     /// Delete this file, and report the result.
     Delete(Box<Deletion>),
@@ -426,6 +455,7 @@ impl Reply {
     pub fn without_appended_fields(mut self) -> Self {
         match &mut self {
             Self::Delete(deletion) => deletion.groups = Appended(None),
+            Self::Purged { .. } | Self::Redirect { .. } => return Self::Proceed,
             Self::Rehearse(rehearsal) => rehearsal.groups = Appended(None),
             _ => {}
         }
@@ -571,6 +601,8 @@ messages!(Request {
     0x18 => CatchUp { open },
     0x19 => UsesStorage { share, is_home, session },
     0x1A => AwaitWrites { file },
+    0x1B => OpenNotFound { open },
+    0x1C => LeaseRefused { lease, file, path },
     0x20 => Unreported { database, key },
     0x21 => Mirror { database, key, stored },
     0x30 => TreeConnect { tree_id, share, is_home, is_smb1 },
@@ -592,6 +624,8 @@ messages!(Reply {
     0x88 => Claimed { known },
     0x89 => Delete(deletion),
     0x8A => Rehearse(rehearsal),
+    0x8B => Purged { leases },
+    0x8C => Redirect { receiver, share_file_id },
     0xA0 => NotDurable,
 });
 

@@ -5,6 +5,7 @@
 //!
 //! | module | contents |
 //! |---|---|
+//! | `negotiate` | the capability with which Linux reclaims its handles at once |
 //! | `tree_connect` | the gate, and the options of a share |
 //! | `without_module` | the gate in an unknown Samba, which gets no module |
 //! | `create_file` | an open from its CREATE to its close, and how it becomes durable |
@@ -12,6 +13,7 @@
 //! | `changes` | the operations that change a file |
 //! | `response` | what has to happen before a client gets a response |
 //! | `reclaim`, `moved_file`, `create_contexts` | a reclaim, and the comparison of its file |
+//! | `stale_leases` | the leases that Samba leaves behind for disconnected opens |
 //! | `deletion` | files that a dead process should have deleted |
 //! | `rehearsal` | dry runs of a tree connect and of a reclaim |
 //! | `impersonation` | connections to shares without a client, for those two |
@@ -43,12 +45,14 @@ mod files;
 mod groups;
 mod impersonation;
 mod moved_file;
+mod negotiate;
 mod other_mounts;
 mod own_opens;
 mod persistent_locks;
 mod reclaim;
 mod rehearsal;
 mod response;
+mod stale_leases;
 mod stamp;
 mod sticky_time;
 mod storage_clock;
@@ -65,14 +69,15 @@ use std::mem::ManuallyDrop;
 use std::ptr;
 use std::sync::{Once, OnceLock};
 
-pub(crate) use self::create_contexts::is_reclaim;
 pub(crate) use self::create_file::{
-    NewOpen, deferrable, groups_of_new_open, has_changed_nothing, is_claiming, is_opening, new_open,
-    sync_new_open_during, withhold_durability,
+    NewOpen, deferrable, groups_of_new_open, has_changed_nothing, is_opening, new_open, sync_new_open_during,
+    withhold_durability,
 };
 pub(crate) use self::files::{closes_only_open, may_postpone};
 pub(crate) use self::own_opens::own_opens;
 pub(crate) use self::persistent_locks::locks_are_read;
+pub(crate) use self::reclaim::{is_claiming, is_reclaim, note_claim};
+pub(crate) use self::stale_leases::{lease_is_read, note_purged};
 use crate::abi::smbd;
 use crate::abi::syslog::Problem;
 use crate::abi::version;

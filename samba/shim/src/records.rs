@@ -239,6 +239,10 @@ unsafe extern "C" fn tdb_parse_record(
         // SAFETY: the key is readable during the call.
         module::locks_are_read(unsafe { key.as_slice() });
     }
+    if database == Some(Database::Leases) {
+        // SAFETY: as above.
+        module::lease_is_read(unsafe { key.as_slice() });
+    }
     migrations::before_read(tdb);
     if database != Some(Database::OpenGlobal) {
         // SAFETY: passed through.
@@ -513,7 +517,11 @@ fn instead_of(
             }
             (Some(Reply::Proceed), _, _) => return None,
             (Some(Reply::Claimed { known }), _, _) => {
-                own_opens(|own| own.claimed = Some(known));
+                module::note_claim(known);
+                return None;
+            }
+            (Some(Reply::Purged { leases }), _, _) => {
+                module::note_purged(key, &leases);
                 return None;
             }
             (Some(Reply::Skip), _, _) => return Some(DONE),

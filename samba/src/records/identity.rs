@@ -42,6 +42,17 @@ impl ServerId {
         }
     }
 
+    /// The inverse of [`Self::from_bytes`].
+    #[must_use]
+    pub fn to_bytes(self) -> [u8; Self::LEN] {
+        let mut bytes = [0; Self::LEN];
+        bytes[..8].copy_from_slice(&self.pid.to_le_bytes());
+        bytes[8..12].copy_from_slice(&self.task_id.to_le_bytes());
+        bytes[12..16].copy_from_slice(&self.vnn.to_le_bytes());
+        bytes[16..].copy_from_slice(&self.unique_id.to_le_bytes());
+        bytes
+    }
+
     /// The order in which smbd sorts server ids.
     pub(crate) fn sort_key(&self) -> (u32, u64, u32, u64) {
         (self.vnn, self.pid, self.task_id, self.unique_id)

@@ -233,6 +233,11 @@ fn place_of(server_id: ServerId, share_file_id: u64) -> impl Ord {
 }
 
 impl LockingRecord {
+    /// The entries of the opens that have a lease.
+    pub fn entries_of_lease(&self, lease: statedb::LeaseId) -> impl Iterator<Item = &ShareModeEntry> {
+        self.entries().iter().filter(move |entry| entry.lease() == Some((lease.client_guid, lease.key)))
+    }
+
     /// The opens of the file.
     #[must_use]
     pub fn share_modes(&self) -> Option<&ShareModes> {
@@ -240,7 +245,8 @@ impl LockingRecord {
     }
 
     /// The entries of the opens. Empty if the file is not open.
-    pub(crate) fn entries(&self) -> &[ShareModeEntry] {
+    #[must_use]
+    pub fn entries(&self) -> &[ShareModeEntry] {
         self.share_modes().map_or(&[], |share_modes| &share_modes.entries)
     }
 

@@ -162,6 +162,19 @@ impl OpenDescription {
         self.file_state.is_some_and(|known| known.is_dirty)
     }
 
+    /// Whether its SMB server makes the open survive by itself, as Samba does with a persistent handle. The
+    /// cluster then only lists it for operators, and knows neither its records nor its access.
+    #[must_use]
+    pub fn is_only_listed(&self) -> bool {
+        self.durability == Durability::Persistent && self.image.is_empty() && self.granted_access.0 == 0
+    }
+
+    /// Whether the cluster must keep the open through the loss of all nodes.
+    #[must_use]
+    pub fn must_be_on_disk(&self) -> bool {
+        self.durability == Durability::Persistent && !self.is_only_listed()
+    }
+
     /// Whether the open outlives the loss of its connection (MS-SMB2 3.3.7.1). A durable open is not
     /// preserved during a break, because its client can no longer acknowledge the break.
     /// `State::disconnect_open` also closes some opens because they are dirty or stale, or because their

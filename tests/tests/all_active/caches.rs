@@ -4,7 +4,7 @@ use super::two_clients;
 use crate::prelude::*;
 
 /// Node 0 cannot send to node 1, and its client writes. Then it dies, or the link returns. Returns whether
-/// a reader at node 1 keeps its lease although the write was acknowledged.
+/// the file has changed, while a connected reader at node 1 keeps its lease.
 async fn keeps_its_lease(options: ClusterOptions, dies: bool) -> bool {
     let mut cluster = Cluster::start(options.with_wires()).await.unwrap();
     let [writer, reader] = two_clients(&cluster, [0, 1]).await;
@@ -18,19 +18,21 @@ async fn keeps_its_lease(options: ClusterOptions, dies: bool) -> bool {
     cluster.drop_packets(0, 1, true);
 
     let outage = Duration::from_secs(if dies { 1 } else { 8 });
-    let (written, ()) =
-        tokio::join!(timeout(outage, open.write(0, b"new")), wait::let_pass("the outage", outage));
+    let _ = tokio::join!(timeout(outage, open.write(0, b"new")), wait::let_pass("the outage", outage));
     match dies {
         true => cluster.kill(0).unwrap(),
         false => cluster.drop_packets(0, 1, false),
     }
-    matches!(written, Ok(Ok(_)))
+    let has_changed = || fs::read(cluster.site().share_dir().join("file")).unwrap() == b"new";
+    // A writer that lives may still go on.
+    (has_changed() || !dies)
         && breaks.next(Duration::from_secs(15)).await.is_none()
+        && has_changed()
         && reader.session.echo().await.is_ok()
 }
 
 #[test(EverySamba, Ci)]
-async fn no_write_is_acknowledged_whose_break_dies_with_its_node() {
+async fn no_file_is_changed_by_a_write_whose_break_dies_with_its_node() {
     assert!(!keeps_its_lease(all_active(), true).await);
 }
 

@@ -105,3 +105,75 @@ async fn a_lock_holds_during_a_failover_and_a_closed_handle_stays_closed() {
 async fn with_ctdbd_a_lock_is_lost_and_a_closed_handle_comes_back() {
     assert_eq!(lock_and_close(continuously_available().unprotected()).await, [false; 2]);
 }
+
+#[test(SambaVersion("4.25"))]
+async fn they_are_in_handles_failovers_and_the_drill() {
+    let mut cluster = Cluster::start(continuously_available()).await.unwrap();
+    let mut client = ConnectedClient::connect(&cluster, 0).await;
+    let mut handle = open(&client, CreateRequest::new("ledger")).await;
+    cluster.wait_until("the handle", 1, |status| status.nodes[0].opens == 1).await.unwrap();
+    let listed = cluster.run(1, &["handles", "--output", "json"]).await.unwrap();
+    assert!(listed.contains("ledger") && listed.contains("persistent"), "{listed}");
+    restart_sidecar(&mut cluster, 0);
+    cluster
+        .wait_until("three able nodes", 0, |status| status.nodes.iter().all(|node| node.can_take_over))
+        .await
+        .unwrap();
+
+    cluster.kill(0).unwrap();
+    client.reconnect(&cluster, 1).await;
+    handle = client.share.create(handle.reconnect_request()).await.unwrap();
+    cluster.wait_for_failover(2, |failover| failover.reclaimed == 1).await.unwrap();
+
+    cluster.start_node(0).await.unwrap();
+    // With a client at another node, the drill moves in one direction only.
+    let other = ConnectedClient::connect(&cluster, 2).await;
+    open(&other, CreateRequest::new("other")).await;
+    cluster.wait_until("two handles", 2, |status| status.opens == 2 && status.is_protected).await.unwrap();
+    let mut drill = tokio::process::Command::from(cluster.holdfast(2, &["drill", "2"])).spawn().unwrap();
+    client.session.ended().await;
+    client.reconnect(&cluster, 2).await;
+    handle = client.share.create(handle.reconnect_request()).await.unwrap();
+    let ended = wait::until!(
+        {
+            cluster.restart_fenced().await;
+            drill.try_wait().unwrap()
+        },
+        "the drill's end"
+    );
+    assert!(ended.success());
+
+    handle.close().await.unwrap();
+    cluster.wait_until("the close", 2, |status| status.opens == 1).await.unwrap();
+}
+
+/// Whether a file is free when the timeout of a handle is over that nobody reclaims.
+async fn is_free_after_the_timeout(options: ClusterOptions) -> bool {
+    const TIMEOUT: Duration = Duration::from_secs(5);
+    let mut cluster = Cluster::start(options).await.unwrap();
+    // Samba notices the death of the node that has started first, because its cleanupd holds a lock.
+    let [owner, other] = two_clients(&cluster, [1, 2]).await;
+    let mut request = alone("file").persistent();
+    if let harness::smb_client::Durability::RequestV2 { timeout, .. } = &mut request.durability {
+        *timeout = TIMEOUT;
+    }
+    owner.share.create(request).await.unwrap();
+
+    cluster.kill(1).unwrap();
+
+    cluster.ctdb_recovered().await.unwrap();
+    wait::let_pass("the detection, and the timeout", 3 * TIMEOUT).await;
+    let is_free = other.share.create(alone("file")).await.is_ok();
+    if !is_free {
+        wait::until!(other.share.create(alone("file")).await, "the timeout after the first refusal");
+    }
+    is_free
+}
+
+/// A fault of Samba: see `docs/internals/samba-reports.md`.
+#[test(SambaVersion("4.25"), Manual)]
+async fn as_with_ctdbd_the_timeout_of_an_abandoned_handle_begins_at_the_first_refusal() {
+    for options in continuously_available().plain_and_protected() {
+        assert!(!is_free_after_the_timeout(options).await);
+    }
+}

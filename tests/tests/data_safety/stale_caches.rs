@@ -274,3 +274,58 @@ async fn without_holdfast_a_new_access_time_costs_the_handle() {
     fs::read(scene.path("file")).unwrap();
     assert_all_refused(&scene, &scene.again(&client).await, &[open]).await;
 }
+
+/// Pauses a reclaim when its file has been compared, while the file `paused` exists.
+const PAUSE_AFTER_COMPARISON: &str = r#"
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <stdio.h>
+#include <unistd.h>
+int ndr_pull_struct_blob_all(void *blob, void *parent, void *value, void *decode) {
+    int result = ((typeof(ndr_pull_struct_blob_all) *)dlsym(RTLD_NEXT, "ndr_pull_struct_blob_all"))(blob, parent, value, decode);
+    if (decode == dlsym(RTLD_DEFAULT, "ndr_pull_vfs_default_durable_cookie") && rename("pause", "paused") == 0)
+        while (access("paused", F_OK) == 0) usleep(1000);
+    return result;
+}"#;
+
+/// The break goes to a disconnected open, and so reaches nobody. The control is the same without the write.
+#[test(EverySamba, Long)]
+async fn a_write_between_the_claim_and_the_grant_ends_the_reclaim() {
+    let preload = Preload::compile(PAUSE_AFTER_COMPARISON).unwrap();
+    for (options, node_of_writer) in [(separate(), 0), (all_active(), 1)] {
+        let cluster = Cluster::start(options.with_preload(&preload)).await.unwrap();
+        let dir = cluster.site().share_dir();
+        for (name, writes) in [("unchanged", false), ("changed", true)] {
+            let writer = ConnectedClient::connect(&cluster, node_of_writer).await;
+            let theirs =
+                writer.share.create(CreateRequest::new(name).with_lease(Lease::request(LeaseState::READ)));
+            let theirs = theirs.await.unwrap();
+            let mut reader = ConnectedClient::connect(&cluster, 0).await;
+            let cached = reader.open(name).await;
+            cluster.smbd(0).kill_child(reader.session.client_address()).await.unwrap();
+            reader.reconnect(&cluster, 0).await;
+            fs::write(dir.join("pause"), "").unwrap();
+            let meanwhile = async {
+                wait::until!(dir.join("paused").exists(), "the pause");
+                if writes {
+                    theirs.write(0, b"new").await.unwrap();
+                }
+                theirs.close().await.unwrap();
+                fs::remove_file(dir.join("paused")).unwrap();
+            };
+
+            let (reclaimed, ()) = tokio::join!(reader.share.create(cached.reconnect_request()), meanwhile);
+
+            assert_eq!(
+                reclaimed.is_ok(),
+                fs::read(dir.join(name)).unwrap().is_empty(),
+                "{name}: {reclaimed:?}"
+            );
+            if writes {
+                reader.reconnect(&cluster, 0).await;
+                assert_no_reclaim(&reader.share, &cached).await;
+                reader.open(name).await;
+            }
+        }
+    }
+}

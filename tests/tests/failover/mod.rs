@@ -1,5 +1,6 @@
 //! Nodes with separate `smbd`s: what happens to the handles of SMB clients when something fails.
 
+mod abandoned_opens;
 mod byte_range_locks;
 mod changed_files;
 mod closes;

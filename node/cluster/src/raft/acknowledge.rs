@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use openraft::storage::IOFlushed;
 use parking_lot::Mutex;
-use statedb::{Command, Durability, Request};
+use statedb::{Command, Request};
 use support::pending::{Operation, Pending};
 use tokio::sync::watch;
 
@@ -46,8 +46,8 @@ pub(super) fn always_waits_for_disk(payload: &Payload) -> bool {
 pub(super) fn makes_persistent(command: &Command) -> bool {
     let Command::FromSmbServer { request, .. } = command else { return false };
     match request {
-        Request::Grant(open) => open.durability == Durability::Persistent,
-        Request::Update(update) => update.opens.iter().any(|open| open.durability == Durability::Persistent),
+        Request::Grant(open) => open.must_be_on_disk(),
+        Request::Update(update) => update.opens.iter().any(|open| open.must_be_on_disk()),
         _ => false,
     }
 }

@@ -22,8 +22,8 @@ use proto::pb::storage::v1 as pb;
 use statedb::store::applied::{Applied, AppliedStore};
 use statedb::store::log::LogState;
 use statedb::{
-    Changes, Command, Durability, Event, EventKind, Incarnation, Limits, NodeId, NodeState, Outcome, Owner,
-    Record, Snapshot, State, Transition,
+    Changes, Command, Event, EventKind, Incarnation, Limits, NodeId, NodeState, Outcome, Owner, Record,
+    Snapshot, State, Transition,
 };
 use support::tasks;
 use tokio::sync::{broadcast, watch};
@@ -329,7 +329,7 @@ impl StateMachine {
 
     /// Tells the log whether there are persistent opens, whose changes must be on disk.
     fn note_persistent(&self, state: &State) {
-        if state.opens().any(|open| open.description.durability == Durability::Persistent) {
+        if state.opens().any(|open| open.description.must_be_on_disk()) {
             self.checkpoints.status.note_persistent();
         }
     }

@@ -15,9 +15,9 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info};
 
-use crate::opens::capture::Capture;
 use crate::opens::capture::degrade::{Scope, degrade};
 use crate::opens::capture::file_changes::{file_synced, renew_announcements};
+use crate::opens::capture::{Capture, stale_leases};
 use crate::opens::ctdb::Ctdb;
 use crate::opens::local_opens::LocalOpens;
 use crate::opens::orphans::deletions::Deletions;
@@ -128,6 +128,11 @@ impl Incarnation {
             }
             Request::ReclaimRefused { open, tree_id, refusal } => {
                 self.capture.reclaim_is_refused(open_of(open), tree_id, refusal, connection).await?;
+            }
+            Request::OpenNotFound { open } => self.capture.report_late_reclaim(open_of(open)),
+            Request::LeaseRefused { ref lease, file, ref path } => {
+                let path = String::from_utf8_lossy(path).into_owned();
+                return stale_leases::remove_if_renamed(&self.opens, lease, file_of(file), path).await;
             }
             Request::Synced { file, ref opens, until_ns, synced } => {
                 let opens = opens.iter().copied().map(open_of).collect();

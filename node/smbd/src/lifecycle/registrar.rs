@@ -493,7 +493,9 @@ impl Registrar {
         tree_connects: TreeConnects,
     ) -> Incarnation {
         let (proposer, replica) = (Arc::clone(proposer), self.context.replica.clone());
-        let own = replica.opens_of(proposer.owner()).await;
+        let mut own = replica.opens_of(proposer.owner()).await;
+        let listed = own.extract_if(.., |open| open.description.is_only_listed());
+        let listed = listed.map(|open| open.description.durable_file_id).collect();
         info!(incarnation = %proposer.owner().incarnation, opens = own.len(), "smbd is registered");
         // Built on a blocking thread: after a restart of this sidecar there may be hundreds of thousands of
         // opens, and other tasks need this thread.
@@ -503,6 +505,7 @@ impl Registrar {
             os::run_blocking(move || LocalOpens::new(proposer, replica, smbd, key_filter, degraded, own))
                 .await,
         );
+        crate::opens::persistent::start(Arc::clone(&opens), hello.main_process, listed);
         let (reconciled, mounts) = (self.reconciled.clone(), Arc::clone(&self.mounts));
         let gate = Arc::new(Gate::new(Arc::clone(&opens), reconciled, &self.context, mounts, tree_connects));
         Incarnation {

@@ -21,6 +21,7 @@ mod locks;
 mod previous_process;
 mod scavenger;
 mod shared_records;
+pub(crate) mod stale_leases;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -194,7 +195,12 @@ impl Capture {
             }
             (CatchUp { .. }, Scope::Open(open)) => shared_records::catch_up(opens, open, connection).await?,
             (Store { value, .. }, Scope::Record(record)) => {
-                shared_record_changed(opens, record, Some(value), connection).await?
+                let reply = match record {
+                    SharedRecord::ShareModes(file) => stale_leases::reply_to_store(opens, file, value)?,
+                    _ => Reply::Proceed,
+                };
+                shared_record_changed(opens, record, Some(value), connection).await?;
+                return Ok(reply);
             }
             (Delete { .. }, Scope::Record(record)) => {
                 shared_record_changed(opens, record, None, connection).await?
@@ -203,7 +209,8 @@ impl Capture {
                 locks::locks_changed(opens, file, released, taken, connection.is_first_request()).await?;
             }
             (Break { receiver, message }, _) => {
-                breaks::before_break(opens, ServerId::from_bytes(*receiver), message, connection).await?;
+                return breaks::before_break(opens, ServerId::from_bytes(*receiver), message, connection)
+                    .await;
             }
             (&Changing { file, opens: ref own, until_ns, changes_data, is_dirty }, _) => {
                 let own = own.iter().copied().map(open_of).collect();
@@ -232,6 +239,12 @@ impl Capture {
         let claim = connection.claim.take();
         // Samba keeps a persistent handle itself, through the persistent databases.
         if record.persistent {
+            match (intent, self.gate.share_of(&TreeConnect { process, tree_id: create.tree_id })) {
+                (Intent::New | Intent::Grant, Some(share)) => {
+                    self.opens.persistent.note_grant(&record, share, Arc::clone(connection.client_address()));
+                }
+                _ => self.opens.persistent.note_store(id),
+            }
             return Ok(if intent == Intent::Claim { Reply::Claimed { known: None } } else { Reply::Proceed });
         }
         let Some(cookie) = record.backend_cookie.as_ref().filter(|_| record.durable) else {
@@ -251,7 +264,9 @@ impl Capture {
         let share = self.gate.share_of(&TreeConnect { process, tree_id: create.tree_id });
         let in_order = self.opens.lock_file(cookie.file).await;
         let (standing, local) = self.standing(intent, &record, connection).await?;
-        match (decide(intent, standing, share.is_some(), is_connected), local, share) {
+        // An open that has only lost its protection since its claim is granted.
+        let is_degraded = intent == Intent::Grant && self.opens.degraded.in_use_from(id, 1) == [id];
+        match (decide(intent, standing, share.is_some() && !is_degraded, is_connected), local, share) {
             (Action::Protect, _, Some(share)) => {
                 drop(in_order);
                 let reply = self.protect_new(share, value, create, connection).await;
@@ -268,7 +283,7 @@ impl Capture {
             (Action::Update, Some(local), _) => self.opens.report_record(local, value).await?,
             (Action::Disconnect, Some(local), _) => self.disconnected(local, value, process).await?,
             (Action::Reset, ..) => {
-                info!(durable_file_id = %id, "disconnecting a client so that it retries: its previous process still has the open");
+                info!(durable_file_id = %id, "disconnecting a client so that it retries: its previous process still has the open, or the open was closed during its reclaim");
                 return Ok(Reply::Fence);
             }
             (Action::Proceed, ..) => {}
@@ -287,6 +302,11 @@ impl Capture {
         connection: &mut SmbdConnection,
     ) -> Result<(Standing, Option<LocalOpen>), Refused> {
         let (id, process) = (record.open_persistent_id, connection.pid());
+        // Another node may have closed the open since its claim. If this replica had not applied that, it
+        // would have learnt of it when the process stored its share modes.
+        if intent == Intent::Grant && self.opens.replica.read(|state| state.open(id).is_none()) {
+            self.opens.index().remove(id);
+        }
         let local = self.opens.index().get(id).cloned();
         let local = match local.ok_or_else(|| self.opens.replica.read(|state| state.open(id).cloned())) {
             Ok(local @ LocalOpen { process: None, .. }) => return Ok((Standing::Kept, Some(local))),

@@ -58,6 +58,7 @@ pub(crate) type Changed = (ImageDigest, OpenDescription);
 /// The opens of one incarnation.
 #[derive(Debug)]
 pub(crate) struct LocalOpens {
+    pub(crate) persistent: super::persistent::PersistentHandles,
     pub(crate) proposer: Arc<Proposer>,
     pub(crate) replica: Replica,
     pub(crate) smbd: Arc<SmbdSetup>,
@@ -102,6 +103,7 @@ impl LocalOpens {
             file_locks,
             group_commit,
             change_begins: Notify::new(),
+            persistent: Default::default(),
         }
     }
 
@@ -383,7 +385,9 @@ impl LocalOpens {
     /// which needs none.
     pub(crate) async fn purge(&self, id: DurableFileId) -> Result<(), RequestError> {
         let close = async || self.proposer.propose_synced(Request::Close(id)).await;
-        let (_, outcome) = self.group_commit.run(close).await?;
+        let (log_id, outcome) = self.group_commit.run(close).await?;
+        // Otherwise the grant of a claimed open would still find the open in the state.
+        self.replica.applied_through(log_id.index).await;
         debug!(durable_file_id = %id, %outcome, "purged an open");
         self.index().remove(id);
         Ok(())

@@ -2,7 +2,7 @@
 
 use statedb::ShareName;
 
-use super::smbd::{self, NOT_FOUND, share_of};
+use super::smbd::{self, NOT_FOUND, READER, share_of};
 use super::world::{NODES, World, below, pause, world};
 
 /// What a client does with its handle. A *rival* is another client, which opens the same file for a moment.
@@ -39,12 +39,23 @@ pub(super) async fn work(client: u64) {
             (false, true) => "disconnect",
             (true, false) if below(10) == 0 => "rival",
             (true, false) => "reclaim",
+            (true, true) if has_faults && client == READER => "disconnect",
             (true, true) if has_faults => REQUESTS[below(REQUESTS.len() as u64) as usize],
             (true, true) => "close",
         };
         let connects = !is_connected || ["rival", "reclaim-again"].contains(&name);
         if request(client, name, connects.then(|| node_for(client))).await && name == "rival" && !has_handle {
             return;
+        }
+        pause().await;
+    }
+}
+
+/// Writes to the file of the [`READER`] now and then, until the faults end.
+pub(super) async fn write_beside_reader() {
+    while world(|world| world.has_faults) {
+        if below(20) == 0 {
+            request(READER, "rival-write", Some(node_for(READER))).await;
         }
         pause().await;
     }
@@ -82,12 +93,15 @@ pub(super) async fn request(client: u64, name: &str, node: Option<u64>) -> bool 
         let node = world.file(client).node;
         if name == "reclaim" && response == Err(NOT_FOUND) {
             let (is_unfenced, file) = (world.machine(node).has_broken_fence, world.file(client));
-            assert!(file.may_be_lost || is_unfenced, "a handle is lost: {file:?}");
+            let is_broken = file.lease_break.is_some_and(|sent| Some(sent.open) == file.handle);
+            assert!(file.may_be_lost || is_broken || is_unfenced, "a handle is lost: {file:?}");
             file.handle = None;
         }
         if pid != old {
-            let is_kept = response.is_ok() && name != "rival";
-            world.file(client).connection = if is_kept { pid } else { old };
+            let is_kept = response.is_ok() && !name.starts_with("rival");
+            if is_kept {
+                world.file(client).connection = pid;
+            }
             hang_up(world, if is_kept { old } else { pid });
         }
     });

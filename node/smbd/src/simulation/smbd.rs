@@ -1,6 +1,7 @@
 //! A model of Samba 4.17 with the shim. It stores real records in Samba's order, and sends real frames.
 //!
-//! A process serves one client, which has one file. Its open shares nothing, and has an RWH lease.
+//! A process serves one client, which has one file. Its open shares nothing, and has an RWH lease. Only the
+//! [`READER`] has an RH lease, and shares its file with a writer.
 
 use std::io::{ErrorKind, Read, Write as _};
 use std::os::unix::net::UnixStream;
@@ -11,11 +12,12 @@ use frame::{
 };
 use samba::Layout;
 use samba::records::{
-    BrlockEntry, LeaseRecord, LockingRecord, OpenGlobal, ServerId, ShareModes, file_key, lease_record_key,
+    BrlockEntry, LeaseRecord, LockingRecord, OpenGlobal, ServerId, ShareModeEntry, ShareModes, file_key,
+    lease_record_key,
 };
-use statedb::{ByteRangeLock, DurableFileId, FileKey, LeaseKey, Millis};
+use statedb::{ByteRangeLock, DurableFileId, FileKey, LeaseKey, LeaseState, Millis};
 
-use super::world::{File, Machine, Process, TICK_MS, Write, pause, world};
+use super::world::{File, LeaseBreak, Machine, Process, TICK_MS, Write, pause, world};
 
 const LAYOUT: Layout = Layout::V4_17;
 
@@ -23,6 +25,9 @@ const LAYOUT: Layout = Layout::V4_17;
 const IDLE_MS: u64 = 300;
 
 pub(super) const NOT_FOUND: &str = "OBJECT_NAME_NOT_FOUND";
+
+/// The client whose file another one writes.
+pub(super) const READER: u64 = 5;
 
 type Response = Result<(), &'static str>;
 
@@ -122,6 +127,7 @@ impl Smbd {
                 self.take_file().await?;
                 self.file(|file| (file.holder, file.is_stale) = (None, true));
             }
+            "rival-write" => self.write_beside().await,
             "write" => self.write().await,
             "flush" => self.settle().await,
             "lock" => {
@@ -183,6 +189,9 @@ impl Smbd {
             (entry.time.seconds + id, open.open_time.0 + id * 10_000_000);
         let mut lease = LeaseRecord::decode(LAYOUT, &sample(Leases)).unwrap();
         lease.files[0].file = file;
+        if self.client == READER {
+            lease.current_state = LeaseState(LeaseState::READ | LeaseState::HANDLE);
+        }
         self.store(Leases, Some(lease.encode(LAYOUT))).await;
         self.store(Locking, Some(locking.encode(LAYOUT))).await;
         self.unlock();
@@ -219,7 +228,13 @@ impl Smbd {
         self.store_open(open, Intent::Grant).await;
         let is_locked = self.stored(Brlock).is_some();
         self.file(|file| {
-            assert!(!file.is_stale, "a stale cache is back: {file:?}");
+            let is_missed = |sent: LeaseBreak| {
+                sent.open == self.id && sent.is_cache_stale && sent.receiver != u64::from(self.pid)
+            };
+            assert!(
+                !file.is_stale && !file.lease_break.is_some_and(is_missed),
+                "a stale cache is back: {file:?}"
+            );
             assert!(file.stored >= file.acknowledged, "a write is lost silently: {file:?}");
             assert!(file.is_locked.replace(is_locked) != Some(!is_locked), "a LOCK is undone: {file:?}");
             file.may_be_lost = false;
@@ -241,7 +256,9 @@ impl Smbd {
     /// Changes the process of the open's share-mode entry and lock, and unlocks the share modes.
     async fn give_entry_to(&mut self, server_id: ServerId) {
         let mut locking = self.locking().expect("the file has an open");
-        let entry = &mut share_modes(&mut locking).entries[0];
+        let entries = &mut share_modes(&mut locking).entries;
+        entries.retain(|entry| entry.lease().is_some());
+        let entry = &mut entries[0];
         (entry.server_id, entry.share_file_id) = (server_id, self.id.into());
         self.store(Locking, Some(locking.encode(LAYOUT))).await;
         if self.stored(Brlock).is_some() {
@@ -269,6 +286,39 @@ impl Smbd {
             self.sync().await;
         }
         self.file(|file| file.acknowledged = file.begun);
+    }
+
+    /// Writes through a second open of the file, which purges nothing, like one that was made long ago.
+    async fn write_beside(&mut self) {
+        self.lock(Locking).await;
+        let Some(before) = self.locking() else { return };
+        let Some(reader) = before.entries().iter().find(|entry| entry.lease().is_some()) else { return };
+        let open = u128::from_be_bytes(reader.lease_key.0) as u32;
+        if self
+            .file(|file| file.handle != Some(open) || file.lease_break.is_some_and(|sent| sent.open == open))
+        {
+            return;
+        }
+        let mut both = before.clone();
+        let mut own = ShareModeEntry { server_id: self.server_id(), op_type: 0, ..reader.clone() };
+        own.time.seconds = self.pid.into();
+        share_modes(&mut both).entries.push(own);
+        let sent = LeaseBreak { open, receiver: reader.server_id.pid, is_cache_stale: false };
+        self.file(|file| file.lease_break = Some(sent));
+        self.store(Locking, Some(both.encode(LAYOUT))).await;
+        let file = file_key(self.file_id());
+        self.ask(Request::Changing {
+            file,
+            opens: Vec::new(),
+            until_ns: 1,
+            changes_data: true,
+            is_dirty: false,
+        })
+        .await;
+        let message = [&file[..], &reader.share_file_id.to_le_bytes(), &[0]].concat();
+        self.ask(Request::Break { receiver: reader.server_id.to_bytes(), message }).await;
+        self.file(|file| file.lease_break = Some(LeaseBreak { is_cache_stale: true, ..sent }));
+        self.store(Locking, Some(before.encode(LAYOUT))).await;
     }
 
     async fn sync(&self) {
@@ -333,7 +383,8 @@ impl Smbd {
             None => Request::Delete { database, key },
         };
         if self.is_tracked(database) && !(self.is_changing && self.is_relaxed()) {
-            assert_eq!(self.ask(request).await, Reply::Proceed);
+            let reply = self.ask(request).await;
+            assert!(matches!(reply, Reply::Proceed | Reply::Purged { .. }), "{reply:?}");
         }
         self.put(database, value);
     }

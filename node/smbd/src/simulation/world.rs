@@ -134,6 +134,17 @@ pub(super) struct File {
     pub may_be_lost: bool,
     /// Whether another client has opened the file since.
     pub is_stale: bool,
+    /// The last break of a read lease that a writer has begun.
+    pub lease_break: Option<LeaseBreak>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LeaseBreak {
+    pub open: u32,
+    /// The process to which it was sent. That may be dead, or be the id of disconnected opens.
+    pub receiver: u64,
+    /// Whether the writer has changed data that the open's client may have cached.
+    pub is_cache_stale: bool,
 }
 
 /// A write on its way to the storage.

@@ -597,6 +597,11 @@ pub(crate) struct ServerId {
 }
 
 impl ServerId {
+    pub(crate) fn from_bytes(bytes: [u8; 24]) -> Self {
+        // SAFETY: four numbers without padding. Holdfast runs only on little-endian machines.
+        unsafe { std::mem::transmute(bytes) }
+    }
+
     /// As in Samba's records.
     pub(crate) fn bytes(self) -> [u8; 24] {
         let mut bytes = [0; 24];

@@ -81,12 +81,14 @@ impl Symbol {
 }
 
 fn look_up(name: &CStr) -> Option<NonNull<c_void>> {
-    // SAFETY: both take C strings. The handle from RTLD_NOLOAD is never closed, so libtdb stays loaded.
+    // SAFETY: both take C strings. The handle from RTLD_NOLOAD is never closed, so the library stays loaded.
     unsafe {
         NonNull::new(libc::dlsym(libc::RTLD_NEXT, name.as_ptr())).or_else(|| {
-            // libtdb may have been loaded later, with its own scope.
-            let libtdb = libc::dlopen(c"libtdb.so.1".as_ptr(), libc::RTLD_LAZY | libc::RTLD_NOLOAD);
-            NonNull::new(libc::dlsym(NonNull::new(libtdb)?.as_ptr(), name.as_ptr()))
+            // Another program may have loaded one of these later, with its own scope.
+            [c"libtdb.so.1", c"libgnutls.so.30"].into_iter().find_map(|library| {
+                let library = libc::dlopen(library.as_ptr(), libc::RTLD_LAZY | libc::RTLD_NOLOAD);
+                NonNull::new(libc::dlsym(NonNull::new(library)?.as_ptr(), name.as_ptr()))
+            })
         })
     }
 }

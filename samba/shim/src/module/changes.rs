@@ -6,6 +6,8 @@
 
 use std::ffi::c_int;
 
+use frame::Database;
+
 use super::durability::{self, Change};
 use super::sync::{Outcome, Waiter};
 use super::{closed_files, files, sticky_time, tree_connect};
@@ -13,7 +15,8 @@ use crate::abi::smbd::{FileId, FileTimes, Flag, Fsp, Name, TIME_OMITTED};
 use crate::abi::status::Status;
 use crate::abi::tevent::{Events, Request};
 use crate::abi::vfs::{self, AioState, Handle, Table, Word};
-use crate::abi::{Opaque, keeping_errno, real, release, set_errno};
+use crate::abi::{Opaque, databases, keeping_errno, real, release, set_errno};
+use crate::fence;
 
 /// Defines the operations that need no special handling. `;` marks the place of the file argument.
 macro_rules! operations {
@@ -50,6 +53,7 @@ operations! {
 }
 
 real! {
+    fn smbd_contend_level2_oplocks_begin(fsp: Fsp, kind: c_int) -> ();
     fn smb_vfs_call_rename_stream(handle: Handle, fsp: Fsp, to: Word, replaces: Word) -> c_int,
         if |release| release.renames_streams;
     fn smb_vfs_call_offload_write_send(
@@ -212,6 +216,19 @@ unsafe extern "C" fn offload_write_send(
     if fsp.has(Flag::CanWrite) { change_handle(fsp, Change::Data, copy) } else { copy() }
 }
 
+/// Samba breaks read leases only after it has submitted an asynchronous write. In a Samba cluster, the break
+/// could end with this node, and leave a changed file and a stale cache at another one. So the breaks are
+/// also sent first, and `messaging_send` waits until they have arrived.
+fn break_read_leases(fsp: Fsp) {
+    /// Of `enum level2_contention_type`. Samba treats all values alike.
+    const WRITE: c_int = 4;
+    let is_clustered = databases::context_of(Database::Locking).is_some_and(|(_, file)| file.is_clustered);
+    if is_clustered && !fsp.open().is_null() && !fence::is_passive() {
+        // SAFETY: it is a client's handle, and Samba holds no lock of a record when it begins a write.
+        unsafe { smbd_contend_level2_oplocks_begin(fsp, WRITE) };
+    }
+}
+
 unsafe extern "C" fn pwrite_send(
     handle: Handle,
     parent: Opaque,
@@ -223,6 +240,7 @@ unsafe extern "C" fn pwrite_send(
 ) -> Option<Request> {
     let request = Request::new(parent, Outcome::default())?;
     let waiter = Waiter::new(request, fsp)?;
+    break_read_leases(fsp);
     let writing = subject(fsp, Change::Data).map(|(file, change)| durability::before_write(file, change));
     // SAFETY: passed through.
     let write = unsafe {

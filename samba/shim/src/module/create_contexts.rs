@@ -7,7 +7,6 @@
 //! Samba decodes all create contexts with `smb2_create_blob_parse`, which is in a separate library and can
 //! therefore be interposed. Its signature has not changed since 4.0.
 
-use std::cell::Cell;
 use std::ffi::{CStr, c_char, c_void};
 use std::slice;
 
@@ -41,15 +40,6 @@ struct CreateContexts {
     first: *mut CreateContext,
 }
 
-thread_local! {
-    static IS_RECLAIM: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Whether the most recent CREATE is a reclaim. Samba decodes the contexts again when it retries a CREATE.
-pub(crate) fn is_reclaim() -> bool {
-    IS_RECLAIM.get()
-}
-
 /// Decodes create contexts, and removes `QFid` from those of a reclaim. Every reclaim begins here.
 ///
 /// # Safety
@@ -66,29 +56,31 @@ unsafe extern "C" fn smb2_create_blob_parse(
     if status == 0 && instance::current().is_some() && !version::is_unknown() {
         // SAFETY: Samba has just decoded the contexts of a CREATE into `blobs`.
         unsafe {
-            note_reclaim(&mut *blobs);
+            super::reclaim::begin_create(prepare_reclaim(&mut *blobs));
             let has_module = !instance::lacks_hook(c"lp_vfs_objects");
             if !has_module && !fence::is_passive() {
                 DURABLE_REQUESTS.into_iter().for_each(|tag| remove(&mut *blobs, tag));
             }
-            super::create_file::begin_create(smbd::Conn::of_request().filter(|_| has_module), is_reclaim());
+            super::create_file::begin_create(smbd::Conn::of_request().filter(|_| has_module));
         }
     }
     status
 }
 
-/// Notes whether these are the contexts of a reclaim, and if so removes `QFid`.
+/// If these are the contexts of a reclaim, removes `QFid` and returns the open that the client asks for.
 ///
 /// # Safety
 ///
 /// Samba has decoded `contexts`.
-unsafe fn note_reclaim(contexts: &mut CreateContexts) {
+unsafe fn prepare_reclaim(contexts: &mut CreateContexts) -> Option<u32> {
     // SAFETY: promised by the caller.
     unsafe {
-        IS_RECLAIM.set(RECONNECTS.iter().any(|tag| position(contexts, tag).is_some()));
-        if is_reclaim() {
-            remove(contexts, QUERY_ON_DISK_ID);
-        }
+        let at = RECONNECTS.iter().find_map(|tag| position(contexts, tag))?;
+        // Both begin with the FileId. Samba refuses a shorter context.
+        let open =
+            (*contexts.first.add(at)).data.as_slice().first_chunk().copied().map_or(0, u32::from_le_bytes);
+        remove(contexts, QUERY_ON_DISK_ID);
+        Some(open)
     }
 }
 
@@ -126,7 +118,7 @@ mod tests {
         let mut contexts = CreateContexts { count, first: all.as_mut_ptr() };
         // SAFETY: they look like Samba's.
         unsafe {
-            note_reclaim(&mut contexts);
+            prepare_reclaim(&mut contexts);
             all.iter().take(contexts.count as usize).map(|left| CStr::from_ptr(left.tag).to_owned()).collect()
         }
     }

@@ -18,7 +18,8 @@ use frame::{FileState, Intent};
 use super::own_opens::own_opens;
 use super::unsynced::{self, Part};
 use super::{
-    closed_files, deletion, durability, files, groups, stamp, sticky_time, storage_clock, tree_connect,
+    closed_files, deletion, durability, files, groups, reclaim, stale_leases, stamp, sticky_time,
+    storage_clock, tree_connect,
 };
 use crate::abi::cookie::DurableFlag;
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Name};
@@ -59,17 +60,14 @@ thread_local! {
     static NEW_OPEN: Cell<Option<(NewOpen, Option<Fsp<'static>>)>> = const { Cell::new(None) };
     /// The id and the `durable` flag of the open that most recently became durable.
     static DURABLE: Cell<Option<(u32, DurableFlag)>> = const { Cell::new(None) };
-    /// Whether the current CREATE is a reclaim for which Samba has not touched the file yet.
-    static IS_CLAIMING: Cell<bool> = const { Cell::new(false) };
     /// Whether Samba is opening a file for a client, other than in a reclaim.
     static IS_OPENING: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Notes the tree connect of a CREATE. The VFS operations would be too late for this, because a reclaim
 /// stores its open before it calls any of them.
-pub(super) fn begin_create(conn: Option<Conn>, is_reclaim: bool) {
-    conn.filter(|_| !is_reclaim).into_iter().for_each(deletion::before_open);
-    IS_CLAIMING.set(is_reclaim);
+pub(super) fn begin_create(conn: Option<Conn>) {
+    conn.filter(|_| !reclaim::is_reclaim()).into_iter().for_each(deletion::before_open);
     let tree_id = conn.filter(|conn| tree_connect::serves_files(*conn)).map_or(0, Conn::tree_id);
     NEW_OPEN.set(Some((NewOpen { tree_id, ..NewOpen::default() }, None)));
 }
@@ -88,22 +86,12 @@ pub(crate) fn groups_of_new_open() -> Option<Vec<u8>> {
 /// Whether Samba has certainly changed nothing for the current request when it accesses the record of an
 /// open: the request is a claim, or the process has no share with files.
 pub(crate) fn has_changed_nothing() -> bool {
-    IS_CLAIMING.get() || !tree_connect::any()
-}
-
-/// Whether the current CREATE is a reclaim for which Samba has not touched the file yet.
-pub(crate) fn is_claiming() -> bool {
-    IS_CLAIMING.get()
+    reclaim::is_claiming() || !tree_connect::any()
 }
 
 /// Whether Samba is opening a file for a client, other than in a reclaim.
 pub(crate) fn is_opening() -> bool {
     IS_OPENING.get()
-}
-
-/// Notes that Samba has stored the claim, and goes on to the file.
-pub(super) fn end_claim() {
-    IS_CLAIMING.set(false);
 }
 
 /// Makes an open non-durable. Returns false unless the current CREATE has just made this open durable.
@@ -136,7 +124,6 @@ pub(crate) fn sync_new_open_during<R>(commit: impl FnOnce() -> R) -> (R, Result<
 /// Notes the end of a CREATE that has failed, or whose open has become durable.
 pub(super) fn end_create() {
     NEW_OPEN.set(NEW_OPEN.get().map(|(open, _)| (open, None)));
-    end_claim();
 }
 
 pub(super) unsafe extern "C" fn create_file(
@@ -160,6 +147,8 @@ pub(super) unsafe extern "C" fn create_file(
     contexts_in: Word,
     contexts_out: Word,
 ) -> Status {
+    // Samba also opens files by itself, even while it holds share modes.
+    let is_requested = !request.is_null() && reclaim::rule_out_replay();
     let of_client = handle.conn().filter(|conn| tree_connect::serves_files(*conn));
     if let Some(conn) = of_client
         && let Err(status) = tree_connect::enter_for(conn, &[name.path()], access & MAY_DELETE != 0)
@@ -172,7 +161,7 @@ pub(super) unsafe extern "C" fn create_file(
     let began_ns = frame::time_of_day_ns();
     let before = name.stat();
     // SAFETY: passed through.
-    let status = unsafe {
+    let create = || unsafe {
         vfs::smb_vfs_call_create_file(
             handle.next(),
             request,
@@ -194,6 +183,10 @@ pub(super) unsafe extern "C" fn create_file(
             contexts_in,
             contexts_out,
         )
+    };
+    let status = match of_client.filter(|_| is_requested) {
+        Some(conn) => stale_leases::around_open(conn, name, lease != 0, create),
+        None => create(),
     };
     IS_OPENING.set(outer);
     // SAFETY: Samba sets `result` if the call succeeds.

@@ -8,7 +8,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::mem::{self, ManuallyDrop};
 
-use frame::{FileState, Intent};
+use frame::Intent;
 
 /// The state of one process. An open is named by the low half of its persistent id.
 #[derive(Default)]
@@ -18,8 +18,6 @@ pub(crate) struct OwnOpens {
     pub(super) last: u32,
     /// Whether the next store is a disconnect. Samba does not tell the module of which open.
     pub(super) disconnects: bool,
-    /// What the sidecar has replied to the last store, if that was [`frame::Reply::Claimed`].
-    pub(crate) claimed: Option<Option<FileState>>,
 }
 
 /// Runs `action`, which must not call Samba.
@@ -40,7 +38,7 @@ impl OwnOpens {
     /// Notes a store, and returns what it means. A client may also try to reclaim an open that this process
     /// has; only its request (`is_claiming`) shows that.
     pub(crate) fn store(&mut self, open: u32, is_claiming: bool) -> Intent {
-        (self.last, self.claimed) = (open, None);
+        self.last = open;
         if mem::take(&mut self.disconnects) {
             self.remove(open);
             return Intent::Disconnect;

@@ -22,7 +22,7 @@ use frame::{FileState, Intent, Refusal, Request, time_of_day_ns};
 
 use super::own_opens::own_opens;
 use super::stamp::Found;
-use super::{create_file, durability, moved_file, response, sticky_time, tree_connect};
+use super::{durability, moved_file, response, sticky_time, tree_connect};
 use crate::abi::cookie::{self, Cookie, NDR_INVALID};
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Stat};
 use crate::abi::status::{INVALID_PARAMETER, OBJECT_NAME_NOT_FOUND, SUCCESS, Status};
@@ -37,7 +37,24 @@ const SPARSE: u32 = 0x200;
 /// The Unix epoch as a Windows FILETIME, in units of 100 ns since 1601.
 const UNIX_EPOCH_NT: u64 = 116_444_736_000_000_000;
 
-/// The reclaim in progress.
+/// How far the current CREATE has come as a reclaim.
+#[derive(Clone, Copy)]
+enum Phase {
+    /// It is no reclaim, or it has ended.
+    None,
+    /// It asks for a new open. If it is a replay, Samba 4.25 reclaims the open of the first attempt instead.
+    MayBeReplay,
+    /// Its client asks for this open.
+    Requested { open: u32 },
+    /// The cluster has given the open to this process. See [`Reclaim::known`].
+    Claimed { known: Option<FileState> },
+    /// Samba is opening the file of a protected open.
+    Opening(Reclaim),
+    /// The module has nothing more to decide.
+    Decided,
+}
+
+/// What is known while Samba opens the file.
 #[derive(Clone, Copy)]
 struct Reclaim {
     conn: Conn<'static>,
@@ -53,9 +70,60 @@ struct Reclaim {
 }
 
 thread_local! {
-    static RECLAIM: Cell<Option<Reclaim>> = const { Cell::new(None) };
+    static PHASE: Cell<Phase> = const { Cell::new(Phase::None) };
     /// The new path of a renamed file. The cookie points to this string during the reclaim.
     static NEW_NAME: Cell<Option<CString>> = const { Cell::new(None) };
+}
+
+/// Begins a CREATE, which may ask to reclaim an open.
+pub(super) fn begin_create(reclaimed: Option<u32>) {
+    PHASE.set(reclaimed.map_or(Phase::MayBeReplay, |open| Phase::Requested { open }));
+}
+
+/// Notes that Samba makes a new open. Returns whether that is the one for which the current CREATE asks.
+pub(super) fn rule_out_replay() -> bool {
+    let is_first = matches!(PHASE.get(), Phase::MayBeReplay);
+    if is_first {
+        PHASE.set(Phase::None);
+    }
+    is_first
+}
+
+/// Ends a CREATE. If Samba has refused a reclaim before its claim, only this process knows that a client has
+/// lost a handle.
+pub(super) fn end_create(status: Status) {
+    if let Phase::Requested { open } = PHASE.replace(Phase::None)
+        && status == OBJECT_NAME_NOT_FOUND
+        && tree_connect::any()
+    {
+        connection::ask(&Request::OpenNotFound { open });
+    }
+}
+
+/// Whether [`end_create`] has anything to do.
+pub(super) fn is_pending() -> bool {
+    !matches!(PHASE.get(), Phase::None)
+}
+
+/// Whether the current CREATE is a reclaim.
+pub(crate) fn is_reclaim() -> bool {
+    !matches!(PHASE.get(), Phase::None | Phase::MayBeReplay)
+}
+
+/// Whether the current CREATE is a reclaim for which Samba has not touched the file yet.
+pub(crate) fn is_claiming() -> bool {
+    matches!(PHASE.get(), Phase::Requested { .. } | Phase::Claimed { .. })
+}
+
+/// Notes [`frame::Reply::Claimed`].
+pub(crate) fn note_claim(known: Option<FileState>) {
+    if !matches!(PHASE.get(), Phase::None | Phase::Decided) {
+        PHASE.set(Phase::Claimed { known });
+    }
+}
+
+fn opening() -> Option<Reclaim> {
+    if let Phase::Opening(reclaim) = PHASE.get() { Some(reclaim) } else { None }
 }
 
 /// Wraps Samba's reconnect. `a4` to `a9` are `old_cookie` (two words), `lease` (only since 4.25), `mem_ctx`,
@@ -71,8 +139,11 @@ pub(super) unsafe extern "C" fn durable_reconnect(
     a8: Word,
     a9: Word,
 ) -> Status {
-    create_file::end_claim();
-    let (id, claimed) = own_opens(|own| (own.last, own.claimed.take()));
+    let id = own_opens(|own| own.last);
+    let claimed = match PHASE.replace(Phase::Decided) {
+        Phase::Claimed { known } => Some(known),
+        _ => None,
+    };
     let reconnect = || {
         // SAFETY: passed through.
         let status = unsafe {
@@ -97,11 +168,12 @@ pub(super) unsafe extern "C" fn durable_reconnect(
     // A protected open is reclaimed only in a protected share.
     let (share, status, ended) = match tree_connect::entered(conn) {
         Ok(Some(share)) => {
-            RECLAIM.set(Some(begun));
-            (Some(share), reconnect(), RECLAIM.take().unwrap_or(begun))
+            PHASE.set(Phase::Opening(begun));
+            (Some(share), reconnect(), opening().unwrap_or(begun))
         }
         _ => (None, OBJECT_NAME_NOT_FOUND, Reclaim { refusal: Some(Refusal::OtherSharePath), ..begun }),
     };
+    PHASE.set(Phase::Decided);
     NEW_NAME.take();
     if status == SUCCESS {
         let Some((mut share, fsp)) = share.zip(ended.fsp) else { fence::end_process() };
@@ -195,23 +267,23 @@ pub(super) fn locate(
 unsafe extern "C" fn ndr_pull_vfs_default_durable_cookie(ndr: Opaque, flags: c_int, cookie: Cookie) -> c_int {
     // SAFETY: passed through.
     let result = unsafe { cookie::ndr_pull_vfs_default_durable_cookie(ndr, flags, cookie) };
-    let Some(reclaim) = RECLAIM.get().filter(|_| result == 0) else { return result };
+    let Some(reclaim) = opening().filter(|_| result == 0) else { return result };
     let refusal = keeping_errno(|| reclaim.accept(cookie)).err();
     // SAFETY: it is used only within Samba's reconnect, whose stack has it.
     let cookie = unsafe { cookie.kept() };
-    RECLAIM.set(Some(Reclaim { cookie: refusal.is_none().then_some(cookie), refusal, ..reclaim }));
+    PHASE.set(Phase::Opening(Reclaim { cookie: refusal.is_none().then_some(cookie), refusal, ..reclaim }));
     if refusal.is_some() { NDR_INVALID } else { result }
 }
 
 /// Puts the metadata that Samba has just read into the cookie, if `fsp` is the handle of a reclaim.
 fn update_cookie(fsp: Fsp) -> bool {
-    let Some(reclaim @ Reclaim { cookie: Some(cookie), .. }) = RECLAIM.get() else { return false };
+    let Some(reclaim @ Reclaim { cookie: Some(cookie), .. }) = opening() else { return false };
     let is_reclaimed = fsp.open() == reclaim.open;
     if is_reclaimed {
         cookie.set_stat(&fsp.name().stat());
         // SAFETY: it is used only if the reclaim succeeds, and before its response.
         let fsp = unsafe { fsp.kept() };
-        RECLAIM.set(Some(Reclaim { fsp: Some(fsp), ..reclaim }));
+        PHASE.set(Phase::Opening(Reclaim { fsp: Some(fsp), ..reclaim }));
     }
     is_reclaimed
 }

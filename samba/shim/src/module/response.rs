@@ -9,7 +9,7 @@ use std::ffi::{CStr, c_char};
 
 use frame::{HandleState, Request};
 
-use super::{create_file, durability, files, sticky_time, tree_connect, without_module};
+use super::{create_file, durability, files, reclaim, sticky_time, tree_connect, without_module};
 use crate::abi::smbd::{self, Fsp};
 use crate::abi::status::{SUCCESS, Status};
 use crate::abi::{tevent, version};
@@ -48,7 +48,8 @@ pub(super) fn examines(fsp: Fsp) {
 /// As for libtevent's function.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const c_char) {
-    let is_protecting = create_file::is_in_progress() || files::all(|files| !files.is_empty());
+    let is_protecting =
+        create_file::is_in_progress() || reclaim::is_pending() || files::all(|files| !files.is_empty());
     let kind = if is_protecting { request.kind() } else { c"" };
     if instance::current().is_some() && !tree_connect::any() && request.kind() == PREVIOUS_SESSION {
         tree_connect::client_reconnects();
@@ -64,6 +65,7 @@ unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const
     };
     if kind == CREATE {
         create_file::end_create();
+        reclaim::end_create(SUCCESS);
     } else if kind == SET_INFO {
         files::end_rename();
         report_handles();
@@ -92,6 +94,7 @@ unsafe extern "C" fn _tevent_req_nterror(
     let kind = if status == SUCCESS { c"" } else { request.kind() };
     if kind == CREATE {
         create_file::end_create();
+        reclaim::end_create(status);
     } else if kind == SET_INFO {
         files::end_rename();
     }

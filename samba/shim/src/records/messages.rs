@@ -12,7 +12,7 @@
 
 use std::ffi::c_void;
 
-use frame::{Database, Request};
+use frame::{Database, Reply, Request};
 
 use super::{concern, copy_of};
 use crate::abi::smbd::{self, ServerId};
@@ -36,10 +36,11 @@ unsafe extern "C" fn messaging_send(
 ) -> u32 {
     let is_break = msg_type == BREAK_REQUEST && !crate::abi::version::is_unknown();
     // SAFETY: a message is readable, or null. Talloc's blobs have the same layout as libtdb's.
-    if is_break && let Some(data) = unsafe { data.as_ref() } {
-        // SAFETY: as above.
-        report_break(server, unsafe { data.as_slice() });
-    }
+    let message = unsafe { data.as_ref().map(|data| data.as_slice()) };
+    let redirected = message.filter(|_| is_break).and_then(|message| report_break(server, message));
+    let other_data = redirected.as_ref().map(|(_, message)| libtdb::Data::from_slice(message));
+    let server = redirected.as_ref().map_or(server, |(receiver, _)| *receiver);
+    let data = other_data.as_ref().map_or(data, std::ptr::from_ref);
     // SAFETY: passed through.
     let status = unsafe { smbd::messaging_send(msg_ctx, server, msg_type, data) };
     let is_clustered = databases::context_of(Database::Locking).is_some_and(|(_, file)| file.is_clustered);
@@ -51,13 +52,20 @@ unsafe extern "C" fn messaging_send(
     status
 }
 
-fn report_break(receiver: ServerId, message: &[u8]) {
+/// Returns another receiver with its message, if this receiver could not pass the break on.
+fn report_break(receiver: ServerId, message: &[u8]) -> Option<(ServerId, Vec<u8>)> {
+    /// Where the message names the open, after the key of its file.
+    const SHARE_FILE_ID: std::ops::Range<usize> = 24..32;
     if !concern::must_report_break(fence::page(), message) {
-        return;
+        return None;
     }
     keeping_errno(|| {
-        let Some(message) = copy_of(message) else { return };
-        // The reply is ignored: `smbd` would change the file in any case.
-        let _ = connection::ask(&Request::Break { receiver: receiver.bytes(), message });
-    });
+        // A refusal is ignored: `smbd` would change the file in any case.
+        let reply =
+            connection::ask(&Request::Break { receiver: receiver.bytes(), message: copy_of(message)? })?;
+        let Reply::Redirect { receiver, share_file_id } = reply else { return None };
+        let mut message = copy_of(message)?;
+        message.get_mut(SHARE_FILE_ID)?.copy_from_slice(&share_file_id.to_le_bytes());
+        Some((ServerId::from_bytes(receiver), message))
+    })
 }

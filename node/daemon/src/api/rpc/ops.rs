@@ -484,6 +484,11 @@ impl Ops for OpsService {
         request: Request<pb::CloseHandleRequest>,
     ) -> RpcResult<pb::CloseHandleResponse> {
         let open = DurableFileId(request.into_inner().durable_file_id);
+        if self.raft.read(|state| state.open(open).is_some_and(|open| open.description.is_only_listed())) {
+            return Err(Status::failed_precondition(
+                "Samba keeps this persistent handle itself, and closes it at its timeout",
+            ));
+        }
         self.carry_out(Command::CloseOpen { open }).await?;
         Ok(audited(pb::CloseHandleResponse {}, format!("durable_file_id={open}")))
     }

@@ -137,7 +137,7 @@ impl HandleJobs {
             let id = description.durable_file_id;
             self.shares.insert(description.share.clone());
             self.tried.extend(tried.get(&id));
-            if node_of(open).is_none_or(|node| node == here) {
+            if node_of(open).is_none_or(|node| node == here) || description.is_only_listed() {
                 continue;
             }
             let user = User::of(description);

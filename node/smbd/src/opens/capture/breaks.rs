@@ -10,8 +10,11 @@
 //! ([`LeaseRecord::may_be_outdated`](samba::records::LeaseRecord::may_be_outdated)).
 //!
 //! A disconnected open has no process that could get the message. Such an open is closed (MS-SMB2 3.3.4.7).
+//! So is a *claimed* open: the cluster has given it to a process, but its entry in the share modes is still
+//! disconnected. That process may have compared the file already, so its grant is stopped (`decision`).
 
-use samba::records::{OplockBreak, ServerId, SharedRecord};
+use frame::Reply;
+use samba::records::{LockingRecord, OplockBreak, ServerId, SharedRecord};
 use samba::{ImageChange, ImageError, OpenImage};
 use statedb::{ImageDigest, LeaseId, OpenDescription};
 use tracing::{debug, info};
@@ -26,22 +29,23 @@ pub(crate) async fn before_break(
     receiver: ServerId,
     message: &[u8],
     connection: &mut SmbdConnection,
-) -> Result<(), Refused> {
+) -> Result<Reply, Refused> {
     let request = OplockBreak::decode(message).ok_or(Refused::Message)?;
     // `smbd` waits for this break. Its result is reported when the receiver stores it, or when `smbd`
     // continues without an acknowledgement.
     if request.break_to.has_read_caching() {
-        return Ok(());
+        return Ok(Reply::Proceed);
     }
-    let record = opens.share_modes_of(request.file, connection).await?;
-    let lease = request.entry_in(&record, receiver).and_then(|entry| entry.lease());
-    let Some((client_guid, key)) = lease else { return Ok(()) };
-    let record = SharedRecord::Lease(LeaseId { client_guid, key });
+    let share_modes = opens.share_modes_of(request.file, connection).await?;
+    let lease = request.entry_in(&share_modes, receiver).and_then(|entry| entry.lease());
+    let Some((client_guid, key)) = lease else { return Ok(Reply::Proceed) };
+    let lease = LeaseId { client_guid, key };
+    let record = SharedRecord::Lease(lease);
     let _in_order = opens.lock_sharing(record, connection.pid()).await;
     let sharing: Vec<_> = opens.index().concerned(record, connection.pid()).cloned().collect();
     for local in sharing {
         let id = local.description.durable_file_id;
-        if local.process.is_none() {
+        if local.process.is_none() || share_modes.has_disconnected(id) {
             close_outdated(opens, &local.description, request).await?;
             continue;
         }
@@ -55,7 +59,16 @@ pub(crate) async fn before_break(
             Err(refused) => return Err(refused),
         }
     }
-    report_break_of_others(opens, record, request).await
+    report_break_of_others(opens, record, request, &share_modes).await?;
+    // Samba sends one break for a lease, to its first entry. That is a disconnected one, if there is any.
+    let connected =
+        share_modes.entries_of_lease(lease).find(|entry| entry.server_id != ServerId::DISCONNECTED);
+    Ok(match connected.filter(|_| receiver == ServerId::DISCONNECTED) {
+        Some(entry) => {
+            Reply::Redirect { receiver: entry.server_id.to_bytes(), share_file_id: entry.share_file_id }
+        }
+        None => Reply::Proceed,
+    })
 }
 
 /// Reports the break for the other opens under the same lease: opens on other nodes, and orphans.
@@ -63,13 +76,14 @@ async fn report_break_of_others(
     opens: &LocalOpens,
     record: SharedRecord,
     request: OplockBreak,
+    share_modes: &LockingRecord,
 ) -> Result<(), Refused> {
     loop {
         let mut changed = Vec::new();
         for open in opens.others_sharing(record, |_| true) {
             let is_away = open.deadline().is_some();
             let description = open.description;
-            if is_away {
+            if is_away || share_modes.has_disconnected(description.durable_file_id) {
                 close_outdated(opens, &description, request).await?;
                 continue;
             }

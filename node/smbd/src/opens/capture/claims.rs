@@ -14,7 +14,9 @@ use std::sync::Arc;
 use frame::{Refusal, Reply};
 use samba::OpenImage;
 use samba::records::OpenGlobal;
-use statedb::{AccessMask, CloseReason, DurableFileId, Instance, Outcome, Reclaim, Rejection, Request};
+use statedb::{
+    AccessMask, CloseReason, CreateGuid, DurableFileId, Instance, Outcome, Reclaim, Rejection, Request,
+};
 use support::error_chain::chain;
 use support::tasks;
 use tokio::sync::OwnedMutexGuard;
@@ -161,6 +163,7 @@ impl Capture {
     ) -> Result<(), Refused> {
         let opens = &self.opens;
         let Some(local) = opens.index().get(open).cloned().filter(|local| local.process.is_none()) else {
+            self.report_late_reclaim(open);
             return Ok(());
         };
         let (file, share, path) = (local.description.file, &local.description.share, &local.description.path);
@@ -189,6 +192,18 @@ impl Capture {
             warn!(durable_file_id = %open, error = %chain(&error), "cannot remove the records of a refused open yet");
         }
         Ok(())
+    }
+
+    /// Tells the history that a client has asked for an open which the cluster had closed. The history takes
+    /// that from a rejected claim, as for any other SMB server.
+    pub(crate) fn report_late_reclaim(&self, open: DurableFileId) {
+        /// Matches no open, in case a new one has got the same id.
+        const NO_CREATE_GUID: CreateGuid = CreateGuid([0xFF; 16]);
+        if self.opens.replica.history().is_unclaimed(open) {
+            let opens = Arc::clone(&self.opens);
+            let claim = Request::Claim(Reclaim { durable_file_id: open, create_guid: NO_CREATE_GUID });
+            tasks::spawn("capture-late-reclaim", async move { drop(opens.propose(claim).await) });
+        }
     }
 
     /// The reason to close an open that no request can reclaim. `None` if a request with the right share,

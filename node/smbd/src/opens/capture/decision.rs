@@ -56,6 +56,9 @@ pub(super) fn decide(intent: Intent, standing: Standing, is_protected: bool, is_
         (Intent::New, Unknown) if is_protected => Action::Protect,
         // The cluster has closed the open, but its record is still there.
         (Intent::Claim, Unknown) if is_protected => Action::Refuse,
+        // The cluster has closed the open since its claim. Samba cannot take a grant back, so the retry is
+        // refused.
+        (Intent::Grant, Unknown) if is_protected => Action::Reset,
         (_, Unknown) => Action::Proceed,
 
         // A process repeats its request after a restart of the sidecar. So each row also has the standing

@@ -103,7 +103,8 @@ async fn note_unknown_opens(opens: &LocalOpens, main_process: u32) {
         for open in databases.connected_opens().unwrap_or_default() {
             let (id, cookie) = (open.open_persistent_id, open.backend_cookie.as_ref());
             // Under CTDB there are also copies of the records of other nodes.
-            if replica.read(|state| state.open(id).is_none())
+            if !open.persistent
+                && replica.read(|state| state.open(id).is_none())
                 && cookie.is_some_and(|cookie| smbd.shares.protect_path(&cookie.service_path))
                 && process_of(open.holder()).is_some_and(|process| descends_from(process, main_process))
                 && !has_ended(databases, id)

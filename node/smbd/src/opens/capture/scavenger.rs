@@ -20,7 +20,11 @@ pub(crate) fn ends_open_too_early(opens: &LocalOpens, request: &Request) -> Resu
     let has_time_left = |state: &State, open: &Open| open.deadline().is_none_or(|end| end > state.now());
     let record = match Scope::of(request) {
         Some(Scope::Open(id)) => {
-            let is_early = |state: &State| state.open(id).is_some_and(|open| has_time_left(state, open));
+            let is_early = |state: &State| {
+                state
+                    .open(id)
+                    .is_some_and(|open| has_time_left(state, open) && !open.description.is_only_listed())
+            };
             return Ok(opens.replica.read(is_early));
         }
         Some(Scope::Record(record)) => record,

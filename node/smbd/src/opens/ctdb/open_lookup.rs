@@ -234,7 +234,8 @@ impl OpenLookup {
         let mut has_caught_up = false;
         loop {
             let (holder, keeper, applied) = self.replica.read(|state| {
-                let holder = state.open(open).map(Open::holder);
+                let holder =
+                    state.open(open).filter(|open| !open.description.is_only_listed()).map(Open::holder);
                 (holder, keeper_of_orphans(state), state.applied().map_or(0, |log_id| log_id.index))
             });
             match holder {

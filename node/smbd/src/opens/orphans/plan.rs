@@ -167,7 +167,7 @@ impl Records {
     }
 
     fn target_of(&self, state: &State, open: Option<&Open>) -> Target {
-        let Some(open) = open else { return Target::Gone };
+        let Some(open) = open.filter(|open| !open.description.is_only_listed()) else { return Target::Gone };
         let Some(here) = self.incarnation else { return Target::Elsewhere };
         match open.holder() {
             Some(holder) if holder != here => Target::Elsewhere,

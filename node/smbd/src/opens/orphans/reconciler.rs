@@ -395,6 +395,9 @@ impl Reconciler {
         let current = &mut self.current;
         let here = current.records.incarnation;
         if let Some(open) = state.open(id) {
+            if open.description.is_only_listed() {
+                return;
+            }
             self.key_filter.track(&open.description);
             self.key_filter.mark_remote_open(id, open.holder() != here);
             let may_be_lost = current.to_compare.records_are_lost && here.is_some() && open.holder() == here;
@@ -438,7 +441,13 @@ impl Reconciler {
             }
             installation::Records::Known(_) => {}
         }
-        let own = self.context.replica.opens_of(incarnation).await.into_iter();
+        let own = self
+            .context
+            .replica
+            .opens_of(incarnation)
+            .await
+            .into_iter()
+            .filter(|open| !open.description.is_only_listed());
         let own: Vec<_> =
             own.map(|open| (open.description.durable_file_id, open.deadline().is_some())).collect();
         let has_own = !own.is_empty();

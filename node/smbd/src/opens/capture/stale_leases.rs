@@ -1,0 +1,86 @@
+//! Removes the leases that Samba leaves behind for disconnected opens.
+//!
+//! A client such as Linux keeps one lease key for a file, also after it has given a handle up. If Samba still
+//! has a record of that key, the client's next open is refused because the file has another name by now, or
+//! gets caching that was never broken. `docs/internals/samba-reports.md` has the reproduction.
+
+use std::collections::BTreeSet;
+
+use frame::{Database, Reply};
+use samba::databases::{LocalDatabases, PlaceError};
+use samba::records::{LockingRecord, ShareModeEntry, SharedRecord, lease_record_key};
+use statedb::FileKey;
+use support::error_chain::chain;
+use tracing::{info, warn};
+
+use crate::opens::local_opens::LocalOpens;
+use crate::opens::orphans::databases::with_databases;
+use crate::process::refused::Refused;
+
+/// The reply to a store of a file's share modes, which names the leases that the store takes from
+/// disconnected opens. Only `smbd` can remove these safely, under its lock of the share modes.
+pub(super) fn reply_to_store(
+    opens: &LocalOpens,
+    file: FileKey,
+    share_modes: &[u8],
+) -> Result<Reply, Refused> {
+    let mut leases: BTreeSet<_> = opens.replica.read(|state| {
+        let disconnected = state.opens_of_file(file).filter(|open| open.deadline().is_some());
+        disconnected
+            .filter_map(|open| open.description.lease_id())
+            .map(|id| (id.client_guid, id.key))
+            .collect()
+    });
+    if !leases.is_empty() {
+        let record = LockingRecord::decode(opens.smbd.layout()?, share_modes)?;
+        for used in record.entries().iter().filter_map(ShareModeEntry::lease) {
+            leases.remove(&used);
+        }
+    }
+    let keys = Vec::from_iter(leases.into_iter().flat_map(|(client, key)| lease_record_key(client, key)));
+    Ok(if keys.is_empty() { Reply::Proceed } else { Reply::Purged { leases: keys } })
+}
+
+/// Handles [`frame::Request::LeaseRefused`]. The client has opened the file anew under its lease key, so it
+/// would not reclaim the lease's opens by their old name.
+pub(crate) async fn remove_if_renamed(
+    opens: &LocalOpens,
+    key: &[u8],
+    file: FileKey,
+    path: String,
+) -> Result<Reply, Refused> {
+    let Some(SharedRecord::Lease(lease)) = SharedRecord::of_key(Database::Leases, key) else {
+        return Ok(Reply::Proceed);
+    };
+    let new_path = path.clone();
+    if attempt(opens, move |databases| databases.is_outdated_lease(lease, file, &path)).await != Some(true) {
+        return Ok(Reply::Proceed);
+    }
+    let in_order = opens.lock_file(file).await;
+    let ids: Vec<_> = opens.replica.read(|state| {
+        let of_file = state
+            .opens_of_lease(lease)
+            .filter(|open| open.description.file == file && open.deadline().is_some());
+        of_file.map(|open| open.description.durable_file_id).collect()
+    });
+    for &id in &ids {
+        info!(durable_file_id = %id, "purging a disconnected open: its client has opened the file under a new name");
+        opens.purge(id).await?;
+    }
+    drop(in_order);
+    let removed = attempt(opens, move |databases| {
+        ids.into_iter().try_for_each(|id| databases.remove(id, file).map(drop))?;
+        // A record may be left of earlier opens. Only `smbd` can remove that safely.
+        databases.rename_lease(lease, file, &new_path)
+    });
+    Ok(removed.await.map_or(Reply::Proceed, |()| Reply::Retry))
+}
+
+/// After a failure, the lease stays as it does in plain Samba.
+async fn attempt<R: Send + 'static>(
+    opens: &LocalOpens,
+    work: impl FnOnce(&mut LocalDatabases) -> Result<R, PlaceError> + Send + 'static,
+) -> Option<R> {
+    let result = with_databases(&opens.smbd, &opens.replica, &opens.key_filter, work).await?;
+    result.inspect_err(|error| warn!(error = %chain(error), "cannot remove the lease of a closed open")).ok()
+}

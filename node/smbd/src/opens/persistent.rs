@@ -1,0 +1,210 @@
+//! Lists Samba's persistent handles in the replicated state, so that operators see them like durable ones.
+//!
+//! Samba makes these handles survive by itself, through its persistent databases. So no client waits for the
+//! list, and no decision about a file depends on it ([`OpenDescription::is_only_listed`]). The list follows
+//! Samba's records within about a second, and a handle that is closed sooner costs no log entry.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use samba::databases::LocalDatabases;
+use samba::records::OpenGlobal;
+use statedb::{
+    AccessMask, ClusterVersion, CreateAction, CreateOptions, Durability, DurableFileId, FileKey,
+    OpenDescription, Oplock, OplockState, Owner, Reclaim, Request, ShareAccess, ShareName, Sid, State,
+};
+use tokio::time::{Instant, sleep};
+
+use super::local_opens::{LocalOpens, process_of};
+use super::orphans::databases::with_databases;
+use crate::process::admission::descends_from;
+
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// How many records of unchanged handles are read in one interval. `smbd` does not report their CLOSE.
+const POLLED_MAX: usize = 256;
+
+/// How long a reclaim waits for the previous node to give the handle up. Its storage fence may come first.
+const GIVEN_UP_WITHIN: Duration = Duration::from_secs(60);
+
+/// The persistent handles of one incarnation.
+#[derive(Debug, Default)]
+pub(crate) struct PersistentHandles(Mutex<Changes>);
+
+#[derive(Debug, Default)]
+struct Changes {
+    /// The handles that clients have got here, new or reclaimed, and that the list does not show here yet.
+    granted: BTreeMap<DurableFileId, Granted>,
+    /// The handles whose records have changed in another way.
+    stored: BTreeSet<DurableFileId>,
+}
+
+#[derive(Debug)]
+struct Granted {
+    description: OpenDescription,
+    at: Instant,
+}
+
+/// What Samba's record says about a handle.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Found {
+    ConnectedHere,
+    /// It is disconnected, its process has died, or its client is at another node.
+    Away,
+    Closed,
+}
+
+/// Keeps the list up to date until the incarnation ends. `listed` are the handles that it shows here already.
+pub(crate) fn start(opens: Arc<LocalOpens>, main_process: u32, listed: BTreeSet<DurableFileId>) {
+    support::tasks::spawn("persistent-handles", async move {
+        opens
+            .proposer
+            .ended()
+            .run_until_cancelled(opens.persistent.follow(&opens, main_process, listed))
+            .await;
+    });
+}
+
+impl PersistentHandles {
+    /// Notes that `smbd` gives a handle to a client.
+    pub(crate) fn note_grant(&self, record: &OpenGlobal, share: ShareName, client_address: Arc<str>) {
+        let granted = Granted { description: describe(record, share, client_address), at: Instant::now() };
+        self.0.lock().granted.insert(record.open_persistent_id, granted);
+    }
+
+    /// Notes any other store of a handle's record.
+    pub(crate) fn note_store(&self, id: DurableFileId) {
+        self.0.lock().stored.insert(id);
+    }
+
+    async fn follow(&self, opens: &LocalOpens, main_process: u32, mut listed: BTreeSet<DurableFileId>) {
+        let here = opens.proposer.owner();
+        let mut unpolled = Vec::new();
+        let mut waiting = BTreeMap::new();
+        loop {
+            // The changes are noted before `smbd` stores them, so their records are read an interval later.
+            let Changes { mut granted, stored } = std::mem::take(&mut *self.0.lock());
+            sleep(INTERVAL).await;
+            // An older release would try to place these opens.
+            if opens.replica.timeouts().version() < ClusterVersion::REMEDIATION {
+                continue;
+            }
+            waiting.append(&mut granted);
+            waiting.retain(|_, granted| granted.at.elapsed() < GIVEN_UP_WITHIN);
+            if unpolled.is_empty() {
+                unpolled.extend(listed.iter().copied());
+            }
+            let polled = unpolled.split_off(unpolled.len().saturating_sub(POLLED_MAX));
+            let changed = stored.intersection(&listed).chain(waiting.keys()).copied();
+            let found = look_up(opens, main_process, changed.chain(polled).collect()).await;
+            let mut updates = Vec::new();
+            for &(id, found) in &found {
+                updates.push(commit(
+                    opens,
+                    opens.replica.read(|state| requests(state, here, id, found, waiting.get(&id))),
+                ));
+            }
+            futures::future::join_all(updates).await;
+            for (id, _) in found {
+                let owner = opens.replica.read(|state| state.open(id).map(|open| open.connected_through()));
+                if owner == Some(Some(here)) {
+                    listed.insert(id);
+                } else {
+                    listed.remove(&id);
+                }
+                // A reclaim waits until the previous node has given the handle up.
+                if owner.is_none() || owner == Some(Some(here)) {
+                    waiting.remove(&id);
+                }
+            }
+        }
+    }
+}
+
+/// A request that fails is decided anew from the state.
+async fn commit(opens: &LocalOpens, requests: Vec<Request>) {
+    for request in requests {
+        if let Ok((log_id, _)) = opens.propose(request).await {
+            opens.replica.applied_through(log_id.index).await;
+        }
+    }
+}
+
+/// Leaves out the records that cannot be read now.
+async fn look_up(
+    opens: &LocalOpens,
+    main_process: u32,
+    ids: BTreeSet<DurableFileId>,
+) -> Vec<(DurableFileId, Found)> {
+    if ids.is_empty() {
+        return Vec::new();
+    }
+    let read = move |databases: &mut LocalDatabases| {
+        let found = ids.into_iter().map_while(|id| {
+            let found = match databases.open_global(id).ok()?.map(|record| process_of(record.holder())) {
+                None => Found::Closed,
+                Some(Some(process)) if descends_from(process, main_process) => Found::ConnectedHere,
+                Some(_) => Found::Away,
+            };
+            Some((id, found))
+        });
+        found.collect()
+    };
+    with_databases(&opens.smbd, &opens.replica, &opens.key_filter, read).await.unwrap_or_default()
+}
+
+/// The requests that bring the list closer to Samba's record, in their order.
+fn requests(
+    state: &State,
+    here: Owner,
+    id: DurableFileId,
+    found: Found,
+    granted: Option<&Granted>,
+) -> Vec<Request> {
+    let Some(open) = state.open(id) else {
+        let new = granted.filter(|_| found == Found::ConnectedHere);
+        return Vec::from_iter(new.map(|granted| Request::Grant(Box::new(granted.description.clone()))));
+    };
+    match (open.deadline(), found) {
+        (Some(deadline), Found::ConnectedHere | Found::Closed) if granted.is_some() => vec![
+            Request::Claim(Reclaim { durable_file_id: id, create_guid: open.description.create_guid }),
+            Request::GrantClaim { open: id, left: deadline.since(state.now()) },
+        ],
+        _ if open.connected_through() != Some(here) => Vec::new(),
+        (_, Found::ConnectedHere) => Vec::new(),
+        (_, Found::Away) => vec![Request::Disconnect(id)],
+        (_, Found::Closed) => vec![Request::Close(id)],
+    }
+}
+
+fn describe(record: &OpenGlobal, share: ShareName, client_address: Arc<str>) -> OpenDescription {
+    OpenDescription {
+        durable_file_id: record.open_persistent_id,
+        create_guid: record.create_guid,
+        client_guid: record.client_guid,
+        app_instance: None,
+        durable_owner: Sid(record.open_owner.to_string().into()),
+        share,
+        path: record.backend_cookie.as_ref().map_or("", |cookie| &cookie.base_name).into(),
+        // No real file has this key, so no rule about the opens of a file sees the handle.
+        file: FileKey { extid: u64::MAX, ..record.file },
+        granted_access: AccessMask(0),
+        share_access: ShareAccess(ShareAccess::READ | ShareAccess::WRITE | ShareAccess::DELETE),
+        create_options: CreateOptions(0),
+        create_action: CreateAction::Opened,
+        oplock: Oplock::None,
+        oplock_state: OplockState::Held,
+        durability: Durability::Persistent,
+        durable_open_timeout: record.durable_timeout,
+        byte_range_locks: Vec::new(),
+        lock_sequence_array: Vec::new(),
+        delete_on_close: false,
+        position: 0,
+        allocation_size: 0,
+        client_address,
+        file_state: None,
+        image: Arc::default(),
+    }
+}

@@ -1,0 +1,115 @@
+//! Lets Linux's client use its mount option `persistenthandles` with every share.
+//!
+//! By default, Linux reclaims a handle only at its next read or write. Until then the open is disconnected,
+//! so Samba gives its file to any other client, and the idle client loses its locks and its lease unnoticed.
+//! With `persistenthandles`, Linux reclaims all handles as soon as it has reconnected. It accepts durable
+//! handles then, but refuses to mount unless the server has SMB2_GLOBAL_CAP_PERSISTENT_HANDLES.
+//!
+//! So the shim adds that capability to the response to a NEGOTIATE. It promises nothing by itself: a handle
+//! is persistent only on a continuously available share (MS-SMB2 3.3.5.9.10). Only a client that offers the
+//! POSIX extensions gets it, as Linux always does. Windows would not reconnect to a node whose capabilities
+//! differ, as they do during an upgrade (MS-SMB2 3.2.5.2).
+//!
+//! The response must be changed before it enters the preauthentication integrity hash (MS-SMB2 3.3.5.4).
+//! Samba hashes the request and then the response, each as header, fixed body and rest, from the buffers that
+//! it sends. So the shim interposes `gnutls_hash`, and needs to know no structure of Samba.
+
+use std::cell::Cell;
+use std::ffi::c_int;
+use std::slice;
+
+use crate::abi::{Opaque, real};
+use crate::fence::instance;
+
+/// The data of the negotiate context SMB3_POSIX_EXTENSIONS_AVAILABLE.
+const POSIX_EXTENSIONS: [u8; 16] = 0x93AD_2550_9CB4_11E7_B423_83DE_968B_CD7C_u128.to_be_bytes();
+
+/// SMB2_GLOBAL_CAP_PERSISTENT_HANDLES, and the offset of Capabilities in the response (MS-SMB2 2.2.4).
+const PERSISTENT_HANDLES: u8 = 0x10;
+const CAPABILITIES_AT: usize = 24;
+
+/// The length of a header, and also that of the fixed body of the response.
+const PART_LEN: usize = 64;
+
+/// What Samba is hashing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Hashing {
+    Other,
+    Request,
+    RequestOfLinux,
+    HeaderForLinux,
+    BodyForLinux,
+}
+
+thread_local! {
+    static HASHING: Cell<Hashing> = const { Cell::new(Hashing::Other) };
+}
+
+impl Hashing {
+    fn followed_by(self, part: &[u8]) -> Self {
+        if part.len() == PART_LEN && part.starts_with(b"\xFESMB\x40\0") {
+            let is_negotiate = part[12..14] == [0, 0];
+            let is_response = part[16] & 1 != 0;
+            return match (is_negotiate, is_response, self) {
+                (true, false, _) => Self::Request,
+                (true, true, Self::RequestOfLinux) => Self::HeaderForLinux,
+                _ => Self::Other,
+            };
+        }
+        match self {
+            Self::Request if part.windows(16).any(|data| data == POSIX_EXTENSIONS) => Self::RequestOfLinux,
+            Self::Request | Self::RequestOfLinux => self,
+            // The body of an error is shorter.
+            Self::HeaderForLinux if part.len() == PART_LEN => Self::BodyForLinux,
+            _ => Self::Other,
+        }
+    }
+}
+
+mod gnutls {
+    use super::{Opaque, c_int, real};
+
+    real! {
+        fn gnutls_hash(hash: Opaque, data: *mut u8, len: usize) -> c_int;
+    }
+}
+
+/// # Safety
+///
+/// As for GnuTLS's function.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn gnutls_hash(hash: Opaque, data: *mut u8, len: usize) -> c_int {
+    if instance::current().is_some() && !data.is_null() {
+        // SAFETY: the caller passes this many readable bytes.
+        HASHING.set(HASHING.get().followed_by(unsafe { slice::from_raw_parts(data, len) }));
+        if HASHING.get() == Hashing::BodyForLinux {
+            // SAFETY: this is the body of the response, which Samba has just written.
+            unsafe { *data.add(CAPABILITIES_AT) |= PERSISTENT_HANDLES };
+        }
+    }
+    // SAFETY: passed through.
+    unsafe { gnutls::gnutls_hash(hash, data, len) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn changes_body(command: u8, contexts: &[u8], body_len: usize) -> bool {
+        let header =
+            |flags| [b"\xFESMB\x40\0".as_slice(), &[0; 6], &[command, 0, 0, 0, flags], &[0; 47]].concat();
+        let previous_hash = [7; 64];
+        let parts: [&[u8]; _] =
+            [&header(0), &[0; 36], contexts, &previous_hash, &header(1), &vec![0; body_len]];
+        parts.into_iter().fold(Hashing::Other, Hashing::followed_by) == Hashing::BodyForLinux
+    }
+
+    #[test]
+    fn only_a_successful_negotiate_with_the_posix_extensions_gets_the_capability() {
+        let of_linux = [[1; 16], POSIX_EXTENSIONS].concat();
+        assert!(changes_body(0, &of_linux, 64));
+        assert!(!changes_body(0, &[1; 32], 64));
+        assert!(!changes_body(0, &of_linux, 8));
+        assert!(!changes_body(1, &of_linux, 64));
+    }
+}
