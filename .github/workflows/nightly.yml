@@ -30,8 +30,7 @@ jobs:
       - uses: actions/checkout@v5
       - run: git config --global --add safe.directory "$PWD"
       - run: tests/roots/make ${{ matrix.version }}
-      - run: tests/linux/make
-      # This also runs the tests of the Samba root and of the Linux client, now that they exist.
+      # This also runs the tests of the Samba root, now that it exists.
       - run: .ci/run test-long
       - run: tests/sanitizer
       - run: cargo run --bin conformance -- --samba ${{ matrix.version }} --logs /tmp/conformance
@@ -52,6 +51,18 @@ jobs:
       - uses: actions/checkout@v5
       - run: cargo install --locked cargo-nextest
       - run: make test-production
+
+  programs:
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --volume /dev:/dev
+    steps:
+      - uses: actions/checkout@v5
+      - run: .ci/run install-programs
+      - run: cargo run --release --bin chaos -- --programs
+      - run: cargo run --release --bin chaos -- --programs --all-active --kernel old
 
   seeds:
     runs-on: ubuntu-latest

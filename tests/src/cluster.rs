@@ -754,6 +754,15 @@ impl Cluster {
         self.start_smbd(node).await
     }
 
+    /// Restarts all nodes, whose ctdbds then move a public address between these interfaces.
+    pub async fn give_ctdb_an_address(&mut self, address: std::net::IpAddr, interface: &str) -> Result<()> {
+        self.kill_all()?;
+        for ctdbd in self.nodes.iter().filter_map(|node| node.ctdbd.as_ref()) {
+            ctdbd.add_public_address(address, interface)?;
+        }
+        self.start_all().await
+    }
+
     /// Starts every `ctdbd` that is not running. Returns when all are healthy.
     async fn start_ctdbds(&mut self) -> Result<()> {
         for Node { ctdbd, .. } in &mut self.nodes {

@@ -9,6 +9,7 @@ pub mod conformance;
 pub mod ctdb;
 pub mod failover_demo;
 mod files;
+pub mod linux;
 mod log_pipe;
 pub mod machines;
 pub mod many_clients;

@@ -87,6 +87,11 @@ impl Machine {
              ip address add {}/64 dev bridge nodad; ip link set bridge address 02:00:00:00:00:01 up",
             Self::ipv6_address_of(HARNESS)
         )));
+        Self::with_common_mounts(count)
+    }
+
+    /// The first machines in this thread's network. They have this thread's mounts.
+    pub(crate) fn with_common_mounts(count: u8) -> Vec<Arc<Self>> {
         (HARNESS + 1..).take(count.into()).map(|number| Arc::new(Self::connect(number))).collect()
     }
 

@@ -25,10 +25,12 @@ where
     }
     let arguments = A::parse();
     // Before the runtime starts its threads.
-    if A::command().get_matches().try_contains_id("storage").is_ok_and(|is_given| is_given)
+    let matches = A::command().get_matches();
+    let is_given = |option: &&str| matches.try_contains_id(option).is_ok_and(|is_given| is_given);
+    if let Some(option) = ["storage", "programs"].into_iter().find(is_given)
         && let Err(error) = crate::machines::enter_network()
     {
-        eprintln!("--storage needs root: {error}");
+        eprintln!("--{option} needs root: {error}");
         return ExitCode::FAILURE;
     }
     let runtime = Runtime::new().expect("a process can start its threads");

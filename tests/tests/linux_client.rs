@@ -1,107 +1,77 @@
-//! The SMB client of the Linux kernel keeps its handles when its node dies. It runs in a virtual machine,
-//! made by `tests/linux/make`.
+//! The SMB client of the Linux kernel, with real programs. `chaos --programs` runs all of them for longer.
 
-use std::{collections::BTreeSet, iter, process::Stdio};
-
-use harness::workload::idle_time;
-use statedb::OpenDescription;
-use tokio::{
-    io::{AsyncBufReadExt, BufReader, Lines},
-    process::{Child, ChildStdout, Command},
-};
+use harness::linux::programs::{self, Program, Report};
+use harness::linux::{Fault, Guest, Kernel, MOUNT_OPTIONS, Service};
 
 use crate::prelude::*;
 
-/// The limit for the boot and for each step. The boot takes seconds, and a step takes a fraction of one.
-const TIMEOUT: Duration = Duration::from_secs(120);
-
-/// The number of lines that `tests/linux/init` writes, and the line after which it is idle.
-const LINES: usize = 60;
-const IDLE_AFTER: usize = 20;
-
-/// A virtual machine that writes its progress to the console.
-struct Machine {
-    console: Lines<BufReader<ChildStdout>>,
-    _process: Child,
+async fn sqlite_through(
+    faults: &[Fault],
+    cluster: ClusterOptions,
+    kernel: Kernel,
+    mount_options: &str,
+) -> Report {
+    let evidence = tempfile::tempdir().unwrap();
+    let options = programs::Options {
+        cluster,
+        kernel,
+        mount_options: mount_options.to_owned(),
+        programs: vec![Program::Sqlite],
+        faults: faults.to_vec(),
+        evidence: evidence.path().to_owned(),
+    };
+    programs::run(options).await.unwrap()
 }
 
-impl Machine {
-    fn start(directory: &Path, arguments: &str) -> Self {
-        let mut process = Command::new("qemu-system-x86_64")
-            .args(["-m", "256", "-nodefaults", "-no-reboot", "-nographic", "-serial", "stdio"])
-            .args(["-netdev", "user,id=net", "-device", "virtio-net-pci,netdev=net,romfile="])
-            .arg("-kernel")
-            .arg(directory.join("vmlinuz"))
-            .arg("-initrd")
-            .arg(directory.join("initramfs"))
-            .args(["-append", &format!("console=ttyS0 quiet panic=-1 {arguments}")])
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .kill_on_drop(true)
-            .spawn()
-            .expect("qemu-system-x86_64 is installed by tests/linux/make");
-        let console = BufReader::new(process.stdout.take().expect("it is piped")).lines();
-        Self { console, _process: process }
-    }
+#[test(Samba, Ext4, Linux("current"), Ci, Alone)]
+fn with_the_documented_options_sqlite_and_an_idle_client_go_on_after_a_power_cut() {
+    assert!(fs::read_to_string("../docs/operating/clients.md").unwrap().contains(MOUNT_OPTIONS));
+    in_network(async {
+        let report = sqlite_through(&[Fault::PowerCut], separate(), Kernel::Current, MOUNT_OPTIONS).await;
+        assert!(report.all_kept() && report.granted_reclaims() >= 3, "{report}");
+    });
+}
 
-    /// Waits until the client writes this message.
-    async fn says(&mut self, wanted: &str, timeout: Duration) {
-        let mut said = Vec::new();
-        let found = tokio::time::timeout(timeout, async {
-            while let Ok(Some(line)) = self.console.next_line().await {
-                said.push(line);
-                let line = said.last().map(|line| line.trim_end()).unwrap_or_default();
-                assert!(!line.contains("client: FAILED"), "{said:#?}");
-                if line.ends_with(wanted) {
-                    return true;
-                }
-            }
-            false
+#[test(EverySamba, Ext4, Linux("old"))]
+fn an_idle_client_with_an_old_kernel_keeps_its_lock_in_a_death_and_in_a_drain() {
+    in_network(async {
+        let report =
+            sqlite_through(&[Fault::Death, Fault::Drain], all_active(), Kernel::Old, MOUNT_OPTIONS).await;
+        assert!(report.all_kept(), "{report}");
+    });
+}
+
+#[test(Samba, Ctdb, Ext4, Linux("current"))]
+fn with_ctdb_or_without_the_option_an_idle_client_loses_its_lock_and_keeps_a_stale_cache() {
+    for cluster in [with_ctdb().unprotected(), separate()] {
+        in_network(async {
+            let report = sqlite_through(&[Fault::Drain], cluster, Kernel::Current, "retrans=12").await;
+            assert_eq!(report.silent_losses.len(), 2, "{report}");
         });
-        assert_eq!(found.await, Ok(true), "the client does not say {wanted:?}: {said:#?}");
     }
 }
 
-#[test(EverySamba, LinuxClient)]
-async fn the_kernels_client_keeps_its_handles() {
-    let machine = runner::linux_client_dir();
-    let idle = idle_time(Duration::ZERO);
-    let tools = samba();
-    let (version, release) = (tools.version().unwrap(), tools.release());
-    let options = ClusterOptions::with_samba(PROGRAM, tools);
-    let mut cluster = Cluster::start(options).await.unwrap();
-    // The machine reaches only 127.0.0.1 of this host.
-    let nodes = iter::once(cluster.smb_address(0)).chain(iter::repeat(cluster.smb_address(1)));
-    let port = forward(([127, 0, 0, 1], 0).into(), nodes).await.port();
-    let credentials = cluster.credentials();
-    let (user, password) = (credentials.user, credentials.password);
-    let arguments =
-        format!("share={SHARE} port={port} user={user} password={password} idle={}", idle.as_secs());
-    let mut client = Machine::start(&machine, &arguments);
-    client.says(&format!("client: wrote {IDLE_AFTER}"), TIMEOUT).await;
-    wait::let_pass("the idle time of the client", idle).await;
+/// Without `persistenthandles`, the kernel gives the handles of closed files up without telling the server.
+#[test(EverySamba, Ext4, Linux("old"))]
+fn files_that_were_saved_before_a_death_can_be_renamed_and_opened_and_none_counts_as_lost() {
+    in_network(async {
+        let mut service = Service::start(separate()).await.unwrap();
+        let mut guest = Guest::boot(Kernel::Old).await.unwrap();
+        let mount = service.mount(&mut guest, "closetimeo=30").await.unwrap().path;
+        guest
+            .sh(&format!("cd {mount}; mkdir before; echo one >saved; echo two >before/saved"))
+            .await
+            .unwrap();
 
-    // Newer versions break the handle caching of a file that is unlinked. Then its open is not kept for
-    // the client, and the client opens the file again.
-    let keeps_unlinked = release < (22, 0);
-    let before = handles(&cluster, 1).await;
-    assert_eq!(before.len(), if keeps_unlinked { 2 } else { 1 }, "Samba {version}: {before:?}");
-    cluster.kill(0).unwrap();
-    client.says(&format!("client: wrote {}", IDLE_AFTER + 20), TIMEOUT).await;
-    let after = handles(&cluster, 1).await;
-    assert!(before.is_subset(&after), "Samba {version}: {before:?} became {after:?}");
-    client.says("client: done", TIMEOUT).await;
+        let dead = service.inject(Fault::Death).await.unwrap();
 
-    let written = fs::read_to_string(cluster.site().share_dir().join("log")).unwrap();
-    let expected: String = (1..=LINES).map(|line| format!("line {line}\n")).collect();
-    assert_eq!(written, expected);
-    assert!(!keeps_unlinked || !cluster.site().share_dir().join("temporary").exists());
-    assert_no_contradiction(&cluster, 1).await;
-}
-
-/// The paths and ids of all opens that outlive their connections.
-async fn handles(cluster: &Cluster, node: usize) -> BTreeSet<(String, u64)> {
-    let opens = cluster.opens(node).await.unwrap().into_iter().map(|open| open.description);
-    let kept = opens.filter(OpenDescription::outlives_its_connection);
-    kept.map(|open| (open.path.to_string(), open.durable_file_id.0)).collect()
+        wait::until!(guest.sh(&format!("stat -f {mount}")).await, "the reconnect");
+        let read = guest
+            .sh(&format!("cd {mount}; mv saved renamed; mv before after; cat renamed after/saved"))
+            .await;
+        assert_eq!(read.unwrap(), "one\ntwo");
+        let failover =
+            service.cluster.wait_for_failover((dead + 1) % 3, |failover| failover.purged > 0).await;
+        assert_eq!(failover.unwrap().lost, 0);
+    });
 }

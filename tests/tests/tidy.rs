@@ -550,7 +550,7 @@ fn the_gate_has_a_test_of_each_promise() {
     let rows: Vec<_> = rows.take_while(|line| !line.is_empty()).collect();
     assert!(rows.len() > 20, "the table of promises has moved");
     assert_eq!(Vec::from_iter(rows.into_iter().filter(|row| is_left_out_of_the_ci(row, &sources))), [""; 0]);
-    assert!(is_left_out_of_the_ci("| A promise. | `linux_client.rs` |", &sources));
+    assert!(is_left_out_of_the_ci("| A promise. | `fence_agents.rs` |", &sources));
 }
 
 #[test(Git)]

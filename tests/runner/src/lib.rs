@@ -27,7 +27,7 @@ use std::{
 #[doc(hidden)]
 pub use inventory::submit;
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
-pub use need::{Need, linux_client_dir, root_versions};
+pub use need::{Need, root_versions};
 use need::{Selection, Verdict};
 use report::LeftOut;
 pub use runner_macros::test;

@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeMap,
     env,
-    path::PathBuf,
     process::Command,
     sync::{LazyLock, Mutex},
 };
@@ -79,13 +78,8 @@ pub enum Need {
     Gluster,
     /// debhelper, and booting copies of this machine with systemd.
     Systemd,
-    /// The virtual machine that `tests/linux/make` builds.
-    LinuxClient,
-}
-
-/// The directory of the virtual machine with the SMB client of Linux.
-pub fn linux_client_dir() -> PathBuf {
-    env::var_os("HOLDFAST_LINUX_CLIENT").unwrap_or("/var/cache/holdfast/linux-client".into()).into()
+    /// This kernel of `tests/linux/make`, with the programs that its guest and its network need.
+    Linux(&'static str),
 }
 
 /// Software that has to be installed.
@@ -99,9 +93,7 @@ struct Software {
 
 /// The label of a test with these needs. Empty if a plain `cargo test` runs the test.
 pub(crate) fn label(needs: &[Need]) -> String {
-    let is_long = |need: &Need| {
-        matches!(need, Need::Long | Need::Alone | Need::LinuxClient) || need.privilege().is_some()
-    };
+    let is_long = |need: &Need| matches!(need, Need::Long | Need::Alone) || need.privilege().is_some();
     let is_other_samba = needs.iter().any(|need| matches!(need, Need::SambaVersion(_)));
     let suite = match needs {
         _ if needs.contains(&Need::Manual) => "manual",
@@ -153,10 +145,10 @@ impl Need {
                 let name = "another version of Samba, in a root directory (docs/internals/samba-versions.md)";
                 return scripted(format!(r#"test -d "{roots}/{version}""#), name.to_owned());
             }
-            Self::LinuxClient => {
-                let name = "the Linux client, which `tests/linux/make` installs";
-                let probe = format!("test -f '{}/initramfs'", linux_client_dir().display());
-                return scripted(probe, name.to_owned());
+            Self::Linux(kernel) => {
+                let kernels = "${HOLDFAST_LINUX_CLIENT:-/var/cache/holdfast/linux-client}";
+                let name = "the Linux client, which `.ci/run install-programs` installs";
+                return scripted(format!(r#"test -d "{kernels}/{kernel}""#), name.to_owned());
             }
             _ => return None,
         };
@@ -182,6 +174,7 @@ impl Need {
             Self::Ceph | Self::Gluster => {
                 ("FUSE and network namespaces", mounting("unshare --net true <>/dev/fuse"))
             }
+            Self::Linux(_) => ("tap devices", "unshare --net ip tuntap add probe mode tap".to_owned()),
             Self::Networks => ("network namespaces", "unshare --net true".to_owned()),
             Self::Systemd => {
                 let cgroups = "unshare --cgroup mount -t cgroup2 none at";
@@ -197,7 +190,6 @@ impl Need {
     fn required_by(self) -> Option<&'static str> {
         match self {
             Self::SambaVersion(_) => Some(REQUIRE_SAMBA_ROOTS),
-            Self::LinuxClient => None,
             _ => Some(REQUIRE_SAMBA),
         }
     }
@@ -327,7 +319,6 @@ mod tests {
             (&[old, Ctdb], long, "ctdbd", "", "runs"),
             (&[old], long, "4.19", REQUIRE_SAMBA, "ignored, needs another version"),
             (&[old], long, "4.19", REQUIRE_SAMBA_ROOTS, "fails"),
-            (&[LinuxClient], long, "initramfs", REQUIRE_SAMBA, "ignored, needs the Linux client"),
         ];
         for (needs, long, lacks, set, expected) in table {
             let machine = Fake { lacks, set, may_mount: long };

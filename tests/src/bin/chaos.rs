@@ -9,6 +9,10 @@ use clap::Parser;
 use harness::{
     chaos::{self, Fault, Options},
     cluster::{ClusterOptions, Release},
+    linux::{
+        self, Kernel,
+        programs::{self, Program},
+    },
     many_clients,
     many_opens::{ManyOpens, Step},
     program::ClusterArguments,
@@ -33,7 +37,21 @@ struct Arguments {
     /// a restarted sidecar, and half of them are reclaimed after the death of their node.
     #[arg(long, value_name = "N", conflicts_with_all = RANDOM_ONLY, conflicts_with_all = SAMBA_ONLY)]
     opens_by_grpc: Option<usize>,
-    /// Number of faults, one after the other [default: 50; with --clients 2].
+    /// Instead of the harness's clients: real programs on Linux's client, through deaths, power cuts and
+    /// drains. Without a list, all but shared-sqlite. The share has the first --durability. The control is
+    /// --ctdb --unprotected. Needs root, and `.ci/run install-programs`.
+    #[arg(long, value_name = "PROGRAM", num_args = 0..=1, value_delimiter = ',', conflicts_with_all = OWN_CLIENTS_ONLY)]
+    programs: Option<Vec<Program>>,
+    /// The kernel under these programs.
+    #[arg(long, value_enum, default_value_t, requires = "programs")]
+    kernel: Kernel,
+    /// The options of their mounts.
+    #[arg(long, value_name = "OPTIONS", default_value = linux::MOUNT_OPTIONS, requires = "programs")]
+    mount_options: String,
+    /// Make their share continuously available. Needs Samba 4.25, and --all-active or --ctdb.
+    #[arg(long, requires = "programs")]
+    continuously_available: bool,
+    /// Number of faults, one after the other [default: 50; with --clients 2; with --programs 20].
     #[arg(long, value_name = "N")]
     rounds: Option<usize>,
     /// Use only these faults.
@@ -92,6 +110,23 @@ struct Arguments {
 const RANDOM_ONLY: [&str; 10] =
     ["only", "drain", "gray", "resize", "upgrade_from", "upgrade", "users", "shares", "unprotected", "seed"];
 
+/// Arguments that do not work with real programs.
+const OWN_CLIENTS_ONLY: [&str; 13] = [
+    "clients",
+    "opens_by_grpc",
+    "only",
+    "drain",
+    "gray",
+    "resize",
+    "upgrade_from",
+    "upgrade",
+    "users",
+    "opens",
+    "shares",
+    "seed",
+    "storage",
+];
+
 /// Arguments that do not work on a cluster file system.
 const LOCAL_STORAGE_ONLY: [&str; 4] = ["gray", "resize", "opens_by_grpc", "upgrade_from"];
 
@@ -145,6 +180,7 @@ async fn run_chaos(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
     let (all_kept, mut document) = match (arguments.clients, arguments.opens_by_grpc) {
         (Some(clients), _) => reconnecting_clients(&arguments, clients).await?,
         (None, Some(opens)) => many_opens(&arguments, opens).await?,
+        (None, None) if arguments.programs.is_some() => real_programs(&arguments).await?,
         (None, None) => random_faults(&arguments).await?,
     };
     document["timing"] = json!(arguments.cluster.profile.timing());
@@ -202,6 +238,30 @@ async fn many_opens(arguments: &Arguments, opens: usize) -> Result<(bool, Value)
     }
     let document = json!({ "opens": opens, "steps": steps.iter().map(Step::json).collect::<Vec<_>>() });
     Ok((steps.iter().all(Step::all_kept), document))
+}
+
+async fn real_programs(arguments: &Arguments) -> Result<(bool, Value), Box<dyn Error>> {
+    let mode = arguments.durability[0].to_string();
+    let mut cluster = arguments.cluster()?.with_share_option("holdfast:durability", &mode);
+    if arguments.continuously_available {
+        cluster.smbd = cluster.smbd.continuously_available();
+    }
+    let faults = [linux::Fault::Death, linux::Fault::PowerCut, linux::Fault::Drain].into_iter().cycle();
+    let report = programs::run(programs::Options {
+        cluster,
+        kernel: arguments.kernel,
+        mount_options: arguments.mount_options.clone(),
+        programs: arguments
+            .programs
+            .clone()
+            .filter(|named| !named.is_empty())
+            .unwrap_or(Program::USUAL.into()),
+        faults: faults.take(arguments.rounds.unwrap_or(20)).collect(),
+        evidence: arguments.evidence(&format!("programs-{}", std::process::id())),
+    })
+    .await?;
+    println!("{report}");
+    Ok((report.all_kept(), report.json()))
 }
 
 async fn random_faults(arguments: &Arguments) -> Result<(bool, Value), Box<dyn Error>> {

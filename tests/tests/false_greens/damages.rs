@@ -13,7 +13,7 @@ use crate::real_storage::Logged;
 const NOTICED_WITHIN: Duration = Duration::from_secs(40);
 
 /// The time for which a harmless damage must leave it green, and a failover must fail under a red status.
-const WATCHED_FOR: Duration = Duration::from_secs(9);
+const WATCHED_FOR: Duration = Duration::from_secs(12);
 
 /// Three machines with the distribution's `smb.conf`, and with a second network for the clients.
 pub(crate) struct Site {
@@ -77,18 +77,7 @@ impl Site {
 
     /// Restarts the ctdbds with a public address, and with their script for it.
     pub(crate) async fn give_ctdb_the_address(&mut self) {
-        self.cluster.0.kill_all().unwrap();
-        self.on_ctdb_nodes(
-            "sed -i /disabled/d ctdb.conf; echo 198.51.100.100/24 eth1 >public_addresses
-            echo CTDB_SCRIPT_VARDIR=$PWD/var >rc.local; chmod +x rc.local
-            ln -s /etc/ctdb/functions .; ln -s $SCRIPTS/10.interface.script events/legacy",
-        );
-        // The roots of other versions lack ethtool. In test mode, ctdbd adds an address repeatedly.
-        self.on_ctdb_nodes(
-            "echo 'command -v ethtool >/dev/null || ethtool() { echo Link detected: yes; }
-            add_ip_to_iface() { ip address replace $2/$3 dev $1; }' >>rc.local",
-        );
-        self.cluster.0.start_all().await.unwrap();
+        self.cluster.0.give_ctdb_an_address([198, 51, 100, 100].into(), "eth1").await.unwrap();
     }
 
     /// Waits until a finding of the status contains this text.

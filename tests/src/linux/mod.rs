@@ -1,0 +1,15 @@
+//! The SMB client of the Linux kernel, with real programs, as the judge of a failover.
+//!
+//! The unmodified `cifs.ko` runs in User Mode Linux, which needs no KVM. `tests/linux/make` installs it.
+
+mod guest;
+pub mod programs;
+mod report;
+mod service;
+pub mod wire;
+
+pub use self::guest::{Guest, Kernel, Mount, Process};
+pub use self::service::{Fault, Service};
+
+/// The mount options that `docs/operating/clients.md` recommends.
+pub const MOUNT_OPTIONS: &str = "sloppy,persistenthandles,retrans=12,closetimeo=0";

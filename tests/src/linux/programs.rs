@@ -1,0 +1,238 @@
+//! `chaos --programs`: real programs work on Linux's client, while the node under them fails again and again.
+
+use std::{
+    cell::{Cell, RefCell},
+    fs,
+    path::PathBuf,
+    time::{Duration, Instant, SystemTime},
+};
+
+use anyhow::{Context, Result, ensure};
+use derive_more::Display;
+use futures::future::try_join_all;
+use serde_json::Value;
+use tokio::time::sleep;
+
+pub use super::report::Report;
+use super::report::{FailedStep, Outcome};
+use super::wire::Exchange;
+use super::{Fault, Guest, Kernel, Mount, Process, Service};
+use crate::{cluster::ClusterOptions, samba::SHARE};
+
+/// The pause between two steps of a program, and after an error.
+const PAUSE: Duration = Duration::from_millis(100);
+const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
+
+/// How long the programs may take to work again. Linux notices a silent server after three minutes.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
+
+/// Linux tries to reconnect every 3 s. After this time, an idle mount has had two attempts.
+const IDLE_MOUNT_RETURNS_WITHIN: Duration = Duration::from_secs(7);
+
+/// A class of `tests/linux/programs.py`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, clap::ValueEnum)]
+#[display(rename_all = "kebab-case")]
+pub enum Program {
+    /// SQLite with one writer.
+    Sqlite,
+    /// Commits of git.
+    Git,
+    /// rsync of a tree, which is then renamed.
+    Rsync,
+    /// fio with verification.
+    Fio,
+    /// ext4 on a loop device.
+    LoopDevice,
+    /// LibreOffice Writer saves a document.
+    LibreOffice,
+    /// One of several writers of a database. Needs a continuously available share.
+    SharedSqlite,
+}
+
+impl Program {
+    /// Those whose opens can be durable.
+    pub const USUAL: [Self; 6] =
+        [Self::Sqlite, Self::Git, Self::Rsync, Self::Fio, Self::LoopDevice, Self::LibreOffice];
+}
+
+/// The parameters of a run.
+#[derive(Debug)]
+pub struct Options {
+    /// The cluster.
+    pub cluster: ClusterOptions,
+    /// The kernel of the client.
+    pub kernel: Kernel,
+    /// As for `mount.cifs`.
+    pub mount_options: String,
+    /// Each gets a mount of its own.
+    pub programs: Vec<Program>,
+    /// The faults, in their order.
+    pub faults: Vec<Fault>,
+    /// The directory for the logs and the requests, if a program has seen an error.
+    pub evidence: PathBuf,
+}
+
+/// Runs the programs through the faults. The thread must have [entered a
+/// network](crate::machines::enter_network).
+pub async fn run(options: Options) -> Result<Report> {
+    let mut service = Service::start(options.cluster.clone()).await?;
+    let mut guest = Guest::boot(options.kernel).await?;
+    let result = work(&options, &mut service, &mut guest).await;
+    if !result.as_ref().is_ok_and(Report::is_without_errors) {
+        service.cluster.keep_logs(&options.evidence)?;
+        let requests = String::from_iter(guest.wire()?.iter().map(|exchange| format!("{exchange}\n")));
+        fs::write(options.evidence.join("requests.txt"), requests)?;
+        fs::write(options.evidence.join("guest.log"), guest.console())?;
+        eprintln!("The logs and all requests are in {}.", options.evidence.display());
+    }
+    result
+}
+
+async fn work(options: &Options, service: &mut Service, guest: &mut Guest) -> Result<Report> {
+    let mut users = Vec::new();
+    let mut processes = Vec::new();
+    for &program in &options.programs {
+        // Otherwise one writer would use the size that the database had a second ago.
+        let uncached = if program == Program::SharedSqlite { ",actimeo=0" } else { "" };
+        let mount = service.mount(guest, &format!("{}{uncached}", options.mount_options)).await?;
+        let mut process = guest.process().await?;
+        process
+            .run(&format!("program = {program:?}('{}/{program}'); program.next_step()", mount.path))
+            .await?;
+        users.push(User::new(program, mount));
+        processes.push(process);
+    }
+    service.cluster.volume(SHARE).sync()?;
+
+    let is_over = Cell::new(false);
+    let working = users.iter().zip(&mut processes).map(|(user, process)| user.work(process, &is_over));
+    let faults = async {
+        let losses = inject_faults(options, service, guest, &users).await;
+        is_over.set(true);
+        losses
+    };
+    let (_, silent_losses) = tokio::try_join!(try_join_all(working), faults)?;
+
+    let reader = service.mount(guest, "").await?;
+    let wire = guest.wire()?;
+    let mut outcomes = Vec::new();
+    for (user, mut process) in users.into_iter().zip(processes) {
+        let checked =
+            process.attempt(&format!("program.wrong_data('{}/{}')", reader.path, user.program)).await?;
+        outcomes.push(user.outcome(checked.map_or_else(|error| vec![error], |found| texts(&found)), &wire));
+    }
+    Ok(Report {
+        kernel: guest.sh("uname -r").await?,
+        mount_options: options.mount_options.clone(),
+        faults: options.faults.len(),
+        outcomes,
+        silent_losses,
+        reclaims: wire.into_iter().filter(|exchange| exchange.is_reclaim && exchange.is_durable).collect(),
+    })
+}
+
+/// Returns what an idle client has lost without an error.
+async fn inject_faults(
+    options: &Options,
+    service: &mut Service,
+    guest: &mut Guest,
+    users: &[User],
+) -> Result<Vec<String>> {
+    let idle_mount = service.mount(guest, &options.mount_options).await?;
+    let colleague = service.mount(guest, &options.mount_options).await?;
+    let mut idle_client = guest.process().await?;
+    let mut losses = Vec::new();
+    for (round, &fault) in (1..).zip(&options.faults) {
+        idle_client.run(&format!("idle = IdleClient('{}', 'idle{round}')", idle_mount.path)).await?;
+        sleep(Duration::from_millis(rand::random_range(1000..3000))).await;
+        let began_at = Instant::now();
+        let node = service.inject(fault).await?;
+        let idle_mount_is_back = sleep(IDLE_MOUNT_RETURNS_WITHIN);
+        until_all_work(users).await.with_context(|| format!("after the {fault} of round {round}"))?;
+        eprintln!("{round:>3}: {fault} of node {node}; all programs work after {:.1?}", began_at.elapsed());
+        service.repair(node, fault).await?;
+        idle_mount_is_back.await;
+        let lost = idle_client.attempt(&format!("idle.losses('{}')", colleague.path)).await?;
+        let lost = lost.map_or_else(|error| vec![format!("files ({error})")], |lost| texts(&lost));
+        losses.extend(lost.iter().map(|what| format!("{what}, in the {fault} of round {round}")));
+    }
+    Ok(losses)
+}
+
+/// Waits until each program has begun and completed a step.
+async fn until_all_work(users: &[User]) -> Result<()> {
+    let since = Instant::now();
+    while let Some(user) = users.iter().find(|user| user.last_success_began_at.get() < since) {
+        let program = user.program;
+        ensure!(
+            since.elapsed() < RECOVERY_TIMEOUT,
+            "{program} keeps failing: {:?}",
+            user.failures.borrow().last()
+        );
+        sleep(PAUSE).await;
+    }
+    Ok(())
+}
+
+fn texts(list: &Value) -> Vec<String> {
+    list.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
+}
+
+/// Somebody who uses one program, and starts it again after an error.
+struct User {
+    program: Program,
+    mount: Mount,
+    steps: Cell<usize>,
+    last_success_began_at: Cell<Instant>,
+    longest_step: Cell<Duration>,
+    failures: RefCell<Vec<FailedStep>>,
+}
+
+impl User {
+    fn new(program: Program, mount: Mount) -> Self {
+        Self {
+            program,
+            mount,
+            steps: Cell::default(),
+            last_success_began_at: Cell::new(Instant::now()),
+            longest_step: Cell::default(),
+            failures: RefCell::default(),
+        }
+    }
+
+    async fn work(&self, process: &mut Process, is_over: &Cell<bool>) -> Result<()> {
+        // A background write may fail after its step has ended, and then fails the next one.
+        let mut window_began_at = SystemTime::now();
+        while !is_over.get() {
+            let began_at = Instant::now();
+            let result = process.attempt("program.next_step()").await.context(self.program)?;
+            let window = window_began_at..SystemTime::now();
+            window_began_at = window.end;
+            self.steps.update(|steps| steps + 1);
+            self.longest_step.update(|longest| longest.max(began_at.elapsed()));
+            if let Err(error) = result {
+                self.failures.borrow_mut().push(FailedStep { window, error, cause: None });
+                sleep(PAUSE_AFTER_ERROR).await;
+                // If this fails, so does the next step.
+                let _ = process.attempt("program.close()").await?;
+            } else {
+                self.last_success_began_at.set(began_at);
+                sleep(PAUSE).await;
+            }
+        }
+        process.run("program.close()").await.map(drop)
+    }
+
+    fn outcome(self, wrong_data: Vec<String>, wire: &[Exchange]) -> Outcome {
+        let own = Vec::from_iter(wire.iter().filter(|exchange| *exchange.client.ip() == self.mount.address));
+        let mut failures = self.failures.into_inner();
+        failures.iter_mut().for_each(|failure| failure.find_cause(&own));
+        Outcome {
+            program: self.program,
+            steps: self.steps.get(),
+            longest_step: self.longest_step.get(),
+            failures,
+            wrong_data,
+        }
+    }
+}

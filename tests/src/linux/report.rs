@@ -1,0 +1,282 @@
+//! The result of `chaos --programs`, and the rules by which an error counts as the kernel's.
+
+use std::{
+    fmt,
+    ops::Range,
+    time::{Duration, SystemTime},
+};
+
+use comfy_table::{Table, presets};
+use derive_more::Display;
+use serde_json::{Value, json};
+
+use super::programs::Program;
+use super::wire::{Exchange, seconds};
+use crate::smb_client::NtStatus;
+
+/// What the wire shows during a step that has failed. `docs/operating/clients.md` explains each. If it shows
+/// several, the first one counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display)]
+pub(super) enum Cause {
+    #[display("THE SERVER has refused a request")]
+    Refused,
+    #[display("the kernel has used a FileId from before its reconnect")]
+    StaleFileId,
+    #[display("the kernel has repeated a request that the dead node had carried out")]
+    CarriedOutTwice,
+    #[display("the kernel has not repeated a request that was in flight")]
+    NotRepeated,
+    #[display("the kernel has reconnected in place of sending a request")]
+    NotSent,
+}
+
+/// What the programs also get without a fault. The numbers are NO_MORE_FILES, OBJECT_PATH_NOT_FOUND, and the
+/// CANNOT_DELETE of a read-only file.
+const ORDINARY: [NtStatus; 9] = [
+    NtStatus::SUCCESS,
+    NtStatus::MORE_PROCESSING_REQUIRED,
+    NtStatus::OBJECT_NAME_NOT_FOUND,
+    NtStatus::NOT_FOUND,
+    NtStatus::END_OF_FILE,
+    NtStatus::LOCK_NOT_GRANTED,
+    NtStatus(0x8000_0006),
+    NtStatus(0xC000_003A),
+    NtStatus(0xC000_0121),
+];
+
+/// How the programs report the kernel's EAGAIN. The loop device and SQLite make an I/O error of it.
+const TRY_AGAIN: [&str; 4] = ["EAGAIN", "temporarily unavailable", "EIO", "SQLITE_IOERR"];
+
+impl Cause {
+    /// What one request of a step shows. `later` are the following requests of that step.
+    fn shown_by(request: &Exchange, later: &[&Exchange], error: &str) -> Option<Self> {
+        // No program waits for these.
+        if ["CLOSE", "ECHO"].contains(&request.command) {
+            return None;
+        }
+        let is_repetition = |other: &&Exchange| {
+            (other.command, &other.file, other.offset) == (request.command, &request.file, request.offset)
+                && (other.is_replay || other.offset.is_some())
+        };
+        let Some(status) = request.status else {
+            return (!later.iter().any(is_repetition)).then_some(Self::NotRepeated);
+        };
+        match status {
+            _ if request.is_reclaim && request.is_durable && is_refused(request) => Some(Self::Refused),
+            NtStatus::FILE_CLOSED if request.has_stale_file_id => Some(Self::StaleFileId),
+            NtStatus::OBJECT_NAME_COLLISION | NtStatus::OBJECT_NAME_NOT_FOUND
+                if request.is_replay && request.changes_name =>
+            {
+                Some(Self::CarriedOutTwice)
+            }
+            _ if !ORDINARY.contains(&status) => Some(Self::Refused),
+            _ if request.command == "SESSION_SETUP" && TRY_AGAIN.iter().any(|text| error.contains(text)) => {
+                Some(Self::NotSent)
+            }
+            _ => None,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct FailedStep {
+    /// From the end of the previous step to the end of this one.
+    pub(super) window: Range<SystemTime>,
+    pub(super) error: String,
+    /// With the request that shows it.
+    pub(super) cause: Option<(Cause, Exchange)>,
+}
+
+impl FailedStep {
+    /// `wire` has the requests of the program's mount.
+    pub(super) fn find_cause(&mut self, wire: &[&Exchange]) {
+        let during = Vec::from_iter(wire.iter().copied().filter(|request| self.window.contains(&request.at)));
+        let shown = during.iter().enumerate().filter_map(|(position, &request)| {
+            Some((Cause::shown_by(request, &during[position + 1..], &self.error)?, request.clone()))
+        });
+        self.cause = shown.min_by_key(|(cause, _)| *cause);
+    }
+
+    fn is_of_kernel(&self) -> bool {
+        self.cause.as_ref().is_some_and(|(cause, _)| *cause != Cause::Refused)
+    }
+}
+
+impl fmt::Display for FailedStep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} at {:.3}: ", self.error, seconds(self.window.end))?;
+        match &self.cause {
+            Some((cause, exchange)) => write!(f, "{cause} ({exchange})"),
+            None => write!(f, "NOT EXPLAINED"),
+        }
+    }
+}
+
+fn is_refused(exchange: &Exchange) -> bool {
+    exchange.status.is_some_and(|status| status != NtStatus::SUCCESS)
+}
+
+/// What one program has seen.
+#[derive(Debug)]
+pub(super) struct Outcome {
+    pub(super) program: Program,
+    pub(super) steps: usize,
+    pub(super) longest_step: Duration,
+    pub(super) failures: Vec<FailedStep>,
+    pub(super) wrong_data: Vec<String>,
+}
+
+impl Outcome {
+    fn errors_of_kernel(&self) -> usize {
+        self.failures.iter().filter(|failure| failure.is_of_kernel()).count()
+    }
+
+    fn other_errors(&self) -> usize {
+        self.failures.len() - self.errors_of_kernel()
+    }
+}
+
+/// The result of a run.
+#[derive(Debug)]
+pub struct Report {
+    pub(super) kernel: String,
+    pub(super) mount_options: String,
+    pub(super) faults: usize,
+    pub(super) outcomes: Vec<Outcome>,
+    /// The locks and caches that an idle client has lost without an error.
+    pub silent_losses: Vec<String>,
+    /// The requests to reclaim a durable open.
+    pub(super) reclaims: Vec<Exchange>,
+}
+
+impl Report {
+    /// Whether all data are right, nothing was lost silently, and each error is the kernel's.
+    pub fn all_kept(&self) -> bool {
+        self.silent_losses.is_empty()
+            && self
+                .outcomes
+                .iter()
+                .all(|outcome| outcome.wrong_data.is_empty() && outcome.other_errors() == 0)
+    }
+
+    pub(super) fn is_without_errors(&self) -> bool {
+        self.all_kept()
+            && self.refused_reclaims().next().is_none()
+            && self.outcomes.iter().all(|outcome| outcome.failures.is_empty())
+    }
+
+    /// How many reclaims the server has granted.
+    pub fn granted_reclaims(&self) -> usize {
+        self.reclaims.iter().filter(|reclaim| reclaim.status == Some(NtStatus::SUCCESS)).count()
+    }
+
+    fn refused_reclaims(&self) -> impl Iterator<Item = &Exchange> {
+        self.reclaims.iter().filter(|reclaim| is_refused(reclaim))
+    }
+
+    /// The same as JSON.
+    pub fn json(&self) -> Value {
+        let programs = self.outcomes.iter().map(|outcome| {
+            json!({
+                "program": outcome.program.to_string(),
+                "steps": outcome.steps,
+                "longest_step_ms": outcome.longest_step.as_millis(),
+                "errors_of_kernel": outcome.errors_of_kernel(),
+                "other_errors": outcome.other_errors(),
+                "errors": Vec::from_iter(outcome.failures.iter().map(ToString::to_string)),
+                "wrong_data": outcome.wrong_data,
+            })
+        });
+        json!({
+            "all_kept": self.all_kept(),
+            "kernel": self.kernel,
+            "mount_options": self.mount_options,
+            "faults": self.faults,
+            "programs": Vec::from_iter(programs),
+            "silent_losses": self.silent_losses,
+            "granted_reclaims": self.granted_reclaims(),
+            "refused_reclaims": self.refused_reclaims().count(),
+        })
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut table = Table::new();
+        table.load_style(presets::NOTHING);
+        table.set_header([
+            "program",
+            "steps",
+            "longest",
+            "the kernel's errors",
+            "other errors",
+            "wrong data",
+        ]);
+        for outcome in &self.outcomes {
+            let program = outcome.program;
+            outcome.failures.iter().try_for_each(|failure| writeln!(f, "{program}: {failure}"))?;
+            outcome.wrong_data.iter().try_for_each(|what| writeln!(f, "{program}: WRONG DATA: {what}"))?;
+            table.add_row([
+                program.to_string(),
+                outcome.steps.to_string(),
+                format!("{:.1?}", outcome.longest_step),
+                outcome.errors_of_kernel().to_string(),
+                outcome.other_errors().to_string(),
+                outcome.wrong_data.len().to_string(),
+            ]);
+        }
+        self.silent_losses.iter().try_for_each(|loss| writeln!(f, "An idle client has lost its {loss}."))?;
+        self.refused_reclaims().try_for_each(|reclaim| writeln!(f, "Refused: {reclaim}"))?;
+        writeln!(f, "\nLinux {}, -o {}, {} faults:\n{table}", self.kernel, self.mount_options, self.faults)?;
+        writeln!(
+            f,
+            "Reclaims: {} granted, {} refused.",
+            self.granted_reclaims(),
+            self.refused_reclaims().count()
+        )?;
+        write!(f, "Locks and caches that an idle client has lost silently: {}.", self.silent_losses.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn write(status: Option<NtStatus>) -> Exchange {
+        Exchange {
+            at: SystemTime::UNIX_EPOCH,
+            client: "192.0.2.231:1000".parse().expect("an address"),
+            command: "WRITE",
+            file: "disk".to_owned(),
+            offset: Some(0),
+            changes_name: false,
+            is_reclaim: false,
+            is_durable: true,
+            is_replay: false,
+            has_stale_file_id: false,
+            status,
+        }
+    }
+
+    fn is_of_kernel(wire: &[&Exchange]) -> bool {
+        let mut step = FailedStep {
+            window: SystemTime::UNIX_EPOCH..SystemTime::now(),
+            error: "EIO".to_owned(),
+            cause: None,
+        };
+        step.find_cause(wire);
+        step.is_of_kernel()
+    }
+
+    #[test]
+    fn an_error_is_the_kernels_only_if_the_wire_shows_that_and_the_server_has_refused_nothing() {
+        let in_flight = write(None);
+        let refused =
+            Exchange { command: "CREATE", is_reclaim: true, ..write(Some(NtStatus::OBJECT_NAME_NOT_FOUND)) };
+        assert!(is_of_kernel(&[&in_flight]));
+        assert!(!is_of_kernel(&[]));
+        assert!(!is_of_kernel(&[&in_flight, &write(Some(NtStatus::SUCCESS))]));
+        assert!(!is_of_kernel(&[&in_flight, &refused]));
+        assert!(!is_of_kernel(&[&write(Some(NtStatus::FILE_CLOSED)), &in_flight]));
+    }
+}

@@ -1,0 +1,121 @@
+//! Three file servers behind one public address, and the faults of the one that has it.
+
+use std::sync::Arc;
+
+use anyhow::Result;
+use derive_more::Display;
+
+use super::{Guest, Mount};
+use crate::{
+    cluster::{Cluster, ClusterOptions, Clustering},
+    machines::Machine,
+    samba::SHARE,
+    volume::FileSystem,
+};
+
+/// What happens to the node with the clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
+pub enum Fault {
+    /// Its cable is cut, and all its processes are killed.
+    #[display("death")]
+    Death,
+    /// The same, and the share loses all that was not synced.
+    #[display("power cut")]
+    PowerCut,
+    /// `holdfast nodes drain`, or `ctdb disable` in the control.
+    #[display("drain")]
+    Drain,
+}
+
+/// A cluster as a real client sees it. The thread must have [entered a
+/// network](crate::machines::enter_network).
+#[derive(Debug)]
+pub struct Service {
+    /// Its nodes.
+    pub cluster: Cluster,
+    machines: Vec<Arc<Machine>>,
+}
+
+impl Service {
+    /// Starts the cluster, with its share on ext4. The address is moved by ctdbd if there is one, and
+    /// otherwise by Holdfast.
+    pub async fn start(mut options: ClusterOptions) -> Result<Self> {
+        let address = Machine::free_address();
+        let has_ctdbd = options.clustering == Clustering::Ctdb && !options.clusterd;
+        anyhow::ensure!(has_ctdbd || options.protected, "the control needs CTDB, which moves its address");
+        if !has_ctdbd {
+            options.public_addresses = format!("{{ address = \"{address}\" }}");
+        }
+        options.smbd.global_options.push(("bind interfaces only".to_owned(), "no".to_owned()));
+        let machines = Machine::with_common_mounts(3);
+        let mut cluster = Cluster::start(options.on(&machines).with_volume(SHARE, FileSystem::Ext4)).await?;
+        if has_ctdbd {
+            cluster.give_ctdb_an_address(address, "eth0").await?;
+        }
+        let mut service = Self { cluster, machines };
+        service.until_all_could_serve().await?;
+        service.node_with_address(None).await?;
+        Ok(service)
+    }
+
+    /// Mounts the share in a guest.
+    pub async fn mount(&self, guest: &mut Guest, options: &str) -> Result<Mount> {
+        guest.mount(Machine::free_address(), &self.cluster.credentials(), options).await
+    }
+
+    /// Injects a fault, waits until the address has moved, and returns the node that had it.
+    pub async fn inject(&mut self, fault: Fault) -> Result<usize> {
+        let node = self.node_with_address(None).await?;
+        match (fault, self.cluster.ctdbd(node)) {
+            (Fault::Drain, Some(ctdbd)) if !self.cluster.has_holdfast() => drop(ctdbd.ask("disable").await),
+            (Fault::Drain, _) => self.cluster.drain(node).await?,
+            (Fault::Death | Fault::PowerCut, _) => {
+                self.machines[node].unplug();
+                self.cluster.kill(node)?;
+                self.machines[node].sh(&format!("ip address flush to {}", Machine::free_address()));
+            }
+        }
+        if fault == Fault::PowerCut {
+            self.cluster.lose_page_cache()?;
+        }
+        self.node_with_address(Some(node)).await?;
+        Ok(node)
+    }
+
+    /// Ends a fault, and waits until the node could take over.
+    pub async fn repair(&mut self, node: usize, fault: Fault) -> Result<()> {
+        match (fault, self.cluster.ctdbd(node)) {
+            (Fault::Drain, Some(ctdbd)) if !self.cluster.has_holdfast() => drop(ctdbd.ask("enable").await),
+            (Fault::Drain, _) => self.cluster.undrain(node).await?,
+            (Fault::Death | Fault::PowerCut, _) => {
+                self.machines[node].plug_in();
+                self.cluster.start_node(node).await?;
+            }
+        }
+        self.until_all_could_serve().await
+    }
+
+    async fn until_all_could_serve(&mut self) -> Result<()> {
+        self.cluster.ctdb_recovered().await?;
+        if self.cluster.has_holdfast() {
+            wait::try_until!(
+                {
+                    self.cluster.restart_fenced().await;
+                    let status = self.cluster.status(0).await;
+                    wait::is(status, |status| {
+                        status.as_ref().is_ok_and(|status| status.nodes.iter().all(|node| node.can_take_over))
+                    })
+                },
+                "three nodes that can take over"
+            )??;
+        }
+        Ok(())
+    }
+
+    async fn node_with_address(&self, other_than: Option<usize>) -> Result<usize> {
+        let has_it = |node: &usize| {
+            Some(*node) != other_than && self.machines[*node].has_address(Machine::free_address())
+        };
+        Ok(wait::try_until!((0..self.machines.len()).find(has_it), "a node with the public address")?)
+    }
+}
