@@ -10,7 +10,7 @@ use frame::{Reply, Request};
 
 use super::tree_connect;
 use crate::abi::smbd::{Conn, FileId, Name};
-use crate::abi::status::{INVALID_PARAMETER, Status};
+use crate::abi::status::{INVALID_PARAMETER, SHARING_VIOLATION, Status};
 use crate::abi::tevent::Frame;
 use crate::abi::{Opaque, real};
 use crate::connection;
@@ -53,7 +53,11 @@ pub(super) fn around_open(conn: Conn, name: Name, has_lease: bool, open: impl Fn
         remove_purged();
         status = open();
     }
-    remove_purged();
+    // With this status, Samba may have deferred the open until a lease is broken, and will run it again. It
+    // is then the first watcher of the share modes, and would take the wake-up of a wait for their lock.
+    if status != SHARING_VIOLATION {
+        remove_purged();
+    }
     status
 }
 
