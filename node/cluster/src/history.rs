@@ -216,8 +216,13 @@ impl ReplicatedHistory {
         };
         let mut advanced = BTreeSet::new();
         for (index, transition) in input.transitions.iter().enumerate() {
+            let was_claimed = self.was_claimed(transition.open);
             let resolved = self.note_in_failover(transition, drained);
             self.note_close(transition, resolved.map(|(id, _)| id));
+            // Some refusals keep the open, in case that its client corrects the request.
+            if was_claimed && matches!(transition.kind, TransitionKind::Closed { reason: Some(_), .. }) {
+                progress.extend(self.note_loss(transition.open));
+            }
             if let Some((id, result)) = resolved {
                 progress.push(FailoverProgress::Resolved(index, result));
                 advanced.insert(id);
@@ -324,7 +329,10 @@ impl ReplicatedHistory {
             | TransitionKind::Closed { loss: Loss::SmbService(from), .. } => Some(from.into()),
             TransitionKind::Closed { loss: Loss::Nothing, reason: Some(_) } => drained.map(Into::into),
             // The open waits until its reclaim is granted.
-            TransitionKind::Claimed => return None,
+            TransitionKind::Claimed => {
+                self.note_claim(transition.open);
+                return None;
+            }
             TransitionKind::Reclaimed { .. } | TransitionKind::Closed { .. } => None,
         };
         // A drained node can die before its open has moved. The open then counts for the death, not the
@@ -342,12 +350,24 @@ impl ReplicatedHistory {
         Some((id, result))
     }
 
+    fn note_claim(&mut self, open: DurableFileId) {
+        if self.failover_of(open).is_some() && !self.was_claimed(open) {
+            self.waiting.entry(open.0 % WAITING_ROWS).claimed.push(open.0);
+        }
+    }
+
+    /// Whether a client has asked for an open that still waits in its failover.
+    fn was_claimed(&self, open: DurableFileId) -> bool {
+        self.waiting.get(open.0 % WAITING_ROWS).is_some_and(|row| row.claimed.contains(&open.0))
+    }
+
     /// Returns the failover in which the open was waiting, if any.
     fn end_wait(&mut self, open: DurableFileId) -> Option<u64> {
         let id = self.failover_of(open)?;
-        let row = &mut self.waiting.entry(open.0 % WAITING_ROWS).failovers;
-        row.remove(&open.0);
-        if row.is_empty() {
+        let row = self.waiting.entry(open.0 % WAITING_ROWS);
+        row.failovers.remove(&open.0);
+        row.claimed.retain(|claimed| *claimed != open.0);
+        if row.failovers.is_empty() {
             self.waiting.remove(open.0 % WAITING_ROWS);
         }
         if let Some(failover) = self.failovers.get_mut(id) {

@@ -197,7 +197,7 @@ pub(super) fn timeline(failover: &Failover, handles_max: usize) -> String {
     text +=
         &Rows::new(["ID", "FILE", "CLIENT", "RESULT", "AFTER", "TIME LEFT"], 1).page(shown.iter().map(row));
     if let Some(more @ 1..) = failover.opens.len().checked_sub(handles_max) {
-        text += &format!("and {more} more, which had more time left: --all\n");
+        text += &format!("and {more} more: --all\n");
     }
     text
 }

@@ -107,6 +107,51 @@ async fn a_closed_handle_counts_as_lost_only_when_its_client_asks_for_it() {
     assert!(shown.contains("Handles: 1 lost.") && shown.contains("lost: purged"), "{shown}");
 }
 
+#[test(Samba, Long)]
+async fn a_handle_that_is_kept_after_a_refusal_counts_as_lost_when_it_is_closed() {
+    let (mut cluster, client, open, _) = after_failover(separate()).await;
+    let share = cluster.site().share_dir();
+    fs::rename(share.join("before"), share.join("after")).unwrap();
+    make_dir(&share.join("before"));
+    assert_refused(client.share.create(open.reconnect_request()).await, NtStatus::INVALID_PARAMETER);
+
+    client.share.create(CreateRequest::new(r"after\file")).await.unwrap();
+
+    cluster.wait_for_failover(2, |failover| failover.lost == 1).await.unwrap();
+}
+
+#[test(Samba, Long)]
+async fn an_open_that_purges_one_lease_and_breaks_another_misses_no_wake_up() {
+    /// A process of Samba that misses its wake-up tries a lock again after 5 to 9 s.
+    const HUNG: Duration = Duration::from_secs(5);
+    let cluster = Cluster::start(separate()).await.unwrap();
+    let paths = Vec::from_iter((0..40).map(|number| format!("file{number}")));
+    let gone = ConnectedClient::connect(&cluster, 0).await;
+    for path in &paths {
+        gone.open(path).await;
+    }
+    gone.session.drop_connection().await;
+    let holder = ConnectedClient::connect(&cluster, 0).await;
+    let opener = ConnectedClient::connect(&cluster, 0).await;
+    let mut breaks = holder.session.breaks();
+    for path in &paths {
+        // A stat open gets a lease, and purges nothing.
+        let stat = CreateRequest {
+            desired_access: AccessMask::READ_ATTRIBUTES,
+            ..CreateRequest::durable_v2_with_lease(path)
+        };
+        let key = holder.share.create(stat).await.unwrap().response().lease.unwrap().key;
+        let acknowledge = async {
+            breaks.next(wait::LIMIT).await.expect("the holder has write caching");
+            holder.share.acknowledge_lease_break(key, LeaseState::READ).await.unwrap();
+        };
+
+        let (opened, ()) = tokio::join!(tokio::time::timeout(HUNG, opener.open(path)), acknowledge);
+
+        assert!(opened.is_ok(), "{path}");
+    }
+}
+
 /// Before 4.20.6, Samba reclaims no handle of a file with several opens.
 #[test(SambaVersion("4.22"))]
 async fn a_break_reaches_a_client_that_has_reclaimed_only_one_handle_of_its_lease() {

@@ -37,8 +37,8 @@ impl Restarting {
 
 fn note(history: &mut ReplicatedHistory, open: u64, kind: TransitionKind, subject: Subject) {
     let transition = Transition { open: DurableFileId(open), kind, subject };
-    history.note_loss(&transition);
-    history.note_in_failover(&transition, None);
+    let resolved = history.note_in_failover(&transition, None);
+    history.note_close(&transition, resolved.map(|(failover, _)| failover));
 }
 
 fn reclaimed(left: u64) -> TransitionKind {

@@ -154,7 +154,7 @@ impl FailoverReports {
         ];
         registry.register(
             "failover_opens",
-            "Opens in failovers by result. Refused ones were dirty, or their reclaim was refused",
+            "Opens in failovers by result. Refused ones could not be given back; lost_opens counts those asked for",
             counters(
                 "result",
                 results.map(|(name, result)| (name, opens.get(&result).copied().unwrap_or(0))),

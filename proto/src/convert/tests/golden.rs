@@ -623,7 +623,7 @@ fn state_of_a_grpc_server_of_0_1_0_is_refused_with_advice() {
     }
 }
 
-fn history_rows() -> [(&'static str, pb::history_record::Row); 6] {
+fn history_rows() -> [(&'static str, pb::history_record::Row); 8] {
     use crate::pb::{events::v1 as events, ops::v1 as ops, smb::v1 as smb};
     use pb::history_record::Row;
     let position = pb::HistoryPosition {
@@ -644,7 +644,10 @@ fn history_rows() -> [(&'static str, pb::history_record::Row); 6] {
         node_id: Some(3),
         margin_ms: Some(4),
         reason: events::CloseReason::Dirty.into(),
+        is_lost: false,
+        failover: None,
     };
+    let asked_for = ops::FailoverOpen { is_lost: true, failover: Some(7), ..open.clone() };
     let kind = ops::FailoverStepKind::Placed.into();
     let failover = ops::Failover {
         id: 7,
@@ -657,6 +660,7 @@ fn history_rows() -> [(&'static str, pb::history_record::Row); 6] {
         purged: 14,
         not_durable: 15,
         refused: 16,
+        lost: 0,
         smallest_margin_ms: Some(17),
         opens: vec![open.clone()],
     };
@@ -667,8 +671,13 @@ fn history_rows() -> [(&'static str, pb::history_record::Row); 6] {
             Row::Position(pb::HistoryPosition { clients_wait: true, ..<_>::default() }),
         ),
         ("position", Row::Position(position)),
+        (
+            "failover-with-loss",
+            Row::Failover(ops::Failover { lost: 18, opens: vec![asked_for], ..failover.clone() }),
+        ),
         ("failover", Row::Failover(failover)),
-        ("waiting", Row::Waiting(pb::WaitingOpens { failovers: [(1, 7)].into() })),
+        ("waiting", Row::Waiting(pb::WaitingOpens { failovers: [(1, 7)].into(), claimed: Vec::new() })),
+        ("waiting-claimed", Row::Waiting(pb::WaitingOpens { failovers: [(1, 7)].into(), claimed: vec![1] })),
         ("lost", Row::Lost(open)),
         ("sample", Row::Sample(sample)),
     ]
