@@ -155,7 +155,7 @@ fn table() -> Option<Table> {
     table.set("durable_disconnect", &[create_file::durable_disconnect as _])?;
     table.set("close", &[create_file::close as _])?;
     table.set("durable_reconnect", &[reclaim::durable_reconnect as _])?;
-    table.set("fstat", &[reclaim::fstat as _])?;
+    table.set("fstat", &[response::fstat as _])?;
     table.set("fget_dos_attributes", &[reclaim::fget_dos_attributes as _])?;
     table.set("chdir", &[dead_mount::chdir as _])?;
     table.set("file_id_create", &[other_mounts::file_id_create as _])?;

@@ -3,6 +3,7 @@
 //! The unmodified `cifs.ko` runs in User Mode Linux, which needs no KVM. `tests/linux/make` installs it.
 
 mod guest;
+mod program;
 pub mod programs;
 mod report;
 mod service;

@@ -7,12 +7,12 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use anyhow::{Context, Result, ensure};
-use derive_more::Display;
+use anyhow::{Context, Result};
 use futures::future::try_join_all;
 use serde_json::Value;
 use tokio::time::sleep;
 
+pub use super::program::Program;
 pub use super::report::Report;
 use super::report::{FailedStep, Outcome};
 use super::wire::Exchange;
@@ -23,37 +23,12 @@ use crate::{cluster::ClusterOptions, samba::SHARE};
 const PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
 
-/// How long the programs may take to work again. Linux notices a silent server after three minutes.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
+/// A program that fails for this long has lost data that it needs. Samba keeps an abandoned handle for
+/// a minute.
+const GIVEN_UP_AFTER: Duration = Duration::from_secs(100);
 
 /// Linux tries to reconnect every 3 s. After this time, an idle mount has had two attempts.
 const IDLE_MOUNT_RETURNS_WITHIN: Duration = Duration::from_secs(7);
-
-/// A class of `tests/linux/programs.py`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, clap::ValueEnum)]
-#[display(rename_all = "kebab-case")]
-pub enum Program {
-    /// SQLite with one writer.
-    Sqlite,
-    /// Commits of git.
-    Git,
-    /// rsync of a tree, which is then renamed.
-    Rsync,
-    /// fio with verification.
-    Fio,
-    /// ext4 on a loop device.
-    LoopDevice,
-    /// LibreOffice Writer saves a document.
-    LibreOffice,
-    /// One of several writers of a database. Needs a continuously available share.
-    SharedSqlite,
-}
-
-impl Program {
-    /// Those whose opens can be durable.
-    pub const USUAL: [Self; 6] =
-        [Self::Sqlite, Self::Git, Self::Rsync, Self::Fio, Self::LoopDevice, Self::LibreOffice];
-}
 
 /// The parameters of a run.
 #[derive(Debug)]
@@ -148,7 +123,7 @@ async fn inject_faults(
         let began_at = Instant::now();
         let node = service.inject(fault).await?;
         let idle_mount_is_back = sleep(IDLE_MOUNT_RETURNS_WITHIN);
-        until_all_work(users).await.with_context(|| format!("after the {fault} of round {round}"))?;
+        until_all_work(users).await;
         eprintln!("{round:>3}: {fault} of node {node}; all programs work after {:.1?}", began_at.elapsed());
         service.repair(node, fault).await?;
         idle_mount_is_back.await;
@@ -160,18 +135,11 @@ async fn inject_faults(
 }
 
 /// Waits until each program has begun and completed a step.
-async fn until_all_work(users: &[User]) -> Result<()> {
+async fn until_all_work(users: &[User]) {
     let since = Instant::now();
-    while let Some(user) = users.iter().find(|user| user.last_success_began_at.get() < since) {
-        let program = user.program;
-        ensure!(
-            since.elapsed() < RECOVERY_TIMEOUT,
-            "{program} keeps failing: {:?}",
-            user.failures.borrow().last()
-        );
+    while users.iter().any(|user| user.last_success_began_at.get() < since && !user.has_given_up.get()) {
         sleep(PAUSE).await;
     }
-    Ok(())
 }
 
 fn texts(list: &Value) -> Vec<String> {
@@ -184,6 +152,7 @@ struct User {
     mount: Mount,
     steps: Cell<usize>,
     last_success_began_at: Cell<Instant>,
+    has_given_up: Cell<bool>,
     longest_step: Cell<Duration>,
     failures: RefCell<Vec<FailedStep>>,
 }
@@ -195,6 +164,7 @@ impl User {
             mount,
             steps: Cell::default(),
             last_success_began_at: Cell::new(Instant::now()),
+            has_given_up: Cell::default(),
             longest_step: Cell::default(),
             failures: RefCell::default(),
         }
@@ -203,7 +173,8 @@ impl User {
     async fn work(&self, process: &mut Process, is_over: &Cell<bool>) -> Result<()> {
         // A background write may fail after its step has ended, and then fails the next one.
         let mut window_began_at = SystemTime::now();
-        while !is_over.get() {
+        let mut failing_since: Option<Instant> = None;
+        while !is_over.get() && !self.has_given_up.get() {
             let began_at = Instant::now();
             let result = process.attempt("program.next_step()").await.context(self.program)?;
             let window = window_began_at..SystemTime::now();
@@ -211,11 +182,19 @@ impl User {
             self.steps.update(|steps| steps + 1);
             self.longest_step.update(|longest| longest.max(began_at.elapsed()));
             if let Err(error) = result {
-                self.failures.borrow_mut().push(FailedStep { window, error, cause: None });
+                // A lasting error counts once.
+                let is_repeated = failing_since.is_some()
+                    && self.failures.borrow().last().is_some_and(|last| last.error == error);
+                if !is_repeated {
+                    self.failures.borrow_mut().push(FailedStep { window, error, cause: None });
+                }
+                self.has_given_up
+                    .set(failing_since.get_or_insert_with(Instant::now).elapsed() > GIVEN_UP_AFTER);
                 sleep(PAUSE_AFTER_ERROR).await;
                 // If this fails, so does the next step.
                 let _ = process.attempt("program.close()").await?;
             } else {
+                failing_since = None;
                 self.last_success_began_at.set(began_at);
                 sleep(PAUSE).await;
             }
@@ -223,7 +202,10 @@ impl User {
         process.run("program.close()").await.map(drop)
     }
 
-    fn outcome(self, wrong_data: Vec<String>, wire: &[Exchange]) -> Outcome {
+    fn outcome(self, mut wrong_data: Vec<String>, wire: &[Exchange]) -> Outcome {
+        if self.has_given_up.get() {
+            wrong_data.push("the program has never worked again".to_owned());
+        }
         let own = Vec::from_iter(wire.iter().filter(|exchange| *exchange.client.ip() == self.mount.address));
         let mut failures = self.failures.into_inner();
         failures.iter_mut().for_each(|failure| failure.find_cause(&own));

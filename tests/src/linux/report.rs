@@ -10,7 +10,7 @@ use comfy_table::{Table, presets};
 use derive_more::Display;
 use serde_json::{Value, json};
 
-use super::programs::Program;
+use super::program::Program;
 use super::wire::{Exchange, seconds};
 use crate::smb_client::NtStatus;
 
@@ -49,14 +49,14 @@ const TRY_AGAIN: [&str; 4] = ["EAGAIN", "temporarily unavailable", "EIO", "SQLIT
 
 impl Cause {
     /// What one request of a step shows. `later` are the following requests of that step.
-    fn shown_by(request: &Exchange, later: &[&Exchange], error: &str) -> Option<Self> {
+    fn shown_by(request: &Exchange, later: &[&Exchange], error: &str, marks_replays: bool) -> Option<Self> {
         // No program waits for these.
         if ["CLOSE", "ECHO"].contains(&request.command) {
             return None;
         }
         let is_repetition = |other: &&Exchange| {
             (other.command, &other.file, other.offset) == (request.command, &request.file, request.offset)
-                && (other.is_replay || other.offset.is_some())
+                && (other.is_replay || (!marks_replays && other.offset.is_some()))
         };
         let Some(status) = request.status else {
             return (!later.iter().any(is_repetition)).then_some(Self::NotRepeated);
@@ -91,8 +91,13 @@ impl FailedStep {
     /// `wire` has the requests of the program's mount.
     pub(super) fn find_cause(&mut self, wire: &[&Exchange]) {
         let during = Vec::from_iter(wire.iter().copied().filter(|request| self.window.contains(&request.at)));
+        // Linux 6.1 repeats reads and writes without the flag. In 7.2, such a request is a new one.
+        let marks_replays = wire.iter().any(|request| request.is_replay);
         let shown = during.iter().enumerate().filter_map(|(position, &request)| {
-            Some((Cause::shown_by(request, &during[position + 1..], &self.error)?, request.clone()))
+            Some((
+                Cause::shown_by(request, &during[position + 1..], &self.error, marks_replays)?,
+                request.clone(),
+            ))
         });
         self.cause = shown.min_by_key(|(cause, _)| *cause);
     }

@@ -505,7 +505,7 @@ impl Registrar {
             os::run_blocking(move || LocalOpens::new(proposer, replica, smbd, key_filter, degraded, own))
                 .await,
         );
-        crate::opens::persistent::start(Arc::clone(&opens), hello.main_process, listed);
+        let persistent = crate::opens::persistent::start(Arc::clone(&opens), hello.main_process, listed);
         let (reconciled, mounts) = (self.reconciled.clone(), Arc::clone(&self.mounts));
         let gate = Arc::new(Gate::new(Arc::clone(&opens), reconciled, &self.context, mounts, tree_connects));
         Incarnation {
@@ -517,6 +517,7 @@ impl Registrar {
                 Arc::clone(&opens),
                 Arc::clone(&gate),
                 Arc::clone(&self.crashed_processes),
+                persistent,
                 hello.unbound_hooks.is_empty(),
             ),
             deletions: Deletions::start(Arc::clone(&opens)),

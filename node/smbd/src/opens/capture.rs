@@ -48,6 +48,7 @@ use self::degrade::Scope;
 use self::shared_records::shared_record_changed;
 use super::local_opens::{LocalOpen, LocalOpens, UNKNOWN_PROCESS, process_of};
 use super::orphans::crashed_processes::CrashedProcesses;
+use super::persistent::PersistentHandles;
 use super::tree_connects::TreeConnect;
 use super::tree_connects::gate::Gate;
 use crate::process::connection::{ConnectionError, SmbdConnection};
@@ -86,6 +87,7 @@ pub(crate) struct Capture {
     opens: Arc<LocalOpens>,
     gate: Arc<Gate>,
     crashed_processes: Arc<CrashedProcesses>,
+    persistent: Arc<PersistentHandles>,
     /// Whether Samba calls all functions that the shim interposes. Otherwise no open can be protected.
     has_all_hooks: bool,
     /// Index of the newest log entry that disconnected an open of a crashed process.
@@ -101,10 +103,19 @@ impl Capture {
         opens: Arc<LocalOpens>,
         gate: Arc<Gate>,
         crashed_processes: Arc<CrashedProcesses>,
+        persistent: Arc<PersistentHandles>,
         has_all_hooks: bool,
     ) -> Self {
         let (dead_process_index, last_disconnected) = (AtomicU64::new(0), Mutex::default());
-        Self { opens, gate, crashed_processes, has_all_hooks, dead_process_index, last_disconnected }
+        Self {
+            opens,
+            gate,
+            crashed_processes,
+            persistent,
+            has_all_hooks,
+            dead_process_index,
+            last_disconnected,
+        }
     }
 
     /// Disconnects the opens of a process that has exited while the rest of `smbd` lives, as after a clean
@@ -241,9 +252,9 @@ impl Capture {
         if record.persistent {
             match (intent, self.gate.share_of(&TreeConnect { process, tree_id: create.tree_id })) {
                 (Intent::New | Intent::Grant, Some(share)) => {
-                    self.opens.persistent.note_grant(&record, share, Arc::clone(connection.client_address()));
+                    self.persistent.note_grant(&record, share, Arc::clone(connection.client_address()));
                 }
-                _ => self.opens.persistent.note_store(id),
+                _ => self.persistent.note_store(id),
             }
             return Ok(if intent == Intent::Claim { Reply::Claimed { known: None } } else { Reply::Proceed });
         }

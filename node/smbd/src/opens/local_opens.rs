@@ -58,7 +58,6 @@ pub(crate) type Changed = (ImageDigest, OpenDescription);
 /// The opens of one incarnation.
 #[derive(Debug)]
 pub(crate) struct LocalOpens {
-    pub(crate) persistent: super::persistent::PersistentHandles,
     pub(crate) proposer: Arc<Proposer>,
     pub(crate) replica: Replica,
     pub(crate) smbd: Arc<SmbdSetup>,
@@ -103,7 +102,6 @@ impl LocalOpens {
             file_locks,
             group_commit,
             change_begins: Notify::new(),
-            persistent: Default::default(),
         }
     }
 

@@ -57,14 +57,17 @@ enum Found {
 }
 
 /// Keeps the list up to date until the incarnation ends. `listed` are the handles that it shows here already.
-pub(crate) fn start(opens: Arc<LocalOpens>, main_process: u32, listed: BTreeSet<DurableFileId>) {
+pub(crate) fn start(
+    opens: Arc<LocalOpens>,
+    main_process: u32,
+    listed: BTreeSet<DurableFileId>,
+) -> Arc<PersistentHandles> {
+    let handles = Arc::new(PersistentHandles::default());
+    let followed = Arc::clone(&handles);
     support::tasks::spawn("persistent-handles", async move {
-        opens
-            .proposer
-            .ended()
-            .run_until_cancelled(opens.persistent.follow(&opens, main_process, listed))
-            .await;
+        opens.proposer.ended().run_until_cancelled(followed.follow(&opens, main_process, listed)).await;
     });
+    handles
 }
 
 impl PersistentHandles {

@@ -22,9 +22,9 @@ use frame::{FileState, Intent, Refusal, Request, time_of_day_ns};
 
 use super::own_opens::own_opens;
 use super::stamp::Found;
-use super::{durability, moved_file, response, sticky_time, tree_connect};
+use super::{durability, moved_file, sticky_time, tree_connect};
 use crate::abi::cookie::{self, Cookie, NDR_INVALID};
-use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Stat};
+use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp};
 use crate::abi::status::{INVALID_PARAMETER, OBJECT_NAME_NOT_FOUND, SUCCESS, Status};
 use crate::abi::tevent::Frame;
 use crate::abi::vfs::{self, Handle, Word};
@@ -276,7 +276,7 @@ unsafe extern "C" fn ndr_pull_vfs_default_durable_cookie(ndr: Opaque, flags: c_i
 }
 
 /// Puts the metadata that Samba has just read into the cookie, if `fsp` is the handle of a reclaim.
-fn update_cookie(fsp: Fsp) -> bool {
+pub(super) fn update_cookie(fsp: Fsp) -> bool {
     let Some(reclaim @ Reclaim { cookie: Some(cookie), .. }) = opening() else { return false };
     let is_reclaimed = fsp.open() == reclaim.open;
     if is_reclaimed {
@@ -286,18 +286,6 @@ fn update_cookie(fsp: Fsp) -> bool {
         PHASE.set(Phase::Opening(Reclaim { fsp: Some(fsp), ..reclaim }));
     }
     is_reclaimed
-}
-
-pub(super) unsafe extern "C" fn fstat(handle: Handle, fsp: Fsp, stat: *mut Stat) -> c_int {
-    // SAFETY: passed through.
-    let result = unsafe { vfs::smb_vfs_call_fstat(handle.next(), fsp, stat) };
-    if result == 0 {
-        // SAFETY: the call has set the member.
-        super::storage_session::examine_mount(fsp, unsafe { (*stat).device });
-    }
-    response::examines(fsp);
-    update_cookie(fsp);
-    result
 }
 
 /// Updates the cookie again, because Samba reads the creation time together with the DOS attributes.

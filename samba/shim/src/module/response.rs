@@ -5,13 +5,14 @@
 //! shim interposes two functions of libtevent. For unrelated requests, they cost a few memory loads.
 
 use std::cell::Cell;
-use std::ffi::{CStr, c_char};
+use std::ffi::{CStr, c_char, c_int};
 
 use frame::{HandleState, Request};
 
 use super::{create_file, durability, files, reclaim, sticky_time, tree_connect, without_module};
-use crate::abi::smbd::{self, Fsp};
+use crate::abi::smbd::{self, Fsp, Stat};
 use crate::abi::status::{SUCCESS, Status};
+use crate::abi::vfs::{self, Handle};
 use crate::abi::{tevent, version};
 use crate::connection;
 use crate::fence::instance;
@@ -32,12 +33,20 @@ thread_local! {
 }
 
 /// Notes that Samba reads the metadata of a handle.
-pub(super) fn examines(fsp: Fsp) {
+pub(super) unsafe extern "C" fn fstat(handle: Handle, fsp: Fsp, stat: *mut Stat) -> c_int {
+    // SAFETY: passed through.
+    let result = unsafe { vfs::smb_vfs_call_fstat(handle.next(), fsp, stat) };
+    if result == 0 {
+        // SAFETY: the call has set the member.
+        super::storage_session::examine_mount(fsp, unsafe { (*stat).device });
+    }
     if !fsp.open().is_null() {
         // SAFETY: it is only compared.
         let fsp = unsafe { fsp.kept() };
         EXAMINED.set(Some(fsp));
     }
+    reclaim::update_cookie(fsp);
+    result
 }
 
 /// Syncs what a request has changed, and reports what it has set on handles. If the storage reports an error,

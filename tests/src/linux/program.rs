@@ -1,0 +1,29 @@
+//! The programs that can run in the guest.
+
+use derive_more::Display;
+
+/// A class of `tests/linux/programs.py`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, clap::ValueEnum)]
+#[display(rename_all = "kebab-case")]
+pub enum Program {
+    /// SQLite with one writer.
+    Sqlite,
+    /// Commits of git.
+    Git,
+    /// rsync of a tree, which is then renamed.
+    Rsync,
+    /// fio with verification.
+    Fio,
+    /// ext4 on a loop device.
+    LoopDevice,
+    /// LibreOffice Writer saves a document.
+    LibreOffice,
+    /// One of several writers of a database. Needs a continuously available share.
+    SharedSqlite,
+}
+
+impl Program {
+    /// Those whose opens can be durable.
+    pub const USUAL: [Self; 6] =
+        [Self::Sqlite, Self::Git, Self::Rsync, Self::Fio, Self::LoopDevice, Self::LibreOffice];
+}
