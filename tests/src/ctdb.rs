@@ -174,13 +174,11 @@ impl Ctdbd {
 
     /// Lets it manage a public address with CTDB's own event script, from its next start on.
     pub(crate) fn add_public_address(&self, address: std::net::IpAddr, interface: &str) -> io::Result<()> {
-        // The roots of other versions lack ethtool. In test mode, ctdbd adds an address repeatedly.
+        fs::write(self.base.join("rc.local"), include_str!("ctdb-rc.local"))?;
         let script = format!(
             "sed -i /disabled/d ctdb.conf; echo {address}/24 {interface} >public_addresses
             ln -s /etc/ctdb/functions .; ln -s /usr/share/ctdb/events/legacy/10.interface.script events/legacy
-            echo CTDB_SCRIPT_VARDIR=$PWD/var >rc.local; chmod +x rc.local
-            echo 'command -v ethtool >/dev/null || ethtool() {{ echo Link detected: yes; }}
-            add_ip_to_iface() {{ ip address replace $2/$3 dev $1; }}' >>rc.local"
+            echo CTDB_SCRIPT_VARDIR=$PWD/var >>rc.local; chmod +x rc.local"
         );
         crate::process::stdout_of(Command::new("sh").args(["-ec", &script]).current_dir(&self.base)).map(drop)
     }
