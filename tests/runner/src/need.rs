@@ -319,6 +319,7 @@ mod tests {
             (&[old, Ctdb], long, "ctdbd", "", "runs"),
             (&[old], long, "4.19", REQUIRE_SAMBA, "ignored, needs another version"),
             (&[old], long, "4.19", REQUIRE_SAMBA_ROOTS, "fails"),
+            (&[Linux("current")], long, "linux-client", REQUIRE_SAMBA, "fails"),
         ];
         for (needs, long, lacks, set, expected) in table {
             let machine = Fake { lacks, set, may_mount: long };

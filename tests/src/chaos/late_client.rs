@@ -160,12 +160,11 @@ impl LateClient {
         };
         let mut since = Instant::now() - lead;
         loop {
-            time::sleep(TIMEOUT + MARGIN).await;
+            until_timeout_has_passed(shared).await;
             let injected_at =
                 shared.oracle.count(|account| account.injected.as_ref().map(|injected| injected.at));
             if injected_at.is_none_or(|injected_at| injected_at < since) {
-                // Cluster time also stands still whenever any client waits for a cluster file system.
-                return !shared.has_cluster_fs;
+                return true;
             }
             if lives {
                 return false;
@@ -296,6 +295,19 @@ impl LateClient {
         Known {
             files: files.chain(self.files.iter().cloned()).collect(),
             held: self.opens.iter().map(|open| (open.id, open.open.reconnect_request())).collect(),
+        }
+    }
+}
+
+/// Cluster time stands still while any client waits for a cluster file system, so that time does not count.
+async fn until_timeout_has_passed(shared: &SharedState) {
+    let is_anybody_away =
+        || shared.client_states(|states| states.iter().any(|state| !state.comes_late && !state.settled));
+    let mut since = Instant::now();
+    while since.elapsed() < TIMEOUT + MARGIN {
+        time::sleep(PAUSE).await;
+        if shared.has_cluster_fs && is_anybody_away() {
+            since = Instant::now();
         }
     }
 }

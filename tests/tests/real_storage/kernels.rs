@@ -29,6 +29,9 @@ struct Guests<'a> {
     processes: Vec<ProcessGroup>,
 }
 
+/// The best status of a standby without the volume, until it has taken over once.
+const ONLY_A_DRILL_IS_MISSING: &str = "Serving, but a failover is unverified.";
+
 /// Runs a script in a guest. The error has its output.
 fn try_on(guest: usize, script: &str) -> io::Result<String> {
     let (mut shell, mut output) = (TcpStream::connect((ADDRESSES[guest], 23))?, String::new());
@@ -121,7 +124,11 @@ impl<'a> Guests<'a> {
         on_both(
             "systemctl enable --now holdfast; until holdfast ready; do sleep 3; done; systemctl start smbd",
         );
-        self.until_status("Every durable handle is protected");
+        self.until_status(if kind == "drbd" {
+            ONLY_A_DRILL_IS_MISSING
+        } else {
+            "Every durable handle is protected"
+        });
     }
 
     /// The output of a command at the voter. The pause leaves the processors to the guests.
@@ -183,7 +190,7 @@ fn on_drbd_an_outdated_standby_is_found_and_all_handles_survive_a_power_cut() {
         guests.until_status("(files2): a DRBD replica cannot take over");
         assert!(guests.holdfast("nodes drain 1").contains("DRBD"));
         run(1, "drbdadm adjust all");
-        guests.until_status("Every durable handle is protected");
+        guests.until_status(ONLY_A_DRILL_IS_MISSING);
         guests.fail_over(0, |guests| guests.processes[0].kill().unwrap()).await;
     });
 }
