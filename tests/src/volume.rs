@@ -150,7 +150,7 @@ impl Volume {
     /// If a process goes on using the file system.
     pub fn cut_power(&self) -> io::Result<()> {
         self.shut_down()?;
-        mount(self.file_system.mount_options(), &self.device, &self.mounted_at)
+        self.mount_again()
     }
 
     /// Copies the device, after a sync. Nothing may write meanwhile.
@@ -171,7 +171,15 @@ impl Volume {
     pub fn roll_back(&self, snapshot: &File) -> io::Result<()> {
         self.shut_down()?;
         copy_sparse(snapshot, &self.image)?;
-        mount(self.file_system.mount_options(), &self.device, &self.mounted_at)
+        self.mount_again()
+    }
+
+    /// A process that another thread forks inherits the exclusive open of [`Self::shut_down`]. The device is
+    /// then busy until that process has executed its program.
+    fn mount_again(&self) -> io::Result<()> {
+        let (options, at) = (self.file_system.mount_options(), &self.mounted_at);
+        wait::try_blocking_until!(mount(options, &self.device, at), "the mount of {}", at.display())
+            .map_err(io::Error::other)
     }
 
     /// Unmounts the file system without writing anything to the device.
