@@ -118,13 +118,7 @@ impl Incarnation {
                 }
             }
             Request::Look { database: Database::Locking, ref key } => {
-                // No other error is passed on: `smbd` would panic if it could not unlock the share modes.
-                if let Some(file) = file_of_key(key)
-                    && let Err(lost @ Refused::Connection(_)) =
-                        self.ctdb.before_share_modes(file, connection).await
-                {
-                    return Err(lost);
-                }
+                self.before_share_modes(key, connection).await?;
             }
             Request::ReclaimRefused { open, tree_id, refusal } => {
                 self.capture.reclaim_is_refused(open_of(open), tree_id, refusal, connection).await?;
@@ -174,6 +168,15 @@ impl Incarnation {
             _ => return Err(connection.unexpected(request.name(), "a request").into()),
         }
         Ok(Reply::Proceed)
+    }
+
+    /// Fails only if the connection is lost: `smbd` would panic if it could not unlock the share modes.
+    async fn before_share_modes(&self, key: &[u8], connection: &mut SmbdConnection) -> Result<(), Refused> {
+        let Some(file) = file_of_key(key) else { return Ok(()) };
+        match self.ctdb.before_share_modes(file, connection).await {
+            Err(lost @ Refused::Connection(_)) => Err(lost),
+            _ => Ok(()),
+        }
     }
 
     /// Kills the remaining processes, and covers their last changes. On a cluster file system, a change can
