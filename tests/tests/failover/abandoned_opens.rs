@@ -124,15 +124,15 @@ async fn a_handle_that_is_kept_after_a_refusal_counts_as_lost_when_it_is_closed(
 async fn an_open_that_purges_one_lease_and_breaks_another_misses_no_wake_up() {
     /// A process of Samba that misses its wake-up tries a lock again after 5 to 9 s.
     const HUNG: Duration = Duration::from_secs(5);
-    let cluster = Cluster::start(separate()).await.unwrap();
+    let mut cluster = Cluster::start(separate()).await.unwrap();
     let paths = Vec::from_iter((0..40).map(|number| format!("file{number}")));
     let gone = ConnectedClient::connect(&cluster, 0).await;
     for path in &paths {
         gone.open(path).await;
     }
-    gone.session.drop_connection().await;
-    let holder = ConnectedClient::connect(&cluster, 0).await;
-    let opener = ConnectedClient::connect(&cluster, 0).await;
+    cluster.kill(0).unwrap();
+    let holder = ConnectedClient::connect(&cluster, 1).await;
+    let opener = ConnectedClient::connect(&cluster, 1).await;
     let mut breaks = holder.session.breaks();
     for path in &paths {
         // A stat open gets a lease, and purges nothing.
