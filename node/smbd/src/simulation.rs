@@ -192,7 +192,7 @@ fn no_fault_on_sambas_path_breaks_a_promise() {
     // reaches a restarted sidecar before the report of its deferred open. In 540, a process dies at the gate.
     // In 59, the dirty mark of a killed process is slow, and in 1799 its grant.
     seeds::assert_all_pass(seeds::named_or(
-        (0..10).chain(SEEDS_WITH_BREAKS..SEEDS_WITH_BREAKS + 10).chain([59, 288, 314, 540, 1799]),
+        (0..20).chain(SEEDS_WITH_BREAKS..SEEDS_WITH_BREAKS + 10).chain([59, 288, 314, 540, 1799]),
     ));
 }
 
