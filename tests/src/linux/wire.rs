@@ -121,7 +121,7 @@ struct Reader {
     exchanges: Vec<Exchange>,
     /// The position of each request in `exchanges`, by its connection and MessageId.
     requests: HashMap<(SocketAddrV4, [u8; 8]), usize>,
-    /// The position of the CREATE that has last returned each FileId.
+    /// For each FileId, the index of the latest CREATE that returned it.
     opens: HashMap<[u8; 16], usize>,
 }
 

@@ -21,6 +21,7 @@ use super::local_opens::{LocalOpens, process_of};
 use super::orphans::databases::with_databases;
 use crate::process::admission::descends_from;
 
+/// The pause between two updates of the list. A change is listed after at most two of them.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// How many records of unchanged handles are read in one interval. `smbd` does not report their CLOSE.
@@ -37,7 +38,7 @@ pub(crate) struct PersistentHandles(Mutex<Changes>);
 struct Changes {
     /// The handles that clients have got here, new or reclaimed, and that the list does not show here yet.
     granted: BTreeMap<DurableFileId, Granted>,
-    /// The handles whose records have changed in another way.
+    /// The handles whose records `smbd` has stored without a grant, as at a disconnect.
     stored: BTreeSet<DurableFileId>,
 }
 

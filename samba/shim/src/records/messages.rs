@@ -54,7 +54,7 @@ unsafe extern "C" fn messaging_send(
 
 /// Returns another receiver with its message, if this receiver could not pass the break on.
 fn report_break(receiver: ServerId, message: &[u8]) -> Option<(ServerId, Vec<u8>)> {
-    /// Where the message names the open, after the key of its file.
+    /// The bytes of a break message that identify the open. They follow the file's id.
     const SHARE_FILE_ID: std::ops::Range<usize> = 24..32;
     if !concern::must_report_break(fence::page(), message) {
         return None;
