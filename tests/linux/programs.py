@@ -237,6 +237,10 @@ class LibreOffice(Program):
             self.document.store()
         self.acknowledged.append(word)
 
+    def close(self):
+        # A repeated creation leaves an empty lock file, which Writer takes for that of an unknown user.
+        sh("find . -name '.~lock.*' -empty -delete", self.home)
+
     def wrong_data(self, home):
         self.document.close(True)
         with zipfile.ZipFile(f"{home}/letter.odt") as archive:

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use proto::pb::raft::v1::ConnectedClients;
 use support::tcp_table::TcpSocket;
@@ -11,13 +11,19 @@ use super::channels::Channel;
 use super::connection::{self, Connection, LISTED_MAX};
 use super::{Network, REMEMBERED_FOR};
 
+/// If an address leaves within this time after a connection has ended, its client may not know of that end.
+/// CTDB's `releaseip` resets only the server's end of an SMB connection, and removes the address afterwards.
+/// This is its `EventScriptTimeout`.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The clients of this node's SMB service.
 #[derive(Debug, Default)]
 pub(super) struct OwnClients {
-    connections: BTreeSet<Connection>,
-    /// Connections that ended after their address left this machine, and when that was noticed. Their clients
-    /// saw no FIN or RST, so they still need a tickle ACK.
-    left: BTreeMap<Connection, Instant>,
+    established: BTreeSet<Connection>,
+    /// Connections that have ended, and when that was noticed. They are listed while their address is not on
+    /// this machine, because their clients may have seen no FIN or RST.
+    ended: BTreeMap<Connection, Instant>,
+    listed: BTreeSet<Connection>,
     channels: Vec<Channel>,
     list: Arc<Vec<ConnectedClients>>,
 }
@@ -30,8 +36,7 @@ impl OwnClients {
 
     /// Whether another machine is connected.
     pub(super) fn has_any(&self, network: &Network) -> bool {
-        let is_remote = |connection: &Connection| !network.addresses.contains(&connection.client.ip());
-        self.connections.iter().any(|connection| is_remote(connection) && !self.left.contains_key(connection))
+        self.established.iter().any(|connection| !network.addresses.contains(&connection.client.ip()))
     }
 
     /// Updates the list from the local sockets. `is_own` selects the SMB server's listening sockets.
@@ -43,19 +48,23 @@ impl OwnClients {
         channels: Vec<Channel>,
     ) {
         let accepted = network.sockets.accepted_by(is_own).map(Connection::from);
-        let mut connections: BTreeSet<_> = accepted.filter(Connection::can_move).collect();
+        let established: BTreeSet<_> = accepted.filter(Connection::can_move).collect();
         let is_here = |connection: &Connection| network.addresses.contains(&connection.server.ip());
-        let left = self.connections.difference(&connections).filter(|connection| !is_here(connection));
-        for connection in left {
-            self.left.entry(*connection).or_insert(now);
-        }
-        self.left.retain(|connection, since| now - *since < REMEMBERED_FOR && !is_here(connection));
-        connections.extend(self.left.keys());
-        if connections != self.connections || channels != self.channels {
-            let mut list = connection::encode(&connections);
-            let room = LISTED_MAX.saturating_sub(connections.len());
+        self.ended.extend(self.established.difference(&established).map(|connection| (*connection, now)));
+        self.ended.retain(|connection, since| {
+            now - *since < if is_here(connection) { RELEASE_TIMEOUT } else { REMEMBERED_FOR }
+        });
+        self.established = established;
+
+        let stranded = self.ended.keys().filter(|connection| !is_here(connection));
+        let listed: BTreeSet<_> = self.established.iter().chain(stranded).copied().collect();
+        if listed != self.listed || channels != self.channels {
+            let mut list = connection::encode(&listed);
+            let room = LISTED_MAX.saturating_sub(listed.len());
             list.extend(channels.iter().take(room).map(Channel::encode));
-            (self.list, self.connections, self.channels) = (Arc::new(list), connections, channels);
+            self.list = Arc::new(list);
+            self.listed = listed;
+            self.channels = channels;
         }
     }
 }
@@ -80,6 +89,22 @@ mod tests {
         assert_eq!(connection::decode(own.list()), Ok(vec![clients[0]]));
         own.update(now + REMEMBERED_FOR, &machine_with(&["192.0.2.1"], &[]), |_| true, Vec::new());
         assert!(own.list().is_empty(), "its handles have expired");
+    }
+
+    #[test]
+    fn a_connection_that_ends_just_before_its_address_leaves_is_listed_again() {
+        let clients = [client_of("192.0.2.10:445", 1)];
+        for (leaves_after, is_listed) in [(Duration::from_secs(2), true), (RELEASE_TIMEOUT, false)] {
+            let mut own = OwnClients::default();
+            let now = Instant::now();
+            own.update(now, &machine_with(&["192.0.2.10"], &clients), |_| true, Vec::new());
+            for polled_at in [now, now + leaves_after] {
+                own.update(polled_at, &machine_with(&["192.0.2.10"], &[]), |_| true, Vec::new());
+                assert!(own.list().is_empty(), "it looks like an ordinary end");
+            }
+            own.update(now + leaves_after, &machine_with(&[], &[]), |_| true, Vec::new());
+            assert_eq!(!own.list().is_empty(), is_listed, "after {leaves_after:?}");
+        }
     }
 
     #[test]
