@@ -89,10 +89,21 @@ impl Service {
             (Fault::Drain, _) => self.cluster.undrain(node).await?,
             (Fault::Death | Fault::PowerCut, _) => {
                 self.machines[node].plug_in();
+                self.until_ctdb_has_lost(node).await?;
                 self.cluster.start_node(node).await?;
             }
         }
         self.until_all_could_serve().await
+    }
+
+    /// A ctdbd rejects a restarted peer while it has the old connection. The two can then reset each other's
+    /// connections for minutes. No real machine boots that fast.
+    async fn until_ctdb_has_lost(&self, node: usize) -> Result<()> {
+        let survivors = (0..self.machines.len()).filter(|other| *other != node);
+        for ctdbd in survivors.filter_map(|other| self.cluster.ctdbd(other)) {
+            wait::try_until!(ctdbd.ask("status").await.contains("DISCONNECTED"), "a disconnected ctdbd")?;
+        }
+        Ok(())
     }
 
     async fn until_all_could_serve(&mut self) -> Result<()> {
