@@ -71,6 +71,9 @@ pub const OBSERVE_LINK: &str = "observe";
 /// The name of the shim's thread in `ps -T`. An `smbd` with this thread is controlled by a sidecar.
 pub const THREAD_NAME: &std::ffi::CStr = c"holdfast-fence";
 
+/// The name of the threads in `smbd` that run the syncs for which no client waits.
+pub const BACKGROUND_SYNC_THREAD: &str = "background-sync";
+
 /// The directory in the run directory for files that only `smbd` and the sidecar may access.
 pub const PRIVATE_DIR: &str = "private";
 

@@ -11,7 +11,7 @@
 //!      12        4  page_len                     the length of the file
 //!      16        8  instance_tag                 first 8 bytes of the bound instance; 0 none
 //!      24        8  lease_deadline_ns            when the service lease ends (CLOCK)
-//!      32        8  fence_tick_ns                how often a process checks the two fields above
+//!      32        8  fence_tick_ns                the shortest pause between checks of the two above
 //!      40        4  open_global_durable_min_len  an open_global value of this length or more may be durable
 //!      44        4  node_slot                    0 ..= 7: this node uses ids ≡ slot (mod 8); 0xFF none
 //!      48        4  in_use_version               odd while in_use_record is being changed

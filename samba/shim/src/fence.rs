@@ -46,6 +46,7 @@
 
 #![expect(unsafe_code, reason = "timers, signals and threads are C interfaces")]
 
+pub(crate) mod changes;
 pub(crate) mod child;
 pub(crate) mod event;
 pub(crate) mod exclusive;
@@ -79,6 +80,13 @@ const FIRST_CONTACT_TIMEOUT_NS: u64 = NS_PER_SEC;
 
 /// The minimum number of checks during a lease, in case the lease is short compared with the interval.
 const CHECKS_IN_A_LEASE: u64 = 4;
+
+/// The fence thread sleeps until this percentage of a whole lease is left on the timer. The process survives
+/// a pause of that length: 2.1 s with the default timeout.
+const RESERVE_PERCENT: u64 = 77;
+
+/// The longest such sleep. The thread also has to notice a new sidecar, or another mode.
+const SLEEP_MAX_NS: u64 = 600_000_000;
 
 /// The niceness of the fence thread, as a fallback if real-time [`priority`] is not permitted.
 const NICENESS: c_int = -20;
@@ -128,6 +136,7 @@ pub(crate) fn begin(after_check: fn()) {
     // SAFETY: no other thread of this process uses it. This process did not belong to an instance before.
     *unsafe { DEADLINE_NS.take_over() } = 0;
     listener::resign();
+    changes::begin();
     if mode::is_stranger() {
         return;
     }
@@ -311,12 +320,16 @@ extern "C" fn run_thread(after_check: *mut c_void) -> *mut c_void {
         libc::prctl(libc::PR_SET_NAME, frame::THREAD_NAME.as_ptr());
         libc::setpriority(libc::PRIO_PROCESS, 0, NICENESS);
     }
+    let mut whole_lease_ns = 0;
     while !mode::is_stranger() {
         let wanted = WAKE.times();
         mode::refresh(page());
-        let lease_ns = follow_lease().unwrap_or(u64::MAX);
+        let left_ns = follow_lease();
         after_check();
-        WAKE.wait(wanted, tick_ns(lease_ns));
+        changes::note(incarnation(), page().is_some_and(|page| page.storage().has_sessions));
+        whole_lease_ns = whole_lease_ns.max(left_ns.unwrap_or(0));
+        let spare_ns = left_ns.unwrap_or(0).saturating_sub(whole_lease_ns / 100 * RESERVE_PERCENT);
+        WAKE.wait(wanted, tick_ns(left_ns.unwrap_or(u64::MAX)).max(spare_ns.min(SLEEP_MAX_NS)));
     }
     ptr::null_mut()
 }
@@ -373,7 +386,7 @@ fn set_timer(deadline_ns: Option<u64>) {
     };
 }
 
-/// The time until the thread's next check, if `lease_ns` of the lease remain.
+/// The shortest time until the thread's next check, if `lease_ns` of the lease remain.
 fn tick_ns(lease_ns: u64) -> u64 {
     let told = match page().map(PageReader::fence_tick_ns) {
         None | Some(0) => FENCE_TICK_DEFAULT_NS,

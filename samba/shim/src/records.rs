@@ -395,12 +395,12 @@ fn instead_of_storing(
 /// Whether a record may get this value now, and the sidecar learns of it later: see [`deferred`].
 fn is_postponed(database: Database, key: &[u8], value: impl FnOnce() -> Option<Vec<u8>>) -> bool {
     databases::set_refused(database, None);
-    let Some((open, file, is_rename)) = module::may_postpone(database, key) else {
+    let Some((open, file, is_set_info)) = module::may_postpone(database, key) else {
         return database == Database::Locking && keeping_errno(|| deferred::is_unchanged(key, value));
     };
     let changed = |value| Record { database, key: key.to_vec(), value: Some(value) };
     keeping_errno(|| {
-        value().is_some_and(|value| deferred::postpone(open, file.key(), changed(value), is_rename))
+        value().is_some_and(|value| deferred::postpone(open, file.key(), changed(value), is_set_info))
     })
 }
 

@@ -28,6 +28,7 @@ pub(crate) struct Request(NonNull<c_void>);
 pub(crate) struct Frame(Opaque);
 
 type TimerHandler = extern "C" fn(Opaque, Opaque, libc::timeval, Opaque);
+type DescriptorHandler = extern "C" fn(Opaque, Opaque, u16, Opaque);
 
 real! {
     fn _tevent_req_done(req: Request, location: *const c_char) -> ();
@@ -35,12 +36,17 @@ real! {
     fn _tevent_req_create(
         parent: Opaque, state: *mut Opaque, len: usize, name: *const c_char, location: *const c_char
     ) -> Option<Request>;
+    fn tevent_req_post(req: Request, events: Events) -> Request;
     fn _tevent_req_data(req: Request) -> Opaque;
     fn _tevent_req_callback_data(req: Request) -> Opaque;
     fn tevent_req_set_callback(req: Request, callback: extern "C" fn(Request), data: Opaque) -> ();
     fn _tevent_add_timer(
         events: Events, parent: Opaque, at: libc::timeval, handler: TimerHandler, data: Opaque,
         name: *const c_char, location: *const c_char
+    ) -> Opaque;
+    fn _tevent_add_fd(
+        events: Events, parent: Opaque, descriptor: c_int, flags: u16, handler: DescriptorHandler,
+        data: Opaque, name: *const c_char, location: *const c_char
     ) -> Opaque;
     fn global_event_context() -> Option<Events>;
     fn talloc_named_const(parent: Opaque, len: usize, name: *const c_char) -> Opaque;
@@ -78,6 +84,22 @@ impl Events {
         }
         // SAFETY: takes nothing.
         unsafe { global_event_context() }
+    }
+
+    /// Calls `action` whenever a descriptor, which must stay open, is readable. False if there is not enough
+    /// memory.
+    pub(crate) fn when_readable(self, descriptor: c_int, action: fn()) -> bool {
+        /// TEVENT_FD_READ.
+        const READ: u16 = 1;
+        extern "C" fn handler(_: Opaque, _: Opaque, _: u16, action: Opaque) {
+            let _frame = Frame::new();
+            // SAFETY: the pointer was cast from a `fn()` below.
+            unsafe { std::mem::transmute::<Opaque, fn()>(action)() };
+        }
+        let parent = self.0.as_ptr();
+        // SAFETY: the loop exists, and owns the event.
+        !unsafe { _tevent_add_fd(self, parent, descriptor, READ, handler, action as Opaque, NAME, NAME) }
+            .is_null()
     }
 
     /// Calls `action` once, after `delay`. False if there is not enough memory.
@@ -152,6 +174,13 @@ impl Request {
     pub(crate) fn done(self) {
         // SAFETY: the request exists.
         unsafe { _tevent_req_done(self, NAME) }
+    }
+
+    /// Completes a request that has no callback yet. The event loop calls that later.
+    pub(crate) fn post(self, events: Events) {
+        self.done();
+        // SAFETY: the request exists, because no callback could free it.
+        unsafe { tevent_req_post(self, events) };
     }
 
     /// Completes the request with an error.

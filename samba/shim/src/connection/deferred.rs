@@ -4,8 +4,8 @@
 //! |---|---|---|
 //! | a new open of a `relaxed` share | [`DELAY`] has passed | no node knows the open |
 //! | the same, if it is dirty | it is clean, or [`DIRTY_DELAY`] has passed | the same |
-//! | the locks and the name of a dirty open | the same | the cluster closes the open anyway |
-//! | a rename in a `strict` share | its sync, before the response | the client has no response |
+//! | the locks, name and times of a dirty open | the same | the cluster closes the open anyway |
+//! | a SET_INFO in a `strict` share | its sync, before the response | the client has no response |
 //!
 //! If the client closes the open by then, the report is dropped, and the sidecar was never woken.
 //!
@@ -20,7 +20,7 @@ use std::cell::{Cell, RefCell};
 use std::mem::ManuallyDrop;
 use std::time::{Duration, Instant};
 
-use frame::{Database, FileState, Record, Reply, Request};
+use frame::{Database, FileState, HandleState, Record, Reply, Request};
 
 use super::chain_locks;
 use crate::abi::databases;
@@ -47,6 +47,8 @@ struct Deferred {
     request: Request,
     /// The records that it reports, as this process has last stored them.
     records: Vec<Record>,
+    /// What the client has set on its handle meanwhile. It follows in a request of its own.
+    handle: Option<HandleState>,
     since: Instant,
 }
 
@@ -60,6 +62,10 @@ thread_local! {
 }
 
 impl Deferred {
+    fn new(open: u32, file: [u8; 24], request: Request, records: Vec<Record>) -> Self {
+        Self { open, file, request, records, handle: None, since: Instant::now() }
+    }
+
     fn is_new(&self) -> bool {
         matches!(self.request, Request::StoreOpen { .. })
     }
@@ -104,8 +110,7 @@ pub(crate) fn grant(
     records: Vec<Record>,
     deferrable: Option<[u8; 24]>,
 ) -> Option<Reply> {
-    let new =
-        Deferred { open, file: deferrable.unwrap_or_default(), request, records, since: Instant::now() };
+    let new = Deferred::new(open, deferrable.unwrap_or_default(), request, records);
     let has_room =
         queue(|all| all.len() < QUEUE_LEN_MAX && all.iter().filter(|it| it.is_clean()).count() < CLEAN_MAX);
     if deferrable.is_some() && new.is_alone() && has_room && IS_ACCEPTING.get() && start_timer() {
@@ -117,12 +122,12 @@ pub(crate) fn grant(
 }
 
 /// Adds a changed record of `open` to its report. False if the change needs a request of its own.
-pub(crate) fn postpone(open: u32, file: [u8; 24], changed: Record, is_rename: bool) -> bool {
+pub(crate) fn postpone(open: u32, file: [u8; 24], changed: Record, is_set_info: bool) -> bool {
     let is_earlier = |it: &Record| (it.database, &it.key) == (changed.database, &changed.key);
     // A mark for deletion or another open makes the share modes longer, and must not wait. A write time can.
     let len_of = |it: &Record| Some(fence::page()?.locking_prelude()?.rest_of(it.value.as_ref()?).len());
     let is_minor = |it: &Record| is_earlier(it) && len_of(it) == len_of(&changed);
-    let may_wait = is_rename
+    let may_wait = is_set_info
         || changed.database == Database::Brlock
         || queue(|all| all.iter().any(|it| it.open == open && it.records.iter().any(is_minor)));
     // A report that has an earlier value would have to be sent first, so it takes the new one along. Not that
@@ -131,20 +136,29 @@ pub(crate) fn postpone(open: u32, file: [u8; 24], changed: Record, is_rename: bo
     if !may_wait && !queue(|all| all.iter().any(takes_along)) {
         return false;
     }
-    let is_added = queue(|all| {
-        if all.len() < QUEUE_LEN_MAX && all.iter().all(|it| it.open != open) {
-            let request = Request::CatchUp { open };
-            all.push(Deferred { open, file, request, records: Vec::new(), since: Instant::now() });
-        }
-        let Some(own) = all.iter_mut().find(|it| it.open == open) else { return false };
-        own.records.retain(|it| (it.database, &it.key) != (changed.database, &changed.key));
-        own.records.push(changed);
-        true
+    let is_added = edit_report(open, file, |report| {
+        report.records.retain(|record| (record.database, &record.key) != (changed.database, &changed.key));
+        report.records.push(changed);
     });
     if !may_wait {
         send_for(&file);
     }
     is_added
+}
+
+/// Adds the state of its handle to the report of `open`. False if it needs a request of its own.
+pub(crate) fn postpone_handle(open: u32, file: [u8; 24], state: HandleState) -> bool {
+    edit_report(open, file, |report| report.handle = Some(state))
+}
+
+/// Edits the report of `open`, and begins one if there is none. False if the queue is full.
+fn edit_report(open: u32, file: [u8; 24], edit: impl FnOnce(&mut Deferred)) -> bool {
+    queue(|all| {
+        if all.len() < QUEUE_LEN_MAX && all.iter().all(|report| report.open != open) {
+            all.push(Deferred::new(open, file, Request::CatchUp { open }, Vec::new()));
+        }
+        all.iter_mut().find(|report| report.open == open).map(edit).is_some()
+    })
 }
 
 /// Prepares a change of a record that is not postponed. `is_closing` gets the key of a file, and says whether
@@ -185,7 +199,8 @@ fn merge(request: &Request, deferred: &mut Deferred) -> bool {
             state.is_dirty |= *is_dirty;
             state.changing_until_ns = state.changing_until_ns.max(*until_ns);
         }
-        Request::Synced { opens, until_ns, synced, .. } if *opens == own => {
+        // The cluster must not know the open as clean before it has the state of its handle.
+        Request::Synced { opens, until_ns, synced, .. } if *opens == own && deferred.handle.is_none() => {
             (state.is_dirty, state.synced) = (false, *synced);
             if state.changing_until_ns <= *until_ns {
                 state.changing_until_ns = 0;
@@ -236,7 +251,13 @@ fn send_if(is_due: impl Fn(&Deferred) -> bool) {
 
 fn send(deferred: Deferred) -> Option<Reply> {
     let is_new = deferred.is_new();
-    let reply = super::ask_now(&deferred.request, deferred.records);
+    let mut reply = None;
+    if is_new || !deferred.records.is_empty() {
+        reply = super::ask_now(&deferred.request, deferred.records);
+    }
+    if let Some(state) = deferred.handle {
+        super::ask_now(&Request::Handle { open: deferred.open, state }, Vec::new());
+    }
     if is_new {
         IS_ACCEPTING.set(reply == Some(Reply::Proceed));
     }

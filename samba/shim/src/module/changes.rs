@@ -9,6 +9,7 @@ use std::ffi::c_int;
 use frame::Database;
 
 use super::durability::{self, Change};
+use super::stamp::{self, Found};
 use super::sync::{Outcome, Waiter};
 use super::{closed_files, files, sticky_time, tree_connect};
 use crate::abi::smbd::{FileId, FileTimes, Flag, Fsp, Name, TIME_OMITTED};
@@ -123,16 +124,33 @@ fn change_entry(directory: Fsp, name: Name, operation: impl FnOnce() -> c_int) -
 }
 
 unsafe extern "C" fn fntimes(handle: Handle, fsp: Fsp, times: &FileTimes) -> c_int {
+    if repeats_synced_time(fsp, times) {
+        return 0;
+    }
     // The sticky flag distinguishes a client's write time from Samba's own update. The exception is a
     // disconnect, where Samba itself sets the sticky time again.
-    let is_of_samba = (!files::has_sticky_time(fsp) || files::is_disconnecting(fsp))
-        && [times.atime, times.create_time].iter().all(|time| time.tv_nsec == TIME_OMITTED);
+    let is_of_samba =
+        (!files::has_sticky_time(fsp) || files::is_disconnecting(fsp)) && sets_only_write_time(times);
     let change = if is_of_samba { Change::WriteTime } else { Change::Metadata };
     // Samba's module fills in omitted times, and Samba repeats a refused call as root with the same
     // structure. That would look like a client's change, so the module gets a copy.
     let mut copy = FileTimes { ..*times };
     // SAFETY: passed through.
     change_handle(fsp, change, || unsafe { vfs::smb_vfs_call_fntimes(handle.next(), fsp, &raw mut copy) })
+}
+
+fn sets_only_write_time(times: &FileTimes) -> bool {
+    [times.atime, times.create_time].iter().all(|time| time.tv_nsec == TIME_OMITTED)
+}
+
+/// Before 4.23, Samba sets a sticky write time again at the CLOSE. Unless a write has replaced that time, the
+/// call changes nothing for the client, and would only cost it another sync.
+fn repeats_synced_time(fsp: Fsp, times: &FileTimes) -> bool {
+    let time_ns = stamp::nanoseconds(times.mtime.tv_sec, times.mtime.tv_nsec);
+    fsp.has(Flag::Closing)
+        && sets_only_write_time(times)
+        && durability::is_synced(fsp.file_id())
+        && Found::of(fsp).is_some_and(|found| found.stamp.write_time_ns == time_ns)
 }
 
 /// Passes the gate for a name that no CREATE has opened. A refusal sets `errno`.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!             before a change       before its response           a second after the last change
-//!   strict    announce              sync; writes share one        report the state of the file
+//!   strict    announce              sync                          report the state of the file
 //!   relaxed   announce, as dirty                                  sync, then report: the opens are clean
 //! ```
 //!
@@ -60,6 +60,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How many files are synced in the background at the same time. Each takes a thread.
 const BACKGROUND_SYNCS_MAX: usize = 64;
+
+/// How many syncs for the writes of one file run at the same time. Windows keeps up to eight writes of a copy
+/// in flight. Further writes share a sync.
+const WRITE_SYNCS_MAX: usize = 8;
 
 /// When `OTHERS` has this many entries, its expired announcements are evicted.
 const OTHERS_MAX: usize = 64;
@@ -399,6 +403,19 @@ fn is_unsynced(file: FileId) -> bool {
     files::with(file, |known| known.of_clients > known.synced) == Some(true)
 }
 
+/// Whether this process has synced the file, and no process of this `smbd` has changed it since.
+pub(super) fn is_synced(file: FileId) -> bool {
+    let is_synced = |known: &mut File| {
+        known.synced > 0
+            && known.changes == known.synced
+            && !known.is_writing()
+            && !known.has_failed
+            && !known.announced.is_dirty
+    };
+    files::with(file, is_synced) == Some(true)
+        && [Part::Inode, Part::Entry].into_iter().all(|part| unsynced::changes(file, part).is_none())
+}
+
 /// Whether the changes of a file are synced before they are acknowledged.
 pub(super) fn is_strict(file: FileId) -> bool {
     files::with(file, |known| known.is_strict) == Some(true) && !fence::is_passive()
@@ -435,7 +452,7 @@ fn announce_for(file: FileId, change: Change, within_ns: i64, valid_for_ns: i64)
     }
     let until_ns = time_ns.saturating_add(valid_for_ns);
     let opens = files::with(file, |known| known.open_ids()).unwrap_or_default();
-    // Set `is_dirty` only the first time, because a dirty mark waits until a quorum has synced it.
+    // Set `is_dirty` only the first time, because a dirty mark may have to wait for the disks.
     let request = Request::Changing {
         file: key,
         opens,
@@ -563,36 +580,56 @@ fn any_open(file: FileId) -> Option<Fsp<'static>> {
     files::with(file, |known| known.opens.iter().map(|open| open.fsp).find(|fsp| !fsp.has(Flag::Closing)))?
 }
 
-/// Starts one shared sync for all waiting writes, unless a sync is already in progress.
+/// Starts one sync for all waiting writes, beside the syncs of earlier writes if possible.
 fn sync_waiting(file: FileId) {
-    /// Clears `is_syncing` when dropped, which also happens if Samba cancels the sync.
-    struct Syncing(FileId);
-    impl Drop for Syncing {
+    /// Dropped if Samba cancels the sync. That may have taken the error of the other syncs in its group.
+    struct Cancels(FileId);
+    impl Drop for Cancels {
         fn drop(&mut self) {
-            files::with(self.0, |known| known.is_syncing = false);
+            files::with(self.0, |known| {
+                known.group.running = known.group.running.saturating_sub(1);
+                known.waiting.append(&mut known.group.synced);
+            });
         }
     }
     let writes = files::with(file, |known| {
         known.waiting.retain(Waiter::exists);
-        if known.is_syncing { Vec::new() } else { mem::take(&mut known.waiting) }
+        let may_start = known.group.running < WRITE_SYNCS_MAX && known.group.synced.is_empty();
+        if may_start { mem::take(&mut known.waiting) } else { Vec::new() }
     });
-    let Some(through) = writes.iter().flatten().next().map(|write| write.fsp) else { return };
-    let finish = move |synced| writes.into_iter().flatten().for_each(|write| write.finish(synced));
+    let writes = writes.unwrap_or_default();
+    let Some(through) = writes.first().map(|write| write.fsp) else { return };
     let Some((events, (plan, changes))) = Events::main().zip(begin_sync(file, Some(through), false)) else {
-        return finish(Err(libc::EAGAIN));
+        return writes.into_iter().for_each(|write| write.finish(Err(libc::EAGAIN)));
     };
-    files::with(file, |known| known.is_syncing = true);
-    let syncing = Syncing(file);
+    files::with(file, |known| known.group.running += 1);
+    let cancels = Cancels(file);
     plan.start(ptr::null_mut(), events, move |synced| {
-        drop(syncing);
-        let synced = for_client(file, end_sync(file, changes, synced));
-        // Announce again, because a network file system sets the change time when it receives the data.
-        read_clock_after_change(file);
-        announce(file, Change::Data, 0);
-        finish(synced);
-        sync_waiting(file);
-        files::forget_if_unused(file);
+        mem::forget(cancels);
+        end_write_sync(file, writes, changes, synced);
     });
+}
+
+/// Notes the end of a sync for these writes. The last sync of a group completes all its writes.
+fn end_write_sync(file: FileId, writes: Vec<Waiter>, changes: u64, synced: Synced) {
+    // A failure makes the opens dirty at once.
+    let error = synced.or_else(|error| for_client(file, end_sync(file, changes, Err(error)))).err();
+    let changes = if synced.is_ok() { changes } else { 0 };
+    let ended = files::with(file, |File { group, .. }| {
+        group.running = group.running.saturating_sub(1);
+        group.synced.extend(writes);
+        group.changes = group.changes.max(changes);
+        group.error = group.error.or(error);
+        (group.running == 0).then(|| mem::take(group))
+    });
+    let Some(group) = ended.flatten() else { return };
+    let synced = group.error.map_or_else(|| end_sync(file, group.changes, Ok(())), Err);
+    // Announce again, because a network file system sets the change time when it receives the data.
+    read_clock_after_change(file);
+    announce(file, Change::Data, 0);
+    group.synced.into_iter().for_each(|write| write.finish(synced));
+    sync_waiting(file);
+    files::forget_if_unused(file);
 }
 
 /// Starts the sync for a FLUSH, as a talloc child of `parent`. After the sync, the opens of the file are
@@ -607,6 +644,11 @@ pub(super) fn flush(parent: Opaque, events: Events, flush: Waiter) -> Option<Wai
     // A flushed handle must survive its node. A dirty one is reported after the sync.
     if !is_dirty {
         connection::deferred::send_for(&file.key());
+    }
+    // Write caching rules out a writer at another node.
+    if flush.fsp == base && is_synced(file) && base.has_write_caching() {
+        flush.finish_in(events);
+        return None;
     }
     let stamp = is_dirty.then(|| Found::of(base)).flatten().map(|found| found.stamp);
     let Some((mut plan, changes)) = begin_sync(file, Some(flush.fsp), false) else { return Some(flush) };
@@ -764,7 +806,7 @@ fn poll() {
     let is_settling =
         |file| files::with(file, |known| known.background.as_ref().map(|(sync, ..)| !sync.has_ended()));
     let is_idle = |known: &mut File| {
-        !known.is_writing() && !known.is_syncing && now_ns() - known.changed_at_ns >= IDLE_AFTER_NS
+        !known.is_writing() && known.group.running == 0 && now_ns() - known.changed_at_ns >= IDLE_AFTER_NS
     };
     let mut settling = changed.iter().filter(|file| is_settling(**file) == Some(Some(true))).count();
     for &file in &changed {

@@ -36,6 +36,21 @@ pub(super) struct Announced {
     pub(super) is_dirty: bool,
 }
 
+/// The syncs for the asynchronous writes of a file that run at the same time.
+///
+/// The kernel reports an error to only one of them, whichever data it concerns. So none succeeds before all
+/// have ended. Once one has ended, no further sync joins the group.
+#[derive(Default)]
+pub(super) struct SyncGroup {
+    pub(super) running: usize,
+    /// The writes whose own sync has ended.
+    pub(super) synced: Vec<Waiter>,
+    /// How many changes of the file the successful syncs cover.
+    pub(super) changes: u64,
+    /// The first `errno`.
+    pub(super) error: Option<c_int>,
+}
+
 /// A file with durable opens. The struct is flat because each step of a sync in `durability` updates several
 /// counters and flags together.
 #[derive(Default)]
@@ -79,8 +94,7 @@ pub(super) struct File {
     pub(super) writing: usize,
     /// Until this time, a write that Samba has cancelled may still reach the file.
     pub(super) cancelled_until_ns: u64,
-    /// Whether a sync for earlier writes is in progress. Later writes wait until it completes.
-    pub(super) is_syncing: bool,
+    pub(super) group: SyncGroup,
     /// The writes that share the next sync.
     pub(super) waiting: Vec<Waiter>,
     /// The running background sync, the number of changes that it covers, and the file state at its start.
@@ -107,7 +121,8 @@ pub(super) fn with<R>(file: FileId, action: impl FnOnce(&mut File) -> R) -> Opti
 
 /// Forgets a file that has no opens any more, unless writes still wait for it.
 pub(super) fn forget_if_unused(file: FileId) {
-    let is_unused = |file: &mut File| file.opens.is_empty() && file.waiting.is_empty() && !file.is_syncing;
+    let is_unused =
+        |file: &mut File| file.opens.is_empty() && file.waiting.is_empty() && file.group.running == 0;
     if with(file, is_unused) == Some(true) {
         all(|files| files.remove(&file));
     }
@@ -133,7 +148,7 @@ pub(super) fn is_exclusive(file: FileId) -> bool {
 }
 
 /// The only durable open of a file in the cluster, unless it is ending or is to delete the file.
-fn only_open(file: FileId) -> Option<(Fsp<'static>, u32)> {
+pub(super) fn only_open(file: FileId) -> Option<(Fsp<'static>, u32)> {
     let (fsp, id) = with(file, |known| match known.opens[..] {
         [Open { fsp, id, is_disconnecting: false, .. }] if !known.is_persistent && !known.has_failed => {
             Some((fsp, id))
@@ -145,8 +160,8 @@ fn only_open(file: FileId) -> Option<(Fsp<'static>, u32)> {
     (!ends && deferred::is_alone(id, &file.key())).then_some((fsp, id))
 }
 
-/// The open whose report may include a change of this record later, its file, and whether that is being
-/// renamed.
+/// The open whose report may include a change of this record later, its file, and whether the change is
+/// part of a SET_INFO. At the end of that request, the report is sent during the sync.
 pub(crate) fn may_postpone(database: Database, key: &[u8]) -> Option<(u32, FileId, bool)> {
     let file = match database {
         // Any other change of a lease may be a break.
@@ -154,20 +169,20 @@ pub(crate) fn may_postpone(database: Database, key: &[u8]) -> Option<(u32, FileI
         Database::Locking | Database::Brlock => FileId::of_key(key.try_into().ok()?),
         Database::OpenGlobal | Database::TconGlobal => return None,
     };
-    let is_rename = RENAMED.get() == Some(file);
-    if !is_rename && !with(file, |known| known.announced.is_dirty)? {
+    // Before 4.23, Samba makes the handle sticky, and then stores the client's time in the share modes.
+    let becomes_sticky =
+        |open: &Open| open.fsp.has(Flag::WriteTimeForced) && !open.reported.is_write_time_sticky;
+    let is_set_info =
+        RENAMED.get() == Some(file) || with(file, |known| known.opens.iter().any(becomes_sticky))?;
+    if !is_set_info && !is_announced_dirty(file) {
         return None;
     }
-    Some((only_open(file)?.1, file, is_rename))
+    Some((only_open(file)?.1, file, is_set_info))
 }
 
-/// Ends a SET_INFO. The new name of an open that is not dirty is committed before the response.
-pub(super) fn end_rename() {
-    if let Some(file) =
-        RENAMED.take().filter(|file| with(*file, |known| known.announced.is_dirty) != Some(true))
-    {
-        deferred::send_for(&file.key());
-    }
+/// Whether the opens of a file could not be reclaimed now, so that reports about them may wait.
+pub(super) fn is_announced_dirty(file: FileId) -> bool {
+    with(file, |known| known.announced.is_dirty) == Some(true)
 }
 
 /// Whether the handle's connection is lost, and Samba is about to store the open as disconnected.

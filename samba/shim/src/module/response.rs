@@ -14,7 +14,7 @@ use crate::abi::smbd::{self, Fsp, Stat};
 use crate::abi::status::{SUCCESS, Status};
 use crate::abi::vfs::{self, Handle};
 use crate::abi::{tevent, version};
-use crate::connection;
+use crate::connection::{self, deferred};
 use crate::fence::instance;
 
 const TREE_CONNECT: &CStr = c"struct smbd_smb2_tree_connect_state";
@@ -66,9 +66,7 @@ unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const
     if instance::current().is_some() && version::is_unknown() {
         end_without_module(request.kind(), true);
     }
-    let synced = match durability::is_sync_owed()
-        && (kind == CREATE || kind == SET_INFO || ABOUT_DATA.contains(&kind))
-    {
+    let synced = match durability::is_sync_owed() && (kind == CREATE || ABOUT_DATA.contains(&kind)) {
         true => durability::sync_owed(ABOUT_DATA.contains(&kind)),
         false => Ok(()),
     };
@@ -76,8 +74,7 @@ unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const
         create_file::end_create();
         reclaim::end_create(SUCCESS);
     } else if kind == SET_INFO {
-        files::end_rename();
-        report_handles();
+        end_set_info();
     } else if kind == FLUSH {
         durability::end_flush();
     }
@@ -105,7 +102,7 @@ unsafe extern "C" fn _tevent_req_nterror(
         create_file::end_create();
         reclaim::end_create(status);
     } else if kind == SET_INFO {
-        files::end_rename();
+        end_set_info();
     }
     end_without_module(kind, false);
     let has_shares = || tree_connect::any() || without_module::has_shares();
@@ -125,28 +122,63 @@ fn end_without_module(kind: &CStr, has_succeeded: bool) {
     }
 }
 
-/// Reports the handles whose state differs from what the cluster knows. The position is reported only for the
-/// handle of this SET_INFO. A READ moves the position too, but a commit for each READ would be too slow.
-fn report_handles() {
-    let examined = EXAMINED.take();
-    let changed: Vec<_> = files::all(|files| {
-        let opens = files.values_mut().flat_map(|file| &mut file.opens);
-        let changed = opens.filter_map(|open| {
-            let now = files::handle_state(open.fsp);
-            let position = if examined == Some(open.fsp) { now.position } else { open.reported.position };
-            let state = HandleState { position, ..now };
-            (std::mem::replace(&mut open.reported, state) != state)
-                .then_some((open.fsp, Request::Handle { open: open.id, state }))
-        });
-        changed.collect()
-    });
-    // CephFS can lose a write time that a client has set, and a reclaim restores only a reported one.
-    let is_sticky = |open: &files::Open| examined == Some(open.fsp) && open.reported.is_write_time_sticky;
-    if files::all(|files| files.values().flat_map(|file| &file.opens).any(is_sticky)) {
-        examined.filter(|fsp| fsp.may_be_on_cephfs()).into_iter().for_each(durability::settle_now);
+/// A durable open that a SET_INFO has named, or whose state it has changed.
+struct AffectedOpen {
+    fsp: Fsp<'static>,
+    id: u32,
+    before: HandleState,
+    state: HandleState,
+}
+
+/// Syncs the changes of a SET_INFO, and commits them at the same time. For a dirty open, both may wait.
+fn end_set_info() {
+    let affected = affected_opens();
+    let mut changed_files = Vec::from_iter(files::RENAMED.take());
+    let mut after_sync = Vec::new();
+    for open in affected.iter().filter(|open| open.state != open.before) {
+        let file = open.fsp.file_id();
+        // Even a dirty open deletes its file after a failover, so the removal of that mark cannot wait.
+        let is_postponed = !open.before.has_marked_file
+            && !sticky_time::must_be_reported(open.fsp)
+            && files::only_open(file).is_some()
+            && deferred::postpone_handle(open.id, file.key(), open.state);
+        match is_postponed {
+            true => changed_files.push(file),
+            false => after_sync.push(Request::Handle { open: open.id, state: open.state }),
+        }
     }
-    for (fsp, request) in changed {
-        sticky_time::after_set_info(fsp);
+    // The sync sends the postponed reports. Its error is kept for the next FLUSH or CLOSE.
+    let _ = durability::sync_owed(false);
+    for file in changed_files.into_iter().filter(|file| !files::is_announced_dirty(*file)) {
+        deferred::send_for(&file.key());
+    }
+    for open in affected.iter().filter(|open| sticky_time::must_be_reported(open.fsp)) {
+        sticky_time::report(open.fsp);
+    }
+    for request in after_sync {
         connection::ask(&request);
     }
+}
+
+/// Finds these opens, and notes their states as reported. The position counts only for the handle of this
+/// SET_INFO. A READ moves the position too, but a commit for each READ would be too slow.
+fn affected_opens() -> Vec<AffectedOpen> {
+    let examined = EXAMINED.take();
+    files::all(|files| {
+        let opens = files.values_mut().flat_map(|file| &mut file.opens);
+        let affected = opens.filter_map(|open| {
+            let is_named = examined == Some(open.fsp);
+            let now = files::handle_state(open.fsp);
+            let position = if is_named { now.position } else { open.reported.position };
+            let state = HandleState { position, ..now };
+            let before = std::mem::replace(&mut open.reported, state);
+            (is_named || before != state).then_some(AffectedOpen {
+                fsp: open.fsp,
+                id: open.id,
+                before,
+                state,
+            })
+        });
+        affected.collect()
+    })
 }

@@ -34,7 +34,7 @@ pub(super) fn before_write(fsp: Fsp) {
         return;
     };
     let is_new = files::with(fsp.file_id(), |known| {
-        let is_at_rest = known.writing == 0 && known.waiting.is_empty() && !known.is_syncing;
+        let is_at_rest = known.writing == 0 && known.waiting.is_empty() && known.group.running == 0;
         is_at_rest && known.write_time_ns.replace(time_ns) != Some(time_ns)
     });
     if is_new == Some(true) {
@@ -42,11 +42,24 @@ pub(super) fn before_write(fsp: Fsp) {
     }
 }
 
-/// A client may freeze the time of its last write. That must not look like an interrupted write.
-pub(super) fn after_set_info(fsp: Fsp) {
-    if let Some((_, true)) = write_time(fsp) {
-        before_write(fsp);
+/// Whether the cluster has to learn the write time before it learns that this handle has made it sticky.
+///
+/// - A client may freeze the time of its last write. That must not look like an interrupted write.
+/// - CephFS can lose a write time that a client has set, and a reclaim restores only a reported one.
+pub(super) fn must_be_reported(fsp: Fsp) -> bool {
+    matches!(write_time(fsp), Some((_, true))) || may_be_lost(fsp)
+}
+
+fn may_be_lost(fsp: Fsp) -> bool {
+    fsp.has(Flag::WriteTimeForced) && fsp.may_be_on_cephfs()
+}
+
+/// Reports a write time that [`must_be_reported`].
+pub(super) fn report(fsp: Fsp) {
+    if may_be_lost(fsp) {
+        durability::settle_now(fsp);
     }
+    before_write(fsp);
 }
 
 /// Sets the reported write time again, if a write or the storage has replaced it since.

@@ -40,10 +40,11 @@ pub(super) fn forget(conn: Conn) {
 }
 
 /// Reports the session of a module. Called as soon as it has connected, because even the resolution of the
-/// share's path gives it capabilities for which other clients would wait after its death.
-pub(super) fn examine_module(conn: Conn) {
+/// share's path gives it capabilities for which other clients would wait after its death. Returns false
+/// after an error.
+pub(super) fn examine_module(conn: Conn) -> bool {
     if !is_wanted() || !(conn.has_module(c"ceph") || conn.has_module(c"ceph_new")) {
-        return;
+        return true;
     }
     until_it_succeeds(conn, ANY_DEVICE, || {
         as_root(|| {
@@ -52,7 +53,7 @@ pub(super) fn examine_module(conn: Conn) {
             sync::close(root);
             reported
         })
-    });
+    })
 }
 
 /// Reports the session of a mount. Called after each fstat, which is the first thing that Samba does with a
@@ -70,12 +71,15 @@ pub(super) fn examine_mount(fsp: Fsp, device: libc::dev_t) {
     });
 }
 
-/// Calls `examine`, unless an earlier call for this share and device has succeeded.
-fn until_it_succeeds(conn: Conn, device: libc::dev_t, examine: impl FnOnce() -> Option<()>) {
+/// Calls `examine`, unless an earlier call for this share and device has succeeded. Returns whether one has.
+fn until_it_succeeds(conn: Conn, device: libc::dev_t, examine: impl FnOnce() -> Option<()>) -> bool {
     let key = (conn.share_number(), device);
-    if !EXAMINED.with(|examined| examined.borrow().contains(&key)) && keeping_errno(examine).is_some() {
+    let is_done =
+        EXAMINED.with(|examined| examined.borrow().contains(&key)) || keeping_errno(examine).is_some();
+    if is_done {
         EXAMINED.with(|examined| examined.borrow_mut().insert(key));
     }
+    is_done
 }
 
 fn report(fsp: Fsp, mount_point: &str, ends_with_process: bool) -> Option<()> {

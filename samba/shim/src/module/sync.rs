@@ -72,6 +72,11 @@ impl Waiter {
         }
     }
 
+    /// Completes an operation whose request has not been returned to Samba yet.
+    pub(super) fn finish_in(self, events: Events) {
+        self.request.post(events);
+    }
+
     /// Completes the operation, with an error if the sync has failed. Samba then responds to its client.
     pub(super) fn finish(self, synced: Synced) {
         if let Err(error) = synced {
@@ -224,7 +229,7 @@ impl Plan {
         for &fsp in self.handles.iter().chain(&self.opened) {
             // The descriptor stays open, because Samba handles no request until the thread is joined.
             match fsp.kernel_descriptor().filter(|_| fsp.name().stream().is_none()) {
-                Some(descriptor) => threads.push((descriptor, spawn(move || fsync(descriptor)))),
+                Some(descriptor) => threads.push((descriptor, spawn("sync", move || fsync(descriptor)))),
                 None => others.push(fsp),
             }
         }
@@ -309,8 +314,8 @@ pub(super) fn result_of(returned: c_int) -> Synced {
     }
 }
 
-fn spawn(sync: impl FnOnce() -> Synced + Send + 'static) -> Option<JoinHandle<Synced>> {
-    without_signals(|| thread::Builder::new().spawn(sync)).ok()
+fn spawn(name: &str, sync: impl FnOnce() -> Synced + Send + 'static) -> Option<JoinHandle<Synced>> {
+    without_signals(|| thread::Builder::new().name(name.to_owned()).spawn(sync)).ok()
 }
 
 fn join(thread: JoinHandle<Synced>) -> Synced {
@@ -357,7 +362,8 @@ impl Detached {
     pub(super) fn start(sync: impl Fn() -> Synced + Send + Sync + 'static) -> Self {
         let sync = Arc::new(sync);
         let in_thread = Arc::clone(&sync);
-        spawn(move || in_thread()).map_or_else(|| Self::Ended(sync()), Self::Running)
+        spawn(frame::BACKGROUND_SYNC_THREAD, move || in_thread())
+            .map_or_else(|| Self::Ended(sync()), Self::Running)
     }
 
     pub(super) fn has_ended(&self) -> bool {

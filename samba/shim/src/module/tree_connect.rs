@@ -35,8 +35,8 @@ use crate::fence;
 /// The pause before the module checks again for storage that is not mounted yet.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often an idle process checks whether protection has begun.
-pub(super) const MODE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause before the session of a module is examined again after an error.
+const EXAMINE_AGAIN_AFTER: Duration = Duration::from_millis(500);
 
 /// A share whose durable opens the cluster protects.
 #[derive(Clone, Copy)]
@@ -147,7 +147,8 @@ thread_local! {
     /// exits.
     static TREE_CONNECTS: ManuallyDrop<RefCell<BTreeMap<u32, Conn<'static>>>> =
         const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
-    static IS_POLLING: Cell<bool> = const { Cell::new(false) };
+    static IS_FOLLOWING: Cell<bool> = const { Cell::new(false) };
+    static IS_EXAMINATION_DUE: Cell<bool> = const { Cell::new(false) };
     /// Whether the client has named a previous session.
     static IS_RECONNECTING: Cell<bool> = const { Cell::new(false) };
 }
@@ -172,7 +173,17 @@ pub(super) fn protection(conn: Conn) -> Option<Protected> {
 
 /// Reports the storage sessions that were not wanted at their tree connect, as in observe mode.
 fn report_storage_sessions() {
-    TREE_CONNECTS.with(|all| all.borrow().clone()).into_values().for_each(storage_session::examine_module);
+    IS_EXAMINATION_DUE.set(false);
+    TREE_CONNECTS.with(|all| all.borrow().clone()).into_values().for_each(examine_module);
+}
+
+/// Reports the session of a share's module, now or after some retries.
+fn examine_module(conn: Conn) {
+    if !storage_session::examine_module(conn) && !IS_EXAMINATION_DUE.get() {
+        let events = Events::main();
+        IS_EXAMINATION_DUE
+            .set(events.is_some_and(|events| events.after(EXAMINE_AGAIN_AFTER, report_storage_sessions)));
+    }
 }
 
 /// Notes that the client has named a previous session (MS-SMB2 3.3.5.5.3).
@@ -210,9 +221,18 @@ fn tree_connect_of(conn: Conn<'_>) -> Option<&TreeConnect> {
     unsafe { conn.top().data() }
 }
 
-/// Passes the gate again for each tree connect that the current incarnation does not know. Runs on a timer,
-/// so that it also covers idle clients.
-fn poll_mode() {
+/// Has [`follow_incarnation`] called from now on. Retries if the process lacks a descriptor for that.
+fn begin_following() {
+    let Some(events) = Events::main() else { return };
+    if !fence::changes::watch().is_some_and(|changes| events.when_readable(changes, follow_incarnation)) {
+        events.after(RETRY_INTERVAL, begin_following);
+    }
+}
+
+/// Passes the gate again for each tree connect that the current incarnation does not know. Runs after each
+/// change of the incarnation, so that it also covers idle clients.
+fn follow_incarnation() {
+    fence::changes::acknowledge();
     let all = TREE_CONNECTS.with(|all| all.borrow().clone());
     let mut unknown =
         all.into_iter().filter(|(_, conn)| tree_connect_of(*conn).is_some_and(TreeConnect::is_unknown));
@@ -220,7 +240,6 @@ fn poll_mode() {
         client::reset();
     }
     report_storage_sessions();
-    IS_POLLING.set(Events::main().is_some_and(|events| events.after(MODE_POLL_INTERVAL, poll_mode)));
 }
 
 /// Whether this is a client's tree connect to a file share, protected or not.
@@ -301,15 +320,15 @@ pub(super) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, us
             set_errno(libc::EAGAIN);
             return -1;
         }
-        if !IS_POLLING.get() {
-            IS_POLLING.set(Events::main().is_some_and(|events| events.after(MODE_POLL_INTERVAL, poll_mode)));
+        if !IS_FOLLOWING.replace(true) {
+            begin_following();
         }
         connect = Some(new);
     }
     // SAFETY: passed through.
     let next = || unsafe { vfs::smb_vfs_call_connect(handle.next(), share as Word, user) };
     let result = other_mounts::connect(handle.conn(), next);
-    handle.conn().filter(|_| result == 0).into_iter().for_each(storage_session::examine_module);
+    handle.conn().filter(|_| result == 0).into_iter().for_each(examine_module);
     if let Some(connect) = connect.filter(|_| result == 0) {
         handle.set_data(connect);
     }

@@ -13,14 +13,18 @@ use std::cell::{Cell, RefCell};
 use std::ffi::{CStr, c_char, c_int};
 use std::mem::ManuallyDrop;
 use std::ptr;
+use std::time::Duration;
 
 use frame::{Reply, Request};
 
-use super::tree_connect::{self, MODE_POLL_INTERVAL};
+use super::tree_connect;
 use crate::abi::tevent::Events;
 use crate::abi::{smbd, version};
 use crate::connection::{self, client};
 use crate::fence::{self, instance};
+
+/// How often an idle process checks whether protection has begun.
+const MODE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A list of `vfs objects` with which a tree connect fails, because no such module exists.
 const REFUSING: &[*const c_char] = &[c"holdfast_refuses_this_tree_connect".as_ptr(), ptr::null()];
