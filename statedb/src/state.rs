@@ -92,6 +92,12 @@ pub use transition::{Loss, Transition, TransitionKind};
 
 use open_table::OpenTable;
 
+/// How many Raft terms a node skips if it may have lost acknowledged entries, and finds no leader.
+///
+/// A leader that lacks a committed entry needs the vote of such a node. So wherever the log may have lost
+/// entries, its term jumps by at least this number. A node that has lost only votes skips far fewer terms.
+pub const TERMS_SKIPPED_AFTER_LOSS: u64 = 100_000;
+
 /// What has changed since the last [`State::take_changes`], for the tasks that follow the state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
@@ -246,8 +252,9 @@ impl State {
         decided.unwrap_or_else(Outcome::Rejected)
     }
 
-    /// Records an entry that changes nothing here (a blank or a membership entry), so that `applied` has no
-    /// holes.
+    /// Records an entry without a command (a blank or a membership entry), so that `applied` has no holes.
+    /// Each term begins with a blank entry, which shows whether [terms were
+    /// skipped](TERMS_SKIPPED_AFTER_LOSS).
     ///
     /// # Panics
     ///
@@ -255,6 +262,10 @@ impl State {
     pub fn skip(&mut self, log_id: LogId) {
         let applied = self.applied.replace(log_id);
         assert!(applied.is_none_or(|applied| applied.index < log_id.index), "entry skipped out of order");
+        if applied.is_some_and(|applied| log_id.term.saturating_sub(applied.term) >= TERMS_SKIPPED_AFTER_LOSS)
+        {
+            self.assume_lost_dirty_marks();
+        }
     }
 
     /// Rejects a fenced proposer. A retry gets the cached response, so every request is idempotent.

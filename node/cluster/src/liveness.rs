@@ -464,11 +464,6 @@ impl Liveness {
         heard.contains(&peer.0) || heard.iter().any(|other| table.peers[other].state.hears.contains(&peer.0))
     }
 
-    /// Whether all peers are reachable and participate in the cluster.
-    pub(crate) fn all_peers_participate(&self) -> bool {
-        self.shared.table().all_peers_participate(LeaseInstant::now())
-    }
-
     /// The incarnations among `up` that this leader must declare down. They get no more leases. `is_forced`
     /// means that this node was forced to serve alone: an administrator then guarantees that no interim lease
     /// exists.

@@ -10,7 +10,8 @@ use std::time::Instant;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
-use statedb::{Command, FileChanging, LogId, Origin, Outcome, Owner, Rejection, Request, State};
+use prometheus_client::metrics::counter::Counter;
+use statedb::{Command, LogId, Origin, Outcome, Owner, Rejection, Request, State};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
@@ -19,6 +20,15 @@ use crate::raft::ProposeError;
 
 /// How many requests of one task are in progress at the same time.
 const AT_ONCE_MAX: usize = 64;
+
+tokio::task_local! {
+    static COMMITS: Counter;
+}
+
+/// Runs `work`, and counts the requests that it waits for. Those of the tasks that it spawns do not count.
+pub fn count_commits<F: Future>(commits: &Counter, work: F) -> impl Future<Output = F::Output> + use<F> {
+    COMMITS.scope(commits.clone(), work)
+}
 
 /// Why a request has no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -88,18 +98,16 @@ impl Proposer {
             return Ok((applied, Outcome::Rejected(Rejection::DiskFull)));
         }
         let file = self.raft.read(|state| state.only_file_of(&request));
+        let must_be_synced = self.raft.read(|state| must_outlive_power_failure(state, &request));
+        // Fails outside of `count_commits`.
+        let _ = COMMITS.try_with(Counter::inc);
         let outstanding = Outstanding { proposer: self, sequence: self.sequences.lock().begin() };
         let decided = tokio::select! {
             response = self.ask_until_answered(outstanding.sequence, &request) => response?,
             () = self.ended.cancelled() => return Err(RequestError::Ended),
         };
         drop(outstanding);
-        // A power failure of all nodes must not undo these. It also loses the unsynced changes of a dirty
-        // open, and a file that a client has saved would be deleted.
-        if matches!(
-            request,
-            Request::FileChanging(FileChanging { is_dirty: true, .. }) | Request::KeepFile(_)
-        ) {
+        if must_be_synced {
             self.wait_for_disks(self.raft.synced_through(decided.0.index)).await?;
         }
         self.wait_for_disks(self.raft.revocations_synced(decided.0, file)).await?;
@@ -162,6 +170,17 @@ impl Proposer {
             Err(ProposeError::Refused { reason }) => Err(RequestError::Refused { reason }),
             Err(_) => Err(RequestError::ShuttingDown),
         }
+    }
+}
+
+/// Whether a power failure of all nodes must not undo this request.
+fn must_outlive_power_failure(state: &State, request: &Request) -> bool {
+    match request {
+        // The open would come back without its unsynced changes.
+        Request::FileChanging(report) => report.is_dirty && !state.are_relaxed(&report.opens),
+        // A file that a client has saved would be deleted.
+        Request::KeepFile(_) => true,
+        _ => false,
     }
 }
 

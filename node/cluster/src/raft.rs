@@ -19,6 +19,7 @@
 
 // The parts of a node. None of them knows `RaftNode`.
 mod acknowledge;
+mod activity;
 mod bounds;
 mod checkpoint;
 mod clock;

@@ -70,8 +70,8 @@ pub struct NodeConfig {
     pub listen: Option<SocketAddr>,
     /// The directory for the Raft log and the stored state.
     pub data_dir: PathBuf,
-    /// A tmpfs directory for the newest log entries. With it, clients do not wait for the disk while all
-    /// nodes are healthy. Without it, every grant waits until a quorum has synced it.
+    /// A tmpfs directory for the newest log entries. With it, clients rarely wait for the disk.
+    /// Without it, every grant waits until a quorum has synced it.
     pub memory_dir: Option<PathBuf>,
     /// The directory with the certificates of this node. See [`cluster::net::tls`].
     #[serde(default = "default_tls")]

@@ -85,6 +85,7 @@ const LEASE_PAGE_MODE: u32 = 0o640;
 pub fn run(config: Config, newest_version: ClusterVersion) -> anyhow::Result<()> {
     let listeners = listen(&config)?;
     allow_all_descriptors();
+    avoid_huge_pages();
     raise_priority();
     // One thread runs all tasks. An update of an open is a chain of short steps, and each handoff between
     // threads would cost a system call. Slow work has its own threads: the disk, libtdb, snapshots.
@@ -120,6 +121,7 @@ pub fn run_clusterd(config: &Config) -> anyhow::Result<()> {
     let (paths, key) = config.clusterd()?;
     let (transport, socket) = (transport(config)?, paths.peers_socket());
     allow_all_descriptors();
+    avoid_huge_pages();
     raise_priority();
     // All members would wait for one that has lost a task.
     std::panic::set_hook(Box::new(|panic| {
@@ -173,6 +175,13 @@ fn allow_all_descriptors() {
     if let Err(error) = raised {
         warn!(%error, "cannot raise the limit of open files; a large SMB service may reach it");
     }
+}
+
+/// With transparent huge pages, each sparsely used 2 MiB of the heap becomes resident. After half an hour of
+/// work, more than half of a sidecar's memory was such zeros.
+fn avoid_huge_pages() {
+    // A failure only costs memory.
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
 async fn run_until_stopped(

@@ -43,8 +43,8 @@ use crate::setup::key_filter::KeyFilter;
 /// Pause after a connection could not be accepted.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often the fence's timer follows the lease. A pause of `smbd` may be shorter by this much than the
-/// lease allows. Each tick wakes a real-time thread in every process, of which a node may have thousands.
+/// How often the fence's timer follows a lease that has no time to spare. Each tick wakes a real-time thread
+/// in every process, of which a node may have thousands.
 const FENCE_TICK_NS: u64 = 100_000_000;
 
 /// How long a shutdown waits for pending commits. Without a quorum they would never complete.
@@ -454,7 +454,13 @@ async fn serve_requests(
         drop(in_storage.take());
         let is_tree_connect = matches!(request, Request::TreeConnect { .. });
         let has_client = !matches!(request, Request::Rehearse { .. });
-        let reply = incarnation.decide(&request, connection).await?;
+        let decided = incarnation.decide(&request, connection);
+        let reply = cluster::proposer::count_commits(&context.awaited_commits, decided).await?;
+        if let (Some(Reply::Proceed), Request::StoreOpen { open, intent: frame::Intent::Grant, .. }) =
+            (&reply, &request)
+        {
+            context.note_reclaim(crate::process::file_state::open_of(*open));
+        }
         // After these replies, `smbd` goes to the storage, and asks again before its client gets a response.
         let goes_to_storage = match reply {
             Some(Reply::Proceed) => is_tree_connect,

@@ -111,6 +111,11 @@ impl State {
             return Err(Rejection::NotOwner { open: id, holder: Some(keeper) });
         }
         self.check_serving_node(owner, &open.description.share)?;
+        // A disconnected open is dirty only after `assume_lost_dirty_marks`.
+        if open.description.is_dirty() {
+            self.close_open(id, Some(CloseReason::Dirty));
+            return Err(Rejection::OpenNotFound(id));
+        }
         self.transitions.push(Transition::of(open, TransitionKind::Claimed));
         // The new owner may be another kind of SMB server than the one that had the open before.
         let arbiter = self.arbiter_of(owner);

@@ -360,6 +360,12 @@ impl ElectionStore {
         self.change(|record| record.acknowledges_early = may_do_so)
     }
 
+    /// What [`Self::acknowledge_early`] has last recorded.
+    #[must_use]
+    pub fn acknowledges_early(&self) -> bool {
+        self.record().acknowledges_early
+    }
+
     /// The oldest log that a candidate may have to get this node's vote; see [`Self::elect_from`].
     #[must_use]
     pub fn oldest_log(&self) -> Option<LogId> {

@@ -258,7 +258,7 @@ impl LogStore {
         entries: impl IntoIterator<Item = Entry>,
         on_synced: OnSynced,
     ) -> Result<(), StoreError> {
-        self.append_in(Hurry::Now, entries, on_synced)
+        self.append_in(Hurry::Now, entries, Some(on_synced))
     }
 
     /// Like [`Self::append`], but the caller does not wait, so the sync may be delayed by [`SYNC_PAUSE`].
@@ -271,14 +271,23 @@ impl LogStore {
         entries: impl IntoIterator<Item = Entry>,
         on_synced: OnSynced,
     ) -> Result<(), StoreError> {
-        self.append_in(Hurry::AfterPause, entries, on_synced)
+        self.append_in(Hurry::AfterPause, entries, Some(on_synced))
+    }
+
+    /// Like [`Self::append`], but the entries reach the disk only with the sync of a later write.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::append`].
+    pub fn append_unsynced(&self, entries: impl IntoIterator<Item = Entry>) -> Result<(), StoreError> {
+        self.append_in(Hurry::AfterPause, entries, None)
     }
 
     fn append_in(
         &self,
         hurry: Hurry,
         entries: impl IntoIterator<Item = Entry>,
-        on_synced: OnSynced,
+        on_synced: Option<OnSynced>,
     ) -> Result<(), StoreError> {
         let entries: Vec<_> =
             entries.into_iter().map(|entry| (entry.position, Payload(entry.payload))).collect();
@@ -290,7 +299,7 @@ impl LogStore {
             return Err(StoreError::Refused { operation, path, reason });
         }
         let len = entries.iter().map(|(_, Payload(bytes))| bytes.len() as u64 + RECORD_OVERHEAD).sum();
-        self.shared.write_of_len("append to the log", len, Some(on_synced), hurry, |raft_log| {
+        self.shared.write_of_len("append to the log", len, on_synced, hurry, |raft_log| {
             raft_log.append(entries).map(drop)
         })
     }

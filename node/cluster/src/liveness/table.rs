@@ -227,12 +227,6 @@ impl Table {
         })
     }
 
-    /// Whether all peers are reachable, and none is recovering or stalled. False if there are no peers.
-    pub(super) fn all_peers_participate(&self, now: LeaseInstant) -> bool {
-        !self.peers.is_empty()
-            && self.able_peers(now).filter(|(_, state)| !state.commit_is_stalled).count() == self.peers.len()
-    }
-
     /// The peers that could acknowledge entries: they are reachable and vote, and their disks work.
     fn able_peers(&self, now: LeaseInstant) -> impl Iterator<Item = (u64, &PeerState)> {
         let heard = self.peers.iter().filter(move |(_, peer)| self.hears(peer, now));

@@ -1,13 +1,12 @@
 //! Decides when this node may acknowledge log entries: after they are synced, or earlier.
 //!
-//! A durable open has to survive the loss of one node, not of all nodes at once. So while all nodes
-//! participate, a request of an SMB server is acknowledged as soon as it is in this machine's memory
-//! ([`statedb::store::tail`]), and is synced shortly after. Clients therefore rarely wait for a disk.
+//! A durable open has to survive the loss of its node, but not that of the quorum. So a request of an SMB
+//! server is acknowledged as soon as it is in this machine's memory ([`statedb::store::tail`]), and is synced
+//! shortly after. Clients therefore rarely wait for a disk, even while a node is down.
 //!
 //! Every entry waits for the disk
 //!
-//! - if a node is missing or stalled, so that the crash of a second machine loses nothing that a quorum has
-//!   acknowledged.
+//! - if this node has no quorum. It may be the only one that still has the newest entries.
 //! - if not all nodes are voters, because one machine may then be the whole quorum.
 //! - if there are persistent opens, which have to survive the loss of all nodes.
 //! - if it is neither a request of an SMB server nor a canary. Such entries are rare, and some must never be
@@ -59,7 +58,7 @@ pub(super) struct Acknowledgements {
     waiting: Mutex<Waiting>,
     /// Whether the newest entries are also written to the tail in `memory_dir`.
     has_tail: AtomicBool,
-    /// The appends that are not synced.
+    /// The appends that wait for their sync. The canaries of an idle cluster have none.
     pub(super) syncs: Pending,
 }
 
@@ -148,6 +147,19 @@ impl Acknowledgements {
         let (is_written, is_synced) = (false, false);
         waiting.appends.push_back(Append { number, next, is_written, may_be_early, is_synced, callback });
         (number, !(may_be_early && waiting.is_early))
+    }
+
+    /// Whether an append could be acknowledged without any sync: early acknowledgement is on, and all earlier
+    /// appends are done.
+    pub(super) fn is_at_rest(&self) -> bool {
+        let waiting = self.waiting.lock();
+        waiting.is_early && waiting.appends.is_empty() && waiting.unsynced.is_empty()
+    }
+
+    /// Acknowledges an append that was written while [`Self::is_at_rest`], and has no sync of its own.
+    pub(super) fn acknowledge_unsynced(&self, next: u64, callback: IOFlushed<TypeConfig>) {
+        self.advance(next);
+        callback.io_completed(Ok(()));
     }
 
     /// Notes that all appends are written to the log, and acknowledges those that need not wait for a sync.

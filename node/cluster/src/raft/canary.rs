@@ -10,6 +10,7 @@
 //!   of them leads.
 //!
 //! A canary, sync or probe that is still pending after `stalled_after` is reported in the node's `Stalls`.
+//! An idle cluster omits the padding of canaries, and most probes and syncs (`activity.rs`).
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -26,7 +27,8 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use super::RaftNode;
-use crate::liveness::Stalls;
+use super::activity::IDLE_CHECK_INTERVAL;
+use crate::liveness::{PeerStatus, Stalls};
 use crate::net::peer_stream::{self, PeerStreamError};
 
 /// The pause between two canaries or probes. Cluster time advances only while entries commit (`clock.rs`).
@@ -38,7 +40,29 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Sends canaries and probes. Never returns.
 pub async fn send_canaries(raft: Arc<RaftNode>) {
     let probes = raft.identity.members.for_each_peer(|peer, _| probe(&raft, peer));
-    future::join(commit_canaries(&raft), probes).await;
+    future::join3(commit_canaries(&raft), probes, note_late_checks(&raft)).await;
+}
+
+/// Whether there has been no request of an SMB server and no late check for some seconds.
+#[must_use]
+pub fn is_idle(raft: &RaftNode) -> bool {
+    raft.peers.activity().is_idle()
+}
+
+/// Ends the idleness at the first sign of a fault. The nodes compare their stalls to find the faulty one, so
+/// all of them have to check thoroughly then.
+async fn note_late_checks(raft: &RaftNode) {
+    loop {
+        sleep(INTERVAL).await;
+        let is_late = |check: &Pending| check.age() >= INTERVAL;
+        let has_trouble = |peer: &PeerStatus| {
+            peer.is_reachable
+                && (peer.is_stalled || raft.canaries.probes.lock().get(&peer.node.0).is_some_and(is_late))
+        };
+        if is_late(&raft.canaries.commit) || raft.liveness.peers().iter().any(has_trouble) {
+            raft.peers.activity().note();
+        }
+    }
 }
 
 async fn commit_canaries(raft: &RaftNode) {
@@ -67,12 +91,16 @@ async fn probe(raft: &RaftNode, peer: u64) {
     let mut unanswered = None;
     loop {
         unanswered.get_or_insert_with(|| pending.begin());
-        if raft.liveness.peers().iter().any(|status| status.node.0 == peer && status.is_reachable) {
+        if is_reachable(raft, peer) {
             let Err(error) = probe_on_one_stream(raft, peer, pending, &mut unanswered).await;
             debug!(node_id = peer, error = %chain(&error), "failed to probe a peer; retrying");
         }
         sleep(RETRY_INTERVAL).await;
     }
+}
+
+fn is_reachable(raft: &RaftNode, peer: u64) -> bool {
+    raft.liveness.peers().iter().any(|status| status.node.0 == peer && status.is_reachable)
 }
 
 async fn probe_on_one_stream(
@@ -86,7 +114,14 @@ async fn probe_on_one_stream(
         probes.send(pb::Probe { padding: peer_stream::padding() }).await?;
         probes.next().await.ok_or(PeerStreamError::Closed)??;
         *unanswered = None;
+        let answered_at = Instant::now();
         sleep(INTERVAL).await;
+        while raft.peers.activity().is_idle()
+            && is_reachable(raft, peer)
+            && answered_at.elapsed() < IDLE_CHECK_INTERVAL
+        {
+            sleep(INTERVAL).await;
+        }
         *unanswered = Some(pending.begin());
     }
 }

@@ -13,12 +13,12 @@ use proto::pb::raft::v1 as pb;
 use proto::pb::storage::v1 as stored;
 use statedb::{Command, Timestamp};
 
+use super::activity::Activity;
 use super::bounds::Known;
 use super::types::{
     CommittedLeaderId, Entry, LogId, Membership, Node, Payload, Proposed, StoredMembership, TypeConfig, Vote,
 };
 use crate::members::Members;
-use crate::net::peer_stream::padding;
 use crate::voters::Voters;
 
 /// A log id in the type of the replicated state.
@@ -155,7 +155,10 @@ pub(super) fn stored_membership_from_pb(
     Ok(StoredMembership::new(message.log_id.map(log_id_from_pb), membership))
 }
 
-pub(super) fn append_request_to_pb(request: AppendEntriesRequest<TypeConfig>) -> pb::AppendRequest {
+pub(super) fn append_request_to_pb(
+    request: AppendEntriesRequest<TypeConfig>,
+    activity: &Activity,
+) -> pb::AppendRequest {
     let entries = request
         .entries
         .iter()
@@ -166,7 +169,7 @@ pub(super) fn append_request_to_pb(request: AppendEntriesRequest<TypeConfig>) ->
         .collect();
     let is_canary = |entry: &Entry| matches!(&entry.payload, Payload::Normal(proposed) if proposed.command == Command::Canary);
     pb::AppendRequest {
-        padding: if request.entries.iter().any(is_canary) { padding() } else { Vec::new() },
+        padding: if request.entries.iter().any(is_canary) { activity.padding() } else { Vec::new() },
         vote: Some(vote_to_pb(&request.vote)),
         prev_log_id: request.prev_log_id.as_ref().map(log_id_to_pb),
         entries,

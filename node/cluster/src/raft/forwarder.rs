@@ -47,6 +47,7 @@ type Responder = oneshot::Sender<Result<pb::ProposeResponse, ForwardError>>;
 #[derive(Debug)]
 struct Proposal {
     command: stored::Command,
+    padding: Vec<u8>,
     responder: Responder,
 }
 
@@ -67,9 +68,10 @@ impl Forwarder {
     pub(super) async fn propose(
         &self,
         command: stored::Command,
+        padding: Vec<u8>,
     ) -> Result<pb::ProposeResponse, ForwardError> {
         let (responder, responded) = oneshot::channel();
-        self.queue.send(Proposal { command, responder }).await.map_err(|_| ForwardError::NotSent)?;
+        self.queue.send(Proposal { command, padding, responder }).await.map_err(|_| ForwardError::NotSent)?;
         responded.await.unwrap_or(Err(ForwardError::Lost))
     }
 }
@@ -115,11 +117,9 @@ async fn carry(
     let send = async {
         let mut next = Some(first);
         let mut id = 0;
-        while let Some(Proposal { command, responder }) = next {
+        while let Some(Proposal { command, padding, responder }) = next {
             id += 1;
             in_flight.begin(id, responder);
-            let is_canary = matches!(command.command, Some(stored::command::Command::Canary(_)));
-            let padding = if is_canary { peer_stream::padding() } else { Vec::new() };
             outgoing.feed(pb::ProposeRequest { command: Some(command), id, padding }).await?;
             next = match proposals.try_recv() {
                 Ok(more) => Some(more),

@@ -91,6 +91,8 @@ pub fn register_metrics(raft: &RaftNode, registry: &mut Registry) {
     registry.register("log_index", "The newest entry in the log of this node", gauge(last));
     let help = "How long a request of this node's SMB service takes until the cluster has decided it";
     registry.register("commit_seconds", help, raft.proposals.commits.clone());
+    let help = "Appends to the log that were acknowledged only after their sync";
+    registry.register("log_awaited_syncs", help, raft.storage.sync_times.awaited.clone());
     registry.register(
         "log_sync_seconds",
         "How long a sync of the log takes",

@@ -58,12 +58,9 @@ const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// peer is noticed earlier, because its heartbeats stop.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often openraft sends its own heartbeats, in units of `heartbeat_interval`.
-const HEARTBEAT_MULTIPLE: u32 = 5;
-
-/// The longest interval of these heartbeats. openraft requires less than [`VOTE_TIMEOUT`]. It keeps the
-/// interval until the next start, so the interval must also suit a timeout that is shortened meanwhile.
-const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_millis(200);
+/// How often openraft sends its own heartbeats. If no quorum has responded for [`VOTE_TIMEOUT`], it accepts
+/// no proposal until the next one.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The maximum number of entries in one message. A message also has a limit in bytes.
 const REPLICATE_ENTRIES_MAX: u64 = 512;
@@ -236,7 +233,8 @@ impl RaftNode {
 
         let (applied, log) = (state_machine.shared(), Arc::new(log));
         let weak_log = Arc::downgrade(&log);
-        let log_storage = LogStorage::new(log, state_machine.clone(), election(), tail).await?;
+        let log_storage =
+            LogStorage::new(log, state_machine.clone(), election(), tail, peers.activity().clone()).await?;
         let storage = Storage {
             data_dir: config.data_dir.clone(),
             first_limits: config.limits,
@@ -523,13 +521,12 @@ fn unless_full<T>(opened: Option<Result<T, StoreError>>) -> Result<Option<T>, St
 }
 
 fn openraft_config(timeouts: &Timeouts) -> openraft::Config {
-    let heartbeat_interval = (HEARTBEAT_MULTIPLE * timeouts.heartbeat_interval()).min(HEARTBEAT_INTERVAL_MAX);
     let vote_timeout = VOTE_TIMEOUT.max(2 * timeouts.disk_sync_max());
     openraft::Config {
         cluster_name: "holdfast".to_owned(),
-        // The liveness thread sends the heartbeats for the leases. openraft's heartbeats only make a follower
+        // The liveness thread sends the heartbeats for the leases. openraft's heartbeats make a follower
         // notice missing entries.
-        heartbeat_interval: Millis::from(heartbeat_interval).0,
+        heartbeat_interval: Millis::from(HEARTBEAT_INTERVAL).0,
         // The timeout of a vote request. openraft also uses this value for its own leader lease. `server`
         // bypasses that lease, because the liveness thread decides when a node may vote.
         election_timeout_min: Millis::from(vote_timeout).0,

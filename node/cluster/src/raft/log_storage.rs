@@ -19,6 +19,7 @@ use std::time::Instant;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
+use statedb::Command;
 use statedb::store::StoreError;
 use statedb::store::election::ElectionStore;
 use statedb::store::log::{self, OnSynced};
@@ -29,6 +30,7 @@ use tokio::sync::oneshot;
 use tracing::warn;
 
 use super::acknowledge::{self, Acknowledgements};
+use super::activity::{Activity, IDLE_CHECK_INTERVAL};
 use super::convert::{decode_payload, encode_payload, log_id, state_log_id, vote_from_parts};
 use super::recent::Recent;
 use super::state_machine::StateMachine;
@@ -54,6 +56,9 @@ pub(super) struct LogStorage {
     /// The newest changes, in memory. `None` if entries always wait for the disk.
     tail: Option<Arc<Tail>>,
     pub(super) acknowledgements: Arc<Acknowledgements>,
+    activity: Activity,
+    /// When an append has last asked for a sync.
+    sync_asked_at: Instant,
 }
 
 impl LogStorage {
@@ -64,16 +69,26 @@ impl LogStorage {
         applied: StateMachine,
         election: Arc<ElectionStore>,
         tail: Option<Tail>,
+        activity: Activity,
     ) -> Result<Self, StoreError> {
         let last = store.state()?.last;
-        let (done, synced) = oneshot::channel();
-        // The receiver is gone if the node is shutting down.
-        store.sync(Box::new(move |result| drop(done.send(result))))?;
-        synced.await.expect("the store calls every callback")?;
+        sync(&store).await?;
         let acknowledgements = Arc::new(Acknowledgements::new(next_index(last), tail.is_some()));
         let last = Arc::new(Mutex::new(last));
         let (recent, sync_times, tail) = (Arc::default(), Arc::default(), tail.map(Arc::new));
-        Ok(Self { store, last, recent, sync_times, applied, election, tail, acknowledgements })
+        let sync_asked_at = Instant::now();
+        Ok(Self {
+            store,
+            last,
+            recent,
+            sync_times,
+            applied,
+            election,
+            tail,
+            acknowledgements,
+            activity,
+            sync_asked_at,
+        })
     }
 
     /// Blocks the log's sync thread until the sender of `released` is dropped.
@@ -137,10 +152,44 @@ impl LogStorage {
             && !entries.iter().any(|entry| acknowledge::always_waits_for_disk(&entry.payload))
     }
 
+    /// A new membership may make this machine the whole quorum. After a crash it could then recover from no
+    /// other node, so its disk must say beforehand that it has all entries.
+    async fn stop_early_acknowledgement(&self) -> Result<(), StoreError> {
+        if self.election.acknowledges_early() {
+            sync(&self.store).await?;
+            let election = Arc::clone(&self.election);
+            os::run_blocking(move || election.acknowledge_early(false)).await?;
+        }
+        // Last, because it is switched on again for as long as the flag is set. Nothing was appended
+        // meanwhile.
+        self.acknowledgements.set_early(false);
+        Ok(())
+    }
+
+    /// The canaries of an idle cluster share a later sync. A power failure that takes them only postpones
+    /// deadlines.
+    fn may_omit_sync(&self) -> bool {
+        self.activity.is_idle()
+            && self.sync_asked_at.elapsed() < IDLE_CHECK_INTERVAL
+            && self.acknowledgements.is_at_rest()
+    }
+
     /// Records a fatal failure of a store, so that it can be reported as the reason for the exit.
     fn failed(&self, error: StoreError) -> io::Error {
         self.applied.status().fail(error)
     }
+}
+
+async fn sync(store: &LogStore) -> Result<(), StoreError> {
+    let (done, synced) = oneshot::channel();
+    // The receiver is gone if the node is shutting down.
+    store.sync(Box::new(move |result| drop(done.send(result))))?;
+    synced.await.expect("the store calls every callback")?;
+    Ok(())
+}
+
+fn is_request(entry: &Entry) -> bool {
+    matches!(&entry.payload, Payload::Normal(proposed) if matches!(proposed.command, Command::FromSmbServer { .. }))
 }
 
 /// The index after the newest entry.
@@ -219,12 +268,22 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
             payload: encode_payload(&entry.payload),
         });
         let stored: Vec<_> = stored.collect();
-        // Stop early acknowledgement: a new membership may make one machine the whole quorum.
         if entries.iter().any(|entry| matches!(entry.payload, Payload::Membership(_))) {
-            self.acknowledgements.set_early(false);
+            self.stop_early_acknowledgement().await.map_err(|error| self.failed(error))?;
+        }
+        if entries.iter().any(is_request) {
+            self.activity.note();
         }
         let kept = self.keep(stored.iter().cloned().map(Change::Append));
         let may_be_early = kept.is_some() && self.may_be_early(&entries);
+        if may_be_early && self.may_omit_sync() {
+            self.store.append_unsynced(stored).map_err(|error| self.failed(error))?;
+            *self.last.lock() = last;
+            self.recent.lock().append(entries);
+            self.acknowledgements.acknowledge_unsynced(next, callback);
+            return Ok(());
+        }
+        self.sync_asked_at = Instant::now();
         let len = stored.iter().map(|entry| entry.payload.len()).sum();
         let (append, waits_for_disk) = self.acknowledgements.append(next, len, may_be_early, callback);
         let (stores, acknowledgements) = (self.applied.status(), Arc::clone(&self.acknowledgements));
@@ -246,6 +305,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
             }
             acknowledgements.synced(append);
         });
+        self.sync_times.awaited.inc_by(waits_for_disk.into());
         let written = match waits_for_disk {
             true => self.store.append(stored, on_synced),
             false => self.store.append_unawaited(stored, on_synced),

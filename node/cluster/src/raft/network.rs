@@ -37,6 +37,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 use tracing::{error, info, warn};
 
+use super::activity::Activity;
 use super::bounds::Known;
 use super::convert;
 use super::forwarder::Forwarder;
@@ -79,6 +80,7 @@ struct Shared {
     silence_max: Duration,
     liveness: Arc<Liveness>,
     retention: Retention,
+    activity: Activity,
 }
 
 #[derive(Debug)]
@@ -172,6 +174,7 @@ impl Peers {
             silence_max,
             liveness,
             retention: Retention::default(),
+            activity: Activity::default(),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -202,6 +205,11 @@ impl Peers {
     /// Which entries the peers still need.
     pub(super) fn retention(&self) -> &Retention {
         &self.shared.retention
+    }
+
+    /// Whether the cluster is idle.
+    pub(super) fn activity(&self) -> &Activity {
+        &self.shared.activity
     }
 
     /// Every peer.
@@ -417,7 +425,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             let (transport, timeout) = (self.peers.shared.transport.clone(), self.silence_max);
             let connect =
                 move || async move { peer_stream::open(&transport, &address, hello, timeout).await };
-            let results = self.peer_stream.append(connect, input).await;
+            let results = self.peer_stream.append(connect, input, self.peers.activity().clone()).await;
             note(target, &mut self.is_reached, &results);
             let results = results.map_err(back_off)?;
             let (acknowledged, retention) = (&self.acknowledged, self.peers.retention());

@@ -179,7 +179,12 @@ async fn propose_remote(raft: &RaftNode, leader: NodeId, command: &Command) -> A
     use pb::propose_response::Result as PbResult;
     let nobody = || ProposeError::NotLeader { leader: None };
     let forwarder = raft.peers.forwarder(leader.0).ok_or_else(nobody)?;
-    let response = tokio::time::timeout(PROPOSE_TIMEOUT, forwarder.propose(command.into())).await;
+    // The request may never reach the log, which would note it too.
+    if matches!(command, Command::FromSmbServer { .. }) {
+        raft.peers.activity().note();
+    }
+    let padding = if *command == Command::Canary { raft.peers.activity().padding() } else { Vec::new() };
+    let response = tokio::time::timeout(PROPOSE_TIMEOUT, forwarder.propose(command.into(), padding)).await;
     let result = match response {
         Ok(Ok(response)) => response.result,
         Ok(Err(ForwardError::NotSent)) => return Err(nobody()),

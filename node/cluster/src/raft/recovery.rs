@@ -18,6 +18,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use openraft::type_config::alias::SnapshotOf;
 use proto::pb::raft::v1 as pb;
+use statedb::state::TERMS_SKIPPED_AFTER_LOSS;
 use statedb::store::StoreError;
 use statedb::store::election::{ElectionStore, LostState};
 use statedb::{Command, LogId, NodeId, State};
@@ -254,7 +255,8 @@ pub(super) async fn resume(
     // Vote in the new term, which rules out further votes in earlier terms. The vote must name this node:
     // a peer that it named would adopt it as its own, and could then lead with an older vote.
     let beyond = raft.voting.store().vote_beyond_forgotten(raft.identity.id);
-    let request = vote_request(Vote::new(beyond.term, beyond.voted_for), oldest_log.map(log_id));
+    let term = beyond.term.saturating_add(TERMS_SKIPPED_AFTER_LOSS);
+    let request = vote_request(Vote::new(term, beyond.voted_for), oldest_log.map(log_id));
     let response = raft.openraft.vote(request).await.map_err(|error| error.to_string())?;
     if !response.vote_granted {
         return Err(format!("this node's vote {} is beyond the reserved terms", response.vote));

@@ -16,6 +16,7 @@ use proto::pb::raft::v1 as pb;
 use support::tasks;
 use tokio::task::JoinHandle;
 
+use super::activity::Activity;
 use super::convert::{self, Asked};
 use super::types::TypeConfig;
 use crate::net::peer_stream::{PeerStream, PeerStreamError};
@@ -52,6 +53,7 @@ impl ReplicationStream {
         &mut self,
         connect: impl FnOnce() -> F,
         input: S,
+        activity: Activity,
     ) -> Result<impl Stream<Item = Result<StreamAppendResult<TypeConfig>, PeerStreamError>>, PeerStreamError>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
@@ -70,7 +72,7 @@ impl ReplicationStream {
         let mut input = Some(input);
         Ok(stream::poll_fn(move |cx| {
             let Self::Open(open) = self else { return Poll::Ready(None) };
-            let response = ready!(open.poll_response(&mut input, &mut stale, cx));
+            let response = ready!(open.poll_response(&mut input, &mut stale, &activity, cx));
             // The follower closes the peer stream after any response that is not an acknowledgement.
             if response.as_ref().is_some_and(|response| !matches!(response, Ok(Ok(_)))) {
                 *self = Self::Closed;
@@ -87,6 +89,7 @@ impl OpenPeerStream {
         &mut self,
         input: &mut Option<S>,
         stale: &mut usize,
+        activity: &Activity,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<StreamAppendResult<TypeConfig>, PeerStreamError>>>
     where
@@ -98,7 +101,7 @@ impl OpenPeerStream {
             match requests.poll_next_unpin(cx) {
                 Poll::Ready(Some(request)) => {
                     self.unanswered.push_back(Asked::by(&request));
-                    self.frames.start_send_unpin(convert::append_request_to_pb(request))?;
+                    self.frames.start_send_unpin(convert::append_request_to_pb(request, activity))?;
                 }
                 Poll::Ready(None) => *input = None,
                 Poll::Pending => break,

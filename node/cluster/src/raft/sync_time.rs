@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 use support::metrics::latencies;
 
@@ -16,6 +17,8 @@ pub(super) struct SyncTimes {
     recent: Mutex<Halves>,
     /// All syncs since this process started.
     pub(super) all: Histogram,
+    /// The appends whose acknowledgement has waited for a sync.
+    pub(super) awaited: Counter,
 }
 
 #[derive(Debug)]
@@ -29,7 +32,7 @@ impl Default for SyncTimes {
     fn default() -> Self {
         let none =
             Halves { begun_at: Instant::now(), longest: Duration::ZERO, longest_before: Duration::ZERO };
-        Self { recent: Mutex::new(none), all: latencies() }
+        Self { recent: Mutex::new(none), all: latencies(), awaited: Counter::default() }
     }
 }
 

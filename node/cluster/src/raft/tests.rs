@@ -105,7 +105,13 @@ async fn open_stores(dir: &Path) -> (LogStorage, StateMachine) {
     let (log, state_machine, voting, tail) =
         open(dir.join("data"), Some(dir.join("memory")), Limits::DEFAULT, &identity(), Vec::new())
             .expect("opens");
-    let log_storage = LogStorage::new(Arc::new(log), state_machine.clone(), Arc::clone(voting.store()), tail);
+    let log_storage = LogStorage::new(
+        Arc::new(log),
+        state_machine.clone(),
+        Arc::clone(voting.store()),
+        tail,
+        Default::default(),
+    );
     (log_storage.await.expect("it can be read"), state_machine)
 }
 

@@ -11,8 +11,9 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use statedb::fixtures::description;
 use statedb::{
-    ByteRangeLock, ClientGuid, Durability, DurableFileId, FileKey, Lease, LeaseEpoch, LeaseKey, LeaseState,
-    LeaseVersion, LogId, Millis, OpenDescription, Oplock, Outcome, Owner, Rejection, ShareName, State,
+    ByteRangeLock, ClientGuid, Durability, DurableFileId, FileKey, FileState, Lease, LeaseEpoch, LeaseKey,
+    LeaseState, LeaseVersion, LogId, Millis, OpenDescription, Oplock, Outcome, Owner, Rejection, ShareName,
+    State,
 };
 
 use super::process::Process;
@@ -172,6 +173,9 @@ impl Client {
             durability: if is_persistent { Durability::Persistent } else { Durability::DurableV2 },
             durable_open_timeout: TIMEOUT,
             byte_range_locks: (0..LOCKABLE_BYTES).filter(|byte| held.locks[*byte] > 0).map(lock_of).collect(),
+            // Both ways to keep a dirty mark over a power failure are tried.
+            file_state: (self.opens == Opens::CommonDurable)
+                .then(|| FileState { is_relaxed: self.created.is_multiple_of(2), ..FileState::default() }),
             ..description(id)
         }
     }

@@ -108,7 +108,7 @@ pub(super) struct World {
     pub(super) network: Network,
     pub(super) nodes: BTreeMap<u64, Node>,
     setup: Setup,
-    /// Whether entries are acknowledged before they are synced, while all nodes participate.
+    /// Whether entries are acknowledged before they are synced.
     acknowledges_early: bool,
     /// What the extra clients open, if there are any.
     extra: Option<Opens>,

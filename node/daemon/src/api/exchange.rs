@@ -29,6 +29,9 @@ use super::reports::Received;
 /// The pause between two exchanges.
 const INTERVAL: Duration = Duration::from_millis(500);
 
+/// The same in an idle cluster whose handles are protected.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The minimum pause between two exchanges, so that frequent status requests cannot overload the nodes.
 const INTERVAL_MIN: Duration = Duration::from_millis(200);
 
@@ -41,8 +44,10 @@ pub(crate) async fn run(parts: Arc<Parts>) {
         loop {
             crate::telemetry::learn_names(parts.raft.members().entries());
             parts.exchange_reports().await;
-            parts.pass_on_verdict();
-            sleep(INTERVAL).await;
+            let verdict = parts.verdict();
+            parts.pass_on_verdict(&verdict);
+            let is_calm = verdict.failure_tolerance > 0 && cluster::raft::canary::is_idle(&parts.raft);
+            sleep(if is_calm { IDLE_INTERVAL } else { INTERVAL }).await;
         }
     };
     tokio::join!(exchange, parts.reach_peers());
@@ -83,6 +88,7 @@ impl Parts {
             if results.iter().any(|(_, works)| !works) {
                 // By then, the peer has reported an smbd that has stopped.
                 sleep(2 * INTERVAL).await;
+                self.exchange_reports().await;
             }
             // An old failure must not move clients.
             let has_failed =
@@ -146,8 +152,7 @@ impl Parts {
     }
 
     /// Tells the other parts of this sidecar what they need to know of the reports.
-    fn pass_on_verdict(&self) {
-        let verdict = self.verdict();
+    fn pass_on_verdict(&self, verdict: &Verdict) {
         let here = self.raft.id().0;
         let Some(own) = verdict.nodes.iter().find(|node| node.node_id == here) else { return };
         self.own_addresses.set_last_resort(self.config.samba.is_some() && verdict.is_last_resort(own));

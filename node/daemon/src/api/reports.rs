@@ -13,7 +13,7 @@ use statedb::NodeId;
 use support::os;
 use verdict::facts::{self, Difference};
 
-/// A report expires at this age. The next report is due after 0.5 s, and may take 1 s to arrive.
+/// A report expires at this age. The next report is due within 1 s, and may take 1 s to arrive.
 const AGE_MAX: Duration = Duration::from_secs(3);
 
 /// How many response times of each peer are kept. Their median ignores a single pause.

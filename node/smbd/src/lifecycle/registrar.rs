@@ -54,7 +54,7 @@ const ENDED_INSTANCES_MAX: usize = 1024;
 const NEXT_CHILD_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long the processes of a running service may take to connect after a restart of this sidecar. They
-/// retry several times a second, each time they read the shared page.
+/// retry about twice a second, each time they read the shared page.
 const REREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often a registration in progress tells `smbd` to go on holding its clients.

@@ -373,16 +373,16 @@ impl Capture {
         // A process cannot read a record that another process has locked, and that process may be waiting for
         // this file. So the records are fetched before the file is locked.
         let mut image = self.image_of_new(value, connection).await?;
-        // An older release cannot decode an image with groups.
-        if let Some(groups) = create.groups
-            && self.opens.replica.timeouts().version() >= ClusterVersion::REMEDIATION
-        {
+        // An older release cannot decode an image with groups, and does not know relaxed opens.
+        let is_upgraded = self.opens.replica.timeouts().version() >= ClusterVersion::REMEDIATION;
+        let is_relaxed = is_upgraded && self.gate.tree_connects().is_relaxed(connection.pid(), &share);
+        if let Some(groups) = create.groups.filter(|_| is_upgraded) {
             image.set_groups(groups);
         }
         let create_options =
             CreateOptions(if create.deletes_file { CreateOptions::DELETE_ON_CLOSE } else { 0 });
         let client_address = Arc::clone(connection.client_address());
-        let file_state = Some(file_state::from_smbd(create.file_state));
+        let file_state = Some(file_state::from_smbd(create.file_state, is_relaxed));
         let description =
             OpenDescription { create_options, client_address, file_state, ..image.describe(share) };
         let (id, subject) = (description.durable_file_id, Some(Subject::from(&description)));

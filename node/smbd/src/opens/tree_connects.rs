@@ -134,6 +134,11 @@ impl TreeConnects {
         true
     }
 
+    /// Whether a process uses a share without write-through.
+    pub(crate) fn is_relaxed(&self, process: u32, share: &ShareName) -> bool {
+        self.relaxed.contains_key(&(process, share.clone()))
+    }
+
     /// Undoes [`Self::note_relaxed`] if a process has no tree connect to a share any more.
     fn forget_relaxed(&mut self, process: u32, share: &ShareName, smbd: &SmbdSetup) {
         let key = (process, share.clone());

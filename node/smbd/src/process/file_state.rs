@@ -20,9 +20,16 @@ pub(crate) fn stamp_of(
 }
 
 /// Converts the file state that `smbd` reports with a new open.
-pub(crate) fn from_smbd(state: frame::FileState) -> FileState {
+pub(crate) fn from_smbd(state: frame::FileState, is_relaxed: bool) -> FileState {
     let frame::FileState { synced, changing_until_ns, is_dirty, root_device } = state;
-    FileState { synced: stamp_of(synced), changing_until_ns, is_dirty, is_stale: false, root_device }
+    FileState {
+        synced: stamp_of(synced),
+        changing_until_ns,
+        is_dirty,
+        is_stale: false,
+        is_relaxed,
+        root_device,
+    }
 }
 
 /// The state that `smbd` compares with a file. An open from an older cluster version has no file state. Then

@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 use cluster::replica::Replica;
 use cluster::service_lease::ServiceLease;
 use frame::{Rehearsed, Reply};
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
@@ -31,6 +33,10 @@ const REQUEST_HANGS_AFTER: Duration = Duration::from_secs(30);
 
 /// The timeouts of disconnected opens stand still when a client has waited for this long.
 const CLIENT_WAITS_AFTER: Duration = Duration::from_secs(1);
+
+/// They also stand still for this long after each reclaim in a failover, because its client may not have
+/// all its handles yet. Refused and other reclaims do not count: a client could repeat those for ever.
+const NEXT_RECLAIM_WITHIN: Duration = Duration::from_secs(1);
 
 /// The other parts of the sidecar. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -62,6 +68,10 @@ pub struct Context {
     /// The tree connects and reclaims that wait for the storage, for CTDB or for their orphans. A client that
     /// has only come to the wrong node is not among them.
     pub waiting_clients: Pending,
+    /// When a client of this node has last reclaimed an open of a failover.
+    pub reclaimed_at: Arc<Mutex<Option<Instant>>>,
+    /// The commits for which a process of `smbd` has waited.
+    pub awaited_commits: Counter,
     /// Whether the storage needs a fence. Then clients wait until this node has attached it.
     pub fences_storage: bool,
     /// Whether the storage is CephFS: see [`statedb::FenceTerms::orders_writes`].
@@ -100,6 +110,8 @@ impl Context {
             waits: support::metrics::latencies(),
             requests: Pending::default(),
             waiting_clients: Pending::default(),
+            reclaimed_at: Arc::default(),
+            awaited_commits: Counter::default(),
             fences_storage: false,
             orders_writes: false,
             storage_ids: watch::Sender::default(),
@@ -127,13 +139,22 @@ impl Context {
         ))
     }
 
-    /// Tells the cluster whether clients wait here. Never returns.
+    /// Notes that a client gets this open back. Call it before the grant is committed.
+    pub(crate) fn note_reclaim(&self, open: DurableFileId) {
+        if self.replica.history().failover_of(open).is_some() {
+            *self.reclaimed_at.lock() = Some(Instant::now());
+        }
+    }
+
+    /// Tells the cluster whether clients wait or reclaim here. Never returns.
     pub(crate) async fn report_waiting_clients(self) {
         let node = self.replica.id();
         loop {
             tokio::time::sleep(CLIENT_WAITS_AFTER / 4).await;
+            let is_reclaiming = self.reclaimed_at.lock().is_some_and(|at| at.elapsed() < NEXT_RECLAIM_WITHIN);
+            let is_waiting = is_reclaiming || self.waiting_clients.age() >= CLIENT_WAITS_AFTER;
             let command = self.replica.read(|state| {
-                let wait = state.disconnected_len() > 0 && self.waiting_clients.age() >= CLIENT_WAITS_AFTER;
+                let wait = is_waiting && state.disconnected_len() > 0;
                 let known =
                     state.node(node).filter(|it| it.clients_wait != wait && state.is_service_up(node))?;
                 Some(Command::ClientsWait { owner: Owner { node, incarnation: known.incarnation }, wait })
@@ -152,6 +173,8 @@ impl Context {
         self.observed.register_metrics(registry, self.replica.read(statedb::State::protects));
         let help = "How long smbd waits for a response of this sidecar. Tree connects and reclaims may be held for seconds";
         registry.register("smbd_wait_seconds", help, self.waits.clone());
+        let help = "Commits for which a process of smbd has waited";
+        registry.register("smbd_awaited_commits", help, self.awaited_commits.clone());
         self.clusterd.iter().for_each(|clusterd| clusterd.register_metrics(registry));
         self.degraded.register_metrics(registry);
         let help = "The age of the oldest request of smbd that this sidecar has not answered";

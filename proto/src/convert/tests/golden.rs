@@ -29,6 +29,7 @@ const FILE_STATE: FileState = FileState {
     changing_until_ns: 64,
     is_dirty: true,
     is_stale: true,
+    is_relaxed: false,
     root_device: 65,
 };
 
@@ -143,6 +144,7 @@ pub(super) fn requests() -> Named<Request> {
     let changing =
         FileChanging { file: FILE, opens: vec![OPEN], until_ns: 67, changes_data: true, is_dirty: true };
     let synced = FileSynced { file: FILE, opens: vec![OPEN], until_ns: 67, synced: FILE_STATE.synced };
+    let relaxed = FileState { is_relaxed: true, ..FILE_STATE };
     let by_digest = Update {
         opens: vec![description()],
         replaces: vec![ImageDigest(0x0102_0304_0506_0708)],
@@ -172,6 +174,7 @@ pub(super) fn requests() -> Named<Request> {
         ("file-changing", Request::FileChanging(changing)),
         ("file-synced", Request::FileSynced(synced)),
         ("grant-file-state", grant(OpenDescription { file_state: Some(FILE_STATE), ..first_description() })),
+        ("grant-relaxed", grant(OpenDescription { file_state: Some(relaxed), ..first_description() })),
         ("update-by-digest", Request::Update(by_digest)),
         ("update-locks", Request::Update(locks.into())),
     ]

@@ -8,6 +8,7 @@
 //! - A sync report makes the opens of the reporting process clean. It ends the announcement, unless there is
 //!   a later one.
 //! - A dirty or stale open is closed when its connection is lost or its server dies.
+//! - If the log may have lost a dirty mark, all relaxed opens become dirty.
 
 use crate::state::{
     CloseReason, DurableFileId, FileChanging, FileKey, FileState, FileSynced, LeaseState, Open,
@@ -91,6 +92,21 @@ impl State {
         Outcome::Updated
     }
 
+    /// Whether a dirty mark for these opens is safe before a quorum has synced it.
+    #[must_use]
+    pub fn are_relaxed(&self, opens: &[DurableFileId]) -> bool {
+        !opens.is_empty() && opens.iter().all(|id| self.open(*id).is_some_and(is_relaxed))
+    }
+
+    /// Assumes that a dirty mark of each relaxed open is among the lost entries. That includes disconnected
+    /// opens, because their reclaim may be lost too.
+    pub(crate) fn assume_lost_dirty_marks(&mut self) {
+        let relaxed = self.opens().filter(|open| is_relaxed(open));
+        for id in Vec::from_iter(relaxed.map(|open| open.description.durable_file_id)) {
+            self.edit_open(id, |open| open.file_state.get_or_insert_default().is_dirty = true);
+        }
+    }
+
     /// The opens of a file, each with its relation to the changing process. That process belongs to `owner`,
     /// and serves the opens `own`.
     fn relations(
@@ -113,4 +129,8 @@ impl State {
         };
         self.opens_of_file(file).map(|open| (open.description.durable_file_id, relation(open))).collect()
     }
+}
+
+fn is_relaxed(open: &Open) -> bool {
+    open.description.file_state.is_some_and(|known| known.is_relaxed)
 }

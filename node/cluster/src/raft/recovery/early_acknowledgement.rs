@@ -1,4 +1,4 @@
-//! Switches early acknowledgement on while all nodes participate, and records on disk that it is on. After a
+//! Switches early acknowledgement on while there is a quorum, and records on disk that it is on. After a
 //! crash, this record tells the node that it may have lost entries.
 
 use std::sync::Arc;
@@ -9,22 +9,22 @@ use tracing::{debug, warn};
 
 use crate::raft::RaftNode;
 
-/// How long all nodes must participate without interruption before entries are acknowledged early. Each
+/// How long the conditions must hold without interruption before entries are acknowledged early. Each
 /// switch of the mode costs a sync.
-const ALL_PARTICIPATE_FOR: Duration = Duration::from_secs(2);
+const STABLE_FOR: Duration = Duration::from_secs(2);
 
 /// How often the conditions for early acknowledgement are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Lets this node acknowledge entries early while all nodes participate. Never returns.
+/// Lets this node acknowledge entries early while there is a quorum. Never returns.
 pub(in crate::raft) async fn acknowledge_early(raft: Arc<RaftNode>) {
     loop {
         can_be_early_for_a_while(&raft).await;
         if let Err(error) = raft.voting.write(|store| store.acknowledge_early(true)).await {
             break warn!(%error, "failed to enable early acknowledgement; entries wait for the disk");
         }
-        while can_be_early(&raft) {
-            // Set in every iteration, because each membership entry turns early acknowledgement off.
+        // Each membership entry clears the flag on disk.
+        while can_be_early(&raft) && raft.voting.store().acknowledges_early() {
             raft.storage.acknowledgements.set_early(true);
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -40,7 +40,7 @@ pub(in crate::raft) async fn acknowledge_early(raft: Arc<RaftNode>) {
 /// Waits until [`can_be_early`] has been true for a while.
 async fn can_be_early_for_a_while(raft: &RaftNode) {
     let mut since = tokio::time::Instant::now();
-    while since.elapsed() < ALL_PARTICIPATE_FOR {
+    while since.elapsed() < STABLE_FOR {
         tokio::time::sleep(POLL_INTERVAL).await;
         if !can_be_early(raft) {
             since = tokio::time::Instant::now();
@@ -54,7 +54,8 @@ fn can_be_early(raft: &RaftNode) -> bool {
         && !raft.storage.status.has_persistent()
         && raft.voting.state_is_intact()
         && raft.membership().all_nodes_vote()
-        && raft.liveness.all_peers_participate()
+        && !raft.liveness.peers().is_empty()
+        && raft.liveness.has_quorum()
 }
 
 /// Turns early acknowledgement off, syncs the log, and then clears the flag on disk.

@@ -1,0 +1,45 @@
+//! Whether the cluster is idle, so that its health checks may save the disk and the network.
+//!
+//! An idle node still commits a canary every second. But it syncs its log and sends full-size packets only
+//! every [`IDLE_CHECK_INTERVAL`]. A request of an SMB server or a late check ends that at once.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::net::peer_stream;
+
+/// The cluster is idle after this time without activity.
+const IDLE_AFTER: Duration = Duration::from_secs(10);
+
+/// How often an idle node syncs its log, and sends a full-size probe to each peer. It notices a hung disk or
+/// a wrong MTU later by at most this time.
+pub(super) const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(20);
+
+/// When this node last had a reason for thorough checks. Its start is one. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(super) struct Activity(Arc<Mutex<Instant>>);
+
+impl Default for Activity {
+    fn default() -> Self {
+        Self(Arc::new(Mutex::new(Instant::now())))
+    }
+}
+
+impl Activity {
+    /// Notes a request of an SMB server, or a sign of a fault.
+    pub(super) fn note(&self) {
+        *self.0.lock() = Instant::now();
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.0.lock().elapsed() >= IDLE_AFTER
+    }
+
+    /// The padding for a message that carries a canary.
+    pub(super) fn padding(&self) -> Vec<u8> {
+        if self.is_idle() { Vec::new() } else { peer_stream::padding() }
+    }
+}
