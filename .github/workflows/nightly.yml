@@ -74,6 +74,13 @@ jobs:
         run: |
           HOLDFAST_SEEDS=$((GITHUB_RUN_NUMBER * 3000))..$((GITHUB_RUN_NUMBER * 3000 + 3000)) \
             cargo test --release -p holdfast-cluster --lib simulation::no -- --nocapture
+      - name: Simulate Samba's path, without and with lease breaks
+        if: ${{ !cancelled() }}
+        run: |
+          for first in $((GITHUB_RUN_NUMBER * 200)) $((1000000 + GITHUB_RUN_NUMBER * 200)); do
+            HOLDFAST_SEEDS=$first..$((first + 200)) \
+              cargo test --release -p holdfast-smbd --lib no_fault_on_sambas_path
+          done
       - name: Check the Raft model with its large bounds
         if: ${{ !cancelled() }}
         run: cargo test --release -p holdfast-raft-model -- --include-ignored --nocapture

@@ -144,7 +144,7 @@ impl Release {
 pub struct Disks {
     /// Additional delay of each sync of the sidecars' files.
     pub sync_delay: Duration,
-    /// Whether the nodes have a `memory_dir`, so that nothing waits for these disks while all nodes work.
+    /// Whether the nodes have a `memory_dir`, so that nothing waits for these disks.
     pub memory_dir: bool,
 }
 
@@ -359,7 +359,7 @@ pub struct Cluster {
     /// The data, run directories and logs of the sidecars.
     _dir: TempDir,
     /// The newest entries of their logs.
-    _memory: TempDir,
+    memory: TempDir,
 }
 
 /// One node, running or not.
@@ -490,7 +490,7 @@ impl Cluster {
             })
             .collect::<Result<_, _>>()?;
         let ClusterOptions { program, protected, disks: Disks { sync_delay, .. }, .. } = options;
-        let (_dir, _memory) = (dir, memory);
+        let _dir = dir;
         let mut cluster = Self {
             nodes,
             fs,
@@ -503,7 +503,7 @@ impl Cluster {
             site,
             authority,
             _dir,
-            _memory,
+            memory,
         };
         cluster.start_ctdbds().await?;
         if let (Some(site), Some(Node { smbd: Some(smbd), ctdbd: Some(_), .. })) =
@@ -917,7 +917,12 @@ impl Cluster {
         self.lose_page_cache_of(|_| true)
     }
 
-    /// The same for the volumes of some shares.
+    /// Empties the `memory_dir` of all nodes, which must have been killed.
+    pub fn lose_memory_dirs(&self) -> Result<()> {
+        Ok(fs::read_dir(self.memory.path())?.try_for_each(|dir| fs::remove_dir_all(dir?.path()))?)
+    }
+
+    /// Like [`Self::lose_page_cache`], for the volumes of some shares.
     pub fn lose_page_cache_of(&self, is_lost: impl Fn(&str) -> bool) -> Result<()> {
         assert!(!self.volumes.is_empty(), "this cluster was started without volumes");
         let volumes: Vec<_> = self.volumes.iter().filter(|(share, _)| is_lost(share)).collect();

@@ -42,21 +42,30 @@ pub(crate) fn delay_syncs(command: &mut Command, delay: Duration, hang_while: &P
 }
 
 /// A library that makes an `smbd` sync its files and directories more slowly, in all its threads. Each sync
-/// appends one byte to the file `counter`, which all users must be able to write.
-pub fn for_smbd(delay: Duration, counter: &Path) -> io::Result<Preload> {
-    let micros = delay.as_micros();
-    let mut source = format!(
-        "#include <fcntl.h>\n#include <sys/syscall.h>\n#include <unistd.h>\n\
-         static void before(void) {{
-             int counter = open({counter:?}, O_WRONLY | O_APPEND);
-             if (write(counter, \"\", 1) == 1) close(counter);
-             if ({micros}) usleep({micros});
-         }}\n"
-    );
-    for sync in ["fsync", "fdatasync", "syncfs"] {
-        source += &format!("int {sync}(int fd) {{ before(); return syscall(SYS_{sync}, fd); }}\n");
+/// for which a client may wait appends its times to the file `log`, which all users must be able to write.
+pub fn for_smbd(delay: Duration, log: &Path) -> io::Result<Preload> {
+    Preload::compile(&format!(
+        "#define DELAY_US {}\n#define LOG {log:?}\n#define BACKGROUND_THREAD {:?}\n{}",
+        delay.as_micros(),
+        frame::BACKGROUND_SYNC_THREAD,
+        include_str!("preload/slow_syncs.c")
+    ))
+}
+
+/// The syncs in series in a log of [`for_smbd`]: the most syncs of which no two overlap.
+pub(crate) fn syncs_in_series(log: &[u8]) -> u32 {
+    let times = Vec::from_iter(log.as_chunks().0.iter().copied().map(u64::from_ne_bytes));
+    let mut syncs = times.as_chunks::<2>().0.to_vec();
+    syncs.sort_by_key(|[_, ended_at]| *ended_at);
+    let mut count = 0;
+    let mut free_at = 0;
+    for [began_at, ended_at] in syncs {
+        if began_at >= free_at {
+            count += 1;
+            free_at = ended_at;
+        }
     }
-    Preload::compile(&source)
+    count
 }
 
 #[unsafe(no_mangle)]

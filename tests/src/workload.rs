@@ -158,13 +158,16 @@ fn refused(id: u64, what: &'static str) -> impl FnOnce(SmbError) -> ReclaimError
 }
 
 /// Why an open was not reclaimed as it was.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("open {id}: {what}")]
 pub struct ReclaimError {
     /// The open's persistent id.
     pub id: u64,
     /// What is missing or different.
     pub what: String,
 }
+
+impl std::error::Error for ReclaimError {}
 
 /// A client machine with its opens.
 #[derive(Debug)]

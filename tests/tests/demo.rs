@@ -136,15 +136,16 @@ fn no_handle_is_lost_when_one_node_after_another_dies() {
 #[test(Samba, Long)]
 fn the_benchmark_of_everyday_work_runs_with_delayed_round_trips() {
     let json = tempfile::NamedTempFile::new().unwrap();
-    let arguments = "--only everyday --files 20 --clients 2 --round-trips 2000 --json".split(' ');
+    let arguments =
+        "--only everyday --files 20 --clients 2 --round-trips 2000 --sync-delay 0 --json".split(' ');
     let output = Command::new(env!("CARGO_BIN_EXE_bench")).args(arguments).arg(json.path()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     let figures: serde_json::Value = serde_json::from_reader(json).unwrap();
-    let figures = &figures["holdfast"]["everyday"]["2000"];
+    let figures = &figures["holdfast"]["everyday"][0];
     // However slow the relays are by themselves, they add a fifth of the round trip.
     assert!(figures["round_trip_ms"].as_f64() > Some(0.4), "{figures:#}");
     // A save has seven round trips, and two clients save at the same time.
-    assert!(figures["save-document"]["2"]["plain"]["ms"].as_f64() > Some(1.4), "{figures:#}");
+    assert!(figures["work"]["save"]["2"]["plain"]["ms"].as_f64() > Some(1.4), "{figures:#}");
 }
 
 /// The benchmark relies on this.

@@ -109,6 +109,20 @@ async fn a_follower_whose_disk_hangs_is_no_spare() {
     until_tolerance(&cluster, leader, 1).await;
 }
 
+/// It checks its disks and its links only rarely.
+#[test(Samba, Long)]
+async fn an_idle_cluster_notices_a_hung_disk_and_a_link_that_drops_large_packets() {
+    for set_fault in [Cluster::hang_syncs, Cluster::drop_large_packets] {
+        let (cluster, [leader, faulty, other]) = start().await;
+        wait::let_pass("the time until the cluster is idle", Duration::from_secs(15)).await;
+
+        set_fault(&cluster, faulty, true);
+
+        until_tolerance(&cluster, leader, 0).await;
+        assert_first_incarnations(&cluster, &[leader, other]).await;
+    }
+}
+
 /// A frozen file system blocks writes, and not only syncs.
 #[test(Samba, Ext4)]
 async fn a_follower_whose_data_directory_is_frozen_is_no_spare() {

@@ -40,6 +40,7 @@ mod rebuilt_node;
 mod slow_disks_and_cut_links;
 mod timeout;
 mod vfs_modules;
+mod waits;
 
 use harness::samba::SambaTools;
 

@@ -1,16 +1,15 @@
 //! What everyday work costs with each `holdfast:durability`, beside plain `smbd` with and without syncs.
 
 use std::{
-    error::Error,
     fs, io,
-    net::SocketAddr,
+    net::{Ipv4Addr, SocketAddr},
     os::unix::fs::PermissionsExt,
-    path::{Path, PathBuf},
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
-use clap::ValueEnum;
-use futures::{StreamExt, TryStreamExt, future::try_join_all, stream};
+use anyhow::Result;
+use futures::future::try_join_all;
 use nix::unistd::syncfs;
 use node::cluster::config::Profile;
 use tokio::{
@@ -19,145 +18,24 @@ use tokio::{
 };
 
 use super::Server;
+use super::workload::{Worker, Workload, open_many};
 use crate::{
     cluster::{ClusterOptions, Disks},
     cluster_fs::FsKind,
+    linux::{Guest, MOUNT_OPTIONS, programs::Program},
     net,
     preload::Preload,
     relay::{Callers, RelayNetwork},
     samba::{DurabilityMode, SambaTools, SmbdOptions},
     slow_disk,
-    smb_client::{CreateRequest, LockElement, Opened, Tree},
+    smb_client::Opened,
 };
-
-/// The contents of a small file, and of a page of a database.
-const SMALL: [u8; 4096] = [1; _];
-
-/// The size of the writes of a copy.
-const MEBIBYTE: usize = 1 << 20;
-
-/// The writes that a copy has in flight.
-const IN_FLIGHT: usize = 8;
-
-/// The files in each directory of a tree.
-const PER_DIRECTORY: u32 = 100;
 
 /// The work is done in this many parts, on the shares in turn.
 const TURNS: u32 = 5;
 
-/// What a client does, always through durable opens, and in a directory of its own.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Workload {
-    /// Opens, reads and closes each file of a tree. A file has 4 KiB.
-    ReadFiles,
-    /// Creates, writes and closes them.
-    WriteFiles,
-    /// Reads files that the same client has just written.
-    ReadWritten,
-    /// Opens and closes one file again and again.
-    CreateClose,
-    /// Saves as an office program does: writes and flushes a new file of 256 KiB, renames both versions, and
-    /// deletes the old one.
-    SaveDocument,
-    /// Sets the end of a file, as Windows does, and fills it with eight writes of 1 MiB in flight.
-    Copy,
-    /// Locks, reads, writes and unlocks pages of one file.
-    Database,
-}
-
-impl Workload {
-    /// How many files, opens, saves, MiB or pages belong to a tree with this many files.
-    fn units(self, files: u32) -> u32 {
-        match self {
-            Self::ReadFiles | Self::WriteFiles | Self::ReadWritten | Self::CreateClose => files,
-            Self::Copy | Self::Database => files / 10,
-            Self::SaveDocument => files / 25,
-        }
-    }
-
-    /// Makes the directories and files that exist before the work.
-    fn prepare(self, home: &Path, units: u32) -> io::Result<()> {
-        let open_to_all = |path: &Path| fs::set_permissions(path, PermissionsExt::from_mode(0o777));
-        let make = |path: &Path| fs::write(path, SMALL).and_then(|()| open_to_all(path));
-        for number in (0..units).step_by(PER_DIRECTORY as usize) {
-            let directory = home.join((number / PER_DIRECTORY).to_string());
-            fs::create_dir_all(&directory).and_then(|()| open_to_all(&directory))?;
-            for file in (number..units.min(number + PER_DIRECTORY)).filter(|_| self == Self::ReadFiles) {
-                make(&directory.join(file.to_string()))?;
-            }
-        }
-        open_to_all(home).and_then(|()| make(&home.join("file")))
-    }
-
-    async fn run(self, share: &Tree, home: usize, units: u32) -> Result<(), Box<dyn Error>> {
-        let path = |name: &str| format!(r"{home}\{name}");
-        let create = async |name: &str| -> Result<Opened, Box<dyn Error>> {
-            let open = share.create(CreateRequest::durable_v2_with_lease(path(name))).await?;
-            Ok(open.is_durable().then_some(open).ok_or("the server granted no durable handle")?)
-        };
-        match self {
-            Self::ReadFiles | Self::WriteFiles | Self::ReadWritten => {
-                for number in 0..units {
-                    let open = create(&format!(r"{}\{number}", number / PER_DIRECTORY)).await?;
-                    match self {
-                        Self::WriteFiles => write(&open, 0, &SMALL).await?,
-                        _ => read(&open).await?,
-                    }
-                    open.close().await?;
-                }
-            }
-            Self::CreateClose => {
-                for _ in 0..units {
-                    create("file").await?.close().await?;
-                }
-            }
-            Self::SaveDocument => {
-                let (mut old, data) = (create("file").await?, vec![1; MEBIBYTE / 4]);
-                for _ in 0..units {
-                    let new = create("new").await?;
-                    write(&new, 0, &data).await?;
-                    new.flush().await?;
-                    old.rename(&path("old"), false).await?;
-                    new.rename(&path("file"), false).await?;
-                    old.set_delete_pending(true).await?;
-                    std::mem::replace(&mut old, new).close().await?;
-                }
-                old.close().await?;
-            }
-            Self::Copy => {
-                let (open, data) = (create("copy").await?, vec![1; MEBIBYTE]);
-                open.set_end_of_file(u64::from(units) * MEBIBYTE as u64).await?;
-                let writes = stream::iter(0..units).map(|block| write(&open, block, &data));
-                writes.buffer_unordered(IN_FLIGHT).try_collect::<()>().await?;
-                open.close().await?;
-            }
-            Self::Database => {
-                let open = create("file").await?;
-                for page in 0..units {
-                    let (offset, len) = (u64::from(page) * SMALL.len() as u64, SMALL.len() as u64);
-                    open.lock(&[LockElement::exclusive(offset, len)]).await?;
-                    read(&open).await?;
-                    write(&open, page, &SMALL).await?;
-                    open.lock(&[LockElement::unlock(offset, len)]).await?;
-                }
-                open.close().await?;
-            }
-        }
-        Ok(())
-    }
-}
-
-async fn read(open: &Opened) -> Result<(), Box<dyn Error>> {
-    Ok((open.read(0, SMALL.len() as u32).await? == SMALL).then_some(()).ok_or("a file has other contents")?)
-}
-
-/// Writes one block of a file whose blocks have the size of `data`.
-async fn write(open: &Opened, block: u32, data: &[u8]) -> Result<(), Box<dyn Error>> {
-    match open.write(u64::from(block) * data.len() as u64, data).await? as usize {
-        written if written == data.len() => Ok(()),
-        written => Err(format!("{written} of {} bytes were written", data.len()).into()),
-    }
-}
+/// The address of the harness in the network of a [`Guest`].
+const BRIDGE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 
 /// A plain `smbd` and a cluster, with two shares each. Dropping it ends them.
 #[derive(Debug)]
@@ -168,7 +46,7 @@ pub struct EverydayBenchmark {
     servers: Vec<(Server, SocketAddr)>,
     _network: RelayNetwork,
     _slow_syncs: Preload,
-    /// One byte for each sync of an `smbd`.
+    /// The log of [`slow_disk::for_smbd`].
     syncs: tempfile::NamedTempFile,
 }
 
@@ -186,7 +64,7 @@ impl EverydayBenchmark {
         profile: Profile,
         round_trip: Duration,
         storage: Option<FsKind>,
-    ) -> Result<Self, Box<dyn Error>> {
+    ) -> Result<Self> {
         // A relay takes time of its own.
         let excess = measure_round_trip(round_trip / 2).await?.saturating_sub(round_trip);
         let delay = (round_trip.saturating_sub(excess) / 2).max(round_trip / 10);
@@ -220,81 +98,143 @@ impl EverydayBenchmark {
             servers.push((server, address));
         }
         let round_trip = measure_round_trip(delay).await?;
+        servers[1].0.settle().await?;
         Ok(Self { round_trip, servers, syncs, _network: network, _slow_syncs: slow_syncs })
     }
 
-    /// Divides a workload among at least one client. Returns for each share the elapsed time divided by the
-    /// units of work of all clients, as the median of the turns.
-    pub async fn times(
-        &self,
-        workload: Workload,
-        files: u32,
-        clients: u32,
-    ) -> Result<[Cost; 4], Box<dyn Error>> {
+    /// Kills a node that neither leads nor serves the clients.
+    pub async fn lose_node(&mut self) -> Result<()> {
+        let Server { cluster, node } = &mut self.servers[1].0;
+        let victim = (*node + 1) % cluster.len();
+        cluster.kill(victim)?;
+        cluster.wait_until("the declaration", *node, |status| !status.nodes[victim].up).await?;
+        Ok(())
+    }
+
+    /// Divides a workload among at least one client. Returns the cost of one unit on each share.
+    pub async fn run(&self, workload: Workload, files: u32, clients: u32) -> Result<[Cost; 4]> {
         let units = (workload.units(files) / TURNS / clients).max(1);
-        let (mut shares, mut times) = (Vec::new(), <[Vec<Cost>; 4]>::default());
-        for (number, name) in Self::SHARES.into_iter().enumerate() {
-            let (server, address) = &self.servers[number / 2];
+        let mut trees = Vec::new();
+        for (share, name) in Self::SHARES.into_iter().enumerate() {
+            let (server, address) = self.server_of(share);
             let connect = async |_| {
                 let session = server.client().connect(*address).await?;
                 session.tree_connect(&format!(r"\\{}\{name}", address.ip())).await
             };
-            shares.push((try_join_all((0..clients).map(connect)).await?, server.dir_of(name)));
+            trees.push(try_join_all((0..clients).map(connect)).await?);
         }
-        for turn in 0..TURNS as usize {
-            for number in (0..shares.len()).map(|number| (turn + number) % shares.len()) {
-                let (trees, dir) = &shares[number];
-                let homes = turn * trees.len()..(turn + 1) * trees.len();
-                homes.clone().try_for_each(|home| workload.prepare(&dir.join(home.to_string()), units))?;
-                // No share pays for what the previous one has left in the page cache.
-                syncfs(fs::File::open(dir)?)?;
-                for (tree, home) in
-                    trees.iter().zip(homes.clone()).filter(|_| workload == Workload::ReadWritten)
-                {
-                    Workload::WriteFiles.run(tree, home, units).await?;
-                }
-                let (before, started) = (self.counts(number / 2).await?, Instant::now());
-                try_join_all(trees.iter().zip(homes).map(|(tree, home)| workload.run(tree, home, units)))
-                    .await?;
-                let (time, after) = (started.elapsed() / (units * clients), self.counts(number / 2).await?);
-                let [entries, syncs] =
-                    [0, 1].map(|at| (after[at] - before[at]) as f64 / f64::from(units * clients));
-                times[number].push(Cost { time, entries, syncs });
+        in_turns(async |share| {
+            let root = self.root_of(share);
+            let homes = Vec::from_iter((0..clients).map(|_| new_home()));
+            let workers = trees[share].iter().zip(&homes);
+            let workers =
+                workers.map(|(tree, home)| Worker::prepare(workload, units, tree, &root, home.clone()));
+            let mut workers = try_join_all(workers).await?;
+            let cost = self
+                .measure(share, units * clients, try_join_all(workers.iter_mut().map(Worker::run)))
+                .await?;
+            try_join_all(workers.into_iter().map(Worker::finish)).await?;
+            // Small files stay: their inodes would be used again, and count as changed.
+            if workload == Workload::LargeCopy {
+                homes.iter().try_for_each(|home| fs::write(root.join(home).join("file"), []))?;
             }
+            Ok(cost)
+        })
+        .await
+    }
+
+    /// Mounts all shares in a guest, and returns the mount points.
+    pub async fn mount_in(&self, guest: &mut Guest) -> Result<Vec<String>> {
+        let mut mounts = Vec::new();
+        for (share, name) in Self::SHARES.into_iter().enumerate() {
+            let (server, address) = self.server_of(share);
+            let mut options = format!("{MOUNT_OPTIONS},port={}", forward_from_bridge(*address).await?);
+            if !server.cluster.has_holdfast() {
+                // Plain Samba lacks the capability, so the mount would fail.
+                options = options.replace("persistenthandles,", "");
+            }
+            let credentials = server.cluster.credentials();
+            mounts.push(guest.mount_share(&format!("//{BRIDGE}/{name}"), &credentials, &options).await?.path);
         }
-        for (_, dir) in shares {
-            fs::read_dir(dir)?.try_for_each(|home| fs::remove_dir_all(home?.path()))?;
+        Ok(mounts)
+    }
+
+    /// Runs a real program on these mounts. Returns the cost of one step, such as a commit, on each share.
+    pub async fn run_program(
+        &self,
+        guest: &Guest,
+        mounts: &[String],
+        program: Program,
+        steps: u32,
+    ) -> Result<[Cost; 4]> {
+        let steps = (steps / TURNS).max(1);
+        let mut processes = Vec::new();
+        for mount in mounts {
+            let mut process = guest.process().await?;
+            process
+                .run(&format!("program = {program:?}('{mount}/{}'); program.next_step()", new_home()))
+                .await?;
+            processes.push(process);
         }
-        Ok(times.map(|costs| median(costs, |cost| cost.time)))
+        let work = format!("for _ in range({steps}): program.next_step()");
+        let costs =
+            in_turns(async |share| self.measure(share, steps, processes[share].run(&work)).await).await?;
+        for mut process in processes {
+            process.run("program.close()").await?;
+        }
+        Ok(costs)
     }
 
     /// Makes durable opens in the cluster, which last as long as the result.
     ///
     /// # Errors
     /// If one is not durable.
-    pub async fn hold(&self, opens: u32) -> Result<Vec<Vec<Opened>>, Box<dyn Error>> {
+    pub async fn hold(&self, opens: u32) -> Result<Vec<Vec<Opened>>> {
         let (server, address) = &self.servers[1];
         // Samba allows a connection 16,384 opens.
-        let of_client = async |first: u32| -> Result<_, Box<dyn Error>> {
-            let (home, mut held) = (format!("held-{first}"), Vec::new());
-            let count = (opens - first).min(10_000);
-            Workload::ReadFiles.prepare(&server.dir_of("held").join(&home), count)?;
+        let of_client = async |first: u32| {
             let share = server.client().connect(*address).await?.tree_connect("held").await?;
-            for number in 0..count {
-                let path = format!(r"{home}\{}\{number}", number / PER_DIRECTORY);
-                let open = share.create(CreateRequest::durable_v2_with_lease(path)).await?;
-                held.push(open.is_durable().then_some(open).ok_or("the budget is used up")?);
-            }
-            Ok(held)
+            open_many(&share, &server.dir_of("held"), &new_home(), (opens - first).min(10_000)).await
         };
         try_join_all((0..opens).step_by(10_000).map(of_client)).await
     }
 
-    /// The log entries of a server so far, and the syncs of all.
-    async fn counts(&self, server: usize) -> Result<[u64; 2], Box<dyn Error>> {
-        let Server { cluster, node } = &self.servers[server].0;
-        let entries = if cluster.has_holdfast() { cluster.status(*node).await?.applied_index } else { None };
-        Ok([entries.unwrap_or_default(), self.syncs.as_file().metadata()?.len()])
+    /// Runs so many units of work on a share.
+    async fn measure<T>(
+        &self,
+        share: usize,
+        units: u32,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<Cost> {
+        let Server { cluster, node } = &self.server_of(share).0;
+        let count =
+            async |series| if cluster.has_holdfast() { cluster.metric(*node, series).await } else { 0.0 };
+        let commits = || count("holdfast_smbd_awaited_commits_total");
+        let log_syncs = || count("holdfast_log_awaited_syncs_total");
+        // No share pays for what the previous one has left in the page cache.
+        syncfs(fs::File::open(self.root_of(share))?)?;
+        let commits_before = commits().await;
+        let log_syncs_before = log_syncs().await;
+        self.syncs.as_file().set_len(0)?;
+
+        let began_at = Instant::now();
+        work.await?;
+        let time = began_at.elapsed() / units;
+
+        let file_syncs = f64::from(slow_disk::syncs_in_series(&fs::read(self.syncs.path())?));
+        Ok(Cost {
+            time,
+            commits: (commits().await - commits_before) / f64::from(units),
+            syncs: (file_syncs + log_syncs().await - log_syncs_before) / f64::from(units),
+        })
+    }
+
+    fn server_of(&self, share: usize) -> &(Server, SocketAddr) {
+        &self.servers[share / 2]
+    }
+
+    fn root_of(&self, share: usize) -> PathBuf {
+        self.server_of(share).0.dir_of(Self::SHARES[share])
     }
 }
 
@@ -303,15 +243,54 @@ impl EverydayBenchmark {
 pub struct Cost {
     /// For its client.
     pub time: Duration,
-    /// The committed log entries, also those for which no client waits.
-    pub entries: f64,
-    /// The syncs of files and directories by `smbd`.
+    /// The syncs of files and of the log that were waited for, one after the other. Concurrent syncs count
+    /// once, which needs a disk that is slow enough for them to overlap.
     pub syncs: f64,
+    /// The commits for which `smbd` has waited, even during a sync.
+    pub commits: f64,
 }
 
-fn median<T>(mut all: Vec<T>, time: fn(&T) -> Duration) -> T {
-    all.sort_by_key(time);
-    all.swap_remove(all.len() / 2)
+/// Measures each share several times. The time is the median. The counts are the lowest, because timers add
+/// to them on a slow machine.
+async fn in_turns(mut measure: impl AsyncFnMut(usize) -> Result<Cost>) -> Result<[Cost; 4]> {
+    let mut costs = <[Vec<Cost>; 4]>::default();
+    for turn in 0..TURNS as usize {
+        for position in 0..costs.len() {
+            let share = (turn + position) % costs.len();
+            costs[share].push(measure(share).await?);
+        }
+    }
+    Ok(costs.map(|turns| Cost {
+        time: median(turns.iter().map(|cost| cost.time).collect()),
+        syncs: turns.iter().map(|cost| cost.syncs).fold(f64::INFINITY, f64::min),
+        commits: turns.iter().map(|cost| cost.commits).fold(f64::INFINITY, f64::min),
+    }))
+}
+
+fn median(mut times: Vec<Duration>) -> Duration {
+    times.sort();
+    times[times.len() / 2]
+}
+
+fn new_home() -> String {
+    format!("{:016x}", rand::random::<u64>())
+}
+
+/// Lets a guest reach a server on loopback. Returns the port at [`BRIDGE`].
+async fn forward_from_bridge(server: SocketAddr) -> io::Result<u16> {
+    let listener = TcpListener::bind((BRIDGE, 0)).await?;
+    let port = listener.local_addr()?.port();
+    tokio::spawn(async move {
+        while let Ok((mut near, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                let mut far = TcpStream::connect(server).await?;
+                near.set_nodelay(true)?;
+                far.set_nodelay(true)?;
+                tokio::io::copy_bidirectional(&mut near, &mut far).await
+            });
+        }
+    });
+    Ok(port)
 }
 
 /// The address through which `target` is reached with the delay of `network`.
@@ -337,5 +316,5 @@ async fn measure_round_trip(delay: Duration) -> io::Result<Duration> {
         near.read_exact(&mut message).await?;
         times.push(started.elapsed());
     }
-    Ok(median(times, |time| *time))
+    Ok(median(times))
 }

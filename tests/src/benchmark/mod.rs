@@ -5,9 +5,13 @@
 
 mod everyday;
 mod failover;
+mod idle;
 mod peers;
+mod reclaims;
 mod shared_file;
+mod soak;
 mod storage;
+mod workload;
 
 use std::{fs, io, os::unix::fs::PermissionsExt, path::PathBuf, time::Duration};
 
@@ -22,11 +26,14 @@ use crate::{
     smb_client::{Client, CreateRequest, Tree},
 };
 
-pub use everyday::{EverydayBenchmark, Workload};
+pub use everyday::{Cost, EverydayBenchmark};
 pub use failover::{FailoverBenchmark, Fault, TrialResult};
+pub use idle::IdleDay;
 pub use peers::{Commits, Peers};
 pub use shared_file::SHARED_FILE_WORK;
+pub use soak::soak;
 pub use storage::TenFiles;
+pub use workload::Workload;
 
 /// The version of Samba that has its own persistent handles.
 const PERSISTENT_SINCE: &str = "4.25";
@@ -155,6 +162,14 @@ impl Server {
     async fn control(options: ClusterOptions) -> Result<Self> {
         let nodes = if options.clustering == Clustering::Ctdb { options.nodes } else { 1 };
         Self::start(ClusterOptions { nodes, ..options.unprotected() }).await
+    }
+
+    /// Waits until a new cluster works as it does from then on: with all features, and without waiting for
+    /// the disks if it can.
+    async fn settle(&mut self) -> Result<()> {
+        self.cluster.wait_for_version(statedb::ClusterVersion::NEWEST).await?;
+        wait::let_pass("the time until entries are acknowledged from memory", Duration::from_secs(3)).await;
+        Ok(())
     }
 
     fn client(&self) -> Client {

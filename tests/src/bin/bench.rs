@@ -7,7 +7,9 @@
 //!   flight each, on the same two servers in turn.
 //! - *Shared file*: READ and LOCK on a file with locks from three nodes, with `--comparisons all-active`.
 //! - *Everyday*: each [`Workload`] with each `holdfast:durability`, and on plain `smbd` with and without
-//!   `sync always`; on loopback and on a slower network, for one client and for many.
+//!   `sync always`; on fast and slow disks, with all nodes and with one down. `--programs` adds real ones.
+//! - *Reclaims*: one client gets many handles back, beside the same after a lost connection to plain `smbd`.
+//! - *Idle* and *soak*: what a cluster writes and sends without work, and its memory after hours of work.
 //! - *Failover*: the node that serves the client and leads the cluster gets SIGKILL, again and again. The
 //!   time is from the signal until the client has reclaimed and checked all its files on another node.
 //! - *Deaths*: the same for other nodes and signals, and the time of CTDB's own recovery.
@@ -30,12 +32,13 @@ use clap::{Parser, ValueEnum};
 use futures::future::try_join_all;
 use harness::{
     benchmark::{
-        Commits, Comparison, EverydayBenchmark, FailoverBenchmark, Fault, Pair, Peers, SHARED_FILE_WORK,
-        TenFiles, WORKERS, Workload,
+        Commits, Comparison, Cost, EverydayBenchmark, FailoverBenchmark, Fault, IdleDay, Pair, Peers,
+        SHARED_FILE_WORK, TenFiles, WORKERS, Workload,
     },
     cluster::{Cluster, ClusterOptions, Disks},
     cluster_fs::FsKind,
     failover_demo::FailoverDemo,
+    linux::{Guest, Kernel, programs::Program},
     quantiles::{quantiles, quantiles_json},
     samba::SambaTools,
     smb_client::{CreateRequest, LockElement, SmbError, Tree},
@@ -67,7 +70,7 @@ struct Arguments {
     #[arg(long, value_name = "N", default_value_t = 10)]
     deaths: usize,
     /// Number of small files in everyday work, whose other sizes follow from it; 0 skips this part.
-    #[arg(long, value_name = "N", default_value_t = 10_000)]
+    #[arg(long, value_name = "N", default_value_t = 200)]
     files: u32,
     /// Number of other durable opens in the cluster during everyday work.
     #[arg(long, value_name = "N", default_value_t = 0)]
@@ -75,11 +78,20 @@ struct Arguments {
     /// The kinds of everyday work.
     #[arg(long, value_name = "WORK", value_enum, value_delimiter = ',', default_values_t = Workload::value_variants().to_vec())]
     workloads: Vec<Workload>,
+    /// Also run real programs on Linux's client as everyday work. Needs root, and `tests/linux/make`.
+    #[arg(long, value_enum, value_delimiter = ',', num_args = 0.., default_missing_values = ["sqlite", "git"])]
+    programs: Vec<Program>,
+    /// Number of handles that one client reclaims; 0 skips this part.
+    #[arg(long, value_name = "N", default_value_t = 5000)]
+    handles: u32,
+    /// The length of the soak.
+    #[arg(long, value_name = "N", default_value_t = 120, value_parser = clap::value_parser!(u64).range(4..100_000))]
+    minutes: u64,
     /// The numbers of clients that share that work.
-    #[arg(long, value_name = "N", value_delimiter = ',', default_value = "1,16")]
+    #[arg(long, value_name = "N", value_delimiter = ',', default_value = "1")]
     clients: Vec<NonZeroU32>,
     /// The round trips between all machines for that work, in µs; 0 is plain loopback.
-    #[arg(long, value_name = "US", value_delimiter = ',', default_value = "0,300")]
+    #[arg(long, value_name = "US", value_delimiter = ',', default_value = "0")]
     round_trips: Vec<u64>,
     /// Run only these parts.
     #[arg(long, value_name = "PART", value_enum, value_delimiter = ',')]
@@ -100,8 +112,9 @@ struct Arguments {
     )]
     in_progress: Vec<NonZeroUsize>,
     /// Let every sync of the sidecars' files take this much longer, and in everyday work also those of smbd.
-    #[arg(long, value_name = "MS", default_value_t = 0)]
-    sync_delay: u64,
+    /// Everyday work runs with each value (default: 0,2,8), and the other parts with the first.
+    #[arg(long, value_name = "MS", value_delimiter = ',')]
+    sync_delay: Vec<u64>,
     /// Let every commit wait for the disks, as without `[node] memory_dir`.
     #[arg(long)]
     no_memory_dir: bool,
@@ -135,18 +148,27 @@ enum Part {
     Failover,
     /// The time from several faults to the reclaim. Runs only if it is selected.
     Deaths,
+    /// One client reclaims many handles. Runs only if it is selected.
+    Reclaims,
+    /// What an idle node writes and sends. Runs only if it is selected.
+    Idle,
+    /// The memory of a sidecar during hours of work with deaths. Runs only if it is selected.
+    Soak,
 }
 
 impl Arguments {
     fn wants(&self, part: Part) -> bool {
         match &self.only[..] {
-            [] => part != Part::Deaths,
+            [] => ![Part::Deaths, Part::Reclaims, Part::Idle, Part::Soak].contains(&part),
             only => only.contains(&part),
         }
     }
 
     fn disks(&self) -> Disks {
-        Disks { sync_delay: Duration::from_millis(self.sync_delay), memory_dir: !self.no_memory_dir }
+        Disks {
+            sync_delay: Duration::from_millis(self.sync_delay.first().copied().unwrap_or(0)),
+            memory_dir: !self.no_memory_dir,
+        }
     }
 }
 
@@ -214,7 +236,7 @@ async fn on_storage(arguments: &Arguments, kind: FsKind) -> Result<Value, Box<dy
     let options = ClusterOptions { fs: Some(kind.into()), ..options };
     let mut document = json!({});
     if arguments.wants(Part::Everyday) && arguments.files > 0 {
-        document["everyday"] = everyday(arguments, &tools, Duration::ZERO).await?;
+        document["everyday"] = everyday(arguments, &tools).await?;
     }
     if !arguments.wants(Part::Deaths) {
         return Ok(document);
@@ -283,10 +305,17 @@ async fn measure_comparison(
         }
     }
     if arguments.wants(Part::Everyday) && arguments.files > 0 && comparison == Comparison::Holdfast {
-        for &micros in &arguments.round_trips {
-            figures["everyday"][micros.to_string()] =
-                everyday(arguments, tools, Duration::from_micros(micros)).await?;
-        }
+        figures["everyday"] = everyday(arguments, tools).await?;
+    }
+    if arguments.wants(Part::Reclaims) && arguments.handles > 0 {
+        figures["reclaims"] = reclaims(start().await?, arguments.handles).await?;
+    }
+    let cluster = || comparison.cluster(program.clone(), tools.clone()).with_profile(profile);
+    if arguments.wants(Part::Idle) {
+        figures["idle"] = idle(cluster()).await?;
+    }
+    if arguments.wants(Part::Soak) {
+        figures["soak"] = soak(cluster(), arguments.minutes).await?;
     }
     let mut lost = 0;
     if arguments.wants(Part::Failover) && arguments.kills > 0 && comparison == Comparison::Holdfast {
@@ -451,45 +480,123 @@ async fn throughput(pair: &Pair, connections: usize, time: Duration) -> Result<V
     Ok(document)
 }
 
-async fn everyday(
-    arguments: &Arguments,
-    tools: &SambaTools,
-    round_trip: Duration,
-) -> Result<Value, Box<dyn Error>> {
-    let benchmark = EverydayBenchmark::start(
-        std::env::current_exe()?,
-        tools,
-        arguments.disks(),
-        arguments.profile,
-        round_trip,
-        arguments.storage,
-    )
-    .await?;
-    let _held = benchmark.hold(arguments.beside).await?;
-    let (files, round_trip_ms) = (arguments.files, benchmark.round_trip.as_secs_f64() * 1000.0);
-    println!(
-        "Everyday work with {files} files. For each file, open, save, MiB or page: ms, ÷ plain, log entries, syncs."
-    );
-    println!("One round trip takes {round_trip_ms:.3} ms. That is the lower bound of a commit.\n");
-    println!("    {:<15}clients{}", "", EverydayBenchmark::SHARES.map(|name| format!("{name:>23}")).concat());
-    let mut document = json!({ "files": files, "round_trip_ms": round_trip_ms });
-    for &workload in &arguments.workloads {
-        let name = workload.to_possible_value().expect("none is hidden").get_name().to_owned();
-        for clients in &arguments.clients {
-            let times = benchmark.times(workload, files, clients.get()).await?;
-            print!("    {name:<15}{clients:>7}");
-            for (share, cost) in EverydayBenchmark::SHARES.into_iter().zip(times) {
-                let (ms, ratio) =
-                    (cost.time.as_secs_f64() * 1000.0, cost.time.div_duration_f64(times[0].time));
-                print!("{ms:>8.3}{ratio:>5.2}{:>5.1}{:>5.1}", cost.entries, cost.syncs);
-                document[&name][clients.to_string()][share] =
-                    json!({ "ms": ms, "to_plain": ratio, "log_entries": cost.entries, "syncs": cost.syncs });
+/// Returns one table for each network, disk and number of nodes that are down.
+async fn everyday(arguments: &Arguments, tools: &SambaTools) -> Result<Value, Box<dyn Error>> {
+    let Arguments { profile, storage, .. } = *arguments;
+    let delays = match &arguments.sync_delay[..] {
+        [] if storage.is_some() => &[0][..],
+        [] => &[0, 2, 8],
+        given => given,
+    };
+    let mut guest =
+        if arguments.programs.is_empty() { None } else { Some(Guest::boot(Kernel::Current).await?) };
+    println!("Everyday work. For each file, save, MiB or step: ms, ÷ plain, syncs in series, commits.\n");
+    let mut tables = Vec::new();
+    for round_trip in arguments.round_trips.iter().copied().map(Duration::from_micros) {
+        for &sync_ms in delays {
+            let disks = Disks { sync_delay: Duration::from_millis(sync_ms), ..arguments.disks() };
+            let mut benchmark = EverydayBenchmark::start(
+                std::env::current_exe()?,
+                tools,
+                disks,
+                profile,
+                round_trip,
+                storage,
+            )
+            .await?;
+            let _held = benchmark.hold(arguments.beside).await?;
+            let mounts = match &mut guest {
+                Some(guest) => benchmark.mount_in(guest).await?,
+                None => Vec::new(),
+            };
+            let round_trip_ms = benchmark.round_trip.as_secs_f64() * 1000.0;
+            // On a real storage, the control has several nodes, and would have to lose one too.
+            for nodes_down in 0..=u8::from(storage.is_none()) {
+                if nodes_down > 0 {
+                    benchmark.lose_node().await?;
+                }
+                println!(
+                    "Syncs of {sync_ms} ms, round trips of {round_trip_ms:.2} ms, nodes down: {nodes_down}."
+                );
+                let work = everyday_table(arguments, &benchmark, guest.as_ref(), &mounts).await?;
+                tables.push(json!({ "sync_ms": sync_ms, "round_trip_ms": round_trip_ms, "nodes_down": nodes_down, "work": work }));
             }
-            println!();
+            if let Some(guest) = &guest {
+                guest.sh(&format!("umount {}", mounts.join(" "))).await?;
+            }
         }
     }
+    Ok(tables.into())
+}
+
+async fn everyday_table(
+    arguments: &Arguments,
+    benchmark: &EverydayBenchmark,
+    guest: Option<&Guest>,
+    mounts: &[String],
+) -> Result<Value, Box<dyn Error>> {
+    println!("{:<10}clients{}", "", EverydayBenchmark::SHARES.map(|name| format!("{name:>23}")).concat());
+    let mut table = json!({});
+    let mut add_row = |name: String, clients: u32, costs: [Cost; 4]| {
+        print!("{name:<14}{clients:>3}");
+        for (share, Cost { time, syncs, commits }) in EverydayBenchmark::SHARES.into_iter().zip(costs) {
+            let ms = time.as_secs_f64() * 1000.0;
+            let ratio = time.div_duration_f64(costs[0].time);
+            print!("{ms:>7.1}{ratio:>6.2}{syncs:>5.1}{commits:>5.1}");
+            table[&name][clients.to_string()][share] =
+                json!({ "ms": ms, "to_plain": ratio, "syncs": syncs, "commits": commits });
+        }
+        println!();
+    };
+    for &workload in &arguments.workloads {
+        for clients in arguments.clients.iter().map(|clients| clients.get()) {
+            add_row(workload.to_string(), clients, benchmark.run(workload, arguments.files, clients).await?);
+        }
+    }
+    for (&program, guest) in arguments.programs.iter().zip(guest.iter().cycle()) {
+        // A step of the others takes many times as long as SQLite's.
+        let steps = arguments.files / if program == Program::Sqlite { 4 } else { 20 };
+        add_row(program.to_string(), 1, benchmark.run_program(guest, mounts, program, steps).await?);
+    }
     println!();
-    Ok(document)
+    Ok(table)
+}
+
+async fn reclaims(mut pair: Pair, handles: u32) -> Result<Value, Box<dyn Error>> {
+    let [without, with] = pair.reclaims(handles).await?.map(|time| time.as_secs_f64());
+    let ratio = with / without;
+    println!(
+        "{handles} handles of one client are back after {with:.2} s, and on plain smbd after {without:.2} s: {ratio:.2}.\n"
+    );
+    Ok(json!({ "handles": handles, "seconds": { "without": without, "with": with }, "ratio": ratio }))
+}
+
+async fn idle(options: ClusterOptions) -> Result<Value, Box<dyn Error>> {
+    let day = IdleDay::measure(options, Duration::from_secs(60)).await?;
+    let [written, sent, headers] = [day.written, day.sent, day.headers].map(|bytes| bytes / 1e6);
+    let wake_ups = day.wake_ups_per_second();
+    println!(
+        "In a day, an idle leader writes {written:.0} MB, and sends {sent:.0} MB with {headers:.0} MB of IP and TCP headers."
+    );
+    println!(
+        "It takes {:.0} s of processor time. An idle smbd process wakes {wake_ups:.1} times a second.\n",
+        day.processor_seconds
+    );
+    Ok(json!({
+        "written_mb": written, "sent_mb": sent, "headers_mb": headers,
+        "processor_seconds": day.processor_seconds, "wake_ups_per_second": wake_ups,
+    }))
+}
+
+async fn soak(options: ClusterOptions, minutes: u64) -> Result<Value, Box<dyn Error>> {
+    let [first, second] = harness::benchmark::soak(options, Duration::from_secs(60 * minutes)).await?;
+    println!(
+        "The most memory of a sidecar in {minutes} minutes: {first} KiB in the first half, {second} KiB in the second.\n"
+    );
+    if second > first {
+        return Err("the memory of the sidecar has grown".into());
+    }
+    Ok(json!({ "minutes": minutes, "peak_kib": [first, second] }))
 }
 
 async fn peers(arguments: &Arguments) -> Result<Value, Box<dyn Error>> {

@@ -124,13 +124,23 @@ impl Guest {
 
     /// Mounts the share of a server.
     pub async fn mount(&mut self, server: IpAddr, credentials: &Credentials, options: &str) -> Result<Mount> {
+        self.mount_share(&format!("//{server}/{SHARE}"), credentials, options).await
+    }
+
+    /// Mounts the share `//server/name`.
+    pub async fn mount_share(
+        &mut self,
+        share: &str,
+        credentials: &Credentials,
+        options: &str,
+    ) -> Result<Mount> {
         self.mounts += 1;
         let path = format!("/mnt/{}", self.mounts);
         let address = Ipv4Addr::from_bits(ADDRESS.to_bits() + self.mounts);
         let Credentials { user, password, .. } = credentials;
         let options = format!("username={user},password={password},nosharesock,srcaddr={address},{options}");
         self.sh(&format!(
-            "ip address add {address}/24 dev vec0; mkdir {path}; mount.cifs //{server}/{SHARE} {path} -o {options}"
+            "ip address add {address}/24 dev vec0; mkdir {path}; mount.cifs {share} {path} -o {options}"
         ))
         .await?;
         Ok(Mount { path, address })

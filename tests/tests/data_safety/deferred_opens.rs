@@ -1,6 +1,8 @@
 //! In a `relaxed` share, an open that has changed nothing, or is dirty, is replicated after its response.
 
-use crate::data_safety::scene::{Mode, NEW, OLD, Scene, Visitor, close_reason, sharing};
+use std::os::unix::fs::MetadataExt;
+
+use crate::data_safety::scene::{LONG_AGO, Mode, NEW, OLD, Scene, Visitor, close_reason, sharing};
 use crate::prelude::*;
 
 /// A request that takes longer has waited for the paused sidecar. This is shorter than the service lease.
@@ -111,6 +113,15 @@ async fn only_an_exclusive_open_and_its_dirty_changes_are_answered_before_a_comm
     }
 }
 
+/// The control is the step "open" above.
+#[test(Samba, Long)]
+async fn a_strict_open_is_not_granted_before_its_commit() {
+    let scene = Scene::start(Mode::Strict).await;
+    let client = client_with(&scene, "file").await;
+    scene.cluster.pause_sidecar(0);
+    assert!(timeout(BLOCKED_AFTER, client.open("file")).await.is_err());
+}
+
 #[test(Samba, Ci)]
 async fn a_death_before_the_commit_or_after_an_early_write_loses_the_handle_with_an_error() {
     let mut scene = Scene::start(Mode::Relaxed).await;
@@ -148,6 +159,7 @@ async fn the_locks_and_the_name_of_a_dirty_open_are_replicated_when_it_is_clean(
             open.lock(&[LockElement::exclusive(0, 1), LockElement::exclusive(1, 1)]).await.unwrap();
             open.rename(&name, false).await.unwrap();
             open.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
+            open.set_last_write_time(LONG_AGO).await.unwrap();
             open.flush().await.unwrap();
             opens.push((open, name));
         }
@@ -164,6 +176,10 @@ async fn the_locks_and_the_name_of_a_dirty_open_are_replicated_when_it_is_clean(
             assert_eq!(open.read(0, 100).await.unwrap(), NEW);
             assert!(open.lock(&[LockElement::unlock(0, 1)]).await.is_err());
             open.lock(&[LockElement::unlock(1, 1)]).await.unwrap();
+            open.write(0, OLD).await.unwrap();
+            open.close().await.unwrap();
+            let write_time = scene.path(&name).metadata().unwrap().mtime();
+            assert_eq!(write_time, i64::from(LONG_AGO), "{mode:?}: the time of {name} is not sticky");
         }
     }
 }

@@ -110,13 +110,42 @@ async fn each_request_syncs_its_file_and_the_directories_that_it_has_changed() {
     assert_eq!(syncs(), [1, 1, 0], "CREATE");
     open.rename(r"to\file", false).await.unwrap();
     assert_eq!(syncs(), [2, 2, 1], "rename");
-    open.write_pipelined(0, &[1; WRITES * 4096], 4096, 8).await.unwrap();
+    open.write_pipelined(0, &[1; WRITES * 4096], 4096, WRITES).await.unwrap();
     let [of_file, ..] = syncs();
-    assert!((WRITES / 8..=WRITES / 2).contains(&(of_file - 2)), "writes share syncs: {of_file}");
+    assert!((8..=WRITES / 2).contains(&(of_file - 2)), "eight syncs at once, then shared ones: {of_file}");
+    open.flush().await.unwrap();
+    assert_eq!(syncs(), [of_file, 2, 1], "FLUSH");
     open.set_end_of_file(4096).await.unwrap();
     assert_eq!(syncs(), [of_file + 1, 2, 1], "truncation");
     open.set_end_of_file(1 << 20).await.unwrap();
     assert_eq!(syncs(), [of_file + 2, 2, 1], "extension");
+}
+
+/// Linux reports a failed write-back to only one sync, which need not be that of the write that it concerns.
+/// Here the first sync takes the error, and returns last.
+#[test(Samba, Long)]
+async fn an_error_of_one_of_concurrent_syncs_fails_all_their_writes() {
+    let failing = Preload::compile(
+        "#include <errno.h>
+        #include <sys/syscall.h>
+        #include <unistd.h>
+        int fsync(int fd) {
+            static _Atomic int calls;
+            if (syscall(SYS_gettid) == getpid() || calls++ > 0) return syscall(SYS_fsync, fd);
+            sleep(2);
+            errno = EIO;
+            return -1;
+        }",
+    )
+    .unwrap();
+    let scene = Scene::start_with(Mode::Strict, separate().with_preload(&failing)).await;
+    make_file(&scene.path("file"), OLD);
+    let open = scene.client().await.open("file").await;
+
+    let (first, second) = tokio::join!(open.write(0, NEW), open.write(4096, NEW));
+
+    assert!(first.is_err() && second.is_err(), "{first:?}, {second:?}");
+    open.write(0, NEW).await.expect("a later write has a sync of its own");
 }
 
 /// Samba panics if a tree connect ends while one of its files has an operation in progress.

@@ -132,6 +132,8 @@ async fn nodes_with_different_files_give_no_open_two_owners() {
 #[test(Long)]
 async fn restarted_sidecars_use_the_stored_timing_and_report_no_difference_from_a_default() {
     let mut cluster = Cluster::start(without_samba()).await.unwrap();
+    // A leader is known a moment before it has committed the first settings.
+    cluster.wait_for_version(statedb::ClusterVersion::NEWEST).await.unwrap();
     let values = ["heartbeat_interval_ms=400", "leader_lease_ms=2000", "node_down_after_ms=9000"];
     let leader = cluster.leader().await.unwrap();
     cluster.run(leader, &[&["settings", "set"], &values[..]].concat()).await.unwrap();

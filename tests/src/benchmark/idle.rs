@@ -1,0 +1,102 @@
+//! What a cluster does while its clients do nothing.
+
+use std::{fs, path::Path, process::Command, time::Duration};
+
+use anyhow::{Context, Result};
+
+use super::{Server, wake_ups};
+use crate::{
+    cluster::ClusterOptions,
+    process::{processor_time, stdout_of},
+    smb_client::CreateRequest,
+};
+
+/// The IPv4 and TCP headers of a segment, with timestamps.
+const HEADERS_LEN: f64 = 52.0;
+
+/// Longer than a sidecar needs to find that the cluster is idle.
+const BECOMES_IDLE_AFTER: Duration = Duration::from_secs(15);
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// What an idle leader does in a day. Its followers do less.
+#[derive(Clone, Copy, Debug)]
+pub struct IdleDay {
+    /// The bytes that its sidecar writes to the disk, without the journal of the file system.
+    pub written: f64,
+    /// The bytes that its sidecar sends by TCP, with TLS.
+    pub sent: f64,
+    /// The bytes of the IP and TCP headers for that.
+    pub headers: f64,
+    /// The seconds of processor time of its sidecar.
+    pub processor_seconds: f64,
+    /// The wake-ups of an `smbd` process with an open file.
+    pub wake_ups: f64,
+}
+
+impl IdleDay {
+    /// Watches a cluster for a while, and extrapolates.
+    pub async fn measure(options: ClusterOptions, watched: Duration) -> Result<Self> {
+        let server = Server::start(options.with_tls()).await?;
+        let share = server.connect().await?;
+        let _open = share.create(CreateRequest::durable_v2_with_lease("file")).await?;
+        let sidecar = server.cluster.sidecar_processes(server.node)[0];
+        let smbd = server.cluster.smbd(server.node).child_of(share.session().client_address())?;
+        wait::let_pass("the time until the cluster is idle", BECOMES_IDLE_AFTER).await;
+        let before = Self::so_far(sidecar, smbd)?;
+        wait::let_pass("the time of the measurement", watched).await;
+        let after = Self::so_far(sidecar, smbd)?;
+        let in_a_day =
+            |figure: fn(Self) -> f64| (figure(after) - figure(before)) * DAY.div_duration_f64(watched);
+        Ok(Self {
+            written: in_a_day(|sum| sum.written),
+            sent: in_a_day(|sum| sum.sent),
+            headers: in_a_day(|sum| sum.headers),
+            processor_seconds: in_a_day(|sum| sum.processor_seconds),
+            wake_ups: in_a_day(|sum| sum.wake_ups),
+        })
+    }
+
+    /// The wake-ups of the `smbd` process in a second.
+    pub fn wake_ups_per_second(&self) -> f64 {
+        self.wake_ups / DAY.as_secs_f64()
+    }
+
+    /// The sums since the start of the processes.
+    fn so_far(sidecar: i32, smbd: i32) -> Result<Self> {
+        let sockets =
+            stdout_of(Command::new("ss").args(["--tcp", "--numeric", "--info", "--processes", "--oneline"]))?;
+        let sum_of = |name: &str| -> f64 {
+            let own = sockets.lines().filter(|line| line.contains(&format!("pid={sidecar},")));
+            own.flat_map(str::split_whitespace)
+                .filter_map(|field| field.strip_prefix(name)?.parse::<f64>().ok())
+                .sum()
+        };
+        Ok(Self {
+            written: written_by(sidecar)?,
+            sent: sum_of("bytes_sent:"),
+            headers: sum_of("segs_out:") * HEADERS_LEN,
+            processor_seconds: processor_time(sidecar).as_secs_f64(),
+            wake_ups: wake_ups(smbd),
+        })
+    }
+}
+
+/// The bytes that a sidecar has written. Its main thread and its liveness thread do not count: they write
+/// only to the run directory, which is in memory on a real node, but on a disk here.
+fn written_by(sidecar: i32) -> Result<f64> {
+    let written = |dir: &Path| -> Result<f64> {
+        let io = fs::read_to_string(dir.join("io"))?;
+        let bytes = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
+        Ok(bytes.context("this kernel does not count writes")?.parse()?)
+    };
+    let process = Path::new("/proc").join(sidecar.to_string());
+    let mut bytes = written(&process)?;
+    for thread in fs::read_dir(process.join("task"))?.flatten().map(|entry| entry.path()) {
+        let is_liveness = fs::read_to_string(thread.join("comm")).is_ok_and(|name| name.trim() == "liveness");
+        if is_liveness || thread.ends_with(sidecar.to_string()) {
+            bytes -= written(&thread)?;
+        }
+    }
+    Ok(bytes)
+}

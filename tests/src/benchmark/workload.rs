@@ -1,0 +1,203 @@
+//! The requests with which a Windows PC does everyday work.
+
+use std::{fs, io, os::unix::fs::PermissionsExt, path::Path};
+
+use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
+use derive_more::Display;
+use futures::{StreamExt, TryStreamExt, stream};
+
+use crate::smb_client::{CreateRequest, Opened, Tree};
+
+/// The contents of a small file.
+const SMALL: [u8; 4096] = [1; _];
+
+/// The size of the writes of a large copy.
+const MEBIBYTE: usize = 1 << 20;
+
+/// The writes that a large copy has in flight.
+const IN_FLIGHT: usize = 8;
+
+/// The files in each directory of a tree.
+const PER_DIRECTORY: u32 = 100;
+
+/// The write time that a copy takes from its source, in seconds since 1970.
+const SOURCE_TIME: u32 = 1_000_000_000;
+
+/// What a client does, always through durable opens, and in a directory of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, ValueEnum)]
+#[display(rename_all = "kebab-case")]
+pub enum Workload {
+    /// Copies a file of 4 KiB as Explorer does: CREATE, end of file, WRITE, times, CLOSE.
+    ExplorerCopy,
+    /// The same without setting the end of file.
+    Unzip,
+    /// Saves as an office program does: writes and flushes a new file of 256 KiB, renames both versions, and
+    /// deletes the old one.
+    Save,
+    /// Opens a file, marks it for deletion, and closes it.
+    Delete,
+    /// Opens, reads and closes a file of 4 KiB.
+    Read,
+    /// Writes 1 MiB of a large file, with eight writes in flight.
+    LargeCopy,
+}
+
+impl Workload {
+    /// How many files, saves or MiB belong to a run with this many small files.
+    pub(super) fn units(self, files: u32) -> u32 {
+        if self == Self::Save { files / 2 } else { files }
+    }
+}
+
+/// A client that is ready to do some units of a workload.
+pub(super) struct Worker<'a> {
+    workload: Workload,
+    units: u32,
+    share: &'a Tree,
+    home: String,
+    /// The document or the large file, which is open before and after the work.
+    held: Option<Opened>,
+}
+
+impl<'a> Worker<'a> {
+    /// Makes the directory `home` in the share, whose root is `root`, with the files that the work needs.
+    pub(super) async fn prepare(
+        workload: Workload,
+        units: u32,
+        share: &'a Tree,
+        root: &Path,
+        home: String,
+    ) -> Result<Self> {
+        let has_files = matches!(workload, Workload::Read | Workload::Delete);
+        make_tree(&root.join(&home), units, has_files)?;
+        let mut worker = Self { workload, units, share, home, held: None };
+        // Every worker opens a file first, because the first open of a connection is never deferred.
+        let held = worker.open("file").await?;
+        if workload == Workload::LargeCopy {
+            held.set_end_of_file(u64::from(units) * MEBIBYTE as u64).await?;
+        }
+        held.flush().await?;
+        worker.held = Some(held);
+        Ok(worker)
+    }
+
+    /// Does the work.
+    pub(super) async fn run(&mut self) -> Result<()> {
+        match self.workload {
+            Workload::LargeCopy => self.copy_large_file().await,
+            Workload::Save => self.save_repeatedly().await,
+            Workload::Read => self.for_each_file(read).await,
+            Workload::Delete => {
+                self.for_each_file(async |open| Ok(open.set_delete_pending(true).await?)).await
+            }
+            Workload::Unzip => self.for_each_file(fill).await,
+            Workload::ExplorerCopy => {
+                self.for_each_file(async |open| {
+                    open.set_end_of_file(SMALL.len() as u64).await?;
+                    fill(open).await
+                })
+                .await
+            }
+        }
+    }
+
+    /// Closes what is still open.
+    pub(super) async fn finish(self) -> Result<()> {
+        self.held.context("no file is open")?.close().await?;
+        Ok(())
+    }
+
+    async fn for_each_file(&self, work: impl AsyncFn(&Opened) -> Result<()>) -> Result<()> {
+        for number in 0..self.units {
+            let open = self.open(&name_of(number)).await?;
+            work(&open).await?;
+            open.close().await?;
+        }
+        Ok(())
+    }
+
+    async fn save_repeatedly(&mut self) -> Result<()> {
+        let data = vec![1; MEBIBYTE / 4];
+        for _ in 0..self.units {
+            let old = self.held.take().context("no file is open")?;
+            let new = self.open("new").await?;
+            write(&new, 0, &data).await?;
+            new.flush().await?;
+            old.rename(&self.path("old"), false).await?;
+            new.rename(&self.path("file"), false).await?;
+            old.set_delete_pending(true).await?;
+            old.close().await?;
+            self.held = Some(new);
+        }
+        Ok(())
+    }
+
+    async fn copy_large_file(&self) -> Result<()> {
+        let open = self.held.as_ref().context("no file is open")?;
+        let data = vec![1; MEBIBYTE];
+        let writes = stream::iter(0..self.units).map(|block| write(open, block, &data));
+        writes.buffer_unordered(IN_FLIGHT).try_collect().await
+    }
+
+    fn path(&self, name: &str) -> String {
+        format!(r"{}\{name}", self.home)
+    }
+
+    async fn open(&self, name: &str) -> Result<Opened> {
+        open_durable(self.share, self.path(name)).await
+    }
+}
+
+/// Makes so many files in the directory `home` of a share whose root is `root`, and opens them all.
+pub(super) async fn open_many(share: &Tree, root: &Path, home: &str, count: u32) -> Result<Vec<Opened>> {
+    make_tree(&root.join(home), count, true)?;
+    let paths = stream::iter(0..count).map(|number| format!(r"{home}\{}", name_of(number)));
+    paths.then(|path| open_durable(share, path)).try_collect().await
+}
+
+async fn open_durable(share: &Tree, path: String) -> Result<Opened> {
+    let open = share.create(CreateRequest::durable_v2_with_lease(path)).await?;
+    ensure!(open.is_durable(), "the server granted no durable handle");
+    Ok(open)
+}
+
+fn name_of(number: u32) -> String {
+    format!(r"{}\{number}", number / PER_DIRECTORY)
+}
+
+/// Makes the directories for so many files, and perhaps the files.
+fn make_tree(home: &Path, files: u32, with_files: bool) -> io::Result<()> {
+    let open_to_all = |path: &Path| fs::set_permissions(path, PermissionsExt::from_mode(0o777));
+    for number in 0..files {
+        let directory = home.join((number / PER_DIRECTORY).to_string());
+        if number % PER_DIRECTORY == 0 {
+            fs::create_dir_all(&directory)?;
+            open_to_all(&directory)?;
+        }
+        if with_files {
+            let file = directory.join(number.to_string());
+            fs::write(&file, SMALL)?;
+            open_to_all(&file)?;
+        }
+    }
+    open_to_all(home)
+}
+
+async fn read(open: &Opened) -> Result<()> {
+    ensure!(open.read(0, SMALL.len() as u32).await? == SMALL, "a file has other contents");
+    Ok(())
+}
+
+/// Gives a small file its contents and its time.
+async fn fill(open: &Opened) -> Result<()> {
+    write(open, 0, &SMALL).await?;
+    Ok(open.set_last_write_time(SOURCE_TIME).await?)
+}
+
+/// Writes one block of a file whose blocks have the size of `data`.
+async fn write(open: &Opened, block: u32, data: &[u8]) -> Result<()> {
+    let written = open.write(u64::from(block) * data.len() as u64, data).await? as usize;
+    ensure!(written == data.len(), "{written} of {} bytes were written", data.len());
+    Ok(())
+}

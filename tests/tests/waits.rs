@@ -1,0 +1,86 @@
+//! What a client waits for, and what an idle cluster does. `docs/internals/waits.md` explains each number.
+
+use harness::benchmark::{EverydayBenchmark, IdleDay, Workload};
+use node::cluster::config::Profile;
+
+use crate::prelude::*;
+
+async fn start(sync_delay: Duration) -> EverydayBenchmark {
+    let disks = Disks { sync_delay, ..Disks::USUAL };
+    EverydayBenchmark::start(PROGRAM.into(), &samba(), disks, Profile::Default, Duration::ZERO, None)
+        .await
+        .unwrap()
+}
+
+/// The first two shares are the controls: plain Samba, and `sync always`.
+#[test(Samba, Ci)]
+async fn everyday_work_waits_for_a_fixed_number_of_syncs_even_while_a_node_is_down() {
+    // Long enough for concurrent syncs to overlap on a busy machine.
+    let mut benchmark = start(Duration::from_millis(30)).await;
+    for nodes_down in 0..=1 {
+        if nodes_down > 0 {
+            benchmark.lose_node().await.unwrap();
+        }
+        for (workload, expected) in [
+            (Workload::ExplorerCopy, [0, 1, 4, 0]),
+            (Workload::Unzip, [0, 1, 3, 0]),
+            (Workload::Save, [1, 2, 5, 1]),
+            (Workload::Delete, [0, 0, 1, 0]),
+            (Workload::Read, [0, 0, 0, 0]),
+        ] {
+            let syncs = benchmark.run(workload, 1, 1).await.unwrap().map(|cost| cost.syncs);
+            assert_eq!(syncs, expected.map(f64::from), "{workload}, nodes down: {nodes_down}");
+        }
+    }
+}
+
+/// A step that takes a tenth of a second has to renew its announcement, so this needs an idle machine.
+#[test(Samba, Long, Alone)]
+async fn everyday_work_waits_for_a_bounded_number_of_commits() {
+    let benchmark = start(Duration::ZERO).await;
+    for (workload, strict_max, relaxed_max) in [
+        (Workload::ExplorerCopy, 4.0, 0.0),
+        (Workload::Unzip, 3.0, 0.0),
+        (Workload::Save, 6.0, 5.0),
+        (Workload::Delete, 4.0, 4.0),
+    ] {
+        let [.., strict, relaxed] = benchmark.run(workload, 1, 1).await.unwrap().map(|cost| cost.commits);
+        assert!((1.0..=strict_max).contains(&strict), "{workload}, strict: {strict}");
+        assert!(relaxed <= relaxed_max, "{workload}, relaxed: {relaxed}");
+    }
+}
+
+/// The client takes twice as long as its handles may wait. The control is one that it does not ask for.
+#[test(Samba, Long)]
+async fn no_handle_expires_while_its_client_reclaims_the_others() {
+    const HANDLES: u32 = 40;
+    const TIMEOUT: Duration = Duration::from_secs(4);
+    for options in [separate(), all_active()] {
+        let mut cluster = Cluster::start(options).await.unwrap();
+        cluster.wait_for_version(statedb::ClusterVersion::NEWEST).await.unwrap();
+        let (client, _session, share) = new_client(&cluster, 0).await;
+        let mut opens = Vec::new();
+        for number in 0..=HANDLES {
+            let request = CreateRequest::durable_v2_with_lease(number.to_string()).durable_v2_for(TIMEOUT);
+            opens.push(share.create(request).await.unwrap());
+        }
+
+        cluster.kill(0).unwrap();
+
+        let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+        for open in &opens[1..] {
+            reclaim(&share, open).await.unwrap();
+            wait::let_pass("the pace of the client", 2 * TIMEOUT / HANDLES).await;
+        }
+        cluster.wait_for_failover(1, |failover| failover.expired == 1).await.unwrap();
+    }
+}
+
+#[test(Samba, Long, Alone)]
+async fn an_idle_node_rarely_writes_sends_and_wakes_smbd() {
+    let day = IdleDay::measure(separate(), Duration::from_secs(40)).await.unwrap();
+    assert!(day.written <= 100e6, "{day:?}");
+    assert!((1.0..=500e6).contains(&day.sent), "{day:?}");
+    // The measurement may begin and end just outside of a wake-up.
+    assert!((1.0..=2.05).contains(&day.wake_ups_per_second()), "{day:?}");
+}
