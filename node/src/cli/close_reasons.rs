@@ -11,7 +11,7 @@ pub(super) fn explained(reason: CloseReason) -> &'static str {
         }
         CloseReason::Operator => "an operator has closed it",
         CloseReason::Dirty => {
-            "it was dirty: its smbd has died before acknowledged changes were on stable storage"
+            "it was dirty: acknowledged changes were not on stable storage, or a lost quorum has left that unknown"
         }
         CloseReason::FileChanged => "somebody else has changed its file, so the cache of its client is stale",
         CloseReason::FileRolledBack => {

@@ -149,11 +149,14 @@ fn table(failovers: &[Failover]) -> String {
 pub(super) fn result(failover: &Failover) -> String {
     let last = failover.steps.iter().filter(|step| step.kind() == FailoverStepKind::LastReclaimed);
     let last = last.map(|step| after(failover, step.unix_ms)).max().unwrap_or(0);
+    // Such as dirty opens, whose clients have not asked yet.
+    let unreclaimable = failover.refused.saturating_sub(failover.lost);
     let counts = [
         (failover.reclaimed, format!("reclaimed within {}", seconds(last))),
         (failover.waiting, "waiting".to_owned()),
         (failover.lost, "lost".to_owned()),
-        (unclaimed_in(failover), "expired".to_owned()),
+        (unreclaimable, "not reclaimable".to_owned()),
+        (unclaimed_in(failover).saturating_sub(unreclaimable), "expired".to_owned()),
         (failover.not_durable, "not durable".to_owned()),
     ];
     let counts = counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));

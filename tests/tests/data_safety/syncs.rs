@@ -119,6 +119,10 @@ async fn each_request_syncs_its_file_and_the_directories_that_it_has_changed() {
     assert_eq!(syncs(), [of_file + 1, 2, 1], "truncation");
     open.set_end_of_file(1 << 20).await.unwrap();
     assert_eq!(syncs(), [of_file + 2, 2, 1], "extension");
+    open.set_last_write_time(LONG_AGO).await.unwrap();
+    assert_eq!(syncs(), [of_file + 3, 2, 1], "times");
+    open.close().await.unwrap();
+    assert_eq!(syncs(), [of_file + 3, 2, 1], "CLOSE");
 }
 
 /// Linux reports a failed write-back to only one sync, which need not be that of the write that it concerns.
