@@ -181,6 +181,9 @@ async fn open_and_drain(
     let open = open_durable(&share, "report").await;
     wait::blocking_until!(files2.run("holdfast handles").contains("/report"), "files2 knows the open");
     wait_for_link(smbclient, machines, site, "files2", "files1");
+    // The guide has restarted the sidecars, and a node takes no clients before its checks have results.
+    let may_drain = || files1.output("holdfast nodes drain --dry-run 1").status.success();
+    wait::blocking_until!(may_drain(), "a node that can take over");
 
     files1.run("holdfast nodes drain 1");
     wait_for_link(smbclient, machines, site, "files1", "files2");
