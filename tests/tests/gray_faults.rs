@@ -109,7 +109,7 @@ async fn a_follower_whose_disk_hangs_is_no_spare() {
     until_tolerance(&cluster, leader, 1).await;
 }
 
-/// It checks its disks and its links only rarely.
+/// An idle cluster checks its disks and links less often, but must still find these faults.
 #[test(Samba, Long)]
 async fn an_idle_cluster_notices_a_hung_disk_and_a_link_that_drops_large_packets() {
     for set_fault in [Cluster::hang_syncs, Cluster::drop_large_packets] {

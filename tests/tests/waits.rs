@@ -34,7 +34,7 @@ async fn everyday_work_waits_for_a_fixed_number_of_syncs_even_while_a_node_is_do
     }
 }
 
-/// A step that takes a tenth of a second has to renew its announcement, so this needs an idle machine.
+/// Needs an idle machine. Under load, the announcement of a change expires, and its renewal adds a commit.
 #[test(Samba, Long, Alone)]
 async fn everyday_work_waits_for_a_bounded_number_of_commits() {
     let benchmark = start(Duration::ZERO).await;

@@ -178,7 +178,7 @@ fn allow_all_descriptors() {
 }
 
 /// With transparent huge pages, each sparsely used 2 MiB of the heap becomes resident. After half an hour of
-/// work, more than half of a sidecar's memory was such zeros.
+/// work, more than half of a sidecar's memory was unused parts of such pages.
 fn avoid_huge_pages() {
     // A failure only costs memory.
     let _ = rustix::thread::disable_transparent_huge_pages(true);

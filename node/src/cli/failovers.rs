@@ -149,7 +149,7 @@ fn table(failovers: &[Failover]) -> String {
 pub(super) fn result(failover: &Failover) -> String {
     let last = failover.steps.iter().filter(|step| step.kind() == FailoverStepKind::LastReclaimed);
     let last = last.map(|step| after(failover, step.unix_ms)).max().unwrap_or(0);
-    // Such as dirty opens, whose clients have not asked yet.
+    // A refused handle, such as a dirty one, counts as lost only after its client has asked for it.
     let unreclaimable = failover.refused.saturating_sub(failover.lost);
     let counts = [
         (failover.reclaimed, format!("reclaimed within {}", seconds(last))),

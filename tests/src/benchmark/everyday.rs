@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use super::Server;
-use super::workload::{Worker, Workload, open_many};
+use super::workload::{Worker, Workload, new_home, open_many};
 use crate::{
     cluster::{ClusterOptions, Disks},
     cluster_fs::FsKind,
@@ -270,10 +270,6 @@ async fn in_turns(mut measure: impl AsyncFnMut(usize) -> Result<Cost>) -> Result
 fn median(mut times: Vec<Duration>) -> Duration {
     times.sort();
     times[times.len() / 2]
-}
-
-fn new_home() -> String {
-    format!("{:016x}", rand::random::<u64>())
 }
 
 /// Lets a guest reach a server on loopback. Returns the port at [`BRIDGE`].

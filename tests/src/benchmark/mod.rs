@@ -164,8 +164,7 @@ impl Server {
         Self::start(ClusterOptions { nodes, ..options.unprotected() }).await
     }
 
-    /// Waits until a new cluster works as it does from then on: with all features, and without waiting for
-    /// the disks if it can.
+    /// Waits for the steady state of a new cluster: the newest cluster version, and early acknowledgement.
     async fn settle(&mut self) -> Result<()> {
         self.cluster.wait_for_version(statedb::ClusterVersion::NEWEST).await?;
         wait::let_pass("the time until entries are acknowledged from memory", Duration::from_secs(3)).await;

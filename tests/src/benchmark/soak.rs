@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context, Result};
 use tokio::time::sleep;
 
-use super::workload::{Worker, Workload, open_many};
+use super::workload::{Worker, Workload, new_home, open_many};
 use crate::{
     cluster::{Cluster, ClusterOptions},
     smb_client::{Client, Tree},
@@ -23,6 +23,12 @@ const STAY: Duration = Duration::from_secs(90);
 
 /// The handles that the client keeps through all failovers.
 const HELD: u32 = 100;
+
+/// The units of work between two pauses.
+const UNITS: u32 = 10;
+
+/// Keeps the load light, like that of one person.
+const PAUSE: Duration = Duration::from_secs(1);
 
 /// Lets a client work at the watched node and at another one in turn. It leaves the first by a drain, and the
 /// other one dies. Returns the most anonymous memory of the watched sidecar in each half, in KiB.
@@ -69,12 +75,12 @@ async fn work(cluster: &Cluster, share: &Tree) -> Result<u64> {
     let mut peak = 0;
     while began_at.elapsed() < STAY {
         for workload in [Workload::ExplorerCopy, Workload::Save, Workload::Delete, Workload::Read] {
-            let home = format!("{:016x}", rand::random::<u64>());
-            let mut worker = Worker::prepare(workload, 10, share, &root, home.clone()).await?;
+            let home = new_home();
+            let mut worker = Worker::prepare(workload, UNITS, share, &root, home.clone()).await?;
             worker.run().await?;
             worker.finish().await?;
             fs::remove_dir_all(root.join(home))?;
-            sleep(Duration::from_secs(1)).await;
+            sleep(PAUSE).await;
         }
         peak = peak.max(anonymous_memory(cluster.sidecar_processes(WATCHED)[0])?);
     }

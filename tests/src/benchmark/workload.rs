@@ -201,3 +201,8 @@ async fn write(open: &Opened, block: u32, data: &[u8]) -> Result<()> {
     ensure!(written == data.len(), "{written} of {} bytes were written", data.len());
     Ok(())
 }
+
+/// A random name for the directory of one client.
+pub(super) fn new_home() -> String {
+    format!("{:016x}", rand::random::<u64>())
+}

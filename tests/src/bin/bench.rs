@@ -7,7 +7,8 @@
 //!   flight each, on the same two servers in turn.
 //! - *Shared file*: READ and LOCK on a file with locks from three nodes, with `--comparisons all-active`.
 //! - *Everyday*: each [`Workload`] with each `holdfast:durability`, and on plain `smbd` with and without
-//!   `sync always`; on fast and slow disks, with all nodes and with one down. `--programs` adds real ones.
+//!   `sync always`; on fast and slow disks, with all nodes and with one down. `--programs` adds SQLite and
+//!   git.
 //! - *Reclaims*: one client gets many handles back, beside the same after a lost connection to plain `smbd`.
 //! - *Idle* and *soak*: what a cluster writes and sends without work, and its memory after hours of work.
 //! - *Failover*: the node that serves the client and leads the cluster gets SIGKILL, again and again. The
@@ -87,7 +88,7 @@ struct Arguments {
     /// The length of the soak.
     #[arg(long, value_name = "N", default_value_t = 120, value_parser = clap::value_parser!(u64).range(4..100_000))]
     minutes: u64,
-    /// The numbers of clients that share that work.
+    /// The numbers of clients that share the everyday work.
     #[arg(long, value_name = "N", value_delimiter = ',', default_value = "1")]
     clients: Vec<NonZeroU32>,
     /// The round trips between all machines for that work, in µs; 0 is plain loopback.

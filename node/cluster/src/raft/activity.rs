@@ -1,7 +1,7 @@
 //! Whether the cluster is idle, so that its health checks may save the disk and the network.
 //!
 //! An idle node still commits a canary every second. But it syncs its log and sends full-size packets only
-//! every [`IDLE_CHECK_INTERVAL`]. A request of an SMB server or a late check ends that at once.
+//! every [`IDLE_CHECK_INTERVAL`]. A request of an SMB server or an overdue check ends that at once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,14 +11,14 @@ use tokio::time::Instant;
 
 use crate::net::peer_stream;
 
-/// The cluster is idle after this time without activity.
+/// The cluster is idle after this time without activity. Short pauses of a client keep the full checks.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 
 /// How often an idle node syncs its log, and sends a full-size probe to each peer. It notices a hung disk or
 /// a wrong MTU later by at most this time.
 pub(super) const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
-/// When this node last had a reason for thorough checks. Its start is one. Cheap to clone.
+/// The time of the last request or sign of a fault, or else of the start of this node. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct Activity(Arc<Mutex<Instant>>);
 

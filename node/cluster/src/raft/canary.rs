@@ -10,7 +10,7 @@
 //!   of them leads.
 //!
 //! A canary, sync or probe that is still pending after `stalled_after` is reported in the node's `Stalls`.
-//! An idle cluster omits the padding of canaries, and most probes and syncs (`activity.rs`).
+//! While no client works, canaries are not padded, and probes and syncs are rare (`activity.rs`).
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ pub async fn send_canaries(raft: Arc<RaftNode>) {
     future::join3(commit_canaries(&raft), probes, note_late_checks(&raft)).await;
 }
 
-/// Whether there has been no request of an SMB server and no late check for some seconds.
+/// Whether, for some seconds, no SMB server has sent a request and no health check has been overdue.
 #[must_use]
 pub fn is_idle(raft: &RaftNode) -> bool {
     raft.peers.activity().is_idle()

@@ -160,8 +160,8 @@ impl LogStorage {
             let election = Arc::clone(&self.election);
             os::run_blocking(move || election.acknowledge_early(false)).await?;
         }
-        // Last, because it is switched on again for as long as the flag is set. Nothing was appended
-        // meanwhile.
+        // This comes last, because `acknowledge_early` would undo it while the flag on disk is set. No entry
+        // has been appended since the sync.
         self.acknowledgements.set_early(false);
         Ok(())
     }

@@ -179,7 +179,7 @@ async fn propose_remote(raft: &RaftNode, leader: NodeId, command: &Command) -> A
     use pb::propose_response::Result as PbResult;
     let nobody = || ProposeError::NotLeader { leader: None };
     let forwarder = raft.peers.forwarder(leader.0).ok_or_else(nobody)?;
-    // The request may never reach the log, which would note it too.
+    // Appending to the log also ends the idleness, but a faulty link may keep this request from the log.
     if matches!(command, Command::FromSmbServer { .. }) {
         raft.peers.activity().note();
     }

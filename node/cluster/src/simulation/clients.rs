@@ -173,7 +173,7 @@ impl Client {
             durability: if is_persistent { Durability::Persistent } else { Durability::DurableV2 },
             durable_open_timeout: TIMEOUT,
             byte_range_locks: (0..LOCKABLE_BYTES).filter(|byte| held.locks[*byte] > 0).map(lock_of).collect(),
-            // Both ways to keep a dirty mark over a power failure are tried.
+            // Half of the opens are `relaxed`, so that both synced and unsynced dirty marks are tested.
             file_state: (self.opens == Opens::CommonDurable)
                 .then(|| FileState { is_relaxed: self.created.is_multiple_of(2), ..FileState::default() }),
             ..description(id)

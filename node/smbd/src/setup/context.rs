@@ -34,8 +34,9 @@ const REQUEST_HANGS_AFTER: Duration = Duration::from_secs(30);
 /// The timeouts of disconnected opens stand still when a client has waited for this long.
 const CLIENT_WAITS_AFTER: Duration = Duration::from_secs(1);
 
-/// They also stand still for this long after each reclaim in a failover, because its client may not have
-/// all its handles yet. Refused and other reclaims do not count: a client could repeat those for ever.
+/// The timeouts of disconnected opens stand still for this long after each reclaim in a failover, because the
+/// client may not have all its handles yet. Refused reclaims and those outside a failover do not count: a
+/// client could repeat them for ever.
 const NEXT_RECLAIM_WITHIN: Duration = Duration::from_secs(1);
 
 /// The other parts of the sidecar. Cheap to clone.

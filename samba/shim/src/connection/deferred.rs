@@ -12,8 +12,9 @@
 //! # What must stay true
 //!
 //! - Such an open is the only durable one of its file.
-//! - Unless it is dirty, it has write caching. So no other client gets at the file's data before this process
-//!   has handled a break, which stores one of the open's records.
+//! - If the report waits beyond the response, the open is dirty or has write caching. With write caching, no
+//!   other client gets at the file's data before this process has handled a break, which stores one of the
+//!   open's records.
 //! - The report is sent before any other request about its file, and before its open counts as clean.
 
 use std::cell::{Cell, RefCell};
@@ -151,7 +152,7 @@ pub(crate) fn postpone_handle(open: u32, file: [u8; 24], state: HandleState) -> 
     edit_report(open, file, |report| report.handle = Some(state))
 }
 
-/// Edits the report of `open`, and begins one if there is none. False if the queue is full.
+/// Edits the deferred report of `open`, and queues one if there is none. Returns false if there is no room.
 fn edit_report(open: u32, file: [u8; 24], edit: impl FnOnce(&mut Deferred)) -> bool {
     queue(|all| {
         if all.len() < QUEUE_LEN_MAX && all.iter().all(|report| report.open != open) {

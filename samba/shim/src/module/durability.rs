@@ -582,7 +582,8 @@ fn any_open(file: FileId) -> Option<Fsp<'static>> {
 
 /// Starts one sync for all waiting writes, beside the syncs of earlier writes if possible.
 fn sync_waiting(file: FileId) {
-    /// Dropped if Samba cancels the sync. That may have taken the error of the other syncs in its group.
+    /// Dropped if Samba cancels the sync. Linux may have reported an error to only this sync, so the other
+    /// writes of its group no longer count as synced.
     struct Cancels(FileId);
     impl Drop for Cancels {
         fn drop(&mut self) {
@@ -640,7 +641,7 @@ pub(super) fn flush(parent: Opaque, events: Events, flush: Waiter) -> Option<Wai
     }
     let base = flush.fsp.base().unwrap_or(flush.fsp);
     let file = base.file_id();
-    let is_dirty = files::with(file, |known| known.announced.is_dirty) == Some(true);
+    let is_dirty = files::is_announced_dirty(file);
     // A flushed handle must survive its node. A dirty one is reported after the sync.
     if !is_dirty {
         connection::deferred::send_for(&file.key());

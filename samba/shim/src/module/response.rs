@@ -160,8 +160,10 @@ fn end_set_info() {
     }
 }
 
-/// Finds these opens, and notes their states as reported. The position counts only for the handle of this
-/// SET_INFO. A READ moves the position too, but a commit for each READ would be too slow.
+/// Finds the opens that the current SET_INFO affects, and notes their states as reported.
+///
+/// A new position counts only for the handle of this request. A READ moves the position too, but a commit for
+/// each READ would be too slow.
 fn affected_opens() -> Vec<AffectedOpen> {
     let examined = EXAMINED.take();
     files::all(|files| {

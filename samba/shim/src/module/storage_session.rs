@@ -74,8 +74,10 @@ pub(super) fn examine_mount(fsp: Fsp, device: libc::dev_t) {
 /// Calls `examine`, unless an earlier call for this share and device has succeeded. Returns whether one has.
 fn until_it_succeeds(conn: Conn, device: libc::dev_t, examine: impl FnOnce() -> Option<()>) -> bool {
     let key = (conn.share_number(), device);
-    let is_done =
-        EXAMINED.with(|examined| examined.borrow().contains(&key)) || keeping_errno(examine).is_some();
+    if EXAMINED.with(|examined| examined.borrow().contains(&key)) {
+        return true;
+    }
+    let is_done = keeping_errno(examine).is_some();
     if is_done {
         EXAMINED.with(|examined| examined.borrow_mut().insert(key));
     }

@@ -16,7 +16,8 @@ const STABLE_FOR: Duration = Duration::from_secs(2);
 /// How often the conditions for early acknowledgement are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Lets this node acknowledge entries early while there is a quorum. Never returns.
+/// Lets this node acknowledge log entries before they are on its disk, while there is a quorum. Never
+/// returns.
 pub(in crate::raft) async fn acknowledge_early(raft: Arc<RaftNode>) {
     loop {
         can_be_early_for_a_while(&raft).await;
