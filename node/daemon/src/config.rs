@@ -156,6 +156,19 @@ impl Config {
         self.samba.as_ref().and_then(of).ok_or_else(missing)
     }
 
+    /// The key that all file servers share, and that a node which only votes lacks.
+    #[must_use]
+    pub fn key_file(&self) -> PathBuf {
+        self.clusterd().map_or_else(|_| self.node.tls.with_file_name("clusterd.key"), |(_, key)| key)
+    }
+
+    /// If this file exists, the node acts only on records that are authenticated with the key. A cluster that
+    /// is upgraded from 0.2.0 begins without it.
+    #[must_use]
+    pub fn key_required_file(&self) -> PathBuf {
+        self.key_file().with_extension("key.required")
+    }
+
     /// One message for each invalid value. Empty for a usable configuration.
     #[must_use]
     pub fn problems(&self) -> Vec<String> {
