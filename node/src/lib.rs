@@ -8,8 +8,3 @@ pub mod cli;
 
 pub use daemon::{config, telemetry};
 pub use {cluster, smbd, steering, support};
-
-/// The sidecar uses mimalloc, because an open causes hundreds of small allocations on each node. With glibc's
-/// allocator, a commit takes 25 % more CPU time.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::registry::Registry;
 use proto::pb::events::v1 as pb;
-use statedb::{Event, EventKind};
+use statedb::{Event, EventKind, Millis};
 use tokio::sync::watch;
 use tracing::{error, warn};
 
@@ -27,6 +27,13 @@ const EVENTS_MAX: usize = 65_536;
 /// How many bytes the kept events may take together. Only events with the path of a file to delete are long:
 /// at most 64 KiB.
 const EVENT_BYTES_MAX: usize = 32 * 1024 * 1024;
+
+/// Events are dropped at this age, so that a burst does not take memory for ever. A listener that is so far
+/// behind reads the state again.
+const AGE_MAX: Millis = Millis(10 * 60 * 1000);
+
+/// So many of the newest events are kept at any age, for operators.
+const EVENTS_MIN: usize = 1024;
 
 /// How many events one read returns at most.
 const READ_MAX: usize = 256;
@@ -168,8 +175,13 @@ impl Kept {
         self.first + self.events.len() as u64
     }
 
+    fn is_oldest_outdated(&self) -> bool {
+        let (Some(oldest), Some(newest)) = (self.events.front(), self.events.back()) else { return false };
+        self.events.len() > EVENTS_MIN && newest.event.at.since(oldest.event.at) > AGE_MAX
+    }
+
     fn drop_oldest(&mut self) {
-        while self.events.len() > EVENTS_MAX || self.bytes > EVENT_BYTES_MAX {
+        while self.events.len() > EVENTS_MAX || self.bytes > EVENT_BYTES_MAX || self.is_oldest_outdated() {
             let Some(dropped) = self.events.pop_front() else { return };
             self.first += 1;
             self.bytes -= bytes(&dropped.event);
@@ -291,6 +303,14 @@ mod tests {
         assert!(!reading.is_finished());
         ring.push(events(2..4), 0, true);
         assert_eq!(reading.await.expect("it does not panic"), Ok(vec![2, 3]));
+    }
+
+    #[tokio::test]
+    async fn of_an_old_burst_only_the_newest_events_are_kept() {
+        let ring = ring(0);
+        ring.push(events(0..5000), 0, true);
+        ring.push(vec![Event { at: Timestamp(5000 + AGE_MAX.0), ..event(5000) }], 0, true);
+        assert_eq!(read(&mut ring.subscribe(0)).await, Err(Missed { first: 5001 - EVENTS_MIN as u64 }));
     }
 
     #[tokio::test]

@@ -67,6 +67,11 @@ use crate::config::Config;
 /// The version of this program. That of a release build names its commit.
 pub const VERSION: &str = env!("HOLDFAST_VERSION");
 
+/// The sidecar uses mimalloc, because an open causes hundreds of small allocations on each node. With glibc's
+/// allocator, a commit takes 25 % more CPU time. `Cap` only counts the bytes in use.
+#[global_allocator]
+static ALLOCATOR: cap::Cap<mimalloc::MiMalloc> = cap::Cap::new(mimalloc::MiMalloc, usize::MAX);
+
 /// Timeout for the self-check request to this node's own address.
 const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -31,7 +31,7 @@ const UNITS: u32 = 10;
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Lets a client work at the watched node and at another one in turn. It leaves the first by a drain, and the
-/// other one dies. Returns the most anonymous memory of the watched sidecar in each half, in KiB.
+/// other one dies. Returns the largest heap of the watched sidecar in each half, in KiB.
 ///
 /// # Errors
 /// If a request fails, or a handle is lost.
@@ -45,7 +45,8 @@ pub async fn soak(options: ClusterOptions, length: Duration) -> Result<[u64; 2]>
     let mut node = WATCHED;
     for next in [1, WATCHED, 2, WATCHED].into_iter().cycle().take_while(|_| began_at.elapsed() < length) {
         let peak = work(&cluster, &share).await?;
-        eprintln!("{:>4} min: {peak} KiB", began_at.elapsed().as_secs() / 60);
+        let resident = anonymous_memory(cluster.sidecar_processes(WATCHED)[0])?;
+        eprintln!("{:>4} min: heap {peak} KiB, resident {resident} KiB", began_at.elapsed().as_secs() / 60);
         let half = usize::from(began_at.elapsed() > length / 2);
         peaks[half] = peak.max(peaks[half]);
 
@@ -68,7 +69,7 @@ pub async fn soak(options: ClusterOptions, length: Duration) -> Result<[u64; 2]>
     Ok(peaks)
 }
 
-/// Works for one [`STAY`], and returns the most memory meanwhile.
+/// Works for one [`STAY`], and returns the largest heap meanwhile, in KiB.
 async fn work(cluster: &Cluster, share: &Tree) -> Result<u64> {
     let root = cluster.site().share_dir();
     let began_at = Instant::now();
@@ -82,7 +83,7 @@ async fn work(cluster: &Cluster, share: &Tree) -> Result<u64> {
             fs::remove_dir_all(root.join(home))?;
             sleep(PAUSE).await;
         }
-        peak = peak.max(anonymous_memory(cluster.sidecar_processes(WATCHED)[0])?);
+        peak = peak.max(cluster.metric(WATCHED, "holdfast_heap_bytes").await as u64 / 1024);
     }
     Ok(peak)
 }

@@ -592,7 +592,7 @@ async fn idle(options: ClusterOptions) -> Result<Value, Box<dyn Error>> {
 async fn soak(options: ClusterOptions, minutes: u64) -> Result<Value, Box<dyn Error>> {
     let [first, second] = harness::benchmark::soak(options, Duration::from_secs(60 * minutes)).await?;
     println!(
-        "The most memory of a sidecar in {minutes} minutes: {first} KiB in the first half, {second} KiB in the second.\n"
+        "The largest heap of a sidecar in {minutes} minutes: {first} KiB in the first half, {second} KiB in the second.\n"
     );
     if second > first {
         return Err("the memory of the sidecar has grown".into());

@@ -68,6 +68,8 @@ impl Parts {
                 ConstGauge::new(tls.valid_for().as_secs_f64()),
             );
         }
+        let help = "Heap memory in use, without what the allocator keeps for later";
+        registry.register("heap_bytes", help, gauge(crate::ALLOCATOR.allocated()));
         LOG.register_metrics(registry);
         self.register_verdict(registry);
         health::register_metrics(&self.raft, registry);
