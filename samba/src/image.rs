@@ -519,6 +519,7 @@ impl OpenImage {
             client_address: "".into(),
             file_state: None,
             image: Arc::from(self.encode()),
+            tag: Vec::new(),
         }
     }
 

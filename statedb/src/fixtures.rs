@@ -70,6 +70,7 @@ pub fn description(id: u64) -> OpenDescription {
         client_address: "192.0.2.7".into(),
         file_state: None,
         image: (*b"image").into(),
+        tag: Vec::new(),
     }
 }
 

@@ -1359,7 +1359,8 @@ impl Node {
         }
         config += &match tls {
             Some(dir) => format!("tls = \"{}\"\n", dir.display()),
-            None => "plain_text = true\n".to_owned(),
+            // The file servers' key is beside this directory.
+            None => format!("plain_text = true\ntls = {:?}\n", dir.join("tls")),
         };
         if let (Some(smbd), Some(site)) = (&smbd, site) {
             config += &format!(
@@ -1375,6 +1376,9 @@ impl Node {
         }
         config.extend(clusterd.as_ref().map(Clusterd::section));
         config.extend(options.storage.as_ref().map(|lines| format!("[storage]\n{lines}\n")));
+        if smbd.is_some() && !matches!(options.release, Release::Build(_)) {
+            give_key(&config)?;
+        }
         let config_file = dir.join("holdfast.toml");
         fs::write(&config_file, config).map_err(prepare(&config_file))?;
         let log = dir.join("log");
@@ -1398,6 +1402,15 @@ impl Node {
             is_member: index < founders,
         })
     }
+}
+
+/// Gives a file server the key, as `holdfast join` does.
+fn give_key(config: &str) -> Result<()> {
+    let config: node::config::Config = toml::from_str(config)?;
+    let key = config.key_file();
+    fs::write(&key, clusterd::KEY).map_err(prepare(&key))?;
+    fs::write(config.key_required_file(), []).map_err(prepare(&key))?;
+    set_mode(&key, 0o600)
 }
 
 /// Makes a node's certificate, and returns its directory.

@@ -4,6 +4,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test waits for its tasks"))]
 
 pub mod attach;
+pub mod authentication;
 pub mod config;
 pub mod consensus;
 pub mod events;

@@ -15,8 +15,9 @@ use statedb::{Command, LogId, Origin, Outcome, Owner, Rejection, Request, State}
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use crate::consensus::{Answer, Consensus};
+use crate::consensus::Answer;
 use crate::raft::ProposeError;
+use crate::replica::Replica;
 
 /// How many requests of one task are in progress at the same time.
 const AT_ONCE_MAX: usize = 64;
@@ -58,7 +59,7 @@ pub type Decided = (LogId, Outcome);
 /// Makes requests for one incarnation.
 #[derive(Debug)]
 pub struct Proposer {
-    raft: Arc<dyn Consensus>,
+    raft: Replica,
     owner: Owner,
     /// Cancelled when the incarnation is over.
     ended: CancellationToken,
@@ -68,7 +69,7 @@ pub struct Proposer {
 impl Proposer {
     /// The proposer of `owner`. `first_sequence` comes from its registration.
     #[must_use]
-    pub fn new(raft: Arc<dyn Consensus>, owner: Owner, first_sequence: u64) -> Arc<Self> {
+    pub fn new(raft: Replica, owner: Owner, first_sequence: u64) -> Arc<Self> {
         let ended = CancellationToken::new();
         Arc::new(Self { raft, owner, ended, sequences: Mutex::new(Sequences::new(first_sequence)) })
     }
@@ -92,7 +93,7 @@ impl Proposer {
     /// If the incarnation is over, or this process is shutting down: the request may still have been
     /// committed. If the request is too large for the log. If the response is lost
     /// ([`RequestError::AnswerLost`]).
-    pub async fn propose(&self, request: Request) -> Result<Decided, RequestError> {
+    pub async fn propose(&self, mut request: Request) -> Result<Decided, RequestError> {
         if matches!(request, Request::Grant(_)) && !self.raft.has_space_for_opens() {
             let applied = self.raft.read(State::applied).unwrap_or_default();
             return Ok((applied, Outcome::Rejected(Rejection::DiskFull)));
@@ -101,6 +102,7 @@ impl Proposer {
         let must_be_synced = self.raft.read(|state| must_outlive_power_failure(state, &request));
         // Fails outside of `count_commits`.
         let _ = COMMITS.try_with(Counter::inc);
+        self.raft.authenticator().tag_opens(&mut request, self.raft.timeouts().version());
         let outstanding = Outstanding { proposer: self, sequence: self.sequences.lock().begin() };
         let decided = tokio::select! {
             response = self.ask_until_answered(outstanding.sequence, &request) => response?,

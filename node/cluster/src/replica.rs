@@ -4,10 +4,11 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use statedb::{Arbiter, Command, Instance, LogId, Open, Outcome, Owner, State};
+use statedb::{Arbiter, Command, DurableFileId, Instance, LogId, Open, Outcome, Owner, State};
 use support::os;
 use tracing::{error, info, warn};
 
+use crate::authentication::Authenticator;
 use crate::consensus::{Answer, Consensus};
 use crate::events::Subscription;
 use crate::members::Members;
@@ -20,13 +21,16 @@ const READ_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
 /// This node's copy of the state: read it, wait for it, subscribe to it, propose changes. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Replica(Arc<dyn Consensus>);
+pub struct Replica {
+    consensus: Arc<dyn Consensus>,
+    authenticator: Arc<Authenticator>,
+}
 
 impl Deref for Replica {
     type Target = dyn Consensus;
 
     fn deref(&self) -> &Self::Target {
-        &*self.0
+        &*self.consensus
     }
 }
 
@@ -35,7 +39,31 @@ impl Replica {
     /// The replica of a node.
     #[must_use]
     pub fn of<C: Consensus + 'static>(node: &Arc<C>) -> Self {
-        Self(Arc::<C>::clone(node))
+        Self { consensus: Arc::<C>::clone(node), authenticator: Arc::default() }
+    }
+
+    /// The same replica for a file server, which makes and verifies tags.
+    #[must_use]
+    pub fn with_authenticator(self, authenticator: Arc<Authenticator>) -> Self {
+        Self { authenticator, ..self }
+    }
+
+    /// Makes and verifies the tags of records.
+    #[must_use]
+    pub fn authenticator(&self) -> &Authenticator {
+        &self.authenticator
+    }
+
+    /// A [verified](Authenticator::verified) copy of an open. Whoever uses the image needs this.
+    #[must_use]
+    pub fn verified_open(&self, id: DurableFileId) -> Option<Open> {
+        self.read(|state| state.open(id).cloned()).map(|open| self.verified(open))
+    }
+
+    /// See [`Authenticator::verified`].
+    #[must_use]
+    pub fn verified(&self, open: Open) -> Open {
+        Open { description: self.authenticator.verified(open.description), ..open }
     }
 
     /// The nodes of the cluster.
@@ -43,17 +71,21 @@ impl Replica {
         self.node().members()
     }
 
-    /// The opens that an SMB server owns or keeps, ordered by id. This works on a copy of the opens, so it
-    /// does not delay the applying of entries.
+    /// The verified opens that an SMB server owns or keeps, ordered by id. This works on a copy of the opens,
+    /// so it does not delay the applying of entries.
     pub async fn opens_of(&self, owner: Owner) -> Vec<Open> {
         let Some(opens) =
             self.read(|state| (!state.open_counts(owner).is_empty()).then(|| state.copy_opens()))
         else {
             return Vec::new();
         };
+        let replica = self.clone();
         let list = move || {
-            let mut opens: Vec<_> =
-                opens.iter().filter(|open| open.holder() == Some(owner)).cloned().collect();
+            let mut opens: Vec<_> = opens
+                .iter()
+                .filter(|open| open.holder() == Some(owner))
+                .map(|open| replica.verified(open.clone()))
+                .collect();
             opens.sort_unstable_by_key(|open| open.description.durable_file_id);
             opens
         };
@@ -104,7 +136,7 @@ impl Replica {
     /// Waits until `read` returns another value than `known`. This may return some milliseconds late, so it
     /// is meant for background tasks.
     pub async fn changed<T: PartialEq>(&self, known: &T, read: impl Fn(&State) -> T) {
-        let mut applied = self.0.applied();
+        let mut applied = self.applied();
         while self.read(&read) == *known {
             tokio::time::sleep(READ_INTERVAL_MIN).await;
             applied.changed().await.expect("the node has the sender");
@@ -150,7 +182,7 @@ impl Replica {
             }
         };
         self.applied_through(log_id.index).await;
-        Some(Proposer::new(Arc::clone(&self.0), Owner { node, incarnation }, first_sequence))
+        Some(Proposer::new(self.clone(), Owner { node, incarnation }, first_sequence))
     }
 
     /// Declares an incarnation of this node down. The caller must ensure that none of its processes still

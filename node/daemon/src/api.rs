@@ -2,6 +2,7 @@
 
 pub(crate) mod exchange;
 pub mod http;
+pub(crate) mod key;
 pub(crate) mod parts;
 pub(crate) mod readiness;
 pub(crate) mod remediate;

@@ -61,7 +61,7 @@ use crate::api::reports::Reports;
 use crate::api::rpc::events::EventService;
 use crate::api::rpc::handles::HandleService;
 use crate::api::rpc::ops::OpsService;
-use crate::api::{exchange, http, readiness, remediate, rpc};
+use crate::api::{exchange, http, key, readiness, remediate, rpc};
 use crate::config::Config;
 
 /// The version of this program. That of a release build names its commit.
@@ -211,6 +211,7 @@ async fn run_until_stopped(
     let parts = Arc::new(start_parts(config, transport, lease, newest_version).await?);
     let stop = CancellationToken::new();
     parts.start_survey(&stop);
+    key::watch(&parts, &stop);
     let point = attach_point(&parts, resumed, &stop)?;
     let servers = serve_grpc(&parts, listener, &point, &stop).await?;
     if let Some(listener) = http_listener {
@@ -297,7 +298,7 @@ async fn start_parts(
     })
     .with_context(|| format!("cannot start on {}", config.node.data_dir.display()))?;
     disk_space::watch(&raft);
-    let replica = Replica::of(&raft);
+    let replica = Replica::of(&raft).with_authenticator(key::authenticator(&config));
     let addresses = config.cluster.public_addresses.clone();
     let texts = addresses.iter().map(|it| it.address.to_string()).collect();
     let clusterd = config

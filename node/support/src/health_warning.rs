@@ -54,6 +54,7 @@ topics! {
     Library "library" Durable;
     ShareOptions "share-options" Durable;
     NotDurable "not-durable" Durable;
+    Key "key" Reclaim;
     Space "samba-space" Reclaim;
     Reclaim "reclaim" Reclaim;
     Commit "commit" Commit;

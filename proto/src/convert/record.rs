@@ -104,7 +104,7 @@ messages! {
     InForce = pb::InForce { step, incarnation, probe, reason }
     Repeated = pb::Repeated { index, repetitions; at = at_ms }
     StorageClient = pb::StorageClient { host, state, incarnation, fencer, receipt, changed_at }
-    DeletePending = pb::DeleteRecord { durable_owner, share, path, image, file_state, state } + {
+    DeletePending = pb::DeleteRecord { durable_owner, share, path, image, tag, file_state, state } + {
         encode(pending) { file: None, arbiter: pending.arbiter.encode() }
         decode(pending) {
             // In this record, release 0.1.0 has stored `ARBITER_CLUSTER` as "not set".

@@ -79,6 +79,13 @@ impl Key {
         Some(Self { current: self.ids().iter().position(|it| it == id)?, ..self })
     }
 
+    /// The secret with which the sidecar authenticates its records. It comes from the first version, because
+    /// an open may outlive any change of the key.
+    #[must_use]
+    pub fn secret_for_tags(&self) -> Vec<u8> {
+        self.versions[0].sign(b"tags")
+    }
+
     /// The id of each version, the newest last.
     pub(crate) fn ids(&self) -> Vec<Vec<u8>> {
         self.versions.iter().map(|version| version.sign(b"id")).collect()

@@ -26,6 +26,8 @@ pub struct DeletePending {
     pub arbiter: Arbiter,
     /// The image of the open that requested the deletion. Another SMB server uses it to identify the file.
     pub image: Arc<[u8]>,
+    /// The tag of that open.
+    pub tag: Vec<u8>,
     /// The file state that the deleting client knew. If the file differs from this state, it was saved after
     /// the deletion was requested.
     pub file_state: Option<FileState>,
@@ -69,6 +71,7 @@ impl State {
             path: Arc::clone(&description.path),
             arbiter,
             image: Arc::clone(&description.image),
+            tag: description.tag.clone(),
             file_state: description.file_state,
             state: DeleteState::Pending,
         };

@@ -133,6 +133,8 @@ pub struct OpenDescription {
     pub file_state: Option<FileState>,
     /// What the SMB server needs to rebuild its own records; opaque here.
     pub image: Arc<[u8]>,
+    /// Shows that a file server has made this description; opaque here. 32 bytes, or empty.
+    pub tag: Vec<u8>,
 }
 
 impl OpenDescription {

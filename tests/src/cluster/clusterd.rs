@@ -33,10 +33,13 @@ pub struct Clusterd {
     pub release: Option<Release>,
 }
 
+/// The file servers' key.
+pub(super) const KEY: [u8; 32] = [7; 32];
+
 impl Clusterd {
     pub(super) fn prepare(dir: &Path, run_dir: &Path) -> Result<Self> {
         let key = dir.join("clusterd.key");
-        fs::write(&key, [7; 32]).map_err(prepare(&key))?;
+        fs::write(&key, KEY).map_err(prepare(&key))?;
         set_mode(&key, 0o600)?;
         Ok(Self { socket: run_dir.join("ctdbd.socket"), key, process: None, release: None })
     }

@@ -319,7 +319,7 @@ impl Capture {
             self.opens.index().remove(id);
         }
         let local = self.opens.index().get(id).cloned();
-        let local = match local.ok_or_else(|| self.opens.replica.read(|state| state.open(id).cloned())) {
+        let local = match local.ok_or_else(|| self.opens.replica.verified_open(id)) {
             Ok(local @ LocalOpen { process: None, .. }) => return Ok((Standing::Kept, Some(local))),
             Ok(local) => Some(local),
             Err(None) => None,

@@ -221,7 +221,7 @@ impl LocalOpens {
         // replicated state shows that later.
         let index = self.index();
         others.retain(|open| index.get(open.description.durable_file_id).is_none());
-        others
+        others.into_iter().map(|open| self.replica.verified(open)).collect()
     }
 
     /// Applies `change` to the image of an open and reports the result. Retries if another node has changed
@@ -241,8 +241,7 @@ impl LocalOpens {
             match self.update_one(local.committed, description.clone()).await {
                 Ok(()) => return Ok(LocalOpen::committed(description, local.process)),
                 Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenChanged(id)))) => {
-                    let known =
-                        self.replica.read(|state| state.open(id).map(|open| open.description.clone()));
+                    let known = self.replica.verified_open(id).map(|open| open.description);
                     local = LocalOpen::committed(known.ok_or(Refused::not_found(id))?, local.process);
                 }
                 Err(refused) => return Err(refused),
@@ -359,7 +358,7 @@ impl LocalOpens {
 
     /// Reloads an open from the replicated state after another node has changed it or taken it over.
     pub(crate) fn refresh(&self, id: DurableFileId) {
-        let known = self.replica.read(|state| state.open(id).cloned());
+        let known = self.replica.verified_open(id);
         let mut index = self.index();
         let process = index.get(id).and_then(|local| local.process);
         match known {

@@ -210,5 +210,6 @@ fn describe(record: &OpenGlobal, share: ShareName, client_address: Arc<str>) -> 
         client_address,
         file_state: None,
         image: Arc::default(),
+        tag: Vec::new(),
     }
 }

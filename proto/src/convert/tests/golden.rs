@@ -100,6 +100,7 @@ pub(super) fn first_description() -> OpenDescription {
         client_address: "".into(),
         file_state: None,
         image: vec![16, 17, 18].into(),
+        tag: Vec::new(),
     }
 }
 
@@ -391,6 +392,11 @@ pub(super) fn records() -> Named<Record> {
     let arming = Settings { mode: statedb::Mode::Arming, armed_at: 96, armed_nodes: 5, ..settings() };
     vec![
         ("meta", meta(0)),
+        (
+            "open-tag",
+            open(OpenDescription { tag: vec![19; 32], ..description() }, Arbiter::SmbServer, connected),
+        ),
+        ("delete-tag", delete(DeletePending { tag: vec![19; 32], ..pending() })),
         ("node-up", Record::Node(NodeId(1), node)),
         (
             "node-remediated",
@@ -704,6 +710,7 @@ fn pending() -> DeletePending {
         path: "dir/file.txt".into(),
         arbiter: Arbiter::SmbServer,
         image: Vec::<u8>::new().into(),
+        tag: Vec::new(),
         file_state: None,
         state: DeleteState::Pending,
     }

@@ -113,6 +113,7 @@ impl Parts {
                 .is_some_and(|storage| storage.kind == StorageKind::FenceAgent),
             failed_handles: own.failed_handles.clone(),
             own_handles: own.own_handles.clone(),
+            key_id: self.smbd.replica.authenticator().key_id(),
             smb_conf_age_ms: Millis::from(smb_conf_age).0,
         }
     }

@@ -172,8 +172,9 @@ impl HandleJobs {
         is_usable: impl Fn(&ShareName) -> bool,
     ) {
         let find = |id, is_own| {
-            let is_there = |open: &&Open| node_of(open).is_some_and(|node| (node == replica.id()) == is_own);
-            replica.read(|state| state.open(id).filter(is_there).map(|open| open.description.clone()))
+            let is_there = |open: &Open| node_of(open).is_some_and(|node| (node == replica.id()) == is_own);
+            let open = replica.verified_open(id).filter(is_there)?.description;
+            (!open.image.is_empty()).then_some(open)
         };
         let new_job = |open: OpenDescription, is_own, urgency| {
             let job = Job::new(reclaim_of(&open, config)?, urgency);
@@ -190,7 +191,7 @@ impl HandleJobs {
         self.candidates.retain(|user, _| is_usable(&user.share));
         for (user, urgency) in self.next_users() {
             let candidate = self.candidates.remove(&user).expect("only candidates are chosen");
-            self.jobs.extend(new_job(candidate.open, false, urgency));
+            self.jobs.extend(new_job(replica.authenticator().verified(candidate.open), false, urgency));
         }
         self.jobs.retain(|id, handle| {
             let open = find(*id, handle.is_own);
@@ -348,7 +349,7 @@ fn reclaim_of(open: &OpenDescription, config: &SambaConfig) -> Option<Rehearsal>
         path: open.path.as_bytes().into(),
         file: file_key(open.file),
         state: expected_state(open),
-        access: open.granted_access.0,
+        access: image.entry().access_mask.0,
         groups: Appended(image.groups().map(Vec::from)),
     })
 }

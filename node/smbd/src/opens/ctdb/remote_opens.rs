@@ -105,6 +105,7 @@ fn effects(
             continue;
         }
         let is_elsewhere = served_by.is_none();
+        let description = local.replica.authenticator().verified(description);
         let known = OpenImage::of(&description, layout)?;
         let mut image = known.clone();
         let change = match record {

@@ -220,6 +220,10 @@ impl Deletions {
             let Some(pending) = opens.replica.read(|state| state.delete_pending(file).cloned()) else {
                 continue;
             };
+            if !opens.replica.authenticator().accepts_deletion(file, &pending) {
+                self.discard(file).await;
+                continue;
+            }
             let deletion = match describe(file, &pending) {
                 Ok(deletion) => deletion,
                 Err(result) => {
@@ -242,6 +246,14 @@ impl Deletions {
             }
             return Reply::Delete(Box::new(deletion));
         }
+    }
+
+    /// Ends a deletion that may be forged. The log must not ask the administrator to delete its file.
+    async fn discard(&self, file: FileKey) {
+        warn!(%file, "skipping a pending deletion that is not authenticated");
+        self.work.lock().jobs.entry(file).and_modify(|job| job.step = Step::Ended);
+        // After an error, the incarnation is over.
+        let _ = self.opens.proposer.propose(Request::FileDeleted(file)).await;
     }
 
     /// Handles the result of a deletion. `status` is the NTSTATUS with which Samba has refused it.

@@ -539,7 +539,10 @@ impl Reconciler {
         // Taken first, because a client may reclaim its open as soon as the open is placed.
         let history = self.context.replica.history();
         let done = if self.smbd.layout().is_ok() {
+            let replica = self.context.replica.clone();
             let edit = move |databases: &mut LocalDatabases| {
+                let place =
+                    Vec::from_iter(place.into_iter().map(|open| replica.authenticator().verified(open)));
                 let removed = remove.into_iter().map(|(id, file)| (id, databases.remove(id, file).map(drop)));
                 (removed.collect::<Vec<_>>(), place_all(databases, &place))
             };

@@ -1,0 +1,233 @@
+//! Authenticates the records that file servers act on.
+//!
+//! A node that only votes can put anything into the log, and as the leader also into a snapshot. So a file
+//! server adds a *tag* to each record: an HMAC-SHA-256 with a key that only file servers have. The tag stays
+//! with the record in the state, and is verified where a file server takes the record out. `State::apply`
+//! never looks at it, because all nodes must have the same state.
+//!
+//! A tag does not prove that a record is current: see `docs/operating/security.md`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, RwLock};
+use ring::hmac;
+use statedb::{ClusterVersion, DeletePending, FileKey, OpenDescription, Request, ShareName};
+
+/// How long the status reports a record that was skipped.
+const REPORTED_FOR: Duration = Duration::from_secs(15 * 60);
+
+/// The purpose of the tag of an open, which its pending deletion inherits.
+const OPEN: &str = "an open";
+
+/// Makes and verifies tags. The default has no key, and accepts every record.
+///
+/// Each method takes a `purpose`, such as "an open". It names the kind of record in the status, and keeps a
+/// tag from being used for another kind. It is a part of the tag, so it must never change.
+#[derive(Debug, Default)]
+pub struct Authenticator {
+    key: RwLock<Option<hmac::Key>>,
+    is_required: AtomicBool,
+    /// When a record was last skipped, by its purpose.
+    skipped_at: Mutex<BTreeMap<&'static str, Instant>>,
+}
+
+impl Authenticator {
+    /// Sets the key.
+    pub fn set_key(&self, secret: &[u8]) {
+        *self.key.write() = Some(hmac::Key::new(hmac::HMAC_SHA256, secret));
+    }
+
+    /// Identifies the key without revealing it. `None` without a key.
+    pub fn key_id(&self) -> Option<u64> {
+        self.tag("the id of the key", &[]).first_chunk().copied().map(u64::from_le_bytes)
+    }
+
+    /// Accepts only authentic records from now on. Nothing that another node sends can undo this.
+    pub fn require(&self) {
+        self.is_required.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether only authentic records are accepted. Not so until an upgrade from 0.2.0 is complete.
+    pub fn is_required(&self) -> bool {
+        self.is_required.load(Ordering::Relaxed)
+    }
+
+    /// The tag of a record: 32 bytes, or none without a key.
+    pub fn tag(&self, purpose: &'static str, record: &[u8]) -> Vec<u8> {
+        let text = joined(&[purpose.as_bytes(), record]);
+        self.key.read().as_ref().map(|key| hmac::sign(key, &text).as_ref().to_vec()).unwrap_or_default()
+    }
+
+    /// Whether a node with the key has made this tag for this record.
+    pub fn is_authentic(&self, purpose: &'static str, record: &[u8], tag: &[u8]) -> bool {
+        let text = joined(&[purpose.as_bytes(), record]);
+        self.key.read().as_ref().is_some_and(|key| hmac::verify(key, &text, tag).is_ok())
+    }
+
+    /// Whether this node may act on a record. If not, the status reports that.
+    pub fn accepts(&self, purpose: &'static str, record: &[u8], tag: &[u8]) -> bool {
+        let is_accepted = !self.is_required() || self.is_authentic(purpose, record, tag);
+        if !is_accepted {
+            self.skipped_at.lock().insert(purpose, Instant::now());
+        }
+        is_accepted
+    }
+
+    /// The purposes of the records that were skipped recently.
+    pub fn skipped(&self) -> Vec<&'static str> {
+        let mut skipped_at = self.skipped_at.lock();
+        skipped_at.retain(|_, at| at.elapsed() < REPORTED_FOR);
+        skipped_at.keys().copied().collect()
+    }
+}
+
+/// Opens and their pending deletions.
+impl Authenticator {
+    /// Sets the tags of the opens in a request. A node of release 0.2.0 would drop them, and so have another
+    /// state than its peers. Therefore they stay empty while there may be such a node.
+    pub(crate) fn tag_opens(&self, request: &mut Request, version: ClusterVersion) {
+        let opens = match request {
+            Request::Grant(open) => std::slice::from_mut(&mut **open),
+            Request::Update(update) => &mut update.opens[..],
+            _ => return,
+        };
+        let has_tags = self.is_required() || version >= ClusterVersion::REMEDIATION;
+        for open in opens {
+            open.tag = if has_tags { self.tag(OPEN, &Covered::of_open(open).bytes()) } else { Vec::new() };
+        }
+    }
+
+    /// An open from the replicated state, as this node may use it. One that is not accepted loses its image.
+    /// Like an open with a damaged image, it then cannot be placed, reclaimed, rehearsed or updated.
+    #[must_use]
+    pub fn verified(&self, open: OpenDescription) -> OpenDescription {
+        if open.image.is_empty() || self.accepts(OPEN, &Covered::of_open(&open).bytes(), &open.tag) {
+            open
+        } else {
+            OpenDescription { image: Arc::default(), ..open }
+        }
+    }
+
+    /// Whether a file server has reported an open that deletes this file.
+    pub fn accepts_deletion(&self, file: FileKey, pending: &DeletePending) -> bool {
+        let DeletePending { share, path, image, tag, .. } = pending;
+        self.accepts(OPEN, &Covered { share, path, file, deletes_file: true, image }.bytes(), tag)
+    }
+}
+
+/// What the tag of an open covers. The image has the user, the groups, the access, the directory and the
+/// lease. The locks and the file state are left out, because the state machine changes them.
+struct Covered<'a> {
+    share: &'a ShareName,
+    path: &'a str,
+    file: FileKey,
+    deletes_file: bool,
+    image: &'a [u8],
+}
+
+impl<'a> Covered<'a> {
+    fn of_open(open: &'a OpenDescription) -> Self {
+        let OpenDescription { share, path, file, image, .. } = open;
+        Self { share, path, file: *file, deletes_file: open.deletes_its_file(), image }
+    }
+
+    fn bytes(&self) -> Vec<u8> {
+        let FileKey { device, inode, extid } = self.file;
+        let numbers = [device, inode, extid, self.deletes_file.into()].map(u64::to_le_bytes);
+        joined(&[self.share.as_str().as_bytes(), self.path.as_bytes(), numbers.as_flattened(), self.image])
+    }
+}
+
+/// Joins the fields of a record, each after its length, so that different fields never give the same bytes.
+#[must_use]
+pub fn joined(fields: &[&[u8]]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for field in fields {
+        bytes.extend_from_slice(&(field.len() as u64).to_le_bytes());
+        bytes.extend_from_slice(field);
+    }
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use statedb::fixtures::description;
+    use statedb::{Arbiter, CreateOptions, DeleteState};
+
+    use super::*;
+
+    fn with_key(secret: &[u8]) -> Authenticator {
+        let authenticator = Authenticator::default();
+        authenticator.set_key(secret);
+        authenticator
+    }
+
+    fn file_server() -> Authenticator {
+        let authenticator = with_key(b"key");
+        authenticator.require();
+        authenticator
+    }
+
+    fn granted(by: &Authenticator, open: OpenDescription, version: ClusterVersion) -> OpenDescription {
+        let mut request = Request::Grant(Box::new(open));
+        by.tag_opens(&mut request, version);
+        let Request::Grant(open) = request else { unreachable!() };
+        *open
+    }
+
+    #[test]
+    fn an_altered_open_loses_its_image_and_is_reported() {
+        let genuine = granted(&file_server(), description(1), ClusterVersion::NEWEST);
+        let forgeries: [fn(&mut OpenDescription); 8] = [
+            |open| open.tag.clear(),
+            |open| *open = granted(&with_key(b"other"), open.clone(), ClusterVersion::NEWEST),
+            |open| open.share = ShareName::new("other"),
+            |open| open.path = "other".into(),
+            |open| open.file.inode += 1,
+            |open| open.image = (*b"other").into(),
+            |open| open.delete_on_close = true,
+            |open| open.create_options = CreateOptions(CreateOptions::DELETE_ON_CLOSE),
+        ];
+        for forge in forgeries {
+            let node = file_server();
+            assert_eq!(node.verified(genuine.clone()), genuine);
+            assert!(node.skipped().is_empty());
+            let mut forged = genuine.clone();
+            forge(&mut forged);
+            assert!(node.verified(forged.clone()).image.is_empty(), "{forged:?}");
+            assert_eq!(node.skipped(), [OPEN]);
+        }
+    }
+
+    /// A leader can send a snapshot with a deletion that no log entry has caused.
+    #[test]
+    fn a_deletion_needs_the_tag_of_an_open_that_deletes_its_file() {
+        for delete_on_close in [false, true] {
+            let open = OpenDescription { delete_on_close, ..description(1) };
+            let OpenDescription { durable_owner, share, path, file, image, file_state, tag, .. } =
+                granted(&file_server(), open, ClusterVersion::NEWEST);
+            let arbiter = Arbiter::SmbServer;
+            let state = DeleteState::Due(None);
+            let pending =
+                DeletePending { durable_owner, share, path, arbiter, image, tag, file_state, state };
+            assert_eq!(file_server().accepts_deletion(file, &pending), delete_on_close);
+        }
+    }
+
+    #[test]
+    fn during_an_upgrade_opens_have_no_tags_and_need_none() {
+        let node = with_key(b"key");
+        let open = granted(&node, description(1), ClusterVersion::STORAGE_FENCE);
+        assert_eq!(node.verified(open), description(1));
+    }
+
+    #[test]
+    fn a_node_that_has_lost_its_key_accepts_nothing() {
+        let node = Authenticator::default();
+        node.require();
+        assert!(!node.accepts(OPEN, b"record", &node.tag(OPEN, b"record")));
+    }
+}
