@@ -79,7 +79,8 @@ async fn no_handle_expires_while_its_client_reclaims_the_others() {
 #[test(Samba, Long, Alone)]
 async fn an_idle_node_rarely_writes_sends_and_wakes_smbd() {
     let day = IdleDay::measure(separate(), Duration::from_secs(40)).await.unwrap();
-    assert!(day.written <= 100e6, "{day:?}");
+    // Nothing is counted if the test directory is in memory.
+    assert!((1.0..=100e6).contains(&day.written), "{day:?}");
     // About 600 MB are heartbeats, reports and rare probes. Padding each check would make it several GB.
     assert!((1.0..=700e6).contains(&day.sent), "{day:?}");
     // The measurement may begin and end just outside of a wake-up.

@@ -133,7 +133,9 @@ async fn an_orphan_expires_at_its_deadline() {
     let (_session, share) = cluster.connect(&owner, 1).await.unwrap();
     wait::let_pass("most of the timeout", lost_at + TIMEOUT - IN_TIME - Instant::now()).await;
     let reclaimed = reclaim(&share, &in_time).await.unwrap();
-    wait::let_pass("the rest of the timeout", lost_at + TIMEOUT + TOLERANCE - Instant::now()).await;
+    // That reclaim stops all timeouts for a second, which the sidecar checks four times a second.
+    let deadline = lost_at + TIMEOUT + Duration::from_millis(1250);
+    wait::let_pass("the rest of the timeout", deadline + TOLERANCE - Instant::now()).await;
     assert_no_reclaim(&share, &too_late).await;
 
     // A reclaimed open does not expire.

@@ -52,7 +52,7 @@ pub(super) struct LogStorage {
     pub(super) sync_times: Arc<SyncTimes>,
     /// Its checkpoint must cover an entry before the log purges it.
     applied: StateMachine,
-    election: Arc<ElectionStore>,
+    pub(super) election: Arc<ElectionStore>,
     /// The newest changes, in memory. `None` if entries always wait for the disk.
     tail: Option<Arc<Tail>>,
     pub(super) acknowledgements: Arc<Acknowledgements>,

@@ -777,6 +777,22 @@ async fn persistent_handles_and_incarnations_are_synced_before_they_are_acknowle
     }
 }
 
+/// The new membership may make this node the whole quorum, which could recover from no other node.
+#[tokio::test]
+async fn a_membership_entry_ends_early_acknowledgement_on_disk() {
+    use openraft::storage::RaftLogStorage;
+
+    let membership = types::Payload::Membership(types::Membership::default());
+    for (payload, stays_early) in [(types::Payload::Blank, true), (membership, false)] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (mut log_storage, _state_machine) = open_stores(dir.path()).await;
+        log_storage.election.acknowledge_early(true).expect("written");
+        let entry = types::Entry { log_id: convert::log_id(LogId { term: 1, index: 0 }), payload };
+        log_storage.append([entry], openraft::storage::IOFlushed::noop()).await.expect("written");
+        assert_eq!(log_storage.election.acknowledges_early(), stays_early);
+    }
+}
+
 fn grant(open: OpenDescription) -> Request {
     Request::Grant(Box::new(open))
 }
