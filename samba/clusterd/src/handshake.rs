@@ -17,6 +17,7 @@ use tokio::time::timeout;
 
 use crate::connection::{FRAME_MAX, Frames, Stream, codec};
 use crate::key::Key;
+use crate::numbering::Numbering;
 
 /// The time limit for a connection and its two hellos.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,6 +42,7 @@ pub(crate) struct Identity {
     pub(crate) node: NodeId,
     pub(crate) instance: Instance,
     pub(crate) key: Arc<Key>,
+    pub(crate) numbering: Numbering,
 }
 
 impl Identity {
@@ -64,8 +66,9 @@ impl Identity {
             let is_expected =
                 node.is_none_or(|node| node == from) && dialed.is_none_or(|dialed| dialed == peer);
             ensure!(
-                is_expected && self.key.verify(&signed(from, peer, self.instance), &hello.proof),
-                "the peer has another key, or expects an earlier clusterd"
+                is_expected
+                    && self.key.verify(&signed(self.numbering, from, peer, self.instance), &hello.proof),
+                "the peer has another key or other node numbers, or expects an earlier clusterd"
             );
             if dialed.is_none() {
                 frames.send(self.hello(peer)).await?;
@@ -77,12 +80,17 @@ impl Identity {
     }
 
     fn hello(&self, to: Instance) -> Bytes {
-        let proof = self.key.sign(&signed(self.node, self.instance, to));
+        let proof = self.key.sign(&signed(self.numbering, self.node, self.instance, to));
         let (node_id, instance) = (self.node.0, self.instance.0.into());
         pb::Hello { node_id, instance, proof, padding: vec![0; PADDING_LEN] }.encode_to_vec().into()
     }
 }
 
-fn signed(node: NodeId, from: Instance, to: Instance) -> Vec<u8> {
-    [&b"hello"[..], &node.0.to_le_bytes(), &from.0, &to.0].concat()
+/// Members with different numberings must not connect: each would take the other's processes for dead.
+fn signed(numbering: Numbering, node: NodeId, from: Instance, to: Instance) -> Vec<u8> {
+    let greeting = match numbering {
+        Numbering::FromZero => "hello from 0",
+        Numbering::FromOne => "hello",
+    };
+    [greeting.as_bytes(), &node.0.to_le_bytes(), &from.0, &to.0].concat()
 }

@@ -11,6 +11,7 @@
 //! | `records` | runs `protocol` for each volatile record, under its chain lock |
 //! | `protocol` | who owns a volatile record. Pure, and checked by `tests/record-model` |
 //! | `persistent`, [`transfer`] | the files of the persistent databases; import and export |
+//! | `numbering` | the numbers by which Samba knows the nodes |
 //! | `link`, `handshake` | ordered, lossless channels between members |
 //! | `connection`, `packet`, `key` | frames; Samba's packets; encryption |
 //!
@@ -22,6 +23,7 @@ mod connection;
 mod handshake;
 mod key;
 mod link;
+mod numbering;
 mod packet;
 mod persistent;
 mod protocol;
@@ -36,7 +38,7 @@ pub use handshake::Network;
 pub use key::Key;
 pub use server::Server;
 
-/// The highest node id. Samba uses the id as its node number, and reserves higher numbers.
+/// The highest node id. Samba's node number follows from the id, and higher numbers are reserved.
 pub const NODE_ID_MAX: u64 = 0xEFFF_FFFF;
 
 /// The free space that a transaction may need, for a database of this size in bytes. libtdb enlarges a file
@@ -81,5 +83,11 @@ impl Paths {
     /// A symbolic link to the newest complete copy of the persistent databases.
     fn current(&self) -> PathBuf {
         self.data_dir.join("current")
+    }
+
+    /// Whether this node has no copy, or only an imported one.
+    fn has_never_served(&self) -> bool {
+        let current = self.current().read_link().ok();
+        current.is_none_or(|name| name.to_string_lossy().starts_with(transfer::IMPORTED))
     }
 }

@@ -22,12 +22,14 @@ use tracing::error;
 
 use crate::Paths;
 use crate::key::Key;
+use crate::numbering::Numbering;
 
 /// The key of the record that counts the transactions of a database.
 const SEQUENCE_KEY: &[u8] = b"__db_sequence_number__\0";
 
 /// The database that says which copies have become initial contents. A key names the origin of a copy and a
-/// database, and its value is the sequence number that this database had there.
+/// database, and its value is the sequence number that this database had there. One more record notes the
+/// [`Numbering`].
 pub(crate) const RESTORED: &str = "holdfast_restored.tdb";
 
 /// The prefix of a directory with changes that the cluster lacks.
@@ -123,7 +125,8 @@ pub(crate) fn initial_contents(libtdb: &Tdb, paths: &Paths) -> anyhow::Result<BT
         key: restored_key(&current, name),
         value: it.sequence.to_le_bytes().into(),
     };
-    let notes = Vec::from_iter(databases.iter().map(note));
+    let mut notes = Vec::from_iter(databases.iter().map(note));
+    notes.extend(paths.has_never_served().then(Numbering::note));
     databases.entry(RESTORED.to_owned()).or_default().records.extend(notes);
     databases.retain(|_, contents| !contents.records.is_empty());
     Ok(databases)

@@ -13,9 +13,10 @@ use samba::LibtdbError;
 use samba::ctdb::{MIGRATION_MARKER, Pnn, RecordHeader};
 use samba::records::ServerId;
 use samba::tdb::{ChainLock, RawRecord, TdbFile};
-use statedb::DatabaseMember;
+use statedb::{DatabaseMember, NodeId};
 use tracing::error;
 
+use crate::numbering::Numbering;
 use crate::packet::{Call, DatabaseId, NO_NODE};
 use crate::protocol::{CLOCK_BITS, Input, Machine, MemberId, Message, Record, Role, Step, View};
 
@@ -88,6 +89,7 @@ pub(crate) struct Records {
     /// How many pulls have completed.
     pub(crate) pulls: u64,
     pnn: u32,
+    numbering: Numbering,
     clock: u64,
     view: Arc<View>,
     members: Vec<DatabaseMember>,
@@ -128,8 +130,10 @@ struct Active {
 }
 
 impl Records {
-    pub(crate) fn new(pnn: u32) -> Self {
-        Self { pnn, ..Self::default() }
+    /// Must precede the first [`Self::attach`].
+    pub(crate) fn set_number(&mut self, numbering: Numbering, node: NodeId) {
+        self.numbering = numbering;
+        self.pnn = numbering.pnn(node);
     }
 
     pub(crate) fn view(&self) -> &View {
@@ -420,7 +424,7 @@ impl Records {
     /// copy that is not empty is current, because the changes of persistent handles are mirrored.
     fn restore(&self, key: &RecordKey, newest: u64, value: &mut Value) {
         let writer = value.bytes.first_chunk().filter(|_| value.is_in_progress());
-        let writer = writer.map(|id| u64::from(ServerId::from_bytes(*id).vnn));
+        let writer = writer.map(|id| self.numbering.node(ServerId::from_bytes(*id).vnn).0);
         if self.members.iter().any(|it| Some(it.node.0) == writer && it.joined_at <= newest >> CLOCK_BITS) {
             return;
         }

@@ -35,6 +35,7 @@ use crate::Paths;
 use crate::connection::{Connection, Frames, codec};
 use crate::handshake::{Identity, Network};
 use crate::key::Key;
+use crate::numbering::Numbering;
 use crate::packet::{DatabaseId, check_name, database_id};
 use crate::persistent::{self, LocalCopy, Written};
 use crate::records::Records;
@@ -261,8 +262,11 @@ impl Server {
             queued.iter().all(|job| results.blocking_send(job().unwrap_or_else(Event::Failed)).is_ok())
         };
         thread::Builder::new().name("databases".to_owned()).spawn(work)?;
-        let identity = Identity { node, instance: Instance(rand::random()), key: Arc::new(key) };
-        let (started_at, libtdb, pnn) = (SystemTime::now(), Tdb::load()?, node.0.try_into()?);
+        let libtdb = Tdb::load()?;
+        let numbering = Numbering::of_copy(&libtdb, &paths);
+        let identity = Identity { node, instance: Instance(rand::random()), key: Arc::new(key), numbering };
+        let started_at = SystemTime::now();
+        let pnn = numbering.pnn(node);
         let server = Self {
             version,
             started_at,
@@ -270,7 +274,7 @@ impl Server {
             events,
             overview: queries::Overview::default(),
             databases: Databases { pnn, paths, libtdb, jobs, attached: BTreeMap::new(), directory: None },
-            records: Records::new(pnn),
+            records: Records::default(),
             clients: clients::Clients::default(),
             members: Members::new(identity, key_file),
             questions: BTreeMap::new(),

@@ -13,6 +13,7 @@ use samba::CtdbError;
 use samba::ctdb::Connection;
 use samba::tdb::{OpenFlags, RawRecord, Tdb, TdbFile};
 
+use crate::numbering::Numbering;
 use crate::persistent::{self, Contents};
 use crate::{Paths, packet};
 
@@ -23,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(150);
 const KEY_KNOWN_WITHIN: Duration = Duration::from_millis(500);
 
 /// The prefix of the origin of an imported copy.
-const IMPORTED: &str = "import-";
+pub(crate) const IMPORTED: &str = "import-";
 
 const NOT_SERVING: &str = "clusterd does not serve: start holdfast-clusterd, and see `holdfast status`";
 
@@ -61,7 +62,7 @@ fn counted(databases: &Databases) -> Vec<Transferred> {
 pub fn import(paths: &Paths, sources: &[PathBuf], replaces: bool) -> anyhow::Result<Vec<Transferred>> {
     let (libtdb, mut databases) = (Tdb::load()?, read(sources)?);
     let imported = counted(&databases);
-    let is_new = paths.current().read_link().ok().is_none_or(|it| it.to_string_lossy().starts_with(IMPORTED));
+    let is_new = paths.has_never_served();
     let mut clusterd = match Connection::open(&paths.samba_socket(), TIMEOUT) {
         Err(CtdbError::Connect { .. }) if is_new => {
             return write_first_copy(&libtdb, paths, databases, replaces).map(|()| imported);
@@ -201,12 +202,14 @@ pub fn has_joined(paths: &Paths) -> bool {
     Connection::open(&paths.samba_socket(), Duration::from_secs(2)).is_ok()
 }
 
-/// The nodes whose `smbd` serves. None if `clusterd` does not answer within 2 s.
+/// The ids of the nodes whose `smbd` serves. None if `clusterd` does not answer within 2 s.
 #[must_use]
-pub fn serving_nodes(paths: &Paths) -> Vec<u32> {
+pub fn serving_nodes(paths: &Paths) -> Vec<u64> {
     let nodes =
         Connection::open(&paths.samba_socket(), Duration::from_secs(2)).and_then(|mut it| it.node_map());
-    nodes.into_iter().flatten().filter(|it| it.is_healthy()).map(|it| it.pnn.0).collect()
+    let numbering = Tdb::load().map(|libtdb| Numbering::of_copy(&libtdb, paths)).unwrap_or_default();
+    let healthy = nodes.into_iter().flatten().filter(|node| node.is_healthy());
+    healthy.map(|node| numbering.node(node.pnn.0).0).collect()
 }
 
 /// Writes this node's copies of the databases into a new directory: for a plain Samba, or for the CTDB node

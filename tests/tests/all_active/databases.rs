@@ -82,6 +82,34 @@ async fn an_active_passive_pair_shares_its_users_and_keeps_them_without_a_quorum
     cluster.run(1, &["quorum", "force", "--others-are-off"]).await.unwrap();
     cluster.start_smbd(1).await.unwrap();
     assert_password_is_changed(&cluster, 1).await;
+    assert_eq!(pnn(&cluster, 1), 1);
+}
+
+fn pnn(cluster: &Cluster, node: usize) -> u32 {
+    Connection::open(&cluster.clusterd(node).socket, wait::LIMIT).unwrap().pnn().0
+}
+
+/// Release 0.2.0 has left no note of the numbering. Here a forced node makes such contents the cluster's.
+#[test(Samba, Long)]
+async fn databases_of_an_earlier_release_keep_their_node_numbers() {
+    let mut cluster = Cluster::start(all_active()).await.unwrap();
+    assert_eq!([0, 1, 2].map(|node| pnn(&cluster, node)), [0, 1, 2]);
+    cluster.kill_all().unwrap();
+    let notes = cluster.config_file(2).with_file_name("databases/current/holdfast_restored.tdb.2");
+    fs::remove_file(notes).unwrap();
+    cluster.start_sidecar(2).unwrap();
+    cluster.wait_until("the sidecar", 2, |_| true).await.unwrap();
+    cluster.run(2, &["quorum", "force", "--others-are-off"]).await.unwrap();
+    cluster.start_smbd(2).await.unwrap();
+    (0..2).for_each(|node| cluster.start_sidecar(node).unwrap());
+    wait::until!(cluster.run(2, &["quorum", "restore"]).await, "the others");
+
+    cluster.start_all().await.unwrap();
+
+    assert_eq!([0, 1, 2].map(|node| pnn(&cluster, node)), [1, 2, 3]);
+    let [owner, other] = super::two_clients(&cluster, [0, 2]).await;
+    let _open = owner.share.create(alone("file")).await.unwrap();
+    assert_refused(other.share.create(alone("file")).await, NtStatus::SHARING_VIOLATION);
 }
 
 #[test(Samba, Long)]
@@ -282,7 +310,7 @@ async fn databases_are_imported_and_exported_whole() {
     let refused = cluster.run(0, &["databases", "import", &path("")]).await.unwrap_err();
     assert!(refused.to_string().contains("idmap2.tdb has records"), "{refused}");
     // This reader blocks in the middle of a traverse, because nobody reads its output.
-    let copy = cluster.config_file(2).with_file_name("databases/current/idmap2.tdb.3");
+    let copy = cluster.config_file(2).with_file_name("databases/current/idmap2.tdb.2");
     let mut reader = Command::new("tdbtool").arg(copy).arg("dump").stdout(Stdio::piped()).spawn().unwrap();
     reader.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
     for source in ["idmap2.tdb", "ctdb/idmap2.tdb.0"] {

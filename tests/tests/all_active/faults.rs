@@ -314,7 +314,7 @@ async fn a_clusterd_that_hangs_dies_or_has_the_wrong_key_costs_only_its_node() {
     let (open, plain) = (owner.open("file").await, owner.share.create(alone("plain")).await.unwrap());
     let other = ConnectedClient::connect(&cluster, 0).await;
     let pid = cluster.smbd(2).pid().unwrap().try_into().unwrap();
-    let smbd = ServerId { pid, task_id: 0, vnn: node_id(2) as u32, unique_id: u64::MAX };
+    let smbd = ServerId { pid, task_id: 0, vnn: 2, unique_id: u64::MAX };
     let socket = cluster.clusterd(0).socket.clone();
     let exists = |timeout| Connection::open(&socket, timeout)?.process_exists(smbd);
     assert!(exists(wait::LIMIT).unwrap());
@@ -472,10 +472,10 @@ async fn an_edited_or_removed_database_is_named_by_status_and_doctor_and_is_rebu
     cluster.wait_for_protection(0).await.unwrap();
     let copy = |node, name| cluster.config_file(node).with_file_name("databases/current").join(name);
 
-    assert!(Command::new("tdbtool").arg(copy(1, "passdb.tdb.2")).arg("erase").status().unwrap().success());
-    fs::remove_file(copy(2, "passdb.tdb.3")).unwrap();
+    assert!(Command::new("tdbtool").arg(copy(1, "passdb.tdb.1")).arg("erase").status().unwrap().success());
+    fs::remove_file(copy(2, "passdb.tdb.2")).unwrap();
 
-    for (node, text) in [(1, "passdb.tdb.2: drain"), (2, "passdb.tdb.3: drain")] {
+    for (node, text) in [(1, "passdb.tdb.1: drain"), (2, "passdb.tdb.2: drain")] {
         until_warning(&mut cluster, text).await;
         let doctor = cluster.holdfast(node, &["doctor"]).output().unwrap();
         assert!(String::from_utf8_lossy(&doctor.stdout).contains("another program"), "{doctor:?}");

@@ -60,7 +60,8 @@ fn the_guide_leads_from_a_running_ctdb_and_back() {
         let change = outage(&steps("from-ctdb.md", "Change"), &machines, &client).await;
         steps("from-ctdb.md", "Finish").iter().for_each(|step| follow(step, &machines));
 
-        assert_eq!(files2.run("ctdb -X listnodes"), "|1|192.0.2.1|\n|2|192.0.2.2|\n");
+        assert_eq!(files2.run("ctdb -X listnodes"), "|0|192.0.2.1|\n|1|192.0.2.2|\n");
+        assert_eq!(files2.run("ctdb pnn; ONNODE_SSH=echo onnode -i 1 reached"), "1\n192.0.2.2 reached\n");
         files1.run("holdfast nodes drain files2");
         wait::until!(files2.output("ctdb nodestatus").status.code() == Some(36), "a stopped node");
         assert!(!files2.output("ctdb enable").status.success());
@@ -81,15 +82,16 @@ fn the_guide_leads_from_a_running_ctdb_and_back() {
 async fn the_ctdb_command_reads_as_with_ctdbd_and_changes_nothing() {
     for options in all_active().plain_and_protected() {
         let mut cluster = Cluster::start(options).await.unwrap();
-        let (pnn, user) = (usize::from(cluster.has_holdfast()), cluster.credentials().user);
+        let user = cluster.credentials().user;
         let _client = cluster.connect(&Client::new(cluster.credentials()), 1).await.unwrap();
         wait::until!(wait::is(ctdb(&cluster, 0, "nodestatus all"), |it| it.0 == 0), "healthy nodes");
         for (command, text) in [
             ("status", "OK (THIS NODE)"),
             ("status", &format!("Leader:{}", ctdb(&cluster, 2, "leader").1.trim().parse::<u8>().unwrap())),
-            ("pnn", &format!("{pnn}\n")),
+            ("pnn", "0\n"),
+            ("nodestatus 0", "OK (THIS NODE)"),
             ("-n 2 ping", "response from 2"),
-            ("-X listnodes", &format!("|{}|127.", pnn + 2)),
+            ("-X listnodes", "|0|127."),
             ("uptime", "Ctdbd start time              : (000 00:0"),
             ("-n 2 getdbmap", "/passdb.tdb.2 PERSISTENT\n"),
             ("catdb passdb.tdb", &format!("USER_{user}")),
@@ -124,7 +126,7 @@ fn an_address_moves_with_its_handle_to_a_chosen_node_and_another_interface() {
         client.session.drop_connection().await;
         wait::let_pass("the time after which an unused address returns", Duration::from_secs(10)).await;
         assert!(site.sh(2, "ip address show other").contains("198.51.100.100"));
-        assert_eq!(ctdb(cluster, 1, "ip all"), (0, "Public IPs on ALL nodes\n198.51.100.100 3\n".into()));
+        assert_eq!(ctdb(cluster, 1, "ip all"), (0, "Public IPs on ALL nodes\n198.51.100.100 2\n".into()));
     });
 }
 

@@ -13,7 +13,7 @@ async fn share_modes_leases_locks_and_tools_work_across_nodes() {
     let exclusive = one.share.create(alone("exclusive")).await.unwrap();
     assert_refused(other.share.create(alone("exclusive")).await, NtStatus::SHARING_VIOLATION);
     assert!(tool(&cluster, 2, "smbstatus", &["--locks"], "").await.contains("exclusive"));
-    let smbd = format!("1:{}", cluster.smbd(0).pid().unwrap());
+    let smbd = format!("0:{}", cluster.smbd(0).pid().unwrap());
     assert!(tool(&cluster, 2, "smbcontrol", &[&smbd, "ping"], "").await.contains("PONG"));
     exclusive.close().await.unwrap();
 

@@ -70,7 +70,7 @@ impl Members {
 
     /// Samba's number of this node.
     pub(super) fn pnn(&self) -> u32 {
-        self.identity.node.0 as u32
+        self.identity.numbering.pnn(self.identity.node)
     }
 
     pub(super) fn resources(&self, paths: &Paths) -> pb::Resources {
@@ -95,7 +95,7 @@ impl Members {
         let is_meant = |node: u64| match destination {
             NO_NODE => false,
             CURRENT_NODE => node == self.identity.node.0,
-            other => other > CURRENT_NODE || node == u64::from(other),
+            other => other > CURRENT_NODE || node == self.identity.numbering.node(other).0,
         };
         self.cluster.members.iter().filter(|it| is_meant(it.node.0)).map(|it| it.joined_at).collect()
     }
@@ -298,7 +298,9 @@ impl Server {
                 // the queued change.
                 self.members.answer(from, id, Kind::Answer(true));
             }
-            Some(Kind::Deliver(it)) => self.clients.deliver(node.0 as u32, it.srvid, &it.data),
+            Some(Kind::Deliver(pb::Delivery { srvid, data })) => {
+                self.clients.deliver(self.members.identity.numbering.pnn(node), srvid, &data)
+            }
             Some(Kind::Exists(process)) => {
                 let exists = self.sidecar.is_committing(process.pid) || self.clients.process_exists(process);
                 self.members.answer(from, id, Kind::Answer(exists));

@@ -12,6 +12,8 @@ use statedb::NodeId;
 use tracing::warn;
 
 use super::Server;
+use crate::handshake::Identity;
+use crate::numbering::Numbering;
 use crate::packet::{self, FAILED, NO_NODE, Query, joined, list};
 
 /// The flags of a node, and the srvids of ctdbd's own messages (CTDB's `protocol.h`).
@@ -41,9 +43,9 @@ pub(super) struct Overview {
 
 impl Overview {
     /// The flags and the address of each node, by its number.
-    fn nodes(&self, own: NodeId, is_serving: bool) -> BTreeMap<u32, (u32, IpAddr)> {
+    fn nodes(&self, identity: &Identity, is_serving: bool) -> BTreeMap<u32, (u32, IpAddr)> {
         let mut known = self.reported.nodes.clone();
-        let own = known.entry(own.0).or_default();
+        let own = known.entry(identity.node.0).or_default();
         (own.is_member, own.is_reachable) = (is_serving, true);
         let describe = |(id, node): (u64, pb::NodeOverview)| {
             let flags = match (node.is_member, node.is_drained) {
@@ -54,17 +56,17 @@ impl Overview {
                 (false, true) if node.is_reachable => DISABLED | STOPPED,
                 (false, _) => DISCONNECTED | UNHEALTHY,
             };
-            (id as u32, (flags, node.ip.parse().unwrap_or(NOWHERE)))
+            (identity.numbering.pnn(NodeId(id)), (flags, node.ip.parse().unwrap_or(NOWHERE)))
         };
-        let highest = known.keys().last().map_or(0, |id| *id as u32);
+        let highest = known.keys().last().map_or(0, |id| identity.numbering.pnn(NodeId(*id)));
         let unused = (0..highest.min(DELETED_MAX)).map(|number| (number, (DELETED, NOWHERE)));
         unused.chain(known.into_iter().map(describe)).collect()
     }
 
     /// A `struct ctdb_public_ip` for each address. `smbd` offers no further channel to them.
-    fn public_ips(&self) -> impl Iterator<Item = Vec<u8>> {
-        let held =
-            self.reported.holders.iter().filter_map(|(it, node)| Some((it.parse().ok()?, *node as u32)));
+    fn public_ips(&self, numbering: Numbering) -> impl Iterator<Item = Vec<u8>> {
+        let holders = self.reported.holders.iter();
+        let held = holders.filter_map(|(ip, node)| Some((ip.parse().ok()?, numbering.pnn(NodeId(*node)))));
         let all: BTreeMap<_, _> = self.public_addresses.iter().map(|it| (*it, NO_NODE)).chain(held).collect();
         all.into_iter().map(|(address, holder)| joined(&[holder], &[&packet::socket_address(address)]))
     }
@@ -76,9 +78,14 @@ impl Server {
         // No RELEASE_IP: it fails the request for which an `smbd` waits, and a living process would count as
         // dead. The sidecar ends the clients of an address that has left.
         self.clients.deliver(self.members.pnn(), IPREALLOCATED, &[]);
+        self.write_nodes_file();
+    }
+
+    /// Writes the file in which `onnode` and `ctdb listnodes` find a node by the number of its line.
+    pub(super) fn write_nodes_file(&self) {
         let line =
             |(flags, address)| if flags == DELETED { "#\n".to_owned() } else { format!("{address}\n") };
-        let nodes = self.overview.nodes(self.members.identity.node, self.is_serving());
+        let nodes = self.overview.nodes(&self.members.identity, self.is_serving());
         let (lines, paths) = (String::from_iter(nodes.into_values().map(line)), &self.databases.paths);
         let (new, path) = (paths.volatile().join("nodes"), paths.run_dir.join("nodes"));
         if let Err(error) = fs::write(&new, lines).and_then(|()| fs::rename(new, path)) {
@@ -89,7 +96,8 @@ impl Server {
     /// Names the oldest member as the leader. Raft's leader may have no Samba, and changes more often.
     pub(super) fn announce_leader(&self) {
         if let Some(leader) = self.overview.reported.leader.filter(|_| self.sidecar.is_connected()) {
-            self.clients.deliver(self.members.pnn(), LEADER, &(leader as u32).to_ne_bytes());
+            let leader = self.members.identity.numbering.pnn(NodeId(leader));
+            self.clients.deliver(self.members.pnn(), LEADER, &leader.to_ne_bytes());
         }
     }
 
@@ -103,6 +111,7 @@ impl Server {
     fn query(&self, query: Query<'_>, is_command: bool) -> Option<(i32, Vec<u8>)> {
         let status = |status: u32| Some((status.cast_signed(), Vec::new()));
         let (databases, has_leader) = (&self.databases.attached, self.overview.reported.leader.is_some());
+        let numbering = self.members.identity.numbering;
         let data = match query {
             Query::Pnn => return status(self.members.pnn()),
             Query::Pid => return status(std::process::id()),
@@ -126,22 +135,23 @@ impl Server {
             Query::NodeMap => {
                 // The witness service would send clients away for a restart of the sidecar, or an election.
                 let is_unknown = is_command && !(self.sidecar.is_connected() && has_leader);
-                let nodes = self.overview.nodes(self.members.identity.node, self.is_serving());
+                let nodes = self.overview.nodes(&self.members.identity, self.is_serving());
                 list(nodes.into_iter().map(|(number, (flags, address))| {
                     let flags = if is_unknown && flags == 0 { UNHEALTHY } else { flags };
                     joined(&[number, flags], &[&packet::socket_address(address)])
                 }))
             }
             // The generations 0 and 1 are invalid.
-            Query::VnnMap => joined(
-                &[self.members.cluster.view as u32 + 1],
-                &[&list(self.members.cluster.members.iter().map(|it| joined(&[it.node.0 as u32], &[])))],
-            ),
-            Query::PublicAddresses => list(self.overview.public_ips()),
+            Query::VnnMap => {
+                let members = self.members.cluster.members.iter();
+                let numbers = list(members.map(|member| joined(&[numbering.pnn(member.node)], &[])));
+                joined(&[self.members.cluster.view as u32 + 1], &[&numbers])
+            }
+            Query::PublicAddresses => list(self.overview.public_ips(numbering)),
             // No interface is configured, so none is active.
             Query::PublicAddress(address) => {
-                [self.overview.public_ips().find(|it| it.ends_with(address))?, joined(&[u32::MAX, 0], &[])]
-                    .concat()
+                let found = self.overview.public_ips(numbering).find(|entry| entry.ends_with(address))?;
+                [found, joined(&[u32::MAX, 0], &[])].concat()
             }
             Query::Interfaces => list([]),
             Query::RecoveryMode => Vec::new(),

@@ -21,6 +21,7 @@ use super::{Caller, Databases, Event, Server, TICK};
 use crate::Paths;
 use crate::connection::Connection;
 use crate::handshake::Identity;
+use crate::numbering::Numbering;
 use crate::packet::database_id;
 use crate::persistent::{self, Contents, Write, Written};
 use crate::protocol::View;
@@ -152,6 +153,7 @@ impl Server {
         ensure!(origin.is_none() || origin == cluster.origin, "the cluster has discarded its state");
         let is_first = origin != cluster.origin;
         if let Some(origin) = cluster.origin.filter(|_| is_first) {
+            self.adopt_numbering(&update);
             let Databases { paths, directory, .. } = &mut self.databases;
             let path = directory.insert(persistent::directory(paths, origin, self.members.identity.instance));
             persistent::create(paths, path).with_context(|| format!("cannot create {}", path.display()))?;
@@ -187,6 +189,19 @@ impl Server {
             Ok(Event::Updated(Box::new(update), cluster, written))
         });
         Ok(())
+    }
+
+    /// Takes the numbering from the first update with contents, which has all rows.
+    fn adopt_numbering(&mut self, update: &pb::Update) {
+        let identity = &mut self.members.identity;
+        let databases = update.transactions.iter().chain(&update.snapshots);
+        let notes = databases.filter(|transaction| transaction.database == persistent::RESTORED);
+        let rows = notes.flat_map(|transaction| &transaction.rows);
+        identity.numbering =
+            Numbering::noted_in(rows.filter_map(|row| identity.key.open(persistent::RESTORED, &row.sealed)));
+        self.records.set_number(identity.numbering, identity.node);
+        self.databases.pnn = self.members.pnn();
+        self.write_nodes_file();
     }
 
     pub(super) fn on_updated(

@@ -1,0 +1,62 @@
+//! The numbers by which Samba and `ctdb` know the nodes.
+//!
+//! Server ids in records and messages contain these numbers, so all members must agree on them, and they
+//! never change. The first member notes the numbering in the initial contents. The note is therefore in every
+//! node's copy, and outlives `holdfast quorum force`.
+
+use samba::tdb::{RawRecord, Tdb};
+use statedb::NodeId;
+
+use crate::Paths;
+use crate::persistent::{Contents, RESTORED};
+
+/// The key of the note in [`RESTORED`].
+const NOTE: &[u8] = b"node numbers begin at 0";
+
+/// How a node's number follows from its id.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Numbering {
+    /// The id less one, because CTDB counts from 0.
+    #[default]
+    FromZero,
+    /// The id itself, in a cluster whose databases were created by release 0.2.0 or earlier.
+    FromOne,
+}
+
+impl Numbering {
+    /// The record that stands for [`Self::FromZero`].
+    pub(crate) fn note() -> RawRecord {
+        RawRecord { key: NOTE.into(), value: vec![1] }
+    }
+
+    /// The numbering of a cluster with these records in [`RESTORED`].
+    pub(crate) fn noted_in(mut records: impl Iterator<Item = RawRecord>) -> Self {
+        if records.any(|record| record.key == NOTE) { Self::FromZero } else { Self::FromOne }
+    }
+
+    /// The numbering according to this node's copy. `ctdb` needs one also on a node that cannot join.
+    pub(crate) fn of_copy(libtdb: &Tdb, paths: &Paths) -> Self {
+        if paths.has_never_served() {
+            return Self::FromZero;
+        }
+        let files = paths.current().read_dir().into_iter().flatten().flatten();
+        let notes = files.filter(|file| file.file_name().to_string_lossy().starts_with(RESTORED));
+        let readable = notes.filter_map(|file| Contents::read(libtdb, &file.path()).ok());
+        Self::noted_in(readable.flat_map(|(_, contents)| contents.records))
+    }
+
+    pub(crate) fn pnn(self, node: NodeId) -> u32 {
+        node.0.wrapping_sub(self.id_of_number_zero()) as u32
+    }
+
+    pub(crate) fn node(self, pnn: u32) -> NodeId {
+        NodeId(u64::from(pnn) + self.id_of_number_zero())
+    }
+
+    fn id_of_number_zero(self) -> u64 {
+        match self {
+            Self::FromZero => 1,
+            Self::FromOne => 0,
+        }
+    }
+}
