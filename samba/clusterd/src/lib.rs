@@ -12,6 +12,7 @@
 //! | `protocol` | who owns a volatile record. Pure, and checked by `tests/record-model` |
 //! | `persistent`, [`transfer`] | the files of the persistent databases; import and export |
 //! | `numbering` | the numbers by which Samba knows the nodes |
+//! | `tool`, `refusal` | the commands of `ctdb`; telling a process why it is refused |
 //! | `link`, `handshake` | ordered, lossless channels between members |
 //! | `connection`, `packet`, `key` | frames; Samba's packets; encryption |
 //!
@@ -28,7 +29,9 @@ mod packet;
 mod persistent;
 mod protocol;
 mod records;
+mod refusal;
 mod server;
+mod tool;
 pub mod transfer;
 
 use std::path::PathBuf;

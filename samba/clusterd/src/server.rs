@@ -213,6 +213,7 @@ enum Question {
 
 enum Event {
     NewClient(UnixStream),
+    NewEventClient(UnixStream),
     NewSidecar(UnixStream),
     NewPeer(Instance, Box<Frames>),
     /// A frame of the connection with this id, or its end.
@@ -254,6 +255,7 @@ impl Server {
         let events = Events { sender, last_id: 0 };
         let _listeners = [
             listen(&paths, &paths.control_socket(), &events, Event::NewSidecar)?,
+            listen(&paths, &paths.run_dir.join("eventd.socket"), &events, Event::NewEventClient)?,
             listen(&paths, &paths.samba_socket(), &events, Event::NewClient)?,
         ];
         let network = network().context("cannot listen for other members")?;
@@ -331,6 +333,7 @@ impl Server {
     fn handle(&mut self, event: Event) -> Result<()> {
         match event {
             Event::NewClient(stream) => self.clients.accept(stream, self.is_serving(), &mut self.events),
+            Event::NewEventClient(stream) => drop(tokio::spawn(crate::tool::refuse_event_client(stream))),
             Event::NewSidecar(stream) => self.accept_sidecar(stream),
             Event::NewPeer(instance, frames) => self.members.accept(instance, *frames, &mut self.events),
             Event::Client(client, Some(packet)) => self.on_packet(client, &packet)?,

@@ -62,6 +62,7 @@ fn the_guide_leads_from_a_running_ctdb_and_back() {
 
         assert_eq!(files2.run("ctdb -X listnodes"), "|0|192.0.2.1|\n|1|192.0.2.2|\n");
         assert_eq!(files2.run("ctdb pnn; ONNODE_SSH=echo onnode -i 1 reached"), "1\n192.0.2.2 reached\n");
+        assert!(files2.run("! ctdb scriptstatus 2>&1").contains("no event scripts run"));
         files1.run("holdfast nodes drain files2");
         wait::until!(files2.output("ctdb nodestatus").status.code() == Some(36), "a stopped node");
         assert!(!files2.output("ctdb enable").status.success());
@@ -79,7 +80,7 @@ fn the_guide_leads_from_a_running_ctdb_and_back() {
 }
 
 #[test(EverySamba, Ctdb, Long)]
-async fn the_ctdb_command_reads_as_with_ctdbd_and_changes_nothing() {
+async fn the_ctdb_command_reads_as_with_ctdbd() {
     for options in all_active().plain_and_protected() {
         let mut cluster = Cluster::start(options).await.unwrap();
         let user = cluster.credentials().user;
@@ -100,15 +101,46 @@ async fn the_ctdb_command_reads_as_with_ctdbd_and_changes_nothing() {
             let (code, output) = ctdb(&cluster, 0, command);
             assert!(code == 0 && output.contains(text), "{command}: {code}: {output}");
         }
-        let changes = "disable,stop,ban 9,recover,ipreallocate,reloadips,shutdown,setvar EnableBans 0,\
-            wipedb passdb.tdb,pstore passdb.tdb a b,writekey locking.tdb a b,attach new.tdb";
-        for command in changes.split(',').filter(|_| cluster.has_holdfast()) {
-            assert_ne!(ctdb(&cluster, 0, command).0, 0, "{command}");
-        }
         cluster.kill(2).unwrap();
         wait::until!(wait::is(ctdb(&cluster, 0, "nodestatus all"), |it| it.0 == 3), "a disconnected node");
         assert_eq!(ctdb(&cluster, 0, "nodestatus").0, 0);
     }
+}
+
+/// The commands are those that the tool itself lists.
+#[test(EverySamba, Ctdb, Ci)]
+async fn each_ctdb_command_works_or_says_that_it_has_failed() {
+    // These need no daemon or only a file. `ipinfo` needs a public address, and is a part of `ip`.
+    const LEFT_OUT: [&str; 6] = ["tickle", "checktcpport", "dumpdbbackup", "tfetch", "tstore", "ipinfo"];
+    let cluster = Cluster::start(all_active()).await.unwrap();
+    // In its test mode, the tool looks for the event daemon in `run` below its base directory.
+    let base = cluster.config_file(0).with_file_name("run");
+    fs::create_dir(base.join("run")).unwrap();
+    std::os::unix::fs::symlink("../eventd.socket", base.join("run/eventd.socket")).unwrap();
+    wait::until!(ctdb(&cluster, 0, "nodestatus all").0 == 0, "healthy nodes");
+    let working = format!(
+        "version,status,nodestatus,ping,pnn,leader,runstate,uptime,getpid,listnodes,ip,ifaces,getdbmap,\
+         getdbstatus passdb.tdb,catdb passdb.tdb,cattdb passdb.tdb,backupdb passdb.tdb {},process-exists {}",
+        cluster.site().dir().join("passdb.backup").display(),
+        cluster.smbd(0).pid().unwrap()
+    );
+    for command in working.split(',') {
+        let (code, output) = ctdb(&cluster, 0, command);
+        assert!(code == 0 && !output.is_empty(), "{command}: {code}: {output}");
+    }
+
+    let (_, usage) = ctdb(&cluster, 0, "-X");
+    let lines = usage.split_once("Commands:").expect(&usage).1.lines();
+    let names = lines.filter_map(|line| line.split_whitespace().next());
+    let works = |name: &str| working.split([',', ' ']).any(|word| word == name);
+    let others = Vec::from_iter(names.filter(|name| !works(name) && !LEFT_OUT.contains(name)));
+    assert!(others.len() > 40 && others.contains(&"scriptstatus"), "{usage}");
+    for command in others.into_iter().chain(["-n 1 shutdown", "natgw status", "writekey locking.tdb a b"]) {
+        let command = if command == "event" { "event status legacy monitor" } else { command };
+        let (code, output) = ctdb(&cluster, 0, command);
+        assert!(code != 0 && output.contains("this ctdb command has failed"), "{command}: {code}: {output}");
+    }
+    assert!(ctdb(&cluster, 0, "disable").1.contains("holdfast nodes drain"));
 }
 
 #[test(Samba, Ctdb, Networks, Ci)]

@@ -11,13 +11,14 @@ use rustix::process::{Pid, Signal, kill_process};
 use samba::tdb::RawRecord;
 use tokio::net::UnixStream;
 use tokio::time::Instant;
-use tracing::{error, warn};
+use tracing::error;
 
 use super::{Caller, Databases, Event, Events, Question, Server, TICK, Traversal};
 use crate::connection::Connection;
 use crate::packet::{self, CURRENT_NODE, Call, DatabaseId, FAILED, Packet, Query, Request, database_id};
 use crate::protocol::Input;
 use crate::records::{Hold, RecordKey, Records, Waiter};
+use crate::{refusal, tool};
 
 /// How long a connection waits for this process to join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -93,7 +94,12 @@ impl Clients {
         let Some(pid @ 1..) = stream.peer_cred().ok().and_then(|process| process.pid()) else {
             return error!("refusing a process of another PID namespace: run clusterd in that of Samba");
         };
-        let is_command = std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"ctdb\n");
+        let command = Pid::from_raw(pid).filter(|pid| tool::is_ctdb(*pid));
+        if let Some(reason) = command.and_then(tool::why_refused) {
+            tokio::spawn(refusal::close(stream, reason));
+            return;
+        }
+        let is_command = command.is_some();
         if !is_serving && !is_command {
             return self.early.push_back((Instant::now(), stream));
         }
@@ -117,10 +123,15 @@ impl Clients {
         self.remove(records, id);
     }
 
-    pub(super) fn tick(&mut self, records: &mut Records) {
-        while self.early.pop_front_if(|(since, _)| since.elapsed() >= JOIN_TIMEOUT).is_some() {
-            warn!("disconnecting a process of Samba: this node has not joined; see `holdfast status`");
+    /// Refuses the connections that have waited this long for this process to join.
+    pub(super) fn refuse_early(&mut self, waited: Duration, reason: &str) {
+        while let Some((_, stream)) = self.early.pop_front_if(|(since, _)| since.elapsed() >= waited) {
+            tokio::spawn(refusal::close(stream, format!("Samba cannot start: {reason}")));
         }
+    }
+
+    pub(super) fn tick(&mut self, records: &mut Records) {
+        self.refuse_early(JOIN_TIMEOUT, "this node has not joined, or is drained; see `holdfast status`");
         let waiting = self.connected.iter_mut().filter(|(_, client)| client.unanswered > 0);
         let overdue = waiting.filter_map(|(id, client)| {
             client.waited += TICK;
@@ -203,12 +214,9 @@ impl Server {
         match request {
             // It ignores some errors, and waits for ever for the replies to some messages.
             _ if known.is_command && !only_reads => {
-                // `ctdb shutdown` would take the end of the connection for its success.
-                if id.is_none() {
-                    _ = Pid::from_raw(known.pid.cast_signed()).map(|pid| kill_process(pid, Signal::TERM));
+                if let Some(pid) = Pid::from_raw(known.pid.cast_signed()) {
+                    tokio::spawn(refusal::terminate(pid, tool::failure(tool::SEE_GUIDE)));
                 }
-                let reason = "this command of `ctdb` is not supported: see docs/operating/from-ctdb.md";
-                self.clients.disconnect(&mut self.records, client, reason);
             }
             Request::Call { database, .. } if !self.records.is_attached(database) => {
                 self.clients.disconnect(&mut self.records, client, "it uses a database that is not attached");

@@ -1,0 +1,67 @@
+//! Refuses a process, and says why on that process's standard error.
+//!
+//! CTDB's protocol cannot do that. `ctdb` does not print the text of an error reply, and exits without a word
+//! when its connection closes. Samba reports only that the connection has failed.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::time::Duration;
+
+use rustix::fs::{Mode, OFlags};
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, Signal, kill_process, pidfd_getfd, pidfd_open};
+use tokio::io::Interest;
+use tokio::net::UnixStream;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+use tracing::warn;
+
+/// How long a refusal waits for a process that sends nothing, or whose standard error is blocked.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The process that has opened a connection.
+pub(crate) fn peer(stream: &UnixStream) -> Option<Pid> {
+    Pid::from_raw(stream.peer_cred().ok()?.pid()?)
+}
+
+/// A file of a process in `/proc`. Empty if the process has ended.
+pub(crate) fn proc_file(pid: Pid, name: &str) -> String {
+    let bytes = fs::read(format!("/proc/{}/{name}", pid.as_raw_nonzero()));
+    String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
+}
+
+/// Closes a connection that has had no reply yet.
+pub(crate) async fn close(stream: UnixStream, reason: String) {
+    // A process that writes its first request to a closed socket would end by SIGPIPE.
+    let ready = timeout(TIMEOUT, stream.ready(Interest::READABLE)).await;
+    // The pid of a process that has given up may be another one's by now.
+    let still_waits = matches!(ready, Ok(Ok(ready)) if !ready.is_read_closed());
+    // The standard error of a sidecar is its log, which has a format.
+    let is_other_program =
+        |pid: &Pid| proc_file(*pid, "comm") != proc_file(rustix::process::getpid(), "comm");
+    if let Some(pid) = peer(&stream).filter(|_| still_waits).filter(is_other_program) {
+        tell(pid, reason).await;
+    }
+}
+
+/// Ends a process that might take a closed connection for a success.
+pub(crate) async fn terminate(pid: Pid, reason: String) {
+    tell(pid, reason).await;
+    // It may have ended by itself.
+    let _ = kill_process(pid, Signal::TERM);
+}
+
+async fn tell(pid: Pid, reason: String) {
+    warn!(pid = pid.as_raw_nonzero().get(), "refusing a process: {reason}");
+    let write = move || standard_error(pid)?.write_all(format!("holdfast: {reason}\n").as_bytes());
+    // If this fails, the reason is still in the log.
+    let _ = timeout(TIMEOUT, spawn_blocking(write)).await;
+}
+
+fn standard_error(pid: Pid) -> io::Result<File> {
+    // This works for the socket of the journal too, but needs Linux 5.6 and the right to trace the process.
+    let duplicate = pidfd_open(pid, PidfdFlags::empty())
+        .and_then(|process| pidfd_getfd(process, 2, PidfdGetfdFlags::empty()));
+    let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::NOCTTY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let reopen = |_| rustix::fs::open(format!("/proc/{}/fd/2", pid.as_raw_nonzero()), flags, Mode::empty());
+    Ok(duplicate.or_else(reopen)?.into())
+}
