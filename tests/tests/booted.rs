@@ -256,7 +256,7 @@ pub(crate) fn follow_on(machine: &Machine, step: &Step, machines: &[Machine]) {
             // These machines are virtual, too, and share their processors with other tests.
             ["holdfast", "init", ..] => drop(machine.run(&format!("{command} --profile vm"))),
             // So they have long times already. A change would take as long as these times.
-            ["holdfast", "settings", ..] if !command.contains("observe") => {}
+            ["holdfast", "settings", "set", ..] if !command.contains("observe") => {}
             _ => drop(machine.run(command)),
         }
     }

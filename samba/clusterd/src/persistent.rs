@@ -180,6 +180,12 @@ pub(crate) fn create(paths: &Paths, directory: &Path) -> std::io::Result<()> {
     DirBuilder::new().mode(0o700).create(directory)
 }
 
+/// Keeps an import and `clusterd` from replacing the current copy at the same time, until it is dropped.
+pub(crate) fn lock_current(paths: &Paths) -> std::io::Result<File> {
+    let directory = File::open(&paths.data_dir)?;
+    directory.lock().map(|()| directory)
+}
+
 /// Makes a complete [`directory`] the current one, and removes the others with the same origin.
 pub(crate) fn make_current(paths: &Paths, directory: &Path) -> std::io::Result<()> {
     let link = directory.with_added_extension("link");

@@ -15,7 +15,7 @@ use samba::tdb::{OpenFlags, RawRecord, Tdb, TdbFile};
 
 use crate::numbering::Numbering;
 use crate::persistent::{self, Contents};
-use crate::{Paths, packet};
+use crate::{Paths, due_import, packet};
 
 /// The timeout of one transaction. It may have to wait for the expulsion of a member.
 const TIMEOUT: Duration = Duration::from_secs(150);
@@ -52,8 +52,8 @@ fn counted(databases: &Databases) -> Vec<Transferred> {
 }
 
 /// Imports tdb files of a plain Samba or of CTDB, each in one transaction. A directory stands for the files
-/// of Samba's shared databases in it. Before the first start of `clusterd`, they become this node's copy,
-/// which the first member of a cluster commits.
+/// of Samba's shared databases in it. Before the first start of `clusterd`, and while it waits for CTDB's
+/// databases, they become this node's copy, which the first member of a cluster commits.
 ///
 /// # Errors
 ///
@@ -62,6 +62,9 @@ fn counted(databases: &Databases) -> Vec<Transferred> {
 pub fn import(paths: &Paths, sources: &[PathBuf], replaces: bool) -> anyhow::Result<Vec<Transferred>> {
     let (libtdb, mut databases) = (Tdb::load()?, read(sources)?);
     let imported = counted(&databases);
+    if due_import::reason(paths).is_some() {
+        return write_first_copy(&libtdb, paths, databases, replaces).map(|()| imported);
+    }
     let is_new = paths.has_never_served();
     let mut clusterd = match Connection::open(&paths.samba_socket(), TIMEOUT) {
         Err(CtdbError::Connect { .. }) if is_new => {
@@ -138,6 +141,8 @@ fn write_first_copy(libtdb: &Tdb, paths: &Paths, new: Databases, replaces: bool)
     let directory = paths.data_dir.join(format!("{IMPORTED}{origin}.{:016x}", rand::random::<u64>()));
     let created = DirBuilder::new().recursive(true).mode(0o700).create(&paths.data_dir);
     created.with_context(|| format!("cannot create {}", paths.data_dir.display()))?;
+    let _lock = persistent::lock_current(paths)?;
+    ensure!(paths.has_never_served(), "nothing is imported: this node has just got the cluster's databases");
     write(libtdb, databases, &directory, Some(0))?;
     Ok(persistent::make_current(paths, &directory)?)
 }
@@ -181,7 +186,7 @@ fn numbered(file: &Path) -> Option<(&str, u32)> {
     Some((name, number.parse().ok()?)).filter(|_| name.ends_with(".tdb"))
 }
 
-fn files_in(source: &Path) -> std::io::Result<Vec<PathBuf>> {
+pub(crate) fn files_in(source: &Path) -> std::io::Result<Vec<PathBuf>> {
     if !source.metadata()?.is_dir() {
         return Ok(vec![source.to_owned()]);
     }

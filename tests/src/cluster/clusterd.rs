@@ -41,6 +41,10 @@ impl Clusterd {
         let key = dir.join("clusterd.key");
         fs::write(&key, KEY).map_err(prepare(&key))?;
         set_mode(&key, 0o600)?;
+        // The databases of a CTDB on this machine must not count as those of the node.
+        let ctdb_conf = dir.join("ctdb.conf");
+        let text = format!("[database]\npersistent database directory = {}/of-ctdb\n", dir.display());
+        fs::write(&ctdb_conf, text).map_err(prepare(&ctdb_conf))?;
         Ok(Self { socket: run_dir.join("ctdbd.socket"), key, process: None, release: None })
     }
 
@@ -90,6 +94,7 @@ impl Cluster {
         let (program, run_as) = release.program(&self.program);
         let mut command = Machine::command(machine.as_ref(), program);
         command.env(RUN_AS, run_as).args(["clusterd", "--config"]).arg(config);
+        command.env("CTDB_BASE", clusterd.key.with_file_name(""));
         command.stderr(append_to(log)?);
         clusterd.release = Some(release.clone());
         let process = clusterd.process.insert(ProcessGroup::spawn(command)?);

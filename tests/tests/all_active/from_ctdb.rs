@@ -79,6 +79,42 @@ fn the_guide_leads_from_a_running_ctdb_and_back() {
     });
 }
 
+#[test(Samba, Ci)]
+async fn samba_does_not_start_until_the_databases_of_ctdb_are_imported() {
+    let mut cluster = Cluster::start(all_active()).await.unwrap();
+    cluster.kill_all().unwrap();
+    // Each node is left with nothing but the files of a CTDB.
+    for node in 0..cluster.len() {
+        let path = |name| cluster.config_file(node).with_file_name(name).display().to_string();
+        let export = ["databases", "export", "--ctdb-node", &node.to_string(), &path("of-ctdb")];
+        cluster.run(node, &export).await.unwrap();
+        fs::remove_dir_all(path("databases")).unwrap();
+    }
+    cluster.start_sidecar(0).unwrap();
+    cluster.wait_until("the sidecar", 0, |_| true).await.unwrap();
+    // This discards the replicated state.
+    cluster.run(0, &["quorum", "force", "--others-are-off"]).await.unwrap();
+
+    cluster.start_clusterd(0).unwrap();
+
+    cluster.wait_for_warning(0, "are not imported yet").await.unwrap();
+    let refused = super::command(&cluster, 0, "net", &["conf", "listshares"]).output().await.unwrap();
+    let said = String::from_utf8_lossy(&refused.stderr);
+    assert!(!refused.status.success(), "{said}");
+    let (_, advice) = said.split_once("Run `holdfast ").expect(&said);
+    let remedy = Vec::from_iter(advice.split('`').next().unwrap().split(' '));
+    let base = cluster.config_file(0).with_file_name("");
+    let imported = cluster.holdfast(0, &remedy).env("CTDB_BASE", base).output().unwrap();
+    assert!(imported.status.success(), "{imported:?}");
+    cluster.start_smbd(0).await.unwrap();
+
+    // The other nodes need no import.
+    (1..3).for_each(|node| cluster.start_sidecar(node).unwrap());
+    wait::until!(cluster.run(0, &["quorum", "restore"]).await, "the others");
+    cluster.start_all().await.unwrap();
+    ConnectedClient::connect(&cluster, 2).await;
+}
+
 #[test(EverySamba, Ctdb, Long)]
 async fn the_ctdb_command_reads_as_with_ctdbd() {
     for options in all_active().plain_and_protected() {

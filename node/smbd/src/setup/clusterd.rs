@@ -403,6 +403,8 @@ impl Clusterd {
         let slow = status.peers.iter().find(|peer| peer.silent_ms.max(peer.behind_ms) >= REPORTED_AFTER_MS);
         Some(if let Some(why) = why_kept_out(state, status) {
             finding(Cost::Service, why)
+        } else if let Some(reason) = &status.import_due {
+            finding(Cost::Service, format!("its Samba cannot start: {reason}"))
         } else if let Some(pb::PeerStatus { node_id, .. }) = slow {
             let text = format!(
                 "its clusterd waits for that of node {node_id}: check that node, and the network between the two"

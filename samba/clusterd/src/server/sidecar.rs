@@ -29,6 +29,9 @@ use crate::protocol::View;
 /// How long a transaction waits for a reader. The whole cluster waits too, and would soon expel this member.
 const READER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long a process waits while the import is due. systemd restarts `smbd` almost without a pause.
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
 #[derive(Default)]
 pub(super) struct Sidecar {
     connection: Option<Connection>,
@@ -39,6 +42,8 @@ pub(super) struct Sidecar {
     sequences: BTreeMap<String, u64>,
     /// How many updates are being written, and for how long none has ended.
     writing: (usize, Duration),
+    /// Why this process does not become the first member.
+    import_due: Option<String>,
     /// The rest of the initial contents.
     initial: VecDeque<DatabaseChange>,
     /// A persistent database that another program has changed.
@@ -100,6 +105,12 @@ impl Server {
         let (cluster, node) = (&self.members.cluster, self.members.identity.node);
         let has_room = cluster.members.iter().all(|member| member.node != node && cluster.origin.is_some());
         let is_ready = self.sidecar.has_updated && self.sidecar.proposals.is_empty();
+        let would_be_first = has_room && is_ready && self.sidecar.origin.is_none();
+        self.sidecar.import_due =
+            if would_be_first { crate::due_import::reason(&self.databases.paths) } else { None };
+        if let Some(reason) = &self.sidecar.import_due {
+            return self.clients.refuse_early(IMPORT_TIMEOUT, reason);
+        }
         if has_room && is_ready && self.members.reaches_all() {
             let (instance, key_id) = (self.members.identity.instance, self.members.identity.key.id());
             let join = DatabaseChange::Join { node, instance, view: cluster.view, key_id };
@@ -125,6 +136,7 @@ impl Server {
             resources: Some(self.members.resources(&self.databases.paths)),
             key_ids: self.members.identity.key.ids(),
             warning: self.databases.warning(&self.members),
+            import_due: self.sidecar.import_due.clone(),
             newer_copy: persistent::newer_copy(&self.databases.paths),
         }));
     }
@@ -179,6 +191,7 @@ impl Server {
                 let save = || {
                     File::open(&directory)?.sync_all()?;
                     if is_first {
+                        let _lock = persistent::lock_current(&paths)?;
                         persistent::keep_if_newer(&libtdb, &paths, &directory, &written)?;
                         persistent::make_current(&paths, &directory)?;
                     }
