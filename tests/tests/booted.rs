@@ -251,6 +251,15 @@ pub(crate) fn follow_on(machine: &Machine, step: &Step, machines: &[Machine]) {
                     "`{command}` reports no problem"
                 );
             }
+            // There is no newer package. Its script, which restarts the services, is what could hang.
+            ["apt", "install", "--only-upgrade", ref packages @ ..] => {
+                for package in packages {
+                    machine.run(&format!(
+                        "DPKG_MAINTSCRIPT_NAME=postinst DPKG_MAINTSCRIPT_PACKAGE={package} timeout 30 \
+                         /var/lib/dpkg/info/{package}.postinst configure $(dpkg-query -W {package} | cut -f2)"
+                    ));
+                }
+            }
             // There is nobody to answer questions, and no network for recommended packages.
             ["apt", "install", ..] => drop(machine.run(&format!("{command} --yes --no-install-recommends"))),
             // These machines are virtual, too, and share their processors with other tests.
@@ -259,6 +268,21 @@ pub(crate) fn follow_on(machine: &Machine, step: &Step, machines: &[Machine]) {
             ["holdfast", "settings", "set", ..] if !command.contains("observe") => {}
             _ => drop(machine.run(command)),
         }
+    }
+}
+
+/// Follows one of the procedures that update Samba, and checks that each file server has a new `smbd`.
+pub(crate) fn update_samba(section: &str, machines: &[Machine]) {
+    let servers = &machines[..2];
+    let before = Vec::from_iter(servers.iter().map(|machine| machine.main_pid("smbd")));
+    for machine in servers {
+        // They are not in use, and the package would start them.
+        machine.run("systemctl disable nmbd samba-ad-dc");
+    }
+    steps("operating.md", section).iter().for_each(|step| follow(step, machines));
+    for (machine, old) in servers.iter().zip(before) {
+        wait::blocking_until!(![&*old, "0\n"].contains(&&*machine.main_pid("smbd")), "a new smbd");
+        machine.until_healthy();
     }
 }
 

@@ -73,6 +73,27 @@ fn a_restart_of_the_sidecar_keeps_smbd_and_a_stop_gets_no_machine_rebooted() {
     });
 }
 
+#[test(Samba, Networks, Systemd, Long, Alone)]
+fn the_guide_updates_samba_on_separate_servers_under_a_busy_client() {
+    with_addresses(async {
+        let site = SambaSite::new(samba()).unwrap();
+        package(site.dir());
+        let (machines, _) = install(&site, "");
+        steps("install.md", "Protect").iter().for_each(|step| follow(step, &machines));
+        let writes = Arc::<AtomicU64>::default();
+        let is_done = Arc::<AtomicBool>::default();
+        let client =
+            tokio::spawn(keep_writing(Client::new(site.credentials()), writes.clone(), is_done.clone()));
+        wait::until!(writes.load(Ordering::SeqCst) > 100, "the client writes");
+        machines.iter().for_each(Machine::until_healthy);
+
+        crate::booted::update_samba("Separate servers", &machines);
+
+        is_done.store(true, Ordering::SeqCst);
+        assert_eq!(client.await.unwrap(), 2, "the client has moved with each drain");
+    });
+}
+
 fn with_addresses(test: impl Future<Output = ()>) {
     // This thread, and everything that it starts, gets a network of its own.
     unshare(CloneFlags::CLONE_NEWNET).expect("root makes namespaces; a container needs CAP_SYS_ADMIN");

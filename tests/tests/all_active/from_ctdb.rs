@@ -5,7 +5,9 @@ use std::process::Stdio;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 use super::ctdb;
-use crate::booted::{MACHINES, Machine, SHARE, Step, connect, follow, in_own_network, package, steps};
+use crate::booted::{
+    MACHINES, Machine, SHARE, Step, connect, follow, in_own_network, package, steps, update_samba,
+};
 use crate::false_greens::damages::Site;
 use crate::moved_addresses::until_known;
 use crate::prelude::*;
@@ -27,6 +29,47 @@ async fn outage(steps: &[Step], machines: &[Machine], client: &Client) -> Durati
     began.elapsed() - PAUSE * steps.len() as u32
 }
 
+/// Starts CTDB on the file servers, with the share in its registry. `public` is a line of `public_addresses`.
+fn start_ctdb(site: &SambaSite, [files1, files2, _]: &[Machine; 3], public: &str) {
+    for machine in [files1, files2] {
+        let options = "netbios name = FILES\nclustering = yes\nposix locking = no\ninclude = registry";
+        fs::write(machine.path("/etc/samba/smb.conf"), format!("[global]\n{options}\n")).unwrap();
+        machine.run(&format!(
+            r"printf '[cluster]\ncluster lock = %s\n[legacy]\nrealtime scheduling = false\n' $PWD/lock >>/etc/ctdb/ctdb.conf
+            cd /etc/ctdb; printf '192.0.2.1\n192.0.2.2\n' >nodes; echo {public} >public_addresses
+            ln -s /usr/share/ctdb/events/legacy/50.samba.script events/legacy
+            ln -s /bin/true events/legacy/99.site.script; systemctl enable --now ctdb"
+        ));
+    }
+    wait::blocking_until!(files1.output("ctdb nodestatus all").status.success(), "a healthy CTDB");
+    files1.run(&format!("net conf addshare {SHARE} {:?} writeable=y", site.share_dir()));
+}
+
+#[test(Samba, Ctdb, Networks, Systemd, Long, Alone)]
+fn the_guide_updates_samba_beside_ctdb() {
+    in_own_network(async {
+        let site = SambaSite::new(samba()).unwrap();
+        package(site.dir());
+        let machines = MACHINES.map(|machine| Machine::boot_connected(machine, site.dir()));
+        start_ctdb(&site, &machines, "");
+        let Credentials { user, password } = site.credentials();
+        machines[0].run(&format!(r"printf '{password}\n{password}\n' | smbpasswd -sa {user}"));
+        steps("from-ctdb.md", "Prepare").iter().for_each(|step| follow(step, &machines));
+        for machine in &machines[..2] {
+            // Without this section, Holdfast stays beside CTDB.
+            machine.run(r"sed -i '/^\[samba.clusterd\]/d' /etc/holdfast/holdfast.toml");
+            machine.run("systemctl enable holdfast && systemctl restart holdfast smbd");
+        }
+        machines[0].until_healthy();
+
+        update_samba("Beside CTDB", &machines);
+
+        machines[0].run("systemctl is-active ctdb");
+        let (_session, share) = connect(&Client::new(site.credentials()), machines[0].address).await;
+        open_durable(&share, "file").await;
+    });
+}
+
 #[test(Samba, Ctdb, Networks, Systemd, Alone)]
 fn the_guide_leads_from_a_running_ctdb_and_back() {
     in_own_network(async {
@@ -34,22 +77,11 @@ fn the_guide_leads_from_a_running_ctdb_and_back() {
         package(site.dir());
         let machines = MACHINES.map(|machine| Machine::boot_connected(machine, site.dir()));
         let ([files1, files2, _], Credentials { user, .. }) = (&machines, site.credentials());
-        for machine in [files1, files2] {
-            let options = "netbios name = FILES\nclustering = yes\nposix locking = no\ninclude = registry";
-            fs::write(machine.path("/etc/samba/smb.conf"), format!("[global]\n{options}\n")).unwrap();
-            machine.run(&format!(
-                r"printf '[cluster]\ncluster lock = %s\n[legacy]\nrealtime scheduling = false\n' $PWD/lock >>/etc/ctdb/ctdb.conf
-                cd /etc/ctdb; printf '192.0.2.1\n192.0.2.2\n' >nodes; echo {PUBLIC}/24 eth0 >public_addresses
-                ln -s /usr/share/ctdb/events/legacy/50.samba.script events/legacy
-                ln -s /bin/true events/legacy/99.site.script; systemctl enable --now ctdb"
-            ));
-        }
-        wait::until!(files1.output("ctdb nodestatus all").status.success(), "a healthy CTDB");
+        start_ctdb(&site, &machines, &format!("{PUBLIC}/24 eth0"));
         let with_password = |password| {
             files2.run(&format!(r"printf '{password}\n{password}\n' | smbpasswd -sa {user}"));
             Client::new(Credentials::new(&user, password))
         };
-        files1.run(&format!("net conf addshare {SHARE} {:?} writeable=y", site.share_dir()));
         let (client, sid) = (with_password("before"), files1.run("net getlocalsid"));
         let (session, _) = connect(&client, PUBLIC).await;
 
@@ -69,6 +101,7 @@ fn the_guide_leads_from_a_running_ctdb_and_back() {
         files1.until_healthy();
         files1.run("holdfast nodes undrain files2; net conf addshare meanwhile /tmp");
         wait::until!(files1.run("holdfast status || true").contains("handle is protected"), "its return");
+        update_samba("With clusterd", &machines);
 
         let (client, back) = (with_password("meanwhile"), steps("from-ctdb.md", "Go back"));
         follow(&back[0], &machines);
@@ -144,7 +177,7 @@ async fn the_ctdb_command_reads_as_with_ctdbd() {
 }
 
 /// The commands are those that the tool itself lists.
-#[test(EverySamba, Ctdb, Ci)]
+#[test(Samba, Ctdb, Ci)]
 async fn each_ctdb_command_works_or_says_that_it_has_failed() {
     // These need no daemon or only a file. `ipinfo` needs a public address, and is a part of `ip`.
     const LEFT_OUT: [&str; 6] = ["tickle", "checktcpport", "dumpdbbackup", "tfetch", "tstore", "ipinfo"];
