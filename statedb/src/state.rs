@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+mod address_list;
 mod arbiter;
 mod byte_range_lock;
 mod close;
@@ -50,6 +51,7 @@ mod storage_client;
 mod time;
 mod transition;
 
+pub use address_list::AddressList;
 pub use arbiter::Arbiter;
 pub use byte_range_lock::ByteRangeLock;
 pub use close_reason::CloseReason;
@@ -131,6 +133,7 @@ pub struct State {
     /// The bytes that `deletes` count against the budget.
     bytes_of_deletes: open_table::Usage,
     public_addresses: BTreeMap<PublicAddress, Owner>,
+    address_list: Option<AddressList>,
     databases: Databases,
     next_event: u64,
 
@@ -158,6 +161,7 @@ impl PartialEq for State {
             && self.deletes == other.deletes
             && self.bytes_of_deletes == other.bytes_of_deletes
             && self.public_addresses == other.public_addresses
+            && self.address_list == other.address_list
             && self.databases == other.databases
             && self.next_event == other.next_event
     }
@@ -182,6 +186,7 @@ impl State {
             deletes: BTreeMap::new(),
             bytes_of_deletes: open_table::Usage::default(),
             public_addresses: BTreeMap::new(),
+            address_list: None,
             databases: Databases::default(),
             next_event: FIRST_EVENT,
             changes: Changes::default(),
@@ -243,6 +248,7 @@ impl State {
                 self.emit(None, EventKind::HookEnded(report.clone()));
                 Ok(Outcome::Updated)
             }
+            Command::SetAddressList(list) => Ok(self.set_address_list(list)),
             Command::MoveAddress { address, from, to } => Ok(self.move_address(address, *from, *to)),
             Command::FromSmbServer { origin, request } => self.respond(origin, request),
         };

@@ -1,9 +1,9 @@
 //! Conversions of `Command` and of the settings.
 
 use statedb::{
-    ChangeSettings, Command, DatabaseChange, DatabaseCluster, DatabaseMember, Limits, LogId, Observation,
-    ObservationKind, Origin, Remedy, SealedRow, Settings, SettingsChange, Silence, Staged, StorageChange,
-    Timing, Transaction, Votes,
+    AddressList, ChangeSettings, Command, DatabaseChange, DatabaseCluster, DatabaseMember, Limits, LogId,
+    Observation, ObservationKind, Origin, Remedy, SealedRow, Settings, SettingsChange, Silence, Staged,
+    StorageChange, Timing, Transaction, Votes,
 };
 
 use super::field::*;
@@ -27,7 +27,7 @@ message_fields!(LogId = pb::LogId);
 oneofs! {
     Command = PbCommand {
         empty: ExpireOpens ComputeDigest Barrier Canary;
-        value: ChangeSettings Observe ReportHook ChangeDatabases Remediate ChangeFenceTarget;
+        value: ChangeSettings Observe ReportHook ChangeDatabases Remediate ChangeFenceTarget SetAddressList;
         one:
             CloseOpen { open } = CloseOpen, DrainNode { node } = DrainNode,
             UndrainNode { node } = UndrainNode;
@@ -69,6 +69,7 @@ oneofs! {
 oneof_messages! { Command = pb::Command { command } DatabaseChange = pb::DatabaseChange { change } }
 messages! {
     DatabaseCluster = pb::DatabaseCluster { view, revision, key_id, origin, members, staged }
+    AddressList = pb::AddressList { revision, entries, tag }
     Staged = pb::Staged { writer, database, id, missing, growth }
     DatabaseMember = pb::DatabaseMember { instance, joined_at, is_expelled; node = node_id }
     Transaction = pb::Transaction { database, sequence, id, rows }

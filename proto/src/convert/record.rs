@@ -37,6 +37,7 @@ impl From<&Record> for PbRecord {
             Record::Address(address, owner) => {
                 Self::Address(pb::AddressRecord { address: address.encode(), owner: owner.encode() })
             }
+            Record::AddressList(list) => Self::AddressList(list.encode()),
             Record::Settings(settings) => Self::Settings(settings.encode()),
             Record::DatabaseCluster(cluster) => Self::DatabaseCluster(cluster.encode()),
             Record::Transaction(newest) => Self::Transaction(newest.encode()),
@@ -76,6 +77,7 @@ impl TryFrom<PbRecord> for Record {
                 PublicAddress::new(&record.address),
                 Field::decode(record.owner, ("AddressRecord", "owner"))?,
             ),
+            PbRecord::AddressList(list) => Self::AddressList(list.try_into()?),
             PbRecord::Settings(settings) => Self::Settings(settings.try_into()?),
             PbRecord::DatabaseCluster(cluster) => Self::DatabaseCluster(cluster.try_into()?),
             PbRecord::Transaction(newest) => Self::Transaction(newest.try_into()?),

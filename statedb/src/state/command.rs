@@ -6,10 +6,10 @@ use std::fmt;
 use derive_more::Display;
 
 use crate::state::{
-    Arbiter, ByteRangeLock, ChangeSettings, CloseReason, ClusterVersion, CreateGuid, DatabaseChange,
-    Directory, DurableFileId, FileChanging, FileKey, FileSynced, HookReport, ImageDigest, Incarnation,
-    Instance, Millis, NodeId, OpenDescription, Owner, PublicAddress, Remedy, SettingsChange, ShareName,
-    StorageChange, TargetChange,
+    AddressList, Arbiter, ByteRangeLock, ChangeSettings, CloseReason, ClusterVersion, CreateGuid,
+    DatabaseChange, Directory, DurableFileId, FileChanging, FileKey, FileSynced, HookReport, ImageDigest,
+    Incarnation, Instance, Millis, NodeId, OpenDescription, Owner, PublicAddress, Remedy, SettingsChange,
+    ShareName, StorageChange, TargetChange,
 };
 
 /// One entry of the log that changes the state.
@@ -89,6 +89,9 @@ pub enum Command {
         /// The new owner of the address. `None` to release the address.
         to: Option<Owner>,
     },
+    /// Replaces the list of public addresses. No effect unless the list has the next revision. Needs
+    /// [`ClusterVersion::REMEDIATION`].
+    SetAddressList(AddressList),
     /// Changes the membership or the contents of Samba's cluster databases.
     ChangeDatabases(DatabaseChange),
     /// A step of the storage fence. Needs [`ClusterVersion::STORAGE_FENCE`].
@@ -374,6 +377,7 @@ impl fmt::Display for Command {
             Self::DrainNode { node } => write!(f, "drain-node {node}"),
             Self::UndrainNode { node } => write!(f, "undrain-node {node}"),
             Self::ReportHook(report) => write!(f, "report-hook {report}"),
+            Self::SetAddressList(list) => write!(f, "set-address-list revision={}", list.revision),
             Self::MoveAddress { address, from, to } => {
                 let name = |owner: &Option<Owner>| owner.map_or("-".to_owned(), |owner| owner.to_string());
                 write!(f, "move-address {address} from={} to={}", name(from), name(to))

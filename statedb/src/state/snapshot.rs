@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::state::{
-    CopiedOpens, DatabaseCluster, Databases, DeletePending, Directory, FileKey, Limits, LogId, Node, NodeId,
-    Open, Owner, PublicAddress, RowKey, Settings, ShareName, State, Timestamp, Transaction,
+    AddressList, CopiedOpens, DatabaseCluster, Databases, DeletePending, Directory, FileKey, Limits, LogId,
+    Node, NodeId, Open, Owner, PublicAddress, RowKey, Settings, ShareName, State, Timestamp, Transaction,
 };
 
 /// A row of one of the tables. A snapshot is the stream of all rows. A checkpoint keeps the rows by
@@ -33,6 +33,8 @@ pub enum Record {
     Delete(FileKey, DeletePending),
     /// A public address and its owner.
     Address(PublicAddress, Owner),
+    /// The list of public addresses. Missing if the cluster never had one.
+    AddressList(AddressList),
     /// The settings. Missing only if the cluster has none yet.
     Settings(Settings),
     /// The membership of the cluster databases. Missing if they never had a member.
@@ -65,7 +67,7 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// All records in a deterministic order: the meta record, the settings, nodes, shares, their directories,
-    /// deletions, public addresses, databases, opens. Each table is sorted by key,
+    /// deletions, public addresses, databases, the list of addresses, opens. Each table is sorted by key,
     /// which takes a moment for a million opens.
     pub fn into_records(self) -> impl Iterator<Item = Record> {
         let mut opens: Vec<_> = self.opens.iter().cloned().map(Box::new).collect();
@@ -102,11 +104,17 @@ impl State {
         let deletes = self.deletes_pending().map(|(file, pending)| Record::Delete(file, pending.clone()));
         let addresses = self.public_addresses();
         let addresses = addresses.map(|(address, owner)| Record::Address(address.clone(), owner));
+        let list = self.address_list.clone().map(Record::AddressList);
         let shares = shares.chain(directories);
         let others = settings.into_iter().chain(nodes).chain(shares);
         Snapshot {
             meta: Record::Meta { applied: self.applied(), now: self.now(), next_event: self.next_event() },
-            others: others.chain(deletes).chain(addresses).chain(self.databases.records()).collect(),
+            others: others
+                .chain(deletes)
+                .chain(addresses)
+                .chain(self.databases.records())
+                .chain(list)
+                .collect(),
             opens: self.copy_opens(),
         }
     }
@@ -143,6 +151,7 @@ impl State {
                     state.deletes.insert(file, pending).is_none()
                 }
                 Record::Address(address, owner) => state.public_addresses.insert(address, owner).is_none(),
+                Record::AddressList(list) => state.address_list.replace(list).is_none(),
                 Record::DatabaseCluster(cluster) => {
                     std::mem::replace(&mut state.databases.cluster, cluster).revision == 0
                 }

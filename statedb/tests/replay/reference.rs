@@ -78,6 +78,7 @@ impl Reference {
             | Command::SetSick { .. }
             | Command::Remediate(_)
             | Command::ReportHook(_)
+            | Command::SetAddressList(_)
             | Command::MoveAddress { .. } => assert_eq!(*outcome, Outcome::Updated),
             Command::FromSmbServer { origin, request } => self.answered(origin, request, outcome),
         }

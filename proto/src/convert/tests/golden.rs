@@ -59,6 +59,11 @@ fn staged() -> Option<statedb::Staged> {
     })
 }
 
+fn address_list() -> statedb::AddressList {
+    let entries = br#"[{"address":"192.0.2.10"}]"#;
+    statedb::AddressList { revision: 3, entries: entries.as_slice().into(), tag: vec![7; 4] }
+}
+
 fn public_address() -> PublicAddress {
     PublicAddress::new("192.0.2.10")
 }
@@ -260,6 +265,7 @@ pub(super) fn commands() -> Named<Command> {
         ("undrain-node", Command::UndrainNode { node: NodeId(2) }),
         ("report-hook", Command::ReportHook(hook_report())),
         ("upgrade-cluster", change_settings(Some(96), SettingsChange::Upgrade(ClusterVersion(133)))),
+        ("set-address-list", Command::SetAddressList(address_list())),
         (
             "move-address",
             Command::MoveAddress { address: public_address(), from: Some(OWNER), to: Some(other_owner) },
@@ -440,6 +446,7 @@ pub(super) fn records() -> Named<Record> {
         ("database-cluster", Record::DatabaseCluster(database_cluster())),
         ("transaction", Record::Transaction(transaction())),
         ("row", Record::Row(("passdb.tdb".into(), [1; 16]), [2].into())),
+        ("address-list", Record::AddressList(address_list())),
         ("address", Record::Address(public_address(), OWNER)),
         ("settings", Record::Settings(settings())),
         ("settings-earlier", Record::Settings(Settings { earlier: Some(timing(10)), ..settings() })),
