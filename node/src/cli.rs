@@ -110,7 +110,7 @@ enum Verb {
     /// Shows and explains the DFS links that refer clients to the node that serves their share.
     #[command(subcommand)]
     Dfs(dfs::Dfs),
-    /// Moves public addresses, if all nodes are active.
+    /// Lists, adds, removes and moves the public addresses, to which clients connect.
     #[command(subcommand)]
     Addresses(addresses::Addresses),
     /// Imports and exports the persistent databases that the nodes share through clusterd.

@@ -104,7 +104,11 @@ impl StoredGeneration {
 }
 
 /// Replaces a file of the data directory atomically, and syncs it.
-pub(crate) fn replace_file(data_dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
+///
+/// # Errors
+///
+/// If the file cannot be written.
+pub fn replace_file(data_dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     let new = data_dir.join(name).with_extension("new");
     let mut file = File::create(&new)?;
     file.write_all(content)?;

@@ -28,3 +28,5 @@ pub mod settings;
 mod simulation;
 pub mod state_digest;
 pub(crate) mod voters;
+
+pub use generation::replace_file;

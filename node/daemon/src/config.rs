@@ -45,7 +45,7 @@ pub struct ClusterConfig {
     /// The nodes of a new cluster. Later, only this node's own entry has an effect, and the other entries
     /// help it to find the cluster.
     pub nodes: Vec<Peer>,
-    /// The floating IP addresses that Holdfast moves between the nodes. Empty if another tool moves them.
+    /// The initial public addresses. They apply only until the cluster has a list of its own.
     #[serde(default)]
     pub public_addresses: Vec<PublicAddressConfig>,
     /// Whether a new cluster only observes.
@@ -182,7 +182,8 @@ impl Config {
         }
         Peer::problems(nodes, self.cluster.id.is_none(), &mut problems);
         let addresses = &self.cluster.public_addresses;
-        problems.extend(public_addresses::config::problems(addresses, nodes, self.samba.is_some()));
+        let are_separate = self.samba.as_ref().is_some_and(|samba| samba.clusterd.is_none());
+        problems.extend(public_addresses::config::problems(addresses, nodes, are_separate));
         TimingConfig::from(self.cluster.timing).problems(&mut problems);
         self.cluster.limits.problems(&mut problems);
         if !nodes.iter().any(|node| node.id == self.node.id) {

@@ -41,7 +41,7 @@ use smbd::service::{self, SmbService};
 use smbd::setup::clusterd::Clusterd;
 use statedb::{ClusterVersion, DurableFileId, NodeId, Owner};
 use steering::dfs;
-use steering::public_addresses::{self, OwnAddresses};
+use steering::public_addresses::{self, ClusterAddresses, KnownAddresses, OwnAddresses};
 use storage::Storage;
 use storage::config::StorageKind;
 use support::config::is_loopback;
@@ -204,11 +204,12 @@ async fn run_until_stopped(
 
     let lease = Arc::new(ServiceLease::default());
     let resumed = resume_lease(&config, &lease)?;
+    let addresses = KnownAddresses::load(&config.node.data_dir, &config.cluster.public_addresses);
     let kept_addresses = resumed.map(|_| {
-        let configured = config.cluster.public_addresses.clone();
-        tasks::spawn("keep-addresses", public_addresses::keep(configured, Arc::clone(&lease)))
+        let list = Arc::clone(&addresses.entries);
+        tasks::spawn("keep-addresses", public_addresses::keep(list, Arc::clone(&lease)))
     });
-    let parts = Arc::new(start_parts(config, transport, lease, newest_version).await?);
+    let parts = Arc::new(start_parts(config, transport, lease, addresses, newest_version).await?);
     let stop = CancellationToken::new();
     parts.start_survey(&stop);
     key::watch(&parts, &stop);
@@ -270,6 +271,7 @@ async fn start_parts(
     config: Arc<Config>,
     transport: Transport,
     lease: Arc<ServiceLease>,
+    addresses: KnownAddresses,
     newest_version: ClusterVersion,
 ) -> anyhow::Result<Parts> {
     let history = Arc::new(History::default());
@@ -299,14 +301,18 @@ async fn start_parts(
     .with_context(|| format!("cannot start on {}", config.node.data_dir.display()))?;
     disk_space::watch(&raft);
     let replica = Replica::of(&raft).with_authenticator(key::authenticator(&config));
-    let addresses = config.cluster.public_addresses.clone();
-    let texts = addresses.iter().map(|it| it.address.to_string()).collect();
+    let addresses = Arc::new(ClusterAddresses::new(addresses, config.samba.is_some(), replica.clone()));
+    addresses.accept();
     let clusterd = config
         .clusterd()
         .ok()
-        .map(|(paths, _)| Arc::new(Clusterd::new(paths, VERSION, texts, replica.clone())));
-    let own_addresses =
-        OwnAddresses::new(addresses, config.samba.is_some(), replica.clone(), Arc::clone(&lease));
+        .map(|(paths, _)| Arc::new(Clusterd::new(paths, VERSION, Arc::clone(&addresses), replica.clone())));
+    let own_addresses = OwnAddresses::new(
+        Arc::clone(&addresses),
+        config.samba.is_some(),
+        replica.clone(),
+        Arc::clone(&lease),
+    );
     let smbd = service::Context {
         clusterd,
         fences_storage: config.storage.as_ref().is_some_and(|storage| storage.kind.needs_fence()),
@@ -329,6 +335,7 @@ async fn start_parts(
         raft,
         smb_service,
         idle_clients: Arc::default(),
+        addresses,
         own_addresses: Arc::new(own_addresses),
         dfs_warning: HealthWarning::default(),
         disk_space: Arc::default(),
@@ -421,6 +428,7 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     spawn_until(stop, "certificate-renewal", renewal::run(parts.transport.clone(), raft()));
     spawn_until(stop, "monitor-hooks", Arc::clone(&hooks).monitor(survey, checks));
     spawn_lasting("node-hooks", hooks.follow_nodes(stop.clone()));
+    spawn_until(stop, "address-list", Arc::clone(&parts.addresses).run(parts.config.node.data_dir.clone()));
     let judge = Arc::clone(parts);
     let addresses = Arc::clone(&parts.own_addresses).run(move || judge.able_to_take_over());
     spawn_until(stop, "public-addresses", addresses);
@@ -484,10 +492,10 @@ async fn serve_smb(
         let serve = async move { clusterd.run(&lease, &survey).await };
         spawn_until(stop, "clusterd", serve);
     }
-    let Config { cluster, node, storage, .. } = &*parts.config;
+    let Config { node, storage, .. } = &*parts.config;
     let is_shared = |kind| matches!(kind, StorageKind::Cephfs | StorageKind::Glusterfs);
     let site = Site {
-        public_addresses: cluster.public_addresses.iter().map(|it| it.address).collect(),
+        public_addresses: Arc::clone(&parts.addresses),
         has_dfs: samba.dfs.is_some(),
         shares_storage: storage.as_ref().is_some_and(|it| is_shared(it.kind) || !it.mounts.is_empty()),
         roots: node.data_dir.join("shares.json"),

@@ -44,7 +44,7 @@ fn examine(doctor: &Doctor, findings: &mut Findings) -> Result<(Severity, String
     let status = status::fetch(&doctor.query);
     let is_well = status.as_ref().is_ok_and(|status| status::severity(status) == Severity::Ok);
     if let Some(samba) = config.samba.as_ref().filter(|_| !is_well) {
-        findings.samba(&config.cluster, samba, &doctor.shim);
+        findings.samba(&super::addresses::with_saved_list(&config), samba, &doctor.shim);
     }
     let status = status.map_err(|error| {
         let advice = "start it: systemctl start holdfast; its log says why it exited";

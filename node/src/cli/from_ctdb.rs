@@ -1,14 +1,15 @@
 //! Reads and checks a running CTDB, for the change to `clusterd`. See `docs/operating/from-ctdb.md`.
 
-use std::net::IpAddr;
+mod addresses;
+
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
 use cluster::config::Peer;
 use daemon::config::ClusterConfig;
-use steering::public_addresses::interface::Interface;
 
+pub(super) use self::addresses::public_addresses;
 use super::findings::Findings;
 
 /// The name of the finding that CTDB still serves.
@@ -51,14 +52,6 @@ pub(super) fn nodes() -> anyhow::Result<Vec<String>> {
     Ok((1..).zip(column(&["nodestatus", "all"], 2)?).map(named).collect())
 }
 
-/// The public addresses of all nodes.
-pub(super) fn public_addresses() -> anyhow::Result<Vec<IpAddr>> {
-    column(&["ip", "all"], 1)?
-        .iter()
-        .map(|it| it.parse().with_context(|| format!("`ctdb ip` prints {it}")))
-        .collect()
-}
-
 /// The directory of the persistent databases, and how many records they have.
 fn databases() -> anyhow::Result<(PathBuf, usize)> {
     let paths = column(&["getdbmap"], 3)?;
@@ -80,13 +73,7 @@ impl Findings {
             Ok((directory, len)) => self.ok("databases", format!("{len} records in {}", directory.display())),
             Err(error) => self.problem("databases", format!("{error:#}"), "see `ctdb getdbmap`"),
         }
-        let public = Vec::from_iter(cluster.public_addresses.iter().map(|it| it.address));
-        for address in &public {
-            if let Err(error) = Interface::in_network_without(*address, &public) {
-                let advice = "Holdfast finds the interface by that";
-                self.problem("addresses", format!("{address}: {error}"), advice);
-            }
-        }
+        self.addresses_from_ctdb(&cluster.public_addresses);
         let files = Path::new(EVENT_SCRIPTS).read_dir().into_iter().flatten().flatten();
         let mut scripts = Vec::from_iter(
             files.filter_map(|it| Some(it.file_name().to_str()?.strip_suffix(".script")?.to_owned())),

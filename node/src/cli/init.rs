@@ -60,7 +60,7 @@ pub(super) struct Init {
     #[arg(long, conflicts_with_all = ["nodes", "storage", "observe"])]
     from_ctdb: bool,
     #[arg(skip)]
-    public_addresses: Vec<std::net::IpAddr>,
+    public_addresses: Vec<steering::public_addresses::PublicAddressConfig>,
     /// A machine without Samba. It only votes, or serves an SMB server that uses gRPC.
     #[arg(long = "voter", value_name = "NAME=ADDRESS", value_parser = machine)]
     voters: Vec<Machine>,
@@ -189,7 +189,7 @@ impl Init {
             text = text.replace(example, &section(kind, &self.shares).join("\n"));
         }
         if !self.public_addresses.is_empty() {
-            let lines = self.public_addresses.iter().map(|it| format!("    {{ address = \"{it}\" }},\n"));
+            let lines = self.public_addresses.iter().map(|entry| format!("    {},\n", entry.to_toml()));
             set(&mut text, "public_addresses", &format!("[\n{}]", String::from_iter(lines)));
         }
         if let Some(local) = self.local_shares.as_ref().filter(|local| !local.certain.is_empty()) {

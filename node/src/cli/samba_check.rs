@@ -75,7 +75,7 @@ fn run_checks(check: &Check) -> anyhow::Result<()> {
         anyhow::bail!("{} has no [samba], so there is nothing to check", check.config.display());
     };
     let mut findings = Findings::default();
-    findings.samba(&config.cluster, samba, &check.shim);
+    findings.samba(&super::addresses::with_saved_list(&config), samba, &check.shim);
     print(&match check.output {
         Output::Json => json!({ "node": config.node.id, "findings": findings.0 }).to_string(),
         Output::Table => text(&findings.0),

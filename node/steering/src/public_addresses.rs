@@ -1,6 +1,6 @@
 //! Public addresses: floating IP addresses for clients, which move between the nodes.
 //!
-//! `[cluster] public_addresses` lists them. The replicated state assigns each address to at most one SMB
+//! [`ClusterAddresses`] lists them. The replicated state assigns each address to at most one SMB
 //! service, whose sidecar adds it to a network interface and announces it by gratuitous ARP.
 //!
 //! Each node acquires free addresses itself, because only it knows whether it can use them. All nodes compute
@@ -25,6 +25,7 @@
 mod announce;
 pub mod config;
 pub mod interface;
+pub mod list;
 mod other_machines;
 
 use std::cmp::Reverse;
@@ -50,6 +51,7 @@ use tracing::{debug, info};
 pub use self::config::PublicAddressConfig;
 use self::config::{AddressGroup, key};
 use self::interface::Interface;
+pub use self::list::{ClusterAddresses, KnownAddresses};
 use crate::idle_clients;
 
 /// How often a node checks for its turn to acquire a free address. Short, because clients are waiting.
@@ -93,7 +95,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The public addresses of this node.
 #[derive(Debug)]
 pub struct OwnAddresses {
-    configured: Vec<PublicAddressConfig>,
+    list: Arc<ClusterAddresses>,
     /// Whether the SMB server is Samba. If so, `smbd::drain` releases the addresses in a drain. If not, they
     /// are released at once, and the SMB server disconnects its clients itself.
     has_samba: bool,
@@ -117,6 +119,8 @@ struct Machine {
     /// The addresses that this node acquired but could never add, with the time and the error.
     failed: BTreeMap<IpAddr, (Instant, String)>,
     checked_at: Option<Instant>,
+    /// The addresses of the last check. This node acquires no others.
+    checked: Arc<[PublicAddressConfig]>,
     /// Why this machine has no interface for an address.
     unreachable: BTreeMap<IpAddr, String>,
     /// The local addresses that Holdfast did not add, and since when.
@@ -129,6 +133,8 @@ struct Held {
     /// When the address was first added. `None` if that never succeeded.
     added_at: Option<Instant>,
     extended_at: Option<Instant>,
+    /// Where the address was last added. The list no longer says so when the address has been removed.
+    interface: Option<Interface>,
     /// Since when renewal fails, and why.
     failure: Option<(Instant, String)>,
     /// Why the address could not be announced.
@@ -141,14 +147,14 @@ impl OwnAddresses {
     /// The addresses of the SMB service that has this lease.
     #[must_use]
     pub fn new(
-        configured: Vec<PublicAddressConfig>,
+        list: Arc<ClusterAddresses>,
         has_samba: bool,
         replica: Replica,
         lease: Arc<ServiceLease>,
     ) -> Self {
         let (warning, machine) = Default::default();
         let is_last_resort = watch::Sender::new(has_samba);
-        Self { configured, has_samba, replica, lease, warning, machine, is_last_resort }
+        Self { list, has_samba, replica, lease, warning, machine, is_last_resort }
     }
 
     /// Sets whether this node acquires an address only if no other node does.
@@ -169,8 +175,9 @@ impl OwnAddresses {
     /// Keeps the interfaces in line with the replicated state and acquires free addresses. Never returns.
     /// The addresses outlive this task by a few seconds, so they survive a sidecar restart.
     pub async fn run(self: Arc<Self>, able_to_take_over: impl Fn() -> Vec<NodeId>) {
-        if self.configured.is_empty() {
-            return std::future::pending().await;
+        // A cluster without public addresses needs none of the timers below.
+        if self.replica.read(|state| state.public_addresses().next().is_none()) {
+            _ = self.list.subscribe().wait_for(|known| !known.entries.is_empty()).await;
         }
         select! {
             never = self.keep_up_to_date() => match never {},
@@ -181,8 +188,10 @@ impl OwnAddresses {
 
     async fn keep_up_to_date(&self) -> Infallible {
         let (mut lease, mut owner) = (self.lease.until(), self.lease.owner());
+        let mut list = self.list.subscribe();
         let read = |state: &State| {
-            let owners: Vec<_> = self.configured.iter().map(|it| owner_of(state, &it.address)).collect();
+            let owners: Vec<_> =
+                self.list.get().iter().map(|entry| owner_of(state, &entry.address)).collect();
             (owners, state.is_drained(self.replica.id()), state.settings().copied())
         };
         loop {
@@ -195,6 +204,7 @@ impl OwnAddresses {
                 () = self.replica.changed(&known, read) => {}
                 Ok(()) = lease.changed(), if lease_left.is_none() => {}
                 Ok(()) = owner.changed() => {}
+                Ok(()) = list.changed() => {}
             }
         }
     }
@@ -206,10 +216,11 @@ impl OwnAddresses {
         // While the cluster is arming, check every time. This node must acquire the addresses that it already
         // has before protection begins, or another node takes them.
         let is_arming = self.replica.read(State::mode) == Mode::Arming;
-        if is_arming || machine.checked_at.is_none_or(|checked_at| checked_at.elapsed() >= EXTEND_INTERVAL) {
+        let is_due = machine.checked_at.is_none_or(|checked_at| checked_at.elapsed() >= EXTEND_INTERVAL);
+        if is_arming || is_due || machine.checked != self.list.get() {
             self.check(&mut machine);
         }
-        if let Some(command) = self.next_command(&mut machine) {
+        if let Some(command) = self.release_of_removed(&machine).or_else(|| self.next_command(&mut machine)) {
             self.propose(command).await;
             return RETRY_INTERVAL;
         }
@@ -221,7 +232,8 @@ impl OwnAddresses {
     /// The addresses that belong to the SMB service of this node, while it may serve.
     fn own(&self) -> BTreeSet<IpAddr> {
         let Some(own) = self.serving() else { return BTreeSet::new() };
-        let addresses = self.configured.iter().map(|address| address.address);
+        let list = self.list.get();
+        let addresses = list.iter().map(|address| address.address);
         self.replica.read(|state| addresses.filter(|address| owner_of(state, address) == Some(own)).collect())
     }
 
@@ -271,11 +283,16 @@ impl OwnAddresses {
     async fn update(&self, machine: &mut Machine) {
         let Machine { held, is_withdrawn, failed, .. } = machine;
         let is_drained = self.replica.read(|state| state.is_drained(self.replica.id()));
+        let list = self.list.get();
         let mut wanted = if *is_withdrawn { BTreeSet::new() } else { self.own() };
         if self.replica.read(State::mode) == Mode::Observe {
             for address in held.keys().copied().collect::<Vec<_>>() {
-                match Interface::extend(address, FOREVER).await {
-                    Ok(_) => drop(held.remove(&address)),
+                let extended = match &held[&address].interface {
+                    Some(interface) => interface.set_lifetime(FOREVER).await,
+                    None => Ok(()),
+                };
+                match extended {
+                    Ok(()) => drop(held.remove(&address)),
                     Err(error) => {
                         debug!(%address, %error, "failed to make a public address permanent; retrying")
                     }
@@ -286,22 +303,30 @@ impl OwnAddresses {
         // After a restart during a drain, do not add an address again that was already withdrawn.
         wanted.retain(|address| !is_drained || held.contains_key(address));
         for address in held.keys().filter(|address| !wanted.contains(*address)).copied().collect::<Vec<_>>() {
-            held.remove(&address);
+            let interface = held.remove(&address).and_then(|held| held.interface);
             info!(%address, "released public address");
-            if let Err(error) = Interface::remove(address).await {
+            if let Some(interface) = interface
+                && let Err(error) = interface.remove().await
+            {
                 debug!(%address, %error, "failed to remove public address; it will expire");
             }
         }
         let (lifetime, announced_for) = (self.lifetime(), self.announced_for());
-        for address in wanted {
+        for entry in list.iter().filter(|entry| wanted.contains(&entry.address)) {
+            let address = entry.address;
             let held = held.entry(address).or_default();
             if held.extended_at.is_some_and(|extended_at| extended_at.elapsed() < EXTEND_INTERVAL) {
                 continue;
             }
             held.extended_at = Some(Instant::now());
-            match Interface::extend(address, lifetime).await {
+            match Interface::extend(entry, &list, lifetime).await {
                 Ok(interface) => {
                     held.failure = None;
+                    // On another interface, the address has to be announced again. It expires on the old one.
+                    if held.interface.replace(interface.clone()).is_some_and(|old| old.name != interface.name)
+                    {
+                        held.added_at = None;
+                    }
                     failed.remove(&address);
                     let added_at = *held.added_at.get_or_insert_with(|| {
                         info!(%address, "acquired public address");
@@ -342,13 +367,14 @@ impl OwnAddresses {
         // Each incarnation gets an address only once, because it may be unable to use it.
         let (mut offered, mut owners) = (BTreeSet::new(), BTreeMap::<IpAddr, Option<Owner>>::new());
         let read = |state: &State| {
-            self.configured.iter().map(|it| (it.address, owner_of(state, &it.address))).collect()
+            self.list.get().iter().map(|entry| (entry.address, owner_of(state, &entry.address))).collect()
         };
         loop {
             let _ = timeout(SPREAD_INTERVAL, self.replica.changed(&owners, read)).await;
             let before = std::mem::replace(&mut owners, self.replica.read(read));
             offered
                 .retain(|(_, to)| self.replica.read(|state| state.is_up(*to) && !state.is_drained(to.node)));
+            offered.retain(|(address, _)| owners.contains_key(address));
             let (own, settled) = (self.serving(), self.settled().await);
             if !self.replica.read(are_all_active) {
                 continue;
@@ -356,7 +382,8 @@ impl OwnAddresses {
             let able = able_to_take_over();
             // An address that has left a serving node was moved on purpose, perhaps by an operator.
             let serving = self.replica.read(candidates);
-            for (address, from) in before.into_iter().filter(|(address, _)| owners[address] == own) {
+            for (address, from) in before.into_iter().filter(|(address, _)| owners.get(address) == Some(&own))
+            {
                 if from != own && from.is_some_and(|it| serving.contains(&it)) {
                     offered
                         .extend(serving.iter().filter(|it| able.contains(&it.node)).map(|to| (address, *to)));
@@ -370,7 +397,7 @@ impl OwnAddresses {
                         && !used.contains(address)
                         && !offered.contains(&(*address, to))
                 };
-                self.replica.read(|state| next_move(state, &self.configured, is_wanted))
+                self.replica.read(|state| next_move(state, &self.list.get(), is_wanted))
             };
             if next(&BTreeSet::new()).is_some()
                 && let Ok(table) = os::run_blocking(|| TcpTable::of(std::process::id())).await
@@ -397,11 +424,14 @@ impl OwnAddresses {
             sleep(PROBE_INTERVAL).await;
             for address in self.settled().await {
                 let IpAddr::V4(ip) = address else { continue };
-                let find = move || other_machines::find(ip, &Interface::in_network_of(address)?);
+                let interface =
+                    self.machine.lock().await.held.get(&address).and_then(|held| held.interface.clone());
+                let Some(interface) = interface else { continue };
+                let find = move || other_machines::find(ip, &interface);
                 // An error is ignored here. It also makes the announcement fail, which raises a warning.
                 let Ok(found) = os::run_blocking(find).await else { continue };
                 let duplicate = found.map(|other| {
-                    let other = other.map(|byte| format!("{byte:02x}")).join(":");
+                    let other = other_machines::text(other);
                     format!("clients may reach another machine at the public address {address}, because the one with the hardware address {other} has it, too: remove it there")
                 });
                 if let Some(held) = self.machine.lock().await.held.get_mut(&address) {
@@ -414,15 +444,24 @@ impl OwnAddresses {
     /// Checks that this machine can use the addresses, and that no other tool manages them.
     fn check(&self, machine: &mut Machine) {
         machine.checked_at = Some(Instant::now());
-        if self.serving().is_none() {
+        let list = self.list.get();
+        // An error may have come from options that have changed.
+        let is_unchanged = |address: &IpAddr| {
+            list.iter().any(|entry| entry.address == *address && machine.checked.contains(entry))
+        };
+        machine.failed.retain(|address, _| is_unchanged(address));
+        machine.foreign.retain(|address, _| is_unchanged(address));
+        machine.checked = Arc::clone(&list);
+        if self.serving().is_none() || list.is_empty() {
             return self.warning.set(None);
         }
         let here = idle_clients::own_addresses().unwrap_or_default();
         machine.foreign.retain(|address, _| here.contains(address) && !machine.held.contains_key(address));
         machine.failed.retain(|_, (at, _)| at.elapsed() < TRIES_AGAIN_AFTER);
         machine.unreachable.clear();
-        for address in self.configured.iter().map(|address| address.address) {
-            if let Err(error) = Interface::in_network_of(address) {
+        for entry in list.iter() {
+            let address = entry.address;
+            if let Err(error) = Interface::of(entry, &list) {
                 machine.unreachable.insert(address, error.to_string());
             }
             if here.contains(&address) && !machine.held.contains_key(&address) {
@@ -434,15 +473,15 @@ impl OwnAddresses {
             // An earlier sidecar may have added the address. In that case it expires after one lifetime.
             let may_be_own = since.elapsed() <= self.lifetime() + EXTEND_INTERVAL;
             (!may_be_own).then(|| {
-                format!("this machine has the public address {address}, which Holdfast has not added: remove it from the configuration of its network, or from [cluster] public_addresses")
+                format!("this machine has the public address {address}, which Holdfast has not added: remove it from the configuration of its network, or run `holdfast addresses remove {address}`")
             })
         };
         // If none can be used, the rehearsal says so.
-        let is_partial = !self.has_samba || machine.unreachable.len() < self.configured.len();
+        let is_partial = !self.has_samba || machine.unreachable.len() < list.len();
         let unreachable = machine.unreachable.iter().next().filter(|_| is_partial);
         let warning = is_clustered
             .then(|| {
-                "[cluster] public_addresses has no effect beside CTDB, which moves addresses itself: remove it"
+                "public addresses have no effect beside CTDB, which moves addresses itself: run `holdfast addresses remove`"
                     .to_owned()
             })
             .or_else(|| machine.foreign.iter().find_map(is_foreign))
@@ -456,6 +495,19 @@ impl OwnAddresses {
             .or_else(|| machine.held.values().find_map(|held| held.duplicate.clone()))
             .or_else(|| machine.held.values().find_map(|held| held.not_announced.clone()));
         self.warning.set(warning);
+    }
+
+    /// The proposal that frees an address of this node which has left the list and the interface.
+    fn release_of_removed(&self, machine: &Machine) -> Option<Command> {
+        let own = self.serving()?;
+        let listed = machine.checked.iter().map(|entry| &entry.address);
+        let kept: BTreeSet<_> = listed.chain(machine.held.keys()).map(key).collect();
+        self.replica.read(|state| {
+            let (address, _) = state
+                .public_addresses()
+                .find(|(address, owner)| *owner == own && !kept.contains(*address))?;
+            Some(Command::MoveAddress { address: address.clone(), from: Some(own), to: None })
+        })
     }
 
     /// The next proposal: acquire a free address, or release an unusable one.
@@ -473,7 +525,7 @@ impl OwnAddresses {
                 return is_armed.then(|| acquire(address));
             }
             let is_drained = state.is_drained(own.node);
-            let groups = groups(state, &self.configured);
+            let groups = groups(state, &machine.checked);
             let has_failed = |group: &AddressGroup| {
                 group.addresses.iter().any(|address| machine.failed.contains_key(address))
             };
@@ -494,7 +546,7 @@ impl OwnAddresses {
             for address in free {
                 machine.free.entry(address).or_insert_with(Instant::now);
             }
-            let addresses = self.configured.iter().map(|address| address.address);
+            let addresses = machine.checked.iter().map(|address| address.address);
             machine.seen.extend(addresses.filter(|address| owner_of(state, address).is_some()));
             groups.iter().find_map(|group| {
                 let (address, since) =
@@ -509,16 +561,14 @@ impl OwnAddresses {
 
 /// Renews the addresses left by an earlier run of the sidecar, while the service has a lease. Loading a large
 /// state takes longer than an address's lifetime.
-pub async fn keep(configured: Vec<PublicAddressConfig>, lease: Arc<ServiceLease>) -> Infallible {
+pub async fn keep(list: Arc<[PublicAddressConfig]>, lease: Arc<ServiceLease>) -> Infallible {
     loop {
         let left = lease.until().borrow().map(LeaseInstant::left).filter(|left| !left.is_zero());
-        if let Some(left) = left.filter(|_| !configured.is_empty()) {
+        if let Some(left) = left.filter(|_| !list.is_empty()) {
             let here = idle_clients::own_addresses().unwrap_or_default();
-            for address in
-                configured.iter().map(|address| address.address).filter(|address| here.contains(address))
-            {
-                if let Err(error) = Interface::extend(address, lifetime(left)).await {
-                    debug!(%address, %error, "failed to renew public address while loading the state");
+            for entry in list.iter().filter(|entry| here.contains(&entry.address)) {
+                if let Err(error) = Interface::extend(entry, &list, lifetime(left)).await {
+                    debug!(address = %entry.address, %error, "failed to renew public address while loading the state");
                 }
             }
         }
@@ -537,10 +587,12 @@ fn owner_of(state: &State, address: &IpAddr) -> Option<Owner> {
 
 /// Groups the addresses that must stay together. If nodes serve shares concurrently, none are grouped.
 fn groups(state: &State, configured: &[PublicAddressConfig]) -> Vec<AddressGroup> {
-    // Whether a share has one serving node at a time.
-    let are_separate =
-        state.nodes().any(|(_, node)| node.arbiter == Arbiter::SmbServer) && !are_all_active(state);
-    if are_separate { config::groups(configured) } else { config::separate(configured) }
+    if are_separate(state) { config::groups(configured) } else { config::separate(configured) }
+}
+
+/// Whether a share has one serving node at a time.
+fn are_separate(state: &State) -> bool {
+    state.nodes().any(|(_, node)| node.arbiter == Arbiter::SmbServer) && !are_all_active(state)
 }
 
 /// How many of the group's shares `owner` serves.
@@ -739,9 +791,8 @@ mod tests {
         assert!(cluster.next(2, Duration::ZERO, true).is_some());
     }
 
-    /// The configuration files differ during the rolling addition of an address.
     #[test]
-    fn an_address_has_one_owner_while_the_files_differ() {
+    fn an_added_address_goes_to_the_node_that_has_its_group() {
         let mut cluster = Cluster::new(r#"{ address = "192.0.2.20" }"#);
         assert_eq!(cluster.up(1), [Some(1)]);
         cluster.up(2);

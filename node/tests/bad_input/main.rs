@@ -7,6 +7,7 @@
 #[macro_use]
 extern crate runner;
 
+mod addresses;
 mod alone;
 mod command_line;
 mod configuration;

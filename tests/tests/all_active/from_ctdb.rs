@@ -228,6 +228,11 @@ fn an_address_moves_with_its_handle_to_a_chosen_node_and_another_interface() {
         wait::let_pass("the time after which an unused address returns", Duration::from_secs(10)).await;
         assert!(site.sh(2, "ip address show other").contains("198.51.100.100"));
         assert_eq!(ctdb(cluster, 1, "ip all"), (0, "Public IPs on ALL nodes\n198.51.100.100 2\n".into()));
+
+        cluster.run(0, &["addresses", "add", "198.51.100.99"]).await.unwrap();
+        cluster.run(0, &["addresses", "remove", "198.51.100.100"]).await.unwrap();
+        let is_new = |list: String| list.contains("198.51.100.99") && !list.contains("198.51.100.100");
+        wait::until!(is_new(ctdb(cluster, 1, "ip all").1), "the new list in `ctdb ip`");
     });
 }
 

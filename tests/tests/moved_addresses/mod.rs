@@ -1,5 +1,6 @@
 //! The address of a file server moves to another machine, and its clients follow it with their handles.
 
+mod address_list;
 pub(crate) mod domain_members;
 mod idle_clients;
 pub(crate) mod public_addresses;

@@ -40,7 +40,7 @@ impl Role {
 }
 
 /// The roles that may call each method. A method without an entry is refused for all.
-pub const METHODS: [(&str, &[Role]); 37] = {
+pub const METHODS: [(&str, &[Role]); 39] = {
     use Role::{Node, Operator, SmbServer, Viewer};
     [
         // `Node` is allowed, because a starting node requests the status from its own address.
@@ -48,6 +48,7 @@ pub const METHODS: [(&str, &[Role]); 37] = {
         ("/holdfast.ops.v1.Ops/Settings", &[Operator, Viewer]),
         ("/holdfast.ops.v1.Ops/Failovers", &[Operator, Viewer]),
         ("/holdfast.ops.v1.Ops/Activity", &[Operator, Viewer]),
+        ("/holdfast.ops.v1.Ops/Addresses", &[Operator, Viewer]),
         ("/holdfast.ops.v1.Ops/Handles", &[Operator, Viewer]),
         ("/holdfast.ops.v1.Ops/ExplainHandle", &[Operator, Viewer]),
         ("/holdfast.ops.v1.Ops/CloseHandle", &[Operator]),
@@ -56,6 +57,7 @@ pub const METHODS: [(&str, &[Role]); 37] = {
         ("/holdfast.ops.v1.Ops/DrainNode", &[Operator]),
         ("/holdfast.ops.v1.Ops/RebalanceAddresses", &[Operator]),
         ("/holdfast.ops.v1.Ops/MoveAddress", &[Operator]),
+        ("/holdfast.ops.v1.Ops/ChangeAddresses", &[Operator]),
         ("/holdfast.ops.v1.Ops/UndrainNode", &[Operator]),
         ("/holdfast.ops.v1.Ops/ConfirmFence", &[Operator]),
         ("/holdfast.ops.v1.Ops/ChangeNodes", &[Operator]),

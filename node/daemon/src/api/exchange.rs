@@ -299,7 +299,8 @@ impl Parts {
 
     /// The public addresses that `node` holds, or the unassigned ones for `None`.
     fn addresses_at(&self, state: &State, node: Option<NodeId>) -> Vec<String> {
-        let configured = self.config.cluster.public_addresses.iter().map(|address| key(&address.address));
+        let list = self.addresses.get();
+        let configured = list.iter().map(|address| key(&address.address));
         let there = configured.filter(|address| state.address_owner(address).map(|owner| owner.node) == node);
         there.map(|address| address.to_string()).collect()
     }

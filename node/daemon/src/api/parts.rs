@@ -18,7 +18,7 @@ use proto::pb::ops::v1::Condition;
 use smbd::service::{self, SmbService};
 use statedb::{CopiedOpens, Durability, OpenState, State};
 use steering::idle_clients::IdleClients;
-use steering::public_addresses::OwnAddresses;
+use steering::public_addresses::{ClusterAddresses, OwnAddresses};
 use storage::Storage;
 use support::health_warning::{HealthWarning, Topic};
 use support::log_queue::LOG;
@@ -41,6 +41,7 @@ pub(crate) struct Parts {
     pub(crate) smb_service: Arc<OnceLock<Arc<SmbService>>>,
     pub(crate) storage: Storage,
     pub(crate) idle_clients: Arc<IdleClients>,
+    pub(crate) addresses: Arc<ClusterAddresses>,
     pub(crate) own_addresses: Arc<OwnAddresses>,
     pub(crate) dfs_warning: HealthWarning,
     /// The size and the free space of the file system with the data directory, in bytes. 0 if unknown.

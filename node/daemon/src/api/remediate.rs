@@ -55,7 +55,7 @@ impl Parts {
             known.into_iter().filter(|id| verdict.has_quorum && self.is_silent(*id, &verdict)).collect();
         let working = verdict.nodes.iter().filter(|node| node.votes).map(|node| NodeId(node.node_id));
         let votes = Votes { majority: verdict::majority(&verdict.nodes) as u64, working: working.collect() };
-        let moves_addresses = !self.config.cluster.public_addresses.is_empty();
+        let moves_addresses = !self.addresses.get().is_empty();
         let is_leader = replica.is_leader();
         let suspects = replica.read(|state| remediation::suspects(state, &reports));
         self.smbd.checks.suspects.send_replace(suspects);

@@ -24,6 +24,7 @@ use frame::Reply;
 use futures::FutureExt;
 use proto::pb::ops::v1::Cost;
 use statedb::{State, StorageState};
+use steering::public_addresses::{ClusterAddresses, PublicAddressConfig};
 use support::checks::{CheckResult, HURRIED_INTERVAL, Probe};
 use support::health_warning::{Kind, Topic, finding};
 use support::mounts::Mounts;
@@ -84,7 +85,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Clone, Debug)]
 pub struct Site {
     /// The addresses at which `smbd` must be able to listen.
-    pub public_addresses: Vec<IpAddr>,
+    pub public_addresses: Arc<ClusterAddresses>,
     /// With DFS, the servers may have different names.
     pub has_dfs: bool,
     /// Whether `[storage]` says that all nodes have the storage at once.
@@ -96,7 +97,9 @@ pub struct Site {
 impl Site {
     /// Whether something may bring the storage only at a takeover: a hook, or a cluster manager.
     fn storage_moves(&self, context: &Context, shares_opens: bool) -> bool {
-        !self.shares_storage && !shares_opens && (self.public_addresses.is_empty() || context.hooks.exist())
+        !self.shares_storage
+            && !shares_opens
+            && (self.public_addresses.get().is_empty() || context.hooks.exist())
     }
 }
 
@@ -263,7 +266,7 @@ impl Rehearser<'_> {
 
         let Context { checks, survey, rehearsals, .. } = self.context;
         let (link, negotiate) = match why {
-            Unreached::LinkDown(_) | Unreached::NoAddress(_) => (Fails, Unspecified),
+            Unreached::LinkDown(_) | Unreached::NoInterface(..) => (Fails, Unspecified),
             // These say nothing about clients.
             Unreached::Denied(_) | Unreached::Untried(_) => (Works, Unspecified),
             Unreached::Silent if is_excused => (Works, Unspecified),
@@ -302,6 +305,9 @@ impl Rehearser<'_> {
         let mut of_cluster = self.context.rehearsals.of_cluster.subscribe();
         loop {
             sleep(POLL_INTERVAL).await;
+            if !self.reach.has_tried(&self.site.public_addresses.get()) {
+                return;
+            }
             self.plan.scan().await;
             let has_new_reading = self.plan.has_new_reading();
             if has_new_reading || looked_at.elapsed() >= MACHINE_INTERVAL {
@@ -350,7 +356,7 @@ impl Rehearser<'_> {
     async fn connect(&mut self) -> Result<(Process, String), Unreached> {
         let rehearsals = &self.context.rehearsals;
         let (socket, to) =
-            self.reach.prepare(self.smbd.processes.main_process, &self.site.public_addresses).await?;
+            self.reach.prepare(self.smbd.processes.main_process, self.site.public_addresses.get()).await?;
         let source = socket.local_addr()?;
         let requests = rehearsals.expect(source);
         self.smbd.opens.key_filter.page().set_rehearsal_port(source.port());
@@ -420,7 +426,13 @@ impl Rehearser<'_> {
             .filter_map(|client| Some(client.parse::<IpAddr>().ok()?.to_canonical()));
         let mut clients =
             clients.filter(|client| !matches!(client, IpAddr::V6(ip) if ip.is_unicast_link_local()));
-        Some(match clients.find(|client| self.reach.route_to(*client).is_err()) {
+        // The route to such a subnet comes with the public address.
+        let subnets =
+            Vec::from_iter(self.site.public_addresses.get().iter().filter_map(PublicAddressConfig::subnet));
+        let lacks_route = |client: &IpAddr| {
+            self.reach.route_to(*client).is_err() && !subnets.iter().any(|subnet| subnet.contains(client))
+        };
+        Some(match clients.find(lacks_route) {
             Some(client) => format!("it has no route to a client: see `ip route get {client}`"),
             None if !self.has_databases => {
                 "it cannot open Samba's databases: run `holdfast samba check`".into()

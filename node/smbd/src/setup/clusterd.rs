@@ -26,6 +26,8 @@ use proto::pb::clusterd::v1::to_sidecar::Message as ToSidecar;
 use proto::pb::ops::v1::{Cost, Finding};
 use rustix::process::{Pid, Signal, kill_process};
 use statedb::{Command, DATABASE_BYTES_MAX, DatabaseChange, NodeId, State, Transaction};
+use steering::public_addresses::config::key;
+use steering::public_addresses::{ClusterAddresses, PublicAddressConfig};
 use support::health_warning::{Topic, finding};
 use support::metrics::gauge;
 use support::survey::Survey;
@@ -65,7 +67,7 @@ pub struct Clusterd {
     paths: Paths,
     /// The version of this sidecar.
     version: &'static str,
-    public_addresses: Vec<String>,
+    public_addresses: Arc<ClusterAddresses>,
     replica: Replica,
     condition: watch::Sender<Condition>,
     /// One bit for each of the last ticks, the newest lowest: whether `clusterd` was late then.
@@ -87,7 +89,12 @@ enum Condition {
 
 impl Clusterd {
     /// Connects to nothing until [`Self::run`] is called.
-    pub fn new(paths: Paths, version: &'static str, public_addresses: Vec<String>, replica: Replica) -> Self {
+    pub fn new(
+        paths: Paths,
+        version: &'static str,
+        public_addresses: Arc<ClusterAddresses>,
+        replica: Replica,
+    ) -> Self {
         let ((sender, receiver), condition) =
             (mpsc::unbounded_channel(), watch::Sender::new(Condition::Unknown));
         let (requests, key_filter) = ((sender, receiver.into()), watch::Sender::default());
@@ -186,8 +193,10 @@ impl Clusterd {
         let nodes = replica.members().entries().filter_map(describe).collect();
         replica.read(|state| {
             let oldest = state.databases().cluster().members.iter().find(|it| !it.is_expelled);
-            let holders =
-                state.public_addresses().map(|(it, owner)| (it.to_string(), owner.node.0)).collect();
+            let holder = |entry: &PublicAddressConfig| {
+                Some((entry.address.to_string(), state.address_owner(&key(&entry.address))?.node.0))
+            };
+            let holders = self.public_addresses.get().iter().filter_map(holder).collect();
             pb::Overview { nodes, holders, leader: oldest.filter(|_| has_quorum).map(|it| it.node.0) }
         })
     }
@@ -287,7 +296,10 @@ impl Clusterd {
     /// What has changed since the last update. `None` if nothing has, or if this `clusterd` may not join.
     fn update(&self, state: &State, addresses: BTreeMap<u64, String>, sent: &mut Sent) -> Option<pb::Update> {
         let (databases, cluster) = (state.databases(), state.databases().cluster());
-        let is_current = sent.revision == Some(cluster.revision) && sent.addresses == addresses;
+        let public = self.public_addresses.get();
+        let is_current = sent.revision == Some(cluster.revision)
+            && sent.addresses == addresses
+            && sent.public_addresses == public;
         if is_current
             || (sent.status.view == 0
                 && sent.revision.is_none()
@@ -298,7 +310,8 @@ impl Clusterd {
         (sent.revision, sent.addresses) = (Some(cluster.revision), addresses.clone());
         // Before the view that lets `smbd` take the records of a dead node.
         self.show_deaths(state);
-        let public_addresses = self.public_addresses.clone();
+        let public_addresses = public.iter().map(|entry| entry.address.to_string()).collect();
+        sent.public_addresses = public;
         let mut update =
             pb::Update { cluster: Some(cluster.into()), addresses, public_addresses, ..<_>::default() };
         for (name, newest) in databases.newest().iter().filter(|_| cluster.origin.is_some()) {
@@ -484,6 +497,7 @@ struct Sent {
     status: pb::Status,
     revision: Option<u64>,
     overview: Option<pb::Overview>,
+    public_addresses: Arc<[PublicAddressConfig]>,
     addresses: BTreeMap<u64, String>,
 }
 

@@ -21,7 +21,7 @@ use samba::records::ServerId;
 use samba::tdb::RawRecord;
 use samba::{Layout, LibtdbError, LocalDatabases, Location, StoreError};
 use statedb::{Command, FileKey, Limits, LogId, NodeId, State};
-use steering::public_addresses::OwnAddresses;
+use steering::public_addresses::{ClusterAddresses, KnownAddresses, OwnAddresses};
 use storage::fencer::{Fence, Fencer};
 use support::mounts::MountTable;
 use tokio::runtime::{Builder, Runtime};
@@ -86,7 +86,8 @@ impl Sidecar {
         tokio::spawn(context.clone().report_waiting_clients());
         let (registrar, reconciler) = Registrar::new(context, smbd, key_filter, mounts);
         let (registrar, never) = (Arc::new(registrar), CancellationToken::new);
-        let addresses = Arc::new(OwnAddresses::new(Vec::new(), true, replica.clone(), lease));
+        let list = Arc::new(ClusterAddresses::new(KnownAddresses::default(), true, replica.clone()));
+        let addresses = Arc::new(OwnAddresses::new(list, true, replica.clone(), lease));
         let fencer = Fencer { replica, driver: Some(Machine(node)), timeout: Duration::from_secs(6) };
         tokio::spawn(reconciler.run(never()));
         tokio::spawn(Arc::clone(&registrar).end_unclaimed_lease());

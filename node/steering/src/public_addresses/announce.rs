@@ -103,8 +103,8 @@ mod tests {
         unshare(CloneFlags::CLONE_NEWNET).expect("root makes networks; a container needs CAP_SYS_ADMIN");
         output("sh", &["-ec", NETWORK]);
         for address in ["192.0.2.10", "2001:db8::10"] {
-            let ip = address.parse().expect("an address");
-            let interface = Interface::in_network_of(ip).expect("it has an address in this network");
+            let ip: IpAddr = address.parse().expect("an address");
+            let interface = Interface::of(&ip.into(), &[]).expect("it has an address in this network");
             let own = interface.link.and_then(|link| link.addr()).expect("it has a hardware address");
             let own = own.map(|byte| format!("{byte:02x}")).join(":");
             let known = || output("ip", &["neighbour", "show", "to", address, "dev", "there"]);

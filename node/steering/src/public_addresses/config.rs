@@ -1,11 +1,16 @@
-//! `[cluster] public_addresses`: the addresses, and their grouping.
+//! The options of the public addresses, their checks, and their grouping.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::str::FromStr;
 
 use cluster::config::Peer;
+use ipnet::IpNet;
+use proto::pb::ops::v1 as pb;
 use serde::{Deserialize, Serialize};
 use statedb::{NodeId, PublicAddress, ShareName};
+
+use super::interface::InterfaceName;
 
 /// An address to which clients connect.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -18,6 +23,104 @@ pub struct PublicAddressConfig {
     pub shares: BTreeSet<String>,
     /// The node that has priority when the address is free.
     pub preferred_node: Option<u64>,
+    /// The length of its subnet's prefix, in bits. A node without a fixed address in that subnet needs it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<u8>,
+    /// Its network interface. Defaults to the one with a fixed address in the same subnet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub interface: Option<InterfaceName>,
+}
+
+impl PublicAddressConfig {
+    /// The address with its prefix. `None` without a valid prefix.
+    pub fn subnet(&self) -> Option<IpNet> {
+        IpNet::new(self.address, self.prefix.filter(|prefix| *prefix > 0)?).ok()
+    }
+
+    /// The inline table for `[cluster] public_addresses`.
+    pub fn to_toml(&self) -> String {
+        let shares = serde_json::Value::from_iter(self.shares.iter().cloned());
+        let mut keys = vec![format!("address = \"{}\"", self.address)];
+        keys.extend(self.prefix.map(|prefix| format!("prefix = {prefix}")));
+        keys.extend(self.interface.as_ref().map(|name| format!("interface = \"{name}\"")));
+        keys.extend((!self.shares.is_empty()).then(|| format!("shares = {shares}")));
+        keys.extend(self.preferred_node.map(|node| format!("preferred_node = {node}")));
+        format!("{{ {} }}", keys.join(", "))
+    }
+
+    fn prefix_problem(&self) -> Option<String> {
+        let address = self.address;
+        let prefix = self.prefix?;
+        let bits = IpNet::from(address).max_prefix_len();
+        let Some(subnet) = self.subnet() else {
+            return Some(format!("the prefix of {address} must be between 1 and {bits}, not {prefix}"));
+        };
+        // A subnet of one or two addresses reserves none (RFC 3021, RFC 6164).
+        let is_reserved = address == subnet.network() || (address.is_ipv4() && address == subnet.broadcast());
+        (is_reserved && prefix < bits - 1)
+            .then(|| format!("{subnet} stands for the whole subnet: choose a free address in it"))
+    }
+
+    /// One message for each value that does not fit the nodes of the cluster.
+    pub(super) fn problems_with(&self, members: &[Peer]) -> Vec<String> {
+        let address = self.address;
+        let mut problems = Vec::new();
+        let mut fixed = members.iter().filter_map(|member| member.address.parse::<SocketAddr>().ok());
+        if fixed.any(|fixed| fixed.ip() == address) {
+            problems.push(format!("{address} is the fixed address of a node, which never moves"));
+        }
+        if let Some(node) = self.preferred_node.filter(|node| members.iter().all(|member| member.id != *node))
+        {
+            problems.push(format!("{address} prefers node {node}, and the cluster has no such node"));
+        }
+        problems
+    }
+}
+
+impl From<IpAddr> for PublicAddressConfig {
+    fn from(address: IpAddr) -> Self {
+        Self { address, shares: BTreeSet::new(), preferred_node: None, prefix: None, interface: None }
+    }
+}
+
+/// Parses `ADDRESS` or `ADDRESS/PREFIX`.
+impl FromStr for PublicAddressConfig {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let malformed = || format!("{text:?} is not an IP address such as 192.0.2.10 or 192.0.2.10/24");
+        let (address, prefix) = match text.split_once('/') {
+            Some((address, prefix)) => (address, Some(prefix.parse().map_err(|_| malformed())?)),
+            None => (text, None),
+        };
+        let address: IpAddr = address.parse().map_err(|_| malformed())?;
+        let parsed = Self { prefix, ..address.into() };
+        parsed.prefix_problem().map_or(Ok(parsed), Err)
+    }
+}
+
+impl From<&PublicAddressConfig> for pb::PublicAddress {
+    fn from(entry: &PublicAddressConfig) -> Self {
+        Self {
+            address: entry.subnet().map_or_else(|| entry.address.to_string(), |subnet| subnet.to_string()),
+            interface: entry.interface.as_ref().map(ToString::to_string),
+            shares: entry.shares.iter().cloned().collect(),
+            preferred_node: entry.preferred_node,
+        }
+    }
+}
+
+impl TryFrom<pb::PublicAddress> for PublicAddressConfig {
+    type Error = String;
+
+    fn try_from(message: pb::PublicAddress) -> Result<Self, String> {
+        Ok(Self {
+            interface: message.interface.map(InterfaceName::try_from).transpose()?,
+            shares: message.shares.into_iter().collect(),
+            preferred_node: message.preferred_node,
+            ..message.address.parse()?
+        })
+    }
 }
 
 /// Addresses that stay together at one node, because clients reach the same shares through them.
@@ -85,47 +188,53 @@ pub(crate) fn separate(addresses: &[PublicAddressConfig]) -> Vec<AddressGroup> {
     addresses.iter().map(AddressGroup::of).collect()
 }
 
-/// One message for each invalid value. `members` are the nodes of the cluster.
-pub fn problems(addresses: &[PublicAddressConfig], members: &[Peer], has_samba: bool) -> Vec<String> {
-    let mut problems = Vec::new();
-    let mut require = |holds: bool, what: String| {
-        if !holds {
-            problems.push(format!("[cluster] public_addresses: {what}"));
-        }
-    };
-    require(
-        addresses.len() <= PublicAddress::COUNT_MAX,
-        format!("{} given; {} are possible", addresses.len(), PublicAddress::COUNT_MAX),
-    );
-    let own_addresses = members.iter().filter_map(|member| member.address.parse::<SocketAddr>().ok());
-    let own_addresses: BTreeSet<_> = own_addresses.map(|address| address.ip()).collect();
+/// One message for each invalid value of `[cluster] public_addresses`. `members` are the nodes of the
+/// cluster. `are_separate` says that only one Samba at a time serves a share.
+pub fn problems(addresses: &[PublicAddressConfig], members: &[Peer], are_separate: bool) -> Vec<String> {
+    let mut problems = problems_in_any_cluster(addresses);
+    problems.extend(addresses.iter().flat_map(|entry| entry.problems_with(members)));
+    if are_separate {
+        problems.extend(conflicting_preferences(addresses));
+    }
+    problems.iter().map(|problem| format!("[cluster] public_addresses: {problem}")).collect()
+}
+
+/// The problems that depend on the list alone. A list without them stays valid when the nodes change.
+pub(super) fn problems_in_any_cluster(addresses: &[PublicAddressConfig]) -> Vec<String> {
+    if addresses.len() > PublicAddress::COUNT_MAX {
+        return vec![format!(
+            "{} addresses given; {} are possible",
+            addresses.len(),
+            PublicAddress::COUNT_MAX
+        )];
+    }
+    let mut problems = Vec::from_iter(addresses.iter().filter_map(PublicAddressConfig::prefix_problem));
     let mut seen = BTreeSet::new();
-    for PublicAddressConfig { address, preferred_node, .. } in addresses {
-        require(seen.insert(address), format!("{address} is given twice"));
-        require(can_be_public(address), format!("clients on other machines cannot connect to {address}"));
-        require(
-            !own_addresses.contains(address),
-            format!("{address} is the fixed address of a node, which never moves"),
-        );
-        if let Some(node) = preferred_node {
-            let is_member = members.iter().any(|member| member.id == *node);
-            require(is_member, format!("{address} prefers node {node}, and the cluster has no such node"));
+    for PublicAddressConfig { address, .. } in addresses {
+        if !seen.insert(address) {
+            problems.push(format!("{address} is given twice"));
+        }
+        if !can_be_public(address) {
+            problems.push(format!("clients on other machines cannot connect to {address}"));
         }
     }
-    // Separate Sambas do not serve a share at the same time.
-    for group in groups(addresses).iter().filter(|_| has_samba) {
+    problems
+}
+
+/// One message for each group of addresses that prefer different nodes. Only separate servers have groups.
+pub(super) fn conflicting_preferences(addresses: &[PublicAddressConfig]) -> Vec<String> {
+    let conflict = |group: &AddressGroup| {
         let together = addresses.iter().filter(|address| group.addresses.contains(&address.address));
         let preferred: BTreeSet<_> = together.filter_map(|address| address.preferred_node).collect();
-        require(
-            preferred.len() <= 1,
+        (preferred.len() > 1).then(|| {
             format!(
                 "{} have a share in common and must stay on one node, but have different preferred nodes: {}",
                 listed(&group.addresses),
                 listed(&preferred)
-            ),
-        );
-    }
-    problems
+            )
+        })
+    };
+    groups(addresses).iter().filter_map(conflict).collect()
 }
 
 fn can_be_public(address: &IpAddr) -> bool {
@@ -170,6 +279,34 @@ mod tests {
         let of_group = |group: &AddressGroup| shares.each_ref().map(|share| group.has_share(share));
         assert_eq!([of_group(&groups[0]), of_group(&groups[1])], [[false, false, true], [true, true, false]]);
         assert_eq!(separate(&addresses(list)).len(), 5);
+    }
+
+    #[test]
+    fn an_address_is_parsed_with_or_without_a_prefix() {
+        let prefix = |text: &str| text.parse::<PublicAddressConfig>().map(|entry| entry.prefix);
+        assert_eq!(prefix("192.0.2.10"), Ok(None));
+        assert_eq!(prefix("192.0.2.10/31"), Ok(Some(31)));
+        assert_eq!(prefix("2001:db8::10/64"), Ok(Some(64)));
+        for wrong in
+            ["files", "192.0.2.10/", "192.0.2.10/0", "192.0.2.10/33", "192.0.2.0/24", "192.0.2.255/24"]
+        {
+            assert!(prefix(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn the_file_and_the_api_keep_every_option() {
+        let table = r#"{ address = "192.0.2.10", prefix = 24, interface = "eth1", shares = ["a"], preferred_node = 2 }"#;
+        let entry = addresses(table).remove(0);
+        assert_eq!(entry.to_toml(), table);
+        assert_eq!(PublicAddressConfig::try_from(pb::PublicAddress::from(&entry)), Ok(entry));
+    }
+
+    /// During an upgrade, nodes of both releases compare this text.
+    #[test]
+    fn a_list_without_prefixes_and_interfaces_has_the_text_of_release_0_2_0() {
+        let list = addresses(r#"{ address = "192.0.2.10" }"#);
+        assert_eq!(text(&list), r#"[{"address":"192.0.2.10","shares":[],"preferred_node":null}]"#);
     }
 
     #[test]

@@ -1,18 +1,22 @@
 //! The client-facing network interface, and its addresses.
 
-use std::io;
 use std::net::IpAddr;
+use std::str::FromStr;
 use std::time::Duration;
+use std::{fs, io};
 
+use derive_more::Display;
 use ipnet::IpNet;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::LinkAddr;
+use serde::{Deserialize, Serialize};
 use tokio::process;
 use tokio::runtime::Builder;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::PublicAddressConfig;
 use crate::idle_clients::ip_of;
 
 /// Timeout for `ip`, which normally takes milliseconds.
@@ -21,74 +25,139 @@ const IP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Allows one `ip` process at a time. Otherwise a hung disk would block one more thread each second.
 static ONE_AT_A_TIME: Semaphore = Semaphore::const_new(1);
 
-/// A network interface of this machine.
+/// The name of a network interface. It is safe as an argument of a command, and as a part of a path.
+#[derive(Clone, Debug, Display, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(try_from = "String")]
+pub struct InterfaceName(String);
+
+impl TryFrom<String> for InterfaceName {
+    type Error = String;
+
+    fn try_from(name: String) -> Result<Self, String> {
+        let is_valid = name.len() < libc::IFNAMSIZ
+            && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+            && name.chars().all(|letter| letter.is_ascii_alphanumeric() || "._-".contains(letter));
+        if !is_valid {
+            return Err(format!(
+                "{name:?} is not the name of an interface, such as eth1 or bond0.20: see `ip link`"
+            ));
+        }
+        Ok(Self(name))
+    }
+}
+
+impl FromStr for InterfaceName {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Self, String> {
+        name.to_owned().try_into()
+    }
+}
+
+/// The network interface of this machine for one public address.
 #[derive(Clone, Debug)]
 pub struct Interface {
-    /// The address by which it was found.
-    pub fixed_address: IpAddr,
-    pub(super) name: String,
+    /// Its name in the kernel.
+    pub name: String,
+    /// Its fixed address in the subnet of the public address, if it has one.
+    pub fixed_address: Option<IpAddr>,
     /// Its hardware address. `None` if it has none.
     pub(super) link: Option<LinkAddr>,
+    /// The public address as it is added. Beside a fixed address it is a /32 or /128, so it is not a source
+    /// address for outgoing connections, and the routes are unaffected. Otherwise it has its prefix, which
+    /// gives the machine its route to the clients.
+    public: IpNet,
 }
 
 impl Interface {
-    /// Finds the interface that has a different address in the subnet of `address`.
+    /// Finds the interface that `entry` names. Without a name, or if this machine has no such interface,
+    /// finds the one with a fixed address in the same subnet. The addresses of `list` are not fixed.
     ///
     /// # Errors
     ///
     /// If there is none, or the interfaces cannot be listed.
-    pub fn in_network_of(address: IpAddr) -> io::Result<Self> {
-        Self::in_network_without(address, &[address])
-    }
-
-    /// The same, but the addresses in `moving` do not count.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Self::in_network_of`].
-    pub fn in_network_without(address: IpAddr, moving: &[IpAddr]) -> io::Result<Self> {
+    pub fn of(entry: &PublicAddressConfig, list: &[PublicAddressConfig]) -> io::Result<Self> {
         let all: Vec<_> = getifaddrs()?.collect();
-        let leads_there = |entry: &&InterfaceAddress| {
-            let own = entry.address.as_ref().and_then(ip_of).zip(entry.netmask.as_ref().and_then(ip_of));
-            let network = own.and_then(|(own, mask)| IpNet::with_netmask(own, mask).ok());
-            network.is_some_and(|network| !moving.contains(&network.addr()) && network.contains(&address))
+        let wanted = entry.interface.as_ref().map(|name| name.0.as_str());
+        let named = wanted.filter(|name| all.iter().any(|own| name_of(own) == *name));
+        let moves = |address| address == entry.address || list.iter().any(|other| other.address == address);
+        let fixed = all
+            .iter()
+            .filter(|own| named.is_none_or(|name| name_of(own) == name))
+            .filter_map(|own| Some((name_of(own), network_of(own)?)))
+            .find(|(_, network)| network.contains(&entry.address) && !moves(network.addr()));
+        let (name, public) = match (fixed, named, entry.subnet()) {
+            (Some((name, network)), _, subnet) => {
+                (name, subnet.filter(|subnet| !network.contains(subnet)).unwrap_or(entry.address.into()))
+            }
+            (None, Some(name), Some(subnet)) => (name, subnet),
+            (None, Some(name), None) => {
+                return Err(io::Error::other(format!(
+                    "{name} has no fixed address in the same network; give the public address its prefix"
+                )));
+            }
+            (None, None, _) => {
+                return Err(io::Error::other(match wanted {
+                    Some(name) => format!("this machine has no interface {name}; see `ip link`"),
+                    None => "no interface of this machine has a fixed address in the same network; add one, or give the public address its prefix and interface".to_owned(),
+                }));
+            }
         };
-        let found = all.iter().find(leads_there).ok_or_else(|| {
-            io::Error::other("no interface of this machine has a fixed address in the same network; add one")
-        })?;
-        // An IPv4 address with a label, such as eth0:1, is listed under the label.
-        let name = found.interface_name.split(':').next().unwrap_or_default().to_owned();
-        let same = all.iter().filter(|entry| entry.interface_name == name);
-        let link = same.filter_map(|entry| entry.address?.as_link_addr().copied()).next();
-        Ok(Self { fixed_address: found.address.as_ref().and_then(ip_of).unwrap_or(address), name, link })
+        let mut same = all.iter().filter(|own| own.interface_name == name);
+        let link = same.find_map(|own| own.address?.as_link_addr().copied());
+        let fixed_address = fixed.map(|(_, network)| network.addr());
+        Ok(Self { name: name.to_owned(), fixed_address, link, public })
     }
 
-    /// Adds an address to the interface in its subnet, or renews its lifetime there.
-    ///
-    /// The address is added as a /32 or /128, so it is not a source address for outgoing connections, and
-    /// existing addresses are unaffected.
-    pub(super) async fn extend(address: IpAddr, lifetime: Duration) -> io::Result<Self> {
-        let interface = Self::in_network_of(address)?;
-        let lifetime = lifetime.as_secs().to_string();
-        // Skip IPv6 duplicate address detection: it takes a second, and the dead owner may still have the
-        // address.
-        let (preferred, more): (&str, &[&str]) = match address {
-            IpAddr::V4(_) => (lifetime.as_str(), &[]),
-            IpAddr::V6(_) => ("0", &["nodad", "noprefixroute"]),
-        };
-        let lifetimes = ["valid_lft", &lifetime, "preferred_lft", preferred];
-        interface.ip("replace", address, &[&lifetimes[..], more].concat()).await?;
+    /// Adds an address of `list` to its interface, or renews its lifetime there.
+    pub(super) async fn extend(
+        entry: &PublicAddressConfig,
+        list: &[PublicAddressConfig],
+        lifetime: Duration,
+    ) -> io::Result<Self> {
+        let interface = Self::of(entry, list)?;
+        interface.set_lifetime(lifetime).await?;
         Ok(interface)
     }
 
-    /// Removes an address.
-    pub(super) async fn remove(address: IpAddr) -> io::Result<()> {
-        Self::in_network_of(address)?.ip("delete", address, &[]).await
+    /// Gives the public address a lifetime, and adds the address if it is missing.
+    pub(super) async fn set_lifetime(&self, lifetime: Duration) -> io::Result<()> {
+        let lifetime = lifetime.as_secs().to_string();
+        let has_subnet = self.public.prefix_len() < self.public.max_prefix_len();
+        if has_subnet && self.public.addr().is_ipv4() {
+            self.promote_secondaries()?;
+        }
+        // Skip IPv6 duplicate address detection: it takes a second, and the dead owner may still have the
+        // address.
+        let (preferred, more): (&str, &[&str]) = match self.public {
+            IpNet::V4(_) => (lifetime.as_str(), &[]),
+            IpNet::V6(_) if has_subnet => ("0", &["nodad"]),
+            IpNet::V6(_) => ("0", &["nodad", "noprefixroute"]),
+        };
+        let lifetimes = ["valid_lft", &lifetime, "preferred_lft", preferred];
+        self.ip("replace", &[&lifetimes[..], more].concat()).await
+    }
+
+    /// Without this setting, the kernel removes all IPv4 addresses of a subnet together with the first one.
+    fn promote_secondaries(&self) -> io::Result<()> {
+        let path = |name: &str| format!("/proc/sys/net/ipv4/conf/{name}/promote_secondaries");
+        let is_set = |name: &str| fs::read(path(name)).is_ok_and(|value| value == b"1\n");
+        if is_set(&self.name) || is_set("all") {
+            return Ok(());
+        }
+        let path = path(&self.name);
+        fs::write(&path, "1")
+            .map_err(|error| io::Error::other(format!("cannot write {path} ({error}); set it to 1")))
+    }
+
+    /// Removes the public address.
+    pub(super) async fn remove(&self) -> io::Result<()> {
+        self.ip("delete", &[]).await
     }
 
     /// Runs `ip address` of iproute2.
-    async fn ip(&self, verb: &str, address: IpAddr, more: &[&str]) -> io::Result<()> {
-        let address = IpNet::from(address).to_string();
+    async fn ip(&self, verb: &str, more: &[&str]) -> io::Result<()> {
+        let address = self.public.to_string();
         let arguments = [&["address", verb, &address, "dev", &self.name][..], more].concat();
         let command = format!("`ip {}`", arguments.join(" "));
         let mut ip = process::Command::new("ip");
@@ -115,18 +184,59 @@ impl Interface {
     }
 }
 
-/// Checks that this machine has an address, on an interface with a carrier.
-///
-/// # Errors
-///
-/// Names the address or the interface.
-pub fn check_link(address: IpAddr) -> anyhow::Result<()> {
-    let Some(found) = getifaddrs()?.find(|it| it.address.as_ref().and_then(ip_of) == Some(address)) else {
-        anyhow::bail!("it has lost its address {address}: see `ip address`");
-    };
-    let (name, is_up) = (found.interface_name, found.flags.contains(InterfaceFlags::IFF_RUNNING));
-    anyhow::ensure!(is_up, "the link of {name} is down: check its cable, and `ip link show {name}`");
-    Ok(())
+/// An IPv4 address with a label, such as eth0:1, is listed under the label.
+fn name_of(own: &InterfaceAddress) -> &str {
+    own.interface_name.split(':').next().unwrap_or_default()
+}
+
+fn network_of(own: &InterfaceAddress) -> Option<IpNet> {
+    IpNet::with_netmask(ip_of(own.address.as_ref()?)?, ip_of(own.netmask.as_ref()?)?).ok()
+}
+
+/// A link through which clients reach this machine.
+#[derive(Clone, Debug, Display)]
+pub enum Link {
+    /// The interface that has this fixed address.
+    #[display("address {_0}")]
+    WithAddress(IpAddr),
+    /// An interface that needs no fixed address.
+    #[display("interface {_0}")]
+    Named(String),
+}
+
+impl From<Interface> for Link {
+    fn from(interface: Interface) -> Self {
+        interface.fixed_address.map_or(Self::Named(interface.name), Self::WithAddress)
+    }
+}
+
+impl Link {
+    /// Its fixed address, if it has one.
+    pub fn address(&self) -> Option<IpAddr> {
+        match self {
+            Self::WithAddress(address) => Some(*address),
+            Self::Named(_) => None,
+        }
+    }
+
+    /// Checks that this machine has the link, with a carrier.
+    ///
+    /// # Errors
+    ///
+    /// Names the address or the interface.
+    pub fn check(&self) -> anyhow::Result<()> {
+        let is_wanted = |own: &InterfaceAddress| match self {
+            Self::WithAddress(address) => own.address.as_ref().and_then(ip_of) == Some(*address),
+            Self::Named(name) => own.interface_name == *name,
+        };
+        let Some(found) = getifaddrs()?.find(is_wanted) else {
+            anyhow::bail!("it has lost its {self}: see `ip address`");
+        };
+        let name = found.interface_name;
+        let is_up = found.flags.contains(InterfaceFlags::IFF_RUNNING);
+        anyhow::ensure!(is_up, "the link of {name} is down: check its cable, and `ip link show {name}`");
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -135,10 +245,43 @@ mod tests {
 
     #[test]
     fn an_interface_is_found_by_its_network() {
-        let of = |text: &str| Interface::in_network_of(text.parse().expect("an address"));
+        let of = |text: &str| Interface::of(&text.parse().expect("an address"), &[]);
         assert_eq!(of("127.9.9.9").expect("the loopback interface").name, "lo");
         assert!(of("127.0.0.1").is_err(), "it is the only address of its network");
         let missing = of("2001:db8::10").expect_err("this network is for examples").to_string();
         assert!(missing.contains("fixed address in the same network"), "{missing}");
+    }
+
+    #[test]
+    fn a_named_interface_needs_a_prefix_or_a_fixed_address() {
+        let entry = |text: &str, name: &str| PublicAddressConfig {
+            interface: Some(name.parse().expect("a name")),
+            ..text.parse().expect("an address")
+        };
+        let moving = [entry("127.0.0.1/8", "lo")];
+        for (entry, list, expected) in [
+            (entry("203.0.113.9/24", "lo"), &[][..], "203.0.113.9/24 on lo"),
+            (entry("127.9.9.9/8", "lo"), &[], "127.9.9.9/32 on lo"),
+            (entry("127.9.9.9/8", "lo"), &moving, "127.9.9.9/8 on lo"),
+            (entry("127.9.9.9/8", "missing0"), &[], "127.9.9.9/32 on lo"),
+            (entry("203.0.113.9", "lo"), &[], "its prefix"),
+            (entry("203.0.113.9/24", "missing0"), &[], "no interface missing0"),
+        ] {
+            let found = match Interface::of(&entry, list) {
+                Ok(interface) => format!("{} on {}", interface.public, interface.name),
+                Err(error) => error.to_string(),
+            };
+            assert!(found.contains(expected), "{entry:?}: {found}");
+        }
+    }
+
+    #[test]
+    fn the_name_of_an_interface_is_no_option_and_no_path() {
+        for right in ["bond0.20", "br-lan", "enx001122334455"] {
+            assert!(right.parse::<InterfaceName>().is_ok(), "{right}");
+        }
+        for wrong in ["", "-batch", "..", "a/b", "eth0 up", "eth0\n", "eth0:1", "enx0011223344556"] {
+            assert!(wrong.parse::<InterfaceName>().is_err(), "{wrong}");
+        }
     }
 }

@@ -53,6 +53,11 @@ pub(super) fn find(address: Ipv4Addr, interface: &Interface) -> io::Result<Optio
     }
 }
 
+/// A hardware address as `ip` prints it.
+pub(super) fn text(address: HardwareAddress) -> String {
+    address.map(|byte| format!("{byte:02x}")).join(":")
+}
+
 /// Receives all ARP packets of an interface.
 fn arp_answers(link: &LinkAddr) -> io::Result<Socket> {
     let arp = u16::try_from(libc::ETH_P_ARP).map_err(io::Error::other)?;
@@ -108,7 +113,8 @@ mod tests {
         assert!(made.expect("there is a shell").success());
 
         let look = |ip: Ipv4Addr| {
-            let interface = Interface::in_network_of(ip.into()).expect("it has an address in this network");
+            let interface = Interface::of(&std::net::IpAddr::V4(ip).into(), &[])
+                .expect("it has an address in this network");
             find(ip, &interface).expect("root may look")
         };
         assert_eq!(look(Ipv4Addr::new(192, 0, 2, 10)), None);

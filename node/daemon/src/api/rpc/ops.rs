@@ -2,6 +2,8 @@
 //!
 //! Reads are served from the local replica and may be stale. The status includes the last applied index.
 
+mod addresses;
+
 use std::sync::Arc;
 
 use cluster::history::SAMPLE_MS;
@@ -89,7 +91,7 @@ impl OpsService {
         let limit = (settings.remediation != RemediationLimit::default()).then(|| {
             format!("automatic steps are limited by the setting remediation={}", settings.remediation)
         });
-        difference.into_iter().chain(earlier).chain(limit).collect()
+        difference.into_iter().chain(earlier).chain(limit).chain(self.outdated_addresses()).collect()
     }
 
     /// A note on the nodes that still need the upgrade. `None` if no upgrade is in progress.
@@ -400,6 +402,18 @@ impl Ops for OpsService {
         Ok(audited(pb::ConfirmFenceResponse {}, format!("node_id={node} fenced=true")))
     }
 
+    async fn addresses(&self, _: Request<pb::AddressesRequest>) -> RpcResult<pb::AddressesResponse> {
+        Ok(Response::new(self.listed_addresses()))
+    }
+
+    async fn change_addresses(
+        &self,
+        request: Request<pb::ChangeAddressesRequest>,
+    ) -> RpcResult<pb::AddressesResponse> {
+        let changed = self.change_address_list(request.into_inner()).await?;
+        Ok(audited(self.listed_addresses(), changed))
+    }
+
     async fn rebalance_addresses(
         &self,
         _: Request<pb::RebalanceAddressesRequest>,
@@ -408,7 +422,7 @@ impl Ops for OpsService {
         let (mut response, able) =
             (pb::RebalanceAddressesResponse::default(), self.parts.able_to_take_over());
         let is_wanted = |_: &_, _, to: statedb::Owner| able.contains(&to.node);
-        let configured = &self.parts.config.cluster.public_addresses;
+        let configured = &self.parts.addresses.get();
         // Bounded, because a node gives an address up again if it cannot use it.
         for _ in 0..2 * configured.len() {
             let Some((address, from, to)) =
@@ -429,10 +443,10 @@ impl Ops for OpsService {
     ) -> RpcResult<pb::RebalanceAddressesResponse> {
         self.raft.read(check_all_active)?;
         let pb::MoveAddressRequest { address, node_id } = request.into_inner();
-        let (node, configured) = (NodeId(node_id), &self.parts.config.cluster.public_addresses);
+        let node = NodeId(node_id);
+        let configured = self.parts.addresses.get();
         let found = configured.iter().find(|it| Ok(it.address) == address.parse());
-        let found = found
-            .ok_or_else(|| Status::not_found(format!("{address} is not in [cluster] public_addresses")))?;
+        let found = found.ok_or_else(|| addresses::not_listed(&address))?;
         let address = public_addresses::config::key(&found.address);
         let owner = || self.raft.read(|state| state.address_owner(&address));
         let to =

@@ -51,9 +51,20 @@ static ONE_SEARCH_AT_A_TIME: Semaphore = Semaphore::const_new(1);
 impl Parts {
     /// Starts the probes that every node has, with or without Samba.
     pub(crate) fn start_survey(&self, stop: &CancellationToken) {
-        let addresses = public_addresses::config::text(&self.config.cluster.public_addresses);
-        let facts = vec![PUBLIC_ADDRESSES.facts([("", addresses)])];
-        self.smbd.survey.set(Topic::Addresses, Found { facts, ..Found::default() });
+        let mut changes = self.addresses.subscribe();
+        let survey = Arc::clone(&self.smbd.survey);
+        tasks::spawn_until(stop, "address-facts", async move {
+            loop {
+                // Only lists from the nodes' own files need to be compared.
+                let known = changes.borrow_and_update().clone();
+                let text = (!known.is_of_cluster).then(|| public_addresses::config::text(&known.entries));
+                let facts = Vec::from_iter(text.map(|text| PUBLIC_ADDRESSES.facts([("", text)])));
+                survey.set(Topic::Addresses, Found { facts, ..Found::default() });
+                if changes.changed().await.is_err() {
+                    return;
+                }
+            }
+        });
         let (data_dir, space) = (self.config.node.data_dir.clone(), Arc::clone(&self.disk_space));
         self.smbd.survey.start(Topic::Disk, DISK_SPACE_INTERVAL, stop, move || {
             let measured =
@@ -158,6 +169,7 @@ impl Parts {
             (Topic::Disk, Protection, of(self.raft.storage.space_problem())),
             (Topic::Addresses, Attention, self.idle_clients.warnings()),
             (Topic::Addresses, Attention, self.dfs_warning.get()),
+            (Topic::Addresses, Attention, self.addresses.warnings()),
             (Topic::Addresses, Attention, self.own_addresses.warnings()),
             (Topic::Hook, Attention, smbd.hooks.warnings()),
             (Topic::Settings, Attention, of(self.wrong_list_of_nodes())),

@@ -3,11 +3,13 @@
 use std::io;
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use frame::proc_stat::ProcStat;
 use steering::idle_clients::own_addresses;
-use steering::public_addresses::interface::{Interface, check_link};
+use steering::public_addresses::PublicAddressConfig;
+use steering::public_addresses::interface::{Interface, Link};
 use support::os;
 use support::tcp_table::{TcpState, TcpTable, sockets_of};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -37,8 +39,8 @@ const CAPABILITIES: [&str; 8] = [
 pub(super) enum Unreached {
     #[error("{0}")]
     LinkDown(String),
-    #[error("it has no fixed address in the network of {0}: see `ip address`")]
-    NoAddress(IpAddr),
+    #[error("it cannot take the public address {0}: {1}")]
+    NoInterface(IpAddr, io::Error),
     #[error("a connection to {0} fails (check the log of smbd and the firewall): {1}")]
     Blocked(SocketAddr, io::Error),
     #[error("smbd at {0} does not admit this machine: check \"hosts allow\" and \"hosts deny\"")]
@@ -63,8 +65,10 @@ pub(super) struct Reach {
     is_from_own_address: bool,
     /// The address from which this machine would respond to the last client that it knew.
     towards_clients: Option<IpAddr>,
-    /// The addresses whose links were up at the last attempt.
-    links: Vec<IpAddr>,
+    /// The links that were up at the last attempt.
+    links: Vec<Link>,
+    /// The public addresses of the last attempt.
+    public: Arc<[PublicAddressConfig]>,
 }
 
 impl Reach {
@@ -72,8 +76,9 @@ impl Reach {
     pub(super) async fn prepare(
         &mut self,
         smbd: u32,
-        public: &[IpAddr],
+        public: Arc<[PublicAddressConfig]>,
     ) -> Result<(TcpSocket, SocketAddr), Unreached> {
+        self.public = public;
         if self.listeners.is_empty() {
             let read = move || io::Result::Ok((TcpTable::of(smbd)?, sockets_of(smbd)?));
             let (table, own) = os::run_blocking(read).await?;
@@ -86,8 +91,10 @@ impl Reach {
             *self.listeners.first().ok_or(Unreached::Other("smbd does not listen: see its log".into()))?;
         // First, so that a sidecar without descriptors does not take its interfaces for missing.
         let own = own_addresses()?;
-        let mut fixed = Vec::new();
-        for address in public {
+        let mut links = Vec::new();
+        let mut first_missing = None;
+        for entry in self.public.iter() {
+            let address = &entry.address;
             let accepts =
                 |ip: IpAddr| ip == *address || (ip.is_unspecified() && ip.is_ipv4() == address.is_ipv4());
             if !self.listeners.iter().any(|listener| accepts(listener.ip())) {
@@ -95,22 +102,24 @@ impl Reach {
                     "smbd would not listen at {address}: set \"bind interfaces only = no\", and restart it"
                 )));
             }
-            fixed.extend(Interface::in_network_of(*address).map(|interface| interface.fixed_address));
-        }
-        if let Some(address) = public.first() {
-            if fixed.is_empty() {
-                return Err(Unreached::NoAddress(*address));
+            match Interface::of(entry, &self.public) {
+                Ok(interface) => links.push(Link::from(interface)),
+                Err(error) => _ = first_missing.get_or_insert(Unreached::NoInterface(*address, error)),
             }
-        } else if !to.ip().is_unspecified() && !to.ip().is_loopback() {
-            fixed.push(to.ip());
-        } else if to.ip().is_unspecified() {
-            fixed.extend(self.towards_clients.filter(|address| own.contains(address)));
         }
-        fixed
-            .iter()
-            .try_for_each(|address| check_link(*address))
-            .map_err(|error| Unreached::LinkDown(error.to_string()))?;
-        self.links.clone_from(&fixed);
+        if links.is_empty() {
+            if let Some(missing) = first_missing {
+                return Err(missing);
+            } else if to.ip().is_unspecified() {
+                links.extend(
+                    self.towards_clients.filter(|address| own.contains(address)).map(Link::WithAddress),
+                );
+            } else if !to.ip().is_loopback() {
+                links.push(Link::WithAddress(to.ip()));
+            }
+        }
+        links.iter().try_for_each(Link::check).map_err(|error| Unreached::LinkDown(error.to_string()))?;
+        self.links = links;
         if ProcStat::of(smbd.into())?.is_some_and(|stat| stat.is_stopped) {
             return Err(Unreached::Stopped);
         }
@@ -120,8 +129,9 @@ impl Reach {
         };
         if to.ip().is_unspecified() {
             let mut own = own.into_iter().filter(|_| self.is_from_own_address);
-            let any = own.find(|it| it.is_ipv4() && !it.is_loopback());
-            to.set_ip(fixed.first().copied().or(any).unwrap_or(loopback(to.ip())));
+            let moves = |ip: &IpAddr| self.public.iter().any(|entry| entry.address == *ip);
+            let any = own.find(|ip| ip.is_ipv4() && !ip.is_loopback() && !moves(ip));
+            to.set_ip(self.links.iter().find_map(Link::address).or(any).unwrap_or(loopback(to.ip())));
         }
         let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
         socket.bind((if self.is_from_own_address { to.ip() } else { loopback(to.ip()) }, 0).into())?;
@@ -136,9 +146,14 @@ impl Reach {
         })
     }
 
+    /// Whether the last attempt was for these public addresses.
+    pub(super) fn has_tried(&self, public: &[PublicAddressConfig]) -> bool {
+        *self.public == *public
+    }
+
     /// Whether a link is down that was up at the last attempt.
     pub(super) fn has_lost_link(&self) -> bool {
-        self.links.iter().any(|address| check_link(*address).is_err())
+        self.links.iter().any(|link| link.check().is_err())
     }
 
     /// Makes the next attempt take another way.

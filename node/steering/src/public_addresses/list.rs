@@ -1,0 +1,303 @@
+//! The list of public addresses that this node uses.
+//!
+//! The list belongs to the replicated state. [`ClusterAddresses::accept`] is the only way from there, and
+//! [`ClusterAddresses::proposal`] the only way to there.
+//!
+//! Each node saves the list that it has accepted. A restarted sidecar needs it before the state is loaded,
+//! and `holdfast quorum force` discards the state. While the state has no list, a node uses its saved one, or
+//! else `[cluster] public_addresses`, and a file server proposes that list.
+
+use std::io::ErrorKind::{NotADirectory, NotFound};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use cluster::replica::Replica;
+use statedb::{AddressList, Command, State};
+use support::health_warning::HealthWarning;
+use support::os;
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use super::interface::Interface;
+use super::{PublicAddressConfig, are_separate, config, has_ctdbd, other_machines};
+use crate::idle_clients::own_addresses;
+
+/// The file in the data directory with the last accepted list. Missing if the cluster never had one.
+pub const FILE: &str = "addresses.json";
+
+/// How long to wait after a list could not be accepted or saved.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A checked list of public addresses.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KnownAddresses {
+    /// The addresses. Empty if Holdfast moves none.
+    pub entries: Arc<[PublicAddressConfig]>,
+    /// Whether the list has come from the cluster, and not from this node's configuration.
+    pub is_of_cluster: bool,
+}
+
+impl KnownAddresses {
+    /// The list that is saved in a data directory, or else `initial`. Blocks.
+    pub fn load(data_dir: &Path, initial: &[PublicAddressConfig]) -> Self {
+        let path = data_dir.join(FILE);
+        let initial = Self { entries: initial.into(), is_of_cluster: false };
+        let saved = match std::fs::read(&path) {
+            Ok(bytes) => Self::decode(&bytes),
+            Err(error) if matches!(error.kind(), NotFound | NotADirectory) => return initial,
+            Err(error) => Err(error.into()),
+        };
+        saved.unwrap_or_else(|error| {
+            warn!(path = %path.display(), %error, "ignoring the saved list of public addresses");
+            initial
+        })
+    }
+
+    fn decode(bytes: &[u8]) -> anyhow::Result<Self> {
+        // The parser's message could quote any text of another node.
+        let entries: Vec<_> = serde_json::from_slice(bytes).ok().context("it is malformed")?;
+        if let Some(problem) = config::problems_in_any_cluster(&entries).first() {
+            bail!("{problem}");
+        }
+        Ok(Self { entries: entries.into(), is_of_cluster: true })
+    }
+}
+
+/// The public addresses of the cluster, as this node has accepted them.
+#[derive(Debug)]
+pub struct ClusterAddresses {
+    replica: Replica,
+    has_samba: bool,
+    known: watch::Sender<KnownAddresses>,
+    not_accepted: HealthWarning,
+    not_saved: HealthWarning,
+}
+
+impl ClusterAddresses {
+    /// Begins with `known`, and keeps that until [`Self::accept`] finds a valid list in the state.
+    #[must_use]
+    pub fn new(known: KnownAddresses, has_samba: bool, replica: Replica) -> Self {
+        Self {
+            replica,
+            has_samba,
+            known: watch::Sender::new(known),
+            not_accepted: HealthWarning::default(),
+            not_saved: HealthWarning::default(),
+        }
+    }
+
+    /// The current addresses. This does not read the state, so a reader of the state may call it.
+    pub fn get(&self) -> Arc<[PublicAddressConfig]> {
+        Arc::clone(&self.known.borrow().entries)
+    }
+
+    /// The current list and its changes.
+    pub fn subscribe(&self) -> watch::Receiver<KnownAddresses> {
+        self.known.subscribe()
+    }
+
+    /// Why this node does not use the replicated list, or has not saved it.
+    pub fn warnings(&self) -> Vec<String> {
+        [self.not_accepted.get(), self.not_saved.get()].concat()
+    }
+
+    /// Takes the replicated list, if there is one. If it is invalid, this node keeps its last good list and
+    /// warns, and the result is false.
+    pub fn accept(&self) -> bool {
+        let Some(list) = self.replica.read(|state| state.address_list().cloned()) else { return true };
+        let checked = KnownAddresses::decode(&list.entries);
+        self.not_accepted.set(checked.as_ref().err().map(|error| {
+            format!(
+                "it ignores the cluster's list of public addresses ({error}), and keeps the previous one: to replace the list, run `holdfast addresses add` on a file server"
+            )
+        }));
+        let Ok(checked) = checked else { return false };
+        if *self.known.borrow() != checked {
+            let addresses = Vec::from_iter(checked.entries.iter().map(|entry| entry.address));
+            info!(revision = list.revision, ?addresses, "accepted the list of public addresses");
+            self.known.send_replace(checked);
+        }
+        true
+    }
+
+    /// Builds the list for [`Command::SetAddressList`]. Read `revision` from the state before the list on
+    /// which `entries` are based. Then the command has no effect if another change has come first.
+    ///
+    /// # Errors
+    ///
+    /// If the entries are invalid, and as for [`Self::check_may_change`].
+    pub fn proposal(&self, revision: u64, entries: &[PublicAddressConfig]) -> anyhow::Result<AddressList> {
+        self.check_may_change()?;
+        let entries = serde_json::to_vec(entries)?;
+        ensure!(
+            entries.len() <= AddressList::BYTES_MAX,
+            "the list of public addresses would exceed {} bytes: name fewer shares",
+            AddressList::BYTES_MAX
+        );
+        KnownAddresses::decode(&entries)?;
+        Ok(AddressList { revision, entries: entries.into(), tag: Vec::new() })
+    }
+
+    /// Checks that this node may propose a list.
+    ///
+    /// # Errors
+    ///
+    /// If it has no Samba, or the cluster version is too old.
+    pub fn check_may_change(&self) -> anyhow::Result<()> {
+        ensure!(
+            self.has_samba,
+            "this node has no Samba, so it may not change the public addresses: run the command on a file server"
+        );
+        ensure!(
+            self.replica.read(State::has_remediation),
+            "the public addresses cannot be changed until all nodes run this release: see `holdfast status`"
+        );
+        Ok(())
+    }
+
+    /// Returns the current addresses with `entry`, which replaces one with the same address. A mistake would
+    /// reach all nodes at once, so this also examines the network, which takes half a second.
+    ///
+    /// # Errors
+    ///
+    /// If the entry does not fit the others, the nodes or this machine's interfaces, or the address is taken.
+    pub async fn with(
+        &self,
+        entry: &PublicAddressConfig,
+        has_clusterd: bool,
+    ) -> anyhow::Result<Vec<PublicAddressConfig>> {
+        ensure!(
+            has_clusterd || !self.replica.read(|state| has_ctdbd(state, self.replica.id())),
+            "CTDB moves the addresses of this cluster: add the address there"
+        );
+        let address = entry.address;
+        let mut entries = self.get().to_vec();
+        let position = entries.iter().position(|other| other.address == address);
+        match position {
+            Some(position) => entries[position] = entry.clone(),
+            None => entries.push(entry.clone()),
+        }
+        let mut problems = config::problems_in_any_cluster(&entries);
+        problems.extend(entry.problems_with(&Vec::from_iter(self.replica.members().entries())));
+        // Separate servers may have a `clusterd` too, for their users.
+        if !has_clusterd || self.replica.read(are_separate) {
+            problems.extend(config::conflicting_preferences(&entries));
+        }
+        ensure!(problems.is_empty(), "{}", problems.join("; "));
+        let interface = Interface::of(entry, &entries)
+            .with_context(|| format!("clients could not connect to {address} at this node"))?;
+        // In observe mode, a file server may have the address already. It keeps it when protection begins.
+        if position.is_none() && self.replica.read(State::protects) {
+            check_is_unused(address, interface).await?;
+        }
+        Ok(entries)
+    }
+
+    /// Follows the replicated list, saves it, and proposes the first one. Never returns.
+    pub async fn run(self: Arc<Self>, data_dir: PathBuf) {
+        tokio::join!(self.follow(), self.keep_saved(&data_dir), self.propose_first());
+    }
+
+    async fn follow(&self) {
+        let read = |state: &State| state.address_list().cloned();
+        loop {
+            let seen = self.replica.read(read);
+            if self.accept() {
+                self.replica.changed(&seen, read).await;
+            } else {
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    async fn keep_saved(&self, data_dir: &Path) {
+        let mut changes = self.subscribe();
+        loop {
+            let known = changes.borrow_and_update().clone();
+            if known.is_of_cluster {
+                let dir = data_dir.to_owned();
+                let save = move || cluster::replace_file(&dir, FILE, &serde_json::to_vec(&*known.entries)?);
+                if let Err(error) = os::run_blocking(save).await {
+                    self.not_saved.set([format!(
+                        "it cannot save the public addresses in {} ({error}), so they may be missing during a restart: check that disk",
+                        data_dir.display()
+                    )]);
+                    sleep(RETRY_INTERVAL).await;
+                    continue;
+                }
+                self.not_saved.set(None);
+            }
+            changes.changed().await.expect("`self` has the sender");
+        }
+    }
+
+    async fn propose_first(&self) {
+        let known = self.known.borrow().clone();
+        // An empty list of the cluster counts, so that no old configuration brings removed addresses back.
+        if !self.has_samba || (known.entries.is_empty() && !known.is_of_cluster) {
+            return;
+        }
+        self.replica.until(State::has_remediation).await;
+        let first_revision =
+            |state: &State| state.address_list().is_none().then(|| state.next_address_revision());
+        let Some(revision) = self.replica.read(first_revision) else { return };
+        match self.proposal(revision, &known.entries) {
+            Ok(list) => _ = self.replica.propose_until_answered(Command::SetAddressList(list)).await,
+            Err(error) => {
+                self.not_accepted.set([format!("the cluster cannot adopt its public addresses: {error:#}")]);
+            }
+        }
+    }
+}
+
+/// Fails if this machine has an address, or if another one answers an ARP probe for it.
+async fn check_is_unused(address: IpAddr, interface: Interface) -> anyhow::Result<()> {
+    const ADVICE: &str = "choose a free address, or remove this one there first";
+
+    ensure!(!own_addresses()?.contains(&address), "{address} is in use on this machine: {ADVICE}");
+    // A probe that cannot be sent proves nothing. The status reports its cause when the address is announced.
+    if let IpAddr::V4(address) = address
+        && let Ok(Some(other)) = os::run_blocking(move || other_machines::find(address, &interface)).await
+    {
+        let other = other_machines::text(other);
+        bail!("{address} is in use on the machine with the hardware address {other}: {ADVICE}");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::addresses;
+    use super::*;
+
+    #[test]
+    fn a_saved_list_replaces_the_configured_one_unless_it_is_invalid() {
+        let dir = tempfile::tempdir().unwrap();
+        let initial = addresses(r#"{ address = "192.0.2.10" }"#);
+        let configured = KnownAddresses::load(dir.path(), &initial);
+        assert_eq!(*configured.entries, *initial);
+        assert!(!configured.is_of_cluster);
+        let load = |saved: &str| {
+            std::fs::write(dir.path().join(FILE), saved).unwrap();
+            KnownAddresses::load(dir.path(), &initial)
+        };
+        assert_eq!(load("[]"), KnownAddresses { entries: [].into(), is_of_cluster: true });
+        assert_eq!(
+            *load(r#"[{"address":"192.0.2.11","prefix":24,"interface":"eth1"}]"#).entries,
+            *addresses(r#"{ address = "192.0.2.11", prefix = 24, interface = "eth1" }"#)
+        );
+        for invalid in [
+            "",
+            r#"[{"address":"127.0.0.1"}]"#,
+            r#"[{"address":"192.0.2.11","prefix":0}]"#,
+            r#"[{"address":"192.0.2.11","interface":"../all"}]"#,
+            r#"[{"address":"192.0.2.11"},{"address":"192.0.2.11"}]"#,
+        ] {
+            assert_eq!(load(invalid), configured, "{invalid}");
+        }
+    }
+}
