@@ -160,4 +160,5 @@ impl KeyProbe {
 /// Looks at all records that need a tag, except the opens, which may be too many for the lock of the state.
 fn has_untagged_records(state: &State) -> bool {
     state.deletes_pending().any(|(_, pending)| pending.tag.is_empty())
+        || state.address_list().is_some_and(|list| list.tag.is_empty())
 }

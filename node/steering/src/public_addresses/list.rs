@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use cluster::replica::Replica;
 use statedb::{AddressList, Command, State};
 use support::health_warning::HealthWarning;
@@ -31,6 +31,9 @@ pub const FILE: &str = "addresses.json";
 
 /// How long to wait after a list could not be accepted or saved.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The purpose of the list's tag. Without one, a voter could make a file server take any address.
+const PURPOSE: &str = "a list of public addresses";
 
 /// A checked list of public addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -109,7 +112,11 @@ impl ClusterAddresses {
     /// warns, and the result is false.
     pub fn accept(&self) -> bool {
         let Some(list) = self.replica.read(|state| state.address_list().cloned()) else { return true };
-        let checked = KnownAddresses::decode(&list.entries);
+        let checked = if self.replica.authenticator().accepts(PURPOSE, &list.entries, &list.tag) {
+            KnownAddresses::decode(&list.entries)
+        } else {
+            Err(anyhow!("it is not authenticated"))
+        };
         self.not_accepted.set(checked.as_ref().err().map(|error| {
             format!(
                 "it ignores the cluster's list of public addresses ({error}), and keeps the previous one: to replace the list, run `holdfast addresses add` on a file server"
@@ -139,7 +146,8 @@ impl ClusterAddresses {
             AddressList::BYTES_MAX
         );
         KnownAddresses::decode(&entries)?;
-        Ok(AddressList { revision, entries: entries.into(), tag: Vec::new() })
+        let tag = self.replica.authenticator().tag(PURPOSE, &entries);
+        Ok(AddressList { revision, entries: entries.into(), tag })
     }
 
     /// Checks that this node may propose a list.
@@ -199,7 +207,25 @@ impl ClusterAddresses {
 
     /// Follows the replicated list, saves it, and proposes the first one. Never returns.
     pub async fn run(self: Arc<Self>, data_dir: PathBuf) {
-        tokio::join!(self.follow(), self.keep_saved(&data_dir), self.propose_first());
+        tokio::join!(self.follow(), self.keep_saved(&data_dir), self.propose_first(), self.add_missing_tag());
+    }
+
+    /// A cluster from release 0.2.0 may adopt its list before it has a key.
+    async fn add_missing_tag(&self) {
+        let authenticator = self.replica.authenticator();
+        while self.has_samba && !authenticator.is_required() {
+            let revision = self.replica.read(|state| {
+                state.address_list().filter(|list| list.tag.is_empty()).map(|_| state.next_address_revision())
+            });
+            if let Some(revision) = revision
+                && authenticator.key_id().is_some()
+                && self.accept()
+                && let Ok(list) = self.proposal(revision, &self.get())
+            {
+                self.replica.propose_until_answered(Command::SetAddressList(list)).await;
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
     }
 
     async fn follow(&self) {
