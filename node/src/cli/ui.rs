@@ -106,7 +106,8 @@ impl http::Site for Page {
 
 impl Page {
     async fn status(&self) -> anyhow::Result<Value> {
-        let status = status::fetch_from(&self.node).await?;
+        // The sidecar's own reports are recent enough. New ones would wait for the slowest node.
+        let status = self.node.status().await.inspect(super::names::learn)?;
         let failovers = failovers::fetch(&self.node, None).await?;
         let failovers = failovers.iter().map(failovers::failover_json);
         Ok(json!({ "status": status::status_json(&status), "failovers": failovers.collect::<Vec<_>>() }))

@@ -47,6 +47,12 @@ impl Browser {
         self.call("Page.navigate", json!({ "url": url })).await;
     }
 
+    /// From now on, requests for these files get no response.
+    pub(super) async fn stall(&mut self, files: &[&str]) {
+        let patterns = Vec::from_iter(files.iter().map(|file| json!({ "urlPattern": format!("*/{file}*") })));
+        self.call("Fetch.enable", json!({ "patterns": patterns })).await;
+    }
+
     /// Waits until the visible text of an element has all these parts. Returns the text.
     pub(super) async fn shows(&mut self, selector: &str, parts: &[&str]) -> String {
         wait::until!(

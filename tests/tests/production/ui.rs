@@ -113,3 +113,18 @@ fn the_page_names_a_missing_clusterd() {
         browser.shows("body", &["its clusterd is not running"]).await;
     });
 }
+
+#[test(Packages(&["chromium", "fonts-liberation"]), Manual)]
+async fn the_page_says_why_it_waits_and_its_verdict_waits_for_no_other_part() {
+    let mut browser = Browser::start().await;
+    let cluster = Cluster::start(without_samba()).await.unwrap();
+    let page = Page::open(&cluster, 0);
+    browser.stall(&["activity.json", "events.json", "handles.json"]).await;
+
+    cluster.pause_sidecar(0);
+    browser.open(&page.url()).await;
+    browser.shows("#verdict", &["has not answered yet", "operator.sock"]).await;
+
+    cluster.resume_sidecar(0);
+    browser.shows("#verdict", &["0 handles"]).await;
+}
