@@ -272,7 +272,7 @@ fn status_text(status: &StatusResponse, is_verbose: bool) -> String {
         let lines = lines.iter().map(|line| printable(&(line.clone() + &id(line).unwrap_or_default())));
         lines.map(|line| format!("\n{kind}: {}\n", names::added_to(&line))).collect()
     };
-    text + &lines("note", &status.notes) + &lines("warning", &status.warnings)
+    text + &lines("warning", &status.warnings) + &lines("note", &status.notes)
 }
 
 fn nodes_table(status: &StatusResponse) -> String {

@@ -15,8 +15,8 @@ pub fn finding(cost: Cost, text: impl Into<String>) -> Finding {
 
 macro_rules! topics {
     ($($name:ident $id:literal $step:ident;)*) => {
-        /// The kinds of findings. Within the steps that depend on each other, a cause comes before its
-        /// consequences. Alerts use the ids, so an id never changes. The runbook explains each.
+        /// The kinds of findings. A cause comes before its consequences, and the status keeps this order.
+        /// Alerts use the ids, so an id never changes. The runbook explains each.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Topic { $(#[doc = $id] $name),* }
 
@@ -38,6 +38,23 @@ macro_rules! topics {
 }
 
 topics! {
+    // The machines, and the consensus between them.
+    Sidecar "sidecar" Unspecified;
+    Certificate "certificate" Unspecified;
+    Clock "clock" Unspecified;
+    Disk "disk" Unspecified;
+    Slow "slow" Unspecified;
+    Commit "commit" Commit;
+    Quorum "quorum" Unspecified;
+    // What the administrator has set up around Samba.
+    Observing "observing" Unspecified;
+    Drained "drained" Unspecified;
+    Hook "hook" Unspecified;
+    Monitor "monitor" Monitor;
+    InstalledSamba "installed-samba" Unspecified;
+    OtherSmbd "other-smbd" Unspecified;
+    Stopped "smbd-stopped" Unspecified;
+    // The steps of a takeover.
     SmbConf "smb-conf" Reach;
     Clusterd "clusterd" Reach;
     Smbd "smbd" Reach;
@@ -57,31 +74,18 @@ topics! {
     Key "key" Reclaim;
     Space "samba-space" Reclaim;
     Reclaim "reclaim" Reclaim;
-    Commit "commit" Commit;
     Fence "fence" Fence;
-    Monitor "monitor" Monitor;
+    // What follows for handles and clients.
     Unverified "unverified" Unspecified;
     Untried "untried" Unspecified;
     Handle "handle" Unspecified;
     LocalShare "local-share" Unspecified;
-    Remediation "remediation" Unspecified;
     MountUsers "mount-users" Unspecified;
-    Slow "slow" Unspecified;
     Standby "standby" Unspecified;
-    Stopped "smbd-stopped" Unspecified;
-    InstalledSamba "installed-samba" Unspecified;
-    OtherSmbd "other-smbd" Unspecified;
+    Remediation "remediation" Unspecified;
     Clients "clients" Unspecified;
-    Quorum "quorum" Unspecified;
-    Sidecar "sidecar" Unspecified;
     Spare "spare" Unspecified;
-    Drained "drained" Unspecified;
-    Observing "observing" Unspecified;
     Addresses "addresses" Unspecified;
-    Hook "hook" Unspecified;
-    Disk "disk" Unspecified;
-    Clock "clock" Unspecified;
-    Certificate "certificate" Unspecified;
     Settings "settings" Unspecified;
 }
 

@@ -78,7 +78,7 @@ pub struct Verdict {
     pub failure_tolerance: u32,
     /// The shares whose handles are lost while they are dirty.
     pub relaxed_shares: BTreeSet<String>,
-    /// One for each cause.
+    /// A cause comes before its consequences.
     pub findings: Vec<Finding>,
     /// Whether a node without a running `smbd` is useless. Otherwise a cluster manager may start one.
     needs_smbd: bool,
@@ -138,6 +138,7 @@ impl Verdict {
             () if !is_sound || all.iter().any(is_unproved) => Condition::Unverified,
             () => Condition::Protected,
         };
+        steps::sort_by_cause(&mut all);
         for node in &mut nodes {
             let own = all.iter().filter(|found| concerns(found, node) && cost(found) >= Cost::Protection);
             node.obstacles = own.map(|found| found.text.clone()).collect();

@@ -85,6 +85,18 @@ pub(crate) fn add_differences(nodes: &[NodeStatus], evidence: &Evidence<'_>, all
     }
 }
 
+/// The position of a finding's topic. `None`, and so first, for a topic of a newer release.
+fn rank(found: &Finding) -> Option<usize> {
+    Topic::ALL.iter().position(|topic| topic.is_of(found))
+}
+
+/// Puts failures before what only needs attention, and in each group causes before their consequences,
+/// whichever node has reported them.
+pub(crate) fn sort_by_cause(all: &mut [Finding]) {
+    // Within a topic, a lost vote is the consequence: a node cannot commit because its links are broken.
+    all.sort_by_key(|found| (cost(found) < Cost::Protection, rank(found), cost(found) == Cost::Vote));
+}
+
 fn is_in_chain(found: &Finding) -> bool {
     (Step::Reach..=Step::Reclaim).contains(&found.step()) && cost(found) >= Cost::Protection
 }
@@ -96,7 +108,7 @@ pub(crate) fn drop_consequences(all: &mut Vec<Finding>, counts: impl Fn(&&Findin
     let causes = all.clone();
     let cause = |node: &u64| {
         let own = causes.iter().filter(|found| is_in_chain(found) && found.node_ids.contains(node));
-        own.min_by_key(|found| (!counts(found), Topic::ALL.iter().position(|topic| topic.is_of(found))))
+        own.min_by_key(|found| (!counts(found), rank(found)))
     };
     all.retain(|found| {
         let is_apart = |it: &Finding| !Topic::Share.is_of(it) || it.node_ids.len() > found.node_ids.len();

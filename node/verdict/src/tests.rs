@@ -190,8 +190,30 @@ fn without_a_quorum_nothing_is_protected_and_no_node_is_ready() {
     for nodes in [[node(1), dead(2), dead(3)], [1, 2, 3].map(node)] {
         let verdict = Verdict::of(Evidence { has_quorum: false, ..evidence(&nodes) });
         assert_eq!((verdict.is_protected(), verdict.failure_tolerance), (false, 0));
-        assert!(texts(&verdict)[0].contains("of 2 other nodes are unreachable"), "{:?}", texts(&verdict));
+        assert!(texts(&verdict).concat().contains("of 2 other nodes are unreachable"), "{:?}", texts(&verdict));
         assert_eq!(verdict.admits_no_clients_because(1), Some("no leader with a quorum is reachable"));
+    }
+}
+
+#[test]
+fn a_cause_comes_before_its_consequences_whichever_node_has_it() {
+    let suffering = |node_id| {
+        let findings = vec![
+            Topic::Addresses.finding(Cost::Attention, "no address"),
+            Topic::Disk.finding(Cost::Attention, "little space"),
+            Topic::Clusterd.finding(Cost::Service, "not joined"),
+            Topic::Commit.finding(Cost::Vote, "stalled"),
+            Topic::Commit.finding(Cost::Protection, "broken link"),
+        ];
+        reporting(node_id, NodeReport { findings, ..NodeReport::default() })
+    };
+    for closed in 1..=3 {
+        let behind_firewall = || NodeStatus { report: None, ..node(closed) };
+        let nodes = [1, 2, 3].map(|id| if id == closed { behind_firewall() } else { suffering(id) });
+        let verdict = Verdict::of(Evidence { has_quorum: false, ..evidence(&nodes) });
+        let ids = Vec::from_iter(verdict.warnings().map(|found| &*found.id));
+        assert_eq!(ids, ["sidecar", "commit", "commit", "quorum", "clusterd", "disk", "addresses"]);
+        assert!(texts(&verdict)[1].ends_with("broken link"), "{verdict:#?}");
     }
 }
 
