@@ -4,6 +4,8 @@
 //! codes. Subcommands reach a node through [`connect`]; `api/rpc/ops.rs` serves their calls.
 
 mod addresses;
+mod archive;
+mod backup;
 mod close_reasons;
 mod config;
 pub mod connect;
@@ -27,6 +29,8 @@ mod pki;
 mod query;
 mod quorum;
 mod ready;
+mod report;
+mod restore;
 mod samba_check;
 mod settings;
 mod shares;
@@ -135,6 +139,13 @@ enum Verb {
     Doctor(doctor::Doctor),
     /// Says by its exit code whether this node should have clients. For Pacemaker and keepalived.
     Ready(ready::Ready),
+    /// Writes an archive with all that cannot be rebuilt: configuration, keys, settings and Samba's shared
+    /// databases. Clients keep working.
+    Backup(backup::Backup),
+    /// Makes this machine the node of a backup. Replaces no file, and starts nothing.
+    Restore(restore::Restore),
+    /// Writes an archive for a bug report, without secrets and names. Also works if the sidecar is down.
+    Report(report::Report),
     /// Prints a shell completion script.
     Completions {
         /// The shell.
@@ -190,6 +201,9 @@ pub fn main(newest_version: ClusterVersion) -> ExitCode {
         Verb::Pki(pki) => pki::run(&pki),
         Verb::Doctor(doctor) => return as_check(doctor::run(&doctor)),
         Verb::Ready(ready) => return as_check(ready::run(&ready)),
+        Verb::Backup(backup) => backup::run(&backup),
+        Verb::Restore(restore) => restore::run(&restore),
+        Verb::Report(report) => report::run(&report),
         Verb::Completions { shell } => {
             clap_complete::generate(shell, &mut command(), "holdfast", &mut io::stdout());
             Ok(())

@@ -200,6 +200,13 @@ async fn every_command_answers_its_question() {
         shown.iter().find(|value| value["name"] == "cluster.limits.locks_max").expect("it is shown");
     assert_eq!((&locks_max["value"], &locks_max["origin"]), (&77.into(), &"cluster".into()));
 
+    // The archives. backup.rs and report.rs test their contents.
+    let archives = TempDir::new().unwrap();
+    let [backup, report] = ["backup", "report"].map(|name| archives.path().join(name).display().to_string());
+    assert_eq!(operator.json("backup", &[&backup, "--config", &config])[0]["settings"], true);
+    assert_says(&text(&operator.run("restore", &[&backup, "--config", &config]).stderr), &["a sidecar runs"]);
+    assert_eq!(operator.json("report", &[&report, "--config", &config])[0]["with_names"], false);
+
     // DFS links of a node whose Samba is only a configuration.
     let links = DfsLinks::new(&config);
     let shown = &operator.json("dfs show", &["--config", &links.config])[0];

@@ -7,6 +7,7 @@
 extern crate runner;
 
 mod all_active;
+mod backup;
 mod booted;
 mod busy_files;
 mod certificates;
@@ -37,6 +38,7 @@ mod production;
 mod quorum;
 mod real_storage;
 mod rebuilt_node;
+mod report;
 mod slow_disks_and_cut_links;
 mod timeout;
 mod vfs_modules;

@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::{LimitsConfig, TimingConfig};
 
-/// The file in the data directory that names the generation. Missing if no node was ever forced.
-const FILE: &str = "generation";
+/// The file in the data directory that names the generation. Missing if no node was ever forced or restored.
+pub(crate) const FILE: &str = "generation";
 
 /// The files that are discarded with a generation. The others list the nodes, and what hooks have done.
 const OF_A_GENERATION: [&str; 6] = ["log", "applied", "applied.next", "vote", "election", "differs"];
@@ -71,6 +71,7 @@ pub(crate) struct StoredGeneration {
     /// The settings that this generation inherits from the previous one.
     pub(crate) timing: Option<TimingConfig>,
     pub(crate) limits: Option<LimitsConfig>,
+    pub(crate) remediation: Option<u64>,
     pub(crate) observes: Option<bool>,
 }
 

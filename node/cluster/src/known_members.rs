@@ -23,7 +23,7 @@ use crate::generation::{Generation, replace_file};
 use crate::members::Members;
 
 /// The copy in the data directory: a CRC-32 (little-endian), and a `KnownMembership`.
-const FILE: &str = "members";
+pub(crate) const FILE: &str = "members";
 
 /// The membership as this node knows it. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -107,16 +107,7 @@ pub(crate) fn to_pb(members: &Members, generation: Generation) -> pb::KnownMembe
 pub(crate) fn load(data_dir: &Path, generation: Generation) -> Option<Members> {
     let path = data_dir.join(FILE);
     let bytes = fs::read(&path).ok()?;
-    let decode = || {
-        let (checksum, message) = bytes.split_first_chunk()?;
-        let is_sound = crc32fast::hash(message) == u32::from_le_bytes(*checksum);
-        let known = pb::KnownMembership::decode(message).ok().filter(|_| is_sound)?;
-        let members = Members::try_from(known.membership?).ok()?;
-        // Each generation has a log of its own.
-        let position = members.position.filter(|_| generation == known.generation.into());
-        Some(Members { position, ..members })
-    };
-    decode().or_else(|| {
+    decode(&bytes, generation).or_else(|| {
         warn!(path = %path.display(), "ignoring a damaged copy of the membership");
         None
     })
@@ -124,6 +115,22 @@ pub(crate) fn load(data_dir: &Path, generation: Generation) -> Option<Members> {
 
 /// Replaces the copy.
 pub(crate) fn save(data_dir: &Path, members: &Members, generation: Generation) -> io::Result<()> {
+    replace_file(data_dir, FILE, &encode(members, generation))
+}
+
+/// The content of the copy.
+pub(crate) fn encode(members: &Members, generation: Generation) -> Vec<u8> {
     let message = to_pb(members, generation).encode_to_vec();
-    replace_file(data_dir, FILE, &[&crc32fast::hash(&message).to_le_bytes(), &message[..]].concat())
+    [&crc32fast::hash(&message).to_le_bytes(), &message[..]].concat()
+}
+
+/// The inverse of [`encode`]. `None` if the bytes are damaged.
+pub(crate) fn decode(bytes: &[u8], generation: Generation) -> Option<Members> {
+    let (checksum, message) = bytes.split_first_chunk()?;
+    let is_sound = crc32fast::hash(message) == u32::from_le_bytes(*checksum);
+    let known = pb::KnownMembership::decode(message).ok().filter(|_| is_sound)?;
+    let members = Members::try_from(known.membership?).ok()?;
+    // Each generation has a log of its own.
+    let position = members.position.filter(|_| generation == known.generation.into());
+    Some(Members { position, ..members })
 }

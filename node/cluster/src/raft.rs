@@ -42,6 +42,7 @@ mod voting;
 mod node;
 
 // What a node does: tasks and operations that use a `RaftNode`.
+pub mod backup;
 pub mod canary;
 mod discovery;
 pub mod disk_space;

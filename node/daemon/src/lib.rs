@@ -448,7 +448,8 @@ fn follow_mode(parts: &Parts, stop: &CancellationToken) -> Arc<Switch> {
     let files = samba.as_ref().map(|samba| files(samba.run_dir.clone()));
     let switch = Arc::new(Switch::new(parts.smbd.clone(), files));
     // `observe` in the file applies only to a new cluster, not to a node that joins or was forced.
-    let observes = cluster.observe && cluster.id.is_none() && parts.raft.is_of_first_generation();
+    let observes =
+        cluster.observe && parts.raft.members().cluster_id == 0 && parts.raft.is_of_first_generation();
     let (running, context) = (Arc::clone(&switch), parts.smbd.clone());
     let follow = async move {
         tokio::join!(running.run(observes), context.observed.run(&context.replica, &context.lease));

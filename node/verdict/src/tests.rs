@@ -190,7 +190,11 @@ fn without_a_quorum_nothing_is_protected_and_no_node_is_ready() {
     for nodes in [[node(1), dead(2), dead(3)], [1, 2, 3].map(node)] {
         let verdict = Verdict::of(Evidence { has_quorum: false, ..evidence(&nodes) });
         assert_eq!((verdict.is_protected(), verdict.failure_tolerance), (false, 0));
-        assert!(texts(&verdict).concat().contains("of 2 other nodes are unreachable"), "{:?}", texts(&verdict));
+        assert!(
+            texts(&verdict).concat().contains("of 2 other nodes are unreachable"),
+            "{:?}",
+            texts(&verdict)
+        );
         assert_eq!(verdict.admits_no_clients_because(1), Some("no leader with a quorum is reachable"));
     }
 }

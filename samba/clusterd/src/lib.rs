@@ -20,6 +20,7 @@
 
 #![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
 
+pub mod backup;
 mod connection;
 mod due_import;
 mod handshake;

@@ -270,7 +270,7 @@ pub fn export_to_ctdb(paths: &Paths, directory: &Path) -> anyhow::Result<Vec<Tra
     Ok(exported)
 }
 
-fn write(
+pub(crate) fn write(
     libtdb: &Tdb,
     databases: Databases,
     directory: &Path,

@@ -40,7 +40,7 @@ impl Role {
 }
 
 /// The roles that may call each method. A method without an entry is refused for all.
-pub const METHODS: [(&str, &[Role]); 39] = {
+pub const METHODS: [(&str, &[Role]); 40] = {
     use Role::{Node, Operator, SmbServer, Viewer};
     [
         // `Node` is allowed, because a starting node requests the status from its own address.
@@ -49,6 +49,7 @@ pub const METHODS: [(&str, &[Role]); 39] = {
         ("/holdfast.ops.v1.Ops/Failovers", &[Operator, Viewer]),
         ("/holdfast.ops.v1.Ops/Activity", &[Operator, Viewer]),
         ("/holdfast.ops.v1.Ops/Addresses", &[Operator, Viewer]),
+        ("/holdfast.ops.v1.Ops/Backup", &[Operator, Viewer]),
         ("/holdfast.ops.v1.Ops/Handles", &[Operator, Viewer]),
         ("/holdfast.ops.v1.Ops/ExplainHandle", &[Operator, Viewer]),
         ("/holdfast.ops.v1.Ops/CloseHandle", &[Operator]),

@@ -69,12 +69,14 @@ impl Authority {
     }
 
     /// The authority with which a node signs, if its certificates are in `tls`.
-    pub(crate) fn beside(tls: &Path) -> Self {
+    #[must_use]
+    pub fn beside(tls: &Path) -> Self {
         Self { dir: tls.with_file_name(PKI_DIR) }
     }
 
     /// Whether its key is here, and not kept offline.
-    pub(crate) fn has_key(&self) -> bool {
+    #[must_use]
+    pub fn has_key(&self) -> bool {
         self.dir.join(CA_KEY_FILE).exists()
     }
 

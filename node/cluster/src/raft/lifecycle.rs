@@ -20,7 +20,7 @@ use statedb::store::applied::AppliedStore;
 use statedb::store::election::{self, ElectionStore};
 use statedb::store::log;
 use statedb::store::tail::{LeftTail, Tail, Writer};
-use statedb::{ClusterVersion, Limits, LogId, Millis, NodeId, Owner, SettingsChange};
+use statedb::{ClusterVersion, Limits, LogId, Millis, NodeId, Owner, RemediationLimit, SettingsChange};
 use support::metrics::latencies;
 use support::tasks::{self, spawn_until};
 use tokio::sync::{oneshot, watch};
@@ -216,6 +216,7 @@ impl RaftNode {
 
     async fn load_and_start(mut config: RaftNodeConfig) -> Result<Arc<Self>, StartError> {
         let stored = config.open_generation().await?;
+        let remediation = stored.remediation.and_then(RemediationLimit::at).unwrap_or_default();
         let identity = config.identity(stored.generation).await?;
         // The liveness thread starts first, because loading the state may take as long as a service lease. So
         // an SMB service that has survived a restart of the sidecar keeps its lease.
@@ -264,7 +265,7 @@ impl RaftNode {
             liveness,
             stop,
         });
-        start_tasks(&node, &config, state_machine);
+        start_tasks(&node, &config, remediation, state_machine);
         Ok(node)
     }
 
@@ -293,7 +294,12 @@ impl RaftNode {
 }
 
 /// Starts the node's tasks. They keep running if Raft fails, so that `health::failed` reports the cause.
-fn start_tasks(raft: &Arc<RaftNode>, config: &RaftNodeConfig, state_machine: StateMachine) {
+fn start_tasks(
+    raft: &Arc<RaftNode>,
+    config: &RaftNodeConfig,
+    remediation: RemediationLimit,
+    state_machine: StateMachine,
+) {
     let node = || Arc::clone(raft);
     raft.liveness.participate(Arc::<RaftNode>::downgrade(raft));
     tasks::spawn_lasting("progress", raft.liveness.report_progress());
@@ -301,7 +307,7 @@ fn start_tasks(raft: &Arc<RaftNode>, config: &RaftNodeConfig, state_machine: Sta
         timing: config.timing.into(),
         limits: config.limits,
         observes: config.observes,
-        remediation: Default::default(),
+        remediation,
     };
     spawn_until(&raft.stop, "settings", settings_changes::propose_settings(node(), first));
     spawn_until(&raft.stop, "recovery", recovery::participate(node()));

@@ -435,16 +435,30 @@ pub async fn next_generation(raft: &RaftNode) -> io::Result<()> {
         forced_node = generation.forced_node,
         "a node was forced to serve alone; discarding all opens of the cluster, and restarting"
     );
-    let settings = raft.read(|state| state.settings().map(Values::of_cluster));
-    let (timing, limits) = settings.map(|values| (values.timing, values.limits)).unzip();
-    // An arming cluster restarts in observe mode: a missing node's `smbd` may still run without a lease.
-    let observes = raft.read(|state| state.settings().map(|settings| settings.mode != Mode::Protect));
-    let stored = StoredGeneration { pending: Some(entry), generation, timing, limits, observes };
+    let inherited = inherited_settings(raft);
     let data_dir = raft.storage.data_dir.clone();
     let (members, old) = (raft.members(), raft.identity.generation);
     // Only the copy of the membership outlives the log.
     os::run_blocking(move || {
+        // A node without a state passes on the settings that it has inherited, or got from a backup.
+        let inherited = inherited.map_or_else(|| StoredGeneration::open(&data_dir), Ok)?;
+        let stored = StoredGeneration { pending: Some(entry), generation, ..inherited };
         known_members::save(&data_dir, &members, old).and_then(|()| stored.save(&data_dir))
     })
     .await
+}
+
+/// The settings that outlive the state, in a new generation and in a backup. `None` if the state has none.
+pub(super) fn inherited_settings(raft: &RaftNode) -> Option<StoredGeneration> {
+    let settings = raft.read(|state| state.settings().copied())?;
+    let values = Values::of_cluster(&settings);
+    Some(StoredGeneration {
+        pending: None,
+        generation: Default::default(),
+        timing: Some(values.timing),
+        limits: Some(values.limits),
+        remediation: Some(values.remediation),
+        // An arming cluster restarts in observe mode: a missing node's `smbd` may still run without a lease.
+        observes: Some(settings.mode != Mode::Protect),
+    })
 }

@@ -521,6 +521,12 @@ impl Ops for OpsService {
         Ok(Response::new(pb::ActivityResponse { samples, sample_ms: SAMPLE_MS, unix_ms: unix_ms() }))
     }
 
+    async fn backup(&self, _: Request<pb::BackupRequest>) -> RpcResult<pb::BackupResponse> {
+        let files = cluster::raft::backup::of_node(&self.raft);
+        let files = files.map_err(|error| Status::failed_precondition(error.to_string()))?;
+        Ok(Response::new(pb::BackupResponse { files }))
+    }
+
     type HandlesStream = ReceiverStream<Result<pb::HandlesResponse, Status>>;
 
     async fn handles(&self, request: Request<pb::HandlesRequest>) -> RpcResult<Self::HandlesStream> {

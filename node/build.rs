@@ -1,0 +1,69 @@
+//! Collects the fixed parts of Holdfast's messages. They are the allow-list of `holdfast report`, which thus
+//! needs no care when a message is added.
+
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::path::Path;
+use std::{env, fs};
+
+use proc_macro2::{TokenStream, TokenTree};
+use syn::Lit;
+use walkdir::{DirEntry, WalkDir};
+
+/// The code whose messages can be in a log or in the status.
+const SOURCES: [&str; 7] = [
+    "../node",
+    "../proto/src",
+    "../samba/clusterd/src",
+    "../samba/frame/src",
+    "../samba/shim/src/abi/syslog.rs",
+    "../samba/src",
+    "../statedb/src",
+];
+
+fn main() -> Result<(), Box<dyn Error>> {
+    let mut phrases = BTreeSet::new();
+    for file in SOURCES.iter().flat_map(|root| WalkDir::new(root).into_iter().filter_entry(is_of_product)) {
+        let path = file?.into_path();
+        if path.extension().is_none_or(|extension| extension != "rs") {
+            continue;
+        }
+        // A new file is noticed too, because another file must declare its module.
+        println!("cargo::rerun-if-changed={}", path.display());
+        // A panic names its file.
+        phrases.insert(path.strip_prefix("..")?.display().to_string());
+        let text = fs::read_to_string(&path)?;
+        let code = text.split("\nmod tests {").next().unwrap_or_default();
+        // The compiler explains a syntax error better.
+        collect(code.parse().unwrap_or_default(), &mut phrases);
+    }
+    fs::write(Path::new(&env::var("OUT_DIR")?).join("phrases.txt"), Vec::from_iter(phrases).join("\n"))?;
+    Ok(())
+}
+
+fn is_of_product(entry: &DirEntry) -> bool {
+    let stem = entry.path().file_stem().unwrap_or_default();
+    !["tests", "simulation", "fixtures", "target"].iter().any(|name| stem == *name)
+}
+
+fn collect(code: TokenStream, phrases: &mut BTreeSet<String>) {
+    for (index, token) in code.into_iter().enumerate() {
+        match token {
+            TokenTree::Ident(name) if index == 0 && name == "doc" => return,
+            TokenTree::Group(group) => collect(group.stream(), phrases),
+            TokenTree::Literal(literal) => match Lit::new(literal) {
+                Lit::Str(text) => phrases.extend(fixed_parts(&text.value())),
+                Lit::CStr(text) => phrases.extend(fixed_parts(&text.value().to_string_lossy())),
+                _ => {}
+            },
+            TokenTree::Ident(_) | TokenTree::Punct(_) => {}
+        }
+    }
+}
+
+/// The parts of a format string that have several words. A single word could also be somebody's name.
+fn fixed_parts(format: &str) -> impl Iterator<Item = String> {
+    let parts = format.split('{').map(|part| part.rsplit('}').next().unwrap_or(part)).flat_map(str::lines);
+    let parts = parts.map(|part| part.trim_matches(|character: char| !character.is_alphanumeric()));
+    parts.filter(|part| part.contains(' ')).map(str::to_owned)
+}

@@ -1,0 +1,259 @@
+//! `holdfast backup`: one archive with all that the other nodes cannot give back to this one.
+//!
+//! ```text
+//!   holdfast-backup.json   the manifest
+//!   files/PATH             what `holdfast restore` writes to /PATH
+//!   smb.conf               for the administrator, who sets up Samba
+//! ```
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf, absolute};
+
+use anyhow::{Context, ensure};
+use clap::Args;
+use cluster::net::pki::{Authority, PKI_DIR};
+use cluster::raft::backup as state;
+use daemon::config::Config;
+use proto::pb::ops::v1::BackupRequest;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use walkdir::WalkDir;
+
+use super::archive::{Archive, Entry, LEN_MAX, TEMPORARY, is_plain};
+use super::connect::{ask, connect_to_socket};
+use super::findings::NeedsAttention;
+use super::output::{Output, print, printable, rfc3339};
+
+pub(super) const MANIFEST: &str = "holdfast-backup.json";
+pub(super) const FILES: &str = "files";
+
+/// The file in the data directory with the cluster's public addresses.
+pub(super) const ADDRESSES: &str = "addresses.json";
+
+/// The version of the archive's layout.
+pub(super) const FORMAT: u32 = 1;
+
+/// The arguments of both `backup` and `restore`.
+#[derive(Debug, Args)]
+pub(super) struct Backup {
+    /// The archive, such as /root/files1.tar.gz.
+    pub(super) file: PathBuf,
+    /// The configuration of this node.
+    #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG", default_value = "/etc/holdfast/holdfast.toml")]
+    pub(super) config: PathBuf,
+    /// The output format.
+    #[arg(long, value_enum, default_value_t)]
+    output: Output,
+}
+
+/// What a backup is of. Its paths are absolute.
+#[derive(Debug, Deserialize, Serialize)]
+pub(super) struct Manifest {
+    pub(super) format: u32,
+    pub(super) unix_ms: u64,
+    pub(super) node_id: u64,
+    pub(super) config: PathBuf,
+    pub(super) data_dir: PathBuf,
+    pub(super) operator_socket: PathBuf,
+    /// The copy of the persistent databases, in the data directory of `clusterd`.
+    pub(super) databases: Option<PathBuf>,
+    pub(super) has_ca: bool,
+    pub(super) has_key: bool,
+    pub(super) has_settings: bool,
+    /// What is missing or may be outdated. A restore repeats them.
+    pub(super) warnings: Vec<String>,
+}
+
+/// A backup in the making.
+#[derive(Default)]
+struct Collected {
+    archive: Archive,
+    /// The bytes of the files so far.
+    len: u64,
+    warnings: Vec<String>,
+}
+
+pub(super) fn run(backup: &Backup) -> anyhow::Result<()> {
+    let file = backup.file.display();
+    ensure!(!backup.file.exists(), "{file} exists: give the name of a new file");
+    let config = Config::load(&backup.config)?;
+    let config_file = absolute(&backup.config)?;
+    let mut collected = Collected::default();
+    collected.add_configuration(&config_file, &config)?;
+    let has_settings = collected.add_state(&config)?;
+    let databases = collected.add_databases(&config)?;
+    let manifest = Manifest {
+        format: FORMAT,
+        unix_ms: support::os::unix_ms(),
+        node_id: config.node.id,
+        config: config_file,
+        data_dir: absolute(&config.node.data_dir)?,
+        operator_socket: absolute(&config.node.operator_socket)?,
+        databases,
+        has_ca: !config.node.plain_text && Authority::beside(&config.node.tls).has_key(),
+        has_key: config.key_file().exists(),
+        has_settings,
+        warnings: collected.warnings,
+    };
+    collected.archive.0.insert(MANIFEST.into(), Entry::private(serde_json::to_vec_pretty(&manifest)?));
+    collected.archive.save(&backup.file)?;
+    let advice =
+        format!("Wrote {file}. It is not encrypted: keep it on another machine, as safe as root's password.");
+    backup.print(&manifest, &advice)
+}
+
+impl Backup {
+    /// Says what the archive has. Fails with [`NeedsAttention`] if there are warnings.
+    pub(super) fn print(&self, manifest: &Manifest, advice: &str) -> anyhow::Result<()> {
+        let Manifest { node_id, has_ca, has_key, has_settings, warnings, .. } = manifest;
+        let time = rfc3339(manifest.unix_ms).unwrap_or_default();
+        let has_databases = manifest.databases.is_some();
+        let mut text = format!("The backup of node {node_id} from {time} has its configuration, and:\n");
+        for (what, is_there, otherwise) in [
+            ("the cluster's settings", *has_settings, "no"),
+            ("the certificate authority", *has_ca, "no, its key is not on this node"),
+            ("the file servers' key", *has_key, "no, it is not on this node"),
+            ("Samba's databases", has_databases, "no, Holdfast does not keep them on this node"),
+        ] {
+            text += &format!("  {what:27}{}\n", if is_there { "yes" } else { otherwise });
+        }
+        text.extend(warnings.iter().map(|warning| format!("warning: {}\n", printable(warning))));
+        let document = json!({
+            "file": self.file.to_string_lossy(), "node_id": node_id, "time": time, "ca": has_ca, "key": has_key,
+            "settings": has_settings, "databases": has_databases, "warnings": warnings,
+        });
+        print(&if self.output == Output::Json { document.to_string() } else { text + advice })?;
+        if warnings.is_empty() { Ok(()) } else { Err(NeedsAttention::as_printed().into()) }
+    }
+}
+
+impl Collected {
+    /// Adds the directory of the configuration as a whole, and what the configuration names elsewhere.
+    fn add_configuration(&mut self, file: &Path, config: &Config) -> anyhow::Result<()> {
+        let Config { node, samba, storage, .. } = config;
+        let mut wanted = vec![
+            file.with_file_name(""),
+            node.hooks_dir.clone(),
+            config.key_file(),
+            config.key_required_file(),
+        ];
+        wanted.extend(storage.as_ref().map(|storage| storage.agents_dir.clone()));
+        if !node.plain_text {
+            wanted.extend([node.tls.clone(), node.tls.with_file_name(PKI_DIR)]);
+        }
+        // State must not come back, even if it is kept beside the configuration.
+        let mut skipped = vec![node.data_dir.clone()];
+        skipped.extend(node.memory_dir.clone());
+        skipped.extend(config.lease_page());
+        // A token that is used or revoked after the backup would be valid again.
+        skipped.push(node.tls.with_file_name(PKI_DIR).join("tokens"));
+        skipped.extend(samba.as_ref().map(|samba| samba.run_dir.clone()));
+        skipped.extend(config.clusterd().ok().map(|(paths, _)| paths.data_dir));
+        let skipped = skipped.iter().map(absolute).collect::<Result<Vec<_>, _>>()?;
+        for path in wanted {
+            let path = absolute(path)?;
+            ensure!(
+                !path.starts_with(absolute(&node.data_dir)?) && !skipped.contains(&path),
+                "{} is among the state of this node, which no backup may have: give it a directory of its own",
+                path.display()
+            );
+            let exists = path.try_exists().with_context(|| format!("cannot read {}", path.display()))?;
+            if exists && !self.archive.0.contains_key(&name_of(&path)?) {
+                self.add_tree(&path, &path, &skipped)?;
+            }
+        }
+        if let Some(samba) = samba {
+            match fs::read(&samba.smb_conf) {
+                Ok(content) => _ = self.archive.0.insert("smb.conf".into(), Entry::private(content)),
+                Err(error) => {
+                    self.warnings.push(format!("{} is left out: {error}", samba.smb_conf.display()))
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds `source` with all that is below it, to be restored as `target`. Symbolic links are followed,
+    /// because their targets would be lost with the machine.
+    fn add_tree(&mut self, source: &Path, target: &Path, skipped: &[PathBuf]) -> anyhow::Result<()> {
+        let entries = WalkDir::new(source).follow_links(true).into_iter();
+        for entry in entries.filter_entry(|entry| !skipped.iter().any(|path| path == entry.path())) {
+            let entry = match entry {
+                Err(error) if error.path().is_some_and(Path::is_symlink) => {
+                    self.warnings.push(format!("a broken symbolic link is left out: {error}"));
+                    continue;
+                }
+                entry => entry?,
+            };
+            let path = entry.path();
+            let metadata = entry.metadata()?;
+            if !metadata.is_file() && !metadata.is_dir() {
+                continue;
+            }
+            self.len += if metadata.is_file() { metadata.len() } else { 0 };
+            ensure!(
+                self.len <= LEN_MAX,
+                "with {}, the backup would exceed {} MiB",
+                path.display(),
+                LEN_MAX >> 20
+            );
+            let content = metadata.is_file().then(|| fs::read(path)).transpose();
+            let content =
+                content.with_context(|| format!("cannot read {}; are you root?", path.display()))?;
+            let name = name_of(&target.join(path.strip_prefix(source)?))?;
+            self.archive.0.insert(name, Entry { mode: metadata.permissions().mode(), content });
+        }
+        Ok(())
+    }
+
+    /// Adds the membership and the settings. Returns whether the settings were available.
+    fn add_state(&mut self, config: &Config) -> anyhow::Result<bool> {
+        let data_dir = &config.node.data_dir;
+        let answer = ask(async {
+            let node = connect_to_socket(&config.node.operator_socket).await?;
+            let files = node.answer(node.ops().backup(BackupRequest {}).await)?.files;
+            if !node.status().await?.has_quorum {
+                self.warnings.push("the node had no quorum, so the settings may be outdated".to_owned());
+            }
+            Ok(files)
+        });
+        let has_settings = answer.is_ok();
+        let files = answer.or_else(|error| {
+            self.warnings.push(format!("the cluster's settings are left out: {error:#}"));
+            state::of_directory(data_dir).context("no backup is possible yet: see `holdfast status`")
+        })?;
+        for (name, content) in files {
+            self.archive.0.insert(name_of(&data_dir.join(name))?, Entry::private(content));
+        }
+        let addresses = data_dir.join(ADDRESSES);
+        if addresses.try_exists().with_context(|| format!("cannot read {}", addresses.display()))? {
+            self.add_tree(&addresses, &addresses, &[])?;
+        }
+        Ok(has_settings)
+    }
+
+    /// Adds the persistent databases of `clusterd`, and returns their directory.
+    fn add_databases(&mut self, config: &Config) -> anyhow::Result<Option<PathBuf>> {
+        let Ok((paths, _)) = config.clusterd() else { return Ok(None) };
+        if !clusterd::transfer::has_joined(&paths) {
+            self.warnings
+                .push("clusterd did not serve, so other nodes may have had newer databases".to_owned());
+        }
+        let Some(current) = clusterd::backup::current(&paths)? else { return Ok(None) };
+        // The password hashes stay in the directory that has them anyway.
+        let temporary = tempfile::Builder::new().prefix(TEMPORARY).tempdir_in(&paths.data_dir)?;
+        let copy = temporary.path().join("copy");
+        clusterd::backup::copy(&paths, &copy).context("cannot copy Samba's databases")?;
+        self.add_tree(&copy, &current, &[])?;
+        Ok(Some(absolute(current)?))
+    }
+}
+
+/// The name of a path in the archive.
+fn name_of(path: &Path) -> anyhow::Result<PathBuf> {
+    let mut name = PathBuf::from(FILES);
+    name.extend(absolute(path)?.components().skip(1));
+    ensure!(is_plain(&name), "{} could not be restored: write this path without `..`", path.display());
+    Ok(name)
+}
