@@ -6,7 +6,7 @@ use protox::prost::Message;
 use protox::prost_reflect::prost_types::FileDescriptorSet;
 
 /// All `.proto` files of this crate.
-const PROTO_FILES: [&str; 8] = [
+const PROTO_FILES: [&str; 9] = [
     "proto/smb.proto",
     "proto/storage.proto",
     "proto/history.proto",
@@ -15,6 +15,7 @@ const PROTO_FILES: [&str; 8] = [
     "proto/handles.proto",
     "proto/events.proto",
     "proto/clusterd.proto",
+    "proto/join.proto",
 ];
 
 /// The encoded descriptions of all files, for gRPC reflection.

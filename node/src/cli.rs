@@ -3,6 +3,7 @@
 //! Each subcommand has a module with its arguments and output. This file has only their list and the exit
 //! codes. Subcommands reach a node through [`connect`]; `api/rpc/ops.rs` serves their calls.
 
+mod activation;
 mod addresses;
 mod archive;
 mod backup;
@@ -19,8 +20,10 @@ mod findings;
 mod from_ctdb;
 mod handles;
 mod init;
+mod join;
 mod leader;
 mod local_shares;
+mod machine;
 mod membership;
 mod names;
 mod nodes;
@@ -35,6 +38,7 @@ mod samba_check;
 mod settings;
 mod shares;
 mod status;
+mod token;
 mod ui;
 
 use std::path::{Path, PathBuf};
@@ -72,9 +76,14 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Writes the configuration and the certificates of a new cluster, and says what to do next.
+    /// Makes this file server the first node of a new cluster, and prints how the other machines join.
     #[command(after_help = init::EXAMPLE)]
     Init(init::Init),
+    /// Makes this machine a node of the cluster that has made the token. Can be repeated after a failure.
+    Join(join::Join),
+    /// Makes, lists and revokes the tokens with which machines join. Run it where `holdfast init` ran.
+    #[command(subcommand)]
+    Token(token::Token),
     /// Runs the sidecar of this node until it receives SIGTERM or SIGINT.
     Run {
         /// The configuration file.
@@ -92,8 +101,8 @@ enum Verb {
     Status(status::Status),
     /// Proves a failover: moves the clients of a node away and back, and reports each handle.
     Drill(nodes::OneNode),
-    /// Lists the nodes, the health of their sidecars and SMB services, and their lag. Adds, drains and
-    /// removes a node.
+    /// Lists the nodes, the health of their sidecars and SMB services, and their lag. Drains and removes a
+    /// node.
     #[command(visible_alias = "node")]
     Nodes(nodes::Nodes),
     /// Lists the shares and the nodes that serve them. Excludes shares from protection.
@@ -180,6 +189,8 @@ pub fn command() -> clap::Command {
 pub fn main(newest_version: ClusterVersion) -> ExitCode {
     let result = match Cli::parse().verb {
         Verb::Init(init) => init::run(init),
+        Verb::Join(join) => join::run(&join),
+        Verb::Token(token) => token::run(&token),
         Verb::Run { config } => return run(&config, |config| daemon::run(config, newest_version)),
         Verb::Clusterd { config } => return run(&config, |config| daemon::run_clusterd(&config)),
         Verb::Addresses(addresses) => addresses::run(&addresses),

@@ -6,5 +6,5 @@
 
 pub mod cli;
 
-pub use daemon::{config, telemetry};
+pub use daemon::{config, setup, telemetry};
 pub use {cluster, smbd, steering, support};

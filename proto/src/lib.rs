@@ -16,6 +16,7 @@
 
 pub mod convert;
 mod error;
+pub mod join;
 
 pub use error::WireError;
 /// Types generated from the `.proto` files, with one module for each package, such as `smb::v1`.

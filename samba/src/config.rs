@@ -346,6 +346,12 @@ impl SambaConfig {
         })
     }
 
+    /// The value of an option in `[global]`. Empty if it has none. Slow, because it parses all options.
+    #[must_use]
+    pub fn global(&self, option: &str) -> String {
+        TestparmOutput::parse(&self.printed).parameter(GLOBAL, &option.to_lowercase()).to_owned()
+    }
+
     /// Whether the nodes share the databases of their opens.
     #[must_use]
     pub fn shares_opens(&self) -> bool {

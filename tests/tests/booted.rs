@@ -5,7 +5,7 @@ use std::process::{Command, Output, Stdio};
 
 use harness::process::ProcessGroup;
 use nix::sched::{CloneFlags, unshare};
-use pulldown_cmark::{Event, Parser, Tag, TagEnd};
+use pulldown_cmark::{CodeBlockKind, Event, Parser, Tag, TagEnd};
 
 use crate::prelude::*;
 
@@ -27,6 +27,8 @@ pub(crate) struct Machine {
     pid: String,
     /// The directory that it shares with this machine.
     shared: PathBuf,
+    /// Whether it has the addresses of all machines, so that it cannot find its own.
+    shares_network: bool,
     pub(crate) copy: ProcessGroup,
 }
 
@@ -64,7 +66,14 @@ impl Machine {
             fs::read_to_string(&pid_file).ok().map(|pid| pid.trim().to_owned()).filter(|pid| !pid.is_empty()),
             "{name} is there"
         );
-        let machine = Self { name, address, pid, shared: shared.to_owned(), copy };
+        let machine = Self {
+            name,
+            address,
+            pid,
+            shared: shared.to_owned(),
+            shares_network: namespaces.is_empty(),
+            copy,
+        };
         let names = MACHINES.map(|(name, address)| format!("{address} {name}\n")).concat();
         fs::write(machine.path("/etc/hosts"), format!("127.0.0.1 localhost\n{names}")).unwrap();
         wait::blocking_until!(
@@ -92,6 +101,16 @@ impl Machine {
         let (out, error) = (text(&output.stdout), text(&output.stderr));
         assert!(output.status.success(), "{}: {command}: {}\n{out}{error}", self.name, output.status);
         out
+    }
+
+    /// Runs a command, and stores each token that it prints under the placeholder of the guides.
+    #[track_caller]
+    fn keep_tokens(&self, command: &str) {
+        let printed = self.run(command);
+        for token in printed.lines().filter_map(|line| line.trim().strip_prefix("holdfast join ")) {
+            let placeholder = if token.starts_with("voter.") { "VOTER_TOKEN" } else { "FILE_SERVER_TOKEN" };
+            fs::write(self.shared.join(placeholder), token).unwrap();
+        }
     }
 
     /// A path in its file system, as this machine sees it.
@@ -176,7 +195,9 @@ pub(crate) fn steps(guide: &str, section: &str) -> Vec<Step> {
         match event {
             Event::Start(Tag::Heading { .. }) => (heading, is_heading) = (String::new(), true),
             Event::End(TagEnd::Heading(_)) => (text, is_heading) = (String::new(), false),
-            Event::Start(Tag::CodeBlock(_)) => is_block = true,
+            // A fenced block shows what a command prints.
+            Event::Start(Tag::CodeBlock(kind)) => is_block = kind == CodeBlockKind::Indented,
+            Event::End(TagEnd::CodeBlock) if !is_block => text.clear(),
             Event::End(TagEnd::CodeBlock) => {
                 is_block = false;
                 let step = Step { text: std::mem::take(&mut text), block: std::mem::take(&mut block) };
@@ -263,9 +284,17 @@ pub(crate) fn follow_on(machine: &Machine, step: &Step, machines: &[Machine]) {
             // There is nobody to answer questions, and no network for recommended packages.
             ["apt", "install", ..] => drop(machine.run(&format!("{command} --yes --no-install-recommends"))),
             // These machines are virtual, too, and share their processors with other tests.
-            ["holdfast", "init", ..] => drop(machine.run(&format!("{command} --profile vm"))),
+            ["holdfast", "init", ..] => machine.keep_tokens(&format!("{command} --profile vm")),
             // So they have long times already. A change would take as long as these times.
-            ["holdfast", "settings", "set", ..] if !command.contains("observe") => {}
+            ["holdfast", "settings", ..] if !command.contains("observe") => {}
+            ["holdfast", "token", "create", ..] => machine.keep_tokens(command),
+            ["holdfast", "join", placeholder, ..] => {
+                let mut command = command.replace(placeholder, &format!("$(cat {placeholder})"));
+                if machine.shares_network {
+                    command += &format!(" --address {}", machine.address);
+                }
+                machine.run(&command);
+            }
             _ => drop(machine.run(command)),
         }
     }

@@ -11,6 +11,7 @@ use harness::{
     cluster::{RUN_AS, RUN_AS_HOLDFAST},
     net,
 };
+use proto::pb::ops::v1::{ChangeNodesRequest, NewNode, change_nodes_request::Change};
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 use serde_json::Value;
 use statedb::{CreateGuid, Reclaim, Request};
@@ -264,19 +265,26 @@ async fn every_command_answers_its_question() {
 
     // A new cluster.
     let dir = tempfile::tempdir().unwrap();
-    let [cluster_dir, of_voter] = ["cluster", "cluster/machines/c/holdfast.toml"]
-        .map(|name| dir.path().join(name).to_str().expect("UTF-8").to_owned());
-    let machines = ["--node", "a=127.0.0.1", "--node", "b=192.0.2.2", "--voter", "c=192.0.2.3"];
-    let init = [&["--dir", &cluster_dir], &machines[..]].concat();
-    let steps = printed(&operator.run("init", &init), 0);
+    let of_server = dir.path().join("holdfast.toml").to_str().expect("UTF-8").to_owned();
+    let samba = "[samba]\nrun_dir = \"/nonexistent\"\nsmb_conf = \"/nonexistent\"\n";
+    fs::write(&of_server, crate::joining::configuration(dir.path()) + samba).unwrap();
+    let init = ["--config", &of_server, "--name", "a", "--address", "127.0.0.1"];
     assert_says(
-        &steps,
-        &["this machine, a (node 1)", "/c/. root@192.0.2.3:", "systemctl enable --now holdfast"],
+        &printed(&operator.run("init", &init), 0),
+        &[
+            "a (127.0.0.1:7400) is node 1",
+            "holdfast run",
+            "holdfast join file-server.",
+            "holdfast join voter.",
+        ],
     );
-    assert!(dir.path().join("cluster/tls/key.pem").exists());
-    assert_says(&printed(&operator.run("config check", &[&of_voter]), 0), &["only votes"]);
-    assert_says(&text(&operator.run("init", &init).stderr), &["exists, so nothing was written"]);
-    let of_server = format!("{cluster_dir}/holdfast.toml");
+    assert_says(&text(&operator.run("init", &init).stderr), &["a node already, so nothing was written"]);
+    let token = &operator.json("token create", &["file-server", "--config", &of_server])[0];
+    let joined = operator.run("join", &[token["token"].as_str().unwrap(), "--config", &of_server]);
+    assert_says(&printed(&joined, 0), &["is node 1 already"]);
+    operator.json("token revoke", &[token["id"].as_str().unwrap(), "--config", &of_server]);
+    let tokens = operator.json("token list", &["--config", &of_server]);
+    assert_eq!(Vec::from_iter(tokens.iter().map(|token| &token["state"])), ["valid", "valid", "revoked"]);
     let unprotected = operator.run("shares unprotect", &["Scratch", "--config", &of_server]);
     assert_says(&printed(&unprotected, 0), &["on each file server", "systemctl restart holdfast"]);
     assert_says(&fs::read_to_string(&of_server).unwrap(), &["\nunprotected_shares = [\"scratch\""]);
@@ -360,9 +368,10 @@ async fn every_command_answers_its_question() {
         assert_eq!(refused.status.code(), Some(1));
     }
 
-    let (dir, config) = (TempDir::new().unwrap(), cluster.config_file(0).to_str().unwrap());
-    let new = ["new=127.0.0.1:1", "--voter", "--dir", dir.path().to_str().unwrap(), "--config", config];
-    assert_eq!(operator.json("nodes add", &new)[0]["node_id"], 4);
+    let new = NewNode { name: "new".to_owned(), address: "127.0.0.1:1".to_owned() };
+    let add = ChangeNodesRequest { change: Some(Change::Add(new)) };
+    wait::until!(cluster.operator(0).await.unwrap().change_nodes(add.clone()).await, "a fourth node");
+    cluster.wait_until("the fourth node", 0, |status| status.nodes.len() == 4).await.unwrap();
     assert_eq!(operator.ask_json(&cluster, 0, "nodes remove", &["new"])[0]["node_id"], 4);
 
     let mut all = leaves(&node::cli::command(), "");

@@ -11,7 +11,9 @@ use std::sync::{
 use nix::sched::{CloneFlags, unshare};
 
 use crate::{
-    booted::{MACHINES, Machine, SHARE, Step, connect, follow, follow_on, package, shell, steps},
+    booted::{
+        MACHINES, Machine, SHARE, Step, connect, follow, follow_on, in_own_network, package, shell, steps,
+    },
     prelude::*,
 };
 
@@ -20,20 +22,59 @@ fn the_guides_lead_from_the_package_to_a_protected_file_and_back() {
     with_addresses(install_and_use(samba()));
 }
 
+/// Nothing is prepared for a cluster: the servers have their own names, and only the first has the user.
+#[test(Samba, Networks, Systemd, Ci, Alone)]
+fn three_commands_lead_from_plain_samba_to_a_green_status_with_a_public_address() {
+    in_own_network(async {
+        let site = SambaSite::new(samba()).unwrap();
+        package(site.dir());
+        let mut machines = MACHINES.map(|machine| Machine::boot_connected(machine, site.dir()));
+        machines[0].serve(&site, "");
+        machines[1].configure_samba(&site, "netbios name = FILES2");
+        machines[1].run("systemctl restart smbd");
+        let guide = steps("all-active.md", "Set up");
+        let (installation, setup) = guide.split_first().unwrap();
+        follow(installation, &machines);
+
+        let refusal = machines[0].run("! holdfast init --topology all-active 2>&1");
+        for expected in ["posix locking = no", "byte-range locks", "--restart-samba --write-smb-conf"] {
+            assert!(refusal.contains(expected), "{refusal}");
+        }
+        machines[0].run("test ! -e /etc/holdfast/holdfast.toml && ! grep clustering /etc/samba/smb.conf");
+
+        setup.iter().for_each(|step| follow(step, &machines));
+        for machine in &machines {
+            let own = setup.iter().filter(|step| step.text.contains(&format!("On `{}`", machine.name)));
+            let commands: usize = own.map(|step| step.block.replace("\\\n", " ").lines().count()).sum();
+            assert!((1..=3).contains(&commands), "{commands} commands on {}", machine.name);
+            machine.until_healthy();
+            let configuration = "cat /etc/holdfast/holdfast.toml";
+            assert_eq!(machine.run(configuration), machines[0].run(configuration));
+        }
+        machines[0].run("! grep -F 192.0.2.10 /etc/holdfast/*.toml");
+        machines[2].run("test ! -e /etc/holdfast/clusterd.key && ! systemctl is-active holdfast-clusterd");
+
+        let client = Client::new(site.credentials());
+        let (_session, share) = connect(&client, "192.0.2.10").await;
+        let open = open_durable(&share, "report").await;
+        let serving = machines.iter().position(|machine| machine.run("ip address").contains(" 192.0.2.10/"));
+        machines[serving.unwrap()].cut_power();
+        let (_session, share) = connect(&client, "192.0.2.10").await;
+        reclaim(&share, &open).await.unwrap();
+    });
+}
+
 #[test(Samba, Networks, Systemd, Long, Alone)]
 fn the_guide_leads_to_a_green_status_with_debians_own_smb_conf() {
     with_addresses(async {
         let site = SambaSite::new(samba()).unwrap();
         package(site.dir());
-        let (machines, _) = install(&site, "include = /usr/share/samba/smb.conf\n");
+        let machines = install(&site, "include = /usr/share/samba/smb.conf\n");
         steps("install.md", "Protect").iter().for_each(|step| follow(step, &machines));
         machines.iter().for_each(Machine::until_healthy);
 
-        let list_in = |dir: &str| format!("grep ^unprotected_shares /etc/holdfast/{dir}/holdfast.toml");
-        machines[0].run("holdfast nodes add files3=192.0.2.4");
-        for list in [machines[1].run(&list_in(".")), machines[0].run(&list_in("machines/files3"))] {
-            assert!(list.contains("print$") && !list.contains(SHARE), "{list}");
-        }
+        let list = machines[1].run("grep ^unprotected_shares /etc/holdfast/holdfast.toml");
+        assert!(list.contains("print$") && !list.contains(SHARE), "{list}");
     });
 }
 
@@ -42,7 +83,7 @@ fn a_restart_of_the_sidecar_keeps_smbd_and_a_stop_gets_no_machine_rebooted() {
     with_addresses(async {
         let site = SambaSite::new(samba()).unwrap();
         package(site.dir());
-        let (machines, _) = install(&site, "");
+        let machines = install(&site, "");
         steps("install.md", "Protect").iter().for_each(|step| follow(step, &machines));
         let [agent, calls] = ["agent", "calls"].map(|name| site.dir().join(name));
         write_program(&agent, &format!("cat >>{calls:?}"));
@@ -78,7 +119,7 @@ fn the_guide_updates_samba_on_separate_servers_under_a_busy_client() {
     with_addresses(async {
         let site = SambaSite::new(samba()).unwrap();
         package(site.dir());
-        let (machines, _) = install(&site, "");
+        let machines = install(&site, "");
         steps("install.md", "Protect").iter().for_each(|step| follow(step, &machines));
         let writes = Arc::<AtomicU64>::default();
         let is_done = Arc::<AtomicBool>::default();
@@ -105,15 +146,14 @@ fn with_addresses(test: impl Future<Output = ()>) {
     runtime.block_on(test);
 }
 
-/// HOLDFAST_EARLIER_PACKAGE is the absolute path of a .deb of an earlier commit.
+/// HOLDFAST_EARLIER_PACKAGE is the absolute path of the .deb of release 0.2.0.
 #[test(Manual, Samba, Smbclient, Networks, Systemd, Alone)]
 fn an_upgrade_from_an_earlier_package_loses_no_handle_of_a_busy_client() {
     let earlier = std::env::var("HOLDFAST_EARLIER_PACKAGE").expect("set HOLDFAST_EARLIER_PACKAGE");
     with_addresses(async {
         let site = SambaSite::new(samba()).unwrap();
         fs::copy(earlier, site.dir().join("holdfast_earlier.deb")).unwrap();
-        let (machines, _) = install(&site, "");
-        steps("install.md", "Protect").iter().for_each(|step| follow(step, &machines));
+        let machines = install_without_tokens(&site);
         fs::remove_file(site.dir().join("holdfast_earlier.deb")).unwrap();
         package(site.dir());
         let (writes, is_done) = (Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
@@ -245,39 +285,47 @@ fn restart_and_stop(machine: &Machine) {
     machine.until_healthy();
 }
 
-/// Installs the package in the directory of the site. Also returns the lines that were added to smb.conf.
-/// They end with `more`.
-fn install(site: &SambaSite, more: &str) -> ([Machine; 3], String) {
+/// Installs the package in the directory of the site. The file servers have these further global options.
+fn install(site: &SambaSite, options: &str) -> [Machine; 3] {
     let machines = MACHINES.map(|machine| Machine::boot(machine, site.dir()));
-    let [files1, files2, _] = &machines;
-    for machine in [files1, files2] {
-        machine.serve(site, "");
-    }
-
-    let mut options = String::new();
-
+    machines[..2].iter().for_each(|machine| machine.serve(site, options));
     for step in steps("install.md", "Install") {
-        if step.block.contains("durable handles = yes") {
-            options = step.block + more;
-            for machine in [files1, files2] {
-                machine.configure_samba(site, &options);
-            }
-            continue;
-        }
-        let smbd = files1.main_pid("smbd");
+        let smbd = machines[0].main_pid("smbd");
         follow(&step, &machines);
-        if step.block.contains("apt install") {
-            assert_eq!(files1.main_pid("smbd"), smbd, "installing the package does not restart smbd");
+        if !step.block.contains("restart smbd") {
+            assert_eq!(machines[0].main_pid("smbd"), smbd, "{}", step.block);
         }
     }
+    machines
+}
 
-    (machines, options)
+/// Sets up a protecting cluster with the commands of release 0.2.0.
+fn install_without_tokens(site: &SambaSite) -> [Machine; 3] {
+    let machines = MACHINES.map(|machine| Machine::boot(machine, site.dir()));
+    follow(&steps("install.md", "Install")[0], &machines);
+    for machine in &machines[..2] {
+        machine.serve(site, "posix locking = no");
+        machine.run("systemctl stop smbd");
+    }
+    machines[0].run(
+        "holdfast init --profile vm --node files1=192.0.2.1 --node files2=192.0.2.2 --voter vote=192.0.2.3 &&
+        mv /etc/holdfast/machines . && mkdir machines/files1",
+    );
+    for machine in &machines {
+        machine.run(&format!(
+            "cp -r machines/{}/. /etc/holdfast && systemctl enable --now holdfast",
+            machine.name
+        ));
+    }
+    machines[..2].iter().for_each(|machine| drop(machine.run("systemctl start smbd")));
+    machines.iter().for_each(Machine::until_healthy);
+    machines
 }
 
 async fn install_and_use(samba: SambaTools) {
     let site = SambaSite::new(samba).unwrap();
     package(site.dir());
-    let (mut machines, options) = install(&site, "");
+    let mut machines = install(&site, "");
     let files1 = &machines[0];
 
     // While Holdfast observes, smbd needs no sidecar.
@@ -290,6 +338,10 @@ async fn install_and_use(samba: SambaTools) {
     share.create(CreateRequest::new("observed")).await.unwrap();
     assert_eq!(files1.main_pid("smbd"), smbd, "the switch does not restart smbd");
     observed.drop_connection().await;
+
+    for machine in &machines {
+        machine.run("! grep ^observe /etc/holdfast/*.toml && ! holdfast status | grep 'other settings'");
+    }
 
     // Other users cannot lock Samba's databases.
     let readable = "find /run/samba -perm /077 -name locking.tdb -o -perm /077 -name brlock.tdb";
@@ -313,7 +365,7 @@ async fn install_and_use(samba: SambaTools) {
 
     // A machine is replaced, and another one gets a new address.
     machines[1] = Machine::boot(MACHINES[1], site.dir());
-    machines[1].serve(&site, &options);
+    machines[1].serve(&site, "");
     namespace[..2].iter().for_each(|step| follow_on(&machines[1], step, &machines));
     let smbd = machines[0].main_pid("smbd");
     for section in ["Replace a machine", "Change an address"] {

@@ -25,6 +25,7 @@ mod full_disks;
 mod gray_faults;
 mod grpc;
 mod installation;
+mod joining;
 mod late_storage;
 mod linux_client;
 mod many_clients;

@@ -116,7 +116,7 @@ async fn an_edited_list_adds_no_node_and_status_says_so() {
     let more = r#"nodes = [{ id = 44, address = "127.0.0.1:1" }, { id = 55, address = "127.0.0.1:2" },"#;
     replace_in(cluster.config_file(0), "nodes = [", more);
     cluster.start_sidecar(0).unwrap();
-    cluster.wait_for_warning(1, "only `holdfast nodes add` adds a node").await.unwrap();
+    cluster.wait_for_warning(1, "only `holdfast join` adds a node").await.unwrap();
     cluster.wait_for_members().await.unwrap();
 
     cluster.kill(0).unwrap();

@@ -97,6 +97,12 @@ macro_rules! settable_limits {
                 vec![$((stringify!($name), &mut self.$name)),+]
             }
 
+            /// The values that differ from their defaults, and those of `others` for the rest.
+            #[must_use]
+            pub fn or(self, others: Self) -> Self {
+                Self { $($name: if self.$name == Limits::DEFAULT.$name { others.$name } else { self.$name }),+ }
+            }
+
             fn with_bounds(&self) -> Vec<(&'static str, u64, (u64, &'static str))> {
                 vec![$((stringify!($name), self.$name, $max)),+]
             }
@@ -130,7 +136,7 @@ impl Peer {
         Self { id, name: String::new(), address }
     }
 
-    /// Checks the name of a node. It becomes the name of a directory, and must not look like an id.
+    /// Checks the name of a node. It must not look like an id.
     ///
     /// # Errors
     ///

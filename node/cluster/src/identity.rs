@@ -133,7 +133,7 @@ impl Identity {
         }
         let Some(member) = members.get(from) else {
             return Err(RefusedSender::Mismatch(format!(
-                "node {from} is not a member of the cluster: it was removed, or not added by `holdfast nodes add`"
+                "node {from} is not a member of the cluster: it was removed, or has not run `holdfast join`"
             )));
         };
         if address.is_some_and(|address| address != checksum(&member.address)) {

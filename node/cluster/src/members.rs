@@ -138,6 +138,11 @@ impl Members {
     /// Adds a learner, and returns its id. Idempotent until that node votes.
     pub(crate) fn add(&mut self, name: &str, address: &str) -> Result<u64, RefusedChange> {
         let id = self.last_node_id.checked_add(1).ok_or(RefusedChange::Full)?;
+        self.add_as(id, name, address)
+    }
+
+    /// Like [`Self::add`], with an id that no node has ever had.
+    pub(crate) fn add_as(&mut self, id: u64, name: &str, address: &str) -> Result<u64, RefusedChange> {
         let new = Peer { id, name: name.to_owned(), address: address.to_owned() };
         new.problem().map_or(Ok(()), |problem| Err(RefusedChange::Invalid(problem)))?;
         let clashes = |node: &Member| {
@@ -151,7 +156,7 @@ impl Members {
         let slot = (0..NODES_MAX).find(is_free).ok_or(RefusedChange::Full)?;
         self.nodes
             .insert(id, Member { name: new.name, address: new.address, slot, standing: Standing::Joining });
-        self.last_node_id = id;
+        self.last_node_id = self.last_node_id.max(id);
         Ok(id)
     }
 

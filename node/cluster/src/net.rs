@@ -6,6 +6,7 @@ mod authorize;
 pub mod connection_limits;
 pub mod hand_off;
 pub(crate) mod host_names;
+pub mod join;
 pub mod listen;
 pub(crate) mod peer_stream;
 pub mod pki;

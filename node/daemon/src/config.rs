@@ -3,6 +3,9 @@
 //! One TOML file holds both. It is read once and checked as a whole: [`Config::load`] reports all problems
 //! together. The configuration is passed as a value; nothing here is global. Each part defines and checks its
 //! own section, and this module assembles them.
+//!
+//! The file can be the same on all nodes, because the [`NodeFile`] beside it says which node this is. Without
+//! that file, as in release 0.2.0, the configuration has `[cluster] nodes` and `[node] id`.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -15,6 +18,7 @@ use steering::public_addresses::{self, PublicAddressConfig};
 use storage::config::StorageConfig;
 use support::config::{Problems, is_loopback, too_long_for_a_socket};
 
+use crate::setup::node_file::{Initial, NodeFile, Role};
 use crate::telemetry::{self, LogFormat};
 
 /// The configuration file of a node.
@@ -29,6 +33,12 @@ pub struct Config {
     pub samba: Option<SambaConfig>,
     /// The storage of Samba's shares. Without it, no storage is fenced.
     pub storage: Option<StorageConfig>,
+    /// Where the file is.
+    #[serde(skip)]
+    pub path: PathBuf,
+    /// The file beside it, whose values are in the other fields too.
+    #[serde(skip)]
+    pub node_file: Option<NodeFile>,
 }
 
 /// The part of the configuration that is the same on all nodes. Peers refuse a node with another name of the
@@ -44,13 +54,13 @@ pub struct ClusterConfig {
     pub id: Option<String>,
     /// The nodes of a new cluster. Later, only this node's own entry has an effect, and the other entries
     /// help it to find the cluster.
+    #[serde(default)]
     pub nodes: Vec<Peer>,
     /// The initial public addresses. They apply only until the cluster has a list of its own.
     #[serde(default)]
     pub public_addresses: Vec<PublicAddressConfig>,
     /// Whether a new cluster only observes.
-    #[serde(default)]
-    pub observe: bool,
+    pub observe: Option<bool>,
     /// The initial timeouts of a new cluster.
     #[serde(default)]
     pub timing: WrittenTiming,
@@ -64,6 +74,7 @@ pub struct ClusterConfig {
 #[serde(deny_unknown_fields)]
 pub struct NodeConfig {
     /// The id of this node in `[cluster] nodes`.
+    #[serde(default)]
     pub id: u64,
     /// The address to listen on, if it differs from the node's address in `[cluster] nodes`. Set it behind a
     /// NAT, or to listen on all interfaces.
@@ -125,11 +136,96 @@ impl Config {
         let file = path.display();
         let text =
             std::fs::read_to_string(path).with_context(|| format!("cannot read the configuration {file}"))?;
-        let config: Self =
-            toml::from_str(&text).with_context(|| format!("the configuration {file} cannot be parsed"))?;
+        Self::parse(path, &text, NodeFile::load(path)?)
+    }
+
+    /// Like [`Self::load`], for the contents of the two files.
+    ///
+    /// # Errors
+    ///
+    /// If the text cannot be parsed, or if [`Config::problems`] finds any problem.
+    pub fn parse(path: &Path, text: &str, node_file: Option<NodeFile>) -> anyhow::Result<Self> {
+        let mut file = path.display().to_string();
+        let mut config: Self =
+            toml::from_str(text).with_context(|| format!("the configuration {file} cannot be parsed"))?;
+        config.path = path.to_owned();
+        let beside = NodeFile::beside(path).display().to_string();
+        let names_a_node = config.node.id != 0 || !config.cluster.nodes.is_empty();
+        if let Some(node_file) = node_file {
+            ensure!(
+                !names_a_node,
+                "{beside} says which node this is: remove [cluster] nodes and [node] id from {file}"
+            );
+            config.adopt(node_file);
+            file += &format!(" with {beside}");
+        } else {
+            ensure!(
+                names_a_node,
+                "this machine is not a node, because {beside} is missing: run `holdfast init` or `holdfast join`"
+            );
+        }
         let problems = config.problems();
         ensure!(problems.is_empty(), "the configuration {file} is not usable:\n{}", Problems(problems));
         Ok(config)
+    }
+
+    fn adopt(&mut self, file: NodeFile) {
+        self.node.id = file.id;
+        self.cluster.id.clone_from(&file.cluster_id);
+        self.cluster.nodes.clone_from(&file.nodes);
+        if let Some(initial) = &file.initial {
+            self.cluster.public_addresses.extend_from_slice(&initial.public_addresses);
+        }
+        if file.role == Role::Voter {
+            self.samba = None;
+            self.storage = None;
+            self.node.handle_socket = None;
+        }
+        self.node_file = Some(file);
+    }
+
+    /// Whether this node may serve files.
+    #[must_use]
+    pub fn role(&self) -> Role {
+        match &self.node_file {
+            Some(file) => file.role,
+            None if self.samba.is_some() || self.node.handle_socket.is_some() => Role::FileServer,
+            None => Role::Voter,
+        }
+    }
+
+    fn initial(&self) -> Option<&Initial> {
+        self.node_file.as_ref()?.initial.as_ref()
+    }
+
+    /// Whether a new cluster only observes.
+    #[must_use]
+    pub fn observes_at_first(&self) -> bool {
+        self.cluster.observe == Some(true) || self.initial().is_some_and(|initial| initial.observe)
+    }
+
+    /// `[cluster] public_addresses` without those that `holdfast init` has added.
+    pub(crate) fn written_public_addresses(&self) -> &[PublicAddressConfig] {
+        let all = &self.cluster.public_addresses;
+        let added = self.initial().map_or(&[][..], |initial| &initial.public_addresses);
+        all.strip_suffix(added).unwrap_or(all)
+    }
+
+    /// The timeouts of a new cluster.
+    #[must_use]
+    pub fn first_timing(&self) -> TimingConfig {
+        let timeout = self.initial().and_then(|initial| initial.node_down_after_ms);
+        timeout.map_or_else(|| self.cluster.timing.into(), TimingConfig::following)
+    }
+
+    /// The nodes that other settings may name. The list in a [`NodeFile`] follows the membership, so with
+    /// one, any node may be named. Otherwise a removal would keep the other sidecars from starting.
+    fn nameable_nodes(&self) -> Vec<Peer> {
+        let dfs = self.samba.iter().flat_map(|samba| &samba.dfs);
+        let servers = dfs.flat_map(|dfs| &dfs.servers).map(|server| server.node);
+        let preferred = self.cluster.public_addresses.iter().filter_map(|address| address.preferred_node);
+        let named = servers.chain(preferred).filter(|_| self.node_file.is_some());
+        self.cluster.nodes.iter().cloned().chain(named.map(|id| Peer::unnamed(id, String::new()))).collect()
     }
 
     /// The path of the shared page from which the local SMB service reads its lease. For an SMB server that
@@ -183,8 +279,8 @@ impl Config {
         Peer::problems(nodes, self.cluster.id.is_none(), &mut problems);
         let addresses = &self.cluster.public_addresses;
         let are_separate = self.samba.as_ref().is_some_and(|samba| samba.clusterd.is_none());
-        problems.extend(public_addresses::config::problems(addresses, nodes, are_separate));
-        TimingConfig::from(self.cluster.timing).problems(&mut problems);
+        problems.extend(public_addresses::config::problems(addresses, &self.nameable_nodes(), are_separate));
+        self.first_timing().problems(&mut problems);
         self.cluster.limits.problems(&mut problems);
         if !nodes.iter().any(|node| node.id == self.node.id) {
             problems.push(format!("[node] id = {}: the cluster has no such node", self.node.id));
@@ -229,7 +325,8 @@ impl Config {
         }
         if let Some(samba) = &self.samba {
             samba.problems(&mut problems);
-            problems.extend(samba.dfs.iter().flat_map(|dfs| dfs.problems(nodes, self.node.id)));
+            problems
+                .extend(samba.dfs.iter().flat_map(|dfs| dfs.problems(&self.nameable_nodes(), self.node.id)));
         }
         problems
     }

@@ -5,6 +5,7 @@
 
 pub mod api;
 pub mod config;
+pub mod setup;
 pub mod telemetry;
 
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
@@ -282,13 +283,13 @@ async fn start_parts(
         data_dir: config.node.data_dir.clone(),
         memory_dir: config.node.memory_dir.clone(),
         log_limits: LogLimits::DEFAULT,
-        timing: config.cluster.timing.into(),
+        timing: config.first_timing(),
         lease: Arc::clone(&lease),
         cluster_name: config.cluster.name.clone(),
         cluster_id: config.cluster.parsed_id(),
         limits: config.cluster.limits.into(),
         newest_version,
-        observes: config.cluster.observe,
+        observes: config.observes_at_first(),
         observers: vec![Arc::clone(&history) as _],
     })
     .await
@@ -375,10 +376,11 @@ async fn serve_grpc(
 ) -> anyhow::Result<Vec<JoinHandle<()>>> {
     let Parts { config, transport, raft, .. } = &**parts;
     let clusterd = config.clusterd().ok().map(|(paths, _)| paths.peers_socket().into());
-    let Sorted { calls, outside_calls, peer_streams, beats } =
+    let Sorted { calls, outside_calls, peer_streams, beats, joins } =
         listen::sorted(listener, transport.clone(), clusterd).context("cannot start the listener thread")?;
     raft.liveness().serve(beats);
     spawn_until(stop, "peer-streams", stream_server::serve_peer_streams(Arc::clone(raft), peer_streams));
+    spawn_until(stop, "admission", setup::admission::run(Arc::clone(parts), joins));
     let process_nonce = rand::random();
     let peers = RaftService::server(Arc::clone(raft), Arc::clone(parts));
     let handles = HandleService::server(Arc::clone(raft), point.clone());
@@ -443,13 +445,14 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
 /// Starts the tasks of observe mode. A node without Samba runs them too, because the switch to protection
 /// waits for all nodes.
 fn follow_mode(parts: &Parts, stop: &CancellationToken) -> Arc<Switch> {
-    let Config { cluster, node, samba, .. } = &*parts.config;
+    let Config { node, samba, .. } = &*parts.config;
     let files = |run_dir| ModeFiles { data_dir: node.data_dir.clone(), run_dir };
     let files = samba.as_ref().map(|samba| files(samba.run_dir.clone()));
     let switch = Arc::new(Switch::new(parts.smbd.clone(), files));
     // `observe` in the file applies only to a new cluster, not to a node that joins or was forced.
-    let observes =
-        cluster.observe && parts.raft.members().cluster_id == 0 && parts.raft.is_of_first_generation();
+    let observes = parts.config.observes_at_first()
+        && parts.raft.members().cluster_id == 0
+        && parts.raft.is_of_first_generation();
     let (running, context) = (Arc::clone(&switch), parts.smbd.clone());
     let follow = async move {
         tokio::join!(running.run(observes), context.observed.run(&context.replica, &context.lease));

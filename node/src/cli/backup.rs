@@ -18,6 +18,7 @@ use daemon::config::Config;
 use proto::pb::ops::v1::BackupRequest;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use steering::public_addresses::list::FILE as ADDRESSES;
 use walkdir::WalkDir;
 
 use super::archive::{Archive, Entry, LEN_MAX, TEMPORARY, is_plain};
@@ -27,9 +28,6 @@ use super::output::{Output, print, printable, rfc3339};
 
 pub(super) const MANIFEST: &str = "holdfast-backup.json";
 pub(super) const FILES: &str = "files";
-
-/// The file in the data directory with the cluster's public addresses.
-pub(super) const ADDRESSES: &str = "addresses.json";
 
 /// The version of the archive's layout.
 pub(super) const FORMAT: u32 = 1;

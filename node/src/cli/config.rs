@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Subcommand;
-use cluster::config::TimingConfig;
 use daemon::config::Config as NodeConfig;
 use proto::pb::ops::v1::{SettingsRequest, SettingsResponse};
 use serde_json::json;
@@ -51,7 +50,7 @@ fn check(file: &Path) -> anyhow::Result<()> {
         config.node.id,
         config.cluster.nodes.len(),
         config.cluster.name,
-        statedb::Timing::from(TimingConfig::from(config.cluster.timing))
+        statedb::Timing::from(config.first_timing())
     ))
     .map(drop)
 }
@@ -95,7 +94,11 @@ fn effective(
     flatten("", &toml::Table::try_from(config)?, &mut all);
     flatten("", written, &mut in_file);
     let of_file = all.into_iter().map(|(name, value)| {
-        let origin = if in_file.contains_key(&name) { "file" } else { "default" };
+        let origin = match &*name {
+            "cluster.id" | "cluster.nodes" | "node.id" if config.node_file.is_some() => "node.toml",
+            _ if in_file.contains_key(&name) => "file",
+            _ => "default",
+        };
         (name, (value, origin))
     });
     let mut values: BTreeMap<_, _> = of_file.collect();

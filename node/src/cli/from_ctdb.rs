@@ -36,20 +36,15 @@ fn column(command: &[&str], column: usize) -> anyhow::Result<Vec<String>> {
     Ok(text.lines().skip(1).filter_map(|line| Some(line.split('|').nth(column)?.to_owned())).collect())
 }
 
-/// CTDB's nodes as `NAME=ADDRESS`, with their host names if these are known.
-pub(super) fn nodes() -> anyhow::Result<Vec<String>> {
-    let named = |(id, address): (u64, String)| {
-        let found = Command::new("getent").args(["hosts", &address]).output().map(|it| it.stdout);
-        let found = String::from_utf8(found.unwrap_or_default()).unwrap_or_default();
-        let name =
-            found.split_whitespace().nth(1).and_then(|name| name.split('.').next()).unwrap_or_default();
-        if Peer::check_name(name).is_ok() {
-            format!("{name}={address}")
-        } else {
-            format!("files{id}={address}")
-        }
+/// CTDB's nodes. The id of each is its number plus one. A deleted line of the nodes file keeps its number.
+pub(super) fn nodes() -> anyhow::Result<Vec<Peer>> {
+    let node = |(number, address): (String, String)| {
+        let number: u32 = number.parse().with_context(|| format!("`ctdb nodestatus` prints {number}"))?;
+        let address = super::machine::with_port(&address).map_err(anyhow::Error::msg)?;
+        Ok(Peer::unnamed(u64::from(number) + 1, address))
     };
-    Ok((1..).zip(column(&["nodestatus", "all"], 2)?).map(named).collect())
+    let command = ["nodestatus", "all"];
+    column(&command, 1)?.into_iter().zip(column(&command, 2)?).map(node).collect()
 }
 
 /// The directory of the persistent databases, and how many records they have.

@@ -57,8 +57,6 @@ enum Verb {
     /// Confirms that a dead node cannot write to the storage any more, so that its clients fail over. Switch
     /// its machine off first: otherwise its old writes can overwrite newer data.
     ConfirmFence(OneNode),
-    /// Adds a node, and writes its configuration and its certificate. It votes when it has caught up.
-    Add(membership::Add),
     /// Removes a node that is drained or down, unless that would cost the quorum.
     Remove(OneNode),
 }
@@ -95,7 +93,6 @@ pub(super) fn run(nodes: &Nodes) -> anyhow::Result<()> {
         Some(Verb::Drain(drain)) => self::drain(drain),
         Some(Verb::Undrain(undrain)) => self::undrain(undrain),
         Some(Verb::ConfirmFence(node)) => confirm_fence(node),
-        Some(Verb::Add(add)) => membership::add(add),
         Some(Verb::Remove(OneNode { query, node })) => membership::remove(query, node),
     }
 }

@@ -1,22 +1,16 @@
 //! `holdfast pki`: issues, renews and revokes certificates.
 
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use anyhow::bail;
 use chrono::{DateTime, Utc};
 use clap::{Args, Subcommand};
 use cluster::net::access::CertificateName;
-use cluster::net::pki::{Authority, DAY, Issued};
+use cluster::net::pki::{Authority, DAY, Issued, VALID_FOR_DAYS};
 use cluster::net::tls::REVOKED_FILE;
 
 use super::output::{Rows, print};
-
-/// How long certificates are valid by default, in days.
-const VALID_FOR_DAYS: u32 = 730;
-
-/// How long certificates are valid by default.
-pub(super) const VALID_FOR: Duration = DAY.saturating_mul(VALID_FOR_DAYS);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Pki {

@@ -15,9 +15,10 @@ use clap::Args;
 use cluster::net::tls::Tls;
 use cluster::raft::backup as state;
 use daemon::config::Config;
+use steering::public_addresses::list::FILE as ADDRESSES;
 
 use super::archive::{Archive, Entry, LEN_MAX, TEMPORARY, create_file};
-use super::backup::{ADDRESSES, Backup, FILES, FORMAT, MANIFEST, Manifest};
+use super::backup::{Backup, FILES, FORMAT, MANIFEST, Manifest};
 
 /// Where a restore may write, besides the directory of the configuration.
 const USUAL_DIRS: [&str; 2] = ["/var/lib/holdfast", "/var/lib/holdfast-clusterd"];

@@ -1,7 +1,5 @@
 //! `holdfast settings`: the timeouts and limits of the cluster.
 
-use std::time::{Duration, Instant};
-
 use clap::Subcommand;
 use proto::pb::ops::v1::{ChangeSettingsRequest, Setting, SettingsRequest};
 use serde_json::json;
@@ -11,18 +9,10 @@ use tonic::Code;
 use super::output::Rows;
 use super::query::Query;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
 #[derive(Debug, Subcommand)]
 pub(super) enum Settings {
     /// Shows the settings in effect. The values in the configuration files only apply to a new cluster.
-    Show {
-        #[command(flatten)]
-        query: Query,
-        /// How long to wait for the sidecar to start, and for a new cluster to form.
-        #[arg(long, value_name = "SECONDS", default_value_t = 0)]
-        wait: u64,
-    },
+    Show(Query),
     /// Changes settings of the running cluster. A new timeout, shorter or longer, takes effect when the
     /// longer of the two has passed. Until then, a pause fences a node as with the shorter one.
     Set {
@@ -50,29 +40,18 @@ fn setting(text: &str) -> Result<Setting, String> {
 }
 
 pub(super) fn run(command: &Settings) -> anyhow::Result<()> {
-    let (Settings::Show { query, .. } | Settings::Set { query, .. }) = command;
-    let ask = || {
-        query.ask(async |node| match command {
-            Settings::Show { .. } => node.answer(node.ops().settings(SettingsRequest {}).await),
-            Settings::Set { values, .. } => {
-                match node.ops().change_settings(ChangeSettingsRequest { settings: values.clone() }).await {
-                    Err(status) if status.code() == Code::InvalidArgument => {
-                        Err(anyhow::anyhow!("nothing was changed:\n{}", status.message()))
-                    }
-                    answer => node.answer(answer),
+    let (Settings::Show(query) | Settings::Set { query, .. }) = command;
+    let response = query.ask(async |node| match command {
+        Settings::Show(_) => node.answer(node.ops().settings(SettingsRequest {}).await),
+        Settings::Set { values, .. } => {
+            match node.ops().change_settings(ChangeSettingsRequest { settings: values.clone() }).await {
+                Err(status) if status.code() == Code::InvalidArgument => {
+                    Err(anyhow::anyhow!("nothing was changed:\n{}", status.message()))
                 }
+                answer => node.answer(answer),
             }
-        })
-    };
-    let started_at = Instant::now();
-    let response = loop {
-        match (ask(), command) {
-            (Err(_), Settings::Show { wait, .. }) if started_at.elapsed().as_secs() < *wait => {
-                std::thread::sleep(POLL_INTERVAL);
-            }
-            (result, _) => break result?,
         }
-    };
+    })?;
     let values = response.settings.iter().map(|Setting { name, value }| match RemediationLimit::at(*value) {
         Some(limit) if name == "remediation" => (name.clone(), json!(limit.to_string())),
         _ => (name.clone(), json!(value)),

@@ -104,7 +104,7 @@ fn with_unprotected(text: &str, name: &ShareName) -> anyhow::Result<String> {
 }
 
 /// Replaces a file atomically. Its owner, its mode and symbolic links to it stay.
-fn replace_file(path: &Path, text: &str) -> io::Result<()> {
+pub(super) fn replace_file(path: &Path, text: &str) -> io::Result<()> {
     let path = path.canonicalize()?;
     let old = path.metadata()?;
     let new = path.with_extension(format!("new-{}", std::process::id()));
@@ -120,8 +120,9 @@ fn replace_file(path: &Path, text: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use daemon::setup::founding::SAMPLE;
+
     use super::*;
-    use crate::cli::init::SAMPLE;
 
     #[test]
     fn a_share_is_added_once_and_all_other_text_stays() {

@@ -51,7 +51,7 @@ use tracing::{debug, info};
 pub use self::config::PublicAddressConfig;
 use self::config::{AddressGroup, key};
 use self::interface::Interface;
-pub use self::list::{ClusterAddresses, KnownAddresses};
+pub use self::list::{ClusterAddresses, KnownAddresses, check_is_unused};
 use crate::idle_clients;
 
 /// How often a node checks for its turn to acquire a free address. Short, because clients are waiting.

@@ -344,7 +344,7 @@ async fn peer_streams_of_strangers_are_refused_with_the_reason() {
             &["belongs to another cluster"],
         ),
         (Some(pb::Envelope { to: 3, ..sound }), entries, &["from node 2 to node 3 has reached node 1"]),
-        (Some(pb::Envelope { from: 9, ..sound }), entries, &["node 9 is not a member", "holdfast nodes add"]),
+        (Some(pb::Envelope { from: 9, ..sound }), entries, &["node 9 is not a member", "holdfast join"]),
         (Some(sound), 0, &["peer_stream", "is unknown"]),
         (Some(sound), 77, &["peer_stream", "is unknown"]),
     ] {

@@ -510,7 +510,9 @@ fn why_unreported(node: &NodeStatus) -> String {
             );
         }
         _ if node.is_joining => {
-            return format!("node {id} was added, and has not joined: start its sidecar, or remove the node");
+            return format!(
+                "node {id} was added, and has not joined: run `holdfast join` or start the sidecar there, or remove the node"
+            );
         }
         (None, Some(ms)) => format!("has not answered for {}.{} s", ms / 1000, ms % 1000 / 100),
         (None, None) => "has not answered since this one was started".to_owned(),

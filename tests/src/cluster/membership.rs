@@ -1,9 +1,12 @@
-//! Adds and removes nodes with the commands of an operator.
+//! Adds and removes nodes as an operator.
 
 use std::{fs, process::Stdio};
 
 use anyhow::{Result, ensure};
-use proto::pb::ops::v1::StatusResponse;
+use node::cluster::config::Peer;
+use proto::pb::ops::v1::{
+    ChangeNodesRequest, NewNode, StatusRequest, StatusResponse, change_nodes_request::Change,
+};
 
 use super::{Cluster, node_id};
 use crate::files::prepare;
@@ -15,23 +18,34 @@ impl Cluster {
     }
 
     /// Adds the next [spare](super::ClusterOptions::spares) node, and does not start it. Its name is `files`
-    /// and its id.
+    /// and its id. It needs no token, because it has its certificate, or the cluster has no TLS.
     ///
     /// # Panics
-    /// If `holdfast nodes add` writes no configuration for this node.
+    /// If no other node runs.
     pub async fn add_node(&mut self, node: usize) -> Result<()> {
-        let (name, dir) = (format!("files{}", node_id(node)), self._dir.path().to_owned());
-        let machine = format!("{name}={}", self.address(node));
-        self.run_elsewhere(node, &["nodes", "add", &machine, "--dir", &dir.to_string_lossy()]).await?;
-        // All nodes are on one machine, so the node keeps its own directories.
-        let (files, path) = (dir.join("machines").join(name), &self.nodes[node].config);
-        let [written, mut own] = [&files.join("holdfast.toml"), path]
-            .map(|path| fs::read_to_string(path).unwrap().parse::<toml::Table>().unwrap());
-        assert_eq!(written["node"]["id"], own["node"]["id"]);
-        if self.authority.is_some() {
-            own["node"]["tls"] = files.join("tls").display().to_string().into();
-        }
-        own["cluster"] = written["cluster"].clone();
+        let id = node_id(node);
+        let other = self.running_member_besides(node);
+        let new = NewNode { name: format!("files{id}"), address: self.address(node).to_string() };
+        let request = ChangeNodesRequest { change: Some(Change::Add(new)) };
+        let add = async || {
+            let mut operator = self.operator(other).await?;
+            ensure!(operator.change_nodes(request.clone()).await?.get_ref().node_id == id, "another id");
+            let status = operator.status(StatusRequest::default()).await?.into_inner();
+            ensure!(status.nodes.iter().any(|listed| listed.node_id == id), "it is not listed yet");
+            Ok(status)
+        };
+        let status = wait::until!(add().await, "the addition of node {id}");
+        let nodes = status.nodes.into_iter().map(|node| Peer {
+            id: node.node_id,
+            name: node.name,
+            address: node.address,
+        });
+
+        let path = &self.nodes[node].config;
+        let mut own: toml::Table = fs::read_to_string(path)?.parse()?;
+        let cluster = own["cluster"].as_table_mut().expect("it is a section");
+        cluster.insert("id".to_owned(), format!("{:016x}", status.cluster_id).into());
+        cluster.insert("nodes".to_owned(), toml::Value::try_from(Vec::from_iter(nodes))?);
         fs::write(path, own.to_string()).map_err(prepare(path))?;
         self.nodes[node].is_member = true;
         Ok(())
@@ -39,7 +53,8 @@ impl Cluster {
 
     /// Removes a node. If its sidecar runs, waits until that has ended by itself.
     pub async fn remove_node(&mut self, node: usize) -> Result<()> {
-        self.run_elsewhere(node, &["nodes", "remove", &node_id(node).to_string()]).await?;
+        let other = self.running_member_besides(node);
+        self.run(other, &["nodes", "remove", &node_id(node).to_string()]).await?;
         self.nodes[node].is_member = false;
         if let Some(_ending) = self.nodes[node].sidecar.take() {
             self.wait_for_log(node, "was removed from the cluster").await?;
@@ -61,11 +76,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Runs a command on a running member other than `node`.
-    async fn run_elsewhere(&mut self, node: usize, verb: &[&str]) -> Result<()> {
+    fn running_member_besides(&mut self, node: usize) -> usize {
         let other =
             self.members().into_iter().find(|other| *other != node && self.sidecar_is_running(*other));
-        self.run(other.expect("another node runs"), verb).await.map(drop)
+        other.expect("another node runs")
     }
 
     /// Runs a command of `holdfast` on a node without input, and returns what it has printed.

@@ -151,18 +151,15 @@ impl Domain {
 
     fn install_holdfast(&self, dir: &Path, guide: &str, sections: &[&str]) {
         package(dir);
-        let configure = format!(
-            r#"sed -i -e '/^\[cluster\]/a public_addresses = [{{ address = "{ADDRESS}", preferred_node = 1 }}]' -e '/^\[node\]/a http = "127.0.0.1:7480"' /etc/holdfast/holdfast.toml"#
-        );
         for mut step in sections.iter().flat_map(|section| steps(guide, section)) {
-            if step.block.contains("enable --now holdfast") {
-                self.machines.iter().for_each(|machine| drop(machine.run(&configure)));
-            }
-            if step.text.contains("`winbind`") {
-                step.block = step.block.replace("smbd", "winbind smbd");
-            }
+            // The address is added below, with a preferred node.
+            step.block = step.block.replace(&format!("--public-address {ADDRESS}"), "");
             follow(&step, &self.machines);
         }
+        let files1 = &self.machines[0];
+        files1.run(&format!("holdfast addresses add {ADDRESS} --prefer files1"));
+        wait::blocking_until!(files1.run("ip address").contains(ADDRESS), "the public address");
+        files1.until_healthy();
     }
 
     /// Gives `files2` further global options, runs `check`, and restores the set-up of the guide.

@@ -151,7 +151,7 @@ impl Pair {
         active.run("systemctl start holdfast");
         wait::blocking_until!(active.output("holdfast settings show").status.success(), "it answers");
         // The last step only shows the status, which warns of a standby that has never taken over.
-        self.follow(&steps("install.md", "Protect")[..2]);
+        self.follow(&steps("install.md", "Protect")[..1]);
 
         active.run(RESTART);
         self.wait_for_protection();

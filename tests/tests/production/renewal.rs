@@ -22,7 +22,7 @@ fn outlive_the_certificates() {
     let machines = MACHINES.map(|machine| Machine::boot_connected(machine, dir.path()));
     for mut step in steps("install.md", "Install").into_iter().take_while(|step| !step.block.contains("smbd"))
     {
-        step.block = step.block.replace("--observe", "").replace("--node", "--voter");
+        step.block = step.block.replace("--observe", "--topology grpc");
         follow(&step, &machines);
     }
     let files1 = &machines[0];

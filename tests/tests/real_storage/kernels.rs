@@ -103,24 +103,29 @@ impl<'a> Guests<'a> {
 
     /// Forms the cluster. The first guest must have the storage, which `holdfast init` has to recognise.
     fn start(&mut self, kind: &str) {
-        let (dir, [one, two]) = (self.site.dir().display(), ADDRESSES);
+        let dir = self.site.dir().display();
+        let [one, two] = ADDRESSES;
         run(
             0,
             &format!(
                 "mkdir -pm 777 /srv/data/share; sync; cd /etc/holdfast
-             holdfast init --node files1={one} --node files2={two} --voter vote=192.0.2.1
+             holdfast init --name files1 --address {one} --profile vm --no-start >{dir}/tokens
              grep '^kind = .{kind}.' holdfast.toml
-             sed -i 's/^node_down_after_ms.*/node_down_after_ms = {TIMEOUT_MS}/' *.toml machines/*/*.toml
-             sed -i 's/^# fence_timeout_ms.*/fence_timeout_ms = 120000/' *.toml machines/*/*.toml
-             cp -r machines {dir}"
+             sed -i 's/^node_down_after_ms.*/node_down_after_ms = {TIMEOUT_MS}/' node.toml
+             sed -i 's/^# fence_timeout_ms.*/fence_timeout_ms = 120000/' holdfast.toml
+             mkdir {dir}/vote; cp holdfast.toml {dir}/vote; sync
+             systemctl enable --now holdfast; until holdfast settings show; do sleep 3; done"
             ),
         );
-        run(1, &format!("cp -r {dir}/machines/files2/. /etc/holdfast"));
+        let token = |role: &str| format!("$(grep -o '{role}[.].*@.*' {dir}/tokens)");
+        run(1, &format!("holdfast join {} --name files2 --address {two} --no-start", token("file-server")));
         self.sh(&format!(
-            "cd {dir}/machines/vote
-             sed -E -i \"s/^# (tls|operator_socket) /\\1 /; s,/(etc|run|var/lib)/holdfast,$PWD,\" holdfast.toml"
+            "cd {dir}/vote
+             sed -E -i \"s/^# (tls|operator_socket) /\\1 /; s,/(etc|run|var/lib)/holdfast,$PWD,\" holdfast.toml
+             {dir}/holdfast join {} --name vote --address 192.0.2.1 --config holdfast.toml",
+            token("voter")
         ));
-        self.spawn(&format!("{dir}/holdfast run --config {dir}/machines/vote/holdfast.toml"));
+        self.spawn(&format!("{dir}/holdfast run --config {dir}/vote/holdfast.toml"));
         on_both(
             "systemctl enable --now holdfast; until holdfast ready; do sleep 3; done; systemctl start smbd",
         );
@@ -134,7 +139,7 @@ impl<'a> Guests<'a> {
     /// The output of a command at the voter. The pause leaves the processors to the guests.
     fn holdfast(&self, verb: &str) -> String {
         let dir = self.site.dir().display();
-        self.sh(&format!("! {dir}/holdfast {verb} --config {dir}/machines/vote/holdfast.toml 2>&1; sleep 1"))
+        self.sh(&format!("! {dir}/holdfast {verb} --config {dir}/vote/holdfast.toml 2>&1; sleep 1"))
     }
 
     fn until_status(&self, text: &str) {

@@ -95,7 +95,7 @@ fn log(refusals: &Mutex<Refusals>, who: &dyn Display, what: &str, why: &dyn Disp
 pub struct Changed(pub String);
 
 /// Logs a call that changes something, and its result.
-pub(crate) fn changing(who: &dyn Display, what: &str, result: &str) {
+pub fn changing(who: &dyn Display, what: &str, result: &str) {
     info!(target: TARGET, %who, what, result, "changing call");
 }
 

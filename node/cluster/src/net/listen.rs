@@ -36,15 +36,16 @@ use super::authorize::Authorize;
 use crate::net::access::{CALLS_MAX, Caller, Role};
 use crate::net::connection_limits::{ConnectionLimits, Permit, check_reserve};
 use crate::net::peer_stream::{HEARTBEATS_PREFACE, PREFACE};
+use crate::net::pki::Authority;
 use crate::net::transport::{self, Arrival, Transport, has_left};
-use crate::net::{audit, hand_off};
+use crate::net::{audit, hand_off, join};
 use crate::os;
 
 /// Backoff after a failed `accept`.
 const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
-/// Timeout for the TLS handshake, and again for the first byte. It bounds how long an unauthenticated
-/// connection holds a permit.
+/// Timeout for the TLS handshake, and for the first byte before and after it. It bounds how long an
+/// unauthenticated connection holds a permit.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The length in bytes of the preface of an HTTP/2 connection (RFC 9113, 3.4).
@@ -139,6 +140,8 @@ pub struct Sorted {
     pub peer_streams: mpsc::Receiver<Arrival>,
     /// Peer streams for heartbeats.
     pub beats: mpsc::Receiver<Arrival>,
+    /// The requests of machines that want to join.
+    pub joins: mpsc::Receiver<join::Call>,
 }
 
 /// Prepares connections for a gRPC server.
@@ -182,11 +185,13 @@ pub(crate) fn sort_all<S: Into<os::TcpStream> + Send>(
     let (to_outside_calls, outside_calls) = mpsc::channel(SORTED_MAX);
     let (to_peer_streams, peer_streams) = mpsc::channel(SORTED_MAX);
     let (to_beats, beats) = mpsc::channel(SORTED_MAX);
+    let (to_joins, joins) = mpsc::channel(SORTED_MAX);
     let queues = Queues {
         calls: to_calls,
         outside_calls: to_outside_calls,
         peer_streams: to_peer_streams,
         beats: to_beats,
+        joins: to_joins,
         clusterd,
     };
     let accept = async move {
@@ -212,7 +217,7 @@ pub(crate) fn sort_all<S: Into<os::TcpStream> + Send>(
             });
         }
     };
-    (Sorted { calls, outside_calls, peer_streams, beats }, accept)
+    (Sorted { calls, outside_calls, peer_streams, beats, joins }, accept)
 }
 
 /// The queue for each kind of connection.
@@ -222,6 +227,7 @@ struct Queues {
     outside_calls: mpsc::Sender<Arrival>,
     peer_streams: mpsc::Sender<Arrival>,
     beats: mpsc::Sender<Arrival>,
+    joins: mpsc::Sender<join::Call>,
     clusterd: Option<Arc<Path>>,
 }
 
@@ -232,20 +238,8 @@ async fn sort(
     transport: &Transport,
     queues: Queues,
 ) -> io::Result<()> {
-    let accept = async {
-        let mut first = [0];
-        if let Some(clusterd) = &queues.clusterd
-            && stream.peek(&mut first).await? == 1
-            && first == [hand_off::MARK]
-        {
-            // The caller retries if `clusterd` is not running.
-            let _ = hand_off::pass(&stream, clusterd);
-            return Ok(None);
-        }
-        transport.accept(stream).await.map(Some)
-    };
     let accepted = tokio::select! {
-        accepted = within_handshake(accept) => accepted?,
+        accepted = authenticate(stream, transport, &queues) => accepted?,
         () = permit.lost() => {
             return Err(io::Error::other("too many unauthenticated connections; closed the oldest"));
         }
@@ -269,6 +263,28 @@ async fn sort(
     // The send fails only if this node is shutting down.
     let _ = queue.send((stream.park()?, caller)).await;
     Ok(())
+}
+
+/// Does the handshake. `None` if the connection is for `clusterd` or for a join, and has been dealt with.
+async fn authenticate(
+    stream: os::TcpStream,
+    transport: &Transport,
+    queues: &Queues,
+) -> io::Result<Option<(transport::Stream, Caller)>> {
+    let mut first = [0];
+    if queues.clusterd.is_some() || matches!(transport, Transport::Tls(_)) {
+        within_handshake(stream.peek(&mut first)).await?;
+    }
+    match (first, &queues.clusterd, transport) {
+        // The caller retries if `clusterd` is not running.
+        ([hand_off::MARK], Some(clusterd), _) => _ = hand_off::pass(&stream, clusterd),
+        ([join::MARK], _, Transport::Tls(tls)) => {
+            let served = join::serve(stream, Authority::beside(tls.dir()), &queues.joins);
+            tokio::time::timeout(join::TIMEOUT, served).await??;
+        }
+        _ => return within_handshake(transport.accept(stream)).await.map(Some),
+    }
+    Ok(None)
 }
 
 async fn within_handshake<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {

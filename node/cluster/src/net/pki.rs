@@ -6,6 +6,7 @@
 //!  node-2/              the files for one owner (see crate::net::tls), to be copied to its machine
 //!  issued/, revoked/    every certificate that the CA has signed, without its key
 //!  issued/node-2.newest the owner's newest public key. Certificates for older keys are not extended.
+//!  tokens/              the hashes of the join tokens
 //! ```
 
 use std::collections::BTreeSet;
@@ -22,7 +23,7 @@ use rcgen::{
     PublicKeyData, RevokedCertParams, SerialNumber, SignatureAlgorithm,
 };
 use time::OffsetDateTime;
-use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::net::access::{CertificateName, Role};
 use crate::net::tls::{
@@ -40,6 +41,11 @@ const REVOKED_DIR: &str = "revoked";
 
 /// The unit in which the validity of a certificate is given.
 pub const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// How long certificates are valid by default, in days.
+pub const VALID_FOR_DAYS: u32 = 730;
+/// How long certificates are valid by default.
+pub const VALID_FOR: Duration = DAY.saturating_mul(VALID_FOR_DAYS);
 
 /// How long the CA and its revocation list are valid. Nodes do not check this, but other programs may.
 const CA_VALID_FOR: Duration = Duration::from_secs(20 * 365 * 24 * 60 * 60);
@@ -59,6 +65,17 @@ pub struct Issued {
     pub ends: SystemTime,
     /// Whether it was revoked.
     pub is_revoked: bool,
+}
+
+/// Who has got the certificate with some name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Holder {
+    /// The name has never had a certificate.
+    Nobody,
+    /// Its newest certificate is for the key in question, and is not revoked.
+    ThisKey,
+    /// Its certificate is for another key, or is revoked.
+    Another,
 }
 
 impl Authority {
@@ -134,6 +151,42 @@ impl Authority {
         }
         write(&self.newest_key(name), &hex(key.der_bytes()), PUBLIC)?;
         Ok(dir)
+    }
+
+    /// Makes a certificate for a [`public_key`] whose private key stays with its owner. Returns it in PEM.
+    ///
+    /// # Errors
+    ///
+    /// If the authority cannot be read or written.
+    pub fn certify(&self, name: &CertificateName, key: [u8; 97]) -> anyhow::Result<String> {
+        // First, so that the owner is recognised when it retries after a failure.
+        write(&self.newest_key(name), &hex(&key), PUBLIC)?;
+        let now = SystemTime::now();
+        self.sign(name, &PublicKey(key), now..now + VALID_FOR)
+    }
+
+    /// Whether a name is free, or belongs to this [`public_key`].
+    ///
+    /// # Errors
+    ///
+    /// If the authority cannot be read.
+    pub fn holder(&self, name: &CertificateName, key: [u8; 97]) -> anyhow::Result<Holder> {
+        if self.has_issued(name)? {
+            let newest = self.newest_key(name);
+            let is_newest = newest.exists() && read(&newest)? == hex(&key);
+            return Ok(if is_newest { Holder::ThisKey } else { Holder::Another });
+        }
+        Ok(if self.certificates(REVOKED_DIR, Some(name))?.is_empty() {
+            Holder::Nobody
+        } else {
+            Holder::Another
+        })
+    }
+
+    /// The certificate and the key of the authority itself.
+    pub(super) fn credentials(&self) -> anyhow::Result<(CertificateDer<'static>, PrivateKeyDer<'static>)> {
+        ensure!(self.has_key(), "a machine wants to join, but {} has no {CA_KEY_FILE}", self.dir.display());
+        Ok((tls::read(&self.dir.join(CA_FILE))?.remove(0), tls::read(&self.dir.join(CA_KEY_FILE))?.remove(0)))
     }
 
     fn newest_key(&self, name: &CertificateName) -> PathBuf {
@@ -281,6 +334,30 @@ impl Authority {
         };
         write(&self.dir.join(REVOKED_FILE), &list.signed_by(&self.issuer()?)?.pem()?, PUBLIC)
     }
+}
+
+/// The name in the certificate of a node.
+#[must_use]
+pub fn node_certificate(id: u64) -> CertificateName {
+    CertificateName { role: Role::Node, which: id.to_string() }
+}
+
+/// Makes the private key of a node, in PEM.
+///
+/// # Errors
+///
+/// If the system has no random numbers.
+pub fn new_private_key() -> anyhow::Result<String> {
+    Ok(KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)?.serialize_pem())
+}
+
+/// The public key for a [`new_private_key`].
+///
+/// # Errors
+///
+/// If the text is no such key.
+pub fn public_key(private_key: &str) -> anyhow::Result<[u8; 97]> {
+    Ok(KeyPair::from_pem(private_key)?.der_bytes().try_into()?)
 }
 
 /// The public key of a certificate that [`Authority::issue`] has made: an uncompressed point of P-384.

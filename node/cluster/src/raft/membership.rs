@@ -21,6 +21,7 @@ use tracing::{debug, info, warn};
 use super::node::Watched;
 use super::types::{CommittedLeaderId, Payload, StoredMembership};
 use super::{RaftNode, convert, network};
+use crate::config::Peer;
 use crate::generation::{Entry, StoredGeneration};
 use crate::identity::Identity;
 use crate::known_members::{self, KnownMembers};
@@ -320,6 +321,32 @@ pub(super) async fn change_here(
     let committed = timeout(CHANGE_TIMEOUT, commit_members(raft, &members)).await.ok().flatten();
     committed.ok_or_else(not_committed)?;
     Ok(ChangeNodesResponse { node_id })
+}
+
+/// Adds learners with given ids to a new cluster. Idempotent. The cluster must never have had another node
+/// than this one, because ids are not reused.
+///
+/// # Errors
+///
+/// If the nodes are not valid, or the change is not committed.
+pub async fn expect_nodes(raft: &RaftNode, nodes: &[Peer]) -> Result<(), Status> {
+    if nodes.is_empty() || raft.members().nodes.len() > 1 {
+        return Ok(());
+    }
+    let mut members = updated(raft, &raft.membership().members());
+    for Peer { id, name, address } in nodes {
+        let added = members.add_as(*id, name, address);
+        added.map_err(|refused| Status::failed_precondition(refused.to_string()))?;
+    }
+    let committed = async {
+        commit_members(raft, &members).await?;
+        // The committed membership is published a moment later.
+        while raft.members().nodes.len() == 1 {
+            sleep(Duration::from_millis(2)).await;
+        }
+        Some(())
+    };
+    timeout(CHANGE_TIMEOUT, committed).await.ok().flatten().ok_or_else(not_committed)
 }
 
 /// Commits one step of a membership change, if the newest membership is still the one at `to.position`,

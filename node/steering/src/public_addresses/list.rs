@@ -280,8 +280,12 @@ impl ClusterAddresses {
     }
 }
 
-/// Fails if this machine has an address, or if another one answers an ARP probe for it.
-async fn check_is_unused(address: IpAddr, interface: Interface) -> anyhow::Result<()> {
+/// Checks that an address is free.
+///
+/// # Errors
+///
+/// If this machine has it, or if another one answers an ARP probe for it.
+pub async fn check_is_unused(address: IpAddr, interface: Interface) -> anyhow::Result<()> {
     const ADVICE: &str = "choose a free address, or remove this one there first";
 
     ensure!(!own_addresses()?.contains(&address), "{address} is in use on this machine: {ADVICE}");

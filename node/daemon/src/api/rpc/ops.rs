@@ -73,8 +73,8 @@ impl OpsService {
         let here = Values {
             // A value that is not in the file is no difference: the cluster may be older than its default.
             timing: cluster.timing.or(settings.timing.into()),
-            limits: cluster.limits,
-            observe: cluster.observe.into(),
+            limits: cluster.limits.or(settings.limits.into()),
+            observe: cluster.observe.unwrap_or(settings.mode == statedb::Mode::Observe).into(),
             ..Values::of_cluster(settings)
         };
         let difference = here.difference_from(Values::of_cluster(settings));

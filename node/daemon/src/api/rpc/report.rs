@@ -198,10 +198,13 @@ impl Parts {
 
     /// A warning if `[cluster] nodes` has no effect although it was edited, or could do harm.
     fn wrong_list_of_nodes(&self) -> Option<String> {
+        if self.config.node_file.is_some() {
+            return None;
+        }
         let (cluster, members) = (&self.config.cluster, self.raft.members());
         if let Some(unknown) = cluster.nodes.iter().find(|node| node.id > members.last_node_id) {
             return Some(format!(
-                "its [cluster] nodes has the id {}, which is not a member: only `holdfast nodes add` adds a node",
+                "its [cluster] nodes has the id {}, which is not a member: only `holdfast join` adds a node",
                 unknown.id
             ));
         }

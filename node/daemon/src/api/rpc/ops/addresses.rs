@@ -37,7 +37,7 @@ impl OpsService {
 
     /// A note if this node's file lists other addresses than the cluster.
     pub(super) fn outdated_addresses(&self) -> Option<String> {
-        let in_file = &self.parts.config.cluster.public_addresses;
+        let in_file = self.parts.config.written_public_addresses();
         (!in_file.is_empty() && text(in_file) != text(&self.parts.addresses.get())).then(|| {
             format!(
                 "[cluster] public_addresses of node {} differs from `holdfast addresses list`, and has no effect: remove it from the file",

@@ -1,0 +1,267 @@
+//! The connection of a machine that has a join token, and no certificate yet. It uses the node's port.
+//!
+//! The machine sends [`MARK`], and begins TLS. The server presents the certificate of the CA itself, whose
+//! fingerprint is in the token. So the machine reveals its token only to the holder of the CA's key, and no
+//! node's certificate can pose as the server. One request and one response follow, each after its length.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow};
+use prost::Message;
+use proto::join::{Refusal, Request, Response, Token};
+use proto::pb::join::v1 as pb;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::crypto::verify_tls13_signature;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use tokio_rustls::rustls::version::TLS13;
+use tokio_rustls::rustls::{
+    self, CertificateError, ClientConfig, DigitallySignedStruct, ServerConfig, SignatureScheme,
+};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use crate::net::pki::Authority;
+use crate::net::{audit, tls};
+use crate::os;
+
+/// Differs from the first byte of all other connections.
+pub const MARK: u8 = b'J';
+
+/// Timeout for the whole exchange. The server may have to commit a membership, and to run `testparm`.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The limits in bytes. Anybody can send a request. A response has a configuration and a revocation list.
+const REQUEST_LEN_MAX: u32 = 4096;
+const RESPONSE_LEN_MAX: u32 = 4 << 20;
+
+/// A request whose token is not verified yet.
+#[derive(Debug)]
+pub struct Call {
+    /// What the machine has sent.
+    pub request: Request,
+    /// Takes the decision.
+    pub respond: oneshot::Sender<Response>,
+}
+
+/// The SHA-256 of some bytes.
+#[must_use]
+pub fn sha256(bytes: &[u8]) -> [u8; 32] {
+    let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
+    digest.as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
+/// The fingerprints of the CAs that a directory with certificates trusts. Never empty. In the directory of a
+/// CA, the first is its own.
+///
+/// # Errors
+///
+/// If the file cannot be read.
+pub fn fingerprints(dir: &Path) -> anyhow::Result<Vec<[u8; 32]>> {
+    let certificates = tls::read::<CertificateDer<'_>>(&dir.join(tls::CA_FILE))?;
+    Ok(certificates.iter().map(|certificate| sha256(certificate)).collect())
+}
+
+/// Serves a connection that begins with [`MARK`].
+pub(super) async fn serve(
+    mut stream: os::TcpStream,
+    authority: Authority,
+    calls: &mpsc::Sender<Call>,
+) -> io::Result<()> {
+    let remote = stream.peer_addr()?.ip().to_canonical();
+    stream.read_u8().await?;
+    let acceptor = os::run_blocking(move || {
+        let (certificate, key) = authority.credentials()?;
+        acceptor(certificate, key)
+    });
+    let mut stream = acceptor.await.map_err(io::Error::other)?.accept(stream).await?;
+    let request: pb::JoinRequest = receive(&mut stream, REQUEST_LEN_MAX).await?;
+    let response = match Request::try_from(request) {
+        Ok(request) => {
+            let (respond, response) = oneshot::channel();
+            calls.send(Call { request, respond }).await.map_err(io::Error::other)?;
+            response.await.map_err(io::Error::other)?
+        }
+        Err(error) => Response(Err(Refusal::Final(error.to_string()))),
+    };
+    if let Err(refusal) = &response.0 {
+        audit::refused_connection(remote, &format!("it cannot join: {refusal}"));
+    }
+    send(&mut stream, &pb::JoinResponse::from(&response)).await?;
+    stream.shutdown().await
+}
+
+fn acceptor(
+    certificate: CertificateDer<'static>,
+    key: PrivateKeyDer<'static>,
+) -> anyhow::Result<TlsAcceptor> {
+    let config = ServerConfig::builder_with_provider(tls::provider())
+        .with_protocol_versions(&[&TLS13])?
+        .with_no_client_auth()
+        .with_single_cert(vec![certificate], key)?;
+    Ok(Arc::new(config).into())
+}
+
+/// Sends a request to the node that the token names.
+///
+/// # Errors
+///
+/// If that node cannot be reached, does not answer in time, or does not have the token's CA.
+pub async fn ask(token: &Token, request: &pb::JoinRequest) -> anyhow::Result<Response> {
+    let address = &token.address;
+    let advice = "does holdfast run there, and does the firewall admit this port?";
+    let config = ClientConfig::builder_with_provider(tls::provider())
+        .with_protocol_versions(&[&TLS13])?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(Pinned(token.fingerprint)))
+        .with_no_client_auth();
+    let exchange = async {
+        let stream = TcpStream::connect(address).await;
+        let mut stream = stream.with_context(|| format!("cannot connect to {address}; {advice}"))?;
+        stream.write_u8(MARK).await?;
+        let stream = TlsConnector::from(Arc::new(config)).connect(tls::node_name(None), stream).await;
+        let mut stream = stream.with_context(|| {
+            format!(
+                "{address} has not proved that it is the cluster of this token, so the token was not sent; that node needs the key of the certificate authority that has made the token"
+            )
+        })?;
+        let lost = || format!("the connection to {address} was lost; repeat the command");
+        send(&mut stream, request).await.with_context(lost)?;
+        let response: pb::JoinResponse = receive(&mut stream, RESPONSE_LEN_MAX).await.with_context(lost)?;
+        Response::try_from(response).with_context(|| format!("the response of {address} is not usable"))
+    };
+    timeout(TIMEOUT, exchange)
+        .await
+        .map_err(|_| anyhow!("no answer from {address} within {TIMEOUT:?}; {advice}"))?
+}
+
+async fn send(stream: &mut (impl AsyncWrite + Unpin), message: &impl Message) -> io::Result<()> {
+    let bytes = message.encode_to_vec();
+    stream.write_u32(bytes.len().try_into().map_err(io::Error::other)?).await?;
+    stream.write_all(&bytes).await?;
+    stream.flush().await
+}
+
+async fn receive<M: Message + Default>(stream: &mut (impl AsyncRead + Unpin), len_max: u32) -> io::Result<M> {
+    let len = stream.read_u32().await?;
+    if len > len_max {
+        return Err(io::Error::other(format!("a message of a join has {len} bytes; limit: {len_max}")));
+    }
+    let mut bytes = vec![0; len as usize];
+    stream.read_exact(&mut bytes).await?;
+    M::decode(&*bytes).map_err(io::Error::other)
+}
+
+/// Accepts only the certificate with this fingerprint, from a server that has its key.
+#[derive(Debug)]
+struct Pinned([u8; 32]);
+
+impl ServerCertVerifier for Pinned {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        _intermediates: &[CertificateDer<'_>],
+        _name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        _now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        if sha256(certificate) != self.0 {
+            return Err(CertificateError::UnknownIssuer.into());
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _message: &[u8],
+        _certificate: &CertificateDer<'_>,
+        _signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(rustls::PeerIncompatible::Tls12NotOffered.into())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(
+            message,
+            certificate,
+            signed,
+            &tls::provider().signature_verification_algorithms,
+        )
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        tls::provider().signature_verification_algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use proto::join::Secret;
+    use tokio::net::TcpListener;
+    use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
+
+    use super::*;
+    use crate::net::pki::DAY;
+
+    /// Whether a server with these credentials gets the request for the CA in `dir`.
+    async fn learns_the_token(
+        dir: &Path,
+        chain: Vec<CertificateDer<'static>>,
+        key: PrivateKeyDer<'static>,
+    ) -> bool {
+        let key = tls::provider().key_provider.load_private_key(key).unwrap();
+        let config = ServerConfig::builder_with_provider(tls::provider())
+            .with_protocol_versions(&[&TLS13])
+            .unwrap()
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key))));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let token = Token {
+            is_file_server: true,
+            secret: Secret([1; 16]),
+            fingerprint: fingerprints(dir).unwrap()[0],
+            address: listener.local_addr().unwrap().to_string(),
+        };
+        let server = async {
+            let (mut stream, _) = listener.accept().await?;
+            stream.read_u8().await?;
+            let mut stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await?;
+            receive::<pb::JoinRequest>(&mut stream, REQUEST_LEN_MAX).await
+        };
+        let request = pb::JoinRequest::default();
+        tokio::join!(server, ask(&token, &request)).0.is_ok()
+    }
+
+    #[tokio::test]
+    async fn the_certificate_of_a_node_cannot_pose_as_the_join_server() {
+        let dir = tempfile::tempdir().unwrap();
+        let authority = Authority::at(dir.path());
+        authority.init().unwrap();
+        let (ca, ca_key) = authority.credentials().unwrap();
+        let files = authority.issue(&"node-3".parse().unwrap(), SystemTime::now() + DAY).unwrap();
+        let voter: CertificateDer<'_> = tls::read(&files.join(tls::CERTIFICATE_FILE)).unwrap().remove(0);
+        let voter_key = || tls::read(&files.join(tls::KEY_FILE)).unwrap().remove(0);
+
+        assert!(!learns_the_token(dir.path(), vec![voter, ca.clone()], voter_key()).await);
+        assert!(!learns_the_token(dir.path(), vec![ca.clone()], voter_key()).await);
+        assert!(learns_the_token(dir.path(), vec![ca], ca_key).await, "the control");
+    }
+
+    #[tokio::test]
+    async fn a_huge_join_request_is_refused_by_its_length() {
+        let error = receive::<pb::JoinRequest>(&mut &[0xff_u8; 4][..], REQUEST_LEN_MAX).await.unwrap_err();
+        assert!(error.to_string().contains("limit: 4096"), "{error}");
+    }
+}

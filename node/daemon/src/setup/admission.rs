@@ -1,0 +1,302 @@
+//! The sidecar's part of the setup: it admits machines that have a token, and keeps `node.toml` current.
+//!
+//! The leader may be a hostile voter. So the CA's own records decide whether an id gets a certificate.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use cluster::config::Peer;
+use cluster::members::{Members, Standing};
+use cluster::net::audit;
+use cluster::net::join::Call;
+use cluster::net::pki::{Authority, Holder, node_certificate};
+use cluster::net::tls::{CA_FILE, REVOKED_FILE};
+use cluster::raft::{RaftNode, membership};
+use proto::join::{Applicant, Refusal, Request, Response};
+use proto::pb::join::v1::{Grant, Node, Site, Welcome};
+use proto::pb::ops::v1::change_nodes_request::Change;
+use proto::pb::ops::v1::{ChangeNodesRequest, NewNode};
+use statedb::{Mode, State};
+use steering::public_addresses::ClusterAddresses;
+use support::config::Problems;
+use support::os;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+use toml::{Table, Value};
+use tonic::{Code, Status};
+use tracing::warn;
+
+use super::node_file::NodeFile;
+use super::read;
+use super::tokens::Tokens;
+use crate::api::parts::Parts;
+use crate::config::Config;
+
+/// How often the membership is compared with `node.toml`.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+struct Admission {
+    config: Arc<Config>,
+    raft: Arc<RaftNode>,
+    addresses: Arc<ClusterAddresses>,
+    /// Whether this node would form a second cluster if it lost its data. Nobody may join until that ends.
+    is_founding: bool,
+    /// The nodes that were last written to `node.toml`.
+    recorded: Vec<Peer>,
+    /// Why that has last failed.
+    failure: Option<String>,
+}
+
+/// Decides one request after the other. Never returns.
+pub(crate) async fn run(parts: Arc<Parts>, mut calls: mpsc::Receiver<Call>) {
+    let mut admission = Admission {
+        config: Arc::clone(&parts.config),
+        raft: Arc::clone(&parts.raft),
+        addresses: Arc::clone(&parts.addresses),
+        is_founding: parts.config.node_file.as_ref().is_some_and(|file| file.cluster_id.is_none()),
+        recorded: Vec::new(),
+        failure: None,
+    };
+    loop {
+        let call = tokio::select! {
+            Some(call) = calls.recv() => Some(call),
+            () = sleep(POLL_INTERVAL), if admission.config.node_file.is_some() => None,
+            // The listener has stopped, and so does the sidecar.
+            else => std::future::pending().await,
+        };
+        let failure = admission.record().await.err().map(|error| format!("{error:#}"));
+        if let Some(error) = failure.as_ref().filter(|_| failure != admission.failure) {
+            warn!(error, "failed to record the members in node.toml; retrying");
+        }
+        admission.failure = failure;
+        if let Some(Call { request, respond }) = call {
+            let refusal = |error: anyhow::Error| {
+                error.downcast().unwrap_or_else(|error| Refusal::Final(format!("{error:#}")))
+            };
+            // A machine that has left repeats its request.
+            let _ = respond.send(Response(admission.admit(request).await.map_err(refusal)));
+        }
+    }
+}
+
+impl Admission {
+    /// Writes the id of the cluster and its nodes to `node.toml`, in the place of the initial settings.
+    async fn record(&mut self) -> anyhow::Result<()> {
+        let Some(at_start) = &self.config.node_file else { return Ok(()) };
+        if self.raft.members().cluster_id == 0 || !self.raft.liveness().has_quorum() {
+            return Ok(());
+        }
+        if self.is_founding {
+            if !self.raft.read(|state| has_initial_settings(state, &self.config)) {
+                return Ok(());
+            }
+            if let Some(initial) = &at_start.initial {
+                membership::expect_nodes(&self.raft, &initial.expected_nodes).await.map_err(refusal_of)?;
+            }
+        }
+        let members = self.raft.members();
+        let nodes = Vec::from_iter(members.entries());
+        if nodes == self.recorded {
+            return Ok(());
+        }
+        self.blocking(move |config| {
+            // An administrator may have given this node another address for its next start.
+            let old = NodeFile::load(&config.path)?.context("the file is missing")?;
+            let own = old.nodes.iter().find(|node| node.id == old.id).context("it lacks this node")?;
+            let new = NodeFile {
+                cluster_id: old.cluster_id.clone().or_else(|| Some(format!("{:016x}", members.cluster_id))),
+                nodes: nodes_with(&members, own.clone())?,
+                initial: None,
+                ..old.clone()
+            };
+            if new == old { Ok(()) } else { new.save(&config.path) }
+        })
+        .await?;
+        self.recorded = nodes;
+        self.is_founding = false;
+        Ok(())
+    }
+
+    async fn admit(&self, request: Request) -> anyhow::Result<Grant> {
+        let presented = request.clone();
+        let token = self.blocking(move |config| Tokens::of(config)?.verify(&presented)).await?;
+        let who = format!("token {}", token.id());
+        let is_file_server = request.is_file_server;
+        let grant = if is_file_server { self.blocking(grant_with_key).await? } else { Grant::default() };
+        let Some(applicant) = request.applicant.clone() else {
+            ensure!(is_file_server, "a voter does not get the key of the file servers");
+            self.blocking(move |config| Tokens::of(config)?.spend(&request)).await?;
+            audit::changing(&who, "a request for the key of the file servers", "sent");
+            return Ok(grant);
+        };
+        if self.is_founding || self.raft.members().cluster_id == 0 {
+            let why = self.failure.as_deref().unwrap_or("see `holdfast status` there");
+            bail!(Refusal::Temporary(format!("the cluster is not formed yet: {why}")));
+        }
+        // What can fail is read first, so that a failure adds no member.
+        let site = Site {
+            observes: self.raft.read(State::mode) == Mode::Observe,
+            has_public_addresses: !self.addresses.get().is_empty(),
+            ..Site::default()
+        };
+        let common = self.blocking(move |config| common_welcome(config, site, is_file_server)).await?;
+        let node_id = match token.terms.replaces {
+            Some(id) => self.replace(id, &applicant).await?,
+            None => self.add(&applicant).await?,
+        };
+        let Applicant { name, address, public_key } = applicant;
+        let result = format!("node_id={node_id} name={name} address={address} file_server={is_file_server}");
+        let members = self.raft.members();
+        let nodes = nodes_with(&members, Peer { id: node_id, name, address })?;
+        let certificate = self.blocking(move |config| {
+            Tokens::of(config)?.spend(&request)?;
+            Authority::beside(&config.node.tls).certify(&node_certificate(node_id), public_key)
+        });
+        let welcome = Welcome {
+            node_id,
+            cluster_id: members.cluster_id,
+            nodes: nodes.into_iter().map(|Peer { id, name, address }| Node { id, name, address }).collect(),
+            certificate: certificate.await?,
+            ..common
+        };
+        audit::changing(&who, "a join", &result);
+        Ok(Grant { welcome: Some(welcome), ..grant })
+    }
+
+    /// The id for a new machine: that of its earlier attempt, one that waits for its address, or a new one.
+    async fn add(&self, applicant: &Applicant) -> anyhow::Result<u64> {
+        let Applicant { name, address, .. } = applicant.clone();
+        let members = self.raft.members();
+        let listed = members.entries().find(|node| node.address == address);
+        let id = match listed {
+            Some(node) => node.id,
+            None => {
+                let request = ChangeNodesRequest { change: Some(Change::Add(NewNode { name, address })) };
+                membership::change_nodes(&self.raft, request).await.map_err(refusal_of)?.node_id
+            }
+        };
+        let is_new = members.get(id).is_none_or(|member| member.standing == Standing::Joining);
+        match self.holder(id, applicant).await? {
+            Holder::ThisKey => Ok(id),
+            Holder::Nobody if is_new => Ok(id),
+            Holder::Nobody | Holder::Another => bail!(
+                "{} belongs to node {id}: if that machine is lost, make a token with `holdfast token create ROLE --replace {id}`",
+                applicant.address
+            ),
+        }
+    }
+
+    /// Checks that a machine may take over the id of a lost one. That needs no quorum.
+    async fn replace(&self, id: u64, applicant: &Applicant) -> anyhow::Result<u64> {
+        ensure!(self.raft.members().get(id).is_some(), "the token replaces node {id}, which is not a member");
+        let answers = self.raft.peer_client().reachable().any(|peer| peer.0 == id);
+        if answers && self.holder(id, applicant).await? != Holder::ThisKey {
+            bail!("the token replaces node {id}, which still answers: switch that machine off first");
+        }
+        Ok(id)
+    }
+
+    async fn holder(&self, id: u64, applicant: &Applicant) -> anyhow::Result<Holder> {
+        let key = applicant.public_key;
+        self.blocking(move |config| Authority::beside(&config.node.tls).holder(&node_certificate(id), key))
+            .await
+    }
+
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Config) -> anyhow::Result<T> + Send + 'static,
+    ) -> anyhow::Result<T> {
+        let config = Arc::clone(&self.config);
+        os::run_blocking(move || work(&config)).await
+    }
+}
+
+/// Whether the replicated state has all that the first node brings. That includes the cluster version, which
+/// could not rise while an expected node is missing.
+fn has_initial_settings(state: &State, config: &Config) -> bool {
+    let proposes_addresses = config.samba.is_some() && !config.cluster.public_addresses.is_empty();
+    state.has_remediation() && (!proposes_addresses || state.address_list().is_some())
+}
+
+fn refusal_of(status: Status) -> Refusal {
+    match status.code() {
+        Code::Unavailable => Refusal::Temporary(status.message().to_owned()),
+        _ => Refusal::Final(status.message().to_owned()),
+    }
+}
+
+/// The list for the `node.toml` of `own`. Fails if no sidecar would start with it.
+fn nodes_with(members: &Members, own: Peer) -> anyhow::Result<Vec<Peer>> {
+    let mut nodes = Vec::from_iter(members.entries().filter(|node| node.id != own.id));
+    nodes.push(own);
+    nodes.sort_by_key(|node| node.id);
+    let mut problems = Vec::new();
+    Peer::problems(&nodes, false, &mut problems);
+    ensure!(problems.is_empty(), "the nodes would not be valid: {}", Problems(problems));
+    Ok(nodes)
+}
+
+fn grant_with_key(config: &Config) -> anyhow::Result<Grant> {
+    let path = config.key_file();
+    clusterd::Key::load(&path)?;
+    Ok(Grant {
+        key: fs::read(path)?,
+        is_key_required: config.key_required_file().try_exists()?,
+        welcome: None,
+    })
+}
+
+/// The part of a welcome that is the same for all machines of a role.
+fn common_welcome(config: &Config, mut site: Site, is_file_server: bool) -> anyhow::Result<Welcome> {
+    if let Some(samba) = config.samba.as_ref().filter(|samba| is_file_server && samba.clusterd.is_some()) {
+        let conf = samba::config::SambaConfig::read_quickly(&samba.testparm, &samba.smb_conf)?;
+        ensure!(conf.clustering.is_some(), "its smb.conf lacks the lines that `holdfast init` has shown");
+        site.netbios_name = conf.global("netbios name");
+        site.shares_opens = conf.shares_opens();
+    }
+    let authority = Authority::beside(&config.node.tls);
+    Ok(Welcome {
+        configuration: for_all_nodes(read(&config.path)?)
+            .with_context(|| format!("its {} cannot be parsed", config.path.display()))?,
+        authority: read(&authority.dir().join(CA_FILE))?,
+        revoked: read(&authority.dir().join(REVOKED_FILE))?,
+        site: Some(site),
+        ..Welcome::default()
+    })
+}
+
+/// Removes what belongs to one node from a configuration. A text without such values keeps its comments.
+fn for_all_nodes(text: String) -> anyhow::Result<String> {
+    toml::from_str::<Config>(&text)?;
+    let written: Table = text.parse()?;
+    let mut common = written.clone();
+    let is_of_this_machine = |value: &Value| {
+        let address = value.as_str().and_then(|address| address.parse::<SocketAddr>().ok());
+        address.is_some_and(|address| !address.ip().is_loopback() && !address.ip().is_unspecified())
+    };
+    if let Some(Value::Table(cluster)) = common.get_mut("cluster") {
+        cluster.retain(|key, _| !matches!(key, "id" | "nodes" | "observe"));
+    }
+    if let Some(Value::Table(node)) = common.get_mut("node") {
+        node.retain(|key, value| key != "id" && !is_of_this_machine(value));
+    }
+    Ok(if common == written { text } else { common.to_string() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::setup::founding::SAMPLE;
+
+    #[test]
+    fn a_new_node_inherits_nothing_that_belongs_to_one_node() {
+        assert_eq!(for_all_nodes(SAMPLE.to_owned()).unwrap(), SAMPLE);
+        let common = "cluster.name = 'files'\nnode.data_dir = '/d'\nnode.http = '0.0.0.0:7480'\n";
+        let own = "cluster.nodes = []\ncluster.observe = true\nnode.id = 1\nnode.listen = '192.0.2.1:7400'";
+        let inherited = for_all_nodes(format!("{common}{own}")).unwrap();
+        assert_eq!(inherited.parse::<Table>().unwrap(), common.parse::<Table>().unwrap());
+    }
+}

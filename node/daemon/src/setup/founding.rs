@@ -1,0 +1,197 @@
+//! Writes the files of the first node of a cluster. Existing files are never overwritten.
+
+use std::fs;
+use std::path::Path;
+use std::time::SystemTime;
+
+use anyhow::{Context, bail, ensure};
+use cluster::config::Peer;
+use cluster::net::pki::{Authority, VALID_FOR, node_certificate};
+use support::config::Problems;
+
+use super::node_file::{Initial, NodeFile, Role};
+use super::{Readers, joining, make_key, read_if_there, write};
+use crate::config::Config;
+
+/// The sample configuration. Its comments explain every setting.
+pub const SAMPLE: &str = include_str!("../../../../deploy/holdfast.toml");
+
+/// How the file servers work together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum Topology {
+    /// All mount one cluster file system, such as CephFS or GFS2. Every node serves every share.
+    AllActive,
+    /// One at a time serves a share, as on DRBD or a SAN. The nodes share users and secrets.
+    ActivePassive,
+    /// Samba stays as it is: separate servers with their own users, or a cluster with CTDB.
+    #[default]
+    Unchanged,
+    /// There is no Samba. The SMB servers use gRPC.
+    Grpc,
+}
+
+impl Topology {
+    /// Whether the file servers run `holdfast clusterd`.
+    #[must_use]
+    pub fn has_clusterd(self) -> bool {
+        matches!(self, Self::AllActive | Self::ActivePassive)
+    }
+}
+
+/// The values by which the configuration of a new cluster differs from [`SAMPLE`].
+#[derive(Debug, Default)]
+pub struct Template {
+    /// The name of the cluster.
+    pub name: Option<String>,
+    /// Decides which sections there are.
+    pub topology: Topology,
+    /// The lines of `[storage]`, with that header. Empty if no storage is fenced.
+    pub storage: Vec<String>,
+    /// The shares on local disks.
+    pub unprotected_shares: Vec<String>,
+}
+
+impl Template {
+    fn text(&self) -> String {
+        let mut text = SAMPLE.to_owned();
+        if let Some(name) = &self.name {
+            text = text.replace("\nname = \"files\"", &format!("\nname = {}", toml::Value::from(&**name)));
+        }
+        if self.topology == Topology::Grpc {
+            // The sections for Samba are the last ones. Cut at the blank line before their first comment.
+            let end = text.find("\n[samba]").and_then(|samba| text[..samba].rfind("\n\n"));
+            text.truncate(end.map_or(text.len(), |end| end + 1));
+            return text.replace("# handle_socket = ", "handle_socket = ");
+        }
+        if self.topology.has_clusterd() {
+            text = text.replace("# [samba.clusterd]", "[samba.clusterd]");
+        }
+        if !self.storage.is_empty() {
+            let example = "# [storage]\n# kind = \"cephfs\"\n# mounts = [\"/srv/data\"]";
+            text = text.replace(example, &self.storage.join("\n"));
+        }
+        if !self.unprotected_shares.is_empty() {
+            let shares = toml::Value::from(self.unprotected_shares.clone());
+            text = text.replace("# unprotected_shares = []", &format!("unprotected_shares = {shares}"));
+        }
+        text
+    }
+}
+
+/// A new cluster whose files are checked, but not written yet.
+#[derive(Debug)]
+pub struct Founding {
+    /// The configuration of its first node.
+    pub config: Config,
+    /// `None` if the administrator has provided the file.
+    text: Option<String>,
+    node_file: NodeFile,
+}
+
+impl Founding {
+    /// Plans a cluster whose first node is `own`. If the configuration at `path` exists, it is used instead
+    /// of `template`.
+    ///
+    /// # Errors
+    ///
+    /// If the configuration would not be valid, or this machine has files of a cluster.
+    pub fn plan(path: &Path, template: &Template, own: Peer, initial: Initial) -> anyhow::Result<Self> {
+        ensure!(
+            !joining::is_member(path)?,
+            "this machine is a node already, so nothing was written. To add a machine, use `holdfast token create`"
+        );
+        let mut problems = Vec::new();
+        Peer::problems(&[&initial.expected_nodes, std::slice::from_ref(&own)].concat(), false, &mut problems);
+        ensure!(problems.is_empty(), "the nodes are not valid:\n{}", Problems(problems));
+        let initial_addresses = initial.public_addresses.len();
+        let provided = read_if_there(path)?;
+        let text = provided.clone().unwrap_or_else(|| template.text());
+        let node_file = NodeFile {
+            id: own.id,
+            role: Role::FileServer,
+            cluster_id: None,
+            nodes: vec![own],
+            initial: Some(initial),
+        };
+        let config = Config::parse(path, &text, Some(node_file.clone()))?;
+        ensure!(!config.node.plain_text, "joining needs TLS: remove plain_text from {}", path.display());
+        ensure!(
+            !(config.observes_at_first() && config.clusterd().is_ok()),
+            "observe mode is possible only with the topology `unchanged`"
+        );
+        ensure!(
+            config.samba.is_some() || initial_addresses == 0,
+            "public addresses need Samba, which the configuration lacks"
+        );
+        let authority = Authority::beside(&config.node.tls);
+        let members = config.node.data_dir.join("members");
+        ensure!(
+            !members.exists(),
+            "{} has the data of a cluster, so nothing was written. If that cluster is gone, empty the directory",
+            config.node.data_dir.display()
+        );
+        for path in [&config.node.tls, authority.dir(), &config.key_file()] {
+            if path.exists() {
+                bail!(
+                    "{} exists, so nothing was written. If no cluster uses it, move it away",
+                    path.display()
+                );
+            }
+        }
+        Ok(Self { config, text: provided.is_none().then_some(text), node_file })
+    }
+
+    /// Writes the configuration, the CA, the certificate and the key of the file servers. The first start of
+    /// the sidecar then forms the cluster.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be written.
+    pub fn write(&self) -> anyhow::Result<()> {
+        let config = &self.config;
+        if let Some(text) = &self.text {
+            write(&config.path, text, Readers::All)?;
+        }
+        let tls = &config.node.tls;
+        let authority = Authority::beside(tls);
+        authority.init()?;
+        let files = authority.issue(&node_certificate(config.node.id), SystemTime::now() + VALID_FOR)?;
+        fs::rename(files, tls).with_context(|| format!("cannot create {}", tls.display()))?;
+        make_key(&config.key_file())?;
+        write(&config.key_required_file(), "", Readers::All)?;
+        // Last, because no sidecar starts without it.
+        self.node_file.save(&config.path)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(template: &Template, role: Role) -> Config {
+        let nodes = vec![Peer::unnamed(2, "192.0.2.2:7400".to_owned())];
+        let node_file = NodeFile { id: 2, role, cluster_id: None, nodes, initial: None };
+        Config::parse(Path::new("holdfast.toml"), &template.text(), Some(node_file)).unwrap()
+    }
+
+    #[test]
+    fn one_configuration_serves_file_servers_and_voters() {
+        let template = Template {
+            name: Some("a \"b\"".to_owned()),
+            topology: Topology::AllActive,
+            storage: vec!["[storage]".to_owned(), "kind = \"drbd\"".to_owned()],
+            unprotected_shares: vec!["print$".to_owned()],
+        };
+        let server = parsed(&template, Role::FileServer);
+        assert_eq!((server.node.id, &*server.cluster.name), (2, "a \"b\""));
+        assert!(server.clusterd().is_ok() && server.storage.is_some());
+        assert_eq!(server.samba.unwrap().unprotected_shares, ["print$"]);
+        let voter = parsed(&template, Role::Voter);
+        assert!(voter.samba.is_none() && voter.storage.is_none());
+
+        let grpc = Template { topology: Topology::Grpc, ..Template::default() };
+        let server = parsed(&grpc, Role::FileServer);
+        assert!(server.samba.is_none() && server.node.handle_socket.is_some());
+        assert!(parsed(&grpc, Role::Voter).node.handle_socket.is_none());
+    }
+}

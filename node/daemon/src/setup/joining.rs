@@ -1,0 +1,202 @@
+//! Makes this machine a node of the cluster that a token names.
+//!
+//! The machine stores its new private key before it sends anything. The server recognises a repeated request,
+//! so a join can be interrupted at any point. The functions block while they access files.
+
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail, ensure};
+use cluster::config::Peer;
+use cluster::net::join::{self, fingerprints, sha256};
+use cluster::net::pki;
+use cluster::net::tls::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, REVOKED_FILE, Tls};
+use proto::join::{Applicant, Refusal, Request, Secret, Token};
+use proto::pb::join::v1::{Grant, Node, Site};
+use tokio::time::sleep;
+
+use super::node_file::{NodeFile, Role};
+use super::{Readers, read, read_if_there, write};
+use crate::config::Config;
+
+/// How long a request is repeated while the cluster forms or elects a leader, and the pause in between.
+const RETRY_FOR: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A machine whose sidecar can start.
+#[derive(Debug)]
+pub struct Joined {
+    /// Its configuration.
+    pub config: Config,
+    /// What its Samba has to fit.
+    pub site: Site,
+    /// Whether it has kept a configuration that differs from that of the admitting node.
+    pub has_other_configuration: bool,
+}
+
+/// Whether the configuration at `path` belongs to a node.
+///
+/// # Errors
+///
+/// If it exists, and cannot be read or parsed.
+pub fn is_member(path: &Path) -> anyhow::Result<bool> {
+    let written = read_if_there(path)?.map(|text| toml::from_str::<Config>(&text)).transpose();
+    let written =
+        written.with_context(|| format!("the configuration {} cannot be parsed", path.display()))?;
+    Ok(NodeFile::beside(path).exists() || written.is_some_and(|config| config.node.id != 0))
+}
+
+/// Whether a [`join`](fn@join) has begun here, and was not [finished](finish).
+#[must_use]
+pub fn is_unfinished(path: &Path) -> bool {
+    pending_key(path).exists()
+}
+
+/// Notes that the node has started. After this, the join cannot be repeated.
+///
+/// # Errors
+///
+/// If a file cannot be removed.
+pub fn finish(path: &Path) -> anyhow::Result<()> {
+    let key = pending_key(path);
+    fs::remove_file(&key).with_context(|| format!("cannot remove {}", key.display()))
+}
+
+fn pending_key(path: &Path) -> PathBuf {
+    path.with_file_name("join.key")
+}
+
+/// The address from which this machine reaches the token's cluster. Sends nothing there.
+///
+/// # Errors
+///
+/// If there is no route.
+pub fn own_address(token: &Token) -> anyhow::Result<IpAddr> {
+    let source = |server: SocketAddr| {
+        let any =
+            if server.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
+        let socket = UdpSocket::bind((any, 0)).ok()?;
+        socket.connect(server).ok()?;
+        Some(socket.local_addr().ok()?.ip())
+    };
+    let server = &token.address;
+    let mut resolved = server.to_socket_addrs().with_context(|| format!("cannot resolve {server}"))?;
+    resolved.find_map(source).with_context(|| format!("this machine has no route to {server}"))
+}
+
+/// Joins under this name and address (`host:port`), and writes all files of the node. A configuration that
+/// exists at `path` is kept. Idempotent until [`finish`].
+///
+/// # Errors
+///
+/// If the cluster is not that of the token or refuses, or if the files are not usable.
+pub async fn join(path: &Path, token: &Token, name: String, address: String) -> anyhow::Result<Joined> {
+    if is_member(path)? {
+        ensure!(is_unfinished(path), "this machine is a node already");
+        require_own_cluster(&Config::load(path)?, token)?;
+    } else if !is_unfinished(path) {
+        write(&pending_key(path), pki::new_private_key()?, Readers::Owner)?;
+    }
+    let private_key = read(&pending_key(path))?;
+    let public_key = pki::public_key(&private_key)
+        .with_context(|| format!("{} is damaged: delete it", pending_key(path).display()))?;
+    let mut grant = ask(token, &private_key, Some(Applicant { name, address, public_key })).await?;
+    let welcome = grant.welcome.take().context("the response has no certificate")?;
+    let node_file = NodeFile {
+        id: welcome.node_id,
+        role: Role::of(token.is_file_server),
+        cluster_id: Some(format!("{:016x}", welcome.cluster_id)),
+        nodes: welcome
+            .nodes
+            .into_iter()
+            .map(|Node { id, name, address }| Peer { id, name, address })
+            .collect(),
+        initial: None,
+    };
+    if !path.exists() {
+        write(path, &welcome.configuration, Readers::All)?;
+    }
+    let text = read(path)?;
+    let config = Config::parse(path, &text, Some(node_file.clone()))?;
+    let cluster = toml::from_str::<Config>(&welcome.configuration)?.cluster.name;
+    ensure!(config.cluster.name == cluster, "set [cluster] name = {cluster:?} in {}", path.display());
+
+    if token.is_file_server {
+        store_key(&config, &grant)?;
+    } else if config.key_file().exists() {
+        bail!("a voter must not have {}: delete it, and repeat the command", config.key_file().display());
+    }
+    let tls = &config.node.tls;
+    write(&tls.join(KEY_FILE), private_key, Readers::Owner)?;
+    write(&tls.join(CERTIFICATE_FILE), welcome.certificate, Readers::All)?;
+    write(&tls.join(CA_FILE), welcome.authority, Readers::All)?;
+    write(&tls.join(REVOKED_FILE), welcome.revoked, Readers::All)?;
+    Tls::load(tls).context("the new certificate is refused; check the clock of this machine")?;
+    // Last, because no sidecar starts without it.
+    node_file.save(path)?;
+    let has_other_configuration = text != welcome.configuration;
+    Ok(Joined { config, site: welcome.site.unwrap_or_default(), has_other_configuration })
+}
+
+/// Gives a member the key of the file servers. Returns whether it has lacked the key.
+///
+/// # Errors
+///
+/// If the token is of another cluster or for another role, or if the cluster refuses it.
+pub async fn fetch_missing_key(config: &Config, token: &Token) -> anyhow::Result<bool> {
+    require_own_cluster(config, token)?;
+    let role = config.role();
+    let offered = Role::of(token.is_file_server);
+    ensure!(role == offered, "this machine is a {role} of the cluster, and the token is for a {offered}");
+    if role == Role::Voter || config.key_file().exists() {
+        return Ok(false);
+    }
+    let grant = ask(token, &read(&config.node.tls.join(KEY_FILE))?, None).await?;
+    store_key(config, &grant).map(|()| true)
+}
+
+fn require_own_cluster(config: &Config, token: &Token) -> anyhow::Result<()> {
+    ensure!(
+        fingerprints(&config.node.tls)?.contains(&token.fingerprint),
+        "this machine is a node of another cluster than that of the token: first follow \"Remove a node\" in docs/operating/operating.md"
+    );
+    Ok(())
+}
+
+async fn ask(token: &Token, private_key: &str, applicant: Option<Applicant>) -> anyhow::Result<Grant> {
+    let request = Request {
+        secret: token.secret,
+        is_file_server: token.is_file_server,
+        attempt: Secret(sha256(private_key.as_bytes())),
+        applicant,
+    };
+    let began_at = Instant::now();
+    loop {
+        match join::ask(token, &(&request).into()).await?.0 {
+            Ok(grant) => return Ok(grant),
+            Err(Refusal::Temporary(_)) if began_at.elapsed() < RETRY_FOR => sleep(RETRY_INTERVAL).await,
+            // The text may come from the leader, and goes to a terminal.
+            Err(why) => {
+                bail!("{} refuses: {}", token.address, why.to_string().replace(char::is_control, " "))
+            }
+        }
+    }
+}
+
+fn store_key(config: &Config, grant: &Grant) -> anyhow::Result<()> {
+    let path = config.key_file();
+    // Another key may be the only one for old databases.
+    ensure!(
+        !path.exists() || grant.key.starts_with(&fs::read(&path)?),
+        "{} is not the key of this cluster: move it away, and repeat the command",
+        path.display()
+    );
+    // The key comes last, because a member that has it does not ask again.
+    if grant.is_key_required {
+        write(&config.key_required_file(), "", Readers::All)?;
+    }
+    write(&path, &grant.key, Readers::Owner)?;
+    clusterd::Key::load(&path).map(drop)
+}

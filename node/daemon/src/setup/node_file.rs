@@ -1,0 +1,102 @@
+//! `node.toml`: which node a machine is. With this file beside it, `holdfast.toml` is the same on all nodes.
+//!
+//! The file is not in the data directory, because a node that has lost its data must find its cluster again,
+//! and must not form another one.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use cluster::config::Peer;
+use serde::{Deserialize, Serialize};
+use steering::public_addresses::PublicAddressConfig;
+
+use super::{Readers, read_if_there, write};
+
+const HEADER: &str = "\
+# Which node this machine is. Holdfast writes this file. Never copy it to another machine.
+# docs/operating/operating.md says when to edit it.
+";
+
+/// The content of `node.toml`.
+#[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct NodeFile {
+    /// The id of this node.
+    pub id: u64,
+    /// What this node does.
+    pub role: Role,
+    /// In hexadecimal. `None` until the first node has formed the cluster. No machine joins before that.
+    pub cluster_id: Option<String>,
+    /// The entry of this node decides its name and its address. The sidecar keeps the others current.
+    pub nodes: Vec<Peer>,
+    /// Only on the first node, until it has formed the cluster.
+    pub initial: Option<Initial>,
+}
+
+/// What a node does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum Role {
+    /// It serves files, and has the key of the file servers.
+    FileServer,
+    /// It only votes.
+    Voter,
+}
+
+/// What a new cluster begins with.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Initial {
+    /// Whether it only observes.
+    pub observe: bool,
+    /// Its timeout. `None` leaves that to `[cluster.timing]`.
+    pub node_down_after_ms: Option<u64>,
+    /// The addresses that it moves.
+    pub public_addresses: Vec<PublicAddressConfig>,
+    /// The machines that get these ids when they join from these addresses.
+    pub expected_nodes: Vec<Peer>,
+}
+
+impl NodeFile {
+    /// The path of the file that belongs to a configuration.
+    #[must_use]
+    pub fn beside(config: &Path) -> PathBuf {
+        config.with_file_name("node.toml")
+    }
+
+    /// Reads the file that belongs to a configuration. `None` if there is none.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be read or parsed.
+    pub fn load(config: &Path) -> anyhow::Result<Option<Self>> {
+        let path = Self::beside(config);
+        let parsed = read_if_there(&path)?.map(|text| toml::from_str(&text));
+        parsed.transpose().with_context(|| format!("{} cannot be parsed", path.display()))
+    }
+
+    /// Replaces the file that belongs to a configuration.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be written.
+    pub fn save(&self, config: &Path) -> anyhow::Result<()> {
+        write(&Self::beside(config), format!("{HEADER}\n{}", toml::to_string(self)?), Readers::All)
+    }
+}
+
+impl Role {
+    pub(super) fn of(is_file_server: bool) -> Self {
+        if is_file_server { Self::FileServer } else { Self::Voter }
+    }
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::FileServer => "file server",
+            Self::Voter => "voter",
+        })
+    }
+}

@@ -1,0 +1,253 @@
+//! The join tokens of a cluster: files in the directory of the CA.
+//!
+//! They are not in the Raft log, where a voter could forge one. Only the hash of a secret is stored. A
+//! revocation is a file of its own, so that the sidecar cannot overwrite it while it records a use.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use cluster::net::join::{fingerprints, sha256};
+use cluster::net::pki::Authority;
+use data_encoding::HEXLOWER;
+use prost::Message;
+use proto::join::{Request, Secret, Token};
+use proto::pb::join::v1::JoinRequest;
+use serde::{Deserialize, Serialize};
+use support::os::unix_ms;
+
+use super::node_file::Role;
+use super::{Readers, make_key, read, write};
+use crate::config::Config;
+
+/// How long a token is valid by default.
+pub const VALID_FOR: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// The id of a token is this many digits of the hash of its secret.
+const ID_LEN: usize = 12;
+
+const ADVICE: &str = "make a new one with `holdfast token create`";
+
+/// The tokens at the node with the CA. All methods block.
+#[derive(Debug)]
+pub struct Tokens<'a> {
+    config: &'a Config,
+    authority: Authority,
+}
+
+/// What a token allows.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub struct Terms {
+    /// What its holder becomes.
+    pub role: Role,
+    /// How many machines may use it.
+    pub uses: u32,
+    /// The node whose id its holder takes over.
+    pub replaces: Option<u64>,
+}
+
+/// What is stored of a token.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct Record {
+    secret_hash: String,
+    /// Unix time in milliseconds.
+    pub expires_at_ms: u64,
+    /// The hash of each granted request.
+    granted: BTreeSet<String>,
+    /// What the token allows.
+    pub terms: Terms,
+    #[serde(skip)]
+    is_revoked: bool,
+}
+
+/// Whether another machine can join with a token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display(rename_all = "kebab-case")]
+pub enum TokenState {
+    /// It can.
+    Valid,
+    /// Only the machines that have used it can repeat their join.
+    Used,
+    /// Its time has passed.
+    Expired,
+    /// An administrator has revoked it.
+    Revoked,
+}
+
+impl Record {
+    /// Names the token in commands and logs. It is no secret.
+    #[must_use]
+    pub fn id(&self) -> &str {
+        self.secret_hash.get(..ID_LEN).unwrap_or_default()
+    }
+
+    /// How many machines have used the token.
+    #[must_use]
+    pub fn used(&self) -> usize {
+        self.granted.len()
+    }
+
+    /// Its state now.
+    #[must_use]
+    pub fn state(&self) -> TokenState {
+        if self.is_revoked {
+            TokenState::Revoked
+        } else if unix_ms() >= self.expires_at_ms {
+            TokenState::Expired
+        } else if self.used() >= self.terms.uses as usize {
+            TokenState::Used
+        } else {
+            TokenState::Valid
+        }
+    }
+}
+
+impl<'a> Tokens<'a> {
+    /// The tokens of this node.
+    ///
+    /// # Errors
+    ///
+    /// If this node does not have the key of the CA.
+    pub fn of(config: &'a Config) -> anyhow::Result<Self> {
+        let authority = Authority::beside(&config.node.tls);
+        ensure!(
+            authority.has_key(),
+            "cannot find the key of the certificate authority in {}: run this command as root, on the node where `holdfast init` ran",
+            authority.dir().display()
+        );
+        Ok(Self { config, authority })
+    }
+
+    /// Makes a token. For a file server, also makes the key of the file servers if the cluster has none yet,
+    /// as after an upgrade of separate servers from 0.2.0.
+    ///
+    /// # Errors
+    ///
+    /// If this node cannot keep what the token promises, or a file cannot be written.
+    pub fn create(&self, terms: Terms, valid_for: Duration) -> anyhow::Result<(Token, Record)> {
+        let own = self.config.own_entry().context("the configuration has no entry for this node")?;
+        ensure!(terms.replaces != Some(own.id), "a node cannot admit its own replacement");
+        if terms.role == Role::FileServer {
+            self.provide_key()?;
+        }
+        let token = Token {
+            is_file_server: terms.role == Role::FileServer,
+            secret: Secret(rand::random()),
+            fingerprint: fingerprints(self.authority.dir())?[0],
+            address: own.address.clone(),
+        };
+        let record = Record {
+            secret_hash: hash(&token.secret.0),
+            expires_at_ms: unix_ms().saturating_add(valid_for.as_millis().try_into()?),
+            granted: BTreeSet::new(),
+            terms,
+            is_revoked: false,
+        };
+        self.save(&record)?;
+        Ok((token, record))
+    }
+
+    fn provide_key(&self) -> anyhow::Result<()> {
+        let config = self.config;
+        ensure!(
+            config.role() == Role::FileServer,
+            "this node only votes, so it cannot give out the key of the file servers: move {} to a file server",
+            self.authority.dir().display()
+        );
+        // A key that is lost must not be replaced by another one.
+        let had_key = config.clusterd().is_ok() || config.key_required_file().exists();
+        if !had_key && !config.key_file().exists() {
+            make_key(&config.key_file())?;
+        }
+        clusterd::Key::load(&config.key_file()).map(drop)
+    }
+
+    /// All tokens, by their expiry.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read.
+    pub fn list(&self) -> anyhow::Result<Vec<Record>> {
+        let dir = self.dir();
+        let mut records = Vec::new();
+        if dir.exists() {
+            for entry in fs::read_dir(&dir).with_context(|| format!("cannot read {}", dir.display()))? {
+                if let Some(id) = entry?.file_name().to_string_lossy().strip_suffix(".toml") {
+                    records.extend(self.load(id)?);
+                }
+            }
+        }
+        records.sort_by_key(|record| record.expires_at_ms);
+        Ok(records)
+    }
+
+    /// Revokes a token. Machines that have joined with it stay members. Idempotent.
+    ///
+    /// # Errors
+    ///
+    /// If there is no such token, or the file cannot be written.
+    pub fn revoke(&self, id: &str) -> anyhow::Result<()> {
+        ensure!(self.load(id)?.is_some(), "there is no token with this id: see `holdfast token list`");
+        write(&self.file(id, "revoked"), "", Readers::Owner)
+    }
+
+    /// The token of a request, if it allows that request.
+    pub(super) fn verify(&self, request: &Request) -> anyhow::Result<Record> {
+        // The time that the comparison of two hashes takes reveals nothing about a secret.
+        let secret_hash = hash(&request.secret.0);
+        let record = self.load(&secret_hash[..ID_LEN])?.filter(|record| record.secret_hash == secret_hash);
+        let record = record.with_context(|| format!("the cluster does not know this token: {ADVICE}"))?;
+        let id = record.id();
+        match record.state() {
+            TokenState::Revoked => bail!("the token {id} was revoked: {ADVICE}"),
+            TokenState::Expired => bail!("the token {id} has expired: {ADVICE}"),
+            TokenState::Used if !record.granted.contains(&hash_of_request(request)) => {
+                bail!("the token {id} was used already: {ADVICE}")
+            }
+            TokenState::Used | TokenState::Valid => {}
+        }
+        let allowed = record.terms.role;
+        let wanted = Role::of(request.is_file_server);
+        ensure!(wanted == allowed, "the token {id} is for a {allowed}, not for a {wanted}: {ADVICE}");
+        Ok(record)
+    }
+
+    /// Verifies a request, and counts it against its token. Idempotent. Calls must not overlap.
+    pub(super) fn spend(&self, request: &Request) -> anyhow::Result<()> {
+        let mut record = self.verify(request)?;
+        record.granted.insert(hash_of_request(request));
+        self.save(&record)
+    }
+
+    fn load(&self, id: &str) -> anyhow::Result<Option<Record>> {
+        let path = self.file(id, "toml");
+        if !id.bytes().all(|byte| byte.is_ascii_hexdigit()) || !path.exists() {
+            return Ok(None);
+        }
+        let record = toml::from_str(&read(&path)?).ok();
+        let record = record.with_context(|| format!("{} is damaged: delete it", path.display()))?;
+        Ok(Some(Record { is_revoked: self.file(id, "revoked").try_exists()?, ..record }))
+    }
+
+    fn save(&self, record: &Record) -> anyhow::Result<()> {
+        write(&self.file(record.id(), "toml"), toml::to_string(record)?, Readers::Owner)
+    }
+
+    fn dir(&self) -> PathBuf {
+        self.authority.dir().join("tokens")
+    }
+
+    fn file(&self, id: &str, extension: &str) -> PathBuf {
+        self.dir().join(format!("{id}.{extension}"))
+    }
+}
+
+fn hash(bytes: &[u8]) -> String {
+    HEXLOWER.encode(&sha256(bytes))
+}
+
+fn hash_of_request(request: &Request) -> String {
+    hash(&JoinRequest::from(request).encode_to_vec())
+}

@@ -1,0 +1,370 @@
+//! Puts a new node into service under systemd, after `holdfast init` or `holdfast join`.
+//!
+//! Samba is changed only with the administrator's consent. A sidecar that protects would terminate a running
+//! plain `smbd`, so it is not started without that consent either. Each step that is not done is printed.
+
+use std::io::{self, IsTerminal};
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+use std::{env, fmt, fs};
+
+use anyhow::{Context, ensure};
+use clap::Args;
+use daemon::config::Config;
+use daemon::setup::smb_conf::{self, Line};
+use proto::pb::join::v1::Site;
+use proto::pb::ops::v1::SettingsRequest;
+use samba::config::SambaConfig;
+use samba::running::{self, RunningSmbd};
+use smbd::setup::installation::SHIM;
+use support::error_chain::chain;
+use support::program;
+use tokio::time::sleep;
+
+use super::connect::{ask, connect_to_socket};
+use super::findings::{Findings, Verdict, text};
+use super::from_ctdb;
+use super::machine::PACKAGED_CONFIG;
+use super::output::print;
+use super::samba_check::RUNNING_SMBD;
+use super::shares::replace_file;
+
+/// How long a step may take. systemd gives a service 90 s, and a new node votes after up to a minute.
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// What the command may do to this machine.
+#[derive(Debug, Args)]
+pub(super) struct Consent {
+    /// Adds the lines that smb.conf needs. Without this option they are shown, and a terminal is asked.
+    #[arg(long)]
+    write_smb_conf: bool,
+    /// Restarts Samba, whose clients lose their open files once. Without this option, a terminal is asked.
+    #[arg(long, conflicts_with = "no_start")]
+    restart_samba: bool,
+    /// Only writes files, and prints the commands that start the node.
+    #[arg(long)]
+    no_start: bool,
+}
+
+/// The steps that put this node into service.
+pub(super) struct Activation<'a> {
+    config: &'a Config,
+    /// Whether `clusterd` is configured, and CTDB still serves in its place.
+    pub(super) ctdb_serves: bool,
+    steps: Vec<Step>,
+    lines: Vec<Line>,
+    has_units: bool,
+    may_start: bool,
+    may_write: bool,
+    may_restart: bool,
+}
+
+#[derive(PartialEq, Eq)]
+enum Step {
+    WriteSmbConf,
+    /// The arguments of `systemctl`.
+    StartHoldfast(&'static str),
+    /// The arguments of `systemctl`.
+    ControlSamba(String),
+    /// The directories with the databases of the first file server.
+    Import([String; 2]),
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::WriteSmbConf => f.write_str("add the lines above to smb.conf"),
+            Self::StartHoldfast(arguments) => write!(f, "systemctl {arguments}"),
+            Self::ControlSamba(arguments) => write!(f, "systemctl {arguments}"),
+            Self::Import([state, private]) => {
+                write!(f, "holdfast databases import --replace {state} {private}")
+            }
+        }
+    }
+}
+
+const ENABLE: Step = Step::StartHoldfast("enable --now holdfast");
+
+impl<'a> Activation<'a> {
+    /// Examines Samba, shows the lines that it lacks, and asks a terminal for consent. Changes nothing.
+    pub(super) fn plan(config: &'a Config, site: &Site, consent: &Consent) -> anyhow::Result<Self> {
+        let has_units =
+            config.path == Path::new(PACKAGED_CONFIG) && Path::new("/run/systemd/system").exists();
+        let mut this = Self {
+            config,
+            ctdb_serves: false,
+            steps: vec![ENABLE],
+            lines: Vec::new(),
+            has_units,
+            may_start: has_units && !consent.no_start,
+            may_write: consent.write_smb_conf,
+            may_restart: consent.restart_samba,
+        };
+        let Some(samba) = &config.samba else { return Ok(this) };
+        let file = samba.smb_conf.display();
+        // This is no error: the file may be on storage that another node has, or need `clusterd`.
+        let conf = SambaConfig::read(&samba.testparm, &samba.smb_conf)
+            .and_then(|conf| conf.with_defaults_of(&samba.smbd))
+            .inspect_err(|error| {
+                eprintln!("warning: {file} is neither checked nor changed: {}", chain(error))
+            })
+            .ok();
+        let uses_other_daemon = |conf: &SambaConfig| {
+            let has_socket =
+                conf.clustering.as_ref().is_some_and(|clustering| clustering.ctdbd_socket.exists());
+            has_socket && samba.clustering_problem(conf).is_some()
+        };
+        this.ctdb_serves =
+            samba.clusterd.is_some() && (is_active("ctdb") || conf.as_ref().is_some_and(uses_other_daemon));
+        this.lines =
+            conf.iter().flat_map(|conf| smb_conf::missing(samba, conf, site, this.ctdb_serves)).collect();
+        if !this.lines.is_empty() {
+            print(&format!("\n{file} needs these lines in [global]:\n\n{}", with_costs(&this.lines)))?;
+            this.may_write = this.may_write || confirms("Add them?")?;
+        }
+        if this.may_start && !this.may_restart && !this.ctdb_serves {
+            this.may_restart = confirms(
+                "Restart Samba? Its clients lose their open files once. Say no if Pacemaker manages it.",
+            )?;
+        }
+        this.steps = this.steps_with_samba(site, conf.as_ref());
+        this.steps.retain(|step| *step != Step::WriteSmbConf || !this.lines.is_empty());
+        Ok(this)
+    }
+
+    fn steps_with_samba(&self, site: &Site, conf: Option<&SambaConfig>) -> Vec<Step> {
+        // Where the sidecar leaves Samba alone, it need not wait for the lines.
+        let with_lines = |start| {
+            if self.may_write { vec![Step::WriteSmbConf, start] } else { vec![start, Step::WriteSmbConf] }
+        };
+        if self.ctdb_serves {
+            // Enabling the unit would start `clusterd`, which stops CTDB.
+            return with_lines(Step::StartHoldfast("start holdfast"));
+        }
+        let smbd = if systemctl_succeeds(&["cat", "smbd.service"]) { "smbd" } else { "smb" };
+        if site.observes {
+            let mut steps = with_lines(ENABLE);
+            steps.push(Step::ControlSamba(format!("restart {smbd}")));
+            return steps;
+        }
+        let has_clusterd = self.config.clusterd().is_ok();
+        let nmbd = if smbd == "smbd" { "nmbd" } else { "nmb" };
+        let mut units =
+            Vec::from_iter(["winbind", nmbd].into_iter().filter(|unit| has_clusterd && is_active(unit)));
+        let pid = conf.and_then(|conf| running::pid_in(&conf.pid_directory));
+        let smbd_runs = is_active(smbd) || pid.is_some_and(|pid| !matches!(RunningSmbd::of(pid), Ok(None)));
+        let runs = smbd_runs || !units.is_empty();
+        // A server that gets its machine account from the cluster could not run winbindd so far.
+        if has_clusterd && conf.is_some_and(|conf| conf.domain.is_some()) && !units.contains(&"winbind") {
+            units.push("winbind");
+        }
+        units.push(smbd);
+        let units = units.join(" ");
+
+        let mut steps = Vec::from_iter(runs.then(|| Step::ControlSamba(format!("stop {units}"))));
+        steps.extend([Step::WriteSmbConf, ENABLE]);
+        let is_first = self.config.cluster.id.is_none();
+        if let Some(conf) =
+            conf.filter(|conf| has_clusterd && is_first && conf.private_dir.join("secrets.tdb").exists())
+        {
+            steps.push(Step::Import(["state directory", "private dir"].map(|option| conf.global(option))));
+        }
+        steps.push(Step::ControlSamba(format!("start {units}")));
+        steps
+    }
+
+    fn is_allowed(&self, step: &Step) -> bool {
+        match step {
+            Step::WriteSmbConf => self.may_write,
+            Step::StartHoldfast(_) | Step::Import(_) => self.may_start,
+            Step::ControlSamba(_) => self.may_start && self.may_restart,
+        }
+    }
+
+    /// Fails if the sidecar is to start, and a step before that is not allowed.
+    pub(super) fn require_consent(&self) -> anyhow::Result<()> {
+        let before = self.steps.iter().take_while(|step| !matches!(step, Step::StartHoldfast(_)));
+        let option =
+            |step: &Step| if *step == Step::WriteSmbConf { "--write-smb-conf" } else { "--restart-samba" };
+        let options = Vec::from_iter(before.filter(|step| !self.is_allowed(step)).map(option));
+        ensure!(
+            !self.may_start || options.is_empty(),
+            "Holdfast cannot protect this Samba as it is. Repeat the command with {}, or with --no-start to do the steps by hand",
+            options.join(" ")
+        );
+        Ok(())
+    }
+
+    /// Does the steps up to the first that is not allowed or fails, and prints the others.
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        let mut left = &self.steps[..];
+        let mut result = Ok(());
+        while let Some((step, later)) = left.split_first().filter(|(step, _)| self.is_allowed(step)) {
+            result = ask(self.perform(step));
+            if result.is_err() {
+                break;
+            }
+            print(&format!("Done: {step}"))?;
+            left = later;
+        }
+        if result.is_ok() && self.may_start {
+            result = ask(wait_for(async || self.votes().await));
+            self.print_findings()?;
+        }
+        if !left.is_empty() {
+            let steps = String::from_iter(left.iter().map(|step| format!("    {}\n", self.by_hand(step))));
+            print(&format!("\nStill to do on this machine:\n\n{steps}"))?;
+        }
+        if self.ctdb_serves {
+            print(&format!("\nCTDB still serves. Go on with {}", from_ctdb::GUIDE))?;
+        }
+        result
+    }
+
+    fn by_hand(&self, step: &Step) -> String {
+        let file = self.config.path.display();
+        match step {
+            _ if self.has_units => step.to_string(),
+            Step::StartHoldfast(_) if self.config.clusterd().is_ok() && !self.ctdb_serves => {
+                format!("holdfast run --config {file} &\n    holdfast clusterd --config {file} &")
+            }
+            Step::StartHoldfast(_) => format!("holdfast run --config {file} &"),
+            Step::ControlSamba(action) => {
+                format!("{action} (/usr/lib/holdfast/smbd.conf has its environment)")
+            }
+            Step::Import(_) => format!("{step} --config {file}"),
+            Step::WriteSmbConf => step.to_string(),
+        }
+    }
+
+    async fn perform(&self, step: &Step) -> anyhow::Result<()> {
+        match step {
+            Step::WriteSmbConf => self.config.samba.iter().try_for_each(|samba| {
+                let path = &samba.smb_conf;
+                self.write_smb_conf(path).with_context(|| format!("cannot change {}", path.display()))
+            }),
+            Step::StartHoldfast(arguments) => {
+                systemctl(arguments).await?;
+                wait_for(async || self.has_caught_up().await).await
+            }
+            Step::ControlSamba(arguments) => systemctl(arguments).await,
+            Step::Import([state, private]) => {
+                let holdfast = env::current_exe()?.display().to_string();
+                let words = [
+                    &holdfast,
+                    "databases",
+                    "import",
+                    "--config",
+                    PACKAGED_CONFIG,
+                    "--replace",
+                    state,
+                    private,
+                ];
+                program::stdout_of(&words, "", STEP_TIMEOUT).await.map(drop)
+            }
+        }
+    }
+
+    fn write_smb_conf(&self, path: &Path) -> io::Result<()> {
+        let copy = path.with_added_extension("before-holdfast");
+        if !copy.exists() {
+            fs::copy(path, copy)?;
+        }
+        replace_file(path, &smb_conf::with_lines(&fs::read_to_string(path)?, &self.lines))
+    }
+
+    async fn has_caught_up(&self) -> anyhow::Result<()> {
+        let node = connect_to_socket(&self.config.node.operator_socket).await?;
+        ensure!(
+            node.status().await?.has_quorum,
+            "it reaches no quorum; do all firewalls admit the nodes' port?"
+        );
+        node.answer(node.ops().settings(SettingsRequest {}).await)?;
+        if let Some((paths, _)) = self.config.clusterd().ok().filter(|_| !self.ctdb_serves) {
+            ensure!(clusterd::transfer::has_joined(&paths), "its clusterd does not serve");
+        }
+        Ok(())
+    }
+
+    async fn votes(&self) -> anyhow::Result<()> {
+        let status = connect_to_socket(&self.config.node.operator_socket).await?.status().await?;
+        let own = status.nodes.iter().find(|node| node.node_id == status.node_id);
+        ensure!(own.is_some_and(|node| !node.is_joining), "it does not vote");
+        Ok(())
+    }
+
+    /// Prints what the lines do not mend, such as an option in the section of a share.
+    fn print_findings(&self) -> anyhow::Result<()> {
+        let Some(samba) = &self.config.samba else { return Ok(()) };
+        let mut findings = Findings::default();
+        findings.samba(&super::addresses::with_saved_list(self.config), samba, Path::new(SHIM));
+        // The remaining steps say these two things.
+        let is_said =
+            |what: &str| what == from_ctdb::STILL_SERVES || (what == RUNNING_SMBD && !self.may_restart);
+        findings.0.retain(|finding| {
+            (self.ctdb_serves || finding.verdict != Verdict::Ok) && !is_said(&finding.what)
+        });
+        if !findings.0.is_empty() {
+            print(&format!("\n`holdfast samba check` says:\n\n{}", text(&findings.0)))?;
+        }
+        Ok(())
+    }
+}
+
+/// The lines, with their costs as comments.
+fn with_costs(lines: &[Line]) -> String {
+    let mut text = String::new();
+    for group in lines.chunk_by(|one, next| one.cost == next.cost) {
+        text += &format!("    # {}\n", group[0].cost);
+        text.extend(group.iter().map(|line| format!("    {line}\n")));
+    }
+    text
+}
+
+async fn wait_for(condition: impl AsyncFn() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let began_at = Instant::now();
+    while let Err(error) = condition().await {
+        if began_at.elapsed() >= STEP_TIMEOUT {
+            return Err(
+                error.context("this node is not ready; see `holdfast status` and `journalctl -u holdfast`")
+            );
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+async fn systemctl(arguments: &str) -> anyhow::Result<()> {
+    let words = Vec::from_iter(["systemctl"].into_iter().chain(arguments.split(' ')));
+    program::stdout_of(&words, "", STEP_TIMEOUT).await.map(drop)
+}
+
+fn systemctl_succeeds(arguments: &[&str]) -> bool {
+    Command::new("systemctl").args(arguments).output().is_ok_and(|ended| ended.status.success())
+}
+
+fn is_active(unit: &str) -> bool {
+    // In a chroot, `systemctl` ignores the command and succeeds. So its output counts.
+    Command::new("systemctl")
+        .args(["is-active", unit])
+        .output()
+        .is_ok_and(|ended| ended.stdout.starts_with(b"activ"))
+}
+
+/// Whether somebody can answer a question.
+pub(super) fn is_interactive() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
+/// Asks a terminal. A script says no.
+fn confirms(question: &str) -> io::Result<bool> {
+    if !is_interactive() {
+        return Ok(false);
+    }
+    eprint!("\n{question} [y/N] ");
+    let answer = io::stdin().lines().next().transpose()?.unwrap_or_default();
+    Ok(matches!(&*answer.trim().to_lowercase(), "y" | "yes"))
+}

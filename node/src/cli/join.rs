@@ -1,0 +1,64 @@
+//! `holdfast join`: makes this machine a node of an existing cluster.
+
+use anyhow::Context;
+use clap::Args;
+use daemon::config::Config;
+use daemon::setup::joining;
+use proto::join::Token;
+
+use super::activation::{Activation, Consent};
+use super::connect::ask;
+use super::from_ctdb;
+use super::machine::{self, Machine};
+use super::output::print;
+
+#[derive(Debug, Args)]
+pub(super) struct Join {
+    /// What `holdfast init` or `holdfast token create` has printed. Other users of this machine can see an
+    /// argument, but not the environment.
+    #[arg(env = "HOLDFAST_TOKEN", hide_env_values = true)]
+    token: String,
+    #[command(flatten)]
+    machine: Machine,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+pub(super) fn run(Join { token, machine, consent }: &Join) -> anyhow::Result<()> {
+    let token: Token = token.parse()?;
+    let path = &machine.config;
+    if joining::is_member(path)? && !joining::is_unfinished(path) {
+        let config = Config::load(path)?;
+        let has_fetched = ask(joining::fetch_missing_key(&config, &token))?;
+        let done =
+            if has_fetched { "It now has the key of the file servers." } else { "Nothing was changed." };
+        return print(&format!("This machine is node {} already. {done}", config.node.id)).map(drop);
+    }
+    let name = machine.name()?;
+    let address = machine.address(|| own_address(&token))?;
+    let joined = ask(joining::join(path, &token, name.clone(), address.clone()))?;
+    let config = &joined.config;
+    print(&format!(
+        "{name} ({address}) is node {} of the cluster {:?}, as a {}.",
+        config.node.id,
+        config.cluster.name,
+        config.role()
+    ))?;
+    if joined.has_other_configuration {
+        print(&format!("{} was kept. It differs from that of {}.", path.display(), token.address))?;
+    }
+    let activation = Activation::plan(config, &joined.site, consent)?;
+    activation.require_consent().context("Holdfast was not started")?;
+    activation.run()?;
+    joining::finish(path)
+}
+
+/// If the cluster runs at CTDB's addresses, it expects this node at its own one, whatever the routes say.
+fn own_address(token: &Token) -> anyhow::Result<String> {
+    let of_ctdb =
+        from_ctdb::nodes().ok().filter(|nodes| nodes.iter().any(|node| node.address == token.address));
+    match of_ctdb.into_iter().flatten().find(|node| machine::is_here(&node.address)) {
+        Some(node) => Ok(node.address),
+        None => joining::own_address(token).map(machine::at_default_port),
+    }
+}

@@ -1,0 +1,110 @@
+//! The arguments by which `holdfast init` and `holdfast join` describe this machine.
+
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::path::PathBuf;
+
+use anyhow::{Context, bail, ensure};
+use clap::Args;
+use cluster::config::Peer;
+use steering::idle_clients::own_addresses;
+use support::config::{is_host_and_port, is_loopback};
+
+/// The port of a node if none is given.
+const PORT: u16 = 7400;
+
+/// The configuration that the systemd units use.
+pub(super) const PACKAGED_CONFIG: &str = "/etc/holdfast/holdfast.toml";
+
+#[derive(Debug, Args)]
+pub(super) struct Machine {
+    /// The name of this node. By default the host name.
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// Where the other nodes reach this one. Give it if this machine has several addresses.
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = with_port)]
+    address: Option<String>,
+    /// The configuration. If the file exists, it is used as it is. Otherwise it is written.
+    #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG", default_value = PACKAGED_CONFIG)]
+    pub(super) config: PathBuf,
+}
+
+impl Machine {
+    pub(super) fn name(&self) -> anyhow::Result<String> {
+        let name = match &self.name {
+            Some(name) => name.clone(),
+            None => {
+                let host = std::fs::read_to_string("/proc/sys/kernel/hostname");
+                let host = host.context("cannot read the host name; give --name")?;
+                host.trim().split('.').next().unwrap_or_default().to_owned()
+            }
+        };
+        Peer::check_name(&name).map_err(anyhow::Error::msg).context("give another --name")?;
+        Ok(name)
+    }
+
+    /// The given address, or else the one that `find` returns. Both are `host:port`.
+    pub(super) fn address(&self, find: impl FnOnce() -> anyhow::Result<String>) -> anyhow::Result<String> {
+        let Some(address) = self.address.clone() else { return find() };
+        // A prepared configuration may listen elsewhere, as behind a NAT.
+        ensure!(
+            is_here(&address) || self.config.exists(),
+            "{address} is not the address of a network interface of this machine: correct --address, or /etc/hosts"
+        );
+        Ok(address)
+    }
+}
+
+/// `host:port` with the default port.
+pub(super) fn at_default_port(address: IpAddr) -> String {
+    SocketAddr::new(address, PORT).to_string()
+}
+
+/// Adds the default port to an address that has none.
+pub(super) fn with_port(text: &str) -> Result<String, String> {
+    let address = match text.parse::<Ipv6Addr>() {
+        Ok(address) => at_default_port(address.into()),
+        Err(_) if is_host_and_port(text) => text.to_owned(),
+        Err(_) => format!("{text}:{PORT}"),
+    };
+    if is_host_and_port(&address) { Ok(address) } else { Err(format!("{text:?} is not HOST or HOST:PORT")) }
+}
+
+/// Whether `host:port` names this machine. Debian's entry of the host name as 127.0.1.1 does not count.
+pub(super) fn is_here(address: &str) -> bool {
+    let own = own_addresses().unwrap_or_default();
+    let mut resolved = address.to_socket_addrs().into_iter().flatten().map(|resolved| resolved.ip());
+    is_loopback(address) || resolved.any(|ip| !ip.is_loopback() && own.contains(&ip))
+}
+
+/// This machine's only IPv4 address, or else its only IPv6 address. Among several, one may be an address that
+/// moves, so none is guessed.
+pub(super) fn only_address() -> anyhow::Result<String> {
+    let mut own = own_addresses().context("cannot list the addresses of this machine; give --address")?;
+    own.retain(|address| match address {
+        IpAddr::V4(address) => !address.is_loopback() && !address.is_link_local(),
+        IpAddr::V6(address) => !address.is_loopback() && !address.is_unicast_link_local(),
+    });
+    if own.iter().any(IpAddr::is_ipv4) {
+        own.retain(IpAddr::is_ipv4);
+    }
+    match Vec::from_iter(own)[..] {
+        [only] => Ok(at_default_port(only)),
+        ref all => bail!("this machine has the addresses {all:?}: name a fixed one with --address"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_gets_the_default_port_or_is_refused() {
+        for (given, whole) in [("a", "a:7400"), ("2001:db8::3", "[2001:db8::3]:7400"), ("[::1]:9", "[::1]:9")]
+        {
+            assert_eq!(with_port(given).as_deref(), Ok(whole));
+        }
+        for wrong in ["", "b c", "192.0.2.1:0"] {
+            with_port(wrong).expect_err(wrong);
+        }
+    }
+}

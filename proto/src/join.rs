@@ -1,0 +1,194 @@
+//! The checked forms of a join token, and of the messages in `proto/proto/join.proto`.
+
+use std::fmt;
+use std::str::FromStr;
+
+use data_encoding::HEXLOWER;
+
+use crate::WireError;
+use crate::convert::required;
+use crate::pb::join::v1::{self as pb, join_response};
+
+/// The longest name or address, in bytes.
+const WORD_LEN_MAX: usize = 260;
+
+/// Bytes that must not reach a log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Secret<const N: usize>(pub [u8; N]);
+
+impl<const N: usize> fmt::Debug for Secret<N> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("(secret)")
+    }
+}
+
+/// All that a machine needs to join. Its text is `ROLE.SECRET.FINGERPRINT@HOST:PORT`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Token {
+    /// The role that its holder asks for. The server compares it with its own record.
+    pub is_file_server: bool,
+    /// Authenticates the machine.
+    pub secret: Secret<16>,
+    /// Authenticates the cluster: the SHA-256 of the certificate of its CA.
+    pub fingerprint: [u8; 32],
+    /// The node with the CA, `host:port`.
+    pub address: String,
+}
+
+/// A text is not a token. The error omits the text, which may contain a secret.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("this is not a whole token: copy it exactly as `holdfast token create` has printed it")]
+pub struct NotAToken;
+
+impl fmt::Display for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let role = if self.is_file_server { "file-server" } else { "voter" };
+        let secret = HEXLOWER.encode(&self.secret.0);
+        write!(f, "{role}.{secret}.{}@{}", HEXLOWER.encode(&self.fingerprint), self.address)
+    }
+}
+
+impl FromStr for Token {
+    type Err = NotAToken;
+
+    fn from_str(text: &str) -> Result<Self, NotAToken> {
+        let (role, rest) = text.trim().split_once('.').ok_or(NotAToken)?;
+        let (secret, rest) = rest.split_once('.').ok_or(NotAToken)?;
+        let (fingerprint, address) = rest.split_once('@').ok_or(NotAToken)?;
+        let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        if !matches!(role, "file-server" | "voter") || !is_word(address) || !has_port {
+            return Err(NotAToken);
+        }
+        Ok(Self {
+            is_file_server: role == "file-server",
+            secret: Secret(from_hex(secret)?),
+            fingerprint: from_hex(fingerprint)?,
+            address: address.to_owned(),
+        })
+    }
+}
+
+/// A checked [`pb::JoinRequest`], which explains the fields.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Request {
+    /// The secret of the token.
+    pub secret: Secret<16>,
+    /// The wanted role.
+    pub is_file_server: bool,
+    /// The same in each repetition of the request.
+    pub attempt: Secret<32>,
+    /// `None` if a member asks for the key of the file servers.
+    pub applicant: Option<Applicant>,
+}
+
+/// A machine that wants to become a node. Its texts are short, and safe to log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Applicant {
+    /// Its name.
+    pub name: String,
+    /// `host:port`
+    pub address: String,
+    /// An uncompressed point of P-384.
+    pub public_key: [u8; 97],
+}
+
+impl From<&Request> for pb::JoinRequest {
+    fn from(request: &Request) -> Self {
+        Self {
+            secret: request.secret.0.into(),
+            is_file_server: request.is_file_server,
+            attempt: request.attempt.0.into(),
+            applicant: request.applicant.clone().map(|Applicant { name, address, public_key }| {
+                pb::Applicant { name, address, public_key: public_key.into() }
+            }),
+        }
+    }
+}
+
+impl TryFrom<pb::JoinRequest> for Request {
+    type Error = WireError;
+
+    fn try_from(request: pb::JoinRequest) -> Result<Self, WireError> {
+        let applicant = request.applicant.map(|pb::Applicant { name, address, public_key }| {
+            require(is_word(&name), "Applicant", "name")?;
+            require(is_word(&address), "Applicant", "address")?;
+            let public_key = array(&public_key, "Applicant", "public_key")?;
+            Ok::<_, WireError>(Applicant { name, address, public_key })
+        });
+        Ok(Self {
+            secret: Secret(array(&request.secret, "JoinRequest", "secret")?),
+            is_file_server: request.is_file_server,
+            attempt: Secret(array(&request.attempt, "JoinRequest", "attempt")?),
+            applicant: applicant.transpose()?,
+        })
+    }
+}
+
+/// Why a request is not granted.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    /// An administrator has to act.
+    #[error("{0}")]
+    Final(String),
+    /// A retry may succeed.
+    #[error("{0}")]
+    Temporary(String),
+}
+
+/// A checked [`pb::JoinResponse`]. A welcome lists the new node, and its NetBIOS name cannot add a line to
+/// `smb.conf`.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Response(pub Result<pb::Grant, Refusal>);
+
+impl From<&Response> for pb::JoinResponse {
+    fn from(response: &Response) -> Self {
+        let result = match response.0.clone() {
+            Ok(grant) => join_response::Result::Grant(grant),
+            Err(Refusal::Final(why)) => join_response::Result::Refused(why),
+            Err(Refusal::Temporary(why)) => join_response::Result::Unavailable(why),
+        };
+        Self { result: Some(result) }
+    }
+}
+
+impl TryFrom<pb::JoinResponse> for Response {
+    type Error = WireError;
+
+    fn try_from(response: pb::JoinResponse) -> Result<Self, WireError> {
+        Ok(Self(match required("JoinResponse", "result", response.result)? {
+            join_response::Result::Grant(grant) => {
+                grant.welcome.iter().try_for_each(check_welcome)?;
+                Ok(grant)
+            }
+            join_response::Result::Refused(why) => Err(Refusal::Final(why)),
+            join_response::Result::Unavailable(why) => Err(Refusal::Temporary(why)),
+        }))
+    }
+}
+
+fn check_welcome(welcome: &pb::Welcome) -> Result<(), WireError> {
+    require(welcome.cluster_id != 0, "Welcome", "cluster_id")?;
+    require(welcome.nodes.iter().any(|node| node.id == welcome.node_id), "Welcome", "nodes")?;
+    let name = &required("Welcome", "site", welcome.site.as_ref())?.netbios_name;
+    require(!name.contains(|c: char| c.is_control() || c == '\\'), "Site", "netbios_name")
+}
+
+fn require(holds: bool, message: &'static str, field: &'static str) -> Result<(), WireError> {
+    holds.then_some(()).ok_or_else(|| WireError::invalid(message, field, "is not valid"))
+}
+
+fn array<const N: usize>(
+    bytes: &[u8],
+    message: &'static str,
+    field: &'static str,
+) -> Result<[u8; N], WireError> {
+    bytes.try_into().map_err(|_| WireError::invalid(message, field, format!("must have {N} bytes")))
+}
+
+fn from_hex<const N: usize>(text: &str) -> Result<[u8; N], NotAToken> {
+    HEXLOWER.decode(text.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok()).ok_or(NotAToken)
+}
+
+fn is_word(text: &str) -> bool {
+    (1..=WORD_LEN_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
+}

@@ -1,0 +1,281 @@
+//! `holdfast init`, `holdfast token` and `holdfast join`, with real sidecars, but without Samba and systemd.
+//! `installation.rs` has those.
+
+use std::process::{Command, Stdio};
+
+use harness::{
+    cluster::{RUN_AS, RUN_AS_HOLDFAST},
+    net,
+    process::ProcessGroup,
+};
+use node::{
+    cluster::{config::Peer, net::join},
+    config::Config,
+    setup::{
+        founding::{Founding, Template},
+        joining,
+        node_file::Initial,
+    },
+};
+use prost::Message;
+use proto::{
+    join::{Applicant, Request, Secret, Token},
+    pb::join::v1::JoinRequest,
+};
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::prelude::*;
+
+/// A configuration with which a node keeps all its files in `dir`.
+pub(crate) fn configuration(dir: &Path) -> String {
+    let paths = ["data_dir", "tls", "operator_socket", "handle_socket", "hooks_dir"];
+    let paths = paths.map(|key| format!("{key} = {:?}\n", dir.join(key))).concat();
+    format!("[cluster]\nname = \"test\"\n[node]\n{paths}")
+}
+
+/// A directory and an address that stand for a machine.
+struct Host {
+    sidecar: Option<ProcessGroup>,
+    name: &'static str,
+    address: String,
+    dir: TempDir,
+}
+
+impl Host {
+    fn new(name: &'static str) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("holdfast.toml"), configuration(dir.path())).unwrap();
+        Self { sidecar: None, name, address: net::free_endpoint().to_string(), dir }
+    }
+
+    /// The running first node of a new cluster.
+    fn founder(options: &str) -> Self {
+        let mut host = Self::new("first");
+        host.run(&format!("init --name first --address {} {options}", host.address)).unwrap();
+        host.start();
+        host
+    }
+
+    fn path(&self, file: &str) -> PathBuf {
+        self.dir.path().join(file)
+    }
+
+    fn config(&self) -> Config {
+        Config::load(&self.path("holdfast.toml")).unwrap()
+    }
+
+    fn key(&self) -> Option<Vec<u8>> {
+        fs::read(self.path("clusterd.key")).ok()
+    }
+
+    fn command(&self, arguments: &str) -> Command {
+        let mut command = Command::new(PROGRAM);
+        command.env(RUN_AS, RUN_AS_HOLDFAST).args(arguments.split_whitespace()).stdin(Stdio::null());
+        command.arg("--config").arg(self.path("holdfast.toml"));
+        command
+    }
+
+    /// The standard output, or all output of a command that fails.
+    fn run(&self, arguments: &str) -> Result<String, String> {
+        let ended = self.command(arguments).output().unwrap();
+        let printed = String::from_utf8(ended.stdout).unwrap();
+        if ended.status.success() {
+            Ok(printed)
+        } else {
+            Err(printed + &String::from_utf8_lossy(&ended.stderr))
+        }
+    }
+
+    /// Starts the sidecar, and waits until it has the state of the cluster.
+    fn start(&mut self) {
+        self.sidecar = Some(ProcessGroup::spawn(self.command("run")).unwrap());
+        wait::blocking_until!(self.run("settings show"), "the settings at {}", self.name);
+    }
+
+    fn kill(&mut self) {
+        self.sidecar.take().unwrap().kill().unwrap();
+    }
+
+    fn documents(&self, arguments: &str) -> Vec<Value> {
+        let printed = self.run(&format!("{arguments} --output json")).unwrap();
+        printed.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    }
+
+    fn token(&self, options: &str) -> Token {
+        self.documents(&format!("token create {options}"))[0]["token"].as_str().unwrap().parse().unwrap()
+    }
+
+    fn join(&self, token: &Token) -> Result<String, String> {
+        self.run(&format!("join {token} --name {} --address {}", self.name, self.address))
+    }
+
+    #[track_caller]
+    fn assert_refused(&self, token: &Token, why: &str) {
+        let refusal = self.join(token).unwrap_err();
+        assert!(refusal.contains(why), "{refusal}");
+        assert!(self.key().is_none() && !self.path("tls").exists() && !self.path("node.toml").exists());
+    }
+
+    fn until_all_vote(&self, count: usize) {
+        let all_vote = |nodes: &Vec<Value>| {
+            nodes.len() == count
+                && nodes.iter().all(|node| node["joining"] == false && node["sidecar"] == "reachable")
+        };
+        wait::blocking_until!(wait::is(self.documents("nodes list"), all_vote), "{count} votes");
+    }
+}
+
+#[test]
+fn an_expired_revoked_or_misused_token_and_a_false_cluster_are_refused() {
+    let first = Host::founder("");
+    let new = Host::new("new");
+    let expired = first.token("file-server --valid-for 1s");
+    wait::blocking_let_pass("the lifetime of the token", Duration::from_secs(1));
+    new.assert_refused(&expired, "has expired");
+
+    let revoked = &first.documents("token create file-server")[0];
+    first.run(&format!("token revoke {}", revoked["id"].as_str().unwrap())).unwrap();
+    new.assert_refused(&revoked["token"].as_str().unwrap().parse().unwrap(), "was revoked");
+
+    let token = first.token("voter");
+    new.assert_refused(
+        &Token { is_file_server: true, ..token.clone() },
+        "is for a voter, not for a file server",
+    );
+    new.assert_refused(&Token { secret: Secret([0; 16]), ..token.clone() }, "does not know this token");
+    assert!(new.run("join voter.12").unwrap_err().contains("not a whole token"));
+    let impostor = Host { address: first.address.clone(), ..Host::new("first") };
+    impostor.assert_refused(&token, "belongs to node 1");
+    let other = Host::founder("");
+    let redirected = Token { address: other.address.clone(), ..token.clone() };
+    new.assert_refused(&redirected, "has not proved that it is the cluster of this token");
+    assert!(other.join(&token).unwrap_err().contains("a node of another cluster"));
+    assert_eq!(first.documents("nodes list").len(), 1);
+
+    // The control: no refusal has used the token up.
+    new.join(&token).unwrap();
+    assert_eq!(new.key(), None);
+    Host::new("late").assert_refused(&token, "was used already");
+    assert!(new.join(&first.token("file-server")).unwrap_err().contains("this machine is a voter"));
+}
+
+/// The token has many uses, so that the damaged requests reach the code behind its check.
+#[test]
+async fn no_damaged_request_gets_a_voter_the_key_or_stops_the_sidecar() {
+    let first = Host::founder("");
+    let token = first.token("voter --uses 1000");
+    Host::new("control").join(&token).unwrap();
+    let applicant =
+        Applicant { name: "new".to_owned(), address: net::free_endpoint().to_string(), public_key: [4; 97] };
+    let mut request =
+        Request { secret: token.secret, is_file_server: false, attempt: Secret([1; 32]), applicant: None };
+    join::ask(&token, &(&request).into()).await.unwrap().0.expect_err("it asks for the key");
+    request.applicant = Some(applicant);
+    let sound = JoinRequest::from(&request).encode_to_vec();
+    let mut granted = 0;
+    for position in 0..sound.len() - 90 {
+        let mut damaged = sound.clone();
+        damaged[position] ^= 0x10;
+        let Ok(request) = JoinRequest::decode(&*damaged) else { continue };
+        if let Ok(grant) = join::ask(&token, &request).await.unwrap().0 {
+            assert!(grant.key.is_empty() && grant.welcome.unwrap().node_id > 2, "{position}");
+            granted += 1;
+        }
+    }
+    assert!(granted > 0);
+    first.run("settings show").unwrap();
+}
+
+#[test]
+async fn an_interrupted_join_is_repeated_with_its_used_token() {
+    let first = Host::founder("");
+    let token = first.token("file-server");
+    let new = Host::new("new");
+    joining::join(&new.path("holdfast.toml"), &token, new.name.to_owned(), new.address.clone())
+        .await
+        .unwrap();
+    // As if the response had been lost.
+    fs::remove_dir_all(new.path("tls")).unwrap();
+    ["node.toml", "clusterd.key"].iter().for_each(|file| fs::remove_file(new.path(file)).unwrap());
+
+    assert!(new.join(&token).unwrap().contains("is node 2"));
+    assert_eq!(new.key().unwrap(), first.key().unwrap());
+    assert!(new.config().key_required_file().exists());
+    assert!(new.join(&token).unwrap().contains("Nothing was changed"));
+}
+
+#[test]
+fn a_member_from_before_the_key_fetches_only_the_key() {
+    let mut first = Host::founder("");
+    let second = Host::new("second");
+    second.join(&first.token("file-server")).unwrap();
+    first.kill();
+    fs::remove_dir_all(first.path("data_dir")).unwrap();
+    for host in [&first, &second] {
+        let mut config = host.config();
+        for file in [config.key_file(), config.key_required_file(), host.path("node.toml")] {
+            fs::remove_file(file).unwrap();
+        }
+        config.cluster.id = None;
+        config.cluster.nodes.retain(|node| node.id == config.node.id);
+        fs::write(&config.path, toml::to_string(&config).unwrap()).unwrap();
+    }
+    first.start();
+    let certificate = fs::read(second.path("tls/cert.pem")).unwrap();
+
+    assert!(second.join(&first.token("file-server")).unwrap().contains("now has the key"));
+
+    assert_eq!(second.key().unwrap(), first.key().unwrap());
+    assert_eq!(fs::read(second.path("tls/cert.pem")).unwrap(), certificate);
+    assert!(!second.path("node.toml").exists());
+}
+
+#[test(Ci)]
+fn a_lost_machine_is_replaced_and_the_first_node_forms_no_second_cluster() {
+    let mut first = Host::founder("--observe");
+    let mut others = ["second", "third"].map(Host::new);
+    for (host, role) in others.iter_mut().zip(["file-server", "voter"]) {
+        host.join(&first.token(role)).unwrap();
+        host.start();
+    }
+    first.until_all_vote(3);
+    assert!(!first.config().observes_at_first(), "the mode is in no file");
+    assert_eq!(others[1].documents("settings show")[0]["settings"]["observe"], 1);
+    let (Ok(status) | Err(status)) = others[1].run("status");
+    assert!(!status.contains("other settings"), "{status}");
+
+    let token = first.token("file-server --replace second");
+    let mut replacement = Host::new("second");
+    replacement.assert_refused(&token, "still answers");
+    others[0].kill();
+    assert!(wait::blocking_until!(replacement.join(&token), "the silence of the node").contains("is node 2"));
+    replacement.start();
+    replacement.until_all_vote(3);
+
+    first.kill();
+    fs::remove_dir_all(first.path("data_dir")).unwrap();
+    first.start();
+    first.until_all_vote(3);
+}
+
+/// As `holdfast init --from-ctdb` on CTDB's node 2, with the lines of the nodes 1 and 3 deleted.
+#[test(Ci)]
+fn expected_nodes_get_their_ids_in_any_order() {
+    let [mut lowest, mut first, mut highest, mut voter] =
+        ["lowest", "first", "highest", "vote"].map(Host::new);
+    let peer = |id, host: &Host| Peer::unnamed(id, host.address.clone());
+    let initial = Initial { expected_nodes: vec![peer(1, &lowest), peer(5, &highest)], ..Initial::default() };
+    let founding =
+        Founding::plan(&first.path("holdfast.toml"), &Template::default(), peer(3, &first), initial);
+    founding.unwrap().write().unwrap();
+    first.start();
+    for (host, role, id) in
+        [(&mut voter, "voter", 6), (&mut highest, "file-server", 5), (&mut lowest, "file-server", 1)]
+    {
+        host.join(&first.token(role)).unwrap();
+        assert_eq!(host.config().node.id, id);
+        host.start();
+    }
+    lowest.until_all_vote(4);
+}
