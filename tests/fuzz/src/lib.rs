@@ -16,6 +16,7 @@
 //! separate tests. The conversions between `proto` and openraft are not fuzzed either, because they are
 //! private to `node`.
 
+pub mod join_messages;
 mod memory;
 mod pieces;
 pub mod samba_records;
@@ -41,7 +42,8 @@ pub struct Target {
 }
 
 /// All fuzz targets.
-pub const TARGETS: [Target; 4] = [
+pub const TARGETS: [Target; 5] = [
+    Target { name: "join_messages", check: join_messages::check, seeds: join_messages::seeds },
     Target { name: "wire_conversions", check: wire_conversions::check, seeds: wire_conversions::seeds },
     Target { name: "stored_records", check: stored_records::check, seeds: stored_records::seeds },
     Target { name: "samba_records", check: samba_records::check, seeds: samba_records::seeds },

@@ -91,14 +91,14 @@ pub fn check(input: &[u8]) {
 }
 
 /// Checks that a decoded message is the same after it was encoded and decoded again.
-fn message<M: Message + Default + Debug + PartialEq>(bytes: &[u8], then: impl FnOnce(M)) {
+pub(crate) fn message<M: Message + Default + Debug + PartialEq>(bytes: &[u8], then: impl FnOnce(M)) {
     let Ok(message) = M::decode(bytes) else { return };
     assert_eq!(M::decode(message.encode_to_vec().as_slice()).as_ref(), Ok(&message));
     then(message);
 }
 
 /// Checks that a converted value is the same after it was converted back and again.
-fn converts<M, T>(message: M)
+pub(crate) fn converts<M, T>(message: M)
 where
     M: Message + Default + for<'a> From<&'a T>,
     T: TryFrom<M, Error = WireError> + Debug + PartialEq,
