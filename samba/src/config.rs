@@ -395,6 +395,8 @@ impl SambaConfig {
 
     /// The file that defines a usershare.
     fn usershare(&self, share: &ShareName) -> Option<PathBuf> {
+        // The name may come from another node.
+        frame::paths::RelativePath::new(share.as_str().as_bytes())?;
         let file = self.usershares.as_ref()?.directory.join(share.as_str());
         file.is_file().then_some(file)
     }

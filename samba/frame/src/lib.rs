@@ -33,6 +33,7 @@ mod file;
 pub mod fixtures;
 pub mod frame;
 pub mod page;
+pub mod paths;
 pub mod proc_stat;
 mod run_dir;
 mod tdb;

@@ -683,6 +683,7 @@ real! {
     fn share_access_check(token: Opaque, share: Opaque, desired: u32, granted: *mut u32) -> bool;
     fn get_session_info_system() -> Opaque;
     fn loadparm_s3_global_substitution() -> Opaque;
+    fn lpcfg_noop_substitution() -> Opaque;
     fn lp_path(parent: Opaque, substitution: Opaque, share: c_int) -> *const c_char;
     fn lp_read_only(share: c_int) -> bool;
     fn lp_do_parameter(share: c_int, name: *const c_char, value: *const c_char) -> bool;

@@ -10,13 +10,14 @@
 //! because Samba may have truncated the file. Instead, the deleter does not share write access.
 
 use std::cell::Cell;
-use std::ffi::CStr;
+use std::ffi::{CStr, c_int};
 use std::ptr;
 use std::time::Duration;
 
+use frame::paths::{ConfiguredPath, OUTSIDE_SHARE, RelativePath, ShareRoot};
 use frame::{ANY_FILE, Deleted, Deletion, Refusal, Reply, Request};
 
-use super::impersonation::{as_user, c_string, connect, session_of, share_named};
+use super::impersonation::{as_user, connect, session_of, share_named};
 use super::stamp::Found;
 use super::{sync, tree_connect};
 use crate::abi::smbd::{self, Close, Conn, FileId, Fsp, Name};
@@ -129,22 +130,50 @@ fn run_deleter() {
 fn delete_as_user(frame: &Frame, deletion: &Deletion) -> Result<Deleted, Status> {
     // SAFETY: this process is in no share. The main process may not have read a new share yet.
     unsafe { smbd::reload_services(ptr::null_mut(), ptr::null_mut(), true) };
-    let (session, _) = session_of(frame, &deletion.owner, deletion.groups.0.as_deref(), deletion.uid)?;
+    let (session, user) = session_of(frame, &deletion.owner, deletion.groups.0.as_deref(), deletion.uid)?;
     let share = share_named(frame, &deletion.share).ok_or(status::BAD_NETWORK_NAME)?;
-    match connect(frame, share, &c_string(&deletion.directory)?, session) {
-        Ok(conn) => as_user(conn, session, || delete(conn, deletion))?,
+    let path = RelativePath::new(&deletion.path).ok_or(OUTSIDE_SHARE)?;
+    let Some(root) = root_of(frame, share, &user, &deletion.directory)? else {
+        return Ok(Deleted::NotMounted);
+    };
+    match connect(frame, share, root.as_c_str(), session) {
+        Ok(conn) => as_user(conn, session, || delete(conn, &path, deletion))?,
         Err(_) => Ok(Deleted::NotMounted),
     }
 }
 
-fn delete(conn: Conn, deletion: &Deletion) -> Result<Deleted, Status> {
-    let (frame, path, known) = (Frame::new(), c_string(&deletion.path)?, &deletion.state);
+/// Checks a recorded root against this node's configuration. Only `smbd` knows the paths of home directories
+/// and usershares. `None` if the share's path is a link into storage that is not mounted.
+fn root_of(frame: &Frame, share: c_int, user: &CStr, recorded: &[u8]) -> Result<Option<ShareRoot>, Status> {
+    // SAFETY: the share exists. The results are null or C strings, which outlast this function: this process
+    // has no other thread that looks up users.
+    let configured = unsafe {
+        let bytes = |text: *const libc::c_char| {
+            if text.is_null() { &[][..] } else { CStr::from_ptr(text).to_bytes() }
+        };
+        ConfiguredPath {
+            template: bytes(smbd::lp_path(frame.as_parent(), smbd::lpcfg_noop_substitution(), share)),
+            share: bytes(smbd::lp_const_servicename(share)),
+            user: user.to_bytes(),
+            home: bytes(libc::getpwnam(user.as_ptr()).as_ref().map_or(ptr::null(), |account| account.pw_dir)),
+        }
+    };
+    match ShareRoot::new(recorded, configured) {
+        None if !configured.has_dangling_link() => Err(OUTSIDE_SHARE),
+        root => Ok(root),
+    }
+}
+
+fn delete(conn: Conn, path: &RelativePath, deletion: &Deletion) -> Result<Deleted, Status> {
+    let frame = Frame::new();
+    let path = path.as_c_str();
+    let known = &deletion.state;
     // Keep the file only if it is newer than its known state. A file in an older state is still deleted.
     let is_changed = |fsp| {
         let found = Found::on_storage(fsp).ok_or(status::UNEXPECTED_IO_ERROR);
         found.map(|found| found.compare(known) == Err(Refusal::FileChanged))
     };
-    let find = || match conn.find(&frame, &path) {
+    let find = || match conn.find(&frame, path) {
         Ok((name, fsp)) if fsp.file_id() == FileId::of_key(deletion.file) => {
             Ok(if is_changed(fsp)? { Err(Deleted::Changed) } else { Ok(name) })
         }
@@ -175,7 +204,7 @@ fn delete(conn: Conn, deletion: &Deletion) -> Result<Deleted, Status> {
     }
     // Sync the directory before the deletion is reported as done. Bypass the VFS, because this connection has
     // no thread pool.
-    if let Ok(directory) = sync::open(conn, &sync::split(&path).0, sync::CURRENT) {
+    if let Ok(directory) = sync::open(conn, &sync::split(path).0, sync::CURRENT) {
         let _ = directory.duplicate().map(|directory| directory.sync_all());
         sync::close(directory);
     }

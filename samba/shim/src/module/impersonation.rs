@@ -4,6 +4,8 @@ use std::cell::Cell;
 use std::ffi::{CStr, CString, c_int};
 use std::ptr;
 
+use frame::paths::RelativePath;
+
 use super::groups;
 use crate::abi::smbd::{self, Conn};
 use crate::abi::status::{self, Status, checked};
@@ -19,9 +21,11 @@ pub(super) fn c_string(bytes: &[u8]) -> Result<CString, Status> {
 
 /// Samba's number of a share.
 pub(super) fn share_named(frame: &Frame, name: &[u8]) -> Option<c_int> {
-    let name = c_string(name).ok()?;
+    // Samba makes paths of the name: for a usershare, and with `%S`.
+    let name = RelativePath::new(name)?;
     // SAFETY: the name is a C string, and there is room for the result.
-    let share = unsafe { smbd::find_service(frame.as_parent(), name.as_ptr(), &mut ptr::null_mut()) };
+    let share =
+        unsafe { smbd::find_service(frame.as_parent(), name.as_c_str().as_ptr(), &mut ptr::null_mut()) };
     (share >= 0).then_some(share)
 }
 

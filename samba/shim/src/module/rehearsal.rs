@@ -16,6 +16,7 @@ use std::path::Path;
 use std::time::Duration;
 use std::{io, ptr};
 
+use frame::paths::RelativePath;
 use frame::{Appended, DEVICE_LINE, Refusal, Rehearsal, Rehearsed, Reply, Request, RootDetails};
 
 use super::impersonation::{as_user, c_string, connect_unchecked, session_of, share_named};
@@ -203,7 +204,8 @@ fn describe_root(conn: Conn, result: &mut Rehearsed) -> Result<(), c_int> {
 /// Makes the checks of a tree connect, and those of `vfs_default_durable_reconnect` that need no record.
 fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) -> Result<(), String> {
     let client = client_of(job);
-    let path = c_string(&job.path).unwrap_or_default();
+    let path =
+        RelativePath::new(&job.path).ok_or("its recorded path leaves the share")?.as_c_str().to_owned();
     let (address, mut is_read_only) = (client.as_ptr(), false);
     // SAFETY: the address is a C string, and -1 stands for `[global]`.
     let is_allowed = |share| unsafe {

@@ -9,6 +9,7 @@
 //!
 //! - The sidecar never touches the file. The deleter checks that the file is still the same, and has not
 //!   changed since the client last knew its state.
+//! - A deletion stays within its share, as this node's `smbd` has configured it.
 //! - A pending deletion never removes data that a client saves later: the client's CREATE either fails or
 //!   cancels the deletion.
 //! - A deletion that hangs blocks neither other files nor clients.
@@ -20,8 +21,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cluster::net::audit;
 use cluster::proposer::RequestError;
 use cluster::raft::StateChange;
+use frame::paths::OUTSIDE_SHARE;
 use frame::{Appended, Deleted, Deletion, Reply};
 use parking_lot::Mutex;
 use samba::OpenImage;
@@ -288,6 +291,9 @@ impl Deletions {
             }
             Deleted::NotMounted => {
                 error!(%file, %share, %path, "cannot complete the delete-on-close of a dead smbd process: the share's storage is not mounted here, or has another device number; delete the file by hand");
+            }
+            Deleted::Failed if status == OUTSIDE_SHARE => {
+                error!(target: audit::TARGET, %file, %share, %path, "refused a pending deletion outside its share: the share has another path here, or the record is forged");
             }
             Deleted::InUse | Deleted::Failed => {
                 error!(%file, %share, %path, status = format!("{status:#010x}"), "cannot complete the delete-on-close of a dead smbd process: Samba has refused with this NTSTATUS; delete the file by hand");

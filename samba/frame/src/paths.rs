@@ -1,0 +1,181 @@
+//! Checked types for the names and paths that another node has recorded.
+
+use std::ffi::{CStr, CString, OsStr};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path};
+
+/// The NTSTATUS for a deletion that would leave its share (`STATUS_OBJECT_PATH_INVALID`).
+pub const OUTSIDE_SHARE: u32 = 0xC000_0039;
+
+/// A relative path without `..`. So it stays below the directory to which it is appended, apart from
+/// symbolic links.
+#[derive(Debug)]
+pub struct RelativePath(CString);
+
+impl RelativePath {
+    /// `None` if the path is absolute, or contains `..` or NUL. It may be empty.
+    #[must_use]
+    pub fn new(bytes: &[u8]) -> Option<Self> {
+        CString::new(bytes).ok().filter(|_| path(bytes).is_relative() && !climbs(bytes)).map(Self)
+    }
+
+    /// The path for Samba.
+    #[must_use]
+    pub fn as_c_str(&self) -> &CStr {
+        &self.0
+    }
+}
+
+/// The `path` of a share on this node, and the values of the variables that are known without a client.
+#[derive(Clone, Copy, Debug)]
+pub struct ConfiguredPath<'a> {
+    /// As in `smb.conf`, with its variables.
+    pub template: &'a [u8],
+    /// `%S`
+    pub share: &'a [u8],
+    /// `%U` and `%u`
+    pub user: &'a [u8],
+    /// `%H`. Empty if it is unknown.
+    pub home: &'a [u8],
+}
+
+/// A directory that this node's configuration allows as the root of a share.
+#[derive(Debug)]
+pub struct ShareRoot(CString);
+
+impl ShareRoot {
+    /// `None` unless `recorded` is the configured path for some client. Samba records a root without its
+    /// symbolic links, so this may resolve those of the configured path, and block.
+    #[must_use]
+    pub fn new(recorded: &[u8], configured: ConfiguredPath<'_>) -> Option<Self> {
+        let root = path(recorded);
+        // With the user's name, a link for that user is found. Without it, a name that Samba has mapped fits.
+        let fits = |user| {
+            let template = ConfiguredPath { user, ..configured }.expanded();
+            matches(root, path(&template)) || matches_behind_links(root, path(&template))
+        };
+        let is_allowed = root.is_absolute() && !climbs(recorded) && (fits(configured.user) || fits(b""));
+        CString::new(recorded).ok().filter(|_| is_allowed).map(Self)
+    }
+
+    /// The path for Samba.
+    #[must_use]
+    pub fn as_c_str(&self) -> &CStr {
+        &self.0
+    }
+}
+
+impl ConfiguredPath<'_> {
+    /// Whether the path has a link to something missing, such as storage that is not mounted. May block.
+    #[must_use]
+    pub fn has_dangling_link(&self) -> bool {
+        path(&self.expanded()).ancestors().any(|above| above.is_symlink() && !above.exists())
+    }
+
+    /// The template with the known values. The other variables stay.
+    fn expanded(&self) -> Vec<u8> {
+        let is_name = |name: &[u8]| path(name).file_name().is_some_and(|last| last.as_bytes() == name);
+        let mut parts = self.template.split(|byte| *byte == b'%');
+        let mut expanded = parts.next().unwrap_or_default().to_vec();
+        for part in parts {
+            let pieces: [&[u8]; 2] = match part {
+                [b'S', rest @ ..] if is_name(self.share) => [self.share, rest],
+                [b'U' | b'u', rest @ ..] if is_name(self.user) => [self.user, rest],
+                [b'H', rest @ ..] if !self.home.is_empty() => [self.home, rest],
+                _ => [b"%", part],
+            };
+            expanded.extend(pieces.concat());
+        }
+        expanded
+    }
+}
+
+/// Whether the components are equal. From its first variable on, a component of the template fits any name.
+fn matches(root: &Path, template: &Path) -> bool {
+    let fits =
+        |(found, wanted): (&OsStr, &OsStr)| match wanted.as_bytes().iter().position(|byte| *byte == b'%') {
+            Some(variable) => found != "/" && found.as_bytes().starts_with(&wanted.as_bytes()[..variable]),
+            None => found == wanted,
+        };
+    root.iter().count() == template.iter().count() && root.iter().zip(template).all(fits)
+}
+
+fn matches_behind_links(root: &Path, template: &Path) -> bool {
+    let resolve = || {
+        let fixed = template.ancestors().find(|above| !above.as_os_str().as_bytes().contains(&b'%'))?;
+        Some(fixed.canonicalize().ok()?.join(template.strip_prefix(fixed).ok()?))
+    };
+    resolve().is_some_and(|resolved| matches(root, &resolved))
+}
+
+fn climbs(bytes: &[u8]) -> bool {
+    path(bytes).components().any(|component| component == Component::ParentDir)
+}
+
+fn path(bytes: &[u8]) -> &Path {
+    Path::new(OsStr::from_bytes(bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_root(template: &str, recorded: &str) -> bool {
+        let template = template.as_bytes();
+        let configured = ConfiguredPath { template, share: b"data", user: b"anna", home: b"/home/anna" };
+        ShareRoot::new(recorded.as_bytes(), configured).is_some()
+    }
+
+    #[test]
+    fn a_relative_path_cannot_leave_its_directory() {
+        for allowed in ["", ".", "a/b", "./a", "..a/b.."] {
+            assert!(RelativePath::new(allowed.as_bytes()).is_some(), "{allowed}");
+        }
+        for refused in ["/etc/shadow", "..", "../a", "a/../../b", "a\0b"] {
+            assert!(RelativePath::new(refused.as_bytes()).is_none(), "{refused}");
+        }
+    }
+
+    #[test]
+    fn a_root_must_be_the_configured_path_for_some_client() {
+        for (template, recorded, expected) in [
+            ("/srv//data/", "/srv/data", true),
+            ("/srv/data", "/etc", false),
+            ("/srv/data", "/srv", false),
+            ("/srv/data", "/srv/data2", false),
+            ("/srv/data", "/srv/data/link", false),
+            ("/srv/%U/files", "/srv/mapped/files", true),
+            ("/srv/%U/files", "/srv/anna/secrets", false),
+            ("/srv/%U/files", "/srv/../files", false),
+            ("/srv/of-%m", "/srv/of-laptop", true),
+            ("/srv/of-%m", "/srv/other", false),
+            ("/srv/%S", "/srv/data", true),
+            ("/srv/%S", "/srv/other", false),
+            ("%H/files", "/home/anna/files", true),
+            ("%H", "/root", false),
+            ("%$(ROOT)", "/", false),
+            ("", "/etc", false),
+            ("", "", false),
+        ] {
+            assert_eq!(is_root(template, recorded), expected, "{template} {recorded}");
+        }
+    }
+
+    #[test]
+    fn the_links_in_the_configured_path_are_followed() {
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path().canonicalize().unwrap();
+        let at = |name: &str| dir.join(name).display().to_string();
+        std::fs::create_dir_all(at("disk/files")).unwrap();
+        std::os::unix::fs::symlink("disk/files", at("anna")).unwrap();
+        assert!(is_root(&at("anna"), &at("disk/files")));
+        assert!(is_root(&at("%U/%m"), &at("disk/files/laptop")));
+        assert!(!is_root(&at("anna"), &at("disk")));
+
+        let template = at("anna/%m");
+        let configured = ConfiguredPath { template: template.as_bytes(), share: b"", user: b"", home: b"" };
+        assert!(!configured.has_dangling_link());
+        std::fs::remove_dir(at("disk/files")).unwrap();
+        assert!(configured.has_dangling_link());
+    }
+}
