@@ -68,7 +68,7 @@ impl Key {
         Ok(Self::new(&bytes))
     }
 
-    fn new(file: &[u8]) -> Self {
+    pub(crate) fn new(file: &[u8]) -> Self {
         let versions =
             Vec::from_iter((1..=file.len() / Self::LEN).map(|it| Version::new(&file[..it * Self::LEN])));
         Self { current: versions.len() - 1, versions }

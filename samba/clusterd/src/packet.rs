@@ -43,7 +43,9 @@ pub(crate) fn database_id(name: &str) -> DatabaseId {
 pub(crate) fn check_name(name: &str) -> anyhow::Result<&str> {
     let is_usual = |byte: u8| byte.is_ascii_graphic() && byte != b'/';
     ensure!(
-        (1..=NAME_LEN_MAX).contains(&name.len()) && name.bytes().all(is_usual),
+        (1..=NAME_LEN_MAX).contains(&name.len())
+            && name.bytes().all(is_usual)
+            && !name.starts_with(['.', '-']),
         "{name:?} is not the name of a database"
     );
     Ok(name)

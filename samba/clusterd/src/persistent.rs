@@ -89,6 +89,12 @@ impl Contents {
         Ok((name.to_owned(), contents))
     }
 
+    /// Decrypts rows, and leaves out those that no file server has encrypted. Any node can commit such a row,
+    /// and each start reads it again.
+    fn open(database: &str, sequence: u64, rows: &[pb::SealedRow], key: &Key) -> Self {
+        Self { sequence, records: rows.iter().filter_map(|row| key.open(database, &row.sealed)).collect() }
+    }
+
     pub(crate) fn seal(&self, database: &str, key: &Key) -> statedb::Transaction {
         let rows = self.records.iter().map(|record| key.seal(database, record)).collect();
         statedb::Transaction { database: database.into(), sequence: self.sequence, id: rand::random(), rows }
@@ -261,6 +267,8 @@ pub(crate) struct Write {
 pub(crate) struct Written {
     pub(crate) database: String,
     pub(crate) contents: Contents,
+    /// How many rows could not be decrypted, and are not in the file.
+    pub(crate) skipped: usize,
     pub(crate) replaces_all: bool,
 }
 
@@ -268,9 +276,8 @@ impl Write {
     /// Blocks until the file's readers are done, and the disk has the change.
     pub(crate) fn run(self, key: &Key) -> anyhow::Result<Written> {
         let Self { file, transaction: pb::Transaction { database, sequence, rows, .. }, replaces_all } = self;
-        let records: Option<_> = rows.iter().map(|row| key.open(&database, &row.sealed)).collect();
-        let records = records.with_context(|| format!("cannot decrypt a row of {database}"))?;
-        let contents = Contents { sequence, records };
+        let contents = Contents::open(&database, sequence, &rows, key);
+        let skipped = rows.len() - contents.records.len();
         let mut stored = contents.stored();
         stored
             .iter_mut()
@@ -281,6 +288,19 @@ impl Write {
         let committed = copy.file.commit(&stored, replaces_all);
         copy.stamp = stamp(&copy.path).filter(|_| !was_modified);
         committed.context("cannot write a persistent database; is its file system full?")?;
-        Ok(Written { database, contents, replaces_all })
+        Ok(Written { database, contents, skipped, replaces_all })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_row_that_cannot_be_decrypted_costs_no_other_row() {
+        let [key, other] = [1, 2].map(|byte| Key::new(&[byte; Key::LEN]));
+        let record = RawRecord { key: b"USER_ann".into(), value: b"hash".into() };
+        let rows = [&other, &key, &other].map(|key| key.seal("passdb.tdb", &record).into());
+        assert_eq!(Contents::open("passdb.tdb", 1, &rows, &key).records, [record]);
     }
 }

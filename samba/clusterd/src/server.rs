@@ -99,9 +99,19 @@ struct Databases {
 }
 
 impl Databases {
+    /// The id of a database. Fails if the name is unsafe, or conflicts with an attached database.
+    fn checked_id(&self, name: &str, is_persistent: bool) -> Result<DatabaseId> {
+        let id = database_id(check_name(name)?);
+        if let Some(database) = self.attached.get(&id) {
+            let is_same = database.name == name && database.persistent.is_some() == is_persistent;
+            ensure!(is_same, "{name} conflicts with the attached database {}", database.path.display());
+        }
+        Ok(id)
+    }
+
     /// Creates this node's file of a database, unless it exists.
     fn attach(&mut self, records: &mut Records, name: &str, is_persistent: bool) -> Result<&Database> {
-        let id = database_id(check_name(name)?);
+        let id = self.checked_id(name, is_persistent)?;
         if !self.attached.contains_key(&id) {
             let (directory, flags) = match (is_persistent, persistent::backed_up(name)) {
                 (false, _) => (self.paths.volatile(), OpenFlags::volatile(&self.libtdb)),
@@ -121,10 +131,7 @@ impl Databases {
             self.attached
                 .insert(id, Database { name: name.to_owned(), path, flags, persistent, writer: None });
         }
-        let database = &self.attached[&id];
-        let is_same = database.name == name && database.persistent.is_some() == is_persistent;
-        ensure!(is_same, "{name} conflicts with the attached database {}", database.path.display());
-        Ok(database)
+        Ok(&self.attached[&id])
     }
 
     /// A member that cannot write a committed transaction must end, so it is refused beforehand.

@@ -317,7 +317,7 @@ impl Clusterd {
         for (name, newest) in databases.newest().iter().filter(|_| cluster.origin.is_some()) {
             match sent.status.sequences.insert(name.to_string(), newest.sequence).unwrap_or(0) {
                 known if known == newest.sequence => {}
-                known if known + 1 == newest.sequence && !newest.rows.is_empty() => {
+                known if known.checked_add(1) == Some(newest.sequence) && !newest.rows.is_empty() => {
                     update.transactions.push(newest.into())
                 }
                 _ => update

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use prost::Message;
@@ -15,7 +15,7 @@ use proto::pb::clusterd::v1::to_sidecar::Message as ToSidecar;
 use samba::tdb::Tdb;
 use statedb::{DatabaseChange, DatabaseCluster, Instance, Transaction};
 use tokio::net::UnixStream;
-use tracing::info;
+use tracing::{error, info};
 
 use super::{Caller, Databases, Event, Server, TICK};
 use crate::Paths;
@@ -31,6 +31,9 @@ const READER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a process waits while the import is due. systemd restarts `smbd` almost without a pause.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long the status reports a skipped row or database. Each start finds it again.
+const SKIPPED_REPORTED_FOR: Duration = Duration::from_secs(15 * 60);
 
 #[derive(Default)]
 pub(super) struct Sidecar {
@@ -48,6 +51,8 @@ pub(super) struct Sidecar {
     initial: VecDeque<DatabaseChange>,
     /// A persistent database that another program has changed.
     modified_file: Option<String>,
+    /// The warning about the last row or database that was skipped, and when that happened.
+    skipped: Option<(String, Instant)>,
     /// The proposals without a decision. Those without a caller are this process's own.
     pub(super) proposals: BTreeMap<u64, (DatabaseChange, Option<Caller>)>,
     /// Whether there was a proposal since the last tick. More are likely to follow.
@@ -70,6 +75,19 @@ impl Sidecar {
         self.send_proposal(id, &change);
         self.proposals.insert(id, (change, caller));
         self.has_proposed = true;
+    }
+
+    fn note_skipped(&mut self, what: &str) {
+        let warning = format!(
+            "its clusterd has skipped {what:.300}: a node without the key may have forged that; check the users with `pdbedit -L`, and see docs/operating/security.md"
+        );
+        error!("{warning}");
+        self.skipped = Some((warning, Instant::now()));
+    }
+
+    fn warning(&self) -> Option<String> {
+        let (warning, skipped_at) = self.skipped.as_ref()?;
+        (skipped_at.elapsed() < SKIPPED_REPORTED_FOR).then(|| warning.clone())
     }
 
     fn send_proposal(&self, id: u64, change: &DatabaseChange) {
@@ -135,8 +153,8 @@ impl Server {
             modified_file: self.sidecar.modified_file.clone(),
             resources: Some(self.members.resources(&self.databases.paths)),
             key_ids: self.members.identity.key.ids(),
-            warning: self.databases.warning(&self.members),
             import_due: self.sidecar.import_due.clone(),
+            warning: self.databases.warning(&self.members).or_else(|| self.sidecar.warning()),
             newer_copy: persistent::newer_copy(&self.databases.paths),
         }));
     }
@@ -175,6 +193,10 @@ impl Server {
         for (transaction, replaces_all) in
             transactions.chain(update.snapshots.drain(..).map(|all| (all, true)))
         {
+            if let Err(error) = self.databases.checked_id(&transaction.database, true) {
+                self.sidecar.note_skipped(&format!("a database, because {error}"));
+                continue;
+            }
             has_new_files |=
                 self.sidecar.sequences.insert(transaction.database.clone(), transaction.sequence).is_none();
             let file =
@@ -231,7 +253,10 @@ impl Server {
             own.is_some() || !was_member,
             "this clusterd was expelled or drained, and must be started again; the sidecars' logs say why"
         );
-        for Written { database, contents: Contents { records, .. }, replaces_all } in written {
+        for Written { database, contents: Contents { records, .. }, skipped, replaces_all } in written {
+            if skipped > 0 {
+                self.sidecar.note_skipped(&format!("rows of {database} that it cannot decrypt ({skipped})"));
+            }
             if let Some(volatile) = persistent::backed_up(&database) {
                 self.records.back_up(database_id(&volatile), records, replaces_all);
             }
