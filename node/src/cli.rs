@@ -223,7 +223,7 @@ pub fn main(newest_version: ClusterVersion) -> ExitCode {
             .with_context(|| format!("cannot write manual pages to {}", directory.display())),
     };
     let Err(error) = result else { return ExitCode::SUCCESS };
-    let message = chain(error.as_ref()).to_string();
+    let message = output::without_controls(&chain(error.as_ref()).to_string());
     if !message.is_empty() {
         eprintln!("holdfast: {message}");
     }
@@ -231,7 +231,9 @@ pub fn main(newest_version: ClusterVersion) -> ExitCode {
 }
 
 fn as_check(result: anyhow::Result<Severity>) -> ExitCode {
-    let result = result.inspect_err(|error| eprintln!("holdfast: {}", chain(error.as_ref())));
+    let result = result.inspect_err(|error| {
+        eprintln!("holdfast: {}", output::without_controls(&chain(error.as_ref()).to_string()))
+    });
     ExitCode::from(result.unwrap_or(Severity::Unknown) as u8)
 }
 

@@ -58,6 +58,7 @@ impl KnownMembers {
         self.change(|known| {
             if members.position > known.position && members.last_node_id >= self.own.id {
                 members.inherit_id(known);
+                skip_invalid_entries(&mut members, known);
                 *known = members;
             }
         });
@@ -98,6 +99,20 @@ impl KnownMembers {
     }
 }
 
+/// Keeps the known name and address of each node whose new ones are invalid. The log must stay readable, so
+/// they are checked here, before they can reach a file name, a metric or a printed command.
+fn skip_invalid_entries(members: &mut Members, known: &Members) {
+    for (id, member) in &mut members.nodes {
+        let entry = Peer { id: *id, name: member.name.clone(), address: member.address.clone() };
+        if let Some(problem) = entry.problem() {
+            warn!(node_id = id, problem, "skipping the name and the address of a node in a new membership");
+            let known = known.nodes.get(id).cloned().unwrap_or_default();
+            member.name = known.name;
+            member.address = known.address;
+        }
+    }
+}
+
 /// The message for peers, and for the copy.
 pub(crate) fn to_pb(members: &Members, generation: Generation) -> pb::KnownMembership {
     pb::KnownMembership { membership: Some(members.into()), generation: Some(generation.into()) }
@@ -133,4 +148,23 @@ pub(crate) fn decode(bytes: &[u8], generation: Generation) -> Option<Members> {
     // Each generation has a log of its own.
     let position = members.position.filter(|_| generation == known.generation.into());
     Some(Members { position, ..members })
+}
+
+#[cfg(test)]
+mod tests {
+    use statedb::LogId;
+
+    use super::*;
+
+    #[test]
+    fn a_membership_is_adopted_without_its_invalid_names_and_addresses() {
+        let nodes = [1, 2, 3].map(|id| Peer::unnamed(id, format!("node{id}:7400")));
+        let known = KnownMembers::new(nodes[0].clone(), Members::of_file(7, &nodes));
+        let mut forged = nodes.clone();
+        forged[1].name = "../../etc".to_owned();
+        forged[2].address = "$(reboot):7400".to_owned();
+        let position = Some(LogId { term: 1, index: 1 });
+        known.adopt(Members { position, ..Members::of_file(7, &forged) });
+        assert_eq!(*known.now(), Members { position, ..Members::of_file(7, &nodes) });
+    }
 }

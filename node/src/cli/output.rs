@@ -36,7 +36,7 @@ pub(super) fn print(text: &str) -> anyhow::Result<Reader> {
     if text.is_empty() {
         return Ok(Reader::Reads);
     }
-    match writeln!(std::io::stdout().lock(), "{}", text.trim_end()) {
+    match writeln!(std::io::stdout().lock(), "{}", without_controls(text.trim_end())) {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(Reader::Gone),
         written => Ok(written.map(|()| Reader::Reads)?),
     }
@@ -125,12 +125,26 @@ pub(super) fn shortened(name: &str, width: usize) -> String {
 
 /// Escapes control characters and bidirectional overrides in a client-supplied name, to prevent spoofing.
 pub(super) fn printable(name: &str) -> String {
-    let is_hidden = |c: char| {
-        c.is_control()
-            || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-    };
     let escaped = |c: char| if is_hidden(c) { c.escape_unicode().to_string() } else { c.to_string() };
     name.chars().map(escaped).collect()
+}
+
+/// Escapes the same characters in a whole output, except for line breaks and tabs. Any part of it may come
+/// from another node. The syntax is that of JSON, so that a document keeps its meaning.
+pub(super) fn without_controls(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        match is_hidden(c) && !matches!(c, '\n' | '\t') {
+            true => escaped += &format!("\\u{:04x}", u32::from(c)),
+            false => escaped.push(c),
+        }
+    }
+    escaped
+}
+
+fn is_hidden(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Formats a size with a binary unit, rounded down: `1.5 KiB`, `18 GiB`.
@@ -220,6 +234,14 @@ mod tests {
     fn a_name_cannot_change_how_others_are_shown() {
         assert_eq!(printable("a\x1b[2J/\u{202e}gpj.exe"), "a\\u{1b}[2J/\\u{202e}gpj.exe");
         assert_eq!(printable("图表 é.odt"), "图表 é.odt");
+    }
+
+    #[test]
+    fn no_output_controls_the_terminal_and_json_keeps_its_meaning() {
+        let text = "a\x1b[2J\u{9b}\r\nb";
+        assert_eq!(without_controls(text), "a\\u001b[2J\\u009b\\u000d\nb");
+        let json = without_controls(&serde_json::json!(text).to_string());
+        assert_eq!(serde_json::from_str::<String>(&json).unwrap(), text);
     }
 
     #[test]
