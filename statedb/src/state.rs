@@ -65,7 +65,7 @@ pub use databases::{
 };
 pub use delete_on_close::{DeletePending, DeleteState};
 pub use event::{Event, EventKind, Subject};
-pub use fence_target::{FenceTarget, FenceTerms, SESSIONS_MAX, StorageSession, TargetChange};
+pub use fence_target::{FenceTarget, FenceTerms, FencedMachine, SESSIONS_MAX, StorageSession, TargetChange};
 pub use file_state::{FileChanging, FileStamp, FileState, FileSynced};
 pub use hash::fnv_1a;
 pub use hook::HookReport;

@@ -8,6 +8,7 @@ pub mod authentication;
 pub mod config;
 pub mod consensus;
 pub mod events;
+pub mod fence_records;
 pub(crate) mod generation;
 pub mod history;
 pub mod identity;

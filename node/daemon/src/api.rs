@@ -4,6 +4,7 @@ pub(crate) mod exchange;
 pub mod http;
 pub(crate) mod key;
 pub(crate) mod parts;
+mod privacy;
 pub(crate) mod readiness;
 pub(crate) mod remediate;
 pub(crate) mod reports;

@@ -531,7 +531,7 @@ impl PeerRequestHandler for Parts {
     async fn report(&self, request: ReportRequest) -> NodeReport {
         let non_durable_opens =
             if request.with_non_durable_opens { self.non_durable_opens().await } else { None };
-        NodeReport { non_durable_opens, ..Parts::report(self, request.facts_version) }
+        NodeReport { non_durable_opens, ..self.report_for(&request) }
     }
 
     async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {

@@ -1,5 +1,5 @@
 //! Whether this node can serve, and could take over.
 
-pub(crate) mod probes;
+pub mod probes;
 pub mod rehearsal;
 pub(crate) mod startup;

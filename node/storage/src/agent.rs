@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use support::config::is_host;
 use support::program::{last_lines, run, stdout_of};
 use tokio::process::Command;
 
@@ -15,6 +16,16 @@ use crate::PROGRAM_TIMEOUT;
 /// The directory with the files.
 #[derive(Debug)]
 pub(crate) struct Agents(pub(crate) PathBuf);
+
+/// A host name that is safe as the name of a file.
+struct HostName<'a>(&'a str);
+
+impl<'a> HostName<'a> {
+    fn new(host: &'a str) -> Result<Self> {
+        ensure!(is_host(host) && !host.starts_with('.'), "{host:?} is no host name");
+        Ok(Self(host))
+    }
+}
 
 /// The file of one host.
 struct Agent {
@@ -57,8 +68,7 @@ impl Agents {
     }
 
     fn of(&self, host: &str) -> Result<Agent> {
-        ensure!(!host.contains('/'), "{host:?} is no host name");
-        let path = self.0.join(host);
+        let path = self.0.join(HostName::new(host)?.0);
         let file = path.display();
         let text = fs::read_to_string(&path).with_context(|| format!("cannot read {file}"))?;
         let found = fs::metadata(&path)?;
@@ -85,5 +95,18 @@ impl Agent {
     /// Whether the agent asks for unfencing, as `fence_scsi` does. Otherwise it switches the power.
     async fn cuts_off_storage(&self) -> bool {
         self.run("metadata", PROGRAM_TIMEOUT).await.is_ok_and(|metadata| metadata.contains("automatic=\"1\""))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_name_names_only_a_file_in_the_directory_of_the_agents() {
+        assert!(HostName::new("files-1.example.org").is_ok());
+        for forged in ["", "..", "../x", "/tmp/x", ".files1.swp", "files1\naction=off"] {
+            assert!(HostName::new(forged).is_err(), "{forged}");
+        }
     }
 }

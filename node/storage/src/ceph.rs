@@ -5,10 +5,13 @@
 //! of its OSDs or virtual disks.
 
 mod connection;
+mod receipt;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
+use cluster::fence_records::FenceRecord;
+use cluster::net::audit;
 use cluster::replica::Replica;
 use frame::proc_stat::ProcStat;
 use parking_lot::Mutex;
@@ -16,7 +19,7 @@ use proto::pb::ops::v1::{Cost, Finding};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use smbd::process::processes::{self, is_ending_or_killed};
-use statedb::{Command, FenceTarget, NodeId, StorageSession, TargetChange};
+use statedb::{Command, FenceTarget, NodeId, State, StorageSession, TargetChange};
 use support::health_warning::finding;
 use support::{os, tasks};
 use tokio::time::error::Elapsed;
@@ -48,9 +51,9 @@ impl Ceph {
         Self { replica, fsid: Mutex::default() }
     }
 
-    /// Blocklists a node's sessions. Returns the addresses that stay on the blocklist until [`Self::lift`].
+    /// Blocklists a node's sessions. Returns a receipt for those that stay there until [`Self::lift`].
     pub(crate) async fn fence(&self, node: NodeId) -> Result<String> {
-        let target = self.target(node);
+        let (target, skipped) = self.verified_target(node);
         let mut ceph = Connection::open()?;
         let fsid = ceph.fsid().await?;
         let (sessions, foreign): (Vec<_>, Vec<_>) =
@@ -58,7 +61,16 @@ impl Ceph {
         let lasting = end_sessions(&mut ceph, &sessions, |session| session.is_shared).await?;
         ensure!(foreign.is_empty(), "its smbd has used another Ceph cluster than {fsid}");
         ensure!(target.terms.is_identified, "it has not recorded all CephFS sessions of its smbd");
-        Ok(lasting.join(" "))
+        if let Some(StorageSession { id, .. }) = skipped.iter().find(|skipped| !has_session(&target, skipped))
+        {
+            // It may be a genuine one, from before the node had the key.
+            bail!("its CephFS session {id} is not authenticated, and was left alone");
+        }
+        let addresses = lasting.join(" ");
+        if addresses.is_empty() || !self.replica.read(State::has_remediation) {
+            return Ok(addresses);
+        }
+        Ok(receipt::with_tag(&addresses, node, self.replica.authenticator()))
     }
 
     /// This node's fenced sessions whose mount or libcephfsd still exists.
@@ -92,19 +104,26 @@ impl Ceph {
     }
 
     /// Removes the entries of clients that have ended. A new mount has another nonce, so nothing waits.
-    pub(crate) fn lift(receipt: &str) {
-        let addresses = receipt.to_owned();
-        let commands = Vec::from_iter(receipt.split_whitespace().map(|address| blocklist("rm", address)));
-        if commands.is_empty() {
+    pub(crate) fn lift(&self, receipt: &str) {
+        if receipt.is_empty() {
             return;
         }
+        let addresses = match receipt::read(receipt, self.replica.id(), self.replica.authenticator()) {
+            Ok(addresses) => Vec::from_iter(addresses.iter().map(ToString::to_string)),
+            Err(error) => {
+                warn!(target: audit::TARGET, %error, "skipping the receipt of a fence; see `ceph osd blocklist ls`");
+                return;
+            }
+        };
+        info!(target: audit::TARGET, ?addresses, "removing this node's former CephFS clients from the blocklist");
+        let commands = Vec::from_iter(addresses.iter().map(|address| blocklist("rm", address)));
         tasks::spawn("blocklist entries", async move {
             let lifted = async {
                 until_closed().await?;
                 Connection::open()?.run(&commands).await
             };
             if let Err(error) = lifted.await {
-                warn!(addresses, %error, "cannot remove this node's former CephFS clients from the OSD blocklist; new mounts are not affected; run `ceph osd blocklist rm` for each");
+                warn!(?addresses, %error, "cannot remove this node's former CephFS clients from the OSD blocklist; new mounts are not affected; run `ceph osd blocklist rm` for each");
             }
         });
     }
@@ -141,6 +160,9 @@ impl Ceph {
         ceph.run(&[blocklist("rm", "192.0.2.0:0/1")]).await?;
         self.update_own_sessions(&mut ceph, &fsid).await?;
         let mut texts = BTreeSet::new();
+        texts.extend(self.verified_target(self.replica.id()).1.first().map(|StorageSession { id, .. }| {
+            format!("its fence would fail, because its CephFS session {id} is not authenticated: if it is older than the key, restart smbd; otherwise see docs/operating/security.md")
+        }));
         for mds in ceph.servers().await? {
             let options = ceph.ask(json!({"mds": mds, "prefix": "config show"})).await?;
             texts.extend(NEEDED_OPTIONS.iter().filter(|option| options[**option] != "true").map(|option| {
@@ -156,10 +178,12 @@ impl Ceph {
     async fn update_own_sessions(&self, ceph: &mut Connection, fsid: &str) -> Result<()> {
         let node = self.replica.id();
         // Before the list, which could lack a newer session.
-        let own = self.target(node);
+        let (own, mut skipped) = self.verified_target(node);
         let listed =
             BTreeMap::from_iter(ceph.sessions().await?.into_iter().map(|listed| (listed.id, listed)));
-        let mut change = TargetChange { node, terms: None, added: Vec::new(), removed: Vec::new() };
+        skipped.retain(|session| !listed.contains_key(&session.id) || has_session(&own, session));
+        skipped.truncate(REMOVED_MAX);
+        let mut change = TargetChange { removed: skipped, ..TargetChange::of(node) };
         let mut is_any_left_behind = false;
         for session in own.sessions {
             match listed.get(&session.id).filter(|_| *session.cluster == *fsid) {
@@ -167,7 +191,9 @@ impl Ceph {
                 Some(_) if has_ended(&session) => is_any_left_behind = true,
                 Some(listed) if session.process.is_none() && is_visible(&session, listed).await => {
                     is_any_left_behind |= listed.process.is_some_and(is_ending_or_killed);
-                    change.added.push(StorageSession { process: listed.process, ..session.clone() });
+                    let mut known = StorageSession { process: listed.process, ..session.clone() };
+                    known.tag = known.new_tag(node, self.replica.authenticator());
+                    change.added.push(known);
                     change.removed.push(session);
                 }
                 _ => {}
@@ -183,8 +209,21 @@ impl Ceph {
     }
 
     fn target(&self, node: NodeId) -> FenceTarget {
-        self.replica.read(|state| state.fence_target(node).cloned()).unwrap_or_default()
+        self.verified_target(node).0
     }
+
+    /// The target with the sessions that this node may act on, and the other sessions.
+    fn verified_target(&self, node: NodeId) -> (FenceTarget, Vec<StorageSession>) {
+        let mut target = self.replica.read(|state| state.fence_target(node).cloned()).unwrap_or_default();
+        let authenticator = self.replica.authenticator();
+        let skipped =
+            target.sessions.extract_if(.., |session| !session.is_accepted(node, authenticator)).collect();
+        (target, skipped)
+    }
+}
+
+fn has_session(target: &FenceTarget, session: &StorageSession) -> bool {
+    target.sessions.iter().any(|known| known.id == session.id && known.cluster == session.cluster)
 }
 
 /// Whether the client of one of this node's sessions is known to be gone.
@@ -242,7 +281,7 @@ async fn end_sessions(
             commands.push(command);
         }
         if !commands.is_empty() {
-            info!(sessions = commands.len(), "putting CephFS sessions on the blocklist");
+            info!(target: audit::TARGET, sessions = commands.len(), "putting CephFS sessions on the blocklist");
             ceph.run(&commands).await?;
         }
         sleep(POLL_INTERVAL).await;
@@ -274,6 +313,7 @@ mod tests {
                 mount_point: "".into(),
                 is_shared: true,
                 process,
+                tag: Vec::new(),
             };
             assert_eq!(has_ended(&session), expected, "{session:?}");
         }

@@ -17,6 +17,7 @@ use crate::config::{Recognised, StorageConfig, StorageKind, decisive, recognise,
 use crate::driver::Driver;
 use crate::fuse::{FuseClient, fuse_clients};
 use crate::mounts::{mount_at, seal};
+use crate::objections::machine_of;
 use crate::own_client::is_active;
 use crate::{PROGRAM_TIMEOUT, Storage, bystanders, host_name};
 
@@ -55,6 +56,12 @@ impl Storage {
             is_unchecked
                 .then(|| Topic::Unverified.finding(Cost::Protection, "its storage is not checked yet")),
         );
+        if self.fencer.objections.is_some()
+            && self.fencer.client(here).is_some_and(|own| own.state == StorageState::Attached)
+            && let Err(why) = machine_of(replica, here)
+        {
+            findings.push(finding(Cost::Protection, format!("no node could fence it, because {why}")));
+        }
         let unidentified = self.why_unidentified();
         replica.read(|state| {
             let others = state.nodes().filter(|(id, _)| is_leader && members.get(id.0).is_some());
@@ -131,13 +138,16 @@ impl Storage {
         let replica = &self.context.replica;
         let members = replica.members();
         let smbd = self.context.lease.main_process();
+        let others = members
+            .active()
+            .map(|(id, _)| NodeId(id))
+            .filter(|id| *id != replica.id() && self.fencer.client(*id).is_some());
+        let other_hosts =
+            others.filter_map(|id| Some(machine_of(replica, id).ok()?.host.to_string())).collect();
         replica.read(|state| {
-            let others = state.nodes().filter(|(id, _)| *id != replica.id() && members.get(id.0).is_some());
             let sessions = state.fence_target(replica.id()).into_iter().flat_map(|own| &own.sessions);
             Checked {
-                other_hosts: others
-                    .filter_map(|(_, node)| Some(node.storage.as_ref()?.host.to_string()))
-                    .collect(),
+                other_hosts,
                 smbd,
                 shared_sessions: sessions.filter(|own| own.is_shared).map(|own| own.id).collect(),
             }

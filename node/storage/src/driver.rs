@@ -3,16 +3,17 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use cluster::replica::Replica;
 use proto::pb::ops::v1::Finding;
-use statedb::{NodeId, State, StorageState};
+use statedb::{NodeId, StorageState};
 
 use crate::agent::Agents;
 use crate::ceph::Ceph;
 use crate::config::{Recognised, StorageConfig, StorageKind};
 use crate::fencer::Fence;
 use crate::gluster::Gluster;
+use crate::objections::machine_of;
 
 /// How a kind of storage is fenced. All steps are idempotent, and may be cancelled.
 #[derive(Debug)]
@@ -57,7 +58,7 @@ impl Fence for Driver {
         match self {
             Self::Ceph(ceph) => return ceph.fence(node).await,
             Self::Gluster(gluster) => gluster.fence(replica, node).await?,
-            Self::Agents(agents) => agents.fence(&replica.read(|state| host_of(state, node))?).await?,
+            Self::Agents(agents) => agents.fence(&host_of(replica, node)?).await?,
         }
         Ok(String::new())
     }
@@ -70,10 +71,12 @@ impl Fence for Driver {
     }
 }
 
-fn host_of(state: &State, node: NodeId) -> Result<String> {
-    let host = &state.storage(node).context("it needs no fence any more")?.host;
-    let mut clients = state.nodes().filter_map(|(_, node)| node.storage.as_ref());
-    let is_ambiguous = clients.any(|other| other.host == *host && other.state == StorageState::Attached);
+fn host_of(replica: &Replica, node: NodeId) -> Result<String> {
+    let host = machine_of(replica, node)?.host;
+    let is_ambiguous = replica.read(|state| {
+        let mut clients = state.nodes().filter_map(|(_, node)| node.storage.as_ref());
+        clients.any(|other| other.host == host && other.state == StorageState::Attached)
+    });
     ensure!(!is_ambiguous, "a living node has the host name {host}, too");
     Ok(host.to_string())
 }

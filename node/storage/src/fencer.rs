@@ -7,14 +7,17 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use cluster::net::audit;
 use cluster::replica::Replica;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use statedb::{Command, HookReport, NodeId, Owner, State, Step, StorageChange, StorageClient, StorageState};
 use tokio::time::{sleep, timeout};
+use tracing::field::display;
 use tracing::{error, info, warn};
 
 use crate::config::FENCE_TIMEOUT_MAX_MS;
+use crate::objections::Objections;
 use crate::{POLL_INTERVAL, RETRY_INTERVAL};
 
 /// When a node that cannot fence gives up. That matters only if no other node is left to do so, or if
@@ -38,6 +41,8 @@ pub struct Fencer<D> {
     pub replica: Replica,
     /// `None` if this node's storage needs no fence.
     pub driver: Option<D>,
+    /// `None` if the fence only waits, and so cannot harm a machine.
+    pub objections: Option<Objections>,
     /// `[storage] fence_timeout_ms`.
     pub timeout: Duration,
 }
@@ -122,7 +127,11 @@ impl<D: Fence> Fencer<D> {
     }
 
     async fn attempt(&self, driver: &D, node: NodeId) -> Result<String> {
-        info!(node_id = %node, "fencing a dead node at the storage");
+        let grounds = match &self.objections {
+            Some(objections) => Some(display(objections.grounds(&self.replica, node).await?)),
+            None => None,
+        };
+        info!(target: audit::TARGET, node_id = %node, grounds, "fencing a dead node at the storage");
         // Half of the time for retries is left to another node.
         let limit = (driver.delay() + self.fence_timeout(StorageState::Fencing)) / 2;
         timeout(limit, driver.fence(&self.replica, node))
@@ -133,14 +142,14 @@ impl<D: Fence> Fencer<D> {
     async fn report(&self, node: NodeId, client: &StorageClient, result: Result<String>) {
         let error = match result {
             Ok(receipt) => {
-                info!(node_id = %node, "fenced a dead node at the storage");
+                info!(target: audit::TARGET, node_id = %node, "fenced a dead node at the storage");
                 return self
                     .change(node, Some(client), StorageChange::ConfirmFence { receipt: receipt.into() })
                     .await;
             }
             Err(error) => format!("{error:#}"),
         };
-        warn!(node_id = %node, error, "an attempt at the storage fence has failed");
+        warn!(target: audit::TARGET, node_id = %node, error, "an attempt at the storage fence has failed");
         self.change(node, Some(client), StorageChange::RequestFence).await;
         let report = HookReport {
             node: self.replica.id(),

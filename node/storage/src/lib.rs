@@ -4,6 +4,7 @@
 //! | module | what |
 //! |---|---|
 //! | `fencer` | fences other nodes |
+//! | `objections` | asks a node before it is fenced |
 //! | `own_client` | attaches, releases and replaces this node's client of the storage |
 //! | `terms` | records when and how this node is to be fenced |
 //! | `checks`, `bystanders` | find unsafe settings, and other users of a mount, before a failure |
@@ -27,6 +28,7 @@ pub mod fencer;
 mod fuse;
 mod gluster;
 mod mounts;
+pub mod objections;
 mod own_client;
 mod terms;
 
@@ -44,6 +46,7 @@ use self::config::{Recognised, StorageConfig, StorageKind};
 use self::driver::Driver;
 use self::fencer::Fencer;
 use self::mounts::OwnMounts;
+use self::objections::Objections;
 
 /// How long a program may take that asks the storage something, or mounts it.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(20);
@@ -71,6 +74,8 @@ pub struct Storage {
     is_exiting: AtomicBool,
     /// See [`statedb::FenceTerms::is_stopped`].
     is_stopped: AtomicBool,
+    /// Whether this node has seen a reason for its own fence.
+    agrees_to_fence: AtomicBool,
     context: Context,
     service: Arc<OnceLock<Arc<SmbService>>>,
 }
@@ -94,6 +99,12 @@ impl Storage {
             fencer: Fencer {
                 replica: context.replica.clone(),
                 driver: config.as_ref().and_then(|it| Driver::of(it, data_dir, &context.replica)),
+                objections: config
+                    .as_ref()
+                    .is_some_and(|config| {
+                        matches!(config.kind, StorageKind::Cephfs | StorageKind::FenceAgent)
+                    })
+                    .then(Objections::default),
                 timeout: Duration::from_millis(config.as_ref().map_or(0, |it| it.fence_timeout_ms)),
             },
             config,
@@ -102,6 +113,7 @@ impl Storage {
             lifted_fence: AtomicU64::default(),
             is_stopped: AtomicBool::default(),
             is_exiting: AtomicBool::default(),
+            agrees_to_fence: AtomicBool::default(),
             context,
             service,
         }
@@ -110,7 +122,13 @@ impl Storage {
     /// Never returns.
     pub async fn run(&self) {
         self.context.replica.caught_up().await;
+        let ask_others = async {
+            if let Some(objections) = &self.fencer.objections {
+                objections.ask_repeatedly(&self.context.replica).await;
+            }
+        };
         tokio::join!(
+            ask_others,
             self.fencer.fence_others(),
             self.follow_own_client(),
             self.follow_terms(),

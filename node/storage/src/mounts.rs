@@ -51,6 +51,9 @@ pub(crate) struct OwnMounts {
     /// The points whose FUSE client was killed. Such a mount stays until it is replaced, because it gives
     /// errors where an empty directory would not.
     killed: Mutex<BTreeSet<String>>,
+    /// Since when a fault is not this sidecar's doing. `None` from the end of a mount to the next attempt to
+    /// mount it.
+    pub(crate) undisturbed_since: Mutex<Option<Instant>>,
     /// By mount point and probe.
     faults: Mutex<BTreeMap<(String, &'static str), Fault>>,
     /// When the last attempt that has succeeded began.
@@ -82,6 +85,7 @@ impl OwnMounts {
             checks,
             unused: Mutex::default(),
             killed: Mutex::default(),
+            undisturbed_since: Mutex::new(Some(Instant::now())),
             worked_at: Mutex::default(),
             faults: Mutex::default(),
         };
@@ -219,6 +223,7 @@ impl OwnMounts {
     /// Ends the clients behind these mounts. What they have not sent is dropped.
     pub(crate) async fn end_clients(&self, points: &[String]) -> Result<()> {
         for point in points {
+            *self.undisturbed_since.lock() = None;
             let mut clients = own_fuse_clients(point).await?;
             if clients.is_empty() && !self.killed.lock().contains(point) {
                 unmount(point).await?;
@@ -235,10 +240,9 @@ impl OwnMounts {
 
     /// Mounts those that are missing. One that fails does not keep the others from being mounted.
     pub(crate) async fn mount_missing(&self) -> Result<()> {
-        join_all(Vec::from_iter(self.points.iter().map(|point| self.mount(point))))
-            .await
-            .into_iter()
-            .collect()
+        let results = join_all(Vec::from_iter(self.points.iter().map(|point| self.mount(point)))).await;
+        self.undisturbed_since.lock().get_or_insert_with(Instant::now);
+        results.into_iter().collect()
     }
 
     async fn mount(&self, point: &str) -> Result<()> {

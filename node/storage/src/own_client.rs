@@ -12,13 +12,13 @@ use anyhow::{Context, Result, ensure};
 use proto::pb::ops::v1::Cost;
 use smbd::process::processes;
 use statedb::{ClusterVersion, NodeId, State, Step, StorageChange, StorageClient, StorageState};
-use support::checks::Probe;
+use support::checks::{CheckResult, Demand, Probe};
 use support::health_warning::{Topic, finding};
 use support::os;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
-use crate::ceph::{Ceph, is_unmounted};
+use crate::ceph::is_unmounted;
 use crate::driver::Driver;
 use crate::fencer::LAST_TIMEOUT;
 use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, RETRY_INTERVAL, Storage, host_name};
@@ -39,18 +39,46 @@ fn may_have_clients(state: &State, node: NodeId) -> bool {
 }
 
 impl Storage {
+    /// Whether this node sees no reason for its fence. See [`crate::objections`].
+    pub fn objects_to_fence(&self) -> bool {
+        !self.agrees_to_fence.load(Ordering::Relaxed)
+    }
+
+    /// Whether a probe shows a fault for which remediation fences a living node. A mount that this sidecar
+    /// has ended does not count, because that order may have been forged.
+    fn has_lost_storage(&self) -> bool {
+        let Some(undisturbed_since) = *self.mounts.undisturbed_since.lock() else { return false };
+        self.context.checks.report(Instant::now(), |_| Demand::InUse).iter().any(|check| {
+            let is_lost = match check.probe {
+                Probe::Mount(_) => check.is_fault(),
+                _ => check.result == CheckResult::Hangs,
+            };
+            is_lost && check.tried_ago < undisturbed_since.elapsed()
+        })
+    }
+
     pub(crate) async fn follow_own_client(&self) {
         let (replica, survey, id) = (&self.context.replica, &self.context.survey, self.context.replica.id());
         // What was unmounted is mounted again in observe mode, too.
         let is_fenced =
             |own: &StorageClient| matches!(own.state, StorageState::Fenced | StorageState::Unfenced);
         let is_active = |state: &State| is_active(state) || state.storage(id).is_some_and(is_fenced);
+        // The fence has begun while this node was away, and only its success saves the handles.
+        let was_away = self.fencer.client(id).is_some_and(|own| own.state == StorageState::Fencing);
+        self.agrees_to_fence.store(was_away, Ordering::Relaxed);
         if self.fencer.client(id).is_some_and(|own| own.awaits_fence()) {
             self.mounts.find_killed().await;
         }
         loop {
             replica.changed(&false, is_active).await;
             let own = self.fencer.client(id);
+            match own.as_ref().map(|own| own.state) {
+                Some(StorageState::Fencing) if self.has_lost_storage() => {
+                    self.agrees_to_fence.store(true, Ordering::Relaxed);
+                }
+                Some(StorageState::Due | StorageState::Fencing) => {}
+                _ => self.agrees_to_fence.store(false, Ordering::Relaxed),
+            }
             let result = tokio::select! {
                 result = self.step(own.as_ref()) => result,
                 () = self.fencer.changed(id, own.as_ref()) => Ok(None),
@@ -104,7 +132,11 @@ impl Storage {
                 StorageChange::Release
             }
             StorageState::Due => {
-                self.release(driver).await.context(
+                let released = self.release(driver).await;
+                if released.is_err() && self.mounts.undisturbed_since.lock().is_some() {
+                    self.agrees_to_fence.store(true, Ordering::Relaxed);
+                }
+                released.context(
                     "its clients wait; repair the storage, or switch this node off and run `holdfast nodes confirm-fence`",
                 )?;
                 StorageChange::Release
@@ -170,6 +202,8 @@ impl Storage {
         if self.is_exiting.load(Ordering::Relaxed) {
             return pending().await;
         }
+        // Without its recorded machine, no node could fence this one.
+        self.record_terms().await;
         self.mounts.unused.lock().clone_from(&self.mounts.points);
         Ok(Some(StorageChange::Attach { host: host_name().into() }))
     }
@@ -212,14 +246,14 @@ impl Storage {
                     warn!(%error, "cannot restart libcephfsd, whose CephFS session is fenced; restart it by hand");
                 }
                 if ceph.fenced_clients().iter().all(|session| is_unmounted(session, &points)) {
-                    Ceph::lift(&own.receipt);
+                    ceph.lift(&own.receipt);
                 } else if !own.receipt.is_empty() {
-                    warn!(addresses = %own.receipt, "a fenced client of CephFS is not in [storage] mounts, and stays on the blocklist; mount it again, or restart libcephfsd");
+                    warn!(receipt = %own.receipt, "a fenced client of CephFS is not in [storage] mounts, and stays on the blocklist; mount it again, or restart libcephfsd");
                 }
                 Ok(())
             }
             Driver::Gluster(_) => Ok(()),
-            Driver::Agents(agents) => agents.lift(&own.host).await,
+            Driver::Agents(agents) => agents.lift(&host_name()).await,
         }
     }
 

@@ -3,8 +3,11 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use cluster::fence_records::FenceRecord;
 use smbd::service::Context;
-use statedb::{Command, FenceTerms, Millis, SESSIONS_MAX, StorageClient, StorageState, TargetChange};
+use statedb::{
+    Command, FenceTerms, FencedMachine, Millis, SESSIONS_MAX, StorageClient, StorageState, TargetChange,
+};
 use support::program::stdout_of;
 use tokio::time::{sleep, timeout};
 use tracing::info;
@@ -13,7 +16,7 @@ use crate::config::StorageKind;
 use crate::driver::Driver;
 use crate::mounts::is_in_a_unit;
 use crate::own_client::is_active;
-use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, Storage};
+use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, Storage, host_name};
 
 /// How often the terms are compared with the recorded ones.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -28,7 +31,7 @@ impl Storage {
         }
     }
 
-    async fn record_terms(&self) {
+    pub(crate) async fn record_terms(&self) {
         let replica = &self.context.replica;
         let node = replica.id();
         let can_record = replica.read(|state| state.has_remediation() && state.node(node).is_some());
@@ -37,11 +40,22 @@ impl Storage {
         }
         let recorded = replica.read(|state| state.fence_terms(node));
         let terms = self.terms(recorded);
-        if terms != recorded {
-            let change = TargetChange { node, terms: Some(terms), added: Vec::new(), removed: Vec::new() };
+        let machine = self.unrecorded_machine();
+        if terms != recorded || machine.is_some() {
+            let change = TargetChange { terms: Some(terms), machine, ..TargetChange::of(node) };
             // After an error, the next round finds the same difference.
             let _ = replica.propose(Command::ChangeFenceTarget(change)).await;
         }
+    }
+
+    /// This node's machine, unless the cluster has it.
+    fn unrecorded_machine(&self) -> Option<FencedMachine> {
+        let replica = &self.context.replica;
+        let address = replica.peers().own_address().into();
+        let mut machine = FencedMachine { host: host_name().into(), address, tag: Vec::new() };
+        machine.tag = machine.new_tag(replica.id(), replica.authenticator());
+        let recorded = replica.read(|state| state.fence_target(replica.id())?.machine.clone());
+        (recorded.as_ref() != Some(&machine)).then_some(machine)
     }
 
     fn terms(&self, recorded: FenceTerms) -> FenceTerms {

@@ -11,6 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use proto::pb::ops::v1::{Cost, Facts, Finding};
 use support::health_warning::Topic;
 
+/// How the line of an account begins that is derived from its password. No message shows it.
+const PASSWORD_LINE: &str = "password checksum";
+
 /// A fact that is not equal on the nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Difference {
@@ -157,7 +160,11 @@ fn shown(value: Option<&String>, other: Option<&String>) -> String {
         (Some(value), other) => (value, other.map_or("", String::as_str)),
     };
     let lines = value.lines().filter(|line| !other.lines().any(|theirs| theirs == *line));
-    let lines: Vec<_> = lines.map(|line| format!("\"{}\"", line.trim_end())).collect();
+    let quoted = |line: &str| match line.starts_with(PASSWORD_LINE) {
+        true => "a password of its own".to_owned(),
+        false => format!("\"{}\"", line.trim_end()),
+    };
+    let lines: Vec<_> = lines.map(quoted).collect();
     if lines.is_empty() { "none".to_owned() } else { lines.join(" and ") }
 }
 
@@ -248,6 +255,18 @@ mod tests {
                 assert!(finding.text.contains("`holdfast shares unprotect 'print$'`"), "{finding:?}");
             }
         }
+    }
+
+    #[test]
+    fn a_difference_shows_nothing_that_is_derived_from_a_password() {
+        let [one, other] =
+            ["enabled\npassword checksum 8F", "enabled\npassword checksum C3"].map(|lines| [("anna", lines)]);
+        assert_eq!(
+            differences(&Kind { what: "user", ..SHARE }, &[Some(&one), Some(&other)]),
+            [
+                "user anna differs: node 1 has a password of its own, and node 2 has a password of its own; copy it"
+            ]
+        );
     }
 
     #[test]

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use statedb::{
-    DeletePending, DeleteState, FenceTarget, FenceTerms, InForce, Node, NodeState, Outcome, Owner,
-    PublicAddress, Record, Remediation, Repeated, StorageClient, StorageSession, StorageState, TargetChange,
+    DeletePending, DeleteState, FenceTarget, FenceTerms, FencedMachine, InForce, Node, NodeState, Outcome,
+    Owner, PublicAddress, Record, Remediation, Repeated, StorageClient, StorageSession, StorageState,
+    TargetChange,
 };
 
 use super::enumerations::ARBITER_CLUSTER;
@@ -99,10 +100,11 @@ messages! {
         dead_incarnations, drained_at, is_sick, storage, clients_wait, remediation, fence_target
     } + { encode(_) { node_id: 0 } }
     Remediation = pb::Remediation { changed_at, in_force, held_back, last_step, last_move, moved_for }
-    FenceTarget = pb::FenceTarget { terms, sessions }
+    FenceTarget = pb::FenceTarget { terms, sessions, machine }
+    FencedMachine = pb::FencedMachine { host, address, tag }
     FenceTerms = pb::FenceTerms { orders_writes, is_identified, is_stopped; grace = grace_ms }
-    StorageSession = pb::StorageSession { id, cluster, boot, mount_point, is_shared, process }
-    TargetChange = pb::TargetChange { terms, added, removed; node = node_id }
+    StorageSession = pb::StorageSession { id, cluster, boot, mount_point, is_shared, process, tag }
+    TargetChange = pb::TargetChange { terms, machine, added, removed; node = node_id }
     InForce = pb::InForce { step, incarnation, probe, reason }
     Repeated = pb::Repeated { index, repetitions; at = at_ms }
     StorageClient = pb::StorageClient { host, state, incarnation, fencer, receipt, changed_at }

@@ -18,6 +18,19 @@ pub struct FenceTarget {
     pub terms: FenceTerms,
     /// The sessions of its `smbd` with CephFS. Some may have ended.
     pub sessions: BTreeSet<StorageSession>,
+    /// Its machine. `None` until the node has recorded it.
+    pub machine: Option<FencedMachine>,
+}
+
+/// The machine of a node, as that node describes it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FencedMachine {
+    /// The host name by which the fence agents know it.
+    pub host: Arc<str>,
+    /// Where its sidecar answers, as `host:port`.
+    pub address: Arc<str>,
+    /// Shows that a file server has recorded this. Empty without a key.
+    pub tag: Vec<u8>,
 }
 
 /// When and how a node is fenced.
@@ -52,6 +65,8 @@ pub struct StorageSession {
     pub is_shared: bool,
     /// The process that has the session, if the node's sidecar can see one.
     pub process: Option<u32>,
+    /// Shows that a file server has recorded this. Empty without a key.
+    pub tag: Vec<u8>,
 }
 
 /// A change of a node's [`FenceTarget`]. Idempotent.
@@ -62,10 +77,20 @@ pub struct TargetChange {
     pub node: NodeId,
     /// The new terms, if they change.
     pub terms: Option<FenceTerms>,
+    /// The new machine, if it changes.
+    pub machine: Option<FencedMachine>,
     /// New sessions.
     pub added: Vec<StorageSession>,
     /// Sessions that the storage no longer has.
     pub removed: Vec<StorageSession>,
+}
+
+impl TargetChange {
+    /// A change without any effect, to be filled in.
+    #[must_use]
+    pub fn of(node: NodeId) -> Self {
+        Self { node, terms: None, machine: None, added: Vec::new(), removed: Vec::new() }
+    }
 }
 
 impl FenceTarget {
@@ -81,6 +106,7 @@ impl FenceTarget {
 
     pub(super) fn apply(&mut self, change: &TargetChange) {
         self.terms = change.terms.unwrap_or(self.terms);
+        self.machine = change.machine.clone().or(self.machine.take());
         for session in &change.removed {
             self.sessions.remove(session);
         }

@@ -241,9 +241,11 @@ impl Runner {
                     mount_point: "".into(),
                     is_shared,
                     process: None,
+                    tag: Vec::new(),
                 };
                 Command::ChangeFenceTarget(statedb::TargetChange {
                     node,
+                    machine: None,
                     terms: Some(statedb::FenceTerms {
                         orders_writes: true,
                         is_stopped,

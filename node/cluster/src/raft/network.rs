@@ -227,6 +227,17 @@ impl Peers {
         Some(self.peer(peer, self.channel(peer, address)?))
     }
 
+    /// Like [`Self::at`], but any node of the cluster may answer there.
+    pub(super) fn any_at(&self, peer: u64, address: &str) -> Option<Peer> {
+        let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
+        Some(self.peer(peer, self.shared.transport.channel(&endpoint, address, None)))
+    }
+
+    /// This node's address, which no other node can change.
+    pub(super) fn own_address(&self) -> &str {
+        &self.shared.envelopes.identity.members.own().address
+    }
+
     /// The forwarder for proposals to a peer. `None` for a node that is not a peer.
     pub(super) fn forwarder(&self, peer: u64) -> Option<Forwarder> {
         Some(self.connections(peer)?.forwarder.clone())

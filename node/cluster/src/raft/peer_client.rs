@@ -6,7 +6,7 @@ use std::time::Duration;
 use proto::pb::ops::v1::{NodeReport, NonDurableOpens};
 use proto::pb::raft::v1 as pb;
 use statedb::{DurableFileId, NodeId};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::network::{self, Peers};
 use crate::liveness::Liveness;
@@ -32,6 +32,39 @@ impl PeerClient<'_> {
     /// The peers that are reachable.
     pub fn reachable(self) -> impl Iterator<Item = NodeId> + use<> {
         self.liveness.peers().into_iter().filter(|peer| peer.is_reachable).map(|peer| peer.node)
+    }
+
+    /// Whether this node itself has had a heartbeat of a peer within this time.
+    pub fn has_heard(self, node: NodeId, within: Duration) -> bool {
+        let peer = self.liveness.peers().into_iter().find(|peer| peer.node == node);
+        peer.and_then(|peer| peer.silent_for).is_some_and(|silent_for| silent_for < within)
+    }
+
+    /// The address at which the peers reach this node, according to this node's own files.
+    pub fn own_address(self) -> String {
+        self.peers.own_address().to_owned()
+    }
+
+    /// Asks the sidecar at an address whether it objects to the fence of `peer`. `None` if none responds
+    /// within `timeout`. Does not depend on the membership, which the leader can forge.
+    ///
+    /// A refusal is an objection: the machine is alive, and may even be another node by now.
+    pub async fn objects_to_fence(self, peer: NodeId, address: &str, timeout: Duration) -> Option<bool> {
+        let mut peer = self.peers.any_at(peer.0, address)?;
+        let request = pb::ReportRequest { envelope: Some(peer.envelope), ..Default::default() };
+        match network::within(timeout, peer.client.report(request)).await {
+            Ok(response) => Some(response.into_inner().report.is_none_or(|report| report.objects_to_fence)),
+            Err(status) => {
+                let of_transport = [
+                    Code::Unavailable,
+                    Code::DeadlineExceeded,
+                    Code::Cancelled,
+                    Code::Unknown,
+                    Code::Internal,
+                ];
+                (!of_transport.contains(&status.code())).then_some(true)
+            }
+        }
     }
 
     /// Asks a peer whether the records of an open are settled. Returns false if
@@ -81,9 +114,10 @@ impl PeerClient<'_> {
     }
 
     /// Asks a peer about itself. `None` if it does not respond in time. `facts_version` is the version of its
-    /// facts that this node already has.
-    pub async fn report_of(self, peer: NodeId, facts_version: u64) -> Option<NodeReport> {
-        let request = pb::ReportRequest { facts_version: Some(facts_version), ..Default::default() };
+    /// facts that this node already has. See `ReportRequest.key_proof`.
+    pub async fn report_of(self, peer: NodeId, facts_version: u64, key_proof: Vec<u8>) -> Option<NodeReport> {
+        let request =
+            pb::ReportRequest { facts_version: Some(facts_version), key_proof, ..Default::default() };
         self.report(peer, request, REPORT_TIMEOUT).await
     }
 

@@ -21,6 +21,7 @@ use support::checks::{CheckResult, Probe};
 use support::health_warning::Topic;
 use support::os;
 use tokio::time::sleep;
+use verdict::facts::Difference;
 use verdict::{Evidence, Verdict};
 
 use super::parts::Parts;
@@ -63,7 +64,7 @@ impl Parts {
         let (here, asked_at) = (NodeId(self.config.node.id), Instant::now());
         let peers = self.raft.peer_client();
         let asked = peers.reachable().map(async |node| {
-            let report = peers.report_of(node, self.reports.facts_version(node)).await;
+            let report = self.report_of(node).await;
             self.reports.note_response_time(node, asked_at.elapsed());
             Some((node, report?))
         });
@@ -212,7 +213,17 @@ impl Parts {
 
     /// Computes the verdict from the newest reports, without waiting for any node.
     pub(super) fn verdict(&self) -> Verdict {
-        let (mut reports, differences) = self.reports.current();
+        let (reports, differences) = self.reports.current();
+        self.verdict_of(reports, &differences)
+    }
+
+    /// The verdict for a caller with the certificate of a node, which may be a voter.
+    pub(super) fn verdict_without_accounts(&self) -> Verdict {
+        let (reports, differences) = self.reports.current();
+        self.verdict_of(reports, &Vec::from_iter(differences.iter().map(super::privacy::without_accounts)))
+    }
+
+    fn verdict_of(&self, mut reports: BTreeMap<NodeId, Received>, differences: &[Difference]) -> Verdict {
         let liveness = self.raft.liveness();
         let (members, peers) = (self.raft.members(), liveness.peers());
         let (mut nodes, free_addresses) = self.raft.read(|state| {
@@ -242,7 +253,7 @@ impl Parts {
             observes: !self.raft.read(State::protects),
             are_all_active: self.raft.read(are_all_active),
             disk_sync_max: self.raft.timeouts().now().disk_sync_max(),
-            differences: &differences,
+            differences,
             awaits_readings: self.reports.awaits_readings(),
             free_addresses,
             unix_ms: os::unix_ms(),

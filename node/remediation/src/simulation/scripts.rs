@@ -98,7 +98,7 @@ impl World {
             "buffers" => {
                 let terms =
                     Some(statedb::FenceTerms { grace: statedb::Millis(12_000), ..Default::default() });
-                let change = statedb::TargetChange { node, terms, added: Vec::new(), removed: Vec::new() };
+                let change = statedb::TargetChange { terms, ..statedb::TargetChange::of(node) };
                 self.commit(&Command::ChangeFenceTarget(change));
             }
             "power-off" => self.power_off(node),

@@ -86,6 +86,11 @@ const CACHED_FOR: Duration = Duration::from_secs(300);
 const SPACE_MIN: u64 = 256 * 1024;
 const SPACE_PER_OPEN: u64 = 2 * 1024;
 
+/// Whether the name of a kind of facts, or the text of a difference, is about the users' accounts.
+pub fn is_about_accounts(text: &str) -> bool {
+    [USER.what, UID.what].into_iter().any(|what| text.starts_with(what))
+}
+
 /// Starts the probe of the installed version. Unlike the others, it needs no `smb.conf`.
 pub(crate) fn start_for_version(samba: &SambaConfig, context: &Context, stop: &CancellationToken) {
     let mut installed = Installed { smbd: samba.smbd.clone(), known_at: None };
@@ -110,7 +115,16 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
 
     let mut sids = Sids { tools: tools.clone(), smb_conf: samba.smb_conf.clone(), read: None };
     let of_sids = Arc::clone(shares);
-    survey.start(Topic::Identity, INTERVAL, stop, move || sids.probe(&of_sids.config()));
+    let replica = context.replica.clone();
+    survey.start(Topic::Identity, INTERVAL, stop, move || {
+        let mut found = sids.probe(&of_sids.config());
+        let has_accounts = found.facts.iter().any(|kind| kind.what == USER.what && !kind.values.is_empty());
+        if has_accounts && replica.authenticator().key_id().is_none() {
+            let text = "its users and passwords are not compared with those of other nodes until the file servers have their key: see docs/operating/security.md";
+            found.findings.push(Topic::Key.finding(Cost::Attention, text));
+        }
+        found
+    });
 
     let (replica, directories) =
         (context.replica.clone(), [&samba.run_dir, &shares.config().lock_directory].map(PathBuf::clone));

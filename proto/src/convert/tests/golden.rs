@@ -249,10 +249,12 @@ pub(super) fn commands() -> Named<Command> {
             Command::ChangeFenceTarget(statedb::TargetChange {
                 node: NodeId(2),
                 terms: Some(fence_target().terms),
+                machine: None,
                 added: Vec::from_iter(fence_target().sessions),
                 removed: Vec::from_iter(fence_target().sessions),
             }),
         ),
+        ("change-fence-target-with-tags", Command::ChangeFenceTarget(target_change_with_tags())),
         ("set-sick", Command::SetSick { node: NodeId(2), is_sick: true }),
         ("clients-wait", Command::ClientsWait { owner: OWNER, wait: true }),
         ("storage-attach", change_storage(StorageChange::Attach { host: "files2".into() })),
@@ -460,6 +462,14 @@ fn change_settings(after: Option<u64>, change: SettingsChange) -> Command {
     Command::ChangeSettings(Box::new(ChangeSettings { after, change }))
 }
 
+fn target_change_with_tags() -> statedb::TargetChange {
+    let machine =
+        statedb::FencedMachine { host: "files2".into(), address: "192.0.2.2:7400".into(), tag: vec![1; 32] };
+    let with_tag = |session| statedb::StorageSession { tag: vec![2; 32], ..session };
+    let added = fence_target().sessions.into_iter().map(with_tag).collect();
+    statedb::TargetChange { machine: Some(machine), added, ..statedb::TargetChange::of(NodeId(2)) }
+}
+
 fn fence_target() -> statedb::FenceTarget {
     let terms = statedb::FenceTerms {
         grace: statedb::Millis(12_000),
@@ -474,8 +484,9 @@ fn fence_target() -> statedb::FenceTarget {
         mount_point: "/srv/data".into(),
         is_shared: true,
         process: Some(143),
+        tag: Vec::new(),
     };
-    statedb::FenceTarget { terms, sessions: [session].into() }
+    statedb::FenceTarget { terms, sessions: [session].into(), machine: None }
 }
 
 fn remedy() -> statedb::Remedy {

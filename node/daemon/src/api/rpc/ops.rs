@@ -182,10 +182,11 @@ fn settings_response(settings: &Settings) -> pb::SettingsResponse {
 #[tonic::async_trait]
 impl Ops for OpsService {
     async fn status(&self, request: Request<pb::StatusRequest>) -> RpcResult<pb::StatusResponse> {
+        let is_node = request.extensions().get().is_some_and(Caller::is_node);
         if request.into_inner().with_reports {
             self.parts.exchange_reports().await;
         }
-        let verdict = self.parts.verdict();
+        let verdict = if is_node { self.parts.verdict_without_accounts() } else { self.parts.verdict() };
         let (is_protected, summary, has_quorum) =
             (verdict.is_protected(), verdict.summary(), verdict.has_quorum);
         let upgrade = self.upgrade_in_progress(&verdict.nodes);

@@ -122,6 +122,8 @@ impl Parts {
                 .storage
                 .as_ref()
                 .is_some_and(|storage| storage.kind == StorageKind::FenceAgent),
+            objects_to_fence: self.storage.objects_to_fence(),
+            key_proof: Vec::new(),
             failed_handles: own.failed_handles.clone(),
             own_handles: own.own_handles.clone(),
             key_id: self.smbd.replica.authenticator().key_id(),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use cluster::fence_records::FenceRecord;
 use futures::future::join_all;
 use samba::records::ServerId;
 use statedb::{
@@ -49,20 +50,26 @@ impl Incarnation {
 
         let replica = &self.context.replica;
         let node = replica.id();
-        let is_same = |known: &StorageSession| known.id == id && *known.cluster == cluster;
+        let authenticator = replica.authenticator();
+        // A session from before this node had the key is recorded again.
+        let is_same = |known: &StorageSession| {
+            known.id == id && *known.cluster == cluster && known.tag == known.new_tag(node, authenticator)
+        };
         if replica.read(|state| state.fence_target(node).is_some_and(|own| own.sessions.iter().any(is_same)))
         {
             return;
         }
-        let session = StorageSession {
+        let mut session = StorageSession {
             id,
             cluster: cluster.into(),
             boot: os::boot_id().into(),
             mount_point: self.declared_mount(process, mount_point).await.unwrap_or_default().into(),
             is_shared: !found.ends_with_process,
             process: found.ends_with_process.then_some(process),
+            tag: Vec::new(),
         };
-        let change = TargetChange { node, terms: None, added: vec![session], removed: Vec::new() };
+        session.tag = session.new_tag(node, authenticator);
+        let change = TargetChange { added: vec![session], ..TargetChange::of(node) };
         let recorded = replica.propose_until_answered(Command::ChangeFenceTarget(change));
         self.ended().run_until_cancelled(recorded).await;
     }

@@ -1,0 +1,113 @@
+//! Keeps the users' accounts among the file servers.
+//!
+//! Separate servers compare their accounts through their reports. Both sides of such an exchange prove that
+//! they have the file servers' key. Any other node learns only that the accounts differ. Its own facts about
+//! accounts are dropped, because it could otherwise guess one, and see whether a difference is reported.
+
+use cluster::authentication::Authenticator;
+use proto::pb::ops::v1::{Cost, Facts, Finding, NodeReport};
+use proto::pb::raft::v1::ReportRequest;
+use smbd::checks::probes::is_about_accounts;
+use statedb::NodeId;
+use support::health_warning::Topic;
+use verdict::facts::Difference;
+
+use super::parts::Parts;
+
+const PURPOSE: &str = "the proof of a file server";
+
+const ACCOUNTS_DIFFER: &str =
+    "the users or passwords of the file servers differ: `holdfast status` on a file server names them";
+
+/// A message from one node to another. TLS authenticates the sender, so nobody else can use its proof.
+#[derive(Clone, Copy)]
+struct Route {
+    from: NodeId,
+    to: NodeId,
+}
+
+impl Route {
+    fn bytes(self) -> Vec<u8> {
+        [self.from.0, self.to.0].map(u64::to_le_bytes).concat()
+    }
+
+    fn proof(self, authenticator: &Authenticator) -> Vec<u8> {
+        authenticator.tag(PURPOSE, &self.bytes())
+    }
+
+    fn is_from_file_server(self, authenticator: &Authenticator, proof: &[u8]) -> bool {
+        authenticator.is_authentic(PURPOSE, &self.bytes(), proof)
+    }
+}
+
+impl Parts {
+    /// This node's report, as the sender of a request may see it. Its envelope must have been checked.
+    pub(crate) fn report_for(&self, request: &ReportRequest) -> NodeReport {
+        let authenticator = self.smbd.replica.authenticator();
+        let here = self.raft.id();
+        let peer = NodeId(request.envelope.unwrap_or_default().from);
+        let inbound = Route { from: peer, to: here };
+        if inbound.is_from_file_server(authenticator, &request.key_proof) {
+            let key_proof = Route { from: here, to: peer }.proof(authenticator);
+            return NodeReport { key_proof, ..self.report(request.facts_version) };
+        }
+        // These facts have another version, so that a peer gets all of them as soon as it has the key.
+        let mut report = self.report(request.facts_version.map(|known| !known));
+        report.facts_version = !report.facts_version;
+        drop_accounts(&mut report.facts);
+        let (_, differences) = self.reports.current();
+        let concerns_this_node = |Difference { finding, .. }: &Difference| {
+            Topic::Users.is_of(finding) && finding.node_ids.contains(&here.0)
+        };
+        if differences.iter().any(concerns_this_node) {
+            report.findings.push(Topic::Users.finding(Cost::Protection, ACCOUNTS_DIFFER));
+        }
+        report
+    }
+
+    /// Asks a peer for its report. `None` if it does not respond in time.
+    pub(super) async fn report_of(&self, peer: NodeId) -> Option<NodeReport> {
+        let authenticator = self.smbd.replica.authenticator();
+        let here = self.raft.id();
+        let proof = Route { from: here, to: peer }.proof(authenticator);
+        let mut report =
+            self.raft.peer_client().report_of(peer, self.reports.facts_version(peer), proof).await?;
+        let inbound = Route { from: peer, to: here };
+        if !inbound.is_from_file_server(authenticator, &std::mem::take(&mut report.key_proof)) {
+            drop_accounts(&mut report.facts);
+        }
+        Some(report)
+    }
+}
+
+fn drop_accounts(facts: &mut Vec<Facts>) {
+    facts.retain(|kind| !is_about_accounts(&kind.what));
+}
+
+/// A difference as a node without the key may see it.
+pub(super) fn without_accounts(difference: &Difference) -> Difference {
+    let mut difference = difference.clone();
+    if is_about_accounts(&difference.finding.text) {
+        difference.finding = Finding { text: ACCOUNTS_DIFFER.to_owned(), ..difference.finding };
+    }
+    difference
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_voter_cannot_use_the_proof_that_a_file_server_has_sent_to_it() {
+        let authenticator = Authenticator::default();
+        let [one, other, voter] = [1, 2, 3].map(NodeId);
+        let sent = Route { from: one, to: voter };
+        assert!(!sent.is_from_file_server(&authenticator, &sent.proof(&authenticator)), "without a key");
+        authenticator.set_key(b"key");
+        let proof = sent.proof(&authenticator);
+        assert!(sent.is_from_file_server(&authenticator, &proof));
+        for to in [one, other] {
+            assert!(!Route { from: voter, to }.is_from_file_server(&authenticator, &proof));
+        }
+    }
+}
