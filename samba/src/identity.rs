@@ -75,7 +75,7 @@ impl Tools {
     }
 
     /// The name and the uid of each of these users, and as lines what decides their logon. The lines have one
-    /// byte of the password's hash. That tells nearly all passwords apart. Only file servers may see the lines.
+    /// byte of the password's hash. That tells nearly all passwords apart. Only file servers may see it.
     ///
     /// # Errors
     ///

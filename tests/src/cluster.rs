@@ -166,6 +166,8 @@ pub struct ClusterOptions {
     pub nodes: usize,
     /// How many of them, the last ones, are no members until [`Cluster::add_node`].
     pub spares: usize,
+    /// How many of them, the last ones, only vote. Not with ctdbd.
+    pub voters: usize,
     /// A program that calls [`crate::sidecar_main_if_asked`]: the running one, unless that is an integration
     /// test.
     pub program: PathBuf,
@@ -230,6 +232,7 @@ impl ClusterOptions {
         Self {
             nodes: 3,
             spares: 0,
+            voters: 0,
             program: program.into(),
             release: Release::Current,
             samba: None,
@@ -1295,6 +1298,8 @@ impl Node {
         tls: Option<&Path>,
         options: &ClusterOptions,
     ) -> Result<Self> {
+        let is_voter = index >= options.nodes - options.voters;
+        let site = site.filter(|_| !is_voter);
         let name = format!("node{index}");
         let dir = dir.join(&name);
         let run_dir = dir.join("run");
@@ -1311,7 +1316,8 @@ impl Node {
         let ctdbd = ctdbd.transpose()?;
         let mut smbd_options = options.smbd.clone();
         let machine = options.machines.get(index).cloned();
-        let clusterd = options.clusterd.then(|| Clusterd::prepare(&dir, &run_dir)).transpose()?;
+        let clusterd =
+            (options.clusterd && !is_voter).then(|| Clusterd::prepare(&dir, &run_dir)).transpose()?;
         smbd_options.ctdbd_socket =
             ctdbd.as_ref().map(Ctdbd::socket).or(clusterd.as_ref().map(|it| it.socket.clone()));
         if options.clusterd && options.clustering == Clustering::Separate {
@@ -1375,7 +1381,9 @@ impl Node {
             );
         }
         config.extend(clusterd.as_ref().map(Clusterd::section));
-        config.extend(options.storage.as_ref().map(|lines| format!("[storage]\n{lines}\n")));
+        config.extend(
+            options.storage.as_ref().filter(|_| !is_voter).map(|lines| format!("[storage]\n{lines}\n")),
+        );
         if smbd.is_some() && !matches!(options.release, Release::Build(_)) {
             give_key(&config)?;
         }

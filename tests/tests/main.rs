@@ -24,6 +24,7 @@ mod false_greens;
 mod full_disks;
 mod gray_faults;
 mod grpc;
+mod hostile_voter;
 mod installation;
 mod joining;
 mod late_storage;
