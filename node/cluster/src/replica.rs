@@ -54,7 +54,7 @@ impl Replica {
         &self.authenticator
     }
 
-    /// A [verified](Authenticator::verified) copy of an open. Whoever uses the image needs this.
+    /// A [verified](Authenticator::verified) copy of an open. Each use of the image needs this.
     #[must_use]
     pub fn verified_open(&self, id: DurableFileId) -> Option<Open> {
         self.read(|state| state.open(id).cloned()).map(|open| self.verified(open))

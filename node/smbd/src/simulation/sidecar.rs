@@ -88,7 +88,12 @@ impl Sidecar {
         let (registrar, never) = (Arc::new(registrar), CancellationToken::new);
         let list = Arc::new(ClusterAddresses::new(KnownAddresses::default(), true, replica.clone()));
         let addresses = Arc::new(OwnAddresses::new(list, true, replica.clone(), lease));
-        let fencer = Fencer { replica, driver: Some(Machine(node)), objections: None, timeout: Duration::from_secs(6) };
+        let fencer = Fencer {
+            replica,
+            driver: Some(Machine(node)),
+            objections: None,
+            timeout: Duration::from_secs(6),
+        };
         tokio::spawn(reconciler.run(never()));
         tokio::spawn(Arc::clone(&registrar).end_unclaimed_lease());
         tokio::spawn(Drainer::new(Arc::clone(&registrar), addresses, Arc::default()).run(never()));
