@@ -3,7 +3,10 @@
 //! The file servers see only the voter's certificate. Each test ends with a control, or waits for the report
 //! of the refusal, so that it does not pass because the attack has never arrived.
 
-use std::{os::unix::fs::MetadataExt, sync::Arc};
+use std::{
+    os::unix::fs::{MetadataExt, PermissionsExt},
+    sync::Arc,
+};
 
 use harness::machines::Machine;
 use node::cluster::{
@@ -279,6 +282,49 @@ async fn neither_a_forged_nor_an_altered_open_deletes_a_file() {
         until_logged(cluster, 1, "a pending deletion that is not authenticated", 1).await;
         attacker.until_no_deletion_is_pending().await;
         assert!(share.join("genuine").exists());
+    }
+}
+
+/// The open is older than the key, as after an upgrade from 0.2.0.
+#[test(Samba, Long)]
+async fn tags_become_required_only_when_that_costs_no_handle() {
+    let Logged(cluster) = &mut start_without_key().await;
+    let (client, _session, share) = new_client(cluster, 0).await;
+    let old = open_durable(&share, "old").await;
+    cluster.wait_for_warning(0, "need a common key").await.unwrap();
+
+    // The nodes of the harness have their key in one file.
+    let config = node::config::Config::load(cluster.config_file(0)).unwrap();
+    fs::write(config.key_file(), [9; 32]).unwrap();
+    fs::set_permissions(config.key_file(), PermissionsExt::from_mode(0o600)).unwrap();
+    cluster.wait_for_warning(0, "older than the key").await.unwrap();
+
+    cluster.drain(0).await.unwrap();
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    let old = reclaim(&share, &old).await.unwrap();
+    cluster.undrain(0).await.unwrap();
+    wait::until!(config.key_required_file().exists(), "the end of the upgrade");
+
+    cluster.kill(1).unwrap();
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    reclaim(&share, &old).await.unwrap();
+}
+
+#[test(Samba, Ci)]
+async fn a_forged_list_of_public_addresses_is_ignored() {
+    for leader in LEADERS {
+        let Logged(cluster) = &mut start(separate()).await;
+        let attacker = Attacker::with_leader(cluster, leader).await;
+        let list = statedb::AddressList {
+            revision: attacker.state().await.next_address_revision(),
+            entries: (*br#"[{"address":"198.51.100.66"}]"#).into(),
+            tag: vec![0; 32],
+        };
+        attacker.propose(Command::SetAddressList(list)).await;
+        for node in FILE_SERVERS {
+            until_logged(cluster, node, "addresses (it is not authenticated)", 1).await;
+            assert!(!cluster.sidecar_log(node).contains("accepted the list"));
+        }
     }
 }
 

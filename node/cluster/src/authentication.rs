@@ -19,8 +19,11 @@ use statedb::{ClusterVersion, DeletePending, FileKey, OpenDescription, Request, 
 /// How long the status reports a record that was skipped.
 const REPORTED_FOR: Duration = Duration::from_secs(15 * 60);
 
-/// The purpose of the tag of an open, which its pending deletion inherits.
+/// An open has a tag for itself. If it deletes its file, a second one follows, for the pending deletion.
 const OPEN: &str = "an open";
+const DELETION: &str = "a deletion";
+
+const TAG_LEN: usize = 32;
 
 /// Makes and verifies tags. The default has no key, and accepts every record.
 ///
@@ -96,7 +99,14 @@ impl Authenticator {
         };
         let has_tags = self.is_required() || version >= ClusterVersion::REMEDIATION;
         for open in opens {
-            open.tag = if has_tags { self.tag(OPEN, &Covered::of_open(open).bytes()) } else { Vec::new() };
+            open.tag.clear();
+            if has_tags {
+                open.tag = self.tag(OPEN, &open_bytes(open));
+            }
+            if has_tags && open.deletes_its_file() {
+                open.tag
+                    .extend(self.tag(DELETION, &file_bytes(&open.share, &open.path, open.file, &open.image)));
+            }
         }
     }
 
@@ -104,7 +114,8 @@ impl Authenticator {
     /// Like an open with a damaged image, it then cannot be placed, reclaimed, rehearsed or updated.
     #[must_use]
     pub fn verified(&self, open: OpenDescription) -> OpenDescription {
-        if open.image.is_empty() || self.accepts(OPEN, &Covered::of_open(&open).bytes(), &open.tag) {
+        let tag = open.tag.get(..TAG_LEN).unwrap_or_default();
+        if open.image.is_empty() || self.accepts(OPEN, &open_bytes(&open), tag) {
             open
         } else {
             OpenDescription { image: Arc::default(), ..open }
@@ -114,31 +125,28 @@ impl Authenticator {
     /// Whether a file server has reported an open that deletes this file.
     pub fn accepts_deletion(&self, file: FileKey, pending: &DeletePending) -> bool {
         let DeletePending { share, path, image, tag, .. } = pending;
-        self.accepts(OPEN, &Covered { share, path, file, deletes_file: true, image }.bytes(), tag)
+        self.accepts(DELETION, &file_bytes(share, path, file, image), tag.get(TAG_LEN..).unwrap_or_default())
     }
 }
 
-/// What the tag of an open covers. The image has the user, the groups, the access, the directory and the
-/// lease. The locks and the file state are left out, because the state machine changes them.
-struct Covered<'a> {
-    share: &'a ShareName,
-    path: &'a str,
-    file: FileKey,
-    deletes_file: bool,
-    image: &'a [u8],
+/// What the tag of an open covers. The locks and the file state are left out, because the state machine
+/// changes them.
+fn open_bytes(open: &OpenDescription) -> Vec<u8> {
+    joined(&[
+        &open.durable_file_id.0.to_le_bytes(),
+        &open.create_guid.0,
+        open.durable_owner.0.as_bytes(),
+        &open.create_options.0.to_le_bytes(),
+        &[open.delete_on_close.into()],
+        open.client_address.as_bytes(),
+        &file_bytes(&open.share, &open.path, open.file, &open.image),
+    ])
 }
 
-impl<'a> Covered<'a> {
-    fn of_open(open: &'a OpenDescription) -> Self {
-        let OpenDescription { share, path, file, image, .. } = open;
-        Self { share, path, file: *file, deletes_file: open.deletes_its_file(), image }
-    }
-
-    fn bytes(&self) -> Vec<u8> {
-        let FileKey { device, inode, extid } = self.file;
-        let numbers = [device, inode, extid, self.deletes_file.into()].map(u64::to_le_bytes);
-        joined(&[self.share.as_str().as_bytes(), self.path.as_bytes(), numbers.as_flattened(), self.image])
-    }
+/// What the tag of a deletion covers. The image has the user, the groups, the access and the directory.
+fn file_bytes(share: &ShareName, path: &str, file: FileKey, image: &[u8]) -> Vec<u8> {
+    let file = [file.device, file.inode, file.extid].map(u64::to_le_bytes);
+    joined(&[share.as_str().as_bytes(), path.as_bytes(), file.as_flattened(), image])
 }
 
 /// Joins the fields of a record, each after its length, so that different fields never give the same bytes.
@@ -181,7 +189,9 @@ mod tests {
     #[test]
     fn an_altered_open_loses_its_image_and_is_reported() {
         let genuine = granted(&file_server(), description(1), ClusterVersion::NEWEST);
-        let forgeries: [fn(&mut OpenDescription); 8] = [
+        let forgeries: [fn(&mut OpenDescription); 10] = [
+            |open| open.durable_file_id.0 += 1,
+            |open| open.client_address = "192.0.2.66".into(),
             |open| open.tag.clear(),
             |open| *open = granted(&with_key(b"other"), open.clone(), ClusterVersion::NEWEST),
             |open| open.share = ShareName::new("other"),

@@ -133,7 +133,7 @@ pub struct OpenDescription {
     pub file_state: Option<FileState>,
     /// What the SMB server needs to rebuild its own records; opaque here.
     pub image: Arc<[u8]>,
-    /// Shows that a file server has made this description; opaque here. 32 bytes, or empty.
+    /// Shows that a file server has made this description; opaque here. Up to 64 bytes.
     pub tag: Vec<u8>,
 }
 
@@ -199,7 +199,8 @@ impl OpenDescription {
 
     /// Whether `other` describes the same open at a later time. The CreateGuid of `other` may be zero,
     /// because Samba drops it when a client reclaims a v2 open with DHnC (MS-SMB2 2.2.13.2.4).
-    pub(super) fn is_same_open(&self, other: &Self) -> bool {
+    #[must_use]
+    pub fn is_same_open(&self, other: &Self) -> bool {
         let has_lost_guid = other.create_guid == CreateGuid::default();
         self.durable_file_id == other.durable_file_id
             && (self.create_guid == other.create_guid || has_lost_guid)

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use cluster::authentication::Authenticator;
-use proto::pb::ops::v1::{Cost, Finding, NodeReport};
+use proto::pb::ops::v1::{Cost, Finding};
 use statedb::{ClusterVersion, State};
 use support::health_warning::{Topic, finding};
 use support::survey::Found;
@@ -103,13 +103,11 @@ impl KeyProbe {
             }
             None => format!("{:#}", self.require().err()?),
         };
-        // File servers trust each other anyway.
-        let cost = if self.node_with(|report| !report.has_samba).is_some() {
-            Cost::Attention
-        } else {
-            Cost::Nothing
-        };
-        Some(finding(cost, format!("it still accepts records that a voter could have forged: {obstacle}")))
+        // This is a warning even if all nodes report a Samba, because a voter could lie.
+        Some(finding(
+            Cost::Attention,
+            format!("it still accepts records that a voter could have forged: {obstacle}"),
+        ))
     }
 
     /// Why requiring tags could cost handles.
@@ -146,14 +144,10 @@ impl KeyProbe {
 
     fn file_server_without_this_key(&self) -> Option<u64> {
         let own = self.authenticator().key_id();
-        self.node_with(|report| report.has_samba && report.key_id != own)
-    }
-
-    /// The first other node whose current report matches.
-    fn node_with(&self, matches: impl Fn(&NodeReport) -> bool) -> Option<u64> {
         let (mut reports, _) = self.parts.reports.current();
         reports.remove(&self.parts.raft.id());
-        reports.into_iter().find(|(_, received)| matches(&received.report)).map(|(node, _)| node.0)
+        reports.retain(|_, received| received.report.has_samba && received.report.key_id != own);
+        reports.keys().next().map(|node| node.0)
     }
 }
 

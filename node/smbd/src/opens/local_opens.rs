@@ -241,7 +241,7 @@ impl LocalOpens {
             match self.update_one(local.committed, description.clone()).await {
                 Ok(()) => return Ok(LocalOpen::committed(description, local.process)),
                 Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenChanged(id)))) => {
-                    let known = self.replica.verified_open(id).map(|open| open.description);
+                    let known = self.reloaded(&local.description).map(|open| open.description);
                     local = LocalOpen::committed(known.ok_or(Refused::not_found(id))?, local.process);
                 }
                 Err(refused) => return Err(refused),
@@ -356,9 +356,18 @@ impl LocalOpens {
         Ok(())
     }
 
+    /// What the cluster has for an open. A hostile leader could put an older open with the same id in its
+    /// place. This node would then apply its client's change to that one, and authenticate the result.
+    fn reloaded(&self, before: &OpenDescription) -> Option<Open> {
+        self.replica
+            .verified_open(before.durable_file_id)
+            .filter(|open| before.is_same_open(&open.description))
+    }
+
     /// Reloads an open from the replicated state after another node has changed it or taken it over.
     pub(crate) fn refresh(&self, id: DurableFileId) {
-        let known = self.replica.verified_open(id);
+        let Some(before) = self.index().get(id).cloned() else { return };
+        let known = self.reloaded(&before.description);
         let mut index = self.index();
         let process = index.get(id).and_then(|local| local.process);
         match known {
