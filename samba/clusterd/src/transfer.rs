@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use ring::digest;
@@ -19,6 +19,10 @@ use crate::{Paths, due_import, packet};
 
 /// The timeout of one transaction. It may have to wait for the expulsion of a member.
 const TIMEOUT: Duration = Duration::from_secs(150);
+
+/// How long an import waits for a `clusterd` that is starting, and the pause between two attempts.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long it takes until each member has read its key file, and has told the others.
 const KEY_KNOWN_WITHIN: Duration = Duration::from_millis(500);
@@ -53,7 +57,8 @@ fn counted(databases: &Databases) -> Vec<Transferred> {
 
 /// Imports tdb files of a plain Samba or of CTDB, each in one transaction. A directory stands for the files
 /// of Samba's shared databases in it. Before the first start of `clusterd`, and while it waits for CTDB's
-/// databases, they become this node's copy, which the first member of a cluster commits.
+/// databases, they become this node's copy, which the first member of a cluster commits. Otherwise the import
+/// waits for `clusterd`.
 ///
 /// # Errors
 ///
@@ -66,11 +71,15 @@ pub fn import(paths: &Paths, sources: &[PathBuf], replaces: bool) -> anyhow::Res
         return write_first_copy(&libtdb, paths, databases, replaces).map(|()| imported);
     }
     let is_new = paths.has_never_served();
-    let mut clusterd = match Connection::open(&paths.samba_socket(), TIMEOUT) {
-        Err(CtdbError::Connect { .. }) if is_new => {
-            return write_first_copy(&libtdb, paths, databases, replaces).map(|()| imported);
+    let began_at = Instant::now();
+    let mut clusterd = loop {
+        match Connection::open(&paths.samba_socket(), TIMEOUT) {
+            Err(CtdbError::Connect { .. }) if is_new => {
+                return write_first_copy(&libtdb, paths, databases, replaces).map(|()| imported);
+            }
+            Err(_) if began_at.elapsed() < START_TIMEOUT => std::thread::sleep(RETRY_INTERVAL),
+            opened => break opened.context(NOT_SERVING)?,
         }
-        opened => opened.context(NOT_SERVING)?,
     };
     for (name, new) in &mut databases {
         let old = read_live(&libtdb, &mut clusterd, name)?;
