@@ -6,6 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -221,13 +223,14 @@ pub fn signal(pid: u32, started_at: u64, signal: Signal) -> io::Result<()> {
 /// The processes with such a name that have a thread in this network namespace. So those of containers are
 /// left out, and zombies whose threads have all exited. Blocks.
 pub fn named(is_wanted: impl Fn(&str) -> bool) -> impl Iterator<Item = u32> {
-    let (own, entries) = (fs::read_link("/proc/self/ns/net").ok(), |dir: &str| {
-        fs::read_dir(dir).into_iter().flatten().flatten()
-    });
+    // Each network namespace has its own inode for this file. Reading the link `ns/net` of a process that has
+    // changed its uid would need CAP_SYS_PTRACE, which containers lack.
+    let network = |task: &Path| fs::metadata(task.join("net/dev")).ok().map(|file| file.ino());
+    let own = network(Path::new("/proc/self"));
+    let entries = |dir: &str| fs::read_dir(dir).into_iter().flatten().flatten();
     entries("/proc").filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(move |pid| {
         fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| is_wanted(name.trim_end()))
-            && entries(&format!("/proc/{pid}/task"))
-                .any(|it| fs::read_link(it.path().join("ns/net")).ok() == own)
+            && entries(&format!("/proc/{pid}/task")).any(|task| network(&task.path()) == own)
     })
 }
 
