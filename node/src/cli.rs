@@ -10,6 +10,7 @@ mod backup;
 mod close_reasons;
 mod config;
 pub mod connect;
+mod container;
 mod databases;
 mod dfs;
 mod doctor;
@@ -96,6 +97,9 @@ enum Verb {
         #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG")]
         config: PathBuf,
     },
+    /// Runs a whole node without systemd: the sidecar, clusterd and Samba. Drains it at SIGTERM.
+    #[command(after_help = container::VARIABLES)]
+    Container,
     /// Says whether every durable handle is protected, and how many more nodes may fail. Then shows the
     /// nodes, the shares and warnings.
     Status(status::Status),
@@ -193,6 +197,7 @@ pub fn main(newest_version: ClusterVersion) -> ExitCode {
         Verb::Token(token) => token::run(&token),
         Verb::Run { config } => return run(&config, |config| daemon::run(config, newest_version)),
         Verb::Clusterd { config } => return run(&config, |config| daemon::run_clusterd(&config)),
+        Verb::Container => container::run(),
         Verb::Addresses(addresses) => addresses::run(&addresses),
         Verb::Databases(databases) => databases::run(&databases),
         Verb::Status(status) => return as_check(status::status(&status)),
@@ -240,7 +245,7 @@ fn as_check(result: anyhow::Result<Severity>) -> ExitCode {
 /// Runs a daemon. A fatal error is written through the log queue, because standard error may be blocked.
 fn run(path: &Path, daemon: impl FnOnce(daemon::config::Config) -> anyhow::Result<()>) -> ExitCode {
     let started_at = Instant::now();
-    if let Err(error) = telemetry::start_writer() {
+    if let Err(error) = telemetry::start_writer(io::stderr()) {
         eprintln!("holdfast: cannot start the thread that writes the log: {error}");
         return ExitCode::FAILURE;
     }

@@ -278,7 +278,8 @@ impl Machine {
         }
     }
 
-    fn enter(&self, program: &Path) -> Command {
+    /// A command that runs a program on this machine.
+    pub fn enter(&self, program: &Path) -> Command {
         let mut command = Command::new("nsenter");
         if let Some(Separate { mounts, host_name, .. }) = &self.separate {
             command.args([format!("--mount={}", path_of(mounts)), format!("--uts={}", path_of(host_name))]);

@@ -376,6 +376,7 @@ async fn every_command_answers_its_question() {
 
     let mut all = leaves(&node::cli::command(), "");
     assert!(all.remove("run"), "the nodes of this cluster run it");
+    assert!(all.remove("container"), "entry_point.rs runs it");
     // Tested with real connections in certificates.rs.
     all.retain(|verb| !verb.starts_with("pki "));
     // Tested with Samba in all_active and public_addresses.rs.

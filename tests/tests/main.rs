@@ -19,6 +19,7 @@ mod conformance;
 mod ctdb;
 mod data_safety;
 mod demo;
+mod entry_point;
 mod failover;
 mod false_greens;
 mod full_disks;

@@ -36,14 +36,14 @@ pub enum LogFormat {
     Json,
 }
 
-/// Starts the thread that writes the log to standard error, as systemd and containers expect. From now on,
-/// panic messages also go through the log queue.
+/// Starts the thread that writes the log to `out`. From now on, panic messages also go through
+/// the log queue.
 ///
 /// # Errors
 ///
 /// If the thread cannot be started.
-pub fn start_writer() -> io::Result<()> {
-    tasks::spawn_thread("log", || LOG.write_to(io::stderr()))?;
+pub fn start_writer(out: impl Write + Send + 'static) -> io::Result<()> {
+    tasks::spawn_thread("log", || LOG.write_to(out))?;
     panic::set_hook(Box::new(|panic| {
         let backtrace = Backtrace::capture();
         let backtrace = (backtrace.status() == BacktraceStatus::Captured).then(|| display(backtrace));

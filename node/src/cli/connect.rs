@@ -31,7 +31,7 @@ const TRY_AGAIN_AFTER: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug, Args)]
 pub struct Target {
     /// The node to query, as host:port. Without this option, the sidecar on this machine is queried.
-    #[arg(long, value_name = "HOST:PORT", env = "HOLDFAST_ADDRESS", conflicts_with = "config")]
+    #[arg(long, value_name = "HOST:PORT", env = address_variable(), conflicts_with = "config")]
     pub address: Option<String>,
     /// The directory with the certificate of an operator or viewer, for --address.
     #[arg(long, value_name = "DIR", env = "HOLDFAST_TLS")]
@@ -39,6 +39,11 @@ pub struct Target {
     /// The configuration of this node, whose own sidecar is queried.
     #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG", default_value = "/etc/holdfast/holdfast.toml")]
     pub config: PathBuf,
+}
+
+/// In a container, the variable is the node's own address, and commands use the local socket.
+fn address_variable() -> Option<&'static str> {
+    (!super::container::is_inside()).then_some("HOLDFAST_ADDRESS")
 }
 
 /// A connection to a node.
@@ -95,7 +100,7 @@ fn is_refused(error: &tonic::transport::Error) -> bool {
     causes.any(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
-async fn connect_to_address(address: &str, tls: Option<&Path>) -> anyhow::Result<Connection> {
+pub(super) async fn connect_to_address(address: &str, tls: Option<&Path>) -> anyhow::Result<Connection> {
     ensure!(is_host_and_port(address), "{address:?} is not host:port");
     let transport = match tls {
         Some(dir) => Transport::Tls(Arc::new(Tls::load(dir)?)),

@@ -6,7 +6,6 @@ use clap::Args;
 use daemon::config::Config;
 use proto::pb::ops::v1::Cost;
 use serde_json::json;
-use smbd::setup::installation::SHIM;
 use support::error_chain::chain;
 
 use super::findings::{Findings, Severity, text};
@@ -18,7 +17,7 @@ pub(super) struct Doctor {
     #[command(flatten)]
     query: Query,
     /// The library that smbd preloads.
-    #[arg(long, value_name = "FILE", env = "HOLDFAST_SHIM", default_value = SHIM)]
+    #[arg(long, value_name = "FILE", env = "HOLDFAST_SHIM", default_value_os_t = super::container::default_shim())]
     shim: PathBuf,
 }
 

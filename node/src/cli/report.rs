@@ -15,7 +15,6 @@ use clap::Args;
 use daemon::config::Config;
 use proto::pb::ops::v1::SettingsRequest;
 use serde_json::{Value, json};
-use smbd::setup::installation::SHIM;
 use support::program::stdout_of;
 
 use self::filter::Filter;
@@ -143,7 +142,7 @@ impl Parts {
         let (sender, checked) = mpsc::channel();
         thread::spawn(move || {
             let mut findings = Findings::default();
-            findings.samba(&cluster, &samba, Path::new(SHIM));
+            findings.samba(&cluster, &samba, &super::container::default_shim());
             let _ = sender.send(json!(findings.0));
         });
         self.add_document(

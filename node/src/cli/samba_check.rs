@@ -19,7 +19,7 @@ use samba::{CommandError, VersionError};
 use serde_json::json;
 use smbd::process::unprotected::Flaw;
 use smbd::setup::config::SambaConfig;
-use smbd::setup::installation::{SHIM, VERSION_ADVICE};
+use smbd::setup::installation::VERSION_ADVICE;
 use steering::dfs;
 use support::error_chain::chain;
 
@@ -51,7 +51,7 @@ pub(super) struct Check {
     #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG", default_value = "/etc/holdfast/holdfast.toml")]
     config: PathBuf,
     /// The library that smbd preloads.
-    #[arg(long, value_name = "FILE", env = "HOLDFAST_SHIM", default_value = SHIM)]
+    #[arg(long, value_name = "FILE", env = "HOLDFAST_SHIM", default_value_os_t = super::container::default_shim())]
     shim: PathBuf,
     /// The format of the report.
     #[arg(long, value_enum, default_value_t)]
@@ -104,7 +104,12 @@ impl Findings {
             }
             Err(error) => self.problem("smbd", error, VERSION_ADVICE),
         }
-        match Preload::ask(&samba.smbd, shim) {
+        self.libraries(&samba.smbd, shim);
+    }
+
+    /// Checks whether `smbd` can load the shim, and the sidecar libtdb.
+    pub(super) fn libraries(&mut self, smbd: &Path, shim: &Path) {
+        match Preload::ask(smbd, shim) {
             Ok(Preload::Works) => self.ok("shim", format!("{} can be preloaded", shim.display())),
             Ok(Preload::ShimMissing { why }) => self.problem(
                 "shim",
@@ -113,21 +118,20 @@ impl Findings {
             ),
             Ok(Preload::NoLibtdb) => self.problem(
                 "shim",
-                format!("{} does not load libtdb.so.1", samba.smbd.display()),
+                format!("{} does not load libtdb.so.1", smbd.display()),
                 "use an smbd that links libtdb dynamically, as distributions build it",
             ),
             Ok(Preload::Bypassed { functions }) => self.problem(
                 "shim",
                 format!(
                     "{} contains the libraries of Samba itself, so the library cannot replace {}",
-                    samba.smbd.display(),
-                    functions.join(", ")
+smbd.display(), functions.join(", ")
                 ),
                 "use an smbd with shared libraries, as distributions build it",
             ),
             Ok(Preload::Script) => self.warning(
                 "shim",
-                format!("{} is a script, so the libraries that it loads could not be checked", samba.smbd.display()),
+                format!("{} is a script, so the libraries that it loads could not be checked", smbd.display()),
                 "name the smbd binary in [samba] smbd",
             ),
             Err(error) => self.problem("shim", chain(&error), "check [samba] smbd"),

@@ -56,15 +56,10 @@ pub(super) fn run(ui: &Ui) -> anyhow::Result<()> {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, ui.port.unwrap_or(0)));
         let listener = TcpListener::bind(address).await;
         let listener = listener.with_context(|| format!("cannot listen on {address}; try another --port"))?;
-        let page = Page {
-            node,
-            key: rand::random(),
-            user_names: Arc::new(Mutex::new(handles::user_names(&ui.target))),
-        };
+        let page = Page::new(node, &ui.target);
         print(&format!(
-            "Open this address in a browser. It works until you press Ctrl-C:\n\n    http://{}/{:032x}/\n",
-            listener.local_addr()?,
-            page.key
+            "Open this address in a browser. It works until you press Ctrl-C:\n\n    {}\n",
+            page.url(listener.local_addr()?)
         ))?;
         http::serve(listener, page, CancellationToken::new()).await;
         Ok(())
@@ -73,7 +68,7 @@ pub(super) fn run(ui: &Ui) -> anyhow::Result<()> {
 
 /// The page and its data source.
 #[derive(Debug)]
-struct Page {
+pub(super) struct Page {
     node: Connection,
     /// The secret first segment of every URL path.
     key: u128,
@@ -105,6 +100,16 @@ impl http::Site for Page {
 }
 
 impl Page {
+    /// A page with a new key.
+    pub(super) fn new(node: Connection, target: &Target) -> Self {
+        Self { node, key: rand::random(), user_names: Arc::new(Mutex::new(handles::user_names(target))) }
+    }
+
+    /// Its URL, with the key, if it is served at `address`.
+    pub(super) fn url(&self, address: SocketAddr) -> String {
+        format!("http://{address}/{:032x}/", self.key)
+    }
+
     async fn status(&self) -> anyhow::Result<Value> {
         // The sidecar's own reports are recent enough. New ones would wait for the slowest node.
         let status = self.node.status().await.inspect(super::names::learn)?;

@@ -12,6 +12,7 @@ mod alone;
 mod command_line;
 mod configuration;
 mod damage;
+mod entry_point;
 mod full_disk;
 mod hostile_frames;
 mod hostile_peers;

@@ -109,6 +109,28 @@ impl Authority {
     ///
     /// If the directory already has one, or cannot be written.
     pub fn init(&self) -> anyhow::Result<()> {
+        self.init_with(&KeyPair::generate()?)
+    }
+
+    /// Makes an authority that accepts the certificates of every other one with this seed.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::init`].
+    pub fn init_from_seed(&self, seed: &[u8; 32]) -> anyhow::Result<()> {
+        self.init_with(&key_from_seed(seed)?)
+    }
+
+    /// Whether it was made from this seed.
+    ///
+    /// # Errors
+    ///
+    /// If its key cannot be read.
+    pub fn has_seed(&self, seed: &[u8; 32]) -> anyhow::Result<bool> {
+        Ok(self.issuer()?.key().public_key_raw() == key_from_seed(seed)?.public_key_raw())
+    }
+
+    fn init_with(&self, key: &KeyPair) -> anyhow::Result<()> {
         let key_file = self.dir.join(CA_KEY_FILE);
         ensure!(
             !key_file.exists(),
@@ -118,8 +140,7 @@ impl Authority {
         for dir in [ISSUED_DIR, REVOKED_DIR] {
             make_private_dir(&self.dir.join(dir))?;
         }
-        let key = KeyPair::generate()?;
-        let certificate = ca_params(&key).self_signed(&key)?;
+        let certificate = ca_params(key).self_signed(key)?;
         write(&self.dir.join(CA_FILE), &certificate.pem(), PUBLIC)?;
         write(&key_file, &key.serialize_pem(), PRIVATE)?;
         self.write_revoked()
@@ -379,6 +400,14 @@ impl PublicKeyData for PublicKey {
     fn algorithm(&self) -> &'static SignatureAlgorithm {
         &PKCS_ECDSA_P384_SHA384
     }
+}
+
+/// An Ed25519 key, because any 32 bytes are one.
+fn key_from_seed(seed: &[u8; 32]) -> anyhow::Result<KeyPair> {
+    /// What precedes the key in PKCS #8 (RFC 8410, section 7).
+    const HEADER: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+
+    Ok(KeyPair::try_from([HEADER, seed].concat())?)
 }
 
 /// The parameters of the CA certificate. Its name is derived from its key, so two CAs have different names.

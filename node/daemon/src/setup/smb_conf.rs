@@ -21,7 +21,8 @@ const FOR_DURABLE_HANDLES: [[&str; 3]; 4] = [
 /// A line for the section `[global]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Line {
-    option: String,
+    /// The name of the option.
+    pub option: String,
     value: String,
     /// What changes for the site, as a sentence.
     pub cost: &'static str,

@@ -1,0 +1,325 @@
+//! The files of a node that has only the cluster's secret and a volume.
+//!
+//! The key of the CA and the key of the file servers are derived from the secret. So each node issues and
+//! renews its own certificate, and needs no other node for that. The functions block.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use anyhow::{Context, ensure};
+use cluster::net::access::{CertificateName, Role};
+use cluster::net::pki::{Authority, VALID_FOR, node_certificate};
+use cluster::net::tls::Tls;
+use ring::hkdf::{HKDF_SHA256, Prk, Salt};
+use storage::config::StorageKind;
+use toml::{Table, Value};
+
+use super::founding::{SAMPLE, Topology};
+use super::node_file::NodeFile;
+use super::{Readers, read_if_there, write};
+use crate::config::Config;
+
+/// The fewest characters of a secret. Everybody who reaches a node's port can test guesses offline.
+const SECRET_LEN_MIN: usize = 32;
+
+/// The inputs of HKDF (RFC 5869). Existing clusters depend on them, so they must never change.
+const SALT: &str = "holdfast cluster secret";
+const FOR_AUTHORITY: &str = "certificate authority";
+const FOR_FILE_SERVERS: &str = "key of the file servers";
+
+/// The secret that all nodes share.
+pub struct Secret(Prk);
+
+impl Secret {
+    /// Ignores white space around the text, such as the last newline of a file.
+    ///
+    /// # Errors
+    ///
+    /// If it is too short.
+    pub fn new(text: &str) -> anyhow::Result<Self> {
+        let text = text.trim();
+        ensure!(
+            text.chars().count() >= SECRET_LEN_MIN,
+            "the secret needs at least {SECRET_LEN_MIN} characters: make one with `openssl rand -hex 32`"
+        );
+        Ok(Self(Salt::new(HKDF_SHA256, SALT.as_bytes()).extract(text.as_bytes())))
+    }
+
+    fn key(&self, purpose: &str) -> [u8; 32] {
+        let mut key = [0; 32];
+        let filled = self.0.expand(&[purpose.as_bytes()], HKDF_SHA256).and_then(|bytes| bytes.fill(&mut key));
+        filled.expect("SHA-256 has 32 bytes");
+        key
+    }
+}
+
+/// The values that each start writes into the configuration. Its other values stay.
+#[derive(Debug)]
+pub struct Settings {
+    /// `[cluster] name`
+    pub cluster: String,
+    /// Decides whether there is a `[samba.clusterd]`.
+    pub topology: Topology,
+    /// `[storage] kind`. `None` removes the section.
+    pub storage: Option<StorageKind>,
+    /// `[node] listen`
+    pub listen: SocketAddr,
+    /// `[node] http`
+    pub http: SocketAddr,
+    /// `[node] log`
+    pub log: String,
+    /// `[samba] smbd`
+    pub smbd: PathBuf,
+}
+
+/// The directory with all state of a node. It is locked while this value exists.
+#[derive(Debug)]
+pub struct Volume {
+    dir: PathBuf,
+    _lock: File,
+}
+
+impl Volume {
+    /// Locks the directory, and writes the keys. The secret may change until the node is a member.
+    ///
+    /// # Errors
+    ///
+    /// If the directory is in use, cannot be written, or belongs to a cluster with another secret.
+    pub fn open(dir: &Path, secret: &Secret) -> anyhow::Result<Self> {
+        let name = dir.display();
+        let lock = fs::create_dir_all(dir).and_then(|()| File::create(dir.join("lock")));
+        let lock =
+            lock.with_context(|| format!("cannot write to {name}; run as root, with a volume there"))?;
+        lock.try_lock().with_context(|| format!("cannot lock {name}; each node needs its own volume"))?;
+        let this = Self { dir: dir.to_owned(), _lock: lock };
+        let authority = this.authority();
+        let seed = secret.key(FOR_AUTHORITY);
+        if this.member()?.is_some() {
+            ensure!(
+                authority.has_seed(&seed)?,
+                "{name} belongs to a cluster with another secret: set the earlier secret again, or empty the volume if that cluster is gone"
+            );
+            // Kubernetes' `fsGroup` opens all files of a volume to the group, and such a key is refused.
+            fs::set_permissions(this.key_file(), fs::Permissions::from_mode(0o600))
+                .with_context(|| format!("cannot protect {}", this.key_file().display()))?;
+        } else {
+            remove_dir(authority.dir())?;
+            remove_dir(&this.tls())?;
+            authority.init_from_seed(&seed)?;
+            write(&this.key_file(), secret.key(FOR_FILE_SERVERS), Readers::Owner)?;
+        }
+        Ok(this)
+    }
+
+    /// The path of the configuration.
+    #[must_use]
+    pub fn config_file(&self) -> PathBuf {
+        self.dir.join("config/holdfast.toml")
+    }
+
+    /// Which node this is. `None` until it knows the id of its cluster.
+    ///
+    /// # Errors
+    ///
+    /// If `node.toml` is damaged.
+    pub fn member(&self) -> anyhow::Result<Option<NodeFile>> {
+        Ok(NodeFile::load(&self.config_file())?.filter(|file| file.cluster_id.is_some()))
+    }
+
+    /// Issues the certificate with which a node without an id asks for one, and returns its directory.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be written.
+    pub fn issue_for_joining(&self) -> anyhow::Result<PathBuf> {
+        let name = CertificateName { role: Role::Operator, which: "entry-point".to_owned() };
+        self.authority().issue(&name, SystemTime::now() + VALID_FOR)
+    }
+
+    /// Writes the configuration and the certificate of this node. No sidecar may run.
+    ///
+    /// # Errors
+    ///
+    /// If the configuration would not be valid, or a file cannot be written.
+    pub fn install(&self, settings: &Settings, node: &NodeFile) -> anyhow::Result<Config> {
+        let path = self.config_file();
+        let text =
+            self.configuration(settings).with_context(|| format!("cannot update {}", path.display()))?;
+        let config = Config::parse(&path, &text, Some(node.clone()))?;
+        // A founder has waited under an id that the cluster does not have.
+        if NodeFile::load(&path)?.is_some_and(|old| old.cluster_id.is_none() && old.id != node.id) {
+            remove_dir(&config.node.data_dir)?;
+        }
+        let name = node_certificate(node.id);
+        let tls = self.tls();
+        // The certificate may also have expired while the node was stopped.
+        if !Tls::load(&tls).is_ok_and(|loaded| loaded.name() == name) {
+            let files = self.authority().issue(&name, SystemTime::now() + VALID_FOR)?;
+            remove_dir(&tls)?;
+            fs::rename(files, &tls).with_context(|| format!("cannot create {}", tls.display()))?;
+        }
+        write(&config.key_required_file(), "", Readers::All)?;
+        write(&path, text, Readers::All)?;
+        node.save(&path)?;
+        Ok(config)
+    }
+
+    fn configuration(&self, settings: &Settings) -> anyhow::Result<String> {
+        let mut all: Table = read_if_there(&self.config_file())?.as_deref().unwrap_or(SAMPLE).parse()?;
+        let cluster = section(&mut all, "cluster")?;
+        if let Some(name) = cluster.get("name").and_then(Value::as_str)
+            && self.member()?.is_some()
+        {
+            ensure!(name == settings.cluster, "a cluster cannot be renamed: set the name {name:?} again");
+        }
+        set(cluster, "name", &settings.cluster);
+        let node = section(&mut all, "node")?;
+        set(node, "data_dir", self.dir.join("data").display());
+        set(node, "tls", self.tls().display());
+        set(node, "listen", settings.listen);
+        set(node, "http", settings.http);
+        set(node, "log", &settings.log);
+        let samba = section(&mut all, "samba")?;
+        set(samba, "smbd", settings.smbd.display());
+        samba.remove("clusterd");
+        if settings.topology.has_clusterd() {
+            let clusterd = section(samba, "clusterd")?;
+            set(clusterd, "key", self.key_file().display());
+            set(clusterd, "data_dir", self.dir.join("clusterd").display());
+        }
+        match settings.storage {
+            Some(kind) => set(section(&mut all, "storage")?, "kind", kind),
+            None => _ = all.remove("storage"),
+        }
+        Ok(toml::to_string(&all)?)
+    }
+
+    /// The drain that this node has begun at its last stop, and has not undone yet.
+    ///
+    /// # Errors
+    ///
+    /// If the note cannot be read.
+    pub fn own_drain(&self) -> anyhow::Result<Option<OwnDrain>> {
+        let note = read_if_there(&self.drain_file())?;
+        Ok(note.map(|note| note.parse().map_or(OwnDrain::Requested, OwnDrain::Committed)))
+    }
+
+    /// Stores the next result of [`Self::own_drain`].
+    ///
+    /// # Errors
+    ///
+    /// If the note cannot be written.
+    pub fn note_drain(&self, drain: Option<OwnDrain>) -> anyhow::Result<()> {
+        let path = self.drain_file();
+        match drain {
+            Some(OwnDrain::Requested) => write(&path, "requested", Readers::All),
+            Some(OwnDrain::Committed(id)) => write(&path, id.to_string(), Readers::All),
+            None => removed(&path, fs::remove_file(&path)),
+        }
+    }
+
+    fn drain_file(&self) -> PathBuf {
+        self.dir.join("own-drain")
+    }
+
+    fn tls(&self) -> PathBuf {
+        self.config_file().with_file_name("tls")
+    }
+
+    fn key_file(&self) -> PathBuf {
+        self.config_file().with_file_name("clusterd.key")
+    }
+
+    fn authority(&self) -> Authority {
+        Authority::beside(&self.tls())
+    }
+}
+
+/// A drain that a stopping node has begun itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OwnDrain {
+    /// The request may or may not have been committed.
+    Requested,
+    /// The id of the drain.
+    Committed(u64),
+}
+
+fn section<'a>(parent: &'a mut Table, name: &str) -> anyhow::Result<&'a mut Table> {
+    let section = parent.entry(name).or_insert_with(|| Table::new().into());
+    section.as_table_mut().with_context(|| format!("{name} is not a section"))
+}
+
+fn set(section: &mut Table, key: &str, value: impl ToString) {
+    section.insert(key.to_owned(), value.to_string().into());
+}
+
+fn remove_dir(path: &Path) -> anyhow::Result<()> {
+    removed(path, fs::remove_dir_all(path))
+}
+
+fn removed(path: &Path, result: io::Result<()>) -> anyhow::Result<()> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result.with_context(|| format!("cannot remove {}", path.display())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster::config::Peer;
+    use cluster::net::tls::CA_FILE;
+
+    use super::*;
+    use crate::setup::node_file;
+
+    fn install(dir: &Path, letter: &str, cluster_id: Option<&str>) -> anyhow::Result<Config> {
+        let settings = Settings {
+            cluster: "files".to_owned(),
+            topology: Topology::AllActive,
+            storage: Some(StorageKind::SelfFencing),
+            listen: ([0; 4], 7400).into(),
+            http: ([0; 4], 7481).into(),
+            log: "info".to_owned(),
+            smbd: "smbd".into(),
+        };
+        let node = NodeFile {
+            id: 1,
+            role: node_file::Role::FileServer,
+            cluster_id: cluster_id.map(str::to_owned),
+            nodes: vec![Peer::unnamed(1, "a:7400".to_owned())],
+            initial: None,
+        };
+        Volume::open(dir, &Secret::new(&letter.repeat(32))?)?.install(&settings, &node)
+    }
+
+    #[test]
+    fn the_derived_keys_never_change() {
+        let secret = Secret::new(&format!("{}\n", "a".repeat(32))).unwrap();
+        assert_eq!(secret.key(FOR_AUTHORITY)[..4], [34, 175, 136, 104]);
+        assert_eq!(secret.key(FOR_FILE_SERVERS)[..4], [109, 156, 150, 199]);
+    }
+
+    #[test]
+    fn only_nodes_with_the_same_secret_accept_a_certificate() {
+        let dir = tempfile::tempdir().unwrap();
+        let own = install(&dir.path().join("own"), "a", None).unwrap().node.tls;
+        for (letter, is_accepted) in [("a", true), ("b", false)] {
+            let other = install(&dir.path().join(letter), letter, None).unwrap().node.tls;
+            fs::copy(other.join(CA_FILE), own.join(CA_FILE)).unwrap();
+            assert_eq!(Tls::load(&own).is_ok(), is_accepted);
+        }
+    }
+
+    #[test]
+    fn the_secret_can_be_corrected_only_until_the_node_is_a_member() {
+        let dir = tempfile::tempdir().unwrap();
+        install(dir.path(), "a", None).unwrap();
+        install(dir.path(), "b", Some("1f")).unwrap();
+        assert!(install(dir.path(), "a", Some("1f")).unwrap_err().to_string().contains("another secret"));
+        install(dir.path(), "b", Some("1f")).unwrap();
+    }
+}

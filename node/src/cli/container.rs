@@ -1,0 +1,234 @@
+//! `holdfast container`: a whole node without systemd. See `docs/operating/entry-point.md`.
+//!
+//! Exiting is how the daemons fence and drain, and an engine restarts a container only after a back-off. So
+//! this process outlives them. It ends only at a signal, or because of a mistake that it finds before Samba's
+//! first start.
+
+mod daemons;
+mod drain;
+mod enrolment;
+mod environment;
+mod health;
+mod image;
+mod processes;
+mod syslog;
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::io::{self, Write};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use daemon::api::http;
+use daemon::config::Config;
+use daemon::setup::from_secret::{Settings, Volume};
+use daemon::telemetry::{self, LogFormat};
+use proto::pb::ops::v1::{NodeStatus, StatusResponse};
+use steering::idle_clients::own_addresses;
+use support::log_queue::LOG;
+use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tracing::info;
+
+use self::daemons::Daemons;
+use self::environment::Environment;
+pub(super) use self::environment::{VARIABLES, is_inside};
+use self::health::{Health, Phase};
+use self::image::Image;
+pub(super) use self::image::default_shim;
+use self::processes::Processes;
+use super::connect::{Target, connect_to_socket};
+use super::ui::Page;
+
+const VOLUME: &str = "/var/lib/holdfast";
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How often the reason for a wait is logged.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(super) fn run() -> anyhow::Result<()> {
+    let environment = Environment::read()?;
+    telemetry::start_writer(io::stdout()).context("cannot start the thread that writes the log")?;
+    telemetry::init(&environment.log, LogFormat::Text, || &LOG)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let result = runtime.block_on(run_until_stopped(environment));
+    // A DNS lookup that hangs must not delay the end of the container.
+    runtime.shutdown_background();
+    LOG.finish(None);
+    result
+}
+
+async fn run_until_stopped(environment: Environment) -> anyhow::Result<()> {
+    // First, because the kernel discards a signal for which process 1 has no handler.
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let _ignored = signal(SignalKind::hangup())?;
+    let ended_children = signal(SignalKind::child())?;
+
+    let image = Image::examine(&environment)?;
+    let volume = Volume::open(Path::new(VOLUME), &environment.secret)?;
+    let probes = listen(on_all_addresses(health::PORT), "health and metrics").await?;
+    let page = match environment.ui {
+        Some(address) => Some(listen(address, "HOLDFAST_UI").await?),
+        None => None,
+    };
+    let node = Node {
+        environment,
+        image,
+        volume,
+        processes: Processes::new()?,
+        health: Health::default(),
+        stop: CancellationToken::new(),
+    };
+    let signals = async {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+        info!("stopping this node");
+        node.health.enter(Phase::Stopping);
+        node.stop.cancel();
+    };
+    let background = async {
+        tokio::join!(
+            signals,
+            syslog::forward(),
+            node.processes.reap(ended_children),
+            http::serve(probes, node.health.clone(), CancellationToken::new()),
+            serve_page(page, &node.volume),
+        );
+        pending::<Infallible>().await
+    };
+    tokio::select! {
+        biased;
+        never = background => match never {},
+        result = node.run() => result,
+    }
+}
+
+/// What lasts as long as the container.
+struct Node {
+    environment: Environment,
+    image: Image,
+    volume: Volume,
+    processes: Processes,
+    health: Health,
+    /// Cancelled at SIGTERM.
+    stop: CancellationToken,
+}
+
+impl Node {
+    async fn run(&self) -> anyhow::Result<()> {
+        let Self { environment, image, volume, stop, .. } = self;
+        let settings = Settings {
+            cluster: environment.cluster.clone(),
+            topology: environment.topology,
+            storage: environment.storage.or(image.storage),
+            listen: on_all_addresses(environment.port()),
+            http: health::SIDECAR,
+            log: environment.log.clone(),
+            smbd: image.smbd.clone(),
+        };
+        // Repeats only if a founder learns that its cluster exists, and has removed its id.
+        while let Some(node_file) = stop.run_until_cancelled(enrolment::find_id(environment, volume)).await {
+            let config = volume.install(&settings, &node_file?)?;
+            image::arrange(&config)?;
+            info!(node_id = config.node.id, address = environment.own.address, "starting this node");
+            let daemons = Daemons { environment, image, config: &config, processes: &self.processes };
+            daemons.run_during(self.serve(&config)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns when the daemons have to stop.
+    async fn serve(&self, config: &Config) -> anyhow::Result<()> {
+        let refuted = enrolment::until_id_is_refuted(&self.environment, &self.volume, config.node.id);
+        let start = async {
+            tokio::select! {
+                never = drain::undo(config, &self.volume) => match never {},
+                () = health::until_able_to_take_over(config) => {}
+            }
+            drain::forget(&self.volume);
+            self.health.enter(Phase::Running);
+            info!("this node is ready");
+            pending::<Infallible>().await
+        };
+        tokio::select! {
+            biased;
+            () = self.stop.cancelled() => {}
+            result = refuted => return result,
+            never = start => match never {},
+        }
+        drain::before_stop(config, &self.volume).await;
+        Ok(())
+    }
+}
+
+async fn serve_page(listener: Option<TcpListener>, volume: &Volume) {
+    let Some(listener) = listener else { return };
+    let target = Target { address: None, tls: None, config: volume.config_file() };
+    let page = Page::new(retry("the sidecar", async || target.connect().await).await, &target);
+    if let Ok(mut address) = listener.local_addr() {
+        if address.ip().is_unspecified() {
+            address.set_ip(Ipv4Addr::LOCALHOST.into());
+        }
+        print_line(&format!("The page of this cluster is at {}", page.url(address)));
+    }
+    http::serve(listener, page, CancellationToken::new()).await;
+}
+
+/// Writes a line to standard output, whatever the log filter is. Never blocks.
+fn print_line(line: &str) {
+    // The queue counts the lines that it drops.
+    let _ = (&LOG).write_all(format!("{line}\n").as_bytes());
+}
+
+async fn listen(address: SocketAddr, purpose: &str) -> anyhow::Result<TcpListener> {
+    TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address} for {purpose}"))
+}
+
+/// A socket for IPv6 also accepts IPv4, but many containers have no IPv6.
+fn on_all_addresses(port: u16) -> SocketAddr {
+    let is_routable_ipv6 = |address: &IpAddr| match address {
+        IpAddr::V4(_) => false,
+        IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local(),
+    };
+    if own_addresses().unwrap_or_default().iter().any(is_routable_ipv6) {
+        (Ipv6Addr::UNSPECIFIED, port).into()
+    } else {
+        (Ipv4Addr::UNSPECIFIED, port).into()
+    }
+}
+
+/// Repeats `attempt` until it succeeds. A wait that lasts is logged with its reason, whenever that is new.
+async fn retry<T>(awaited: &str, mut attempt: impl AsyncFnMut() -> anyhow::Result<T>) -> T {
+    let mut logged_at = Instant::now();
+    let mut logged = String::new();
+    loop {
+        let why = match attempt().await {
+            Ok(value) => return value,
+            Err(error) => format!("{error:#}"),
+        };
+        if why != logged && logged_at.elapsed() >= REMINDER_INTERVAL {
+            info!(why, "waiting for {awaited}");
+            logged_at = Instant::now();
+            logged = why;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn local_status(config: &Config) -> anyhow::Result<StatusResponse> {
+    connect_to_socket(&config.node.operator_socket).await?.status().await
+}
+
+/// The entry of the node that has responded.
+fn own_entry(status: &StatusResponse) -> anyhow::Result<&NodeStatus> {
+    let own = status.nodes.iter().find(|node| node.node_id == status.node_id);
+    own.context("this node was removed from the cluster: empty its volume to add it again")
+}

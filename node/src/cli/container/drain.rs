@@ -1,0 +1,132 @@
+//! Drains this node before it stops, and undoes that drain at its next start.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail, ensure};
+use daemon::config::Config;
+use daemon::setup::from_secret::{OwnDrain, Volume};
+use proto::pb::ops::v1::{DrainNodeRequest, NodeStatus, StatusResponse, UndrainNodeRequest};
+use tokio::time::{sleep, timeout};
+use tonic::Code;
+use tracing::{info, warn};
+
+use super::{POLL_INTERVAL, own_entry, retry};
+use crate::cli::connect::{Connection, connect_to_socket};
+use crate::cli::output::Output;
+use crate::cli::{nodes, status};
+
+/// A process of `smbd` may need this long to sync its files. An earlier stop would lose its dirty opens.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How long an empty node waits for the next reclaim. Later reclaims do not need this node.
+const QUIET_FOR: Duration = Duration::from_secs(1);
+
+/// How long a drain goes on without a quorum or a target. The drain of a leader causes an election.
+const NO_TARGET_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Moves the clients away, if that is possible in time. Otherwise they fail over when `smbd` stops.
+pub(super) async fn before_stop(config: &Config, volume: &Volume) {
+    match timeout(DRAIN_TIMEOUT, drain(config, volume)).await.context("the drain has timed out").flatten() {
+        Ok(()) => info!("this node is drained"),
+        Err(error) => warn!(why = format!("{error:#}"), "stopping without a complete drain"),
+    }
+}
+
+async fn drain(config: &Config, volume: &Volume) -> anyhow::Result<()> {
+    let node = connect_to_socket(&config.node.operator_socket).await?;
+    let status = node.status().await?;
+    let own = own_entry(&status)?;
+    ensure!(own.up, "no SMB service runs on this node");
+    require_target(&status)?;
+    let empty = async {
+        let drain = match own.drain {
+            Some(drain) => drain,
+            None => begin(&node, own.node_id, volume).await?,
+        };
+        // With this format, nothing is printed.
+        nodes::follow(&node, own.node_id, drain, Output::Json, QUIET_FOR).await.map(drop)
+    };
+    tokio::select! {
+        result = empty => result,
+        error = until_without_target(&node) => Err(error),
+    }
+}
+
+async fn begin(node: &Connection, node_id: u64, volume: &Volume) -> anyhow::Result<u64> {
+    // First, because the container may be killed before the response.
+    volume.note_drain(Some(OwnDrain::Requested))?;
+    let request = DrainNodeRequest { node_id, force: true, ..DrainNodeRequest::default() };
+    let response = node.ops().drain_node(request).await;
+    if response.as_ref().is_err_and(|refusal| refusal.code() == Code::FailedPrecondition) {
+        forget(volume);
+    }
+    let drain = node.answer(response)?.drain;
+    volume.note_drain(drain.map(OwnDrain::Committed))?;
+    drain.context("the drain was aborted")
+}
+
+fn require_target(status: &StatusResponse) -> anyhow::Result<()> {
+    let is_target = |node: &NodeStatus| {
+        node.node_id != status.node_id && node.up && node.is_reachable && node.drain.is_none()
+    };
+    ensure!(status.has_quorum && status.nodes.iter().any(is_target), "no other node can take the clients");
+    Ok(())
+}
+
+/// Ends the drain early if all nodes are stopped at once.
+async fn until_without_target(node: &Connection) -> anyhow::Error {
+    let mut seen_at = Instant::now();
+    loop {
+        sleep(POLL_INTERVAL).await;
+        match node.status().await.and_then(|status| require_target(&status)) {
+            Ok(()) => seen_at = Instant::now(),
+            Err(error) if seen_at.elapsed() >= NO_TARGET_TIMEOUT => return error,
+            Err(_) => {}
+        }
+    }
+}
+
+/// Undoes the drain of the last stop. That drain may never appear, or only when a new leader commits it. So
+/// the caller runs this until the node serves, and then calls [`forget`].
+pub(super) async fn undo(config: &Config, volume: &Volume) -> Infallible {
+    retry("the end of the last stop's drain", async || try_undo(config, volume).await).await;
+    forget(volume);
+    pending().await
+}
+
+async fn try_undo(config: &Config, volume: &Volume) -> anyhow::Result<()> {
+    let Some(noted) = volume.own_drain()? else { return Ok(()) };
+    let node = connect_to_socket(&config.node.operator_socket).await?;
+    let status = current_status(&node).await?;
+    let own = own_entry(&status)?;
+    match (own.drain.filter(|_| !own.is_sick), noted) {
+        (Some(drain), OwnDrain::Committed(id)) if drain > id => return Ok(()),
+        (Some(drain), OwnDrain::Committed(id)) if drain == id => {}
+        (Some(_), OwnDrain::Requested) => {}
+        _ => bail!("the cluster does not show that drain"),
+    }
+    node.answer(node.ops().undrain_node(UndrainNodeRequest { node_id: own.node_id }).await)?;
+    info!("undid the drain of the last stop");
+    Ok(())
+}
+
+/// A status that includes what operators have done while this node was stopped.
+async fn current_status(node: &Connection) -> anyhow::Result<StatusResponse> {
+    let before = status::fetch_from(node).await?;
+    let leader = before.nodes.iter().find(|node| Some(node.node_id) == before.leader);
+    let report =
+        leader.and_then(|leader| leader.report.as_ref()).context("no leader with a quorum is reachable")?;
+    sleep(POLL_INTERVAL).await;
+    let status = node.status().await?;
+    ensure!(status.applied_index >= report.applied_index, "this node has not caught up");
+    Ok(status)
+}
+
+/// From now on, any drain of this node counts as an operator's.
+pub(super) fn forget(volume: &Volume) {
+    if let Err(error) = volume.note_drain(None) {
+        warn!(error = format!("{error:#}"), "failed to remove the note of the last drain");
+    }
+}

@@ -1,0 +1,111 @@
+//! Health and metrics of the container.
+//!
+//! The entry point has the port, so that no probe fails because the sidecar restarts or has not started yet.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::ensure;
+use daemon::api::http::{Answer, Site, content, text};
+use daemon::config::Config;
+use hyper::{StatusCode, Uri};
+use parking_lot::Mutex;
+use prometheus_client::encoding::prometheus_text;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+use super::{local_status, own_entry, retry};
+
+pub(super) const PORT: u16 = 7480;
+
+/// Where the sidecar serves its own health and metrics.
+pub(super) const SIDECAR: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7481);
+
+/// How long a request waits for the sidecar, and the pause between two attempts.
+const SIDECAR_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// If no node can take over for this long, the cause is not this node's start. Clients are then better off
+/// with unprotected handles than without a server.
+const UNPROTECTED_AFTER: Duration = Duration::from_secs(20);
+
+#[derive(Clone, Copy, Default)]
+pub(super) enum Phase {
+    #[default]
+    Starting,
+    Running,
+    Stopping,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Health(Arc<Mutex<Phase>>);
+
+impl Health {
+    pub(super) fn enter(&self, phase: Phase) {
+        *self.0.lock() = phase;
+    }
+}
+
+impl Site for Health {
+    async fn answer(&self, uri: &Uri) -> Answer {
+        let unavailable = |why: &'static str| text(StatusCode::SERVICE_UNAVAILABLE, why);
+        let phase = *self.0.lock();
+        match (uri.path(), phase) {
+            ("/livez", _) => text(StatusCode::OK, "ok\n"),
+            ("/readyz", Phase::Starting) => unavailable("this node cannot take over yet; its log says why\n"),
+            ("/readyz", Phase::Stopping) => unavailable("this node is stopping\n"),
+            (path, _) => match timeout(SIDECAR_TIMEOUT, ask_sidecar(path)).await {
+                Ok((status, body)) if path == "/metrics" => {
+                    content(status, prometheus_text::CONTENT_TYPE, body)
+                }
+                Ok((status, body)) => text(status, body),
+                Err(_) => unavailable("the sidecar does not respond\n"),
+            },
+        }
+    }
+}
+
+async fn ask_sidecar(path: &str) -> (StatusCode, String) {
+    loop {
+        match get(path).await {
+            Some(response) => return response,
+            None => sleep(RETRY_INTERVAL).await,
+        }
+    }
+}
+
+/// Uses HTTP/1.0, whose body ends with the connection.
+async fn get(path: &str) -> Option<(StatusCode, String)> {
+    let mut stream = TcpStream::connect(SIDECAR).await.ok()?;
+    stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes()).await.ok()?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.ok()?;
+    let (head, body) = response.split_once("\r\n\r\n")?;
+    Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
+}
+
+/// Waits until a rolling restart may stop the next node.
+pub(super) async fn until_able_to_take_over(config: &Config) {
+    let mut unprotected_since = None;
+    let is_able = async || {
+        let since = unprotected_since.take().unwrap_or_else(Instant::now);
+        let status = local_status(config).await?;
+        let own = own_entry(&status)?;
+        ensure!(status.has_quorum, "no quorum; a new cluster needs all founders, with the same secret");
+        ensure!(own.drain.is_none(), "it is drained; `holdfast nodes undrain {}` ends that", own.name);
+        ensure!(own.votes, "it does not vote yet");
+        ensure!(own.up, "its smbd does not serve yet");
+        if !own.can_take_over {
+            let why = own.obstacles.join("; ");
+            ensure!(!status.nodes.iter().any(|node| node.up && node.can_take_over), why);
+            unprotected_since = Some(since);
+            ensure!(since.elapsed() >= UNPROTECTED_AFTER, why);
+            warn!(why, "no node can take over; admitting clients whose handles are not protected");
+        }
+        Ok(())
+    };
+    retry("this node to be able to take over", is_able).await;
+}

@@ -1,0 +1,176 @@
+//! Checks the Samba of the image, and arranges the files outside the volume.
+
+use std::io::ErrorKind;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::{env, fs, io};
+
+use anyhow::{Context, ensure};
+use daemon::config::Config;
+use daemon::setup::founding::{SAMPLE, Topology};
+use daemon::setup::node_file::NodeFile;
+use daemon::setup::smb_conf;
+use proto::pb::join::v1::Site;
+use samba::config::{ConfigError, SambaConfig as SmbConf};
+use smbd::setup::config::{ClusterdConfig, SambaConfig};
+use smbd::setup::installation::SHIM;
+use storage::config::{StorageKind, decisive, recognise};
+use support::mounts::Mounts;
+use support::program::last_lines;
+use tracing::warn;
+
+use super::environment::{Environment, is_inside};
+use crate::cli::findings::{Findings, Verdict};
+use crate::cli::machine::PACKAGED_CONFIG;
+
+/// Where Samba looks for the clustering socket by default, and the `ctdb` command always.
+const CTDB_DIR: &str = "/run/ctdb";
+
+/// The library that `smbd` preloads. In a container, it may have been copied together with this program.
+pub(in crate::cli) fn default_shim() -> PathBuf {
+    let beside = env::current_exe().ok().map(|program| program.with_file_name("libholdfast_tdb.so"));
+    beside.filter(|shim| is_inside() && shim.exists()).unwrap_or_else(|| SHIM.into())
+}
+
+/// The programs of a usable image.
+pub(super) struct Image {
+    pub(super) holdfast: PathBuf,
+    pub(super) shim: PathBuf,
+    pub(super) smbd: PathBuf,
+    /// `None` if it is not to run.
+    pub(super) winbindd: Option<PathBuf>,
+    /// The storage of the shares, if it is recognised before the node starts.
+    pub(super) storage: Option<StorageKind>,
+}
+
+impl Image {
+    /// Changes nothing. Blocks.
+    pub(super) fn examine(environment: &Environment) -> anyhow::Result<Self> {
+        let has_clusterd = environment.topology.has_clusterd();
+        let smbd = program("smbd")?;
+        let build = Command::new(&smbd).arg("-b").output();
+        let build = build.with_context(|| format!("cannot run {}", smbd.display()))?;
+        ensure!(build.status.success(), "`{} -b` has failed: {}", smbd.display(), last_lines(build));
+        ensure!(
+            !has_clusterd || String::from_utf8_lossy(&build.stdout).contains("CLUSTER_SUPPORT"),
+            "{} was built without cluster support: use another image, or set HOLDFAST_TOPOLOGY=unchanged",
+            smbd.display()
+        );
+        let shim = environment.shim.clone().unwrap_or_else(default_shim);
+        check_libraries(&smbd, &shim)?;
+        program("testparm")?;
+        let winbindd = environment.has_winbindd.then(|| program("winbindd")).transpose()?;
+        ensure!(
+            !fs::symlink_metadata(PACKAGED_CONFIG).is_ok_and(|file| file.is_file()),
+            "{PACKAGED_CONFIG} exists, but a container is configured by its environment: remove the file, or use `holdfast run`"
+        );
+
+        let sample = toml::from_str::<Config>(SAMPLE)?.samba.context("the sample has no [samba]")?;
+        let samba = SambaConfig {
+            smbd: smbd.clone(),
+            clusterd: has_clusterd.then(ClusterdConfig::default),
+            ..sample
+        };
+        // A configuration in the registry cannot be read yet. It is checked before Samba starts.
+        let conf = read_smb_conf(&samba).ok();
+        // The command may still write the configuration.
+        if environment.prepare.is_none() {
+            ensure!(samba.smb_conf.exists(), "{} is missing: mount it there", samba.smb_conf.display());
+            conf.iter().try_for_each(|conf| check_smb_conf(&samba, conf, environment.topology))?;
+        }
+        let mounts = Mounts::read().context("cannot read the mounts; is /proc mounted?")?;
+        let storage = conf.and_then(|conf| Some(decisive(&recognise(&conf.shares, &mounts))?.kind));
+        Ok(Self { holdfast: env::current_exe()?, shim, smbd, winbindd, storage })
+    }
+}
+
+fn program(name: &str) -> anyhow::Result<PathBuf> {
+    let path = env::var_os("PATH").unwrap_or_default();
+    let found = env::split_paths(&path).map(|dir| dir.join(name)).find(|file| file.is_file());
+    found.with_context(|| {
+        format!(
+            "this image has no {name} in PATH ({}): install it, or use an image with Samba",
+            path.display()
+        )
+    })
+}
+
+/// The dynamic loader ignores a library that it cannot load, and `smbd` would run without protection.
+fn check_libraries(smbd: &Path, shim: &Path) -> anyhow::Result<()> {
+    let mut findings = Findings::default();
+    findings.libraries(smbd, shim);
+    let problems = findings.0.iter().filter(|finding| finding.verdict == Verdict::Problem);
+    let problems = Vec::from_iter(problems.map(|problem| problem.found.as_str()));
+    ensure!(
+        problems.is_empty(),
+        "the Samba of this image cannot load Holdfast's library: {}. Put libholdfast_tdb.so beside this program, and use an image with glibc (not Alpine) and a distribution's Samba",
+        problems.join("; ")
+    );
+    Ok(())
+}
+
+/// Blocks.
+pub(super) fn read_smb_conf(samba: &SambaConfig) -> Result<SmbConf, ConfigError> {
+    SmbConf::read_quickly(&samba.testparm, &samba.smb_conf)?.with_defaults_of(&samba.smbd)
+}
+
+/// Fails with the lines that `conf` lacks.
+pub(super) fn check_smb_conf(samba: &SambaConfig, conf: &SmbConf, topology: Topology) -> anyhow::Result<()> {
+    let file = samba.smb_conf.display();
+    let site = Site { shares_opens: topology != Topology::ActivePassive, ..Site::default() };
+    let mut lines = smb_conf::missing(samba, conf, &site, false);
+    // Some distributions reach the link through /var/run.
+    if conf
+        .clustering
+        .as_ref()
+        .is_some_and(|clustering| clustering.ctdbd_socket.ends_with("run/ctdb/ctdbd.socket"))
+    {
+        lines.retain(|line| line.option != "ctdbd socket");
+    }
+    let lines = String::from_iter(lines.iter().map(|line| format!("\n    {line}")));
+    ensure!(lines.is_empty(), "{file} needs these lines in [global]:{lines}");
+    ensure!(
+        topology != Topology::AllActive || conf.shares_opens(),
+        "{file} has lines such as \"ctdb:locking.tdb = no\": remove them, or set HOLDFAST_TOPOLOGY=active-passive"
+    );
+    Ok(())
+}
+
+/// Makes the directories and links that a boot with systemd would provide. No daemon may run.
+pub(super) fn arrange(config: &Config) -> anyhow::Result<()> {
+    let run_dir = &config.samba.as_ref().context("the configuration has no [samba]")?.run_dir;
+    let in_run = || {
+        fs::create_dir_all(run_dir)?;
+        fs::create_dir_all("/run/samba")?;
+        // /run may outlive a container. The lease there names a process id that is now another process's.
+        config.lease_page().iter().try_for_each(|page| remove(page))?;
+        if config.clusterd().is_ok() {
+            for socket in ["ctdbd.socket", "eventd.socket"] {
+                link(&run_dir.join(socket), &Path::new(CTDB_DIR).join(socket))?;
+            }
+        }
+        io::Result::Ok(())
+    };
+    in_run().context("cannot write below /run; mount a tmpfs there")?;
+    // An empty volume may hide the directory of the image. Samba says so if it needs the directory.
+    let _ = fs::create_dir_all("/var/lib/samba/private");
+
+    let usual = Path::new(PACKAGED_CONFIG);
+    let linked = link(&NodeFile::beside(&config.path), &NodeFile::beside(usual));
+    if let Err(error) = linked.and_then(|()| link(&config.path, usual)) {
+        warn!(%error, config = %config.path.display(), "cannot write to /etc/holdfast; commands need HOLDFAST_CONFIG");
+    }
+    Ok(())
+}
+
+fn link(target: &Path, name: &Path) -> io::Result<()> {
+    name.parent().into_iter().try_for_each(fs::create_dir_all)?;
+    remove(name)?;
+    symlink(target, name)
+}
+
+fn remove(file: &Path) -> io::Result<()> {
+    fs::remove_file(file)
+        .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
