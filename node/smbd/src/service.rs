@@ -450,6 +450,10 @@ async fn serve_requests(
 ) -> Result<(), ConnectionError> {
     let (context, mut in_storage) = (&incarnation.context, None);
     while let Some(request) = connection.next_request().await? {
+        if let Request::TimerKill { pid } = request {
+            context.timer_kills.note(pid);
+            continue;
+        }
         let (started_at, _pending) = (Instant::now(), context.requests.begin());
         drop(in_storage.take());
         let is_tree_connect = matches!(request, Request::TreeConnect { .. });

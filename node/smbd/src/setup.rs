@@ -12,4 +12,5 @@ pub mod observed;
 pub(crate) mod problems;
 mod saved_options;
 pub(crate) mod shares;
+pub mod timer_kills;
 pub(crate) mod topology;

@@ -43,6 +43,8 @@ topics! {
     Certificate "certificate" Unspecified;
     Clock "clock" Unspecified;
     Disk "disk" Unspecified;
+    CpuLimit "cpu-limit" Unspecified;
+    Starved "starved" Unspecified;
     Slow "slow" Unspecified;
     Commit "commit" Commit;
     Quorum "quorum" Unspecified;

@@ -3,6 +3,7 @@
 #![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test waits for its tasks"))]
 
+pub mod cgroup;
 pub mod checks;
 pub mod config;
 pub mod error_chain;

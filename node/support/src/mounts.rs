@@ -159,6 +159,11 @@ impl Mounts {
         self.0.iter().rfind(|mount| Path::new(mount.point.as_str()) == point && mount.file_system != "autofs")
     }
 
+    /// The mounts of one type of file system.
+    pub fn of_type(&self, file_system: &str) -> impl Iterator<Item = &Mount> {
+        self.0.iter().filter(move |mount| mount.file_system == file_system)
+    }
+
     /// All mount points, including those at which the automounter has mounted nothing yet.
     pub fn points(&self) -> impl Iterator<Item = &Path> {
         self.0.iter().map(|mount| Path::new(mount.point.as_str()))

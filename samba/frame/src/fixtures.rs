@@ -89,6 +89,7 @@ pub fn requests() -> Vec<Request> {
         Request::Deleted { file: [7; 24], result: Deleted::Failed, status: 0xC000_0022 },
         Request::Records { records: Vec::new() },
         Request::Records { records: vec![record(None), record(Some(Vec::new())), record(Some(vec![1]))] },
+        Request::TimerKill { pid: 4711 },
         Request::Abandon { tdb_error: TdbError::Oom },
     ]
 }

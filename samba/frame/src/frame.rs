@@ -384,6 +384,12 @@ pub enum Request {
         /// The error that occurred.
         tdb_error: TdbError,
     },
+    /// The lease's timer has killed a child. The main process sends this between its requests, and expects no
+    /// reply.
+    TimerKill {
+        /// The killed process.
+        pid: u32,
+    },
 }
 
 /// A message from the sidecar to an `smbd` process.
@@ -603,6 +609,7 @@ messages!(Request {
     0x1A => AwaitWrites { file },
     0x1B => OpenNotFound { open },
     0x1C => LeaseRefused { lease, file, path },
+    0x1D => TimerKill { pid },
     0x20 => Unreported { database, key },
     0x21 => Mirror { database, key, stored },
     0x30 => TreeConnect { tree_id, share, is_home, is_smb1 },

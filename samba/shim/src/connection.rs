@@ -147,7 +147,7 @@ fn reply_to(request: &Request, expected: Vec<Record>) -> Option<Reply> {
 /// memory.
 ///
 /// Also resets the client's connection if no service lease is expected, even while the main thread is
-/// blocked.
+/// blocked. In the main process, it reports the children that their timer has killed.
 pub(crate) fn keep_connected() {
     let Some(process) = instance::current() else { return };
     if fence::is_without_service() {
@@ -157,6 +157,9 @@ pub(crate) fn keep_connected() {
     let is_new = CONNECTION.try_with(|connection| {
         if connection.is_broken() {
             connection.disconnect();
+        }
+        if connection.welcomed && process.main_pid == instance::pid() && !fence::is_passive() {
+            fence::kills::report(|pid| connection.send_timer_kill(pid));
         }
         let may_connect = fence::is_bound() || connection.refusal().is_none();
         connection.fd < 0 && may_connect && connection.connect(process).is_ok()
@@ -179,6 +182,8 @@ pub(crate) fn begin() {
     // SAFETY: called at the start of this process, by its only thread.
     let connection = unsafe { CONNECTION.take_over() };
     connection.hello.clear();
+    connection.timer_kill.clear();
+    let _ = Request::TimerKill { pid: 0 }.encode(HELLO_ID, &mut connection.timer_kill);
     let hello = Request::Hello {
         protocol: PROTOCOL,
         instance: process.instance,
@@ -205,6 +210,7 @@ static CONNECTION: Exclusive<Connection> = Exclusive::new(Connection {
     file: (0, 0),
     welcomed: false,
     hello: Vec::new(),
+    timer_kill: Vec::new(),
     request_id: HELLO_ID,
     received: FrameBuffer::new(),
     refused: None,
@@ -220,6 +226,8 @@ struct Connection {
     welcomed: bool,
     /// The Hello of this process, encoded in advance because the fence thread must not allocate memory.
     hello: Vec<u8>,
+    /// The memory for a [`Request::TimerKill`], allocated in advance for the same reason.
+    timer_kill: Vec<u8>,
     /// The id of the last request.
     request_id: u32,
     received: FrameBuffer,
@@ -314,6 +322,15 @@ impl Connection {
         }
         self.send(&frame, wait)?;
         Ok(records.err())
+    }
+
+    /// Returns whether the report was sent. Neither waits nor allocates memory.
+    fn send_timer_kill(&mut self, pid: u32) -> bool {
+        self.timer_kill.clear();
+        // A Unix socket takes so short a frame whole or not at all.
+        self.timer_kill.capacity() > 0
+            && Request::TimerKill { pid }.encode(HELLO_ID, &mut self.timer_kill).is_ok()
+            && self.send_some(&self.timer_kill).is_some()
     }
 
     /// Connects and sends the hello, without waiting.

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | the lease is not extended: no quorum, or no sidecar | the timer, at the end of the lease |
 //! | the process is stopped, or hangs | the timer, at the end of the lease |
+//! | the fence thread is starved of CPU time | the timer, at its last deadline; [`kills`] reports it |
 //! | the machine is suspended | the timer, on resume: the timer's clock includes the suspension |
 //! | the page names another instance, or none | the fence thread, at its next check |
 //!
@@ -51,6 +52,7 @@ pub(crate) mod child;
 pub(crate) mod event;
 pub(crate) mod exclusive;
 pub(crate) mod instance;
+pub(crate) mod kills;
 pub(crate) mod listener;
 mod mode;
 mod priority;
@@ -137,6 +139,7 @@ pub(crate) fn begin(after_check: fn()) {
     *unsafe { DEADLINE_NS.take_over() } = 0;
     listener::resign();
     changes::begin();
+    kills::begin();
     if mode::is_stranger() {
         return;
     }
@@ -269,6 +272,7 @@ pub(crate) fn wake_thread() {
 
 /// Kills this process without executing any more code of `smbd`.
 pub(crate) fn end_process() -> ! {
+    kills::note_deadline(None);
     // SAFETY: neither call takes a pointer. `_exit` is for PID 1, which SIGKILL does not reach.
     unsafe {
         libc::kill(libc::getpid(), libc::SIGKILL);
@@ -384,6 +388,7 @@ fn set_timer(deadline_ns: Option<u64>) {
     unsafe {
         libc::timer_settime(TIMER.load(Ordering::Relaxed), libc::TIMER_ABSTIME, &time, ptr::null_mut())
     };
+    kills::note_deadline(deadline_ns);
 }
 
 /// The shortest time until the thread's next check, if `lease_ns` of the lease remain.

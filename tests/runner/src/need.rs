@@ -70,6 +70,8 @@ pub enum Need {
     Btrfs,
     /// FUSE mounts.
     Fuse,
+    /// Control groups with a CPU quota, in either version.
+    CpuLimits,
     /// Network namespaces.
     Networks,
     /// The daemons of CephFS, its clients, FUSE and network namespaces.
@@ -175,6 +177,10 @@ impl Need {
                 ("FUSE and network namespaces", mounting("unshare --net true <>/dev/fuse"))
             }
             Self::Linux(_) => ("tap devices", "unshare --net ip tuntap add probe mode tap".to_owned()),
+            Self::CpuLimits => {
+                let probe = "cd /sys/fs/cgroup; test -w cpu/cpu.cfs_quota_us || { test -w . && grep -w cpu cgroup.subtree_control; }";
+                ("control groups with a CPU quota", probe.to_owned())
+            }
             Self::Networks => ("network namespaces", "unshare --net true".to_owned()),
             Self::Systemd => {
                 let cgroups = "unshare --cgroup mount -t cgroup2 none at";

@@ -61,6 +61,7 @@ async fn a_main_process_that_pauses_for_longer_than_the_lease_costs_no_connectio
 
     kill(main, Signal::SIGSTOP).unwrap();
     time::timeout(wait::LIMIT, session.ended()).await.expect("the timer ends a main process that hangs");
+    wait_for_metric(&cluster, 0, "holdfast_smbd_timer_kills_total", 1.0).await;
 }
 
 /// A process that hangs in the kernel does not end, not even by SIGKILL. The service is declared down when

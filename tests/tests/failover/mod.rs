@@ -20,5 +20,6 @@ mod share_access;
 mod slow_disks;
 mod smb_conf;
 mod smbd_failures;
+mod starvation;
 mod symbolic;
 mod upgrade;

@@ -4,6 +4,7 @@
 
 mod domain;
 mod empty_server;
+mod starvation;
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -23,6 +24,7 @@ use support::survey::Found;
 use tokio_util::sync::CancellationToken;
 
 use self::domain::Member;
+use self::starvation::Starvation;
 use super::startup;
 use crate::setup::config::SambaConfig;
 use crate::setup::context::Context;
@@ -112,6 +114,10 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
         }
         found
     });
+
+    let mut starvation = Starvation::default();
+    let of_node = context.clone();
+    survey.start(Topic::CpuLimit, INTERVAL, stop, move || starvation.probe(&of_node).into());
 
     let mut sids = Sids { tools: tools.clone(), smb_conf: samba.smb_conf.clone(), read: None };
     let of_sids = Arc::clone(shares);

@@ -216,6 +216,8 @@ impl SmbdConnection {
                 }
                 // The shim has already cancelled its request.
                 Request::Abandon { .. } => continue,
+                // It gets no reply, and does not count: the next request may still be a retry.
+                report @ Request::TimerKill { .. } => return Ok(Some(report)),
                 other => other,
             };
             self.request_id = request_id;

@@ -25,6 +25,7 @@ use super::degraded::Degraded;
 use super::hooks::Hooks;
 use super::observed::Observed;
 use super::problems::Problems;
+use super::timer_kills::TimerKills;
 use crate::HELD_MAX;
 use crate::history::History;
 
@@ -62,6 +63,8 @@ pub struct Context {
     pub observed: Arc<Observed>,
     /// Counts the opens that are not protected.
     pub degraded: Arc<Degraded>,
+    /// Counts the processes that the lease's timer has killed.
+    pub timer_kills: Arc<TimerKills>,
     /// Records how long each request of `smbd` waits, in seconds.
     pub waits: Histogram,
     /// The requests of `smbd` that have no response yet.
@@ -108,6 +111,7 @@ impl Context {
             survey: Arc::default(),
             checks: Arc::default(),
             rehearsals: Arc::default(),
+            timer_kills: Arc::default(),
             waits: support::metrics::latencies(),
             requests: Pending::default(),
             waiting_clients: Pending::default(),
@@ -178,6 +182,7 @@ impl Context {
         registry.register("smbd_awaited_commits", help, self.awaited_commits.clone());
         self.clusterd.iter().for_each(|clusterd| clusterd.register_metrics(registry));
         self.degraded.register_metrics(registry);
+        self.timer_kills.register_metrics(registry);
         let help = "The age of the oldest request of smbd that this sidecar has not answered";
         registry.register("smbd_pending_seconds", help, ConstGauge::new(self.requests.age().as_secs_f64()));
     }

@@ -15,9 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::event::NS_PER_SEC;
 use super::instance;
 
-/// How long after the end of the lease the timer kills a listener that is stopped or hangs. Connected
-/// clients are served meanwhile, so this is as long as remediation lets new clients fail.
-const TIMER_DELAY_NS: u64 = 60 * NS_PER_SEC;
+const TIMER_DELAY_NS: u64 = frame::LISTENER_TIMER_DELAY.as_secs() * NS_PER_SEC;
 
 /// Whether this process listens, and has never had a tree connect.
 static ONLY_LISTENS: AtomicBool = AtomicBool::new(false);

@@ -8,7 +8,8 @@
 //! - A thread that forks holds the locks of its address space. If it were preempted during the fork, the
 //!   fence thread of the parent would wait at its next page fault.
 //!
-//! If real-time scheduling is not permitted, this module has no effect.
+//! If real-time scheduling is not permitted, this module has no effect. The sidecar reads the resulting
+//! priority, and warns if `smbd` has a CPU limit.
 
 use std::cell::Cell;
 

@@ -173,6 +173,7 @@ impl Parts {
             (Topic::Addresses, Attention, self.dfs_warning.get()),
             (Topic::Addresses, Attention, self.addresses.warnings()),
             (Topic::Addresses, Attention, self.own_addresses.warnings()),
+            (Topic::Starved, Attention, of(smbd.timer_kills.warning())),
             (Topic::Hook, Attention, smbd.hooks.warnings()),
             (Topic::Settings, Attention, of(self.wrong_list_of_nodes())),
             (Topic::Settings, Attention, of(self.forgotten_upgrade())),

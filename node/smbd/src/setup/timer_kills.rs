@@ -1,0 +1,42 @@
+//! The processes of `smbd` that their timer has killed although this node has kept its service lease. The end
+//! of the lease kills all processes, and `cluster::service_lease` reports that.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
+use tracing::error;
+
+/// How long the status shows a kill: long enough for an administrator to follow up a user's complaint.
+const SHOWN_FOR: Duration = Duration::from_secs(30 * 60);
+
+/// Reports the kills in the log, the metrics and the status.
+#[derive(Debug, Default)]
+pub struct TimerKills {
+    count: Counter,
+    last_at: Mutex<Option<Instant>>,
+}
+
+impl TimerKills {
+    pub(crate) fn note(&self, pid: u32) {
+        error!(pid, "the lease's timer has killed a process of smbd that was starved of CPU time or stopped");
+        *self.last_at.lock() = Some(Instant::now());
+        self.count.inc();
+    }
+
+    /// A sentence for the operator if there was a kill lately.
+    pub fn warning(&self) -> Option<String> {
+        self.last_at.lock().is_some_and(|at| at.elapsed() < SHOWN_FOR).then(|| {
+            format!(
+                "the lease's timer has killed {} of smbd's processes that were starved or stopped, which disconnects their clients: give smbd more CPU time and the capability SYS_NICE, see docs/operating/runbook.md",
+                self.count.get()
+            )
+        })
+    }
+
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        let help = "Starved or stopped processes of smbd that the lease's timer has killed while the node kept its lease";
+        registry.register("smbd_timer_kills", help, self.count.clone());
+    }
+}

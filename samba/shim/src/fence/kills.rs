@@ -1,0 +1,188 @@
+//! Finds out which processes their timer has killed, so that the sidecar can report them.
+//!
+//! Such a process cannot report anything, and its exit status is that of any other SIGKILL. So each process
+//! notes its deadline in memory that the instance shares. A parent that reaps a killed child after the
+//! child's deadline marks the entry. The fence thread of the main process sends the marked entries.
+//!
+//! A parent that reaps a whole lease late also counts a SIGKILL of another origin. The fence itself never
+//! reads this memory. Nothing here blocks or allocates, because `waitpid` may run in a signal handler.
+
+use std::ffi::c_int;
+use std::ptr;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use frame::page::now_ns;
+
+use super::instance;
+
+/// Several times the number of processes of a large server. The table takes 512 KiB.
+const SLOTS: usize = 1 << 16;
+
+/// In how many slots the entry of a process can be.
+const CANDIDATES: usize = 32;
+
+/// Linux has no wider process ids. The other 42 bits of an entry count the milliseconds of 139 years.
+const PID_BITS: u32 = 22;
+
+/// The deadline of an entry whose kill has yet to be reported.
+const KILLED_MS: u64 = u64::MAX >> PID_BITS;
+
+/// An entry is reused this long after its deadline: its process was reaped outside the instance.
+const ABANDONED_AFTER_MS: u64 = 600_000;
+
+const NS_PER_MS: u64 = 1_000_000;
+
+static TABLE: OnceLock<Option<&'static Table>> = OnceLock::new();
+
+struct Table {
+    /// Each is an [`entry`], or 0.
+    slots: [AtomicU64; SLOTS],
+    /// Saves the search for marked entries.
+    has_kills: AtomicBool,
+}
+
+/// Maps the table in the main process. Its children inherit the mapping.
+pub(super) fn begin() {
+    TABLE.get_or_init(Table::map);
+}
+
+/// Notes when the timer of this process fires. `None` if the timer will not be the cause of its end.
+pub(super) fn note_deadline(deadline_ns: Option<u64>) {
+    if let Some(table) = table() {
+        table.note(instance::pid(), deadline_ns.map(|ns| ns / NS_PER_MS), now_ns() / NS_PER_MS);
+    }
+}
+
+/// Passes the id of each killed process to `send`. If that returns false, the next call tries again. Only one
+/// thread of the instance may call this.
+pub(crate) fn report(send: impl FnMut(u32) -> bool) {
+    if let Some(table) = table() {
+        table.report(send);
+    }
+}
+
+/// The `waitpid` of the C library, with which Samba reaps its children.
+///
+/// # Safety
+///
+/// As for the C library's function.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn waitpid(wanted: libc::pid_t, result: *mut c_int, options: c_int) -> libc::pid_t {
+    let mut own_status = 0;
+    let status = if result.is_null() { &raw mut own_status } else { result };
+    // SAFETY: the status is writable. This equivalent needs no `dlsym`, which a signal handler must not call.
+    let child = unsafe { libc::wait4(wanted, status, options, ptr::null_mut()) };
+    if let Some(table) = table().filter(|_| child > 0) {
+        // SAFETY: the kernel has just written it.
+        table.reaped(child.cast_unsigned(), unsafe { *status }, now_ns() / NS_PER_MS);
+    }
+    child
+}
+
+fn table() -> Option<&'static Table> {
+    *TABLE.get()?
+}
+
+impl Table {
+    fn map() -> Option<&'static Self> {
+        let access = libc::PROT_READ | libc::PROT_WRITE;
+        let flags = libc::MAP_SHARED | libc::MAP_ANONYMOUS;
+        // SAFETY: the new mapping is aligned and never unmapped, and all-zero bytes are a valid table.
+        unsafe {
+            let memory = libc::mmap(ptr::null_mut(), size_of::<Self>(), access, flags, -1, 0);
+            (memory != libc::MAP_FAILED).then(|| &*memory.cast::<Self>())
+        }
+    }
+
+    fn note(&self, pid: u32, deadline_ms: Option<u64>, now_ms: u64) {
+        let new = deadline_ms.map_or(0, |deadline_ms| entry(pid, deadline_ms.min(KILLED_MS - 1)));
+        if let Some(slot) = self.slot_of(pid) {
+            return slot.store(new, Ordering::SeqCst);
+        }
+        for slot in self.candidates(pid) {
+            let old = slot.load(Ordering::SeqCst);
+            let is_free = old == 0 || deadline_ms_of(old) + ABANDONED_AFTER_MS < now_ms;
+            if is_free && slot.compare_exchange(old, new, Ordering::SeqCst, Ordering::SeqCst).is_ok() {
+                return;
+            }
+        }
+    }
+
+    fn reaped(&self, pid: u32, status: c_int, now_ms: u64) {
+        let Some(slot) = self.slot_of(pid) else { return };
+        let was_killed = libc::WIFSIGNALED(status) && libc::WTERMSIG(status) == libc::SIGKILL;
+        if was_killed && deadline_ms_of(slot.load(Ordering::SeqCst)) <= now_ms {
+            slot.store(entry(pid, KILLED_MS), Ordering::SeqCst);
+            self.has_kills.store(true, Ordering::SeqCst);
+        } else if libc::WIFSIGNALED(status) || libc::WIFEXITED(status) {
+            slot.store(0, Ordering::SeqCst);
+        }
+    }
+
+    fn report(&self, mut send: impl FnMut(u32) -> bool) {
+        if !self.has_kills.swap(false, Ordering::SeqCst) {
+            return;
+        }
+        for slot in self.slots.iter().filter(|slot| deadline_ms_of(slot.load(Ordering::SeqCst)) == KILLED_MS)
+        {
+            if !send(pid_of(slot.load(Ordering::SeqCst))) {
+                return self.has_kills.store(true, Ordering::SeqCst);
+            }
+            slot.store(0, Ordering::SeqCst);
+        }
+    }
+
+    /// A marked entry belongs to an earlier process with that id.
+    fn slot_of(&self, pid: u32) -> Option<&AtomicU64> {
+        self.candidates(pid).find(|slot| {
+            let found = slot.load(Ordering::SeqCst);
+            pid_of(found) == pid && deadline_ms_of(found) != KILLED_MS
+        })
+    }
+
+    /// The slots are far apart, because processes with consecutive ids fill consecutive slots.
+    fn candidates(&self, pid: u32) -> impl Iterator<Item = &AtomicU64> {
+        const STRIDE: usize = SLOTS / CANDIDATES;
+        self.slots.iter().skip(pid as usize % STRIDE).step_by(STRIDE)
+    }
+}
+
+fn entry(pid: u32, deadline_ms: u64) -> u64 {
+    deadline_ms << PID_BITS | u64::from(pid)
+}
+
+fn pid_of(entry: u64) -> u32 {
+    (entry % (1 << PID_BITS)) as u32
+}
+
+fn deadline_ms_of(entry: u64) -> u64 {
+    entry >> PID_BITS
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_sigkill_after_the_deadline_is_reported_and_only_once() {
+        let table = Table::map().expect("memory");
+        // All have the same candidates.
+        let pids @ [starved, renewed, exited, disarmed] = [0, 1, 2, 3].map(|round| 7 + round * SLOTS as u32);
+        pids.into_iter().for_each(|pid| table.note(pid, Some(100), 0));
+        table.note(renewed, Some(200), 50);
+        table.note(disarmed, None, 50);
+        table.reaped(exited, 0, 150);
+        [starved, renewed, disarmed].into_iter().for_each(|pid| table.reaped(pid, libc::SIGKILL, 150));
+
+        let mut attempts = Vec::new();
+        for is_sent in [false, true, true] {
+            table.report(|pid| {
+                attempts.push((pid, is_sent));
+                is_sent
+            });
+        }
+        assert_eq!(attempts, [(starved, false), (starved, true)]);
+        assert!(table.slots.iter().all(|slot| slot.load(Ordering::SeqCst) == 0));
+    }
+}
