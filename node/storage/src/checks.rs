@@ -7,19 +7,19 @@ use std::time::{Duration, Instant};
 use proto::pb::ops::v1::{Cost, Finding};
 use statedb::{NodeId, State, Step, StorageState};
 use support::health_warning::{Kind, Topic, finding};
-use support::mounts::Mounts;
+use support::mounts::{Mount, Mounts};
 use support::os;
 use support::program::stdout_of;
 use support::survey::Found;
 use tokio::time::sleep;
 
-use crate::config::{Recognised, StorageConfig, StorageKind, decisive, recognise, section};
+use crate::config::{Recognised, StorageConfig, StorageKind, decisive, recognise, section, volumes};
 use crate::driver::Driver;
 use crate::fuse::{FuseClient, fuse_clients};
 use crate::mounts::{mount_at, seal};
 use crate::objections::machine_of;
 use crate::own_client::is_active;
-use crate::{PROGRAM_TIMEOUT, Storage, bystanders, host_name};
+use crate::{PROGRAM_TIMEOUT, Storage, bystanders, host_name, unfenceable};
 
 const KIND: Kind = Kind {
     topic: Topic::Fence,
@@ -111,10 +111,18 @@ impl Storage {
                 let smbd = now.smbd;
                 let read = move || {
                     let of_smbd = smbd.and_then(|smbd| Mounts::of_process(smbd).ok());
-                    of_smbd.map_or_else(Mounts::read, Ok).map(|mounts| recognise(&shares, &mounts))
+                    of_smbd.map_or_else(Mounts::read, Ok).map(|mounts| {
+                        let recognised = recognise(&shares, &mounts);
+                        (volumes(&shares, &recognised, &mounts), recognised)
+                    })
                 };
                 let of_node = match os::run_blocking(read).await {
-                    Ok(shares) => self.check(&shares, &now.other_hosts, &mut of_driver).await,
+                    Ok((volumes, shares)) => {
+                        let others = self.check(&shares, &now.other_hosts, &mut of_driver).await;
+                        let unfenceable = self.about_volumes(&volumes);
+                        // The advice of the other findings would not help with such a volume.
+                        if unfenceable.is_empty() { others } else { unfenceable }
+                    }
                     Err(error) => {
                         vec![finding(Cost::Protection, format!("cannot read the mount table: {error}"))]
                     }
@@ -132,6 +140,13 @@ impl Storage {
             }
             sleep(INTERVAL / 10).await;
         }
+    }
+
+    fn about_volumes(&self, volumes: &[Mount]) -> Vec<Finding> {
+        let declared = self.config.as_ref().map(|config| config.kind);
+        let may_mount = unfenceable::may_mount();
+        let texts = volumes.iter().filter_map(|mount| unfenceable::why(mount, declared, may_mount));
+        texts.map(|text| finding(Cost::Protection, text)).collect()
     }
 
     fn circumstances(&self) -> Checked {

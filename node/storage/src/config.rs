@@ -1,6 +1,6 @@
 //! The `[storage]` section of the configuration, and how a kind of storage is recognised.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -118,13 +118,6 @@ pub struct Recognised {
 
 /// Recognises storage by Samba's modules, and by the mounts at and below the paths of the shares. Blocks.
 pub fn recognise(shares: &[ShareSection], mounts: &Mounts) -> Vec<Recognised> {
-    let of_mount = |mount: &Mount| match mount.file_system.as_str() {
-        "ceph" | "fuse.ceph-fuse" => Some(StorageKind::Cephfs),
-        "fuse.glusterfs" => Some(StorageKind::Glusterfs),
-        "ocfs2" | "gfs2" | "gpfs" | "lustre" => Some(StorageKind::SelfFencing),
-        "nfs" | "nfs4" => Some(StorageKind::FenceAgent),
-        _ => mount.source.starts_with("/dev/drbd").then_some(StorageKind::Drbd),
-    };
     let of_share = |share: &ShareSection| {
         let found = |kind, mount| Recognised { share: share.clone(), kind, mount };
         if share.has_module("ceph") || share.has_module("ceph_new") {
@@ -132,12 +125,37 @@ pub fn recognise(shares: &[ShareSection], mounts: &Mounts) -> Vec<Recognised> {
         } else if share.has_module("glusterfs") {
             vec![found(StorageKind::Glusterfs, None)]
         } else {
-            let path = resolved(&share.path, |path| mounts.at(path).and_then(of_mount).is_some());
+            let path = resolved(&share.path, |path| mounts.at(path).and_then(kind_of).is_some());
             let mounts = mounts.with_files_of(&path);
-            mounts.filter_map(|mount| Some(found(of_mount(mount)?, Some(mount.clone())))).collect()
+            mounts.filter_map(|mount| Some(found(kind_of(mount)?, Some(mount.clone())))).collect()
         }
     };
     shares.iter().filter(|share| share.path.is_absolute()).flat_map(of_share).collect()
+}
+
+/// The kind of storage that a mount is, if it is a known one.
+pub(crate) fn kind_of(mount: &Mount) -> Option<StorageKind> {
+    match mount.file_system.as_str() {
+        "ceph" | "fuse.ceph-fuse" => Some(StorageKind::Cephfs),
+        "fuse.glusterfs" => Some(StorageKind::Glusterfs),
+        "ocfs2" | "gfs2" | "gpfs" | "lustre" => Some(StorageKind::SelfFencing),
+        "nfs" | "nfs4" => Some(StorageKind::FenceAgent),
+        _ => mount.source.starts_with("/dev/drbd").then_some(StorageKind::Drbd),
+    }
+}
+
+/// The mounts of the `recognised` shares, and those that have the roots of all shares, each once. Blocks.
+pub(crate) fn volumes(shares: &[ShareSection], recognised: &[Recognised], mounts: &Mounts) -> Vec<Mount> {
+    let with_module = recognised.iter().filter(|found| found.mount.is_none());
+    let with_module = BTreeSet::from_iter(with_module.map(|found| &found.share.name));
+    let may_hang = |path: &Path| mounts.at(path).is_some_and(|mount| !mount.is_local_disk());
+    let mounted =
+        shares.iter().filter(|share| share.path.is_absolute() && !with_module.contains(&share.name));
+    let roots = mounted
+        .filter_map(|share| resolved(&share.path, may_hang).ancestors().find_map(|above| mounts.at(above)));
+    let known = recognised.iter().filter_map(|found| found.mount.as_ref());
+    let by_point = BTreeMap::from_iter(roots.chain(known).map(|mount| (&mount.point, mount)));
+    by_point.into_values().cloned().collect()
 }
 
 /// Follows symbolic links until the path reaches the storage, which could hang.

@@ -8,6 +8,7 @@
 //! | `own_client` | attaches, releases and replaces this node's client of the storage |
 //! | `terms` | records when and how this node is to be fenced |
 //! | `checks`, `bystanders` | find unsafe settings, and other users of a mount, before a failure |
+//! | `unfenceable` | finds volumes that no fence covers |
 //! | `driver` | the one interface of `ceph`, `gluster` and `agent` |
 //! | `mounts` | probes, unmounts and mounts |
 //! | `fuse` | finds the processes behind a FUSE mount |
@@ -31,6 +32,7 @@ mod mounts;
 pub mod objections;
 mod own_client;
 mod terms;
+mod unfenceable;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64};

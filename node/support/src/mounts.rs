@@ -26,9 +26,31 @@ const MOUNTINFO: &str = "/proc/self/mountinfo";
 
 /// The types of file systems that only one machine has at a time.
 const LOCAL_FILE_SYSTEMS: &[&str] = &[
-    "bcachefs", "btrfs", "erofs", "exfat", "ext2", "ext3", "ext4", "f2fs", "fuseblk", "iso9660", "jfs",
-    "nilfs2", "ntfs", "ntfs3", "overlay", "ramfs", "reiserfs", "rootfs", "squashfs", "tmpfs", "udf", "vfat",
-    "xfs", "zfs",
+    "bcachefs",
+    "btrfs",
+    "erofs",
+    "exfat",
+    "ext2",
+    "ext3",
+    "ext4",
+    "f2fs",
+    "fuse.fuse-overlayfs",
+    "fuseblk",
+    "iso9660",
+    "jfs",
+    "nilfs2",
+    "ntfs",
+    "ntfs3",
+    "overlay",
+    "ramfs",
+    "reiserfs",
+    "rootfs",
+    "squashfs",
+    "tmpfs",
+    "udf",
+    "vfat",
+    "xfs",
+    "zfs",
 ];
 
 /// How often the list is checked for changes while no client needs it.

@@ -98,8 +98,13 @@ fn is_local(of_nodes: &BTreeMap<u64, &Facts>, share: &str) -> bool {
     let Some(all) = having.map(|facts| facts.local.get(share)).collect::<Option<Vec<_>>>() else {
         return false;
     };
-    all.len() > 1
-        && BTreeSet::from_iter(all.iter().map(|directory| directory.id)).len() == all.len()
+    let directories = BTreeSet::from_iter(all.iter().map(|directory| directory.id)).len();
+    // Some nodes may be containers of one machine. If the disk of another machine has the same device and
+    // inode numbers, the comparison of the roots finds nothing.
+    let look_equal =
+        BTreeSet::from_iter(of_nodes.values().filter_map(|facts| facts.values.get(share))).len() == 1;
+    directories > 1
+        && (directories == all.len() || look_equal)
         && all.iter().all(|directory| directory.mount_point == all[0].mount_point)
 }
 
@@ -226,6 +231,18 @@ mod tests {
         ];
         for (kind, nodes, expected) in cases {
             assert_eq!(differences(kind, nodes).concat(), expected, "{nodes:?}");
+        }
+    }
+
+    #[test]
+    fn equal_disks_of_two_machines_are_local_even_if_two_nodes_share_one() {
+        for (ids, expected) in [([1, 1, 1], &[][..]), ([1, 1, 2], &[Cost::Protection])] {
+            let nodes = ids.map(|id| {
+                let directory = LocalDirectory { mount_point: "/data".to_owned(), id, may_get_volume: false };
+                [Facts { local: [("data".to_owned(), directory)].into(), ..DEVICE.facts([("data", "8")]) }]
+            });
+            let found = compare((1..).zip(nodes.iter().map(|facts| &facts[..])));
+            assert_eq!(Vec::from_iter(found.iter().map(|found| found.finding.cost())), expected);
         }
     }
 

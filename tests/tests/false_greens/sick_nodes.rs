@@ -48,6 +48,17 @@ fn a_node_whose_cable_is_pulled_hands_its_client_over_with_the_handle() {
     in_network(async { _ = hand_over(separate(), FAULTS[1], Duration::ZERO).await });
 }
 
+/// No process serves this mount, so the status begins with the failure of the share. The log has both.
+#[test(Samba, Networks, Fuse)]
+fn a_share_on_an_unknown_file_system_is_reported_as_unfenced() {
+    in_network(async {
+        let mut site = Site::start(separate()).await;
+        site.sh(1, &FAULTS[0].replace("-t fuse", "-t fuse.other"));
+        site.cluster.0.wait_for_log(1, "(fuse.other), because it does not know").await.unwrap();
+        assert!(!site.cluster.0.sidecar_log(0).contains("cannot fence the volume"));
+    });
+}
+
 /// The link stays up, so only the peers can notice it. CTDB does not.
 #[test(Samba, Networks, Long)]
 fn a_node_whose_switch_port_forwards_nothing_hands_its_client_over() {

@@ -1,0 +1,73 @@
+//! Volumes that no fence covers: unknown file systems, and the mounts that a container is given.
+
+use rustix::thread::{CapabilitySet, capabilities};
+use support::mounts::Mount;
+
+use crate::config::{StorageKind, kind_of};
+
+/// Whether this sidecar could replace a mount. In an unprivileged container, it cannot.
+pub(crate) fn may_mount() -> bool {
+    capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_ADMIN))
+}
+
+/// Why a mount with files of a share cannot be fenced, and what to do. `declared` is `[storage] kind`.
+///
+/// A local disk needs no fence, because one kernel orders all writes to it. Whether all nodes have the same
+/// disk shows when they compare the roots of their shares.
+pub(crate) fn why(mount: &Mount, declared: Option<StorageKind>, may_mount: bool) -> Option<String> {
+    use StorageKind::{Cephfs, FenceAgent, Glusterfs, SelfFencing};
+
+    let rest = match kind_of(mount) {
+        // No declaration helps. Other containers may use the same client of the storage, a fenced mount would
+        // stay dead, and no container engine fences a machine before Holdfast moves its handles.
+        Some(kind) if kind.needs_fence() && !may_mount => {
+            let advice = match kind {
+                Cephfs => "use Samba's module ceph_new with the storage kind cephfs",
+                Glusterfs => "use Samba's module glusterfs with the storage kind glusterfs",
+                _ => "run the nodes on machines with a fence agent, or use CephFS with Samba's module ceph_new",
+            };
+            format!("it may not mount here, as in an unprivileged container: {advice}")
+        }
+        None if !mount.is_local_disk() && !matches!(declared, Some(FenceAgent | SelfFencing)) => {
+            "it does not know that file system: set the storage kind fence-agent, or self-fencing if no write of a dead node can arrive late".to_owned()
+        }
+        _ => return None,
+    };
+    let Mount { point, file_system, .. } = mount;
+    Some(format!(
+        "Holdfast cannot fence the volume at {point} ({file_system}), because {rest}; see docs/operating/storage.md"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use support::mounts::Mounts;
+
+    use super::StorageKind::{Cephfs, FenceAgent, Glusterfs, SelfFencing};
+    use super::*;
+
+    #[test]
+    fn a_volume_that_no_fence_covers_is_named_with_its_remedy() {
+        for (file_system, declared, may_mount, remedy) in [
+            ("ext4", None, false, None),
+            ("gfs2", Some(SelfFencing), false, None),
+            ("ceph", Some(Cephfs), true, None),
+            ("ceph", None, false, Some("module ceph_new")),
+            ("ceph", Some(Cephfs), false, Some("module ceph_new")),
+            ("fuse.glusterfs", Some(Glusterfs), false, Some("module glusterfs")),
+            ("nfs4", Some(FenceAgent), false, Some("on machines")),
+            ("nfs4", Some(SelfFencing), false, Some("on machines")),
+            ("nfs4", Some(SelfFencing), true, None),
+            ("cifs", None, false, Some("kind fence-agent")),
+            ("fuse.juicefs", Some(Cephfs), true, Some("kind fence-agent")),
+            ("beegfs", Some(FenceAgent), true, None),
+            ("virtiofs", Some(SelfFencing), false, None),
+        ] {
+            let mounts = Mounts::parse(format!("1 0 0:1 / /data rw - {file_system} source rw").as_bytes());
+            let found = why(mounts.at("/data".as_ref()).unwrap(), declared, may_mount);
+            let case = format!("{file_system} as {declared:?}: {found:?}");
+            assert_eq!(found.is_some(), remedy.is_some(), "{case}");
+            assert!(found.unwrap_or_default().contains(remedy.unwrap_or_default()), "{case}");
+        }
+    }
+}
