@@ -360,9 +360,11 @@ async fn a_forged_client_address_reaches_no_include() {
         };
         attacker.request(owner, Request::Grant(Box::new(forged))).await;
 
-        let failure = format!("give back the handle {durable_file_id}");
-        until_logged(cluster, 1, &failure, 1).await;
-        assert_eq!(cluster.sidecar_log(1).contains(PLANTED), is_included, "{address}");
+        let without_storage = "it lacks the storage";
+        let without_file = format!("give back the handle {durable_file_id}");
+        let failure = if is_included { without_storage } else { &without_file };
+        until_logged(cluster, 1, failure, 1).await;
+        assert_eq!(cluster.sidecar_log(1).contains(without_storage), is_included, "{address}");
     }
 }
 

@@ -15,9 +15,9 @@ use statedb::{Command, LogId, Origin, Outcome, Owner, Rejection, Request, State}
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use crate::consensus::Answer;
+use crate::authentication::Authenticator;
+use crate::consensus::{Answer, Consensus};
 use crate::raft::ProposeError;
-use crate::replica::Replica;
 
 /// How many requests of one task are in progress at the same time.
 const AT_ONCE_MAX: usize = 64;
@@ -59,7 +59,8 @@ pub type Decided = (LogId, Outcome);
 /// Makes requests for one incarnation.
 #[derive(Debug)]
 pub struct Proposer {
-    raft: Replica,
+    raft: Arc<dyn Consensus>,
+    authenticator: Arc<Authenticator>,
     owner: Owner,
     /// Cancelled when the incarnation is over.
     ended: CancellationToken,
@@ -69,9 +70,20 @@ pub struct Proposer {
 impl Proposer {
     /// The proposer of `owner`. `first_sequence` comes from its registration.
     #[must_use]
-    pub fn new(raft: Replica, owner: Owner, first_sequence: u64) -> Arc<Self> {
+    pub fn new(
+        raft: Arc<dyn Consensus>,
+        authenticator: Arc<Authenticator>,
+        owner: Owner,
+        first_sequence: u64,
+    ) -> Arc<Self> {
         let ended = CancellationToken::new();
-        Arc::new(Self { raft, owner, ended, sequences: Mutex::new(Sequences::new(first_sequence)) })
+        Arc::new(Self {
+            raft,
+            authenticator,
+            owner,
+            ended,
+            sequences: Mutex::new(Sequences::new(first_sequence)),
+        })
     }
 
     /// The incarnation for which this proposer makes requests.
@@ -102,7 +114,7 @@ impl Proposer {
         let must_be_synced = self.raft.read(|state| must_outlive_power_failure(state, &request));
         // Fails outside of `count_commits`.
         let _ = COMMITS.try_with(Counter::inc);
-        self.raft.authenticator().tag_opens(&mut request, self.raft.timeouts().version());
+        self.authenticator.tag_opens(&mut request, self.raft.timeouts().version());
         let outstanding = Outstanding { proposer: self, sequence: self.sequences.lock().begin() };
         let decided = tokio::select! {
             response = self.ask_until_answered(outstanding.sequence, &request) => response?,

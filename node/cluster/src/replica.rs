@@ -182,7 +182,12 @@ impl Replica {
             }
         };
         self.applied_through(log_id.index).await;
-        Some(Proposer::new(self.clone(), Owner { node, incarnation }, first_sequence))
+        Some(Proposer::new(
+            Arc::clone(&self.consensus),
+            Arc::clone(&self.authenticator),
+            Owner { node, incarnation },
+            first_sequence,
+        ))
     }
 
     /// Declares an incarnation of this node down. The caller must ensure that none of its processes still

@@ -8,7 +8,7 @@ use proto::pb::ops::v1::{
     RebalanceAddressesRequest, RebalanceAddressesResponse,
 };
 use serde_json::{Value, json};
-use steering::public_addresses::interface::InterfaceName;
+use steering::public_addresses::interface_name::InterfaceName;
 use steering::public_addresses::{KnownAddresses, PublicAddressConfig};
 
 use super::connect::Connection;

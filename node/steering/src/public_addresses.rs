@@ -25,6 +25,7 @@
 mod announce;
 pub mod config;
 pub mod interface;
+pub mod interface_name;
 pub mod list;
 mod other_machines;
 

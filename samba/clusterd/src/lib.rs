@@ -10,7 +10,7 @@
 //! | `server` | one event loop: Samba's requests, the messages of members, the sidecar's updates |
 //! | `records` | runs `protocol` for each volatile record, under its chain lock |
 //! | `protocol` | who owns a volatile record. Pure, and checked by `tests/record-model` |
-//! | `persistent`, [`transfer`], `due_import` | the files of the persistent databases; import and export |
+//! | `persistent`, [`transfer`] | the files of the persistent databases; import and export |
 //! | `numbering` | the numbers by which Samba knows the nodes |
 //! | `tool`, `refusal` | the commands of `ctdb`; telling a process why it is refused |
 //! | `link`, `handshake` | ordered, lossless channels between members |
@@ -22,7 +22,6 @@
 
 pub mod backup;
 mod connection;
-mod due_import;
 mod handshake;
 mod key;
 mod link;

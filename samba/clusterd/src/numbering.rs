@@ -4,13 +4,10 @@
 //! never change. The first member notes the numbering in the initial contents. The note is therefore in every
 //! node's copy, and outlives `holdfast quorum force`.
 
-use samba::tdb::{RawRecord, Tdb};
+use samba::tdb::RawRecord;
 use statedb::NodeId;
 
-use crate::Paths;
-use crate::persistent::{Contents, RESTORED};
-
-/// The key of the note in [`RESTORED`].
+/// The key of the note in `holdfast_restored.tdb`.
 const NOTE: &[u8] = b"node numbers begin at 0";
 
 /// How a node's number follows from its id.
@@ -29,20 +26,9 @@ impl Numbering {
         RawRecord { key: NOTE.into(), value: vec![1] }
     }
 
-    /// The numbering of a cluster with these records in [`RESTORED`].
+    /// The numbering of a cluster with these records in `holdfast_restored.tdb`.
     pub(crate) fn noted_in(mut records: impl Iterator<Item = RawRecord>) -> Self {
         if records.any(|record| record.key == NOTE) { Self::FromZero } else { Self::FromOne }
-    }
-
-    /// The numbering according to this node's copy. `ctdb` needs one also on a node that cannot join.
-    pub(crate) fn of_copy(libtdb: &Tdb, paths: &Paths) -> Self {
-        if paths.has_never_served() {
-            return Self::FromZero;
-        }
-        let files = paths.current().read_dir().into_iter().flatten().flatten();
-        let notes = files.filter(|file| file.file_name().to_string_lossy().starts_with(RESTORED));
-        let readable = notes.filter_map(|file| Contents::read(libtdb, &file.path()).ok());
-        Self::noted_in(readable.flat_map(|(_, contents)| contents.records))
     }
 
     pub(crate) fn pnn(self, node: NodeId) -> u32 {

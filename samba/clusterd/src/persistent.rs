@@ -186,6 +186,17 @@ pub(crate) fn create(paths: &Paths, directory: &Path) -> std::io::Result<()> {
     DirBuilder::new().mode(0o700).create(directory)
 }
 
+/// The numbering according to this node's copy. `ctdb` needs one also on a node that cannot join.
+pub(crate) fn numbering(libtdb: &Tdb, paths: &Paths) -> Numbering {
+    if paths.has_never_served() {
+        return Numbering::FromZero;
+    }
+    let files = paths.current().read_dir().into_iter().flatten().flatten();
+    let notes = files.filter(|file| file.file_name().to_string_lossy().starts_with(RESTORED));
+    let readable = notes.filter_map(|file| Contents::read(libtdb, &file.path()).ok());
+    Numbering::noted_in(readable.flat_map(|(_, contents)| contents.records))
+}
+
 /// Keeps an import and `clusterd` from replacing the current copy at the same time, until it is dropped.
 pub(crate) fn lock_current(paths: &Paths) -> std::io::Result<File> {
     let directory = File::open(&paths.data_dir)?;

@@ -35,7 +35,6 @@ use crate::Paths;
 use crate::connection::{Connection, Frames, codec};
 use crate::handshake::{Identity, Network};
 use crate::key::Key;
-use crate::numbering::Numbering;
 use crate::packet::{DatabaseId, check_name, database_id};
 use crate::persistent::{self, LocalCopy, Written};
 use crate::records::Records;
@@ -272,7 +271,7 @@ impl Server {
         };
         thread::Builder::new().name("databases".to_owned()).spawn(work)?;
         let libtdb = Tdb::load()?;
-        let numbering = Numbering::of_copy(&libtdb, &paths);
+        let numbering = persistent::numbering(&libtdb, &paths);
         let identity = Identity { node, instance: Instance(rand::random()), key: Arc::new(key), numbering };
         let started_at = SystemTime::now();
         let pnn = numbering.pnn(node);

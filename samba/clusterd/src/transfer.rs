@@ -1,5 +1,7 @@
 //! Import and export of persistent databases.
 
+pub(crate) mod due_import;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;
@@ -13,9 +15,8 @@ use samba::CtdbError;
 use samba::ctdb::Connection;
 use samba::tdb::{OpenFlags, RawRecord, Tdb, TdbFile};
 
-use crate::numbering::Numbering;
 use crate::persistent::{self, Contents};
-use crate::{Paths, due_import, packet};
+use crate::{Paths, packet};
 
 /// The timeout of one transaction. It may have to wait for the expulsion of a member.
 const TIMEOUT: Duration = Duration::from_secs(150);
@@ -221,7 +222,7 @@ pub fn has_joined(paths: &Paths) -> bool {
 pub fn serving_nodes(paths: &Paths) -> Vec<u64> {
     let nodes =
         Connection::open(&paths.samba_socket(), Duration::from_secs(2)).and_then(|mut it| it.node_map());
-    let numbering = Tdb::load().map(|libtdb| Numbering::of_copy(&libtdb, paths)).unwrap_or_default();
+    let numbering = Tdb::load().map(|libtdb| persistent::numbering(&libtdb, paths)).unwrap_or_default();
     let healthy = nodes.into_iter().flatten().filter(|node| node.is_healthy());
     healthy.map(|node| numbering.node(node.pnn.0).0).collect()
 }

@@ -845,7 +845,7 @@ async fn after_a_break_no_request_for_its_file_is_answered_until_a_majority_has_
     assert_eq!(ask(leader, 1, 3, [write()]).await, [Outcome::Updated]);
     assert!(has_unsynced_break());
 
-    let proposer = Proposer::new(Replica::of(node), owner(1), 4);
+    let proposer = Proposer::new(Arc::<RaftNode>::clone(node), Arc::default(), owner(1), 4);
     let applied = leader.read(State::applied).expect("it has entries");
     assert!(revocations::synced(leader, applied, Some(FileKey { inode: FILE.inode + 1, ..FILE })).await);
     assert!(has_unsynced_break(), "a request for another file has waited for the disks");

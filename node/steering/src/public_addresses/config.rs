@@ -10,7 +10,7 @@ use proto::pb::ops::v1 as pb;
 use serde::{Deserialize, Serialize};
 use statedb::{NodeId, PublicAddress, ShareName};
 
-use super::interface::InterfaceName;
+use super::interface_name::InterfaceName;
 
 /// An address to which clients connect.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]

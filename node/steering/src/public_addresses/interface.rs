@@ -1,7 +1,6 @@
 //! The client-facing network interface, and its addresses.
 
 use std::net::IpAddr;
-use std::str::FromStr;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -10,7 +9,6 @@ use ipnet::IpNet;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::LinkAddr;
-use serde::{Deserialize, Serialize};
 use tokio::process;
 use tokio::runtime::Builder;
 use tokio::sync::Semaphore;
@@ -24,35 +22,6 @@ const IP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Allows one `ip` process at a time. Otherwise a hung disk would block one more thread each second.
 static ONE_AT_A_TIME: Semaphore = Semaphore::const_new(1);
-
-/// The name of a network interface. It is safe as an argument of a command, and as a part of a path.
-#[derive(Clone, Debug, Display, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(try_from = "String")]
-pub struct InterfaceName(String);
-
-impl TryFrom<String> for InterfaceName {
-    type Error = String;
-
-    fn try_from(name: String) -> Result<Self, String> {
-        let is_valid = name.len() < libc::IFNAMSIZ
-            && name.starts_with(|first: char| first.is_ascii_alphanumeric())
-            && name.chars().all(|letter| letter.is_ascii_alphanumeric() || "._-".contains(letter));
-        if !is_valid {
-            return Err(format!(
-                "{name:?} is not the name of an interface, such as eth1 or bond0.20: see `ip link`"
-            ));
-        }
-        Ok(Self(name))
-    }
-}
-
-impl FromStr for InterfaceName {
-    type Err = String;
-
-    fn from_str(name: &str) -> Result<Self, String> {
-        name.to_owned().try_into()
-    }
-}
 
 /// The network interface of this machine for one public address.
 #[derive(Clone, Debug)]
@@ -241,6 +210,7 @@ impl Link {
 
 #[cfg(test)]
 mod tests {
+    use super::super::interface_name::InterfaceName;
     use super::*;
 
     #[test]

@@ -397,6 +397,7 @@ pub(super) fn records() -> Named<Record> {
     let assigned =
         DeletePending { arbiter: Arbiter::SmbCluster, state: DeleteState::Due(Some(OWNER)), ..pending() };
     let due = DeletePending { image: (*b"image").into(), state: DeleteState::Due(None), ..pending() };
+    let with_machine = statedb::FenceTarget { machine: target_change_with_tags().machine, ..fence_target() };
     let arming = Settings { mode: statedb::Mode::Arming, armed_at: 96, armed_nodes: 5, ..settings() };
     vec![
         ("meta", meta(0)),
@@ -417,6 +418,10 @@ pub(super) fn records() -> Named<Record> {
         (
             "node-fence-target",
             Record::Node(NodeId(2), Node { fence_target: Some(fence_target().into()), ..drained.clone() }),
+        ),
+        (
+            "node-fenced-machine",
+            Record::Node(NodeId(2), Node { fence_target: Some(with_machine.into()), ..drained.clone() }),
         ),
         ("node-sick", Record::Node(NodeId(2), Node { is_sick: true, ..drained.clone() })),
         ("node-down", Record::Node(NodeId(2), down)),

@@ -125,7 +125,7 @@ impl Server {
         let is_ready = self.sidecar.has_updated && self.sidecar.proposals.is_empty();
         let would_be_first = has_room && is_ready && self.sidecar.origin.is_none();
         self.sidecar.import_due =
-            if would_be_first { crate::due_import::reason(&self.databases.paths) } else { None };
+            if would_be_first { crate::transfer::due_import::reason(&self.databases.paths) } else { None };
         if let Some(reason) = &self.sidecar.import_due {
             return self.clients.refuse_early(IMPORT_TIMEOUT, reason);
         }
