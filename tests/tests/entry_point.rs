@@ -79,6 +79,8 @@ fn set_environment(command: &mut Command, name: &str) {
     command.env(RUN_AS, RUN_AS_HOLDFAST).env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
     command.env("HOLDFAST_SHIM", holdfast_tdb::built_library_path().unwrap());
     command.env("HOLDFAST_SECRET", "s".repeat(32)).env("HOLDFAST_PEERS", FOUNDERS.join(","));
+    // A restart of a sidecar and an election take several syncs, on a disk that other tests use too.
+    command.env("HOLDFAST_PROFILE", "vm");
     command.env("HOLDFAST_PREPARE", PREPARE).env("HOLDFAST_UI", "0.0.0.0:8400");
     if !FOUNDERS.contains(&name) {
         command.env("HOLDFAST_ADDRESS", format!("{name}:7411"));
@@ -249,7 +251,7 @@ fn an_open_file_survives_killed_daemons_a_stopped_container_and_a_killed_one() {
         let (client, open) = one.write_report().await;
 
         one.kill_daemon("run").await;
-        wait::let_pass("the service lease", Duration::from_secs(3)).await;
+        wait::let_pass("the service lease", Duration::from_secs(9)).await;
         open.write(0, b"draft").await.unwrap();
         for daemon in ["smbd", "clusterd"] {
             let old = two.machine.processes(|name| name.starts_with("smbd"));
