@@ -9,7 +9,13 @@ use harness::{
     process::ProcessGroup,
 };
 use node::{
-    cluster::{config::Peer, net::join},
+    cluster::{
+        config::Peer,
+        net::{
+            join,
+            pki::{Authority, node_certificate},
+        },
+    },
     config::Config,
     setup::{
         founding::{Founding, Template},
@@ -206,6 +212,85 @@ async fn an_interrupted_join_is_repeated_with_its_used_token() {
 }
 
 #[test]
+async fn a_replayed_request_gets_nothing_new() {
+    let first = Host::founder("");
+    let run = |arguments: &str| drop(first.run(arguments).unwrap());
+    let revoke = || Authority::beside(&first.path("tls")).revoke(&[node_certificate(3)]).unwrap();
+    let add_key =
+        || fs::write(first.path("clusterd.key"), [first.key().unwrap(), vec![7; 32]].concat()).unwrap();
+    let changes: [(_, &dyn Fn(), _); 3] = [
+        ("removed", &|| run("nodes remove 2"), "was used for node 2"),
+        ("revoked", &revoke, "was used for node 3"),
+        ("outdated", &add_key, "has changed since"),
+    ];
+    for (name, change, why) in changes {
+        let token = first.token("file-server");
+        let new = Host::new(name);
+        joining::join(&new.path("holdfast.toml"), &token, name.to_owned(), new.address.clone())
+            .await
+            .unwrap();
+        change();
+        let refusal = new.join(&token).unwrap_err();
+        assert!(refusal.contains(why), "{refusal}");
+    }
+    assert_eq!(first.documents("nodes list").len(), 3);
+}
+
+#[test]
+fn an_interrupted_init_is_repeated() {
+    let first = Host::new("first");
+    let init = format!("init --name first --address {}", first.address);
+    // The command fails at its first output, when it has written the files.
+    let full = fs::File::create("/dev/full").unwrap();
+    assert!(!first.command(&init).stdout(full).status().unwrap().success());
+    let key = first.key().unwrap();
+
+    assert!(first.run(&init).unwrap().contains("holdfast join voter."));
+    assert_eq!(first.key().unwrap(), key);
+    assert!(first.run(&init).unwrap_err().contains("a node already"));
+}
+
+#[test]
+fn init_refuses_the_databases_of_an_earlier_cluster() {
+    let first = Host::new("first");
+    let old = make_dir(&first.path("databases"));
+    std::os::unix::fs::symlink("copy", old.join("current")).unwrap();
+    let samba = format!("[samba]\nrun_dir = '/nonexistent'\n[samba.clusterd]\ndata_dir = {old:?}\n");
+    fs::write(first.path("holdfast.toml"), configuration(first.dir.path()) + &samba).unwrap();
+    let refusal = first.run("init --name first --address 127.0.0.1").unwrap_err();
+    assert!(refusal.contains("has the databases of a cluster"), "{refusal}");
+}
+
+#[test(Ci)]
+fn the_first_machine_is_restored_from_its_backup_and_admits_another() {
+    let mut first = Host::founder("");
+    let archives = tempfile::tempdir().unwrap();
+    let file = archives.path().join("first").display().to_string();
+    let warns =
+        || first.run(&format!("backup {file}.early")).unwrap_err().contains("no other node had joined");
+    wait::blocking_until!(warns(), "the backup of a cluster of one");
+    let mut others = ["second", "third"].map(Host::new);
+    for (host, role) in others.iter_mut().zip(["file-server", "voter"]) {
+        host.join(&first.token(role)).unwrap();
+        host.start();
+    }
+    first.until_all_vote(3);
+    others.iter().for_each(|host| host.until_all_vote(3));
+    first.run(&format!("backup {file}")).unwrap();
+
+    first.kill();
+    fs::remove_dir_all(first.dir.path()).unwrap();
+    first.run(&format!("restore {file}")).unwrap();
+    first.start();
+    first.until_all_vote(3);
+
+    let mut new = Host::new("new");
+    new.join(&first.token("file-server")).unwrap();
+    new.start();
+    assert_eq!(new.key().unwrap(), others[0].key().unwrap());
+}
+
+#[test]
 fn a_member_from_before_the_key_fetches_only_the_key() {
     let mut first = Host::founder("");
     let second = Host::new("second");
@@ -270,6 +355,7 @@ fn expected_nodes_get_their_ids_in_any_order() {
         Founding::plan(&first.path("holdfast.toml"), &Template::default(), peer(3, &first), initial);
     founding.unwrap().write().unwrap();
     first.start();
+    lowest.assert_refused(&first.token("voter"), "is expected as a file server");
     for (host, role, id) in
         [(&mut voter, "voter", 6), (&mut highest, "file-server", 5), (&mut lowest, "file-server", 1)]
     {

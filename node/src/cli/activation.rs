@@ -4,10 +4,10 @@
 //! plain `smbd`, so it is not started without that consent either. Each step that is not done is printed.
 
 use std::io::{self, IsTerminal};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
-use std::{env, fmt, fs};
+use std::{fmt, fs};
 
 use anyhow::{Context, ensure};
 use clap::Args;
@@ -49,9 +49,18 @@ pub(super) struct Consent {
     no_start: bool,
 }
 
+/// Which node of its cluster this one is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Position {
+    /// It brings the users and secrets.
+    First,
+    Later,
+}
+
 /// The steps that put this node into service.
 pub(super) struct Activation<'a> {
     config: &'a Config,
+    position: Position,
     /// Whether `clusterd` is configured, and CTDB still serves in its place.
     pub(super) ctdb_serves: bool,
     steps: Vec<Step>,
@@ -90,11 +99,17 @@ const ENABLE: Step = Step::StartHoldfast("enable --now holdfast");
 
 impl<'a> Activation<'a> {
     /// Examines Samba, shows the lines that it lacks, and asks a terminal for consent. Changes nothing.
-    pub(super) fn plan(config: &'a Config, site: &Site, consent: &Consent) -> anyhow::Result<Self> {
+    pub(super) fn plan(
+        config: &'a Config,
+        site: &Site,
+        position: Position,
+        consent: &Consent,
+    ) -> anyhow::Result<Self> {
         let has_units =
             config.path == Path::new(PACKAGED_CONFIG) && Path::new("/run/systemd/system").exists();
         let mut this = Self {
             config,
+            position,
             ctdb_serves: false,
             steps: vec![ENABLE],
             lines: Vec::new(),
@@ -113,12 +128,20 @@ impl<'a> Activation<'a> {
             })
             .ok();
         let uses_other_daemon = |conf: &SambaConfig| {
-            let has_socket =
-                conf.clustering.as_ref().is_some_and(|clustering| clustering.ctdbd_socket.exists());
-            has_socket && samba.clustering_problem(conf).is_some()
+            // The first node must not bring its local databases in the place of those of a stopped CTDB.
+            let is_clustered = conf
+                .clustering
+                .as_ref()
+                .is_some_and(|clustering| position == Position::First || clustering.ctdbd_socket.exists());
+            is_clustered && samba.clustering_problem(conf).is_some()
         };
-        this.ctdb_serves =
-            samba.clusterd.is_some() && (is_active("ctdb") || conf.as_ref().is_some_and(uses_other_daemon));
+        ensure!(
+            !site.ctdb_serves || conf.as_ref().is_none_or(|conf| conf.clustering.is_some()),
+            "the cluster still uses CTDB, and {file} does not: let this machine join after the change in {}",
+            from_ctdb::GUIDE
+        );
+        this.ctdb_serves = samba.clusterd.is_some()
+            && (site.ctdb_serves || is_active("ctdb") || conf.as_ref().is_some_and(uses_other_daemon));
         this.lines =
             conf.iter().flat_map(|conf| smb_conf::missing(samba, conf, site, this.ctdb_serves)).collect();
         if !this.lines.is_empty() {
@@ -152,11 +175,12 @@ impl<'a> Activation<'a> {
         }
         let has_clusterd = self.config.clusterd().is_ok();
         let nmbd = if smbd == "smbd" { "nmbd" } else { "nmb" };
-        let mut units =
-            Vec::from_iter(["winbind", nmbd].into_iter().filter(|unit| has_clusterd && is_active(unit)));
+        // An earlier attempt may have stopped them.
+        let is_used = |unit: &&str| has_clusterd && (is_active(unit) || is_enabled(unit));
+        let mut units = Vec::from_iter(["winbind", nmbd].into_iter().filter(is_used));
         let pid = conf.and_then(|conf| running::pid_in(&conf.pid_directory));
         let smbd_runs = is_active(smbd) || pid.is_some_and(|pid| !matches!(RunningSmbd::of(pid), Ok(None)));
-        let runs = smbd_runs || !units.is_empty();
+        let runs = smbd_runs || units.iter().copied().any(is_active);
         // A server that gets its machine account from the cluster could not run winbindd so far.
         if has_clusterd && conf.is_some_and(|conf| conf.domain.is_some()) && !units.contains(&"winbind") {
             units.push("winbind");
@@ -165,21 +189,26 @@ impl<'a> Activation<'a> {
         let units = units.join(" ");
 
         let mut steps = Vec::from_iter(runs.then(|| Step::ControlSamba(format!("stop {units}"))));
-        steps.extend([Step::WriteSmbConf, ENABLE]);
-        let is_first = self.config.cluster.id.is_none();
-        if let Some(conf) =
-            conf.filter(|conf| has_clusterd && is_first && conf.private_dir.join("secrets.tdb").exists())
-        {
+        // The import comes first, so that no interruption lets Samba start with empty databases.
+        if let Some(conf) = conf.filter(|conf| self.must_import(conf)) {
             steps.push(Step::Import(["state directory", "private dir"].map(|option| conf.global(option))));
         }
-        steps.push(Step::ControlSamba(format!("start {units}")));
+        steps.extend([Step::WriteSmbConf, ENABLE, Step::ControlSamba(format!("start {units}"))]);
         steps
+    }
+
+    fn must_import(&self, conf: &SambaConfig) -> bool {
+        let Ok((paths, _)) = self.config.clusterd() else { return false };
+        // Once Samba uses the cluster's databases, its own ones are outdated.
+        let has_changed = conf.clustering.is_some() && !matches!(clusterd::backup::current(&paths), Ok(None));
+        self.position == Position::First && !has_changed && conf.private_dir.join("secrets.tdb").exists()
     }
 
     fn is_allowed(&self, step: &Step) -> bool {
         match step {
             Step::WriteSmbConf => self.may_write,
-            Step::StartHoldfast(_) | Step::Import(_) => self.may_start,
+            Step::Import(_) => self.may_start || self.may_write,
+            Step::StartHoldfast(_) => self.may_start,
             Step::ControlSamba(_) => self.may_start && self.may_restart,
         }
     }
@@ -202,6 +231,7 @@ impl<'a> Activation<'a> {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         let mut left = &self.steps[..];
         let mut result = Ok(());
+        let mut undrain = None;
         while let Some((step, later)) = left.split_first().filter(|(step, _)| self.is_allowed(step)) {
             result = ask(self.perform(step));
             if result.is_err() {
@@ -209,13 +239,20 @@ impl<'a> Activation<'a> {
             }
             print(&format!("Done: {step}"))?;
             left = later;
+            if *step == ENABLE && ask(self.needs_undrain()).unwrap_or(false) {
+                undrain = Some(format!("holdfast nodes undrain {}", self.config.node.id));
+                break;
+            }
         }
         if result.is_ok() && self.may_start {
             result = ask(wait_for(async || self.votes().await));
-            self.print_findings()?;
+            if undrain.is_none() {
+                self.print_findings()?;
+            }
         }
         if !left.is_empty() {
-            let steps = String::from_iter(left.iter().map(|step| format!("    {}\n", self.by_hand(step))));
+            let steps = undrain.into_iter().chain(left.iter().map(|step| self.by_hand(step)));
+            let steps = String::from_iter(steps.map(|step| format!("    {step}\n")));
             print(&format!("\nStill to do on this machine:\n\n{steps}"))?;
         }
         if self.ctdb_serves {
@@ -251,19 +288,9 @@ impl<'a> Activation<'a> {
                 wait_for(async || self.has_caught_up().await).await
             }
             Step::ControlSamba(arguments) => systemctl(arguments).await,
-            Step::Import([state, private]) => {
-                let holdfast = env::current_exe()?.display().to_string();
-                let words = [
-                    &holdfast,
-                    "databases",
-                    "import",
-                    "--config",
-                    PACKAGED_CONFIG,
-                    "--replace",
-                    state,
-                    private,
-                ];
-                program::stdout_of(&words, "", STEP_TIMEOUT).await.map(drop)
+            Step::Import(dirs) => {
+                let (paths, _) = self.config.clusterd()?;
+                clusterd::transfer::import(&paths, &dirs.each_ref().map(PathBuf::from), true).map(drop)
             }
         }
     }
@@ -284,9 +311,19 @@ impl<'a> Activation<'a> {
         );
         node.answer(node.ops().settings(SettingsRequest {}).await)?;
         if let Some((paths, _)) = self.config.clusterd().ok().filter(|_| !self.ctdb_serves) {
-            ensure!(clusterd::transfer::has_joined(&paths), "its clusterd does not serve");
+            ensure!(
+                self.needs_undrain().await? || clusterd::transfer::has_joined(&paths),
+                "its clusterd does not serve"
+            );
         }
         Ok(())
+    }
+
+    /// A replacement inherits the drain of its id, and `clusterd` does not serve on a drained node.
+    async fn needs_undrain(&self) -> anyhow::Result<bool> {
+        let status = connect_to_socket(&self.config.node.operator_socket).await?.status().await?;
+        let own = status.nodes.iter().find(|node| node.node_id == status.node_id);
+        Ok(self.config.clusterd().is_ok() && own.is_some_and(|node| node.drain.is_some()))
     }
 
     async fn votes(&self) -> anyhow::Result<()> {
@@ -352,6 +389,11 @@ fn is_active(unit: &str) -> bool {
         .args(["is-active", unit])
         .output()
         .is_ok_and(|ended| ended.stdout.starts_with(b"activ"))
+}
+
+fn is_enabled(unit: &str) -> bool {
+    let ended = Command::new("systemctl").args(["is-enabled", unit]).output();
+    ended.is_ok_and(|ended| ended.stdout.starts_with(b"enabled"))
 }
 
 /// Whether somebody can answer a question.

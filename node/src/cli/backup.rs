@@ -12,9 +12,11 @@ use std::path::{Path, PathBuf, absolute};
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use cluster::net::pki::{Authority, PKI_DIR};
+use cluster::net::access::Role;
+use cluster::net::pki::{Authority, Issued, PKI_DIR, node_certificate};
 use cluster::raft::backup as state;
 use daemon::config::Config;
+use daemon::setup::tokens;
 use proto::pb::ops::v1::BackupRequest;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -81,6 +83,14 @@ pub(super) fn run(backup: &Backup) -> anyhow::Result<()> {
     collected.add_configuration(&config_file, &config)?;
     let has_settings = collected.add_state(&config)?;
     let databases = collected.add_databases(&config)?;
+    let authority = Authority::beside(&config.node.tls);
+    let has_ca = !config.node.plain_text && authority.has_key();
+    let own = node_certificate(config.node.id);
+    let is_of_other_node = |issued: &Issued| issued.name.role == Role::Node && issued.name != own;
+    if has_ca && authority.list().is_ok_and(|issued| !issued.iter().any(is_of_other_node)) {
+        let warning = "no other node had joined: only a backup from after the last join knows all nodes";
+        collected.warnings.push(warning.to_owned());
+    }
     let manifest = Manifest {
         format: FORMAT,
         unix_ms: support::os::unix_ms(),
@@ -89,7 +99,7 @@ pub(super) fn run(backup: &Backup) -> anyhow::Result<()> {
         data_dir: absolute(&config.node.data_dir)?,
         operator_socket: absolute(&config.node.operator_socket)?,
         databases,
-        has_ca: !config.node.plain_text && Authority::beside(&config.node.tls).has_key(),
+        has_ca,
         has_key: config.key_file().exists(),
         has_settings,
         warnings: collected.warnings,
@@ -145,7 +155,7 @@ impl Collected {
         skipped.extend(node.memory_dir.clone());
         skipped.extend(config.lease_page());
         // A token that is used or revoked after the backup would be valid again.
-        skipped.push(node.tls.with_file_name(PKI_DIR).join("tokens"));
+        skipped.push(node.tls.with_file_name(PKI_DIR).join(tokens::DIR));
         skipped.extend(samba.as_ref().map(|samba| samba.run_dir.clone()));
         skipped.extend(config.clusterd().ok().map(|(paths, _)| paths.data_dir));
         let skipped = skipped.iter().map(absolute).collect::<Result<Vec<_>, _>>()?;

@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use clap::{Args, ValueEnum};
 use cluster::config::{Peer, Profile};
 use daemon::config::Config;
-use daemon::setup::founding::{Founding, SAMPLE, Template, Topology};
+use daemon::setup::founding::{self, Founding, SAMPLE, Template, Topology};
 use daemon::setup::node_file::{Initial, Role};
 use daemon::setup::tokens::{self, Terms, Tokens};
 use proto::pb::join::v1::Site;
@@ -15,7 +15,7 @@ use steering::public_addresses::{PublicAddressConfig, check_is_unused};
 use storage::config::{StorageKind, decisive, recognise, section};
 use support::mounts::Mounts;
 
-use super::activation::{Activation, Consent, is_interactive};
+use super::activation::{Activation, Consent, Position, is_interactive};
 use super::connect::ask;
 use super::local_shares::LocalShares;
 use super::machine::{self, Machine};
@@ -59,6 +59,9 @@ pub(super) struct Init {
 }
 
 pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
+    if let Some(site) = founding::unfinished(&init.machine.config)? {
+        return resume(&init, &site);
+    }
     let mut expected_nodes = Vec::new();
     let name = init.machine.name()?;
     let own = if init.from_ctdb {
@@ -70,7 +73,6 @@ pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
     } else {
         Peer { id: 1, name, address: init.machine.address(machine::only_address)? }
     };
-    let file_servers = u32::try_from(expected_nodes.len())?.max(1);
     let template = if init.machine.config.exists() { Template::default() } else { init.examine()? };
     let initial = Initial {
         observe: init.observe,
@@ -88,23 +90,40 @@ pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
         observes: config.observes_at_first(),
         has_public_addresses: !config.cluster.public_addresses.is_empty(),
         shares_opens: init.topology != Some(Topology::ActivePassive),
+        ctdb_serves: init.from_ctdb,
         ..Site::default()
     };
-    let activation = Activation::plan(config, &site, &init.consent)?;
+    let activation = Activation::plan(config, &site, Position::First, &init.consent)?;
     ensure!(
         init.from_ctdb || !activation.ctdb_serves,
-        "CTDB runs here, so nothing was written: give --from-ctdb, or --topology unchanged"
+        "this Samba uses CTDB, so nothing was written: give --from-ctdb, or --topology unchanged. If CTDB is gone, remove `clustering` from smb.conf"
     );
     activation.require_consent().context("nothing was written")?;
 
     founding.write()?;
+    founding::begin(&config.path, &site)?;
     let Peer { id, name, address } = own;
     print(&format!("{name} ({address}) is node {id} of the new cluster {:?}.", config.cluster.name))?;
-    let invitation = invitation(config, file_servers)?;
+    activate(config, &site, &activation)
+}
+
+fn resume(init: &Init, site: &Site) -> anyhow::Result<()> {
+    let config = Config::load(&init.machine.config)?;
+    init.require_to_fit(&config)?;
+    print("An earlier `holdfast init` has not finished. This one goes on with the settings of that one.")?;
+    let activation = Activation::plan(&config, site, Position::First, &init.consent)?;
+    activation.require_consent()?;
+    activate(&config, site, &activation)
+}
+
+fn activate(config: &Config, site: &Site, activation: &Activation<'_>) -> anyhow::Result<()> {
+    let expected = if site.ctdb_serves { from_ctdb::nodes()?.len().saturating_sub(1) } else { 0 };
+    let invitation = invitation(config, u32::try_from(expected)?.max(1))?;
     let activated = activation.run();
     // Also after a failure, because the cluster exists.
     print(&invitation)?;
-    activated
+    activated.context("the setup is incomplete: remove the cause, and repeat the command")?;
+    founding::finish(&config.path)
 }
 
 impl Init {
@@ -186,7 +205,7 @@ fn invitation(config: &Config, file_servers: u32) -> anyhow::Result<String> {
         anyhow::Ok(token::command(&token))
     };
     Ok(format!(
-        "\nA failover needs three nodes. On {} file server, run:\n\n    {}\n\nOn a machine that only votes, run:\n\n    {}\n\nKeep the tokens secret. They expire in a day. `holdfast token create` makes one for another machine.\nOnly this machine can admit others, so back it up.\n",
+        "\nA failover needs three nodes. On {} file server, run:\n\n    {}\n\nOn a machine that only votes, run:\n\n    {}\n\nKeep the tokens secret. They expire in a day. `holdfast token create` makes one for another machine.\nOnly this machine can admit others. After the last one has joined, run `holdfast backup` here.\n",
         if file_servers == 1 { "the second" } else { "each other" },
         command(Role::FileServer, file_servers)?,
         command(Role::Voter, 1)?,

@@ -6,7 +6,7 @@ use daemon::config::Config;
 use daemon::setup::joining;
 use proto::join::Token;
 
-use super::activation::{Activation, Consent};
+use super::activation::{Activation, Consent, Position};
 use super::connect::ask;
 use super::from_ctdb;
 use super::machine::{self, Machine};
@@ -47,7 +47,7 @@ pub(super) fn run(Join { token, machine, consent }: &Join) -> anyhow::Result<()>
     if joined.has_other_configuration {
         print(&format!("{} was kept. It differs from that of {}.", path.display(), token.address))?;
     }
-    let activation = Activation::plan(config, &joined.site, consent)?;
+    let activation = Activation::plan(config, &joined.site, Position::Later, consent)?;
     activation.require_consent().context("Holdfast was not started")?;
     activation.run()?;
     joining::finish(path)

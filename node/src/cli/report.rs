@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use support::program::stdout_of;
 
 use self::filter::Filter;
+use super::addresses::with_saved_list;
 use super::archive::{Archive, Entry};
 use super::connect::{Connection, ask, connect_to_socket};
 use super::findings::Findings;
@@ -127,8 +128,9 @@ impl Parts {
         Ok(())
     }
 
-    async fn add_samba(&mut self, Config { cluster, samba, .. }: Config) {
-        let Some(samba) = samba else { return };
+    async fn add_samba(&mut self, config: Config) {
+        let cluster = with_saved_list(&config);
+        let Some(samba) = config.samba else { return };
         let version = stdout_of(&[&samba.smbd.to_string_lossy(), "--version"], "", TIMEOUT).await;
         self.add_document("samba.json", version.map(|version| json!({ "version": version.trim() })));
         let testparm = samba.testparm.display().to_string();

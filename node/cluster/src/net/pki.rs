@@ -7,6 +7,7 @@
 //!  issued/, revoked/    every certificate that the CA has signed, without its key
 //!  issued/node-2.newest the owner's newest public key. Certificates for older keys are not extended.
 //!  tokens/              the hashes of the join tokens
+//!  reserved/            an empty file for each id that only a file server may get
 //! ```
 
 use std::collections::BTreeSet;

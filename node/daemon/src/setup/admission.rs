@@ -29,9 +29,10 @@ use toml::{Table, Value};
 use tonic::{Code, Status};
 use tracing::warn;
 
+use super::founding::reservation;
 use super::node_file::NodeFile;
 use super::read;
-use super::tokens::Tokens;
+use super::tokens::{ADVICE, Tokens};
 use crate::api::parts::Parts;
 use crate::config::Config;
 
@@ -126,9 +127,11 @@ impl Admission {
         let who = format!("token {}", token.id());
         let is_file_server = request.is_file_server;
         let grant = if is_file_server { self.blocking(grant_with_key).await? } else { Grant::default() };
+        let key = grant.key.clone();
+        let earlier_id = token.earlier_id(&request, &key)?;
         let Some(applicant) = request.applicant.clone() else {
             ensure!(is_file_server, "a voter does not get the key of the file servers");
-            self.blocking(move |config| Tokens::of(config)?.spend(&request)).await?;
+            self.blocking(move |config| Tokens::of(config)?.spend(&request, None, &key)).await?;
             audit::changing(&who, "a request for the key of the file servers", "sent");
             return Ok(grant);
         };
@@ -143,17 +146,21 @@ impl Admission {
             ..Site::default()
         };
         let common = self.blocking(move |config| common_welcome(config, site, is_file_server)).await?;
-        let node_id = match token.terms.replaces {
-            Some(id) => self.replace(id, &applicant).await?,
-            None => self.add(&applicant).await?,
+        let node_id = match (earlier_id, token.terms.replaces) {
+            (Some(id), _) => self.repeat(id, &applicant).await?,
+            (None, Some(id)) => self.replace(id, &applicant).await?,
+            (None, None) => self.add(&applicant, is_file_server).await?,
         };
         let Applicant { name, address, public_key } = applicant;
         let result = format!("node_id={node_id} name={name} address={address} file_server={is_file_server}");
         let members = self.raft.members();
         let nodes = nodes_with(&members, Peer { id: node_id, name, address })?;
         let certificate = self.blocking(move |config| {
-            Tokens::of(config)?.spend(&request)?;
-            Authority::beside(&config.node.tls).certify(&node_certificate(node_id), public_key)
+            let authority = Authority::beside(&config.node.tls);
+            let certificate = authority.certify(&node_certificate(node_id), public_key)?;
+            // Last, because a repetition needs the certificate's record. Nothing is sent if this fails.
+            Tokens::of(config)?.spend(&request, Some(node_id), &key)?;
+            Ok(certificate)
         });
         let welcome = Welcome {
             node_id,
@@ -166,8 +173,18 @@ impl Admission {
         Ok(Grant { welcome: Some(welcome), ..grant })
     }
 
+    /// Checks that a machine still has the id which its request has got before.
+    async fn repeat(&self, id: u64, applicant: &Applicant) -> anyhow::Result<u64> {
+        let is_member = self.raft.members().get(id).is_some();
+        ensure!(
+            is_member && self.holder(id, applicant).await? == Holder::ThisKey,
+            "the token was used for node {id}, which was removed, replaced or revoked since: {ADVICE}"
+        );
+        Ok(id)
+    }
+
     /// The id for a new machine: that of its earlier attempt, one that waits for its address, or a new one.
-    async fn add(&self, applicant: &Applicant) -> anyhow::Result<u64> {
+    async fn add(&self, applicant: &Applicant, is_file_server: bool) -> anyhow::Result<u64> {
         let Applicant { name, address, .. } = applicant.clone();
         let members = self.raft.members();
         let listed = members.entries().find(|node| node.address == address);
@@ -178,6 +195,12 @@ impl Admission {
                 membership::change_nodes(&self.raft, request).await.map_err(refusal_of)?.node_id
             }
         };
+        let is_reserved = self.blocking(move |config| Ok(reservation(config, id).try_exists()?)).await?;
+        ensure!(
+            is_file_server || !is_reserved,
+            "node {id} at {} is expected as a file server: use a token for a file server",
+            applicant.address
+        );
         let is_new = members.get(id).is_none_or(|member| member.standing == Standing::Joining);
         match self.holder(id, applicant).await? {
             Holder::ThisKey => Ok(id),
@@ -252,10 +275,12 @@ fn grant_with_key(config: &Config) -> anyhow::Result<Grant> {
 /// The part of a welcome that is the same for all machines of a role.
 fn common_welcome(config: &Config, mut site: Site, is_file_server: bool) -> anyhow::Result<Welcome> {
     if let Some(samba) = config.samba.as_ref().filter(|samba| is_file_server && samba.clusterd.is_some()) {
-        let conf = samba::config::SambaConfig::read_quickly(&samba.testparm, &samba.smb_conf)?;
+        let conf = samba::config::SambaConfig::read_quickly(&samba.testparm, &samba.smb_conf)?
+            .with_defaults_of(&samba.smbd)?;
         ensure!(conf.clustering.is_some(), "its smb.conf lacks the lines that `holdfast init` has shown");
         site.netbios_name = conf.global("netbios name");
         site.shares_opens = conf.shares_opens();
+        site.ctdb_serves = samba.clustering_problem(&conf).is_some();
     }
     let authority = Authority::beside(&config.node.tls);
     Ok(Welcome {

@@ -1,12 +1,14 @@
 //! Writes the files of the first node of a cluster. Existing files are never overwritten.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context, bail, ensure};
 use cluster::config::Peer;
 use cluster::net::pki::{Authority, VALID_FOR, node_certificate};
+use prost::Message;
+use proto::pb::join::v1::Site;
 use support::config::Problems;
 
 use super::node_file::{Initial, NodeFile, Role};
@@ -130,6 +132,13 @@ impl Founding {
             "{} has the data of a cluster, so nothing was written. If that cluster is gone, empty the directory",
             config.node.data_dir.display()
         );
+        if let Ok((paths, _)) = config.clusterd() {
+            ensure!(
+                clusterd::backup::current(&paths)?.is_none(),
+                "{} has the databases of a cluster, so nothing was written. If that cluster is gone, move the directory away",
+                paths.data_dir.display()
+            );
+        }
         for path in [&config.node.tls, authority.dir(), &config.key_file()] {
             if path.exists() {
                 bail!(
@@ -155,6 +164,9 @@ impl Founding {
         let tls = &config.node.tls;
         let authority = Authority::beside(tls);
         authority.init()?;
+        for node in self.node_file.initial.iter().flat_map(|initial| &initial.expected_nodes) {
+            write(&reservation(config, node.id), "", Readers::Owner)?;
+        }
         let files = authority.issue(&node_certificate(config.node.id), SystemTime::now() + VALID_FOR)?;
         fs::rename(files, tls).with_context(|| format!("cannot create {}", tls.display()))?;
         make_key(&config.key_file())?;
@@ -162,6 +174,48 @@ impl Founding {
         // Last, because no sidecar starts without it.
         self.node_file.save(&config.path)
     }
+}
+
+/// The file that reserves an id for a file server. It is with the CA, because the leader may be a voter.
+pub(super) fn reservation(config: &Config, id: u64) -> PathBuf {
+    Authority::beside(&config.node.tls).dir().join(format!("reserved/{id}"))
+}
+
+/// Notes that the first node, with its configuration at `path`, has still to be put into service.
+///
+/// # Errors
+///
+/// If the note cannot be written.
+pub fn begin(path: &Path, site: &Site) -> anyhow::Result<()> {
+    write(&note(path), site.encode_to_vec(), Readers::Owner)
+}
+
+/// What was given to [`begin`], until [`finish`].
+///
+/// # Errors
+///
+/// If the note cannot be read.
+pub fn unfinished(path: &Path) -> anyhow::Result<Option<Site>> {
+    let note = note(path);
+    if !note.exists() || !joining::is_member(path)? {
+        return Ok(None);
+    }
+    let bytes = fs::read(&note).with_context(|| format!("cannot read {}", note.display()))?;
+    Site::decode(&*bytes).map(Some).with_context(|| format!("{} is damaged: delete it", note.display()))
+}
+
+/// Notes that the first node has started.
+///
+/// # Errors
+///
+/// If the note cannot be removed.
+pub fn finish(path: &Path) -> anyhow::Result<()> {
+    let note = note(path);
+    fs::remove_file(&note).with_context(|| format!("cannot remove {}", note.display()))
+}
+
+fn note(path: &Path) -> PathBuf {
+    path.with_file_name("init.unfinished")
 }
 
 #[cfg(test)]

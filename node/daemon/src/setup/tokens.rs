@@ -3,7 +3,7 @@
 //! They are not in the Raft log, where a voter could forge one. Only the hash of a secret is stored. A
 //! revocation is a file of its own, so that the sidecar cannot overwrite it while it records a use.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -25,10 +25,13 @@ use crate::config::Config;
 /// How long a token is valid by default.
 pub const VALID_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// The directory of the tokens, in that of the CA.
+pub const DIR: &str = "tokens";
+
 /// The id of a token is this many digits of the hash of its secret.
 const ID_LEN: usize = 12;
 
-const ADVICE: &str = "make a new one with `holdfast token create`";
+pub(super) const ADVICE: &str = "make a new one with `holdfast token create`";
 
 /// The tokens at the node with the CA. All methods block.
 #[derive(Debug)]
@@ -54,12 +57,20 @@ pub struct Record {
     secret_hash: String,
     /// Unix time in milliseconds.
     pub expires_at_ms: u64,
-    /// The hash of each granted request.
-    granted: BTreeSet<String>,
+    /// By the hash of the request.
+    granted: BTreeMap<String, Granted>,
     /// What the token allows.
     pub terms: Terms,
     #[serde(skip)]
     is_revoked: bool,
+}
+
+/// What a request has got. Its repetition gets nothing else.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+struct Granted {
+    /// `None` if it has only asked for the key.
+    node_id: Option<u64>,
+    key_hash: String,
 }
 
 /// Whether another machine can join with a token.
@@ -87,6 +98,17 @@ impl Record {
     #[must_use]
     pub fn used(&self) -> usize {
         self.granted.len()
+    }
+
+    /// The id that this request has got before. Fails if it has got another key than `key` then.
+    pub(super) fn earlier_id(&self, request: &Request, key: &[u8]) -> anyhow::Result<Option<u64>> {
+        let Some(granted) = self.granted.get(&hash_of_request(request)) else { return Ok(None) };
+        ensure!(
+            granted.key_hash == hash(key),
+            "the key of the file servers has changed since the token {} was used: {ADVICE}",
+            self.id()
+        );
+        Ok(granted.node_id)
     }
 
     /// Its state now.
@@ -141,7 +163,7 @@ impl<'a> Tokens<'a> {
         let record = Record {
             secret_hash: hash(&token.secret.0),
             expires_at_ms: unix_ms().saturating_add(valid_for.as_millis().try_into()?),
-            granted: BTreeSet::new(),
+            granted: BTreeMap::new(),
             terms,
             is_revoked: false,
         };
@@ -203,7 +225,7 @@ impl<'a> Tokens<'a> {
         match record.state() {
             TokenState::Revoked => bail!("the token {id} was revoked: {ADVICE}"),
             TokenState::Expired => bail!("the token {id} has expired: {ADVICE}"),
-            TokenState::Used if !record.granted.contains(&hash_of_request(request)) => {
+            TokenState::Used if !record.granted.contains_key(&hash_of_request(request)) => {
                 bail!("the token {id} was used already: {ADVICE}")
             }
             TokenState::Used | TokenState::Valid => {}
@@ -215,9 +237,9 @@ impl<'a> Tokens<'a> {
     }
 
     /// Verifies a request, and counts it against its token. Idempotent. Calls must not overlap.
-    pub(super) fn spend(&self, request: &Request) -> anyhow::Result<()> {
+    pub(super) fn spend(&self, request: &Request, node_id: Option<u64>, key: &[u8]) -> anyhow::Result<()> {
         let mut record = self.verify(request)?;
-        record.granted.insert(hash_of_request(request));
+        record.granted.insert(hash_of_request(request), Granted { node_id, key_hash: hash(key) });
         self.save(&record)
     }
 
@@ -236,7 +258,7 @@ impl<'a> Tokens<'a> {
     }
 
     fn dir(&self) -> PathBuf {
-        self.authority.dir().join("tokens")
+        self.authority.dir().join(DIR)
     }
 
     fn file(&self, id: &str, extension: &str) -> PathBuf {
