@@ -6,5 +6,5 @@
 
 pub mod cli;
 
-pub use daemon::{config, setup, telemetry};
+pub use daemon::{config, node_file, setup, telemetry};
 pub use {cluster, smbd, steering, support};

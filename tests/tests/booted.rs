@@ -130,8 +130,9 @@ impl Machine {
         self.until_status_is(&[1, 2], texts)
     }
 
+    /// Waits until `holdfast status` has one of these exit codes, and prints all these texts.
     #[track_caller]
-    fn until_status_is(&self, codes: &[i32], texts: &[&str]) -> String {
+    pub(crate) fn until_status_is(&self, codes: &[i32], texts: &[&str]) -> String {
         wait::blocking_until!(
             {
                 let ended = self.output("holdfast status 2>&1");

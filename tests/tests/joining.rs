@@ -17,10 +17,10 @@ use node::{
         },
     },
     config::Config,
+    node_file::Initial,
     setup::{
         founding::{Founding, Template},
         joining,
-        node_file::Initial,
     },
 };
 use prost::Message;

@@ -18,7 +18,7 @@ use steering::public_addresses::{self, PublicAddressConfig};
 use storage::config::StorageConfig;
 use support::config::{Problems, is_loopback, too_long_for_a_socket};
 
-use crate::setup::node_file::{Initial, NodeFile, Role};
+use crate::node_file::{Initial, NodeFile, Role};
 use crate::telemetry::{self, LogFormat};
 
 /// The configuration file of a node.

@@ -5,6 +5,8 @@
 
 pub mod api;
 pub mod config;
+mod files;
+pub mod node_file;
 pub mod setup;
 pub mod telemetry;
 

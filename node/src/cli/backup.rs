@@ -87,7 +87,11 @@ pub(super) fn run(backup: &Backup) -> anyhow::Result<()> {
     let has_ca = !config.node.plain_text && authority.has_key();
     let own = node_certificate(config.node.id);
     let is_of_other_node = |issued: &Issued| issued.name.role == Role::Node && issued.name != own;
-    if has_ca && authority.list().is_ok_and(|issued| !issued.iter().any(is_of_other_node)) {
+    // Each container issues its own certificate.
+    if has_ca
+        && !super::container::is_inside()
+        && authority.list().is_ok_and(|issued| !issued.iter().any(is_of_other_node))
+    {
         let warning = "no other node had joined: only a backup from after the last join knows all nodes";
         collected.warnings.push(warning.to_owned());
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
 use daemon::config::Config;
-use daemon::setup::node_file::Role;
+use daemon::node_file::Role;
 use daemon::setup::tokens::{Record, Terms, Tokens, VALID_FOR};
 use proto::join;
 use serde_json::{Value, json};

@@ -99,8 +99,10 @@ fn the_guide_leads_from_a_running_ctdb_and_back() {
         wait::until!(files2.output("ctdb nodestatus").status.code() == Some(36), "a stopped node");
         assert!(!files2.output("ctdb enable").status.success());
         files1.until_healthy();
-        files1.run("holdfast nodes undrain files2; net conf addshare meanwhile /tmp");
-        wait::until!(files1.run("holdfast status || true").contains("handle is protected"), "its return");
+        files1.run(
+            "holdfast nodes undrain files2; mkdir meanwhile; net conf addshare meanwhile $PWD/meanwhile",
+        );
+        files1.until_status_is(&[0, 1], &["Every durable handle is protected"]);
         update_samba("With clusterd", &machines);
 
         let (client, back) = (with_password("meanwhile"), steps("from-ctdb.md", "Go back"));

@@ -30,11 +30,11 @@ use tonic::{Code, Status};
 use tracing::warn;
 
 use super::founding::reservation;
-use super::node_file::NodeFile;
-use super::read;
 use super::tokens::{ADVICE, Tokens};
 use crate::api::parts::Parts;
 use crate::config::Config;
+use crate::files::read;
+use crate::node_file::NodeFile;
 
 /// How often the membership is compared with `node.toml`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -11,9 +11,10 @@ use prost::Message;
 use proto::pb::join::v1::Site;
 use support::config::Problems;
 
-use super::node_file::{Initial, NodeFile, Role};
-use super::{Readers, joining, make_key, read_if_there, write};
+use super::joining;
 use crate::config::Config;
+use crate::files::{Readers, make_key, read_if_there, write};
+use crate::node_file::{Initial, NodeFile, Role};
 
 /// The sample configuration. Its comments explain every setting.
 pub const SAMPLE: &str = include_str!("../../../../deploy/holdfast.toml");

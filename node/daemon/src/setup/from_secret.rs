@@ -19,9 +19,9 @@ use storage::config::StorageKind;
 use toml::{Table, Value};
 
 use super::founding::{SAMPLE, Topology};
-use super::node_file::NodeFile;
-use super::{Readers, read_if_there, write};
 use crate::config::Config;
+use crate::files::{Readers, read_if_there, write};
+use crate::node_file::NodeFile;
 
 /// The fewest characters of a secret. Everybody who reaches a node's port can test guesses offline.
 const SECRET_LEN_MIN: usize = 32;
@@ -274,7 +274,7 @@ mod tests {
     use cluster::net::tls::CA_FILE;
 
     use super::*;
-    use crate::setup::node_file;
+    use crate::node_file;
 
     fn install(dir: &Path, letter: &str, cluster_id: Option<&str>) -> anyhow::Result<Config> {
         let settings = Settings {

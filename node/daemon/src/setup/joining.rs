@@ -17,9 +17,9 @@ use proto::join::{Applicant, Refusal, Request, Secret, Token};
 use proto::pb::join::v1::{Grant, Node, Site};
 use tokio::time::sleep;
 
-use super::node_file::{NodeFile, Role};
-use super::{Readers, read, read_if_there, write};
 use crate::config::Config;
+use crate::files::{Readers, read, read_if_there, write};
+use crate::node_file::{NodeFile, Role};
 
 /// How long a request is repeated while the cluster forms or elects a leader, and the pause in between.
 const RETRY_FOR: Duration = Duration::from_secs(30);

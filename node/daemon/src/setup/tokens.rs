@@ -18,9 +18,9 @@ use proto::pb::join::v1::JoinRequest;
 use serde::{Deserialize, Serialize};
 use support::os::unix_ms;
 
-use super::node_file::Role;
-use super::{Readers, make_key, read, write};
 use crate::config::Config;
+use crate::files::{Readers, make_key, read, write};
+use crate::node_file::Role;
 
 /// How long a token is valid by default.
 pub const VALID_FOR: Duration = Duration::from_secs(24 * 60 * 60);

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use cluster::config::Peer;
+use daemon::node_file::{Initial, NodeFile, Role};
 use daemon::setup::from_secret::Volume;
-use daemon::setup::node_file::{Initial, NodeFile, Role};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use proto::pb::ops::v1::change_nodes_request::Change;

@@ -8,8 +8,8 @@ use std::{env, fs, io};
 
 use anyhow::{Context, ensure};
 use daemon::config::Config;
+use daemon::node_file::NodeFile;
 use daemon::setup::founding::{SAMPLE, Topology};
-use daemon::setup::node_file::NodeFile;
 use daemon::setup::smb_conf;
 use proto::pb::join::v1::Site;
 use samba::config::{ConfigError, SambaConfig as SmbConf};

@@ -11,7 +11,7 @@ use cluster::config::Peer;
 use serde::{Deserialize, Serialize};
 use steering::public_addresses::PublicAddressConfig;
 
-use super::{Readers, read_if_there, write};
+use crate::files::{Readers, read_if_there, write};
 
 const HEADER: &str = "\
 # Which node this machine is. Holdfast writes this file. Never copy it to another machine.
