@@ -153,6 +153,19 @@ impl KeyProbe {
 
 /// Looks at all records that need a tag, except the opens, which may be too many for the lock of the state.
 fn has_untagged_records(state: &State) -> bool {
-    state.deletes_pending().any(|(_, pending)| pending.tag.is_empty())
+    // The records of a removed node stay for ever. One that returns renews its own before it serves.
+    let may_write = |client: &statedb::StorageClient| {
+        client.state == statedb::StorageState::Attached || client.awaits_fence()
+    };
+    let would_fence_fail = |target: &statedb::FenceTarget| {
+        // A session that is recorded again with a tag also keeps its old record.
+        let sessions = Vec::from_iter(&target.sessions);
+        let mut by_id = sessions.chunk_by(|one, next| one.id == next.id);
+        target.machine.as_ref().is_none_or(|machine| machine.tag.is_empty())
+            || by_id.any(|records| records.iter().all(|session| session.tag.is_empty()))
+    };
+    state.nodes().any(|(id, node)| {
+        node.storage.as_ref().is_some_and(may_write) && state.fence_target(id).is_none_or(would_fence_fail)
+    }) || state.deletes_pending().any(|(_, pending)| pending.tag.is_empty())
         || state.address_list().is_some_and(|list| list.tag.is_empty())
 }
