@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use harness::machines::Machine;
+use harness::{cluster_fs::FsKind, machines::Machine};
 use node::cluster::{
     identity::checksum,
     net::{
@@ -486,6 +486,7 @@ async fn only_an_unreachable_member_is_fenced(leader: usize) {
     }
 
     attacker.order_fence(victim).await;
+    attacker.change_storage(victim, StorageChange::BeginFence { by: NodeId(node_id(1)) }).await;
     wait::until!(
         cluster.sidecar_log(1).contains("it answers this node and objects") || !rebooted().is_empty(),
         "the attempt"
@@ -512,4 +513,49 @@ fn a_follower_gets_no_healthy_node_and_no_outsider_fenced() {
 #[test(Samba, Networks, Ci)]
 fn a_leader_gets_no_healthy_node_and_no_outsider_fenced() {
     in_network(only_an_unreachable_member_is_fenced(VOTER));
+}
+
+#[test(Samba, Networks, Ci)]
+fn a_node_that_objects_to_its_fence_releases_the_storage_and_loses_no_handle() {
+    in_network(async {
+        let dir = tempfile::tempdir().unwrap();
+        let Logged(cluster) = &mut start_with_agents(dir.path()).await;
+        let hook =
+            write_hook(cluster, 0, "volume", "while test $1 = released -a -e $0.busy; do sleep 0.1; done");
+        let (client, _session, share) = new_client(cluster, 0).await;
+        let open = open_durable(&share, "file").await;
+        let attacker = Attacker::with_leader(cluster, VOTER).await;
+        let victim = NodeId(node_id(0));
+        let busy = hook.with_extension("busy");
+        fs::write(&busy, "").unwrap();
+        attacker.order_fence(victim).await;
+        assert_eq!(attacker.state().await.storage(victim).unwrap().state, StorageState::Fencing);
+
+        fs::remove_file(busy).unwrap();
+        reclaim_at(cluster, &client, 1, [&open]).await;
+        assert!(!dir.path().join("rebooted").exists());
+    });
+}
+
+#[test(Samba, Ceph, Manual)]
+fn a_forged_success_of_a_fence_costs_no_mount_of_cephfs() {
+    in_network(async {
+        let options = ClusterOptions { fs: Some(FsKind::Cephfs.into()), ..separate().with_tls() };
+        let Logged(cluster) = &mut Logged(Cluster::start(options).await.unwrap());
+        cluster.wait_for_version(ClusterVersion::NEWEST).await.unwrap();
+        let _client = ConnectedClient::connect(cluster, 0).await;
+        let attacker = Attacker::with_leader(cluster, VOTER).await;
+        let victim = NodeId(node_id(0));
+        let state = async || attacker.state().await.storage(victim).unwrap().state;
+        let mount = cluster.fs().clients(0);
+
+        // The victim must not release the storage before the forgery is committed.
+        cluster.pause_sidecar(0);
+        wait::until!(state().await == StorageState::Due, "the timeout of the node");
+        attacker.change_storage(victim, StorageChange::ConfirmFence { receipt: "".into() }).await;
+        assert_eq!(state().await, StorageState::Fenced);
+        cluster.resume_sidecar(0);
+        wait::until!(state().await != StorageState::Fenced, "the way back");
+        assert_eq!(cluster.fs().clients(0), mount);
+    });
 }

@@ -28,7 +28,7 @@ use tracing::{info, warn};
 
 use self::connection::{Connection, Listed};
 use crate::fuse::fuse_clients;
-use crate::{POLL_INTERVAL, PROGRAM_TIMEOUT, until_closed};
+use crate::{POLL_INTERVAL, PROGRAM_TIMEOUT, RELEASE_TIMEOUT, until_closed};
 
 /// A mount delivers its old writes whenever its entry expires, so the entry lasts for five years.
 const FENCED_FOR_S: f64 = 157_680_000.0;
@@ -77,6 +77,18 @@ impl Ceph {
     pub(crate) fn fenced_clients(&self) -> Vec<StorageSession> {
         let target = self.target(self.replica.id());
         target.sessions_to_end().filter(|session| session.is_shared && !has_ended(session)).cloned().collect()
+    }
+
+    /// Those of [`Self::fenced_clients`] that no MDS has any more, as after each real fence. In doubt, all.
+    pub(crate) async fn evicted_clients(&self) -> Vec<StorageSession> {
+        let mut clients = self.fenced_clients();
+        let list = async { Connection::open()?.sessions().await };
+        if clients.iter().any(|client| !client.mount_point.is_empty())
+            && let Ok(Ok(listed)) = timeout(RELEASE_TIMEOUT, list).await
+        {
+            clients.retain(|client| listed.iter().all(|listed| listed.id != client.id));
+        }
+        clients
     }
 
     /// Kills each libcephfsd whose session was fenced, so that its service manager starts it again. It would

@@ -105,9 +105,7 @@ impl<D: Fence> Fencer<D> {
                     () = self.until_no_quorum() => {}
                     _ = timeout(left, self.changed(node, Some(&client))) => {}
                 },
-                Some(_) if is_free && replica.has_quorum() => {
-                    self.change(node, Some(&client), StorageChange::BeginFence { by: here }).await;
-                }
+                Some(_) if is_free && replica.has_quorum() => self.begin(node, &client, left).await,
                 _ => drop(timeout(POLL_INTERVAL, self.changed(node, Some(&client))).await),
             }
         }
@@ -126,9 +124,27 @@ impl<D: Fence> Fencer<D> {
         }
     }
 
+    /// Begins an attempt only with grounds, because the node cannot release the storage afterwards.
+    async fn begin(&self, node: NodeId, client: &StorageClient, within: Duration) {
+        let begin = StorageChange::BeginFence { by: self.replica.id() };
+        let Some(objections) = &self.objections else { return self.change(node, Some(client), begin).await };
+        let evidence = tokio::select! {
+            evidence = objections.evidence(&self.replica, node) => evidence,
+            () = self.until_no_quorum() => return,
+            _ = timeout(within, self.changed(node, Some(client))) => return,
+        };
+        match evidence {
+            Ok(evidence) => {
+                self.change(node, Some(client), begin).await;
+                objections.keep(&self.replica, node, evidence);
+            }
+            Err(error) => self.report(node, client, Err(error)).await,
+        }
+    }
+
     async fn attempt(&self, driver: &D, node: NodeId) -> Result<String> {
         let grounds = match &self.objections {
-            Some(objections) => Some(display(objections.grounds(&self.replica, node).await?)),
+            Some(objections) => Some(display(objections.evidence(&self.replica, node).await?.0)),
             None => None,
         };
         info!(target: audit::TARGET, node_id = %node, grounds, "fencing a dead node at the storage");
@@ -150,7 +166,9 @@ impl<D: Fence> Fencer<D> {
             Err(error) => format!("{error:#}"),
         };
         warn!(target: audit::TARGET, node_id = %node, error, "an attempt at the storage fence has failed");
-        self.change(node, Some(client), StorageChange::RequestFence).await;
+        if client.fencer == Some(self.replica.id()) {
+            self.change(node, Some(client), StorageChange::RequestFence).await;
+        }
         let report = HookReport {
             node: self.replica.id(),
             program: "storage".into(),

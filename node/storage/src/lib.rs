@@ -34,7 +34,7 @@ mod own_client;
 mod terms;
 mod unfenceable;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -78,6 +78,8 @@ pub struct Storage {
     is_stopped: AtomicBool,
     /// Whether this node has seen a reason for its own fence.
     agrees_to_fence: AtomicBool,
+    /// Has the id of the last boot in which the storage was attached.
+    boot_file: PathBuf,
     context: Context,
     service: Arc<OnceLock<Arc<SmbService>>>,
 }
@@ -101,12 +103,7 @@ impl Storage {
             fencer: Fencer {
                 replica: context.replica.clone(),
                 driver: config.as_ref().and_then(|it| Driver::of(it, data_dir, &context.replica)),
-                objections: config
-                    .as_ref()
-                    .is_some_and(|config| {
-                        matches!(config.kind, StorageKind::Cephfs | StorageKind::FenceAgent)
-                    })
-                    .then(Objections::default),
+                objections: config.as_ref().and_then(|config| Objections::of(config.kind)),
                 timeout: Duration::from_millis(config.as_ref().map_or(0, |it| it.fence_timeout_ms)),
             },
             config,
@@ -116,6 +113,7 @@ impl Storage {
             is_stopped: AtomicBool::default(),
             is_exiting: AtomicBool::default(),
             agrees_to_fence: AtomicBool::default(),
+            boot_file: data_dir.join("storage-boot"),
             context,
             service,
         }

@@ -98,6 +98,11 @@ impl OwnMounts {
         self.faults.lock().values().max_by_key(|fault| fault.may_be_local()).cloned()
     }
 
+    /// Whether the last probe of a mount has given an error.
+    pub(crate) fn has_failed(&self, point: &str) -> bool {
+        self.faults.lock().values().any(|fault| fault.point == point && fault.result == CheckResult::Fails)
+    }
+
     /// Whether some mount has no fault.
     pub(crate) fn does_any_work(&self) -> bool {
         self.points.iter().any(|point| self.faults.lock().values().all(|fault| fault.point != *point))
@@ -389,4 +394,18 @@ async fn own_fuse_clients(point: &str) -> Result<Vec<FuseClient>> {
             && theirs.at(point.as_ref()).is_none_or(|mount| Some(mount.device) == own)
     });
     Ok(clients)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_error_of_the_mount_itself_is_a_failure() {
+        let points = ["/unprobed", "/slow", "/dead"];
+        let mounts = OwnMounts::new(points.map(str::to_owned).into(), false, Arc::default());
+        mounts.note("/slow", STATFS, HANGS, CheckResult::Hangs);
+        mounts.note("/dead", ATTRIBUTES, NOT_MOUNTED, CheckResult::Fails);
+        assert_eq!(points.map(|point| mounts.has_failed(point)), [false, false, true]);
+    }
 }

@@ -11,12 +11,13 @@ use anyhow::{Context, Result, ensure};
 use cluster::fence_records::FenceRecord;
 use cluster::replica::Replica;
 use derive_more::Display;
-use futures::future::join_all;
-use statedb::{FencedMachine, NodeId, StorageState};
+use futures::future::{OptionFuture, join_all};
+use statedb::{FencedMachine, NodeId, StorageClient, StorageState};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::POLL_INTERVAL;
+use crate::config::StorageKind;
 
 /// The bounds for the time that a node has to respond. The leader can forge the cluster's timeout.
 const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_millis(400);
@@ -35,9 +36,11 @@ pub(crate) enum Grounds {
 }
 
 impl Grounds {
-    /// `objections` has the response from each address of a node. `is_heard` refers to its heartbeats.
-    fn of(objections: &[Option<bool>], is_heard: bool) -> Option<Self> {
-        match objections.iter().flatten().max() {
+    /// `own` has the node's response from each of its addresses. `of_machine` is that of whichever node runs
+    /// on its machine now, which can only object. `is_heard` refers to the node's heartbeats.
+    fn of(own: &[Option<bool>], of_machine: Option<bool>, is_heard: bool) -> Option<Self> {
+        match own.iter().flatten().max() {
+            _ if of_machine == Some(true) => None,
             Some(true) => None,
             Some(false) => Some(Self::Agreed),
             None => (!is_heard).then_some(Self::Unreachable),
@@ -45,24 +48,35 @@ impl Grounds {
     }
 }
 
+/// Why a node may be fenced, and the machine that was asked.
+pub(crate) type Evidence = (Grounds, FencedMachine);
+
 /// Asks the other nodes whether they object to their fence.
-#[derive(Debug, Default)]
-pub struct Objections(watch::Sender<BTreeMap<NodeId, (Grounds, FencedMachine)>>);
+#[derive(Debug)]
+pub struct Objections {
+    evidence: watch::Sender<BTreeMap<NodeId, Evidence>>,
+    /// Whether a fence hits a whole machine, which may be another node by now.
+    hits_machine: bool,
+}
 
 impl Objections {
+    /// `None` if Holdfast has no fence for this storage that could harm a node.
+    pub(crate) fn of(kind: StorageKind) -> Option<Self> {
+        let hits_machine = kind == StorageKind::FenceAgent;
+        (hits_machine || kind == StorageKind::Cephfs)
+            .then(|| Self { evidence: watch::Sender::default(), hits_machine })
+    }
+
     /// Never returns.
     pub(crate) async fn ask_repeatedly(&self, replica: &Replica) {
         loop {
             let began_at = Instant::now();
             let mut nodes = replica.read(|state| Vec::from_iter(state.nodes().map(|(node, _)| node)));
             nodes.retain(|node| *node != replica.id());
-            let found = join_all(nodes.iter().map(|node| ask(replica, *node))).await;
-            let fencing = BTreeSet::from_iter(
-                nodes.iter().filter(|node| state_of(replica, **node) == Some(StorageState::Fencing)),
-            );
-            self.0.send_modify(|all| {
-                // A node that returns during its fence cannot release the storage any more.
-                all.retain(|node, _| fencing.contains(node));
+            let found = join_all(nodes.iter().map(|node| ask(replica, *node, self.hits_machine))).await;
+            self.evidence.send_modify(|all| {
+                // A node that returns after the first attempt cannot release the storage any more.
+                all.retain(|node, _| has_fence_begun(replica, *node));
                 all.extend(nodes.iter().zip(found).filter_map(|(node, found)| Some((*node, found?))));
             });
             sleep(POLL_INTERVAL.saturating_sub(began_at.elapsed())).await;
@@ -70,15 +84,22 @@ impl Objections {
     }
 
     /// Waits until a node may be fenced. Fails if it objects, or if its machine is unknown.
-    pub(crate) async fn grounds(&self, replica: &Replica, node: NodeId) -> Result<Grounds> {
+    pub(crate) async fn evidence(&self, replica: &Replica, node: NodeId) -> Result<Evidence> {
         machine_of(replica, node)?;
-        let mut all = self.0.subscribe();
+        let mut all = self.evidence.subscribe();
         let _ = timeout(GROUNDS_TIMEOUT, all.wait_for(|all| all.contains_key(&node))).await;
         let (grounds, asked) = all.borrow().get(&node).cloned().context(
             "it answers this node and objects, so the order to fence it may be forged: see docs/operating/security.md",
         )?;
         ensure!(asked == machine_of(replica, node)?, "its host name or address has changed during the fence");
-        Ok(grounds)
+        Ok((grounds, asked))
+    }
+
+    /// Keeps the evidence on which a fence has begun. The node may have objected during that commit.
+    pub(crate) fn keep(&self, replica: &Replica, node: NodeId, evidence: Evidence) {
+        if has_fence_begun(replica, node) {
+            self.evidence.send_modify(|all| drop(all.insert(node, evidence)));
+        }
     }
 }
 
@@ -96,16 +117,16 @@ pub(crate) fn machine_of(replica: &Replica, node: NodeId) -> Result<FencedMachin
         .context("its host name and address are not authenticated: see docs/operating/security.md")
 }
 
-fn state_of(replica: &Replica, node: NodeId) -> Option<StorageState> {
-    replica.read(|state| Some(state.storage(node)?.state))
+fn has_fence_begun(replica: &Replica, node: NodeId) -> bool {
+    replica.read(|state| state.storage(node).is_some_and(StorageClient::has_fence_begun))
 }
 
 /// Asks a node if its fence is due, or may soon be.
-async fn ask(replica: &Replica, node: NodeId) -> Option<(Grounds, FencedMachine)> {
+async fn ask(replica: &Replica, node: NodeId, hits_machine: bool) -> Option<Evidence> {
     let peers = replica.peers();
     let node_down_after = replica.timeouts().now().node_down_after();
     let is_heard = || peers.has_heard(node, node_down_after / 4);
-    match state_of(replica, node)? {
+    match replica.read(|state| Some(state.storage(node)?.state))? {
         StorageState::Fencing => {}
         StorageState::Attached | StorageState::Due if !is_heard() => {}
         _ => return None,
@@ -116,14 +137,23 @@ async fn ask(replica: &Replica, node: NodeId) -> Option<(Grounds, FencedMachine)
     let mut addresses = BTreeSet::from_iter(members.get(node.0).map(|member| &*member.address));
     addresses.insert(&machine.address);
     let within = (node_down_after / 2).clamp(RESPONSE_TIMEOUT_MIN, RESPONSE_TIMEOUT_MAX);
-    let asked =
-        Vec::from_iter(addresses.into_iter().map(|address| peers.objects_to_fence(node, address, within)));
-    Some((Grounds::of(&join_all(asked).await, is_heard())?, machine))
+    let asked = Vec::from_iter(
+        addresses.into_iter().map(|address| peers.objects_to_fence(node, address, Some(node), within)),
+    );
+    let of_machine = hits_machine.then(|| peers.objects_to_fence(node, &machine.address, None, within));
+    let (own, of_machine) = tokio::join!(join_all(asked), OptionFuture::from(of_machine));
+    Some((Grounds::of(&own, of_machine.flatten(), is_heard())?, machine))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn another_node_can_object_but_not_agree() {
+        assert_eq!(Grounds::of(&[None], Some(true), false), None);
+        assert_eq!(Grounds::of(&[None], Some(false), true), None);
+    }
 
     #[test]
     fn one_objection_prevents_a_fence_whatever_another_address_says() {
@@ -134,7 +164,7 @@ mod tests {
             ([Some(true), None], false, None),
             ([Some(true), Some(false)], false, None),
         ] {
-            assert_eq!(Grounds::of(&objections, is_heard), expected, "{objections:?} {is_heard}");
+            assert_eq!(Grounds::of(&objections, None, is_heard), expected, "{objections:?} {is_heard}");
         }
     }
 }

@@ -4,6 +4,7 @@
 //! Nothing here decides to end `smbd` or a mount, with one exception: see
 //! [`Storage::end_client_without_lease`].
 
+use std::fs;
 use std::future::pending;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -11,7 +12,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use proto::pb::ops::v1::Cost;
 use smbd::process::processes;
-use statedb::{ClusterVersion, NodeId, State, Step, StorageChange, StorageClient, StorageState};
+use statedb::{
+    ClusterVersion, NodeId, State, Step, StorageChange, StorageClient, StorageSession, StorageState,
+};
 use support::checks::{CheckResult, Demand, Probe};
 use support::health_warning::{Topic, finding};
 use support::os;
@@ -57,23 +60,51 @@ impl Storage {
         })
     }
 
+    /// Whether the machine has booted since it last had the storage attached, and so has no buffers to lose.
+    async fn has_booted(&self) -> bool {
+        let file = self.boot_file.clone();
+        os::run_blocking(move || fs::read_to_string(file)).await.is_ok_and(|boot| boot != os::boot_id())
+    }
+
+    async fn record_boot(&self) {
+        let file = self.boot_file.clone();
+        if let Err(error) = os::run_blocking(move || fs::write(file, os::boot_id())).await {
+            warn!(file = %self.boot_file.display(), %error, "cannot record the id of this boot");
+        }
+    }
+
+    /// Releases the storage of an `smbd` that is down. If that fails, only a fence saves the handles.
+    async fn release_or_agree(&self, driver: &Driver, own: &StorageClient) -> Result<()> {
+        let lease = &self.context.lease;
+        // The log may lie about the end of `smbd`, and a sync need not end while that still writes.
+        let is_running =
+            lease.runs() && lease.owner().borrow().is_some_and(|owner| owner.incarnation == own.incarnation);
+        let released = self.release(driver).await;
+        if released.is_ok() {
+            self.agrees_to_fence.store(false, Ordering::Relaxed);
+        } else if !is_running && self.mounts.undisturbed_since.lock().is_some() {
+            self.agrees_to_fence.store(true, Ordering::Relaxed);
+        }
+        released
+    }
+
     pub(crate) async fn follow_own_client(&self) {
         let (replica, survey, id) = (&self.context.replica, &self.context.survey, self.context.replica.id());
         // What was unmounted is mounted again in observe mode, too.
         let is_fenced =
             |own: &StorageClient| matches!(own.state, StorageState::Fenced | StorageState::Unfenced);
         let is_active = |state: &State| is_active(state) || state.storage(id).is_some_and(is_fenced);
-        // The fence has begun while this node was away, and only its success saves the handles.
-        let was_away = self.fencer.client(id).is_some_and(|own| own.state == StorageState::Fencing);
-        self.agrees_to_fence.store(was_away, Ordering::Relaxed);
         if self.fencer.client(id).is_some_and(|own| own.awaits_fence()) {
             self.mounts.find_killed().await;
         }
         loop {
             replica.changed(&false, is_active).await;
             let own = self.fencer.client(id);
+            // Only the success of a fence that has begun saves the handles.
+            let was_away =
+                own.as_ref().is_some_and(StorageClient::has_fence_begun) && self.has_booted().await;
             match own.as_ref().map(|own| own.state) {
-                Some(StorageState::Fencing) if self.has_lost_storage() => {
+                Some(StorageState::Fencing) if was_away || self.has_lost_storage() => {
                     self.agrees_to_fence.store(true, Ordering::Relaxed);
                 }
                 Some(StorageState::Due | StorageState::Fencing) => {}
@@ -118,6 +149,7 @@ impl Storage {
                     self.context.survey.set(Topic::StorageClient, None.into());
                 }
                 let mount_the_rest = async {
+                    self.record_boot().await;
                     // Without a lease, this node may have been fenced already.
                     while !self.context.lease.runs() || self.mounts.mount_missing().await.is_err() {
                         sleep(RETRY_INTERVAL).await;
@@ -132,16 +164,19 @@ impl Storage {
                 StorageChange::Release
             }
             StorageState::Due => {
-                let released = self.release(driver).await;
-                if released.is_err() && self.mounts.undisturbed_since.lock().is_some() {
-                    self.agrees_to_fence.store(true, Ordering::Relaxed);
-                }
-                released.context(
+                self.release_or_agree(driver, own).await.context(
                     "its clients wait; repair the storage, or switch this node off and run `holdfast nodes confirm-fence`",
                 )?;
                 StorageChange::Release
             }
             StorageState::Fencing => {
+                // The fence of GlusterFS asks nobody, and counts on the prompt end of a stuck client.
+                if own.is_only_ordered && self.fencer.objections.is_some() {
+                    match self.release_or_agree(driver, own).await {
+                        Ok(()) => return Ok(Some(StorageChange::Release)),
+                        Err(error) => warn!(%error, "cannot release the storage before its fence"),
+                    }
+                }
                 // CephFS keeps its mounts until it is known which of them the fence has hit.
                 if !matches!(driver, Driver::Ceph(_))
                     && let Err(error) = self.mounts.end_clients(&self.unsafe_mounts(driver).await).await
@@ -218,10 +253,21 @@ impl Storage {
             Driver::Gluster(_) if has_stuck_smbd().await => {}
             Driver::Gluster(_) => points = self.mounts.failing().await,
             // Release 0.2.0 records nothing, and fences all mounts of the machine.
-            Driver::Ceph(_) if replica.read(|state| state.fence_target(replica.id()).is_none()) => {}
+            Driver::Ceph(_)
+                if !replica.authenticator().is_required()
+                    && replica.read(|state| state.fence_target(replica.id()).is_none()) => {}
             Driver::Ceph(ceph) => {
+                let has = |sessions: &[StorageSession], point: &str| {
+                    sessions.iter().any(|session| &*session.mount_point == point)
+                };
                 let fenced = ceph.fenced_clients();
-                points.retain(|point| fenced.iter().any(|session| *session.mount_point == **point));
+                points.retain(|point| has(&fenced, point));
+                // The fence may be forged. A mount that works and still has its session was not hit.
+                let evicted = ceph.evicted_clients().await;
+                if !points.iter().all(|point| has(&evicted, point)) {
+                    let failing = self.mounts.failing().await;
+                    points.retain(|point| has(&evicted, point) || failing.contains(point));
+                }
             }
         }
         points
@@ -331,6 +377,7 @@ impl Storage {
             let replaced = async {
                 // The order comes from another node, and must not name any other directory.
                 ensure!(self.mounts.points.contains(point), "it is not in [storage] mounts");
+                ensure!(self.mounts.has_failed(point), "it gives no error here, so it is kept");
                 self.end_mounts(driver, std::slice::from_ref(point)).await?;
                 while let Err(error) = self.mounts.mount_missing().await {
                     debug!(%error, "cannot mount the storage yet");

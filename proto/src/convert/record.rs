@@ -107,7 +107,9 @@ messages! {
     TargetChange = pb::TargetChange { terms, machine, added, removed; node = node_id }
     InForce = pb::InForce { step, incarnation, probe, reason }
     Repeated = pb::Repeated { index, repetitions; at = at_ms }
-    StorageClient = pb::StorageClient { host, state, incarnation, fencer, receipt, changed_at }
+    StorageClient = pb::StorageClient {
+        host, state, incarnation, fencer, is_only_ordered, receipt, changed_at
+    }
     DeletePending = pb::DeleteRecord { durable_owner, share, path, image, tag, file_state, state } + {
         encode(pending) { file: None, arbiter: pending.arbiter.encode() }
         decode(pending) {

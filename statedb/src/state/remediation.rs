@@ -73,7 +73,8 @@ impl State {
         match step {
             Step::Drain | Step::Restore => _ = self.set_sick(owner.node, step == Step::Drain)?,
             Step::Fence => {
-                let fencing = |client| StorageClient { state: StorageState::Fencing, ..client };
+                let fencing =
+                    |client| StorageClient { state: StorageState::Fencing, is_only_ordered: true, ..client };
                 self.set_storage(owner.node, self.storage(owner.node).cloned().map(fencing));
             }
             // The nodes read these from the record.

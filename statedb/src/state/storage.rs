@@ -11,8 +11,8 @@
 //!      └────────────┴──────────────────────┴───────────────────────────┘
 //! ```
 //!
-//! Every change is a compare-and-swap, so a late or repeated command has no effect. `Fencing` never leads
-//! straight to `Released`: an attempt that has failed may still have cut the node off.
+//! Every change is a compare-and-swap, so a late or repeated command has no effect. `Fencing` leads straight
+//! to `Released` only before the first attempt: one that has failed may still have cut the node off.
 
 use std::sync::Arc;
 
@@ -116,7 +116,13 @@ impl State {
             return Outcome::Updated;
         }
         let to = |state, fencer, receipt: &str| {
-            client.map(|it| StorageClient { state, fencer, receipt: receipt.into(), ..it.clone() })
+            client.map(|client| StorageClient {
+                state,
+                fencer,
+                is_only_ordered: false,
+                receipt: receipt.into(),
+                ..client.clone()
+            })
         };
         let changed = match (client.map_or(Released, |it| it.state), change) {
             (Released, Change::Attach { host }) if node.state == NodeState::Up => Some(StorageClient {
@@ -124,11 +130,15 @@ impl State {
                 state: Attached,
                 incarnation: node.incarnation,
                 fencer: None,
+                is_only_ordered: false,
                 receipt: Arc::default(),
                 changed_at: 0,
             }),
             (Attached, Change::Release) if is_drained => to(Released, None, ""),
             (Due | Fenced | Unfenced, Change::Release) => to(Released, None, ""),
+            (Fencing, Change::Release) if client.is_some_and(|client| client.is_only_ordered) => {
+                to(Released, None, "")
+            }
             // Only a remedy starts a fence.
             (Due, Change::RequestFence | Change::BeginFence { .. }) if self.has_remediation() => {
                 return Outcome::Updated;

@@ -17,6 +17,8 @@ pub struct StorageClient {
     pub incarnation: Incarnation,
     /// The node whose attempt at the fence is in progress.
     pub fencer: Option<NodeId>,
+    /// Whether a remedy has ordered its fence, and no attempt has begun. The node may then still release it.
+    pub is_only_ordered: bool,
     /// What the node needs to lift its fence. Opaque, and empty unless it is [`StorageState::Fenced`].
     pub receipt: Arc<str>,
     /// The log index of the last change.
@@ -78,6 +80,12 @@ impl StorageClient {
     #[must_use]
     pub fn keeps_target(&self) -> bool {
         matches!(self.state, StorageState::Fencing | StorageState::Fenced | StorageState::Unfenced)
+    }
+
+    /// Whether its fence is in progress, and may have cut the node off already.
+    #[must_use]
+    pub fn has_fence_begun(&self) -> bool {
+        self.state == StorageState::Fencing && !self.is_only_ordered
     }
 
     /// Whether a failover waits for this client's release or fence.

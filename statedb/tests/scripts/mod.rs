@@ -110,6 +110,7 @@ scripts! {
     node_down_and_reclaim,
     node_down_in_steps,
     observe_mode,
+    ordered_fence,
     persistent_and_resilient,
     public_addresses,
     purge_of_an_orphan,

@@ -227,10 +227,10 @@ impl Peers {
         Some(self.peer(peer, self.channel(peer, address)?))
     }
 
-    /// Like [`Self::at`], but any node of the cluster may answer there.
-    pub(super) fn any_at(&self, peer: u64, address: &str) -> Option<Peer> {
+    /// Like [`Self::at`], but the node `answerer` must answer there. With `None`, any node may.
+    pub(super) fn answered_by(&self, peer: u64, address: &str, answerer: Option<u64>) -> Option<Peer> {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
-        Some(self.peer(peer, self.shared.transport.channel(&endpoint, address, None)))
+        Some(self.peer(peer, self.shared.transport.channel(&endpoint, address, answerer)))
     }
 
     /// This node's address, which no other node can change.

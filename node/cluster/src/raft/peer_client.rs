@@ -48,9 +48,16 @@ impl PeerClient<'_> {
     /// Asks the sidecar at an address whether it objects to the fence of `peer`. `None` if none responds
     /// within `timeout`. Does not depend on the membership, which the leader can forge.
     ///
-    /// A refusal is an objection: the machine is alive, and may even be another node by now.
-    pub async fn objects_to_fence(self, peer: NodeId, address: &str, timeout: Duration) -> Option<bool> {
-        let mut peer = self.peers.any_at(peer.0, address)?;
+    /// Only a response with the certificate of `answerer` counts, or with that of any node if it is `None`. A
+    /// refusal is an objection, because the machine is alive.
+    pub async fn objects_to_fence(
+        self,
+        peer: NodeId,
+        address: &str,
+        answerer: Option<NodeId>,
+        timeout: Duration,
+    ) -> Option<bool> {
+        let mut peer = self.peers.answered_by(peer.0, address, answerer.map(|node| node.0))?;
         let request = pb::ReportRequest { envelope: Some(peer.envelope), ..Default::default() };
         match network::within(timeout, peer.client.report(request)).await {
             Ok(response) => Some(response.into_inner().report.is_none_or(|report| report.objects_to_fence)),

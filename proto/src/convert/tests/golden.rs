@@ -371,10 +371,12 @@ pub(super) fn records() -> Named<Record> {
         state: StorageState::Fencing,
         incarnation: Incarnation(141),
         fencer: Some(NodeId(3)),
+        is_only_ordered: false,
         receipt: "receipt".into(),
         changed_at: 142,
     };
     let waiting = Node { clients_wait: true, ..node.clone() };
+    let ordered = Some(StorageClient { is_only_ordered: true, ..storage.clone() });
     let with_storage = |state| {
         let storage = Some(StorageClient { state, ..storage.clone() });
         Record::Node(NodeId(2), Node { storage, ..waiting.clone() })
@@ -443,6 +445,7 @@ pub(super) fn records() -> Named<Record> {
         ("node-attached", with_storage(StorageState::Attached)),
         ("node-due", with_storage(StorageState::Due)),
         ("node-fencing", with_storage(StorageState::Fencing)),
+        ("node-fence-ordered", Record::Node(NodeId(2), Node { storage: ordered, ..waiting.clone() })),
         ("node-fenced", with_storage(StorageState::Fenced)),
         ("node-unfenced", with_storage(StorageState::Unfenced)),
         ("node-drained", Record::Node(NodeId(1), drained)),
