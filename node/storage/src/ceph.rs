@@ -93,7 +93,7 @@ impl Ceph {
 
     /// Kills each libcephfsd whose session was fenced, so that its service manager starts it again. It would
     /// give that session to every new process of `smbd`. One that serves other programs too is left alone.
-    pub(crate) async fn end_fenced_proxies(&self) -> Result<()> {
+    pub(crate) async fn end_fenced_proxies(&self, receipt: &str) -> Result<()> {
         let fenced = self.fenced_clients();
         let mut proxies = proxies().await;
         proxies.retain(|proxy| fenced.iter().any(|session| session.process == Some(*proxy)));
@@ -104,6 +104,11 @@ impl Ceph {
         let mut others = Connection::open()?.sessions().await?;
         let own = self.target(self.replica.id()).sessions;
         others.retain(|listed| own.iter().all(|session| session.id != listed.id));
+        // The proxies of other nodes often have the same process id, each in its own container.
+        if !receipt.is_empty() {
+            let addresses = receipt::read(receipt, self.replica.id(), self.replica.authenticator())?;
+            others.retain(|other| addresses.iter().any(|own| own.may_share_host_with(&other.address)));
+        }
         for pid in
             proxies.into_iter().filter(|proxy| others.iter().all(|other| other.process != Some(*proxy)))
         {
@@ -240,9 +245,13 @@ fn has_session(target: &FenceTarget, session: &StorageSession) -> bool {
 
 /// Whether the client of one of this node's sessions is known to be gone.
 fn has_ended(session: &StorageSession) -> bool {
-    let boot = os::boot_id();
-    let is_of_earlier_boot = !boot.is_empty() && !session.boot.is_empty() && *session.boot != *boot;
-    is_of_earlier_boot || session.process.is_some_and(is_ending_or_killed)
+    let parts = session.boot.split('/').zip(os::start_id().split('/'));
+    let mut differs = parts.map(|(then, now)| !then.is_empty() && !now.is_empty() && then != now);
+    let is_of_earlier_boot = differs.next() == Some(true);
+    // A new container uses the same process ids again. A mount of its machine outlives it.
+    let is_of_earlier_container = differs.next() == Some(true);
+    let has_exited = |process| is_of_earlier_container || is_ending_or_killed(process);
+    is_of_earlier_boot || session.process.is_some_and(has_exited)
 }
 
 /// Whether a session without a known process, such as the kernel's, was mounted at one of `unmounted`.
@@ -311,10 +320,14 @@ mod tests {
     #[test]
     fn a_session_has_ended_only_with_its_process_or_its_kernel() {
         const NO_PROCESS: u32 = 1 << 30;
+        let earlier_container = format!("{}/earlier", os::boot_id());
         for (boot, process, expected) in [
             (os::boot_id(), None, false),
             (os::boot_id(), Some(std::process::id()), false),
             (os::boot_id(), Some(NO_PROCESS), true),
+            (os::start_id(), Some(std::process::id()), false),
+            (earlier_container.as_str(), Some(std::process::id()), true),
+            (earlier_container.as_str(), None, false),
             ("earlier", None, true),
             ("", None, false),
         ] {

@@ -60,15 +60,16 @@ impl Storage {
         })
     }
 
-    /// Whether the machine has booted since it last had the storage attached, and so has no buffers to lose.
+    /// Whether the machine or container has started anew since it last had the storage attached. No client
+    /// then depends on its buffers.
     async fn has_booted(&self) -> bool {
         let file = self.boot_file.clone();
-        os::run_blocking(move || fs::read_to_string(file)).await.is_ok_and(|boot| boot != os::boot_id())
+        os::run_blocking(move || fs::read_to_string(file)).await.is_ok_and(|boot| boot != os::start_id())
     }
 
     async fn record_boot(&self) {
         let file = self.boot_file.clone();
-        if let Err(error) = os::run_blocking(move || fs::write(file, os::boot_id())).await {
+        if let Err(error) = os::run_blocking(move || fs::write(file, os::start_id())).await {
             warn!(file = %self.boot_file.display(), %error, "cannot record the id of this boot");
         }
     }
@@ -287,7 +288,7 @@ impl Storage {
         match driver {
             Driver::Ceph(ceph) => {
                 if own.state == StorageState::Fenced
-                    && let Err(error) = ceph.end_fenced_proxies().await
+                    && let Err(error) = ceph.end_fenced_proxies(&own.receipt).await
                 {
                     warn!(%error, "cannot restart libcephfsd, whose CephFS session is fenced; restart it by hand");
                 }

@@ -5,6 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
 
+use frame::proc_stat::ProcStat;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 thread_local! {
@@ -55,6 +56,16 @@ pub fn boot_id() -> &'static str {
     static ID: LazyLock<String> =
         LazyLock::new(|| std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default());
     ID.trim()
+}
+
+/// Names this start of the machine or container, within which process ids have a meaning: the [`boot_id`], a
+/// slash, and the start time of process 1. The inode of a PID namespace would not do, because it is reused.
+pub fn start_id() -> &'static str {
+    static ID: LazyLock<String> = LazyLock::new(|| {
+        let first_process = ProcStat::of(1).ok().flatten();
+        format!("{}/{}", boot_id(), first_process.map(|stat| stat.started_at.to_string()).unwrap_or_default())
+    });
+    &ID
 }
 
 /// Unix time in ms. 0 if the clock is before 1970.

@@ -57,7 +57,7 @@ pub struct StorageSession {
     pub id: u64,
     /// The fsid of the Ceph cluster.
     pub cluster: Arc<str>,
-    /// The boot id of the node's kernel.
+    /// The boot id of the node's kernel, and after a slash, which start of its container this is.
     pub boot: Arc<str>,
     /// Which of `[storage] mounts` it is. Empty if it is none of them.
     pub mount_point: Arc<str>,

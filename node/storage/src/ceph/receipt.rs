@@ -27,6 +27,11 @@ impl ClientAddress {
         let (socket, nonce) = text.split_once('/')?;
         Some(Self { socket: socket.parse().ok()?, nonce: nonce.parse().ok()? })
     }
+
+    /// Whether the client at `other` has the same IP address. True in doubt.
+    pub(super) fn may_share_host_with(&self, other: &str) -> bool {
+        Self::parse(other).is_none_or(|other| other.socket.ip() == self.socket.ip())
+    }
 }
 
 /// Appends the tag to the addresses of a node.

@@ -62,7 +62,7 @@ impl Incarnation {
         let mut session = StorageSession {
             id,
             cluster: cluster.into(),
-            boot: os::boot_id().into(),
+            boot: os::start_id().into(),
             mount_point: self.declared_mount(process, mount_point).await.unwrap_or_default().into(),
             is_shared: !found.ends_with_process,
             process: found.ends_with_process.then_some(process),
