@@ -1,4 +1,5 @@
 # Makes the files of a release from a tag, and attaches them to a draft, which a maintainer publishes.
+# Pushes the images to the variable IMAGE_PREFIX: see "Releases" in CONTRIBUTING.md.
 name: Release
 
 on:
@@ -7,6 +8,10 @@ on:
 
 permissions:
   contents: read
+
+env:
+  PREFIX: ${{ vars.IMAGE_PREFIX }}
+  REGISTRY_USER: ${{ vars.REGISTRY_USER || github.actor }}
 
 jobs:
   packages:
@@ -36,18 +41,68 @@ jobs:
           name: ${{ matrix.platform }}
           path: target/packages
 
-  draft:
+  images:
     needs: packages
+    strategy:
+      matrix:
+        include:
+          - { runner: ubuntu-24.04, platform: linux-64, architecture: amd64 }
+          - { runner: ubuntu-24.04-arm, platform: linux-aarch64, architecture: arm64 }
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 30
+    permissions:
+      contents: read
+      packages: write
+    steps:
+      - run: echo "${PREFIX:?set the variable IMAGE_PREFIX of the repository to REGISTRY/OWNER}"
+      - uses: actions/checkout@v5
+      - uses: actions/download-artifact@v4
+        with:
+          name: ${{ matrix.platform }}
+          path: built
+      - name: Build the images from the programs of the packages
+        run: |
+          tar -xf built/*.tar.gz -C built --transform 's|.*/||' usr/sbin/holdfast usr/lib/holdfast/libholdfast_tdb.so
+          packaging/images built
+          docker run --rm holdfast-samba holdfast --version
+      - env:
+          PASSWORD: ${{ secrets.REGISTRY_PASSWORD || github.token }}
+        run: docker login --username "$REGISTRY_USER" --password-stdin "${PREFIX%%/*}" <<<"$PASSWORD"
+      - run: |
+          for image in holdfast holdfast-samba; do
+            name="$PREFIX/$image:${GITHUB_REF_NAME#v}-${{ matrix.architecture }}"
+            docker tag "$image" "$name"
+            docker push "$name"
+          done
+
+  draft:
+    needs: images
     runs-on: ubuntu-latest
     timeout-minutes: 15
     permissions:
       contents: write
+      packages: write
     steps:
+      - uses: actions/checkout@v5
       - uses: actions/download-artifact@v4
+      - env:
+          PASSWORD: ${{ secrets.REGISTRY_PASSWORD || github.token }}
+        run: docker login --username "$REGISTRY_USER" --password-stdin "${PREFIX%%/*}" <<<"$PASSWORD"
+      - name: Give both architectures one name
+        run: |
+          for name in "$PREFIX"/{holdfast,holdfast-samba}:"${GITHUB_REF_NAME#v}"; do
+            docker buildx imagetools create --tag "$name" "$name-amd64" "$name-arm64"
+          done
+      - name: Package the chart with the place of its images
+        run: |
+          sed -i "s|^  prefix: .*|  prefix: $PREFIX|" deploy/kubernetes/values.yaml
+          helm package deploy/kubernetes
       - env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
         run: |
           cat linux-*/SHA256SUMS >SHA256SUMS
-          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." \
-            SHA256SUMS linux-*/holdfast*
+          sha256sum holdfast-*.tgz >>SHA256SUMS
+          gh release create "$GITHUB_REF_NAME" --draft --verify-tag \
+            --notes "See CHANGELOG.md. The images are $PREFIX/holdfast and $PREFIX/holdfast-samba." \
+            SHA256SUMS linux-*/holdfast* holdfast-*.tgz

@@ -1,0 +1,48 @@
+# Three nodes on one machine, to try Holdfast: see docs/operating/compose.md.
+# The secret and the password are public, so only this machine can reach the ports.
+name: holdfast
+
+x-environment: &environment
+  HOLDFAST_PEERS: files1,files2,files3
+  HOLDFAST_SECRET: ${HOLDFAST_SECRET:-a-public-secret-only-for-the-tutorial}
+  HOLDFAST_PREPARE: |
+    set -e
+    id alice >/dev/null 2>&1 || useradd --uid 1000 alice
+    printf 'tutorial\ntutorial\n' | smbpasswd -s -a alice
+    chown alice /srv/projects
+
+x-node: &node
+  image: ${HOLDFAST_IMAGE:-holdfast-samba}
+  environment: *environment
+  cap_drop: [ALL]
+  cap_add:
+    [CHOWN, DAC_OVERRIDE, FOWNER, FSETID, KILL, NET_BIND_SERVICE, NET_RAW, SETGID, SETUID, SYS_NICE, SYS_PTRACE]
+  tmpfs: ["/run:mode=755"]
+  # For the drain, and the release of the storage.
+  stop_grace_period: 45s
+
+services:
+  files1:
+    <<: *node
+    hostname: files1
+    ports: ["127.0.0.1:4451:445"]
+    volumes: [files1:/var/lib/holdfast, projects:/srv/projects, "./smb.conf:/etc/samba/smb.conf:ro,z"]
+  files2:
+    <<: *node
+    hostname: files2
+    ports: ["127.0.0.1:4452:445"]
+    volumes: [files2:/var/lib/holdfast, projects:/srv/projects, "./smb.conf:/etc/samba/smb.conf:ro,z"]
+  files3:
+    <<: *node
+    hostname: files3
+    environment:
+      <<: *environment
+      HOLDFAST_UI: 0.0.0.0:8400
+    ports: ["127.0.0.1:4453:445", "127.0.0.1:8400:8400"]
+    volumes: [files3:/var/lib/holdfast, projects:/srv/projects, "./smb.conf:/etc/samba/smb.conf:ro,z"]
+
+volumes:
+  files1:
+  files2:
+  files3:
+  projects:

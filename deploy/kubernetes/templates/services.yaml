@@ -1,0 +1,24 @@
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{- include "holdfast.labels" . | nindent 4 }}
+  annotations: {{ toJson .Values.service.annotations }}
+spec:
+  type: {{ .Values.service.type }}
+  selector: {{- include "holdfast.labels" . | nindent 4 }}
+  ports:
+    - { name: smb, port: 445 }
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-peers
+  labels: {{- include "holdfast.labels" . | nindent 4 }}
+spec:
+  clusterIP: None
+  # No pod is ready before the pods have found each other.
+  publishNotReadyAddresses: true
+  selector: {{- include "holdfast.labels" . | nindent 4 }}
+  ports:
+    - { name: peers, port: 7400 }
