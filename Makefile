@@ -2,7 +2,7 @@
 # The tests need cargo-nextest: cargo install --locked cargo-nextest
 
 .PHONY: quick check lint test test-readme test-long test-production fix fuzz planted-bugs evidence docs demo
-.PHONY: test-status test-ordinary-days test-storage deb release test-packages
+.PHONY: test-status test-ordinary-days test-storage deb release test-packages images test-containers
 
 # Always with `--workspace`: other features would compile the dependencies again.
 NEXTEST = cargo nextest run --workspace
@@ -99,3 +99,13 @@ release:
 # Makes a release of the programs that the tests have built, and checks it. Needs root.
 test-packages:
 	tests/packages/run
+
+# The images `holdfast` and `holdfast-samba`, with Docker or podman.
+images:
+	cargo build --release --locked -p holdfast-node -p holdfast-tdb
+	packaging/images $${CARGO_TARGET_DIR:-target}/release
+
+# The guides for containers, on Docker, podman and Kubernetes. Installs them, and needs root, pip and
+# micromamba. SCENARIOS="docker kubernetes-ceph:death" names some.
+test-containers:
+	tests/containers/run $(SCENARIOS)

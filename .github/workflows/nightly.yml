@@ -52,6 +52,31 @@ jobs:
       - run: cargo install --locked cargo-nextest
       - run: make test-production
 
+  containers:
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    container:
+      image: rust:1.95-bookworm
+      # The engines need cgroups of their own, and a directory that is not on overlayfs.
+      options: --privileged --init --cgroupns host --volume /dev:/dev --volume /var/cache/holdfast
+      volumes: ["/lib/modules:/lib/modules:ro"]
+    steps:
+      - uses: actions/checkout@v5
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - run: |
+          apt-get update -qq
+          apt-get install -y -qq --no-install-recommends python3-pip kmod
+          modprobe br_netfilter
+      - run: make test-containers
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: containers
+          path: /var/cache/holdfast/containers/logs
+
   programs:
     runs-on: ubuntu-latest
     timeout-minutes: 120
