@@ -255,7 +255,8 @@ fn init_refuses_the_databases_of_an_earlier_cluster() {
     let first = Host::new("first");
     let old = make_dir(&first.path("databases"));
     std::os::unix::fs::symlink("copy", old.join("current")).unwrap();
-    let samba = format!("[samba]\nrun_dir = '/nonexistent'\n[samba.clusterd]\ndata_dir = {old:?}\n");
+    let samba =
+        format!("[samba]\nrun_dir = '/none'\nsmb_conf = '/none'\n[samba.clusterd]\ndata_dir = {old:?}\n");
     fs::write(first.path("holdfast.toml"), configuration(first.dir.path()) + &samba).unwrap();
     let refusal = first.run("init --name first --address 127.0.0.1").unwrap_err();
     assert!(refusal.contains("has the databases of a cluster"), "{refusal}");

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use cluster::authentication::Authenticator;
 use nix::sys::statvfs::statvfs;
 use proto::pb::ops::v1::{Cost, Facts, Finding};
 use samba::config::Overlap;
@@ -106,8 +107,9 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
     let daemon = if samba.clusterd.is_some() { "clusterd" } else { "ctdbd" };
     let at_start = shares.config();
     let (smb_conf, run_dir) = (samba.smb_conf.clone(), samba.run_dir.clone());
+    let replica = context.replica.clone();
     survey.start(Topic::SmbConf, INTERVAL, stop, move || {
-        let mut found = options(&of_options, has_dfs, daemon, &at_start);
+        let mut found = options(&of_options, has_dfs, daemon, &at_start, replica.authenticator());
         // A restarted sidecar begins with the options that its predecessor has saved.
         if !of_options.is_complete() {
             found.findings.extend(startup::why_missing(&smb_conf, &run_dir));
@@ -146,7 +148,27 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
     survey.start(Topic::Winbindd, LOGON_INTERVAL, stop, move || member.probe(&shares.config(), &checks));
 }
 
-fn options(shares: &Shares, has_dfs: bool, daemon: &str, at_start: &samba::config::SambaConfig) -> Found {
+/// Replaces the commands in lines of `smb.conf` by a keyed hash. They may contain a password, and voters get
+/// the facts too. During an upgrade they stay, because all nodes must give the same text.
+fn without_commands(lines: &str, authenticator: &Authenticator) -> String {
+    let hide = |line: &str| match line.split_once("preexec = ").filter(|_| authenticator.is_required()) {
+        Some((prefix, command)) => {
+            let tag = authenticator.tag("a command", command.as_bytes());
+            let hash = tag.first_chunk().copied().map_or(0, u32::from_le_bytes);
+            format!("{prefix}preexec = (command {hash:08x})\n")
+        }
+        None => format!("{line}\n"),
+    };
+    lines.lines().map(hide).collect()
+}
+
+fn options(
+    shares: &Shares,
+    has_dfs: bool,
+    daemon: &str,
+    at_start: &samba::config::SambaConfig,
+    authenticator: &Authenticator,
+) -> Found {
     let read_at = shares.read_at().filter(|_| shares.error().is_none());
     let config = shares.config();
     // With DFS the servers may have different names, so `netbios name` is not compared.
@@ -156,9 +178,12 @@ fn options(shares: &Shares, has_dfs: bool, daemon: &str, at_start: &samba::confi
     let protected = config.shares.iter().filter(|share| shares.is_offered(share));
     let of_logon = config.logon_options.iter().map(|(option, value)| (format!("\"{option}\""), value));
     let of_shares = protected.clone().map(|share| (&share.name, &share.options));
-    let names = shares
-        .is_complete()
-        .then(|| SHARE.facts(protected.map(|share| (&share.name, format!("\n{}", share.refusals)))));
+    let names =
+        shares.is_complete().then(|| {
+            SHARE.facts(protected.map(|share| {
+                (&share.name, format!("\n{}", without_commands(&share.refusals, authenticator)))
+            }))
+        });
     let opens = config.clustering.as_ref().map(|it| match (it.shares_opens, it.has_persistent_handles) {
         (false, _) => "separate",
         (true, false) => "shared",
@@ -321,4 +346,15 @@ impl Sids {
         }
         Ok(facts)
     }
+}
+
+#[test]
+fn commands_are_compared_without_their_text() {
+    let authenticator = Authenticator::default();
+    authenticator.set_key(b"key");
+    authenticator.require();
+    let [one, other] = ["root preexec = mount secret1\n", "root preexec = mount secret2\n"]
+        .map(|line| without_commands(line, &authenticator));
+    assert!(one.starts_with("root preexec = ") && !one.contains("secret"), "{one}");
+    assert_ne!(one, other);
 }
