@@ -19,7 +19,7 @@ x-node: &node
     [CHOWN, DAC_OVERRIDE, FOWNER, FSETID, KILL, NET_BIND_SERVICE, NET_RAW, SETGID, SETUID, SYS_NICE, SYS_PTRACE]
   tmpfs: ["/run:mode=755"]
   # For the drain, and the release of the storage.
-  stop_grace_period: 45s
+  stop_grace_period: 190s
 
 services:
   files1:

@@ -20,6 +20,7 @@ mod failovers;
 mod findings;
 mod from_ctdb;
 mod handles;
+mod in_container;
 mod init;
 mod join;
 mod leader;

@@ -28,7 +28,7 @@ spec:
       # A Service named `holdfast` would set variables that begin with HOLDFAST_.
       enableServiceLinks: false
       # For the drain, and the release of the storage.
-      terminationGracePeriodSeconds: 45
+      terminationGracePeriodSeconds: 190
       securityContext:
         runAsUser: 0
         seccompProfile: { type: RuntimeDefault }

@@ -89,7 +89,7 @@ pub(super) fn run(backup: &Backup) -> anyhow::Result<()> {
     let is_of_other_node = |issued: &Issued| issued.name.role == Role::Node && issued.name != own;
     // Each container issues its own certificate.
     if has_ca
-        && !super::container::is_inside()
+        && !super::in_container::is_inside()
         && authority.list().is_ok_and(|issued| !issued.iter().any(is_of_other_node))
     {
         let warning = "no other node had joined: only a backup from after the last join knows all nodes";

@@ -43,7 +43,7 @@ pub struct Target {
 
 /// In a container, the variable is the node's own address, and commands use the local socket.
 fn address_variable() -> Option<&'static str> {
-    (!super::container::is_inside()).then_some("HOLDFAST_ADDRESS")
+    (!super::in_container::is_inside()).then_some("HOLDFAST_ADDRESS")
 }
 
 /// A connection to a node.

@@ -36,10 +36,9 @@ use tracing::info;
 
 use self::daemons::Daemons;
 use self::environment::Environment;
-pub(super) use self::environment::{VARIABLES, is_inside};
+pub(super) use self::environment::VARIABLES;
 use self::health::{Health, Phase};
 use self::image::Image;
-pub(super) use self::image::default_shim;
 use self::processes::Processes;
 use super::connect::{Target, connect_to_socket};
 use super::ui::Page;

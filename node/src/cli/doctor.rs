@@ -17,7 +17,7 @@ pub(super) struct Doctor {
     #[command(flatten)]
     query: Query,
     /// The library that smbd preloads.
-    #[arg(long, value_name = "FILE", env = "HOLDFAST_SHIM", default_value_os_t = super::container::default_shim())]
+    #[arg(long, value_name = "FILE", env = "HOLDFAST_SHIM", default_value_os_t = super::in_container::default_shim())]
     shim: PathBuf,
 }
 

@@ -144,7 +144,7 @@ impl Parts {
         let (sender, checked) = mpsc::channel();
         thread::spawn(move || {
             let mut findings = Findings::default();
-            findings.samba(&cluster, &samba, &super::container::default_shim());
+            findings.samba(&cluster, &samba, &super::in_container::default_shim());
             let _ = sender.send(json!(findings.0));
         });
         self.add_document(

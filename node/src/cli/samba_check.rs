@@ -51,7 +51,7 @@ pub(super) struct Check {
     #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG", default_value = "/etc/holdfast/holdfast.toml")]
     config: PathBuf,
     /// The library that smbd preloads.
-    #[arg(long, value_name = "FILE", env = "HOLDFAST_SHIM", default_value_os_t = super::container::default_shim())]
+    #[arg(long, value_name = "FILE", env = "HOLDFAST_SHIM", default_value_os_t = super::in_container::default_shim())]
     shim: PathBuf,
     /// The format of the report.
     #[arg(long, value_enum, default_value_t)]

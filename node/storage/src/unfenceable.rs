@@ -29,7 +29,7 @@ pub(crate) fn why(mount: &Mount, declared: Option<StorageKind>, may_mount: bool)
             format!("it may not mount here, as in an unprivileged container: {advice}")
         }
         None if !mount.is_local_disk() && !matches!(declared, Some(FenceAgent | SelfFencing)) => {
-            "it does not know that file system: set the storage kind fence-agent, or self-fencing if no write of a dead node can arrive late".to_owned()
+            "it does not know that file system: run `holdfast shares unprotect` for its shares, or set the storage kind fence-agent, or self-fencing if no write of a dead node can arrive late in any share".to_owned()
         }
         _ => return None,
     };

@@ -64,7 +64,7 @@ pub struct Settings {
     pub cluster: String,
     /// Decides whether there is a `[samba.clusterd]`.
     pub topology: Topology,
-    /// `[storage] kind`. `None` removes the section.
+    /// `[storage] kind`. `None` keeps the section, because the shares may only be unknown yet.
     pub storage: Option<StorageKind>,
     /// `[node] listen`
     pub listen: SocketAddr,
@@ -191,9 +191,8 @@ impl Volume {
             set(clusterd, "key", self.key_file().display());
             set(clusterd, "data_dir", self.dir.join("clusterd").display());
         }
-        match settings.storage {
-            Some(kind) => set(section(&mut all, "storage")?, "kind", kind),
-            None => _ = all.remove("storage"),
+        if let Some(kind) = settings.storage {
+            set(section(&mut all, "storage")?, "kind", kind);
         }
         Ok(toml::to_string(&all)?)
     }

@@ -21,8 +21,9 @@ use super::{local_status, own_entry, retry};
 const SHORT_RUN: Duration = Duration::from_secs(1);
 const SHORT_RUNS_MAX: u32 = 3;
 
-/// How long Samba's processes may take to sync their files and exit.
-const SAMBA_GRACE: Duration = Duration::from_secs(5);
+/// How long Samba's processes may take to sync their files and exit. With a module for CephFS, they hold
+/// acknowledged writes, for which the sidecar allows them 20 s.
+const SAMBA_GRACE: Duration = Duration::from_secs(25);
 
 /// How long a stopping sidecar may take to release the storage and its vote.
 const HOLDFAST_GRACE: Duration = Duration::from_secs(20);

@@ -16,6 +16,8 @@ use storage::config::StorageKind;
 
 use crate::cli::machine::with_port;
 
+use crate::cli::in_container::PEERS;
+
 /// Printed after the help of this command.
 pub(in crate::cli) const VARIABLES: &str = "\
 Environment (see docs/operating/entry-point.md):
@@ -33,15 +35,9 @@ Environment (see docs/operating/entry-point.md):
   HOLDFAST_SHIM         The library that smbd preloads.";
 
 pub(super) const SECRET: &str = "HOLDFAST_SECRET";
-const PEERS: &str = "HOLDFAST_PEERS";
 
 /// The longest file with a secret, in bytes. A device such as /dev/zero has no end.
 const SECRET_LEN_MAX: u64 = 1 << 16;
-
-/// Whether this process has the environment of the entry point, as a command does that an engine executes.
-pub(in crate::cli) fn is_inside() -> bool {
-    env::var_os(PEERS).is_some()
-}
 
 /// The checked values of the [`VARIABLES`].
 pub(super) struct Environment {

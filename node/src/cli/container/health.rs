@@ -12,6 +12,7 @@ use daemon::config::Config;
 use hyper::{StatusCode, Uri};
 use parking_lot::Mutex;
 use prometheus_client::encoding::prometheus_text;
+use proto::pb::ops::v1::NodeStatus;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -100,7 +101,12 @@ pub(super) async fn until_able_to_take_over(config: &Config) {
         ensure!(own.up, "its smbd does not serve yet");
         if !own.can_take_over {
             let why = own.obstacles.join("; ");
-            ensure!(!status.nodes.iter().any(|node| node.up && node.can_take_over), why);
+            // A rolling restart would go on, and stop a node whose handles nobody could take.
+            let has_handles = |node: &NodeStatus| node.node_id != own.node_id && node.opens > 0;
+            ensure!(
+                !status.nodes.iter().any(|node| node.up && (node.can_take_over || has_handles(node))),
+                why
+            );
             unprotected_since = Some(since);
             ensure!(since.elapsed() >= UNPROTECTED_AFTER, why);
             warn!(why, "no node can take over; admitting clients whose handles are not protected");

@@ -14,24 +14,18 @@ use daemon::setup::smb_conf;
 use proto::pb::join::v1::Site;
 use samba::config::{ConfigError, SambaConfig as SmbConf};
 use smbd::setup::config::{ClusterdConfig, SambaConfig};
-use smbd::setup::installation::SHIM;
 use storage::config::{StorageKind, decisive, recognise};
 use support::mounts::Mounts;
 use support::program::last_lines;
 use tracing::warn;
 
-use super::environment::{Environment, is_inside};
+use super::environment::Environment;
 use crate::cli::findings::{Findings, Verdict};
+use crate::cli::in_container::default_shim;
 use crate::cli::machine::PACKAGED_CONFIG;
 
 /// Where Samba looks for the clustering socket by default, and the `ctdb` command always.
 const CTDB_DIR: &str = "/run/ctdb";
-
-/// The library that `smbd` preloads. In a container, it may have been copied together with this program.
-pub(in crate::cli) fn default_shim() -> PathBuf {
-    let beside = env::current_exe().ok().map(|program| program.with_file_name("libholdfast_tdb.so"));
-    beside.filter(|shim| is_inside() && shim.exists()).unwrap_or_else(|| SHIM.into())
-}
 
 /// The programs of a usable image.
 pub(super) struct Image {
