@@ -243,6 +243,10 @@ fn an_interrupted_init_is_repeated() {
     // The command fails at its first output, when it has written the files.
     let full = fs::File::create("/dev/full").unwrap();
     assert!(!first.command(&init).stdout(full).status().unwrap().success());
+    // The same after an earlier interruption, before its last file.
+    fs::remove_file(first.path("node.toml")).unwrap();
+    let full = fs::File::create("/dev/full").unwrap();
+    assert!(!first.command(&init).stdout(full).status().unwrap().success());
     let key = first.key().unwrap();
 
     assert!(first.run(&init).unwrap().contains("holdfast join voter."));

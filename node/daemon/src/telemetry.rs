@@ -82,7 +82,8 @@ pub fn init<W: Write + 'static>(
 ///
 /// If the filter is invalid.
 pub fn filter(text: &str) -> Result<EnvFilter, ParseError> {
-    EnvFilter::try_new(format!("{NOISY_TARGETS_FILTER},{text},{}=info", audit::TARGET))
+    // A mistyped level, such as `warning`, counts as the name of a module. It must not silence the warnings.
+    EnvFilter::try_new(format!("warn,{NOISY_TARGETS_FILTER},{text},{}=info", audit::TARGET))
 }
 
 /// Remembers the names of these nodes for the log. A removed node keeps its name, because no id is reused.

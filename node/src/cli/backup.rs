@@ -14,6 +14,7 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use cluster::net::access::Role;
 use cluster::net::pki::{Authority, Issued, PKI_DIR, node_certificate};
+use cluster::net::tls::Tls;
 use cluster::raft::backup as state;
 use daemon::config::Config;
 use daemon::setup::tokens;
@@ -85,6 +86,15 @@ pub(super) fn run(backup: &Backup) -> anyhow::Result<()> {
     let databases = collected.add_databases(&config)?;
     let authority = Authority::beside(&config.node.tls);
     let has_ca = !config.node.plain_text && authority.has_key();
+    // Regular backups would otherwise replace the last good copy of a key.
+    let checks = [
+        has_ca.then(|| authority.check_key()),
+        config.key_file().exists().then(|| clusterd::Key::load(&config.key_file()).map(drop)),
+        (!config.node.plain_text).then(|| Ok(Tls::load(&config.node.tls).map(drop)?)),
+    ];
+    for error in checks.into_iter().flatten().filter_map(Result::err) {
+        collected.warnings.push(format!("a key is not usable, so keep the older backups: {error:#}"));
+    }
     let own = node_certificate(config.node.id);
     let is_of_other_node = |issued: &Issued| issued.name.role == Role::Node && issued.name != own;
     // Each container issues its own certificate.

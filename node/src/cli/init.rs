@@ -100,8 +100,8 @@ pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
     );
     activation.require_consent().context("nothing was written")?;
 
-    founding.write()?;
     founding::begin(&config.path, &site)?;
+    founding.write()?;
     let Peer { id, name, address } = own;
     print(&format!("{name} ({address}) is node {id} of the new cluster {:?}.", config.cluster.name))?;
     activate(config, &site, &activation)

@@ -30,8 +30,11 @@ pub(super) fn run(Join { token, machine, consent }: &Join) -> anyhow::Result<()>
     if joining::is_member(path)? && !joining::is_unfinished(path) {
         let config = Config::load(path)?;
         let has_fetched = ask(joining::fetch_missing_key(&config, &token))?;
-        let done =
-            if has_fetched { "It now has the key of the file servers." } else { "Nothing was changed." };
+        let done = if has_fetched {
+            "It now has the key of the file servers."
+        } else {
+            "Nothing was changed. If the node was removed or is damaged, move its configuration and its data away, and repeat the command."
+        };
         return print(&format!("This machine is node {} already. {done}", config.node.id)).map(drop);
     }
     let name = machine.name()?;

@@ -22,7 +22,7 @@ use super::addresses::with_saved_list;
 use super::archive::{Archive, Entry};
 use super::connect::{Connection, ask, connect_to_socket};
 use super::findings::Findings;
-use super::output::{Output, print, printable, rfc3339};
+use super::output::{Output, print, rfc3339, without_controls};
 use super::{events, failovers, status};
 
 /// How long one part may take. Samba's programs hang while its cluster has no quorum.
@@ -81,8 +81,9 @@ pub(super) fn run(report: &Report) -> anyhow::Result<()> {
             json!({ "file": file, "with_names": report.with_names, "missing": parts.missing }).to_string()
         }
         Output::Table => {
-            let line =
-                |Missing { part, reason }: &Missing| format!("without {part}: {}\n", printable(reason));
+            let line = |Missing { part, reason }: &Missing| {
+                format!("without {part}: {}\n", without_controls(reason))
+            };
             let missing: String = parts.missing.iter().map(line).collect();
             let names = if report.with_names { "with" } else { "without" };
             format!(

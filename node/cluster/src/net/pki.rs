@@ -325,6 +325,15 @@ impl Authority {
         Ok(certificates)
     }
 
+    /// Checks that the CA's key is usable.
+    ///
+    /// # Errors
+    ///
+    /// If it is missing or damaged.
+    pub fn check_key(&self) -> anyhow::Result<()> {
+        self.issuer().map(drop)
+    }
+
     fn issuer(&self) -> anyhow::Result<Issuer<'static, KeyPair>> {
         let file = self.dir.join(CA_KEY_FILE);
         let key =

@@ -89,6 +89,8 @@ pub struct Founding {
     /// `None` if the administrator has provided the file.
     text: Option<String>,
     node_file: NodeFile,
+    /// What an interrupted attempt has written. It is moved away, because a key is never deleted.
+    leftovers: Vec<PathBuf>,
 }
 
 impl Founding {
@@ -140,15 +142,12 @@ impl Founding {
                 paths.data_dir.display()
             );
         }
-        for path in [&config.node.tls, authority.dir(), &config.key_file()] {
-            if path.exists() {
-                bail!(
-                    "{} exists, so nothing was written. If no cluster uses it, move it away",
-                    path.display()
-                );
-            }
+        let mut leftovers = vec![config.node.tls.clone(), authority.dir().to_owned(), config.key_file()];
+        leftovers.retain(|file| file.exists());
+        if let Some(file) = leftovers.first().filter(|_| !note(path).exists()) {
+            bail!("{} exists, so nothing was written. If no cluster uses it, move it away", file.display());
         }
-        Ok(Self { config, text: provided.is_none().then_some(text), node_file })
+        Ok(Self { config, text: provided.is_none().then_some(text), node_file, leftovers })
     }
 
     /// Writes the configuration, the CA, the certificate and the key of the file servers. The first start of
@@ -164,6 +163,10 @@ impl Founding {
         }
         let tls = &config.node.tls;
         let authority = Authority::beside(tls);
+        for old in &self.leftovers {
+            let aside = old.with_extension(format!("unfinished-{:08x}", rand::random::<u32>()));
+            fs::rename(old, aside).with_context(|| format!("cannot move {} away", old.display()))?;
+        }
         authority.init()?;
         for node in self.node_file.initial.iter().flat_map(|initial| &initial.expected_nodes) {
             write(&reservation(config, node.id), "", Readers::Owner)?;

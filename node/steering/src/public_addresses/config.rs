@@ -240,7 +240,7 @@ pub(super) fn conflicting_preferences(addresses: &[PublicAddressConfig]) -> Vec<
 fn can_be_public(address: &IpAddr) -> bool {
     let is_link_local = match address {
         IpAddr::V4(address) => address.is_link_local() || address.is_broadcast(),
-        IpAddr::V6(address) => address.is_unicast_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local() || address.to_ipv4_mapped().is_some(),
     };
     !(address.is_loopback() || address.is_multicast() || address.is_unspecified() || is_link_local)
 }

@@ -72,6 +72,17 @@ impl Interface {
                 }));
             }
         };
+        if let IpNet::V4(subnet) = fixed.map_or(public, |(_, network)| network)
+            && subnet.prefix_len() < 31
+            && subnet.broadcast() == entry.address
+        {
+            return Err(io::Error::other("it is the broadcast address of its network"));
+        }
+        // On the loopback interface, all addresses of the subnet become local.
+        let mut of_others = all.iter().filter(|own| name_of(own) != name).filter_map(network_of);
+        if name == "lo" && of_others.any(|network| public.contains(&network.addr())) {
+            return Err(io::Error::other("on lo, it would cut this machine off from its network"));
+        }
         let mut same = all.iter().filter(|own| own.interface_name == name);
         let link = same.find_map(|own| own.address?.as_link_addr().copied());
         let fixed_address = fixed.map(|(_, network)| network.addr());
@@ -217,6 +228,7 @@ mod tests {
     fn an_interface_is_found_by_its_network() {
         let of = |text: &str| Interface::of(&text.parse().expect("an address"), &[]);
         assert_eq!(of("127.9.9.9").expect("the loopback interface").name, "lo");
+        of("127.255.255.255").expect_err("a broadcast address");
         assert!(of("127.0.0.1").is_err(), "it is the only address of its network");
         let missing = of("2001:db8::10").expect_err("this network is for examples").to_string();
         assert!(missing.contains("fixed address in the same network"), "{missing}");
