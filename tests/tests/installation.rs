@@ -172,7 +172,8 @@ fn an_upgrade_from_an_earlier_package_loses_no_handle_of_a_busy_client() {
             machine.run(&upgrade);
             let undrain = || machine.output(&format!("holdfast nodes undrain {id}")).status.success();
             wait::blocking_until!(!serves || undrain(), "the node is undrained");
-            machine.until_healthy();
+            // The status warns until the file servers have their key.
+            machine.until_status_is(&[0, 1], &["Every durable handle is protected"]);
             assert_ne!(machine.run("sha256sum /usr/sbin/holdfast"), before);
         }
 
