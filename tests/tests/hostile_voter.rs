@@ -228,7 +228,7 @@ fn move_beside_share(cluster: &Cluster, open: &mut OpenDescription) -> PathBuf {
     beside
 }
 
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn even_without_the_key_a_forged_deletion_stays_within_its_share() {
     let Logged(cluster) = &mut start_without_key().await;
     let client = ConnectedClient::connect(cluster, 0).await;
@@ -310,7 +310,7 @@ async fn tags_become_required_only_when_that_costs_no_handle() {
     reclaim(&share, &old).await.unwrap();
 }
 
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn a_forged_list_of_public_addresses_is_ignored() {
     for leader in LEADERS {
         let Logged(cluster) = &mut start(separate()).await;
@@ -329,7 +329,7 @@ async fn a_forged_list_of_public_addresses_is_ignored() {
 }
 
 /// The open's file is missing, so each rehearsal fails. With an included file, it fails for another reason.
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn a_forged_client_address_reaches_no_include() {
     const PLANTED: &str = "/path-from-the-included-file";
 

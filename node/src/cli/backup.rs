@@ -90,7 +90,7 @@ pub(super) fn run(backup: &Backup) -> anyhow::Result<()> {
     let checks = [
         has_ca.then(|| authority.check_key()),
         config.key_file().exists().then(|| clusterd::Key::load(&config.key_file()).map(drop)),
-        (!config.node.plain_text).then(|| Ok(Tls::load(&config.node.tls).map(drop)?)),
+        (!config.node.plain_text).then(|| Tls::load(&config.node.tls).map(drop)),
     ];
     for error in checks.into_iter().flatten().filter_map(Result::err) {
         collected.warnings.push(format!("a key is not usable, so keep the older backups: {error:#}"));

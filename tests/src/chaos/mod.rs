@@ -165,7 +165,11 @@ pub async fn run(options: Options) -> Result<Report> {
         {
             round.fault = Fault::Node;
         }
-        if number % 2 == 0 && chaos.node_to_upgrade().is_some() {
+        let has_old_release = chaos.node_to_upgrade().is_some();
+        for storage in &chaos.shared.storage {
+            storage.has_old_release.store(has_old_release, std::sync::atomic::Ordering::SeqCst);
+        }
+        if number % 2 == 0 && has_old_release {
             round.fault = Fault::Upgrade;
         }
         chaos.shared.oracle.count(|account| account.round = number + 1);

@@ -26,13 +26,15 @@ pub(super) struct Storage {
     pub(super) mode: DurabilityMode,
     /// Whether the run has power cuts.
     pub(super) loses_power: bool,
+    /// Whether a node still has release 0.2.0, which does not sync at a CLOSE.
+    pub(super) has_old_release: AtomicBool,
     /// Shared by all changes since the last sync or power cut, and set if a power cut comes next.
     cached: Mutex<Arc<AtomicBool>>,
 }
 
 impl Storage {
     pub(super) fn new(mode: DurabilityMode, loses_power: bool) -> Self {
-        Self { mode, loses_power, cached: Mutex::default() }
+        Self { mode, loses_power, has_old_release: AtomicBool::default(), cached: Mutex::default() }
     }
 
     /// A change whose request is about to be sent.
@@ -141,7 +143,8 @@ impl Changes {
     /// Notes an acknowledged CLOSE. Without power cuts, only a fence or a killed module can discard changes,
     /// and then the CLOSE has synced them, whatever the handle and the mode. In a strict share it always has.
     pub(super) fn closed(&mut self) {
-        if !self.storage.loses_power || !self.is_relaxed() {
+        let is_promised = !self.storage.has_old_release.load(Ordering::SeqCst);
+        if is_promised && (!self.storage.loses_power || !self.is_relaxed()) {
             self.own = Unsynced::default();
         }
     }
