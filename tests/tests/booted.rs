@@ -273,7 +273,7 @@ pub(crate) fn follow_on(machine: &Machine, step: &Step, machines: &[Machine]) {
                     "`{command}` reports no problem"
                 );
             }
-            // There is no newer package. Its script, which restarts the services, is what could hang.
+            // No newer Samba is available, so run only its postinst script: that is the step that could hang.
             ["apt", "install", "--only-upgrade", ref packages @ ..] => {
                 for package in packages {
                     machine.run(&format!(

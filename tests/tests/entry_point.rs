@@ -183,7 +183,7 @@ impl Container {
         self.log()
     }
 
-    /// Runs a command as `exec` of an engine does, and returns its documents.
+    /// Runs a command in the container, like `docker exec`, and returns its JSON output.
     fn exec(&self, arguments: &str) -> Vec<Value> {
         let mut command = Command::new("nsenter");
         command.args([

@@ -22,10 +22,10 @@ use crate::config::Config;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long all records must have had tags before tags are required. One without may still be in flight.
+/// The wait between the last untagged record and requiring tags. Another one may not be committed yet.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 
-const HOW_TO_GET_KEY: &str = "run `holdfast token create` on the machine with the certificate authority, and `holdfast join` on each other file server";
+const HOW_TO_GET_KEY: &str = "run `holdfast token create file-server` on the machine with the certificate authority, and `holdfast join` on each other file server";
 
 /// The authenticator of this node. Without its key, the sidecar still starts and votes.
 pub(crate) fn authenticator(config: &Config) -> Arc<Authenticator> {

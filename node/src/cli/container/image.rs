@@ -24,7 +24,7 @@ use crate::cli::findings::{Findings, Verdict};
 use crate::cli::in_container::default_shim;
 use crate::cli::machine::PACKAGED_CONFIG;
 
-/// Where Samba looks for the clustering socket by default, and the `ctdb` command always.
+/// Samba's default directory for CTDB's socket. The `ctdb` command looks only there.
 const CTDB_DIR: &str = "/run/ctdb";
 
 /// The programs of a usable image.

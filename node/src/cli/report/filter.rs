@@ -55,7 +55,7 @@ const OWN_OPTIONS: [&str; 12] = [
     "vfs objects",
 ];
 
-/// The options of `smb.conf` whose value is shown on request.
+/// The options of `smb.conf` whose value is shown only with `--with-names`.
 const NAME_OPTIONS: [&str; 7] =
     ["force group", "force user", "netbios name", "path", "realm", "valid users", "workgroup"];
 
@@ -123,7 +123,7 @@ impl Filter {
         })
     }
 
-    /// Filters a line of a log in either format. The result has the text format.
+    /// Filters a log line, which may be text or JSON. The result is always text.
     pub(super) fn log_line(&mut self, line: &str) -> String {
         let converted = serde_json::from_str(line).ok().map(as_text);
         let mut rest = converted.as_deref().unwrap_or(line);
@@ -170,7 +170,7 @@ impl Filter {
         }
         let (option, value) = line.strip_prefix('\t')?.split_once(" = ")?;
         let is_listed = OWN_OPTIONS.contains(&option) || (self.with_names && NAME_OPTIONS.contains(&option));
-        // Samba knows no list of the options with a colon, so they can have any name.
+        // Samba accepts any name for a parametric option (`module:name`), so the name may be private too.
         let option = if is_listed || !option.contains(':') { option } else { OMITTED };
         let value = if is_listed || ["Yes", "No"].contains(&value) { value } else { OMITTED };
         Some(format!("\t{option} = {value}"))
