@@ -31,7 +31,7 @@ pub use failover::{FailoverBenchmark, Fault, TrialResult};
 pub use idle::IdleDay;
 pub use peers::{Commits, Peers};
 pub use shared_file::SHARED_FILE_WORK;
-pub use soak::soak;
+pub use soak::{Heap, soak};
 pub use storage::TenFiles;
 pub use workload::Workload;
 

@@ -30,25 +30,70 @@ const UNITS: u32 = 10;
 /// Keeps the load light, like that of one person.
 const PAUSE: Duration = Duration::from_secs(1);
 
+/// The heap of a sidecar during a soak.
+///
+/// The heap fills during the first quarter. It then rises and falls by about 10 MiB with the cache of the log,
+/// so chance decides which half has the highest peak. [`Self::has_grown`] compares means instead.
+#[derive(Debug)]
+pub struct Heap {
+    /// The largest heap between each two failovers, in KiB.
+    pub peaks: Vec<f64>,
+}
+
+impl Heap {
+    /// The second and the last quarter of the peaks.
+    fn quarters(&self) -> [&[f64]; 2] {
+        let count = self.peaks.len();
+        [&self.peaks[count / 4..count / 2], &self.peaks[count * 3 / 4..]]
+    }
+
+    /// The mean peak in the second and in the last quarter, in KiB.
+    #[must_use]
+    pub fn means(&self) -> [f64; 2] {
+        self.quarters().map(mean)
+    }
+
+    /// The smallest growth that the soak can tell from chance, in KiB: three standard errors. The variance is
+    /// taken from the steps between successive peaks, so that a leak does not raise its own limit.
+    #[must_use]
+    pub fn resolution(&self) -> f64 {
+        let variances_of_means = self.quarters().map(|peaks| {
+            let squared_steps: Vec<_> = peaks.windows(2).map(|pair| (pair[1] - pair[0]).powi(2)).collect();
+            mean(&squared_steps) / 2.0 / peaks.len() as f64
+        });
+        3.0 * variances_of_means.iter().sum::<f64>().sqrt()
+    }
+
+    /// Whether the second half ends with a larger heap than the first half.
+    #[must_use]
+    pub fn has_grown(&self) -> bool {
+        let [first, second] = self.means();
+        second - first > self.resolution()
+    }
+}
+
+fn mean(values: &[f64]) -> f64 {
+    values.iter().sum::<f64>() / values.len().max(1) as f64
+}
+
 /// Lets a client work at the watched node and at another one in turn. It leaves the first by a drain, and the
-/// other one dies. Returns the largest heap of the watched sidecar in each half, in KiB.
+/// other one dies. Returns the heap of the watched sidecar.
 ///
 /// # Errors
 /// If a request fails, or a handle is lost.
-pub async fn soak(options: ClusterOptions, length: Duration) -> Result<[u64; 2]> {
+pub async fn soak(options: ClusterOptions, length: Duration) -> Result<Heap> {
     let mut cluster = Cluster::start(options).await?;
     let client = Client::new(cluster.credentials());
     let (_, mut share) = cluster.connect(&client, WATCHED).await?;
     let mut opens = open_many(&share, &cluster.site().share_dir(), "held", HELD).await?;
     let began_at = Instant::now();
-    let mut peaks = [0; 2];
+    let mut peaks = Vec::new();
     let mut node = WATCHED;
     for next in [1, WATCHED, 2, WATCHED].into_iter().cycle().take_while(|_| began_at.elapsed() < length) {
         let peak = work(&cluster, &share).await?;
         let resident = anonymous_memory(cluster.sidecar_processes(WATCHED)[0])?;
         eprintln!("{:>4} min: heap {peak} KiB, resident {resident} KiB", began_at.elapsed().as_secs() / 60);
-        let half = usize::from(began_at.elapsed() > length / 2);
-        peaks[half] = peak.max(peaks[half]);
+        peaks.push(peak as f64);
 
         if node == WATCHED {
             cluster.drain(node).await?
@@ -66,7 +111,7 @@ pub async fn soak(options: ClusterOptions, length: Duration) -> Result<[u64; 2]>
         }
         node = next;
     }
-    Ok(peaks)
+    Ok(Heap { peaks })
 }
 
 /// Works for one [`STAY`], and returns the largest heap meanwhile, in KiB.
@@ -97,4 +142,19 @@ fn anonymous_memory(pid: i32) -> Result<u64> {
             .find_map(|line| line.strip_prefix(name)?.trim().strip_suffix(" kB")?.parse::<u64>().ok())
     };
     Ok(field("RssAnon:").context("the sidecar has ended")? + field("VmSwap:").unwrap_or(0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_leak_of_six_mib_an_hour_is_growth_and_the_cache_of_the_log_is_not() {
+        let with_leak = |kib: u32| {
+            let peaks = (0..80).map(|stay| f64::from(80_000 + stay % 6 * 2000 + stay * kib));
+            Heap { peaks: peaks.collect() }
+        };
+        assert!(!with_leak(0).has_grown());
+        assert!(with_leak(150).has_grown());
+    }
 }

@@ -590,14 +590,16 @@ async fn idle(options: ClusterOptions) -> Result<Value, Box<dyn Error>> {
 }
 
 async fn soak(options: ClusterOptions, minutes: u64) -> Result<Value, Box<dyn Error>> {
-    let [first, second] = harness::benchmark::soak(options, Duration::from_secs(60 * minutes)).await?;
+    let heap = harness::benchmark::soak(options, Duration::from_secs(60 * minutes)).await?;
+    let [first, second] = heap.means();
+    let resolution = heap.resolution();
     println!(
-        "The largest heap of a sidecar in {minutes} minutes: {first} KiB in the first half, {second} KiB in the second.\n"
+        "The heap of a sidecar in {minutes} minutes: {first:.0} KiB in the second quarter, {second:.0} KiB in the last. Chance explains {resolution:.0} KiB.\n"
     );
-    if second > first {
+    if heap.has_grown() {
         return Err("the memory of the sidecar has grown".into());
     }
-    Ok(json!({ "minutes": minutes, "peak_kib": [first, second] }))
+    Ok(json!({ "minutes": minutes, "peak_kib": heap.peaks }))
 }
 
 async fn peers(arguments: &Arguments) -> Result<Value, Box<dyn Error>> {
