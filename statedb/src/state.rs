@@ -300,6 +300,7 @@ impl State {
             Request::Update(update) => self.update(owner, update),
             Request::Disconnect(open) => self.disconnect(owner, *open),
             Request::Claim(claim) => self.claim(owner, claim),
+            Request::ClaimAhead { opens } => self.claim_ahead(owner, opens),
             Request::GrantClaim { open, left } => self.grant_claim(owner, *open, *left),
             Request::RefuseClaim { open, reason } => self.refuse_claim(owner, *open, *reason),
             Request::Unprotect { open, reason } => self.unprotect(owner, *open, *reason),

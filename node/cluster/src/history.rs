@@ -135,6 +135,12 @@ impl ReplicatedHistory {
         self.row_of_unclaimed(open).is_some()
     }
 
+    /// Whether an open waits in a failover, and no client has asked for it yet.
+    #[must_use]
+    pub fn awaits_claim(&self, open: DurableFileId) -> bool {
+        self.failover_of(open).is_some() && !self.was_claimed(open)
+    }
+
     fn row_of_unclaimed(&self, open: DurableFileId) -> Option<u64> {
         let mut rows = self.lost.keys().rev().zip(self.lost.values().rev());
         let (row, closed) = rows.find(|(_, closed)| closed.durable_file_id == open.0)?;
@@ -228,8 +234,10 @@ impl ReplicatedHistory {
                 advanced.insert(id);
             }
         }
-        if let Some(open) = asked_for(input.command).filter(|open| state.open(*open).is_none()) {
-            progress.extend(self.note_loss(open));
+        match asked_for(input.command) {
+            Some(open) if state.open(open).is_none() => progress.extend(self.note_loss(open)),
+            Some(open) => self.note_claim(open),
+            None => {}
         }
         let advanced = advanced.into_iter().filter_map(|id| self.failovers.get(id));
         let completed = advanced.filter(|failover| is_complete(failover, state));
@@ -351,7 +359,7 @@ impl ReplicatedHistory {
     }
 
     fn note_claim(&mut self, open: DurableFileId) {
-        if self.failover_of(open).is_some() && !self.was_claimed(open) {
+        if self.awaits_claim(open) {
             self.waiting.entry(open.0 % WAITING_ROWS).claimed.push(open.0);
         }
     }

@@ -11,7 +11,7 @@ use std::time::Instant;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
-use statedb::{Command, LogId, Origin, Outcome, Owner, Rejection, Request, State};
+use statedb::{ClusterVersion, Command, LogId, Origin, Outcome, Owner, Rejection, Request, State};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
@@ -109,6 +109,14 @@ impl Proposer {
         if matches!(request, Request::Grant(_)) && !self.raft.has_space_for_opens() {
             let applied = self.raft.read(State::applied).unwrap_or_default();
             return Ok((applied, Outcome::Rejected(Rejection::DiskFull)));
+        }
+        // A node of an older release could not decode the entry.
+        if matches!(request, Request::ClaimAhead { .. })
+            && self.raft.timeouts().version() < ClusterVersion::REMEDIATION
+        {
+            return Err(RequestError::Refused {
+                reason: "claim_ahead needs release 0.3.0 on all nodes".into(),
+            });
         }
         let file = self.raft.read(|state| state.only_file_of(&request));
         let must_be_synced = self.raft.read(|state| must_outlive_power_failure(state, &request));

@@ -18,6 +18,7 @@ macro_rules! requests {
                     FileSynced KeepFile;
                 message:
                     ServeShareAt = pb::ServeShareAt { share, directories }
+                    ClaimAhead = pb::ClaimAhead { opens }
                     GrantClaim = pb::GrantClaim { ; open = durable_file_id, left = left_ms }
                     RefuseClaim = pb::RefuseClaim { reason; open = durable_file_id }
                     Unprotect = pb::Unprotect { reason; open = durable_file_id }

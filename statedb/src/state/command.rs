@@ -212,6 +212,12 @@ pub enum Request {
     /// is complete only after [`Self::GrantClaim`]. If the proposer sends [`Self::Disconnect`] instead, the
     /// client can retry.
     Claim(Reclaim),
+    /// Claims the opens of a returning client before it asks for them: all of them, or none. The proposer
+    /// follows each with [`Self::GrantClaim`] or [`Self::Disconnect`]. Needs cluster version 5.
+    ClaimAhead {
+        /// Orphans in shares that the proposer serves.
+        opens: Vec<DurableFileId>,
+    },
     /// The SMB server is about to grant a claimed reclaim.
     GrantClaim {
         /// The open.
@@ -417,6 +423,7 @@ impl Request {
             Self::ReleaseShare(_) => "release-share",
             Self::ServeShareAt { .. } => "serve-share-at",
             Self::Claim(_) => "claim",
+            Self::ClaimAhead { .. } => "claim-ahead",
             Self::GrantClaim { .. } => "grant-claim",
             Self::RefuseClaim { .. } => "refuse-claim",
             Self::Unprotect { .. } => "unprotect",
@@ -448,6 +455,7 @@ impl fmt::Display for Request {
                 directories.iter().try_for_each(|directory| write!(f, " directory={directory}"))
             }
             Self::Claim(claim) => write!(f, " open={}", claim.durable_file_id),
+            Self::ClaimAhead { opens } => write!(f, " opens={}", opens.len()),
             Self::GrantClaim { open, .. } => write!(f, " open={open}"),
             Self::RefuseClaim { open, reason } | Self::Unprotect { open, reason } => {
                 write!(f, " open={open} reason={reason}")

@@ -106,6 +106,7 @@ impl State {
             | Request::FileSynced(FileSynced { file, .. })
             | Request::KeepFile(file) => [*file].into(),
             Request::Claim(reclaim) => self.file_of(reclaim.durable_file_id).into_iter().collect(),
+            Request::ClaimAhead { opens } => opens.iter().filter_map(|open| self.file_of(*open)).collect(),
             // These requests name no open.
             Request::FileDeleted(_)
             | Request::ServeShare(_)

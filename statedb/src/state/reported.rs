@@ -126,6 +126,30 @@ impl State {
         Ok(Outcome::Reclaimed)
     }
 
+    /// Gives orphans to `owner`. There is no transition, because their client has not asked for them yet.
+    pub(super) fn claim_ahead(
+        &mut self,
+        owner: Owner,
+        opens: &[DurableFileId],
+    ) -> Result<Outcome, Rejection> {
+        for &id in opens {
+            let open = self.opens.get(id).ok_or(Rejection::OpenNotFound(id))?;
+            let reclaim = Reclaim { durable_file_id: id, create_guid: open.description.create_guid };
+            check_reclaimable(open, &reclaim, self.now)?;
+            let is_same_kind = open.arbiter == self.arbiter_of(owner);
+            if open.holder().is_some() || !is_same_kind || !self.serves(owner, &open.description.share) {
+                return Err(Rejection::NotOwner { open: id, holder: open.holder() });
+            }
+            if open.description.is_dirty() {
+                return Err(Rejection::OpenNotFound(id));
+            }
+        }
+        for &id in opens {
+            self.set_open_state(id, OpenState::Connected { owner });
+        }
+        Ok(Outcome::Reclaimed)
+    }
+
     pub(super) fn grant_claim(
         &mut self,
         owner: Owner,

@@ -142,6 +142,9 @@ impl Reference {
         match (request, outcome) {
             (Request::Grant(open), Outcome::Granted) => self.take(open.durable_file_id, owner),
             (Request::Claim(claim), Outcome::Reclaimed) => self.take(claim.durable_file_id, owner),
+            (Request::ClaimAhead { opens }, Outcome::Reclaimed) => {
+                opens.iter().for_each(|open| self.take(*open, owner))
+            }
             (Request::GrantClaim { open, .. }, Outcome::Updated) => {
                 assert_eq!(
                     self.owners.get(open),

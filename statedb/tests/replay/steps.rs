@@ -144,6 +144,7 @@ fn request() -> impl Strategy<Value = Request> {
         6 => (open(), create_guid()).prop_map(|(durable_file_id, create_guid)| {
             Request::Claim(Reclaim { durable_file_id, create_guid })
         }),
+        2 => open().prop_map(|open| Request::ClaimAhead { opens: vec![open] }),
         2 => open().prop_map(|open| Request::GrantClaim { open, left: Millis(1) }),
         1 => open().prop_map(|open| Request::RefuseClaim { open, reason: CloseReason::FileMissing }),
         1 => open().prop_map(|open| Request::Unprotect { open, reason: CloseReason::TooLarge }),
@@ -343,6 +344,13 @@ fn aimed(which: Index, owner: Owner, request: Request, state: &State) -> (Owner,
         Request::Grant(open) => (state.serving_node(&open.share).unwrap_or(owner), Request::Grant(open)),
         Request::Disconnect(_) => (by, Request::Disconnect(id(open))),
         Request::Close(_) => (by, Request::Close(id(open))),
+        Request::ClaimAhead { .. } => {
+            let lost = state.opens().filter(is_lost).filter(|open| open.description.share == target.share);
+            (
+                state.serving_node(&target.share).unwrap_or(owner),
+                Request::ClaimAhead { opens: lost.map(id).collect() },
+            )
+        }
         Request::GrantClaim { left, .. } => (by, Request::GrantClaim { open: id(open), left }),
         Request::FileChanging(report) => {
             (by, Request::FileChanging(FileChanging { file: target.file, opens: vec![id(open)], ..report }))

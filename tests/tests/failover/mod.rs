@@ -3,6 +3,7 @@
 mod abandoned_opens;
 mod byte_range_locks;
 mod changed_files;
+mod claims_ahead;
 mod closes;
 mod dfs;
 mod drain;

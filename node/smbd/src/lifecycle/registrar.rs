@@ -493,6 +493,7 @@ impl Registrar {
         tree_connects: TreeConnects,
     ) -> Incarnation {
         let (proposer, replica) = (Arc::clone(proposer), self.context.replica.clone());
+        crate::opens::local_opens::outdate_earlier_claims(&proposer, &replica).await;
         let mut own = replica.opens_of(proposer.owner()).await;
         let listed = own.extract_if(.., |open| open.description.is_only_listed());
         let listed = listed.map(|open| open.description.durable_file_id).collect();
@@ -547,6 +548,7 @@ impl Registrar {
             missing.clear();
         }
         incarnation.capture.report_missed_grants(&found).await;
+        incarnation.opens.return_earlier_claims(&found).await;
         let opens = Arc::clone(&incarnation.opens);
         let mut processes = os::run_blocking(move || opens.learn_processes(found)).await;
         for open in missing {

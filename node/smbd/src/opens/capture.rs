@@ -273,7 +273,10 @@ impl Capture {
             return Err(if cookie.allow_reconnect { Refused::not_found(id) } else { Refused::NoTreeConnect });
         }
         let share = self.gate.share_of(&TreeConnect { process, tree_id: create.tree_id });
-        let in_order = self.opens.lock_file(cookie.file).await;
+        let in_order = match intent {
+            Intent::Claim => self.opens.lock_file_to_claim(cookie.file, id).await,
+            _ => self.opens.lock_file(cookie.file).await,
+        };
         let (standing, local) = self.standing(intent, &record, connection).await?;
         // An open that has only lost its protection since its claim is granted.
         let is_degraded = intent == Intent::Grant && self.opens.degraded.in_use_from(id, 1) == [id];

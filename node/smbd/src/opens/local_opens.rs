@@ -3,6 +3,7 @@
 //! This copy is ahead of the replicated state, which sees a change only after the commit. The copy is built
 //! from the records of `smbd` and from the log, and is not needed after a crash.
 
+mod claims_ahead;
 mod file_locks;
 mod index;
 
@@ -26,9 +27,11 @@ use statedb::{
 };
 use support::error_chain::chain;
 use tokio::sync::broadcast::error::RecvError;
-use tokio::sync::{Notify, OwnedMutexGuard};
+use tokio::sync::{Notify, OwnedMutexGuard, watch};
 use tracing::{debug, warn};
 
+use self::claims_ahead::ClaimsAhead;
+pub(crate) use self::claims_ahead::outdate_earlier_claims;
 use self::file_locks::FileLocks;
 pub(crate) use self::index::{LocalOpen, OpenIndex};
 use super::group_commit::GroupCommit;
@@ -49,6 +52,9 @@ const RETRIED_AT_ONCE: usize = 64;
 /// longer.
 const CLOSE_DELAY_MAX: Duration = Duration::from_millis(1);
 
+/// How long the grants of reclaims are collected if no other request waits for them.
+const FLUSH_DELAY_MAX: Duration = Duration::from_millis(20);
+
 /// The placeholder for a process that is not known yet. No process has this id.
 pub(crate) const UNKNOWN_PROCESS: u32 = 0;
 
@@ -68,6 +74,9 @@ pub(crate) struct LocalOpens {
     pub(super) group_commit: GroupCommit,
     /// Notified when a change of any file begins.
     change_begins: Notify,
+    /// Ends the wait of [`Self::until_next_flush`].
+    flush: watch::Sender<()>,
+    claims_ahead: ClaimsAhead,
 }
 
 impl LocalOpens {
@@ -102,6 +111,8 @@ impl LocalOpens {
             file_locks,
             group_commit,
             change_begins: Notify::new(),
+            flush: watch::Sender::new(()),
+            claims_ahead: ClaimsAhead::default(),
         }
     }
 
@@ -359,9 +370,10 @@ impl LocalOpens {
     /// What the cluster has for an open. A hostile leader could put an older open with the same id in its
     /// place. This node would then apply its client's change to that one, and authenticate the result.
     fn reloaded(&self, before: &OpenDescription) -> Option<Open> {
+        // A reclaim by DHnC drops the CreateGuid, and either copy may be the one from after that reclaim.
         self.replica
             .verified_open(before.durable_file_id)
-            .filter(|open| before.is_same_open(&open.description))
+            .filter(|open| before.is_same_open(&open.description) || open.description.is_same_open(before))
     }
 
     /// Reloads an open from the replicated state after another node has changed it or taken it over.
@@ -432,10 +444,32 @@ impl LocalOpens {
         Ok(LockingRecord::decode(self.smbd.layout()?, &value)?)
     }
 
-    /// Locks a file, so that its changes reach the log in their order.
+    /// Locks a file, so that its changes reach the log in their order. If an open of the file is claimed
+    /// ahead, this disconnects the open first.
     pub(crate) async fn lock_file(&self, file: FileKey) -> OwnedMutexGuard<()> {
+        let in_order = self.wait_for_file(file).await;
+        self.return_claim(file, in_order).await
+    }
+
+    async fn wait_for_file(&self, file: FileKey) -> OwnedMutexGuard<()> {
         self.change_begins.notify_waiters();
+        if let Some(in_order) = self.file_locks.try_lock(file) {
+            return in_order;
+        }
+        self.flush.send_replace(());
         self.file_locks.lock(file).await
+    }
+
+    /// Delays a request for which no client waits, so that many such requests share their messages. All of
+    /// them go on when the oldest has waited long enough, or when another request needs a locked file.
+    pub(crate) fn until_next_flush(&self) -> impl Future<Output = ()> + use<> {
+        let flush = self.flush.clone();
+        let mut flushed = flush.subscribe();
+        async move {
+            if tokio::time::timeout(FLUSH_DELAY_MAX, flushed.changed()).await.is_err() {
+                flush.send_replace(());
+            }
+        }
     }
 
     /// Locks the file of an open, and returns the open as the earlier changes of that file have left it.

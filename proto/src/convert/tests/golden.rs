@@ -170,6 +170,7 @@ pub(super) fn requests() -> Named<Request> {
         ("serve-share", Request::ServeShare(share())),
         ("release-share", Request::ReleaseShare(share())),
         ("claim", Request::Claim(Reclaim { durable_file_id: OPEN, create_guid: CreateGuid([1; 16]) })),
+        ("claim-ahead", Request::ClaimAhead { opens: vec![OPEN] }),
         ("grant-claim", Request::GrantClaim { open: OPEN, left: Millis(66) }),
         ("unprotect", Request::Unprotect { open: OPEN, reason: CloseReason::UserBudget }),
         ("refuse-claim", Request::RefuseClaim { open: OPEN, reason: CloseReason::FileRolledBack }),

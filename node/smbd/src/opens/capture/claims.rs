@@ -5,17 +5,20 @@
 //! reclaim is complete when Samba stores the open with a new cookie. If Samba refuses, the open is closed,
 //! unless a corrected request could still reclaim it.
 //!
-//! The client waits only for the commit of the claim. What follows changes nothing that a survivor needs: it
-//! would replace the process and the cookie anyway.
+//! The client waits for the commit of the claim, unless its first reclaim has claimed the open already
+//! (`local_opens::claims_ahead`). The grant is committed in the background. A surviving node would not need
+//! it, because that node replaces the process and the cookie anyway.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use frame::{Refusal, Reply};
+use futures::FutureExt;
 use samba::OpenImage;
 use samba::records::OpenGlobal;
 use statedb::{
-    AccessMask, CloseReason, CreateGuid, DurableFileId, Instance, Outcome, Reclaim, Rejection, Request,
+    AccessMask, CloseReason, CreateGuid, DurableFileId, Instance, Millis, Open, OpenDescription, Outcome,
+    Reclaim, Rejection, Request, State,
 };
 use support::error_chain::chain;
 use support::tasks;
@@ -40,10 +43,41 @@ impl Capture {
         in_order: OwnedMutexGuard<()>,
         connection: &mut SmbdConnection,
     ) -> Result<Reply, Refused> {
-        let (opens, id) = (&self.opens, local.description.durable_file_id);
-        let reclaim = Reclaim { durable_file_id: id, create_guid: local.description.create_guid };
-        let deadline = opens.replica.read(|state| state.open(id).and_then(|open| open.deadline()));
+        let opens = &self.opens;
+        let id = local.description.durable_file_id;
         let record_holders = self.record_holders();
+        let is_orphan =
+            opens.replica.read(|state| state.open(id).is_some_and(|open| open.holder().is_none()));
+        let claimed_ahead = opens.use_claim(local.description.file);
+        let left = match claimed_ahead {
+            Some(left) => left,
+            None => self.commit_claim(&local.description).await?,
+        };
+        let known = opens.replica.read(|state| Some(state.open(id)?.description.file_state));
+        let known = known.ok_or(Refused::not_found(id))?;
+        let timeout = local.description.durable_open_timeout;
+        connection.claim = Some(Claim { open: id, record_holders, left, is_ahead: claimed_ahead.is_some() });
+
+        let local = LocalOpen { process: Some(connection.pid()), ..local };
+        self.note_record(&local, value)?;
+        if is_orphan {
+            opens.claim_ahead(&local.description).await?;
+        }
+        // Other nodes find the open's entry in the share modes by its process.
+        if !opens.smbd.topology.is_only_writer() {
+            self.report_later(local, value.to_vec(), None, async {}, in_order);
+        }
+        let away_ns = timeout.0.saturating_sub(left.0).saturating_mul(1_000_000);
+        let lost_at_ns = frame::time_of_day_ns().saturating_sub_unsigned(away_ns);
+        Ok(Reply::Claimed { known: Some(file_state::for_smbd(known, lost_at_ns)) })
+    }
+
+    /// Commits the claim of an open, and returns how much of its timeout was left.
+    async fn commit_claim(&self, open: &OpenDescription) -> Result<Millis, Refused> {
+        let opens = &self.opens;
+        let id = open.durable_file_id;
+        let deadline = opens.replica.read(|state| state.open(id).and_then(Open::deadline));
+        let reclaim = Reclaim { durable_file_id: id, create_guid: open.create_guid };
         let (log_id, outcome) = opens.propose(Request::Claim(reclaim)).await?;
         match outcome {
             Outcome::Reclaimed => {}
@@ -59,21 +93,8 @@ impl Capture {
         }
         self.crashed_processes.remove(id);
         opens.replica.applied_through(log_id.index).await;
-        let found = opens.replica.read(|state| Some((state.open(id)?.description.file_state, state.now())));
-        let (known, now) = found.ok_or(Refused::not_found(id))?;
-        let timeout = local.description.durable_open_timeout;
-        let left = deadline.map_or(timeout, |deadline| deadline.since(now));
-        connection.claim = Some(Claim { open: id, record_holders, left });
-
-        let local = LocalOpen { process: Some(connection.pid()), ..local };
-        self.note_record(&local, value)?;
-        // Other nodes find the open's entry in the share modes by its process.
-        if !opens.smbd.topology.is_only_writer() {
-            self.report_later(local, value.to_vec(), None, in_order);
-        }
-        let away_ns = timeout.0.saturating_sub(left.0).saturating_mul(1_000_000);
-        let lost_at_ns = frame::time_of_day_ns().saturating_sub_unsigned(away_ns);
-        Ok(Reply::Claimed { known: Some(file_state::for_smbd(known, lost_at_ns)) })
+        let now = opens.replica.read(State::now);
+        Ok(deadline.map_or(open.durable_open_timeout, |deadline| deadline.since(now)))
     }
 
     /// Whether a process is in a reclaim whose records may have been lost with another node. Samba would
@@ -99,10 +120,17 @@ impl Capture {
         in_order: OwnedMutexGuard<()>,
     ) -> Result<(), Refused> {
         let open = local.description.durable_file_id;
+        // The client's next reclaim is likely to follow. The grant shares its messages with the next claim,
+        // or with the next grants if no claim has to be committed.
+        let opens = Arc::clone(&self.opens);
+        let delay = match &claim {
+            Some(claim) if claim.is_ahead => opens.until_next_flush().left_future(),
+            _ => async move { opens.until_next_change().await }.right_future(),
+        };
         let left = claim.map_or(local.description.durable_open_timeout, |claim| claim.left);
         self.note_record(&local, value)?;
         info!(durable_file_id = %open, share = %local.description.share, "a client has reclaimed its open");
-        self.report_later(local, value.to_vec(), Some(Request::GrantClaim { open, left }), in_order);
+        self.report_later(local, value.to_vec(), Some(Request::GrantClaim { open, left }), delay, in_order);
         Ok(())
     }
 
@@ -134,14 +162,12 @@ impl Capture {
         local: LocalOpen,
         value: Vec<u8>,
         grant: Option<Request>,
+        delay: impl Future<Output = ()> + Send + 'static,
         in_order: OwnedMutexGuard<()>,
     ) {
         let (opens, id) = (Arc::clone(&self.opens), local.description.durable_file_id);
         tasks::spawn("capture-reclaim", async move {
-            // The client's next claim is likely to follow.
-            if grant.is_some() {
-                opens.until_next_change().await;
-            }
+            delay.await;
             opens.group_commit.run(async || ()).await;
             let (process, granted) = (local.process, opens.proposer.propose_all(Vec::from_iter(grant)));
             if let (_, Err(refused)) = tokio::join!(granted, opens.report_record(local, &value)) {
@@ -169,6 +195,7 @@ impl Capture {
         let (file, share, path) = (local.description.file, &local.description.share, &local.description.path);
         let Some(reason) = self.reason_to_close(&local, tree_id, refusal, connection).await? else {
             info!(durable_file_id = %open, %share, %path, "a durable reconnect does not match its open (share, name, ClientGuid or lease key); keeping the open");
+            self.report_late_reclaim(open);
             return Ok(());
         };
         let in_order = opens.lock_file(file).await;
@@ -194,12 +221,13 @@ impl Capture {
         Ok(())
     }
 
-    /// Tells the history that a client has asked for an open which the cluster had closed. The history takes
-    /// that from a rejected claim, as for any other SMB server.
+    /// Tells the history that a client has asked in vain for an open which the cluster had closed, or which
+    /// was claimed ahead. The history learns of that from a rejected claim, as for any other SMB server.
     pub(crate) fn report_late_reclaim(&self, open: DurableFileId) {
         /// Matches no open, in case a new one has got the same id.
         const NO_CREATE_GUID: CreateGuid = CreateGuid([0xFF; 16]);
-        if self.opens.replica.history().is_unclaimed(open) {
+        let history = self.opens.replica.history();
+        if history.is_unclaimed(open) || history.awaits_claim(open) {
             let opens = Arc::clone(&self.opens);
             let claim = Request::Claim(Reclaim { durable_file_id: open, create_guid: NO_CREATE_GUID });
             tasks::spawn("capture-late-reclaim", async move { drop(opens.propose(claim).await) });

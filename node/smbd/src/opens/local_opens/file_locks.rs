@@ -19,6 +19,10 @@ impl FileLocks {
         self.lock_of(file).lock_owned().await
     }
 
+    pub(super) fn try_lock(&self, file: FileKey) -> Option<OwnedMutexGuard<()>> {
+        self.lock_of(file).try_lock_owned().ok()
+    }
+
     /// Waits until each lock that is held now has been released.
     pub(super) async fn released(&self) {
         let in_use: Vec<_> = self.0.lock().values().filter_map(Weak::upgrade).collect();

@@ -613,6 +613,7 @@ impl Gate {
             if self.tree_connects().has(&share) {
                 continue;
             }
+            self.opens.return_claims_in(&share).await;
             // The cluster refuses the release while the share has an open whose CLOSE is not committed.
             // Changes in progress may need the lock of the share, so they are awaited before it is taken.
             self.opens.settled().await;

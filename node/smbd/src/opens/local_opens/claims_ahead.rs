@@ -1,0 +1,291 @@
+//! Claims all orphans of a client at its first reclaim, so that its other reclaims wait for no commit.
+//!
+//! An open that is *claimed ahead* is connected in the cluster, but still disconnected in Samba's records.
+//! Every open is in that state for a moment after its claim. It has one owner, and its timeout does not run.
+//!
+//! If the client does not ask for such an open, the sidecar *returns* the claim: it disconnects the open, as
+//! if the client had reclaimed it and had lost its connection again. That happens
+//!
+//! - before any other request about the open's file ([`LocalOpens::lock_file`]), so the rules for
+//!   disconnected opens apply to that request;
+//! - when the client has stopped reclaiming;
+//! - before this node releases the share;
+//! - after a restart of the sidecar ([`LocalOpens::return_earlier_claims`]).
+//!
+//! Only separate servers claim ahead. In a Samba cluster, another node could use the file without asking
+//! this sidecar, and each reclaim has to commit its share modes anyway.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::proposer::{Proposer, RequestError};
+use cluster::replica::Replica;
+use futures::{StreamExt, stream};
+use parking_lot::Mutex;
+use samba::records::{Holder, OpenGlobal};
+use statedb::{
+    ClientGuid, ClusterVersion, DurableFileId, FileKey, Millis, Open, OpenDescription, Outcome, Request,
+    ShareName, State,
+};
+use support::{os, tasks};
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
+use tokio::time::sleep;
+
+use super::{LocalOpen, LocalOpens, UNKNOWN_PROCESS};
+
+/// A client with fewer orphans in a share claims them one by one. Their commits take a few milliseconds in
+/// total, which is not worth restarting the timeouts of opens that the client may not want.
+const ORPHANS_MIN: usize = 16;
+
+/// How many opens one log entry claims. All other requests wait while the entry is applied.
+const OPENS_PER_ENTRY: usize = 1024;
+
+/// A client has stopped reclaiming if it uses none of its claims for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How many claims are returned at the same time.
+const RETURN_CONCURRENCY: usize = 64;
+
+type OrphansByClient = BTreeMap<ClientGuid, Vec<DurableFileId>>;
+
+/// The claims that no client has used yet.
+#[derive(Debug, Default)]
+pub(super) struct ClaimsAhead {
+    /// An entry is added or removed only under the lock of its file.
+    unused: Mutex<BTreeMap<FileKey, UnusedClaim>>,
+    /// The orphans of clients that have not returned yet. A share gets no new orphans while this node serves
+    /// it, so they are listed only once, however many clients return.
+    orphans: AsyncMutex<BTreeMap<ShareName, OrphansByClient>>,
+}
+
+#[derive(Debug)]
+struct UnusedClaim {
+    open: DurableFileId,
+    share: ShareName,
+    /// How much of the open's timeout was left when it was claimed.
+    left: Millis,
+}
+
+impl LocalOpens {
+    /// Claims the other orphans that the client of the orphan `first` has in the same share.
+    pub(crate) async fn claim_ahead(self: &Arc<Self>, first: &OpenDescription) -> Result<(), RequestError> {
+        if !self.smbd.topology.is_only_writer() || !is_worthwhile(&self.replica) {
+            return Ok(());
+        }
+        let mut files = Vec::new();
+        for orphans in self.take_orphans_of_client(first).await.chunks(OPENS_PER_ENTRY) {
+            files.extend(self.claim_together(first, orphans).await?);
+        }
+        if !files.is_empty() {
+            let returning = Arc::clone(self).return_claims_when_idle(files);
+            tasks::spawn("claims-ahead", self.proposer.ended().clone().run_until_cancelled_owned(returning));
+        }
+        Ok(())
+    }
+
+    async fn take_orphans_of_client(&self, first: &OpenDescription) -> Vec<DurableFileId> {
+        let mut shares = self.claims_ahead.orphans.lock().await;
+        if !shares.contains_key(&first.share) {
+            let opens = self.replica.read(State::copy_opens);
+            let share = first.share.clone();
+            let orphans = os::run_blocking(move || orphans_by_client(opens.iter(), &share)).await;
+            shares.insert(first.share.clone(), orphans);
+        }
+        shares
+            .get_mut(&first.share)
+            .and_then(|clients| clients.remove(&first.client_guid))
+            .unwrap_or_default()
+    }
+
+    /// Claims orphans in one log entry, and returns the files of those that this node now owns.
+    async fn claim_together(
+        &self,
+        first: &OpenDescription,
+        orphans: &[DurableFileId],
+    ) -> Result<Vec<FileKey>, RequestError> {
+        let mut opens = Vec::new();
+        let mut files = Vec::new();
+        let mut locks = Vec::new();
+        for id in orphans {
+            let Some((open, left)) = self.replica.read(|state| claimable(state, *id, first)) else {
+                continue;
+            };
+            let file = open.description.file;
+            // The caller has locked a file already, so waiting for another lock could deadlock.
+            let Some(lock) = self.file_locks.try_lock(file) else { continue };
+            // From now on, each change of the open's records finds the open, and waits for the lock.
+            let description = self.replica.verified(open).description;
+            self.index().insert(LocalOpen::committed(description, None));
+            let claim = UnusedClaim { open: *id, share: first.share.clone(), left };
+            self.claims_ahead.unused.lock().insert(file, claim);
+            opens.push(*id);
+            files.push(file);
+            locks.push(lock);
+        }
+        if opens.is_empty() {
+            return Ok(files);
+        }
+        let (log_id, outcome) = self.proposer.propose(Request::ClaimAhead { opens: opens.clone() }).await?;
+        self.replica.applied_through(log_id.index).await;
+        if outcome != Outcome::Reclaimed {
+            // One of the opens was closed meanwhile. The client claims the others one by one.
+            for file in files.drain(..) {
+                self.claims_ahead.unused.lock().remove(&file);
+            }
+            self.forget_moved(opens.into_iter());
+        }
+        Ok(files)
+    }
+
+    fn is_claimed_ahead(&self, open: &OpenDescription) -> bool {
+        let unused = self.claims_ahead.unused.lock();
+        unused.get(&open.file).is_some_and(|claim| claim.open == open.durable_file_id)
+    }
+
+    /// Like [`Self::lock_file`], but keeps the claim of the open `id` if its client can still use it.
+    pub(crate) async fn lock_file_to_claim(&self, file: FileKey, id: DurableFileId) -> OwnedMutexGuard<()> {
+        let in_order = self.wait_for_file(file).await;
+        let is_usable = self.replica.read(|state| {
+            state.open(id).is_some_and(|open| {
+                open.connected_through() == Some(self.proposer.owner())
+                    && is_intact(&open.description)
+                    && self.is_claimed_ahead(&open.description)
+            })
+        });
+        if is_usable { in_order } else { self.return_claim(file, in_order).await }
+    }
+
+    /// Uses the claim that [`Self::lock_file_to_claim`] has kept. Returns how much of the open's timeout was
+    /// left, or `None` if the open is not claimed ahead.
+    pub(crate) fn use_claim(&self, file: FileKey) -> Option<Millis> {
+        self.claims_ahead.unused.lock().remove(&file).map(|claim| claim.left)
+    }
+
+    /// Disconnects the open of a locked file if it is claimed ahead.
+    pub(super) async fn return_claim(
+        &self,
+        file: FileKey,
+        in_order: OwnedMutexGuard<()>,
+    ) -> OwnedMutexGuard<()> {
+        let Some(claim) = self.claims_ahead.unused.lock().remove(&file) else { return in_order };
+        let proposer = Arc::clone(&self.proposer);
+        let replica = self.replica.clone();
+        // The task keeps the file locked until the commit, even if the caller gives up.
+        let returning = tasks::spawn("return-claim", async move {
+            // After an error, the incarnation is over, or the next sidecar returns the claim.
+            if let Ok((log_id, _)) = proposer.propose(Request::Disconnect(claim.open)).await {
+                replica.applied_through(log_id.index).await;
+            }
+            in_order
+        });
+        // The task fails only while the sidecar exits.
+        let Ok(in_order) = returning.await else { return std::future::pending().await };
+        self.forget_moved([claim.open].into_iter());
+        in_order
+    }
+
+    async fn return_claims(&self, files: Vec<FileKey>) {
+        let return_one = |file| async move { drop(self.lock_file(file).await) };
+        stream::iter(files).for_each_concurrent(RETURN_CONCURRENCY, return_one).await;
+    }
+
+    async fn return_claims_when_idle(self: Arc<Self>, mut files: Vec<FileKey>) {
+        loop {
+            sleep(IDLE_TIMEOUT).await;
+            let mut has_reclaimed = false;
+            files.retain(|file| {
+                let is_unused = self.claims_ahead.unused.lock().contains_key(file);
+                has_reclaimed |= !is_unused;
+                is_unused
+            });
+            if !has_reclaimed {
+                return self.return_claims(files).await;
+            }
+        }
+    }
+
+    /// Returns all claims in a share, because the cluster does not release a share with connected opens.
+    pub(crate) async fn return_claims_in(&self, share: &ShareName) {
+        self.claims_ahead.orphans.lock().await.remove(share);
+        // A process that has just died may still be claiming, one log entry after the other.
+        loop {
+            let files: Vec<_> = {
+                let unused = self.claims_ahead.unused.lock();
+                unused.iter().filter(|(_, claim)| claim.share == *share).map(|(file, _)| *file).collect()
+            };
+            if files.is_empty() {
+                return;
+            }
+            self.return_claims(files).await;
+        }
+    }
+
+    /// Returns the claims that an earlier run of this sidecar has left unused. `records` are Samba's records
+    /// of the opens that the cluster knows as connected through this node.
+    pub(crate) async fn return_earlier_claims(&self, records: &[OpenGlobal]) {
+        if !self.smbd.topology.is_only_writer() {
+            return;
+        }
+        let unused = records.iter().filter(|record| record.holder() == Holder::Disconnected);
+        let unused: Vec<_> = unused.map(|record| record.open_persistent_id).collect();
+        let return_one = |id| async move {
+            let Some((local, _in_order)) = self.lock_open(id).await else { return };
+            // If the process is known, the client has claimed the open since its record was read.
+            if local.process == Some(UNKNOWN_PROCESS)
+                && let Ok((log_id, _)) = self.proposer.propose(Request::Disconnect(id)).await
+            {
+                self.index().set_disconnected(id);
+                self.replica.applied_through(log_id.index).await;
+                self.forget_moved([id].into_iter());
+            }
+        };
+        stream::iter(unused).for_each_concurrent(RETURN_CONCURRENCY, return_one).await;
+    }
+}
+
+/// Makes sure that no claim of an earlier run of this sidecar is committed after this call, because nobody
+/// would return it. The first request of a run makes the cluster reject all requests of earlier runs.
+pub(crate) async fn outdate_earlier_claims(proposer: &Proposer, replica: &Replica) {
+    let serves_orphans = replica.read(|state| {
+        state.shares().any(|(share, serving)| serving == proposer.owner() && state.has_orphans(share))
+    });
+    if serves_orphans
+        && replica.timeouts().version() >= ClusterVersion::REMEDIATION
+        && let Ok((log_id, _)) = proposer.propose(Request::ClaimAhead { opens: Vec::new() }).await
+    {
+        replica.applied_through(log_id.index).await;
+    }
+}
+
+fn is_worthwhile(replica: &Replica) -> bool {
+    replica.timeouts().version() >= ClusterVersion::REMEDIATION
+        && replica.read(State::disconnected_len) >= ORPHANS_MIN
+}
+
+fn orphans_by_client<'a>(opens: impl Iterator<Item = &'a Open>, share: &ShareName) -> OrphansByClient {
+    let mut clients = OrphansByClient::new();
+    for open in opens.filter(|open| open.holder().is_none() && open.description.share == *share) {
+        clients.entry(open.description.client_guid).or_default().push(open.description.durable_file_id);
+    }
+    clients.retain(|_, orphans| orphans.len() >= ORPHANS_MIN);
+    clients
+}
+
+/// The orphan `id` and the rest of its timeout, if it may be claimed together with `first`. A file with
+/// several opens is left out, because the reclaim of one of them would return the claims of the others.
+fn claimable(state: &State, id: DurableFileId, first: &OpenDescription) -> Option<(Open, Millis)> {
+    let open = state.open(id).filter(|open| open.holder().is_none())?;
+    let deadline = open.deadline().filter(|deadline| *deadline > state.now())?;
+    let description = &open.description;
+    let is_claimable = description.durable_owner == first.durable_owner
+        && is_intact(description)
+        && !description.is_only_listed()
+        && state.opens_of_file(description.file).nth(1).is_none();
+    is_claimable.then(|| (open.clone(), deadline.since(state.now())))
+}
+
+/// Whether the cluster would accept an ordinary claim of this open.
+fn is_intact(open: &OpenDescription) -> bool {
+    open.outlives_its_connection() && open.file_state.is_none_or(|known| !known.is_dirty && !known.is_stale)
+}

@@ -1,0 +1,97 @@
+//! A client's first reclaim claims its other handles too. Those that it does not ask for must behave like any
+//! other disconnected handle.
+
+use crate::prelude::*;
+
+const HANDLES: usize = 24;
+
+/// A client whose node 0 has died, and which has reclaimed one of its handles at node 1.
+struct Returned {
+    cluster: Cluster,
+    client: Client,
+    session: Session,
+    share: Tree,
+    /// The handles that the client has not asked for yet. The name of each file is its position.
+    others: Vec<Opened>,
+}
+
+impl Returned {
+    async fn start(options: ClusterOptions) -> Self {
+        let mut cluster = Cluster::start(options).await.unwrap();
+        cluster.wait_for_version(statedb::ClusterVersion::NEWEST).await.unwrap();
+        let (client, _session, share) = new_client(&cluster, 0).await;
+        let mut others = Vec::new();
+        for number in 0..HANDLES {
+            others
+                .push(share.create(CreateRequest::durable_v2_with_lease(number.to_string())).await.unwrap());
+        }
+        cluster.kill_smbd(0).unwrap();
+        cluster.wait_for_failover(1, |failover| failover.waiting == HANDLES as u64).await.unwrap();
+        let (session, share) = cluster.connect(&client, 1).await.unwrap();
+        reclaim(&share, &others.pop().unwrap()).await.unwrap();
+        assert_eq!(connected(&cluster).await, HANDLES);
+        Self { cluster, client, session, share, others }
+    }
+}
+
+/// How many opens the cluster knows as connected.
+async fn connected(cluster: &Cluster) -> usize {
+    cluster.catch_up(2).await.unwrap();
+    cluster.opens(2).await.unwrap().iter().filter(|open| open.deadline().is_none()).count()
+}
+
+#[test(Samba, Ci)]
+async fn only_the_first_reclaim_waits_for_a_commit_and_no_stale_cache_comes_back() {
+    let Returned { mut cluster, client, session: _session, share, others } =
+        Returned::start(separate()).await;
+    let commits = cluster.metric(1, "holdfast_smbd_awaited_commits_total").await;
+    let mut reclaimed = Vec::new();
+    for open in &others[2..] {
+        reclaimed.push(reclaim(&share, open).await.unwrap());
+    }
+    assert_eq!(cluster.metric(1, "holdfast_smbd_awaited_commits_total").await, commits);
+
+    let (_, _rival_session, rival_share) = new_client(&cluster, 1).await;
+    let rival = rival_share.create(CreateRequest::new("0")).await.unwrap();
+    rival.write(0, b"changed").await.unwrap();
+    rival.close().await.unwrap();
+    let failover = cluster.wait_for_failover(1, |failover| failover.waiting == 1).await.unwrap();
+    assert_eq!((failover.purged, failover.lost), (1, 0), "{failover:?}");
+
+    cluster.kill_smbd(1).unwrap();
+    let (_session, share) = cluster.connect(&client, 2).await.unwrap();
+    for open in reclaimed.iter().chain([&others[1]]) {
+        reclaim(&share, open).await.unwrap().write(0, b"mine").await.unwrap();
+    }
+    assert_no_reclaim(&share, &others[0]).await;
+}
+
+#[test(Samba, Long)]
+async fn unused_claims_are_returned_when_the_client_stops_reclaiming() {
+    let returned = Returned::start(separate()).await;
+    wait::until!(connected(&returned.cluster).await == 1, "the return of the unused claims");
+    for open in &returned.others {
+        reclaim(&returned.share, open).await.unwrap();
+    }
+}
+
+#[test(Samba, Long)]
+async fn unused_claims_are_returned_after_a_restart_of_the_sidecar() {
+    let mut returned = Returned::start(separate().with_time_for_sidecars()).await;
+    restart_sidecar(&mut returned.cluster, 1);
+    returned.cluster.wait_for_failover(1, |failover| failover.reclaimed == 1).await.unwrap();
+    wait::until!(connected(&returned.cluster).await == 1, "the return of the unused claims");
+    for open in &returned.others {
+        reclaim(&returned.share, open).await.unwrap();
+    }
+}
+
+#[test(Samba, Long)]
+async fn unused_claims_do_not_keep_a_share_on_a_node_that_its_client_has_left() {
+    let Returned { cluster, client, session, others, .. } = Returned::start(separate()).await;
+    session.drop_connection().await;
+    let (_session, share) = cluster.connect(&client, 2).await.unwrap();
+    for open in &others {
+        reclaim(&share, open).await.unwrap();
+    }
+}
