@@ -54,7 +54,8 @@ async fn play(Arguments { first, second }: Arguments) -> Result<(), Box<dyn Erro
     let contents = beta.serve_share(&open.share).await?;
     let orphan = contents.opens.get(&id).ok_or("the open is lost")?;
     beta.reclaim(orphan).await?;
-    let (lease, locks) = (orphan.description.oplock, &orphan.description.byte_range_locks);
+    let lease = orphan.description.oplock;
+    let locks = &orphan.description.byte_range_locks;
     println!("server 2 gives open {id} back, with lease {lease} and the locks {locks:?}");
 
     beta.close(id).await?;

@@ -459,11 +459,12 @@ impl Cluster {
             options.storage = options.storage.or(fs.storage_section());
             let SmbdOptions { more_shares, shares_apart, share_options, more_lines, .. } = &mut options.smbd;
             let shared = iter::once(SHARE).chain(more_shares.iter().map(String::as_str));
-            let apart = shares_apart.iter().map(|it| (it.as_str(), Path::new("apart").join(it)));
+            let apart = shares_apart.iter().map(|name| (name.as_str(), Path::new("apart").join(name)));
             // Where a section is repeated, Samba forgets the share's parametric options, such as
             // `holdfast:durability`. So the last section has all lines.
-            for (share, directory) in shared.map(|it| (it, SHARE.into())).chain(apart) {
-                let (header, mut section) = (format!("[{share}]\n"), fs.share_section(share, &directory));
+            for (share, directory) in shared.map(|name| (name, SHARE.into())).chain(apart) {
+                let header = format!("[{share}]\n");
+                let mut section = fs.share_section(share, &directory);
                 section.extend(share_options.iter().map(|(name, value)| format!("{name} = {value}\n")));
                 *more_lines = match more_lines.contains(&header) {
                     true => more_lines.replace(&header, &section),
@@ -855,7 +856,10 @@ impl Cluster {
             return Ok(true);
         }
         let is_up = |status: StatusResponse| {
-            status.nodes.iter().any(|it| it.node_id == node_id(node) && it.up && it.incarnation >= wanted)
+            status
+                .nodes
+                .iter()
+                .any(|member| member.node_id == node_id(node) && member.up && member.incarnation >= wanted)
         };
         until!(
             self,
@@ -894,7 +898,8 @@ impl Cluster {
 
     /// The newest incarnation of a node's SMB service that any sidecar knows; 0 before the first.
     async fn incarnation(&self, node: usize) -> u64 {
-        let (mut newest, id) = (0, node_id(node));
+        let mut newest = 0;
+        let id = node_id(node);
         for asked in 0..self.len() {
             let nodes = self.status(asked).await.map(|status| status.nodes).unwrap_or_default();
             newest = nodes
@@ -1156,7 +1161,7 @@ impl Cluster {
     ) -> Result<Failover> {
         let newest = until!(
             self,
-            wait::is(self.newest_failover(node).await?, |it| it.as_ref().is_some_and(&wanted)),
+            wait::is(self.newest_failover(node).await?, |failover| failover.as_ref().is_some_and(&wanted)),
             "the expected failover"
         );
         Ok(newest?.expect("it is wanted"))
@@ -1239,13 +1244,15 @@ impl Cluster {
     pub async fn wait_for_protection(&mut self, node: usize) -> Result<StatusResponse> {
         // Sidecars without any SMB service have a spare at best.
         let has_samba = self.site.is_some();
-        let is_green = |it: &StatusResponse| it.is_protected || (!has_samba && it.failure_tolerance > 0);
+        let is_green =
+            |status: &StatusResponse| status.is_protected || (!has_samba && status.failure_tolerance > 0);
         self.wait_until("every handle protected", node, is_green).await
     }
 
     /// Waits until a warning in the status of a node contains a text, and returns that status.
     pub async fn wait_for_warning(&mut self, node: usize, text: &str) -> Result<StatusResponse> {
-        self.wait_until(text, node, |status| status.warnings.iter().any(|it| it.contains(text))).await
+        self.wait_until(text, node, |status| status.warnings.iter().any(|warning| warning.contains(text)))
+            .await
     }
 
     /// Waits until the cluster has a version.
@@ -1310,7 +1317,8 @@ impl Node {
             // The nodes could communicate through a lock file in spite of the cut: a leader that is cut off
             // would keep the lock, and the others could not recover.
             let lock = (!options.wires).then(|| site.dir().join("ctdb-lock"));
-            let (base, tunables) = (dir.join("ctdb"), &options.ctdb_tunables);
+            let base = dir.join("ctdb");
+            let tunables = &options.ctdb_tunables;
             Ctdbd::prepare(site.tools(), &base, index, addresses, lock.as_deref(), tunables)
         });
         let ctdbd = ctdbd.transpose()?;
@@ -1319,7 +1327,7 @@ impl Node {
         let clusterd =
             (options.clusterd && !is_voter).then(|| Clusterd::prepare(&dir, &run_dir)).transpose()?;
         smbd_options.ctdbd_socket =
-            ctdbd.as_ref().map(Ctdbd::socket).or(clusterd.as_ref().map(|it| it.socket.clone()));
+            ctdbd.as_ref().map(Ctdbd::socket).or(clusterd.as_ref().map(|clusterd| clusterd.socket.clone()));
         if options.clusterd && options.clustering == Clustering::Separate {
             smbd_options.global_options.extend(
                 samba::config::DATABASES_OF_OPENS.map(|name| (format!("ctdb:{name}"), "no".to_owned())),
@@ -1347,7 +1355,8 @@ impl Node {
         for (name, value) in &options.limits {
             config += &format!("{name} = {value}\n");
         }
-        let (operator_socket, handle_socket) = (dir.join("operator.sock"), dir.join("handles.sock"));
+        let operator_socket = dir.join("operator.sock");
+        let handle_socket = dir.join("handles.sock");
         let http = machine.as_ref().map_or_else(net::free_endpoint, |machine| machine.endpoint(HTTP_PORT));
         config += &format!(
             "[node]\nid = {}\nlisten = \"{}\"\nhttp = \"{http}\"\ndata_dir = \"{}\"\noperator_socket = \"{}\"\n\

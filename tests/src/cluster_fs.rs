@@ -100,9 +100,11 @@ impl ClusterFs {
     pub async fn start(options: FsOptions, site: &SambaSite, nodes: usize) -> io::Result<Self> {
         let [point, etc, fstab] = ["storage", "etc-ceph", "fstab"].map(|name| site.dir().join(name));
         [&point, &etc].into_iter().try_for_each(fs::create_dir)?;
-        let (server, is_ceph) = (Machine::separate(), options.kind.is_ceph());
+        let server = Machine::separate();
+        let is_ceph = options.kind.is_ceph();
         let machines: Vec<_> = (0..nodes).map(|_| Arc::new(Machine::separate())).collect();
-        let (address, at) = (server.address().to_string(), point.display().to_string());
+        let address = server.address().to_string();
+        let at = point.display().to_string();
         let guide = if is_ceph { CEPH_GUIDE } else { GLUSTER_GUIDE };
         let guide = guide.replace("\\\n", "").replace("/srv/data", &at).replace("gluster1", &address);
         let lines = |start: &str| {
@@ -172,7 +174,10 @@ impl ClusterFs {
         let below = point.metadata()?.dev();
         let _own_client =
             (ProcessGroup::spawn(client).map_err(io::Error::other)?, Mounted::over(point.clone()));
-        wait::until!(point.metadata().is_ok_and(|it| it.dev() != below), "the mount of the harness");
+        wait::until!(
+            point.metadata().is_ok_and(|metadata| metadata.dev() != below),
+            "the mount of the harness"
+        );
         fs::remove_dir(site.share_dir())?;
         for name in [SHARE, "apart"] {
             fs::create_dir(point.join(name))?;

@@ -65,7 +65,8 @@ impl CtdbAddresses {
 
     /// For nodes on machines of their own.
     pub(crate) fn on(machines: &[Arc<Machine>]) -> Self {
-        let own: Vec<_> = machines.iter().filter_map(|it| it.address().to_string().parse().ok()).collect();
+        let own: Vec<_> =
+            machines.iter().filter_map(|machine| machine.address().to_string().parse().ok()).collect();
         Self { seen: own.clone(), own, machines: machines.to_vec() }
     }
 

@@ -55,7 +55,8 @@ pub fn sidecar_main_if_asked() -> Option<ExitCode> {
 #[tokio::main(flavor = "current_thread")]
 async fn plant_tasks() {
     let on = |kind| signal(kind).expect("a process can handle signals");
-    let (mut panics, mut returns) = (on(SignalKind::user_defined1()), on(SignalKind::user_defined2()));
+    let mut panics = on(SignalKind::user_defined1());
+    let mut returns = on(SignalKind::user_defined2());
     spawn_lasting("planted", async move { assert!(panics.recv().await.is_none(), "a planted panic") });
     spawn_lasting("planted", async move { returns.recv().await });
     std::future::pending().await

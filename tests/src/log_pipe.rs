@@ -26,7 +26,8 @@ pub(crate) struct LogPipe {
 
 impl LogPipe {
     pub(crate) fn to(mut file: File) -> io::Result<Self> {
-        let ((reader, writer), is_blocked) = (io::pipe()?, Arc::new(AtomicBool::new(false)));
+        let (reader, writer) = io::pipe()?;
+        let is_blocked = Arc::new(AtomicBool::new(false));
         let has_stopped = Arc::new(AtomicBool::new(false));
         let pipe =
             Self { writer, is_blocked: Arc::clone(&is_blocked), has_stopped: Arc::clone(&has_stopped) };

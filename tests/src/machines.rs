@@ -106,7 +106,8 @@ impl Machine {
         Self::look_anew_for(machine.address());
         let network = machine.namespace.try_clone();
         let made = thread::spawn(move || -> io::Result<Separate> {
-            let (network, mut guard) = (network?, Command::new("sh"));
+            let network = network?;
+            let mut guard = Command::new("sh");
             guard.args(["-c", GUARD, &network.metadata()?.ino().to_string()]).process_group(0);
             // The guard holds the namespace, so that no other one gets its inode.
             let guard = guard.stdin(Stdio::piped()).stdout(network).stderr(Stdio::null()).spawn()?;
@@ -161,7 +162,8 @@ impl Machine {
         });
         let namespace = made.join().expect("it does not panic").expect("root makes namespaces");
         let machine = Self { namespace, number, separate: None };
-        let (namespace, address) = (machine.namespace(), machine.address());
+        let namespace = machine.namespace();
+        let address = machine.address();
         run(Command::new("sh").arg("-ec").arg(format!(
             "ip link add port{number} type veth peer name eth0 netns {namespace}
              ip link set port{number} master bridge up"

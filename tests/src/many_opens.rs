@@ -163,11 +163,13 @@ impl ManyOpens {
 
     /// Kills and restarts the sidecar of a server that holds half of the opens. The server continues.
     pub async fn restart_sidecar(&mut self) -> Result<Step> {
-        let (node, begun) = (self.roles.restarting, Instant::now());
+        let node = self.roles.restarting;
+        let begun = Instant::now();
         self.cluster.kill_sidecar(node)?;
         self.cluster.start_sidecar(node)?;
         // Once it grants an open, it has loaded the whole state.
-        let (server, open) = (&self.servers[node], self.clients[node].description("after the restart"));
+        let server = &self.servers[node];
+        let open = self.clients[node].description("after the restart");
         let mut times = Vec::new();
         if unless_stopped("open a file", || server.grant(&open)).await?.is_some() {
             times.push(begun.elapsed());
@@ -181,7 +183,9 @@ impl ManyOpens {
         let Roles { dying, taking, .. } = self.roles;
         let begun = Instant::now();
         self.cluster.kill(dying)?;
-        let (many, server, share) = (&*self, &self.servers[taking], &self.clients[dying].share);
+        let many = &*self;
+        let server = &self.servers[taking];
+        let share = &self.clients[dying].share;
         let contents =
             &unless_stopped("serve a share", || server.serve_share(share)).await?.unwrap_or_default();
         let claims = (0..self.opens / 2).map(|number| async move {

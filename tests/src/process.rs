@@ -269,7 +269,8 @@ pub(crate) fn stdout_of(command: &mut Command) -> io::Result<String> {
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
     }
-    let (program, messages) = (command.get_program().display(), String::from_utf8_lossy(&output.stderr));
+    let program = command.get_program().display();
+    let messages = String::from_utf8_lossy(&output.stderr);
     Err(io::Error::other(format!("{program}: {}", messages.trim())))
 }
 
@@ -326,7 +327,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn terminate_waits_for_the_whole_group_and_kills_what_does_not_go() {
+    async fn terminate_waits_for_the_whole_group() {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", "trap 'kill $!; exit 0' TERM; sleep 60 & wait"]);
         let mut group = ProcessGroup::spawn(command).unwrap();
@@ -342,7 +343,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn terminate_kills_what_does_not_go() {
+    async fn terminate_kills_a_process_that_does_not_exit() {
         let dir = tempfile::tempdir().unwrap();
         let ready = dir.path().join("ready");
         let mut command = Command::new("/bin/sh");
@@ -356,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_zombie_is_told_from_the_living() {
+    fn a_zombie_is_distinguished_from_a_running_process() {
         let mut child = Command::new("/bin/sh").args(["-c", "exit"]).spawn().unwrap();
         let pid = i32::try_from(child.id()).unwrap();
         wait::blocking_until!(is_zombie(pid), "a zombie");

@@ -315,7 +315,9 @@ impl Wire {
         if is_unaffected(&self.cuts.borrow()) {
             return;
         }
-        let (from, to, is_back) = (self.from.clone().await, self.to, self.is_back);
+        let from = self.from.clone().await;
+        let to = self.to;
+        let is_back = self.is_back;
         let is_whole = |cuts: &Cuts| match from {
             Origin::Node(from) if is_back => !cuts.separate(to, from, len),
             Origin::Node(from) => !cuts.separate(from, to, len),
@@ -399,7 +401,8 @@ mod tests {
         callers: Callers,
         from: Option<Ipv4Addr>,
     ) -> (TcpStream, TcpStream) {
-        let (address, target) = (net::free_endpoint(), net::free_endpoint());
+        let address = net::free_endpoint();
+        let target = net::free_endpoint();
         let listener = TcpListener::bind(target).await.unwrap();
         wires.lead_to(1, address, target, callers).unwrap();
         let socket = TcpSocket::new_v4().unwrap();
@@ -437,7 +440,7 @@ mod tests {
         for node in [0, 1] {
             assert_silent_until_mended(|is_cut| wires.cut_off(node, is_cut), &mut near, &mut far).await;
         }
-        let both_ways = |drops| (0..2).for_each(|it| wires.drop_packets(it, 1 - it, drops));
+        let both_ways = |drops| (0..2).for_each(|from| wires.drop_packets(from, 1 - from, drops));
         assert_silent_until_mended(both_ways, &mut near, &mut far).await;
         wires.drop_packets(1, 0, true);
         // The other direction, and cuts between other nodes, have no effect here.
@@ -448,9 +451,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_caller_known_by_its_address_is_shown_with_another() {
+    async fn a_relay_replaces_the_source_address_of_a_caller_known_by_its_address() {
         let port = net::free_endpoint().port();
-        let (own, shown_as) = (net::free_address(port), net::free_address(port));
+        let own = net::free_address(port);
+        let shown_as = net::free_address(port);
         let callers = Callers::Addresses([(own, Caller { node: 0, shown_as })].into());
         let mut wires = RelayNetwork::default();
         let (mut near, mut far) = connection(&mut wires, callers, Some(own)).await;

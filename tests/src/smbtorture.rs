@@ -12,7 +12,7 @@ use crate::{
 
 /// The result of a test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum TestResult {
     /// It passed.
     Success,
     /// The server did something else than the test expects.
@@ -27,7 +27,7 @@ pub enum Verdict {
 #[derive(Clone, Debug)]
 pub struct Report {
     /// The verdict.
-    pub verdict: Verdict,
+    pub result: TestResult,
     /// The output of `smbtorture`.
     pub output: String,
 }
@@ -88,23 +88,23 @@ pub async fn run(site: &SambaSite, server: SocketAddr, test: &str, timeout: Dura
     if !ended {
         return Err(TimedOut { test: test.to_owned(), timeout, output }.into());
     }
-    Ok(Report { verdict: verdict(&output), output })
+    Ok(Report { result: result_in(&output), output })
 }
 
 /// The worst verdict in the output. A run contains one test and prints one verdict. Without a verdict, it was
 /// aborted.
-fn verdict(output: &str) -> Verdict {
+fn result_in(output: &str) -> TestResult {
     let said = |keyword: &str| output.lines().any(|line| line.starts_with(keyword));
     if said("error: ") {
-        Verdict::Error
+        TestResult::Error
     } else if said("failure: ") {
-        Verdict::Failure
+        TestResult::Failure
     } else if said("skip: ") {
-        Verdict::Skip
+        TestResult::Skip
     } else if said("success: ") {
-        Verdict::Success
+        TestResult::Success
     } else {
-        Verdict::Error
+        TestResult::Error
     }
 }
 
@@ -123,16 +123,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn verdicts_are_read_from_line_beginnings() {
+    fn results_are_read_from_the_beginnings_of_lines() {
         let cases = [
-            ("test: a\nsuccess: a\n", Verdict::Success),
-            ("test: a\nfailure: a [\nexpected success: no\n]\n", Verdict::Failure),
-            ("test: a\nskip: a [\nno leases\n]\n", Verdict::Skip),
-            ("test: a\nerror: a [\nException\n]\n", Verdict::Error),
-            ("Failed to connect\n", Verdict::Error),
+            ("test: a\nsuccess: a\n", TestResult::Success),
+            ("test: a\nfailure: a [\nexpected success: no\n]\n", TestResult::Failure),
+            ("test: a\nskip: a [\nno leases\n]\n", TestResult::Skip),
+            ("test: a\nerror: a [\nException\n]\n", TestResult::Error),
+            ("Failed to connect\n", TestResult::Error),
         ];
         for (output, expected) in cases {
-            assert_eq!(verdict(output), expected, "{output}");
+            assert_eq!(result_in(output), expected, "{output}");
         }
     }
 }

@@ -92,7 +92,8 @@ impl Volume {
         let device = PathBuf::from(run("findmnt", options.into_iter().chain([at.as_os_str()]))?);
         let device_in_use = File::open(&device)?;
         fs::set_permissions(at, fs::Permissions::from_mode(0o777))?;
-        let (mounted_at, image) = (at.to_owned(), image.into_file());
+        let mounted_at = at.to_owned();
+        let image = image.into_file();
         let volume = Self { file_system, mounted_at, device, image, device_in_use, _mounted };
         volume.sync()?;
         Ok(volume)
@@ -177,7 +178,8 @@ impl Volume {
     /// A process that another thread forks inherits the exclusive open of [`Self::shut_down`]. The device is
     /// then busy until that process has executed its program.
     fn mount_again(&self) -> io::Result<()> {
-        let (options, at) = (self.file_system.mount_options(), &self.mounted_at);
+        let options = self.file_system.mount_options();
+        let at = &self.mounted_at;
         wait::try_blocking_until!(mount(options, &self.device, at), "the mount of {}", at.display())
             .map_err(io::Error::other)
     }

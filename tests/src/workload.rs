@@ -219,7 +219,8 @@ impl ClientWithOpens {
             .buffer_unordered(PIPELINED)
             .collect()
             .await;
-        let (mut reclaimed, mut failed) = (Vec::new(), Vec::new());
+        let mut reclaimed = Vec::new();
+        let mut failed = Vec::new();
         for result in results {
             match result {
                 Ok(open) => reclaimed.push(open),

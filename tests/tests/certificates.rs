@@ -71,7 +71,8 @@ async fn http2_allows_a_viewer_few_streams_and_an_smb_server_many() {
         let mut settings = vec![0; u16::from_be_bytes([header[1], header[2]]).into()];
         time::timeout(wait::LIMIT, stream.read_exact(&mut settings)).await.unwrap().unwrap();
 
-        let limit = settings.chunks(6).find_map(|it| it.strip_prefix(&SETTINGS_MAX_CONCURRENT_STREAMS));
+        let limit =
+            settings.chunks(6).find_map(|setting| setting.strip_prefix(&SETTINGS_MAX_CONCURRENT_STREAMS));
         assert_eq!(limit, Some(&streams.to_be_bytes()[..]), "{name}");
     }
 }

@@ -75,7 +75,7 @@ async fn all_users_of_a_machine_have_their_opens_back() {
 
 /// The control: a single smbd without Holdfast.
 #[test(EverySamba, Root)]
-async fn without_holdfast_they_have_their_opens_back_after_the_loss_of_their_connections() {
+async fn without_holdfast_all_users_of_a_machine_reclaim_their_opens_after_a_lost_connection() {
     let site = SambaSite::with_users(samba(), 2).unwrap();
     let mut smbd = site.smbd("alone", options()).unwrap();
     smbd.start().await.unwrap();

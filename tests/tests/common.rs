@@ -258,7 +258,7 @@ pub(crate) const CONNECTED_OPENS: &str = "holdfast_opens{durability=\"durable-v2
 
 pub(crate) async fn wait_for_metric(cluster: &Cluster, node: usize, series: &str, value: f64) {
     wait::until!(
-        wait::is(cluster.metric(node, series).await, |it| *it == value),
+        wait::is(cluster.metric(node, series).await, |current| *current == value),
         "{series} {value} at node {node}"
     );
 }

@@ -10,7 +10,8 @@ use crate::prelude::*;
 /// recording has each printed line.
 fn demo(arguments: &[&str]) -> (String, serde_json::Value) {
     let dir = tempfile::tempdir().unwrap();
-    let (json, svg) = (dir.path().join("demo.json"), dir.path().join("demo.svg"));
+    let json = dir.path().join("demo.json");
+    let svg = dir.path().join("demo.svg");
     let mut demo = Command::new(crate::PROGRAM);
     let output = demo.args(arguments).arg("--json").arg(&json).arg("--svg").arg(&svg).output().unwrap();
     let printed = String::from_utf8(output.stdout).unwrap();
@@ -63,10 +64,12 @@ async fn wait_for(program: &mut ProcessGroup, output: &Path, text: &str, times: 
 /// Runs each command that `demo --keep` prints in a shell, as printed, and then presses Ctrl-C. Returns the
 /// names of the commands.
 async fn try_the_printed_commands(arguments: &[&str]) -> Vec<String> {
-    let (outputs, temporary) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let outputs = tempfile::tempdir().unwrap();
+    let temporary = tempfile::tempdir().unwrap();
     // The SMB user has to reach the share.
     set_mode(temporary.path(), 0o755);
-    let (output, ui_output) = (outputs.path().join("demo"), outputs.path().join("ui"));
+    let output = outputs.path().join("demo");
+    let ui_output = outputs.path().join("ui");
     let mut command = Command::new(crate::PROGRAM);
     command.arg("--keep").args(arguments).env("TMPDIR", temporary.path());
     let mut demo = spawn(command, &output);
@@ -74,7 +77,8 @@ async fn try_the_printed_commands(arguments: &[&str]) -> Vec<String> {
 
     let (_, commands) = printed.split_once("another terminal").unwrap();
     let mut commands = commands.lines().filter_map(|line| line.strip_prefix("    "));
-    let (export, mut names) = (commands.next().unwrap(), Vec::new());
+    let export = commands.next().unwrap();
+    let mut names = Vec::new();
     for line in commands {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-ec", &format!("{export}\n{line}")]);

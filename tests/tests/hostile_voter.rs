@@ -506,12 +506,12 @@ async fn only_an_unreachable_member_is_fenced(leader: usize) {
 }
 
 #[test(Samba, Networks)]
-fn a_follower_gets_no_healthy_node_and_no_outsider_fenced() {
+fn a_hostile_voter_as_a_follower_gets_no_healthy_node_and_no_outsider_fenced() {
     in_network(only_an_unreachable_member_is_fenced(1));
 }
 
 #[test(Samba, Networks, Ci)]
-fn a_leader_gets_no_healthy_node_and_no_outsider_fenced() {
+fn a_hostile_voter_as_a_leader_gets_no_healthy_node_and_no_outsider_fenced() {
     in_network(only_an_unreachable_member_is_fenced(VOTER));
 }
 

@@ -11,7 +11,8 @@ const MOUNTED_AFTER: [Duration; 2] = [Duration::from_secs(1), Duration::from_sec
 #[test(Samba, Mounts, Ext4)]
 async fn opens_survive_if_the_storage_follows_after_the_first_clients() {
     let mut cluster = Cluster::start(with_share_apart(SHARE)).await.unwrap();
-    let (storage, point) = (cluster.site().dir().join("storage"), cluster.site().dir_of_share_apart(SHARE));
+    let storage = cluster.site().dir().join("storage");
+    let point = cluster.site().dir_of_share_apart(SHARE);
     fs::create_dir(&storage).unwrap();
     let _storage = Storage::mount(&storage).unwrap();
     set_mode(&storage, 0o777);

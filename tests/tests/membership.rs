@@ -13,8 +13,9 @@ async fn start(options: ClusterOptions, nodes: usize, spares: usize) -> Cluster 
 async fn join(cluster: &mut Cluster, node: usize) {
     cluster.add_node(node).await.unwrap();
     cluster.start_node(node).await.unwrap();
-    let votes =
-        |status: &StatusResponse| status.nodes.iter().any(|it| it.node_id == node_id(node) && it.votes);
+    let votes = |status: &StatusResponse| {
+        status.nodes.iter().any(|member| member.node_id == node_id(node) && member.votes)
+    };
     cluster.wait_until("its vote", node, votes).await.unwrap();
 }
 

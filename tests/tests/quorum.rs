@@ -192,7 +192,7 @@ async fn nodes_that_return_never_serve_beside_a_forced_node() {
 
 /// The administrator was wrong twice. The second forced node has lost its data, and is still recovering.
 #[test(Samba, Long)]
-async fn of_two_forced_nodes_the_earlier_one_is_fenced_when_they_meet() {
+async fn of_two_forced_nodes_the_earlier_one_self_fences_when_they_meet() {
     let mut cluster = Cluster::start(separate().with_wires()).await.unwrap();
     cluster.kill_all().unwrap();
     fs::remove_dir_all(cluster.config_file(1).with_file_name("data")).unwrap();

@@ -59,7 +59,7 @@ async fn survives(options: ClusterOptions, pauses: &[(Paused, bool)]) -> bool {
 }
 
 #[test(Samba, Long, Alone)]
-async fn a_pause_of_two_seconds_fences_a_node_only_with_the_fast_profile() {
+async fn a_pause_of_two_seconds_self_fences_a_node_only_with_the_fast_profile() {
     let options = separate();
     let pauses = [(Paused::Sidecar, true), (Paused::Node, false), (Paused::AllLinks, true)];
     assert!(survives(options.clone(), &pauses).await);
@@ -67,14 +67,14 @@ async fn a_pause_of_two_seconds_fences_a_node_only_with_the_fast_profile() {
 }
 
 #[test(Samba, Long, Alone)]
-async fn a_pause_of_two_seconds_fences_no_node_of_a_samba_cluster() {
+async fn a_pause_of_two_seconds_self_fences_no_node_of_a_samba_cluster() {
     let pauses = [(Paused::Sidecar, false), (Paused::Node, true), (Paused::AllLinks, false)];
     assert!(survives(all_active(), &pauses).await);
 }
 
 /// Unlike the wires, a network loses packets. So the nodes have to connect again.
 #[test(Samba, Networks, Long, Alone)]
-fn a_network_that_fails_for_two_seconds_fences_no_node() {
+fn a_network_that_fails_for_two_seconds_self_fences_no_node() {
     let options = separate();
     on_machines(3, async |machines: &[Arc<Machine>]| {
         let mut cluster = Cluster::start(options.on(machines)).await.unwrap();

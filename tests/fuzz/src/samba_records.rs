@@ -187,13 +187,13 @@ fn check_placing(image: &OpenImage, locking: LockingRecord) {
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
     let mut seeds = Vec::new();
-    for (layout, situation, records) in Layout::ALL.into_iter().flat_map(situations) {
-        let situation = format!("{layout}-{situation}");
-        for (index, (database, _, value)) in records.iter().enumerate() {
+    for Situation { layout, name, records } in Layout::ALL.into_iter().flat_map(situations) {
+        let situation = format!("{layout}-{name}");
+        for (index, Stored { database, value, .. }) in records.iter().enumerate() {
             let name = format!("{situation}-{index}-{}", database.file_name().trim_end_matches(".tdb"));
             seeds.push((name, [&[*database as u8], value.as_slice()].concat()));
         }
-        for (index, (_, _, value)) in records.iter().enumerate().filter(is_open) {
+        for (index, Stored { value, .. }) in records.iter().enumerate().filter(is_open) {
             let Some(image) = situation_image(layout, value, &records) else { continue };
             seeds
                 .push((format!("{situation}-{index}-image"), [&[IMAGE], image.encode().as_slice()].concat()));
@@ -204,9 +204,20 @@ pub fn seeds() -> Vec<Seed> {
 }
 
 /// A record of a recorded situation: its database, key and value.
-type Stored = (Database, Vec<u8>, Vec<u8>);
+struct Stored {
+    database: Database,
+    key: Vec<u8>,
+    value: Vec<u8>,
+}
 
-fn is_open((_, (database, ..)): &(usize, &Stored)) -> bool {
+/// The contents of one file in `samba/testdata`: the records of a real `smbd` in one situation.
+struct Situation {
+    layout: Layout,
+    name: String,
+    records: Vec<Stored>,
+}
+
+fn is_open((_, Stored { database, .. }): &(usize, &Stored)) -> bool {
     *database == Database::OpenGlobal
 }
 
@@ -219,8 +230,8 @@ fn situation_image(layout: Layout, open_global: &[u8], records: &[Stored]) -> Op
     };
     let stores: Vec<_> = records
         .iter()
-        .filter(|(database, key, _)| is_ours(*database, key))
-        .map(|(database, _, value)| (*database, value.as_slice()))
+        .filter(|Stored { database, key, .. }| is_ours(*database, key))
+        .map(|Stored { database, value, .. }| (*database, value.as_slice()))
         .collect();
     capture(layout, open_global, &stores)
 }
@@ -235,15 +246,15 @@ fn stores_seed(image: &OpenImage, open_global: &[u8], records: &[Stored]) -> Vec
     };
     let stores: Vec<_> = records
         .iter()
-        .filter(|(database, key, _)| concerns(*database, key))
-        .map(|(database, _, value)| [&[*database as u8], value.as_slice()].concat())
+        .filter(|Stored { database, key, .. }| concerns(*database, key))
+        .map(|Stored { database, value, .. }| [&[*database as u8], value.as_slice()].concat())
         .collect();
     let pieces = std::iter::once(open_global).chain(stores.iter().map(Vec::as_slice));
     [vec![STORES], join(pieces)].concat()
 }
 
 /// The files of a layout in `samba/testdata`. The README there explains their format.
-fn situations(layout: Layout) -> Vec<(Layout, String, Vec<Stored>)> {
+fn situations(layout: Layout) -> Vec<Situation> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../../samba/testdata")
         .join(format!("v{}", layout.to_string().replace('.', "_")));
@@ -254,10 +265,11 @@ fn situations(layout: Layout) -> Vec<(Layout, String, Vec<Stored>)> {
             let name = path.file_stem().expect("a file has a name").to_string_lossy().into_owned();
             let text =
                 fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-            (layout, name, text.lines().filter(|line| !line.starts_with('#')).map(stored).collect())
+            let records = text.lines().filter(|line| !line.starts_with('#')).map(stored).collect();
+            Situation { layout, name, records }
         })
         .collect();
-    situations.sort_by(|(_, one, _), (_, other, _)| one.cmp(other));
+    situations.sort_by(|one, other| one.name.cmp(&other.name));
     situations
 }
 
@@ -266,7 +278,7 @@ fn stored(line: &str) -> Stored {
         panic!("not a database, a key and a value: {line}")
     };
     let database = Database::from_file_name(database.as_bytes()).expect("it is a known database");
-    (database, unhex(key), unhex(value))
+    Stored { database, key: unhex(key), value: unhex(value) }
 }
 
 fn unhex(text: &str) -> Vec<u8> {

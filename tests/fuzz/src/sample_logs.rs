@@ -68,7 +68,8 @@ fn changes() -> Log {
     log.ask(1, Request::Grant(Box::new(granted.clone())));
     let lock = ByteRangeLock { offset: 10, length: 20, exclusive: true };
     log.ask(1, Request::Update(LocksChange::between(open, [], [lock]).into()));
-    let (file, until_ns) = (REPORT, 5);
+    let file = REPORT;
+    let until_ns = 5;
     let changing = FileChanging { file, opens: vec![open], until_ns, changes_data: true, is_dirty: true };
     log.ask(1, Request::FileChanging(changing));
     log.ask(

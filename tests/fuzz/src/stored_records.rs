@@ -11,7 +11,7 @@ use statedb::store::format::{self, Kind};
 use statedb::{Command, Limits, LogId, Record, State, Timestamp};
 
 use crate::pieces::{Pieces, join};
-use crate::wire_conversions::golden_files;
+use crate::wire_conversions::{GoldenFile, golden_files};
 use crate::{Seed, sample_logs};
 
 /// The rest is a frame.
@@ -76,7 +76,8 @@ fn check_sealed(kind: Kind, input: &[u8]) {
 
 /// Loads a state and applies the log entries after it, as a node does when it starts.
 fn replay(input: &[u8]) {
-    let (mut records, mut entries) = (Vec::new(), Vec::new());
+    let mut records = Vec::new();
+    let mut entries = Vec::new();
     for piece in Pieces(input) {
         match piece.split_first() {
             Some((&RECORD, record)) => records.extend(decode::<pb::Record, Record>("Record", record)),
@@ -151,7 +152,7 @@ pub fn seeds() -> Vec<Seed> {
             seeds.push((format!("{name}-state-{index:02}"), replayed(&pieces)));
         }
     }
-    for (message, name, record) in golden_files() {
+    for GoldenFile { message, name, bytes: record } in golden_files() {
         if message == "record" {
             let meta = Record::Meta { applied: None, now: Timestamp::default(), next_event: 0 };
             let pieces = [record_piece(&meta), [&[RECORD], record.as_slice()].concat()];

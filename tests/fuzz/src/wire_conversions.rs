@@ -141,7 +141,7 @@ fn entry_converts(entry: storage::LogEntry) {
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
     let mut seeds = Seeds::default();
-    for (message, name, bytes) in golden_files() {
+    for GoldenFile { message, name, bytes } in golden_files() {
         // The golden files do not distinguish between the packages of the stored messages.
         let place = MESSAGES.iter().position(|(known, _)| {
             let known = known.strip_prefix("storage::").or(known.strip_prefix("smb::"));
@@ -165,7 +165,8 @@ fn add_sample_log(seeds: &mut Seeds, name: &str, log: &sample_logs::Log) {
         seeds.add(&name, &storage::Command::from(command));
         if let Command::FromSmbServer { origin, request } = command {
             let request = Some(request.into());
-            let (incarnation, request_id) = (origin.owner.incarnation.0, origin.sequence);
+            let incarnation = origin.owner.incarnation.0;
+            let request_id = origin.sequence;
             seeds.add(&name, &handles::HandleRequest { incarnation, request_id, request });
         }
         let outcome = state.apply(LogId { term: 1, index }, *at, command);
@@ -195,7 +196,8 @@ fn add_others(seeds: &mut Seeds) {
     };
     let payload = storage::LogEntry { payload: Some(storage::log_entry::Payload::Command(proposed)) };
     let entries = vec![raft::Entry { log_id, payload: payload.encode_to_vec() }];
-    let (prev_log_id, leader_commit) = (log_id, log_id);
+    let prev_log_id = log_id;
+    let leader_commit = log_id;
     seeds.add(
         "sample",
         &raft::AppendRequest { vote, prev_log_id, entries, leader_commit, padding: Vec::new() },
@@ -233,8 +235,17 @@ impl Seeds {
     }
 }
 
+/// A file in `proto/testdata`, which contains one encoded message.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct GoldenFile {
+    /// The type of the message, in lower case.
+    pub(crate) message: String,
+    pub(crate) name: String,
+    pub(crate) bytes: Vec<u8>,
+}
+
 /// The golden files of the stored messages: the message in lower case, the name, and the bytes.
-pub(crate) fn golden_files() -> Vec<(String, String, Vec<u8>)> {
+pub(crate) fn golden_files() -> Vec<GoldenFile> {
     let entries = |directory: &Path| {
         let entries =
             fs::read_dir(directory).unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
@@ -246,7 +257,7 @@ pub(crate) fn golden_files() -> Vec<(String, String, Vec<u8>)> {
             let bytes = fs::read(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
             let [message, name] = [&directory, &file]
                 .map(|path| path.file_stem().unwrap_or_default().to_string_lossy().into_owned());
-            files.push((message, name, bytes));
+            files.push(GoldenFile { message, name, bytes });
         }
     }
     files.sort();

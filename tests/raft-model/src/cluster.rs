@@ -6,7 +6,8 @@ use stateright::{Model, Property};
 
 use crate::rule::{self, Decision, Response};
 use crate::state::{
-    Faults, Log, LogId, LostState, NODES_MAX, Node, Nodes, Reports, Role, State, TERMS, Term,
+    Barrier, Faults, Log, LogId, LostState, NODES_MAX, Node, Nodes, PeerReport, Reports, Role, State, TERMS,
+    Term,
 };
 use crate::voters::{Presence, Voters};
 
@@ -180,7 +181,8 @@ impl Cluster {
         state.faults.resizes = state.faults.resizes.checked_sub(1)?;
         let all =
             (0..self.nodes as u64).map(|node| (node, Presence::Staying { serves: true, is_steady: true }));
-        let (joint, others) = (log.voters(self.nodes).toggled(node as u64, &all.collect())?, log.outsiders());
+        let joint = log.voters(self.nodes).toggled(node as u64, &all.collect())?;
+        let others = log.outsiders();
         let outsiders = if others.contains(node) { others.without(node) } else { others.with(node) };
         self.extend(state, at, Some((&joint, outsiders)));
         Some(())
@@ -293,9 +295,9 @@ impl Cluster {
         state.committed[usize::from(term)] = len;
         for node in &mut state.nodes {
             if let Role::Recovering { asked: Some(asked), .. } = node.role
-                && asked.0 == term
-                && asked.1 <= len
-                && let Some(barrier) = log.first(asked.1).last()
+                && asked.term == term
+                && asked.log_len <= len
+                && let Some(barrier) = log.first(asked.log_len).last()
                 && is_rebuilt(node, barrier)
             {
                 // Its old votes elect no leader any more: see the documentation of the crate.
@@ -378,11 +380,11 @@ impl Cluster {
     fn ask(&self, state: &mut State, at: usize, leader: usize) -> Option<()> {
         let Role::Recovering { asked, reports } = state.nodes[at].role else { return None };
         let term = state.nodes[leader].term;
-        if self.recovery != Recovery::ByCommit || asked.is_some_and(|asked| asked.0 >= term) {
+        if self.recovery != Recovery::ByCommit || asked.is_some_and(|asked| asked.term >= term) {
             return None;
         }
         self.append(state, leader)?;
-        let asked = Some((term, state.nodes[leader].log.len()));
+        let asked = Some(Barrier { term, log_len: state.nodes[leader].log.len() });
         state.nodes[at].role = Role::Recovering { asked, reports };
         Some(())
     }
@@ -410,7 +412,8 @@ impl Cluster {
         reports.newest_log = reports.newest_log.max(node.log.last());
         if self.recovery == Recovery::ByReports && node.is_voting() {
             reports.remembering += 1;
-            reports.newest = reports.newest.max((node.term, node.leads(), node.log));
+            reports.newest =
+                reports.newest.max(PeerReport { term: node.term, is_leader: node.leads(), log: node.log });
         }
         let node = &mut state.nodes[to];
         if let Some((term, log)) = self.newest_leader(&reports) {
@@ -473,7 +476,7 @@ impl Cluster {
     /// With `Recovery::ByReports`, the term and the log of the leader that a node can follow.
     fn newest_leader(&self, reports: &Reports) -> Option<(Term, Log)> {
         let is_enough = reports.remembering >= self.majority() || self.has(Flaw::BelievesAnyLeader);
-        let (term, is_leader, log) = reports.newest;
+        let PeerReport { term, is_leader, log } = reports.newest;
         (self.recovery == Recovery::ByReports && is_enough && is_leader).then_some((term, log))
     }
 
@@ -557,8 +560,10 @@ impl Model for Cluster {
             Node { term: 1, voted_in: 1, log, synced: 1, oldest_log: log.last(), role: Role::Follower };
         let mut nodes = vec![follower; self.nodes];
         nodes[0].role = Role::Leader { acknowledged: [0; NODES_MAX] };
-        let (mut sent, mut committed) = ([Log::default(); TERMS], [0; TERMS]);
-        (sent[1], committed[1]) = (log, 1);
+        let mut sent = [Log::default(); TERMS];
+        let mut committed = [0; TERMS];
+        sent[1] = log;
+        committed[1] = 1;
         vec![State { nodes, sent, committed, has_two_leaders_in_a_term: false, faults: self.faults }]
     }
 

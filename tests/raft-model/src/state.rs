@@ -200,7 +200,7 @@ pub(crate) enum Role {
     /// The node may have lost votes and entries.
     Recovering {
         /// The term of a leader, and the length of its log with the entry that it appended for this node.
-        asked: Option<(Term, usize)>,
+        asked: Option<Barrier>,
         reports: Reports,
     },
 }
@@ -218,7 +218,23 @@ pub(crate) struct Reports {
     /// What Raft compares of the newest log of all, and of the recovering node itself.
     pub(crate) newest_log: Option<LogId>,
     /// The greatest term of a node that has lost nothing, whether that node leads, and its log.
-    pub(crate) newest: (Term, bool, Log),
+    pub(crate) newest: PeerReport,
+}
+
+/// The report of a node that has lost nothing. Reports are ordered by their fields, the term first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct PeerReport {
+    pub(crate) term: Term,
+    pub(crate) is_leader: bool,
+    pub(crate) log: Log,
+}
+
+/// The entry that a leader appends for a recovering node. The node recovers when the entry is committed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Barrier {
+    pub(crate) term: Term,
+    /// The length of the leader's log up to and including this entry.
+    pub(crate) log_len: usize,
 }
 
 impl Node {
@@ -249,7 +265,8 @@ impl Node {
 
     /// Has the log of the leader or the voter of `term`, and does not vote in this term any more.
     pub(crate) fn follow(&mut self, term: Term, log: Log) {
-        let (voted_in, synced) = (term.max(self.voted_in), self.synced.min(log.common(&self.log)));
+        let voted_in = term.max(self.voted_in);
+        let synced = self.synced.min(log.common(&self.log));
         *self = Self { term, voted_in, log, synced, role: Role::Follower, ..*self };
     }
 
@@ -295,7 +312,8 @@ impl State {
                     order.iter().enumerate().for_each(|(to, from)| acknowledged[to] = before[*from]);
                 }
                 Role::Recovering { reports, .. } => {
-                    (reports.before, reports.from) = (moved(reports.before), moved(reports.from))
+                    reports.before = moved(reports.before);
+                    reports.from = moved(reports.from);
                 }
             }
             node

@@ -47,7 +47,8 @@ fn check_some(cluster: Cluster) {
     let cluster = Cluster { is_sampled: true, ..cluster };
     let checker = cluster.checker().threads(2).finish_when(harm).target_state_count(RANDOM_STATES);
     let checker = checker.spawn_simulation(1, UniformChooser).join();
-    let (states, longest) = (checker.state_count(), checker.max_depth());
+    let states = checker.state_count();
+    let longest = checker.max_depth();
     eprintln!("{states} random states, up to {longest} events, in {:.1?}: {cluster:?}", began_at.elapsed());
     for property in SAFETY {
         let path = checker.discovery(property).map(|path| path.into_actions());
@@ -85,7 +86,8 @@ fn nothing_acknowledged_is_lost_when_a_node_is_added_or_removed_and_a_machine_cr
 #[test]
 fn a_recovery_that_does_not_ask_the_leader_loses_an_entry() {
     use Action::*;
-    let (accept, report) = (|node| Accept { node, term: 1 }, |from| Report { from, to: 1 });
+    let accept = |node| Accept { node, term: 1 };
+    let report = |from| Report { from, to: 1 };
     let resize = |node| {
         let finish = ChangeVoters { leader: 0, staying: Nodes::default(), leaving: None };
         [Resize { leader: 0, node }, accept(1), accept(2), finish, accept(1), accept(2)]
@@ -115,7 +117,7 @@ fn a_recovery_that_does_not_ask_the_leader_loses_an_entry() {
 }
 
 #[test]
-fn every_mistake_is_found() {
+fn the_model_checker_finds_every_planted_flaw() {
     use Recovery::{ByCommit, ByReports};
     for (flaw, recovery, faults) in [
         (Flaw::AcknowledgesBeforeWriting, ByCommit, Faults::default()),
@@ -147,7 +149,7 @@ fn every_mistake_is_found() {
 
 #[test]
 #[ignore = "takes a minute"]
-fn five_nodes_and_larger_bounds() {
+fn nothing_acknowledged_is_lost_with_five_nodes_or_larger_bounds() {
     check_all(Cluster { entries_max: 4, ..FIVE_NODES });
     check_all(Cluster { recovery: Recovery::ByReports, ..FIVE_NODES });
     check_all(Cluster { term_max: 3, entries_max: 4, ..THREE_NODES });
@@ -156,7 +158,7 @@ fn five_nodes_and_larger_bounds() {
 
 #[test]
 #[ignore = "takes a minute"]
-fn random_histories_with_many_faults() {
+fn nothing_acknowledged_is_lost_in_random_histories_with_many_faults() {
     for cluster in [FIVE_NODES, THREE_NODES] {
         check_some(Cluster { faults: MANY, term_max: 4, entries_max: 8, ..cluster });
     }
@@ -174,7 +176,7 @@ fn the_voters_shrink_and_grow_and_the_cluster_heals() {
 
 #[test]
 #[ignore = "takes a minute"]
-fn nodes_are_added_and_removed_in_random_histories() {
+fn nothing_acknowledged_is_lost_when_nodes_are_added_and_removed_in_random_histories() {
     let faults = Faults { crashes: 2, lost_disks: 0, changes: 1, resizes: 3 };
     for nodes in [4, 5] {
         check_some(Cluster { nodes, faults, term_max: 4, entries_max: 4, ..THREE_NODES });

@@ -130,7 +130,10 @@ impl World {
     }
 
     fn readable(&self) -> impl Iterator<Item = &Record<Value>> {
-        self.living.values().filter_map(|member| member.record.as_ref()).filter(|it| it.role != Role::Copy)
+        self.living
+            .values()
+            .filter_map(|member| member.record.as_ref())
+            .filter(|record| record.role != Role::Copy)
     }
 
     /// The actions that happen sooner or later.
@@ -140,14 +143,18 @@ impl World {
         for (&id, member) in &self.living {
             if member.storing.is_some() {
                 let sent = self.channels.range((id, 0)..(id + 1, 0)).flat_map(|(_, messages)| messages);
-                let is_waiting =
-                    sent.into_iter().any(|(_, it)| matches!(it, Packet::Record(Message::Overwrite { .. })));
+                let is_waiting = sent
+                    .into_iter()
+                    .any(|(_, packet)| matches!(packet, Packet::Record(Message::Overwrite { .. })));
                 actions.extend((!is_waiting).then_some(Action::FinishStore(id)));
             } else if member.must_poll {
                 actions.push(Action::Poll(id));
             } else {
                 actions.extend((member.view + 1..=newest).map(|view| Action::Learn(id, view)));
-                let ready = self.channels.iter().filter(|((_, to), it)| *to == id && it[0].0 <= member.view);
+                let ready = self
+                    .channels
+                    .iter()
+                    .filter(|((_, to), channel)| *to == id && channel[0].0 <= member.view);
                 actions.extend(ready.map(|((from, _), _)| Action::Deliver(*from, id)));
             }
         }
@@ -163,19 +170,21 @@ impl World {
     }
 
     fn step(&mut self, id: MemberId, input: Input<Value>) {
-        let (view, mut outgoing) = (self.view_of(id), Vec::new());
+        let view = self.view_of(id);
+        let mut outgoing = Vec::new();
         let Member { clock, machine, record, wants, must_poll, .. } = self.member(id);
         let is_pulled =
             machine.step(input, &mut Step { view: &view, clock, record, outgoing: &mut outgoing }).is_some();
-        (*wants, *must_poll) = (*wants && !is_pulled, is_pulled && !machine.is_idle());
+        *wants = *wants && !is_pulled;
+        *must_poll = is_pulled && !machine.is_idle();
         self.send(&view, outgoing);
     }
 
     fn change(&mut self, id: MemberId, bits: Value, mirrors: bool) {
-        let (view, Record { rsn, role, value }) =
-            (self.view_of(id), self.living[&id].record.clone().unwrap());
+        let view = self.view_of(id);
+        let Record { rsn, role, value } = self.living[&id].record.clone().unwrap();
         // Samba removes the entries of dead processes, and deletes the record with its last entry.
-        let removed = self.views[..=view.number as usize].iter().fold(0, |all, it| all | it)
+        let removed = self.views[..=view.number as usize].iter().fold(0, |all, members| all | members)
             & !self.views[view.number as usize];
         let value = Some((value ^ bits) & !removed).filter(|value| *value != MARK).unwrap_or(0);
         self.member(id).storing = Some(value);
@@ -191,7 +200,8 @@ impl World {
 
     fn finish_store(&mut self, id: MemberId) {
         let Member { storing, record, .. } = self.member(id);
-        let (value, record) = (storing.take().unwrap(), record.as_mut().unwrap());
+        let value = storing.take().unwrap();
+        let record = record.as_mut().unwrap();
         let changed = std::mem::replace(&mut record.value, value) ^ value;
         self.truth = self.truth ^ (changed & 1 << id) | (changed & value & MARK);
     }
@@ -216,7 +226,7 @@ impl World {
             Action::Learn(id, view) => {
                 self.member(id).view = view;
                 self.step(id, Input::Poll);
-                if let Some(write) = self.write.as_mut().filter(|it| it.writer == id) {
+                if let Some(write) = self.write.as_mut().filter(|write| write.writer == id) {
                     write.is_acknowledged |= self.views[view as usize] & 1 << write.reader == 0;
                 }
             }
@@ -248,8 +258,14 @@ impl Model for Cluster {
     type Action = Action;
 
     fn init_states(&self) -> Vec<World> {
-        let (living, channels) = Default::default();
-        let mut world = World { views: vec![0], living, channels, truth: 0, write: None, left: self.budget };
+        let mut world = World {
+            views: vec![0],
+            living: BTreeMap::new(),
+            channels: BTreeMap::new(),
+            truth: 0,
+            write: None,
+            left: self.budget,
+        };
         let history = self.history.iter().flat_map(|id| [Action::Want(*id), Action::Change(*id, 1 << id)]);
         for action in (0..self.members).map(|_| Action::Join).chain(history) {
             world.apply(action, self.mirrors);
@@ -273,7 +289,7 @@ impl Model for Cluster {
                 _ if member.storing.is_some() => {}
                 None => {
                     allow(pulls > 0 && !member.wants, Action::Want(id));
-                    let is_stale = member.record.as_ref().is_none_or(|it| it.role == Role::Copy);
+                    let is_stale = member.record.as_ref().is_none_or(|record| record.role == Role::Copy);
                     // Shared records are not mirrored, so the exhaustive search leaves that out.
                     allow(
                         pulls > 0
@@ -320,22 +336,24 @@ impl Model for Cluster {
                 world.readable().count() <= 1 || !world.readable().any(Record::is_owned)
             }),
             Property::always("no entry or mark is lost", |_, world: &World| {
-                world.readable().all(|it| world.truth & !it.value == 0)
+                world.readable().all(|record| world.truth & !record.value == 0)
             }),
             Property::always("no removed entry comes back", |_, world: &World| {
-                world.readable().all(|it| it.value & world.alive() & !world.truth == 0)
+                world.readable().all(|record| record.value & world.alive() & !world.truth == 0)
             }),
             Property::always("no stale cache", |_, world: &World| {
-                world.write.is_none_or(|it| {
-                    !it.is_acknowledged || it.has_broken || !world.living.contains_key(&it.reader)
+                world.write.is_none_or(|write| {
+                    !write.is_acknowledged || write.has_broken || !world.living.contains_key(&write.reader)
                 })
             }),
             Property::always("every write ends", |_, world: &World| {
-                world.write.is_none_or(|it| it.is_acknowledged || !world.living.contains_key(&it.writer))
+                world
+                    .write
+                    .is_none_or(|write| write.is_acknowledged || !world.living.contains_key(&write.writer))
                     || !world.progress().is_empty()
             }),
             Property::always("every request ends", |_, world: &World| {
-                world.living.values().all(|it| it.machine.is_idle() && !it.wants)
+                world.living.values().all(|member| member.machine.is_idle() && !member.wants)
                     || !world.progress().is_empty()
             }),
         ]
@@ -371,12 +389,12 @@ fn simulate(steps: usize) {
 }
 
 #[test]
-fn pulls_compete_while_a_member_dies() {
+fn the_record_stays_correct_when_pulls_compete_while_a_member_dies() {
     check_all(3, &[1], [3, 1, 0, 1, 0]);
 }
 
 #[test]
-fn pulls_compete_while_a_member_joins() {
+fn the_record_stays_correct_when_pulls_compete_while_a_member_joins() {
     check_all(2, &[1, 2], [2, 1, 0, 1, 1]);
 }
 
@@ -396,13 +414,13 @@ fn a_cache_is_stale_unless_the_writer_waits_for_its_break() {
 }
 
 #[test]
-fn random_schedules() {
+fn the_record_stays_correct_in_random_schedules() {
     simulate(200_000);
 }
 
 #[test]
 #[ignore = "takes minutes"]
-fn larger_bounds() {
+fn the_record_stays_correct_within_larger_bounds() {
     check_all(3, &[1, 2, 2, 1, 3, 3], [3, 2, 1, 1, 0]);
     // With two deaths and a join together, there are too many states. The random schedules have both.
     check_all(3, &[1, 2, 2, 1, 3, 3], [1, 1, 1, 2, 0]);

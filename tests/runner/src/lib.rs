@@ -27,8 +27,8 @@ use std::{
 #[doc(hidden)]
 pub use inventory::submit;
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
+use need::{Decision, Selection};
 pub use need::{Need, root_versions};
-use need::{Selection, Verdict};
 use report::LeftOut;
 pub use runner_macros::test;
 
@@ -108,7 +108,7 @@ pub fn main() -> ExitCode {
     let capture = !arguments.nocapture;
     let trial = |case: Case| {
         // cargo-nextest learns only from the list which tests cannot run.
-        let is_ignored = arguments.list && matches!(case.verdict(selection), Verdict::Ignore(_));
+        let is_ignored = arguments.list && matches!(case.decide(selection), Decision::Ignore(_));
         let label = need::label(&case.needs);
         Trial::ignorable_test(case.name.clone(), move || case.try_run(selection, capture))
             .with_kind(label)
@@ -126,15 +126,15 @@ fn is_under_nextest() -> bool {
 }
 
 impl Case {
-    fn verdict(&self, selection: Selection) -> Verdict {
-        need::verdict(&self.needs, selection, &need::ThisMachine)
+    fn decide(&self, selection: Selection) -> Decision {
+        need::decide(&self.needs, selection, &need::ThisMachine)
     }
 
     fn try_run(&self, selection: Selection, capture: bool) -> Result<Completion, Failed> {
-        let left_out = match self.verdict(selection) {
-            Verdict::Fail(reason) => return Err(reason.into()),
-            Verdict::Ignore(left_out) => left_out,
-            Verdict::Run => match self.run_child(capture)? {
+        let left_out = match self.decide(selection) {
+            Decision::Fail(reason) => return Err(reason.into()),
+            Decision::Ignore(left_out) => left_out,
+            Decision::Run => match self.run_child(capture)? {
                 Some(reason) => LeftOut { reason, packages: Vec::new() },
                 None => return Ok(Completion::Completed),
             },

@@ -224,8 +224,12 @@ impl Machine for ThisMachine {
         static RESULTS: Mutex<BTreeMap<String, bool>> = Mutex::new(BTreeMap::new());
         // An ordinary user's PATH lacks the directories of servers.
         let script = format!("PATH=$PATH:/usr/sbin:/usr/local/sbin:/usr/local/samba/sbin; {probe}");
-        let run =
-            || Command::new("/bin/sh").args(["-ec", &script]).output().is_ok_and(|it| it.status.success());
+        let run = || {
+            Command::new("/bin/sh")
+                .args(["-ec", &script])
+                .output()
+                .is_ok_and(|output| output.status.success())
+        };
         *RESULTS.lock().expect("no holder panics").entry(probe.to_owned()).or_insert_with(run)
     }
 
@@ -235,7 +239,7 @@ impl Machine for ThisMachine {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum Decision {
     Run,
     Ignore(LeftOut),
     Fail(String),
@@ -244,7 +248,7 @@ pub(crate) enum Verdict {
 const IS_ROOT: &str = r#"test "$(id -u)" = 0"#;
 
 /// Decides whether a test runs. Privileges are tried only if the test is selected, because that mounts.
-pub(crate) fn verdict(needs: &[Need], selection: Selection, machine: &impl Machine) -> Verdict {
+pub(crate) fn decide(needs: &[Need], selection: Selection, machine: &impl Machine) -> Decision {
     let label = label(needs);
     let has_version = needs.iter().any(|need| matches!(need, Need::SambaVersion(_)));
     let needs = || needs.iter().copied().filter(|need| !(has_version && need.is_part_of_samba()));
@@ -252,7 +256,10 @@ pub(crate) fn verdict(needs: &[Need], selection: Selection, machine: &impl Machi
     let missing: Vec<_> = software.filter(|(_, software)| !machine.succeeds(&software.probe)).collect();
     let packages = missing.iter().flat_map(|(_, software)| software.packages);
     let ignore = |reason: String| {
-        Verdict::Ignore(LeftOut { reason, packages: packages.clone().map(|it| (*it).to_owned()).collect() })
+        Decision::Ignore(LeftOut {
+            reason,
+            packages: packages.clone().map(|package| (*package).to_owned()).collect(),
+        })
     };
 
     let not_selected = match label.split(',').next() {
@@ -275,9 +282,9 @@ pub(crate) fn verdict(needs: &[Need], selection: Selection, machine: &impl Machi
         (Some((need, software)), None) => Some((*need, &*software.name)),
         (None, None) => needs().find_map(lacks_privilege),
     };
-    let Some((need, name)) = lacking else { return Verdict::Run };
+    let Some((need, name)) = lacking else { return Decision::Run };
     match need.required_by().filter(|variable| machine.is_set(variable)) {
-        Some(variable) => Verdict::Fail(format!("{variable}=1 is set, but the test needs {name}")),
+        Some(variable) => Decision::Fail(format!("{variable}=1 is set, but the test needs {name}")),
         None => ignore(format!("needs {name}")),
     }
 }
@@ -306,7 +313,9 @@ mod tests {
 
     #[test]
     fn a_test_runs_only_if_it_is_selected_and_has_all_that_it_needs() {
-        let (short, long, all) = (false, true, "nothing is lacking");
+        let short = false;
+        let long = true;
+        let all = "nothing is lacking";
         let old = SambaVersion("4.19");
         let table: [(&[Need], _, _, _, _); 17] = [
             (&[Samba], short, all, "", "runs"),
@@ -329,10 +338,10 @@ mod tests {
         ];
         for (needs, long, lacks, set, expected) in table {
             let machine = Fake { lacks, set, may_mount: long };
-            let found = match verdict(needs, Selection { labelled: long, by_name: false }, &machine) {
-                Verdict::Run => "runs".to_owned(),
-                Verdict::Ignore(left_out) => format!("ignored, {}", left_out.reason),
-                Verdict::Fail(_) => "fails".to_owned(),
+            let found = match decide(needs, Selection { labelled: long, by_name: false }, &machine) {
+                Decision::Run => "runs".to_owned(),
+                Decision::Ignore(left_out) => format!("ignored, {}", left_out.reason),
+                Decision::Fail(_) => "fails".to_owned(),
             };
             assert!(found.starts_with(expected), "{needs:?} without {lacks}: {found}");
         }

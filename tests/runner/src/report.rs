@@ -32,7 +32,8 @@ pub(crate) fn print(left_out: &[LeftOut]) {
 
 /// Sums up lines that have a reason, a tab, and packages.
 fn summary(lines: &str) -> String {
-    let (mut reasons, mut packages) = (BTreeMap::<_, usize>::new(), BTreeSet::new());
+    let mut reasons = BTreeMap::<_, usize>::new();
+    let mut packages = BTreeSet::new();
     for (reason, missing) in lines.lines().filter_map(|line| line.split_once('\t')) {
         *reasons.entry(reason).or_default() += 1;
         packages.extend(missing.split_whitespace());

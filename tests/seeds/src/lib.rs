@@ -115,7 +115,8 @@ pub fn simulate(seed: u64, quiet: &str, world: impl FnOnce() -> String + Send) {
         world()
     };
     // The thread of a test has used random numbers already.
-    let (summary, case) = (thread::scope(|scope| scope.spawn(simulation).join()), case().unwrap_or_default());
+    let summary = thread::scope(|scope| scope.spawn(simulation).join());
+    let case = case().unwrap_or_default();
     eprintln!("case {case}: {}", summary.unwrap_or_else(|_| panic!("case {case} fails")));
 }
 

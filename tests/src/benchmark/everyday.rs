@@ -88,11 +88,13 @@ impl EverydayBenchmark {
             ..topology(program, tools.clone()).with_profile(profile)
         };
         let control = Server::control(ClusterOptions { smbd: alone, ..cluster.clone() }).await?;
-        let (smbd, wires) = (smbd([strict, relaxed], modes), !delay.is_zero());
+        let smbd = smbd([strict, relaxed], modes);
+        let wires = !delay.is_zero();
         let mut cluster = ClusterOptions { disks, smbd, wires, wire_delay: delay, ..cluster };
         // Enough for `hold` to make 200,000 opens of one user.
         cluster.limits.extend(["state_bytes_max", "user_bytes_max"].map(|limit| (limit, 768 << 20)));
-        let (mut network, mut servers) = (RelayNetwork::with_delay(delay), Vec::new());
+        let mut network = RelayNetwork::with_delay(delay);
+        let mut servers = Vec::new();
         for server in [control, Server::start(cluster).await?] {
             let address = reach(&mut network, server.cluster.smb_address(server.node), delay)?;
             servers.push((server, address));
@@ -300,12 +302,13 @@ fn reach(network: &mut RelayNetwork, target: SocketAddr, delay: Duration) -> io:
 
 /// The median time for 1 KiB, the size of an open, to get to another thread and back.
 async fn measure_round_trip(delay: Duration) -> io::Result<Duration> {
-    let (listener, mut network) =
-        (TcpListener::bind(net::free_endpoint()).await?, RelayNetwork::with_delay(delay));
+    let listener = TcpListener::bind(net::free_endpoint()).await?;
+    let mut network = RelayNetwork::with_delay(delay);
     let mut near = TcpStream::connect(reach(&mut network, listener.local_addr()?, delay)?).await?;
     let (mut from, mut to) = listener.accept().await?.0.into_split();
     tokio::spawn(async move { tokio::io::copy(&mut from, &mut to).await });
-    let (mut message, mut times) = ([0; 1024], Vec::new());
+    let mut message = [0; 1024];
+    let mut times = Vec::new();
     for _ in 0..500 {
         let started = Instant::now();
         near.write_all(&message).await?;

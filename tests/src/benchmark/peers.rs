@@ -105,7 +105,8 @@ impl Peers {
         let mut etcd = Vec::new();
         for (node, [peers, clients]) in addresses.iter().enumerate() {
             let mut command = Command::new(ETCD);
-            let (peers, clients) = (format!("http://{peers}"), format!("http://{clients}"));
+            let peers = format!("http://{peers}");
+            let clients = format!("http://{clients}");
             command
                 .args(["--name", &format!("n{node}"), "--initial-cluster", &members])
                 .args(["--listen-peer-urls", &peers, "--initial-advertise-peer-urls", &peers])
@@ -150,7 +151,8 @@ impl Peers {
         let times = match system {
             0 => {
                 let workers = (0..in_progress).map(async |worker| {
-                    let (channel, mut times) = (&self.channels[worker % NODES], Vec::new());
+                    let channel = &self.channels[worker % NODES];
+                    let mut times = Vec::new();
                     while started.elapsed() < length {
                         let asked = Instant::now();
                         put(channel.clone(), format!("key-{worker}").into_bytes()).await?;
@@ -162,7 +164,8 @@ impl Peers {
             }
             _ => {
                 let workers = (0..in_progress).map(async |worker| {
-                    let (server, mut times) = (&self.servers[worker % NODES], Vec::new());
+                    let server = &self.servers[worker % NODES];
+                    let mut times = Vec::new();
                     let open = client_of(worker % NODES).description(&format!("file-{worker}"));
                     while started.elapsed() < length {
                         let asked = Instant::now();

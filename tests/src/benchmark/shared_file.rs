@@ -20,7 +20,8 @@ pub const SHARED_FILE_WORK: [&str; 5] = [
 const TURN: Duration = Duration::from_millis(250);
 
 async fn operate(opens: &[Opened], node: usize, writes: bool) -> Result<(), SmbError> {
-    let (open, at) = (&opens[node], 1 + node as u64);
+    let open = &opens[node];
+    let at = 1 + node as u64;
     if !writes {
         return open.read(0, 1).await.map(drop);
     }
@@ -31,9 +32,11 @@ async fn operate(opens: &[Opened], node: usize, writes: bool) -> Result<(), SmbE
 
 /// How many operations one client does in a turn. `work` is an index of [`SHARED_FILE_WORK`].
 async fn turn(opens: &[Opened], work: usize) -> Result<f64, SmbError> {
-    let (began, is_in_turn) = (Instant::now(), work < 2);
+    let began = Instant::now();
+    let is_in_turn = work < 2;
     let client = async |node: usize| {
-        let (writes, mut count) = (work % 2 == 1 || (work == 4 && node == 0), 0);
+        let writes = work % 2 == 1 || (work == 4 && node == 0);
+        let mut count = 0;
         while began.elapsed() < TURN {
             operate(opens, if is_in_turn { count % opens.len() } else { node }, writes).await?;
             count += 1;

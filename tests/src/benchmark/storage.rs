@@ -24,7 +24,8 @@ impl TenFiles {
     /// Creates the files through a node. Their names begin with `prefix`.
     pub async fn open(cluster: &Cluster, node: usize, prefix: &str) -> Result<Self, Box<dyn Error>> {
         let client = Client { request_timeout: wait::LIMIT, ..Client::new(cluster.credentials()) };
-        let ((_, share), mut opens) = (cluster.connect(&client, node).await?, Vec::new());
+        let (_, share) = cluster.connect(&client, node).await?;
+        let mut opens = Vec::new();
         for name in (0..10).map(|number| format!("{prefix}{number}")) {
             let open = share.create(CreateRequest::durable_v2_with_lease(&name)).await?;
             open.write(0, name.as_bytes()).await?;
@@ -45,7 +46,8 @@ impl TenFiles {
         cluster: &Cluster,
         node: usize,
     ) -> Result<(usize, Duration), Box<dyn Error>> {
-        let (began, mut reclaimed) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut reclaimed = 0;
         (_, self.share) = wait::try_until!(cluster.connect(&self.client, node).await, "a tree connect")?;
         for open in &mut self.opens {
             let name = open.path().to_owned();

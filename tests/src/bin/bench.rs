@@ -244,9 +244,12 @@ async fn on_storage(arguments: &Arguments, kind: FsKind) -> Result<Value, Box<dy
     }
     println!("From the death of a node until its client has written to its ten files again:\n");
     for (name, options) in ["CTDB", "Holdfast"].into_iter().zip(options.plain_and_protected()) {
-        let (mut cluster, mut handles, mut seconds) = (Cluster::start(options).await?, 0, Vec::new());
+        let mut cluster = Cluster::start(options).await?;
+        let mut handles = 0;
+        let mut seconds = Vec::new();
         for death in 0..arguments.deaths {
-            let (victim, survivor) = (death % 3, (death + 1) % 3);
+            let victim = death % 3;
+            let survivor = (death + 1) % 3;
             cluster.start_all().await?;
             if cluster.has_holdfast() {
                 cluster.wait_for_protection(survivor).await?;
@@ -275,7 +278,8 @@ async fn measure_comparison(
     tools: &SambaTools,
     figures: &mut Value,
 ) -> Result<u64, Box<dyn Error>> {
-    let (program, profile) = (std::env::current_exe()?, arguments.profile);
+    let program = std::env::current_exe()?;
+    let profile = arguments.profile;
     let start = || {
         Pair::start(comparison, program.clone(), tools, arguments.disks(), arguments.nodes.into(), profile)
     };
@@ -347,7 +351,8 @@ async fn time_operations(
     unused: &str,
 ) -> Result<Vec<Duration>, Box<dyn Error>> {
     let plain = CreateRequest::new(&durable.path);
-    let (mut started, mut times) = (Instant::now(), Vec::with_capacity(OPERATIONS.len()));
+    let mut started = Instant::now();
+    let mut times = Vec::with_capacity(OPERATIONS.len());
     let mut end_lap = || {
         let now = Instant::now();
         times.push(now - started);
@@ -434,7 +439,8 @@ async fn throughput(pair: &Pair, connections: usize, time: Duration) -> Result<V
     let mut document = json!({ "connections": connections, "seconds": time.as_secs() });
     let mut work = pair.work();
     for (kind, durable) in KINDS {
-        let (mut done, mut elapsed) = ([0_usize; 2], [Duration::ZERO; 2]);
+        let mut done = [0_usize; 2];
+        let mut elapsed = [Duration::ZERO; 2];
         let worked_before = pair.work();
         while elapsed.iter().any(|elapsed| *elapsed < time) {
             for (server, shares) in shares.iter().enumerate() {
@@ -648,8 +654,10 @@ async fn deaths(mut trials: FailoverBenchmark, times: usize) -> Result<Value, Bo
     );
     let mut document = json!({});
     for &fault in Fault::value_variants() {
-        let (mut reclaimed, mut recovered) = (Vec::<Duration>::new(), Vec::<Duration>::new());
-        let (mut lost, mut refusals) = (0, 0);
+        let mut reclaimed = Vec::<Duration>::new();
+        let mut recovered = Vec::<Duration>::new();
+        let mut lost = 0;
+        let mut refusals = 0;
         for _ in 0..times {
             let result = trials.trial(fault).await?;
             lost += result.lost;
@@ -683,7 +691,8 @@ async fn failover(
 ) -> Result<Value, Box<dyn Error>> {
     let mut demo = FailoverDemo::start(program, Some(tools), profile, None).await?;
     let mut phases: Vec<(&'static str, Vec<Duration>)> = Vec::new();
-    let (mut reclaimed, mut lost) = (0, 0);
+    let mut reclaimed = 0;
+    let mut lost = 0;
     for kill in 0..kills {
         if kill > 0 {
             demo.start_again().await?;

@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 /// By default, some client machines have an ordinary workload, while nodes and processes fail in many ways,
 /// at random.
 #[derive(Debug, Parser)]
-#[command(name = "chaos", mut_arg("storage", |it| it.conflicts_with_all(LOCAL_STORAGE_ONLY)))]
+#[command(name = "chaos", mut_arg("storage", |argument| argument.conflicts_with_all(LOCAL_STORAGE_ONLY)))]
 struct Arguments {
     /// Instead of random faults: this many clients, each with its own connection and smbd process. Their node
     /// dies, and all of them reconnect to the next one at once. This runs on a plain smbd, which only loses
@@ -161,7 +161,8 @@ impl Arguments {
             cluster = cluster.unprotected();
         }
         if self.resize {
-            (cluster.nodes, cluster.spares) = (8, 5);
+            cluster.nodes = 8;
+            cluster.spares = 5;
         }
         if let Some(program) = &self.upgrade_from {
             cluster.release = Release::Build(std::path::absolute(program)?);
@@ -208,7 +209,8 @@ async fn reconnecting_clients(
     let plain = storm("plain", arguments.cluster()?.unprotected()).await?;
     let fastest = plain.back_ms().min_by(|one, other| one[0].total_cmp(&other[0]));
     let fastest = fastest.ok_or("no client has returned to the plain smbd")?;
-    let (mut all_kept, mut document) = (plain.all_kept(), json!({ "plain": plain.json() }));
+    let mut all_kept = plain.all_kept();
+    let mut document = json!({ "plain": plain.json() });
     for mode in &arguments.durability {
         let name = mode.to_string();
         let report =

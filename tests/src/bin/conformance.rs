@@ -76,7 +76,9 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
     let mut done = 0;
     let matrix = conformance::run(&options, |cell, all| {
         done += 1;
-        let (column, test, short) = (cell.column.to_string(), &cell.test, conformance::in_short(cell));
+        let column = cell.column.to_string();
+        let test = &cell.test;
+        let short = conformance::in_short(cell);
         let elapsed = began.elapsed().as_secs_f64();
         eprintln!("[{done:>3}/{all}] {elapsed:>5.0} s  {column:<16} {test:<55} {short}");
     })
@@ -90,8 +92,8 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
         conformance::table(&matrix)
     );
     for promise in &matrix.promises {
-        let verdict = if promise.held() { "held  " } else { "BROKEN" };
-        println!("{verdict}  {} ({})", promise.text, promise.seen);
+        let label = if promise.held() { "held  " } else { "BROKEN" };
+        println!("{label}  {} ({})", promise.text, promise.seen);
         for broken in &promise.broken {
             println!("          {broken}");
         }

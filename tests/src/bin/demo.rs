@@ -58,7 +58,8 @@ async fn show(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
         Some(tools) => format!("a real smbd {}", tools.version().unwrap_or_default()),
         None => "a simulated SMB server".to_owned(),
     };
-    let place = arguments.storage.map_or("loopback", |it| if it.is_ceph() { "CephFS" } else { "GlusterFS" });
+    let place =
+        arguments.storage.map_or("loopback", |kind| if kind.is_ceph() { "CephFS" } else { "GlusterFS" });
     transcript.say(&format!("Three nodes on {place}, each a sidecar beside {server}."));
     transcript.say(&format!("Timeout: {}. A node that is silent for so long is down.", arguments.profile));
     let mut demo = FailoverDemo::start(

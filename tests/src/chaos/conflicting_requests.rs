@@ -55,7 +55,7 @@ pub(super) struct ContestedOpen {
     pub(super) id: u64,
     pub(super) history: History,
     /// How many [`Visits`] are certainly not later than the grant.
-    pub(super) then: u64,
+    pub(super) visits_before: u64,
     pub(super) changes: Changes,
     pub(super) node: usize,
     pub(super) confirmed: Instant,
@@ -70,19 +70,22 @@ impl ContestedOpen {
         connected: &Connected,
         visits: &Visits,
     ) -> Result<bool, Interrupted> {
-        let (oracle, node, confirmed) = (&shared.oracle, self.node, self.confirmed);
+        let oracle = &shared.oracle;
+        let node = self.node;
+        let confirmed = self.confirmed;
         match answer(connected.tree.create(self.open.reconnect_request()).await)? {
             Ok(open) => {
                 self.history.note(format!("reclaimed at node {}: {}", connected.node, open.lease_state()));
                 oracle.reclaimed(node, confirmed);
                 self.open = open;
                 self.changes.reclaimed();
-                (self.node, self.confirmed) = (connected.node, Instant::now());
+                self.node = connected.node;
+                self.confirmed = Instant::now();
                 Ok(true)
             }
             Err(err) => {
                 self.history.note(format!("node {}: {err}", connected.node));
-                let intruder = (!visits.none_since(self.then)).then_some(Excuse::Intruder);
+                let intruder = (!visits.none_since(self.visits_before)).then_some(Excuse::Intruder);
                 let excuse = intruder.or(oracle.excuse_for(&self.changes, (node, confirmed), confirmed));
                 match excuse.filter(|_| is_gone(&err)) {
                     Some(excuse) => oracle.excused(node, confirmed, excuse),

@@ -36,8 +36,15 @@ pub(super) struct KnownFile {
 impl KnownFile {
     /// A file with one name, whose contents do not matter.
     pub(super) fn new(path: String, presence: Presence, history: History) -> Self {
-        let (contents, write_time, former_paths, unsynced) = Default::default();
-        Self { paths: vec![path], contents, presence, history, write_time, former_paths, unsynced }
+        Self {
+            paths: vec![path],
+            contents: Vec::new(),
+            presence,
+            history,
+            write_time: None,
+            former_paths: Vec::new(),
+            unsynced: Unsynced::default(),
+        }
     }
 
     /// An empty file with one name.
@@ -48,7 +55,9 @@ impl KnownFile {
     /// Gives up all expectations: the file may be in any state that it ever had.
     pub(super) fn doubt_all(&mut self) {
         self.paths.append(&mut self.former_paths);
-        (self.contents, self.presence, self.write_time) = (Vec::new(), Presence::May, None);
+        self.contents = Vec::new();
+        self.presence = Presence::May;
+        self.write_time = None;
     }
 
     /// Does that if a power cut may have undone a change of the file.
@@ -168,7 +177,8 @@ mod tests {
         }
         fs::write(dir.path().join("touched"), "5").unwrap();
         fs::File::open(dir.path().join("touched")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
-        let (oracle, folders) = (Oracle::new(), [dir.path().to_owned()]);
+        let oracle = Oracle::new();
+        let folders = [dir.path().to_owned()];
         let files = [
             known("kept", b"1", Presence::Must, &oracle),
             KnownFile { write_time: Some(7), ..known("touched", b"5", Presence::Must, &oracle) },

@@ -176,7 +176,8 @@ impl Handle {
         open: Opened,
         creation: &Unsynced,
     ) -> Self {
-        let (path, contents) = (file.paths.swap_remove(0), file.contents.swap_remove(0));
+        let path = file.paths.swap_remove(0);
+        let contents = file.contents.swap_remove(0);
         let mut changes = Changes::new(&connected.storage, open.is_durable(), file.unsynced);
         if open.response().action == CreateAction::Created {
             changes.add_acknowledged(creation);
@@ -219,7 +220,8 @@ impl Handle {
         connected: &Connected,
         lost_at: Instant,
     ) -> Result<Claim, Interrupted> {
-        let (node, confirmed) = (self.node, self.confirmed);
+        let node = self.node;
+        let confirmed = self.confirmed;
         let claim = self.send_claim(shared, connected, lost_at).await?;
         match &claim {
             Claim::Held => shared.oracle.reclaimed(node, confirmed),

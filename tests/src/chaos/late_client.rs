@@ -183,7 +183,9 @@ impl LateClient {
         while let Some(abandoned) = self.opens.last_mut() {
             let claim = answer(connected.tree.create(abandoned.open.reconnect_request()).await)?;
             let away = abandoned.confirmed.elapsed();
-            let (node, confirmed, deletes) = (abandoned.node, abandoned.confirmed, abandoned.deletes);
+            let node = abandoned.node;
+            let confirmed = abandoned.confirmed;
+            let deletes = abandoned.deletes;
             let history = &mut abandoned.history;
             let mut there = !deletes;
             match claim {

@@ -308,7 +308,8 @@ impl Chaos {
     async fn resize(&mut self, round: Round) -> Result<()> {
         let ClusterOptions { nodes, spares, .. } = self.options.cluster;
         let members = self.cluster.members();
-        let (oldest, next) = (members[0], members[members.len() - 1] + 1);
+        let oldest = members[0];
+        let next = members[members.len() - 1] + 1;
         if next < nodes && members.len() < 5 {
             self.say(format!("node {next} is added to {members:?}"));
             self.cluster.add_node(next).await?;
@@ -464,7 +465,8 @@ impl Chaos {
     /// Sets the node that the clients of the victims try first: one for all, as when an address moves, or
     /// any.
     fn move_addresses(&self, round: Round, victims: &[usize]) {
-        let (nodes, members) = (self.cluster.len(), self.cluster.members());
+        let nodes = self.cluster.len();
+        let members = self.cluster.members();
         let homes = (0..self.shares.len()).map(|share| {
             let now = self.serving(share);
             if !victims.contains(&now) {
@@ -701,8 +703,9 @@ impl Chaos {
             let log = self.cluster.sidecar_log(node);
             log.lines().filter(|line| line.contains("support::survey")).for_each(|line| self.say(line));
             // Only the faults of a cluster file system can make one node sick.
-            for line in
-                log.lines().filter(|it| it.contains("this node is sick") && self.options.cluster.fs.is_none())
+            for line in log
+                .lines()
+                .filter(|line| line.contains("this node is sick") && self.options.cluster.fs.is_none())
             {
                 self.shared.oracle.violation(ViolationKind::FalseAlarm, line.to_owned(), None);
             }

@@ -40,7 +40,14 @@ const VIOLATIONS_MAX: usize = 200;
 #[derive(Clone, Debug)]
 pub(super) struct History {
     started: Instant,
-    events: VecDeque<(Duration, String)>,
+    events: VecDeque<TimedEvent>,
+}
+
+#[derive(Clone, Debug)]
+struct TimedEvent {
+    /// The time since the start of the run.
+    after: Duration,
+    event: String,
 }
 
 impl History {
@@ -49,13 +56,13 @@ impl History {
         if self.events.len() == HISTORY_MAX {
             self.events.pop_front();
         }
-        self.events.push_back((self.started.elapsed(), event.into()));
+        self.events.push_back(TimedEvent { after: self.started.elapsed(), event: event.into() });
     }
 }
 
 impl fmt::Display for History {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (after, event) in &self.events {
+        for TimedEvent { after, event } in &self.events {
             writeln!(f, "  {:>9.3} s  {event}", after.as_secs_f64())?;
         }
         Ok(())

@@ -144,7 +144,8 @@ impl fmt::Display for Report {
         )?;
         for (fault, tally) in account.tallies.iter().filter(|(_, tally)| !tally.waits.is_empty()) {
             let name = fault.map_or("(connection lost)".to_owned(), |fault| fault.to_string());
-            let ([p50, p99, max], times) = (in_ms(&tally.waits), tally.waits.len());
+            let [p50, p99, max] = in_ms(&tally.waits);
+            let times = tally.waits.len();
             writeln!(f, "    {name:<28} {times:>4} {p50:>27} {p99:>8} {max:>8}")?;
         }
         writeln!(f)?;

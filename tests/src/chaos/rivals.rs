@@ -158,20 +158,22 @@ impl Rival {
         };
         let visit = register.visits.begin();
         // The server may grant it long before the answer arrives. Its own request is no conflict.
-        let then = register.visits.ended() + 1;
+        let visits_before = register.visits.ended() + 1;
         let granted = answer(connected.tree.create(request.durable_v2()).await)?;
         drop(visit);
         match granted {
             Ok(open) => {
                 let (id, mut history) = shared.oracle.register();
                 let grant = register.grants.fetch_add(1, Ordering::SeqCst) + 1;
-                let (path, id_on_server) = (&register.path, open.file_id().persistent);
+                let path = &register.path;
+                let id_on_server = open.file_id().persistent;
                 history.note(format!("{path}: grant {grant} by node {}, {id_on_server:x}", connected.node));
                 shared.oracle.count(|account| account.exclusive_grants += 1);
-                let (node, confirmed) = (connected.node, Instant::now());
+                let node = connected.node;
+                let confirmed = Instant::now();
                 let changes =
                     Changes::new(&connected.storage, open.is_durable(), register.unsynced().clone());
-                let held = ContestedOpen { open, id, history, then, changes, node, confirmed };
+                let held = ContestedOpen { open, id, history, visits_before, changes, node, confirmed };
                 self.own = Some(Own { held, register: index, grant });
             }
             Err(err) if err.status() == Some(NtStatus::SHARING_VIOLATION) => {

@@ -256,8 +256,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_gives_one_schedule_and_a_long_one_has_every_death() {
-        let (first, again) = (schedule(7, 60, &[]), schedule(7, 60, &[]));
+    fn a_seed_determines_the_schedule_and_a_long_schedule_has_every_fault() {
+        let first = schedule(7, 60, &[]);
+        let again = schedule(7, 60, &[]);
         assert_eq!(format!("{first:?}"), format!("{again:?}"));
         assert_ne!(format!("{first:?}"), format!("{:?}", schedule(8, 60, &[])));
         assert_eq!([first[0].fault, first[1].fault], [Fault::Node, Fault::PowerCut]);
@@ -267,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_schedule_of_some_deaths_has_no_others() {
+    fn a_schedule_contains_only_the_selected_faults() {
         let only = [Fault::Pause, Fault::Restart];
         let rounds = schedule(7, 20, &only);
         assert_eq!(rounds.len(), 20);

@@ -23,13 +23,22 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// When a write is acknowledged, its break is at the reader's node. After so many more turns, it is lost.
 const TURNS_FOR_BREAK: u32 = 20;
 
+/// The leases of one client on the file that it caches. They are numbered from 1.
+#[derive(Clone, Copy, Debug, Default)]
+struct Leases {
+    /// The number of the newest lease.
+    granted: u64,
+    /// The number of the last lease during which another client wrote to the file.
+    written: u64,
+}
+
 /// What the clients were told.
 #[derive(Debug)]
 pub(super) struct Database {
     /// The values of the counter that were written and flushed.
     values: Mutex<BTreeSet<u64>>,
     /// For each node: how many leases its client has got, and the last one under which a write succeeded.
-    leases: Vec<Mutex<(u64, u64)>>,
+    leases: Vec<Mutex<Leases>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -43,7 +52,8 @@ impl Database {
 
     /// Works at a node whenever that serves, until the end of the test.
     pub(super) async fn run(self: Arc<Self>, node: usize, shared: Arc<SharedState>) {
-        let (client, address) = (Client::new(shared.credentials.clone()), shared.nodes[node]);
+        let client = Client::new(shared.credentials.clone());
+        let address = shared.nodes[node];
         while shared.phase() != Phase::End {
             if let Ok(session) = client.connect(address).await {
                 let work = async {
@@ -56,7 +66,7 @@ impl Database {
             }
             time::sleep(10 * PAUSE).await;
         }
-        if lock(&self.values).is_empty() || self.leases.iter().all(|it| lock(it).1 == 0) {
+        if lock(&self.values).is_empty() || self.leases.iter().all(|leases| lock(leases).written == 0) {
             shared.oracle.violation(ViolationKind::Unavailable, "the shared database was never used", None);
         }
     }
@@ -67,28 +77,30 @@ impl Database {
         tree: &crate::smb_client::Tree,
         shared: &SharedState,
     ) -> Result<(), SmbError> {
-        let (next, mut breaks) = ((node + 1) % self.leases.len(), tree.session().breaks());
+        let next = (node + 1) % self.leases.len();
+        let mut breaks = tree.session().breaks();
         let counter = tree.create(CreateRequest::new("counter")).await?;
         loop {
             let request = CreateRequest::new(node.to_string()).with_lease(Lease::request(LeaseState::READ));
-            let (cached, mut turns) = (tree.create(request).await?, 0);
-            lock(&self.leases[node]).0 += 1;
+            let cached = tree.create(request).await?;
+            let mut turns = 0;
+            lock(&self.leases[node]).granted += 1;
             while breaks.next(PAUSE).await.is_none() && cached.lease_state() == LeaseState::READ {
                 if shared.phase() == Phase::End {
                     return Ok(());
                 }
                 self.increment(&counter, shared).await?;
                 // A second write under one lease would repeat a lost break.
-                let (granted, written) = *lock(&self.leases[next]);
+                let Leases { granted, written } = *lock(&self.leases[next]);
                 if written < granted {
                     let file = tree.create(CreateRequest::new(next.to_string())).await?;
                     // A fault in this time finds the file's records at the writer's node.
                     time::sleep(4 * PAUSE).await;
                     file.write(0, b"new").await?;
-                    lock(&self.leases[next]).1 = granted;
+                    lock(&self.leases[next]).written = granted;
                     file.close().await?;
                 }
-                let (granted, written) = *lock(&self.leases[node]);
+                let Leases { granted, written } = *lock(&self.leases[node]);
                 turns += u32::from(written == granted);
                 if turns > TURNS_FOR_BREAK {
                     let what = format!("a reader at node {node} keeps its lease after an acknowledged write");

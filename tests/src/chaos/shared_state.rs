@@ -275,7 +275,8 @@ impl ReconnectingClient {
     pub(super) async fn connect(&mut self, shared: &SharedState) -> Option<Connected> {
         // No client may change anything while the account is compared with the cluster.
         shared.phase_after(Phase::Still).await;
-        let (began, mut attempts) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut attempts = 0;
         let mut candidates: Vec<usize> =
             (0..shared.nodes.len()).filter(|&node| node != self.previous_node).collect();
         candidates.shuffle(&mut self.rng);
@@ -304,7 +305,8 @@ impl ReconnectingClient {
                         began.elapsed(),
                         last_problem.unwrap_or_default(),
                     ));
-                    (self.previous_node, self.previous_session) = (node, connected.session.id());
+                    self.previous_node = node;
+                    self.previous_session = connected.session.id();
                     shared.client_state(self.number, |state| {
                         state.settled = false;
                         state.connected = Some(connected.clone());
@@ -342,7 +344,8 @@ impl ReconnectingClient {
             .await
             .map_err(|_| format!("no tree connect within {TREE_CONNECT_TIMEOUT:?}"))?
             .map_err(|err| err.to_string())?;
-        let (client, share) = (self.client.clone(), self.share.clone());
+        let client = self.client.clone();
+        let share = self.share.clone();
         let storage = Arc::clone(&shared.storage[shared.client_state(self.number, |state| state.share)]);
         Ok(Connected { client, share, storage, node, session, tree, at: Instant::now() })
     }

@@ -50,8 +50,13 @@ pub(super) struct Page {
 
 impl Page {
     pub(super) fn new(path: String) -> Self {
-        let (visits, begun, written, unsynced) = Default::default();
-        Self { path, visits, begun, written, unsynced }
+        Self {
+            path,
+            visits: Visits::default(),
+            begun: AtomicU64::new(0),
+            written: AtomicU64::new(0),
+            unsynced: Mutex::default(),
+        }
     }
 
     pub(super) fn path(&self) -> &str {
@@ -119,7 +124,8 @@ impl Reader {
             return Ok(());
         }
         shared.oracle.count(|account| account.lease_checks += 1);
-        let (path, lease) = (&self.page.path, own.held.open.lease_state());
+        let path = &self.page.path;
+        let lease = own.held.open.lease_state();
         if lease.contains(LeaseState::READ) && written > own.written {
             let what = format!(
                 "{path}: {lease} was reclaimed, but {written} was written since {} was cached",
@@ -128,7 +134,7 @@ impl Reader {
             shared.oracle.violation(ViolationKind::StaleCache, what, Some(&own.held.history));
         }
         let contents = answer(own.held.open.read(0, VERSION_LEN).await)?.unwrap_or_default();
-        if self.page.visits.none_since(own.held.then) && contents != own.contents {
+        if self.page.visits.none_since(own.held.visits_before) && contents != own.contents {
             let what = format!("{path} was {:?} and is {contents:?}", own.contents);
             shared.oracle.violation(ViolationKind::StaleCache, what, Some(&own.held.history));
         }
@@ -170,7 +176,7 @@ impl Reader {
     async fn open(&mut self, shared: &SharedState, connected: &Connected) -> Result<(), Interrupted> {
         let request = CreateRequest::durable_v2_with_lease(&self.page.path);
         // The server may grant it long before the answer arrives.
-        let then = self.page.visits.ended();
+        let visits_before = self.page.visits.ended();
         let open = match answer(connected.tree.create(request).await)? {
             Ok(open) => open,
             Err(err) => {
@@ -191,8 +197,9 @@ impl Reader {
         let contents = answer(open.read(0, VERSION_LEN).await)?.unwrap_or_default();
         let (id, mut history) = shared.oracle.register();
         history.note(format!("{} granted by node {}, {written} cached", self.page.path, connected.node));
-        let (node, confirmed) = (connected.node, Instant::now());
-        let held = ContestedOpen { open, id, history, then, changes, node, confirmed };
+        let node = connected.node;
+        let confirmed = Instant::now();
+        let held = ContestedOpen { open, id, history, visits_before, changes, node, confirmed };
         self.own = Some(Cached { held, contents, written });
         Ok(())
     }

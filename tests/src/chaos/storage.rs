@@ -106,11 +106,17 @@ impl Changes {
     /// For an open that was just granted, of a file with these changes.
     pub(super) fn new(storage: &Arc<Storage>, durable: bool, mut inherited: Unsynced) -> Self {
         inherited.forget_past_cuts();
-        let (own, in_flight) = Default::default();
         // An open begins as dirty if `smbd` has not synced earlier changes itself, whatever the harness has
         // done.
         let last = Some(Instant::now());
-        Self { storage: Arc::clone(storage), durable, inherited, own, in_flight, last }
+        Self {
+            storage: Arc::clone(storage),
+            durable,
+            inherited,
+            own: Unsynced::default(),
+            in_flight: Unsynced::default(),
+            last,
+        }
     }
 
     /// Notes a change before its request is sent.

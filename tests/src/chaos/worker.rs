@@ -247,7 +247,8 @@ impl Application {
             let path = self.new_name();
             (Kind::random(&mut self.rng), self.new_file(shared, path))
         };
-        let (path, creation) = (file.paths[0].clone(), connected.storage.change());
+        let path = file.paths[0].clone();
+        let creation = connected.storage.change();
         let note_create = || {
             if kind.shared {
                 shared

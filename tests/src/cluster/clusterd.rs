@@ -118,10 +118,10 @@ impl Cluster {
             return Ok(true);
         }
         let has_joined = |status: StatusResponse| {
-            let own = status.nodes.into_iter().find(|it| it.node_id == node_id(node))?;
+            let own = status.nodes.into_iter().find(|member| member.node_id == node_id(node))?;
             // The finding outlasts the drain by a moment.
             let is_drained = own.drain.is_some()
-                && own.report?.findings.iter().any(|it| it.text.contains("while it is drained"));
+                && own.report?.findings.iter().any(|finding| finding.text.contains("while it is drained"));
             (is_drained || own.shares_databases).then_some(own.shares_databases)
         };
         until!(
@@ -130,7 +130,7 @@ impl Cluster {
                 .await
                 .ok()
                 .and_then(has_joined)
-                .filter(|it| !it || self.clusterd(node).serves()),
+                .filter(|is_member| !is_member || self.clusterd(node).serves()),
             "the clusterd of node {node}"
         )
     }

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     proxy::{Mode, Proxy},
-    smbtorture::{self, Verdict},
+    smbtorture::{self, TestResult},
 };
 
 /// Time limit for one test. The slowest takes 20 s on an idle machine.
@@ -29,7 +29,7 @@ const CELL_TIMEOUT: Duration = Duration::from_secs(300);
 const OBSERVED_LONGER: Duration = Duration::from_secs(2);
 
 /// The reason for a failure without a verdict.
-const NO_VERDICT: &str = "smbtorture gave no verdict";
+const NO_RESULT: &str = "smbtorture gave no result";
 
 /// A column of the matrix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,7 +130,8 @@ async fn try_run(cell: &mut Cell, options: &Options) -> Result<(), Box<dyn std::
     let is_partition = cell.column.mode == Mode::Partition;
     let nodes = Nodes::start(cell.column.servers, is_partition, options).await?;
     let cluster = nodes.cluster.lock().await;
-    let (site, share) = (cluster.site(), cluster.share(0));
+    let site = cluster.site();
+    let share = cluster.share(0);
     let addresses: Vec<_> = (0..cluster.len()).map(|node| cluster.smb_address(node)).collect();
     drop(cluster);
     let writer = match is_partition {
@@ -155,12 +156,12 @@ async fn try_run(cell: &mut Cell, options: &Options) -> Result<(), Box<dyn std::
     drop(proxy);
     let output;
     (cell.outcome, output) = match said {
-        Ok(report) => (report.verdict.into(), report.output),
+        Ok(report) => (report.result.into(), report.output),
         Err(err) => (TestOutcome::Hang, err.downcast::<smbtorture::TimedOut>()?.output),
     };
     cell.reason = match cell.outcome {
         TestOutcome::Pass => String::new(),
-        _ => smbtorture::explanation(&output).unwrap_or_else(|| NO_VERDICT.to_owned()),
+        _ => smbtorture::explanation(&output).unwrap_or_else(|| NO_RESULT.to_owned()),
     };
     if let Some(problem) = cell.path.failed_fault() {
         let problem = problem.to_owned();
@@ -176,13 +177,13 @@ async fn try_run(cell: &mut Cell, options: &Options) -> Result<(), Box<dyn std::
     Ok(nodes.end().await?)
 }
 
-impl From<Verdict> for TestOutcome {
-    fn from(verdict: Verdict) -> Self {
-        match verdict {
-            Verdict::Success => Self::Pass,
+impl From<TestResult> for TestOutcome {
+    fn from(result: TestResult) -> Self {
+        match result {
+            TestResult::Success => Self::Pass,
             // `smbtorture` reports an error where a test fails outside its assertions.
-            Verdict::Failure | Verdict::Error => Self::Fail,
-            Verdict::Skip => Self::Skip,
+            TestResult::Failure | TestResult::Error => Self::Fail,
+            TestResult::Skip => Self::Skip,
         }
     }
 }

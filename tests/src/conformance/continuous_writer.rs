@@ -44,7 +44,10 @@ impl ContinuousWriter {
         task.spawn(async move {
             loop {
                 let asked = Instant::now();
-                if timeout(ANSWER_TIMEOUT, opened.write(0, b"served")).await.is_ok_and(|it| it.is_ok()) {
+                if timeout(ANSWER_TIMEOUT, opened.write(0, b"served"))
+                    .await
+                    .is_ok_and(|written| written.is_ok())
+                {
                     served.send_replace(asked);
                 } else if let Ok(Ok(again)) = timeout(ANSWER_TIMEOUT, open(&client, server, &share)).await {
                     // The connection or the open is gone, but the node still serves a new connection.

@@ -22,6 +22,14 @@ pub struct TreeConnectBeside {
     pub status: Option<NtStatus>,
 }
 
+/// A connection that has been routed to a node and has not ended yet.
+struct OpenConnection {
+    number: usize,
+    backend: usize,
+    /// Whether a tree connect has succeeded on this connection.
+    is_served: bool,
+}
+
 impl Path {
     /// Whether the failover of this mode took place. A test that passes without it proves nothing.
     pub fn shows(&self, mode: Mode) -> bool {
@@ -54,24 +62,25 @@ impl Path {
     /// Every tree connect at one node while an open connection to another node has the share.
     pub fn tree_connects_beside(&self) -> Vec<TreeConnectBeside> {
         let mut found: Vec<TreeConnectBeside> = Vec::new();
-        // Open connections: number, node, and whether a tree connect succeeded.
-        let mut open: Vec<(usize, usize, bool)> = Vec::new();
+        let mut open: Vec<OpenConnection> = Vec::new();
         for event in &self.0 {
             match *event {
                 Event::Routed { connection, backend } => {
-                    if open.iter().any(|&(_, other, served)| served && other != backend) {
+                    if open.iter().any(|other| other.is_served && other.backend != backend) {
                         found.push(TreeConnectBeside { connection, backend, status: None });
                     }
-                    open.push((connection, backend, false));
+                    open.push(OpenConnection { number: connection, backend, is_served: false });
                 }
                 Event::TreeConnect { connection, status } => {
                     let beside = found.iter_mut().find(|beside| beside.connection == connection);
                     beside.into_iter().for_each(|beside| beside.status = beside.status.or(Some(status)));
-                    let granted = open.iter_mut().filter(|&&mut (routed, ..)| routed == connection);
-                    granted.for_each(|(_, _, served)| *served |= status == NtStatus::SUCCESS);
+                    let granted = open.iter_mut().filter(|routed| routed.number == connection);
+                    granted.for_each(|routed| routed.is_served |= status == NtStatus::SUCCESS);
                 }
-                Event::ClosedByClient { connection } => open.retain(|&(routed, ..)| routed != connection),
-                Event::Fault { backend, fault: Fault::Kill } => open.retain(|&(_, at, _)| at != backend),
+                Event::ClosedByClient { connection } => open.retain(|routed| routed.number != connection),
+                Event::Fault { backend, fault: Fault::Kill } => {
+                    open.retain(|routed| routed.backend != backend)
+                }
                 Event::Fault { .. } | Event::Refused { .. } | Event::HarmFailed { .. } => {}
             }
         }
@@ -164,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_connect_is_beside_another_only_while_that_stands() {
+    fn tree_connects_overlap_only_while_the_first_connection_is_open() {
         let refused = NtStatus::SHARE_UNAVAILABLE;
         let path = Path(vec![
             routed(1, 0),

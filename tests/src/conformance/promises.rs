@@ -142,7 +142,8 @@ impl<'a> Results<'a> {
             let Some(fence) = cell.fence else { continue };
             longest = longest.max(Some(fence.served_for));
             if fence.served_for > fence.allowed {
-                let (served, allowed) = (fence.served_for, fence.allowed);
+                let served = fence.served_for;
+                let allowed = fence.allowed;
                 broken.push(format!("{}: served for {served:?}, {allowed:?} are allowed", cell.test));
             }
         }

@@ -130,13 +130,15 @@ impl FailoverDemo {
     /// If the node cannot be killed, or the client cannot connect to the survivor. A lost handle is not an
     /// error: see [`ReclaimedFile::difference`].
     pub async fn kill_and_reclaim(&mut self) -> Result<DemoResult> {
-        let (victim, survivor) = (self.serving, self.standby);
+        let victim = self.serving;
+        let survivor = self.standby;
         let victim_leads = self.cluster.leader().await? == victim;
         let watch = StatusWatch::start(self.cluster.operator(survivor).await?, victim, victim_leads);
 
         let killed = Instant::now();
         self.cluster.kill(victim)?;
-        (self.serving, self.standby) = (survivor, victim);
+        self.serving = survivor;
+        self.standby = victim;
         let (connected, files) = match &mut self.client {
             DemoClient::Samba(client) => client.fail_over(&self.cluster, survivor).await?,
             DemoClient::Simulated(client) => client.fail_over(survivor).await?,

@@ -33,7 +33,8 @@ const RESTART_DELAY: Duration = Duration::from_secs(10);
 pub async fn keep_running(mut demo: FailoverDemo) -> Result<()> {
     let handle = |kind| signal(kind).context("cannot handle signals");
     let mut kill_requests = handle(SignalKind::user_defined1())?;
-    let (mut terminate, mut hangup) = (handle(SignalKind::terminate())?, handle(SignalKind::hangup())?);
+    let mut terminate = handle(SignalKind::terminate())?;
+    let mut hangup = handle(SignalKind::hangup())?;
     let scripts = write_scripts(&demo).context("cannot install the commands for the running cluster")?;
     demo.restart_nodes().await?;
     print_commands(&demo, scripts.path());
@@ -133,8 +134,10 @@ fn print_commands(demo: &FailoverDemo, scripts: &Path) {
 fn smbclient(demo: &FailoverDemo) -> Option<String> {
     let DemoClient::Samba(_) = demo.client else { return None };
     demo.cluster.site().tools().program("smbclient").ok()?;
-    let (address, login) = (demo.cluster.smb_address(demo.serving), demo.cluster.credentials());
-    let (ip, port) = (address.ip(), address.port());
+    let address = demo.cluster.smb_address(demo.serving);
+    let login = demo.cluster.credentials();
+    let ip = address.ip();
+    let port = address.port();
     Some(format!("smbclient //{ip}/{SHARE} -p {port} -U {}%{} -c ls", login.user, login.password))
 }
 

@@ -31,13 +31,15 @@ impl StatusWatch {
     /// There is no election unless `victim_leads`.
     pub(super) fn start(mut survivor: OpsClient<Channel>, victim: usize, victim_leads: bool) -> Self {
         let observed = Arc::new(Mutex::new(Observed::default()));
-        let (shared, victim) = (Arc::clone(&observed), node_id(victim));
+        let shared = Arc::clone(&observed);
+        let victim = node_id(victim);
         let mut task = JoinSet::new();
         task.spawn(async move {
             loop {
                 // Errors are ignored: the next poll may succeed.
                 if let Ok(status) = survivor.status(StatusRequest::default()).await {
-                    let (now, status) = (Instant::now(), status.into_inner());
+                    let now = Instant::now();
+                    let status = status.into_inner();
                     let mut observed = shared.lock().expect("no thread panics while holding it");
                     if victim_leads && status.leader.is_some_and(|leader| leader != victim) {
                         observed.new_leader.get_or_insert(now);

@@ -72,7 +72,8 @@ impl Transcript {
 
     /// Prints the steps of a failover, and what happened to each handle.
     pub fn failover(&mut self, result: &DemoResult) {
-        let (victim, survivor) = (node_id(result.victim), node_id(result.survivor));
+        let victim = node_id(result.victim);
+        let survivor = node_id(result.survivor);
         self.say_in(RED, &format!("\nSIGKILL to node {victim}: its SMB server and its sidecar."));
         self.say(&format!("The client reconnects to node {survivor}:\n"));
         let killed = self.now;
@@ -83,7 +84,8 @@ impl Transcript {
         self.now += READING_PAUSE;
         self.say("");
         for file in &result.files {
-            let (path, id) = (&file.path, file.id);
+            let path = &file.path;
+            let id = file.id;
             match &file.difference {
                 None => self.say(&format!("    {path:<12} the same handle {id:#010x}, with the same state")),
                 Some(what) => self.say_in(RED, &format!("    {path:<12} LOST: {what}")),
@@ -100,7 +102,8 @@ impl Transcript {
         let width = columns * COLUMN_WIDTH + 2 * MARGIN;
         let height = self.lines.len() * LINE_HEIGHT + 2 * MARGIN;
         let seconds = (self.now + FINAL_PAUSE).as_secs_f64();
-        let (mut keyframes, mut texts) = (String::new(), String::new());
+        let mut keyframes = String::new();
+        let mut texts = String::new();
         for (row, Line { text, colour, shown_at }) in self.lines.iter().enumerate() {
             if text.is_empty() {
                 continue;

@@ -20,8 +20,14 @@ pub(super) struct SambaClient {
     client: Client,
     session: Session,
     breaks: Breaks,
-    /// Each open, with its description.
-    files: Vec<(GrantedOpen, &'static str)>,
+    files: Vec<DescribedFile>,
+}
+
+/// An open file, and the description that the demo prints for it.
+#[derive(Debug)]
+struct DescribedFile {
+    file: GrantedOpen,
+    description: &'static str,
 }
 
 impl SambaClient {
@@ -38,16 +44,18 @@ impl SambaClient {
 
     async fn connect(client: Client, cluster: &Cluster, node: usize) -> Result<Self> {
         let (session, share) = cluster.connect(&client, node).await.context("the client cannot connect")?;
-        let (breaks, mut files) = (session.breaks(), Vec::new());
+        let breaks = session.breaks();
+        let mut files = Vec::new();
         for (planned, description) in planned_opens() {
-            files.push((planned.open(&share).await.context("the client cannot open a file")?, description));
+            let file = planned.open(&share).await.context("the client cannot open a file")?;
+            files.push(DescribedFile { file, description });
         }
         Ok(Self { client, session, breaks, files })
     }
 
     /// Leaves the opens behind without their locks: Samba grants no oplock for a file that has a lock.
     pub(super) async fn disconnect(&mut self) -> Result<()> {
-        for (file, _) in &mut self.files {
+        for DescribedFile { file, .. } in &mut self.files {
             file.unlock().await.context("the client cannot unlock a file")?;
         }
         self.session.drop_connection().await;
@@ -55,7 +63,12 @@ impl SambaClient {
     }
 
     pub(super) fn files(&self) -> Vec<(String, String)> {
-        self.files.iter().map(|(file, text)| (file.open.path().to_owned(), (*text).to_owned())).collect()
+        self.files
+            .iter()
+            .map(|DescribedFile { file, description }| {
+                (file.open.path().to_owned(), (*description).to_owned())
+            })
+            .collect()
     }
 
     /// Reclaims the files on `survivor`. Also returns when the tree connect succeeded.
@@ -69,15 +82,16 @@ impl SambaClient {
         self.breaks = self.session.breaks();
         let share = self.session.tree_connect(&cluster.share(survivor)).await;
         let share = share.context("the client cannot connect to the share on the survivor")?;
-        let (connected, mut results) = (Instant::now(), Vec::new());
-        for (file, description) in mem::take(&mut self.files) {
+        let connected = Instant::now();
+        let mut results = Vec::new();
+        for DescribedFile { file, description } in mem::take(&mut self.files) {
             let reclaimed = file.reclaim_and_lock(&share).await;
             results.push(ReclaimedFile {
                 path: file.open.path().to_owned(),
                 id: file.open.file_id().persistent,
                 difference: reclaimed.as_ref().err().map(|error| error.what.clone()),
             });
-            self.files.extend(reclaimed.ok().map(|file| (file, description)));
+            self.files.extend(reclaimed.ok().map(|file| DescribedFile { file, description }));
         }
         Ok((connected, results))
     }
@@ -99,11 +113,11 @@ impl SambaClient {
 
     /// Responds to a break by closing its file, so that the other client need not wait. Returns the path.
     pub(super) async fn close_after(&mut self, notification: Break) -> Option<String> {
-        let position = self.files.iter().position(|(file, _)| match notification {
+        let position = self.files.iter().position(|DescribedFile { file, .. }| match notification {
             Break::Oplock { file_id, .. } => file.open.file_id() == file_id,
             Break::Lease { key, .. } => file.open.response().lease.is_some_and(|lease| lease.key == key),
         })?;
-        let (file, _) = self.files.remove(position);
+        let DescribedFile { file, .. } = self.files.remove(position);
         // If the connection is lost meanwhile, the open expires.
         let _ = file.open.close().await;
         Some(file.open.path().to_owned())

@@ -32,7 +32,8 @@ impl SimulatedSmb {
     /// Attaches a server to each node, and opens the files on `node`.
     pub(super) async fn open_files(cluster: &Cluster, node: usize) -> Result<Self> {
         let servers = cluster.attach_servers().await.context("the server cannot attach")?;
-        let (server, client) = (&servers[node], SimulatedClient::new("data"));
+        let server = &servers[node];
+        let client = SimulatedClient::new("data");
         let mut files = vec![
             client.description("report.docx"),
             OpenDescription { oplock: Oplock::Batch, ..client.description("ledger.db") },
@@ -66,14 +67,16 @@ impl SimulatedSmb {
         let server = &self.servers[survivor];
         let contents =
             server.serve_share(&self.client.share).await.context("the server cannot serve the share")?;
-        let (connected, mut results) = (Instant::now(), Vec::new());
+        let connected = Instant::now();
+        let mut results = Vec::new();
         for file in mem::take(&mut self.files) {
             let difference = match contents.opens.get(&file.durable_file_id) {
                 None => Some("the cluster does not know the open".to_owned()),
                 Some(open) if open.description != file => Some(format!("it was {file:?}, and is {open:?}")),
                 Some(open) => server.reclaim(open).await.err().map(|error| error.to_string()),
             };
-            let (path, id) = (file.path.to_string(), file.durable_file_id.0);
+            let path = file.path.to_string();
+            let id = file.durable_file_id.0;
             self.files.extend(difference.is_none().then_some(file));
             results.push(ReclaimedFile { path, id, difference });
         }

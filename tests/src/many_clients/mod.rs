@@ -80,7 +80,8 @@ pub async fn run(mut options: Options) -> Result<Report> {
     let say = |what: &dyn Display| eprintln!("{:8.3} s  {what}", started.elapsed().as_secs_f64());
     let nodes = options.cluster.nodes;
     options.cluster.smbd.shares_apart.extend((0..nodes).map(share_of_watchers));
-    let (is_control, backlog) = (!options.cluster.protected, Preload::compile(LONG_BACKLOG)?);
+    let is_control = !options.cluster.protected;
+    let backlog = Preload::compile(LONG_BACKLOG)?;
     options.cluster.smbd.env.extend(is_control.then(|| backlog.variable()));
     let mut cluster = Cluster::start(options.cluster.clone()).await?;
     let leader = if options.cluster.protected { cluster.leader().await? } else { 0 };
@@ -103,10 +104,11 @@ pub async fn run(mut options: Options) -> Result<Report> {
             let others = before.len() + cut_off - machines.len();
             join_all(machines.iter().map(|machine| machine.session.drop_connection())).await;
             // The first disconnect starts Samba's scavenger, which does not count.
-            let left = || cluster.smbd(home).processes().iter().filter(|it| before.contains(it)).count();
+            let left = || cluster.smbd(home).processes().iter().filter(|pid| before.contains(pid)).count();
             wait::until!(left() <= others, "the exit of smbd's children");
         }
-        let (killed_at, killed_unix) = (Instant::now(), UNIX_EPOCH.elapsed()?);
+        let killed_at = Instant::now();
+        let killed_unix = UNIX_EPOCH.elapsed()?;
         let mut reconnecting = JoinSet::new();
         for machine in machines.drain(..) {
             reconnecting.spawn(machine.reconnect_and_reclaim(
@@ -174,7 +176,8 @@ fn processor_times(cluster: &Cluster, next: usize, survivors: &[usize]) -> [Dura
 
 /// Connects all clients to a node, and opens their files.
 async fn gather(cluster: &Cluster, home: usize, options: &Options) -> Result<Vec<Machine>> {
-    let (address, share) = (cluster.smb_address(home), cluster.share(home));
+    let address = cluster.smb_address(home);
+    let share = cluster.share(home);
     let machines = (0..options.clients).map(|number| {
         let client = Client::new(cluster.credentials());
         Machine::arrive(client, number, options.opens_each, address, &share)
@@ -200,8 +203,15 @@ fn share_of_watchers(node: usize) -> String {
 
 /// Checks whether nodes keep their service leases.
 struct Watch {
-    /// Each node with its incarnation at the start, and the file of each watcher.
-    nodes: Vec<(usize, Option<u64>, Vec<Opened>)>,
+    nodes: Vec<WatchedNode>,
+}
+
+struct WatchedNode {
+    node: usize,
+    /// The node's incarnation when the watch began.
+    incarnation: Option<u64>,
+    /// One open file for each watcher.
+    files: Vec<Opened>,
 }
 
 impl Watch {
@@ -215,7 +225,7 @@ impl Watch {
                 let request = CreateRequest::durable_v2_with_lease(format!("file-{number}"));
                 files.push(session.tree_connect(&share).await?.create(request).await?);
             }
-            watched.push((node, incarnation(cluster, node).await, files));
+            watched.push(WatchedNode { node, incarnation: incarnation(cluster, node).await, files });
         }
         Ok(Self { nodes: watched })
     }
@@ -223,7 +233,7 @@ impl Watch {
     /// The nodes that have lost their leases, and those that do not serve their watchers any more.
     async fn end(&self, cluster: &Cluster) -> Vec<usize> {
         let mut lost = Vec::new();
-        for (node, before, files) in &self.nodes {
+        for WatchedNode { node, incarnation: before, files } in &self.nodes {
             let mut serves = true;
             for file in files {
                 serves &= file.close().await.is_ok();

@@ -115,7 +115,8 @@ impl Report {
     /// For each death, the ms from the declaration until the median client had all its files, and the last.
     pub fn back_ms(&self) -> impl Iterator<Item = [f64; 2]> {
         self.deaths.iter().filter_map(|death| {
-            let ([.., (_, back)], down_ms) = (death.times(), death.down_after.as_secs_f64() * 1000.0);
+            let [.., (_, back)] = death.times();
+            let down_ms = death.down_after.as_secs_f64() * 1000.0;
             quantiles(&back).map(|[p50, _, max]| [p50 - down_ms, max - down_ms])
         })
     }

@@ -257,7 +257,8 @@ struct Router {
 
 impl Router {
     async fn run(self, listener: TcpListener) {
-        let (shared, mut pumps) = (Arc::new(AsyncMutex::new(self)), JoinSet::new());
+        let shared = Arc::new(AsyncMutex::new(self));
+        let mut pumps = JoinSet::new();
         loop {
             // The error concerns only this connection (accept(2)).
             let Ok((client, _)) = listener.accept().await else { continue };
@@ -375,7 +376,8 @@ impl Router {
 impl OpenConnection {
     fn new(backend: usize, client: &TcpStream, server: &TcpStream) -> io::Result<Self> {
         let peer = server.local_addr()?;
-        let (client, server) = (client.as_fd().try_clone_to_owned()?, server.as_fd().try_clone_to_owned()?);
+        let client = client.as_fd().try_clone_to_owned()?;
+        let server = server.as_fd().try_clone_to_owned()?;
         Ok(Self { backend, peer, client, server })
     }
 }
@@ -478,7 +480,8 @@ mod tests {
         let nodes = [node(0).await, node(1).await, node(2).await];
         let addresses: Vec<SocketAddr> = nodes.iter().map(|node| node.address).collect();
         let inject_fault: InjectFault = Box::new(move |backend, fault| {
-            let (task, address) = (nodes[backend].task.abort_handle(), nodes[backend].address);
+            let task = nodes[backend].task.abort_handle();
+            let address = nodes[backend].address;
             Box::pin(async move {
                 if fault == Fault::Kill {
                     task.abort();
@@ -523,14 +526,15 @@ mod tests {
             (Mode::KillSplit, usize::MAX, "++2+1+", "0 1×2 † 1", &[0]),
             (Mode::KillChild, usize::MAX, "+1+", "0 † 0", &[]),
         ] {
-            let ((proxy, nodes), mut streams) = (start(mode, faults_max).await, Vec::new());
+            let (proxy, nodes) = start(mode, faults_max).await;
+            let mut streams = Vec::new();
             for step in steps.chars() {
                 if let Some(number) = step.to_digit(10) {
                     close_with_data(&mut streams[number as usize - 1]).await;
                     continue;
                 }
-                let (mut stream, connection) =
-                    (TcpStream::connect(proxy.address()).await.unwrap(), streams.len() + 1);
+                let mut stream = TcpStream::connect(proxy.address()).await.unwrap();
+                let connection = streams.len() + 1;
                 let event = match stream.read_u8().await {
                     Ok(node) => Event::Routed { connection, backend: node.into() },
                     Err(_) => Event::Refused { connection },
@@ -581,8 +585,9 @@ mod tests {
     /// A client closes one connection and then sends data on another: the node must be dead when the data
     /// arrives.
     #[tokio::test]
-    async fn nothing_is_carried_on_before_a_close_that_came_first_is_acted_on() {
-        let (first_node, survivor) = (node(0).await, TcpListener::bind(net::free_endpoint()).await.unwrap());
+    async fn no_data_is_forwarded_until_an_earlier_close_has_been_handled() {
+        let first_node = node(0).await;
+        let survivor = TcpListener::bind(net::free_endpoint()).await.unwrap();
         let is_dead = Arc::new(AtomicBool::new(false));
         let dies = Arc::clone(&is_dead);
         let inject_fault: InjectFault = Box::new(move |_, _| {

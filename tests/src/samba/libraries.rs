@@ -60,7 +60,8 @@ pub(super) fn replace(library: &[u8], section: &str, from: &str, to: &str) -> Ch
     let constants = ElfFile64::<Endianness>::parse(library)?;
     let constants = constants.section_by_name(section).and_then(|section| section.file_range());
     let (start, len) = constants.unwrap_or_default();
-    let (mut changed, start) = (library.to_vec(), usize::try_from(start)?);
+    let mut changed = library.to_vec();
+    let start = usize::try_from(start)?;
     for at in memchr::memmem::find_iter(&library[start..][..usize::try_from(len)?], &format!("{from}\0")) {
         changed[start + at..][..from.len()].copy_from_slice(to.as_bytes());
     }
@@ -71,7 +72,8 @@ pub(super) fn replace(library: &[u8], section: &str, from: &str, to: &str) -> Ch
 /// these in the procedure linkage table only if it does not bind lazily.
 pub(super) fn bind(library: &[u8]) -> Changed {
     let file = ElfFile64::<Endianness>::parse(library)?;
-    let (endian, symbols) = (file.endian(), file.dynamic_symbol_table().ok_or("no dynamic symbols")?);
+    let endian = file.endian();
+    let symbols = file.dynamic_symbol_table().ok_or("no dynamic symbols")?;
     let relative = match file.architecture() {
         object::Architecture::X86_64 => elf::R_X86_64_RELATIVE,
         object::Architecture::Aarch64 => elf::R_AARCH64_RELATIVE,

@@ -193,7 +193,9 @@ impl SambaSite {
     }
 
     fn config(&self, dir: &Path, address: SocketAddr, options: &SmbdOptions) -> String {
-        let (dir, ip, port) = (dir.display(), address.ip(), address.port());
+        let dir = dir.display();
+        let ip = address.ip();
+        let port = address.port();
         let mut config = format!(
             "[global]\n\
              \tnetbios name = {NETBIOS_NAME}\n\

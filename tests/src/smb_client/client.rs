@@ -229,7 +229,8 @@ impl Opened {
     /// What differs from the open `before` its reclaim, or `None` if it is the same open with the same oplock
     /// or lease.
     pub fn difference_from(&self, before: &Self) -> Option<String> {
-        let (before, after) = (&before.response, &self.response);
+        let before = &before.response;
+        let after = &self.response;
         if after.file_id.persistent != before.file_id.persistent {
             return Some(format!("another persistent id: {:?}", after.file_id));
         }

@@ -501,7 +501,8 @@ impl<'a> Structure<'a> {
     }
 
     fn slice(&self, offset: u32, len: u32) -> Result<&'a [u8], SmbError> {
-        let (start, len) = (offset as usize, len as usize);
+        let start = offset as usize;
+        let len = len as usize;
         start.checked_add(len).and_then(|end| self.bytes.get(start..end)).ok_or_else(|| {
             self.wrong(format!("a buffer of {len} bytes at {start} in {} bytes", self.bytes.len()))
         })

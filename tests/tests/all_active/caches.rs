@@ -67,8 +67,9 @@ async fn a_process_that_is_paused_before_it_fills_its_cache_respects_a_new_lock(
         let open = async |node| {
             ConnectedClient::connect(&cluster, node).await.share.create(CreateRequest::new("file")).await
         };
-        let (paused, locking, dir) =
-            (open(0).await.unwrap(), open(1).await.unwrap(), cluster.site().share_dir());
+        let paused = open(0).await.unwrap();
+        let locking = open(1).await.unwrap();
+        let dir = cluster.site().share_dir();
         locking.write(0, b"data").await.unwrap();
         locking.lock(&[LockElement::exclusive(9, 1)]).await.unwrap();
         fs::write(dir.join("pause"), "").unwrap();

@@ -23,7 +23,8 @@ async fn change_password(cluster: &Cluster, node: usize) {
 }
 
 async fn assert_password_is_changed(cluster: &Cluster, node: usize) {
-    let (old, address) = (cluster.credentials(), cluster.smb_address(node));
+    let old = cluster.credentials();
+    let address = cluster.smb_address(node);
     Client::new(Credentials::new(&old.user, "changed")).connect(address).await.unwrap();
     assert_refused(Client::new(old).connect(address).await, NtStatus::LOGON_FAILURE);
 }
@@ -138,7 +139,7 @@ async fn a_forced_node_that_has_missed_a_change_is_reported_with_the_remedy() {
     assert!(String::from_utf8_lossy(&restored.stderr).contains("Samba runs on node 3"), "{restored:?}");
     assert_password_is_changed(&cluster, 2).await;
     fs::remove_dir_all(remedy[3]).unwrap();
-    cluster.wait_until("no warning", 2, |it| it.warnings.is_empty()).await.unwrap();
+    cluster.wait_until("no warning", 2, |status| status.warnings.is_empty()).await.unwrap();
 }
 
 #[test(Samba, Ctdb, Long)]
@@ -169,9 +170,9 @@ async fn a_writer_that_stays_within_its_transaction_is_named() {
     let status = cluster.wait_for_warning(0, "changes of winbindd_idmap.tdb wait").await.unwrap();
 
     let is_named = |pid| status.warnings.concat().contains(&format!("process {pid}:"));
-    assert!(writers.iter().any(|it| is_named(it.id().unwrap())), "{status:?}");
+    assert!(writers.iter().any(|writer| is_named(writer.id().unwrap())), "{status:?}");
     drop(writers);
-    cluster.wait_until("no warning", 0, |it| it.warnings.is_empty()).await.unwrap();
+    cluster.wait_until("no warning", 0, |status| status.warnings.is_empty()).await.unwrap();
 }
 
 #[test(Samba, Long)]
@@ -219,7 +220,8 @@ async fn the_key_changes_under_a_client_and_keeps_the_old_one_out() {
 async fn large_transactions(options: ClusterOptions, shares: usize, mappings: usize) {
     let cluster = Cluster::start(options).await.unwrap();
     let net = async |node, arguments: &[&str], input: String| {
-        let (file, began) = (cluster.site().dir().join("input"), std::time::Instant::now());
+        let file = cluster.site().dir().join("input");
+        let began = std::time::Instant::now();
         fs::write(&file, input).unwrap();
         let mut command = command(&cluster, node, "net", arguments);
         let ended = command.stdin(fs::File::open(file).unwrap()).output().await.unwrap();
@@ -230,12 +232,13 @@ async fn large_transactions(options: ClusterOptions, shares: usize, mappings: us
             .filter(|line| line.contains("number") || line.contains("S-1"))
             .count()
     };
-    let lines = (0..shares).map(|it| format!("[share number {it}]\npath = /srv/{it}\nread only = no\n"));
+    let lines =
+        (0..shares).map(|number| format!("[share number {number}]\npath = /srv/{number}\nread only = no\n"));
     net(0, &["conf", "import", "/dev/stdin"], lines.collect()).await;
     assert_eq!(net(1, &["conf", "listshares"], String::new()).await, shares);
     net(1, &["conf", "drop"], String::new()).await;
     assert_eq!(net(2, &["conf", "listshares"], String::new()).await, 0);
-    let lines = (0..mappings).map(|it| format!("UID {} S-1-5-21-1-2-3-{it}\n", 100_000 + it));
+    let lines = (0..mappings).map(|number| format!("UID {} S-1-5-21-1-2-3-{number}\n", 100_000 + number));
     net(0, &["idmap", "restore"], lines.collect()).await;
     assert_eq!(net(1, &["idmap", "dump"], String::new()).await, mappings);
 }
@@ -246,7 +249,7 @@ async fn a_transaction_may_exceed_a_log_entry() {
 }
 
 #[test(Samba, Ctdb, Manual)]
-async fn five_thousand_shares_and_a_hundred_thousand_id_mappings_beside_ctdbd() {
+async fn five_thousand_shares_and_a_hundred_thousand_id_mappings_are_stored_as_with_ctdbd() {
     for options in all_active().plain_and_protected().into_iter().rev() {
         large_transactions(options, 5000, 100_000).await;
     }
@@ -255,14 +258,15 @@ async fn five_thousand_shares_and_a_hundred_thousand_id_mappings_beside_ctdbd() 
 /// The transaction of `net idmap restore`, without Samba's time.
 #[test(Samba, Long)]
 async fn a_hundred_thousand_id_mappings_are_imported() {
-    let (cluster, dir) = (Cluster::start(all_active()).await.unwrap(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start(all_active()).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let both_ways = |number| {
-        let (id, sid) =
-            (format!("UID {number}\0").into_bytes(), format!("S-1-5-21-1-2-3-{number}\0").into_bytes());
+        let id = format!("UID {number}\0").into_bytes();
+        let sid = format!("S-1-5-21-1-2-3-{number}\0").into_bytes();
         [RawRecord { key: id.clone(), value: sid.clone() }, RawRecord { key: sid, value: id }]
     };
-    let (records, file) =
-        (Vec::from_iter((100_000..200_000).flat_map(both_ways)), dir.path().join("winbindd_idmap.tdb"));
+    let records = Vec::from_iter((100_000..200_000).flat_map(both_ways));
+    let file = dir.path().join("winbindd_idmap.tdb");
     TdbFile::create(&Tdb::load().unwrap(), &file, OpenFlags::UNSYNCED)
         .unwrap()
         .commit(&records, false)
@@ -277,7 +281,8 @@ async fn a_hundred_thousand_id_mappings_are_imported() {
 #[test(Samba, Long)]
 async fn databases_are_imported_and_exported_whole() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();
-    let (libtdb, dir) = (Tdb::load().unwrap(), tempfile::tempdir().unwrap());
+    let libtdb = Tdb::load().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
     let read = |name: &str| {
         let mut records = TdbFile::read_persistent(&libtdb, Path::new(&path(name))).unwrap();
@@ -290,8 +295,9 @@ async fn databases_are_imported_and_exported_whole() {
         TdbFile::create(&libtdb, &file, OpenFlags::UNSYNCED).unwrap().commit(records, false).unwrap();
     };
     // More than fits into a log entry.
-    let records: Vec<_> =
-        (0..300_u32).map(|it| RawRecord { key: it.to_be_bytes().into(), value: vec![7; 4000] }).collect();
+    let records: Vec<_> = (0..300_u32)
+        .map(|number| RawRecord { key: number.to_be_bytes().into(), value: vec![7; 4000] })
+        .collect();
     write(&records);
 
     cluster.run(0, &["databases", "import", &path("")]).await.unwrap();

@@ -25,7 +25,10 @@ async fn a_drained_or_removed_node_is_no_member() {
     wait_for_metric(&cluster, 0, MEMBERS, 2.0).await;
     owner.reconnect(&cluster, 0).await;
     owner.reclaim(&open).await;
-    cluster.wait_until("no alarm", 0, |it| it.is_protected && it.warnings.is_empty()).await.unwrap();
+    cluster
+        .wait_until("no alarm", 0, |status| status.is_protected && status.warnings.is_empty())
+        .await
+        .unwrap();
     assert_eq!(cluster.metric(2, "holdfast_fenced_total").await, 0.0);
     assert_eq!(cluster.run(0, &["failovers", "--output", "json"]).await.unwrap().lines().count(), 1);
     cluster.undrain(2).await.unwrap();
@@ -33,7 +36,7 @@ async fn a_drained_or_removed_node_is_no_member() {
     wait_for_metric(&cluster, 0, MEMBERS, 3.0).await;
 
     cluster.kill_smbd(2).unwrap();
-    cluster.wait_until("the end of its smbd", 0, |it| !it.nodes[2].up).await.unwrap();
+    cluster.wait_until("the end of its smbd", 0, |status| !status.nodes[2].up).await.unwrap();
     cluster.run(0, &["nodes", "remove", "3"]).await.unwrap();
     wait_for_metric(&cluster, 0, MEMBERS, 2.0).await;
 }
@@ -78,7 +81,7 @@ async fn a_node_that_has_returned_from_a_stall_stays_as_with_ctdbd() {
         let mut cluster = Cluster::start(options).await.unwrap();
         cluster.kill_smbd(2).unwrap();
         if cluster.has_holdfast() {
-            cluster.wait_until("the end of its smbd", 0, |it| !it.nodes[2].up).await.unwrap();
+            cluster.wait_until("the end of its smbd", 0, |status| !status.nodes[2].up).await.unwrap();
             cluster.pause_sidecar(2);
         }
         cluster.smbd_mut(2).start().await.unwrap();
@@ -98,7 +101,7 @@ async fn a_node_that_has_returned_from_a_stall_stays_as_with_ctdbd() {
         cluster.ctdb_recovered().await.unwrap();
         let mut connection = Connection::open(&socket(&cluster, 2), wait::LIMIT).unwrap();
         wait::let_pass("any late verdict", Duration::from_secs(10)).await;
-        assert_eq!(connection.node_map().unwrap().iter().filter(|it| it.is_active()).count(), 3);
+        assert_eq!(connection.node_map().unwrap().iter().filter(|member| member.is_active()).count(), 3);
         cluster.start_node(2).await.unwrap();
         ConnectedClient::connect(&cluster, 2).await.open("file").await;
     }
@@ -121,7 +124,8 @@ int ctdbd_migrate(void *connection, unsigned database, struct data key) {
 async fn reclaim_slowly(node_dies: bool) {
     let preload = Preload::compile(PAUSE).unwrap();
     let mut cluster = Cluster::start(all_active().with_preload(&preload)).await.unwrap();
-    let (mut owner, dir) = (ConnectedClient::connect(&cluster, 2).await, cluster.site().share_dir());
+    let mut owner = ConnectedClient::connect(&cluster, 2).await;
+    let dir = cluster.site().share_dir();
     let open = owner.open("file").await;
     open.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
     cluster.drain(2).await.unwrap();
@@ -205,7 +209,7 @@ async fn a_full_file_system_fails_only_the_requests_that_need_space() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();
     cluster.kill(1).unwrap();
     let disks = ["run", "databases"]
-        .map(|it| Storage::mount_small(&cluster.config_file(1).with_file_name(it), 64).unwrap());
+        .map(|name| Storage::mount_small(&cluster.config_file(1).with_file_name(name), 64).unwrap());
     cluster.start_all().await.unwrap();
     let [greedy, other] = two_clients(&cluster, [1, 1]).await;
     let open = other.share.create(alone("file")).await.unwrap();
@@ -265,7 +269,8 @@ async fn a_file_server_that_returns_as_a_voter_or_without_clusterd_blocks_no_oth
 async fn a_restart_of_the_sidecar_ends_no_client() {
     let mut cluster = Cluster::start(all_active().with_time_for_sidecars().with_tls()).await.unwrap();
     let [one, other] = two_clients(&cluster, [1, 2]).await;
-    let (plain, durable) = (one.share.create(alone("plain")).await.unwrap(), one.open("durable").await);
+    let plain = one.share.create(alone("plain")).await.unwrap();
+    let durable = one.open("durable").await;
 
     cluster.kill_sidecar(1).unwrap();
 
@@ -311,7 +316,8 @@ async fn a_rolling_upgrade_of_sidecars_and_clusterds_loses_no_handle() {
 async fn a_clusterd_that_hangs_dies_or_has_the_wrong_key_costs_only_its_node() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();
     let mut owner = ConnectedClient::connect(&cluster, 2).await;
-    let (open, plain) = (owner.open("file").await, owner.share.create(alone("plain")).await.unwrap());
+    let open = owner.open("file").await;
+    let plain = owner.share.create(alone("plain")).await.unwrap();
     let other = ConnectedClient::connect(&cluster, 0).await;
     let pid = cluster.smbd(2).pid().unwrap().try_into().unwrap();
     let smbd = ServerId { pid, task_id: 0, vnn: 2, unique_id: u64::MAX };
@@ -383,7 +389,8 @@ async fn a_change_of_the_clustering_in_smb_conf_is_reported_and_its_smbd_is_neve
     cluster.wait_for_log(1, "has changed since holdfast was started").await.unwrap();
 
     fs::write(&smb_conf, correct).unwrap();
-    let is_reloaded = |it: &StatusResponse| !it.warnings.concat().contains("its smb.conf has changed");
+    let is_reloaded =
+        |status: &StatusResponse| !status.warnings.concat().contains("its smb.conf has changed");
     cluster.wait_until("a reload of smb.conf", 0, is_reloaded).await.unwrap();
     wait::until!(cluster.smbd_mut(1).has_ended(), "the exit of the refused smbd");
 }
@@ -439,8 +446,9 @@ async fn an_smbd_with_share_modes_of_its_own_is_refused_and_a_stopped_one_is_no_
     for node in [1, 2] {
         cluster.kill_smbd(node).unwrap();
     }
-    let are_named =
-        |it: &StatusResponse| it.findings.iter().any(|it| it.id == "smbd-stopped" && it.node_ids.len() == 2);
+    let are_named = |status: &StatusResponse| {
+        status.findings.iter().any(|finding| finding.id == "smbd-stopped" && finding.node_ids.len() == 2)
+    };
     assert!(!cluster.wait_until("two warnings", 0, are_named).await.unwrap().is_protected);
 
     restart_with_local(&mut cluster, 1, &["locking.tdb"]).await;

@@ -23,7 +23,7 @@ async fn outage(steps: &[Step], machines: &[Machine], client: &Client) -> Durati
         follow(step, machines);
     }
     // An attempt to reach an address that no machine has takes seconds.
-    let has_address = |it: &Machine| it.run("ip address").contains(PUBLIC);
+    let has_address = |machine: &Machine| machine.run("ip address").contains(PUBLIC);
     wait::until!(machines[..2].iter().any(has_address), "the public address");
     connect(client, PUBLIC).await.1.create(CreateRequest::new("file")).await.unwrap().close().await.unwrap();
     began.elapsed() - PAUSE * steps.len() as u32
@@ -76,13 +76,15 @@ fn the_guide_leads_from_a_running_ctdb_and_back() {
         let site = SambaSite::new(samba()).unwrap();
         package(site.dir());
         let machines = MACHINES.map(|machine| Machine::boot_connected(machine, site.dir()));
-        let ([files1, files2, _], Credentials { user, .. }) = (&machines, site.credentials());
+        let [files1, files2, _] = &machines;
+        let Credentials { user, .. } = site.credentials();
         start_ctdb(&site, &machines, &format!("{PUBLIC}/24 eth0"));
         let with_password = |password| {
             files2.run(&format!(r"printf '{password}\n{password}\n' | smbpasswd -sa {user}"));
             Client::new(Credentials::new(&user, password))
         };
-        let (client, sid) = (with_password("before"), files1.run("net getlocalsid"));
+        let client = with_password("before");
+        let sid = files1.run("net getlocalsid");
         let (session, _) = connect(&client, PUBLIC).await;
 
         steps("from-ctdb.md", "Prepare").iter().for_each(|step| follow(step, &machines));
@@ -105,7 +107,8 @@ fn the_guide_leads_from_a_running_ctdb_and_back() {
         files1.until_status_is(&[0, 1], &["Every durable handle is protected"]);
         update_samba("With clusterd", &machines);
 
-        let (client, back) = (with_password("meanwhile"), steps("from-ctdb.md", "Go back"));
+        let client = with_password("meanwhile");
+        let back = steps("from-ctdb.md", "Go back");
         follow(&back[0], &machines);
         let way_back = outage(&back[1..4], &machines, &client).await;
         back[4..].iter().for_each(|step| follow(step, &machines));
@@ -156,7 +159,10 @@ async fn the_ctdb_command_reads_as_with_ctdbd() {
         let mut cluster = Cluster::start(options).await.unwrap();
         let user = cluster.credentials().user;
         let _client = cluster.connect(&Client::new(cluster.credentials()), 1).await.unwrap();
-        wait::until!(wait::is(ctdb(&cluster, 0, "nodestatus all"), |it| it.0 == 0), "healthy nodes");
+        wait::until!(
+            wait::is(ctdb(&cluster, 0, "nodestatus all"), |(exit_code, _)| *exit_code == 0),
+            "healthy nodes"
+        );
         for (command, text) in [
             ("status", "OK (THIS NODE)"),
             ("status", &format!("Leader:{}", ctdb(&cluster, 2, "leader").1.trim().parse::<u8>().unwrap())),
@@ -173,7 +179,10 @@ async fn the_ctdb_command_reads_as_with_ctdbd() {
             assert!(code == 0 && output.contains(text), "{command}: {code}: {output}");
         }
         cluster.kill(2).unwrap();
-        wait::until!(wait::is(ctdb(&cluster, 0, "nodestatus all"), |it| it.0 == 3), "a disconnected node");
+        wait::until!(
+            wait::is(ctdb(&cluster, 0, "nodestatus all"), |(exit_code, _)| *exit_code == 3),
+            "a disconnected node"
+        );
         assert_eq!(ctdb(&cluster, 0, "nodestatus").0, 0);
     }
 }
@@ -219,7 +228,8 @@ fn an_address_moves_with_its_handle_to_a_chosen_node_and_another_interface() {
     in_network(async {
         let mut site = Site::start(all_active()).await;
         site.sh(2, "ip link set eth1 down; ip link set eth1 name other; ip link set other up");
-        let (mut client, cluster) = (site.client().await, &site.cluster.0);
+        let mut client = site.client().await;
+        let cluster = &site.cluster.0;
         cluster.run(0, &["addresses", "move", "198.51.100.99", "3"]).await.unwrap_err();
 
         cluster.run(0, &["addresses", "move", "198.51.100.100", "3"]).await.unwrap();
@@ -244,7 +254,8 @@ fn the_witness_tells_its_client_of_a_drain_and_of_a_death_as_with_ctdbd() {
 }
 
 async fn ask_the_witness(options: ClusterOptions) {
-    let (mut site, tools) = (Site::start(options).await, samba());
+    let mut site = Site::start(options).await;
+    let tools = samba();
     let mut client = if site.cluster.0.has_holdfast() {
         Some(site.client().await)
     } else {
@@ -266,8 +277,8 @@ async fn ask_the_witness(options: ClusterOptions) {
         command.args(["-s/dev/null", &format!("-U{user}%{password}"), "ncacn_ip_tcp:198.51.100.12[sign]"]);
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
-        let (mut input, mut output) =
-            (child.stdin.take().unwrap(), BufReader::new(child.stdout.take().unwrap()).lines());
+        let mut input = child.stdin.take().unwrap();
+        let mut output = BufReader::new(child.stdout.take().unwrap()).lines();
         let mut ask = async |command: &str, wanted: &str| {
             input.write_all(format!("{command}\n").as_bytes()).await.unwrap();
             loop {

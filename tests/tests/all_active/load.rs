@@ -5,7 +5,7 @@ use std::{cell::Cell, net::SocketAddr};
 use futures::future::{join_all, select_all};
 use harness::{
     net,
-    smbtorture::{self, Verdict},
+    smbtorture::{self, TestResult},
 };
 
 use super::until_vacuumed;
@@ -53,10 +53,12 @@ async fn compete(
 #[test(EverySamba, Manual, Alone)]
 async fn a_file_and_a_byte_never_have_two_holders_while_nodes_die() {
     let mut cluster = Cluster::start(all_active().with_wires()).await.unwrap();
-    let (grants, credentials) = ([Cell::new(0), Cell::new(0)], cluster.credentials());
+    let grants = [Cell::new(0), Cell::new(0)];
+    let credentials = cluster.credentials();
     let servers = [0, 1, 2].map(|node| cluster.smb_address(node));
     let competitor = async |number: usize| {
-        let (kind, server) = (number % 2, servers[number % 3]);
+        let kind = number % 2;
+        let server = servers[number % 3];
         loop {
             let error = compete(&Client::new(credentials.clone()), server, kind == 1, &grants[kind])
                 .await
@@ -76,7 +78,7 @@ async fn a_file_and_a_byte_never_have_two_holders_while_nodes_die() {
                 _ => cluster.kill(victim).unwrap(),
             }
             cluster
-                .wait_until("the verdict", (victim + 1) % 3, |status| !status.nodes[victim].up)
+                .wait_until("the result", (victim + 1) % 3, |status| !status.nodes[victim].up)
                 .await
                 .unwrap();
             cluster.resume(victim);
@@ -124,7 +126,8 @@ async fn the_databases_are_empty_again_after_a_million_opens() {
 async fn ten_handles_come_back_and_survivors_open_files_after_each_kind_of_death() {
     let mut cluster = Cluster::start(all_active().with_wires().with_tls()).await.unwrap();
     for round in 0..rounds(9) {
-        let (victim, fault) = (round % 3, ["SIGKILL", "SIGSTOP", "cut link"][round / 3 % 3]);
+        let victim = round % 3;
+        let fault = ["SIGKILL", "SIGSTOP", "cut link"][round / 3 % 3];
         let mut owner = ConnectedClient::connect(&cluster, victim).await;
         let survivor = ConnectedClient::connect(&cluster, (victim + 1) % 3).await;
         let opens =
@@ -153,15 +156,18 @@ async fn ten_handles_come_back_and_survivors_open_files_after_each_kind_of_death
 }
 
 /// Runs tests with each connection at the next node. `None` stands for a test that hangs.
-async fn torture(options: ClusterOptions, tests: &[String]) -> Vec<(Option<Verdict>, Option<String>)> {
+async fn torture(options: ClusterOptions, tests: &[String]) -> Vec<(Option<TestResult>, Option<String>)> {
     let cluster = Cluster::start(options.with_time_for_sidecars()).await.unwrap();
     let nodes = [0, 1, 2].map(|node| cluster.smb_address(node));
     let address = forward(net::free_endpoint(), nodes.into_iter().cycle()).await;
     let mut results = Vec::new();
     for test in tests {
         let report = smbtorture::run(&cluster.site(), address, test, 2 * wait::LIMIT).await.ok();
-        results
-            .push(report.map_or((None, None), |it| (Some(it.verdict), smbtorture::explanation(&it.output))));
+        results.push(
+            report.map_or((None, None), |report| {
+                (Some(report.result), smbtorture::explanation(&report.output))
+            }),
+        );
     }
     results
 }
@@ -175,10 +181,10 @@ async fn smbtorture_across_nodes_has_the_same_results_as_with_ctdbd() {
     let tests: Vec<_> = suites.split(' ').flat_map(list).collect();
     let (ours, theirs) =
         tokio::join!(torture(all_active(), &tests), torture(all_active().unprotected(), &tests));
-    let passed = ours.iter().filter(|(verdict, _)| *verdict == Some(Verdict::Success)).count();
+    let passed = ours.iter().filter(|(result, _)| *result == Some(TestResult::Success)).count();
     eprintln!("{passed} of {} pass", tests.len());
     let different =
         tests.iter().zip(ours.iter().zip(&theirs)).filter(|(_, (ours, theirs))| ours.0 != theirs.0);
-    let different: Vec<_> = different.map(|it| format!("{it:?}")).collect();
+    let different: Vec<_> = different.map(|difference| format!("{difference:?}")).collect();
     assert!(different.is_empty() && passed > 0, "with clusterd, and with ctdbd:\n{}", different.join("\n"));
 }

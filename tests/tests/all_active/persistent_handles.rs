@@ -9,12 +9,12 @@ fn continuously_available() -> ClusterOptions {
 
 async fn open(client: &ConnectedClient, request: CreateRequest) -> Opened {
     let open = client.share.create(request.persistent()).await.unwrap();
-    assert!(open.response().durable_v2.is_some_and(|it| it.persistent), "{:?}", open.response());
+    assert!(open.response().durable_v2.is_some_and(|durable| durable.persistent), "{:?}", open.response());
     open
 }
 
 #[test(SambaVersion("4.25"), Ext4)]
-async fn all_kinds_survive_a_node_and_then_all_nodes_with_their_data() {
+async fn persistent_handles_and_their_data_survive_the_death_of_one_node_and_of_all_nodes() {
     let options = continuously_available().with_volume(SHARE, FileSystem::Ext4);
     let mut cluster =
         Cluster::start(options.with_share_option("holdfast:durability", "relaxed")).await.unwrap();
@@ -107,7 +107,7 @@ async fn with_ctdbd_a_lock_is_lost_and_a_closed_handle_comes_back() {
 }
 
 #[test(SambaVersion("4.25"))]
-async fn they_are_in_handles_failovers_and_the_drill() {
+async fn the_commands_handles_failovers_and_drill_include_persistent_handles() {
     let mut cluster = Cluster::start(continuously_available()).await.unwrap();
     let mut client = ConnectedClient::connect(&cluster, 0).await;
     let mut handle = open(&client, CreateRequest::new("ledger")).await;

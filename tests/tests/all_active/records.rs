@@ -17,7 +17,8 @@ async fn share_modes_leases_locks_and_tools_work_across_nodes() {
     assert!(tool(&cluster, 2, "smbcontrol", &[&smbd, "ping"], "").await.contains("PONG"));
     exclusive.close().await.unwrap();
 
-    let (mut breaks, first) = (one.session.breaks(), one.open("leased").await);
+    let mut breaks = one.session.breaks();
+    let first = one.open("leased").await;
     let acknowledge = async {
         let Some(Break::Lease { key, new, .. }) = breaks.next(wait::LIMIT).await else { panic!("no break") };
         one.share.acknowledge_lease_break(key, new).await.unwrap();
@@ -47,8 +48,8 @@ async fn share_modes_leases_locks_and_tools_work_across_nodes() {
     }
     tokio::try_join!(reader.close(), writer.close()).unwrap();
 
-    let (started, entries) =
-        (std::time::Instant::now(), cluster.status(0).await.unwrap().applied_index.unwrap());
+    let started = std::time::Instant::now();
+    let entries = cluster.status(0).await.unwrap().applied_index.unwrap();
     let mut opens = Vec::new();
     for number in 0..100 {
         let request = CreateRequest::new(format!("file {number}"));
@@ -107,7 +108,7 @@ async fn with_ctdbd_a_delete_mark_and_a_rename_are_rolled_back() {
 /// only in the share modes, so that client sees whether the orphan was there first. A single orphan
 /// would be placed sooner than the client gets the record anyway.
 #[test(EverySamba, Long, Alone)]
-async fn an_orphan_is_in_its_record_before_another_client_gets_that() {
+async fn an_orphan_is_in_its_record_before_another_client_gets_that_record() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();
     let [mut owner, other] = two_clients(&cluster, [2, 1]).await;
     let write_time = async |client: &ConnectedClient, path: &str| {

@@ -34,7 +34,8 @@ impl Ctdbds {
     /// Starts a cluster with additional lines in `ctdb.conf`, and waits until its databases can be used.
     pub(crate) fn start(tools: &SambaTools, nodes: usize, more_config: &str) -> Self {
         let dir = TempDir::with_prefix("ctdb-").unwrap();
-        let (addresses, lock) = (CtdbAddresses::direct(nodes), dir.path().join("cluster.lock"));
+        let addresses = CtdbAddresses::direct(nodes);
+        let lock = dir.path().join("cluster.lock");
         let prepare = |node: usize| {
             let base = dir.path().join(node.to_string());
             let mut ctdbd = Ctdbd::prepare(tools, &base, node, &addresses, Some(&lock), &TUNABLES).unwrap();

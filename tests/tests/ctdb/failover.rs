@@ -286,15 +286,17 @@ async fn samba_check_warns_if_ctdb_has_no_cluster_lock_and_no_bans() {
 async fn a_client_has_its_opens_back_from_records_of_different_ages() {
     let mut cluster = cluster().await;
     let mut owner = ConnectedClient::connect(&cluster, 0).await;
-    let (closed, open, locked) =
-        (owner.open("closed").await, owner.open("open").await, owner.open("locked").await);
+    let closed = owner.open("closed").await;
+    let open = owner.open("open").await;
+    let locked = owner.open("locked").await;
     // After its recovery, CTDB has copies of all records on all nodes.
     cluster.kill(0).unwrap();
     owner.reconnect(&cluster, 1).await;
     cluster.start_node(0).await.unwrap();
     owner.reclaim(&closed).await.close().await.unwrap();
     let again = owner.open("closed").await;
-    let (open, locked) = (owner.reclaim(&open).await, owner.reclaim(&locked).await);
+    let open = owner.reclaim(&open).await;
+    let locked = owner.reclaim(&locked).await;
     open.rename("renamed", false).await.unwrap();
     locked.lock(&[LockElement::exclusive(0, 10)]).await.unwrap();
     // A refused claim by another client moves the open's own record to another node.
@@ -331,7 +333,8 @@ async fn a_node_that_has_hung_brings_no_record_back() {
     let tunables = vec![("KeepaliveInterval", 1), ("KeepaliveLimit", 3)];
     let (mut cluster, [living, hung]) = cluster_with_a_node_that_may_hang(tunables).await;
     let third = (hung + 1) % 3;
-    let (client, others) = (Client::new(cluster.credentials()), Client::new(cluster.credentials()));
+    let client = Client::new(cluster.credentials());
+    let others = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, living).await.unwrap();
     let closed = share.create(CreateRequest::new("closed")).await.unwrap();
     let unlocked = share.create(CreateRequest::new("unlocked")).await.unwrap();
@@ -360,7 +363,7 @@ async fn a_node_that_has_hung_brings_no_record_back() {
 /// A node that hangs or loses power does not close its connections. CTDB alone would wait for minutes, but
 /// the cluster knows earlier that the node is down.
 #[test(Samba, Ctdb, Root, Ci)]
-async fn ctdb_does_not_wait_for_a_node_that_has_died_without_a_word() {
+async fn ctdb_does_not_wait_for_a_node_that_has_died_without_closing_its_connections() {
     let tunables = vec![("KeepaliveInterval", 60), ("KeepaliveLimit", 5)];
     let (mut cluster, [living, hung]) = cluster_with_a_node_that_may_hang(tunables).await;
     let mut owner = ConnectedClient::connect(&cluster, hung).await;
@@ -380,7 +383,7 @@ async fn ctdb_does_not_wait_for_a_node_that_has_died_without_a_word() {
 /// The other nodes recover without a ctdbd that hangs. Its `smbd` would not notice that, and would continue
 /// with old records, so it has to be fenced before.
 #[test(Samba, Ctdb, Long, Alone)]
-async fn a_ctdbd_that_hangs_alone_takes_its_smbd_along() {
+async fn an_smbd_is_ended_when_only_its_ctdbd_hangs() {
     let tunables = vec![("KeepaliveInterval", 1), ("KeepaliveLimit", 6)];
     let (mut cluster, [living, hung]) = cluster_with_a_node_that_may_hang(tunables).await;
     let mut owner = ConnectedClient::connect(&cluster, hung).await;

@@ -37,7 +37,8 @@ struct Cluster {
 impl Cluster {
     async fn start() -> Self {
         let tools = samba();
-        let (mut ctdbds, layout) = (Ctdbds::start(&tools, 3, ""), tools.layout());
+        let mut ctdbds = Ctdbds::start(&tools, 3, "");
+        let layout = tools.layout();
         ctdbds.all_healthy().await;
         let site = SambaSite::new(tools).unwrap();
         let options = SmbdOptions { ctdbd_socket: Some(ctdbds.socket(1)), ..SmbdOptions::default() };
@@ -192,7 +193,8 @@ fn records_that_a_recovery_brings_back_do_not_count_if_their_open_has_ended(
     cluster: &Cluster,
     image: &OpenImage,
 ) {
-    let (id, file) = (image.durable_file_id(), image.file());
+    let id = image.durable_file_id();
+    let file = image.file();
     let locks = || cluster.record(0, Database::Brlock, &file_key(file));
     cluster.place(0, image).unwrap();
     assert!(locks().is_some());

@@ -41,7 +41,8 @@ fn one_node_returns_its_databases_and_records_and_refuses_what_it_does_not_know(
     let tools = samba();
     let ctdbds = Ctdbds::start(&tools, 1, "");
     databases_that_no_smbd_has_attached_are_not_made(&ctdbds, &tools);
-    let (mut node, mut connection) = (ctdbds.store(0), ctdbds.connect(0));
+    let mut node = ctdbds.store(0);
+    let mut connection = ctdbds.connect(0);
     assert_eq!(connection.pnn(), Pnn(0));
     assert!(!connection.is_recovering().unwrap());
     assert!(connection.cluster_lock().unwrap().unwrap().ends_with("/cluster.lock"));
@@ -87,7 +88,8 @@ fn databases_that_no_smbd_has_attached_are_not_made(ctdbds: &Ctdbds, tools: &Sam
 #[test(Samba, Ctdb, Long)]
 fn records_move_between_nodes_and_outlive_them() {
     let mut ctdbds = Ctdbds::start(&samba(), 3, "");
-    let (mut here, there) = (ctdbds.connect(0), ctdbds.connect(1));
+    let mut here = ctdbds.connect(0);
+    let there = ctdbds.connect(1);
     a_process_of_another_node_exists_while_it_is_connected(&mut here);
     let mut nodes = [0, 1, 2].map(|node| ctdbds.store(node));
     a_record_goes_back_and_forth_between_nodes(&mut nodes);
@@ -177,7 +179,8 @@ fn a_process_of_another_node_exists_while_it_is_connected(here: &mut Connection)
 #[test(Samba, Ctdb, Long)]
 fn node_that_was_banned_forgets_its_records() {
     let ctdbds = Ctdbds::start(&samba(), 2, "[database]\n\ttdb mutexes = false\n");
-    let (mut node, mut other) = (ctdbds.store(1), ctdbds.store(0));
+    let mut node = ctdbds.store(1);
+    let mut other = ctdbds.store(0);
     let mut connection = ctdbds.connect(1);
     assert_eq!(store(&mut node, b"key", b"known to this node only"), None);
     assert_eq!(fetch(&mut node, b"key").as_deref(), Some(&b"known to this node only"[..]));

@@ -65,8 +65,10 @@ async fn an_idle_a_locked_and_a_disconnected_open_survive() {
     for mode in [Mode::Plain, Mode::Relaxed] {
         let mut scene = Scene::start(mode).await;
         let idle = client_with(&scene, "idle").await;
-        let (leaving, locking) = (client_with(&scene, "left").await, client_with(&scene, "locked").await);
-        let (unused, left) = (idle.open("idle").await, leaving.open("left").await);
+        let leaving = client_with(&scene, "left").await;
+        let locking = client_with(&scene, "locked").await;
+        let unused = idle.open("idle").await;
+        let left = leaving.open("left").await;
         leaving.tree.session().drop_connection().await;
         wait::until!(mode == Mode::Plain || scene.handles() == ["idle", "left"], "two opens");
         let locked = locking.open("locked").await;
@@ -125,7 +127,8 @@ async fn a_strict_open_is_not_granted_before_its_commit() {
 #[test(Samba, Ci)]
 async fn a_death_before_the_commit_or_after_an_early_write_loses_the_handle_with_an_error() {
     let mut scene = Scene::start(Mode::Relaxed).await;
-    let (reader, writer) = (client_with(&scene, "read").await, client_with(&scene, "written").await);
+    let reader = client_with(&scene, "read").await;
+    let writer = client_with(&scene, "written").await;
     let written = writer.open("written").await;
     // A file that keeps changing is replicated after two seconds, as dirty.
     let began_at = Instant::now();
@@ -152,9 +155,11 @@ async fn a_death_before_the_commit_or_after_an_early_write_loses_the_handle_with
 async fn the_locks_and_the_name_of_a_dirty_open_are_replicated_when_it_is_clean() {
     for mode in [Mode::Plain, Mode::Relaxed] {
         let mut scene = Scene::start(mode).await;
-        let (client, mut opens) = (scene.client().await, Vec::new());
+        let client = scene.client().await;
+        let mut opens = Vec::new();
         for path in ["known", "deferred"] {
-            let (open, name) = (client.open(path).await, format!("renamed {path}"));
+            let open = client.open(path).await;
+            let name = format!("renamed {path}");
             open.write(0, NEW).await.unwrap();
             open.lock(&[LockElement::exclusive(0, 1), LockElement::exclusive(1, 1)]).await.unwrap();
             open.rename(&name, false).await.unwrap();
@@ -188,7 +193,8 @@ async fn the_locks_and_the_name_of_a_dirty_open_are_replicated_when_it_is_clean(
 async fn a_deferred_open_beyond_the_budget_is_reported_and_the_next_one_is_not_durable() {
     let mut scene = Scene::start(Mode::Relaxed).await;
     scene.cluster.run(0, &["settings", "set", "user_bytes_max=50000"]).await.unwrap();
-    let (client, mut opens) = (scene.client().await, Vec::new());
+    let client = scene.client().await;
+    let mut opens = Vec::new();
     for path in (0..100).map(|number| number.to_string()) {
         make_file(&scene.path(&path), OLD);
         let open = client.tree.create(CreateRequest::durable_v2_with_lease(path)).await.unwrap();
@@ -210,7 +216,8 @@ async fn a_deferred_open_beyond_the_budget_is_reported_and_the_next_one_is_not_d
 #[test(Samba, Long)]
 async fn another_client_may_set_attributes_before_the_commit() {
     let mut scene = Scene::start(Mode::Relaxed).await;
-    let (client, other) = (client_with(&scene, "file").await, client_with(&scene, "other").await);
+    let client = client_with(&scene, "file").await;
+    let other = client_with(&scene, "other").await;
     wait::until!(scene.handles().is_empty(), "the commits of the earlier CLOSEs");
     scene.cluster.pause_sidecar(0);
     let open = client.open("file").await;
@@ -235,7 +242,8 @@ async fn another_client_may_set_attributes_before_the_commit() {
 async fn a_death_at_a_random_moment_loses_only_opens_within_their_delay() {
     const DELAY: Duration = Duration::from_millis(6);
     let mut scene = Scene::start(Mode::Relaxed).await;
-    let (client, mut opens) = (scene.client().await, Vec::new());
+    let client = scene.client().await;
+    let mut opens = Vec::new();
     for path in (0..rand::random_range(50..100)).map(|number| number.to_string()) {
         make_file(&scene.path(&path), OLD);
         wait::let_pass("the pace of the opens", Duration::from_millis(rand::random_range(0..8))).await;
@@ -244,7 +252,8 @@ async fn a_death_at_a_random_moment_loses_only_opens_within_their_delay() {
 
     scene.fail([]).await;
 
-    let (client, (sent_at, ..)) = (scene.again(&client).await, &opens[opens.len() - 2]);
+    let client = scene.again(&client).await;
+    let (sent_at, ..) = &opens[opens.len() - 2];
     for (_, open, granted_at) in &opens {
         match client.reclaim(open).await {
             Ok(open) => assert_eq!(open.read(0, 100).await.unwrap(), OLD),

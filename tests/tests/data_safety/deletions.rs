@@ -33,7 +33,8 @@ async fn a_pending_deletion_never_hits_a_file_that_was_saved_afterwards() {
     let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start(mode).await;
-        let (alice, bob) = (scene.client().await, scene.client().await);
+        let alice = scene.client().await;
+        let bob = scene.client().await;
         let mut of_bob = Vec::new();
         for path in FILES {
             alice.write(path, OLD).await;
@@ -216,7 +217,8 @@ async fn a_pending_deletion_has_the_rights_of_the_forced_user() {
 #[test(Samba, Long)]
 async fn a_refused_open_does_not_cancel_a_pending_deletion() {
     let mut scene = Scene::start(Mode::Strict).await;
-    let (alice, bob) = (scene.client().await, scene.client().await);
+    let alice = scene.client().await;
+    let bob = scene.client().await;
     alice.write("file", OLD).await;
     let of_bob = bob.durable(reading("file")).await;
     let options = CreateOptions::NON_DIRECTORY_FILE | CreateOptions::DELETE_ON_CLOSE;
@@ -266,7 +268,8 @@ async fn a_deletion_that_hangs_delays_no_other_handle() {
 #[test(Samba, Long)]
 async fn a_deletion_beside_another_open_raises_no_alarm() {
     let scene = Scene::start(Mode::Strict).await;
-    let (alice, bob) = (scene.client().await, scene.client().await);
+    let alice = scene.client().await;
+    let bob = scene.client().await;
     let request = CreateRequest::durable_v2_with_lease("one lease");
     let first = alice.durable(request.clone()).await;
     let options = CreateOptions::NON_DIRECTORY_FILE | CreateOptions::DELETE_ON_CLOSE;

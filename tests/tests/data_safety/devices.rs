@@ -32,7 +32,8 @@ async fn files_on_other_devices_than_the_root_of_their_share_keep_their_handles(
         let _mounted = Volume::mount(btrfs, &scene.path("mounted")).unwrap();
         let outside = Volume::mount(btrfs, &scene.cluster.site().dir().join("outside")).unwrap();
         symlink(outside.dir(), scene.path("linked")).unwrap();
-        let (mut clients, mut opens) = (Vec::new(), Vec::new());
+        let mut clients = Vec::new();
+        let mut opens = Vec::new();
         for dir in SUBVOLUMES.into_iter().chain(["mounted", "linked"]) {
             assert_ne!(scene.path(dir).metadata().unwrap().dev(), scene.path("").metadata().unwrap().dev());
             let client = scene.client().await;

@@ -213,7 +213,9 @@ fn files_below(dir: &Path) -> BTreeMap<PathBuf, FileState> {
             continue;
         }
         let mut file = File::options().read(true).custom_flags(libc::O_NOATIME).open(&path).unwrap();
-        let (metadata, mut contents, mut names) = (file.metadata().unwrap(), Vec::new(), [0; 1024]);
+        let metadata = file.metadata().unwrap();
+        let mut contents = Vec::new();
+        let mut names = [0; 1024];
         file.read_to_end(&mut contents).unwrap();
         let len = flistxattr(&file, &mut names).unwrap();
         let names = names[..len].split(|&byte| byte == 0).filter(|name| name.starts_with(b"user."));
@@ -312,7 +314,7 @@ async fn every_acknowledged_change_and_its_handle_survive_a_power_cut() {
 }
 
 #[test(OtherSambas, Ext4)]
-async fn they_survive_with_other_versions_of_samba_too() {
+async fn changes_and_handles_survive_a_power_cut_with_other_versions_of_samba() {
     let wrong = wrong_outcomes(Mode::Strict, &[FileSystem::Ext4], Outcome::breaks_strict_durability);
     assert_none(&format!("lost with {:?}", samba().version()), &wrong.await);
 }

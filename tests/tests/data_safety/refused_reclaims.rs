@@ -50,7 +50,8 @@ async fn only_reclaims_that_samba_has_granted_are_reported_as_reclaimed() {
         }
         fs::remove_file(scene.path("removed")).unwrap();
         fs::write(scene.path("changed"), OLD).unwrap();
-        let (mut granted, mut refused) = (Vec::new(), Vec::new());
+        let mut granted = Vec::new();
+        let mut refused = Vec::new();
         for (client, open) in &opens {
             match client.reclaim(open).await {
                 Ok(_) => granted.push(open.path()),
@@ -91,7 +92,8 @@ async fn assert_reported(scene: &mut Scene, granted: &[&str], refused: &[&Opened
     assert_eq!(reclaims, granted.len() as f64);
     assert_eq!(scene.handles(), granted);
     for open in refused {
-        let (id, reason) = (id_of(open), reason(open.path()));
+        let id = id_of(open);
+        let reason = reason(open.path());
         assert_eq!(close_reason(&failover, open), reason, "{failover:#}");
         let explained = scene.ask(&["handles", "explain", &id]).remove(0);
         assert!(explained["exists"] == false && explained["close_reason"] == reason, "{explained:#}");

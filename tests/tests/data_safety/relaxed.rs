@@ -22,7 +22,8 @@ async fn a_dirty_open_is_shown_as_such_and_refused_after_a_death() {
     let mut scene = Scene::on_volume(Mode::Relaxed, FileSystem::Ext4).await;
     let client = scene.client().await;
     client.write("clean", OLD).await;
-    let (clean, dirty) = (client.open("clean").await, client.open("dirty").await);
+    let clean = client.open("clean").await;
+    let dirty = client.open("dirty").await;
     wait::until!(!is_dirty(&scene, &clean), "a clean open");
     make_dirty(&scene, &dirty).await;
     assert!(!is_dirty(&scene, &clean));
@@ -157,7 +158,8 @@ async fn status_and_samba_check_name_a_share_without_write_through() {
 #[test(Samba, Ext4)]
 async fn an_open_is_clean_after_a_flush_after_the_background_sync_and_after_a_disconnect() {
     let mut scene = Scene::on_volume(Mode::Relaxed, FileSystem::Ext4).await;
-    let (client, leaving) = (scene.client().await, scene.client().await);
+    let client = scene.client().await;
+    let leaving = scene.client().await;
     let idle = client.open("idle").await;
     let disconnected = leaving.open("disconnected").await;
     for open in [&idle, &disconnected] {
@@ -201,7 +203,8 @@ async fn an_open_whose_file_cannot_be_synced_is_lost_with_its_connection() {
 #[test(Samba, Ext4)]
 async fn a_later_open_of_a_file_does_not_hide_that_an_earlier_one_is_dirty() {
     let scene = Scene::on_volume(Mode::Relaxed, FileSystem::Ext4).await;
-    let (client, request) = (scene.client().await, CreateRequest::durable_v2_with_lease("file"));
+    let client = scene.client().await;
+    let request = CreateRequest::durable_v2_with_lease("file");
     let again = CreateRequest { lease: request.lease, ..CreateRequest::durable_v2_with_lease("file") };
     let first = client.durable(request).await;
     first.write(0, OLD).await.unwrap();
@@ -224,7 +227,8 @@ async fn a_drain_loses_no_handle_and_no_change_in_either_mode() {
         open.write(0, NEW).await.unwrap();
         scene.cluster.drain(0).await.unwrap();
         client.tree.session().ended().await;
-        let is_disconnected = async || scene.ask(&["handles"]).iter().any(|it| it["state"] == "disconnected");
+        let is_disconnected =
+            async || scene.ask(&["handles"]).iter().any(|handle| handle["state"] == "disconnected");
         wait::until!(is_disconnected().await, "a disconnected open");
 
         scene.cut_power([&client]).await;

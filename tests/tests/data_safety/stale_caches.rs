@@ -12,7 +12,8 @@ use crate::prelude::*;
 async fn read_and_written(client: &Visitor, prefix: &str) -> [Opened; 2] {
     let [read, written] = ["read", "written"].map(|suffix| format!("{prefix}, {suffix}"));
     client.write(&read, OLD).await;
-    let (read, written) = (client.open(&read).await, client.open(&written).await);
+    let read = client.open(&read).await;
+    let written = client.open(&written).await;
     assert_eq!(read.read(0, 100).await.unwrap(), OLD);
     written.write(0, OLD).await.unwrap();
     [read, written]
@@ -102,8 +103,10 @@ async fn a_write_through_an_unprotected_share_costs_the_handle() {
 async fn a_change_by_a_client_that_was_back_first_costs_the_other_one_its_handle() {
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start(mode).await;
-        let (early, late) = (scene.client().await, scene.client().await);
-        let (mut of_early, mut of_late) = (Vec::new(), Vec::new());
+        let early = scene.client().await;
+        let late = scene.client().await;
+        let mut of_early = Vec::new();
+        let mut of_late = Vec::new();
         for path in ["copied", "zeroed", "written", "truncated", "untouched"] {
             early.write(path, OLD).await;
             of_early.push(early.durable(sharing(path)).await);
@@ -133,7 +136,8 @@ async fn a_change_by_a_client_that_was_back_first_costs_the_other_one_its_handle
 async fn a_change_that_samba_refuses_costs_no_handle() {
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start(mode).await;
-        let (owner, other) = (scene.client().await, scene.client().await);
+        let owner = scene.client().await;
+        let other = scene.client().await;
         owner.write("file", OLD).await;
         other.write("source", NEW).await;
         let open = owner.open("file").await;
@@ -215,8 +219,8 @@ async fn a_file_that_has_gone_back_to_an_older_state_costs_the_handle() {
         }
         let snapshot = scene.cluster.volume(SHARE).snapshot().unwrap();
         client.write("changed before its open", NEW).await;
-        let (changed, untouched) =
-            (client.open("changed before its open").await, client.open("untouched").await);
+        let changed = client.open("changed before its open").await;
+        let untouched = client.open("untouched").await;
 
         scene.fail([&client]).await;
         scene.cluster.volume(SHARE).roll_back(&snapshot).unwrap();

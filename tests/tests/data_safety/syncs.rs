@@ -31,7 +31,7 @@ async fn a_sync_that_fails_is_an_error_for_the_client() {
                 assert!(error.status().is_some(), "{request}: {error}");
                 scene.cluster.catch_up(0).await.unwrap();
                 let opens = scene.cluster.opens(0).await.unwrap();
-                let known = opens.iter().find(|it| it.description.share.as_str() == request).unwrap();
+                let known = opens.iter().find(|known| known.description.share.as_str() == request).unwrap();
                 assert!(known.description.is_dirty(), "{request}");
             }
             client.tree.session().echo().await.unwrap();
@@ -43,7 +43,8 @@ async fn a_sync_that_fails_is_an_error_for_the_client() {
 async fn an_open_that_only_reads_causes_no_sync() {
     for mode in [Mode::Plain, Mode::Strict, Mode::Relaxed] {
         let scene = Scene::on_volume(mode, FileSystem::Ext4).await;
-        let (client, volume) = (scene.client().await, scene.cluster.volume(SHARE));
+        let client = scene.client().await;
+        let volume = scene.cluster.volume(SHARE);
         make_file(&scene.path("file"), OLD);
         volume.sync().unwrap();
         let before = volume.flushes().unwrap();

@@ -55,14 +55,14 @@ async fn opens_after_rename(options: ClusterOptions, renamed: CreateRequest, to:
 }
 
 #[test(EverySamba, Long)]
-async fn the_file_can_be_opened_after_its_rename() {
+async fn the_file_of_an_abandoned_open_can_be_opened_after_its_rename() {
     for options in topologies_and_control() {
         opens_after_rename(options, CreateRequest::new(r"before\file"), "renamed", "renamed").await;
     }
 }
 
 #[test(EverySamba, Ci)]
-async fn the_file_can_be_opened_after_the_rename_of_its_directory() {
+async fn the_file_of_an_abandoned_open_can_be_opened_after_the_rename_of_its_directory() {
     for options in topologies_and_control() {
         let directory =
             CreateRequest { options: CreateOptions::DIRECTORY_FILE, ..CreateRequest::new("before") };

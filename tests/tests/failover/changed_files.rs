@@ -145,7 +145,8 @@ async fn an_open_survives_what_usually_happens_to_its_file() {
     assert_no_contradiction(&cluster, 0).await;
 
     let by_name = |path: &str| CreateRequest { path: path.to_owned(), ..renamed.reconnect_request() };
-    let (by_old_name, by_new_name) = (by_name("before"), by_name("after"));
+    let by_old_name = by_name("before");
+    let by_new_name = by_name("after");
     // As if the node died between the rename and the store of the new name. smbd announces its renames,
     // for which the write stands.
     fs::rename(directory.join("before"), directory.join("after")).unwrap();
@@ -196,7 +197,8 @@ async fn open_files_of_another_program(share: &Tree, directory: &Path) -> [Opene
         make_file(&directory.join(path), b"from elsewhere");
         share.create(CreateRequest::durable_v2_with_batch(path)).await.unwrap()
     });
-    let (written, read) = (written.await, read.await);
+    let written = written.await;
+    let read = read.await;
     written.write(0, b"FROM").await.unwrap();
     read.read(0, 4).await.unwrap();
     [written, read]
@@ -216,7 +218,7 @@ async fn an_open_survives_if_its_file_has_another_name_or_other_attributes_on_th
 
 /// The control: Samba alone, after the loss of the connection.
 #[test(EverySamba, VfsModules, Long)]
-async fn without_holdfast_such_opens_survive_the_loss_of_their_connection() {
+async fn without_holdfast_opens_of_files_with_unusual_metadata_survive_a_lost_connection() {
     let (site, smbd) = single_smbd(samba(), unusual_options()).await;
     let directory = site.share_dir();
     let client = Client::new(site.credentials());

@@ -14,7 +14,8 @@ async fn a_close_that_was_never_committed_leaves_nothing_behind() {
 async fn close_without_a_commit(mut cluster: Cluster) {
     let (_, _session, share) = new_client(&cluster, 0).await;
     let request = CreateRequest::durable_v2_with_lease;
-    let [with_sidecar, with_node] = ["closed before the sidecar dies", "closed before the node dies"];
+    let with_sidecar = "closed before the sidecar dies";
+    let with_node = "closed before the node dies";
     // smbd would report a new file a second later. Without a quorum, that report blocks the CLOSE.
     for path in [with_sidecar, with_node].map(|name| cluster.site().share_dir().join(name)) {
         make_file(&path, "");
@@ -93,11 +94,13 @@ async fn smbd_asks_once_for_each_request_of_a_client() {
 
     // One announcement covers the writes of 125 ms.
     let open = share.create(CreateRequest::durable_v2_with_lease("file-0")).await.unwrap();
-    let (before, started) = (asked().await, std::time::Instant::now());
+    let before = asked().await;
+    let started = std::time::Instant::now();
     for _ in 0..200 {
         open.write(0, b"content").await.unwrap();
     }
-    let (asked, time) = (asked().await - before, started.elapsed());
+    let asked = asked().await - before;
+    let time = started.elapsed();
     assert!((1.0..=2.0 + time.as_secs_f64() / 0.125).contains(&asked), "{asked} times in {time:?}");
 }
 
@@ -110,7 +113,8 @@ async fn the_leadership_follows_the_load_and_no_request_fails() {
     for _ in 0..16 {
         clients.push(cluster.connect(&Client::new(cluster.credentials()), follower).await.unwrap().1);
     }
-    let (started, mut opens) = (std::time::Instant::now(), 0);
+    let started = std::time::Instant::now();
+    let mut opens = 0;
     wait::until!(
         {
             let work = clients.iter().enumerate().map(async |(number, share)| {

@@ -42,8 +42,9 @@ async fn drain_under_load(
     to: usize,
     meanwhile: impl FnOnce(&mut Cluster),
 ) -> (Value, Vec<ClientWithOpens>) {
-    let (credentials, address, share) =
-        (cluster.credentials(), cluster.smb_address(from), cluster.share(from));
+    let credentials = cluster.credentials();
+    let address = cluster.smb_address(from);
+    let share = cluster.share(from);
     let mut command = None;
     let drain = async || {
         // On a busy machine, the node may need too long to say which opens are not durable.
@@ -55,7 +56,8 @@ async fn drain_under_load(
     let clients = fill_and_lose(credentials, address, &share, drain).await;
     let promised: usize = clients.iter().map(|client| client.opens.len()).sum();
 
-    let (address, share) = (cluster.smb_address(to), cluster.share(to));
+    let address = cluster.smb_address(to);
+    let share = cluster.share(to);
     let results = join_all(clients.iter().map(|client| client.reclaim_all(address, &share))).await;
     let results: Vec<_> = results.into_iter().map(Result::unwrap).collect();
     let failed: Vec<_> = results.iter().flat_map(|result| &result.failed).collect();
@@ -102,7 +104,9 @@ async fn hooks_have_run(cluster: &Cluster, node: usize, events: &[&str]) {
 #[test(Samba, Ci)]
 async fn no_handle_is_lost_when_a_node_is_drained() {
     let mut cluster = cluster().await;
-    let (one, other, third) = (0, 1, 2);
+    let one = 0;
+    let other = 1;
+    let third = 2;
 
     for node in [one, other] {
         install_hook(&cluster, node, "nothing");
@@ -270,7 +274,8 @@ async fn a_client_does_not_wait_at_a_node_that_has_not_got_the_share() {
     install_script(&cluster, 0, "test $1 != draining || sleep 1");
     let (_session, _share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     cluster.drain(0).await.unwrap();
-    let (began, client) = (Instant::now(), Client::new(cluster.credentials()));
+    let began = Instant::now();
+    let client = Client::new(cluster.credentials());
     let enter = |node| connect_to_share(&cluster, &client, node, SHARE);
     let entered = tokio::join!(enter(1), enter(2));
     let ((Ok(_), Err(refusal)) | (Err(refusal), Ok(_))) = entered else { panic!("{entered:?}") };

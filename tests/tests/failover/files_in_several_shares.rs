@@ -161,7 +161,8 @@ async fn a_client_of_a_share_without_durable_handles_breaks_the_leases_of_other_
     for options in options.plain_and_protected() {
         let cluster = Cluster::start(options).await.unwrap();
         let (holder, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
-        let (mut breaks, open) = (holder.breaks(), open_durable(&share, "file").await);
+        let mut breaks = holder.breaks();
+        let open = open_durable(&share, "file").await;
         let enter_at = async |node| {
             let session = Client::new(cluster.credentials()).connect(cluster.smb_address(node)).await;
             enter(&cluster, &session.unwrap(), node, "brief").await
@@ -193,7 +194,8 @@ async fn a_node_with_another_device_number_closes_the_orphan() {
         let share = enter(&cluster, &session, 0, share).await.unwrap();
         share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap()
     };
-    let (lost, kept) = (open("apart").await, open("mounted").await);
+    let lost = open("apart").await;
+    let kept = open("mounted").await;
     cluster.kill(0).unwrap();
 
     changing.change_device().unwrap();

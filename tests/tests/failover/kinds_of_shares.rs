@@ -44,7 +44,8 @@ fn add_shares(tools: &SambaTools, site: &SambaSite, smbd: &Smbd, usershares: &Pa
     }
     let _ = symlink(root.join("target"), root.join("link"));
     let included = root.join("included.conf");
-    let (files, include) = (root.display(), included.display());
+    let files = root.display();
+    let include = included.display();
     fs::write(&included, format!("[included]\npath = {files}/included\nread only = no\n")).unwrap();
     // Only smbd knows this one, and only for the user.
     let personal = format!("[personal]\npath = {files}/target\nread only = no\n");

@@ -33,7 +33,7 @@ async fn the_panic_or_the_end_of_a_task_ends_the_sidecar_and_another_node_takes_
 }
 
 #[test(Samba, Long)]
-async fn the_owner_may_die_while_it_follows() {
+async fn an_open_survives_the_death_of_its_node_while_that_node_is_a_follower() {
     let mut cluster = start_cluster().await;
     let leader = cluster.leader().await.unwrap();
     let owner = another(&cluster, &[leader]);
@@ -64,7 +64,7 @@ async fn the_owner_may_die_while_it_follows() {
 /// While another node dies, the owner continues to grant opens, and these survive its own death as the
 /// leader. The nodes have certificates, as in production.
 #[test(Samba, Ci)]
-async fn the_owner_goes_on_when_the_leader_dies() {
+async fn a_node_keeps_granting_opens_when_the_leader_dies() {
     let mut cluster = Cluster::start(separate().with_tls()).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     let owner = another(&cluster, &[leader]);
@@ -113,7 +113,7 @@ async fn a_cache_that_has_gone_stale_while_the_sidecar_was_away_is_not_given_bac
 /// A node was paused so long that its opens were reclaimed elsewhere. When it continues, it must not serve
 /// its clients.
 #[test(Samba, Ci)]
-async fn a_paused_node_wakes_up_fenced() {
+async fn a_paused_node_has_self_fenced_when_it_resumes() {
     let mut cluster = start_cluster().await;
     let (client, stale_session, share) = new_client(&cluster, 0).await;
     let stale = open_durable(&share, "file").await;
@@ -183,7 +183,9 @@ async fn hooks_do_not_run_for_what_a_node_has_missed() {
     cluster.start_node(2).await.unwrap();
 
     cluster.kill_smbd(0).unwrap();
-    let heard =
-        wait::until!(std::fs::read_to_string(&log).ok().filter(|it| it.contains("node-down 1")), "a hook");
+    let heard = wait::until!(
+        std::fs::read_to_string(&log).ok().filter(|text| text.contains("node-down 1")),
+        "a hook"
+    );
     assert!(!heard.contains("node-down 2") && !heard.contains("node-up 2"), "{heard}");
 }

@@ -343,7 +343,8 @@ async fn an_orphan_that_cannot_be_placed_does_not_block_its_share() {
 #[test(Samba, Ext4)]
 async fn orphans_whose_files_are_missing_do_not_block_their_shares() {
     let mut cluster = start_cluster().await;
-    let (site, directory) = (cluster.site(), cluster.site().share_dir());
+    let site = cluster.site();
+    let directory = cluster.site().share_dir();
     let [storage, prepared] = ["storage", "prepared"].map(|name| site.dir().join(name));
     let [inside, stays] = ["inside", "stays"].map(|name| directory.join(name));
     for directory in [&storage, &prepared, &inside, &stays] {

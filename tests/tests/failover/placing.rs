@@ -208,7 +208,8 @@ async fn an_open_that_only_smbd_knows_is_removed_when_another_one_of_the_file_is
             .with_lease(Lease::request(smb_client::LeaseState::READ_HANDLE))
             .durable_v2()
     };
-    let ([closed], [image]) = (server.images([request()]).await, server.images([request()]).await);
+    let [closed] = server.images([request()]).await;
+    let [image] = server.images([request()]).await;
     server.place(&closed).unwrap();
     let closed = closed.durable_file_id();
     let placed =

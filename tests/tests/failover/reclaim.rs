@@ -9,7 +9,7 @@ use std::{
 };
 
 use harness::{
-    smbtorture::{self, Verdict},
+    smbtorture::{self, TestResult},
     workload::ClientWithOpens,
 };
 
@@ -55,8 +55,10 @@ pub(crate) async fn fill_and_lose(
     let granted = Arc::new(AtomicUsize::new(0));
     let fillers: Vec<_> = (0..CLIENTS)
         .map(|number| {
-            let (client, share) = (Client::new(credentials.clone()), share.to_owned());
-            let (name, granted) = (format!("client{number}"), Arc::clone(&granted));
+            let client = Client::new(credentials.clone());
+            let share = share.to_owned();
+            let name = format!("client{number}");
+            let granted = Arc::clone(&granted);
             tokio::spawn(async move {
                 ClientWithOpens::open_until_disconnected(client, server, &share, &name, &granted).await
             })
@@ -76,7 +78,9 @@ pub(crate) async fn fill_and_lose(
 #[test(Samba)]
 async fn without_holdfast_all_durable_opens_die_with_their_node() {
     let mut cluster = Cluster::start(separate().unprotected()).await.unwrap();
-    let (credentials, address, share) = (cluster.credentials(), cluster.smb_address(0), cluster.share(0));
+    let credentials = cluster.credentials();
+    let address = cluster.smb_address(0);
+    let share = cluster.share(0);
     let clients = fill_and_lose(credentials, address, &share, async || cluster.kill(0).unwrap()).await;
 
     let mut promised = 0;
@@ -98,14 +102,18 @@ async fn without_holdfast_all_durable_opens_die_with_their_node() {
 #[test(Samba)]
 async fn every_acknowledged_open_survives_the_kill_of_its_node() {
     let mut cluster = start_cluster().await;
-    let (owner, survivor, bystander) = (0, 1, 2);
+    let owner = 0;
+    let survivor = 1;
+    let bystander = 2;
     let credentials = cluster.credentials();
-    let (address, share) = (cluster.smb_address(owner), cluster.share(owner));
+    let address = cluster.smb_address(owner);
+    let share = cluster.share(owner);
     let kill = async || cluster.kill(owner).unwrap();
     let clients = fill_and_lose(credentials.clone(), address, &share, kill).await;
     let promised: usize = clients.iter().map(|client| client.opens.len()).sum();
 
-    let (address, share) = (cluster.smb_address(survivor), cluster.share(survivor));
+    let address = cluster.smb_address(survivor);
+    let share = cluster.share(survivor);
     let results = clients.iter().map(|client| client.reclaim_all(address, &share));
     let results = futures::future::try_join_all(results).await.unwrap();
     let failed: Vec<_> = results.iter().flat_map(|result| &result.failed).collect();
@@ -188,10 +196,11 @@ async fn an_open_survives_the_loss_of_its_connection_while_a_new_leader_is_elect
 #[test(Samba, Smbtorture, Long)]
 async fn opens_that_smbd_grants_never_contradict_each_other() {
     let cluster = start_cluster().await;
-    let (site, address) = (cluster.site(), cluster.smb_address(0));
+    let site = cluster.site();
+    let address = cluster.smb_address(0);
     for test in SHARING_TESTS {
         let report = smbtorture::run(&site, address, test, SMBTORTURE_TIMEOUT).await.unwrap();
-        assert_eq!(report.verdict, Verdict::Success, "{test}\n{}", report.output);
+        assert_eq!(report.result, TestResult::Success, "{test}\n{}", report.output);
         let status = cluster.status(0).await.unwrap();
         assert_eq!((status.contradictions, status.conflicts_refused), (0, 0), "{test}: {status:?}");
     }

@@ -59,7 +59,7 @@ async fn until_enters(cluster: &Cluster, node: usize) {
 }
 
 #[test(Samba, Long)]
-async fn an_unknown_samba_serves_at_one_node_without_durable_handles_and_is_fenced() {
+async fn an_unknown_samba_serves_at_one_node_without_durable_handles_and_self_fences() {
     let tools = unknown(samba());
     // The control: without Holdfast, handles are durable and two nodes serve the share.
     let plain = ClusterOptions::with_samba(PROGRAM, tools.clone()).unprotected();
@@ -104,7 +104,8 @@ async fn an_unknown_samba_serves_at_one_node_without_durable_handles_and_is_fenc
 /// The patched node cannot announce its changes. So the handle must not come back at a third node either.
 #[test(Samba, Long)]
 async fn a_patched_samba_is_named_and_the_orphans_are_closed_before_it_serves() {
-    let (tools, mut cluster) = (patched(samba()), start(samba()).await);
+    let tools = patched(samba());
+    let mut cluster = start(samba()).await;
     cluster.wait_for_protection(2).await.unwrap();
     install(&mut cluster, 1, &tools).await;
     let difference = "vfs_default_durable_cookie has field_of_a_vendor/1 and lacks write_time_forced/1";
@@ -222,7 +223,8 @@ impl Load {
 
     /// Writes the number of its writes into a file, under a lock. Returns the last acknowledged one.
     async fn write(self: Arc<Self>, client: Client, number: usize) -> u64 {
-        let (writes, mut before) = (&self.writes[number], None::<Opened>);
+        let writes = &self.writes[number];
+        let mut before = None::<Opened>;
         while !self.is_over.load(SeqCst) {
             let (_session, share) = self.connect(&client).await;
             let open = match before.take().filter(Opened::is_durable) {
@@ -283,7 +285,8 @@ impl Load {
 
 #[test(EverySamba, Long)]
 async fn under_load_samba_is_updated_node_by_node_to_a_known_and_then_to_an_unknown_version() {
-    let (known, mut cluster) = (samba(), start(SambaTools::find().unwrap()).await);
+    let known = samba();
+    let mut cluster = start(SambaTools::find().unwrap()).await;
     let unknown = unknown(known.clone());
     let load = Arc::new(Load {
         nodes: (0..cluster.len()).map(|node| (cluster.smb_address(node), cluster.share(node))).collect(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use frame::page::NODE_SLOTS;
-use harness::smbtorture::{self, Verdict};
+use harness::smbtorture::{self, TestResult};
 use samba::OpenImage;
 
 use super::placing::{open_databases, orphan};
@@ -49,7 +49,7 @@ async fn without_a_sidecar_smbd_works_as_if_the_shim_were_not_there() {
 
     let report = smbtorture::run(&site, smbd.address(), "smb2.durable-open.reopen2", TEST_TIMEOUT);
     let report = report.await.unwrap();
-    assert_eq!(report.verdict, Verdict::Success, "Samba {version}: {}", report.output);
+    assert_eq!(report.result, TestResult::Success, "Samba {version}: {}", report.output);
 }
 
 /// An `smbd` of each version reclaims the opens of a dead one of each version. The opens are captured from

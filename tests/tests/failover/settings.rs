@@ -35,7 +35,7 @@ async fn change(cluster: &Cluster, at: usize, values: &[(&str, u64)]) {
         "the earlier times have to count until all promises made with them have expired"
     );
     let response = wait::until!(
-        wait::is(operator.settings(SettingsRequest {}).await.unwrap().into_inner(), |it| !it
+        wait::is(operator.settings(SettingsRequest {}).await.unwrap().into_inner(), |response| !response
             .earlier_times_apply),
         "the end of the earlier times"
     );

@@ -89,7 +89,8 @@ async fn enter_when_free(session: &Session, share: &str) -> Tree {
 async fn two_nodes_do_not_both_grant_a_durable_open_of_a_file_with_two_names() {
     use harness::smb_client::CreateDisposition::{Open, Overwrite, OverwriteIf, Supersede};
     let cluster = Cluster::start(with_share_apart(SECOND_SHARE)).await.unwrap();
-    let (site, file) = (cluster.site(), "file");
+    let site = cluster.site();
+    let file = "file";
     make_file(&site.share_dir().join(file), "");
     std::fs::hard_link(site.share_dir().join(file), site.dir_of_share_apart(SECOND_SHARE).join(file))
         .unwrap();

@@ -28,7 +28,8 @@ fn wrong_options(config: &SambaConfig, share: &str) -> Vec<String> {
 fn each_share_has_the_problems_of_the_section_that_makes_it() {
     let tools = samba();
     let directory = TempDir::new().unwrap();
-    let (conf, usershares) = (directory.path().join("smb.conf"), directory.path().join("usershares"));
+    let conf = directory.path().join("smb.conf");
+    let usershares = directory.path().join("usershares");
     fs::create_dir(&usershares).unwrap();
     fs::write(usershares.join("of ann"), "#VERSION 2\n").unwrap();
     let text = format!(
@@ -68,7 +69,7 @@ fn missing_configuration_is_an_error() {
 
 /// With persistent handles, Samba 4.25 stores its records in another format.
 #[test(SambaVersion("4.25"))]
-fn persistent_handles_of_samba_are_wrong() {
+fn sambas_option_for_persistent_handles_is_reported_as_a_problem() {
     let tools = samba();
     let directory = TempDir::new().unwrap();
     let conf = directory.path().join("smb.conf");

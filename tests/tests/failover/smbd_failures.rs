@@ -30,7 +30,8 @@ fn runs(process: i32, program: &str) -> bool {
 #[test(Samba, Ci)]
 async fn the_client_of_a_process_that_dies_alone_has_its_opens_back_at_once() {
     let cluster = start_cluster().await;
-    let (owner, bystander) = (Client::new(cluster.credentials()), Client::new(cluster.credentials()));
+    let owner = Client::new(cluster.credentials());
+    let bystander = Client::new(cluster.credentials());
     let (other_session, other_share) = cluster.connect(&bystander, 0).await.unwrap();
     let others = other_share.create(CreateRequest::durable_v2_with_lease("others")).await.unwrap();
 
@@ -187,13 +188,14 @@ async fn a_child_that_hangs_does_not_keep_up_a_service_whose_main_process_has_di
 /// After the end of the service lease, requests are not answered, although the client sends them
 /// continuously. Only then can another node grant the open.
 #[test(Samba, Long)]
-async fn nothing_is_served_longer_after_the_end_of_the_sidecar_than_its_lease() {
+async fn after_the_sidecar_ends_smbd_serves_only_until_its_lease_expires() {
     // The lease ends at most this long after the sidecar.
     let self_fence_after = Duration::from_millis(TimingConfig::default().self_fence_after_ms);
     let mut cluster = start_cluster().await;
     let (client, session, share) = new_client(&cluster, 0).await;
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
-    let (begun, writer) = (Instant::now(), open.clone());
+    let begun = Instant::now();
+    let writer = open.clone();
     let (served, last_asked_at) = tokio::sync::watch::channel(begun);
     let writer = tokio::spawn(async move {
         let mut asked_at = Instant::now();
@@ -335,7 +337,8 @@ struct Footprint {
 
 impl Footprint {
     fn of(cluster: &Cluster, node: usize) -> Self {
-        let (smbd, sidecar) = (cluster.smbd(node), cluster.sidecar_processes(node));
+        let smbd = cluster.smbd(node);
+        let sidecar = cluster.sidecar_processes(node);
         let processes = [smbd.processes(), sidecar.clone()].concat();
         Self {
             processes: processes.len(),

@@ -8,7 +8,7 @@ async fn until_fenced(cluster: &mut Cluster) {
 
 /// In the control, the clocks are the same.
 #[test(Samba, Root, Long)]
-async fn the_fence_is_in_time_although_the_boot_clock_of_the_sidecar_is_an_hour_ahead() {
+async fn the_self_fence_is_in_time_although_the_boot_clock_of_the_sidecar_is_an_hour_ahead() {
     for ahead in [0, 3600] {
         let mut cluster = Cluster::start(separate()).await.unwrap();
         let program = cluster.config_file(0).with_file_name("holdfast");
@@ -30,7 +30,7 @@ async fn the_fence_is_in_time_although_the_boot_clock_of_the_sidecar_is_an_hour_
 }
 
 #[test(Samba, Long)]
-async fn each_fence_is_counted_once_whatever_happens_to_the_sidecar() {
+async fn each_self_fence_is_counted_once_whatever_happens_to_the_sidecar() {
     let mut cluster = Cluster::start(separate()).await.unwrap();
     let fences = async |cluster: &mut Cluster| {
         cluster.start_node(0).await.unwrap();

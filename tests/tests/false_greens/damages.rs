@@ -27,11 +27,13 @@ pub(crate) struct Site {
 impl Site {
     pub(crate) async fn start(mut options: ClusterOptions) -> Self {
         let has_ctdb = options.clustering == Clustering::Ctdb && !options.clusterd;
-        let addresses = if has_ctdb { [10, 11] } else { [100; 2] }.map(|it| IpAddr::from([198, 51, 100, it]));
+        let addresses =
+            if has_ctdb { [10, 11] } else { [100; 2] }.map(|host| IpAddr::from([198, 51, 100, host]));
         if !has_ctdb {
             options.public_addresses = format!("{{ address = \"{}\", preferred_node = 1 }}", addresses[0]);
         }
-        (options.smbd, options.log) = (at_all_addresses(), LOG_CLIENTS.to_owned());
+        options.smbd = at_all_addresses();
+        options.log = LOG_CLIENTS.to_owned();
         options.smbd.first_lines =
             "[global]\nposix locking = no\ninclude = /usr/share/samba/smb.conf\n".into();
         // As `holdfast init` does.
@@ -53,9 +55,13 @@ impl Site {
 
     /// Runs a script on a node, with the words that `damages.txt` describes.
     pub(crate) fn sh(&self, node: usize, script: &str) -> String {
-        let (cluster, smbd) = (&self.cluster.0, self.cluster.0.smbd(node));
-        let (conf, share, hooks) = (smbd.config_file(), cluster.site().share_dir(), cluster.hooks_dir(node));
-        let (thread, pid) = (fs::canonicalize("/proc/thread-self").unwrap(), smbd.pid().unwrap_or(i32::MAX));
+        let cluster = &self.cluster.0;
+        let smbd = self.cluster.0.smbd(node);
+        let conf = smbd.config_file();
+        let share = cluster.site().share_dir();
+        let hooks = cluster.hooks_dir(node);
+        let thread = fs::canonicalize("/proc/thread-self").unwrap();
+        let pid = smbd.pid().unwrap_or(i32::MAX);
         self.machines[node].sh(&format!(
             r#"CONF={conf:?} SHARE={share:?} HOOKS={hooks:?} SWITCH={thread:?}/ns/net SMBD={pid} TMP=${{CONF%/*}}
             switch() {{ nsenter --net=$SWITCH ip "$@"; }}
@@ -89,7 +95,9 @@ impl Site {
     /// A client with a handle at the first node.
     pub(crate) async fn client(&mut self) -> FaithfulClient {
         let cluster = &mut self.cluster.0;
-        let is_green = |it: &StatusResponse| it.is_protected && it.nodes.iter().all(|it| it.can_take_over);
+        let is_green = |status: &StatusResponse| {
+            status.is_protected && status.nodes.iter().all(|node| node.can_take_over)
+        };
         cluster.wait_until("a green status", 0, is_green).await.unwrap();
         wait::until!(self.machines[0].has_address(self.addresses[0]), "the address at the first node");
         let request = CreateRequest::durable_v2_with_lease(r"team\file");
@@ -140,17 +148,25 @@ async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4
         cluster.kill_smbd(1).unwrap();
         // It may not listen where the harness waits for it.
         let _ = timeout(Duration::from_secs(3), cluster.smbd_mut(1).start()).await;
-        let is_back = |it: &StatusResponse| named != "-" || (it.nodes[1].incarnation > 1 && it.is_protected);
+        let is_back = |status: &StatusResponse| {
+            named != "-" || (status.nodes[1].incarnation > 1 && status.is_protected)
+        };
         cluster.wait_until("the first rehearsal after a harmless restart", 0, is_back).await.unwrap();
     }
     let is_named = |status: &StatusResponse| {
-        let mut own = status.findings.iter().filter(|it| it.node_ids.contains(&2) || it.node_ids.is_empty());
-        own.any(|it| status.warnings.contains(&it.text) && it.text.contains(named))
+        let mut own = status
+            .findings
+            .iter()
+            .filter(|finding| finding.node_ids.contains(&2) || finding.node_ids.is_empty());
+        own.any(|finding| status.warnings.contains(&finding.text) && finding.text.contains(named))
     };
     let within = if named == "-" { WATCHED_FOR } else { NOTICED_WITHIN };
     let is_noticed = |status: &StatusResponse| match named {
         // Even a harmless change is unverified until it was rehearsed.
-        "-" => status.findings.iter().any(|it| status.warnings.contains(&it.text) && it.id != "untried"),
+        "-" => status
+            .findings
+            .iter()
+            .any(|finding| status.warnings.contains(&finding.text) && finding.id != "untried"),
         _ => !status.is_protected && is_named(status),
     };
     let _ = timeout(within, cluster.wait_until(name, 0, is_noticed)).await;
@@ -159,14 +175,14 @@ async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4
     // A recovery of CTDB would outlast the time in which a failover has to fail.
     if cluster.ctdbd(0).is_some() { cluster.kill_smbd(0) } else { cluster.kill(0) }.unwrap();
     site.machines[0].sh("ip link set eth1 down");
-    cluster.wait_until("the death", 2, |it| !it.nodes[0].up).await.unwrap();
+    cluster.wait_until("the death", 2, |status| !status.nodes[0].up).await.unwrap();
     let failover = async {
-        let has_taken_over = |it: &StatusResponse| !it.nodes[0].up && it.nodes[1].drain.is_none();
+        let has_taken_over = |status: &StatusResponse| !status.nodes[0].up && status.nodes[1].drain.is_none();
         cluster.wait_until("the takeover", 1, has_taken_over).await.ok()?;
         wait::until!(site.machines[1].has_address(site.addresses[1]), "the address at the second node");
         let (_session, share) = connect(&client.client, site.addresses[1], SHARE).await.ok()?;
         reclaim(&share, &client.open).await.ok()?.write(1 << 20, b"more").await.ok()?;
-        share.create(CreateRequest::durable_v2_with_lease("new")).await.ok().filter(|it| it.is_durable())
+        share.create(CreateRequest::durable_v2_with_lease("new")).await.ok().filter(|open| open.is_durable())
     };
     let within = if status.is_protected { NOTICED_WITHIN } else { WATCHED_FOR };
     let works = matches!(timeout(within, failover).await, Ok(Some(_))) && !flags.contains("strict");
@@ -187,7 +203,7 @@ fn try_all(options: &ClusterOptions, wanted: &str) {
     let ways =
         ways.map(|line| <[_; 4]>::try_from(Vec::from_iter(line.splitn(4, '|').map(str::trim))).unwrap());
     let ways = Vec::from_iter(ways.filter(|[name, _, flags, _]| {
-        (wanted.is_empty() || wanted.split(' ').any(|it| it == *name))
+        (wanted.is_empty() || wanted.split(' ').any(|selected| selected == *name))
             && (options.clustering == Clustering::Separate || !flags.contains("separate"))
             // In its root directory, that Samba does not see the mounts from which `fileid` makes its ids.
             && (options.fs.is_none() || !flags.contains("4.22"))
@@ -207,21 +223,21 @@ fn the_status_is_right_about_an_account_and_a_mount() {
 }
 
 #[test(Samba, Networks, Manual)]
-fn with_separate_servers() {
+fn the_status_predicts_the_failover_after_each_damage_with_separate_servers() {
     try_all(&separate(), "");
 }
 
 #[test(Samba, Networks, Manual)]
-fn with_all_nodes_active() {
+fn the_status_predicts_the_failover_after_each_damage_with_all_nodes_active() {
     try_all(&all_active(), "");
 }
 
 #[test(Samba, Ctdb, Networks, Manual)]
-fn beside_ctdb() {
+fn the_status_predicts_the_failover_after_each_damage_beside_ctdb() {
     try_all(&with_ctdb(), "");
 }
 
 #[test(Samba, Ceph, Manual)]
-fn on_cephfs() {
+fn the_status_predicts_the_failover_after_each_damage_on_cephfs() {
     try_all(&ClusterOptions { fs: Some(FsKind::Cephfs.into()), ..separate() }, "");
 }

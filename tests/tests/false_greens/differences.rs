@@ -92,7 +92,7 @@ async fn modules_that_keep_a_database_on_each_node_are_named() {
     let modules = ["acl_xattr", "acl_tdb", "xattr_tdb"];
     let mut options = separate();
     options.smbd.shares_apart = modules.map(str::to_owned).into();
-    options.smbd.more_lines = modules.map(|it| format!("[{it}]\nvfs objects = {it}\n")).concat();
+    options.smbd.more_lines = modules.map(|module| format!("[{module}]\nvfs objects = {module}\n")).concat();
     let mut cluster = Cluster::start(options).await.unwrap();
     for module in &modules[1..] {
         cluster.wait_for_warning(0, &format!("[{module}] has the module {module}")).await.unwrap();
@@ -121,8 +121,8 @@ async fn a_newer_samba_with_another_capability_is_named() {
 #[test(Samba, Mounts, Ext4)]
 async fn another_device_number_is_found_although_the_storage_is_mounted_on_one_node_at_a_time() {
     let mut cluster = Cluster::start(with_share_apart("data")).await.unwrap();
-    let (directory, point) =
-        (cluster.site().dir().join("storage"), cluster.site().dir_of_share_apart("data"));
+    let directory = cluster.site().dir().join("storage");
+    let point = cluster.site().dir_of_share_apart("data");
     fs::create_dir(&directory).unwrap();
     let mut storage = Storage::mount(&directory).unwrap();
     cluster.wait_for_protection(0).await.unwrap();
@@ -152,7 +152,10 @@ async fn another_device_number_is_found_although_the_storage_is_mounted_on_one_n
 
     let remembered = cluster.config_file(1).with_file_name("data/shares.json");
     let device = format!("device number {}", fs::metadata(&point).unwrap().dev());
-    wait::until!(fs::read_to_string(&remembered).is_ok_and(|it| it.contains(&device)), "the new device seen");
+    wait::until!(
+        fs::read_to_string(&remembered).is_ok_and(|text| text.contains(&device)),
+        "the new device seen"
+    );
     drop(mounted);
     cluster.start_node(0).await.unwrap();
     until_red(&mut cluster, 0, &["the root of share data differs", "device number", "fileid"]).await;

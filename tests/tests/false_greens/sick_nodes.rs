@@ -89,7 +89,7 @@ async fn with_event_scripts(fault: &str) -> Duration {
 }
 
 #[test(Samba, Ctdb, Networks, Manual, Alone)]
-fn an_address_leaves_a_sick_node_at_least_as_fast_as_with_ctdb() {
+fn an_address_leaves_an_unhealthy_node_at_least_as_fast_as_with_ctdb() {
     for fault in FAULTS {
         let mut times = [Duration::ZERO; 2];
         in_network(async { times[0] = hand_over(all_active(), fault, AT_REST_AFTER).await });
@@ -103,7 +103,7 @@ fn an_address_leaves_a_sick_node_at_least_as_fast_as_with_ctdb() {
 fn time_with_children(pid: i32) -> Duration {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
     let ticks = stat.rsplit(')').next().unwrap().split_whitespace().skip(11).take(4);
-    Duration::from_millis(ticks.map(|it| 10 * it.parse::<u64>().unwrap()).sum())
+    Duration::from_millis(ticks.map(|ticks| 10 * ticks.parse::<u64>().unwrap()).sum())
 }
 
 /// Run it with `--release`, on an idle machine. The control observes, and so does not rehearse. Each node has
@@ -115,13 +115,13 @@ fn rehearsals_cost_an_idle_node_less_than_a_percent_of_a_core() {
         let mut percent = 0.0;
         in_network(async {
             let mut site = Site::start(separate()).await;
-            let (_client, cluster) = (site.client().await, &site.cluster.0);
+            let _client = site.client().await;
+            let cluster = &site.cluster.0;
             cluster.run(0, &["settings", "set", &format!("observe={observes}")]).await.unwrap();
             let pids = (0..3)
                 .flat_map(|node| [cluster.smbd(node).pid().unwrap(), cluster.sidecar_processes(node)[0]]);
-            let (pids, used) = (Vec::from_iter(pids), |pids: &[i32]| {
-                pids.iter().copied().map(time_with_children).sum::<Duration>()
-            });
+            let pids = Vec::from_iter(pids);
+            let used = |pids: &[i32]| pids.iter().copied().map(time_with_children).sum::<Duration>();
             wait::let_pass("the short intervals", AT_REST_AFTER).await;
             let before = used(&pids);
             wait::let_pass("the measurement", PERIOD).await;
@@ -130,20 +130,23 @@ fn rehearsals_cost_an_idle_node_less_than_a_percent_of_a_core() {
         percent
     };
     let [with, without] = std::thread::scope(|scope| {
-        [false, true].map(|it| scope.spawn(move || measure(it))).map(|it| it.join().unwrap())
+        [false, true]
+            .map(|observes| scope.spawn(move || measure(observes)))
+            .map(|thread| thread.join().unwrap())
     });
     eprintln!("an idle node takes {with:.2} % of a core, and {without:.2} % without rehearsals");
     assert!(with - without < 1.0);
 }
 
 #[test(Samba, Networks)]
-fn nothing_moves_while_all_nodes_are_equally_sick_and_a_healthy_node_returns() {
+fn nothing_moves_while_all_nodes_are_equally_unhealthy_and_a_healthy_node_returns() {
     in_network(async {
         let mut site = Site::start(separate()).await;
         let mut client = site.client().await;
         (0..3).for_each(|node| drop(site.sh(node, "hook 'test $1 != monitor'")));
-        let on_all =
-            |it: &StatusResponse| it.findings.iter().any(|it| it.id == "monitor" && it.node_ids.len() == 3);
+        let on_all = |status: &StatusResponse| {
+            status.findings.iter().any(|finding| finding.id == "monitor" && finding.node_ids.len() == 3)
+        };
         site.cluster.0.wait_until("one finding", 0, on_all).await.unwrap();
         wait::let_pass("the next run of the hooks", Duration::from_secs(7)).await;
         assert!((0..3).all(|node| !site.cluster.0.sidecar_log(node).contains("this node is sick")));
@@ -153,7 +156,7 @@ fn nothing_moves_while_all_nodes_are_equally_sick_and_a_healthy_node_returns() {
         node_with_address(&mut site.cluster.0, 2, site.addresses[0], |node| node == 2).await;
         site.cluster.0.run(2, &["nodes", "drain", "3"]).await.expect_err("the others are sick");
         site.sh(0, "hook true");
-        site.cluster.0.wait_until("its return", 2, |it| it.nodes[0].can_take_over).await.unwrap();
+        site.cluster.0.wait_until("its return", 2, |status| status.nodes[0].can_take_over).await.unwrap();
     });
 }
 
@@ -227,9 +230,9 @@ fn a_drill_proves_a_standby_without_the_storage() {
         site.sh(1, &format!("{hook}; $HOOKS/hook released"));
         let cluster = &mut site.cluster.0;
         for (text, code) in [("is not known to have worked", 1), ("last worked on", 0)] {
-            let says = |it: &StatusResponse| {
-                it.findings.iter().any(|it| it.node_ids == [2] && it.text.contains(text))
-                    && it.warnings.len() == code
+            let says = |status: &StatusResponse| {
+                status.findings.iter().any(|finding| finding.node_ids == [2] && finding.text.contains(text))
+                    && status.warnings.len() == code
             };
             assert!(!cluster.wait_until(text, 0, says).await.unwrap().is_protected);
             let shown = cluster.holdfast(0, &["status", "--verbose"]).output().unwrap();

@@ -12,7 +12,8 @@ async fn opens_survive_the_loss_of_all_nodes_twice_with_lease_locks_and_create_g
     let (mut cluster, mut servers) = start(without_samba()).await;
     let mut shares = Vec::new();
     for (node, server) in servers.iter().enumerate() {
-        let (client, mut opens) = (SimulatedClient::new(&format!("share-{node}")), Vec::new());
+        let client = SimulatedClient::new(&format!("share-{node}"));
+        let mut opens = Vec::new();
         for kind in KINDS {
             opens.extend(open_files(server, &client, kind).await);
         }

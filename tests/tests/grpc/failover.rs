@@ -31,7 +31,8 @@ async fn events(cluster: &Cluster, node: usize, after: u64, count: usize) -> Vec
 async fn each_kind_of_handle_is_reclaimed_at_another_node_with_its_lease_or_oplock_and_its_locks() {
     let (mut cluster, servers) = start(without_samba()).await;
     let [alpha, beta, gamma] = &servers[..] else { panic!("three servers") };
-    let (client, mut opens) = (SimulatedClient::new("data"), Vec::new());
+    let client = SimulatedClient::new("data");
+    let mut opens = Vec::new();
     for kind in KINDS {
         opens.extend(open_files(alpha, &client, kind).await);
     }
@@ -40,7 +41,8 @@ async fn each_kind_of_handle_is_reclaimed_at_another_node_with_its_lease_or_oplo
     let [closed, dirty] = ["closed", "dirty"].map(|path| client.description(path));
     try_join_all([&uncached, &deleted, &closed, &dirty].map(|open| alpha.grant(open))).await.unwrap();
     alpha.close(closed.durable_file_id).await.unwrap();
-    let (file, writers) = (dirty.file, vec![dirty.durable_file_id]);
+    let file = dirty.file;
+    let writers = vec![dirty.durable_file_id];
     let changing = FileChanging { file, opens: writers, until_ns: 1, changes_data: true, is_dirty: true };
     alpha.request(Request::FileChanging(changing)).await.unwrap();
     let OpenDescription { durable_file_id, create_guid, .. } = opens[0];
@@ -113,7 +115,8 @@ async fn close_after_restart(server: &SmbServer, open: &OpenDescription) {
 #[test]
 async fn a_server_whose_sidecar_was_restarted_keeps_its_incarnation_and_can_list_its_opens() {
     let (mut cluster, servers) = start(without_samba().with_time_for_sidecars()).await;
-    let (server, client) = (&servers[2], SimulatedClient::new("data"));
+    let server = &servers[2];
+    let client = SimulatedClient::new("data");
     let kept = client.open(server, "kept").await.unwrap();
     let closed = client.open(server, "closed").await.unwrap();
 
@@ -135,7 +138,8 @@ async fn grants_that_lose_their_leader_on_the_way_are_made_exactly_once() {
     let clients = [0, 1, 2].map(|node| SimulatedClient::new(&format!("share-{node}")));
     join_all((0..3).map(async |node| servers[node].serve_share(&clients[node].share).await.unwrap())).await;
     let grant = async |number: usize| {
-        let (node, open) = (number % 3, clients[number % 3].description(&number.to_string()));
+        let node = number % 3;
+        let open = clients[number % 3].description(&number.to_string());
         (node, servers[node].grant(&open).await, open)
     };
     let mut grants: FuturesUnordered<_> = (0..3 * EACH).map(grant).collect();

@@ -22,7 +22,8 @@ async fn attach(cluster: &Cluster, node: usize) -> SmbServer {
 async fn a_failover_outlasts_a_rebuild_and_a_restart_of_all_nodes() {
     let began = Instant::now();
     let mut cluster = Cluster::start(without_samba()).await.unwrap();
-    let (server, client) = (attach(&cluster, 0).await, SimulatedClient::new("data"));
+    let server = attach(&cluster, 0).await;
+    let client = SimulatedClient::new("data");
     let mut opens = Vec::new();
     for name in ["kept", "lost", "closed"] {
         opens.push(client.open(&server, name).await.unwrap());

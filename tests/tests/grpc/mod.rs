@@ -45,9 +45,12 @@ async fn open_files(server: &SmbServer, client: &SimulatedClient, kind: Durabili
         server.grant(&open).await.unwrap();
 
         let unlocked = ByteRangeLock { offset: 1000, ..RANGE };
-        (open.durability, open.durable_open_timeout) = (kind, Millis(100_000));
-        (open.position, open.image) = (4711, [1, 2, 3].into());
-        (open.byte_range_locks, open.lock_sequence_array) = (vec![unlocked], vec![5; 64]);
+        open.durability = kind;
+        open.durable_open_timeout = Millis(100_000);
+        open.position = 4711;
+        open.image = [1, 2, 3].into();
+        open.byte_range_locks = vec![unlocked];
+        open.lock_sequence_array = vec![5; 64];
         if let Oplock::Lease(lease) = &mut open.oplock {
             lease.epoch = LeaseEpoch(7);
         }

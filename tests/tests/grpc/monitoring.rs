@@ -22,7 +22,8 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
     let servers = time::timeout(wait::LIMIT, cluster.attach_servers()).await.unwrap().unwrap();
     let leader = cluster.leader().await.unwrap();
     // The leader survives at first, so that its metrics cover the whole test.
-    let (dead, survivor) = ((leader + 1) % 3, (leader + 2) % 3);
+    let dead = (leader + 1) % 3;
+    let survivor = (leader + 2) % 3;
     let client = SimulatedClient::new("data");
     let mut opens = Vec::new();
     for name in ["letter", "table", "slides"] {

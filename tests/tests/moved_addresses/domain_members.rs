@@ -59,9 +59,11 @@ fn rehearsals_and_deletions_have_the_groups_of_the_logon() {
 /// Makes a node's next sidecar take its Samba for a member of a domain. Its winbindd works unless the
 /// returned file exists.
 pub(crate) fn join(cluster: &Cluster, node: usize) -> PathBuf {
-    let (site, config) = (cluster.site(), cluster.config_file(node).to_owned());
+    let site = cluster.site();
+    let config = cluster.config_file(node).to_owned();
     let tool = |name: &str| config.with_file_name(name);
-    let (testparm, is_down) = (site.tools().testparm().display().to_string(), tool("winbindd-is-down"));
+    let testparm = site.tools().testparm().display().to_string();
+    let is_down = tool("winbindd-is-down");
     let changes = "s/security = .*/security = ADS/; s/: backend = tdb/: backend = autorid/";
     write_program(&tool("testparm"), &format!("{testparm} \"$@\" | sed '{changes}'"));
     write_program(&tool("wbinfo"), &format!("test ! -e {}", is_down.display()));

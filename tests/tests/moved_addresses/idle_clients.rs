@@ -34,7 +34,8 @@ fn an_idle_client_has_its_handle_back_when_its_address_has_moved() {
 
 async fn lose_the_server_of_an_idle_client(machines: &[Arc<Machine>]) {
     // The fourth machine has no Holdfast.
-    let (nodes, stranger) = (&machines[..3], &machines[3]);
+    let nodes = &machines[..3];
+    let stranger = &machines[3];
     let options = separate().on(nodes);
     let options = ClusterOptions { smbd: at_all_addresses(), ..options.with_time_for_sidecars() };
     let log = "info,node_steering::idle_clients=debug".to_owned();
@@ -131,10 +132,12 @@ impl Site {
     /// their handles back.
     async fn lose_server(&mut self, lose: impl AsyncFnOnce(&mut Cluster, usize)) {
         let node = self.serving_node().await;
-        let (server, share) = (SocketAddr::new(self.address, SMB_PORT), share_at(self.address, SHARE));
+        let server = SocketAddr::new(self.address, SMB_PORT);
+        let share = share_at(self.address, SHARE);
         let request = CreateRequest::durable_v2_with_lease("log");
         let mut writer = FaithfulClient::new(self.client(), self.address, SHARE, request).await;
-        let (granted, name) = (AtomicUsize::new(0), format!("node{node}"));
+        let granted = AtomicUsize::new(0);
+        let name = format!("node{node}");
         let working =
             ClientWithOpens::open_until_disconnected(self.client(), server, &share, &name, &granted);
         let losing = async {

@@ -32,7 +32,8 @@ pub(crate) async fn node_with_address(
 
 async fn move_a_public_address(machines: &[Arc<Machine>]) {
     let address = Machine::free_address();
-    let (preferred, second) = (0, 1);
+    let preferred = 0;
+    let second = 1;
     let options = separate().on(machines);
     let public_addresses = format!("{{ address = \"{address}\", preferred_node = {} }}", node_id(preferred));
     let options =
@@ -108,7 +109,7 @@ async fn observe_with_a_public_address(machines: &[Arc<Machine>]) {
     cluster.wait_for_log(holder, "observing: no handle").await.unwrap();
     wait::let_pass("the renewal of the address without a lifetime", RESTART_TIMEOUT).await;
     cluster.kill_sidecar(holder).unwrap();
-    wait::let_pass("the verdict and the lifetime of the address", DEAD_FOR).await;
+    wait::let_pass("failure detection and the lifetime of the address", DEAD_FOR).await;
     assert!(has_stayed());
 
     cluster.start_sidecar(holder).unwrap();
@@ -137,8 +138,11 @@ fn addresses_of_different_shares_stay_at_different_nodes_until_one_of_them_dies(
 }
 
 async fn use_two_file_servers(machines: &[Arc<Machine>]) {
-    let (ipv4, ipv6) = (Machine::free_address(), Machine::free_ipv6_address());
-    let (one, other, third) = (0, 1, 2);
+    let ipv4 = Machine::free_address();
+    let ipv6 = Machine::free_ipv6_address();
+    let one = 0;
+    let other = 1;
+    let third = 2;
     let options = separate().with_time_for_sidecars().on(machines);
     let public_addresses = format!(
         "{{ address = \"{ipv4}\", preferred_node = {} }},
@@ -201,7 +205,8 @@ fn warns(status: &StatusResponse, node: usize) -> bool {
 fn an_address_that_a_machine_cannot_add_goes_to_another_one_and_one_that_was_used_stays() {
     on_machines(3, async |machines| {
         let address = Machine::free_address();
-        let (preferred, third) = (0, 2);
+        let preferred = 0;
+        let third = 2;
         let dir = tempfile::tempdir().unwrap();
         let options = without_samba().on(machines);
         let public_addresses =
@@ -236,13 +241,15 @@ fn addresses_spread_over_active_nodes_leave_in_a_drain_and_are_moved_back() {
         let options = ClusterOptions { smbd: at_all_addresses(), public_addresses, log, ..options };
         let mut cluster = Cluster::start(options).await.unwrap();
         let is_spread =
-            |status: &StatusResponse| status.nodes.iter().all(|it| it.public_addresses.len() == 1);
+            |status: &StatusResponse| status.nodes.iter().all(|member| member.public_addresses.len() == 1);
         let mut clients = Vec::new();
         let status = cluster.wait_until("an address at each node", 0, is_spread).await.unwrap();
         for (node, machine) in status.nodes.iter().zip(machines) {
             let address = node.public_addresses[0].parse().unwrap();
             wait::until!(
-                machines.iter().all(|it| it.has_address(address) == Arc::ptr_eq(it, machine)),
+                machines
+                    .iter()
+                    .all(|candidate| candidate.has_address(address) == Arc::ptr_eq(candidate, machine)),
                 "only its machine has it"
             );
             let request = CreateRequest::durable_v2_with_lease(address.to_string());

@@ -103,7 +103,8 @@ fn a_client_ends_with_its_last_address_or_when_its_share_is_wanted() {
 fn all_channels_of_an_idle_client_are_reset_after_the_death_of_its_machine() {
     on_machines(3, async |machines| {
         let mut cluster = Cluster::start(options(machines)).await.unwrap();
-        let (address, staying) = (Machine::free_address(), Machine::free_ipv6_address());
+        let address = Machine::free_address();
+        let staying = Machine::free_ipv6_address();
         [address, staying].into_iter().for_each(|address| machines[0].add_address(address));
         let (client, channels, open) = with_two_channels(&cluster, address).await;
         let (_, [_, control], _) = with_two_channels(&cluster, staying).await;

@@ -12,7 +12,8 @@ const MIB: u64 = 1024 * 1024;
 
 /// Makes a directory whose path has 3,750 characters, and returns that path as a client writes it.
 pub(super) fn deep_directory(site: &SambaSite) -> String {
-    let (name, mut directory) = ("d".repeat(249), site.share_dir());
+    let name = "d".repeat(249);
+    let mut directory = site.share_dir();
     for _ in 0..15 {
         directory.push(&name);
         make_dir(&directory);
@@ -50,7 +51,8 @@ async fn an_open_beyond_the_budget_works_and_is_not_durable() {
     let mut cluster = Cluster::start(options(&[("user_bytes_max", 12_000)])).await.unwrap();
     let [greedy, other] = two_users(&cluster);
     let (_session, share) = cluster.connect(&greedy, 0).await.unwrap();
-    let (mut opens, began) = (Vec::new(), Instant::now());
+    let mut opens = Vec::new();
+    let began = Instant::now();
     for number in 0..12 {
         let path = number.to_string();
         let v1 = CreateRequest::durable_v2_with_batch(&path).durable_v1();
@@ -117,7 +119,8 @@ async fn open_the_longest_paths(opens: u64) {
 
 async fn open_and_disconnect(cluster: &Cluster, opens: u64) {
     const OF_CONNECTION: u64 = 128;
-    let ([greedy, _], deep) = (two_users(cluster), deep_directory(&cluster.site()));
+    let [greedy, _] = two_users(cluster);
+    let deep = deep_directory(&cluster.site());
     let mut sessions = Vec::new();
     for first in (0..opens).step_by(OF_CONNECTION as usize) {
         let (session, share) = cluster.connect(&greedy, 0).await.unwrap();
@@ -145,7 +148,7 @@ async fn fail_over_within_the_guide(cluster: &mut Cluster, client: &Client, kept
     // A change of the settings causes a checkpoint.
     cluster.run(1, &["settings", "set", &format!("state_bytes_max={}", budget + 1)]).await.unwrap();
     let file = data_dir(cluster, 1).join("applied/db");
-    wait::until!(file.metadata().is_ok_and(|it| it.len() > held / 2), "the checkpoint");
+    wait::until!(file.metadata().is_ok_and(|metadata| metadata.len() > held / 2), "the checkpoint");
     let memory = on_serving_node.max(peak_memory(cluster, 1));
     let stored = bytes_on_disk(&data_dir(cluster, 1).join("applied"));
     eprintln!("{} MiB held, {} MiB of memory, {} MiB stored", held / MIB, memory / MIB, stored / MIB);
@@ -167,7 +170,8 @@ async fn a_file_with_thousands_of_locks_can_be_changed_and_they_stay_protected()
 async fn set_the_write_time_of_a_file_with(open_count: usize, locks_each: usize) {
     for options in options(&[]).plain_and_protected() {
         let cluster = Cluster::start(options).await.unwrap();
-        let ([reader, writer], deep) = (two_users(&cluster), deep_directory(&cluster.site()));
+        let [reader, writer] = two_users(&cluster);
+        let deep = deep_directory(&cluster.site());
         let path = format!("{deep}file");
         let (_session, writers_share) = cluster.connect(&writer, 0).await.unwrap();
         writers_share.create(CreateRequest::new(&path)).await.unwrap().close().await.unwrap();
@@ -203,9 +207,11 @@ async fn set_the_write_time_of_a_file_with(open_count: usize, locks_each: usize)
 async fn an_open_that_outgrows_the_budget_goes_on_and_is_never_reclaimed() {
     let options = options(&[("user_bytes_max", 12_000)]).with_time_for_sidecars();
     let mut cluster = Cluster::start(options).await.unwrap();
-    let ([greedy, _], deep) = (two_users(&cluster), deep_directory(&cluster.site()));
+    let [greedy, _] = two_users(&cluster);
+    let deep = deep_directory(&cluster.site());
     let (_session, share) = cluster.connect(&greedy, 0).await.unwrap();
-    let (renamed, locked) = (open_durable(&share, "renamed").await, open_durable(&share, "locked").await);
+    let renamed = open_durable(&share, "renamed").await;
+    let locked = open_durable(&share, "locked").await;
     let kept = open_durable(&share, "kept").await;
     renamed.rename(&format!("{deep}renamed"), false).await.unwrap();
     let locks: Vec<_> = (0..500).map(|at| LockElement::exclusive(2 * at, 1)).collect();
@@ -233,7 +239,8 @@ async fn an_open_that_outgrows_the_budget_goes_on_and_is_never_reclaimed() {
 #[test(Samba, Mounts, Long)]
 async fn a_cluster_with_full_disks_serves_and_fails_over() {
     let (mut cluster, disks) = start_on_small_disks(options(&[]), 192).await;
-    let ([client, _], deep) = (two_users(&cluster), deep_directory(&cluster.site()));
+    let [client, _] = two_users(&cluster);
+    let deep = deep_directory(&cluster.site());
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();
     let busy = CreateRequest::durable_v2_with_lease(format!("{deep}busy"));

@@ -19,7 +19,7 @@ async fn open(share: &Tree, name: &str) -> Opened {
 }
 
 #[test(EverySamba, Long)]
-async fn an_observed_smbd_serves_whatever_happens_to_the_sidecars_and_the_fences_are_counted() {
+async fn an_observed_smbd_serves_whatever_happens_to_the_sidecars_and_the_self_fences_are_counted() {
     let (mut cluster, client) = cluster(true).await;
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let first = open(&share, "first").await;
@@ -31,7 +31,7 @@ async fn an_observed_smbd_serves_whatever_happens_to_the_sidecars_and_the_fences
     open(&share, "while it hangs").await;
     wait::let_pass("more than the service lease", LONGER_THAN_A_LEASE).await;
     first.write(0, b"more").await.unwrap();
-    cluster.wait_until("a node that is down", 1, |it| !it.nodes[0].up).await.unwrap();
+    cluster.wait_until("a node that is down", 1, |status| !status.nodes[0].up).await.unwrap();
     cluster.resume_sidecar(0);
     let is_counted =
         |status: &StatusResponse| warns_of(status, "would have fenced 1 time;") && status.nodes[0].up;

@@ -70,7 +70,8 @@ impl Generator {
     }
 
     fn step(&mut self) -> Step {
-        let (client, slot) = (self.random.random_range(0..CLIENTS), self.random.random_range(0..SLOTS));
+        let client = self.random.random_range(0..CLIENTS);
+        let slot = self.random.random_range(0..SLOTS);
         let action = match self.random.random_range(0..40) {
             0..14 => self.create(),
             14..17 => Action::Close,
@@ -102,7 +103,8 @@ impl Generator {
             LeaseVersion::V2 { epoch: 65535 },
         ]);
         let lease = Lease { key, state: LeaseState(self.one_of(&[7, 7, 7, 3, 3, 5, 1, 2, 0])), version };
-        let (all, file_only) = (AccessMask::READ_WRITE_DELETE, CreateOptions::NON_DIRECTORY_FILE);
+        let all = AccessMask::READ_WRITE_DELETE;
+        let file_only = CreateOptions::NON_DIRECTORY_FILE;
         let request = CreateRequest {
             desired_access: self.one_of(&[
                 all,
@@ -142,7 +144,8 @@ impl Generator {
     }
 
     fn locks(&mut self) -> Vec<LockElement> {
-        let (first, length) = (self.one_of(&[0, 10_000, 1 << 62]), self.one_of(&[0, 1, 1, 1 << 61]));
+        let first = self.one_of(&[0, 10_000, 1 << 62]);
+        let length = self.one_of(&[0, 1, 1, 1 << 61]);
         let lock = self.one_of(&[
             LockElement::shared,
             LockElement::shared,
@@ -199,7 +202,8 @@ impl Side {
     /// Takes a step, and returns its answers without what may differ: ids, times and durability.
     async fn take(&mut self, Step { client, slot, action }: &Step) -> Vec<String> {
         self.steps += &format!("client {client}, slot {slot}: {action:?}\n");
-        let (tree, mut answers) = (self.trees[*client].clone(), Vec::new());
+        let tree = self.trees[*client].clone();
+        let mut answers = Vec::new();
         match (action, self.slots[*client][*slot].clone()) {
             (Action::Create(request, times), _) => {
                 for time in 0..*times {

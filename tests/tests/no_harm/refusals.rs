@@ -19,7 +19,8 @@ fn deleting(path: &str) -> CreateRequest {
 async fn an_overwrite_of_a_file_whose_deletion_waits_for_an_orphan_succeeds() {
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start(mode).await;
-        let (alice, bob) = (scene.client().await, scene.client().await);
+        let alice = scene.client().await;
+        let bob = scene.client().await;
         let paths = OVERWRITING.map(|disposition| format!("{disposition:?}"));
         for path in paths.iter().map(String::as_str).chain(["in use", "read-only"]) {
             alice.write(path, OLD).await;
@@ -78,7 +79,8 @@ async fn an_overwrite_of_a_file_whose_deletion_waits_for_an_orphan_succeeds() {
 async fn a_deletion_that_becomes_due_spares_a_writer_that_is_admitted_already() {
     for mode in [Mode::Plain, Mode::Strict] {
         let scene = Scene::start(mode).await;
-        let (alice, carol) = (scene.client().await, scene.client().await);
+        let alice = scene.client().await;
+        let carol = scene.client().await;
         let mut opens = Vec::new();
         for path in ["saved", "unchanged"] {
             alice.write(path, OLD).await;

@@ -99,7 +99,8 @@ async fn hundreds_of_logons_with_a_script_succeed() {
 }
 
 async fn compare_scripts(logons: usize) {
-    let (witness, dir) = (Preload::compile(WITNESS).unwrap(), tempfile::tempdir().unwrap());
+    let witness = Preload::compile(WITNESS).unwrap();
+    let dir = tempfile::tempdir().unwrap();
     set_mode(dir.path(), 0o755);
     let command = |name: &str| {
         let script = dir.path().join(name);

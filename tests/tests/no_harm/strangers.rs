@@ -40,7 +40,9 @@ async fn other_programs_with_the_library_change_nothing() {
 }
 
 async fn run_other_programs(mut cluster: Cluster) {
-    let (site, env, conf) = (cluster.site(), environment(&mut cluster), cluster.smbd(0).config_file());
+    let site = cluster.site();
+    let env = environment(&mut cluster);
+    let conf = cluster.smbd(0).config_file();
     let (_, _session, share) = new_client(&cluster, 0).await;
     // Their list is longer than a pipe, so `smbstatus` lives until it is read.
     for number in 0..2000 {
@@ -59,7 +61,7 @@ async fn run_other_programs(mut cluster: Cluster) {
     // This one gets past the PID file, and has databases of its own.
     let elsewhere = tempfile::tempdir().unwrap();
     let [pids, locks] =
-        ["pid", "lock"].map(|it| format!("--option={it} directory={}", elsewhere.path().display()));
+        ["pid", "lock"].map(|kind| format!("--option={kind} directory={}", elsewhere.path().display()));
     let second = command("smbd", &["-F", "--no-process-group", "--port=4450", &pids, &locks]);
     let _second = ProcessGroup::spawn(second).unwrap();
     if cluster.has_holdfast() {
@@ -74,7 +76,8 @@ async fn run_other_programs(mut cluster: Cluster) {
 #[test(EverySamba, Ci)]
 async fn another_smbd_of_a_protected_share_is_found_and_ends_nothing() {
     let mut cluster = start_cluster().await;
-    let (site, client) = (cluster.site(), Client::new(cluster.credentials()));
+    let site = cluster.site();
+    let client = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     let names_it = |status: &StatusResponse| status.warnings.concat().contains("another smbd");
     // The control.
@@ -92,8 +95,10 @@ async fn another_smbd_of_a_protected_share_is_found_and_ends_nothing() {
     }
 
     let mut harmless = site.smbd("harmless", SmbdOptions::default()).unwrap();
-    let (conf, elsewhere) = (harmless.config_file(), tempfile::tempdir().unwrap());
-    let (from, to) = (site.share_dir().display().to_string(), elsewhere.path().display().to_string());
+    let conf = harmless.config_file();
+    let elsewhere = tempfile::tempdir().unwrap();
+    let from = site.share_dir().display().to_string();
+    let to = elsewhere.path().display().to_string();
     replace_in(&conf, &from, &to);
     harmless.start().await.unwrap();
     wait::let_pass("two searches for other smbds", Duration::from_millis(2500)).await;
@@ -154,7 +159,8 @@ async fn flood(connections: usize, calls_each: usize) {
         let tls = Some(cluster.authority().issue(&name.parse().unwrap(), until).unwrap());
         Target { address: Some(cluster.address(0).to_string()), tls, config: Default::default() }
     };
-    let (flooding, sidecar) = (target("viewer-flood"), cluster.sidecar_processes(0)[0]);
+    let flooding = target("viewer-flood");
+    let sidecar = cluster.sidecar_processes(0)[0];
     let mut admitted = Vec::new();
     for _ in 0..connections {
         if let Ok(node) = flooding.connect().await
@@ -165,7 +171,8 @@ async fn flood(connections: usize, calls_each: usize) {
     }
     assert_eq!(admitted.len(), 16);
 
-    let (before, end) = (peak_memory(sidecar), Instant::now() + LONGER_THAN_A_LEASE);
+    let before = peak_memory(sidecar);
+    let end = Instant::now() + LONGER_THAN_A_LEASE;
     let calls = admitted.iter().flat_map(|node| (0..calls_each).map(|_| node.ops())).map(async |mut ops| {
         while Instant::now() < end {
             // The node allows no more streams, so further calls wait in the client, and may time out.

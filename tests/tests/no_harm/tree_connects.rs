@@ -172,10 +172,12 @@ async fn compare_the_space_of_tree_connects(connections: usize, of_connection: u
     let relaxed = separate().with_share_option("holdfast:durability", "relaxed");
     for options in (ClusterOptions { users: 2, ..relaxed }).plain_and_protected() {
         let cluster = Cluster::start(options).await.unwrap();
-        let ([greedy, other], path) = (two_users(&cluster), cluster.share(0));
+        let [greedy, other] = two_users(&cluster);
+        let path = cluster.share(0);
         let dirs = [cluster.smbd(0).lock_dir(), configured(&cluster, 0, "run_dir")];
         let space = || dirs.iter().map(|dir| bytes_on_disk(dir)).sum::<u64>();
-        let (before, mut sessions) = (space(), Vec::new());
+        let before = space();
+        let mut sessions = Vec::new();
         for _ in 0..connections {
             let session = Client::new(greedy.credentials.clone()).connect(cluster.smb_address(0)).await;
             let session = session.unwrap();
@@ -234,7 +236,8 @@ fn thousands_of_tree_connects_need_no_space_in_a_full_run_directory() {
 /// From the next start of node 0, its `testparm` reads the registry's shares only while the returned file
 /// does not exist.
 fn slow_testparm(cluster: &Cluster) -> PathBuf {
-    let (slow, real) = (cluster.site().dir().join("testparm"), configured(cluster, 0, "testparm"));
+    let slow = cluster.site().dir().join("testparm");
+    let real = configured(cluster, 0, "testparm");
     let wait = "case $* in *'registry shares=no'*) ;; *) while test -e $0.hangs; do sleep 0.1; done; esac";
     write_program(&slow, &format!("{wait}\nexec {} \"$@\"", real.display()));
     // The sidecar expects these beside it.
@@ -259,7 +262,7 @@ async fn serve_beside_a_slow_testparm(options: ClusterOptions) {
     cluster.kill(0).unwrap();
     cluster.start_node(0).await.unwrap();
     let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
-    assert!(cluster.status(0).await.unwrap().nodes[0].steps.iter().any(|it| it.result == "unverified"));
+    assert!(cluster.status(0).await.unwrap().nodes[0].steps.iter().any(|step| step.result == "unverified"));
     open_durable(&share, "file").await;
 
     wait::let_pass("more than the limit for a quick testparm", Duration::from_secs(11)).await;
@@ -362,7 +365,8 @@ async fn smb1_is_served_only_in_unprotected_shares() {
     options.smbd.global_options.push(("server min protocol".to_owned(), "NT1".to_owned()));
     let cluster = Cluster::start(options).await.unwrap();
     let lists = |share: &str, protocol: &str| {
-        let (address, login) = (cluster.smb_address(0), cluster.credentials());
+        let address = cluster.smb_address(0);
+        let login = cluster.credentials();
         let mut smbclient = Command::new(cluster.site().tools().program("smbclient").unwrap());
         smbclient.arg(format!("//{}/{share}", address.ip())).args(["-p", &address.port().to_string()]);
         smbclient.args(["-U", &format!("{}%{}", login.user, login.password), "-m", protocol, "-c", "ls"]);

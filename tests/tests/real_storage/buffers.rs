@@ -94,7 +94,8 @@ fn a_restart_of_all_bricks_costs_no_connection_no_handle_and_no_mount() {
 #[test(Samba, Ceph, Manual)]
 fn a_mount_point_without_its_mount_refuses_root_and_stray_files_do_not_block_the_way_back() {
     on(Cephfs, separate(), async |cluster| {
-        let (point, machine) = (cluster.fs().point.clone(), Arc::clone(&cluster.fs().machines[0]));
+        let point = cluster.fs().point.clone();
+        let machine = Arc::clone(&cluster.fs().machines[0]);
         let is_immutable = format!("unshare -m sh -c 'umount -l {point:?}; lsattr -dl {point:?}'");
         wait::until!(machine.sh(&is_immutable).contains("Immutable"), "the sealed mount point");
         machine.sh(&format!("umount {point:?}; ! touch {point:?}/file"));

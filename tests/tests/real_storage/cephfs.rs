@@ -18,7 +18,7 @@ fn a_node_that_is_cut_off_is_fenced_and_comes_back_by_itself() {
 }
 
 #[test(Samba, Ceph, Ctdb, Manual)]
-fn so_is_one_with_sambas_module_and_ctdb() {
+fn a_dead_node_with_sambas_module_is_fenced_beside_ctdb() {
     on(CephfsModule, with_ctdb(), async |cluster| {
         let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
         cluster.kill(0).unwrap();
@@ -27,7 +27,7 @@ fn so_is_one_with_sambas_module_and_ctdb() {
 }
 
 #[test(SambaVersion("4.22"), Ceph, Manual)]
-fn and_one_with_the_module_ceph_new() {
+fn with_ceph_new_a_killed_smbd_releases_the_storage_and_a_dead_node_is_fenced() {
     on(CephfsModule, separate(), async |cluster| {
         let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
         cluster.kill_smbd(0).unwrap();
@@ -143,8 +143,8 @@ fn a_drain_or_a_restart_lets_sambas_module_write_back_its_buffers() {
 #[test(Samba, Ceph, Manual)]
 fn a_write_may_arrive_until_its_killed_process_has_exited() {
     on(Cephfs, separate(), async |cluster| {
-        let (mut files, dir) =
-            (TenFiles::open(cluster, 0, "file").await.unwrap(), cluster.site().share_dir());
+        let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+        let dir = cluster.site().share_dir();
         let child = cluster.smbd(0).child_of(files.share().session().client_address()).unwrap();
         wait::let_pass("the announcements of the creations", Duration::from_secs(1)).await;
         for open in &files.opens[..2] {

@@ -8,12 +8,14 @@ use super::*;
 
 /// As on NFS, another clock than that of `smbd` gives the files their times. No foreign change is hidden.
 #[test(Samba, Long)]
-async fn if_the_storage_has_its_own_clock() {
+async fn only_a_foreign_change_costs_a_handle_if_the_storage_has_its_own_clock() {
     for seconds in [-300, 300] {
-        let (clock, mut options) = (Preload::clock(seconds).unwrap(), separate());
+        let clock = Preload::clock(seconds).unwrap();
+        let mut options = separate();
         options.smbd.env.push(clock.variable());
         let mut cluster = Cluster::start(options).await.unwrap();
-        let (client, dir) = (Client::new(cluster.credentials()), cluster.site().share_dir());
+        let client = Client::new(cluster.credentials());
+        let dir = cluster.site().share_dir();
         let (_session, share) = cluster.connect(&client, 0).await.unwrap();
         for name in ["own", "foreign"] {
             share.create(CreateRequest::new(name)).await.unwrap().close().await.unwrap();
@@ -44,7 +46,10 @@ async fn nodes_differ(cluster: &mut Cluster) {
         cluster.fs().set_clock(node, seconds);
         cluster.start_node(node).await.unwrap();
     }
-    cluster.wait_until("a warning", 1, |it| it.findings.iter().any(|it| it.id == "clock")).await.unwrap();
+    cluster
+        .wait_until("a warning", 1, |status| status.findings.iter().any(|finding| finding.id == "clock"))
+        .await
+        .unwrap();
     let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
     let written = cluster.site().share_dir().join("file0").metadata().unwrap().ctime();
     (UNIX_EPOCH + Duration::from_secs(written.cast_unsigned()))
@@ -67,18 +72,18 @@ async fn nodes_differ(cluster: &mut Cluster) {
 }
 
 #[test(Samba, Ceph, Manual)]
-fn on_cephfs() {
+fn clock_skew_between_nodes_costs_no_handle_on_cephfs() {
     on(FsKind::Cephfs, separate(), nodes_differ);
 }
 
 #[test(Samba, Gluster, Manual)]
-fn on_glusterfs() {
+fn clock_skew_between_nodes_costs_no_handle_on_glusterfs() {
     on(FsKind::Glusterfs, separate(), nodes_differ);
 }
 
 /// The truncation lowers the change time, and the eviction raises it to the time of the last write.
 #[test(Samba, Ceph, Manual)]
-fn nor_does_an_eviction_after_a_truncation() {
+fn with_clock_skew_an_eviction_after_a_truncation_costs_no_handle() {
     on(FsKind::CephfsModule, separate(), async |cluster| {
         cluster.fs().set_clock(0, 300);
         cluster.restart_smbd(0).await.unwrap();
@@ -97,7 +102,7 @@ fn nor_does_an_eviction_after_a_truncation() {
 
 /// The handle never sees the later change time, which only the MDS still has.
 #[test(Samba, Ceph, Manual)]
-fn nor_one_after_the_write_of_an_earlier_open() {
+fn with_clock_skew_an_eviction_after_the_write_of_an_earlier_open_costs_no_handle() {
     on(FsKind::Cephfs, separate(), async |cluster| {
         cluster.kill(2).unwrap();
         cluster.fs().set_clock(2, 300);

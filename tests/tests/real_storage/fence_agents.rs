@@ -66,8 +66,8 @@ fn only_the_majority_fences_and_the_node_lifts_its_fence_when_it_is_back() {
 fn each_node_tries_a_fence_that_fails_and_no_handle_expires_until_it_is_confirmed() {
     in_network(async {
         let (switches, Logged(cluster)) = &mut Switches::with_cluster(120_000).await;
-        let (mut files, timeout) =
-            (TenFiles::open(cluster, 0, "file").await.unwrap(), Duration::from_secs(10));
+        let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+        let timeout = Duration::from_secs(10);
         let short = CreateRequest::durable_v2_with_lease("short").durable_v2_for(timeout);
         let short = files.share().create(short).await.unwrap();
         switches.set_agent(0, "false");
@@ -91,7 +91,7 @@ fn a_fence_that_hangs_costs_the_handles_and_not_the_service() {
         write_program(&switches.dir.path().join("agent"), "sleep 500");
         cluster.kill(0).unwrap();
         assert_eq!(files.move_to(cluster, 1).await.unwrap().0, 0);
-        let id = Some(cluster.wait_for_failover(1, |it| it.refused == 10).await.unwrap().id);
+        let id = Some(cluster.wait_for_failover(1, |failover| failover.refused == 10).await.unwrap().id);
         let shown = cluster.operator(1).await.unwrap().failovers(FailoversRequest { id }).await.unwrap();
         assert_eq!(shown.into_inner().failovers[0].opens[0].reason(), CloseReason::FenceFailed);
         until_warned(cluster, &["the storage fence of node 1 has failed"]).await;

@@ -15,12 +15,12 @@ fn a_late_write_overwrites_nothing_and_its_node_comes_back_by_itself() {
 }
 
 #[test(Samba, Gluster, Manual)]
-fn neither_with_sambas_module_and_all_nodes_active() {
+fn a_late_write_overwrites_nothing_with_sambas_module_and_all_nodes_active() {
     on(GlusterfsModule, all_active(), a_node_is_cut_off_and_returns);
 }
 
 #[test(Samba, Gluster, Manual)]
-fn a_node_dies_together_with_its_brick() {
+fn handles_survive_when_a_node_dies_together_with_its_brick() {
     on(FsOptions { has_local_bricks: true, ..Glusterfs.into() }, all_active(), async |cluster| {
         let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
         let survivors = cluster.smbd(1).pid();
@@ -38,7 +38,7 @@ fn a_failed_volume_stops_no_share_on_another_one() {
 }
 
 #[test(Samba, Gluster, Manual)]
-fn nor_does_a_frozen_one() {
+fn a_frozen_volume_stops_no_share_on_another_volume() {
     let brick = "$(cat /run/gluster/vols/other/*brick.pid)";
     a_second_volume_fails(&format!("kill -STOP {brick}"), &format!("kill -CONT {brick}"));
 }
@@ -80,7 +80,8 @@ fn a_second_volume_fails(fail: &str, repair: &str) {
 #[test(Samba, Gluster, Manual)]
 fn sambas_module_finds_a_file_that_was_being_renamed() {
     on(GlusterfsModule, separate(), async |cluster| {
-        let (client, dir) = (Client::new(cluster.credentials()), cluster.site().share_dir());
+        let client = Client::new(cluster.credentials());
+        let dir = cluster.site().share_dir();
         make_dir(&dir.join("old"));
         let (_session, share) = cluster.connect(&client, 0).await.unwrap();
         let open = share.create(CreateRequest::durable_v2_with_batch(r"old\file")).await.unwrap();

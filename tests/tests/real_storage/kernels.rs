@@ -34,7 +34,8 @@ const ONLY_A_DRILL_IS_MISSING: &str = "Serving, but a failover is unverified.";
 
 /// Runs a script in a guest. The error has its output.
 fn try_on(guest: usize, script: &str) -> io::Result<String> {
-    let (mut shell, mut output) = (TcpStream::connect((ADDRESSES[guest], 23))?, String::new());
+    let mut shell = TcpStream::connect((ADDRESSES[guest], 23))?;
+    let mut output = String::new();
     shell.set_read_timeout(Some(wait::LIMIT))?;
     shell.write_all(format!("(set -e\n{script}\n) </dev/null 2>&1; echo \" $?\"; exit\n").as_bytes())?;
     shell.read_to_string(&mut output)?;
@@ -61,7 +62,8 @@ impl Drop for Guests<'_> {
 impl<'a> Guests<'a> {
     /// Boots the guests with these disks, and installs Holdfast. `entry` is the line for `/etc/fstab`.
     fn boot(site: &'a SambaSite, disks: [&str; 2], entry: &str) -> Self {
-        let (mut this, dir) = (Self { site, processes: Vec::new() }, site.dir().display());
+        let mut this = Self { site, processes: Vec::new() };
+        let dir = site.dir().display();
         this.sh("tests/machine/make-kernel");
         for (number, disk) in (1..).zip(disks) {
             this.sh(&format!("truncate -s 256M {dir}/{disk}"));
@@ -72,7 +74,7 @@ impl<'a> Guests<'a> {
             Path::new(PROGRAM).with_file_name("../release/holdfast"),
             holdfast_tdb::built_library_path().unwrap(),
         ];
-        built.iter().for_each(|it| drop(this.sh(&format!("strip -o {dir}/$(basename {it:?}) {it:?}"))));
+        built.iter().for_each(|file| drop(this.sh(&format!("strip -o {dir}/$(basename {file:?}) {file:?}"))));
         this.sh(&format!("packaging/install {dir} {dir}/root; tar -C {dir}/root -cf {dir}/root.tar usr etc"));
         wait::blocking_until!(try_on(0, "true").and_then(|_| try_on(1, "true")), "the guests");
         on_both(&format!(
@@ -149,8 +151,8 @@ impl<'a> Guests<'a> {
     /// Ten handles at a guest, with data and locks, must be back at the other one after `fault`.
     async fn fail_over(&mut self, from: usize, fault: impl FnOnce(&mut Self)) {
         let client = Client { request_timeout: wait::LIMIT, ..Client::new(self.site.credentials()) };
-        let ((_session, share), mut opens) =
-            (connect(&client, ADDRESSES[from]).await, Vec::<GrantedOpen>::new());
+        let (_session, share) = connect(&client, ADDRESSES[from]).await;
+        let mut opens = Vec::<GrantedOpen>::new();
         for name in (0..10).map(|number| format!("{from}-{number}")) {
             let request = CreateRequest::durable_v2_with_lease(&name).durable_v2_for(Duration::from_secs(45));
             let open =
@@ -162,7 +164,7 @@ impl<'a> Guests<'a> {
         let (session, share) = connect(&client, ADDRESSES[1 - from]).await;
         for open in opens {
             let open = open.reclaim(&share).await;
-            open.unwrap_or_else(|it| panic!("{it:?}\n{}", self.holdfast("failovers show")))
+            open.unwrap_or_else(|error| panic!("{error:?}\n{}", self.holdfast("failovers show")))
                 .close()
                 .await
                 .unwrap();
@@ -175,7 +177,8 @@ impl<'a> Guests<'a> {
 #[test(Samba, Packages(PACKAGES), Networks, Manual, Alone)]
 fn on_drbd_an_outdated_standby_is_found_and_all_handles_survive_a_power_cut() {
     in_network(async {
-        let (site, [one, two]) = (SambaSite::new(samba()).unwrap(), ADDRESSES);
+        let site = SambaSite::new(samba()).unwrap();
+        let [one, two] = ADDRESSES;
         let mut guests = Guests::boot(&site, ["disk1", "disk2"], "/dev/drbd0 /srv/data ext4 noauto");
         // The handler stands for a power switch: 7 means that the peer is off.
         on_both(&format!(
@@ -204,7 +207,8 @@ fn on_drbd_an_outdated_standby_is_found_and_all_handles_survive_a_power_cut() {
 #[test(Samba, Packages(PACKAGES), Networks, Manual, Alone)]
 fn on_ocfs2_all_handles_survive_a_power_cut() {
     in_network(async {
-        let (site, [one, two]) = (SambaSite::new(samba()).unwrap(), ADDRESSES);
+        let site = SambaSite::new(samba()).unwrap();
+        let [one, two] = ADDRESSES;
         let mut guests = Guests::boot(&site, ["disk", "disk"], "/dev/vda /srv/data ocfs2 noauto");
         on_both(&format!(
             "modprobe -a ocfs2 ocfs2_stack_o2cb ocfs2_dlmfs; mkdir -p /dlm; mount -t ocfs2_dlmfs none /dlm

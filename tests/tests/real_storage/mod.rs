@@ -68,7 +68,7 @@ async fn until_green(cluster: &mut Cluster) {
                 cluster.restart_fenced().await;
                 let status = cluster.status(node).await.unwrap();
                 let is_green = status.condition() == Condition::Protected
-                    && status.nodes.iter().all(|it| it.up && it.can_take_over);
+                    && status.nodes.iter().all(|member| member.up && member.can_take_over);
                 wait::is(status.warnings, |_| is_green)
             },
             "a green status"
@@ -89,9 +89,10 @@ async fn fail_over(cluster: &mut Cluster, files: &mut TenFiles, node: usize, ste
     let (reclaimed, time) = files.move_to(cluster, node).await.unwrap();
     eprintln!("{reclaimed} handles are at node {node} after {time:.1?}");
     assert_eq!(reclaimed, 10);
-    let failover = cluster.wait_for_failover(node, |it| it.reclaimed == 10).await.unwrap();
-    let mut before = failover.steps.iter().map(|it| it.kind()).take_while(|it| *it != Step::FirstReclaimed);
-    assert!(before.any(|it| it == step), "no {step:?}: {failover:?}");
+    let failover = cluster.wait_for_failover(node, |failover| failover.reclaimed == 10).await.unwrap();
+    let mut before =
+        failover.steps.iter().map(|step| step.kind()).take_while(|kind| *kind != Step::FirstReclaimed);
+    assert!(before.any(|kind| kind == step), "no {step:?}: {failover:?}");
 }
 
 const LATE: &[u8] = b"late";
@@ -152,7 +153,8 @@ async fn mounts_fail(cluster: &mut Cluster) {
 /// Neither the end of `smbd` nor a drain is a reason for a fence.
 async fn smbds_end(cluster: &mut Cluster) {
     let clients = |cluster: &Cluster| [0, 1, 2].map(|node| cluster.fs().clients(node));
-    let (mut files, before) = (TenFiles::open(cluster, 0, "file").await.unwrap(), clients(cluster));
+    let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+    let before = clients(cluster);
     cluster.restart_smbd(0).await.unwrap();
     fail_over(cluster, &mut files, 0, Step::StorageReleased).await;
     cluster.kill_smbd(0).unwrap();
@@ -171,7 +173,8 @@ async fn smbds_end(cluster: &mut Cluster) {
 async fn the_survivor_has_old_caches(cluster: &mut Cluster) {
     let (client, _session, share) = new_client(cluster, 0).await;
     let [own, foreign] = ["own", "foreign"].map(CreateRequest::durable_v2_with_lease);
-    let (own, foreign) = (share.create(own).await.unwrap(), share.create(foreign).await.unwrap());
+    let own = share.create(own).await.unwrap();
+    let foreign = share.create(foreign).await.unwrap();
     for open in [&own, &foreign] {
         open.write(0, LATE).await.unwrap();
     }

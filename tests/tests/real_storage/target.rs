@@ -15,7 +15,8 @@ fn keep_sessions(cluster: &Cluster) {
 fn a_mount_that_only_smbd_sees_is_fenced_and_another_mount_of_its_machine_is_not() {
     on(Cephfs, separate(), async |cluster| {
         keep_sessions(cluster);
-        let (point, machine) = (cluster.fs().point.clone(), Arc::clone(&cluster.fs().machines[0]));
+        let point = cluster.fs().point.clone();
+        let machine = Arc::clone(&cluster.fs().machines[0]);
         cluster.smbd_mut(0).stop().await.unwrap();
         cluster.stop_sidecar(0).await.unwrap();
         let wrapper = cluster.site().dir().join("smbd-in-container");

@@ -5,7 +5,8 @@ use super::*;
 /// The control is `failover::orphans::an_orphan_expires_at_its_deadline`.
 #[test(Samba, Long)]
 async fn no_handle_expires_while_its_client_waits_for_a_failing_hook_which_is_a_warning() {
-    let (mut cluster, timeout) = (start_cluster().await, Duration::from_secs(8));
+    let mut cluster = start_cluster().await;
+    let timeout = Duration::from_secs(8);
     let hook = write_hook(&cluster, 1, "mount", "test $1 != takeover -o -e $0.works");
     let (client, _session, share) = new_client(&cluster, 0).await;
     let open =

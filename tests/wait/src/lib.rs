@@ -180,7 +180,7 @@ mod tests {
     fn a_wait_ends_at_the_limit_and_says_what_it_has_seen() {
         assert!(next_pause(Instant::now()).is_some());
         assert_eq!(next_pause(Instant::now() - LIMIT), None);
-        let timed_out = TimedOut { what: "two".to_owned(), seen: is(1, |it| *it == 2).unwrap_err() };
+        let timed_out = TimedOut { what: "two".to_owned(), seen: is(1, |value| *value == 2).unwrap_err() };
         assert_eq!(timed_out.to_string(), "still waiting after 120s: two; last seen: 1");
     }
 }
