@@ -285,7 +285,9 @@ impl SambaConfig {
     ///
     /// If one is needed, and `smbd -b` fails.
     pub fn with_defaults_of(mut self, smbd: &Path) -> Result<Self, ConfigError> {
-        if let Some(clustering) = self.clustering.as_mut().filter(|it| it.ctdbd_socket == Path::new("")) {
+        if let Some(clustering) =
+            self.clustering.as_mut().filter(|clustering| clustering.ctdbd_socket == Path::new(""))
+        {
             let build = process::output(Command::new(smbd).arg("-b"), QUICK_TIMEOUT)?;
             let socket = build.lines().find_map(|line| line.trim().strip_prefix("CTDB_SOCKET: "));
             clustering.ctdbd_socket = socket.unwrap_or_default().into();
@@ -309,8 +311,8 @@ impl SambaConfig {
         if let (Some(shared), Some(local)) = (shared.first(), local.first()) {
             return Err(ConfigError::PartlyClustered { smb_conf: smb_conf.to_owned(), shared, local });
         }
-        let (shares_opens, has_persistent_handles) =
-            (local.is_empty(), dump.is_set(GLOBAL, PERSISTENT_HANDLES));
+        let shares_opens = local.is_empty();
+        let has_persistent_handles = dump.is_set(GLOBAL, PERSISTENT_HANDLES);
         if has_persistent_handles && !shares_opens {
             return Err(ConfigError::Wrong {
                 smb_conf: smb_conf.to_owned(),
@@ -336,7 +338,10 @@ impl SambaConfig {
             has_own_passdb: global("passdb backend") == "tdbsam",
             server_options: OF_SERVER.map(compared).into(),
             logon_options: (OF_LOGON.map(compared).into_iter())
-                .chain(OF_DOMAIN.map(|it| (it, dump.domain().map_or("", |_| global(it)).to_uppercase())))
+                .chain(
+                    OF_DOMAIN
+                        .map(|option| (option, dump.domain().map_or("", |_| global(option)).to_uppercase())),
+                )
                 .collect(),
             clustering: is_clustered.then(clustering),
             address_problem: dump.wrong_among(GLOBAL, &[(BIND_INTERFACES_ONLY, false)]).next(),
@@ -489,16 +494,7 @@ impl TestparmOutput {
             path: self.parameter(section, "path").into(),
             maps_file_ids: modules.iter().any(|name| FILE_ID_MODULES.contains(&name.as_str())),
             is_available: self.parameter(section, "available") != yes_or_no(false),
-            refusals: ["preexec", "root preexec"]
-                .into_iter()
-                .filter(|it| self.is_set(section, &format!("{it} close")))
-                .chain(
-                    ["msdfs proxy", "virusfilter:scanner", "full_audit:success", "full_audit:failure"]
-                        .into_iter()
-                        .filter(|option| !self.parameter(section, option).is_empty()),
-                )
-                .map(|it| format!("{it} = {}\n", self.parameter(section, it)))
-                .collect(),
+            refusals: self.refusals(section),
             admits_guests: self.is_set(section, "guest ok"),
             has_preexec: !self.parameter(section, "root preexec").is_empty(),
             modules,
@@ -516,6 +512,16 @@ impl TestparmOutput {
             dfs_problems: self.wrong_dfs_options(section).collect(),
             is_relaxed: self.durability(section) == RELAXED,
         }
+    }
+
+    /// The value of [`ShareSection::refusals`].
+    fn refusals(&self, section: &str) -> String {
+        let closes_on_failure = |script: &&str| self.is_set(section, &format!("{script} close"));
+        let has_value = |option: &&str| !self.parameter(section, option).is_empty();
+        let scripts = ["preexec", "root preexec"].into_iter().filter(closes_on_failure);
+        let others = ["msdfs proxy", "virusfilter:scanner", "full_audit:success", "full_audit:failure"];
+        let options = scripts.chain(others.into_iter().filter(has_value));
+        options.map(|option| format!("{option} = {}\n", self.parameter(section, option))).collect()
     }
 
     /// The options that keep a share from granting the oplocks and leases that durable opens need.

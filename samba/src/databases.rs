@@ -131,9 +131,15 @@ impl LocalDatabases {
     /// Like [`Self::open`], for databases that are open.
     #[must_use]
     pub fn of(store: Box<dyn RecordStore>, layout: Layout, lock_timeout: Duration) -> Self {
-        let (is_known, may_exist): (IsKnown, MayExist) = (Arc::new(|_| true), Arc::new(|_, _| false));
-        let (alive, leases) = (HashMap::new(), HashMap::new());
-        Self { layout, store, lock_timeout, alive, leases, is_known, may_exist }
+        Self {
+            layout,
+            store,
+            lock_timeout,
+            alive: HashMap::new(),
+            leases: HashMap::new(),
+            is_known: Arc::new(|_| true),
+            may_exist: Arc::new(|_, _| false),
+        }
     }
 
     /// Sets how stale entries are recognised (see [`placing::LiveHolders`]). A disconnected open is stale
@@ -256,7 +262,8 @@ impl LocalDatabases {
     /// [`PlaceError::Store`] if a database cannot be used, [`PlaceError::Record`] if a record is damaged,
     /// [`PlaceError::Edit`] if a live process keeps the share modes locked.
     pub fn remove_stale_entries(&mut self, file: FileKey) -> Result<(), PlaceError> {
-        let (layout, key) = (self.layout, file_key(file));
+        let layout = self.layout;
+        let key = file_key(file);
         let mut disconnected = match self.store.fetch(Table::Locking, &key)? {
             Some(value) => disconnected_in_entries(&LockingRecord::decode(layout, &value)?),
             None => Vec::new(),
@@ -454,7 +461,8 @@ impl LocalDatabases {
     ) -> Result<R, PlaceError> {
         loop {
             let mut decided = None;
-            let (alive, unknown) = (&self.alive, Cell::new(None));
+            let alive = &self.alive;
+            let unknown = Cell::new(None);
             self.store.edit(table, key, &mut |value| {
                 let result = decide(value, &|process| look_up(alive, &unknown, process));
                 if unknown.get().is_some() {

@@ -82,13 +82,15 @@ impl Tools {
     /// As for [`Self::users`].
     pub fn accounts(&self) -> Result<Vec<(String, Option<u32>, String)>, CommandError> {
         let printed = self.ask("pdbedit", &["--list", "--verbose"])?;
-        let (sids, restrictions) = (users_in(&printed), RESTRICTIONS.map(|it| (it, field_in(&printed, it))));
+        let sids = users_in(&printed);
+        let restrictions = RESTRICTIONS.map(|field| (field, field_in(&printed, field)));
         let account = |line: &str| {
             let [name, uid, _, hash, flags, changed, ..] = Vec::from_iter(line.split(':'))[..] else {
                 return None;
             };
             let uid = uid.parse().ok().filter(|uid| *uid < u32::MAX);
-            let (sid, check) = (sids.get(name)?, hash.get(..2)?);
+            let sid = sids.get(name)?;
+            let check = hash.get(..2)?;
             let logon = match () {
                 () if flags.contains('D') => "disabled",
                 () if changed == "LCT-00000000" && !flags.contains('X') => "an expired password",

@@ -141,7 +141,8 @@ impl OpenImage {
     /// Checks the invariants.
     fn checked(self) -> Result<Self, ImageError> {
         let id = self.open_global.open_persistent_id;
-        let (file, other) = (durable_cookie(&self.open_global)?.file, self.data.file);
+        let file = durable_cookie(&self.open_global)?.file;
+        let other = self.data.file;
         if file != other {
             return Err(Invalid(format!(
                 "the cookie of open {id} names file {file}, but its share modes name file {other}"
@@ -235,7 +236,8 @@ impl OpenImage {
     /// The sticky write time is not reset, because the client of this open may have set it. Keeping it is
     /// harmless: smbd writes it to the file only for an open that has set a sticky write time.
     pub fn restore_name(&mut self, known_as: &str, name_hash: impl Fn(&str, &str) -> u32) {
-        let (data, service_path) = (&self.data, &self.cookie().service_path);
+        let data = &self.data;
+        let service_path = &self.cookie().service_path;
         let is_own = |name: &str| name == known_as || name_hash(service_path, name) == self.entry.name_hash;
         if data.stream_name.is_some() || data.base_name.as_deref().is_none_or(is_own) {
             return;

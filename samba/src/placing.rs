@@ -337,7 +337,8 @@ pub fn place_byte_range_locks(
     image: &OpenImage,
     traces: Traces,
 ) -> Edit<Vec<BrlockEntry>> {
-    let (id, persistent) = (image.durable_file_id(), image.open_global().persistent);
+    let id = image.durable_file_id();
+    let persistent = image.open_global().persistent;
     let orphaned =
         image.byte_range_locks().iter().map(|lock| BrlockEntry::disconnected(id, *lock, persistent));
     let (mut own, mut locks): (Vec<BrlockEntry>, Vec<BrlockEntry>) =

@@ -86,10 +86,12 @@ pub(crate) fn printed(program: &mut Command, timeout: Duration) -> Result<Printe
     let ended = wait_until(child, deadline);
     let (stdout, stderr) = both?;
     match ended {
-        Ok(true) => Ok(Printed { stdout, stderr }),
-        Ok(false) => Err(CommandError::Failed { command: command(), stderr: stderr.trim().to_owned() }),
-        Err(Some(source)) => Err(CommandError::Read { command: command(), source }),
-        Err(None) => Err(CommandError::Timeout { command: command(), timeout }),
+        Ok(Ended::Succeeded) => Ok(Printed { stdout, stderr }),
+        Ok(Ended::Failed) => {
+            Err(CommandError::Failed { command: command(), stderr: stderr.trim().to_owned() })
+        }
+        Err(source) => Err(CommandError::Read { command: command(), source }),
+        Ok(Ended::KilledAtDeadline) => Err(CommandError::Timeout { command: command(), timeout }),
     }
 }
 
@@ -105,20 +107,27 @@ fn read_to_end(pipe: impl Read + Send + 'static) -> mpsc::Receiver<io::Result<Ve
     receiver
 }
 
-/// Waits for the process, and returns whether it succeeded. `Err(None)`: it was killed at the deadline.
-fn wait_until(mut child: Child, deadline: Instant) -> Result<bool, Option<io::Error>> {
+enum Ended {
+    Succeeded,
+    Failed,
+    KilledAtDeadline,
+}
+
+/// Waits for the process to exit, and kills it at the deadline.
+fn wait_until(mut child: Child, deadline: Instant) -> io::Result<Ended> {
     loop {
         match child.try_wait() {
-            Ok(Some(status)) => return Ok(status.success()),
+            Ok(Some(status)) if status.success() => return Ok(Ended::Succeeded),
+            Ok(Some(_)) => return Ok(Ended::Failed),
             Ok(None) if Instant::now() < deadline => thread::sleep(POLL_INTERVAL),
             Ok(None) => {
                 // Errors are ignored, because the process may have just exited.
                 let _ = child.kill();
                 // A process that hangs in the storage may not exit for a long time.
                 thread::spawn(move || child.wait());
-                return Err(None);
+                return Ok(Ended::KilledAtDeadline);
             }
-            Err(error) => return Err(Some(error)),
+            Err(error) => return Err(error),
         }
     }
 }

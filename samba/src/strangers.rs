@@ -71,7 +71,8 @@ impl Search {
         let all: BTreeSet<u32> =
             entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
         self.obeying.retain(|pid| all.contains(pid));
-        let (mut programs, mut parents) = (BTreeMap::new(), BTreeMap::new());
+        let mut programs = BTreeMap::new();
+        let mut parents = BTreeMap::new();
         for pid in all.difference(&self.obeying) {
             let Ok(program) = fs::metadata(of_process(*pid, "exe")) else { continue };
             let program = (program.dev(), program.ino());
@@ -172,7 +173,8 @@ impl Lineage {
     /// The lineage of `directory`; `None` if it does not exist. Blocks while its storage hangs.
     #[must_use]
     pub fn of(directory: &Path) -> Option<Self> {
-        let (mut path, mut ids) = (directory.to_owned(), Vec::new());
+        let mut path = directory.to_owned();
+        let mut ids = Vec::new();
         // The parent of the root is the root.
         while let Ok(found) = fs::metadata(&path)
             && ids.last() != Some(&(found.dev(), found.ino()))
@@ -205,7 +207,8 @@ mod tests {
     #[test]
     fn an_smbd_is_no_stranger_during_its_startup() {
         let dir = tempfile::tempdir().unwrap();
-        let (smbd, open) = (dir.path().join("smbd"), |name| fs::File::create(dir.path().join(name)).unwrap());
+        let smbd = dir.path().join("smbd");
+        let open = |name| fs::File::create(dir.path().join(name)).unwrap();
         // A fork of another test could keep the copy open for writing if this process made it.
         assert!(Command::new("cp").arg("/bin/sleep").arg(&smbd).status().unwrap().success());
         for (last, is_found) in [("smbXsrv_tcon_global.tdb", false), ("smbXsrv_open_global.tdb", true)] {

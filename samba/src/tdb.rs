@@ -259,7 +259,8 @@ impl TdbFile {
     ///
     /// [`LibtdbError::NotOpenElsewhere`] if no running smbd has it open, otherwise [`LibtdbError::Open`].
     pub fn open(libtdb: &Tdb, lock_directory: &Path, database: Database) -> Result<Self, LibtdbError> {
-        let (path, flags) = (lock_directory.join(database.file_name()), OpenFlags::of_smbd(database));
+        let path = lock_directory.join(database.file_name());
+        let flags = OpenFlags::of_smbd(database);
         // smbd uses mutexes if the machine has robust mutexes and the configuration allows them. libtdb
         // returns EINVAL if this process chooses differently from smbd, so try with mutexes first, then
         // without.
@@ -506,7 +507,8 @@ impl ChainLock<'_> {
     ///
     /// [`LibtdbError`] if libtdb fails.
     pub fn store(&mut self, value: &[u8]) -> Result<(), LibtdbError> {
-        let (context, key) = (self.file.context.as_ptr(), TdbData::of(self.key));
+        let context = self.file.context.as_ptr();
+        let key = TdbData::of(self.key);
         // SAFETY: the context is open, key and value outlive the call.
         match unsafe { (self.file.libtdb.0.store)(context, key, TdbData::of(value), TDB_REPLACE) } {
             0 => Ok(()),

@@ -38,7 +38,8 @@ const SEEN_MIN: usize = 2;
 ///
 /// [`StoreError`] if the database stays unreadable.
 pub fn read(libtdb: &Tdb, location: &Location, layout: Layout) -> Result<Vec<TconGlobal>, StoreError> {
-    let (began_at, mut node) = (Instant::now(), None);
+    let began_at = Instant::now();
+    let mut node = None;
     let mut reads = Vec::new();
     while reads.len() < READS {
         match read_once(libtdb, location) {

@@ -48,8 +48,8 @@ impl Connection {
         events: mpsc::Sender<E>,
         event: fn(u64, Option<BytesMut>) -> E,
     ) -> Self {
-        let ((outgoing, mut queue), (sink, mut incoming)) =
-            (mpsc::unbounded_channel::<Vec<u8>>(), frames.split());
+        let (outgoing, mut queue) = mpsc::unbounded_channel::<Vec<u8>>();
+        let (sink, mut incoming) = frames.split();
         let queued = Arc::new(AtomicUsize::new(0));
         let counter = Arc::clone(&queued);
         let queue = stream::poll_fn(move |context| queue.poll_recv(context)).map(move |frame| {

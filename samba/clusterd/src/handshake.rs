@@ -62,7 +62,8 @@ impl Identity {
             }
             let hello =
                 pb::Hello::decode(frames.next().await.context("the peer has closed the connection")??)?;
-            let (from, peer) = (NodeId(hello.node_id), Instance(hello.instance[..].try_into()?));
+            let from = NodeId(hello.node_id);
+            let peer = Instance(hello.instance[..].try_into()?);
             let is_expected =
                 node.is_none_or(|node| node == from) && dialed.is_none_or(|dialed| dialed == peer);
             ensure!(
@@ -81,7 +82,8 @@ impl Identity {
 
     fn hello(&self, to: Instance) -> Bytes {
         let proof = self.key.sign(&signed(self.numbering, self.node, self.instance, to));
-        let (node_id, instance) = (self.node.0, self.instance.0.into());
+        let node_id = self.node.0;
+        let instance = self.instance.0.into();
         pb::Hello { node_id, instance, proof, padding: vec![0; PADDING_LEN] }.encode_to_vec().into()
     }
 }

@@ -69,14 +69,15 @@ impl Key {
     }
 
     pub(crate) fn new(file: &[u8]) -> Self {
-        let versions =
-            Vec::from_iter((1..=file.len() / Self::LEN).map(|it| Version::new(&file[..it * Self::LEN])));
+        let versions = Vec::from_iter(
+            (1..=file.len() / Self::LEN).map(|count| Version::new(&file[..count * Self::LEN])),
+        );
         Self { current: versions.len() - 1, versions }
     }
 
     /// The same key, with the version that has this [id](Self::id) as its current one.
     pub(crate) fn with_current(self, id: &[u8]) -> Option<Self> {
-        Some(Self { current: self.ids().iter().position(|it| it == id)?, ..self })
+        Some(Self { current: self.ids().iter().position(|known| known == id)?, ..self })
     }
 
     /// The secret with which the sidecar authenticates its records. It comes from the first version, because
@@ -127,7 +128,8 @@ impl Key {
     pub(crate) fn open(&self, database: &str, sealed: &[u8]) -> Option<RawRecord> {
         let (nonce, text) = sealed.split_first_chunk()?;
         self.versions.iter().rev().find_map(|Version { cipher, .. }| {
-            let (nonce, mut text) = (Nonce::assume_unique_for_key(*nonce), text.to_vec());
+            let nonce = Nonce::assume_unique_for_key(*nonce);
+            let mut text = text.to_vec();
             let (key_len, rest) =
                 cipher.open_in_place(nonce, Aad::from(database), &mut text).ok()?.split_first_chunk()?;
             let (key, value) = rest.split_at_checked(u32::from_le_bytes(*key_len) as usize)?;
@@ -142,14 +144,15 @@ mod tests {
 
     #[test]
     fn a_row_opens_only_undamaged_with_its_key_and_in_its_database() {
-        let (key, record) =
-            (Key::new(&[1; 32]), RawRecord { key: b"USER_ann".into(), value: b"hash".into() });
+        let key = Key::new(&[1; 32]);
+        let record = RawRecord { key: b"USER_ann".into(), value: b"hash".into() };
         let [row, again] = [(); 2].map(|()| key.seal("passdb.tdb", &record));
         assert!(row.id == again.id && row.sealed != again.sealed);
-        let (next, newer) = (Key::new(&[1; 64]), Key::new(&[1; 64]).seal("passdb.tdb", &record));
+        let next = Key::new(&[1; 64]);
+        let newer = Key::new(&[1; 64]).seal("passdb.tdb", &record);
         assert!(newer.id == row.id && key.open("passdb.tdb", &newer.sealed).is_none());
         assert_eq!(
-            [&key, &next].map(|it| it.open("passdb.tdb", &row.sealed)),
+            [&key, &next].map(|key| key.open("passdb.tdb", &row.sealed)),
             [Some(record.clone()), Some(record)]
         );
         assert_eq!(key.open("secrets.tdb", &row.sealed), None);

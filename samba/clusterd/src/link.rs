@@ -34,14 +34,16 @@ impl Link {
     }
 
     pub(crate) fn reconnected(&mut self) {
-        (self.sent, self.is_heartbeat_due) = (0, true);
+        self.sent = 0;
+        self.is_heartbeat_due = true;
     }
 
     /// The next batch to send, if any. `revision` is the one in this member's files, and `is_idle` says that
     /// it has no transaction in progress. Only a peer that is not idle gets each revision at once. Otherwise
     /// a transaction would cost a batch for each pair of members.
     pub(crate) fn next_batch(&mut self, revision: u64, is_idle: bool) -> Option<Batch> {
-        let (first, mut len) = (self.acknowledged + self.sent as u64, 0);
+        let first = self.acknowledged + self.sent as u64;
+        let mut len = 0;
         let fits = |message: &&PeerMessage| {
             let has_room = len < BATCH_LEN;
             len += message.encoded_len();
@@ -54,7 +56,8 @@ impl Link {
             || (self.sent_idle && !is_idle)
             || (!self.is_peer_idle && self.sent_revision != revision);
         is_due.then(|| {
-            (self.sent_revision, self.sent_idle) = (revision, is_idle);
+            self.sent_revision = revision;
+            self.sent_idle = is_idle;
             Batch { received: self.received, revision, first, messages, is_idle, resources: None }
         })
     }
@@ -66,8 +69,9 @@ impl Link {
         let acknowledged = acknowledged.filter(|count| *count <= self.outbox.len())?;
         self.outbox.drain(..acknowledged);
         self.sent = self.sent.saturating_sub(acknowledged);
-        (self.acknowledged, self.revision, self.is_peer_idle) =
-            (batch.received, batch.revision, batch.is_idle);
+        self.acknowledged = batch.received;
+        self.revision = batch.revision;
+        self.is_peer_idle = batch.is_idle;
         let new = batch.messages.into_iter().skip(repeated);
         self.received += new.len() as u64;
         self.inbox.extend(new);
@@ -83,7 +87,8 @@ mod tests {
 
     #[test]
     fn only_a_peer_with_a_transaction_gets_each_revision_at_once() {
-        let (mut writer, mut other) = (Link::default(), Link::default());
+        let mut writer = Link::default();
+        let mut other = Link::default();
         writer.reconnected();
         other.receive(writer.next_batch(0, true).unwrap()).unwrap();
         assert_eq!(other.next_batch(1, true), None);
@@ -102,7 +107,9 @@ mod tests {
         fn each_message_arrives_once_and_in_order_although_connections_break(
             steps in proptest::collection::vec((0..2_usize, 0..7_u8), 0..200),
         ) {
-            let (mut links, mut wires, mut sent): ([Link; 2], [VecDeque<Batch>; 2], [u64; 2]) = Default::default();
+            let mut links: [Link; 2] = Default::default();
+            let mut wires: [VecDeque<Batch>; 2] = Default::default();
+            let mut sent = [0_u64; 2];
             let calm = [(0, 2), (1, 2), (0, 4), (1, 4)].repeat(steps.len());
             for (end, step) in steps.into_iter().chain(calm) {
                 match step {
@@ -111,7 +118,11 @@ mod tests {
                         sent[end] += 1;
                     }
                     2 | 3 => wires[end].extend(links[end].next_batch(0, true)),
-                    4 | 5 => prop_assert!(wires[end].pop_front().is_none_or(|it| links[1 - end].receive(it).is_some())),
+                    4 | 5 => {
+                        if let Some(batch) = wires[end].pop_front() {
+                            prop_assert!(links[1 - end].receive(batch).is_some());
+                        }
+                    }
                     _ => {
                         wires = Default::default();
                         links.iter_mut().for_each(Link::reconnected);

@@ -133,11 +133,13 @@ impl<'a> Packet<'a> {
                 (Request::Call { call, database, key: take(&mut bytes, key_len)? }, true)
             }
             REQ_MESSAGE => {
-                let (srvid, len) = (bytes.try_get_u64_ne()?, bytes.try_get_u32_ne()?);
+                let srvid = bytes.try_get_u64_ne()?;
+                let len = bytes.try_get_u32_ne()?;
                 (Request::Message { srvid, data: take(&mut bytes, len)? }, false)
             }
             REQ_CONTROL => {
-                let ([opcode, _padding], srvid) = (numbers(&mut bytes)?, bytes.try_get_u64_ne()?);
+                let [opcode, _padding] = numbers(&mut bytes)?;
+                let srvid = bytes.try_get_u64_ne()?;
                 let [_client, flags, len] = numbers(&mut bytes)?;
                 (control(opcode, srvid, take(&mut bytes, len)?)?, flags & NO_REPLY == 0)
             }

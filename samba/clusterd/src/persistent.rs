@@ -68,9 +68,9 @@ impl Contents {
     pub(crate) fn stored(&self) -> Vec<RawRecord> {
         let header = RecordHeader::new(self.sequence, Pnn(0), CtdbFlags(0));
         let sequence = RawRecord { key: SEQUENCE_KEY.into(), value: self.sequence.to_ne_bytes().into() };
-        let stored = |it: &RawRecord| RawRecord {
-            key: it.key.clone(),
-            value: [header.as_bytes(), &it.value].concat(),
+        let stored = |record: &RawRecord| RawRecord {
+            key: record.key.clone(),
+            value: [header.as_bytes(), &record.value].concat(),
         };
         self.records.iter().chain([&sequence]).map(stored).collect()
     }
@@ -125,11 +125,11 @@ fn restored_key(directory: &Path, database: &str) -> Vec<u8> {
 
 /// The current copy, with a note of it in [`RESTORED`].
 pub(crate) fn initial_contents(libtdb: &Tdb, paths: &Paths) -> anyhow::Result<BTreeMap<String, Contents>> {
-    let (mut databases, current) =
-        (read_current(libtdb, paths)?, paths.current().read_link().unwrap_or_default());
-    let note = |(name, it): (&String, &Contents)| RawRecord {
+    let mut databases = read_current(libtdb, paths)?;
+    let current = paths.current().read_link().unwrap_or_default();
+    let note = |(name, contents): (&String, &Contents)| RawRecord {
         key: restored_key(&current, name),
-        value: it.sequence.to_le_bytes().into(),
+        value: contents.sequence.to_le_bytes().into(),
     };
     let mut notes = Vec::from_iter(databases.iter().map(note));
     notes.extend(paths.has_never_served().then(Numbering::note));
@@ -146,12 +146,16 @@ pub(crate) fn keep_if_newer(
     new: &[Written],
 ) -> std::io::Result<()> {
     let Ok(current) = paths.current().read_link() else { return Ok(()) };
-    let contents_of = |name: &str| new.iter().find(|it| it.database == name).map(|it| &it.contents);
+    let contents_of =
+        |name: &str| new.iter().find(|written| written.database == name).map(|written| &written.contents);
     let included = |name: &str| {
         if current.file_prefix() == directory.file_prefix() {
             return Some(contents_of(name)?.sequence);
         }
-        let note = contents_of(RESTORED)?.records.iter().find(|it| it.key == restored_key(&current, name))?;
+        let note = contents_of(RESTORED)?
+            .records
+            .iter()
+            .find(|record| record.key == restored_key(&current, name))?;
         Some(u64::from_le_bytes(*note.value.first_chunk()?))
     };
     let kept = paths.data_dir.join(format!("{NEWER}{}", current.display()));
@@ -171,7 +175,12 @@ pub(crate) fn keep_if_newer(
 /// A directory that [`keep_if_newer`] has set aside, until an administrator removes it.
 pub(crate) fn newer_copy(paths: &Paths) -> Option<String> {
     let mut all = fs::read_dir(&paths.data_dir).ok()?.flatten();
-    Some(all.find(|it| it.file_name().to_string_lossy().starts_with(NEWER))?.path().display().to_string())
+    Some(
+        all.find(|entry| entry.file_name().to_string_lossy().starts_with(NEWER))?
+            .path()
+            .display()
+            .to_string(),
+    )
 }
 
 /// The directory of one start, in a cluster whose contents come from `origin`.
@@ -225,8 +234,8 @@ fn remove_all_but_current(paths: &Paths, directory: &Path) -> std::io::Result<()
 
 /// Kills the process for whose file lock this one waits, such as `net idmap dump` with a blocked output.
 pub(crate) fn kill_blocking_reader() {
-    let (locks, own) =
-        (fs::read_to_string("/proc/locks").unwrap_or_default(), std::process::id().to_string());
+    let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
+    let own = std::process::id().to_string();
     // Each lock is followed by its waiters: see proc_locks(5).
     let mut holder = None;
     for line in locks.lines() {
@@ -248,7 +257,7 @@ pub(crate) struct LocalCopy {
     pub(crate) file: TdbFile,
     path: PathBuf,
     /// The stamp after this process's last write. `None` once another program has changed the file.
-    stamp: Option<(u64, i64, i64)>,
+    stamp: Option<Stamp>,
 }
 
 impl LocalCopy {
@@ -262,9 +271,18 @@ impl LocalCopy {
     }
 }
 
-/// The inode and the write time. Not the change time, which a backup or a relabelling may set.
-fn stamp(path: &Path) -> Option<(u64, i64, i64)> {
-    fs::metadata(path).ok().map(|file| (file.ino(), file.mtime(), file.mtime_nsec()))
+/// The metadata that reveal a write to a file. The change time is left out, because a backup or a
+/// relabelling may set it.
+#[derive(PartialEq, Eq)]
+struct Stamp {
+    inode: u64,
+    write_time_seconds: i64,
+    write_time_nanos: i64,
+}
+
+fn stamp(path: &Path) -> Option<Stamp> {
+    let file = fs::metadata(path).ok()?;
+    Some(Stamp { inode: file.ino(), write_time_seconds: file.mtime(), write_time_nanos: file.mtime_nsec() })
 }
 
 /// A committed change that is not in its file yet.
@@ -292,8 +310,8 @@ impl Write {
         let mut stored = contents.stored();
         stored
             .iter_mut()
-            .filter(|it| it.value.len() == frame::CTDB_HEADER_LEN)
-            .for_each(|it| it.value.clear());
+            .filter(|record| record.value.len() == frame::CTDB_HEADER_LEN)
+            .for_each(|record| record.value.clear());
         let mut copy = file.lock().unwrap_or_else(PoisonError::into_inner);
         let was_modified = copy.is_modified();
         let committed = copy.file.commit(&stored, replaces_all);

@@ -110,7 +110,14 @@ pub(crate) struct Step<'a, V> {
 pub(crate) struct Machine<V> {
     round: Option<Round<V>>,
     /// The pulls of peers that come after this member's own, with their rounds, and whether they are shared.
-    deferred: Vec<(MemberId, u64, bool)>,
+    deferred: Vec<DeferredPull>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct DeferredPull {
+    peer: MemberId,
+    round: u64,
+    is_shared: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -143,7 +150,9 @@ impl<V: Clone + Default + PartialEq> Machine<V> {
             self.ask(round.request, step);
         }
         if self.pull().is_none() {
-            self.deferred.drain(..).for_each(|(peer, round, is_shared)| step.give_up(peer, round, is_shared));
+            for pull in self.deferred.drain(..) {
+                step.give_up(pull.peer, pull.round, pull.is_shared);
+            }
         }
         match input {
             Input::Read if step.record.as_ref().is_some_and(|record| record.role == Role::Reader) => {}
@@ -175,7 +184,9 @@ impl<V: Clone + Default + PartialEq> Machine<V> {
 
     fn ask(&mut self, request: Request, step: &mut Step<'_, V>) {
         *step.clock += 1;
-        let (id, view, waiting) = (*step.clock, step.view.number, step.view.peers.clone());
+        let id = *step.clock;
+        let view = step.view.number;
+        let waiting = step.view.peers.clone();
         step.outgoing.extend(waiting.iter().map(|peer| (*peer, Message::Request { round: id, request })));
         self.round =
             Some(Round { id, view, request, waiting, newest: (0, V::default()), role: Role::SoleOwner });
@@ -187,7 +198,7 @@ impl<V: Clone + Default + PartialEq> Machine<V> {
                 *step.clock = clock.max(*step.clock);
                 match self.pull() {
                     Some(own) if (own, step.view.own) < ((view, clock), peer) => {
-                        self.deferred.push((peer, round, is_shared))
+                        self.deferred.push(DeferredPull { peer, round, is_shared })
                     }
                     _ => step.give_up(peer, round, is_shared),
                 }

@@ -100,14 +100,39 @@ pub(crate) struct Records {
     /// The active records that are locked or held.
     blocked: HashSet<RecordKey>,
     /// Inputs that are due [`VACUUM_AFTER`] their time.
-    later: VecDeque<(Instant, RecordKey, Input<Value>)>,
+    later: VecDeque<DelayedInput>,
     /// The last one since the last tick.
     store_error: Option<LibtdbError>,
     scans: VecDeque<Scan>,
 }
 
 /// A scan in progress, with the keys that are left.
-type Scan = (DatabaseId, Purpose, VecDeque<Arc<[u8]>>);
+struct Scan {
+    database: DatabaseId,
+    purpose: Purpose,
+    keys: VecDeque<Arc<[u8]>>,
+}
+
+struct DelayedInput {
+    queued_at: Instant,
+    key: RecordKey,
+    input: Input<Value>,
+}
+
+/// An input that waits until its record is neither locked nor held.
+struct QueuedInput {
+    /// The view in which the input arrived.
+    view: Arc<View>,
+    input: Input<Value>,
+    waiter: Option<Waiter>,
+}
+
+/// A [`Hold`] that is in effect.
+struct ActiveHold {
+    until: Instant,
+    /// For [`Hold::UntilChanged`], the value that was pulled. Any other value ends the hold.
+    value: Option<Value>,
+}
 
 struct File {
     tdb: TdbFile,
@@ -120,11 +145,11 @@ struct File {
 #[derive(Default)]
 struct Active {
     machine: Machine<Value>,
-    queue: VecDeque<(Arc<View>, Input<Value>, Option<Waiter>)>,
+    queue: VecDeque<QueuedInput>,
     waiters: Vec<Waiter>,
     /// Until when the record stays here if it keeps this value. Otherwise competing members could take it
     /// from each other for ever, each before the other's process has run.
-    hold: Option<(Instant, Option<Value>)>,
+    hold: Option<ActiveHold>,
     /// The sequence number of the pulled copy, while that is in progress. Its writer may still be removed.
     in_progress: Option<u64>,
 }
@@ -163,7 +188,8 @@ impl Records {
                 self.scan(database, Purpose::Departure);
             }
         }
-        (self.view, self.members) = (Arc::new(view), members);
+        self.view = Arc::new(view);
+        self.members = members;
         self.active
             .keys()
             .cloned()
@@ -198,21 +224,21 @@ impl Records {
         waiter: Option<Waiter>,
     ) -> Result<(), LibtdbError> {
         let mut active = self.active.remove(&key).unwrap_or_default();
-        active.queue.push_back((Arc::clone(&self.view), input, waiter));
+        active.queue.push_back(QueuedInput { view: Arc::clone(&self.view), input, waiter });
         self.run(key, active)
     }
 
     /// Handles an input in a few seconds, if the record still exists.
     pub(crate) fn input_later(&mut self, key: RecordKey, input: Input<Value>) {
-        self.later.push_back((Instant::now(), key, input));
+        self.later.push_back(DelayedInput { queued_at: Instant::now(), key, input });
     }
 
     /// Ends the hold of a record, because its caller has gone on.
     pub(crate) fn release(&mut self, key: &RecordKey, client: u64) {
         let Some(Active { hold, waiters, queue, .. }) = self.active.get_mut(key) else { return };
         *hold = None;
-        let waiters = waiters.iter_mut().chain(queue.iter_mut().filter_map(|(.., waiter)| waiter.as_mut()));
-        waiters.filter(|it| it.client == client).for_each(|it| it.hold = None);
+        let waiters = waiters.iter_mut().chain(queue.iter_mut().filter_map(|queued| queued.waiter.as_mut()));
+        waiters.filter(|waiter| waiter.client == client).for_each(|waiter| waiter.hold = None);
     }
 
     /// Keeps the processes of this node away from a record, until [`Self::unlock`]. False if one has locked
@@ -223,25 +249,24 @@ impl Records {
     }
 
     pub(crate) fn unlock(&mut self, (database, key): &RecordKey) {
-        self.files.get_mut(database).into_iter().for_each(|file| file.tdb.unlock_chain(key));
+        if let Some(file) = self.files.get_mut(database) {
+            file.tdb.unlock_chain(key);
+        }
     }
 
     /// This node's copy of a record, without a pull. `None` if there is none, or a process has locked it.
     pub(crate) fn peek(&mut self, (database, key): &RecordKey) -> Result<Option<Value>, LibtdbError> {
-        let Some(file) = self.files.get_mut(database).filter(|it| it.keys.contains(key)) else {
+        let Some(file) = self.files.get_mut(database).filter(|file| file.keys.contains(key)) else {
             return Ok(None);
         };
         let stored = try_lock(&mut file.tdb, key)?.map(|mut lock| lock.fetch()).transpose()?.flatten();
-        Ok(stored.and_then(|it| decode(&it, self.pnn)).map(|record| record.value))
+        Ok(stored.and_then(|stored| decode(&stored, self.pnn)).map(|record| record.value))
     }
 
     pub(crate) fn scan(&mut self, database: DatabaseId, purpose: Purpose) {
         let keys = self.files.get(&database).into_iter().flat_map(|file| &file.keys);
-        self.scans.push_back((
-            database,
-            purpose,
-            keys.filter(|key| &key[..] != MIGRATION_MARKER).cloned().collect(),
-        ));
+        let keys = keys.filter(|key| &key[..] != MIGRATION_MARKER).cloned().collect();
+        self.scans.push_back(Scan { database, purpose, keys });
     }
 
     /// Whether [`Self::retry`] and [`Self::background_step`] should be called again soon.
@@ -252,7 +277,7 @@ impl Records {
     /// Whether more than `count` inputs of [`Self::input_later`] are due.
     fn is_vacuum_due(&self, count: usize) -> bool {
         self.later.len() > VACUUM_BACKLOG_MAX + count
-            || self.later.get(count).is_some_and(|(at, ..)| at.elapsed() >= VACUUM_AFTER)
+            || self.later.get(count).is_some_and(|delayed| delayed.queued_at.elapsed() >= VACUUM_AFTER)
     }
 
     /// Tries the blocked records again.
@@ -269,27 +294,29 @@ impl Records {
     pub(crate) fn background_step(&mut self) -> Result<(), LibtdbError> {
         for _ in 0..STEP_LEN {
             let is_due = self.is_vacuum_due(0);
-            let Some((_, key, input)) = self.later.pop_front_if(|_| is_due) else { break };
+            let Some(DelayedInput { key, input, .. }) = self.later.pop_front_if(|_| is_due) else { break };
             if self.has(&key) {
                 self.input(key, input, None)?;
             }
         }
-        let Some((database, purpose, mut keys)) = self.scans.pop_front() else { return Ok(()) };
+        let Some(Scan { database, purpose, mut keys }) = self.scans.pop_front() else { return Ok(()) };
         let mut records = Vec::new();
         for _ in 0..STEP_LEN.min(keys.len()) {
             let Some((key, file)) = keys.pop_front().zip(self.files.get_mut(&database)) else { break };
             let read = try_lock(&mut file.tdb, &key)?.map(|mut lock| lock.fetch()).transpose()?;
             match read {
                 Some(stored) => {
-                    let record = stored.and_then(|it| decode(&it, self.pnn));
-                    records.extend(record.or_else(|| file.unstored.get(&key).cloned()).map(|it| (key, it)));
+                    let record = stored.and_then(|stored| decode(&stored, self.pnn));
+                    records.extend(
+                        record.or_else(|| file.unstored.get(&key).cloned()).map(|record| (key, record)),
+                    );
                 }
                 None => keys.push_back(key),
             }
         }
         self.outputs.push_back(Output::Scanned { database, purpose, records, is_last: keys.is_empty() });
         if !keys.is_empty() {
-            self.scans.push_back((database, purpose, keys));
+            self.scans.push_back(Scan { database, purpose, keys });
         }
         Ok(())
     }
@@ -302,7 +329,7 @@ impl Records {
         }
         let now = Instant::now();
         self.active.retain(|_, active| {
-            active.hold.take_if(|(until, _)| *until <= now);
+            active.hold.take_if(|hold| hold.until <= now);
             !active.is_idle()
         });
         Ok(())
@@ -312,8 +339,9 @@ impl Records {
         // Most pulls of peers are for records that this node lacks. They must not wait for a locked chain.
         let stays_missing = !self.has(&key)
             && active.machine.is_idle()
-            && active.queue.iter().all(|(_, input, _)| matches!(input, Input::Receive(..)));
-        match if stays_missing { None } else { self.files.remove(&key.0) } {
+            && active.queue.iter().all(|queued| matches!(queued.input, Input::Receive(..)));
+        let file = if stays_missing { None } else { self.files.remove(&key.0) };
+        match file {
             Some(mut file) => {
                 self.run_locked(&key, &mut active, &mut file)?;
                 self.files.insert(key.0, file);
@@ -337,7 +365,8 @@ impl Records {
     ) -> Result<(), LibtdbError> {
         let Some(mut lock) = try_lock(&mut file.tdb, &key.1)? else { return Ok(()) };
         let before = lock.fetch()?.and_then(|stored| decode(&stored, self.pnn));
-        let (mut record, outputs) = (file.unstored.remove(&key.1).or(before.clone()), self.outputs.len());
+        let mut record = file.unstored.remove(&key.1).or(before.clone());
+        let outputs = self.outputs.len();
         self.take_steps(key, active, &mut record);
         match record {
             None => {
@@ -374,13 +403,16 @@ impl Records {
     }
 
     fn take_steps(&mut self, key: &RecordKey, active: &mut Active, record: &mut Option<Record<Value>>) {
-        let (now, mut outgoing) = (Instant::now(), Vec::new());
-        active.hold.take_if(|(until, value)| {
+        let now = Instant::now();
+        let mut outgoing = Vec::new();
+        active.hold.take_if(|ActiveHold { until, value }| {
             *until <= now
-                || record.as_ref().is_none_or(|it| value.as_ref().is_some_and(|value| it.value != *value))
+                || record
+                    .as_ref()
+                    .is_none_or(|record| value.as_ref().is_some_and(|value| record.value != *value))
         });
         while active.hold.is_none()
-            && let Some((view, input, waiter)) = active.queue.pop_front()
+            && let Some(QueuedInput { view, input, waiter }) = active.queue.pop_front()
         {
             active.waiters.extend(waiter);
             let mut step = Step { view: &view, clock: &mut self.clock, record, outgoing: &mut outgoing };
@@ -398,16 +430,18 @@ impl Records {
                 if current.value.bytes.is_empty() {
                     self.input_later(key.clone(), Input::Vacuum);
                 }
-                if !is_owned && active.waiters.iter().any(|it| it.call == Call::Migrate) {
-                    active.queue.push_front((view, Input::Want, None));
+                if !is_owned && active.waiters.iter().any(|waiter| waiter.call == Call::Migrate) {
+                    active.queue.push_front(QueuedInput { view, input: Input::Want, waiter: None });
                 } else if !active.machine.is_idle() {
-                    active.queue.push_front((view, Input::Poll, None));
+                    active.queue.push_front(QueuedInput { view, input: Input::Poll, waiter: None });
                 }
-                let hold = active.waiters.iter().filter_map(|it| it.hold).max().filter(|_| is_owned);
-                active.hold = hold
-                    .map(|it| (now + HOLD_MAX, (it == Hold::UntilChanged).then(|| current.value.clone())));
+                let hold = active.waiters.iter().filter_map(|waiter| waiter.hold).max().filter(|_| is_owned);
+                active.hold = hold.map(|hold| ActiveHold {
+                    until: now + HOLD_MAX,
+                    value: (hold == Hold::UntilChanged).then(|| current.value.clone()),
+                });
             }
-            for waiter in active.waiters.extract_if(.., |it| is_owned || it.call != Call::Migrate) {
+            for waiter in active.waiters.extract_if(.., |waiter| is_owned || waiter.call != Call::Migrate) {
                 let data = match waiter.call {
                     Call::Migrate => Vec::new(),
                     Call::Fetch => current.value.without_writer().to_vec(),
@@ -425,7 +459,11 @@ impl Records {
     fn restore(&self, key: &RecordKey, newest: u64, value: &mut Value) {
         let writer = value.bytes.first_chunk().filter(|_| value.is_in_progress());
         let writer = writer.map(|id| self.numbering.node(ServerId::from_bytes(*id).vnn).0);
-        if self.members.iter().any(|it| Some(it.node.0) == writer && it.joined_at <= newest >> CLOCK_BITS) {
+        if self
+            .members
+            .iter()
+            .any(|member| Some(member.node.0) == writer && member.joined_at <= newest >> CLOCK_BITS)
+        {
             return;
         }
         let backup = self.backups.get(key);
@@ -466,7 +504,8 @@ fn try_lock<'a>(tdb: &'a mut TdbFile, key: &'a [u8]) -> Result<Option<ChainLock<
 
 fn decode(stored: &[u8], pnn: u32) -> Option<Record<Value>> {
     let (header, _) = RecordHeader::split(stored)?;
-    let (flags, bytes) = (header.flags(), stored[frame::CTDB_HEADER_LEN..].to_vec());
+    let flags = header.flags();
+    let bytes = stored[frame::CTDB_HEADER_LEN..].to_vec();
     let role = match header.master() == Pnn(pnn) {
         false if flags.has(CtdbFlags::IS_READABLE) => Role::Reader,
         false => Role::Copy,

@@ -63,10 +63,16 @@ pub struct Server {
     records: Records,
     clients: clients::Clients,
     members: Members,
-    questions: BTreeMap<u64, (Vec<u64>, Question)>,
+    questions: BTreeMap<u64, PendingQuestion>,
     sidecar: sidecar::Sidecar,
     /// The transactions that wait for a chain lock before they are proposed.
-    sealed: Vec<(Caller, Transaction)>,
+    sealed: Vec<SealedTransaction>,
+}
+
+/// An encrypted transaction that has not been proposed yet.
+struct SealedTransaction {
+    caller: Caller,
+    transaction: Transaction,
 }
 
 /// The way into the event loop, and the ids that match an event to its connection or request.
@@ -122,7 +128,8 @@ impl Databases {
             };
             let path = directory.join(format!("{name}.{}", self.pnn));
             let own_flags = if is_persistent { flags.unmapped() } else { flags };
-            let (file, mut persistent) = (TdbFile::create(&self.libtdb, &path, own_flags)?, None);
+            let file = TdbFile::create(&self.libtdb, &path, own_flags)?;
+            let mut persistent = None;
             match is_persistent {
                 true => persistent = Some(Arc::new(Mutex::new(LocalCopy::new(file, path.clone())))),
                 false => records.attach(id, file),
@@ -138,11 +145,11 @@ impl Databases {
         if persistent::backed_up(database).is_some() {
             return Ok(());
         }
-        let file_len = self.attached[&database_id(database)].path.metadata().map_or(0, |it| it.len());
-        let needed = crate::space_for(file_len + rows.iter().map(|it| it.sealed.len() as u64).sum::<u64>());
+        let file_len = self.attached[&database_id(database)].path.metadata().map_or(0, |file| file.len());
+        let needed = crate::space_for(file_len + rows.iter().map(|row| row.sealed.len() as u64).sum::<u64>());
         for (node, resources) in members.resources_of_all(&self.paths) {
             ensure!(
-                resources.is_none_or(|it| it.free_bytes >= needed),
+                resources.is_none_or(|resources| resources.free_bytes >= needed),
                 "its transaction in {database} needs {} MiB of free space in [samba.clusterd] data_dir \
                  of node {node}",
                 needed >> 20
@@ -152,8 +159,8 @@ impl Databases {
     }
 
     fn warning(&self, members: &Members) -> Option<String> {
-        let files = self.attached.values().filter(|it| it.path.starts_with(&self.paths.data_dir));
-        let largest = files.filter_map(|it| Some(it.path.metadata().ok()?.len())).max();
+        let files = self.attached.values().filter(|database| database.path.starts_with(&self.paths.data_dir));
+        let largest = files.filter_map(|database| Some(database.path.metadata().ok()?.len())).max();
         let needed = crate::space_for(largest.unwrap_or(0) + USUAL_TRANSACTION_LEN);
         if members.resources(&self.paths).free_bytes < needed {
             let mib = needed.div_ceil(1 << 20);
@@ -161,7 +168,7 @@ impl Databases {
                 "changes of users and shares need {mib} MiB: make space in its [samba.clusterd] data_dir"
             ));
         }
-        let blocked = |it: &Database| it.writer.as_ref()?.warning(&it.name);
+        let blocked = |database: &Database| database.writer.as_ref()?.warning(&database.name);
         if let Some(warning) = self.attached.values().find_map(blocked) {
             return Some(warning);
         }
@@ -188,7 +195,7 @@ struct Database {
 impl Database {
     /// Whether another program has changed the file. One that is being written is checked next time.
     fn is_modified(&self) -> bool {
-        self.persistent.as_ref().is_some_and(|copy| copy.try_lock().is_ok_and(|it| it.is_modified()))
+        self.persistent.as_ref().is_some_and(|copy| copy.try_lock().is_ok_and(|copy| copy.is_modified()))
     }
 }
 
@@ -215,6 +222,12 @@ enum Question {
     Query(Caller),
     Mirror(u64),
     Traverse(Traversal, DatabaseId, BTreeMap<Vec<u8>, pb::RecordCopy>),
+}
+
+struct PendingQuestion {
+    /// The members that have not answered yet.
+    waiting: Vec<u64>,
+    question: Question,
 }
 
 enum Event {
@@ -265,7 +278,8 @@ impl Server {
             listen(&paths, &paths.samba_socket(), &events, Event::NewClient)?,
         ];
         let network = network().context("cannot listen for other members")?;
-        let ((jobs, queued), results) = (std::sync::mpsc::channel::<Job>(), events.sender.clone());
+        let (jobs, queued) = std::sync::mpsc::channel::<Job>();
+        let results = events.sender.clone();
         let work = move || {
             queued.iter().all(|job| results.blocking_send(job().unwrap_or_else(Event::Failed)).is_ok())
         };
@@ -293,7 +307,8 @@ impl Server {
     }
 
     async fn serve(mut self, mut inbox: mpsc::Receiver<Event>, mut network: Network) -> Result<Infallible> {
-        let (mut events, mut tick_at) = (Vec::new(), Instant::now());
+        let mut events = Vec::new();
+        let mut tick_at = Instant::now();
         let socket = self.databases.paths.samba_socket();
         let inode = || socket.metadata().ok().map(|file| file.ino());
         let own = inode().unwrap_or_default();
@@ -349,7 +364,7 @@ impl Server {
             Event::Updated(update, cluster, written) => self.on_updated(*update, cluster, written)?,
             Event::Decided(decision) => self.on_decided(decision)?,
             Event::Sealed(caller, Ok(sealed)) => match self.databases.check_space(&sealed, &self.members) {
-                Ok(()) => self.sealed.push((caller, sealed)),
+                Ok(()) => self.sealed.push(SealedTransaction { caller, transaction: sealed }),
                 Err(error) => self.clients.disconnect(&mut self.records, caller.client, &error.to_string()),
             },
             Event::Sealed(Caller { client, .. }, Err(error))
@@ -395,7 +410,8 @@ fn listen(
     events: &Events,
     event: fn(UnixStream) -> Event,
 ) -> Result<AbortOnDropHandle<()>> {
-    let (private, events) = (paths.volatile().join("new"), events.sender.clone());
+    let private = paths.volatile().join("new");
+    let events = events.sender.clone();
     let listener = UnixListener::bind(&private).and_then(|listener| {
         fs::set_permissions(&private, Permissions::from_mode(0o600))?;
         fs::rename(&private, path).map(|()| listener)

@@ -66,7 +66,8 @@ fn counted(databases: &Databases) -> Vec<Transferred> {
 /// If a file cannot be read, or its database has records and `replaces` is false: then nothing is changed.
 /// Also if a transaction fails.
 pub fn import(paths: &Paths, sources: &[PathBuf], replaces: bool) -> anyhow::Result<Vec<Transferred>> {
-    let (libtdb, mut databases) = (Tdb::load()?, read(sources)?);
+    let libtdb = Tdb::load()?;
+    let mut databases = read(sources)?;
     let imported = counted(&databases);
     if due_import::reason(paths).is_some() {
         return write_first_copy(&libtdb, paths, databases, replaces).map(|()| imported);
@@ -89,7 +90,8 @@ pub fn import(paths: &Paths, sources: &[PathBuf], replaces: bool) -> anyhow::Res
             "the cluster's {name} has records: --replace discards them"
         );
         // Only the last value of a key counts.
-        new.records.splice(..0, old.records.into_iter().map(|it| RawRecord { value: Vec::new(), ..it }));
+        new.records
+            .splice(..0, old.records.into_iter().map(|record| RawRecord { value: Vec::new(), ..record }));
         new.sequence = old.sequence;
     }
     for (name, contents) in databases {
@@ -111,7 +113,9 @@ pub fn check(sources: &[PathBuf]) -> anyhow::Result<Vec<Transferred>> {
 fn read(sources: &[PathBuf]) -> anyhow::Result<Databases> {
     /// What encryption and the replicated state add to a record, in bytes.
     const OVERHEAD: usize = 128;
-    let (libtdb, mut files, mut databases) = (Tdb::load()?, BTreeSet::new(), Databases::new());
+    let libtdb = Tdb::load()?;
+    let mut files = BTreeSet::new();
+    let mut databases = Databases::new();
     for source in sources {
         files.extend(files_in(source).with_context(|| format!("cannot read {}", source.display()))?);
     }
@@ -123,29 +127,30 @@ fn read(sources: &[PathBuf]) -> anyhow::Result<Databases> {
         let other = databases.insert(packet::check_name(&name)?.to_owned(), contents);
         ensure!(other.is_none(), "there are two files for {name}: name only one");
     }
-    let records = databases.values().flat_map(|it| &it.records);
-    let (len, max) = (
-        records.map(|it| (it.key.len() + it.value.len() + OVERHEAD) as u64).sum::<u64>(),
-        statedb::DATABASE_BYTES_MAX,
-    );
+    let records = databases.values().flat_map(|contents| &contents.records);
+    let len = records.map(|record| (record.key.len() + record.value.len() + OVERHEAD) as u64).sum::<u64>();
+    let max = statedb::DATABASE_BYTES_MAX;
     ensure!(len <= max, "the databases would take {} MiB, and may have {} MiB", len >> 20, max >> 20);
     Ok(databases)
 }
 
 /// The origin is a hash of the contents. So a node reports it if another one has imported anything else.
 fn write_first_copy(libtdb: &Tdb, paths: &Paths, new: Databases, replaces: bool) -> anyhow::Result<()> {
-    let (mut databases, mut hash) =
-        (persistent::read_current(libtdb, paths)?, digest::Context::new(&digest::SHA256));
-    let known = new.keys().find(|name| databases.contains_key(*name) && !replaces);
-    known
-        .map_or(Ok(()), |name| Err(anyhow::anyhow!("{name} was imported before: --replace discards that")))?;
+    let mut databases = persistent::read_current(libtdb, paths)?;
+    let mut hash = digest::Context::new(&digest::SHA256);
+    if let Some(name) = new.keys().find(|name| databases.contains_key(*name) && !replaces) {
+        anyhow::bail!("{name} was imported before: --replace discards that");
+    }
     databases.extend(new);
     databases.retain(|_, contents| !contents.records.is_empty());
     for (name, contents) in &mut databases {
         contents.sequence = 1;
         contents.records.sort_by(|one, other| one.key.cmp(&other.key));
         hash.update(name.as_bytes());
-        contents.records.iter().for_each(|it| hash.update(&packet::record(0, &it.key, &it.value)));
+        contents
+            .records
+            .iter()
+            .for_each(|record| hash.update(&packet::record(0, &record.key, &record.value)));
     }
     let origin: String = hash.finish().as_ref()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
     let directory = paths.data_dir.join(format!("{IMPORTED}{origin}.{:016x}", rand::random::<u64>()));
@@ -165,7 +170,7 @@ fn read_live(libtdb: &Tdb, clusterd: &mut Connection, name: &str) -> anyhow::Res
 /// Commits records, unless the database has changed since their sequence number.
 fn commit(clusterd: &mut Connection, name: &str, contents: Contents) -> Result<(), CtdbError> {
     let stored = Contents { sequence: contents.sequence + 1, ..contents }.stored();
-    let records = packet::list(stored.iter().map(|it| packet::record(0, &it.key, &it.value)));
+    let records = packet::list(stored.iter().map(|record| packet::record(0, &record.key, &record.value)));
     clusterd.commit(&packet::joined(&[packet::database_id(name)], &[&records]))
 }
 
@@ -175,8 +180,8 @@ fn commit(clusterd: &mut Connection, name: &str, contents: Contents) -> Result<(
 ///
 /// If a member lacks that key, or a transaction fails. The call may be repeated.
 pub fn rekey(paths: &Paths, key: &crate::Key) -> anyhow::Result<Vec<Transferred>> {
-    let (libtdb, mut clusterd) =
-        (Tdb::load()?, Connection::open(&paths.samba_socket(), TIMEOUT).context(NOT_SERVING)?);
+    let libtdb = Tdb::load()?;
+    let mut clusterd = Connection::open(&paths.samba_socket(), TIMEOUT).context(NOT_SERVING)?;
     std::thread::sleep(KEY_KNOWN_WITHIN);
     clusterd
         .change_key(&key.id())
@@ -220,8 +225,8 @@ pub fn has_joined(paths: &Paths) -> bool {
 /// The ids of the nodes whose `smbd` serves. None if `clusterd` does not answer within 2 s.
 #[must_use]
 pub fn serving_nodes(paths: &Paths) -> Vec<u64> {
-    let nodes =
-        Connection::open(&paths.samba_socket(), Duration::from_secs(2)).and_then(|mut it| it.node_map());
+    let nodes = Connection::open(&paths.samba_socket(), Duration::from_secs(2))
+        .and_then(|mut clusterd| clusterd.node_map());
     let numbering = Tdb::load().map(|libtdb| persistent::numbering(&libtdb, paths)).unwrap_or_default();
     let healthy = nodes.into_iter().flatten().filter(|node| node.is_healthy());
     healthy.map(|node| numbering.node(node.pnn.0).0).collect()

@@ -474,7 +474,8 @@ impl PageWriter {
 
     /// Adds a key to the filter. Idempotent.
     pub fn insert(&mut self, key: FilterKey<'_>) {
-        let (key, filter) = (key.encode(), self.mapping.filter());
+        let key = key.encode();
+        let filter = self.mapping.filter();
         if self.keys.insert(key) {
             for bit in key.bits(filter) {
                 *self.keys_of_bit.entry(bit).or_default() += 1;
@@ -485,7 +486,8 @@ impl PageWriter {
 
     /// Removes a key, if this writer has inserted it. A bit is cleared when its last key is removed.
     pub fn remove(&mut self, key: FilterKey<'_>) {
-        let (key, filter) = (key.encode(), self.mapping.filter());
+        let key = key.encode();
+        let filter = self.mapping.filter();
         if self.keys.remove(&key) {
             for bit in key.bits(filter) {
                 match self.keys_of_bit.remove(&bit) {
@@ -564,7 +566,8 @@ impl LeaseWriter {
     /// Lets `service` serve until `deadline_ns` on the clock of [`now_ns`]. Processes of any other instance
     /// exit when they next check the page.
     pub fn bind(&self, service: &BoundService, deadline_ns: u64) {
-        let (layout, tag) = (self.mapping.layout(), instance_tag(&service.instance));
+        let layout = self.mapping.layout();
+        let tag = instance_tag(&service.instance);
         if layout.instance_tag.load(Ordering::SeqCst) != tag {
             // Processes of the previous instance must not mistake the new deadline for theirs.
             self.unbind();
@@ -642,7 +645,7 @@ impl PageReader {
         let mut stat: libc::stat = unsafe { mem::zeroed() };
         // SAFETY: `path` is a C string and `stat` is writable.
         let found = unsafe { libc::stat(path.as_ptr(), &mut stat) } == 0;
-        found && (stat.st_dev, stat.st_ino) == self.mapping.file
+        found && stat.st_dev == self.mapping.device && stat.st_ino == self.mapping.inode
     }
 
     /// Until when this instance may serve, on the clock of [`now_ns`]. `None` if it may not.
@@ -780,7 +783,8 @@ impl PageReader {
     }
 
     fn may_have(&self, key: FilterKey<'_>) -> bool {
-        let (key, filter) = (key.encode(), self.mapping.filter());
+        let key = key.encode();
+        let filter = self.mapping.filter();
         key.bits(filter).iter().all(|bit| filter[bit / 64].load(Ordering::SeqCst) & (1 << (bit % 64)) != 0)
     }
 }
@@ -799,8 +803,8 @@ struct Mapping {
     layout: NonNull<PageLayout>,
     /// In bytes, with the filter.
     len: usize,
-    /// Device and inode.
-    file: (libc::dev_t, libc::ino_t),
+    device: libc::dev_t,
+    inode: libc::ino_t,
 }
 
 // SAFETY: the mapping belongs to the process and not to a thread, and all access to it is atomic.
@@ -882,7 +886,7 @@ impl Mapping {
             return Err(io::Error::last_os_error());
         }
         let layout = NonNull::new(address.cast::<PageLayout>()).ok_or(io::ErrorKind::InvalidData)?;
-        let mapping = Self { layout, len, file: (stat.st_dev, stat.st_ino) };
+        let mapping = Self { layout, len, device: stat.st_dev, inode: stat.st_ino };
         let header = mapping.layout();
         let sound = header.magic.load(Ordering::SeqCst) == MAGIC
             && header.layout_version.load(Ordering::SeqCst) == LAYOUT_VERSION
@@ -974,7 +978,8 @@ mod tests {
         let dir = TestDir::new();
         let lease = dir.writer().lease();
         let reader = dir.reader();
-        let (first, second) = ([1; 16], [2; 16]);
+        let first = [1; 16];
+        let second = [2; 16];
         lease.bind(&service(first), 77);
         assert_eq!((reader.serving_until(&first), reader.serving_until(&second)), (Some(77), None));
         lease.extend(99);
@@ -1011,8 +1016,10 @@ mod tests {
 
     #[test]
     fn a_used_up_budget_causes_few_false_positives_and_no_false_negative() {
-        let (dir, opens) = (TestDir::new(), 0..LIMITS.opens_max as u32);
-        let (mut writer, reader) = (dir.writer(), dir.reader());
+        let dir = TestDir::new();
+        let opens = 0..LIMITS.opens_max as u32;
+        let mut writer = dir.writer();
+        let reader = dir.reader();
         for number in opens.clone().chain(opens.clone()) {
             writer.insert(FilterKey::Open(number * NODE_SLOTS));
             writer.insert(FilterKey::RemoteOpen(number * NODE_SLOTS));

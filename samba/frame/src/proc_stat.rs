@@ -93,7 +93,8 @@ mod tests {
     fn a_process_that_is_reaped_while_it_is_asked_about_is_gone() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let asked = || File::open(format!("/proc/{}/stat", child.id()));
-        let (while_alive, until_after) = (asked(), asked());
+        let while_alive = asked();
+        let until_after = asked();
         assert!(!ProcStat::read(while_alive).unwrap().unwrap().has_ended);
 
         child.kill().unwrap();

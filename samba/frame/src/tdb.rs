@@ -106,7 +106,8 @@ impl DatabaseFile {
             return Some(Self { database, is_clustered: false });
         }
         let dot = file_name.iter().rposition(|byte| *byte == b'.')?;
-        let (name, number) = (file_name.get(..dot)?, file_name.get(dot + 1..)?);
+        let name = file_name.get(..dot)?;
+        let number = file_name.get(dot + 1..)?;
         if number.is_empty() || !number.iter().all(u8::is_ascii_digit) {
             return None;
         }

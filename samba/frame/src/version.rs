@@ -183,13 +183,14 @@ impl Release {
     /// `/` and its length if Samba shows one. The shim gets them from Samba's `ndr_print_*` functions.
     #[must_use]
     pub fn differences(&self, fields: &str) -> Vec<String> {
-        let (expected, found) = (structures(self.fields), structures(fields));
+        let expected = structures(self.fields);
+        let found = structures(fields);
         let mut names: Vec<_> = expected.iter().chain(&found).map(|(name, _)| *name).collect();
         names.sort_unstable();
         names.dedup();
         let difference = |name: &str| {
-            let [expected, found] =
-                [&expected, &found].map(|all| all.iter().find(|(it, _)| *it == name).map(|(_, it)| it));
+            let [expected, found] = [&expected, &found]
+                .map(|all| all.iter().find(|(structure, _)| *structure == name).map(|(_, fields)| fields));
             let what = match (expected, found) {
                 _ if expected == found => return None,
                 (Some(expected), Some(found)) => changed_fields(expected, found),

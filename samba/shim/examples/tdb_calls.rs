@@ -95,7 +95,8 @@ fn call(databases: &mut HashMap<String, *mut c_void>, words: &[&str]) -> Option<
             Some(ok_if(!context.is_null()))
         }
         ["store", name, key, value] => {
-            let (key, value) = (from_hex(key)?, from_hex(value)?);
+            let key = from_hex(key)?;
+            let value = from_hex(value)?;
             // SAFETY: an open database, and bytes that live during the call.
             let result = unsafe {
                 symbol::<Store>(c"tdb_store")?(database(name)?, data(&key), data(&value), TDB_REPLACE)
@@ -153,7 +154,8 @@ fn call(databases: &mut HashMap<String, *mut c_void>, words: &[&str]) -> Option<
         }
         ["block", milliseconds] => block(Duration::from_millis(milliseconds.parse().ok()?)),
         ["become", uid] => {
-            let (unchanged, uid) = (libc::uid_t::MAX, uid.parse::<libc::uid_t>().ok()?);
+            let unchanged = libc::uid_t::MAX;
+            let uid = uid.parse::<libc::uid_t>().ok()?;
             // SAFETY: takes no memory.
             Some(ok_if(unsafe { libc::syscall(libc::SYS_setresuid, unchanged, uid, unchanged) } == 0))
         }

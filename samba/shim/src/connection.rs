@@ -38,10 +38,10 @@ use frame::{FrameBuffer, Record, RecordKey, Reply, Request, TdbError};
 
 use crate::abi::syslog::Problem;
 use crate::abi::{databases, errno, keeping_errno, version};
-use crate::fence;
-use crate::fence::event::Event;
-use crate::fence::exclusive::Exclusive;
-use crate::fence::instance::{self, Process};
+use crate::self_fence;
+use crate::self_fence::event::Event;
+use crate::self_fence::exclusive::Exclusive;
+use crate::self_fence::instance::{self, Process};
 
 /// How long an unbound process waits for a reply. This is longer than the cluster needs to elect a leader and
 /// to declare a node down, and short enough that the client gets the refusal. Samba's own clients give up a
@@ -75,20 +75,20 @@ const HELLO_ID: u32 = 0;
 ///
 /// A [passive](fence::is_passive) process sends no request, and always gets `Proceed`.
 pub(crate) fn ask(request: &Request) -> Option<Reply> {
-    fence::child::adopt();
+    self_fence::child::adopt();
     if deferred::before_request(request) { Some(Reply::Proceed) } else { ask_now(request, Vec::new()) }
 }
 
 /// `expected` are records that the sidecar will probably need.
 fn ask_now(request: &Request, expected: Vec<Record>) -> Option<Reply> {
-    if !fence::is_passive() {
+    if !self_fence::is_passive() {
         let reply = ask_sidecar(request, expected);
         // The mode may have changed meanwhile.
-        if !fence::is_passive() {
+        if !self_fence::is_passive() {
             return reply;
         }
     }
-    fence::serves_passively();
+    self_fence::serves_passively();
     Some(Reply::Proceed)
 }
 
@@ -106,14 +106,14 @@ fn frame_of(request: &Request, records: Vec<Record>, request_id: u32) -> Option<
 fn ask_sidecar(request: &Request, expected: Vec<Record>) -> Option<Reply> {
     // `smbd` should be protected, but the run directory is unusable, so there is no sidecar to ask.
     instance::current()?;
-    if !fence::is_armed() {
-        Problem::NoFence.log_once();
+    if !self_fence::is_armed() {
+        Problem::NoSelfFence.log_once();
         return Some(Reply::Refuse { tdb_error: TdbError::Io });
     }
-    fence::check();
+    self_fence::check();
     let answer = reply_to(request, expected);
     // Check again: the reply is not valid if the lease has expired during the wait.
-    fence::check();
+    self_fence::check();
     answer
 }
 
@@ -127,11 +127,11 @@ fn reply_to(request: &Request, expected: Vec<Record>) -> Option<Reply> {
         let conversed = CONNECTION.with(|connection| connection.converse(request_id, &frame, &wait));
         let waits_on = match conversed {
             Ok(answer) => return Some(answer),
-            Err(Failure::Lost) if TIMED_OUT.load(Ordering::Relaxed) && !fence::is_bound() => false,
+            Err(Failure::Lost) if TIMED_OUT.load(Ordering::Relaxed) && !self_fence::is_bound() => false,
             Err(Failure::Lost) => wait.for_connection(connections).is_ok(),
             Err(Failure::TimedOut) => false,
         };
-        if fence::is_passive() {
+        if self_fence::is_passive() {
             return None;
         }
         if !waits_on {
@@ -150,7 +150,7 @@ fn reply_to(request: &Request, expected: Vec<Record>) -> Option<Reply> {
 /// blocked. In the main process, it reports the children that their timer has killed.
 pub(crate) fn keep_connected() {
     let Some(process) = instance::current() else { return };
-    if fence::is_without_service() {
+    if self_fence::is_without_service() {
         client::reset();
     }
     // If another thread uses the connection, that thread notices when it breaks.
@@ -158,10 +158,10 @@ pub(crate) fn keep_connected() {
         if connection.is_broken() {
             connection.disconnect();
         }
-        if connection.welcomed && process.main_pid == instance::pid() && !fence::is_passive() {
-            fence::kills::report(|pid| connection.send_timer_kill(pid));
+        if connection.welcomed && process.main_pid == instance::pid() && !self_fence::is_passive() {
+            self_fence::kills::report(|pid| connection.send_timer_kill(pid));
         }
-        let may_connect = fence::is_bound() || connection.refusal().is_none();
+        let may_connect = self_fence::is_bound() || connection.refusal().is_none();
         connection.fd < 0 && may_connect && connection.connect(process).is_ok()
     });
     if is_new == Some(true) {
@@ -207,7 +207,7 @@ static TIMED_OUT: AtomicBool = AtomicBool::new(false);
 
 static CONNECTION: Exclusive<Connection> = Exclusive::new(Connection {
     fd: -1,
-    file: (0, 0),
+    file: Inode { device: 0, number: 0 },
     welcomed: false,
     hello: Vec::new(),
     timer_kill: Vec::new(),
@@ -221,7 +221,7 @@ struct Connection {
     /// -1 without a connection.
     fd: c_int,
     /// Device and inode of the socket, to detect that `smbd` has reused the descriptor's number.
-    file: (libc::dev_t, libc::ino_t),
+    file: Inode,
     /// Whether the reply to Hello has been read.
     welcomed: bool,
     /// The Hello of this process, encoded in advance because the fence thread must not allocate memory.
@@ -232,7 +232,20 @@ struct Connection {
     request_id: u32,
     received: FrameBuffer,
     /// The error of the last refused hello, and its time.
-    refused: Option<(TdbError, u64)>,
+    refused: Option<RefusedHello>,
+}
+
+/// Identifies an open file independently of its descriptor.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Inode {
+    device: libc::dev_t,
+    number: libc::ino_t,
+}
+
+#[derive(Clone, Copy)]
+struct RefusedHello {
+    tdb_error: TdbError,
+    refused_at_ns: u64,
 }
 
 /// Why an exchange ended without a reply.
@@ -252,7 +265,7 @@ impl Connection {
 
     /// Sends a request and waits for the reply. Disconnects if the connection or the hello fails.
     fn converse(&mut self, request_id: u32, frame: &[u8], wait: &Wait) -> Result<Reply, Failure> {
-        if let Some(tdb_error) = self.refusal().filter(|_| !fence::is_bound()) {
+        if let Some(tdb_error) = self.refusal().filter(|_| !self_fence::is_bound()) {
             return Ok(Reply::Refuse { tdb_error });
         }
         let conversed = self.exchange(request_id, frame, wait);
@@ -290,12 +303,15 @@ impl Connection {
     fn end_hello(&mut self, reply: &Reply) -> Result<(), Failure> {
         match *reply {
             Reply::Welcome => {
-                (self.welcomed, self.refused) = (true, None);
+                self.welcomed = true;
+                self.refused = None;
                 TIMED_OUT.store(false, Ordering::Relaxed);
                 return Ok(());
             }
-            Reply::Stranger => fence::become_stranger(),
-            Reply::Refuse { tdb_error } => self.refused = Some((tdb_error, now_ns())),
+            Reply::Stranger => self_fence::become_stranger(),
+            Reply::Refuse { tdb_error } => {
+                self.refused = Some(RefusedHello { tdb_error, refused_at_ns: now_ns() })
+            }
             _ => {}
         }
         Err(Failure::Lost)
@@ -303,7 +319,7 @@ impl Connection {
 
     /// The error of the last hello, if it was refused recently.
     fn refusal(&self) -> Option<TdbError> {
-        let (tdb_error, refused_at_ns) = self.refused?;
+        let RefusedHello { tdb_error, refused_at_ns } = self.refused?;
         (now_ns().saturating_sub(refused_at_ns) < REFUSAL_BACKOFF_NS).then_some(tdb_error)
     }
 
@@ -337,7 +353,7 @@ impl Connection {
     fn connect(&mut self, process: &Process) -> Result<(), Failure> {
         process.regain_user();
         // The sidecar creates its page before it listens.
-        if !fence::follow_page(&process.page_path) {
+        if !self_fence::follow_page(&process.page_path) {
             return Err(Failure::Lost);
         }
         // SAFETY: takes no memory.
@@ -393,7 +409,7 @@ impl Connection {
         }
         if !self.welcomed {
             match self.hello_response() {
-                Some(Reply::Fence) if !fence::is_passive() => fence::end_process(),
+                Some(Reply::Fence) if !self_fence::is_passive() => self_fence::end_process(),
                 Some(reply) if self.end_hello(&reply).is_err() => return true,
                 _ => {}
             }
@@ -458,7 +474,7 @@ impl Connection {
             wait.check()?;
             if let Some(frame) = self.received.take_frame().map_err(|_| Failure::Lost)? {
                 match Reply::decode(&frame).map_err(|_| Failure::Lost)? {
-                    (_, Reply::Fence) if !fence::is_passive() => fence::end_process(),
+                    (_, Reply::Fence) if !self_fence::is_passive() => self_fence::end_process(),
                     (answered, reply) if answered == request_id => return Ok(reply),
                     _ => continue,
                 }
@@ -502,11 +518,11 @@ fn with_high_number(fd: c_int) -> c_int {
 }
 
 /// Device and inode of an open file.
-fn file_of(fd: c_int) -> Option<(libc::dev_t, libc::ino_t)> {
+fn file_of(fd: c_int) -> Option<Inode> {
     // SAFETY: all-zero bytes are a valid `stat`.
     let mut stat: libc::stat = unsafe { mem::zeroed() };
     // SAFETY: `stat` is writable; a descriptor that is not open is an error.
-    (unsafe { libc::fstat(fd, &mut stat) } == 0).then_some((stat.st_dev, stat.st_ino))
+    (unsafe { libc::fstat(fd, &mut stat) } == 0).then_some(Inode { device: stat.st_dev, number: stat.st_ino })
 }
 
 fn would_block_or_interrupted() -> bool {
@@ -526,8 +542,10 @@ impl Wait {
     /// Fails if the timeout has passed, or the process has become passive. Kills the process if the lease has
     /// expired.
     fn check(&self) -> Result<(), Failure> {
-        fence::check();
-        if fence::is_passive() || (!fence::is_bound() && now_ns() - self.began_ns >= UNBOUND_WAIT_MAX_NS) {
+        self_fence::check();
+        if self_fence::is_passive()
+            || (!self_fence::is_bound() && now_ns() - self.began_ns >= UNBOUND_WAIT_MAX_NS)
+        {
             return Err(Failure::TimedOut);
         }
         Ok(())
@@ -544,7 +562,7 @@ impl Wait {
     /// Wakes the fence thread, and waits up to [`RECONNECT_INTERVAL_NS`] for it to reconnect. `connections`
     /// is the number of connections that it had made before.
     fn for_connection(&self, connections: u32) -> Result<(), Failure> {
-        fence::wake_thread();
+        self_fence::wake_thread();
         CONNECTED.wait(connections, RECONNECT_INTERVAL_NS);
         self.check()
     }

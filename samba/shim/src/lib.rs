@@ -56,9 +56,9 @@
 
 mod abi;
 mod connection;
-mod fence;
 mod module;
 mod records;
+mod self_fence;
 
 /// The shared object that cargo built together with the running test or program.
 ///

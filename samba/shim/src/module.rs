@@ -73,7 +73,7 @@ pub(crate) use self::create_file::{
     NewOpen, deferrable, groups_of_new_open, has_changed_nothing, is_opening, new_open, sync_new_open_during,
     withhold_durability,
 };
-pub(crate) use self::files::{closes_only_open, may_postpone};
+pub(crate) use self::files::{Postponable, closes_only_open, may_postpone};
 pub(crate) use self::own_opens::own_opens;
 pub(crate) use self::persistent_locks::locks_are_read;
 pub(crate) use self::reclaim::{is_claiming, is_reclaim, note_claim};
@@ -82,7 +82,7 @@ use crate::abi::smbd;
 use crate::abi::syslog::Problem;
 use crate::abi::version;
 use crate::abi::vfs::Table;
-use crate::fence::{self, instance};
+use crate::self_fence::{self, instance};
 
 const NAME: &CStr = c"holdfast";
 
@@ -127,8 +127,8 @@ unsafe extern "C" fn lp_vfs_objects(share: c_int) -> *const *const c_char {
     let register =
         || version::known().zip(table()).is_some_and(|(version, table)| table.register(NAME, version));
     if !IS_REGISTERED.get_or_init(register) {
-        if fence::is_passive() {
-            fence::serves_passively();
+        if self_fence::is_passive() {
+            self_fence::serves_passively();
             // SAFETY: passed through.
             return unsafe { smbd::lp_vfs_objects(share) };
         }

@@ -19,9 +19,9 @@ use self::concern::TdbWrite;
 use crate::abi::libtdb::{self, Context, Data, Parser};
 use crate::abi::{databases, keeping_errno, version};
 use crate::connection::{chain_locks, deferred};
-use crate::fence::instance;
 use crate::module::own_opens;
-use crate::{connection, fence, module};
+use crate::self_fence::instance;
+use crate::{connection, module, self_fence};
 
 /// The number of hash chains of a new database if Samba specifies none. Samba uses the same number for
 /// `locking.tdb`.
@@ -82,7 +82,7 @@ fn begin() {
     chain_locks::begin();
     own_opens(|own| *own = Default::default());
     connection::begin();
-    fence::begin(connection::keep_connected);
+    self_fence::begin(connection::keep_connected);
 }
 
 /// Adopts a child. Samba calls this in each child that goes on as a part of `smbd`.
@@ -92,7 +92,7 @@ fn begin() {
 /// As for libtdb's function.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn tdb_reopen_all(parent_lives_long: c_int) -> c_int {
-    fence::child::adopt();
+    self_fence::child::adopt();
     // SAFETY: passed through.
     unsafe { libtdb::tdb_reopen_all(parent_lives_long) }
 }
@@ -302,7 +302,7 @@ unsafe extern "C" fn tdb_fetch(tdb: *mut Context, key: Data) -> Data {
 /// The fake record for an id that this node must not allocate. `None` during a reclaim, in which
 /// newer versions of Samba would check the owner of the fake record, and answer ACCESS_DENIED.
 fn in_use_record<'a>(key: &[u8], copy: &'a mut [u8; IN_USE_RECORD_MAX]) -> Option<&'a [u8]> {
-    concern::in_use_record(fence::page().filter(|_| !module::is_reclaim()), key, copy)
+    concern::in_use_record(self_fence::page().filter(|_| !module::is_reclaim()), key, copy)
 }
 
 /// A caller's parser, with a flag whether libtdb has called it.
@@ -330,7 +330,9 @@ unsafe extern "C" fn call_watched(key: Data, data: Data, watched: *mut c_void) -
 unsafe fn instead_of_store(tdb: *mut Context, key: Data, pieces: &[Data]) -> Option<c_int> {
     let file = databases::file_of(tdb)?;
     // SAFETY: promised by the caller.
-    let (key, pieces) = (unsafe { key.as_slice() }, pieces.iter().map(|piece| unsafe { piece.as_slice() }));
+    let key = unsafe { key.as_slice() };
+    // SAFETY: promised by the caller.
+    let pieces = pieces.iter().map(|piece| unsafe { piece.as_slice() });
     let header = pieces.clone().next().unwrap_or_default();
     let stored_len = pieces.clone().fold(0, |length: usize, piece| length.saturating_add(piece.len()));
     let copy_from = |mut left_out: usize| {
@@ -341,7 +343,8 @@ unsafe fn instead_of_store(tdb: *mut Context, key: Data, pieces: &[Data]) -> Opt
         }
         Some(copy)
     };
-    let (database, offset) = (file.database, file.value_offset(header));
+    let database = file.database;
+    let offset = file.value_offset(header);
     let result = match stored_len.saturating_sub(offset) {
         0 if file.is_clustered => instead_of_deleting(database, key),
         value_len => instead_of_storing(database, key, value_len, || copy_from(offset)),
@@ -354,8 +357,9 @@ unsafe fn instead_of_store(tdb: *mut Context, key: Data, pieces: &[Data]) -> Opt
 
 /// Sends a record's new value, which begins at `offset` in `new`, to the other nodes that use the record.
 fn mirror(database: Database, key: &[u8], new: Vec<u8>, offset: usize) -> Option<Reply> {
-    let prelude = fence::page()?.locking_prelude().filter(|_| database == Database::Locking);
-    let (old, value) = (databases::stored(database, key).ok()?.unwrap_or_default(), new.get(offset..)?);
+    let prelude = self_fence::page()?.locking_prelude().filter(|_| database == Database::Locking);
+    let old = databases::stored(database, key).ok()?.unwrap_or_default();
+    let value = new.get(offset..)?;
     if prelude.map_or(old == value, |prelude| concern::describes_same_opens(prelude, &old, value)) {
         return None;
     }
@@ -395,7 +399,7 @@ fn instead_of_storing(
 /// Whether a record may get this value now, and the sidecar learns of it later: see [`deferred`].
 fn is_postponed(database: Database, key: &[u8], value: impl FnOnce() -> Option<Vec<u8>>) -> bool {
     databases::set_refused(database, None);
-    let Some((open, file, is_set_info)) = module::may_postpone(database, key) else {
+    let Some(module::Postponable { open, file, is_set_info }) = module::may_postpone(database, key) else {
         return database == Database::Locking && keeping_errno(|| deferred::is_unchanged(key, value));
     };
     let changed = |value| Record { database, key: key.to_vec(), value: Some(value) };
@@ -414,7 +418,9 @@ fn instead_of_deleting(database: Database, key: &[u8]) -> Option<c_int> {
     if database == Database::Brlock && is_postponed(database, key, || Some(Vec::new())) {
         return None;
     }
-    open_of(database, key).into_iter().for_each(|open| own_opens(|own| own.remove(open)));
+    if let Some(open) = open_of(database, key) {
+        own_opens(|own| own.remove(open));
+    }
     instead_of(database, key, TdbWrite::Delete, |key| Some(Request::Delete { database, key }))
 }
 
@@ -434,7 +440,7 @@ unsafe fn refuses_read(tdb: *mut Context, key: Data) -> bool {
         keeping_errno(|| wait_for_late_writes(key));
     }
     let is_own = |open| own_opens(|own| own.contain(open));
-    if !concern::must_ask_before_read(fence::page(), file, key, is_own) || chain_locks::any() {
+    if !concern::must_ask_before_read(self_fence::page(), file, key, is_own) || chain_locks::any() {
         return false;
     }
     keeping_errno(|| {
@@ -461,7 +467,7 @@ unsafe fn refuses_read(tdb: *mut Context, key: Data) -> bool {
 /// Holds an open while a write of a killed process may still reach its file. Samba locks the share modes
 /// again when it has fetched them from another node, so this also sees that node's opens.
 fn wait_for_late_writes(key: &[u8]) -> Option<Reply> {
-    let page = fence::page().filter(|page| page.storage().has_late_writes)?;
+    let page = self_fence::page().filter(|page| page.storage().has_late_writes)?;
     let stored = databases::stored(Database::Locking, key).ok()?.unwrap_or_default();
     if concern::describes_same_opens(page.locking_prelude()?, &stored, &[]) && !page.must_ask_before_opens() {
         return None;
@@ -469,6 +475,8 @@ fn wait_for_late_writes(key: &[u8]) -> Option<Reply> {
     connection::ask(&Request::AwaitWrites { file: key.try_into().ok()? })
 }
 
+/// Asks the sidecar about a store or a delete, if it concerns the cluster. Returns `None` if the caller
+/// should call libtdb, or else the result to return to Samba.
 fn instead_of(
     database: Database,
     key: &[u8],
@@ -478,27 +486,20 @@ fn instead_of(
     const FAILED: c_int = -1;
     const DONE: c_int = 0;
 
-    fence::child::adopt();
+    self_fence::child::adopt();
     databases::set_refused(database, None);
     keeping_errno(|| deferred::before_change(database, key, module::closes_only_open));
-    if fence::is_passive() {
-        fence::serves_passively();
+    if self_fence::is_passive() {
+        self_fence::serves_passively();
         return None;
     }
-    if !concern::must_ask(fence::page(), database, key, change) || is_part_of_close(database, key) {
+    if !concern::must_ask(self_fence::page(), database, key, change) || is_part_of_close(database, key) {
         return None;
     }
     keeping_errno(|| {
         let reply = match copy_of(key).and_then(request).ok_or(TdbError::Oom).and_then(relevant_change) {
             Ok(Some(request @ Request::StoreOpen { open, intent: Intent::New, .. })) => {
-                let grant = || deferred::grant(open, request, records_of_new_open(), module::deferrable());
-                match module::sync_new_open_during(grant) {
-                    (Some(Reply::Proceed), Err(_)) => {
-                        connection::ask(&Request::Delete { database, key: key.to_vec() })
-                            .and(Some(Reply::NotDurable))
-                    }
-                    (reply, _) => reply,
-                }
+                protect_new_open(open, key, request)
             }
             Ok(Some(request)) => connection::ask(&request),
             Ok(None) => return None,
@@ -536,6 +537,18 @@ fn instead_of(
     })
 }
 
+/// Commits a new open while its file is synced. If the sync fails, the open is removed from the cluster
+/// again, and is granted without durability.
+fn protect_new_open(open: u32, key: &[u8], request: Request) -> Option<Reply> {
+    let grant = || deferred::grant(open, request, records_of_new_open(), module::deferrable());
+    let (reply, synced) = module::sync_new_open_during(grant);
+    if reply == Some(Reply::Proceed) && synced.is_err() {
+        connection::ask(&Request::Delete { database: Database::OpenGlobal, key: key.to_vec() })?;
+        return Some(Reply::NotDurable);
+    }
+    reply
+}
+
 /// Makes the current call of libtdb fail, if Samba has changed nothing for its request. Otherwise an error
 /// would tell the client that nothing has happened. So the process ends without a response, and its client
 /// reconnects. Samba would panic anyway if it could not store share modes or locks.
@@ -546,7 +559,7 @@ fn refuse(database: Database, error: TdbError) {
         Database::Locking | Database::Leases | Database::Brlock => false,
     };
     if !is_in_time {
-        fence::end_process();
+        self_fence::end_process();
     }
     databases::set_refused(database, Some(error));
 }
@@ -590,7 +603,7 @@ fn relevant_change(request: Request) -> Result<Option<Request>, TdbError> {
         Request::Delete { database, key } => (*database, key, [].as_slice()),
         _ => return Ok(Some(request)),
     };
-    let (Some(page), Some((_, file))) = (fence::page(), databases::context_of(database)) else {
+    let (Some(page), Some((_, file))) = (self_fence::page(), databases::context_of(database)) else {
         return Ok(Some(request));
     };
     match (database, page.locking_prelude(), page.lock_len()) {

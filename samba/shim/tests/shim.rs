@@ -29,7 +29,8 @@ fn main() -> std::process::ExitCode {
 #[test(Libtdb)]
 fn a_record_is_stored_only_after_proceed() {
     let rig = Rig::start();
-    let (mut program, mut observer) = (rig.program(), rig.observer());
+    let mut program = rig.program();
+    let mut observer = rig.observer();
     program.begin(&store(TRACKED, "00000001", "aabb"));
     rig.sidecar.welcome();
     let asked = rig.sidecar.next();
@@ -494,7 +495,8 @@ fn needed_records_are_the_real_ones() {
 #[test(Libtdb)]
 fn what_ctdb_puts_before_a_value_is_not_sent() {
     let (mut rig, mut program) = Rig::bound_clustered(LONG);
-    let (leases, key) = (clustered(Database::Leases), "11".repeat(32));
+    let leases = clustered(Database::Leases);
+    let key = "11".repeat(32);
     rig.sidecar.page.insert(FilterKey::Lease(&[0x11; 32]));
     let (header_begins, header_ends) = CTDB_HEADER.split_at(14);
     for pieces in [
@@ -551,7 +553,8 @@ fn needed_records_come_without_what_ctdb_puts_before_them() {
 fn the_record_of_an_open_that_others_may_have_is_locked_only_after_proceed() {
     let (mut rig, mut program) = Rig::bound_clustered(LONG);
     let open = clustered(OPEN);
-    let (lock, unlock) = (format!("lock {open} 00000007"), format!("unlock {open} 00000007"));
+    let lock = format!("lock {open} 00000007");
+    let unlock = format!("unlock {open} 00000007");
     assert_eq!((program.call(&lock), program.call(&unlock)), ("ok".into(), "ok".into()), "not there");
     rig.sidecar.page.insert(FilterKey::Open(7));
     rig.sidecar.page.insert(FilterKey::RemoteOpen(7));
@@ -615,7 +618,8 @@ fn a_process_asks_before_it_locks_the_record_of_an_open_that_another_one_has_mad
 #[test(Libtdb)]
 fn no_look_is_requested_under_a_lock() {
     let (mut rig, mut program) = Rig::bound_clustered(LONG);
-    let (open, locking) = (clustered(OPEN), clustered(Database::Locking));
+    let open = clustered(OPEN);
+    let locking = clustered(Database::Locking);
     rig.sidecar.page.insert(FilterKey::RemoteOpen(7));
     assert_eq!(program.call(&format!("lock {locking} {FILE_ID}")), "ok");
     assert_eq!(program.call(&format!("lock {open} 00000007")), "ok", "not asked");

@@ -49,7 +49,8 @@ impl NodeStatus {
         let mut fields = Fields { rest: data, packet: "the node map" };
         let count = fields.u32("count")?;
         let node = |_| {
-            let (pnn, flags) = (Pnn(fields.u32("pnn")?), fields.u32("flags")?);
+            let pnn = Pnn(fields.u32("pnn")?);
+            let flags = fields.u32("flags")?;
             let address = address(&fields.take::<{ Self::ADDRESS_LEN }>("address")?);
             Ok(Self { pnn, address, flags })
         };

@@ -121,7 +121,8 @@ impl Request<'_> {
                 const IMMEDIATE_MIGRATION: u32 = 1;
                 let flags = if *call == Call::Migrate { IMMEDIATE_MIGRATION } else { 0 };
                 let hop_count = 0;
-                let (key_length, data_length) = (length_of(key)?, 0);
+                let key_length = length_of(key)?;
+                let data_length = 0;
                 for field in [flags, database.0, *call as u32, hop_count, key_length, data_length] {
                     bytes.extend(field.to_ne_bytes());
                 }

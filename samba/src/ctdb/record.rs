@@ -37,7 +37,8 @@ impl RecordHeader {
     /// record). Returns `None` if there is no header.
     #[must_use]
     pub fn split(stored: &[u8]) -> Option<(Self, Option<&[u8]>)> {
-        let (header, value) = (stored.first_chunk()?, stored.get(CtdbFlags::of(stored).value_offset()..)?);
+        let header = stored.first_chunk()?;
+        let value = stored.get(CtdbFlags::of(stored).value_offset()..)?;
         Some((Self(*header), Some(value).filter(|value| !value.is_empty())))
     }
 

@@ -45,7 +45,8 @@ impl Orphan<'_> {
 
     /// The keys of all records of the orphan.
     fn records(&self) -> impl Iterator<Item = (Table, Vec<u8>)> {
-        let (own, file) = (open_global_key(self.id()), file_key(self.image.file()));
+        let own = open_global_key(self.id());
+        let file = file_key(self.image.file());
         let lease = self.image.lease_record_key().map(|key| (Table::Leases, key.to_vec()));
         let others = [(Table::OpenGlobal, own.to_vec()), (Table::Locking, file.to_vec())];
         others.into_iter().chain([(Table::Brlock, file.to_vec())]).chain(lease)
@@ -76,9 +77,11 @@ impl LocalDatabases {
         let mut results: Vec<_> = orphans.iter().map(|_| Err(PlaceError::NotTried)).collect();
         self.leases.clear();
         // Positions in `order`: how many orphans have been tried, and how many have been prefetched.
-        let (mut tried, mut fetched) = (0, 0);
+        let mut tried = 0;
+        let mut fetched = 0;
         for places in order.chunk_by(|one, next| file(*one) == file(*next)) {
-            let (end, mut has_failed) = (tried + places.len(), false);
+            let end = tried + places.len();
+            let mut has_failed = false;
             for part in places.chunks(PLACED_AT_ONCE) {
                 if tried + part.len() > fetched {
                     fetched = (tried + PLACED_AT_ONCE).min(order.len());
@@ -136,7 +139,8 @@ impl LocalDatabases {
 
     /// Reads which records of an orphan already exist. Returns `None` if the orphan is placed already.
     fn unplaced<'a>(&mut self, orphan: &'a Orphan<'a>) -> Result<Option<Unplaced<'a>>, PlaceError> {
-        let (id, image) = (orphan.id(), orphan.image);
+        let id = orphan.id();
+        let image = orphan.image;
         if !(self.is_known)(id) {
             return Err(PlaceError::Ended { id });
         }
@@ -165,7 +169,9 @@ impl LocalDatabases {
         Unplaced { orphan, traces, is_there }: &Unplaced<'_>,
         shared: &Result<BTreeSet<DurableFileId>, PlaceError>,
     ) -> Result<(), PlaceError> {
-        let (layout, id, file) = (self.layout, orphan.id(), orphan.image.file());
+        let layout = self.layout;
+        let id = orphan.id();
+        let file = orphan.image.file();
         let contradicted = shared.as_ref().map_err(Clone::clone)?;
         let placed = if contradicted.contains(&id) {
             Err(PlaceError::Contradicted { id })
@@ -207,7 +213,8 @@ impl LocalDatabases {
         file: FileKey,
         unplaced: &[&Unplaced<'_>],
     ) -> Result<BTreeSet<DurableFileId>, PlaceError> {
-        let (layout, key) = (self.layout, file_key(file));
+        let layout = self.layout;
+        let key = file_key(file);
         let before = FileRecords {
             locking: self.store.fetch(Table::Locking, &key)?,
             brlock: self.store.fetch(Table::Brlock, &key)?,
@@ -225,7 +232,8 @@ impl LocalDatabases {
         let with_placed = with_placed.map(|locks| BrlockEntry::encode_all(layout, &locks));
         self.replace(Table::Brlock, file, before.brlock.as_deref(), with_placed)?;
 
-        let (is_known, can_revert) = (Arc::clone(&self.is_known), self.store.can_revert());
+        let is_known = Arc::clone(&self.is_known);
+        let can_revert = self.store.can_revert();
         let share_modes = self.decide(|is_alive| {
             let mut record = locking_record(layout, before.locking.as_deref(), is_alive)?.unwrap_or_default();
             if can_revert {

@@ -147,7 +147,8 @@ pub fn has_contradicting_lock(
 ) -> bool {
     let caches_data = Caching { entry: image.entry(), state: image.caching() }.has_data();
     let own = image.byte_range_locks();
-    let (all, exclusive) = (Ranges::of(own.iter()), Ranges::of(own.iter().filter(|lock| lock.exclusive)));
+    let all = Ranges::of(own.iter());
+    let exclusive = Ranges::of(own.iter().filter(|lock| lock.exclusive));
     let under_lease = LazyCell::new(|| holders_under_lease_of(record, image));
     let of_one_open =
         locks.chunk_by(|one, next| (one.server_id, one.smblctx) == (next.server_id, next.smblctx));
@@ -171,7 +172,8 @@ fn holders_under_lease_of(
     record: &LockingRecord,
     image: &OpenImage,
 ) -> HashMap<(ServerId, Option<u64>), bool> {
-    let (lease, mut holders) = (image.entry().lease(), HashMap::new());
+    let lease = image.entry().lease();
+    let mut holders = HashMap::new();
     for entry in record.entries() {
         *holders.entry(holder(entry.server_id, entry.share_file_id)).or_insert(true) &=
             lease.is_some() && entry.lease() == lease;

@@ -79,7 +79,8 @@ impl ClusterStore {
 
     /// The record's value. `None` if this node is not its master, `Some(None)` if the record is empty.
     fn fetch_here(&mut self, table: Table, key: &[u8]) -> Result<Option<Option<Vec<u8>>>, LibtdbError> {
-        let (stored, here) = (self.file(table).fetch(key)?, self.connection.pnn());
+        let stored = self.file(table).fetch(key)?;
+        let here = self.connection.pnn();
         let split = stored.as_deref().and_then(RecordHeader::split);
         Ok(split.filter(|(header, _)| header.master() == here).map(|(_, value)| value.map(<[u8]>::to_vec)))
     }
@@ -92,7 +93,8 @@ impl ClusterStore {
         deadline: Instant,
         decide: &mut Decide<'_>,
     ) -> Result<bool, StoreError> {
-        let (connection, (id, file)) = (&mut self.connection, &mut self.databases[table as usize]);
+        let connection = &mut self.connection;
+        let (id, file) = &mut self.databases[table as usize];
         let mut record = match file.lock_chain(key, deadline.saturating_duration_since(Instant::now())) {
             // The lock may have timed out because of a recovery, which locks all records at once.
             Err(LibtdbError::ChainLockTimeout { .. }) if connection.is_recovering()? => {
@@ -127,7 +129,8 @@ impl ClusterStore {
 impl RecordStore for ClusterStore {
     /// If another node has the record, it or a copy comes here.
     fn fetch(&mut self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
-        let (id, deadline) = (self.id(table), self.deadline());
+        let id = self.id(table);
+        let deadline = self.deadline();
         match self.fetch_here(table, key)? {
             Some(value) => Ok(value),
             None => Ok(self.connection.fetch(id, key, deadline)?),
@@ -147,7 +150,8 @@ impl RecordStore for ClusterStore {
 
     /// Migrates the record to this node first. `decide` must not block.
     fn edit(&mut self, table: Table, key: &[u8], decide: &mut Decide<'_>) -> Result<(), StoreError> {
-        let (id, deadline) = (self.id(table), self.deadline());
+        let id = self.id(table);
+        let deadline = self.deadline();
         while !self.edit_here(table, key, deadline, decide)? {
             if Instant::now() >= deadline {
                 return Err(CtdbError::Elsewhere { name: table.name().to_owned() }.into());

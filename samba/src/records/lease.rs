@@ -49,11 +49,10 @@ impl LeaseRecord {
         } else if self.current_state == LeaseState(LeaseState::READ) {
             Self { current_state: LeaseState::NONE, epoch: next, ..self.clone() }
         } else {
-            let (requested, required) = (break_to, break_to);
             Self {
                 breaking: true,
-                breaking_to_requested: requested,
-                breaking_to_required: required,
+                breaking_to_requested: break_to,
+                breaking_to_required: break_to,
                 epoch: next,
                 ..self.clone()
             }

@@ -166,7 +166,8 @@ impl<'a> Ndr<'a> {
 
     /// Zeros up to the next multiple of `alignment`, which is at most 8.
     pub(super) fn align(&mut self, field: Field, alignment: usize) -> Result {
-        let (position, offset) = (self.position, self.position - self.blob.start);
+        let position = self.position;
+        let offset = self.position - self.blob.start;
         if offset.is_multiple_of(alignment) {
             return Ok(());
         }
@@ -225,7 +226,8 @@ impl<'a> Ndr<'a> {
 
     /// A unique pointer that is never null in this layout.
     pub(super) fn pointer_to_some(&mut self, field: Field) -> Result {
-        let (position, mut is_some) = (self.position, true);
+        let position = self.position;
+        let mut is_some = true;
         self.pointer(field, &mut is_some)?;
         self.check(is_some, position, field, Problem::unexpected(0_u32, "a pointer"))
     }
@@ -335,7 +337,8 @@ impl<'a> Ndr<'a> {
         first: T,
         describe: impl FnOnce(&mut Self, &mut T) -> Result,
     ) -> Result {
-        let (position, mut second) = (self.position, first);
+        let position = self.position;
+        let mut second = first;
         describe(self, &mut second)?;
         self.check(second == first, position, field, Problem::SecondPass)
     }

@@ -366,7 +366,8 @@ fn image_is_converted_to_every_other_layout() {
             let image = Situation::load(from, name).image();
             let turned = image.in_layout(to).unwrap();
             assert_eq!(turned.layout(), to);
-            let (before, after) = (image.describe(share()), turned.describe(share()));
+            let before = image.describe(share());
+            let after = turned.describe(share());
             assert_eq!(after.image[..], turned.encode()[..]);
             // Only the newest version records whether the file existed. A reclaim does not need that.
             let expected =
@@ -457,7 +458,8 @@ fn image_of_a_file_with_a_reused_inode_ignores_the_deleted_file() {
     for layout in Layout::ALL {
         let situation = Situation::load(layout, "rwh_v2_locks");
         let before = situation.image();
-        let (path, own_hash) = (before.path(), before.entry().name_hash);
+        let path = before.path();
+        let own_hash = before.entry().name_hash;
         let name_hash = |service_path: &str, name: &str| {
             assert_eq!(service_path, before.cookie().service_path);
             match name {

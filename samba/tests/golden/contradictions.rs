@@ -196,7 +196,8 @@ fn nothing_contradicts_an_orphan_that_is_in_the_record() {
 fn only_a_mark_for_deletion_of_its_own_name_contradicts() {
     for layout in Layout::ALL {
         let image = leased_orphan(layout, RH, READS);
-        let (own_name, traces) = (image.entry().name_hash, Traces::of_orphan(&image, None, is_alive));
+        let own_name = image.entry().name_hash;
+        let traces = Traces::of_orphan(&image, None, is_alive);
         for (name, contradicts) in [(own_name, true), (own_name ^ 1, false)] {
             let mut record = record_of(&image, &[other(&image, STAT)]);
             share_modes_of(&mut record).data.as_mut().unwrap().delete_tokens.marks.push(delete_mark(name));

@@ -59,10 +59,12 @@ fn orphan_looks_as_smbd_leaves_an_open_after_a_clean_loss() {
             assert_eq!(placed, expected, "{name}");
 
             let placed = placed_alone(&image);
-            let (placed, expected) = (placed.share_modes().unwrap(), lost.locking());
+            let placed = placed.share_modes().unwrap();
+            let expected = lost.locking();
             let expected = expected.share_modes().unwrap();
             assert_eq!(placed.entries, expected.entries, "{name}");
-            let (placed, expected) = (placed.data.as_ref().unwrap(), expected.data.as_ref().unwrap());
+            let placed = placed.data.as_ref().unwrap();
+            let expected = expected.data.as_ref().unwrap();
             assert_eq!((placed.flags, &placed.base_name), (expected.flags, &expected.base_name), "{name}");
 
             let placed = stored(place_byte_range_locks(&[], &image, none(&image)));
@@ -329,7 +331,8 @@ fn remains_of_a_dead_process_are_replaced() {
 fn an_older_copy_of_the_share_modes_gets_the_write_time_that_the_client_has_set() {
     let layout = Layout::V4_17;
     let situation = Situation::load(layout, "batch_v2");
-    let (mut image, mut older) = (situation.image(), LockingRecord::decode(layout, &[]).unwrap());
+    let mut image = situation.image();
+    let mut older = LockingRecord::decode(layout, &[]).unwrap();
     assert_eq!(place_entry(&mut older, &image, none(&image)), Ok(true));
     // It may also have an entry that looks connected, of a deleted file with the same inode.
     let mut stale = image.entry().clone();

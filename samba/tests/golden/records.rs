@@ -172,7 +172,9 @@ fn layouts_do_not_decode_each_others_opens() {
     for layout in Layout::ALL {
         let situation = Situation::load(layout, "rwh_v2_locks");
         for other in Layout::ALL {
-            let form = |it: Layout| (it.open_has_db_rec, it.open_has_create_action, it.has_version_1);
+            let form = |layout: Layout| {
+                (layout.open_has_db_rec, layout.open_has_create_action, layout.has_version_1)
+            };
             let is_same = form(other) == form(layout);
             let decoded = OpenGlobal::decode(other, situation.value(Database::OpenGlobal));
             assert_eq!(decoded.is_ok(), is_same, "{layout} by {other}");

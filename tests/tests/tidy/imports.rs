@@ -10,7 +10,7 @@ use crate::{LAYERS as CRATES, files, is_comment};
 /// The top-level modules of a crate that are layers, from the top.
 const LAYERS: [(&str, &[&str]); 2] = [
     ("node/smbd", &["service", "checks", "lifecycle", "opens", "process", "setup", "history"]),
-    ("samba/shim", &["records", "module", "connection", "fence", "abi"]),
+    ("samba/shim", &["records", "module", "connection", "self_fence", "abi"]),
 ];
 
 /// A path from the root of a crate.

@@ -53,7 +53,8 @@ impl Client {
         records: &mut Records,
         databases: &Databases,
     ) -> anyhow::Result<()> {
-        let [locking, brlock] = [Database::Locking, Database::Brlock].map(|it| database_id(it.file_name()));
+        let [locking, brlock] =
+            [Database::Locking, Database::Brlock].map(|database| database_id(database.file_name()));
         if waiter.call != Call::Migrate {
             // Each READ and WRITE reads the locks. Those of persistent handles need an owner to restore them.
             let has_backups = databases.attached.contains_key(&database_id("brlock_persistent.tdb"));
@@ -61,7 +62,8 @@ impl Client {
             return Ok(records.input(key, input, Some(waiter))?);
         }
         // A record that is new here is rarely wanted elsewhere. If it is, the next call holds it.
-        let (is_new, locks) = (!records.has(&key), (brlock, key.1.clone()));
+        let is_new = !records.has(&key);
+        let locks = (brlock, key.1.clone());
         waiter.hold = (!is_new).then_some(Hold::UntilChanged);
         self.held.extend(waiter.hold.map(|_| key.clone()));
         let needs_locks = is_new || self.locks.as_ref() == Some(&locks);
@@ -85,7 +87,12 @@ pub(super) struct Clients {
     /// Pairs of a srvid and a client that has registered it.
     registered: BTreeSet<(u64, u64)>,
     /// The connections that wait for this process to join, and since when.
-    pub(super) early: VecDeque<(Instant, UnixStream)>,
+    pub(super) early: VecDeque<EarlyClient>,
+}
+
+pub(super) struct EarlyClient {
+    connected_at: Instant,
+    pub(super) stream: UnixStream,
 }
 
 impl Clients {
@@ -101,11 +108,20 @@ impl Clients {
         }
         let is_command = command.is_some();
         if !is_serving && !is_command {
-            return self.early.push_back((Instant::now(), stream));
+            return self.early.push_back(EarlyClient { connected_at: Instant::now(), stream });
         }
-        let (connection, pid) = (events.connection(stream, Event::Client), pid.cast_unsigned());
-        let (srvids, held, unanswered, waited) = Default::default();
-        let client = Client { connection, pid, srvids, is_command, held, locks: None, unanswered, waited };
+        let connection = events.connection(stream, Event::Client);
+        let pid = pid.cast_unsigned();
+        let client = Client {
+            connection,
+            pid,
+            srvids: BTreeSet::new(),
+            is_command,
+            held: Vec::new(),
+            locks: None,
+            unanswered: 0,
+            waited: Duration::ZERO,
+        };
         self.connected.insert(client.connection.id, client);
     }
 
@@ -125,7 +141,9 @@ impl Clients {
 
     /// Refuses the connections that have waited this long for this process to join.
     pub(super) fn refuse_early(&mut self, waited: Duration, reason: &str) {
-        while let Some((_, stream)) = self.early.pop_front_if(|(since, _)| since.elapsed() >= waited) {
+        while let Some(EarlyClient { stream, .. }) =
+            self.early.pop_front_if(|early| early.connected_at.elapsed() >= waited)
+        {
             tokio::spawn(refusal::close(stream, format!("Samba cannot start: {reason}")));
         }
     }
@@ -151,7 +169,8 @@ impl Clients {
     /// Sends the packet that completes a request.
     pub(super) fn respond(&mut self, client: u64, packet: Vec<u8>) {
         let Some(client) = self.connected.get_mut(&client) else { return };
-        (client.unanswered, client.waited) = (client.unanswered.saturating_sub(1), Duration::ZERO);
+        client.unanswered = client.unanswered.saturating_sub(1);
+        client.waited = Duration::ZERO;
         client.connection.send(packet);
     }
 
@@ -271,8 +290,11 @@ impl Server {
             return self.clients.respond(caller.client, reply);
         }
         // Release 0.1.0 exits at a message that it does not know.
-        let is_known =
-            self.members.resources_of_all(&self.databases.paths).iter().all(|(_, it)| it.is_some());
+        let is_known = self
+            .members
+            .resources_of_all(&self.databases.paths)
+            .iter()
+            .all(|(_, resources)| resources.is_some());
         let members = if is_known { self.members.at(destination) } else { Vec::new() };
         self.ask(members, message(Kind::Query(packet.to_vec())), Question::Query(caller));
     }
@@ -282,7 +304,9 @@ impl Server {
         // Samba expects the reply before the records.
         self.clients.reply(caller, Some(&[]));
         self.clients.connected.entry(caller.client).and_modify(|client| client.unanswered += 1);
-        if let Some(copy) = self.databases.attached.get(&database).and_then(|it| it.persistent.clone()) {
+        if let Some(copy) =
+            self.databases.attached.get(&database).and_then(|attached| attached.persistent.clone())
+        {
             return self.databases.run(move || {
                 let records = copy.lock().unwrap_or_else(PoisonError::into_inner).file.records();
                 Ok(Event::Traversed(to, records.map_err(Into::into)))

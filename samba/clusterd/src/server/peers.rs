@@ -19,7 +19,7 @@ use statedb::{DatabaseCluster, DatabaseMember, Instance, Millis, NodeId};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
-use super::{Event, Events, Question, Server, TICK, sidecar};
+use super::{Event, Events, PendingQuestion, Question, Server, TICK, sidecar};
 use crate::connection::{Connection, Frames, Stream};
 use crate::handshake::{Identity, Network};
 use crate::link::Link;
@@ -64,8 +64,15 @@ pub(super) struct Members {
 
 impl Members {
     pub(super) fn new(identity: Identity, key_file: PathBuf) -> Self {
-        let (cluster, addresses, peers, loopback) = Default::default();
-        Self { identity, key_file, lacks_key: false, cluster, addresses, peers, loopback }
+        Self {
+            identity,
+            key_file,
+            lacks_key: false,
+            cluster: DatabaseCluster::default(),
+            addresses: BTreeMap::new(),
+            peers: BTreeMap::new(),
+            loopback: VecDeque::new(),
+        }
     }
 
     /// Samba's number of this node.
@@ -75,8 +82,8 @@ impl Members {
 
     pub(super) fn resources(&self, paths: &Paths) -> pb::Resources {
         // A file system without a size has no limit.
-        let space = rustix::fs::statvfs(&paths.data_dir).ok().filter(|it| it.f_blocks != 0);
-        let free_bytes = space.map_or(u64::MAX, |it| it.f_bavail.saturating_mul(it.f_frsize));
+        let space = rustix::fs::statvfs(&paths.data_dir).ok().filter(|space| space.f_blocks != 0);
+        let free_bytes = space.map_or(u64::MAX, |space| space.f_bavail.saturating_mul(space.f_frsize));
         pb::Resources { free_bytes, newest_key_id: self.identity.key.ids().pop().unwrap_or_default() }
     }
 
@@ -97,7 +104,12 @@ impl Members {
             CURRENT_NODE => node == self.identity.node.0,
             other => other > CURRENT_NODE || node == self.identity.numbering.node(other).0,
         };
-        self.cluster.members.iter().filter(|it| is_meant(it.node.0)).map(|it| it.joined_at).collect()
+        self.cluster
+            .members
+            .iter()
+            .filter(|member| is_meant(member.node.0))
+            .map(|member| member.joined_at)
+            .collect()
     }
 
     fn others(&self) -> impl Iterator<Item = (&DatabaseMember, &Peer)> {
@@ -136,10 +148,12 @@ impl Members {
 
     pub(super) fn tick(&mut self, network: &Network, events: &Events) {
         // The newer member connects.
-        let older = self.cluster.members.iter().take_while(|it| it.instance != self.identity.instance);
+        let older =
+            self.cluster.members.iter().take_while(|member| member.instance != self.identity.instance);
         for DatabaseMember { node, instance, .. } in older {
-            let is_idle =
-                |it: &Peer| it.connection.is_none() && it.dialing.as_ref().is_none_or(|it| it.is_finished());
+            let is_idle = |peer: &Peer| {
+                peer.connection.is_none() && peer.dialing.as_ref().is_none_or(|task| task.is_finished())
+            };
             let address = self.addresses.get(&node.0);
             if let Some(address) = address.filter(|_| self.peers.get(instance).is_some_and(is_idle)) {
                 let dial =
@@ -166,7 +180,8 @@ impl Members {
         node: Option<NodeId>,
         dialed: Option<Instance>,
     ) -> impl Future<Output = ()> + use<F> {
-        let (identity, events) = (self.identity.clone(), events.sender.clone());
+        let identity = self.identity.clone();
+        let events = events.sender.clone();
         async move {
             match identity.greet(stream, node, dialed).await {
                 Ok((instance, frames)) => drop(events.send(Event::NewPeer(instance, Box::new(frames))).await),
@@ -183,7 +198,8 @@ impl Members {
     }
 
     pub(super) fn on_frame(&mut self, connection: u64, frame: Option<BytesMut>) {
-        let is_sender = |peer: &&mut Peer| peer.connection.as_ref().is_some_and(|it| it.id == connection);
+        let is_sender =
+            |peer: &&mut Peer| peer.connection.as_ref().is_some_and(|current| current.id == connection);
         let Some(peer) = self.peers.values_mut().find(is_sender) else { return };
         let revision = peer.link.revision;
         let mut batch = frame.and_then(|frame| pb::Batch::decode(frame).ok());
@@ -258,7 +274,8 @@ impl Server {
                 self.on_output(output);
             }
             let Some((sender, message)) = self.members.next_message() else { break };
-            if let Some(sender) = self.members.cluster.members.iter().find(|it| it.instance == sender) {
+            if let Some(sender) = self.members.cluster.members.iter().find(|member| member.instance == sender)
+            {
                 self.on_message(*sender, message)?;
             }
         }
@@ -271,7 +288,7 @@ impl Server {
     pub(super) fn ask(&mut self, members: Vec<MemberId>, request: PeerMessage, question: Question) {
         let id = self.events.next_id();
         members.iter().for_each(|member| self.members.send(*member, PeerMessage { id, ..request.clone() }));
-        self.questions.insert(id, (members, question));
+        self.questions.insert(id, PendingQuestion { waiting: members, question });
         self.on_answer(None, id, false);
     }
 
@@ -307,7 +324,9 @@ impl Server {
             }
             Some(Kind::Traverse(_)) => self.records.scan(database, Purpose::Traverse(from, id)),
             Some(Kind::Copies(pb::Copies { copies })) => {
-                let Some((_, Question::Traverse(.., newest))) = self.questions.get_mut(&id) else {
+                let Some(PendingQuestion { question: Question::Traverse(.., newest), .. }) =
+                    self.questions.get_mut(&id)
+                else {
                     return Ok(());
                 };
                 for mut copy in copies {
@@ -327,7 +346,9 @@ impl Server {
                 self.members.answer(from, id, reply);
             }
             Some(Kind::Reply(packet)) => {
-                if let Some((_, Question::Query(caller))) = self.questions.remove(&id) {
+                if let Some(PendingQuestion { question: Question::Query(caller), .. }) =
+                    self.questions.remove(&id)
+                {
                     self.clients.respond(caller.client, packet);
                 }
             }
@@ -338,13 +359,15 @@ impl Server {
     }
 
     fn on_answer(&mut self, from: Option<MemberId>, id: u64, answer: bool) {
-        let Some((mut waiting, mut question)) = self.questions.remove(&id) else { return };
+        let Some(PendingQuestion { mut waiting, mut question }) = self.questions.remove(&id) else { return };
         waiting.retain(|member| Some(*member) != from);
         if let Question::Exists(_, exists) = &mut question {
             *exists |= answer;
         }
         match question {
-            _ if !waiting.is_empty() => drop(self.questions.insert(id, (waiting, question))),
+            _ if !waiting.is_empty() => {
+                drop(self.questions.insert(id, PendingQuestion { waiting, question }))
+            }
             Question::Exists(caller, exists) => self.clients.reply(caller, exists.then_some(&[])),
             Question::Query(caller) => self.clients.reply(caller, None),
             Question::Mirror(id) => self.sidecar.tell(ToSidecar::Mirrored(id)),
@@ -352,7 +375,8 @@ impl Server {
                 for (key, backup) in self.records.backups(database) {
                     let copy = newest.entry(key.to_vec()).or_default();
                     if copy.value.is_empty() {
-                        (copy.flags, copy.value) = (CtdbFlags::PERSISTENT, backup.to_vec());
+                        copy.flags = CtdbFlags::PERSISTENT;
+                        copy.value = backup.to_vec();
                     }
                 }
                 let pnn = Pnn(self.members.pnn());

@@ -46,7 +46,8 @@ impl Overview {
     fn nodes(&self, identity: &Identity, is_serving: bool) -> BTreeMap<u32, (u32, IpAddr)> {
         let mut known = self.reported.nodes.clone();
         let own = known.entry(identity.node.0).or_default();
-        (own.is_member, own.is_reachable) = (is_serving, true);
+        own.is_member = is_serving;
+        own.is_reachable = true;
         let describe = |(id, node): (u64, pb::NodeOverview)| {
             let flags = match (node.is_member, node.is_drained) {
                 (true, true) => DISABLED,
@@ -67,7 +68,8 @@ impl Overview {
     fn public_ips(&self, numbering: Numbering) -> impl Iterator<Item = Vec<u8>> {
         let holders = self.reported.holders.iter();
         let held = holders.filter_map(|(ip, node)| Some((ip.parse().ok()?, numbering.pnn(NodeId(*node)))));
-        let all: BTreeMap<_, _> = self.public_addresses.iter().map(|it| (*it, NO_NODE)).chain(held).collect();
+        let all: BTreeMap<_, _> =
+            self.public_addresses.iter().map(|address| (*address, NO_NODE)).chain(held).collect();
         all.into_iter().map(|(address, holder)| joined(&[holder], &[&packet::socket_address(address)]))
     }
 }
@@ -86,8 +88,10 @@ impl Server {
         let line =
             |(flags, address)| if flags == DELETED { "#\n".to_owned() } else { format!("{address}\n") };
         let nodes = self.overview.nodes(&self.members.identity, self.is_serving());
-        let (lines, paths) = (String::from_iter(nodes.into_values().map(line)), &self.databases.paths);
-        let (new, path) = (paths.volatile().join("nodes"), paths.run_dir.join("nodes"));
+        let lines = String::from_iter(nodes.into_values().map(line));
+        let paths = &self.databases.paths;
+        let new = paths.volatile().join("nodes");
+        let path = paths.run_dir.join("nodes");
         if let Err(error) = fs::write(&new, lines).and_then(|()| fs::rename(new, path)) {
             warn!(%error, "cannot write the list of nodes for `ctdb listnodes`");
         }
@@ -110,7 +114,8 @@ impl Server {
     /// The status and the data. `None` for an unknown database, address or control.
     fn query(&self, query: Query<'_>, is_command: bool) -> Option<(i32, Vec<u8>)> {
         let status = |status: u32| Some((status.cast_signed(), Vec::new()));
-        let (databases, has_leader) = (&self.databases.attached, self.overview.reported.leader.is_some());
+        let databases = &self.databases.attached;
+        let has_leader = self.overview.reported.leader.is_some();
         let numbering = self.members.identity.numbering;
         let data = match query {
             Query::Pnn => return status(self.members.pnn()),
@@ -123,9 +128,11 @@ impl Server {
                 true => b"another program has changed the file\0".into(),
                 false => Vec::new(),
             },
-            Query::Databases => {
-                list(databases.iter().map(|(id, it)| joined(&[*id, it.persistent.is_some().into()], &[])))
-            }
+            Query::Databases => list(
+                databases
+                    .iter()
+                    .map(|(id, database)| joined(&[*id, database.persistent.is_some().into()], &[])),
+            ),
             // Now, the start, and the start and the end of the last recovery.
             Query::Uptime => [SystemTime::now(), self.started_at, self.view_began_at, self.view_began_at]
                 .map(timeval)

@@ -43,8 +43,10 @@ pub(super) struct Sidecar {
     /// The origin and the sequence numbers of the received updates, which may not be in the files yet.
     origin: Option<Instance>,
     sequences: BTreeMap<String, u64>,
-    /// How many updates are being written, and for how long none has ended.
-    writing: (usize, Duration),
+    /// How many updates are being written to the files.
+    writes_in_progress: usize,
+    /// How long those writes have made no progress. A process that reads a file can block them.
+    writes_stalled_for: Duration,
     /// Why this process does not become the first member.
     import_due: Option<String>,
     /// The rest of the initial contents.
@@ -52,13 +54,30 @@ pub(super) struct Sidecar {
     /// A persistent database that another program has changed.
     modified_file: Option<String>,
     /// The warning about the last row or database that was skipped, and when that happened.
-    skipped: Option<(String, Instant)>,
+    skipped: Option<Skipped>,
     /// The proposals without a decision. Those without a caller are this process's own.
-    pub(super) proposals: BTreeMap<u64, (DatabaseChange, Option<Caller>)>,
+    pub(super) proposals: BTreeMap<u64, Proposal>,
     /// Whether there was a proposal since the last tick. More are likely to follow.
     pub(super) has_proposed: bool,
     /// The committed transactions, each with the revision that all members must reach before the reply.
-    pub(super) committed: VecDeque<(u64, Caller)>,
+    pub(super) committed: VecDeque<Committed>,
+}
+
+struct Skipped {
+    warning: String,
+    skipped_at: Instant,
+}
+
+pub(super) struct Proposal {
+    change: DatabaseChange,
+    /// The process that waits for the result. `None` if `clusterd` itself has proposed the change.
+    pub(super) caller: Option<Caller>,
+}
+
+pub(super) struct Committed {
+    /// The revision that all members must have in their files before the caller gets its reply.
+    pub(super) revision: u64,
+    pub(super) caller: Caller,
 }
 
 impl Sidecar {
@@ -73,7 +92,7 @@ impl Sidecar {
 
     pub(super) fn propose(&mut self, id: u64, change: DatabaseChange, caller: Option<Caller>) {
         self.send_proposal(id, &change);
-        self.proposals.insert(id, (change, caller));
+        self.proposals.insert(id, Proposal { change, caller });
         self.has_proposed = true;
     }
 
@@ -82,11 +101,11 @@ impl Sidecar {
             "its clusterd has skipped {what:.300}: a node without the key may have forged that; check the users with `pdbedit -L`, and see docs/operating/security.md"
         );
         error!("{warning}");
-        self.skipped = Some((warning, Instant::now()));
+        self.skipped = Some(Skipped { warning, skipped_at: Instant::now() });
     }
 
     fn warning(&self) -> Option<String> {
-        let (warning, skipped_at) = self.skipped.as_ref()?;
+        let Skipped { warning, skipped_at } = self.skipped.as_ref()?;
         (skipped_at.elapsed() < SKIPPED_REPORTED_FOR).then(|| warning.clone())
     }
 
@@ -96,8 +115,10 @@ impl Sidecar {
 
     /// The next writer must not get the lock of a dead one before it can read that one's transaction.
     pub(super) fn is_committing(&self, pid: u32) -> bool {
-        let proposers = self.proposals.values().filter_map(|(_, caller)| caller.as_ref());
-        proposers.chain(self.committed.iter().map(|(_, caller)| caller)).any(|writer| writer.pid == pid)
+        let proposers = self.proposals.values().filter_map(|proposal| proposal.caller.as_ref());
+        proposers
+            .chain(self.committed.iter().map(|committed| &committed.caller))
+            .any(|writer| writer.pid == pid)
     }
 }
 
@@ -105,7 +126,9 @@ impl Server {
     pub(super) fn accept_sidecar(&mut self, stream: UnixStream) {
         self.sidecar.connection = Some(self.events.connection(stream, Event::Sidecar));
         self.report();
-        self.sidecar.proposals.iter().for_each(|(id, (change, _))| self.sidecar.send_proposal(*id, change));
+        for (id, proposal) in &self.sidecar.proposals {
+            self.sidecar.send_proposal(*id, &proposal.change);
+        }
     }
 
     pub(super) fn tick_sidecar(&mut self) {
@@ -113,14 +136,16 @@ impl Server {
         if self.sidecar.connection.as_ref().is_some_and(|connection| connection.queued() == 0) {
             self.report();
         }
-        if let (1.., waited) = &mut self.sidecar.writing {
+        if self.sidecar.writes_in_progress > 0 {
+            let waited = &mut self.sidecar.writes_stalled_for;
             *waited += TICK;
             if *waited >= READER_TIMEOUT {
                 *waited = Duration::ZERO;
                 tokio::task::spawn_blocking(persistent::kill_blocking_reader);
             }
         }
-        let (cluster, node) = (&self.members.cluster, self.members.identity.node);
+        let cluster = &self.members.cluster;
+        let node = self.members.identity.node;
         let has_room = cluster.members.iter().all(|member| member.node != node && cluster.origin.is_some());
         let is_ready = self.sidecar.has_updated && self.sidecar.proposals.is_empty();
         let would_be_first = has_room && is_ready && self.sidecar.origin.is_none();
@@ -130,14 +155,15 @@ impl Server {
             return self.clients.refuse_early(IMPORT_TIMEOUT, reason);
         }
         if has_room && is_ready && self.members.reaches_all() {
-            let (instance, key_id) = (self.members.identity.instance, self.members.identity.key.id());
+            let instance = self.members.identity.instance;
+            let key_id = self.members.identity.key.id();
             let join = DatabaseChange::Join { node, instance, view: cluster.view, key_id };
             self.sidecar.propose(self.events.next_id(), join, None);
         }
     }
 
     fn report(&mut self) {
-        if let Some(database) = self.databases.attached.values().find(|it| it.is_modified()) {
+        if let Some(database) = self.databases.attached.values().find(|database| database.is_modified()) {
             self.sidecar.modified_file = Some(database.path.display().to_string());
         }
         self.sidecar.tell(ToSidecar::Status(pb::Status {
@@ -167,7 +193,9 @@ impl Server {
             None => self.sidecar.connection = None,
             Some(Some(FromSidecar::Update(update))) => self.write_update(update)?,
             // It must not overtake the update with its effect.
-            Some(Some(FromSidecar::Decision(it))) => self.databases.run(|| Ok(Event::Decided(it))),
+            Some(Some(FromSidecar::Decision(decision))) => {
+                self.databases.run(|| Ok(Event::Decided(decision)))
+            }
             Some(Some(FromSidecar::Mirror(request))) => self.mirror(request),
             Some(Some(FromSidecar::Overview(overview))) => self.on_overview(overview),
             Some(None) => bail!("the sidecar is too new for this clusterd"),
@@ -188,7 +216,8 @@ impl Server {
             let path = directory.insert(persistent::directory(paths, origin, self.members.identity.instance));
             persistent::create(paths, path).with_context(|| format!("cannot create {}", path.display()))?;
         }
-        let (mut writes, mut has_new_files) = (Vec::new(), false);
+        let mut writes = Vec::new();
+        let mut has_new_files = false;
         let transactions = update.transactions.drain(..).map(|transaction| (transaction, false));
         for (transaction, replaces_all) in
             transactions.chain(update.snapshots.drain(..).map(|all| (all, true)))
@@ -204,9 +233,10 @@ impl Server {
             writes.extend(file.map(|file| Write { file, transaction, replaces_all }));
         }
         let directory = self.databases.directory.clone().filter(|_| is_first || has_new_files);
-        let (key, paths, libtdb) =
-            (Arc::clone(&self.members.identity.key), self.databases.paths.clone(), self.databases.libtdb);
-        self.sidecar.writing.0 += 1;
+        let key = Arc::clone(&self.members.identity.key);
+        let paths = self.databases.paths.clone();
+        let libtdb = self.databases.libtdb;
+        self.sidecar.writes_in_progress += 1;
         self.databases.run(move || {
             let written = writes.into_iter().map(|write| write.run(&key)).collect::<Result<Vec<_>, _>>()?;
             if let Some(directory) = directory {
@@ -245,7 +275,8 @@ impl Server {
         cluster: DatabaseCluster,
         written: Vec<Written>,
     ) -> anyhow::Result<()> {
-        let own = cluster.members.iter().find(|it| it.instance == self.members.identity.instance).copied();
+        let own =
+            cluster.members.iter().find(|member| member.instance == self.members.identity.instance).copied();
         // An update may skip both the join and the removal.
         let was_member = self.records.view().own != 0 || self.members.was_addressed_until(cluster.view);
         // An expelled member goes on until its `smbd` is fenced, so that the others need not wait for that.
@@ -262,10 +293,11 @@ impl Server {
             }
         }
         self.sidecar.has_updated = true;
-        self.sidecar.writing = (self.sidecar.writing.0 - 1, Duration::ZERO);
+        self.sidecar.writes_in_progress -= 1;
+        self.sidecar.writes_stalled_for = Duration::ZERO;
         self.members.addresses = update.addresses;
         self.overview.public_addresses =
-            update.public_addresses.iter().filter_map(|it| it.parse().ok()).collect();
+            update.public_addresses.iter().filter_map(|address| address.parse().ok()).collect();
         let before = std::mem::replace(&mut self.members.cluster, cluster);
         if before.key_id != self.members.cluster.key_id {
             self.members.reload_key();
@@ -273,21 +305,26 @@ impl Server {
         self.update_peers(&before.members);
         let DatabaseCluster { view, members, origin, .. } = &self.members.cluster;
         if let Some(own) = own.filter(|_| *view != before.view) {
-            let nodes: Vec<_> = members.iter().map(|it| it.node.0).collect();
+            let nodes: Vec<_> = members.iter().map(|member| member.node.0).collect();
             info!(view, ?nodes, "clusterd membership changed");
             self.view_began_at = std::time::SystemTime::now();
-            let peers = members.iter().map(|it| it.joined_at).filter(|it| *it != own.joined_at).collect();
+            let peers = members
+                .iter()
+                .map(|member| member.joined_at)
+                .filter(|member| *member != own.joined_at)
+                .collect();
             self.records.set_view(View { number: *view, own: own.joined_at, peers }, members.clone())?;
             if origin.is_none() {
-                let (libtdb, paths) = (self.databases.libtdb, self.databases.paths.clone());
+                let libtdb = self.databases.libtdb;
+                let paths = self.databases.paths.clone();
                 let identity = self.members.identity.clone();
                 self.databases.run(move || read_initial_contents(&libtdb, &paths, &identity));
             }
         }
         while self.is_serving()
-            && let Some((_, stream)) = self.clients.early.pop_front()
+            && let Some(early) = self.clients.early.pop_front()
         {
-            self.clients.accept(stream, self.is_serving(), &mut self.events);
+            self.clients.accept(early.stream, self.is_serving(), &mut self.events);
         }
         Ok(())
     }
@@ -302,7 +339,8 @@ impl Server {
 }
 
 fn read_initial_contents(libtdb: &Tdb, paths: &Paths, identity: &Identity) -> anyhow::Result<Event> {
-    let (member, mut changes) = (identity.instance, VecDeque::new());
+    let member = identity.instance;
+    let mut changes = VecDeque::new();
     let databases = persistent::initial_contents(libtdb, paths).context(
         "cannot restore the databases from this node's copy: start clusterd on another node first, \
          or move the damaged file away",
@@ -311,10 +349,12 @@ fn read_initial_contents(libtdb: &Tdb, paths: &Paths, identity: &Identity) -> an
         let records = contents.records.len();
         info!(database = name, records, "restoring a database from this node's copy");
         // In small transactions, because a forced node may have a cluster version without large ones.
-        let (mut whole, mut sequence) = (contents.seal(&name, &identity.key), 0);
+        let mut whole = contents.seal(&name, &identity.key);
+        let mut sequence = 0;
         let mut rest = &std::mem::take(&mut whole.rows)[..];
         while let rows @ [_, ..] = statedb::first_part(rest) {
-            (rest, sequence) = (&rest[rows.len()..], sequence + 1);
+            rest = &rest[rows.len()..];
+            sequence = sequence + 1;
             let transaction =
                 Transaction { sequence, id: rand::random(), rows: rows.into(), ..whole.clone() };
             changes.push_back(DatabaseChange::Commit { member, transaction });

@@ -14,7 +14,8 @@ use samba::records::ServerId;
 use statedb::DatabaseChange;
 
 use super::peers::WATCHER_LEN;
-use super::{Caller, Event, Server};
+use super::sidecar::{Committed, Proposal};
+use super::{Caller, Event, SealedTransaction, Server};
 use crate::packet::{self, DatabaseId, database_id};
 use crate::persistent::Contents;
 use crate::records::{RecordKey, Records};
@@ -51,7 +52,9 @@ fn lock_of(database: DatabaseId) -> RecordKey {
 
 impl Caller {
     fn unlock(self, records: &mut Records) {
-        self.locked.into_iter().for_each(|database| records.unlock(&lock_of(database)));
+        if let Some(database) = self.locked {
+            records.unlock(&lock_of(database));
+        }
     }
 }
 
@@ -60,13 +63,14 @@ impl Server {
     /// record, so that copy is right about the processes of this node, unless they have died.
     pub(super) fn watch_writers(&mut self) -> anyhow::Result<()> {
         for (id, database) in &mut self.databases.attached {
-            let holder = self.records.peek(&lock_of(*id))?.and_then(|it| holder(&it.bytes));
-            let pid = holder.filter(|it| it.vnn == self.members.pnn()).map(|it| it.pid as u32);
+            let holder = self.records.peek(&lock_of(*id))?.and_then(|lock| holder(&lock.bytes));
+            let pid =
+                holder.filter(|holder| holder.vnn == self.members.pnn()).map(|holder| holder.pid as u32);
             let pid = pid.filter(|&pid| {
                 self.clients.process_exists(pb::Process { pid, srvid: None })
                     && !self.sidecar.is_committing(pid)
             });
-            let known = database.writer.take().filter(|it| Some(it.pid) == pid);
+            let known = database.writer.take().filter(|writer| Some(writer.pid) == pid);
             database.writer = known.or(pid.map(|pid| Writer { pid, since: Instant::now() }));
         }
         Ok(())
@@ -74,10 +78,11 @@ impl Server {
 
     /// Encrypts a transaction in the background. `records` are as in the packet.
     pub(super) fn seal(&mut self, caller: Caller, database: DatabaseId, records: &[u8]) {
-        self.databases.attached.entry(database).and_modify(|it| it.writer = None);
-        let file = self.databases.attached.get(&database).filter(|it| it.persistent.is_some());
-        let name = file.map(|it| it.name.clone());
-        let (key, records) = (Arc::clone(&self.members.identity.key), records.to_vec());
+        self.databases.attached.entry(database).and_modify(|attached| attached.writer = None);
+        let file = self.databases.attached.get(&database).filter(|attached| attached.persistent.is_some());
+        let name = file.map(|attached| attached.name.clone());
+        let key = Arc::clone(&self.members.identity.key);
+        let records = records.to_vec();
         let seal = move || {
             let name = name.context("it commits to a database that is not persistent")?;
             Ok(Contents::of_stored(packet::last_values(&records)?)?.seal(&name, &key))
@@ -87,16 +92,16 @@ impl Server {
 
     /// Proposes the sealed transactions whose locks cannot change hands any more.
     pub(super) fn propose_sealed(&mut self) -> anyhow::Result<()> {
-        for (mut caller, transaction) in std::mem::take(&mut self.sealed) {
+        for SealedTransaction { mut caller, transaction } in std::mem::take(&mut self.sealed) {
             let database = database_id(&transaction.database);
             // An import takes no lock.
             caller.locked = Some(database).filter(|_| self.records.has(&lock_of(database)));
             if caller.locked.is_some() && !self.records.lock(&lock_of(database))? {
-                self.sealed.push((caller, transaction));
+                self.sealed.push(SealedTransaction { caller, transaction });
                 continue;
             }
             let lives =
-                Pid::from_raw(caller.pid.cast_signed()).is_some_and(|it| test_kill_process(it).is_ok());
+                Pid::from_raw(caller.pid.cast_signed()).is_some_and(|pid| test_kill_process(pid).is_ok());
             let change = DatabaseChange::Commit { member: self.members.identity.instance, transaction };
             match lives && self.clients.connected.contains_key(&caller.client) {
                 true => self.sidecar.propose(self.events.next_id(), change, Some(caller)),
@@ -110,16 +115,20 @@ impl Server {
     pub(super) fn change_key(&mut self, caller: Caller, key_id: Vec<u8>) {
         let change = |key_id| DatabaseChange::ChangeKey { key_id, view: self.members.cluster.view };
         let resources = self.members.resources_of_all(&self.databases.paths);
-        match resources.iter().all(|(_, it)| it.as_ref().is_some_and(|it| it.newest_key_id == key_id)) {
+        let has_key = |member: &pb::Resources| member.newest_key_id == key_id;
+        match resources.iter().all(|(_, reported)| reported.as_ref().is_some_and(has_key)) {
             true => self.sidecar.propose(self.events.next_id(), change(key_id), Some(caller)),
             false => self.clients.reply(caller, None),
         }
     }
 
     pub(super) fn on_decided(&mut self, pb::Decision { id, refusal }: pb::Decision) -> anyhow::Result<()> {
-        let Some((_, caller)) = self.sidecar.proposals.remove(&id) else { return Ok(()) };
+        let Some(Proposal { caller, .. }) = self.sidecar.proposals.remove(&id) else { return Ok(()) };
         match (caller, refusal) {
-            (Some(caller), None) => self.sidecar.committed.push_back((self.members.cluster.revision, caller)),
+            (Some(caller), None) => self
+                .sidecar
+                .committed
+                .push_back(Committed { revision: self.members.cluster.revision, caller }),
             (Some(caller), Some(refusal)) => {
                 caller.unlock(&mut self.records);
                 // After an error, Samba would retry for ever, or take another's transaction for its own.
@@ -134,7 +143,9 @@ impl Server {
     /// A quorum is not enough for a reply: the next writer, and the next logon, read the file of their node.
     pub(super) fn reply_to_committed(&mut self) {
         let everywhere = self.members.revision_of_all();
-        while let Some((_, caller)) = self.sidecar.committed.pop_front_if(|(at, _)| *at <= everywhere) {
+        while let Some(Committed { caller, .. }) =
+            self.sidecar.committed.pop_front_if(|committed| committed.revision <= everywhere)
+        {
             caller.unlock(&mut self.records);
             self.clients.reply(caller, Some(&[]));
         }

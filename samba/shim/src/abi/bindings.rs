@@ -115,7 +115,8 @@ impl LinkMap {
 
     /// The address that the loader has written into each relocation for `name`.
     fn targets_of(&self, name: &CStr) -> Option<Vec<*const c_void>> {
-        let (names, symbols) = (self.table::<c_char>(DT_STRTAB)?, self.table::<libc::Elf64_Sym>(DT_SYMTAB)?);
+        let names = self.table::<c_char>(DT_STRTAB)?;
+        let symbols = self.table::<libc::Elf64_Sym>(DT_SYMTAB)?;
         // SAFETY: the loader has mapped these tables, and has used them in the same way.
         unsafe {
             let tables = RELOCATIONS.into_iter().filter_map(|(table, len)| {

@@ -73,7 +73,9 @@ pub(crate) fn verify(release: &Release) -> Result<(), &'static str> {
     extern "C" fn free_data(data: &mut Opaque) {
         *data = std::ptr::dangling_mut();
     }
-    let (_frame, mut server, mut module) = (Frame::new(), zeros(), zeros());
+    let _frame = Frame::new();
+    let mut server = zeros();
+    let mut module = zeros();
     let module = module.as_mut_ptr().cast::<HandleStruct>();
     // SAFETY: Samba only links the connection into the server. The one offset at which this function writes
     // is verified before. Samba's destructor of a connection calls `free_data` of each module.
@@ -102,14 +104,15 @@ fn verify_handle(conn: Object, root: Object, release: &Release) -> Result<(), &'
     expect(root.member(offset_of!(FspStart, conn)) == Some(conn.0), "files_struct.conn")?;
     root.child(offset_of!(FspStart, fd_handle), c"struct fd_handle").ok_or("files_struct.fh")?;
     root.child(release.fsp_name_at, c"struct smb_filename").ok_or("files_struct.fsp_name")?;
-    let (name, mut stored) = (verified_name(conn)?, null_mut());
+    let name = verified_name(conn)?;
+    let mut stored = null_mut();
     // SAFETY: all are Samba's own objects, and are freed with the connection. Newer versions of `fsp_new`
     // swap the first two arguments, and return the handle.
     let fsp = unsafe {
         let made = [fsp_new(conn.0, conn.0, &mut stored), stored];
         let fsp = made
             .into_iter()
-            .find_map(|it| conn.recognise(it, c"struct files_struct"))
+            .find_map(|pointer| conn.recognise(pointer, c"struct files_struct"))
             .ok_or("files_struct")?;
         fsp_set_smb_fname(fsp.0, name.0);
         fsp_set_base_fsp(fsp.0, root.0);
@@ -121,18 +124,20 @@ fn verify_handle(conn: Object, root: Object, release: &Release) -> Result<(), &'
     let handle_at = offset_of!(NameStart, stat) + Stat::len() + size_of::<u64>();
     expect(name.and_then(|name| name.member(handle_at)) == Some(fsp.0), "smb_filename.fsp")?;
     // With `smbd force process locks`, no flag is set.
-    let ((byte, bit), flags) =
-        (Flag::UsesOfdLocks.place(), fsp.member::<[u8; 4]>(offset_of!(FspStart, flags)));
+    let (byte, bit) = Flag::UsesOfdLocks.place();
+    let flags = fsp.member::<[u8; 4]>(offset_of!(FspStart, flags));
     expect(flags.is_some_and(|flags| flags[byte] == bit || flags == [0; 4]), "files_struct.fsp_flags")
 }
 
 /// Makes a name with metadata, as a child of `parent`.
 fn verified_name(parent: Object) -> Result<Object, &'static str> {
-    let (mut stat, stream) = (zeros(), c":stream");
+    let mut stat = zeros();
+    let stream = c":stream";
     // SAFETY: all-zero bytes are a valid `stat`, and there is room for Samba's form of it.
     let name = unsafe {
         let mut kernel: libc::stat = std::mem::zeroed();
-        (kernel.st_mtime, kernel.st_blocks) = (MARK.into(), MARK.into());
+        kernel.st_mtime = MARK.into();
+        kernel.st_blocks = MARK.into();
         init_stat_ex_from_stat(stat.as_mut_ptr().cast(), &kernel, false);
         synthetic_smb_fname(parent.0, c"file".as_ptr(), stream.as_ptr(), stat.as_ptr().cast(), 0, 0)
     };

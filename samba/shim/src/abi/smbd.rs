@@ -330,7 +330,8 @@ impl<'a> Conn<'a> {
     /// Resolves a path relative to the share's root, as Samba does, and opens a pathref handle that lives as
     /// long as `frame`. The share's root must be the working directory.
     pub(crate) fn find(self, frame: &'a Frame, path: &CStr) -> Result<(Name<'a>, Fsp<'a>), Status> {
-        let (root, mut name) = (self.get(|conn| conn.cwd_fsp), None);
+        let root = self.get(|conn| conn.cwd_fsp);
+        let mut name = None;
         // SAFETY: the path is a C string, and there is room for the result.
         checked(unsafe {
             synthetic_pathref(

@@ -16,7 +16,7 @@ pub(crate) enum Problem {
     /// The random instance id could not be generated.
     NoRandom,
     /// The fence cannot be armed, so this process may not serve protected shares.
-    NoFence,
+    NoSelfFence,
     /// A request to the sidecar has timed out.
     NoReply,
     /// The VFS module cannot be registered.
@@ -40,7 +40,7 @@ impl Problem {
                 c"holdfast: no random bytes from getrandom(2); \
                   tree connects are refused, because nothing could be protected"
             }
-            Self::NoFence => {
+            Self::NoSelfFence => {
                 c"holdfast: cannot create a timer or a thread (RLIMIT_SIGPENDING, RLIMIT_NPROC, TasksMax?); \
                   tree connects are refused, because this process could not be fenced"
             }

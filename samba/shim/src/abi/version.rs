@@ -84,24 +84,29 @@ fn fields() -> String {
         let _ = writeln!(lines, "{}{symbol}", Release::MISSING);
     }
     // The offsets are verified by calls of Samba's functions.
-    if missing.is_empty() {
-        let has_tcon = fields_of("smbXsrv_tcon").is_some_and(|fields| fields.starts_with(TCON_START));
-        if let Err(member) = if has_tcon {
-            super::token::verify(fields_of).and_then(|()| layout::verify(release))
-        } else {
-            Err("smbXsrv_tcon.global")
-        } {
-            let _ = writeln!(lines, "{}{member}", Release::MOVED);
-        }
+    if missing.is_empty()
+        && let Err(member) = verify_offsets(release)
+    {
+        let _ = writeln!(lines, "{}{member}", Release::MOVED);
     }
     lines
+}
+
+/// Checks the structures that Samba keeps only in memory. The error names the first member that has moved.
+fn verify_offsets(release: &Release) -> Result<(), &'static str> {
+    if !fields_of("smbXsrv_tcon").is_some_and(|fields| fields.starts_with(TCON_START)) {
+        return Err("smbXsrv_tcon.global");
+    }
+    super::token::verify(fields_of)?;
+    layout::verify(release)
 }
 
 fn fields_of(structure: &str) -> Option<String> {
     if !ndr_print_struct_string::SYMBOL.exists() {
         return None;
     }
-    let (print, zeros) = (address_of(&format!("ndr_print_{structure}"))?, vec![0_u64; STRUCTURE_LEN_MAX]);
+    let print = address_of(&format!("ndr_print_{structure}"))?;
+    let zeros = vec![0_u64; STRUCTURE_LEN_MAX];
     // SAFETY: the function only reads the structure, and accepts null pointers in it. The result is a C
     // string from talloc, or null.
     unsafe {

@@ -9,8 +9,8 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use crate::abi::{keeping_errno, smbd};
-use crate::fence::exclusive::Exclusive;
-use crate::fence::listener;
+use crate::self_fence::exclusive::Exclusive;
+use crate::self_fence::listener;
 
 /// Only descriptors below this number are searched for sockets. `smbd` opens some dozens of files before it
 /// accepts a client.
@@ -59,7 +59,7 @@ pub(crate) fn begin() -> Vec<u8> {
     PORT.store(client.as_ref().and_then(|(fd, _)| port_of(*fd)).unwrap_or_default(), Ordering::Relaxed);
     let local = client.as_ref().filter(|(fd, peer)| {
         peer.address.is_loopback()
-            || end_of(*fd, libc::getsockname).is_some_and(|it| it.address == peer.address)
+            || end_of(*fd, libc::getsockname).is_some_and(|own| own.address == peer.address)
     });
     LOCAL_CLIENT.store(local.map_or(0, |(_, peer)| u16::from_be(peer.port)), Ordering::Relaxed);
     let Some((fd, peer)) = client else { return Vec::new() };

@@ -26,7 +26,7 @@ use frame::{Database, FileState, HandleState, Record, Reply, Request};
 use super::chain_locks;
 use crate::abi::databases;
 use crate::abi::tevent::Events;
-use crate::fence;
+use crate::self_fence;
 
 /// Long enough for a client on a LAN to read a small file and to close it.
 const DELAY: Duration = Duration::from_millis(5);
@@ -86,7 +86,7 @@ pub(crate) fn is_alone(open: u32, file: &[u8]) -> bool {
 }
 
 fn has_no_other_open(open: u32, file: &[u8], is_new: bool) -> bool {
-    fence::page().is_some_and(|page| match !is_new && page.may_track_id(open) {
+    self_fence::page().is_some_and(|page| match !is_new && page.may_track_id(open) {
         true => !page.may_share_file(file),
         false => !page.may_track_file(file),
     })
@@ -112,28 +112,31 @@ pub(crate) fn grant(
     deferrable: Option<[u8; 24]>,
 ) -> Option<Reply> {
     let new = Deferred::new(open, deferrable.unwrap_or_default(), request, records);
-    let has_room =
-        queue(|all| all.len() < QUEUE_LEN_MAX && all.iter().filter(|it| it.is_clean()).count() < CLEAN_MAX);
+    let has_room = queue(|all| {
+        all.len() < QUEUE_LEN_MAX && all.iter().filter(|report| report.is_clean()).count() < CLEAN_MAX
+    });
     if deferrable.is_some() && new.is_alone() && has_room && IS_ACCEPTING.get() && start_timer() {
         queue(|all| all.push(new));
         return Some(Reply::Proceed);
     }
-    send_if(|it| it.is_clean() || new.records.iter().any(|record| record.key == it.file));
+    send_if(|report| report.is_clean() || new.records.iter().any(|record| record.key == report.file));
     send(new)
 }
 
 /// Adds a changed record of `open` to its report. False if the change needs a request of its own.
 pub(crate) fn postpone(open: u32, file: [u8; 24], changed: Record, is_set_info: bool) -> bool {
-    let is_earlier = |it: &Record| (it.database, &it.key) == (changed.database, &changed.key);
+    let is_earlier = |record: &Record| (record.database, &record.key) == (changed.database, &changed.key);
     // A mark for deletion or another open makes the share modes longer, and must not wait. A write time can.
-    let len_of = |it: &Record| Some(fence::page()?.locking_prelude()?.rest_of(it.value.as_ref()?).len());
-    let is_minor = |it: &Record| is_earlier(it) && len_of(it) == len_of(&changed);
+    let len_of =
+        |record: &Record| Some(self_fence::page()?.locking_prelude()?.rest_of(record.value.as_ref()?).len());
+    let is_minor = |record: &Record| is_earlier(record) && len_of(record) == len_of(&changed);
     let may_wait = is_set_info
         || changed.database == Database::Brlock
-        || queue(|all| all.iter().any(|it| it.open == open && it.records.iter().any(is_minor)));
+        || queue(|all| all.iter().any(|report| report.open == open && report.records.iter().any(is_minor)));
     // A report that has an earlier value would have to be sent first, so it takes the new one along. Not that
     // of a new open, whose image does not say which open has set a mark.
-    let takes_along = |it: &Deferred| it.open == open && !it.is_new() && it.records.iter().any(is_earlier);
+    let takes_along =
+        |report: &Deferred| report.open == open && !report.is_new() && report.records.iter().any(is_earlier);
     if !may_wait && !queue(|all| all.iter().any(takes_along)) {
         return false;
     }
@@ -165,36 +168,40 @@ fn edit_report(open: u32, file: [u8; 24], edit: impl FnOnce(&mut Deferred)) -> b
 /// Prepares a change of a record that is not postponed. `is_closing` gets the key of a file, and says whether
 /// its client is closing its open.
 pub(crate) fn before_change(database: Database, key: &[u8], is_closing: impl Fn(&[u8]) -> bool) {
-    let is_affected = |it: &Deferred| {
-        key == it.open.to_be_bytes()
-            || (it.is_new() && key == it.file)
-            || it.records.iter().any(|record| record.database == database && record.key == key)
+    let is_affected = |report: &Deferred| {
+        key == report.open.to_be_bytes()
+            || (report.is_new() && key == report.file)
+            || report.records.iter().any(|record| record.database == database && record.key == key)
     };
-    queue(|all| all.retain(|it| !((key == it.file || is_affected(it)) && is_closing(&it.file))));
+    queue(|all| {
+        all.retain(|report| !((key == report.file || is_affected(report)) && is_closing(&report.file)))
+    });
     send_if(is_affected);
 }
 
 /// Sends the reports that must precede a request. Returns true if the request has become a part of the report
 /// of a new open, and so is done.
 pub(super) fn before_request(request: &Request) -> bool {
-    let is_affected = |it: &Deferred| match request {
-        Request::Changing { file, .. } | Request::Synced { file, .. } => *file == it.file,
-        Request::Break { message, .. } => message.starts_with(&it.file),
-        Request::Handle { open, .. } => *open == it.open,
+    let is_affected = |report: &Deferred| match request {
+        Request::Changing { file, .. } | Request::Synced { file, .. } => *file == report.file,
+        Request::Break { message, .. } => message.starts_with(&report.file),
+        Request::Handle { open, .. } => *open == report.open,
         _ => false,
     };
-    let is_merged =
-        queue(|all| all.iter_mut().find(|it| is_affected(it)).is_some_and(|it| merge(request, it)));
-    send_if(|it| it.is_clean() || (is_affected(it) && !is_merged));
+    let is_merged = queue(|all| {
+        all.iter_mut().find(|report| is_affected(report)).is_some_and(|report| merge(request, report))
+    });
+    send_if(|report| report.is_clean() || (is_affected(report) && !is_merged));
     is_merged
 }
 
 /// Does to the file state of a new open what the cluster would do. False if the cluster is needed.
 fn merge(request: &Request, deferred: &mut Deferred) -> bool {
-    let (own, is_alone) = ([deferred.open], deferred.is_alone());
-    let (Request::StoreOpen { file_state: state, .. }, true) = (&mut deferred.request, is_alone) else {
+    if !deferred.is_alone() {
         return false;
-    };
+    }
+    let own = [deferred.open];
+    let Request::StoreOpen { file_state: state, .. } = &mut deferred.request else { return false };
     match request {
         Request::Changing { opens, until_ns, is_dirty, .. } if *opens == own => {
             state.is_dirty |= *is_dirty;
@@ -202,7 +209,8 @@ fn merge(request: &Request, deferred: &mut Deferred) -> bool {
         }
         // The cluster must not know the open as clean before it has the state of its handle.
         Request::Synced { opens, until_ns, synced, .. } if *opens == own && deferred.handle.is_none() => {
-            (state.is_dirty, state.synced) = (false, *synced);
+            state.is_dirty = false;
+            state.synced = *synced;
             if state.changing_until_ns <= *until_ns {
                 state.changing_until_ns = 0;
             }
@@ -214,15 +222,18 @@ fn merge(request: &Request, deferred: &mut Deferred) -> bool {
 
 /// Whether the file with this key has an open that the cluster does not know yet.
 pub(crate) fn has_file(key: &[u8]) -> bool {
-    queue(|all| all.iter().any(|it| it.is_new() && it.file == key))
+    queue(|all| all.iter().any(|report| report.is_new() && report.file == key))
 }
 
 /// Whether a store of share modes only takes or releases Samba's lock on those of a deferred open.
 pub(crate) fn is_unchanged(file: &[u8], value: impl FnOnce() -> Option<Vec<u8>>) -> bool {
     let compare = |all: &mut Vec<Deferred>| {
-        let mut records = all.iter().flat_map(|it| &it.records);
-        let known = records.find(|it| it.database == Database::Locking && it.key == file)?.value.as_ref()?;
-        let prelude = fence::page()?.locking_prelude()?;
+        let mut records = all.iter().flat_map(|report| &report.records);
+        let known = records
+            .find(|record| record.database == Database::Locking && record.key == file)?
+            .value
+            .as_ref()?;
+        let prelude = self_fence::page()?.locking_prelude()?;
         Some(prelude.rest_of(known) == prelude.rest_of(&value()?))
     };
     queue(compare) == Some(true)
@@ -230,18 +241,24 @@ pub(crate) fn is_unchanged(file: &[u8], value: impl FnOnce() -> Option<Vec<u8>>)
 
 /// Sends the reports about the file with this key, and waits for their commits.
 pub(crate) fn send_for(key: &[u8]) {
-    send_if(|it| it.file == key);
+    send_if(|report| report.file == key);
 }
 
 /// Sends the reports whose time is up. For dirty opens, the caller has the timer.
 pub(crate) fn send_due() {
-    send_if(|it| it.since.elapsed() >= if it.is_clean() { DELAY } else { DIRTY_DELAY } || !it.is_alone());
+    send_if(|report| {
+        let delay = if report.is_clean() { DELAY } else { DIRTY_DELAY };
+        report.since.elapsed() >= delay || !report.is_alone()
+    });
 }
 
 fn send_if(is_due: impl Fn(&Deferred) -> bool) {
-    while let Some(mut due) = queue(|all| all.extract_if(.., |it| is_due(it)).next()) {
+    while let Some(mut due) = queue(|all| all.extract_if(.., |report| is_due(report)).next()) {
         // Another process may have set the write time. While a record is locked, the read could deadlock.
-        for own in due.records.iter_mut().filter(|it| it.database == Database::Locking && !chain_locks::any())
+        for own in due
+            .records
+            .iter_mut()
+            .filter(|record| record.database == Database::Locking && !chain_locks::any())
         {
             own.value = databases::stored(own.database, &own.key).ok().flatten().or(own.value.take());
         }
@@ -268,7 +285,7 @@ fn send(deferred: Deferred) -> Option<Reply> {
 /// Starts the timer for the oldest clean open, and returns whether it runs.
 fn start_timer() -> bool {
     if !HAS_TIMER.get() {
-        let age = queue(|all| Some(all.iter().find(|it| it.is_clean())?.since.elapsed()));
+        let age = queue(|all| Some(all.iter().find(|report| report.is_clean())?.since.elapsed()));
         let delay = DELAY.saturating_sub(age.unwrap_or_default());
         HAS_TIMER.set(Events::main().is_some_and(|events| events.after(delay, on_timer)));
     }

@@ -17,7 +17,7 @@ use crate::abi::status::Status;
 use crate::abi::tevent::{Events, Request};
 use crate::abi::vfs::{self, AioState, Handle, Table, Word};
 use crate::abi::{Opaque, databases, keeping_errno, real, release, set_errno};
-use crate::fence;
+use crate::self_fence;
 
 /// Defines the operations that need no special handling. `;` marks the place of the file argument.
 macro_rules! operations {
@@ -111,7 +111,8 @@ fn change_file<R>(file: FileId, change: Change, operation: impl FnOnce() -> R) -
 
 /// Runs an operation that changes a directory entry of the file `name`. `name` must have a valid stat.
 fn change_entry(directory: Fsp, name: Name, operation: impl FnOnce() -> c_int) -> c_int {
-    let (conn, stat) = (directory.conn(), name.stat());
+    let conn = directory.conn();
+    let stat = name.stat();
     if !tree_connect::serves_files(conn) || stat.nlink == 0 {
         return operation();
     }
@@ -241,7 +242,7 @@ fn break_read_leases(fsp: Fsp) {
     /// Of `enum level2_contention_type`. Samba treats all values alike.
     const WRITE: c_int = 4;
     let is_clustered = databases::context_of(Database::Locking).is_some_and(|(_, file)| file.is_clustered);
-    if is_clustered && !fsp.open().is_null() && !fence::is_passive() {
+    if is_clustered && !fsp.open().is_null() && !self_fence::is_passive() {
         // SAFETY: it is a client's handle, and Samba holds no lock of a record when it begins a write.
         unsafe { smbd_contend_level2_oplocks_begin(fsp, WRITE) };
     }

@@ -19,7 +19,7 @@ use crate::abi::smbd::{Flag, Fsp, Stat};
 use crate::abi::syslog::Problem;
 use crate::abi::tevent::Events;
 use crate::abi::{errno, vfs};
-use crate::fence;
+use crate::self_fence;
 
 /// The right that a rename or a deletion needs (MS-SMB2 2.2.13.1.1). Their VFS calls name no handle.
 const DELETE: u32 = 0x1_0000;
@@ -81,7 +81,7 @@ pub(super) fn before_close(fsp: Fsp) -> Synced {
     let share = tree_connect::protection(fsp.conn());
     // The end of the service lease kills this process, and with it the buffers of a library.
     let may_lose_buffers = fsp.conn().bypasses_kernel()
-        || (fence::page().is_some_and(|page| page.storage().is_fenced)
+        || (self_fence::page().is_some_and(|page| page.storage().is_fenced)
             && (share.is_some() || fsp.is_remote()));
     let plan = match share {
         _ if may_lose_buffers => plan_for(fsp),
@@ -101,14 +101,15 @@ pub(super) fn before_close(fsp: Fsp) -> Synced {
 
 /// Waits for the background syncs, because the process may exit or the storage may be unmounted next.
 pub(super) unsafe extern "C" fn disconnect(handle: vfs::Handle) {
-    let (running, next) = background(|state| (state.running.take(), mem::take(&mut state.next)));
+    let running = background(|state| state.running.take());
+    let next = background(|state| mem::take(&mut state.next));
     log_failure(next.sync().and(running.map_or(Ok(()), Detached::wait)));
     // SAFETY: passed through.
     unsafe { vfs::smb_vfs_call_disconnect(handle.next()) }
 }
 
 fn has_changes_to_keep(fsp: Fsp, is_written_through: bool) -> bool {
-    if fsp.open().is_null() || fence::is_passive() {
+    if fsp.open().is_null() || self_fence::is_passive() {
         return false;
     }
     // Samba detaches a stream from its file if the client leaves without a CLOSE.

@@ -12,7 +12,7 @@ use std::slice;
 
 use crate::abi::libtdb::Data;
 use crate::abi::{smbd, version};
-use crate::fence::{self, instance};
+use crate::self_fence::{self, instance};
 
 /// SMB2_CREATE_QUERY_ON_DISK_ID (MS-SMB2 2.2.13.2.9).
 const QUERY_ON_DISK_ID: &CStr = c"QFid";
@@ -58,7 +58,7 @@ unsafe extern "C" fn smb2_create_blob_parse(
         unsafe {
             super::reclaim::begin_create(prepare_reclaim(&mut *blobs));
             let has_module = !instance::lacks_hook(c"lp_vfs_objects");
-            if !has_module && !fence::is_passive() {
+            if !has_module && !self_fence::is_passive() {
                 DURABLE_REQUESTS.into_iter().for_each(|tag| remove(&mut *blobs, tag));
             }
             super::create_file::begin_create(smbd::Conn::of_request().filter(|_| has_module));

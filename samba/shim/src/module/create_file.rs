@@ -49,17 +49,25 @@ pub(crate) struct NewOpen {
     pub(crate) file: Option<FileId>,
 }
 
+/// A durable open whose client has no response yet, so that its durability can still be withheld.
+#[derive(Clone, Copy)]
+struct PendingOpen {
+    id: u32,
+    fsp: Fsp<'static>,
+    durable: DurableFlag,
+}
+
 thread_local! {
-    /// The handle of the last CREATE, and its CreateAction.
-    static ACTION: Cell<Option<(Fsp<'static>, c_int)>> = const { Cell::new(None) };
+    /// The handle that the last CREATE returned, if that CREATE made a new file.
+    static CREATOR: Cell<Option<Fsp<'static>>> = const { Cell::new(None) };
     /// The time of day at which the last CREATE began, in ns.
     static BEGAN_NS: Cell<i64> = const { Cell::new(0) };
     /// The file of the open that most recently became durable, if its report may be deferred.
     static DEFERRABLE: Cell<Option<FileId>> = const { Cell::new(None) };
-    /// The open that most recently became durable. Its handle is set only until its CREATE ends.
-    static NEW_OPEN: Cell<Option<(NewOpen, Option<Fsp<'static>>)>> = const { Cell::new(None) };
-    /// The id and the `durable` flag of the open that most recently became durable.
-    static DURABLE: Cell<Option<(u32, DurableFlag)>> = const { Cell::new(None) };
+    /// The open that most recently became durable.
+    static NEW_OPEN: Cell<Option<NewOpen>> = const { Cell::new(None) };
+    /// The open that the current CREATE has made durable. It is reset when the CREATE ends.
+    static PENDING: Cell<Option<PendingOpen>> = const { Cell::new(None) };
     /// Whether Samba is opening a file for a client, other than in a reclaim.
     static IS_OPENING: Cell<bool> = const { Cell::new(false) };
 }
@@ -67,20 +75,24 @@ thread_local! {
 /// Notes the tree connect of a CREATE. The VFS operations would be too late for this, because a reclaim
 /// stores its open before it calls any of them.
 pub(super) fn begin_create(conn: Option<Conn>) {
-    conn.filter(|_| !reclaim::is_reclaim()).into_iter().for_each(deletion::before_open);
+    if let Some(conn) = conn
+        && !reclaim::is_reclaim()
+    {
+        deletion::before_open(conn);
+    }
     let tree_id = conn.filter(|conn| tree_connect::serves_files(*conn)).map_or(0, Conn::tree_id);
-    NEW_OPEN.set(Some((NewOpen { tree_id, ..NewOpen::default() }, None)));
+    NEW_OPEN.set(Some(NewOpen { tree_id, ..NewOpen::default() }));
+    PENDING.set(None);
 }
 
 /// The open that most recently became durable. Samba stores it before it handles the next CREATE.
 pub(crate) fn new_open() -> NewOpen {
-    NEW_OPEN.get().map(|(open, _)| open).unwrap_or_default()
+    NEW_OPEN.get().unwrap_or_default()
 }
 
 /// The encoded groups of the session, if the current CREATE has made its open durable.
 pub(crate) fn groups_of_new_open() -> Option<Vec<u8>> {
-    let (_, fsp) = NEW_OPEN.get()?;
-    groups::of_open(fsp?)
+    groups::of_open(PENDING.get()?.fsp)
 }
 
 /// Whether Samba has certainly changed nothing for the current request when it accesses the record of an
@@ -96,19 +108,19 @@ pub(crate) fn is_opening() -> bool {
 
 /// Makes an open non-durable. Returns false unless the current CREATE has just made this open durable.
 pub(crate) fn withhold_durability(open: u32) -> bool {
-    let Some(((new_open, Some(fsp)), (id, flag))) = NEW_OPEN.get().zip(DURABLE.get()) else { return false };
+    let Some(PendingOpen { id, fsp, durable }) = PENDING.get() else { return false };
     // SAFETY: the CREATE has not ended, so its open exists.
-    let is_withheld = id == open && unsafe { flag.clear() };
+    let is_withheld = id == open && unsafe { durable.clear() };
     if is_withheld {
         durability::forget(fsp, fsp.file_id());
-        NEW_OPEN.set(Some((new_open, None)));
+        PENDING.set(None);
     }
     is_withheld
 }
 
 /// Whether a CREATE has made its open durable, and has not ended yet.
 pub(crate) fn is_in_progress() -> bool {
-    NEW_OPEN.get().is_some_and(|(_, fsp)| fsp.is_some())
+    PENDING.get().is_some()
 }
 
 /// The key of the current CREATE's file, if the CREATE may respond before the cluster knows its open.
@@ -123,7 +135,7 @@ pub(crate) fn sync_new_open_during<R>(commit: impl FnOnce() -> R) -> (R, Result<
 
 /// Notes the end of a CREATE that has failed, or whose open has become durable.
 pub(super) fn end_create() {
-    NEW_OPEN.set(NEW_OPEN.get().map(|(open, _)| (open, None)));
+    PENDING.set(None);
 }
 
 pub(super) unsafe extern "C" fn create_file(
@@ -193,7 +205,8 @@ pub(super) unsafe extern "C" fn create_file(
     let opened = (status == SUCCESS && of_client.is_some()).then(|| unsafe { result.read() }).flatten();
     // SAFETY: Samba sets `action` if the call succeeds, unless the pointer is null.
     let action = (opened.is_some() && !action.is_null()).then(|| unsafe { action.read() });
-    if let Some(fsp) = opened.filter(|_| action == Some(CREATED)) {
+    let creator = opened.filter(|_| action == Some(CREATED));
+    if let Some(fsp) = creator {
         closed_files::note_change(fsp);
         [Part::Inode, Part::Entry].into_iter().for_each(|part| unsynced::note(fsp.file_id(), part));
     }
@@ -204,14 +217,14 @@ pub(super) unsafe extern "C" fn create_file(
         );
     }
     // SAFETY: both are null or Samba's structures.
-    if let Some(fsp) = opened.filter(|_| action == Some(CREATED))
+    if let Some(fsp) = creator
         && private_flags & PERSISTENT_OPEN == 0
         && unsafe { is_denied_handle_caching(fsp, oplock, lease, contexts_in) }
     {
         report_not_granted(fsp);
     }
     // SAFETY: it is only compared.
-    ACTION.set(opened.map(|fsp| unsafe { fsp.kept() }).zip(action));
+    CREATOR.set(creator.map(|fsp| unsafe { fsp.kept() }));
     BEGAN_NS.set(began_ns);
     status
 }
@@ -272,15 +285,16 @@ pub(super) unsafe extern "C" fn durable_cookie(
     // SAFETY: passed through.
     let status = unsafe { vfs::smb_vfs_call_durable_cookie(handle.next(), fsp, parent, cookie) };
     if status != SUCCESS {
-        if ACTION.get() == Some((fsp, CREATED)) {
+        if CREATOR.get() == Some(fsp) {
             report_not_granted(fsp);
         }
         return status;
     }
-    let (tree_id, deletes_file) = (fsp.conn().tree_id(), fsp.has(Flag::InitialDeleteOnClose));
+    let tree_id = fsp.conn().tree_id();
+    let deletes_file = fsp.has(Flag::InitialDeleteOnClose);
     let id = own_opens(|own| own.last);
     // A reclaim may ask for durability again (MS-SMB2 3.3.5.9.7).
-    if own_opens(|own| own.next.get(&id) == Some(&Intent::Grant)) {
+    if own_opens(|own| own.is_being_granted(id)) {
         return SUCCESS;
     }
     DEFERRABLE.set(None);
@@ -293,18 +307,20 @@ pub(super) unsafe extern "C" fn durable_cookie(
             if share.is_relaxed && !deletes_file && fsp.has_write_caching() {
                 DEFERRABLE.set(Some(fsp.file_id()));
             }
-            let created_after_ns = (ACTION.get() == Some((fsp, CREATED))).then(|| BEGAN_NS.get());
+            let created_after_ns = (CREATOR.get() == Some(fsp)).then(|| BEGAN_NS.get());
             durability::protect(fsp, id, share, created_after_ns).ok()
         }
         Ok(None) => Some(FileState::default()),
         Err(_) => None,
     };
     let Some(file_state) = file_state else { return UNEXPECTED_IO_ERROR };
-    DEFERRABLE.get().into_iter().for_each(durability::check_later);
+    if let Some(file) = DEFERRABLE.get() {
+        durability::check_later(file);
+    }
     // SAFETY: `end_create` removes it.
     let fsp = unsafe { fsp.kept() };
-    NEW_OPEN.set(Some((NewOpen { tree_id, deletes_file, file_state, file: Some(fsp.file_id()) }, Some(fsp))));
-    DURABLE.set(Some((id, DurableFlag::before(cookie as _))));
+    NEW_OPEN.set(Some(NewOpen { tree_id, deletes_file, file_state, file: Some(fsp.file_id()) }));
+    PENDING.set(Some(PendingOpen { id, fsp, durable: DurableFlag::before(cookie as _) }));
     own_opens(|own| own.expect(id, Intent::New));
     SUCCESS
 }
@@ -327,7 +343,9 @@ pub(super) unsafe extern "C" fn durable_disconnect(
     set_disconnecting(true);
     let reported =
         files::with(fsp.file_id(), |known| known.write_time_ns.filter(|_| known.announced.until_ns != 0));
-    reported.flatten().into_iter().for_each(|time_ns| sticky_time::restore(fsp, time_ns, false));
+    if let Some(time_ns) = reported.flatten() {
+        sticky_time::restore(fsp, time_ns, false);
+    }
     // SAFETY: passed through.
     let status = unsafe {
         vfs::smb_vfs_call_durable_disconnect(handle.next(), fsp, cookie, cookie_len, parent, new_cookie)

@@ -53,7 +53,8 @@ fn hold_back_in(directory: &CStr, error: c_int) {
 
 /// Makes the same two calls as the sidecar's probes. The client's other shares could be frozen.
 fn is_dead(directory: &CStr) -> bool {
-    let (path, flags) = (directory.as_ptr(), libc::AT_STATX_FORCE_SYNC);
+    let path = directory.as_ptr();
+    let flags = libc::AT_STATX_FORCE_SYNC;
     // SAFETY: `path` is a C string, and all-zero bytes are valid for both results.
     let has_failed = unsafe {
         libc::statfs(path, &mut std::mem::zeroed()) != 0

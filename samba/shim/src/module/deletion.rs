@@ -24,8 +24,8 @@ use crate::abi::smbd::{self, Close, Conn, FileId, Fsp, Name};
 use crate::abi::status::{self, Status, checked};
 use crate::abi::tevent::{Events, Frame};
 use crate::abi::vfs;
-use crate::fence::instance;
-use crate::{connection, fence};
+use crate::self_fence::instance;
+use crate::{connection, self_fence};
 
 /// How often the main process checks whether a deleter is wanted. A client may be waiting meanwhile.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -57,7 +57,7 @@ thread_local! {
 /// by name.
 pub(super) fn before_open(conn: Conn) {
     if let Some(share) = tree_connect::note_open(conn)
-        && fence::page().is_some_and(|page| page.may_delete_file(&ANY_FILE))
+        && self_fence::page().is_some_and(|page| page.may_delete_file(&ANY_FILE))
     {
         connection::ask(&Request::Opening { file: ANY_FILE, path: share, may_write: false });
     }
@@ -68,7 +68,8 @@ pub(super) fn before_open(conn: Conn) {
 pub(super) fn check_open(conn: Conn, name: Name, may_write: bool) -> Result<(), Status> {
     let stat = name.stat();
     let existing = (stat.nlink != 0).then(|| conn.file_id(&stat).key());
-    let Some(file) = existing.filter(|file| fence::page().is_some_and(|page| page.may_delete_file(file)))
+    let Some(file) =
+        existing.filter(|file| self_fence::page().is_some_and(|page| page.may_delete_file(file)))
     else {
         return Ok(());
     };
@@ -89,7 +90,7 @@ fn poll() {
     if instance::current().is_none_or(|process| process.main_pid != instance::pid()) {
         return;
     }
-    let wanted = fence::page().map_or(0, |page| page.deleters_wanted());
+    let wanted = self_fence::page().map_or(0, |page| page.deleters_wanted());
     // SAFETY: Samba forks its own helpers in the same way, and reaps every child. The sidecar retries if
     // there is no new process.
     if FORKED_FOR.replace(wanted) != wanted && unsafe { libc::fork() } == 0 {

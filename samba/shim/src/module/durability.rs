@@ -28,7 +28,7 @@ use std::time::Duration;
 use frame::page::now_ns;
 use frame::{FileStamp, FileState, Reply, Request, time_of_day_ns};
 
-use super::files::{self, Announced, File, Open};
+use super::files::{self, Announced, BackgroundSync, ClockProbe, File, Open, SyncPoint};
 use super::stamp::{Found, is_announced_behind};
 use super::sync::{self, Detached, NOT_STARTED, Plan, Synced, Waiter};
 use super::tree_connect::Protected;
@@ -38,7 +38,7 @@ use crate::abi::smbd::{self, FileId, Flag, Fsp};
 use crate::abi::syslog::Problem;
 use crate::abi::tevent::Events;
 use crate::abi::{Opaque, keeping_errno};
-use crate::{connection, fence};
+use crate::{connection, self_fence};
 
 /// How long an announcement is valid. This is shorter than the timeout after which a node is declared down.
 /// If a local program changes a file within this time after a client did, that change goes unnoticed.
@@ -79,6 +79,14 @@ pub(super) enum Change {
     WriteTime,
 }
 
+/// A named stream that has to be synced together with its base file.
+#[derive(Clone, Copy)]
+struct ChangedStream {
+    fsp: Fsp<'static>,
+    /// Samba may detach a stream from its base file before it closes the stream, so the id is kept here.
+    base: FileId,
+}
+
 thread_local! {
     /// The files that have to be synced before the next response.
     static OWED: ManuallyDrop<RefCell<Vec<FileId>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
@@ -87,9 +95,9 @@ thread_local! {
         const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
     /// The handles of changed named streams, each with the id of its base file. The id is kept here because
     /// Samba may detach a stream from its base file before it closes the stream.
-    static STREAMS: ManuallyDrop<RefCell<Vec<(Fsp<'static>, FileId)>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
+    static STREAMS: ManuallyDrop<RefCell<Vec<ChangedStream>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
     /// The arguments of [`report`] for the FLUSH whose sync has just ended.
-    static FLUSHED: Cell<Option<(FileId, u64, FileStamp)>> = const { Cell::new(None) };
+    static FLUSHED: Cell<Option<SyncPoint>> = const { Cell::new(None) };
     static IS_POLLING: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -138,8 +146,8 @@ pub(super) fn protect(
         && created_after_ns.is_none()
         && fsp.may_be_on_cephfs()
     {
-        (state.synced.change_time_ns, state.changing_until_ns) =
-            (time_ns, until_ns.max(synced.change_time_ns));
+        state.synced.change_time_ns = time_ns;
+        state.changing_until_ns = until_ns.max(synced.change_time_ns);
         files::with(file, |known| known.note_later_time(state.synced));
     }
     Ok(state)
@@ -196,7 +204,8 @@ fn withdraw(file: FileId, until_ns: i64) {
 /// Reads the storage's clock from the result of a change that began at the time of day `began_ns`.
 fn read_clock(file: FileId, began_ns: i64, changed: FileStamp) {
     if storage_clock::read(file, began_ns, changed.change_time_ns) {
-        let all = files::all(|all| Vec::from_iter(all.iter().map(|(id, it)| (*id, it.announced.until_ns))));
+        let all =
+            files::all(|all| Vec::from_iter(all.iter().map(|(id, known)| (*id, known.announced.until_ns))));
         for (file, until_ns) in all.into_iter().filter(|(file, until_ns)| *until_ns > horizon_ns(*file)) {
             withdraw(file, until_ns);
         }
@@ -206,16 +215,17 @@ fn read_clock(file: FileId, began_ns: i64, changed: FileStamp) {
 /// Does that if [`before_change`] has prepared for it, and the file has a later change time than ever before.
 /// On CephFS, an earlier one may come from another machine.
 fn read_clock_after_change(file: FileId) {
-    let before = files::with(file, |known| Some((known.before_change_ns?, known.highest_change_time_ns)));
-    if let Some(((began_ns, before_ns), highest_ns)) = before.flatten()
-        && let Some(stamp) = stamp_of(file).filter(|it| it.change_time_ns > before_ns.max(highest_ns))
+    let before = files::with(file, |known| Some((known.clock_probe?, known.highest_change_time_ns)));
+    if let Some((probe, highest_ns)) = before.flatten()
+        && let Some(stamp) =
+            stamp_of(file).filter(|stamp| stamp.change_time_ns > probe.old_change_time_ns.max(highest_ns))
     {
-        files::with(file, |known| known.before_change_ns = None);
+        files::with(file, |known| known.clock_probe = None);
         // CephFS uses this machine's clock. A time in the future is another machine's, or a write time that
         // a client has set: libcephfs shows that as the change time, if it is the later one.
         let is_future = stamp.change_time_ns > time_of_day_ns();
         if !(is_future && keeping_errno(|| any_open(file).is_some_and(Fsp::may_be_on_cephfs))) {
-            read_clock(file, began_ns, stamp);
+            read_clock(file, probe.began_ns, stamp);
         }
     }
 }
@@ -229,7 +239,8 @@ fn stamp_of(file: FileId) -> Option<FileStamp> {
 /// Adds a durable open of a file in state `stamp`. If another process has left unsynced changes in the file,
 /// this process treats them as its own.
 fn add(fsp: Fsp, id: u32, share: Protected, stamp: FileStamp) {
-    let (file, fsp) = (fsp.file_id(), until_forgotten(fsp, fsp.file_id()));
+    let file = fsp.file_id();
+    let fsp = until_forgotten(fsp, fsp.file_id());
     let is_unsynced =
         [Part::Inode, Part::Entry].into_iter().any(|part| unsynced::changes(file, part).is_some());
     let open = Open { fsp, id, reported: files::handle_state(fsp), is_disconnecting: false };
@@ -250,9 +261,8 @@ fn add(fsp: Fsp, id: u32, share: Protected, stamp: FileStamp) {
 
 /// Stops protecting a handle that Samba closes. An error must be passed on to the client.
 pub(super) fn release(fsp: Fsp) -> Synced {
-    let of_stream =
-        STREAMS.with(|streams| streams.borrow().iter().find(|(stream, _)| *stream == fsp).copied());
-    if let Some((_, file)) = of_stream {
+    let of_stream = STREAMS.with(|streams| streams.borrow().iter().find(|stream| stream.fsp == fsp).copied());
+    if let Some(ChangedStream { base: file, .. }) = of_stream {
         // Sync now: the stream cannot be synced after it is closed.
         let synced = if is_unsynced(file) { for_client(file, sync_now(file)) } else { Ok(()) };
         forget(fsp, file);
@@ -279,7 +289,7 @@ pub(super) fn release(fsp: Fsp) -> Synced {
 
 /// Stops protecting a handle, without a sync.
 pub(super) fn forget(fsp: Fsp, file: FileId) {
-    STREAMS.with(|streams| streams.borrow_mut().retain(|(stream, _)| *stream != fsp));
+    STREAMS.with(|streams| streams.borrow_mut().retain(|stream| stream.fsp != fsp));
     files::with(file, |known| known.opens.retain(|open| open.fsp != fsp));
     files::forget_if_unused(file);
 }
@@ -288,16 +298,19 @@ pub(super) fn forget(fsp: Fsp, file: FileId) {
 fn until_forgotten(fsp: Fsp, file: FileId) -> Fsp<'static> {
     // SAFETY: `forget` is called when Samba frees the handle.
     let kept = unsafe { fsp.kept() };
-    kept.keep(Forgets(kept, file));
+    kept.keep(Forgets { fsp: kept, file });
     kept
 }
 
 /// Calls [`forget`] when Samba frees a handle. After some errors, Samba frees a handle without [`release`].
-struct Forgets(Fsp<'static>, FileId);
+struct Forgets {
+    fsp: Fsp<'static>,
+    file: FileId,
+}
 
 impl Drop for Forgets {
     fn drop(&mut self) {
-        forget(self.0, self.1);
+        forget(self.fsp, self.file);
     }
 }
 
@@ -306,12 +319,13 @@ pub(super) fn before_change(file: FileId, change: Change) {
     unsynced::note(file, Part::Inode);
     // An earlier change could still give the file an earlier time.
     let is_at_rest = |known: &mut File| {
-        known.before_change_ns.is_none() && !known.is_writing() && known.changes == known.synced
+        known.clock_probe.is_none() && !known.is_writing() && known.changes == known.synced
     };
     if storage_clock::is_due(file) && files::with(file, is_at_rest) == Some(true) {
         let began_ns = time_of_day_ns();
-        let before = stamp_of(file).map(|stamp| (began_ns, stamp.change_time_ns));
-        files::with(file, |known| known.before_change_ns = before);
+        let before =
+            stamp_of(file).map(|stamp| ClockProbe { began_ns, old_change_time_ns: stamp.change_time_ns });
+        files::with(file, |known| known.clock_probe = before);
     }
     // An announcement may expire while it waits for the cluster, as during an election. Each retry covers a
     // longer time, so that the loop also ends if all commits are slow.
@@ -322,14 +336,17 @@ pub(super) fn before_change(file: FileId, change: Change) {
 }
 
 /// An asynchronous write in flight. Samba cancels a write by freeing its request, which drops this guard.
-pub(super) struct Writing(FileId, Change);
+pub(super) struct Writing {
+    file: FileId,
+    change: Change,
+}
 
 impl Drop for Writing {
     fn drop(&mut self) {
-        files::with(self.0, |known| {
+        files::with(self.file, |known| {
             known.writing = known.writing.saturating_sub(1);
             known.cancelled_until_ns = now_ns() + CANCELLED_WRITE_NS;
-            known.note_change(self.1);
+            known.note_change(self.change);
         });
     }
 }
@@ -340,7 +357,7 @@ pub(super) fn before_write(file: FileId, change: Change) -> Writing {
     if files::with(file, |known| known.writing += 1).is_some() {
         poll_later();
     }
-    Writing(file, change)
+    Writing { file, change }
 }
 
 /// Notes a completed or partly failed change. In strict mode, the next response waits for a sync.
@@ -357,7 +374,7 @@ pub(super) fn after_change(file: FileId, change: Change) {
 
 /// Like [`after_change`], for an asynchronous write. Completes `write` once it may be acknowledged.
 pub(super) fn after_write(writing: Writing, write: Waiter) {
-    let Writing(file, change) = *ManuallyDrop::new(writing);
+    let Writing { file, change } = *ManuallyDrop::new(writing);
     files::with(file, |known| known.writing = known.writing.saturating_sub(1));
     if !note_change(file, change) {
         return write.finish(Ok(()));
@@ -371,10 +388,10 @@ pub(super) fn stream_changes(file: FileId, stream: Fsp) {
     STREAMS.with(|streams| {
         let mut streams = streams.borrow_mut();
         if !stream.has(Flag::Pathref)
-            && !streams.contains(&(stream, file))
+            && !streams.iter().any(|known| known.fsp == stream && known.base == file)
             && files::with(file, |_| ()).is_some()
         {
-            streams.push((until_forgotten(stream, file), file));
+            streams.push(ChangedStream { fsp: until_forgotten(stream, file), base: file });
         }
     });
 }
@@ -418,7 +435,7 @@ pub(super) fn is_synced(file: FileId) -> bool {
 
 /// Whether the changes of a file are synced before they are acknowledged.
 pub(super) fn is_strict(file: FileId) -> bool {
-    files::with(file, |known| known.is_strict) == Some(true) && !fence::is_passive()
+    files::with(file, |known| known.is_strict) == Some(true) && !self_fence::is_passive()
 }
 
 /// Announces a change that takes up to `within_ns`, unless an earlier announcement covers it.
@@ -433,7 +450,7 @@ fn announce_for(file: FileId, change: Change, within_ns: i64, valid_for_ns: i64)
         (known.announced, is_dirty)
     });
     let key = file.key();
-    if own.is_none() && !fence::page().is_some_and(|page| page.may_track_file(&key)) {
+    if own.is_none() && !self_fence::page().is_some_and(|page| page.may_track_file(&key)) {
         return false;
     }
     let of_other = || OTHERS.with(|others| others.borrow().get(&file).copied()).unwrap_or_default();
@@ -515,7 +532,7 @@ fn end_unless_dirty(file: FileId) {
         (known.is_persistent || !known.announced.is_dirty) && !known.opens.is_empty()
     });
     if counts_as_clean == Some(true) && !files::closes_only_open(&file.key()) {
-        fence::end_process();
+        self_fence::end_process();
     }
 }
 
@@ -524,15 +541,16 @@ fn end_unless_dirty(file: FileId) {
 /// the plan and the number of changes that it covers, or `None` if the file is not protected.
 fn begin_sync(file: FileId, through: Option<Fsp>, waits: bool) -> Option<(Plan, u64)> {
     let is_usable = |fsp: &Fsp| waits || Some(*fsp) == through || !fsp.has(Flag::Closing);
-    let (fsp, changes, directories) = files::with(file, |known| {
+    let fsp = files::with(file, |known| {
         let opens = known.opens.iter().map(|open| open.fsp);
         let handles = through.filter(|fsp| fsp.base().is_none()).into_iter().chain(opens).filter(is_usable);
-        let fsp = handles.chain(through.and_then(Fsp::base)).min_by_key(|fsp| fsp.has(Flag::Pathref))?;
-        Some((fsp, known.changes, known.directories.clone()))
+        handles.chain(through.and_then(Fsp::base)).min_by_key(|fsp| fsp.has(Flag::Pathref))
     })??;
+    let changes = files::with(file, |known| known.changes)?;
+    let directories = files::with(file, |known| known.directories.clone())?;
     let mut plan = Plan::of_file(fsp, &directories);
     let streams = STREAMS.with(|streams| streams.borrow().clone());
-    let of_file = streams.into_iter().filter(|(_, of)| *of == file).map(|(fsp, _)| fsp);
+    let of_file = streams.into_iter().filter(|stream| stream.base == file).map(|stream| stream.fsp);
     of_file.filter(is_usable).for_each(|stream| plan.add_stream(stream));
     Some((plan, changes))
 }
@@ -659,7 +677,7 @@ pub(super) fn flush(parent: Opaque, events: Events, flush: Waiter) -> Option<Wai
     }
     plan.start(parent, events, move |synced| {
         let synced = end_sync(file, changes, synced);
-        FLUSHED.set(stamp.filter(|_| synced.is_ok()).map(|stamp| (file, changes, stamp)));
+        FLUSHED.set(stamp.filter(|_| synced.is_ok()).map(|stamp| SyncPoint { file, changes, stamp }));
         flush.finish(take_error(file).and(for_client(file, synced)));
         end_flush();
     });
@@ -669,8 +687,8 @@ pub(super) fn flush(parent: Opaque, events: Events, flush: Waiter) -> Option<Wai
 /// Reports the sync of a FLUSH, just before its response. By then Samba has updated the write time, which so
 /// needs no commit of its own.
 pub(super) fn end_flush() {
-    if let Some((file, changes, stamp)) = FLUSHED.take() {
-        report(file, changes, stamp);
+    if let Some(point) = FLUSHED.take() {
+        report(point);
     }
 }
 
@@ -682,7 +700,8 @@ fn take_error(file: FileId) -> Synced {
 
 /// Reports to the cluster that the first `changes` changes are synced. `synced` is the resulting file state.
 /// Does nothing if a client has changed the file since.
-fn report(file: FileId, changes: u64, mut synced: FileStamp) {
+fn report(point: SyncPoint) {
+    let SyncPoint { file, changes, stamp: mut synced } = point;
     read_clock_after_change(file);
     // Then CephFS may have either machine's change time, whichever its client here shows. So both stay
     // valid: the higher one as the file's state, and the lower one as an announcement.
@@ -695,7 +714,8 @@ fn report(file: FileId, changes: u64, mut synced: FileStamp) {
             synced.change_time_ns = known.highest_change_time_ns;
         }
         (known.of_clients <= changes && !known.has_failed).then(|| {
-            (known.announced.is_dirty, known.write_time_ns) = (false, Some(synced.write_time_ns));
+            known.announced.is_dirty = false;
+            known.write_time_ns = Some(synced.write_time_ns);
             known.changes == changes && !known.is_writing()
         })
     });
@@ -708,31 +728,34 @@ fn report(file: FileId, changes: u64, mut synced: FileStamp) {
     let request = files::with(file, |known| {
         let until_ns = if is_at_rest { mem::take(&mut known.announced).until_ns } else { 0 };
         let until_ns = if has_two_times { 0 } else { until_ns };
-        known.before_change_ns.take_if(|_| is_at_rest);
+        known.clock_probe.take_if(|_| is_at_rest);
         known.reported = synced;
         Request::Synced { file: file.key(), opens: known.open_ids(), until_ns, synced }
     });
     // If this request fails, the cluster still considers the opens dirty, which is safe.
-    request.iter().for_each(|request| drop(connection::ask(request)));
+    if let Some(request) = request {
+        connection::ask(&request);
+    }
 }
 
 /// Returns the file's change count, its current state, and whether that state may be unsynced. `None` if the
 /// cluster already knows that state.
-fn unreported(fsp: Fsp) -> Option<(u64, FileStamp, bool)> {
+fn unreported(fsp: Fsp) -> Option<(SyncPoint, bool)> {
     let file = fsp.file_id();
     let (changes, synced) =
         files::with(file, |known| known.is_unreported().then_some((known.changes, known.synced)))??;
     let stamp = Found::of(fsp)?.stamp;
-    Some((changes, stamp, changes != synced || unsynced::changes(file, Part::Inode).is_some()))
+    let is_unsynced = changes != synced || unsynced::changes(file, Part::Inode).is_some();
+    Some((SyncPoint { file, changes, stamp }, is_unsynced))
 }
 
 /// Syncs the file of a handle and reports its state. Blocks until both are done.
 pub(super) fn settle_now(fsp: Fsp) {
     let file = fsp.file_id();
-    if let Some((changes, stamp, is_unsynced)) = unreported(fsp)
+    if let Some((point, is_unsynced)) = unreported(fsp)
         && (!is_unsynced || sync_now(file).is_ok())
     {
-        report(file, changes, stamp);
+        report(point);
     }
 }
 
@@ -741,27 +764,29 @@ fn settle(file: FileId) {
     let Some(fsp) = any_open(file) else { return };
     // SAFETY: the file is open. Samba's own timers do this, too.
     unsafe { smbd::change_to_user_and_service_by_fsp(fsp) };
-    let Some((changes, stamp, is_unsynced)) = unreported(fsp) else { return };
+    let Some((point, is_unsynced)) = unreported(fsp) else { return };
     match is_unsynced.then(|| begin_sync(file, None, false)).flatten().map(|(plan, _)| plan.duplicate()) {
         Some(Ok(duplicates)) => {
             let sync = Detached::start(move || duplicates.sync());
-            files::with(file, |known| known.background = Some((sync, changes, stamp)));
+            files::with(file, |known| known.background = Some(BackgroundSync { sync, point }));
         }
-        Some(Err(plan)) => end_settling(file, changes, stamp, plan.run()),
-        None => report(file, changes, stamp),
+        Some(Err(plan)) => end_settling(point, plan.run()),
+        None => report(point),
     }
 }
 
 /// Waits for the file's background sync, if there is one.
 fn end_background_sync(file: FileId) {
-    if let Some((sync, changes, stamp)) = files::with(file, |known| known.background.take()).flatten() {
-        end_settling(file, changes, stamp, sync.wait());
+    if let Some(BackgroundSync { sync, point }) = files::with(file, |known| known.background.take()).flatten()
+    {
+        end_settling(point, sync.wait());
     }
 }
 
-fn end_settling(file: FileId, changes: u64, stamp: FileStamp, synced: Synced) {
+fn end_settling(point: SyncPoint, synced: Synced) {
+    let SyncPoint { file, changes, .. } = point;
     match end_sync(file, changes, synced) {
-        Ok(()) => report(file, changes, stamp),
+        Ok(()) => report(point),
         Err(NOT_STARTED) => {}
         Err(error) => drop(files::with(file, |known| known.unreported_error = Some(error))),
     }
@@ -786,7 +811,9 @@ fn adopt_untracked_changes() {
             }
         }
     });
-    changed.into_iter().for_each(|file| _ = note_change(file, Change::Metadata));
+    for file in changed {
+        note_change(file, Change::Metadata);
+    }
 }
 
 fn poll_later() {
@@ -804,8 +831,9 @@ fn poll() {
             |known: &File| known.is_unreported() || !known.waiting.is_empty() || known.background.is_some();
         files.iter().filter(|(_, known)| is_changed(known)).map(|(file, _)| *file).collect()
     });
-    let is_settling =
-        |file| files::with(file, |known| known.background.as_ref().map(|(sync, ..)| !sync.has_ended()));
+    let is_settling = |file| {
+        files::with(file, |known| known.background.as_ref().map(|background| !background.sync.has_ended()))
+    };
     let is_idle = |known: &mut File| {
         !known.is_writing() && known.group.running == 0 && now_ns() - known.changed_at_ns >= IDLE_AFTER_NS
     };
@@ -835,7 +863,8 @@ impl File {
     fn note_change(&mut self, change: Change) {
         self.changes += 1;
         if change != Change::WriteTime {
-            (self.of_clients, self.changed_at_ns) = (self.changes, now_ns());
+            self.of_clients = self.changes;
+            self.changed_at_ns = now_ns();
         }
     }
 

@@ -13,7 +13,7 @@ use frame::{Database, FileStamp, HandleState};
 use super::sync::{Detached, Waiter};
 use crate::abi::smbd::{FileId, Flag, Fsp};
 use crate::connection::deferred;
-use crate::fence;
+use crate::self_fence;
 
 /// A durable open.
 pub(super) struct Open {
@@ -70,7 +70,7 @@ pub(super) struct File {
     /// Whether that time was in the future at this process's last change: another machine's clock is ahead.
     pub(super) is_behind: bool,
     /// The time of day and the change time before a change from which the storage's clock is to be read.
-    pub(super) before_change_ns: Option<(i64, i64)>,
+    pub(super) clock_probe: Option<ClockProbe>,
     /// The write time that was last reported to the cluster.
     pub(super) write_time_ns: Option<i64>,
     /// The number of changes so far.
@@ -83,6 +83,7 @@ pub(super) struct File {
     pub(super) changed_at_ns: u64,
     /// When it got its newest durable open, and when `unchanged` has last examined it, on the same clock.
     pub(super) opened_at_ns: u64,
+    /// When the module `unchanged` last examined the file, on the same clock.
     pub(super) examined_at_ns: u64,
     /// Other directories to sync besides the file's parent, because a link, unlink or rename changed them.
     pub(super) directories: Vec<CString>,
@@ -98,7 +99,39 @@ pub(super) struct File {
     /// The writes that share the next sync.
     pub(super) waiting: Vec<Waiter>,
     /// The running background sync, the number of changes that it covers, and the file state at its start.
-    pub(super) background: Option<(Detached, u64, FileStamp)>,
+    pub(super) background: Option<BackgroundSync>,
+}
+
+/// The times just before a change. The change time that results from it reveals the storage's clock.
+#[derive(Clone, Copy)]
+pub(super) struct ClockProbe {
+    /// This machine's time of day.
+    pub(super) began_ns: i64,
+    /// The change time that the file had before.
+    pub(super) old_change_time_ns: i64,
+}
+
+/// A file as it was when a sync began. If the sync succeeds, this state is on stable storage.
+#[derive(Clone, Copy)]
+pub(super) struct SyncPoint {
+    pub(super) file: FileId,
+    /// The value of [`File::changes`] at that moment.
+    pub(super) changes: u64,
+    pub(super) stamp: FileStamp,
+}
+
+/// A sync for which no client waits.
+pub(super) struct BackgroundSync {
+    pub(super) sync: Detached,
+    pub(super) point: SyncPoint,
+}
+
+/// The open whose deferred report can carry a change of a record.
+pub(crate) struct Postponable {
+    pub(crate) open: u32,
+    pub(crate) file: FileId,
+    /// Whether the change is part of a SET_INFO. The report is then sent during the sync of that request.
+    pub(crate) is_set_info: bool,
 }
 
 thread_local! {
@@ -138,7 +171,7 @@ pub(crate) fn closes_only_open(key: &[u8]) -> bool {
         _ => false,
     };
     key.try_into().ok().and_then(|key| with(FileId::of_key(key), is_closed)) == Some(true)
-        && fence::page().is_some_and(|page| !page.may_share_file(key))
+        && self_fence::page().is_some_and(|page| !page.may_share_file(key))
 }
 
 /// Whether the changes of a file concern no other client, and no deletion. This reads Samba's leases, so it
@@ -155,14 +188,15 @@ pub(super) fn only_open(file: FileId) -> Option<(Fsp<'static>, u32)> {
         }
         _ => None,
     })??;
-    let ends =
-        [Flag::Closing, Flag::InitialDeleteOnClose, Flag::DeleteOnClose].into_iter().any(|it| fsp.has(it));
+    let ends = [Flag::Closing, Flag::InitialDeleteOnClose, Flag::DeleteOnClose]
+        .into_iter()
+        .any(|flag| fsp.has(flag));
     (!ends && deferred::is_alone(id, &file.key())).then_some((fsp, id))
 }
 
 /// The open whose report may include a change of this record later, its file, and whether the change is
 /// part of a SET_INFO. At the end of that request, the report is sent during the sync.
-pub(crate) fn may_postpone(database: Database, key: &[u8]) -> Option<(u32, FileId, bool)> {
+pub(crate) fn may_postpone(database: Database, key: &[u8]) -> Option<Postponable> {
     let file = match database {
         // Any other change of a lease may be a break.
         Database::Leases => RENAMED.get()?,
@@ -177,7 +211,8 @@ pub(crate) fn may_postpone(database: Database, key: &[u8]) -> Option<(u32, FileI
     if !is_set_info && !is_announced_dirty(file) {
         return None;
     }
-    Some((only_open(file)?.1, file, is_set_info))
+    let (_, open) = only_open(file)?;
+    Some(Postponable { open, file, is_set_info })
 }
 
 /// Whether the opens of a file could not be reclaimed now, so that reports about them may wait.

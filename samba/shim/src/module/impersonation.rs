@@ -38,7 +38,9 @@ pub(super) fn connect<'a>(
 ) -> Result<Conn<'a>, Status> {
     // SAFETY: the path is a C string, and there is room for each result.
     unsafe {
-        let (messaging, path, parent) = (smbd::global_messaging_context(), root.as_ptr(), frame.as_parent());
+        let messaging = smbd::global_messaging_context();
+        let path = root.as_ptr();
+        let parent = frame.as_parent();
         if release::current().wraps_connections {
             let mut wrapped = ptr::null_mut();
             checked(smbd::create_conn_struct_chdir(parent, messaging, share, path, session, &mut wrapped))?;
@@ -95,7 +97,8 @@ pub(super) fn connect_unchecked<'a>(
     session: Opaque,
 ) -> Result<Conn<'a>, c_int> {
     ERRNO.set(Some(0));
-    let (entered, error) = (connect(frame, share, root, session), ERRNO.take().unwrap_or(0));
+    let entered = connect(frame, share, root, session);
+    let error = ERRNO.take().unwrap_or(0);
     entered.map_err(|_| error)
 }
 
@@ -140,8 +143,11 @@ pub(super) fn session_of(
     known_uid: u32,
 ) -> Result<(Opaque, CString), Status> {
     let groups = groups::decode(groups_of_logon.unwrap_or_default()).ok_or(status::INVALID_PARAMETER)?;
-    let (owner, mut sid, mut uid) = (c_string(owner)?, Sid::default(), known_uid);
-    let (parent, mut session) = (frame.as_parent(), ptr::null_mut());
+    let owner = c_string(owner)?;
+    let mut sid = Sid::default();
+    let mut uid = known_uid;
+    let parent = frame.as_parent();
+    let mut session = ptr::null_mut();
     disable_token_log();
     // SAFETY: the strings are C strings, and there is room for each result. This process has no other thread
     // that looks up users.

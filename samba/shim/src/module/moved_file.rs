@@ -18,8 +18,13 @@ use crate::abi::vfs;
 /// waiting for tens of milliseconds.
 const NAMES_MAX: usize = 10_000;
 
-/// A name in a folder, its inode, and whether it may be a folder itself.
-type Entry = (PathBuf, u64, bool);
+/// A directory entry.
+pub(super) struct Entry {
+    name: PathBuf,
+    inode: u64,
+    /// True for a folder, and also if the file system does not report the type.
+    may_be_folder: bool,
+}
 
 /// Searches for the path of this inode, which was `known_as`.
 pub(super) fn new_name_of(conn: Conn, inode: u64, known_as: &CStr) -> Option<CString> {
@@ -36,7 +41,8 @@ pub(super) fn entries(conn: Conn, folder: &Path, count: usize) -> Result<Vec<Ent
     };
     // Only root and the owner may leave the access time as it is.
     let fsp = open(libc::O_NOATIME).or_else(|_| open(libc::O_RDONLY))?;
-    let (next, mut entries) = (conn.top().next(), Vec::new());
+    let next = conn.top().next();
+    let mut entries = Vec::new();
     // SAFETY: Samba lists a directory with the same calls. An entry may be shorter than its type, and is
     // valid until the next call. `closedir` closes the descriptor.
     unsafe {
@@ -45,9 +51,10 @@ pub(super) fn entries(conn: Conn, folder: &Path, count: usize) -> Result<Vec<Ent
             let all = std::iter::repeat_with(|| vfs::smb_vfs_call_readdir(next, fsp, dir, 0));
             for entry in all.take_while(|entry| !entry.is_null()).take(count) {
                 let name = OsStr::from_bytes(CStr::from_ptr((&raw const (*entry).d_name).cast()).to_bytes());
-                let is_folder = [libc::DT_DIR, libc::DT_UNKNOWN].contains(&(*entry).d_type);
-                entries
-                    .extend((name != "." && name != "..").then(|| (name.into(), (*entry).d_ino, is_folder)));
+                let may_be_folder = [libc::DT_DIR, libc::DT_UNKNOWN].contains(&(*entry).d_type);
+                if name != "." && name != ".." {
+                    entries.push(Entry { name: name.into(), inode: (*entry).d_ino, may_be_folder });
+                }
             }
             vfs::smb_vfs_call_closedir(next, dir);
             smbd::fsp_set_fd(fsp, -1);
@@ -66,13 +73,13 @@ fn find(list: impl Fn(&Path) -> Vec<Entry>, inode: u64, first: &Path) -> Option<
         if !searched.insert(folder.clone()) {
             continue;
         }
-        for (name, found, is_folder) in list(&folder) {
+        for Entry { name, inode: found, may_be_folder } in list(&folder) {
             left = left.checked_sub(1)?;
             let path = folder.join(name);
             if found == inode {
                 return Some(path);
             }
-            if is_folder {
+            if may_be_folder {
                 folders.push_back(path);
             }
         }
@@ -86,12 +93,17 @@ mod tests {
 
     #[test]
     fn a_file_is_found_in_its_folder_and_elsewhere() {
-        let (near, far) = (1, 2);
+        let near = 1;
+        let far = 2;
         let all = [("old", 9), ("old/near", near), ("else", 9), ("else/where", 9), ("else/where/far", far)];
         let list = |folder: &Path| {
             let inside = all.iter().filter(|(path, _)| Path::new(path).parent() == Some(folder));
             inside
-                .map(|(path, inode)| (Path::new(path).file_name().unwrap().into(), *inode, *inode == 9))
+                .map(|(path, inode)| Entry {
+                    name: Path::new(path).file_name().unwrap().into(),
+                    inode: *inode,
+                    may_be_folder: *inode == 9,
+                })
                 .collect()
         };
         for (inode, path) in [(near, Some("old/near")), (far, Some("else/where/far")), (u64::MAX, None)] {

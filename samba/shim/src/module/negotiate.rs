@@ -19,7 +19,7 @@ use std::ffi::c_int;
 use std::slice;
 
 use crate::abi::{Opaque, real};
-use crate::fence::instance;
+use crate::self_fence::instance;
 
 /// The data of the negotiate context SMB3_POSIX_EXTENSIONS_AVAILABLE.
 const POSIX_EXTENSIONS: [u8; 16] = 0x93AD_2550_9CB4_11E7_B423_83DE_968B_CD7C_u128.to_be_bytes();

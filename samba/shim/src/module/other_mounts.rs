@@ -70,11 +70,13 @@ unsafe extern "C" fn next_mount(table: *mut libc::FILE) -> *mut libc::mntent {
             return mount;
         }
         // SAFETY: the members of an entry are C strings.
-        let [point, kind] = unsafe { [(*mount).mnt_dir, (*mount).mnt_type].map(|it| CStr::from_ptr(it)) };
+        let [point, kind] =
+            unsafe { [(*mount).mnt_dir, (*mount).mnt_type].map(|member| CStr::from_ptr(member)) };
         let is_hidden = || {
             let read =
                 || String::from_utf8_lossy(&fs::read("/proc/self/mountinfo").unwrap_or_default()).into();
-            let (point, devices) = (point.to_string_lossy(), DEVICES.with(|it| it.borrow().clone()));
+            let point = point.to_string_lossy();
+            let devices = DEVICES.with(|devices| devices.borrow().clone());
             MOUNTS.with(|mounts| is_unused(mounts.borrow_mut().get_or_insert_with(read), &point, &devices))
         };
         // An automounter's own entry leads to the mount on top of it.

@@ -13,7 +13,8 @@ use frame::Intent;
 /// The state of one process. An open is named by the low half of its persistent id.
 #[derive(Default)]
 pub(crate) struct OwnOpens {
-    pub(super) next: BTreeMap<u32, Intent>,
+    /// For each open of this process, the intent of the next store of its record.
+    next: BTreeMap<u32, Intent>,
     /// The open whose record was stored last. The VFS module has no other source for an id.
     pub(super) last: u32,
     /// Whether the next store is a disconnect. Samba does not tell the module of which open.
@@ -51,6 +52,11 @@ impl OwnOpens {
     pub(crate) fn remove(&mut self, open: u32) {
         self.next.remove(&open);
         self.disconnects = false;
+    }
+
+    /// Whether Samba has reopened the file for a reclaim of `open`, but has not stored the grant yet.
+    pub(super) fn is_being_granted(&self, open: u32) -> bool {
+        self.next.get(&open) == Some(&Intent::Grant)
     }
 
     pub(crate) fn contain(&self, open: u32) -> bool {

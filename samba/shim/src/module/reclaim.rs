@@ -22,6 +22,7 @@ use frame::{FileState, Intent, Refusal, Request, time_of_day_ns};
 
 use super::own_opens::own_opens;
 use super::stamp::Found;
+use super::tree_connect::Protected;
 use super::{durability, moved_file, sticky_time, tree_connect};
 use crate::abi::cookie::{self, Cookie, NDR_INVALID};
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp};
@@ -29,7 +30,7 @@ use crate::abi::status::{INVALID_PARAMETER, OBJECT_NAME_NOT_FOUND, SUCCESS, Stat
 use crate::abi::tevent::Frame;
 use crate::abi::vfs::{self, Handle, Word};
 use crate::abi::{Opaque, keeping_errno};
-use crate::{connection, fence};
+use crate::{connection, self_fence};
 
 /// FILE_ATTRIBUTE_SPARSE_FILE (MS-FSCC 2.6).
 const SPARSE: u32 = 0x200;
@@ -160,32 +161,46 @@ pub(super) unsafe extern "C" fn durable_reconnect(
         }
         (Some(conn), Some(known)) => (conn, known),
         // Kill the process: otherwise the open would continue without write-through. The client reconnects.
-        _ => fence::end_process(),
+        _ => self_fence::end_process(),
     };
     // SAFETY: the reclaim ends within this call.
     let conn = unsafe { conn.kept() };
     let begun = Reclaim { conn, open, known, cookie: None, fsp: None, refusal: None };
     // A protected open is reclaimed only in a protected share.
-    let (share, status, ended) = match tree_connect::entered(conn) {
-        Ok(Some(share)) => {
-            PHASE.set(Phase::Opening(begun));
-            (Some(share), reconnect(), opening().unwrap_or(begun))
-        }
-        _ => (None, OBJECT_NAME_NOT_FOUND, Reclaim { refusal: Some(Refusal::OtherSharePath), ..begun }),
+    let Ok(Some(share)) = tree_connect::entered(conn) else {
+        Reclaim { refusal: Some(Refusal::OtherSharePath), ..begun }.give_back(id, OBJECT_NAME_NOT_FOUND);
+        return OBJECT_NAME_NOT_FOUND;
     };
+    PHASE.set(Phase::Opening(begun));
+    let status = reconnect();
+    let ended = opening().unwrap_or(begun);
     PHASE.set(Phase::Decided);
     NEW_NAME.take();
     if status == SUCCESS {
-        let Some((mut share, fsp)) = share.zip(ended.fsp) else { fence::end_process() };
+        ended.protect(id, share);
+    } else {
+        ended.give_back(id, status);
+    }
+    status
+}
+
+impl Reclaim {
+    /// Starts protecting the open that Samba has just reopened. It is too late for a refusal, so a failure
+    /// ends the process.
+    fn protect(&self, id: u32, share: Protected) {
+        let Some(fsp) = self.fsp else { self_fence::end_process() };
         fsp.drop_cached_data();
-        let Some(known) = known else {
-            (share.is_relaxed, share.is_persistent) = (false, true);
-            return durability::protect(fsp, id, share, None)
-                .map_or_else(|_| fence::end_process(), |_| status);
+        let Some(known) = self.known else {
+            let persistent = Protected { is_relaxed: false, is_persistent: true, ..share };
+            if durability::protect(fsp, id, persistent, None).is_err() {
+                self_fence::end_process();
+            }
+            return;
         };
         let found = Found::of(fsp);
         let mut stamp = found.map_or(known.synced, |found| found.stamp);
-        // After an unreported change, the change time cannot show who has raised the write time.
+        // CephFS may raise the write time when it evicts a client. After an unreported change, the change
+        // time cannot prove that this happened, so it is assumed for a handle with a sticky write time.
         let is_raised = stamp.write_time_ns > known.synced.write_time_ns;
         let by_storage = found.is_some_and(|found| found.has_lost_write_time(known.synced))
             || (is_raised && fsp.has(Flag::WriteTimeForced) && fsp.may_be_on_cephfs());
@@ -194,20 +209,24 @@ pub(super) unsafe extern "C" fn durable_reconnect(
         }
         durability::protect_reclaimed(fsp, id, share, &known, stamp);
         sticky_time::restore(fsp, known.synced.write_time_ns, by_storage);
-    } else if known.is_some() {
+    }
+
+    /// Stores a refused open as disconnected again, and tells the sidecar why the reclaim was refused.
+    /// A persistent handle is left to Samba.
+    fn give_back(&self, id: u32, status: Status) {
+        if self.known.is_none() {
+            return;
+        }
         let now = UNIX_EPOCH_NT + time_of_day_ns().cast_unsigned() / 100;
         own_opens(|own| own.expect(id, Intent::Disconnect));
         // SAFETY: the open has no file. Samba would make the same call when this process exits, and a second
         // call is a no-op.
-        unsafe { smbd::smbXsrv_open_close(open, now) };
+        unsafe { smbd::smbXsrv_open_close(self.open, now) };
         own_opens(|own| own.remove(id));
-        let refusal = ended.refusal.unwrap_or(ended.refusal_of_samba(status));
-        connection::ask(&Request::ReclaimRefused { open: id, tree_id: conn.tree_id(), refusal });
+        let refusal = self.refusal.unwrap_or(self.refusal_of_samba(status));
+        connection::ask(&Request::ReclaimRefused { open: id, tree_id: self.conn.tree_id(), refusal });
     }
-    status
-}
 
-impl Reclaim {
     fn refusal_of_samba(&self, status: Status) -> Refusal {
         if self.fsp.is_some() || ![OBJECT_NAME_NOT_FOUND, INVALID_PARAMETER].contains(&status) {
             Refusal::NotOpened

@@ -26,7 +26,7 @@ use crate::abi::status::checked;
 use crate::abi::tevent::{Events, Frame};
 use crate::abi::{Opaque, errno, version};
 use crate::connection::{self, client};
-use crate::fence;
+use crate::self_fence;
 
 /// How often the process asks whether the sidecar has got the response to its NEGOTIATE.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -49,7 +49,8 @@ const NOT_ADMITTED: &str =
 #[unsafe(no_mangle)]
 unsafe extern "C" fn _tevent_loop_wait(events: Events, location: *const c_char) -> c_int {
     // The sidecar compares the whole address, and gives a job only to the process of its own connection.
-    let may_be_sidecar = |port| fence::page().is_some_and(|page| page.rehearsal_port() == u32::from(port));
+    let may_be_sidecar =
+        |port| self_fence::page().is_some_and(|page| page.rehearsal_port() == u32::from(port));
     if client::local_port().is_some_and(may_be_sidecar) && version::known().is_some() {
         events.after(POLL_INTERVAL, run);
     }
@@ -70,7 +71,9 @@ fn run() {
             _ => return,
         };
         // The frame is dropped after the report, because libgfapi takes seconds to disconnect.
-        let (frame, began_ns, mut result) = (Frame::new(), cpu_ns(), Rehearsed::default());
+        let frame = Frame::new();
+        let began_ns = cpu_ns();
+        let mut result = Rehearsed::default();
         let mut details = RootDetails::default();
         result.failure = rehearse(&frame, &job, &mut result, &mut details).err().unwrap_or_default().into();
         // A working directory in the share would block an unmount while the sidecar does not reply.
@@ -142,13 +145,15 @@ fn rehearse(
         Ok(()) => return Ok(()),
         Err(0) => return Err("its \"vfs objects\" do not load or connect: see the log of smbd".into()),
         Err(libc::EACCES) if session == system => {
-            (result.root, result.is_restricted) = ("no permission to read it".into(), true);
+            result.root = "no permission to read it".into();
+            result.is_restricted = true;
             return Ok(());
         }
         Err(error) => error,
     };
     result.is_empty = error == libc::ENOENT;
-    let (root, error) = (root.to_string_lossy(), io::Error::from_raw_os_error(error));
+    let root = root.to_string_lossy();
+    let error = io::Error::from_raw_os_error(error);
     Err(format!("{root}: {error}: check its path and its storage, with `findmnt --target {root}`"))
 }
 
@@ -164,7 +169,8 @@ fn log_on(frame: &Frame, job: &Rehearsal) -> Result<Opaque, &'static str> {
     let (session, user) = session_of(frame, &job.owner, job.groups.0.as_deref(), 0)
         .map_err(|_| "its user has no account here: see `pdbedit -Lv` and `getent passwd`")?;
     let client = client_of(job);
-    let (user, client) = (user.as_ptr(), client.as_ptr());
+    let user = user.as_ptr();
+    let client = client.as_ptr();
     // SAFETY: all are C strings, and this process is in no share.
     unsafe {
         // An `include` may depend on the client or the user.
@@ -186,7 +192,8 @@ fn describe_root(conn: Conn, result: &mut Rehearsed) -> Result<(), c_int> {
             libc::fstatvfs(smbd::fsp_get_pathref_fd(fsp), &mut found) == 0
                 && found.f_flag & libc::ST_RDONLY != 0
         };
-    let (FileId { device, inode, .. }, path) = (fsp.file_id(), conn.directory().to_string_lossy());
+    let FileId { device, inode, .. } = fsp.file_id();
+    let path = conn.directory().to_string_lossy();
     let mode = if is_read_only { "read-only" } else { "writable" };
     result.root = format!("path {path}\n{DEVICE_LINE} {device}\ninode {inode}\na {mode} file system").into();
     let mut size = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
@@ -206,7 +213,8 @@ fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) ->
     let client = client_of(job);
     let path =
         RelativePath::new(&job.path).ok_or("its recorded path leaves the share")?.as_c_str().to_owned();
-    let (address, mut is_read_only) = (client.as_ptr(), false);
+    let address = client.as_ptr();
+    let mut is_read_only = false;
     // SAFETY: the address is a C string, and -1 stands for `[global]`.
     let is_allowed = |share| unsafe {
         smbd::lp_hostname_lookups()
@@ -234,45 +242,50 @@ fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) ->
         );
     }
     reach_virus_scanner(conn)?;
-    let (flags, mode) = match (job.access & READS != 0, job.access & WRITES != 0) {
-        (_, false) => (libc::O_RDONLY, libc::R_OK),
+    let flags = match (job.access & READS != 0, job.access & WRITES != 0) {
+        (_, false) => libc::O_RDONLY,
         _ if is_read_only => {
             return Err("its user may not write: check \"read only\", \"read list\" and `sharesec`".into());
         }
-        (false, true) => (libc::O_WRONLY, libc::W_OK),
-        (true, true) => (libc::O_RDWR, libc::R_OK | libc::W_OK),
+        (false, true) => libc::O_WRONLY,
+        (true, true) => libc::O_RDWR,
     };
-    let open = || {
-        if job.path.is_empty() {
-            return Ok(());
-        }
-        // SAFETY: takes nothing.
-        let (uid, file) = (unsafe { libc::geteuid() }, FileId::of_key(job.file));
-        let denied = |what: &str| format!("uid {uid} {what}: compare the permissions with `id {uid}`");
-        let moved = reclaim::locate(conn, directory, &path, (file, file.inode), &job.state);
-        let moved = moved.map_err(|refusal| match refusal {
-            Refusal::FileChanged => "a program other than smbd has changed the file: open it anew".into(),
-            Refusal::FileRolledBack => "the file is older here: check the replication of the storage".into(),
-            Refusal::OtherDevice => "the file has another device number here: compare `stat -c %d`".into(),
-            Refusal::OtherSharePath => format!("the share is not at {directory:?} here: check its path"),
-            _ => denied("does not find the file, or finds another one"),
-        })?;
-        let path = moved.as_ref().unwrap_or(&path);
-        let (folder, name) = sync::split(path);
-        // An open in the kernel would cause inotify events, and break the leases of other programs.
-        // SAFETY: the path is a C string.
-        let is_granted =
-            || unsafe { libc::faccessat(libc::AT_FDCWD, path.as_ptr(), mode, libc::AT_EACCESS) == 0 };
-        let opened = match conn.bypasses_kernel() {
-            true => sync::open_with(conn, &folder, &name, flags).map(sync::close),
-            false => is_granted().then_some(()).ok_or_else(errno),
-        };
-        opened.map_err(|error| {
-            denied(&format!("cannot open the file: {}", io::Error::from_raw_os_error(error)))
-        })
-    };
+    let open = || if job.path.is_empty() { Ok(()) } else { try_open(conn, job, directory, &path, flags) };
     as_user(conn, session, open)
         .map_err(|_| "its \"force user\" or \"force group\" is unknown: see `getent`")?
+}
+
+/// Checks that the current user finds the handle's file unchanged, and may open it with the access mode in
+/// `flags`.
+fn try_open(conn: Conn, job: &Rehearsal, directory: &CStr, path: &CStr, flags: c_int) -> Result<(), String> {
+    // SAFETY: takes nothing.
+    let uid = unsafe { libc::geteuid() };
+    let file = FileId::of_key(job.file);
+    let denied = |what: &str| format!("uid {uid} {what}: compare the permissions with `id {uid}`");
+    let moved = reclaim::locate(conn, directory, path, (file, file.inode), &job.state);
+    let moved = moved.map_err(|refusal| match refusal {
+        Refusal::FileChanged => "a program other than smbd has changed the file: open it anew".into(),
+        Refusal::FileRolledBack => "the file is older here: check the replication of the storage".into(),
+        Refusal::OtherDevice => "the file has another device number here: compare `stat -c %d`".into(),
+        Refusal::OtherSharePath => format!("the share is not at {directory:?} here: check its path"),
+        _ => denied("does not find the file, or finds another one"),
+    })?;
+    let path = moved.as_deref().unwrap_or(path);
+    let (folder, name) = sync::split(path);
+    let mode = match flags {
+        libc::O_RDONLY => libc::R_OK,
+        libc::O_WRONLY => libc::W_OK,
+        _ => libc::R_OK | libc::W_OK,
+    };
+    // An open in the kernel would cause inotify events, and break the leases of other programs.
+    // SAFETY: the path is a C string.
+    let is_granted =
+        || unsafe { libc::faccessat(libc::AT_FDCWD, path.as_ptr(), mode, libc::AT_EACCESS) == 0 };
+    let opened = match conn.bypasses_kernel() {
+        true => sync::open_with(conn, &folder, &name, flags).map(sync::close),
+        false => is_granted().then_some(()).ok_or_else(errno),
+    };
+    opened.map_err(|error| denied(&format!("cannot open the file: {}", io::Error::from_raw_os_error(error))))
 }
 
 /// Connects to the share's virus scanner, if opens fail without it. A scan could quarantine a file, so none

@@ -15,7 +15,7 @@ use crate::abi::status::{SUCCESS, Status};
 use crate::abi::vfs::{self, Handle};
 use crate::abi::{tevent, version};
 use crate::connection::{self, deferred};
-use crate::fence::instance;
+use crate::self_fence::instance;
 
 const TREE_CONNECT: &CStr = c"struct smbd_smb2_tree_connect_state";
 const PREVIOUS_SESSION: &CStr = c"struct smb2srv_session_close_previous_state";

@@ -19,6 +19,11 @@ use crate::connection;
 #[repr(C, align(8))]
 struct LeaseId([u8; 32]);
 
+struct PurgedLease {
+    file: FileId,
+    lease: LeaseId,
+}
+
 real! {
     fn get_existing_share_mode_lock(parent: Opaque, file: FileId) -> Opaque;
     fn remove_lease_if_stale(lock: Opaque, client_guid: *const u8, lease_key: *const u8) -> Status;
@@ -29,7 +34,7 @@ thread_local! {
     /// request.
     static FIRST_READ: Cell<Option<[u8; 32]>> = const { Cell::new(None) };
     /// The leases whose opens this process has purged. Never dropped: Samba may store records while it exits.
-    static PURGED: ManuallyDrop<RefCell<Vec<(FileId, LeaseId)>>> = ManuallyDrop::default();
+    static PURGED: ManuallyDrop<RefCell<Vec<PurgedLease>>> = ManuallyDrop::default();
 }
 
 /// Notes that Samba reads the record of a lease.
@@ -41,7 +46,9 @@ pub(crate) fn lease_is_read(key: &[u8]) {
 pub(crate) fn note_purged(key: &[u8], leases: &[u8]) {
     let Ok(file) = key.try_into().map(FileId::of_key) else { return };
     let (leases, _) = leases.as_chunks();
-    PURGED.with(|purged| purged.borrow_mut().extend(leases.iter().map(|lease| (file, LeaseId(*lease)))));
+    PURGED.with(|purged| {
+        purged.borrow_mut().extend(leases.iter().map(|lease| PurgedLease { file, lease: LeaseId(*lease) }))
+    });
 }
 
 /// Runs a client's `open` of a file, and again if an outdated lease has made it fail. Samba refuses a lease
@@ -77,7 +84,7 @@ fn report_refusal(conn: Conn, name: Name) -> Option<Reply> {
 
 /// Does what Samba's scavenger does for an open that has expired.
 fn remove_purged() {
-    for (file, lease) in PURGED.with(|purged| purged.take()) {
+    for PurgedLease { file, lease } in PURGED.with(|purged| purged.take()) {
         let frame = Frame::new();
         let (client_guid, lease_key) = lease.0.split_at(16);
         // SAFETY: Samba holds no share modes between two opens. The lock is released with the frame.

@@ -78,7 +78,9 @@ impl Found {
 
     /// Checks that the file matches the known state, or differs only by announced changes or by an access.
     pub(super) fn compare(&self, known: &FileState) -> Result<(), Refusal> {
-        let (found, synced, until_ns) = (self.stamp, known.synced, known.changing_until_ns);
+        let found = self.stamp;
+        let synced = known.synced;
+        let until_ns = known.changing_until_ns;
         let has_same_data = (found.size, found.write_time_ns) == (synced.size, synced.write_time_ns);
         // GlusterFS never lowers a change time, and CephFS does so only for some changes. An eviction then
         // brings back a time of the other clock. A new change by this clock is nearer to its announcement.
@@ -122,7 +124,8 @@ mod tests {
             write_time_ns: written * SECOND,
             change_time_ns: changed * SECOND,
         };
-        let (changed, rolled_back) = (Err(Refusal::FileChanged), Err(Refusal::FileRolledBack));
+        let changed = Err(Refusal::FileChanged);
+        let rolled_back = Err(Refusal::FileRolledBack);
         for (case, until, (size, written, change), accessed, expected) in [
             ("the same", 0, (7, 10, 20), 1, Ok(())),
             ("read", 0, (7, 10, 20), 40, Ok(())),

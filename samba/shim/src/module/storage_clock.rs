@@ -42,9 +42,9 @@ const FUTURE_TIMES_MAX: usize = 1 << 16;
 
 /// Must be called before the first fork.
 pub(super) fn start() {
-    super::unsynced::shared_table(2 * FUTURE_TIMES_MAX)
-        .into_iter()
-        .for_each(|table| _ = FUTURE_TIMES.set(table));
+    if let Some(table) = super::unsynced::shared_table(2 * FUTURE_TIMES_MAX) {
+        let _ = FUTURE_TIMES.set(table);
+    }
 }
 
 fn slot_of(file: FileId) -> Option<(&'static [AtomicU64], u64)> {

@@ -15,7 +15,7 @@ use frame::{Request, StorageSession};
 use super::sync::{self, as_root};
 use crate::abi::smbd::{self, Conn, Fsp};
 use crate::abi::{errno, keeping_errno, vfs};
-use crate::{connection, fence};
+use crate::{connection, self_fence};
 
 /// The types of file system in `mountinfo`.
 const CEPH_MOUNTS: [&str; 2] = ["ceph", "fuse.ceph-fuse"];
@@ -23,20 +23,27 @@ const CEPH_MOUNTS: [&str; 2] = ["ceph", "fuse.ceph-fuse"];
 /// A module has one session for all files of a share.
 const ANY_DEVICE: libc::dev_t = libc::dev_t::MAX;
 
+/// A device that is reached through the share with this number.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ShareDevice {
+    share: libc::c_int,
+    device: libc::dev_t,
+}
+
 thread_local! {
     /// The numbers of the shares and the devices that were examined since the last connect.
-    static EXAMINED: ManuallyDrop<RefCell<BTreeSet<(libc::c_int, libc::dev_t)>>> =
+    static EXAMINED: ManuallyDrop<RefCell<BTreeSet<ShareDevice>>> =
         const { ManuallyDrop::new(RefCell::new(BTreeSet::new())) };
 }
 
 fn is_wanted() -> bool {
-    fence::page().is_some_and(|page| page.storage().has_sessions) && !fence::is_passive()
+    self_fence::page().is_some_and(|page| page.storage().has_sessions) && !self_fence::is_passive()
 }
 
 /// Called when a share's modules connect: they may make a new session, and a new mount may have an old
 /// device number.
 pub(super) fn forget(conn: Conn) {
-    EXAMINED.with(|examined| examined.borrow_mut().retain(|(share, _)| *share != conn.share_number()));
+    EXAMINED.with(|examined| examined.borrow_mut().retain(|known| known.share != conn.share_number()));
 }
 
 /// Reports the session of a module. Called as soon as it has connected, because even the resolution of the
@@ -73,7 +80,7 @@ pub(super) fn examine_mount(fsp: Fsp, device: libc::dev_t) {
 
 /// Calls `examine`, unless an earlier call for this share and device has succeeded. Returns whether one has.
 fn until_it_succeeds(conn: Conn, device: libc::dev_t, examine: impl FnOnce() -> Option<()>) -> bool {
-    let key = (conn.share_number(), device);
+    let key = ShareDevice { share: conn.share_number(), device };
     if EXAMINED.with(|examined| examined.borrow().contains(&key)) {
         return true;
     }

@@ -25,7 +25,7 @@ use crate::abi::status::{self, Status};
 use crate::abi::tevent::{Events, Frame, Request};
 use crate::abi::vfs::{self, AioState, OpenHow};
 use crate::abi::{Opaque, errno};
-use crate::fence::without_signals;
+use crate::self_fence::without_signals;
 
 /// The result of a sync; an error is an `errno`.
 pub(super) type Synced = Result<(), c_int>;
@@ -105,7 +105,9 @@ impl Plan {
     pub(super) fn of_file(fsp: Fsp, other_directories: &[CString]) -> Self {
         // SAFETY: a plan begins within the current callback, and `start` makes a CLOSE wait for it.
         let fsp = unsafe { fsp.kept() };
-        let (conn, path, mut plan) = (fsp.conn(), fsp.name().path(), Self::default());
+        let conn = fsp.conn();
+        let path = fsp.name().path();
+        let mut plan = Self::default();
         plan.changes.extend(unsynced::changes(fsp.file_id(), Part::Inode));
         let entry = unsynced::changes(fsp.file_id(), Part::Entry);
         if fsp.has(Flag::Pathref) || entry.is_some() || !other_directories.is_empty() {

@@ -30,7 +30,7 @@ use crate::abi::tevent::{Events, Frame};
 use crate::abi::vfs::{self, Handle, Word};
 use crate::abi::{Opaque, keeping_errno, set_errno};
 use crate::connection::{self, client};
-use crate::fence;
+use crate::self_fence;
 
 /// The pause before the module checks again for storage that is not mounted yet.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -72,7 +72,8 @@ struct TreeConnect {
 
 impl TreeConnect {
     fn new(conn: Conn, share: &CStr) -> Self {
-        let (tree_id, share) = (conn.tree_id(), share.to_bytes().into());
+        let tree_id = conn.tree_id();
+        let share = share.to_bytes().into();
         // SAFETY: the entry is removed with this value, which Samba drops with the connection.
         let conn = unsafe { conn.kept() };
         TREE_CONNECTS.with(|all| all.borrow_mut().insert(tree_id, conn));
@@ -87,7 +88,9 @@ impl TreeConnect {
 
     /// Tells the sidecar of the tree connect, and waits for the storage.
     fn announce(&self, conn: Conn) -> Result<(), Unavailable> {
-        let (tree_id, share, was_passive) = (self.tree_id, self.share.clone(), fence::is_passive());
+        let tree_id = self.tree_id;
+        let share = self.share.clone();
+        let was_passive = self_fence::is_passive();
         let request =
             Request::TreeConnect { tree_id, share, is_home: conn.is_home(), is_smb1: conn.is_smb1() };
         self.gate.set(match connection::ask(&request) {
@@ -95,13 +98,13 @@ impl TreeConnect {
             Some(Reply::Skip) => Gate::Unprotected,
             refusal => return Err(Unavailable::of(refusal.as_ref())),
         });
-        self.known_to.set(fence::incarnation().filter(|_| !was_passive));
+        self.known_to.set(self_fence::incarnation().filter(|_| !was_passive));
         Ok(())
     }
 
     /// Whether the tree connect has yet to be reported to the sidecar under the current incarnation.
     fn is_unknown(&self) -> bool {
-        fence::incarnation().is_some_and(|now| self.known_to.get() != Some(now))
+        self_fence::incarnation().is_some_and(|now| self.known_to.get() != Some(now))
     }
 }
 
@@ -224,7 +227,8 @@ fn tree_connect_of(conn: Conn<'_>) -> Option<&TreeConnect> {
 /// Has [`follow_incarnation`] called from now on. Retries if the process lacks a descriptor for that.
 fn begin_following() {
     let Some(events) = Events::main() else { return };
-    if !fence::changes::watch().is_some_and(|changes| events.when_readable(changes, follow_incarnation)) {
+    if !self_fence::changes::watch().is_some_and(|changes| events.when_readable(changes, follow_incarnation))
+    {
         events.after(RETRY_INTERVAL, begin_following);
     }
 }
@@ -232,7 +236,7 @@ fn begin_following() {
 /// Passes the gate again for each tree connect that the current incarnation does not know. Runs after each
 /// change of the incarnation, so that it also covers idle clients.
 fn follow_incarnation() {
-    fence::changes::acknowledge();
+    self_fence::changes::acknowledge();
     let all = TREE_CONNECTS.with(|all| all.borrow().clone());
     let mut unknown =
         all.into_iter().filter(|(_, conn)| tree_connect_of(*conn).is_some_and(TreeConnect::is_unknown));
@@ -256,7 +260,7 @@ pub(super) fn note_open(conn: Conn) -> Option<Vec<u8>> {
 /// The share of a connection, if it is protected. The gate normally acts in Samba's second `realpath` call.
 /// If that call did not happen, this function enforces the gate, because every CREATE calls it.
 pub(super) fn entered(conn: Conn) -> Result<Option<Protected>, Status> {
-    let Some(connect) = tree_connect_of(conn).filter(|_| !fence::is_passive()) else { return Ok(None) };
+    let Some(connect) = tree_connect_of(conn).filter(|_| !self_fence::is_passive()) else { return Ok(None) };
     let gate = &connect.gate;
     if connect.is_unknown() {
         connect.announce(conn).map_err(|_| SHARE_UNAVAILABLE)?;
@@ -308,9 +312,11 @@ fn ask_for(conn: Conn, directory: &[u8], device: u64) -> Option<Reply> {
 }
 
 pub(super) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, user: Word) -> c_int {
-    fence::before_tree_connect();
-    handle.conn().into_iter().for_each(storage_session::forget);
-    handle.conn().into_iter().for_each(sync::forget);
+    self_fence::before_tree_connect();
+    if let Some(conn) = handle.conn() {
+        storage_session::forget(conn);
+        sync::forget(conn);
+    }
     let mut connect = None;
     if let Some(conn) = handle.conn().filter(|conn| conn.serves_files()) {
         // SAFETY: Samba passes the name of the share.
@@ -328,8 +334,13 @@ pub(super) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, us
     // SAFETY: passed through.
     let next = || unsafe { vfs::smb_vfs_call_connect(handle.next(), share as Word, user) };
     let result = other_mounts::connect(handle.conn(), next);
-    handle.conn().filter(|_| result == 0).into_iter().for_each(examine_module);
-    if let Some(connect) = connect.filter(|_| result == 0) {
+    if result != 0 {
+        return result;
+    }
+    if let Some(conn) = handle.conn() {
+        examine_module(conn);
+    }
+    if let Some(connect) = connect {
         handle.set_data(connect);
     }
     result

@@ -17,7 +17,7 @@ use super::files::{self, File};
 use super::stamp::Found;
 use crate::abi::smbd::{FileId, Flag, Fsp};
 use crate::abi::tevent::Events;
-use crate::{connection, fence};
+use crate::{connection, self_fence};
 
 /// A foreign change may take its time from a coarse clock, or from one that is a little behind.
 const MARGIN_NS: i64 = 250_000_000;
@@ -91,5 +91,5 @@ fn report(file: FileId, fsp: Fsp) {
 }
 
 fn is_on_cephfs() -> bool {
-    fence::page().is_some_and(|page| page.storage().has_sessions)
+    self_fence::page().is_some_and(|page| page.storage().has_sessions)
 }

@@ -51,12 +51,15 @@ pub(super) struct Changes {
 
 /// Creates the table, before the first fork. Without it, every file counts as unsynced.
 pub(super) fn start() {
-    shared_table(SLOTS).into_iter().for_each(|table| _ = TABLE.set(table));
+    if let Some(table) = shared_table(SLOTS) {
+        let _ = TABLE.set(table);
+    }
 }
 
 /// Zeros that this process shares with those that it forks from now on.
 pub(super) fn shared_table(len: usize) -> Option<&'static [AtomicU64]> {
-    let (access, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_SHARED | libc::MAP_ANONYMOUS);
+    let access = libc::PROT_READ | libc::PROT_WRITE;
+    let flags = libc::MAP_SHARED | libc::MAP_ANONYMOUS;
     // SAFETY: a new mapping, which is zero and is never unmapped.
     unsafe {
         let address = libc::mmap(ptr::null_mut(), len * size_of::<u64>(), access, flags, -1, 0);

@@ -21,7 +21,7 @@ use super::tree_connect;
 use crate::abi::tevent::Events;
 use crate::abi::{smbd, version};
 use crate::connection::{self, client};
-use crate::fence::{self, instance};
+use crate::self_fence::{self, instance};
 
 /// How often an idle process checks whether protection has begun.
 const MODE_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -53,7 +53,7 @@ thread_local! {
 ///
 /// As for Samba's `lp_vfs_objects`.
 pub(super) unsafe fn vfs_objects(number: c_int) -> *const *const c_char {
-    fence::before_tree_connect();
+    self_fence::before_tree_connect();
     HAS_ADDED.set(false);
     let Some(name) = name_of(number) else { return REFUSING.as_ptr() };
     let mut shares = SHARES.with(|shares| shares.borrow().clone());
@@ -104,25 +104,28 @@ extern "C" fn lp_durable_handles(number: c_int) -> bool {
     let is_protected = || {
         let name = name_of(number);
         instance::lacks_hook(c"lp_vfs_objects")
-            || SHARES
-                .with(|all| all.borrow().iter().any(|it| it.is_protected && Some(&it.name) == name.as_ref()))
+            || SHARES.with(|all| {
+                all.borrow().iter().any(|share| share.is_protected && Some(&share.name) == name.as_ref())
+            })
     };
     let is_off =
-        instance::current().is_some() && version::is_unknown() && !fence::is_passive() && is_protected();
+        instance::current().is_some() && version::is_unknown() && !self_fence::is_passive() && is_protected();
     // SAFETY: the function accepts any share number.
     !is_off && unsafe { smbd::lp_durable_handles(number) }
 }
 
 impl Share {
     fn is_unknown(&self) -> bool {
-        fence::incarnation().is_some_and(|now| self.known_to != Some(now))
+        self_fence::incarnation().is_some_and(|now| self.known_to != Some(now))
     }
 
     /// Asks the sidecar to let the client in. The error is the reply that refuses.
     fn enter(&mut self, index: usize) -> Result<(), Option<Reply>> {
-        let (tree_id, was_passive) = (tree_id_of(index), fence::is_passive());
+        let tree_id = tree_id_of(index);
+        let was_passive = self_fence::is_passive();
         let ask = |request| connection::ask(&request);
-        let (share, is_home) = (self.name.clone(), self.is_home);
+        let share = self.name.clone();
+        let is_home = self.is_home;
         self.is_protected = match ask(Request::TreeConnect { tree_id, share, is_home, is_smb1: false }) {
             Some(Reply::Proceed) => true,
             Some(Reply::Skip) => false,
@@ -140,7 +143,7 @@ impl Share {
                 return Err(reply);
             }
         }
-        self.known_to = fence::incarnation().filter(|_| !was_passive);
+        self.known_to = self_fence::incarnation().filter(|_| !was_passive);
         Ok(())
     }
 }

@@ -17,7 +17,7 @@ use frame::{Database, Reply, Request};
 use super::{concern, copy_of};
 use crate::abi::smbd::{self, ServerId};
 use crate::abi::{databases, keeping_errno, libtdb};
-use crate::{connection, fence};
+use crate::{connection, self_fence};
 
 /// `MSG_SMB_BREAK_REQUEST` (Samba's `messaging.idl`).
 const BREAK_REQUEST: u32 = 0x0306;
@@ -44,7 +44,7 @@ unsafe extern "C" fn messaging_send(
     // SAFETY: passed through.
     let status = unsafe { smbd::messaging_send(msg_ctx, server, msg_type, data) };
     let is_clustered = databases::context_of(Database::Locking).is_some_and(|(_, file)| file.is_clustered);
-    if is_break && is_clustered && !fence::is_passive() {
+    if is_break && is_clustered && !self_fence::is_passive() {
         // This question follows the message through the same ordered channel. It has no timeout.
         // SAFETY: the function only reads the id.
         keeping_errno(|| unsafe { smbd::serverid_exists(&server) });
@@ -56,7 +56,7 @@ unsafe extern "C" fn messaging_send(
 fn report_break(receiver: ServerId, message: &[u8]) -> Option<(ServerId, Vec<u8>)> {
     /// The bytes of a break message that identify the open. They follow the file's id.
     const SHARE_FILE_ID: std::ops::Range<usize> = 24..32;
-    if !concern::must_report_break(fence::page(), message) {
+    if !concern::must_report_break(self_fence::page(), message) {
         return None;
     }
     keeping_errno(|| {

@@ -208,7 +208,8 @@ impl FakeSidecar {
     /// Listens (again).
     pub(crate) fn listen(&self) {
         let listener = UnixListener::bind(&self.socket).expect("socket");
-        let (sender, open) = (self.sender.clone(), self.open.clone());
+        let sender = self.sender.clone();
+        let open = self.open.clone();
         // The thread ends with the test's process. After `stop`, no process can connect to it.
         std::thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {

@@ -41,8 +41,10 @@ pub(crate) struct Process {
     pub(crate) smb_conf: Vec<u8>,
     /// The interposed functions that Samba's calls bypass.
     pub(crate) unbound_hooks: Vec<u8>,
-    /// The path of [`frame::OBSERVE_LINK`], and the target that it must have.
-    observe_link: (CString, PathBuf),
+    /// The path of [`frame::OBSERVE_LINK`].
+    observe_link: CString,
+    /// The run directory. The observe link counts only if it points here.
+    run_dir: PathBuf,
 }
 
 static PROCESS: OnceLock<Process> = OnceLock::new();
@@ -152,10 +154,8 @@ impl Process {
         Ok(Self {
             smb_conf: smb_conf().map(|path| path.into_os_string().into_vec()).unwrap_or_default(),
             unbound_hooks: bindings::unbound_hooks(),
-            observe_link: (
-                CString::new(link).unwrap_or_default(),
-                OsStr::from_bytes(run_dir.to_bytes()).into(),
-            ),
+            observe_link: CString::new(link).unwrap_or_default(),
+            run_dir: OsStr::from_bytes(run_dir.to_bytes()).into(),
             instance,
             main_pid: pid(),
             started_at_ns: frame::page::now_ns(),
@@ -167,11 +167,12 @@ impl Process {
 
     /// Whether the observe link exists and points to this run directory. Does not allocate memory.
     pub(super) fn has_observe_link(&self) -> bool {
-        let ((link, run_dir), mut target) = (&self.observe_link, [0_u8; 256]);
+        let mut target = [0_u8; 256];
         // SAFETY: takes a C string, and a buffer that is writable for its length.
-        let len = unsafe { libc::readlink(link.as_ptr(), target.as_mut_ptr().cast(), target.len()) };
+        let len =
+            unsafe { libc::readlink(self.observe_link.as_ptr(), target.as_mut_ptr().cast(), target.len()) };
         let target = usize::try_from(len).ok().and_then(|len| target.get(..len));
-        target.is_some_and(|target| Path::new(OsStr::from_bytes(target)) == run_dir)
+        target.is_some_and(|target| Path::new(OsStr::from_bytes(target)) == self.run_dir)
     }
 
     /// Switches only the calling thread back to the user that started `smbd`. This matters only if a module

@@ -71,11 +71,11 @@ use self::exclusive::Exclusive;
 use crate::abi::syslog::Problem;
 
 /// How often the fence thread checks the lease as long as there is no page.
-const FENCE_TICK_DEFAULT_NS: u64 = 100_000_000;
+const TICK_DEFAULT_NS: u64 = 100_000_000;
 
 /// The accepted range for the check interval that the page specifies. The minimum limits the load, and the
 /// maximum is short enough for any useful lease.
-const FENCE_TICK_NS: std::ops::RangeInclusive<u64> = 1_000_000..=NS_PER_SEC;
+const TICK_NS: std::ops::RangeInclusive<u64> = 1_000_000..=NS_PER_SEC;
 
 /// How long a running sidecar may take to notice a new `smbd`. Clients are kept waiting meanwhile.
 const FIRST_CONTACT_TIMEOUT_NS: u64 = NS_PER_SEC;
@@ -154,7 +154,7 @@ pub(crate) fn begin(after_check: fn()) {
     priority::restore();
     ARMED.store(is_armed, Ordering::Relaxed);
     if !is_armed {
-        Problem::NoFence.log_once();
+        Problem::NoSelfFence.log_once();
     }
 }
 
@@ -227,7 +227,8 @@ enum Lease {
 fn lease() -> Lease {
     let page = page();
     let before = mode::current(page);
-    let until = page.zip(instance::current()).and_then(|(page, it)| page.serving_until(&it.instance));
+    let until =
+        page.zip(instance::current()).and_then(|(page, process)| page.serving_until(&process.instance));
     // Read the mode twice: the sidecar binds before it leaves observe mode, and unbinds after it enters it.
     if [before, mode::current(page)].contains(&Mode::Observe) {
         return Lease::NotNeeded;
@@ -346,7 +347,8 @@ fn start_thread(after_check: fn()) -> bool {
         libc::pthread_attr_init(&mut attributes);
         libc::pthread_attr_setstacksize(&mut attributes, STACK_LEN);
         libc::pthread_attr_setdetachstate(&mut attributes, libc::PTHREAD_CREATE_DETACHED);
-        let (mut thread, argument) = (mem::zeroed(), after_check as *mut c_void);
+        let mut thread = mem::zeroed();
+        let argument = after_check as *mut c_void;
         let error = without_signals(|| libc::pthread_create(&mut thread, &attributes, run_thread, argument));
         libc::pthread_attr_destroy(&mut attributes);
         error == 0
@@ -357,7 +359,8 @@ fn start_thread(after_check: fn()) -> bool {
 pub(crate) fn without_signals<R>(spawn: impl FnOnce() -> R) -> R {
     // SAFETY: all-zero bytes are a valid signal set, and both sets outlive the calls.
     unsafe {
-        let (mut all, mut before) = (mem::zeroed(), mem::zeroed());
+        let mut all = mem::zeroed();
+        let mut before = mem::zeroed();
         libc::sigfillset(&mut all);
         libc::pthread_sigmask(libc::SIG_SETMASK, &all, &mut before);
         let result = spawn();
@@ -394,10 +397,10 @@ fn set_timer(deadline_ns: Option<u64>) {
 /// The shortest time until the thread's next check, if `lease_ns` of the lease remain.
 fn tick_ns(lease_ns: u64) -> u64 {
     let told = match page().map(PageReader::fence_tick_ns) {
-        None | Some(0) => FENCE_TICK_DEFAULT_NS,
+        None | Some(0) => TICK_DEFAULT_NS,
         Some(told) => told,
     };
-    told.min(lease_ns / CHECKS_IN_A_LEASE).clamp(*FENCE_TICK_NS.start(), *FENCE_TICK_NS.end())
+    told.min(lease_ns / CHECKS_IN_A_LEASE).clamp(*TICK_NS.start(), *TICK_NS.end())
 }
 
 /// Pages that one thread adds and others read. It has no lock that could stay locked in a forked child.
