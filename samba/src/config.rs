@@ -15,7 +15,8 @@ use thiserror::Error;
 
 use crate::process::{self, CommandError};
 
-/// The timeout for testparm, which takes about 20 ms, and for testparm with thousands of registry shares.
+/// The timeouts for testparm. It normally takes about 20 ms, but much longer with thousands of registry
+/// shares.
 const QUICK_TIMEOUT: Duration = Duration::from_secs(10);
 const TESTPARM_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -31,8 +32,8 @@ const NEEDED: [(&str, bool); 4] = [
 /// a lease.
 const NEEDED_FOR_OPLOCKS: [(&str, bool); 2] = [("oplocks", true), ("fake oplocks", false)];
 
-/// The global options that can explain a failed step. Samba derives the ServerGuid of a NEGOTIATE from
-/// `netbios name`.
+/// The global options that are compared between nodes to explain why a step of a takeover has failed.
+/// `netbios name` is among them because Samba derives its ServerGuid from that name.
 const OF_SERVER: [&str; 7] = [
     "netbios name",
     MAX_PROTOCOL,
@@ -43,13 +44,13 @@ const OF_SERVER: [&str; 7] = [
     "root directory",
 ];
 
-/// The global options that decide a logon, on every server and on a member of a domain.
+/// The global options that affect a logon. `OF_DOMAIN` adds the options that matter only on a domain member.
 const OF_LOGON: [&str; 5] =
     ["username map", "username map script", "ntlm auth", "map to guest", "obey pam restrictions"];
 const OF_DOMAIN: [&str; 3] = ["workgroup", "realm", "kerberos method"];
 
-/// The share options that can explain a failed step. They determine the ids and names of the share's
-/// files, and who may reclaim a handle.
+/// The share options that are compared between nodes to explain why a step of a takeover has failed. They
+/// determine the ids and names of the share's files, and who may reclaim a handle.
 const OF_SHARE: [&str; 14] = [
     "path",
     "vfs objects",
@@ -118,7 +119,7 @@ pub struct SambaConfig {
     pub has_own_passdb: bool,
     /// The global options that shape the response to a NEGOTIATE, with their values in upper case.
     pub server_options: Vec<(&'static str, String)>,
-    /// The same for the options that decide a logon.
+    /// The global options that affect a logon, with their values.
     pub logon_options: Vec<(&'static str, String)>,
     /// Set if this smbd belongs to a CTDB cluster.
     pub clustering: Option<Clustering>,
@@ -127,7 +128,7 @@ pub struct SambaConfig {
     /// The file shares with a section of their own, in the order of the file. They include `[homes]` and the
     /// shares of the registry.
     pub shares: Vec<ShareSection>,
-    /// `None` if users may not create shares.
+    /// The configuration of usershares, or `None` if users may not create shares.
     usershares: Option<Usershares>,
     /// The output of testparm, from which [`Self::parse`] makes this configuration again.
     pub printed: String,
@@ -160,7 +161,8 @@ struct Usershares {
 /// How an smbd connects to its CTDB cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Clustering {
-    /// The socket of this node's ctdbd. Empty for the default, until [`SambaConfig::with_defaults_of`].
+    /// The socket of this node's ctdbd. If `smb.conf` does not set it, it is empty until
+    /// [`SambaConfig::with_defaults_of`] fills in the default.
     pub ctdbd_socket: PathBuf,
     /// Whether the [`DATABASES_OF_OPENS`] are clustered.
     pub shares_opens: bool,
@@ -185,17 +187,19 @@ pub struct ShareSection {
     /// Whether a module of Samba generates the file ids. Then the kernel's device numbers
     /// may differ between nodes.
     pub maps_file_ids: bool,
-    /// Whether it has `available = yes`.
+    /// Whether the share has `available = yes`.
     pub is_available: bool,
-    /// Whether a client without an account may enter it.
+    /// Whether a client without an account may connect to the share.
     pub admits_guests: bool,
     /// Whether a `root preexec` may create or mount its root when a client connects.
     pub has_preexec: bool,
-    /// The options that can refuse a client and that no rehearsal tries, as lines.
+    /// The options that can make the share refuse a client, but that a rehearsal does not exercise. There is
+    /// one option per line.
     pub refusals: String,
     /// Its `vfs objects`.
     modules: Vec<String>,
-    /// `SERVERS:VOLUME` for the module `glusterfs`. Without servers, that asks `localhost`.
+    /// The volume for the module `glusterfs`, as `SERVERS:VOLUME`. If no servers are given, the module
+    /// connects to `localhost`.
     pub gluster_volume: String,
     /// Whether `ceph_new` may share a session through libcephfsd.
     pub has_ceph_proxy: bool,
@@ -222,7 +226,7 @@ impl ShareSection {
     }
 
     /// The deepest directory that contains the share's root for every client: the part of the path before any
-    /// variable. `None` if the path begins with a variable.
+    /// variable. Returns `None` if the path begins with a variable.
     #[must_use]
     pub fn fixed_directory(&self) -> Option<Directory> {
         let path = self.path.to_string_lossy();
@@ -283,7 +287,7 @@ impl SambaConfig {
     ///
     /// # Errors
     ///
-    /// If one is needed, and `smbd -b` fails.
+    /// Fails if a default is needed and `smbd -b` fails.
     pub fn with_defaults_of(mut self, smbd: &Path) -> Result<Self, ConfigError> {
         if let Some(clustering) =
             self.clustering.as_mut().filter(|clustering| clustering.ctdbd_socket == Path::new(""))
@@ -299,7 +303,7 @@ impl SambaConfig {
     ///
     /// # Errors
     ///
-    /// If a global option prevents durable handles.
+    /// Fails if a global option prevents durable handles.
     pub fn parse(printed: String, smb_conf: &Path) -> Result<Self, ConfigError> {
         let dump = TestparmOutput::parse(&printed);
         let is_clustered = dump.is_set(GLOBAL, "clustering");
@@ -351,7 +355,8 @@ impl SambaConfig {
         })
     }
 
-    /// The value of an option in `[global]`. Empty if it has none. Slow, because it parses all options.
+    /// Returns the value of an option in `[global]`, or an empty string if it is not set. This is slow,
+    /// because each call parses all options.
     #[must_use]
     pub fn global(&self, option: &str) -> String {
         TestparmOutput::parse(&self.printed).parameter(GLOBAL, &option.to_lowercase()).to_owned()
@@ -364,8 +369,8 @@ impl SambaConfig {
     }
 
     /// The section from which smbd creates the share with this name: the share's own section, the template of
-    /// usershares, or `[homes]`. `None` if no section applies, for example if `include` adds the share only
-    /// for some clients.
+    /// usershares, or `[homes]`. Returns `None` if no section applies, for example if `include` adds the
+    /// share only for some clients.
     #[must_use]
     pub fn section_of(&self, share: &ShareName) -> Option<&ShareSection> {
         let section = |name: &str| self.shares.iter().find(|section| section.name.as_str() == name);
@@ -400,7 +405,7 @@ impl SambaConfig {
 
     /// The file that defines a usershare.
     fn usershare(&self, share: &ShareName) -> Option<PathBuf> {
-        // The name may come from another node.
+        // Validate the name before it becomes part of a path, because it may come from another node.
         frame::paths::RelativePath::new(share.as_str().as_bytes())?;
         let file = self.usershares.as_ref()?.directory.join(share.as_str());
         file.is_file().then_some(file)
@@ -427,19 +432,24 @@ fn run_testparm(
 /// The output of testparm. `[global]` lists all parameters. The section of a share lists only the parameters
 /// that differ from `[global]`.
 struct TestparmOutput {
-    /// In the order of the file.
-    sections: Vec<(String, BTreeMap<String, String>)>,
+    /// The name and the parameters of each section, in the order of the file.
+    sections: Vec<Section>,
     /// Maps a section's name to its index in `sections`. There may be thousands of sections.
     indices: BTreeMap<String, usize>,
 }
 
+struct Section {
+    name: String,
+    parameters: BTreeMap<String, String>,
+}
+
 impl TestparmOutput {
     fn parse(printed: &str) -> Self {
-        let mut sections: Vec<(String, BTreeMap<String, String>)> = Vec::new();
+        let mut sections: Vec<Section> = Vec::new();
         for line in printed.lines().map(str::trim) {
             if let Some(name) = line.strip_prefix('[').and_then(|line| line.strip_suffix(']')) {
-                sections.push((name.to_owned(), BTreeMap::new()));
-            } else if let (Some((_, parameters)), Some((name, value))) =
+                sections.push(Section { name: name.to_owned(), parameters: BTreeMap::new() });
+            } else if let (Some(Section { parameters, .. }), Some((name, value))) =
                 (sections.last_mut(), line.split_once('='))
             {
                 // Samba ignores the case of a name, and spaces around the colon of a module's option.
@@ -447,7 +457,8 @@ impl TestparmOutput {
                 parameters.insert(name, value.trim().to_owned());
             }
         }
-        let indices = sections.iter().enumerate().map(|(index, (name, _))| (name.clone(), index)).collect();
+        let indices =
+            sections.iter().enumerate().map(|(index, section)| (section.name.clone(), index)).collect();
         Self { sections, indices }
     }
 
@@ -456,7 +467,7 @@ impl TestparmOutput {
         if !["ADS", "DOMAIN"].contains(&global("security")) && global("server role") != "member server" {
             return None;
         }
-        let (_, options) = &self.sections[*self.indices.get(GLOBAL)?];
+        let Section { parameters: options, .. } = &self.sections[*self.indices.get(GLOBAL)?];
         let idmap = options.iter().filter(|(option, _)| option.starts_with("idmap config"));
         // A range may be written with spaces.
         let line =
@@ -476,7 +487,7 @@ impl TestparmOutput {
 
     /// The sections of file shares.
     fn shares(&self) -> impl Iterator<Item = &str> {
-        let names = self.sections.iter().map(|(name, _)| name.as_str());
+        let names = self.sections.iter().map(|section| section.name.as_str());
         names.filter(|name| match *name {
             GLOBAL => false,
             HOMES => true,
@@ -575,7 +586,7 @@ impl TestparmOutput {
     /// The value of a parameter in a section, or its default. Empty if testparm does not know the parameter.
     fn parameter(&self, section: &str, parameter: &str) -> &str {
         let in_section = |wanted: &str| {
-            let (_, parameters) = &self.sections[*self.indices.get(wanted)?];
+            let Section { parameters, .. } = &self.sections[*self.indices.get(wanted)?];
             parameters.get(parameter).map(String::as_str)
         };
         in_section(section).or_else(|| in_section(GLOBAL)).unwrap_or_default()
@@ -635,7 +646,7 @@ pub enum ConfigError {
         smb_conf: PathBuf,
         /// A database that is clustered.
         shared: &'static str,
-        /// One that is not.
+        /// A database that is not clustered.
         local: &'static str,
     },
     /// testparm has failed. It comes with every Samba (on Debian, in the package samba-common-bin).

@@ -30,6 +30,6 @@ pub use node_map::NodeStatus;
 pub use packet::{DatabaseId, PacketError, Pnn};
 pub use record::RecordHeader;
 
-/// Samba 4.25 copies the backups of all persistent handles into a volatile database, unless that has a record
-/// with this key.
+/// The key of a marker record. If a volatile database lacks this record, Samba 4.25 copies the backups of all
+/// persistent handles into the database.
 pub const MIGRATION_MARKER: &[u8] = b"DBWRAP_PERSISTENT_MIGRATION_MARKER\0";

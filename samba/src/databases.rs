@@ -128,7 +128,7 @@ impl LocalDatabases {
         Ok(Self::of(store, layout, lock_timeout))
     }
 
-    /// Like [`Self::open`], for databases that are open.
+    /// Like [`Self::open`], for databases that are already open.
     #[must_use]
     pub fn of(store: Box<dyn RecordStore>, layout: Layout, lock_timeout: Duration) -> Self {
         Self {
@@ -171,7 +171,7 @@ impl LocalDatabases {
     }
 
     /// The disconnected durable opens: those that were placed, and those that smbd has disconnected itself.
-    /// In a cluster, only those whose records are on this node.
+    /// In a cluster, the result includes only the opens whose records are on this node.
     ///
     /// # Errors
     ///
@@ -280,9 +280,11 @@ impl LocalDatabases {
     }
 
     /// Returns a predicate that says whether a disconnected open still exists. An open exists if the cluster
-    /// knows it, or `may_exist` accepts it. A record alone is no proof: smbd keeps some opens that the
-    /// cluster closed at their disconnect, and a CTDB recovery can bring back closed opens. Only those in
-    /// `disconnected` are examined. Others are newer than the caller's read, and count as existing.
+    /// knows it, or if `may_exist` accepts it. Its record alone proves nothing: smbd keeps some opens that
+    /// the cluster closed when they were disconnected, and a CTDB recovery can bring back closed opens.
+    ///
+    /// Only the opens in `disconnected` are examined. Any other open was disconnected after the caller read
+    /// the records, and counts as existing.
     fn existing_opens(
         &mut self,
         disconnected: Vec<DurableFileId>,
@@ -404,7 +406,7 @@ impl LocalDatabases {
         Ok(())
     }
 
-    /// Sets the name that a lease has for a file, if the lease has a record.
+    /// Updates the path of `file` in the record of a lease. Does nothing if the lease has no record.
     ///
     /// # Errors
     ///
@@ -421,7 +423,8 @@ impl LocalDatabases {
         })
     }
 
-    /// Whether a lease has another name than `path` for a file, and no live process has it for that file.
+    /// Whether the record of a lease names `file` by a path other than `path`, while no live process has the
+    /// file open under that lease.
     ///
     /// # Errors
     ///

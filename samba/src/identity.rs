@@ -51,7 +51,7 @@ impl Tools {
     ///
     /// # Errors
     ///
-    /// If `net` cannot be run, fails or times out.
+    /// Fails if `net` cannot be run, fails or times out.
     pub fn machine_sid(&self) -> Result<String, CommandError> {
         self.ask("net", &["getlocalsid"]).map(|printed| sid_in(&printed))
     }
@@ -60,7 +60,7 @@ impl Tools {
     ///
     /// # Errors
     ///
-    /// If `net` cannot be run, fails or times out.
+    /// Fails if `net` cannot be run, fails or times out.
     pub fn domain_sid(&self) -> Result<String, CommandError> {
         self.ask("net", &["getdomainsid"]).map(|printed| sid_in(&printed))
     }
@@ -69,13 +69,16 @@ impl Tools {
     ///
     /// # Errors
     ///
-    /// If `pdbedit` cannot be run, fails or times out.
+    /// Fails if `pdbedit` cannot be run, fails or times out.
     pub fn users(&self) -> Result<BTreeMap<String, String>, CommandError> {
         self.ask("pdbedit", &["--list", "--verbose"]).map(|printed| users_in(&printed))
     }
 
-    /// The name and the uid of each of these users, and as lines what decides their logon. The lines have one
-    /// byte of the password's hash. That tells nearly all passwords apart. Only file servers may see it.
+    /// Returns the name, the uid and a description of each local user. The description has one line for each
+    /// property that affects the user's logon.
+    ///
+    /// It includes one byte of the password hash, which is enough to detect most differing passwords. For
+    /// that reason, only file servers may see it.
     ///
     /// # Errors
     ///
@@ -128,17 +131,17 @@ impl Tools {
         }
     }
 
-    /// The gid to which winbindd maps a group. `None` if the group has none.
+    /// The gid to which winbindd maps a group. Returns `None` if the group has none.
     ///
     /// # Errors
     ///
-    /// If `wbinfo` cannot be run or times out.
+    /// Fails if `wbinfo` cannot be run or times out.
     pub fn gid(&self, sid: &str) -> Result<Option<u32>, CommandError> {
         let printed = self.look_up_in_winbindd(&format!("--sid-to-gid={sid}"))?;
         Ok(printed.and_then(|gid| gid.trim().parse().ok()))
     }
 
-    /// The uid of a user. `None` if winbindd has no Unix account for the user.
+    /// The uid of a user. Returns `None` if winbindd has no Unix account for the user.
     ///
     /// # Errors
     ///
@@ -170,26 +173,28 @@ impl Tools {
 ///
 /// # Errors
 ///
-/// If the id is unknown, or `getent` cannot be run or times out.
+/// Fails if the id is unknown, or `getent` cannot be run or times out.
 pub fn look_up(database: &str, id: u32) -> Result<(), CommandError> {
     process::output(Command::new("getent").arg(database).arg(id.to_string()), TIMEOUT).map(drop)
 }
 
-/// Tells machine passwords apart. Nothing in it is derived from the password.
+/// Identifies a machine password, so that the nodes can compare theirs. Nothing in it is derived from the
+/// password itself.
 #[derive(Debug)]
 pub struct PasswordOrigin {
     /// When the password was set, in seconds since 1970.
     pub set_at: u32,
-    /// The random SID of the `secrets.tdb`. It differs if two machines have joined in the same second.
+    /// The random machine SID in `secrets.tdb`. It distinguishes two machines that joined the domain in the
+    /// same second.
     pub machine_sid: Vec<u8>,
 }
 
 impl PasswordOrigin {
-    /// Reads `secrets.tdb`. `None` if the machine has not joined the domain.
+    /// Reads `secrets.tdb`. Returns `None` if the machine has not joined the domain.
     ///
     /// # Errors
     ///
-    /// If the file cannot be read.
+    /// Fails if the file cannot be read.
     pub fn read(private_dir: &Path, domain: &Domain) -> Result<Option<Self>, LibtdbError> {
         let read =
             |key: String| TdbFile::peek_at(&Tdb::load()?, &private_dir.join("secrets.tdb"), key.as_bytes());

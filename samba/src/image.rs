@@ -52,7 +52,7 @@ const FILE_OPENED: u32 = 1;
 /// The version of the stored format of images.
 const FORMAT_VERSION: u16 = 3;
 
-/// The format of an image without groups, which is the only one that release 0.2.0 decodes.
+/// The format of an image without groups. Release 0.2.0 can decode only this format.
 const FORMAT_WITHOUT_GROUPS: u16 = 2;
 
 /// One durable open, self-contained.
@@ -347,7 +347,7 @@ impl OpenImage {
     }
 
     /// The groups of the session that made the open, as in [`frame::Request::StoreOpen`]. They do not depend
-    /// on the layout. `None` if they are unknown.
+    /// on the layout. Returns `None` if they are unknown.
     #[must_use]
     pub fn groups(&self) -> Option<&[u8]> {
         self.groups.as_deref()
@@ -457,7 +457,7 @@ impl OpenImage {
         self.data.file
     }
 
-    /// Its holder.
+    /// The process that holds the open, or `Disconnected`.
     #[must_use]
     pub fn holder(&self) -> Holder {
         self.open_global.holder()

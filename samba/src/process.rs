@@ -22,7 +22,7 @@ pub enum CommandError {
     Spawn {
         /// The program and its arguments.
         command: String,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
     /// The program's output cannot be read.
@@ -30,7 +30,7 @@ pub enum CommandError {
     Read {
         /// The program and its arguments.
         command: String,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
     /// The program did not exit in time and was killed.
@@ -123,7 +123,8 @@ fn wait_until(mut child: Child, deadline: Instant) -> io::Result<Ended> {
             Ok(None) => {
                 // Errors are ignored, because the process may have just exited.
                 let _ = child.kill();
-                // A process that hangs in the storage may not exit for a long time.
+                // Reap the process in the background, because it may be stuck in I/O on the storage for a
+                // long time.
                 thread::spawn(move || child.wait());
                 return Ok(Ended::KilledAtDeadline);
             }
@@ -141,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn output_is_returned() {
+    fn the_standard_output_of_a_program_is_returned() {
         assert_eq!(run("echo", &["hello"], Duration::from_secs(10)).unwrap(), "hello\n");
     }
 

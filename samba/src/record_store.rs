@@ -46,7 +46,7 @@ impl From<Table> for Database {
 }
 
 impl Table {
-    /// All of them.
+    /// All databases, in the order of their discriminants.
     pub const ALL: [Self; 4] = [Self::OpenGlobal, Self::Locking, Self::Leases, Self::Brlock];
 
     /// The database's name, which is also the name of its file.
@@ -77,7 +77,8 @@ pub trait RecordStore: Send {
     /// All records of which this node has the current value.
     fn records(&mut self, table: Table) -> Result<Vec<RawRecord>, StoreError>;
 
-    /// Like [`Self::records`], with outdated copies. One of them may replace the record of a dead node.
+    /// Like [`Self::records`], but includes outdated copies. Such a copy can become current if the record's
+    /// master dies.
     fn copies(&mut self, table: Table) -> Result<Vec<RawRecord>, StoreError> {
         self.records(table)
     }

@@ -45,8 +45,8 @@ impl RunningSmbd {
     ///
     /// # Errors
     ///
-    /// If the kernel does not show the data of the process. Only root may read them for processes of other
-    /// users.
+    /// Fails if the kernel does not show the data of the process. Only root may read them for processes of
+    /// other users.
     pub fn of(pid: u32) -> io::Result<Option<Self>> {
         match Self::look(pid) {
             Err(error) if is_gone(&error) => Ok(None),

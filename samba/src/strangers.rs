@@ -48,7 +48,8 @@ impl Stranger {
         of_process(self.pid, start).join(path.strip_prefix("/").unwrap_or(path))
     }
 
-    /// The `smb.conf` in its arguments. `None` if it uses the default, or has overwritten its arguments.
+    /// The `smb.conf` in its arguments. Returns `None` if it uses the default, or has overwritten its
+    /// arguments.
     #[must_use]
     pub fn smb_conf(&self) -> Option<PathBuf> {
         smb_conf_in(&fs::read(of_process(self.pid, "cmdline")).ok()?).map(|path| self.path(path))
@@ -87,7 +88,8 @@ impl Search {
         let mut families = BTreeMap::<u32, Vec<u32>>::new();
         for (pid, parent) in &parents {
             let has_obeying_parent = self.obeying.contains(parent);
-            // Checked before and after its threads, because it may complete its startup or exit meanwhile.
+            // The databases are checked both before and after the threads, because the process may finish its
+            // startup or exit in between.
             let serves = !has_obeying_parent && is_trusted(*pid) && has_server_databases(*pid);
             if has_obeying_parent || has_shim_thread(*pid) {
                 self.obeying.insert(*pid);
@@ -114,8 +116,8 @@ fn of_process(pid: u32, name: &str) -> PathBuf {
     format!("/proc/{pid}/{name}").into()
 }
 
-/// Whether a process may be an `smbd`, judging by its libraries and its name. `None` if that is unknown,
-/// because the process has exited or is still loading its libraries.
+/// Whether a process may be an `smbd`, judging by its libraries and its name. Returns `None` if that is
+/// unknown, because the process has exited or is still loading its libraries.
 fn has_server_library(pid: u32) -> Option<bool> {
     let maps = maps_of(pid).ok()?;
     let has = |name: &[u8]| maps.windows(name.len()).any(|part| part == name);
@@ -175,7 +177,7 @@ impl Lineage {
     pub fn of(directory: &Path) -> Option<Self> {
         let mut path = directory.to_owned();
         let mut ids = Vec::new();
-        // The parent of the root is the root.
+        // Stop at the root directory, which is its own parent.
         while let Ok(found) = fs::metadata(&path)
             && ids.last() != Some(&(found.dev(), found.ino()))
         {
@@ -209,7 +211,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let smbd = dir.path().join("smbd");
         let open = |name| fs::File::create(dir.path().join(name)).unwrap();
-        // A fork of another test could keep the copy open for writing if this process made it.
+        // Let `cp` make the copy. If this process wrote it, a child forked by another test could keep it open
+        // for writing, and it could not be executed.
         assert!(Command::new("cp").arg("/bin/sleep").arg(&smbd).status().unwrap().success());
         for (last, is_found) in [("smbXsrv_tcon_global.tdb", false), ("smbXsrv_open_global.tdb", true)] {
             let first = open("smbXsrv_client_global.tdb");

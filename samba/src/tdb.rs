@@ -192,26 +192,27 @@ fn lock(mutex: &Mutex<()>) -> MutexGuard<'_, ()> {
 pub struct OpenFlags(pub c_int);
 
 impl OpenFlags {
-    /// For a database whose transactions are synced.
+    /// The flags for a database whose transactions are synced.
     pub const PERSISTENT: Self = Self(TDB_DISALLOW_NESTING | TDB_SEQNUM);
 
-    /// For a database whose transactions are not synced.
+    /// The flags for a database whose transactions are not synced.
     pub const UNSYNCED: Self = Self(Self::PERSISTENT.0 | TDB_NOSYNC);
 
-    /// The same flags for a process that only commits. libtdb would map the file anew for each transaction.
+    /// Adds TDB_NOMMAP, for a process that only commits transactions. Otherwise libtdb would map the file
+    /// again for each transaction.
     #[must_use]
     pub fn unmapped(self) -> Self {
         Self(self.0 | TDB_NOMMAP)
     }
 
-    /// For a volatile database of a cluster.
+    /// The flags for a volatile database of a cluster.
     #[must_use]
     pub fn volatile(libtdb: &Tdb) -> Self {
         let mutexes = if libtdb.0.has_robust_mutexes { TDB_MUTEX_LOCKING } else { 0 };
         Self(Self::UNSYNCED.0 | TDB_CLEAR_IF_FIRST | TDB_INCOMPATIBLE_HASH | mutexes)
     }
 
-    /// The flags that ctdbd reports for a database. `None` if they are not those of a volatile one.
+    /// The flags that ctdbd reports for a database. Returns `None` if they are not those of a volatile one.
     pub(crate) fn of_ctdbd(flags: c_int) -> Option<Self> {
         const REQUIRED: c_int = TDB_CLEAR_IF_FIRST | TDB_INCOMPATIBLE_HASH;
         // The other flags concern only ctdbd itself, or the byte order of the file.
@@ -302,19 +303,21 @@ impl TdbFile {
         Self::open_as(libtdb, path, flags.0, libc::O_RDWR | libc::O_CREAT | libc::O_EXCL)
     }
 
-    /// All records of a persistent database, between two transactions. Rolls an interrupted one back.
+    /// Reads a consistent snapshot of all records of a persistent database. An interrupted transaction is
+    /// rolled back first.
     ///
     /// # Errors
     ///
     /// [`LibtdbError`] if the file cannot be opened for writing, or is damaged.
     pub fn read_persistent(libtdb: &Tdb, path: &Path) -> Result<Vec<RawRecord>, LibtdbError> {
         let mut file = Self::open_as(libtdb, path, 0, libc::O_RDWR)?;
-        // A traverse silently skips the records of a damaged chain.
+        // Check the file first, because a traverse silently skips the records of a damaged chain.
         // SAFETY: the context is open, and the callback may be null.
         if unsafe { (libtdb.0.check)(file.context.as_ptr(), std::ptr::null(), std::ptr::null()) } != 0 {
             return Err(file.failed("verify the file", file.last_error()));
         }
-        // A traverse alone lets a commit pass between two chains. Closing the file cancels the transaction.
+        // Read inside a transaction, because another process could otherwise commit in the middle of the
+        // traverse. Closing the file cancels the transaction.
         file.call("start a transaction", libtdb.0.transaction_start)?;
         file.records()
     }
@@ -359,7 +362,8 @@ impl TdbFile {
 
     /// One record of a database, read without any lock.
     pub(crate) fn peek_at(libtdb: &Tdb, path: &Path, key: &[u8]) -> Result<Option<Vec<u8>>, LibtdbError> {
-        // An administrator may copy another file over this one. With a mapping, that would raise SIGBUS.
+        // Do not map the file. If an administrator copied another file over it, reading the mapping could
+        // raise SIGBUS.
         Self::open_as(libtdb, path, TDB_NOMMAP, libc::O_RDONLY)?.fetch(key)
     }
 

@@ -77,14 +77,14 @@ impl UserNames {
         self.names.get(sid).map(String::as_str).filter(|name| !name.is_empty()).unwrap_or(sid)
     }
 
-    /// The SID of `user`, which is a name or already a SID. `None` if the name is not known here.
+    /// The SID of `user`, which is a name or already a SID. Returns `None` if the name is not known here.
     #[must_use]
     pub fn sid_of(&mut self, user: &str) -> Option<String> {
         if user.starts_with("S-1-") {
             return Some(user.to_owned());
         }
         let asked = self.wbinfo(&format!("--name-to-sid={user}"));
-        // It prints the SID and the type: S-1-5-21-… SID_USER (1).
+        // `wbinfo` prints the SID and the type: S-1-5-21-… SID_USER (1).
         let sid = asked.and_then(|printed| printed.split_whitespace().next().map(str::to_owned));
         sid.filter(|sid| sid.starts_with("S-1-")).or_else(|| {
             self.read_local();
@@ -108,7 +108,8 @@ impl UserNames {
             return;
         };
         for (sid, name) in names_in(&printed) {
-            // `--lookup-sids` may print this in place of the domain, before the separator and the user.
+            // `--lookup-sids` may print `<none>` instead of the domain's name, which then has to be looked up
+            // separately.
             let name = match name.strip_prefix("<none>") {
                 Some(rest) => self.domain_of(&sid, rest).map(|domain| domain + rest).unwrap_or_default(),
                 None => name,
@@ -117,7 +118,8 @@ impl UserNames {
         }
     }
 
-    /// The name of a user's domain, looked up once for each domain. `rest` follows it in the user's name.
+    /// Returns the name of a user's domain, and caches it. `rest` is the separator followed by the user's
+    /// name.
     fn domain_of(&mut self, sid: &str, rest: &str) -> Option<String> {
         let (domain, _rid) = sid.rsplit_once('-')?;
         if !self.domains.contains_key(domain) {

@@ -58,9 +58,10 @@ impl SambaVersion {
     }
 }
 
-/// The row of the `smbd` binary in the table of versions, and its version. Blocks for at most twenty seconds.
+/// Returns the version of an `smbd` binary, and its entry in the table of known versions. Blocks for at most
+/// twenty seconds.
 ///
-/// With the path of the shim, Samba's own description of its structures is compared too.
+/// If `shim` is given, it is preloaded to check that Samba's structures match that entry.
 ///
 /// # Errors
 ///
@@ -72,7 +73,7 @@ pub fn installed(smbd: &Path, shim: Option<&Path>) -> Result<(&'static Release, 
         Release::ALL.iter().filter(|release| (4, release.minor) <= (version.major, version.minor));
     let nearest = older.next_back().unwrap_or(&Release::ALL[0]);
     let fields = match shim.map(|shim| fields_of(smbd, shim)) {
-        // An unknown version may crash while it prints its structures.
+        // Ignore a failure of an unknown version, which may crash while it prints its structures.
         Some(Err(error)) if known.is_some() => return Err(error.into()),
         fields => fields.and_then(Result::ok).flatten(),
     };
@@ -88,14 +89,15 @@ pub fn installed(smbd: &Path, shim: Option<&Path>) -> Result<(&'static Release, 
     }
 }
 
-/// The fields of the structures that `smbd` stores. `None` if the shim cannot be loaded.
+/// The fields of the structures that `smbd` stores. Returns `None` if the shim cannot be loaded.
 fn fields_of(smbd: &Path, shim: &Path) -> Result<Option<String>, CommandError> {
     let environment = [("LD_PRELOAD", shim.as_os_str()), (PRINT_FIELDS_ENV, OsStr::new("1"))];
     let printed = process::output(Command::new(smbd).arg("-V").envs(environment), VERSION_TIMEOUT)?;
     Ok(Some(printed).filter(|printed| printed.contains(": ")))
 }
 
-/// The row of a running `smbd`, from the version and the differences that its shim has reported.
+/// Finds a running `smbd` in the table of known versions, from the version and the differences that its shim
+/// has reported.
 ///
 /// # Errors
 ///
@@ -166,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_no_version() {
+    fn malformed_output_of_smbd_is_not_parsed_as_a_version() {
         for printed in
             ["", "4.17.12", "Version", "Version 4.17", "Version 4.17.12.1", "Version 4.x.1", "Version 4..1"]
         {

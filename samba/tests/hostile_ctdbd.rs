@@ -1,4 +1,5 @@
-//! A fake ctdbd. Whatever it sends, the client returns an error, and in time.
+//! Tests the CTDB client against a fake ctdbd. Whatever nonsense the server sends, the client must return an
+//! error in time.
 
 use std::io::{Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -9,7 +10,7 @@ use std::time::{Duration, Instant};
 use samba::CtdbError;
 use samba::ctdb::{Connection, DatabaseId};
 
-/// The client's time limit in the tests that let it pass.
+/// The client's timeout in the tests that wait for it to expire.
 const TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The time after which the client must have returned, even on a busy machine.
@@ -52,7 +53,8 @@ fn ask<R>(
     answer
 }
 
-/// The result of the client's first request, for the number of its node, if these bytes are the reply.
+/// Sends `bytes` as the reply to the client's first request, which asks for the node number. Returns the
+/// client's result.
 fn first_response(bytes: Vec<u8>) -> Result<u32, CtdbError> {
     let server = move |mut stream: UnixStream| {
         stream.write_all(&bytes).expect("the client reads");
@@ -78,7 +80,7 @@ fn correct_reply_is_accepted() {
 }
 
 #[test]
-fn nonsense_is_an_error() {
+fn a_malformed_reply_of_ctdbd_is_an_error() {
     let good = reply(1, 7, b"data");
     let with = |place: usize, word: u32| {
         let mut bytes = good.clone();

@@ -1,7 +1,8 @@
-//! This node's copy of the persistent databases in a backup.
+//! Backs up this node's copy of the persistent databases.
 //!
-//! Unlike an export, it keeps its origin and its sequence numbers. A restored node is then like one that was
-//! off for a while: it takes the cluster's databases, and reports its own only if they have later changes.
+//! Unlike an export, a backup keeps the origin and the sequence numbers of the databases. A restored node
+//! therefore behaves like a node that was switched off for a while. It adopts the cluster's databases, and
+//! warns only if its own copy has later changes.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,7 @@ use crate::{Paths, persistent, transfer};
 ///
 /// # Errors
 ///
-/// If the data directory cannot be read.
+/// Fails if the data directory cannot be read.
 pub fn current(paths: &Paths) -> anyhow::Result<Option<PathBuf>> {
     match paths.current().read_link() {
         Ok(name) => Ok(Some(paths.data_dir.join(name))),
@@ -24,17 +25,18 @@ pub fn current(paths: &Paths) -> anyhow::Result<Option<PathBuf>> {
     }
 }
 
-/// Writes the current copy into a new directory. Each database is consistent, also while Samba changes it.
+/// Writes the current copy into a new directory. Each database is consistent, even while Samba changes it.
 ///
 /// # Errors
 ///
-/// If a file is damaged, or cannot be read or written.
+/// Fails if a file is damaged, or cannot be read or written.
 pub fn copy(paths: &Paths, to: &Path) -> anyhow::Result<()> {
     let libtdb = Tdb::load()?;
     transfer::write(&libtdb, persistent::read_current(&libtdb, paths)?, to, Some(0)).map(drop)
 }
 
-/// The symbolic link that makes a restored `directory` the [`current`] one. Its target is the bare name.
+/// Returns the path of the symbolic link that makes a restored `directory` the [`current`] copy. The link's
+/// target must be the directory's name, without a path.
 #[must_use]
 pub fn link_to(directory: &Path) -> PathBuf {
     Paths { run_dir: PathBuf::new(), data_dir: directory.with_file_name("") }.current()

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 use tokio_util::task::AbortOnDropHandle;
 
-/// The longest frame, in bytes: an update with all persistent databases.
+/// The maximum length of a frame, in bytes. It must fit an update that contains all persistent databases.
 pub(crate) const FRAME_MAX: usize = 2 * statedb::DATABASE_BYTES_MAX as usize;
 
 /// A stream of bytes in both directions.
@@ -21,7 +21,8 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 pub(crate) type Frames = Framed<Box<dyn Stream>, LengthDelimitedCodec>;
 
-/// The frames of all connections: 32 bits with the length of the whole frame, as in Samba's packets.
+/// The framing that all connections use. As in Samba's packets, each frame begins with its total length as a
+/// 32-bit number.
 #[must_use]
 pub fn codec() -> LengthDelimitedCodec {
     LengthDelimitedCodec::builder()
@@ -31,9 +32,9 @@ pub fn codec() -> LengthDelimitedCodec {
         .new_codec()
 }
 
-/// Dropping it closes the connection.
+/// A connection with a queue of outgoing frames. Dropping this value closes the connection.
 pub(crate) struct Connection {
-    /// Distinguishes its events from those of an earlier connection.
+    /// The id in this connection's events, which distinguishes them from the events of an earlier connection.
     pub(crate) id: u64,
     outgoing: mpsc::UnboundedSender<Vec<u8>>,
     queued: Arc<AtomicUsize>,
@@ -62,18 +63,18 @@ impl Connection {
             }
             events.send(event(id, None)).await.ok()
         };
-        // After a failed write the rest is still read: a process may send a message, and exit.
+        // Keep reading after a failed write, because a process may send a message and exit at once.
         let task = tokio::spawn(futures::future::join(queue.forward(sink), read).map(drop));
         Self { id, outgoing, queued, _task: AbortOnDropHandle::new(task) }
     }
 
     pub(crate) fn send(&self, frame: Vec<u8>) {
         self.queued.fetch_add(frame.len(), Ordering::Relaxed);
-        // If the connection is broken, its last event follows.
+        // The error can be ignored, because the reader reports a broken connection as an event.
         let _ = self.outgoing.send(frame);
     }
 
-    /// The bytes that are not written yet.
+    /// The number of queued bytes that have not been written yet.
     pub(crate) fn queued(&self) -> usize {
         self.queued.load(Ordering::Relaxed)
     }

@@ -22,7 +22,8 @@ use crate::numbering::Numbering;
 /// The time limit for a connection and its two hellos.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// More than a jumbo frame, in bytes.
+/// The padding of a hello, in bytes. It exceeds a jumbo frame, so that the handshake fails on a network that
+/// drops large packets.
 const PADDING_LEN: usize = 10_000;
 
 type Dial = dyn Fn(NodeId, String) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> + Send;
@@ -31,12 +32,12 @@ type Dial = dyn Fn(NodeId, String) -> BoxFuture<'static, io::Result<Box<dyn Stre
 pub struct Network {
     /// Connects to the `clusterd` of the node with this id and address.
     pub dial: Box<Dial>,
-    /// The connections that other nodes have opened, each with the node in its certificate. `None` without
-    /// TLS.
+    /// The connections that other nodes have opened. Each comes with the node id from the peer's certificate,
+    /// or with `None` if TLS is off.
     pub incoming: mpsc::Receiver<(Box<dyn Stream>, Option<NodeId>)>,
 }
 
-/// This `clusterd`.
+/// What this `clusterd` needs to identify itself to its peers.
 #[derive(Clone)]
 pub(crate) struct Identity {
     pub(crate) node: NodeId,
@@ -46,8 +47,8 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// Exchanges the hellos with a peer of `node`, and returns its instance. `dialed` is the expected
-    /// instance, if this end opens the connection.
+    /// Exchanges hellos with a peer, and returns the peer's instance. If `node` is given, the peer must run
+    /// on that node. If this end has opened the connection, `dialed` is the instance that it expects.
     pub(crate) async fn greet(
         self,
         stream: impl Future<Output = io::Result<Box<dyn Stream>>>,
@@ -88,7 +89,8 @@ impl Identity {
     }
 }
 
-/// Members with different numberings must not connect: each would take the other's processes for dead.
+/// The text that a hello signs. It depends on the numbering, so that members with different numberings cannot
+/// connect. Each would consider the other's processes dead.
 fn signed(numbering: Numbering, node: NodeId, from: Instance, to: Instance) -> Vec<u8> {
     let greeting = match numbering {
         Numbering::FromZero => "hello from 0",

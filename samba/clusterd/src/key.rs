@@ -1,7 +1,8 @@
 //! The key that the file servers share. A node that only votes does not have it.
 //!
-//! The key is changed by appending to its file. Each *version* is derived from all bytes up to its end, so
-//! older rows can still be read. The ids of rows always come from the first version.
+//! The key is changed by appending to its file. Each *version* of the key is derived from the file as it was
+//! after one append, so the older versions remain available to decrypt older rows. The ids of rows always
+//! come from the first version.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -16,7 +17,7 @@ use statedb::SealedRow;
 /// Encrypts the rows of persistent databases, and authenticates members.
 #[derive(Clone, Debug)]
 pub struct Key {
-    /// Never empty.
+    /// All versions of the key, oldest first. There is always at least one.
     versions: Vec<Version>,
     /// The index of the version that encrypts and authenticates.
     current: usize,
@@ -48,14 +49,14 @@ impl Key {
     /// The number of random bytes that a key file has for each version.
     pub const LEN: usize = 32;
 
-    /// The most versions in a file.
+    /// The maximum number of versions in a key file.
     const VERSIONS_MAX: usize = 256;
 
     /// Reads a key file.
     ///
     /// # Errors
     ///
-    /// If the file is missing, has another length, or is accessible to other users.
+    /// Fails if the file is missing, has another length, or is accessible to other users.
     pub fn load(path: &Path) -> anyhow::Result<Self> {
         const ADVICE: &str = "copy it from another file server, or see docs/operating/all-active.md";
         let name = path.display();
@@ -75,7 +76,8 @@ impl Key {
         Self { current: versions.len() - 1, versions }
     }
 
-    /// The same key, with the version that has this [id](Self::id) as its current one.
+    /// Selects the version with this [id](Self::id) as the current version. Returns `None` if there is no
+    /// such version.
     pub(crate) fn with_current(self, id: &[u8]) -> Option<Self> {
         Some(Self { current: self.ids().iter().position(|known| known == id)?, ..self })
     }
@@ -97,7 +99,8 @@ impl Key {
         self.sign(b"id")
     }
 
-    /// The HMAC of a text, which must begin with a word for its purpose.
+    /// Returns the HMAC of `text`. The text must begin with a word that names its purpose, so that a
+    /// signature is not valid for another purpose.
     pub(crate) fn sign(&self, text: &[u8]) -> Vec<u8> {
         self.versions[self.current].sign(text)
     }
@@ -124,7 +127,8 @@ impl Key {
         }
     }
 
-    /// Decrypts a row. `None` if it is damaged, or is of another database or key.
+    /// Decrypts a row. Returns `None` if the row is damaged, belongs to another database, or was encrypted
+    /// with another key.
     pub(crate) fn open(&self, database: &str, sealed: &[u8]) -> Option<RawRecord> {
         let (nonce, text) = sealed.split_first_chunk()?;
         self.versions.iter().rev().find_map(|Version { cipher, .. }| {

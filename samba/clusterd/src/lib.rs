@@ -3,7 +3,8 @@
 //!
 //! It is a process of its own, because every process of Samba exits when this socket closes. It has no Raft
 //! and takes no decisions about membership: its sidecar sends it the replicated state, and commits its
-//! proposals. One start of the process is one member. It exits when it is removed.
+//! proposals. Each start of the process joins the cluster as a new *member*, and the process exits when that
+//! member is removed.
 //!
 //! | module | what |
 //! |---|---|
@@ -16,7 +17,7 @@
 //! | `link`, `handshake` | ordered, lossless channels between members |
 //! | `connection`, `packet`, `key` | frames; Samba's packets; encryption |
 //!
-//! Left out: recoveries, bans, event scripts, and changes by the `ctdb` command.
+//! Unlike ctdbd, it has no recoveries, bans or event scripts, and the `ctdb` command cannot change anything.
 
 #![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
 
@@ -79,7 +80,8 @@ impl Paths {
         self.volatile().join("peers")
     }
 
-    /// The directory that each start empties. It is in memory, so that a disk that stalls stops no open.
+    /// The directory of the volatile databases, which is emptied at each start. It is in memory, so that a
+    /// stalled disk does not block opens.
     fn volatile(&self) -> PathBuf {
         self.run_dir.join("clusterd")
     }
@@ -89,7 +91,7 @@ impl Paths {
         self.data_dir.join("current")
     }
 
-    /// Whether this node has no copy, or only an imported one.
+    /// Whether this node has never had the cluster's databases: it has no copy, or only an imported copy.
     fn has_never_served(&self) -> bool {
         let current = self.current().read_link().ok();
         current.is_none_or(|name| name.to_string_lossy().starts_with(transfer::IMPORTED))

@@ -5,14 +5,14 @@ use std::collections::VecDeque;
 use prost::Message;
 use proto::pb::clusterd::v1::{Batch, PeerMessage};
 
-/// A batch ends when it has this many bytes.
+/// No more messages are added to a batch once it has this many bytes.
 const BATCH_LEN: usize = 1 << 20;
 
 #[derive(Debug, Default)]
 pub(crate) struct Link {
     /// The received messages that are not handled yet.
     pub(crate) inbox: VecDeque<PeerMessage>,
-    /// The revision that is in the peer's files.
+    /// The revision of the persistent databases that the peer has written to its files.
     pub(crate) revision: u64,
     /// Whether the next batch is sent even without messages.
     pub(crate) is_heartbeat_due: bool,
@@ -22,9 +22,10 @@ pub(crate) struct Link {
     is_peer_idle: bool,
     received: u64,
     acknowledged: u64,
-    /// The messages after the acknowledged ones. Bounded, because a silent peer is expelled.
+    /// The messages that the peer has not acknowledged yet. The queue cannot grow for ever, because a silent
+    /// peer is expelled.
     outbox: VecDeque<PeerMessage>,
-    /// How many of them the current connection has carried.
+    /// How many messages of `outbox` have been sent over the current connection.
     sent: usize,
 }
 
@@ -38,9 +39,11 @@ impl Link {
         self.is_heartbeat_due = true;
     }
 
-    /// The next batch to send, if any. `revision` is the one in this member's files, and `is_idle` says that
-    /// it has no transaction in progress. Only a peer that is not idle gets each revision at once. Otherwise
-    /// a transaction would cost a batch for each pair of members.
+    /// Returns the next batch, if one is due. `revision` is the revision in this member's files, and
+    /// `is_idle` says that this member has no transaction in progress.
+    ///
+    /// A new revision is sent at once only to a peer that has a transaction in progress, and so waits for it.
+    /// Otherwise each transaction would cost a batch for every pair of members.
     pub(crate) fn next_batch(&mut self, revision: u64, is_idle: bool) -> Option<Batch> {
         let first = self.acknowledged + self.sent as u64;
         let mut len = 0;
@@ -62,7 +65,8 @@ impl Link {
         })
     }
 
-    /// `None` if the batch leaves a gap, or acknowledges messages that were never sent.
+    /// Adds the new messages of a batch to the inbox. Returns `None` if the batch skips messages, or
+    /// acknowledges messages that were never sent.
     pub(crate) fn receive(&mut self, batch: Batch) -> Option<()> {
         let repeated = usize::try_from(self.received.checked_sub(batch.first)?).ok()?;
         let acknowledged = usize::try_from(batch.received.checked_sub(self.acknowledged)?).ok();

@@ -1,22 +1,23 @@
 //! The numbers by which Samba and `ctdb` know the nodes.
 //!
 //! Server ids in records and messages contain these numbers, so all members must agree on them, and they
-//! never change. The first member notes the numbering in the initial contents. The note is therefore in every
-//! node's copy, and outlives `holdfast quorum force`.
+//! never change. The first member stores the numbering as a record in the persistent databases. That record
+//! is therefore in every node's copy, and outlives `holdfast quorum force`.
 
 use samba::tdb::RawRecord;
 use statedb::NodeId;
 
-/// The key of the note in `holdfast_restored.tdb`.
+/// The key of the record in `holdfast_restored.tdb` that selects [`Numbering::FromZero`].
 const NOTE: &[u8] = b"node numbers begin at 0";
 
 /// How a node's number follows from its id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Numbering {
-    /// The id less one, because CTDB counts from 0.
+    /// The number is the node id minus one, because CTDB counts from 0.
     #[default]
     FromZero,
-    /// The id itself, in a cluster whose databases were created by release 0.2.0 or earlier.
+    /// The number equals the node id. This applies to a cluster whose databases were created by release 0.2.0
+    /// or earlier.
     FromOne,
 }
 

@@ -1,6 +1,6 @@
 //! The server's side of the packets on ctdbd's socket. `samba/src/ctdb/packet.rs` describes their header.
 //!
-//! Packets are given without their leading length. Numbers are in native byte order.
+//! In this module, a packet does not include its leading length field. Numbers are in native byte order.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -32,7 +32,8 @@ const NO_REPLY: u32 = 1;
 /// The longest name of a database, in bytes.
 const NAME_LEN_MAX: usize = 128;
 
-/// The CRC-32 of a database's name. It must be the same on all nodes, because it names a lock.
+/// The CRC-32 of a database's name. It must be the same on all nodes, because Samba uses it in the name of
+/// the database's transaction lock.
 pub(crate) type DatabaseId = u32;
 
 pub(crate) fn database_id(name: &str) -> DatabaseId {
@@ -59,8 +60,10 @@ pub(crate) struct Packet<'a> {
     pub(crate) request: Request<'a>,
 }
 
-/// What the reply to a call contains. Every call brings the record to this node, even a read: `smbd` trusts
-/// its cached locks until the local file changes, which it does when the record leaves.
+/// The kind of a call, which determines what the reply contains.
+///
+/// Every call brings the record to this node, even a read. `smbd` trusts its cached locks until the local
+/// file changes, and that file changes only if another node has to take the record from here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Call {
     Migrate,
@@ -80,7 +83,7 @@ pub(crate) enum Request<'a> {
     Traverse { database: DatabaseId, id: u32, srvid: u64 },
     Commit { database: DatabaseId, records: &'a [u8] },
     ChangeKey(&'a [u8]),
-    // The status 0 is all that Samba needs.
+    // A control that needs no action. Samba only expects a reply with status 0.
     Ignored,
     Query(Query<'a>),
 }
@@ -98,13 +101,13 @@ pub(crate) enum Query<'a> {
     NodeMap,
     VnnMap,
     PublicAddresses,
-    /// The details of the one with this `struct sockaddr`.
+    /// Asks for the details of the public address that is given as a `struct sockaddr`.
     PublicAddress(&'a [u8]),
     Health(DatabaseId),
     Ping,
     RunState,
     Interfaces,
-    /// Always "normal": there are no recoveries.
+    /// The answer is always "normal", because `clusterd` has no recoveries.
     RecoveryMode,
     Unsupported(u32),
 }
@@ -149,7 +152,7 @@ impl<'a> Packet<'a> {
     }
 }
 
-/// The opcodes are those of CTDB's `enum ctdb_controls`.
+/// Parses a control. The opcodes come from CTDB's `enum ctdb_controls`.
 fn control(opcode: u32, srvid: u64, mut data: &[u8]) -> anyhow::Result<Request<'_>> {
     Ok(match opcode {
         0 | 151 => Request::ProcessExists { pid: data.try_get_u32_ne()?, srvid: data.try_get_u64_ne().ok() },
@@ -164,13 +167,16 @@ fn control(opcode: u32, srvid: u64, mut data: &[u8]) -> anyhow::Result<Request<'
         23 => Request::Register(srvid),
         24 => Request::Deregister(srvid),
         119 => Request::Commit { database: data.try_get_u32_ne()?, records: data },
-        // ENABLE_SEQNUM: it always is. SET_DB_READONLY: copies are optional. TCP_CLIENT and its counterparts:
-        // the sidecar sends the tickle ACKs. PUSH_RECORD: a pull reads the persistent backup instead.
+        // These controls need no action:
+        // - ENABLE_SEQNUM, because sequence numbers are always enabled.
+        // - SET_DB_READONLY, because read-only copies are optional.
+        // - TCP_CLIENT and its counterparts, because the sidecar sends the tickle ACKs.
+        // - PUSH_RECORD, because a pull reads the persistent backup instead.
         26 | 129 | 44 | 159 | 160 | 162 => Request::Ignored,
-        // Holdfast's own.
+        // This control is Holdfast's extension of the protocol.
         0x4846_0001 => Request::ChangeKey(data),
         128 => {
-            // Padding and the record's header are in between.
+            // Skip the padding and the record's header between the two fields.
             let [database, .., key_len] = numbers::<9>(&mut data)?;
             Request::ScheduleForDeletion { database, key: take(&mut data, key_len)? }
         }
@@ -221,19 +227,19 @@ pub(crate) fn record(id: u32, key: &[u8], stored: &[u8]) -> Vec<u8> {
     joined(&[16 + key_len + value_len, id, key_len, value_len], &[key, stored])
 }
 
-/// Some numbers, and then some bytes.
+/// Encodes `numbers`, followed by the byte strings in `rest`.
 pub(crate) fn joined(numbers: &[u32], rest: &[&[u8]]) -> Vec<u8> {
     let mut bytes: Vec<_> = numbers.iter().flat_map(|number| number.to_ne_bytes()).collect();
     rest.iter().for_each(|part| bytes.extend_from_slice(part));
     bytes
 }
 
-/// Samba reads neither the generation nor the destination of a packet.
+/// Builds a packet. The generation and the destination are constants, because Samba does not read them.
 fn packet(operation: u32, source: u32, id: u32, body: &[&[u8]]) -> Vec<u8> {
     joined(&[MAGIC, VERSION, 0, operation, CURRENT_NODE, source, id], body)
 }
 
-/// Without data, the call has failed.
+/// Builds the reply to a call. If `data` is `None`, the reply reports a failure.
 pub(crate) fn call_reply(id: u32, data: Option<&[u8]>) -> Vec<u8> {
     let Some(data) = data else {
         return packet(REPLY_ERROR, CURRENT_NODE, id, &[&FAILED.to_ne_bytes(), &[0; 4]]);
@@ -254,7 +260,7 @@ pub(crate) fn message(source: u32, srvid: u64, data: &[u8]) -> Vec<u8> {
     packet(REQ_MESSAGE, source, 0, &[&srvid.to_ne_bytes(), &(data.len() as u32).to_ne_bytes(), data])
 }
 
-/// A count, and that many items.
+/// Encodes a list as the number of items, followed by the items.
 pub(crate) fn list(items: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
     let items: Vec<_> = items.into_iter().collect();
     joined(&[items.len() as u32], &[&items.concat()])

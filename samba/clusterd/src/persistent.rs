@@ -1,9 +1,11 @@
-//! This node's copies of the persistent databases, which Samba reads without asking.
+//! This node's copies of the persistent databases, which Samba reads directly from their files.
 //!
-//! Each start builds new files from the replicated state, so a node that was away brings nothing back. The
-//! files are synced all the same: `holdfast quorum force` discards the state, and the first member then
-//! commits its files as the initial contents. The files of each earlier origin are kept as a backup. If they
-//! have changes that the cluster lacks, the status says so.
+//! Each start builds new files from the replicated state, so a node that was offline cannot bring back old
+//! data. The files are synced nevertheless, because `holdfast quorum force` discards the replicated state.
+//! The first member then commits its files as the cluster's *initial contents*, and becomes their *origin*.
+//!
+//! Files from an earlier origin are kept as a backup. If they contain changes that the cluster lacks, the
+//! status reports that.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -27,15 +29,16 @@ use crate::numbering::Numbering;
 /// The key of the record that counts the transactions of a database.
 const SEQUENCE_KEY: &[u8] = b"__db_sequence_number__\0";
 
-/// The database that says which copies have become initial contents. A key names the origin of a copy and a
-/// database, and its value is the sequence number that this database had there. One more record notes the
-/// [`Numbering`].
+/// The database that records from which copies the cluster's initial contents were taken. Each key consists
+/// of a copy's origin and a database name, and the value is the sequence number of that database in that
+/// copy. One more record stores the [`Numbering`].
 pub(crate) const RESTORED: &str = "holdfast_restored.tdb";
 
 /// The prefix of a directory with changes that the cluster lacks.
 const NEWER: &str = "newer-";
 
-/// The name of the volatile database whose records Samba 4.25 backs up in this one, for persistent handles.
+/// Samba 4.25 backs up the volatile records of persistent handles in persistent databases. If `name` is such
+/// a backup, returns the name of the volatile database.
 pub(crate) fn backed_up(name: &str) -> Option<String> {
     name.strip_suffix("_persistent.tdb").map(|stem| format!("{stem}.tdb"))
 }
@@ -48,7 +51,7 @@ pub(crate) struct Contents {
 }
 
 impl Contents {
-    /// Removes the headers, and takes the sequence number out.
+    /// Converts stored records: strips CTDB's headers, and extracts the record with the sequence number.
     pub(crate) fn of_stored(stored: Vec<RawRecord>) -> anyhow::Result<Self> {
         let mut contents = Self::default();
         for RawRecord { key, value } in stored {
@@ -89,8 +92,8 @@ impl Contents {
         Ok((name.to_owned(), contents))
     }
 
-    /// Decrypts rows, and leaves out those that no file server has encrypted. Any node can commit such a row,
-    /// and each start reads it again.
+    /// Decrypts rows, and skips any row that was not encrypted with the file servers' key. Such a row must
+    /// not be an error: any node can commit one, and it would then make every start fail.
     fn open(database: &str, sequence: u64, rows: &[pb::SealedRow], key: &Key) -> Self {
         Self { sequence, records: rows.iter().filter_map(|row| key.open(database, &row.sealed)).collect() }
     }
@@ -111,7 +114,7 @@ pub(crate) fn read_current(libtdb: &Tdb, paths: &Paths) -> anyhow::Result<BTreeM
     let mut databases = BTreeMap::new();
     for file in fs::read_dir(&current).with_context(cannot_read)? {
         let file = file?;
-        // A file is synced only by its first transaction.
+        // A crash can leave an empty file, because a file is not synced until its first transaction.
         if file.metadata()?.len() != 0 {
             databases.extend([Contents::read(libtdb, &file.path())?]);
         }
@@ -123,7 +126,8 @@ fn restored_key(directory: &Path, database: &str) -> Vec<u8> {
     format!("{}/{database}", directory.file_prefix().unwrap_or_default().display()).into()
 }
 
-/// The current copy, with a note of it in [`RESTORED`].
+/// Reads this node's current copy for use as the cluster's initial contents, and records its sequence numbers
+/// in [`RESTORED`].
 pub(crate) fn initial_contents(libtdb: &Tdb, paths: &Paths) -> anyhow::Result<BTreeMap<String, Contents>> {
     let mut databases = read_current(libtdb, paths)?;
     let current = paths.current().read_link().unwrap_or_default();
@@ -138,7 +142,8 @@ pub(crate) fn initial_contents(libtdb: &Tdb, paths: &Paths) -> anyhow::Result<BT
     Ok(databases)
 }
 
-/// Sets each current file aside that has transactions that `new`, the contents of `directory`, lack.
+/// Saves each file of the current copy that has transactions which the cluster lacks. `new` is the cluster's
+/// data, which have just been written to `directory`.
 pub(crate) fn keep_if_newer(
     libtdb: &Tdb,
     paths: &Paths,
@@ -160,7 +165,7 @@ pub(crate) fn keep_if_newer(
     };
     let kept = paths.data_dir.join(format!("{NEWER}{}", current.display()));
     for file in fs::read_dir(paths.current()).into_iter().flatten().flatten() {
-        // A damaged file is of no use.
+        // Skip a damaged file, because nothing could be restored from it.
         let Ok((name, contents)) = Contents::read(libtdb, &file.path()) else { continue };
         let link = kept.join(file.file_name());
         if name != RESTORED && contents.sequence > included(&name).unwrap_or(0) && !link.exists() {
@@ -172,7 +177,7 @@ pub(crate) fn keep_if_newer(
     Ok(())
 }
 
-/// A directory that [`keep_if_newer`] has set aside, until an administrator removes it.
+/// Finds a directory in which [`keep_if_newer`] has saved files. It exists until an administrator removes it.
 pub(crate) fn newer_copy(paths: &Paths) -> Option<String> {
     let mut all = fs::read_dir(&paths.data_dir).ok()?.flatten();
     Some(
@@ -183,19 +188,21 @@ pub(crate) fn newer_copy(paths: &Paths) -> Option<String> {
     )
 }
 
-/// The directory of one start, in a cluster whose contents come from `origin`.
+/// The directory in which the instance `own` keeps its copy of the databases. The name begins with the
+/// `origin` of the cluster's contents.
 pub(crate) fn directory(paths: &Paths, origin: Instance, own: Instance) -> PathBuf {
     let [origin, own] = [origin, own].map(|instance| u128::from_le_bytes(instance.0) as u64);
     paths.data_dir.join(format!("{origin:016x}.{own:016x}"))
 }
 
-/// Creates a [`directory`], in the place of those that earlier starts could not complete.
+/// Creates a [`directory`], and removes the incomplete directories that earlier starts have left.
 pub(crate) fn create(paths: &Paths, directory: &Path) -> std::io::Result<()> {
     remove_all_but_current(paths, directory)?;
     DirBuilder::new().mode(0o700).create(directory)
 }
 
-/// The numbering according to this node's copy. `ctdb` needs one also on a node that cannot join.
+/// Reads the numbering from this node's copy, because `ctdb` needs node numbers even on a node that cannot
+/// join.
 pub(crate) fn numbering(libtdb: &Tdb, paths: &Paths) -> Numbering {
     if paths.has_never_served() {
         return Numbering::FromZero;
@@ -206,7 +213,8 @@ pub(crate) fn numbering(libtdb: &Tdb, paths: &Paths) -> Numbering {
     Numbering::noted_in(readable.flat_map(|(_, contents)| contents.records))
 }
 
-/// Keeps an import and `clusterd` from replacing the current copy at the same time, until it is dropped.
+/// Takes the lock that keeps an import and `clusterd` from replacing the current copy at the same time.
+/// Dropping the file releases the lock.
 pub(crate) fn lock_current(paths: &Paths) -> std::io::Result<File> {
     let directory = File::open(&paths.data_dir)?;
     directory.lock().map(|()| directory)
@@ -232,7 +240,8 @@ fn remove_all_but_current(paths: &Paths, directory: &Path) -> std::io::Result<()
     Ok(())
 }
 
-/// Kills the process for whose file lock this one waits, such as `net idmap dump` with a blocked output.
+/// Kills the process that holds a file lock for which `clusterd` is waiting. An example is `net idmap dump`
+/// with its output blocked.
 pub(crate) fn kill_blocking_reader() {
     let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
     let own = std::process::id().to_string();

@@ -5,10 +5,11 @@
 //! Agrawala's mutual exclusion (1981).
 //!
 //! A member that only reads makes a *shared* pull. Then the owner and the requester both keep a readable
-//! copy, until the next ordinary pull. An empty record is not shared, because only an owner vacuums.
+//! copy, until the next ordinary pull. An empty record is never shared, because it needs an owner to *vacuum*
+//! it, that is, to delete it from all members.
 //!
-//! The caller provides ordered channels. It holds a message back until it has the sender's view, and drops
-//! the messages of removed members.
+//! The caller must deliver messages in order. It must delay a message until this member has reached the
+//! sender's view, and must drop the messages of removed members.
 //!
 //! # What must stay true
 //!
@@ -16,13 +17,14 @@
 //! - The newest copy on a living member has exactly the current entries of all living members. A process
 //!   changes its entries only while its member owns the record.
 
-/// A member, named by the view that its join began.
+/// Identifies a member by the number of the view in which it joined.
 pub(crate) type MemberId = u64;
 
-/// The low bits of a record sequence number. The high bits are the view in which it was assigned.
+/// How many low bits of a record sequence number hold the logical clock. The high bits hold the view in which
+/// the number was assigned.
 pub(crate) const CLOCK_BITS: u32 = 40;
 
-/// One membership.
+/// The set of members between two changes of membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct View {
     pub(crate) number: u64,
@@ -45,11 +47,12 @@ pub(crate) enum Role {
     Copy,
     /// The copy is current, and there is no owner.
     Reader,
-    /// No other member has a copy.
+    /// This member owns the record, and no other member has a copy.
     SoleOwner,
-    /// All copies are empty.
+    /// This member owns the record, and the other members' copies are all empty.
     Owner,
-    /// Other members may use the record, so changes are mirrored to their copies.
+    /// This member owns the record. Other members may use the record, so changes are mirrored to their
+    /// copies.
     SharingOwner,
 }
 
@@ -60,7 +63,7 @@ pub(crate) enum Request {
     Pull { view: u64, clock: u64, is_shared: bool },
     /// The first round of vacuuming: empty a copy that is older than this number.
     Clear(u64),
-    /// The second round: delete such a copy.
+    /// The second round of vacuuming: delete a copy that is older than this sequence number.
     Delete(u64),
 }
 
@@ -76,7 +79,8 @@ pub(crate) enum Message<V> {
         round: u64,
         copy: Option<(u64, V)>,
     },
-    /// The owner, whose record has this number, changes the value.
+    /// The owner has changed the value, and mirrors it to the copies. `rsn` is the sequence number of the
+    /// owner's record.
     Overwrite {
         rsn: u64,
         value: V,
@@ -85,9 +89,10 @@ pub(crate) enum Message<V> {
 
 #[derive(Clone, Debug)]
 pub(crate) enum Input<V> {
-    /// A process needs the record.
+    /// A local process needs this member to own the record.
     Want,
-    /// A process needs its value. A [`Self::Want`] during this pull has to be repeated after it.
+    /// A local process only needs to read the record. If a [`Self::Want`] arrives during the resulting pull,
+    /// the caller must repeat it after the pull.
     Read,
     /// Remove the record from all members, if it is owned and empty.
     Vacuum,
@@ -105,11 +110,12 @@ pub(crate) struct Step<'a, V> {
     pub(crate) outgoing: &'a mut Vec<(MemberId, Message<V>)>,
 }
 
-/// The requests in progress.
+/// The protocol state of one record: the requests that are in progress for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Machine<V> {
     round: Option<Round<V>>,
-    /// The pulls of peers that come after this member's own, with their rounds, and whether they are shared.
+    /// The peers' pulls that are ordered after this member's own pull. They are answered when that pull has
+    /// completed.
     deferred: Vec<DeferredPull>,
 }
 
@@ -145,7 +151,8 @@ impl<V: Clone + Default + PartialEq> Machine<V> {
     /// Takes one step. If it completes a pull, returns the sequence number of the newest copy, or 0. The
     /// caller then lets its process use the record, and follows with [`Input::Poll`].
     pub(crate) fn step(&mut self, input: Input<V>, step: &mut Step<'_, V>) -> Option<u64> {
-        // A member may have taken the record from a dead one after it responded. So all are asked again.
+        // After a change of view, ask all peers again. A peer that has already responded may since have taken
+        // the record from a member that is now dead.
         if let Some(round) = self.round.take_if(|round| round.view != step.view.number) {
             self.ask(round.request, step);
         }
@@ -164,7 +171,8 @@ impl<V: Clone + Default + PartialEq> Machine<V> {
             }
             Input::Vacuum if self.round.is_none() => match step.owned_and_empty() {
                 Some((_, Role::SoleOwner)) => *step.record = None,
-                // Without the first round, a death between two deletions would uncover an older copy.
+                // Empty all copies before deleting any. Otherwise, if the owner died halfway through the
+                // deletions, an old copy with data could become the newest.
                 Some((rsn, _)) => self.ask(Request::Clear(rsn), step),
                 None => {}
             },
@@ -229,8 +237,8 @@ impl<V: Clone + Default + PartialEq> Machine<V> {
                 Request::Pull { is_shared, .. } => {
                     let own = step.record.take().filter(|own| own.rsn > newest.0);
                     let (newest, value) = own.map_or(newest, |own| (own.rsn, own.value));
-                    // Higher than any number that a dead member has assigned. The number below is left free
-                    // for `replace_older`.
+                    // The new sequence number includes the view, so it is higher than any number that a dead
+                    // member has assigned. It skips one number, which `replace_older` uses for the copies.
                     *step.clock = newest.max(*step.clock).max(step.view.number << CLOCK_BITS) + 2;
                     let may_have_readers = is_shared && role == Role::SharingOwner && value != V::default();
                     let role = if may_have_readers { Role::Reader } else { role };
@@ -251,7 +259,7 @@ impl<V: Clone + Default + PartialEq> Step<'_, V> {
         record.map(|record| (record.rsn, record.role))
     }
 
-    /// Responds to a pull. The copy stays, because the requester may die with the record.
+    /// Responds to a pull. This member keeps its copy, so that the value is not lost if the requester dies.
     fn give_up(&mut self, peer: MemberId, round: u64, is_shared: bool) {
         let copy = self.record.as_ref().map(|record| (record.rsn, record.value.clone()));
         if let Some(record) = self.record {
@@ -261,8 +269,9 @@ impl<V: Clone + Default + PartialEq> Step<'_, V> {
         self.outgoing.push((peer, Message::Done { round, copy }));
     }
 
-    /// Replaces or deletes a copy that is older than the owner's record. The copy stays older, because Samba
-    /// may change the owner's record again under the same number.
+    /// Replaces or deletes a copy that is older than the owner's record. The copy gets a lower sequence
+    /// number than the owner's record, because Samba may change the owner's record again under the same
+    /// number.
     fn replace_older(&mut self, rsn: u64, value: Option<V>) {
         *self.clock = rsn.max(*self.clock);
         if self.record.as_ref().is_some_and(|record| !record.is_owned() && record.rsn < rsn) {

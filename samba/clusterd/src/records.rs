@@ -1,8 +1,8 @@
 //! The volatile databases: runs the [`protocol`](crate::protocol) for each record, under its chain lock.
 //!
-//! A process may hold a chain lock while it waits for another record, so this module never waits for one.
-//! The inputs of a record queue up instead, each with the view in which it arrived. To the protocol, that is
-//! the same as a slow member.
+//! A process may hold a chain lock while it waits for another record, so this module never waits for a chain
+//! lock. The inputs of a record queue up instead, each with the view in which it arrived. To the protocol,
+//! that is the same as a slow member.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -29,7 +29,8 @@ const VACUUM_BACKLOG_MAX: usize = 30_000;
 /// How many records are vacuumed or scanned between two other events.
 const STEP_LEN: usize = 256;
 
-/// The bound on a hold, for a caller that hangs, or has no shim to report the use. It then asks again.
+/// The longest time for which a record is held for a process. The limit matters if the process hangs, or has
+/// no shim to release the hold. If the record leaves too early, the process requests it again.
 const HOLD_MAX: Duration = Duration::from_millis(10);
 
 pub(crate) type RecordKey = (DatabaseId, Arc<[u8]>);
@@ -46,13 +47,14 @@ pub(crate) struct Value {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Waiter {
     pub(crate) client: u64,
-    /// `None` if the caller is only expected to need the record.
+    /// The id for the reply. It is `None` for a prefetch, which gets no reply.
     pub(crate) request: Option<u32>,
     pub(crate) call: Call,
     pub(crate) hold: Option<Hold>,
 }
 
-/// How long a pulled record stays here, at most until it is [released](Records::release).
+/// How long a pulled record is kept on this node, so that the requesting process can use it.
+/// [`Records::release`] ends either kind of hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Hold {
     UntilChanged,
@@ -63,9 +65,9 @@ pub(crate) enum Output {
     Send(MemberId, RecordKey, Message<Value>),
     /// The data of the reply to a call. `None` if an empty record does not fit into the file.
     Reply(Waiter, Option<Vec<u8>>),
-    /// Another record does not fit, so its caller must end.
+    /// There is no space to store a record that contains data. The requesting process must be ended.
     NoSpace(Waiter),
-    /// A part of a scan.
+    /// The next batch of records from a scan.
     Scanned {
         database: DatabaseId,
         purpose: Purpose,
@@ -77,7 +79,7 @@ pub(crate) enum Output {
 /// Why all records of a database are read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Purpose {
-    /// This member has asked, in the request with this id.
+    /// The given member has requested a traverse, under the given request id.
     Traverse(MemberId, u64),
     /// A member was removed.
     Departure,
@@ -99,9 +101,10 @@ pub(crate) struct Records {
     active: HashMap<RecordKey, Active>,
     /// The active records that are locked or held.
     blocked: HashSet<RecordKey>,
-    /// Inputs that are due [`VACUUM_AFTER`] their time.
+    /// The inputs that are handled [`VACUUM_AFTER`] after they were queued.
     later: VecDeque<DelayedInput>,
-    /// The last one since the last tick.
+    /// The latest failure to store a record. It is logged at the next tick, which limits the rate of log
+    /// lines.
     store_error: Option<LibtdbError>,
     scans: VecDeque<Scan>,
 }
@@ -136,7 +139,8 @@ struct ActiveHold {
 
 struct File {
     tdb: TdbFile,
-    /// Samba neither creates nor removes a record. So a scan needs no traverse, which could block.
+    /// The keys of all records. The set is complete, because only `clusterd` creates and removes records. So
+    /// a scan does not need libtdb's traverse, which could block.
     keys: HashSet<Arc<[u8]>>,
     /// The copies for which the file system had no space.
     unstored: HashMap<Arc<[u8]>, Record<Value>>,
@@ -147,15 +151,16 @@ struct Active {
     machine: Machine<Value>,
     queue: VecDeque<QueuedInput>,
     waiters: Vec<Waiter>,
-    /// Until when the record stays here if it keeps this value. Otherwise competing members could take it
-    /// from each other for ever, each before the other's process has run.
+    /// Keeps the record on this node until the requesting process has used it. Without a hold, two members
+    /// could take the record from each other for ever, and neither's process would get to use it.
     hold: Option<ActiveHold>,
-    /// The sequence number of the pulled copy, while that is in progress. Its writer may still be removed.
+    /// The sequence number of the pulled copy, while the record is marked as being written to its backup. It
+    /// is kept so that the record can be restored if the writer's member is removed.
     in_progress: Option<u64>,
 }
 
 impl Records {
-    /// Must precede the first [`Self::attach`].
+    /// Sets the number by which Samba knows this node. Call this before the first [`Self::attach`].
     pub(crate) fn set_number(&mut self, numbering: Numbering, node: NodeId) {
         self.numbering = numbering;
         self.pnn = numbering.pnn(node);
@@ -233,7 +238,7 @@ impl Records {
         self.later.push_back(DelayedInput { queued_at: Instant::now(), key, input });
     }
 
-    /// Ends the hold of a record, because its caller has gone on.
+    /// Ends the hold on a record, because the process that requested the record has used it.
     pub(crate) fn release(&mut self, key: &RecordKey, client: u64) {
         let Some(Active { hold, waiters, queue, .. }) = self.active.get_mut(key) else { return };
         *hold = None;
@@ -241,8 +246,8 @@ impl Records {
         waiters.filter(|waiter| waiter.client == client).for_each(|waiter| waiter.hold = None);
     }
 
-    /// Keeps the processes of this node away from a record, until [`Self::unlock`]. False if one has locked
-    /// it.
+    /// Takes the chain lock of a record until [`Self::unlock`] is called. Returns false if another process
+    /// holds the lock.
     pub(crate) fn lock(&mut self, (database, key): &RecordKey) -> Result<bool, LibtdbError> {
         let Some(file) = self.files.get_mut(database) else { return Ok(false) };
         Ok(try_lock(&mut file.tdb, key)?.map(std::mem::forget).is_some())
@@ -254,7 +259,8 @@ impl Records {
         }
     }
 
-    /// This node's copy of a record, without a pull. `None` if there is none, or a process has locked it.
+    /// Reads this node's copy of a record, without a pull. Returns `None` if there is no copy, or if a
+    /// process has locked it.
     pub(crate) fn peek(&mut self, (database, key): &RecordKey) -> Result<Option<Value>, LibtdbError> {
         let Some(file) = self.files.get_mut(database).filter(|file| file.keys.contains(key)) else {
             return Ok(None);
@@ -336,7 +342,8 @@ impl Records {
     }
 
     fn run(&mut self, key: RecordKey, mut active: Active) -> Result<(), LibtdbError> {
-        // Most pulls of peers are for records that this node lacks. They must not wait for a locked chain.
+        // Most pulls from peers are for records that this node does not have. Answer those without the chain
+        // lock, so that they do not wait for it.
         let stays_missing = !self.has(&key)
             && active.machine.is_idle()
             && active.queue.iter().all(|queued| matches!(queued.input, Input::Receive(..)));
@@ -357,6 +364,8 @@ impl Records {
         Ok(())
     }
 
+    /// Reads the record under its chain lock, handles its inputs, and stores the result. If the lock is busy,
+    /// the inputs stay queued.
     fn run_locked(
         &mut self,
         key: &RecordKey,
@@ -380,13 +389,15 @@ impl Records {
                 file.keys.insert(Arc::clone(&key.1));
                 let Err(error) = lock.store(&encode(&record, self.pnn)) else { return Ok(()) };
                 self.store_error = Some(error);
-                // To the protocol, this is as if a member had pulled the record, and had died.
+                // Give up the record. The protocol tolerates that: the effect is the same as if another
+                // member had pulled the record and then died.
                 lock.delete()?;
                 drop(lock);
                 file.tdb.invalidate_caches();
                 let is_empty = record.value.bytes.is_empty();
                 for output in self.outputs.range_mut(outputs..) {
-                    // After an error, `smbd` goes on as if the file had no locks and no leases.
+                    // After an error reply, `smbd` continues as if the file had no locks and no leases. That
+                    // is safe only if the record is empty.
                     if let Output::Reply(waiter @ Waiter { call: Call::Migrate, .. }, _) = *output {
                         *output =
                             if is_empty { Output::Reply(waiter, None) } else { Output::NoSpace(waiter) };
@@ -402,6 +413,8 @@ impl Records {
         Ok(())
     }
 
+    /// Feeds the queued inputs of a record to the protocol until a hold begins, and replies to the calls that
+    /// can now be served.
     fn take_steps(&mut self, key: &RecordKey, active: &mut Active, record: &mut Option<Record<Value>>) {
         let now = Instant::now();
         let mut outgoing = Vec::new();
@@ -426,7 +439,8 @@ impl Records {
             }
             if pulled.is_some() {
                 self.pulls += 1;
-                // Samba reports only the records that it has emptied.
+                // Schedule the vacuuming here, because Samba requests it only for records that Samba itself
+                // has emptied.
                 if current.value.bytes.is_empty() {
                     self.input_later(key.clone(), Input::Vacuum);
                 }
@@ -469,7 +483,8 @@ impl Records {
         let backup = self.backups.get(key);
         let bytes = match (value.without_writer(), backup) {
             ([], Some(backup)) => backup,
-            // Samba's own copying would overwrite records that are in use.
+            // Pretend that Samba has already copied the backups into this database. If Samba did so itself,
+            // it would overwrite records that are in use.
             ([], None) if *key.1 == *MIGRATION_MARKER => &b"never\0"[..],
             (bytes, _) => bytes,
         };
@@ -494,7 +509,7 @@ impl Value {
     }
 }
 
-/// `None` if a process has locked the chain.
+/// Takes a chain lock without waiting. Returns `None` if another process holds it.
 fn try_lock<'a>(tdb: &'a mut TdbFile, key: &'a [u8]) -> Result<Option<ChainLock<'a>>, LibtdbError> {
     match tdb.lock_chain(key, Duration::ZERO) {
         Err(LibtdbError::ChainLockTimeout { .. }) => Ok(None),

@@ -1,7 +1,7 @@
 //! Refuses a process, and says why on that process's standard error.
 //!
-//! CTDB's protocol cannot do that. `ctdb` does not print the text of an error reply, and exits without a word
-//! when its connection closes. Samba reports only that the connection has failed.
+//! CTDB's protocol cannot deliver the reason. `ctdb` does not print the text of an error reply, and exits
+//! without a word when its connection closes. Samba reports only that the connection has failed.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -31,11 +31,11 @@ pub(crate) fn proc_file(pid: Pid, name: &str) -> String {
 
 /// Closes a connection that has had no reply yet.
 pub(crate) async fn close(stream: UnixStream, reason: String) {
-    // A process that writes its first request to a closed socket would end by SIGPIPE.
+    // Wait for the first request. A process that wrote it to a closed socket would be killed by SIGPIPE.
     let ready = timeout(TIMEOUT, stream.ready(Interest::READABLE)).await;
-    // The pid of a process that has given up may be another one's by now.
+    // If the process has already exited, its pid may belong to another process by now.
     let still_waits = matches!(ready, Ok(Ok(ready)) if !ready.is_read_closed());
-    // The standard error of a sidecar is its log, which has a format.
+    // Do not write to Holdfast's own processes, because a sidecar's standard error is its structured log.
     let is_other_program =
         |pid: &Pid| proc_file(*pid, "comm") != proc_file(rustix::process::getpid(), "comm");
     if let Some(pid) = peer(&stream).filter(|_| still_waits).filter(is_other_program) {
@@ -43,10 +43,11 @@ pub(crate) async fn close(stream: UnixStream, reason: String) {
     }
 }
 
-/// Ends a process that might take a closed connection for a success.
+/// Prints the reason and terminates the process. This is for programs that might exit successfully if their
+/// connection were only closed.
 pub(crate) async fn terminate(pid: Pid, reason: String) {
     tell(pid, reason).await;
-    // It may have ended by itself.
+    // The error is ignored, because the process may have exited already.
     let _ = kill_process(pid, Signal::TERM);
 }
 
@@ -58,7 +59,8 @@ async fn tell(pid: Pid, reason: String) {
 }
 
 fn standard_error(pid: Pid) -> io::Result<File> {
-    // This works for the socket of the journal too, but needs Linux 5.6 and the right to trace the process.
+    // Prefer to duplicate the descriptor, which also works if it is a socket to the journal. That needs Linux
+    // 5.6 and the right to trace the process, so fall back to reopening it through `/proc`.
     let duplicate = pidfd_open(pid, PidfdFlags::empty())
         .and_then(|process| pidfd_getfd(process, 2, PidfdGetfdFlags::empty()));
     let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::NOCTTY | OFlags::NONBLOCK | OFlags::CLOEXEC;

@@ -1,4 +1,5 @@
-//! The event loop. It never waits for a lock, a disk or a reader: every new open in the cluster waits for it.
+//! The event loop. It must never wait for a lock, a disk or a slow reader, because every new open in the
+//! cluster depends on it.
 //!
 //! Each submodule handles the events of one party: `clients` are the processes of Samba, `peers` the other
 //! members, and `sidecar` the source of the replicated state. `queries` and `transactions` are two kinds of
@@ -46,7 +47,7 @@ const TICK: Duration = Duration::from_millis(100);
 /// The pause before a locked record is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_micros(100);
 
-/// How many events may wait. Beyond that, no connection is read.
+/// The maximum number of queued events. While the queue is full, no connection is read.
 const EVENTS_MAX: usize = 256;
 
 /// The status warns unless there is space for a transaction of this many bytes.
@@ -75,7 +76,7 @@ struct SealedTransaction {
     transaction: Transaction,
 }
 
-/// The way into the event loop, and the ids that match an event to its connection or request.
+/// Sends events to the event loop, and assigns the ids that match an event to its connection or request.
 struct Events {
     sender: mpsc::Sender<Event>,
     last_id: u64,
@@ -92,7 +93,7 @@ impl Events {
     }
 }
 
-/// This node's files, and the thread that may wait for them.
+/// This node's database files, and the worker thread that does the blocking I/O on them.
 struct Databases {
     pnn: u32,
     paths: Paths,
@@ -120,7 +121,8 @@ impl Databases {
         if !self.attached.contains_key(&id) {
             let (directory, flags) = match (is_persistent, persistent::backed_up(name)) {
                 (false, _) => (self.paths.volatile(), OpenFlags::volatile(&self.libtdb)),
-                // Handles must not outlive the replicated state, so their backups need no disk here.
+                // The backups of persistent handles are kept in memory, because a handle must not outlive the
+                // replicated state.
                 (true, Some(_)) => (self.paths.volatile(), OpenFlags::UNSYNCED),
                 (true, None) => {
                     (self.directory.clone().context("there are no contents yet")?, OpenFlags::PERSISTENT)
@@ -140,7 +142,8 @@ impl Databases {
         Ok(&self.attached[&id])
     }
 
-    /// A member that cannot write a committed transaction must end, so it is refused beforehand.
+    /// Refuses a transaction unless every member has disk space for it. Once it is committed, a member that
+    /// cannot write it has to exit.
     fn check_space(&self, Transaction { database, rows, .. }: &Transaction, members: &Members) -> Result<()> {
         if persistent::backed_up(database).is_some() {
             return Ok(());
@@ -187,13 +190,14 @@ struct Database {
     name: String,
     path: PathBuf,
     flags: OpenFlags,
-    /// `None` for a volatile database, whose file is in [`Records`].
+    /// The file of a persistent database. It is `None` for a volatile database, whose file is in [`Records`].
     persistent: Option<Arc<Mutex<LocalCopy>>>,
     writer: Option<transactions::Writer>,
 }
 
 impl Database {
-    /// Whether another program has changed the file. One that is being written is checked next time.
+    /// Whether another program has changed the file. Returns false while the worker thread is using the file;
+    /// a later call checks it.
     fn is_modified(&self) -> bool {
         self.persistent.as_ref().is_some_and(|copy| copy.try_lock().is_ok_and(|copy| copy.is_modified()))
     }
@@ -205,7 +209,8 @@ struct Caller {
     client: u64,
     pid: u32,
     request: Option<u32>,
-    /// The database whose transaction lock is kept for it.
+    /// The database whose transaction lock `clusterd` keeps from changing hands until this caller's commit
+    /// has ended.
     locked: Option<DatabaseId>,
 }
 
@@ -216,7 +221,8 @@ struct Traversal {
     srvid: u64,
 }
 
-/// A request that is complete when each asked member has answered, or is removed. There is no timeout.
+/// A request to several members. It is complete when each of them has answered or has been removed, and has
+/// no timeout.
 enum Question {
     Exists(Caller, bool),
     Query(Caller),
@@ -235,7 +241,7 @@ enum Event {
     NewEventClient(UnixStream),
     NewSidecar(UnixStream),
     NewPeer(Instance, Box<Frames>),
-    /// A frame of the connection with this id, or its end.
+    /// A frame has arrived on the connection with this id. `None` means that the connection has closed.
     Client(u64, Option<BytesMut>),
     Sidecar(u64, Option<BytesMut>),
     Peer(u64, Option<BytesMut>),
@@ -245,7 +251,8 @@ enum Event {
     Sealed(Caller, Result<Transaction>),
     /// The records of a persistent database, for a traverse.
     Traversed(Traversal, Result<Vec<RawRecord>>),
-    /// The files that this node had before, for a cluster without contents.
+    /// This node's previous copy of the databases has been read, to initialise a cluster that has no contents
+    /// yet.
     InitialContents(VecDeque<DatabaseChange>),
     Failed(anyhow::Error),
 }
@@ -324,7 +331,8 @@ impl Server {
                 () = &mut timer => {
                     if Instant::now() >= tick_at {
                         tick_at = Instant::now() + TICK;
-                        // No new client could connect. The next start creates the socket again.
+                        // Exit if the socket is gone, because no new client could connect. The next start
+                        // creates the socket again.
                         let is_own = inode() == Some(own);
                         ensure!(is_own, "another program has removed or replaced {}", socket.display());
                         self.records.tick()?;
@@ -403,7 +411,8 @@ fn prepare_directories(paths: &Paths) -> Result<File> {
     Ok(lock)
 }
 
-/// Accepts connections at a socket that no other user could ever reach.
+/// Listens on a socket at `path`. The socket is created in a private directory and then moved, so that other
+/// users never have access to it.
 fn listen(
     paths: &Paths,
     path: &Path,

@@ -1,7 +1,8 @@
 //! Which commands of the `ctdb` tool work, and what replaces the others.
 //!
-//! A command is judged by its name when it connects. Its requests would come too late: `ctdb -n 1 shutdown`
-//! waits for no reply, and `ctdb writekey` changes a record of its node without asking.
+//! A command is accepted or refused by its name, as soon as the tool connects. Refusing its requests would be
+//! too late: `ctdb -n 1 shutdown` does not wait for a reply, and `ctdb writekey` changes a local record
+//! without any request.
 
 use rustix::process::Pid;
 use tokio::net::UnixStream;
@@ -42,12 +43,14 @@ pub(crate) fn failure(advice: &str) -> String {
     format!("this ctdb command has failed, because Holdfast has replaced ctdbd: {advice}")
 }
 
-/// Why the command of a `ctdb` process must fail. `None` if it works.
+/// Why the command of a `ctdb` process must fail. Returns `None` if it works.
 pub(crate) fn why_refused(pid: Pid) -> Option<String> {
     advice(proc_file(pid, "cmdline").split('\0')).map(failure)
 }
 
-/// The first known word is the command: the values of options are numbers, separators and log levels.
+/// Returns the advice for a refused command line, or `None` if the command works. The first known word is
+/// taken as the command. It cannot be the value of an option, because those are numbers, separators and log
+/// levels.
 fn advice<'a>(arguments: impl Iterator<Item = &'a str>) -> Option<&'static str> {
     for argument in arguments {
         let is_among = |names: &str| names.split(' ').any(|name| name == argument);
@@ -61,8 +64,8 @@ fn advice<'a>(arguments: impl Iterator<Item = &'a str>) -> Option<&'static str> 
     Some(SEE_GUIDE)
 }
 
-/// Refuses a connection to CTDB's event daemon. `ctdb scriptstatus` leaves that connection to a child, and
-/// exits with 0 whatever the child reports. So only a signal keeps a monitor from taking it for a success.
+/// Refuses a connection to CTDB's event daemon. `ctdb scriptstatus` connects from a child process, and exits
+/// with 0 even if the child fails. So the parent is terminated, or a monitoring system would see a success.
 pub(crate) async fn refuse_event_client(stream: UnixStream) {
     let reason = failure("no event scripts run; use hooks and `holdfast status --verbose`");
     match refusal::peer(&stream).and_then(parent).filter(|parent| is_ctdb(*parent)) {

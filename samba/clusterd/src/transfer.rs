@@ -33,7 +33,8 @@ pub(crate) const IMPORTED: &str = "import-";
 
 const NOT_SERVING: &str = "clusterd does not serve: start holdfast-clusterd, and see `holdfast status`";
 
-/// The persistent databases that Samba shares in a cluster. Its directories also contain local caches.
+/// The persistent databases that Samba shares in a cluster. The other files in Samba's directories are local
+/// to a node, and are not imported.
 const SHARED: [&str; 10] = [
     "account_policy.tdb",
     "autorid.tdb",
@@ -56,15 +57,17 @@ fn counted(databases: &Databases) -> Vec<Transferred> {
     databases.iter().map(|(name, contents)| (name.clone(), contents.records.len())).collect()
 }
 
-/// Imports tdb files of a plain Samba or of CTDB, each in one transaction. A directory stands for the files
-/// of Samba's shared databases in it. Before the first start of `clusterd`, and while it waits for CTDB's
-/// databases, they become this node's copy, which the first member of a cluster commits. Otherwise the import
-/// waits for `clusterd`.
+/// Imports tdb files from a plain Samba or from CTDB, each in one transaction. If a source is a directory,
+/// Samba's shared databases in it are imported.
+///
+/// If `clusterd` has never served, or is waiting for CTDB's databases, the files become this node's local
+/// copy. The first member of a cluster commits that copy later. Otherwise the import waits for `clusterd`,
+/// and commits through it.
 ///
 /// # Errors
 ///
-/// If a file cannot be read, or its database has records and `replaces` is false: then nothing is changed.
-/// Also if a transaction fails.
+/// Fails without any change if a file cannot be read, or if its database already has records and `replaces`
+/// is false. If a transaction fails, the earlier databases stay imported.
 pub fn import(paths: &Paths, sources: &[PathBuf], replaces: bool) -> anyhow::Result<Vec<Transferred>> {
     let libtdb = Tdb::load()?;
     let mut databases = read(sources)?;
@@ -89,7 +92,8 @@ pub fn import(paths: &Paths, sources: &[PathBuf], replaces: bool) -> anyhow::Res
             replaces || old.records.is_empty(),
             "the cluster's {name} has records: --replace discards them"
         );
-        // Only the last value of a key counts.
+        // Delete all old records first. A key that is also imported keeps its new value, because only the
+        // last value in a transaction counts.
         new.records
             .splice(..0, old.records.into_iter().map(|record| RawRecord { value: Vec::new(), ..record }));
         new.sequence = old.sequence;
@@ -101,11 +105,11 @@ pub fn import(paths: &Paths, sources: &[PathBuf], replaces: bool) -> anyhow::Res
     Ok(imported)
 }
 
-/// What [`import`] would import. The files may be in use.
+/// Lists the databases that [`import`] would import, without changing anything. The files may be in use.
 ///
 /// # Errors
 ///
-/// If a file cannot be read, or all together are too large.
+/// Fails if a file cannot be read, or if the databases exceed the total size limit.
 pub fn check(sources: &[PathBuf]) -> anyhow::Result<Vec<Transferred>> {
     Ok(counted(&read(sources)?))
 }
@@ -134,7 +138,8 @@ fn read(sources: &[PathBuf]) -> anyhow::Result<Databases> {
     Ok(databases)
 }
 
-/// The origin is a hash of the contents. So a node reports it if another one has imported anything else.
+/// Stores imported databases as this node's local copy. The copy's origin is a hash of its contents, so that
+/// the node can warn if the cluster was initialised from a different import.
 fn write_first_copy(libtdb: &Tdb, paths: &Paths, new: Databases, replaces: bool) -> anyhow::Result<()> {
     let mut databases = persistent::read_current(libtdb, paths)?;
     let mut hash = digest::Context::new(&digest::SHA256);
@@ -167,7 +172,7 @@ fn read_live(libtdb: &Tdb, clusterd: &mut Connection, name: &str) -> anyhow::Res
     Ok(Contents::read(libtdb, &clusterd.database_path(id)?)?.1)
 }
 
-/// Commits records, unless the database has changed since their sequence number.
+/// Commits the records. The commit fails if the database is no longer at the sequence number in `contents`.
 fn commit(clusterd: &mut Connection, name: &str, contents: Contents) -> Result<(), CtdbError> {
     let stored = Contents { sequence: contents.sequence + 1, ..contents }.stored();
     let records = packet::list(stored.iter().map(|record| packet::record(0, &record.key, &record.value)));
@@ -178,7 +183,7 @@ fn commit(clusterd: &mut Connection, name: &str, contents: Contents) -> Result<(
 ///
 /// # Errors
 ///
-/// If a member lacks that key, or a transaction fails. The call may be repeated.
+/// Fails if a member lacks that key, or a transaction fails. The call may be repeated.
 pub fn rekey(paths: &Paths, key: &crate::Key) -> anyhow::Result<Vec<Transferred>> {
     let libtdb = Tdb::load()?;
     let mut clusterd = Connection::open(&paths.samba_socket(), TIMEOUT).context(NOT_SERVING)?;
@@ -207,7 +212,8 @@ pub(crate) fn files_in(source: &Path) -> std::io::Result<Vec<PathBuf>> {
     }
     let mut files = source.read_dir()?.map(|file| Ok(file?.path())).collect::<std::io::Result<Vec<_>>>()?;
     files.retain(|file| match numbered(file) {
-        // All databases in such a directory are shared.
+        // A numbered file comes from a cluster, so its database is shared. Only internal databases are left
+        // out.
         Some((name, _)) => {
             !["ctdb.tdb", persistent::RESTORED].contains(&name) && persistent::backed_up(name).is_none()
         }
@@ -222,7 +228,8 @@ pub fn has_joined(paths: &Paths) -> bool {
     Connection::open(&paths.samba_socket(), Duration::from_secs(2)).is_ok()
 }
 
-/// The ids of the nodes whose `smbd` serves. None if `clusterd` does not answer within 2 s.
+/// Returns the ids of the nodes whose `smbd` is serving. The list is empty if `clusterd` does not answer
+/// within 2 s.
 #[must_use]
 pub fn serving_nodes(paths: &Paths) -> Vec<u64> {
     let nodes = Connection::open(&paths.samba_socket(), Duration::from_secs(2))
@@ -237,13 +244,14 @@ pub fn serving_nodes(paths: &Paths) -> Vec<u64> {
 ///
 /// # Errors
 ///
-/// If this node has no copies, the directory exists, or a file cannot be read or written.
+/// Fails if this node has no copies, the directory exists, or a file cannot be read or written.
 pub fn export(paths: &Paths, directory: &Path, ctdb_node: Option<u32>) -> anyhow::Result<Vec<Transferred>> {
     let (libtdb, databases) = to_export(paths)?;
     write(&libtdb, databases, directory, ctdb_node)
 }
 
-/// Empty ones too, so that a restore removes later records.
+/// Reads the databases to export. Empty databases are included, so that restoring the export removes records
+/// that were added later.
 fn to_export(paths: &Paths) -> anyhow::Result<(Tdb, Databases)> {
     let libtdb = Tdb::load()?;
     let mut databases = persistent::read_current(&libtdb, paths)?;
@@ -256,7 +264,8 @@ fn to_export(paths: &Paths) -> anyhow::Result<(Tdb, Databases)> {
 ///
 /// # Errors
 ///
-/// As for [`export`], and if the directory is not that of one node of CTDB.
+/// Fails like [`export`], and also if the file names in the directory do not show exactly one CTDB node
+/// number.
 pub fn export_to_ctdb(paths: &Paths, directory: &Path) -> anyhow::Result<Vec<Transferred>> {
     let cannot_read = || format!("cannot read {}", directory.display());
     let files = files_in(directory).with_context(cannot_read)?;
@@ -268,7 +277,8 @@ pub fn export_to_ctdb(paths: &Paths, directory: &Path) -> anyhow::Result<Vec<Tra
     );
     let other = directory.join(format!("before-{}", std::time::UNIX_EPOCH.elapsed()?.as_secs()));
     let (libtdb, mut databases) = to_export(paths)?;
-    // CTDB recovers from the highest sequence number. That must not be the one of a node with the old files.
+    // CTDB's recovery uses the copy with the highest sequence number. Add the old number, so that the
+    // exported copy wins over any node that still has the old files.
     for (name, old) in files.iter().filter_map(|file| Contents::read(&libtdb, file).ok()) {
         databases.entry(name).and_modify(|new| new.sequence += old.sequence);
     }

@@ -2,7 +2,8 @@
 //!
 //! All times are those of the file system, in nanoseconds since 1970.
 
-/// A field at the end of a frame, which the protocol of release 0.2.0 lacks. `None` is encoded as no bytes.
+/// A field at the end of a frame that was added after release 0.2.0. `None` is encoded as no bytes, so such a
+/// frame is also valid in the older protocol.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Appended<T>(pub Option<T>);
 
@@ -124,14 +125,15 @@ impl Deleted {
         [Self::Done, Self::Missing, Self::Changed, Self::NotMounted, Self::InUse, Self::Failed];
 }
 
-/// A share to enter, and perhaps a handle whose reclaim is tried there, without any change.
+/// A dry run for `smbd`: it enters a share and, if a handle is given, checks that the handle could be
+/// reclaimed. Nothing is changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rehearsal {
     /// The name of the share.
     pub share: Vec<u8>,
     /// Whether the share has the same path for all clients. If not, `directory` is entered.
     pub has_fixed_path: bool,
-    /// The user of the handle, as a SID in string form. Empty without a handle, and so are the next fields.
+    /// The SID of the handle's user, in string form. It is empty if only the share is rehearsed.
     pub owner: Vec<u8>,
     /// The address of the client, in string form.
     pub client: Vec<u8>,
@@ -152,7 +154,7 @@ pub struct Rehearsal {
 /// The [`Rehearsed::failure`] for a share that `smbd` does not have.
 pub const NOT_OFFERED: &str = "smbd does not offer it: check its section and \"available\" with `testparm`";
 
-/// How the line of [`Rehearsed::root`] begins that has the device number.
+/// The prefix of the line in [`Rehearsed::root`] that contains the device number.
 pub const DEVICE_LINE: &str = "device number";
 
 /// The result of a [`Rehearsal`].
@@ -160,27 +162,27 @@ pub const DEVICE_LINE: &str = "device number";
 pub struct Rehearsed {
     /// What has failed and what to check, for operators. Empty after a success.
     pub failure: Vec<u8>,
-    /// What must be equal about the share's root on all nodes, as lines for operators. Empty if it is
-    /// unknown.
+    /// The properties of the share's root that must be equal on all nodes, as lines of text for operators. It
+    /// is empty if they are unknown.
     pub root: Vec<u8>,
     /// Whether the root is missing or has no entries, as if its storage were not mounted.
     pub is_empty: bool,
-    /// Whether the root is read-only or unreadable, which is a fault unless it is so on all nodes.
+    /// Whether the root is read-only or unreadable. That counts as a fault only if the nodes differ.
     pub is_restricted: bool,
     /// The processor time that the rehearsal has taken, in ns.
     pub cpu_ns: u64,
-    /// More about the share's root.
+    /// Further findings about the share's root.
     pub details: Appended<RootDetails>,
 }
 
 /// What the sidecar needs to tell a fault of the storage from a mistake in the configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RootDetails {
-    /// The error with which the file system has refused to enter or to list the root, or 0.
+    /// The `errno` if the root could not be entered or listed, and otherwise 0.
     pub errno: u32,
     /// The root's path without symbolic links. Empty if it was not entered.
     pub resolved: Vec<u8>,
-    /// Whether `smbd` has read another path for the share than [`Rehearsal::directory`].
+    /// Whether the share's path in the configuration of `smbd` differs from [`Rehearsal::directory`].
     pub has_other_path: bool,
 }
 
@@ -191,9 +193,9 @@ pub struct StorageSession {
     pub cluster: Vec<u8>,
     /// The attribute `ceph.client_id`, such as `client4305`. Empty if it cannot be read.
     pub client: Vec<u8>,
-    /// Where it is mounted. Empty if a module of Samba reaches the storage.
+    /// The mount point. It is empty if a VFS module reaches the storage without a mount.
     pub mount_point: Vec<u8>,
-    /// Whether the process itself is the client of the storage.
+    /// Whether the session ends when the process exits, because the process itself is the CephFS client.
     pub ends_with_process: bool,
 }
 

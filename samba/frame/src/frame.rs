@@ -24,7 +24,7 @@
 //! After a lost connection, the process sends Hello again and retries its request. So the sidecar may get a
 //! request that it has already handled. A new request id cancels the previous request.
 //!
-//! While a process [observes](crate::Mode), it sends no request.
+//! In [observe mode](crate::Mode), a process sends no requests.
 //!
 //! # Obligations of the sidecar
 //!
@@ -50,7 +50,7 @@ pub const PROTOCOL: u16 = 11;
 /// The oldest version that the sidecar serves: that of release 0.2.0. It lacks the [`Appended`] fields.
 pub const PROTOCOL_MIN: u16 = 10;
 
-/// A key that no file has. It counts as due for deletion while any file does.
+/// A wildcard key that no real file has. The page marks it as due for deletion whenever any file is due.
 pub const ANY_FILE: [u8; 24] = [0; 24];
 
 /// Bytes before the payload.
@@ -141,8 +141,8 @@ pub enum Request {
         /// The complete new value.
         value: Vec<u8>,
     },
-    /// Asks whether the record of this open may be stored. The last three fields matter only for a new open;
-    /// no record contains them.
+    /// Asks whether the record of this open may be stored. The fields after `value` carry information that
+    /// Samba's records do not contain.
     StoreOpen {
         /// The open: the low half of its persistent id.
         open: u32,
@@ -156,8 +156,7 @@ pub enum Request {
         deletes_file: bool,
         /// The file state for the open that most recently became durable in this process.
         file_state: FileState,
-        /// The groups that the logon has brought into the token of the open's session. Only the shim decodes
-        /// them.
+        /// The groups that the open's user got at logon. Only the shim decodes them.
         groups: Appended<Vec<u8>>,
     },
     /// Samba has admitted a client to a file share, but has not accessed the share's storage yet. After
@@ -173,9 +172,10 @@ pub enum Request {
         /// Whether the client speaks SMB1.
         is_smb1: bool,
     },
-    /// May a client enter the share of this tree connect? `smbd` has found the directory of the share. The
-    /// client gets its response after [`Reply::Proceed`]. After [`Reply::Retry`], the process checks the
-    /// directory and retries. The request is repeated for each directory that a wide link leads to.
+    /// Asks whether a client may enter the share of this tree connect. `smbd` has found the directory of the
+    /// share. The client gets its response after [`Reply::Proceed`]. After [`Reply::Retry`], the process
+    /// checks the directory and retries. The request is repeated for each directory that a wide link leads
+    /// to.
     EnterShare {
         /// The TreeId.
         tree_id: u32,
@@ -249,7 +249,8 @@ pub enum Request {
         state: HandleState,
     },
     /// Reports changes of an open's share modes, lease and locks that the process has stored without asking.
-    /// The changed records come ahead of the request. Only what they say about this open counts.
+    /// The changed records are sent ahead of the request. The sidecar uses only the parts that describe this
+    /// open.
     CatchUp {
         /// The open.
         open: u32,
@@ -293,8 +294,9 @@ pub enum Request {
         /// The open that the client has asked for.
         open: u32,
     },
-    /// Reports that `smbd` has refused a CREATE, perhaps because its lease is known for another name of the
-    /// file. Sent without a lock. After [`Reply::Retry`], the lease has the new name.
+    /// Reports that `smbd` has refused a CREATE, possibly because the lease record has an outdated name for
+    /// the file. It is sent without a chain lock. [`Reply::Retry`] means that the sidecar has updated the
+    /// name.
     LeaseRefused {
         /// The key of the lease in `leases.tdb`.
         lease: [u8; 32],
@@ -333,7 +335,8 @@ pub enum Request {
         /// `None` asks for the next rehearsal.
         result: Option<Rehearsed>,
     },
-    /// Reports that Samba has not made an open durable, although its client has asked and its file is new.
+    /// Reports that Samba has not granted a durable handle for a newly created file, although the client
+    /// asked for one.
     NotGranted {
         /// The TreeId.
         tree_id: u32,
@@ -362,8 +365,8 @@ pub enum Request {
         /// The key.
         key: Vec<u8>,
     },
-    /// Asks to update the copies that other nodes have of a record, before it is stored here. So the change
-    /// survives this node. See [`crate::CtdbFlags::IS_SHARED`].
+    /// Asks the sidecar to update the other nodes' copies of a record before it is stored here, so that the
+    /// change survives the death of this node. See [`crate::CtdbFlags::IS_SHARED`].
     Mirror {
         /// The database.
         database: Database,
@@ -384,8 +387,8 @@ pub enum Request {
         /// The error that occurred.
         tdb_error: TdbError,
     },
-    /// The lease's timer has killed a child. The main process sends this between its requests, and expects no
-    /// reply.
+    /// Reports that the self-fence timer has killed a child. The main process sends this between its
+    /// requests, and expects no reply.
     TimerKill {
         /// The killed process.
         pid: u32,
@@ -418,7 +421,8 @@ pub enum Reply {
     /// The process must exit at once, without another store or response. Its instance was superseded, or any
     /// response to its client would be wrong. The client reconnects.
     Fence,
-    /// Try again, because the obstacle may be gone. For example, the storage of a share was not mounted yet.
+    /// The process should repeat its request, which may succeed now. For example, the storage of a share may
+    /// have been mounted in the meantime.
     Retry,
     /// This node cannot serve the share of a tree connect now. The process refuses the tree connect, or
     /// resets the connection.
@@ -432,23 +436,23 @@ pub enum Reply {
         /// other clients may have changed.
         known: Option<FileState>,
     },
-    /// Like [`Reply::Proceed`], for share modes that lack disconnected opens. The process then removes the
-    /// leases of these opens.
+    /// Like [`Reply::Proceed`], for a store that purges disconnected opens from the share modes. The process
+    /// removes the lease records of those opens afterwards.
     Purged {
-        /// Their keys in `leases.tdb`, 32 bytes each.
+        /// The keys of the leases in `leases.tdb`, 32 bytes each.
         leases: Vec<u8>,
     },
-    /// Send the break of [`Request::Break`] to this open of the same lease, because its receiver is
-    /// disconnected.
+    /// The receiver of a [`Request::Break`] is disconnected, so send the break to this other open of the same
+    /// lease.
     Redirect {
-        /// Its process: the server id in Samba's format.
+        /// The process that has the other open, as a server id in Samba's format.
         receiver: [u8; 24],
-        /// Its number in that process.
+        /// The number of the other open within its process.
         share_file_id: u64,
     },
     /// Delete this file, and report the result.
     Delete(Box<Deletion>),
-    /// Try this, and report the result.
+    /// Run this rehearsal, and report the result.
     Rehearse(Box<Rehearsal>),
     /// The cluster does not protect the open of this record. A new open is granted without durability. For an
     /// existing open, the store proceeds.
@@ -566,7 +570,7 @@ macro_rules! messages {
             ///
             /// # Errors
             ///
-            /// If the frame is malformed. The connection should then be closed.
+            /// Fails if the frame is malformed. The connection should then be closed.
             pub fn decode(frame: &[u8]) -> Result<(u32, Self), FrameError> {
                 let (mut decoder, kind, request_id) = Decoder::begin(frame)?;
                 let message = match kind {

@@ -72,8 +72,9 @@ pub const OBSERVE_LINK: &str = "observe";
 /// The name of the shim's thread in `ps -T`. An `smbd` with this thread is controlled by a sidecar.
 pub const THREAD_NAME: &std::ffi::CStr = c"holdfast-fence";
 
-/// How long after the end of the lease the timer kills a listener that is stopped or hangs. Connected
-/// clients are served meanwhile, so this is as long as remediation lets new clients fail.
+/// How long after the end of the service lease the self-fence timer kills the listening `smbd` process, if
+/// that is stopped or hung. A hung listener affects only new clients, so the delay matches the time for which
+/// remediation tolerates failing connects.
 pub const LISTENER_TIMER_DELAY: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// The name of the threads in `smbd` that run the syncs for which no client waits.

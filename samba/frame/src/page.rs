@@ -28,7 +28,7 @@
 //!    1128        4  rehearsal_port               the source port of the sidecar's last SMB connection
 //!    1132        4  storage                      one bit for each field of StorageTraits
 //!    2048        4  mode                         see Mode; 0 until it is known
-//!    4088        8  times_fenced                 how often an instance was fenced, for restarted sidecars
+//!    4088        8  times_fenced                 how often the self-fence has ended an instance
 //!    4096     rest  filter                       a Bloom filter with two bits for each tracked key
 //! ```
 //!
@@ -88,8 +88,8 @@ pub const NODE_SLOTS: u32 = 8;
 const MAGIC: u64 = u64::from_le_bytes(*b"HOLDFAST");
 const NO_SLOT: u32 = 0xFF;
 
-/// The filter has one word for each open of the budget, within these bounds. An open has up to four keys, so
-/// a used-up budget causes 1.4 % false positives.
+/// The filter has one word for each open that the cluster allows, within these bounds. An open has up to four
+/// keys, so the false positive rate is 1.4 % at the maximum number of opens.
 const FILTER_WORDS_MIN: usize = 1 << 12;
 const FILTER_WORDS_MAX: usize = 1 << 22;
 
@@ -153,9 +153,9 @@ impl PageLayout {
 /// What `smbd` has to know about the declared kind of storage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StorageTraits {
-    /// Whether a fence can discard this machine's buffers.
+    /// Whether a storage fence can discard data that this machine has buffered.
     pub is_fenced: bool,
-    /// Whether the fence needs the ids of `smbd`'s sessions with the storage.
+    /// Whether the storage fence needs the ids of `smbd`'s sessions with the storage.
     pub has_sessions: bool,
     /// Whether a write of a killed process can overwrite a later write of another node.
     pub has_late_writes: bool,
@@ -166,7 +166,7 @@ pub struct StorageTraits {
 pub struct Limits {
     /// How often a process checks whether it may continue to serve.
     pub fence_tick_ns: u64,
-    /// How many opens the budget of the cluster allows. It sets the size of a new page.
+    /// The maximum number of opens in the cluster. It determines the size of a new page.
     pub opens_max: usize,
 }
 
@@ -189,7 +189,8 @@ impl Prelude {
     }
 }
 
-/// A slot: the eighth of the persistent ids that belongs to one node.
+/// A node's share of the persistent ids. The ids are divided into eight slots, so that no two nodes allocate
+/// the same id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeSlot(u8);
 
@@ -264,7 +265,7 @@ pub fn key_hash(key: &[u8]) -> u64 {
     key.iter().fold(OFFSET_BASIS, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(PRIME))
 }
 
-/// What the filter can tell the processes.
+/// A key in the page's Bloom filter, which tells `smbd` when it has to ask the sidecar.
 #[derive(Clone, Copy, Debug)]
 pub enum FilterKey<'a> {
     /// A tracked persistent id: processes ask before they store or delete its record, and no new open on this
@@ -284,7 +285,8 @@ pub enum FilterKey<'a> {
 }
 
 impl FilterKey<'_> {
-    /// The numbers are part of the layout.
+    /// Converts the key to the bytes that are hashed. The numbers of the kinds are part of the page layout,
+    /// and must not change.
     fn encode(self) -> Key {
         match self {
             Self::Open(id) => Key::new(0, &id.to_be_bytes()),
@@ -297,7 +299,8 @@ impl FilterKey<'_> {
     }
 }
 
-/// The kind of a [`FilterKey`], followed by the key of a record. The longest is that of a lease.
+/// The kind of a [`FilterKey`], followed by the key of a record. It has room for the longest key, which is
+/// the 32-byte key of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Key([u8; 33]);
 
@@ -308,9 +311,9 @@ impl Key {
         Self(key)
     }
 
-    /// Its bits in a filter.
+    /// The positions of this key's two bits in `filter`.
     fn bits(self, filter: &[AtomicU64]) -> [usize; 2] {
-        // The low bits of FNV are mixed badly.
+        // Mix the hash further, because the low bits of FNV are poorly distributed.
         let hash = key_hash(&self.0);
         let hash = (hash ^ (hash >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         [hash ^ (hash >> 32), hash >> 32].map(|half| half as usize % (filter.len() * 64))
@@ -353,7 +356,7 @@ impl PageWriter {
     ///
     /// # Errors
     ///
-    /// If the file can be neither opened nor created.
+    /// Fails if the file can be neither opened nor created.
     pub fn open(path: &Path, limits: Limits) -> Result<Self, PageError> {
         // Only the owner may read the page: it contains part of the instance id, which authenticates
         // processes.
@@ -512,7 +515,8 @@ pub struct BoundService {
     pub main_process_started_at: u64,
 }
 
-/// The service lease in the page. The page does not contain the full instance.
+/// The service lease as it is recorded in the page. The instance id is missing, because the page contains
+/// only part of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PageLease {
     /// See [`BoundService::incarnation`].
@@ -538,16 +542,16 @@ impl LeaseWriter {
     ///
     /// # Errors
     ///
-    /// If the file can be neither opened nor created.
+    /// Fails if the file can be neither opened nor created.
     pub fn create(path: &Path, mode: u32) -> Result<Self, PageError> {
         Ok(Self { mapping: Arc::new(Mapping::open_or_create(path, mode, 0)?) })
     }
 
-    /// Opens the page of an earlier run of the sidecar. `None` if there is none with this layout.
+    /// Opens the page of an earlier run of the sidecar. Returns `None` if there is none with this layout.
     ///
     /// # Errors
     ///
-    /// If there is a page that cannot be opened.
+    /// Fails if there is a page that cannot be opened.
     pub fn open(path: &Path) -> Result<Option<Self>, PageError> {
         match Mapping::open(&c_path(path)?, libc::O_RDWR) {
             Ok(mapping) => Ok(Some(Self { mapping: Arc::new(mapping) })),
@@ -589,7 +593,7 @@ impl LeaseWriter {
         self.mapping.layout().lease_deadline_ns.store(deadline_ns, Ordering::SeqCst);
     }
 
-    /// Increments the count of fenced instances.
+    /// Increments the number of instances that the self-fence has ended.
     pub fn count_fence(&self) {
         self.mapping.layout().times_fenced.fetch_add(1, Ordering::SeqCst);
     }
@@ -648,7 +652,7 @@ impl PageReader {
         found && stat.st_dev == self.mapping.device && stat.st_ino == self.mapping.inode
     }
 
-    /// Until when this instance may serve, on the clock of [`now_ns`]. `None` if it may not.
+    /// Until when this instance may serve, on the clock of [`now_ns`]. Returns `None` if it may not.
     pub fn serving_until(&self, instance: &[u8; 16]) -> Option<u64> {
         let layout = self.mapping.layout();
         let bound = || layout.instance_tag.load(Ordering::SeqCst) == instance_tag(instance);
@@ -704,8 +708,8 @@ impl PageReader {
         u8::try_from(slot).ok().and_then(NodeSlot::new)
     }
 
-    /// Copies the fake record that marks an id as in use, and returns its length. `None` if the record is not
-    /// set yet, or is being changed.
+    /// Copies the fake record that marks an id as in use, and returns its length. Returns `None` if the
+    /// record is not set yet, or is being changed.
     pub fn in_use_record(&self, copy: &mut [u8; IN_USE_RECORD_MAX]) -> Option<usize> {
         let layout = self.mapping.layout();
         let version = layout.in_use_version.load(Ordering::Acquire);
@@ -719,12 +723,14 @@ impl PageReader {
         (unchanged && (1..=IN_USE_RECORD_MAX).contains(&length)).then_some(length)
     }
 
-    /// Whether this persistent id may be tracked. Never a false negative.
+    /// Whether this persistent id may be tracked. The answer can be a false positive, but never a false
+    /// negative.
     pub fn may_track_id(&self, persistent_id: u32) -> bool {
         self.may_have(FilterKey::Open(persistent_id))
     }
 
-    /// Whether this open may belong, or may have belonged, to another node. Never a false negative.
+    /// Whether this open may belong, or may have belonged, to another node. The answer can be a false
+    /// positive, but never a false negative.
     pub fn must_ask_before_read(&self, persistent_id: u32) -> bool {
         let layout = self.mapping.layout();
         self.may_have(FilterKey::RemoteOpen(persistent_id))
@@ -752,22 +758,24 @@ impl PageReader {
         }
     }
 
-    /// Whether this file id may be tracked. Never a false negative.
+    /// Whether this file id may be tracked. The answer can be a false positive, but never a false negative.
     pub fn may_track_file(&self, file_id: &[u8]) -> bool {
         self.may_have(FilterKey::File(file_id))
     }
 
-    /// Whether this file may have several tracked opens. Never a false negative.
+    /// Whether this file may have several tracked opens. The answer can be a false positive, but never a
+    /// false negative.
     pub fn may_share_file(&self, file_id: &[u8]) -> bool {
         self.may_have(FilterKey::SharedFile(file_id))
     }
 
-    /// Whether this file may have to be deleted for a dead process. Never a false negative.
+    /// Whether this file may have to be deleted for a dead process. The answer can be a false positive, but
+    /// never a false negative.
     pub fn may_delete_file(&self, file_id: &[u8]) -> bool {
         self.may_track_file(file_id) && self.may_have(FilterKey::DeletedFile(file_id))
     }
 
-    /// See [`PageWriter::set_rehearsal_port`]. 0 if the sidecar is of a release without rehearsals.
+    /// See [`PageWriter::set_rehearsal_port`]. It is 0 until a sidecar has set a port.
     pub fn rehearsal_port(&self) -> u32 {
         self.mapping.layout().rehearsal_port.load(Ordering::SeqCst)
     }
@@ -777,7 +785,7 @@ impl PageReader {
         self.mapping.layout().deleters_wanted.load(Ordering::SeqCst)
     }
 
-    /// Whether this lease may be tracked. Never a false negative.
+    /// Whether this lease may be tracked. The answer can be a false positive, but never a false negative.
     pub fn may_track_lease(&self, lease: &[u8]) -> bool {
         self.may_have(FilterKey::Lease(lease))
     }
@@ -801,7 +809,7 @@ fn c_path(path: &Path) -> Result<CString, PageError> {
 #[derive(Debug)]
 struct Mapping {
     layout: NonNull<PageLayout>,
-    /// In bytes, with the filter.
+    /// The length of the mapping in bytes, including the filter.
     len: usize,
     device: libc::dev_t,
     inode: libc::ino_t,
@@ -871,7 +879,7 @@ impl Mapping {
         if unsafe { libc::fstat(fd, &mut stat) } != 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: takes nothing.
+        // SAFETY: the function takes no arguments.
         let is_own = stat.st_uid == unsafe { libc::geteuid() };
         // Check the size before mapping: reading beyond the end of the file would raise SIGBUS. A writer also
         // checks the owner, because another user could truncate the file later.
@@ -901,7 +909,7 @@ impl Mapping {
         unsafe { self.layout.as_ref() }
     }
 
-    /// Never empty.
+    /// The words of the Bloom filter. The slice is never empty.
     fn filter(&self) -> &[AtomicU64] {
         // SAFETY: as above, for the rest of the mapping.
         unsafe { std::slice::from_raw_parts(self.layout.add(1).cast().as_ptr(), (self.len - HEADER_LEN) / 8) }
@@ -1085,7 +1093,7 @@ mod tests {
     }
 
     #[test]
-    fn the_opens_of_others_are_looked_at_and_all_opens_when_some_may_be_missed() {
+    fn a_read_needs_a_request_if_the_open_is_remote_or_the_page_demands_it_for_all_opens() {
         let dir = TestDir::new();
         let mut writer = dir.writer();
         let reader = dir.reader();

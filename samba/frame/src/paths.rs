@@ -13,7 +13,7 @@ pub const OUTSIDE_SHARE: u32 = 0xC000_0039;
 pub struct RelativePath(CString);
 
 impl RelativePath {
-    /// `None` if the path is absolute, or contains `..` or NUL. It may be empty.
+    /// Validates a path, which may be empty. Returns `None` if it is absolute, or contains `..` or NUL.
     #[must_use]
     pub fn new(bytes: &[u8]) -> Option<Self> {
         CString::new(bytes).ok().filter(|_| path(bytes).is_relative() && !climbs(bytes)).map(Self)
@@ -29,13 +29,13 @@ impl RelativePath {
 /// The `path` of a share on this node, and the values of the variables that are known without a client.
 #[derive(Clone, Copy, Debug)]
 pub struct ConfiguredPath<'a> {
-    /// As in `smb.conf`, with its variables.
+    /// The path as it is written in `smb.conf`, including its variables.
     pub template: &'a [u8],
-    /// `%S`
+    /// The share's name, which replaces `%S`.
     pub share: &'a [u8],
-    /// `%U` and `%u`
+    /// The user's name, which replaces `%U` and `%u`.
     pub user: &'a [u8],
-    /// `%H`. Empty if it is unknown.
+    /// The user's home directory, which replaces `%H`. It is empty if it is unknown.
     pub home: &'a [u8],
 }
 
@@ -44,12 +44,14 @@ pub struct ConfiguredPath<'a> {
 pub struct ShareRoot(CString);
 
 impl ShareRoot {
-    /// `None` unless `recorded` is the configured path for some client. Samba records a root without its
-    /// symbolic links, so this may resolve those of the configured path, and block.
+    /// Returns `None` unless the configured path expands to `recorded` for some client. Samba records a root
+    /// with its symbolic links resolved, so this function may have to resolve the configured path too, which
+    /// can block.
     #[must_use]
     pub fn new(recorded: &[u8], configured: ConfiguredPath<'_>) -> Option<Self> {
         let root = path(recorded);
-        // With the user's name, a link for that user is found. Without it, a name that Samba has mapped fits.
+        // Try twice. Substituting the user's name finds a symbolic link with that name. Leaving the variable
+        // in place accepts a user name that Samba has mapped to another name.
         let fits = |user| {
             let template = ConfiguredPath { user, ..configured }.expanded();
             matches(root, path(&template)) || matches_behind_links(root, path(&template))
@@ -72,7 +74,7 @@ impl ConfiguredPath<'_> {
         path(&self.expanded()).ancestors().any(|above| above.is_symlink() && !above.exists())
     }
 
-    /// The template with the known values. The other variables stay.
+    /// Substitutes the variables whose values are known, and leaves the others in place.
     fn expanded(&self) -> Vec<u8> {
         let is_name = |name: &[u8]| path(name).file_name().is_some_and(|last| last.as_bytes() == name);
         let mut parts = self.template.split(|byte| *byte == b'%');
@@ -90,7 +92,8 @@ impl ConfiguredPath<'_> {
     }
 }
 
-/// Whether the components are equal. From its first variable on, a component of the template fits any name.
+/// Whether `root` matches `template`, component by component. In a component with a variable, only the text
+/// before the first variable is compared.
 fn matches(root: &Path, template: &Path) -> bool {
     let fits =
         |(found, wanted): (&OsStr, &OsStr)| match wanted.as_bytes().iter().position(|byte| *byte == b'%') {

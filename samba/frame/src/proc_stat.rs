@@ -26,7 +26,7 @@ impl ProcStat {
     ///
     /// # Errors
     ///
-    /// If the data cannot be read or parsed. In that case the process may still be alive.
+    /// Fails if the data cannot be read or parsed. In that case the process may still be alive.
     pub fn of(pid: u64) -> io::Result<Option<Self>> {
         Self::read(File::open(format!("/proc/{pid}/stat")))
     }
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn one_process_was_started_before_the_other() {
+    fn the_start_time_and_the_parent_of_real_processes_are_read() {
         let this = ProcStat::of(std::process::id().into()).unwrap().unwrap();
         let first = ProcStat::of(1).unwrap().unwrap();
         assert!(first.started_at <= this.started_at && this.started_at > 0);

@@ -25,7 +25,7 @@ const STICKY: u32 = 0o1000;
 /// the error of the system call that failed.
 pub fn make_private_dir(run_dir: &Path) -> io::Result<bool> {
     let denied = |what: String| Err(io::Error::new(ErrorKind::PermissionDenied, what));
-    // SAFETY: takes nothing.
+    // SAFETY: the function takes no arguments.
     #[expect(unsafe_code, reason = "std does not say which user this is")]
     let user = unsafe { libc::geteuid() };
 

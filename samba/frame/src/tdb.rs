@@ -19,7 +19,7 @@ pub enum Database {
 }
 
 impl Database {
-    /// All of them, in the order of their numbers.
+    /// All databases, in numerical order.
     pub const ALL: [Self; 5] =
         [Self::OpenGlobal, Self::Locking, Self::Leases, Self::Brlock, Self::TconGlobal];
 
@@ -71,13 +71,15 @@ pub const CTDB_HEADER_LEN: usize = 24;
 pub struct CtdbFlags(pub u32);
 
 impl CtdbFlags {
-    /// Samba also keeps the record in a persistent database, for a persistent handle. Since 4.25.
+    /// Samba also keeps the record in a persistent database, for a persistent handle (since Samba 4.25).
     pub const PERSISTENT: u32 = 1;
-    /// A process is writing the record to that database. Its server id precedes the value.
+    /// A process is writing the record to the persistent database. The server id of that process precedes the
+    /// value.
     pub const IN_PROGRESS: u32 = 2;
     /// Other nodes have copies of the record.
     pub const HAS_COPIES: u32 = 0x0001_0000;
-    /// Some of these copies are not empty, so changes are mirrored to them. Only Holdfast sets this.
+    /// Some of the other nodes' copies are not empty, so changes are mirrored to them. Only Holdfast sets
+    /// this.
     pub const IS_SHARED: u32 = 0x0080_0000;
     /// CTDB_REC_RO_HAVE_READONLY: this copy is current, so Samba reads it without asking.
     pub const IS_READABLE: u32 = 0x0200_0000;
@@ -114,7 +116,7 @@ impl DatabaseFile {
         Some(Self { database: Database::from_file_name(name)?, is_clustered: true })
     }
 
-    /// Where the value begins in a record of this file. `stored` is at least the record's header.
+    /// Where the value begins in a record of this file. `stored` must contain at least the record's header.
     pub fn value_offset(self, stored: &[u8]) -> usize {
         if self.is_clustered { CtdbFlags::of(stored).value_offset() } else { 0 }
     }
@@ -154,7 +156,7 @@ pub enum TdbError {
 }
 
 impl TdbError {
-    /// All of them, in the order of their numbers.
+    /// All errors, in numerical order.
     pub const ALL: [Self; 11] = [
         Self::Corrupt,
         Self::Io,

@@ -32,7 +32,8 @@ pub struct Release {
 /// A layout is never guessed. A record in the wrong layout loses at least a handle, and may make smbd fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
-    /// Its number in stored images: 422 for the layout of Samba 4.22. Never reused.
+    /// The number that identifies the layout in stored images, such as 422 for Samba 4.22. A number is never
+    /// reused.
     pub number: u16,
     /// The length in bytes of the record of an open that is not durable, if its SID has 5 sub-authorities.
     pub open_len: u16,
@@ -85,7 +86,8 @@ impl Layout {
         summarises_all_caching: true,
         ..Self::V4_17
     };
-    /// Samba 4.20 and 4.21. The two rules changed in 4.20.6 and 4.21.1; earlier releases are treated alike.
+    /// Samba 4.20 and 4.21. The two rules that differ from 4.19 changed in 4.20.6 and 4.21.1, but are applied
+    /// to the earlier patch releases too.
     pub const V4_21: Self = Self {
         number: 421,
         keeps_locks_without_write_caching: false,
@@ -164,13 +166,14 @@ impl Release {
     /// The known versions, the oldest first.
     pub const ALL: &[Self] = &[V4_17, V4_19, V4_20, V4_21, V4_22, V4_23, V4_24, V4_25];
 
-    /// Begins a line among the fields that names a member of a private structure at an unexpected offset.
+    /// In the input of [`Self::differences`], the prefix of a line that names a structure member at an
+    /// unexpected offset.
     pub const MOVED: &str = "moved ";
 
-    /// Begins a line among the fields that names a symbol which the shim uses, and which Samba lacks.
+    /// In the input of [`Self::differences`], the prefix of a line that names a symbol which Samba lacks.
     pub const MISSING: &str = "missing ";
 
-    /// The row for a version in Samba's format, such as `4.17.12-Debian`. `None` if it is unknown.
+    /// The row for a version in Samba's format, such as `4.17.12-Debian`. Returns `None` if it is unknown.
     #[must_use]
     pub fn named(version: &str) -> Option<&'static Self> {
         let (minor, _) = version.strip_prefix("4.")?.split_once('.')?;

@@ -62,12 +62,14 @@ type Fetch = unsafe extern "C" fn(*mut c_void, Data) -> Data;
 type ParseRecord = unsafe extern "C" fn(*mut c_void, Data, Parser, *mut c_void) -> c_int;
 
 fn main() {
-    // SAFETY: takes a C string. Global, so that the lookups below find preloaded functions first.
+    // RTLD_GLOBAL puts libtdb into the scope of the lookups below, behind any preloaded library.
+    // SAFETY: the name is a C string.
     let libtdb = unsafe { libc::dlopen(c"libtdb.so.1".as_ptr(), libc::RTLD_NOW | libc::RTLD_GLOBAL) };
     if libtdb.is_null() {
         std::process::exit(NO_LIBTDB);
     }
-    // SAFETY: takes two C strings. Only the shim has this function, and recognises `smbd` by its call.
+    // Only the shim defines this function here. Calling it makes the shim treat this program as `smbd`.
+    // SAFETY: both arguments are C strings.
     unsafe {
         if let Some(create) = symbol::<unsafe extern "C" fn(*const c_char, *const c_char)>(c"pidfile_create")
         {
@@ -97,7 +99,7 @@ fn call(databases: &mut HashMap<String, *mut c_void>, words: &[&str]) -> Option<
         ["store", name, key, value] => {
             let key = from_hex(key)?;
             let value = from_hex(value)?;
-            // SAFETY: an open database, and bytes that live during the call.
+            // SAFETY: the database is open, and the buffers outlive the call.
             let result = unsafe {
                 symbol::<Store>(c"tdb_store")?(database(name)?, data(&key), data(&value), TDB_REPLACE)
             };
@@ -109,7 +111,7 @@ fn call(databases: &mut HashMap<String, *mut c_void>, words: &[&str]) -> Option<
             let pieces: Vec<Data> = pieces.iter().map(|piece| data(piece)).collect();
             let count = c_int::try_from(pieces.len()).ok()?;
             let storev = symbol::<Storev>(c"tdb_storev")?;
-            // SAFETY: an open database, and bytes that live during the call.
+            // SAFETY: the database is open, and the buffers outlive the call.
             let result = unsafe { storev(database(name)?, data(&key), pieces.as_ptr(), count, TDB_REPLACE) };
             result_of(result, database(name)?)
         }
@@ -120,13 +122,13 @@ fn call(databases: &mut HashMap<String, *mut c_void>, words: &[&str]) -> Option<
                 "lock" => c"tdb_chainlock",
                 _ => c"tdb_chainunlock",
             })?;
-            // SAFETY: as above.
+            // SAFETY: the database is open, and the buffers outlive the call.
             let result = unsafe { function(database(name)?, data(&key)) };
             result_of(result, database(name)?)
         }
         ["fetch", name, key] => {
             let key = from_hex(key)?;
-            // SAFETY: as above.
+            // SAFETY: the database is open, and the buffers outlive the call.
             let fetched = unsafe { symbol::<Fetch>(c"tdb_fetch")?(database(name)?, data(&key)) };
             if fetched.dptr.is_null() {
                 return Some("-".to_owned());
@@ -142,13 +144,13 @@ fn call(databases: &mut HashMap<String, *mut c_void>, words: &[&str]) -> Option<
             let key = from_hex(key)?;
             let mut value = "-".to_owned();
             let parse_record = symbol::<ParseRecord>(c"tdb_parse_record")?;
-            // SAFETY: as above; `keep` expects a string, which lives during the call.
+            // SAFETY: the database is open. The key and the `String` that `keep` expects outlive the call.
             unsafe { parse_record(database(name)?, data(&key), keep, (&raw mut value).cast()) };
             Some(value)
         }
         ["pid"] => Some(std::process::id().to_string()),
         ["fork"] => fork(),
-        // SAFETY: takes no memory.
+        // SAFETY: the call takes no pointers.
         ["reopen"] => {
             Some(ok_if(unsafe { symbol::<unsafe extern "C" fn(c_int) -> c_int>(c"tdb_reopen_all")?(1) } == 0))
         }
@@ -156,10 +158,10 @@ fn call(databases: &mut HashMap<String, *mut c_void>, words: &[&str]) -> Option<
         ["become", uid] => {
             let unchanged = libc::uid_t::MAX;
             let uid = uid.parse::<libc::uid_t>().ok()?;
-            // SAFETY: takes no memory.
+            // SAFETY: the call takes no pointers.
             Some(ok_if(unsafe { libc::syscall(libc::SYS_setresuid, unchanged, uid, unchanged) } == 0))
         }
-        // SAFETY: takes no memory.
+        // SAFETY: the call takes no pointers.
         ["seteuid", uid] => Some(ok_if(unsafe { libc::seteuid(uid.parse().ok()?) } == 0)),
         ["printenv", variable] => {
             let output = std::process::Command::new("printenv").arg(variable).output().ok()?;
@@ -174,7 +176,7 @@ fn open(path: &str) -> Option<*mut c_void> {
     let path = CString::new(path).ok()?;
     let flags = libc::O_RDWR | libc::O_CREAT;
     let open_ex = symbol::<OpenEx>(c"tdb_open_ex")?;
-    // SAFETY: a C string; no logging context and no hash function means libtdb's own.
+    // SAFETY: the path is a C string. The null pointers select libtdb's default logging and hash function.
     Some(unsafe { open_ex(path.as_ptr(), 0, 0, flags, 0o600, ptr::null(), ptr::null()) })
 }
 
@@ -196,7 +198,7 @@ fn block(time: Duration) -> Option<String> {
 
 /// The parent waits for the child and ends with the same status. The child continues to read.
 fn fork() -> Option<String> {
-    // SAFETY: this program has one thread, and that of the shim holds no lock.
+    // SAFETY: the only other thread is the shim's, which holds no lock that the child needs.
     match unsafe { libc::fork() } {
         -1 => None,
         0 => Some(std::process::id().to_string()),
@@ -222,7 +224,7 @@ fn result_of(result: c_int, database: *mut c_void) -> Option<String> {
     if result == 0 {
         return Some("ok".to_owned());
     }
-    // SAFETY: an open database.
+    // SAFETY: the database is open.
     let error = unsafe { symbol::<Error>(c"tdb_error")?(database) };
     Some(format!("error {error}"))
 }
@@ -230,7 +232,7 @@ fn result_of(result: c_int, database: *mut c_void) -> Option<String> {
 /// The function that a program linked with libtdb would call by this name.
 fn symbol<F: Copy>(name: &CStr) -> Option<F> {
     assert_eq!(size_of::<F>(), size_of::<*mut c_void>(), "F is a function pointer");
-    // SAFETY: takes a C string.
+    // SAFETY: the string argument is NUL-terminated.
     let address = unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) };
     // SAFETY: the types above are libtdb's signatures of the functions of these names.
     (!address.is_null()).then(|| unsafe { std::mem::transmute_copy(&address) })

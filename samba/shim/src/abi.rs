@@ -51,12 +51,12 @@ pub(crate) mod status {
 
 /// The `errno` of this thread.
 pub(crate) fn errno() -> c_int {
-    // SAFETY: the address of the thread's own errno.
+    // SAFETY: `__errno_location` returns the address of this thread's errno.
     unsafe { *libc::__errno_location() }
 }
 
 pub(crate) fn set_errno(errno: c_int) {
-    // SAFETY: the address of the thread's own errno.
+    // SAFETY: `__errno_location` returns the address of this thread's errno.
     unsafe { *libc::__errno_location() = errno };
 }
 

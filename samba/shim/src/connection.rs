@@ -3,15 +3,16 @@
 //!
 //! # Connecting
 //!
-//! Only the [`fence`] thread connects. The socket's directory is accessible only to the user that started
-//! `smbd`. The fence thread always runs as that user, while the thread that sends requests mostly runs as its
-//! client's user. So the sidecar sees the same user on every connection, and other users cannot connect.
+//! Only the [`self_fence`] thread connects. The socket's directory is accessible only to the user that
+//! started `smbd`. The self-fence thread always runs as that user, while the thread that sends requests
+//! mostly runs as its client's user. So the sidecar sees the same user on every connection, and other users
+//! cannot connect.
 //!
 //! # Timeouts
 //!
 //! A process is *bound* once it has a service lease. A bound process waits without a timeout, because the
-//! fence kills it when the lease expires. An unbound process resets its client's connection as soon as no
-//! lease is expected ([`fence::is_without_service`]), and its requests time out after
+//! self-fence kills it when the lease expires. An unbound process resets its client's connection as soon as
+//! no lease is expected ([`self_fence::is_without_service`]), and its requests time out after
 //! [`UNBOUND_WAIT_MAX_NS`]. After one timeout, further stores fail at once until the sidecar is back, because
 //! `smbd` makes several calls before it exits. Stores also fail at once for [`REFUSAL_BACKOFF_NS`] after a
 //! refused hello.
@@ -48,42 +49,45 @@ use crate::self_fence::instance::{self, Process};
 /// tree connect after 20 s, Windows after 60 s.
 const UNBOUND_WAIT_MAX_NS: u64 = 15_000_000_000;
 
-/// How long to wait for a connection before the fence thread is woken again.
+/// How long to wait for a connection before the self-fence thread is woken again.
 const RECONNECT_INTERVAL_NS: u64 = 20_000_000;
 
 /// The backoff after a refused hello. The refusal may be temporary, so processes retry, but hundreds of them
 /// must not do so constantly.
 const REFUSAL_BACKOFF_NS: u64 = 1_000_000_000;
 
-/// The longest sleep between two checks of the fence.
+/// The longest sleep between two checks of the self-fence.
 const SLEEP_MAX_MS: c_int = 1000;
 
 /// The length of the longest reply to a hello: a refusal with its error.
 const HELLO_RESPONSE_LEN_MAX: usize = HEADER_LEN + 1;
 
-/// The minimum number of the connection's descriptor. When a process dies, the kernel closes its descriptors
-/// from the highest number to the lowest. `smbd` gets its client's socket first, with a low number. So the
-/// sidecar notices the death first, even if the client reconnects within a millisecond. The number is below
-/// every usual limit of open files.
+/// The lowest descriptor number for the connection to the sidecar. It is below every usual limit of open
+/// files.
+///
+/// When a process dies, the kernel closes its descriptors from the highest number to the lowest, and the
+/// client's socket has a low number. So the sidecar notices the death before the client does, even if the
+/// client reconnects within a millisecond.
 const DESCRIPTOR_MIN: c_int = 500;
 
 /// The request id of Hello. Other requests have higher ones.
 const HELLO_ID: u32 = 0;
 
-/// Sends a request and waits for the reply. Does not return if this process is fenced.
+/// Sends a request and waits for the reply. Does not return if this process has lost its service lease.
 /// Returns `None` if an unbound process times out.
 ///
-/// A [passive](fence::is_passive) process sends no request, and always gets `Proceed`.
+/// A [passive](self_fence::is_passive) process sends no request, and always gets `Proceed`.
 pub(crate) fn ask(request: &Request) -> Option<Reply> {
     self_fence::child::adopt();
     if deferred::before_request(request) { Some(Reply::Proceed) } else { ask_now(request, Vec::new()) }
 }
 
-/// `expected` are records that the sidecar will probably need.
+/// Sends a request without regard to deferred reports. The records in `expected` are sent along, because the
+/// sidecar will probably need them.
 fn ask_now(request: &Request, expected: Vec<Record>) -> Option<Reply> {
     if !self_fence::is_passive() {
         let reply = ask_sidecar(request, expected);
-        // The mode may have changed meanwhile.
+        // The process may have become passive while it waited for the reply.
         if !self_fence::is_passive() {
             return reply;
         }
@@ -92,7 +96,7 @@ fn ask_now(request: &Request, expected: Vec<Record>) -> Option<Reply> {
     Some(Reply::Proceed)
 }
 
-/// Encodes `records`, followed by the request. `None` if there is not enough memory.
+/// Encodes `records`, followed by the request. Returns `None` if there is not enough memory.
 fn frame_of(request: &Request, records: Vec<Record>, request_id: u32) -> Option<Vec<u8>> {
     let mut frame = Vec::new();
     if !records.is_empty() {
@@ -123,7 +127,7 @@ fn reply_to(request: &Request, expected: Vec<Record>) -> Option<Reply> {
     let wait = Wait::begin();
     loop {
         let connections = CONNECTED.times();
-        // The connection is released after each attempt, so that the fence thread can reconnect.
+        // The connection is released after each attempt, so that the self-fence thread can reconnect.
         let conversed = CONNECTION.with(|connection| connection.converse(request_id, &frame, &wait));
         let waits_on = match conversed {
             Ok(answer) => return Some(answer),
@@ -143,11 +147,11 @@ fn reply_to(request: &Request, expected: Vec<Record>) -> Option<Reply> {
 }
 
 /// Connects if there is no connection, and closes a broken one. So all live processes reconnect to a
-/// restarted sidecar. Only the [`fence`] thread calls this function, which neither blocks nor allocates
+/// restarted sidecar. Only the [`self_fence`] thread calls this function, which neither blocks nor allocates
 /// memory.
 ///
 /// Also resets the client's connection if no service lease is expected, even while the main thread is
-/// blocked. In the main process, it reports the children that their timer has killed.
+/// blocked. In the main process, it reports the children that were killed by their self-fence timer.
 pub(crate) fn keep_connected() {
     let Some(process) = instance::current() else { return };
     if self_fence::is_without_service() {
@@ -199,7 +203,7 @@ pub(crate) fn begin() {
     let _ = hello.encode(HELLO_ID, &mut connection.hello);
 }
 
-/// Signalled whenever the fence thread has connected.
+/// Signalled whenever the self-fence thread has connected.
 static CONNECTED: Event = Event::new();
 
 /// Whether the last wait has timed out.
@@ -218,15 +222,16 @@ static CONNECTION: Exclusive<Connection> = Exclusive::new(Connection {
 
 /// The connection of this process.
 struct Connection {
-    /// -1 without a connection.
+    /// The socket, or -1 while there is no connection.
     fd: c_int,
     /// Device and inode of the socket, to detect that `smbd` has reused the descriptor's number.
     file: Inode,
     /// Whether the reply to Hello has been read.
     welcomed: bool,
-    /// The Hello of this process, encoded in advance because the fence thread must not allocate memory.
+    /// The Hello of this process, encoded in advance because the self-fence thread must not allocate memory.
     hello: Vec<u8>,
-    /// The memory for a [`Request::TimerKill`], allocated in advance for the same reason.
+    /// A buffer for [`Request::TimerKill`], allocated in advance because the self-fence thread must not
+    /// allocate memory.
     timer_kill: Vec<u8>,
     /// The id of the last request.
     request_id: u32,
@@ -340,10 +345,11 @@ impl Connection {
         Ok(records.err())
     }
 
-    /// Returns whether the report was sent. Neither waits nor allocates memory.
+    /// Reports that the self-fence timer has killed the process `pid`, and returns whether the report was
+    /// sent. This neither waits nor allocates memory.
     fn send_timer_kill(&mut self, pid: u32) -> bool {
         self.timer_kill.clear();
-        // A Unix socket takes so short a frame whole or not at all.
+        // The frame is so short that a Unix socket accepts either all of it or nothing.
         self.timer_kill.capacity() > 0
             && Request::TimerKill { pid }.encode(HELLO_ID, &mut self.timer_kill).is_ok()
             && self.send_some(&self.timer_kill).is_some()
@@ -352,11 +358,12 @@ impl Connection {
     /// Connects and sends the hello, without waiting.
     fn connect(&mut self, process: &Process) -> Result<(), Failure> {
         process.regain_user();
-        // The sidecar creates its page before it listens.
+        // The sidecar creates the shared page before it listens, so there is no point in connecting without a
+        // page.
         if !self_fence::follow_page(&process.page_path) {
             return Err(Failure::Lost);
         }
-        // SAFETY: takes no memory.
+        // SAFETY: the call takes no pointers.
         let fd = unsafe {
             libc::socket(libc::AF_UNIX, libc::SOCK_STREAM | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK, 0)
         };
@@ -416,7 +423,7 @@ impl Connection {
         }
         // Poll for the hangup. A read would return unread data first and miss the end of the stream.
         let mut entry = libc::pollfd { fd: self.fd, events: libc::POLLRDHUP, revents: 0 };
-        // SAFETY: one entry, which is writable.
+        // SAFETY: the call gets exactly one `pollfd`, which is writable.
         let ready = unsafe { libc::poll(&mut entry, 1, 0) };
         ready > 0 && entry.revents & (libc::POLLRDHUP | libc::POLLHUP | libc::POLLERR) != 0
     }
@@ -507,12 +514,12 @@ pub(crate) fn records_of(keys: Vec<RecordKey>) -> Result<Vec<Record>, TdbError> 
 
 /// Moves a descriptor to a number of at least [`DESCRIPTOR_MIN`], if one is free.
 fn with_high_number(fd: c_int) -> c_int {
-    // SAFETY: takes no memory.
+    // SAFETY: the call takes no pointers.
     let moved = unsafe { libc::fcntl(fd, libc::F_DUPFD_CLOEXEC, DESCRIPTOR_MIN) };
     if moved < 0 {
         return fd;
     }
-    // SAFETY: the caller has just opened it, and no other code uses it.
+    // SAFETY: the caller has just opened `fd`, and no other code uses it.
     unsafe { libc::close(fd) };
     moved
 }
@@ -551,16 +558,16 @@ impl Wait {
         Ok(())
     }
 
-    /// Sleeps until the descriptor is ready, a signal arrives, or the fence has to be checked.
+    /// Sleeps until the descriptor is ready, a signal arrives, or the self-fence has to be checked.
     fn until_ready(&self, fd: c_int, events: libc::c_short) -> Result<(), Failure> {
         let mut entry = libc::pollfd { fd, events, revents: 0 };
-        // SAFETY: one entry, which is writable.
+        // SAFETY: the call gets exactly one `pollfd`, which is writable.
         unsafe { libc::poll(&mut entry, 1, SLEEP_MAX_MS) };
         self.check()
     }
 
-    /// Wakes the fence thread, and waits up to [`RECONNECT_INTERVAL_NS`] for it to reconnect. `connections`
-    /// is the number of connections that it had made before.
+    /// Wakes the self-fence thread, and waits up to [`RECONNECT_INTERVAL_NS`] for it to reconnect.
+    /// `connections` is the number of connections that it had made before.
     fn for_connection(&self, connections: u32) -> Result<(), Failure> {
         self_fence::wake_thread();
         CONNECTED.wait(connections, RECONNECT_INTERVAL_NS);

@@ -12,7 +12,7 @@
 //!     │                      └► connection ══ unix socket ══► holdfast ── Proceed ────┘
 //!     │                             ▲
 //!     └── pwrite, rename … ──► module ──► the modules of the share, and a sync before the response
-//!   a thread ── every few ms ──► fence: until when may it serve? ──► a timer that sends SIGKILL
+//!   a thread ── periodically ──► self_fence: when does the lease end? ──► a timer that sends SIGKILL
 //! ```
 //!
 //! Each layer uses only those below it:
@@ -22,16 +22,16 @@
 //! | `records` | the interposed functions of libtdb: which stores concern the cluster |
 //! | `module` | the VFS module: the gate, write-through, reclaims, deletions |
 //! | `connection` | the connection to the sidecar, and its requests |
-//! | `fence` | the instance, the shared page, the thread and the timer |
+//! | `self_fence` | the instance, the shared page, the thread and the timer |
 //! | `abi` | the types and the real functions of Samba and its libraries, and what differs between versions |
 //!
 //! # Limits
 //!
 //! The library does not decode records. It knows only their keys, the length of CTDB's header, and where a
-//! byte-range lock has the id of its open. It keeps no records and links only libc. It starts
-//! a fence thread in each process that serves, and a thread for each sync outside Samba's pool; neither uses
-//! a database. It does not interpose `tdb_append`, `tdb_wipe_all` and transactions, because Samba does not
-//! use them on these databases.
+//! byte-range lock has the id of its open. It keeps no records and links only libc. It starts a self-fence
+//! thread in each process that serves, and a thread for each sync outside Samba's pool; neither uses a
+//! database. It does not interpose `tdb_append`, `tdb_wipe_all` and transactions, because Samba does not use
+//! them on these databases.
 //!
 //! # What must stay true
 //!
@@ -47,7 +47,7 @@
 //! - `errno` after a call is that of libtdb.
 //! - A bound process that can serve a client never outlives the service lease: a kernel timer kills it.
 //! - A forked child never uses its parent's connection or timer. A child that only runs a program gets
-//!   nothing from this library (`fence::child`).
+//!   nothing from this library (`self_fence::child`).
 //! - A process waits for the sidecar while it holds the chain lock of a record. So the sidecar must serve
 //!   each process independently of all others, and must not need a chain lock to reply. The exceptions are in
 //!   [`frame::frame`].
@@ -67,7 +67,7 @@ mod self_fence;
 ///
 /// # Errors
 ///
-/// If the shared object has not been built.
+/// Fails if the shared object has not been built.
 pub fn built_library_path() -> std::io::Result<std::path::PathBuf> {
     const FILE: &str = "libholdfast_tdb.so";
     let program = std::env::current_exe()?;

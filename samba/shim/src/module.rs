@@ -6,7 +6,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `negotiate` | the capability with which Linux reclaims its handles at once |
-//! | `tree_connect` | the gate, and the options of a share |
+//! | `tree_connect` | the gate at which a tree connect waits, and the options of a share |
 //! | `without_module` | the gate in an unknown Samba, which gets no module |
 //! | `create_file` | an open from its CREATE to its close, and how it becomes durable |
 //! | `own_opens` | what the next store of an open's record means |
@@ -16,8 +16,8 @@
 //! | `stale_leases` | the leases that Samba leaves behind for disconnected opens |
 //! | `deletion` | files that a dead process should have deleted |
 //! | `rehearsal` | dry runs of a tree connect and of a reclaim |
-//! | `impersonation` | connections to shares without a client, for those two |
-//! | `groups` | the part of a session's token that an open carries, for the same two |
+//! | `impersonation` | connections to shares without a client, for deletions and rehearsals |
+//! | `groups` | the user's groups, which are replicated with an open |
 //! | `durability` | `strict` and `relaxed`: when a change is announced, synced and reported |
 //! | `closed_files` | the sync of a changed file that is closed |
 //! | `files` | the files with durable opens in this process |
@@ -26,7 +26,7 @@
 //! | `stamp` | the state of a file, and its comparison |
 //! | `unchanged` | up to when a file on CephFS is known not to have changed |
 //! | `storage_clock` | the clock that gives files their times |
-//! | `storage_session` | the sessions of CephFS that a fence has to end |
+//! | `storage_session` | the CephFS sessions that the storage fence has to evict |
 //! | `dead_mount` | errors that wait for a failover |
 //! | `other_mounts` | file ids that do not wait for the mounts of other shares |
 //!
@@ -111,17 +111,17 @@ pub(crate) fn start() {
 ///
 /// # Safety
 ///
-/// As for Samba's function.
+/// The caller must meet the requirements of Samba's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn lp_vfs_objects(share: c_int) -> *const *const c_char {
     static IS_REGISTERED: OnceLock<bool> = OnceLock::new();
-    // A negative number stands for the defaults in `[global]`.
+    // A negative share number stands for the defaults in `[global]`.
     if share < 0 || instance::current().is_none() {
-        // SAFETY: passed through.
+        // SAFETY: the caller's arguments are passed through.
         return unsafe { smbd::lp_vfs_objects(share) };
     }
     if version::is_unknown() {
-        // SAFETY: passed through.
+        // SAFETY: the caller's arguments are passed through.
         return unsafe { without_module::vfs_objects(share) };
     }
     let register =
@@ -129,13 +129,13 @@ unsafe extern "C" fn lp_vfs_objects(share: c_int) -> *const *const c_char {
     if !IS_REGISTERED.get_or_init(register) {
         if self_fence::is_passive() {
             self_fence::serves_passively();
-            // SAFETY: passed through.
+            // SAFETY: the caller's arguments are passed through.
             return unsafe { smbd::lp_vfs_objects(share) };
         }
         Problem::NoModule.log_once();
     }
     let is_left_out = |name: &CStr| impersonation::is_for_rehearsal() && rehearsal::leaves_out(name);
-    // SAFETY: the names are valid as long as those in Samba's own result.
+    // SAFETY: Samba uses the names no longer than it would use the result of the real `lp_vfs_objects`.
     let configured = unsafe { smbd::modules_of(share) }.filter(|name| !is_left_out(name)).map(CStr::as_ptr);
     MODULES.with(|modules| {
         modules.replace([NAME.as_ptr()].into_iter().chain(configured).chain([ptr::null()]).collect());
@@ -143,7 +143,7 @@ unsafe extern "C" fn lp_vfs_objects(share: c_int) -> *const *const c_char {
     })
 }
 
-/// The operations of this module. `None` if Samba lacks one of them.
+/// The operations of this module. Returns `None` if Samba lacks one of them.
 fn table() -> Option<Table> {
     let mut table = Table::EMPTY;
     table.set("connect", &[tree_connect::connect as _])?;

@@ -38,7 +38,7 @@ const POSTPONED_LEN_MAX: usize = frame::frame::MAX_FRAME / 8;
 ///
 /// # Safety
 ///
-/// As for libtdb's function.
+/// The caller must meet the requirements of libtdb's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn tdb_open_ex(
     name: *const c_char,
@@ -58,7 +58,7 @@ unsafe extern "C" fn tdb_open_ex(
     // The records of an unknown Samba are not watched.
     let file = file.filter(|_| !version::is_unknown());
     let hash_size = if hash_size == 0 && file.is_some() { HASH_SIZE } else { hash_size };
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     let context =
         unsafe { libtdb::tdb_open_ex(name, hash_size, tdb_flags, open_flags, mode, log_ctx, hash_fn) };
     keeping_errno(|| {
@@ -85,15 +85,16 @@ fn begin() {
     self_fence::begin(connection::keep_connected);
 }
 
-/// Adopts a child. Samba calls this in each child that goes on as a part of `smbd`.
+/// Adopts a child. Samba calls this in each child that continues to run `smbd`, as opposed to executing
+/// another program.
 ///
 /// # Safety
 ///
-/// As for libtdb's function.
+/// The caller must meet the requirements of libtdb's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn tdb_reopen_all(parent_lives_long: c_int) -> c_int {
     self_fence::child::adopt();
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     unsafe { libtdb::tdb_reopen_all(parent_lives_long) }
 }
 
@@ -101,11 +102,11 @@ unsafe extern "C" fn tdb_reopen_all(parent_lives_long: c_int) -> c_int {
 ///
 /// # Safety
 ///
-/// As for libtdb's function.
+/// The caller must meet the requirements of libtdb's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn tdb_close(tdb: *mut Context) -> c_int {
     databases::forget(tdb);
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     unsafe { libtdb::tdb_close(tdb) }
 }
 
@@ -113,14 +114,14 @@ unsafe extern "C" fn tdb_close(tdb: *mut Context) -> c_int {
 ///
 /// # Safety
 ///
-/// As for libtdb's function.
+/// The caller must meet the requirements of libtdb's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn tdb_store(tdb: *mut Context, key: Data, dbuf: Data, flag: c_int) -> c_int {
     // SAFETY: key and value are readable during the call.
     if let Some(result) = unsafe { instead_of_store(tdb, key, &[dbuf]) } {
         return result;
     }
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     unsafe { libtdb::tdb_store(tdb, key, dbuf, flag) }
 }
 
@@ -128,7 +129,7 @@ unsafe extern "C" fn tdb_store(tdb: *mut Context, key: Data, dbuf: Data, flag: c
 ///
 /// # Safety
 ///
-/// As for libtdb's function.
+/// The caller must meet the requirements of libtdb's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn tdb_storev(
     tdb: *mut Context,
@@ -146,7 +147,7 @@ unsafe extern "C" fn tdb_storev(
     if let Some(result) = unsafe { instead_of_store(tdb, key, pieces) } {
         return result;
     }
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     unsafe { libtdb::tdb_storev(tdb, key, dbufs, num_dbufs, flag) }
 }
 
@@ -154,7 +155,7 @@ unsafe extern "C" fn tdb_storev(
 ///
 /// # Safety
 ///
-/// As for libtdb's function.
+/// The caller must meet the requirements of libtdb's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn tdb_delete(tdb: *mut Context, key: Data) -> c_int {
     if let Some(database) = databases::database_of(tdb)
@@ -163,7 +164,7 @@ unsafe extern "C" fn tdb_delete(tdb: *mut Context, key: Data) -> c_int {
     {
         return result;
     }
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     unsafe { libtdb::tdb_delete(tdb, key) }
 }
 
@@ -171,19 +172,19 @@ unsafe extern "C" fn tdb_delete(tdb: *mut Context, key: Data) -> c_int {
 ///
 /// # Safety
 ///
-/// As for libtdb's function.
+/// The caller must meet the requirements of libtdb's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn tdb_chainlock(tdb: *mut Context, key: Data) -> c_int {
     // SAFETY: the key is readable during the call.
     if unsafe { refuses_read(tdb, key) } {
         return -1;
     }
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     let result = unsafe { libtdb::tdb_chainlock(tdb, key) };
     if result == 0 {
         chain_locks::taken();
         if databases::database_of(tdb) == Some(Database::Brlock) {
-            // SAFETY: as above.
+            // SAFETY: the key is readable during the call.
             module::locks_are_read(unsafe { key.as_slice() });
         }
     }
@@ -194,10 +195,10 @@ unsafe extern "C" fn tdb_chainlock(tdb: *mut Context, key: Data) -> c_int {
 ///
 /// # Safety
 ///
-/// As for libtdb's function.
+/// The caller must meet the requirements of libtdb's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn tdb_chainunlock(tdb: *mut Context, key: Data) -> c_int {
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     let result = unsafe { libtdb::tdb_chainunlock(tdb, key) };
     if result == 0 {
         chain_locks::released();
@@ -209,12 +210,12 @@ unsafe extern "C" fn tdb_chainunlock(tdb: *mut Context, key: Data) -> c_int {
 ///
 /// # Safety
 ///
-/// As for libtdb's function.
+/// The caller must meet the requirements of libtdb's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn tdb_error(tdb: *mut Context) -> c_int {
     match databases::database_of(tdb).and_then(databases::refused) {
         Some(error) => error as c_int,
-        // SAFETY: passed through.
+        // SAFETY: the caller's arguments are passed through.
         None => unsafe { libtdb::tdb_error(tdb) },
     }
 }
@@ -223,7 +224,7 @@ unsafe extern "C" fn tdb_error(tdb: *mut Context) -> c_int {
 ///
 /// # Safety
 ///
-/// As for libtdb's function.
+/// The caller must meet the requirements of libtdb's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn tdb_parse_record(
     tdb: *mut Context,
@@ -240,15 +241,16 @@ unsafe extern "C" fn tdb_parse_record(
         module::locks_are_read(unsafe { key.as_slice() });
     }
     if database == Some(Database::Leases) {
-        // SAFETY: as above.
+        // SAFETY: the key is readable during the call.
         module::lease_is_read(unsafe { key.as_slice() });
     }
     migrations::before_read(tdb);
     if database != Some(Database::OpenGlobal) {
-        // SAFETY: passed through.
+        // SAFETY: the caller's arguments are passed through.
         return unsafe { libtdb::tdb_parse_record(tdb, key, parser, private_data) };
     }
-    // The result does not tell whether the record is missing or the parser has failed.
+    // Record whether the parser is called, because the result does not distinguish a missing record from a
+    // failed parser.
     let mut watched = WatchedParser { parser, private_data, called: false };
     // SAFETY: `watched` outlives the call, and `call_watched` expects it.
     let result = unsafe { libtdb::tdb_parse_record(tdb, key, call_watched, (&raw mut watched).cast()) };
@@ -268,14 +270,14 @@ unsafe extern "C" fn tdb_parse_record(
 ///
 /// # Safety
 ///
-/// As for libtdb's function.
+/// The caller must meet the requirements of libtdb's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn tdb_fetch(tdb: *mut Context, key: Data) -> Data {
     let database = databases::database_of(tdb);
     if let Some(database) = database {
         databases::set_refused(database, None);
     }
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     let fetched = unsafe { libtdb::tdb_fetch(tdb, key) };
     // SAFETY: libtdb has returned these bytes, or null.
     migrations::after_fetch(tdb, unsafe { fetched.as_slice() });
@@ -329,9 +331,9 @@ unsafe extern "C" fn call_watched(key: Data, data: Data, watched: *mut c_void) -
 /// Key and pieces are readable.
 unsafe fn instead_of_store(tdb: *mut Context, key: Data, pieces: &[Data]) -> Option<c_int> {
     let file = databases::file_of(tdb)?;
-    // SAFETY: promised by the caller.
+    // SAFETY: the caller upholds this function's safety contract.
     let key = unsafe { key.as_slice() };
-    // SAFETY: promised by the caller.
+    // SAFETY: the caller upholds this function's safety contract.
     let pieces = pieces.iter().map(|piece| unsafe { piece.as_slice() });
     let header = pieces.clone().next().unwrap_or_default();
     let stored_len = pieces.clone().fold(0, |length: usize, piece| length.saturating_add(piece.len()));
@@ -379,7 +381,8 @@ fn instead_of_storing(
     let open =
         open_of(database, key).map(|open| (open, own_opens(|own| own.store(open, module::is_claiming()))));
     let module::NewOpen { tree_id, deletes_file, file_state, file } = module::new_open();
-    // A Samba with directory leases has stored the share modes of a new file's parent last.
+    // With directory leases, the share modes that Samba stored last are those of the parent directory. So
+    // name the new open's own file explicitly.
     if let (Some((_, Intent::New)), Some(file)) = (open, file) {
         recent::note(Database::Locking, &file.key());
     }
@@ -396,7 +399,8 @@ fn instead_of_storing(
     })
 }
 
-/// Whether a record may get this value now, and the sidecar learns of it later: see [`deferred`].
+/// Whether Samba may store this value now without asking, because the sidecar learns of it from a
+/// [`deferred`] report.
 fn is_postponed(database: Database, key: &[u8], value: impl FnOnce() -> Option<Vec<u8>>) -> bool {
     databases::set_refused(database, None);
     let Some(module::Postponable { open, file, is_set_info }) = module::may_postpone(database, key) else {
@@ -433,7 +437,7 @@ fn instead_of_deleting(database: Database, key: &[u8]) -> Option<c_int> {
 unsafe fn refuses_read(tdb: *mut Context, key: Data) -> bool {
     let Some(file) = databases::file_of(tdb) else { return false };
     databases::set_refused(file.database, None);
-    // SAFETY: promised by the caller.
+    // SAFETY: the caller upholds this function's safety contract.
     let key = unsafe { key.as_slice() };
     if file.database == Database::Locking && file.is_clustered && module::is_opening() && !chain_locks::any()
     {
@@ -445,7 +449,8 @@ unsafe fn refuses_read(tdb: *mut Context, key: Data) -> bool {
     }
     keeping_errno(|| {
         let database = file.database;
-        // A reclaim has waited for its open already, and all orphans of a file are placed together.
+        // A reclaim need not wait for the share modes. It has already waited for its open, and all orphans of
+        // a file are placed together.
         if database == Database::Locking && module::is_reclaim() {
             return false;
         }
@@ -464,7 +469,7 @@ unsafe fn refuses_read(tdb: *mut Context, key: Data) -> bool {
     })
 }
 
-/// Holds an open while a write of a killed process may still reach its file. Samba locks the share modes
+/// Delays an open while a write of a killed process may still reach its file. Samba locks the share modes
 /// again when it has fetched them from another node, so this also sees that node's opens.
 fn wait_for_late_writes(key: &[u8]) -> Option<Reply> {
     let page = self_fence::page().filter(|page| page.storage().has_late_writes)?;
@@ -549,9 +554,11 @@ fn protect_new_open(open: u32, key: &[u8], request: Request) -> Option<Reply> {
     reply
 }
 
-/// Makes the current call of libtdb fail, if Samba has changed nothing for its request. Otherwise an error
-/// would tell the client that nothing has happened. So the process ends without a response, and its client
-/// reconnects. Samba would panic anyway if it could not store share modes or locks.
+/// Makes the current libtdb call fail, or ends the process if it is too late for that.
+///
+/// An error tells the client that its request had no effect, so it is allowed only if Samba has changed
+/// nothing yet. Otherwise the process ends without a response, and the client reconnects. Samba would panic
+/// anyway if it could not store share modes or locks.
 fn refuse(database: Database, error: TdbError) {
     let is_in_time = match database {
         Database::TconGlobal => true,

@@ -1,16 +1,16 @@
-//! The fence: no process of `smbd` outlives the service lease of its node.
+//! The self-fence, which ensures that no process of `smbd` outlives the service lease of its node.
 //!
-//! The sidecar writes into the shared page which instance may serve, and until when. Each process has a
-//! kernel timer that sends SIGKILL at that moment. A thread of this library moves the timer when the lease is
-//! extended.
+//! The sidecar records in the shared page which instance of `smbd` may serve, and when its lease ends. Each
+//! process has a kernel timer that sends SIGKILL at that moment. A thread of this library moves the timer
+//! when the lease is extended.
 //!
 //! | event | what ends the process, and when |
 //! |---|---|
 //! | the lease is not extended: no quorum, or no sidecar | the timer, at the end of the lease |
 //! | the process is stopped, or hangs | the timer, at the end of the lease |
-//! | the fence thread is starved of CPU time | the timer, at its last deadline; [`kills`] reports it |
+//! | the self-fence thread is starved of CPU time | the timer, at its last deadline; [`kills`] reports it |
 //! | the machine is suspended | the timer, on resume: the timer's clock includes the suspension |
-//! | the page names another instance, or none | the fence thread, at its next check |
+//! | the page names another instance, or none | the self-fence thread, at its next check |
 //!
 //! The threads of `smbd` are not involved. So their system calls may take any time, for example on a frozen
 //! file system or while a storage path fails over.
@@ -19,8 +19,8 @@
 //! open can exist, because every tree connect waits for the sidecar. From then on, the timer is always set.
 //! If a bound process loses its page, it keeps the last deadline.
 //!
-//! In observe mode, there is no timer ([`mode`]). The timer of the main process, which serves no client, is
-//! later ([`listener`]).
+//! In observe mode, the timer is not set (see [`mode`]). In the main process, which serves no client, the
+//! timer fires a minute later (see [`listener`]).
 //!
 //! # The thread
 //!
@@ -42,8 +42,8 @@
 //!
 //! In these cases, only the storage or the host can fence the node; `docs/operating/install.md` says how.
 //!
-//! SIGKILL does not reach a process with id 1 in its PID namespace. There, the fence thread calls `_exit` at
-//! its next check. Such a process is the parent `smbd`, which does not serve clients.
+//! SIGKILL does not reach a process with id 1 in its PID namespace. There, the self-fence thread calls
+//! `_exit` at its next check. Such a process is the parent `smbd`, which does not serve clients.
 
 #![expect(unsafe_code, reason = "timers, signals and threads are C interfaces")]
 
@@ -70,7 +70,7 @@ use self::event::{Event, NS_PER_SEC, timespec};
 use self::exclusive::Exclusive;
 use crate::abi::syslog::Problem;
 
-/// How often the fence thread checks the lease as long as there is no page.
+/// How often the self-fence thread checks the lease as long as there is no page.
 const TICK_DEFAULT_NS: u64 = 100_000_000;
 
 /// The accepted range for the check interval that the page specifies. The minimum limits the load, and the
@@ -83,17 +83,18 @@ const FIRST_CONTACT_TIMEOUT_NS: u64 = NS_PER_SEC;
 /// The minimum number of checks during a lease, in case the lease is short compared with the interval.
 const CHECKS_IN_A_LEASE: u64 = 4;
 
-/// The fence thread sleeps until this percentage of a whole lease is left on the timer. The process survives
-/// a pause of that length: 2.1 s with the default timeout.
+/// The self-fence thread sleeps until only this percentage of a full lease is left on the timer. The reserve
+/// is the longest pause that the process is sure to survive: 2.1 s with the default timeout.
 const RESERVE_PERCENT: u64 = 77;
 
-/// The longest such sleep. The thread also has to notice a new sidecar, or another mode.
+/// The upper limit for the sleep that [`RESERVE_PERCENT`] allows. The thread must also notice a restarted
+/// sidecar or a change of mode in time.
 const SLEEP_MAX_NS: u64 = 600_000_000;
 
-/// The niceness of the fence thread, as a fallback if real-time [`priority`] is not permitted.
+/// The niceness of the self-fence thread, as a fallback if real-time [`priority`] is not permitted.
 const NICENESS: c_int = -20;
 
-/// The stack size of the fence thread. It needs a few KiB, plus a signal frame with all CPU registers.
+/// The stack size of the self-fence thread. It needs a few KiB, plus a signal frame with all CPU registers.
 /// On arm64, glibc accepts no smaller size than this.
 const STACK_LEN: usize = 128 * 1024;
 
@@ -111,10 +112,11 @@ static PAGES: Pages = Pages {
 /// The deadline of the timer; 0 if it is not set. Its lock also serialises setting the timer and switching to
 /// a new page.
 static DEADLINE_NS: Exclusive<u64> = Exclusive::new(0);
-/// The timer of this process, if there is one. Its id may be 0, like a null pointer.
+/// The kernel timer of this process. A null pointer does not mean that there is no timer, because 0 is a
+/// valid timer id.
 static TIMER: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
 
-/// Whether the valid page has named this instance.
+/// Whether the current shared page has granted the service lease to this instance.
 static BOUND: AtomicBool = AtomicBool::new(false);
 
 /// Whether this process has had a lease. Unlike [`BOUND`], it stays set if the page is replaced.
@@ -127,15 +129,15 @@ static SERVES_UNBOUND: AtomicBool = AtomicBool::new(false);
 /// Whether this process has both its timer and its thread.
 static ARMED: AtomicBool = AtomicBool::new(false);
 
-/// Wakes the fence thread before its next check.
+/// Wakes the self-fence thread before its next check.
 static WAKE: Event = Event::new();
 
-/// Creates the timer and the fence thread of this process. The thread calls `after_check` after each check.
-/// That callback must neither block nor allocate memory.
+/// Creates the timer and the self-fence thread of this process. The thread calls `after_check` after each
+/// check. That callback must neither block nor allocate memory.
 pub(crate) fn begin(after_check: fn()) {
-    // The first call of `now_ns` reads a file and allocates memory, which the fence thread must not do.
+    // The first call of `now_ns` reads a file and allocates memory, which the self-fence thread must not do.
     now_ns();
-    // SAFETY: no other thread of this process uses it. This process did not belong to an instance before.
+    // SAFETY: this process has only just joined the instance, so no other thread uses the deadline.
     *unsafe { DEADLINE_NS.take_over() } = 0;
     listener::resign();
     changes::begin();
@@ -158,7 +160,8 @@ pub(crate) fn begin(after_check: fn()) {
     }
 }
 
-/// Whether this process can be fenced. A process that cannot be fenced must not serve.
+/// Whether the self-fence works in this process. A process without a working self-fence must not serve
+/// clients.
 pub(crate) fn is_armed() -> bool {
     ARMED.load(Ordering::Relaxed)
 }
@@ -186,7 +189,7 @@ pub(crate) fn is_passive() -> bool {
     }
 }
 
-/// The incarnation that this process belongs to. `None` if the process is passive.
+/// The incarnation that this process belongs to. Returns `None` if the process is passive.
 pub(crate) fn incarnation() -> Option<u64> {
     page().filter(|_| !is_passive()).map(PageReader::incarnation)
 }
@@ -212,7 +215,7 @@ pub(crate) fn become_stranger() {
     }
 }
 
-/// The valid shared page.
+/// The current shared page, if one is mapped and this `smbd` belongs to the node.
 pub(crate) fn page() -> Option<&'static PageReader> {
     PAGES.newest().filter(|_| !mode::is_stranger())
 }
@@ -229,7 +232,9 @@ fn lease() -> Lease {
     let before = mode::current(page);
     let until =
         page.zip(instance::current()).and_then(|(page, process)| page.serving_until(&process.instance));
-    // Read the mode twice: the sidecar binds before it leaves observe mode, and unbinds after it enters it.
+    // Read the mode both before and after the lease, so that a concurrent change of mode is not mistaken for
+    // a lost lease. The sidecar grants the lease before it leaves observe mode, and revokes the lease after
+    // it has entered that mode.
     if [before, mode::current(page)].contains(&Mode::Observe) {
         return Lease::NotNeeded;
     }
@@ -241,7 +246,7 @@ fn needs_lease() -> bool {
 }
 
 /// Maps the page at `path`, unless it is mapped already. Returns whether that page is now the valid page.
-/// Only the fence thread may call this, because its user has permission to read the page.
+/// Only the self-fence thread may call this, because its user has permission to read the page.
 pub(crate) fn follow_page(path: &CStr) -> bool {
     if page().is_some_and(|page| page.is_current(path)) {
         return true;
@@ -261,12 +266,12 @@ pub(crate) fn check() {
         Lease::Until(deadline_ns) if now_ns() >= deadline_ns => end_process(),
         Lease::Until(_) if !is_bound() => drop(follow_lease()),
         Lease::Missing if needs_lease() => end_process(),
-        // If there is a timer, the thread updates it.
+        // There is nothing to do here, because the self-fence thread keeps the timer up to date.
         Lease::Until(_) | Lease::Missing | Lease::NotNeeded => {}
     }
 }
 
-/// Makes the fence thread check the lease at once, and connect if there is no connection.
+/// Makes the self-fence thread check the lease at once, and connect if there is no connection.
 pub(crate) fn wake_thread() {
     WAKE.signal();
 }
@@ -315,9 +320,9 @@ fn follow_lease() -> Option<u64> {
     })
 }
 
-/// The main loop of the fence thread.
+/// The main loop of the self-fence thread.
 extern "C" fn run_thread(after_check: *mut c_void) -> *mut c_void {
-    // SAFETY: `start_thread` passes such a function.
+    // SAFETY: `start_thread` passes a `fn()` as the argument.
     let after_check = unsafe { mem::transmute::<*mut c_void, fn()>(after_check) };
     // SAFETY: `prctl` gets a C string. Both calls affect only this thread. For an unprivileged user,
     // `setpriority` fails and changes nothing.
@@ -425,7 +430,7 @@ impl Pages {
     fn add(&self, page: PageReader) -> bool {
         let count = self.count.load(Ordering::Relaxed);
         let Some(slot) = self.pages.get(count) else { return false };
-        // SAFETY: no thread reads it before `count` includes it, and no other thread writes.
+        // SAFETY: no thread reads the slot before `count` includes it, and there is no other writer.
         unsafe { (*slot.get()).write(page) };
         self.count.store(count + 1, Ordering::Release);
         true

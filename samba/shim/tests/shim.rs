@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use frame::frame::HEADER_LEN;
 use frame::{Database, FilterKey, NodeSlot, Prelude, Record, RecordKey, Reply, Request, TdbError};
-use support::{CTDB_HEADER, FENCE_TICK, Program, Rig, TRACKED, clustered, service, store};
+use support::{CTDB_HEADER, Program, Rig, SELF_FENCE_TICK, TRACKED, clustered, service, store};
 
 /// A lease that is longer than any test.
 const LONG: Duration = Duration::from_secs(60);
@@ -79,7 +79,8 @@ fn a_refused_store_is_not_made_and_tdb_error_says_why() {
     rig.sidecar.proceed(&mut program, &store_durable_open("00000009"));
 }
 
-/// Samba stores locks, leases and share modes in the middle of a request.
+/// Samba stores locks, leases and share modes in the middle of a request, when it is too late to return an
+/// error.
 #[test(Libtdb)]
 fn a_refused_store_of_a_shared_record_ends_the_process() {
     let (rig, mut program) = Rig::bound(LONG);
@@ -110,7 +111,7 @@ fn what_does_not_concern_the_cluster_is_never_asked_about() {
         assert_eq!(program.call(&store(database, FILE_ID, "aa")), "ok");
         assert_eq!(program.call(&format!("delete {database} {FILE_ID}")), "ok");
     }
-    // The first request concerns the first such call.
+    // If any call above had sent a request, that request would arrive here instead.
     let asked = rig.sidecar.request_of(&mut program, &store(TRACKED, "00000003", "aa"));
     assert!(matches!(asked.request, Request::Store { database: TRACKED, .. }));
 }
@@ -195,7 +196,7 @@ fn a_store_whose_needed_records_fit_no_frame_is_made_after_the_sidecar_knows_tha
     assert_eq!(program.answer(), "ok");
 }
 
-/// `smbd` would panic at a refusal.
+/// The store must succeed, because `smbd` panics if it cannot store share modes.
 #[test(Libtdb, Long)]
 fn share_modes_that_fit_no_frame_are_stored_after_the_sidecar_knows_that() {
     let (mut rig, mut program) = Rig::bound(LONG);
@@ -261,7 +262,7 @@ fn a_process_that_was_refused_the_hello_refuses_its_stores() {
     let rig = Rig::start();
     let mut program = rig.program();
     program.begin(&store_durable_open("00000004"));
-    // The fence's thread says hello too, and its refusals are ignored. In the end, the call gets a refusal.
+    // The self-fence thread may say hello several times. Refuse each hello until the call fails.
     let answer = loop {
         if let Some(answer) = program.answer_so_far() {
             break answer;
@@ -309,7 +310,8 @@ fn a_process_that_is_not_bound_gives_up_after_a_while_and_then_at_once() {
     rig.sidecar.proceed(&mut program, &store_durable_open("00000002"));
 }
 
-/// A client that reconnects at once must not be faster than the end of its old process's connection.
+/// Even if a client reconnects at once, the sidecar must already know that the client's old process has
+/// ended.
 #[test(Libtdb)]
 fn the_sidecar_hears_of_the_end_of_a_process_before_its_client() {
     let mut rig = Rig::start();
@@ -416,12 +418,12 @@ fn an_idle_process_is_ended_by_the_answer_to_its_hello() {
 }
 
 #[test(Libtdb)]
-fn a_process_that_is_not_bound_is_not_fenced() {
+fn the_self_fence_spares_a_process_that_is_not_bound() {
     let rig = Rig::start();
     let mut program = rig.program();
     rig.sidecar.welcome();
     rig.sidecar.page.lease().bind(&service([0xEE; 16]), 1);
-    wait::blocking_let_pass("several ticks of the fence", 5 * FENCE_TICK);
+    wait::blocking_let_pass("several ticks of the self-fence", 5 * SELF_FENCE_TICK);
     assert_eq!(program.call("pid"), program.pid().to_string());
 }
 
@@ -481,7 +483,7 @@ fn ids_of_other_nodes_and_ids_in_use_look_taken() {
 }
 
 #[test(Libtdb)]
-fn needed_records_are_the_real_ones() {
+fn the_sidecar_never_gets_the_fake_record_of_an_id_in_use() {
     let (mut rig, mut program) = Rig::bound(LONG);
     rig.sidecar.page.set_allocator(NodeSlot::new(3).expect("slot"), b"in use");
     let asked = rig.sidecar.request_of(&mut program, &store(TRACKED, "00000002", "bb"));
@@ -493,7 +495,7 @@ fn needed_records_are_the_real_ones() {
 }
 
 #[test(Libtdb)]
-fn what_ctdb_puts_before_a_value_is_not_sent() {
+fn the_ctdb_header_of_a_stored_value_is_not_sent() {
     let (mut rig, mut program) = Rig::bound_clustered(LONG);
     let leases = clustered(Database::Leases);
     let key = "11".repeat(32);
@@ -514,7 +516,7 @@ fn what_ctdb_puts_before_a_value_is_not_sent() {
 }
 
 #[test(Libtdb)]
-fn a_value_of_nothing_but_what_ctdb_puts_there_is_a_delete() {
+fn a_store_of_only_the_ctdb_header_is_a_delete() {
     let (mut rig, mut program) = Rig::bound_clustered(LONG);
     let open = clustered(OPEN);
     rig.sidecar.page.insert(FilterKey::Open(5));
@@ -526,7 +528,7 @@ fn a_value_of_nothing_but_what_ctdb_puts_there_is_a_delete() {
 }
 
 #[test(Libtdb)]
-fn the_length_of_an_open_counts_without_what_ctdb_puts_before_it() {
+fn the_length_of_an_open_excludes_the_ctdb_header() {
     let (rig, mut program) = Rig::bound_clustered(LONG);
     let store = |length| format!("store {} 00000006 {CTDB_HEADER}{}", clustered(OPEN), "cc".repeat(length));
     assert_eq!(program.call(&store(support::DURABLE_LEN as usize - 1)), "ok");
@@ -534,7 +536,7 @@ fn the_length_of_an_open_counts_without_what_ctdb_puts_before_it() {
 }
 
 #[test(Libtdb)]
-fn needed_records_come_without_what_ctdb_puts_before_them() {
+fn needed_records_are_sent_without_the_ctdb_header() {
     let (rig, mut program) = Rig::bound_clustered(LONG);
     let open = clustered(OPEN);
     assert_eq!(program.call(&format!("store {open} 00000001 {CTDB_HEADER}dd")), "ok");
@@ -560,7 +562,7 @@ fn the_record_of_an_open_that_others_may_have_is_locked_only_after_proceed() {
     rig.sidecar.page.insert(FilterKey::RemoteOpen(7));
     let mut observer = Program::start_unprotected();
     assert_eq!(observer.call(&format!("open {}", rig.path().join(&open).display())), "ok");
-    // It asks each time, because the answer may change during the wait for the lock.
+    // The process asks each time, because the answer may change during the wait for the lock.
     for _ in 0..2 {
         let asked = rig.sidecar.request_of(&mut program, &lock);
         assert_eq!(asked.request, Request::Look { database: OPEN, key: vec![0, 0, 0, 7] });
@@ -572,7 +574,8 @@ fn the_record_of_an_open_that_others_may_have_is_locked_only_after_proceed() {
     assert_eq!((program.call(&lock), program.call(&unlock)), ("ok".into(), "ok".into()), "its own");
 }
 
-/// Samba stores the record before its access checks.
+/// Samba stores this record before its access checks, and the sidecar must not hear of clients that Samba
+/// refuses.
 #[test(Libtdb)]
 fn the_record_of_a_tree_connect_is_changed_without_a_request() {
     let (_rig, mut program) = Rig::bound_clustered(LONG);
@@ -584,7 +587,7 @@ fn the_record_of_a_tree_connect_is_changed_without_a_request() {
 }
 
 #[test(Libtdb)]
-fn a_refused_look_takes_no_lock_and_a_fenced_one_ends_the_process() {
+fn a_refused_read_takes_no_lock_and_an_order_to_exit_ends_the_process() {
     let (mut rig, mut program) = Rig::bound_clustered(LONG);
     let lock = format!("lock {} 00000007", clustered(OPEN));
     rig.sidecar.page.set_ask_before_all_reads(true);

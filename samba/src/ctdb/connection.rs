@@ -123,8 +123,8 @@ impl Connection {
     }
 
     /// The generation of a node: the id of the last recovery in which it participated. All participants have
-    /// the same generation. `None` if the node has not participated in a recovery since it was started,
-    /// banned or stopped.
+    /// the same generation. Returns `None` if the node has not participated in a recovery since it was
+    /// started, banned or stopped.
     ///
     /// # Errors
     ///
@@ -155,8 +155,8 @@ impl Connection {
         self.query("ban this node", Opcode::SetBanState, &data).map(drop)
     }
 
-    /// The `cluster lock` of ctdb.conf(5), formerly `recovery lock`, which prevents a split brain. `None` if
-    /// no lock is configured.
+    /// The `cluster lock` of ctdb.conf(5), formerly `recovery lock`, which prevents a split brain. Returns
+    /// `None` if no lock is configured.
     ///
     /// # Errors
     ///
@@ -177,7 +177,7 @@ impl Connection {
         self.attach_as(Opcode::AttachDatabase, name)
     }
 
-    /// The same for a persistent database.
+    /// Like [`Self::attach`], for a persistent database.
     ///
     /// # Errors
     ///
@@ -223,7 +223,7 @@ impl Connection {
         let mut ids: Vec<[u8; 4]> = Vec::new();
         for _ in 0..fields.u32("count")? {
             ids.push(fields.take("id")?);
-            // One byte, padded to four.
+            // The flags take one byte, which is padded to four.
             fields.u32("flags")?;
         }
         let name_of = |id| Request::Control { opcode: Opcode::GetDatabaseName, node: None, data: id };

@@ -73,7 +73,7 @@ pub(super) enum Opcode {
     ScheduleForDeletion = 128,
     GetOpenFlags = 149,
     CheckPidAndServiceId = 151,
-    /// Only `clusterd` has it.
+    /// Only `clusterd` supports this control.
     ChangeKey = 0x4846_0001,
 }
 
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_packets() {
+    fn encoded_requests_are_parsed_as_whole_packets() {
         let order = Request::Control { opcode: Opcode::ScheduleForDeletion, node: None, data: b"" };
         let bytes = encoded(&[CONTROL, CALL, order]);
         let mut rest = &bytes[..];

@@ -162,7 +162,8 @@ pub fn has_contradicting_lock(
     })
 }
 
-/// What a lock says about its holder: the process, and the open only if that is disconnected.
+/// Identifies the holder of a lock as precisely as the share modes allow: by its process, or by the open's id
+/// if the open is disconnected.
 fn holder(process: ServerId, open: u64) -> (ServerId, Option<u64>) {
     (process, (process == ServerId::DISCONNECTED).then_some(open))
 }
@@ -184,7 +185,8 @@ fn holders_under_lease_of(
 /// Byte ranges with an overlap test in logarithmic time. One user can put tens of thousands of locks on a
 /// file, and the clients of all users wait while its orphans are placed.
 struct Ranges {
-    /// The offsets in ascending order, each with the largest end of the ranges up to there.
+    /// The start of each range in ascending order, paired with the highest end among that range and all
+    /// earlier ranges.
     sorted: Vec<(u128, u128)>,
 }
 

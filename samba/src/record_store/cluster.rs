@@ -25,8 +25,13 @@ use crate::tdb::{LibtdbError, OpenFlags, RawRecord, Tdb, TdbFile};
 pub struct ClusterStore {
     connection: Connection,
     /// The id of each database, and this node's copy.
-    databases: [(DatabaseId, TdbFile); 4],
+    databases: [LocalCopy; 4],
     lock_timeout: Duration,
+}
+
+struct LocalCopy {
+    id: DatabaseId,
+    file: TdbFile,
 }
 
 impl ClusterStore {
@@ -47,7 +52,8 @@ impl ClusterStore {
             let flags = connection.open_flags(id)?;
             let flags = OpenFlags::of_ctdbd(flags)
                 .ok_or_else(|| CtdbError::NotVolatile { name: name.to_owned(), flags })?;
-            Ok::<_, StoreError>((id, TdbFile::open_with(libtdb, &connection.database_path(id)?, flags)?))
+            let file = TdbFile::open_with(libtdb, &connection.database_path(id)?, flags)?;
+            Ok::<_, StoreError>(LocalCopy { id, file })
         })?;
         Ok(Self { connection, databases, lock_timeout })
     }
@@ -57,14 +63,14 @@ impl ClusterStore {
     }
 
     fn id(&self, table: Table) -> DatabaseId {
-        self.databases[table as usize].0
+        self.databases[table as usize].id
     }
 
     fn file(&mut self, table: Table) -> &mut TdbFile {
-        &mut self.databases[table as usize].1
+        &mut self.databases[table as usize].file
     }
 
-    /// The values in this node's file whose headers are wanted.
+    /// Returns the records in this node's file whose headers satisfy `is_wanted`, without the headers.
     fn values(
         &mut self,
         table: Table,
@@ -77,7 +83,8 @@ impl ClusterStore {
         Ok(values.collect())
     }
 
-    /// The record's value. `None` if this node is not its master, `Some(None)` if the record is empty.
+    /// The record's value. Returns `None` if this node is not its master, `Some(None)` if the record is
+    /// empty.
     fn fetch_here(&mut self, table: Table, key: &[u8]) -> Result<Option<Option<Vec<u8>>>, LibtdbError> {
         let stored = self.file(table).fetch(key)?;
         let here = self.connection.pnn();
@@ -85,7 +92,8 @@ impl ClusterStore {
         Ok(split.filter(|(header, _)| header.master() == here).map(|(_, value)| value.map(<[u8]>::to_vec)))
     }
 
-    /// Returns false, and changes nothing, if the record has to be migrated first.
+    /// Edits a record of which this node is the master. Returns false, and changes nothing, if the record has
+    /// to be migrated first.
     fn edit_here(
         &mut self,
         table: Table,
@@ -94,7 +102,7 @@ impl ClusterStore {
         decide: &mut Decide<'_>,
     ) -> Result<bool, StoreError> {
         let connection = &mut self.connection;
-        let (id, file) = &mut self.databases[table as usize];
+        let LocalCopy { id, file } = &mut self.databases[table as usize];
         let mut record = match file.lock_chain(key, deadline.saturating_duration_since(Instant::now())) {
             // The lock may have timed out because of a recovery, which locks all records at once.
             Err(LibtdbError::ChainLockTimeout { .. }) if connection.is_recovering()? => {
@@ -127,7 +135,7 @@ impl ClusterStore {
 }
 
 impl RecordStore for ClusterStore {
-    /// If another node has the record, it or a copy comes here.
+    /// If another node has the record, this brings the record or a read-only copy of it to this node.
     fn fetch(&mut self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
         let id = self.id(table);
         let deadline = self.deadline();
@@ -161,7 +169,8 @@ impl RecordStore for ClusterStore {
         Ok(())
     }
 
-    /// The records whose master is this node, and its read-only copies, which may have no master.
+    /// Returns the records whose master is this node. Read-only copies are included, because they are current
+    /// and may have no master.
     fn records(&mut self, table: Table) -> Result<Vec<RawRecord>, StoreError> {
         let here = self.connection.pnn();
         self.values(table, |header| header.master() == here || header.flags().has(CtdbFlags::IS_READABLE))

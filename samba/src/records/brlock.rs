@@ -23,7 +23,7 @@ pub struct BrlockEntry {
     pub exclusive: bool,
     /// Whether the lock follows the rules of POSIX instead of those of Windows.
     pub posix: bool,
-    /// Whether the lock belongs to a persistent handle. Since 4.25.
+    /// Whether the lock belongs to a persistent handle (since Samba 4.25).
     pub persistent: bool,
 }
 

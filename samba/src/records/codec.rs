@@ -143,7 +143,7 @@ pub(super) fn tcon_global(ndr: &mut Ndr<'_>, tcon: &mut TconGlobal) -> Result {
 }
 
 pub(super) fn lease(ndr: &mut Ndr<'_>, lease: &mut LeaseRecord) -> Result {
-    /// A file id and three pointers.
+    /// The length of one entry in `files`: a file id and three pointers.
     const LEASE_FILE_LEN: usize = 36;
 
     ndr.u32("current_state", &mut lease.current_state.0)?;
@@ -304,7 +304,8 @@ pub(super) fn brlock(ndr: &mut Ndr<'_>, locks: &mut Vec<BrlockEntry>) -> Result 
     ndr.items("lock_struct", locks, lock_len, lock_struct)
 }
 
-/// The arrays are the compiler's padding, which need not be zero.
+/// Describes one `struct lock_struct`. The calls of `array` skip the compiler's padding, which need not be
+/// zero.
 fn lock_struct(ndr: &mut Ndr<'_>, lock: &mut BrlockEntry) -> Result {
     ndr.hyper("context.smblctx", &mut lock.smblctx)?;
     ndr.u32("context.tid", &mut lock.tid)?;

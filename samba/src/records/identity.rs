@@ -83,7 +83,7 @@ pub struct SecurityId {
     pub revision: u8,
     /// The identifier authority, big endian.
     pub authority: [u8; 6],
-    /// At most [`SecurityId::SUB_AUTHORITIES_MAX`].
+    /// The sub-authorities, of which there are at most [`SecurityId::SUB_AUTHORITIES_MAX`].
     pub sub_authorities: Vec<u32>,
 }
 

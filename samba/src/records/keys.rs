@@ -15,7 +15,8 @@ pub enum SharedRecord {
 }
 
 impl SharedRecord {
-    /// The shared record with this key. `None` if the key is malformed or the database has no shared records.
+    /// The shared record with this key. Returns `None` if the key is malformed or the database has no shared
+    /// records.
     #[must_use]
     pub fn of_key(database: Database, key: &[u8]) -> Option<Self> {
         match database {
@@ -34,8 +35,8 @@ pub fn open_global_key(id: DurableFileId) -> [u8; 4] {
     key
 }
 
-/// The open whose record has this key in `smbXsrv_open_global.tdb`. `None` for a record of the replay cache,
-/// which newer versions of Samba keep in the same database.
+/// The open whose record has this key in `smbXsrv_open_global.tdb`. Returns `None` for a record of the replay
+/// cache, which newer versions of Samba keep in the same database.
 #[must_use]
 pub fn open_of_key(key: &[u8]) -> Option<DurableFileId> {
     let id = u32::from_be_bytes(key.try_into().ok()?);

@@ -118,7 +118,7 @@ mod tests {
             (lease(READ_HANDLE), ALL, lease(READ_HANDLE)),
             // The loss of read caching alone is not acknowledged.
             (lease(READ), none, LeaseRecord { epoch: LeaseEpoch(0), ..lease(none) }),
-            // A break in progress goes further, and the client is told later.
+            // If a break is already in progress, its target is lowered. The client is told later.
             (breaking(ALL, READ_HANDLE, READ_HANDLE), none, breaking(ALL, READ_HANDLE, none)),
             (breaking(ALL, READ_HANDLE, none), READ_HANDLE, breaking(ALL, READ_HANDLE, none)),
         ];

@@ -61,13 +61,13 @@ pub struct ShareModeData {
     pub base_name: Option<String>,
     /// The stream name, if the open is of a named stream.
     pub stream_name: Option<String>,
-    /// How many of the opens are persistent handles. Since 4.25.
+    /// How many of the opens are persistent handles (since Samba 4.25).
     pub num_persistent: u32,
     /// The marks for deletion.
     pub delete_tokens: DeleteTokens,
-    /// The file's last write time at the moment of its first open. Before 4.23.
+    /// The file's last write time at the moment of its first open (only before Samba 4.23).
     pub old_write_time: NtTime,
-    /// The last write time that a client has set. Before 4.23.
+    /// The last write time that a client has set (only before Samba 4.23).
     pub changed_write_time: NtTime,
     /// The file.
     pub file: FileKey,
@@ -134,9 +134,10 @@ pub struct DeleteTokens {
 pub struct DeleteMark {
     /// The hash of the name to delete; compare with [`ShareModeEntry::name_hash`].
     pub name_hash: u32,
-    /// The parent directory's lease key, as the client sent it for the open that set the mark. Since 4.22.
+    /// The parent directory's lease key, as the client sent it for the open that set the mark (since Samba
+    /// 4.22).
     pub parent_lease_key: LeaseKey,
-    /// The open that set the mark. Since 4.25.
+    /// The open that set the mark (since Samba 4.25).
     pub open_persistent_id: DurableFileId,
     /// Whether a Windows security token follows.
     pub has_nt_token: bool,
@@ -155,7 +156,7 @@ pub struct ShareModeEntry {
     pub op_type: u16,
     /// The client if the open has a lease, otherwise zero.
     pub client_guid: ClientGuid,
-    /// The CreateGuid of a persistent handle, otherwise zero. Since 4.25.
+    /// The CreateGuid of a persistent handle, otherwise zero (since Samba 4.25).
     pub create_guid: CreateGuid,
     /// The lease key if the open has a lease, otherwise zero.
     pub lease_key: LeaseKey,
@@ -163,7 +164,7 @@ pub struct ShareModeEntry {
     pub access_mask: AccessMask,
     /// The access that other opens may have.
     pub share_access: ShareAccess,
-    /// Options of the CREATE that only smbd's own emulations need. Before 4.23.
+    /// Options of the CREATE that only smbd's own emulations need (only before Samba 4.23).
     pub private_options: u32,
     /// When the open was made. This time links the entry to the open's record in `smbXsrv_open_global.tdb`.
     pub time: UnixMicros,
@@ -233,7 +234,7 @@ fn place_of(server_id: ServerId, share_file_id: u64) -> impl Ord {
 }
 
 impl LockingRecord {
-    /// The entries of the opens that have a lease.
+    /// The entries of the opens that have this lease.
     pub fn entries_of_lease(&self, lease: statedb::LeaseId) -> impl Iterator<Item = &ShareModeEntry> {
         self.entries().iter().filter(move |entry| entry.lease() == Some((lease.client_guid, lease.key)))
     }

@@ -69,7 +69,7 @@ enum Direction<'a> {
 /// A part of the value that is marshalled separately: alignment and referent ids count from its start.
 struct Blob {
     start: usize,
-    /// Only for decoding.
+    /// The offset at which the blob ends. Only decoding uses it.
     end: usize,
     next_referent: u32,
 }
@@ -158,13 +158,13 @@ impl<'a> Ndr<'a> {
         Ok(self.bytes(field, N, &own)?.try_into().expect("it has this length"))
     }
 
-    /// All further bytes of the blob.
+    /// Decodes or encodes all remaining bytes of the blob.
     pub(super) fn rest(&mut self, field: Field, value: &mut Vec<u8>) -> Result {
         *value = self.bytes(field, self.remaining(), value)?.to_vec();
         Ok(())
     }
 
-    /// Zeros up to the next multiple of `alignment`, which is at most 8.
+    /// Decodes or encodes the zero padding up to the next multiple of `alignment`, which is at most 8.
     pub(super) fn align(&mut self, field: Field, alignment: usize) -> Result {
         let position = self.position;
         let offset = self.position - self.blob.start;

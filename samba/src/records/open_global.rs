@@ -13,9 +13,9 @@ pub struct OpenGlobal {
     pub seqnum: u32,
     /// The process that has the open.
     pub server_id: ServerId,
-    /// The session of the open; zero while it is disconnected. Since 4.23.
+    /// The session of the open; zero while it is disconnected (since Samba 4.23).
     pub session_global_id: u64,
-    /// The tree connect of the open; zero while it is disconnected. Since 4.23.
+    /// The tree connect of the open; zero while it is disconnected (since Samba 4.23).
     pub tcon_global_id: u32,
     /// The record's own key.
     pub open_global_id: u32,
@@ -23,9 +23,9 @@ pub struct OpenGlobal {
     pub open_persistent_id: DurableFileId,
     /// The volatile half of the FileId.
     pub open_volatile_id: u64,
-    /// The file; zero if the CREATE has created it. Since 4.25.
+    /// The file; zero if the CREATE has created it (since Samba 4.25).
     pub file: FileKey,
-    /// A hash of the file's name; zero if the CREATE has created the file. Since 4.25.
+    /// A hash of the file's name; zero if the CREATE has created the file (since Samba 4.25).
     pub name_hash: u32,
     /// The user that made the open.
     pub open_owner: SecurityId,
@@ -37,9 +37,9 @@ pub struct OpenGlobal {
     pub client_guid: ClientGuid,
     /// The AppInstanceId; zero if the client sent none.
     pub app_instance_id: [u8; 16],
-    /// The AppInstanceVersion; zero if the client sent none. Since 4.25.
+    /// The AppInstanceVersion; zero if the client sent none (since Samba 4.25).
     pub app_instance_version: AppInstanceVersion,
-    /// The CreateAction of the response (MS-SMB2 2.2.14). Since 4.23.
+    /// The CreateAction of the response (MS-SMB2 2.2.14) (since Samba 4.23).
     pub create_action: u32,
     /// When the client was disconnected; zero while it is connected.
     pub disconnect_time: NtTime,
@@ -47,7 +47,7 @@ pub struct OpenGlobal {
     pub durable_timeout: Millis,
     /// Whether the client was granted a durable handle.
     pub durable: bool,
-    /// Whether it is a persistent handle. Since 4.25.
+    /// Whether it is a persistent handle (since Samba 4.25).
     pub persistent: bool,
     /// The cookie that the VFS needs for a reclaim. Every durable open has one.
     pub backend_cookie: Option<DurableCookie>,
@@ -118,15 +118,15 @@ pub struct DurableCookie {
     pub initial_allocation_size: u64,
     /// FilePositionInformation at the time of the store.
     pub position: u64,
-    /// Whether a write has started the delayed update of the last write time. Before 4.23.
+    /// Whether a write has started the delayed update of the last write time (only before Samba 4.23).
     pub update_write_time_triggered: bool,
-    /// Whether the last write time is to be set at the CLOSE. Before 4.23.
+    /// Whether the last write time is to be set at the CLOSE (only before Samba 4.23).
     pub update_write_time_on_close: bool,
     /// Whether the client has set the last write time itself.
     pub write_time_forced: bool,
-    /// The last write time to set at the CLOSE. Before 4.23.
+    /// The last write time to set at the CLOSE (only before Samba 4.23).
     pub close_write_time: NtTime,
-    /// Whether the open was made with FILE_DELETE_ON_CLOSE. Since 4.25.
+    /// Whether the open was made with FILE_DELETE_ON_CLOSE (since Samba 4.25).
     pub initial_delete_on_close: bool,
     /// The file's metadata. Without the shim, smbd refuses a reclaim if the file no longer matches them.
     pub stat: CookieStat,

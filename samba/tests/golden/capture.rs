@@ -334,8 +334,8 @@ fn count_of_stores_is_no_change_of_an_open() {
     }
 }
 
-/// The three records of an open, in the order in which smbd stores them at the disconnection and again at the
-/// reclaim. No step loses the open.
+/// Applies the open's records in the order in which smbd stores them at a disconnect, and then at a reclaim.
+/// The image must keep track of the open at every step.
 #[test]
 fn image_follows_a_clean_loss_and_a_reclaim() {
     for layout in Layout::ALL {

@@ -190,8 +190,8 @@ fn nothing_contradicts_an_orphan_that_is_in_the_record() {
     }
 }
 
-/// A mark for another name is that of an earlier file with the same inode. That file was deleted, and CTDB
-/// has found no newer record.
+/// A mark for another name belongs to a deleted file that had the same inode. A CTDB recovery can bring such
+/// a record back.
 #[test]
 fn only_a_mark_for_deletion_of_its_own_name_contradicts() {
     for layout in Layout::ALL {
@@ -206,7 +206,7 @@ fn only_a_mark_for_deletion_of_its_own_name_contradicts() {
     }
 }
 
-/// The two durable opens of one lease, each placed beside the other.
+/// Two durable opens share a lease. Each is checked against a record in which the other has been placed.
 #[test]
 fn orphans_that_existed_together_do_not_contradict_each_other() {
     for situation in situations("two_opens_one_lease") {

@@ -306,7 +306,7 @@ fn remains_of_a_dead_process_are_replaced() {
         let open = stored(place_open_global(Some(&local), &image, NtTime(1), dead).unwrap());
         assert_eq!(open.server_id, ServerId::DISCONNECTED);
 
-        // The same if smbd has deleted the open's own record in the meantime.
+        // The traces are the same if smbd has deleted the open's own record in the meantime.
         let traces = Traces::of_orphan(&image, None, dead);
         assert_eq!(traces, Traces::of_orphan(&image, Some(&local), dead));
         assert_eq!(traces, Traces::of_record(image.durable_file_id(), Some(&local)));
@@ -334,7 +334,7 @@ fn an_older_copy_of_the_share_modes_gets_the_write_time_that_the_client_has_set(
     let mut image = situation.image();
     let mut older = LockingRecord::decode(layout, &[]).unwrap();
     assert_eq!(place_entry(&mut older, &image, none(&image)), Ok(true));
-    // It may also have an entry that looks connected, of a deleted file with the same inode.
+    // The older copy may also have an entry that looks connected, of a deleted file with the same inode.
     let mut stale = image.entry().clone();
     stale.share_file_id += 1;
     share_modes_of(&mut older).entries.push(stale);

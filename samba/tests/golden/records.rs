@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use samba::records::{BrlockEntry, LeaseRecord, LockingRecord, OpenGlobal, Problem, TconGlobal};
 use samba::{Layout, RecordError};
 
-use crate::situation::{Situation, is_known};
+use crate::situation::{Situation, StoredRecord, is_known};
 
 /// Decodes a value and encodes it again.
 fn round_trip(layout: Layout, database: Database, value: &[u8]) -> Result<Vec<u8>, RecordError> {
@@ -20,7 +20,7 @@ fn round_trip(layout: Layout, database: Database, value: &[u8]) -> Result<Vec<u8
 
 fn for_each_record(mut check: impl FnMut(&str, Layout, Database, &[u8])) {
     for situation in Layout::ALL.into_iter().flat_map(Situation::all) {
-        for (database, key, value) in &situation.records {
+        for StoredRecord { database, key, value } in &situation.records {
             if is_known(*database, key) {
                 let name = format!("{}, {}, {database}", situation.layout, situation.name);
                 check(&name, situation.layout, *database, value);
@@ -96,7 +96,7 @@ proptest! {
         bytes in prop::collection::vec(any::<u8>(), 1..64),
     ) {
         let situation = Situation::load(layout, "two_opens_one_lease");
-        let (database, _, value) = record.get(&situation.records);
+        let StoredRecord { database, value, .. } = record.get(&situation.records);
         let at = at.index(value.len());
         let mut damaged = value.clone();
         let end = value.len().min(at + bytes.len());
@@ -122,7 +122,7 @@ fn error_says_what_is_wrong_and_where() {
     for layout in Layout::ALL {
         let situation = Situation::load(layout, "rwh_v2_locks");
         let mut value = situation.value(Database::OpenGlobal).to_vec();
-        // Padding and the length of the cookie follow it.
+        // The flag `durable` is 8 bytes before the cookie, followed by padding and the cookie's length.
         let durable = value.windows(11).position(|window| window == b"VFS_DEFAULT").unwrap() - 8;
         value[durable] = 7;
         let error = OpenGlobal::decode(layout, &value).unwrap_err().to_string();

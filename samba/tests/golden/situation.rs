@@ -44,7 +44,7 @@ pub(crate) fn situations(name: &str) -> Vec<Situation> {
     Layout::ALL.map(|layout| Situation::load(layout, name)).into()
 }
 
-/// The image of its only durable open, in each layout.
+/// The image of the only durable open in the named situation, in each layout.
 pub(crate) fn images(name: &str) -> Vec<OpenImage> {
     situations(name).iter().map(Situation::image).collect()
 }
@@ -66,7 +66,13 @@ pub(crate) fn share_modes_of(record: &mut LockingRecord) -> &mut ShareModes {
 pub(crate) struct Situation {
     pub(crate) layout: Layout,
     pub(crate) name: String,
-    pub(crate) records: Vec<(Database, Vec<u8>, Vec<u8>)>,
+    pub(crate) records: Vec<StoredRecord>,
+}
+
+pub(crate) struct StoredRecord {
+    pub(crate) database: Database,
+    pub(crate) key: Vec<u8>,
+    pub(crate) value: Vec<u8>,
 }
 
 impl Situation {
@@ -77,7 +83,7 @@ impl Situation {
             let mut words = line.split(' ');
             let mut word = || words.next().expect("database, key and value");
             let database = Database::from_file_name(word().as_bytes()).expect("a database of ours");
-            (database, unhex(word()), unhex(word()))
+            StoredRecord { database, key: unhex(word()), value: unhex(word()) }
         });
         Self { layout, name: name.to_owned(), records: records.collect() }
     }
@@ -96,8 +102,11 @@ impl Situation {
     /// The values of a database's records, without the replay cache that newer versions keep beside the
     /// opens.
     pub(crate) fn values(&self, database: Database) -> impl Iterator<Item = &[u8]> {
-        let records = self.records.iter().filter(move |(of, key, _)| *of == database && is_known(*of, key));
-        records.map(|(_, _, value)| value.as_slice())
+        let records = self
+            .records
+            .iter()
+            .filter(move |record| record.database == database && is_known(database, &record.key));
+        records.map(|record| record.value.as_slice())
     }
 
     pub(crate) fn value(&self, database: Database) -> &[u8] {
@@ -127,9 +136,9 @@ impl Situation {
     pub(crate) fn answers(&self, keys: &[RecordKey]) -> BTreeMap<RecordKey, Option<Vec<u8>>> {
         let find = |key: &RecordKey| {
             let mut records = self.records.iter();
-            records.find(|(database, of, _)| *database == key.database && *of == key.key)
+            records.find(|record| record.database == key.database && record.key == key.key)
         };
-        keys.iter().map(|key| (key.clone(), find(key).map(|(_, _, value)| value.clone()))).collect()
+        keys.iter().map(|key| (key.clone(), find(key).map(|record| record.value.clone()))).collect()
     }
 
     /// The image of a durable open, asking for records as the sidecar does.

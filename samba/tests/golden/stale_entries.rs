@@ -1,4 +1,4 @@
-//! A recovery of CTDB has brought back older records: which of their entries count, and how the others are
+//! Tests which entries count as stale after a CTDB recovery has brought back older records, and how they are
 //! removed.
 
 use std::collections::BTreeSet;

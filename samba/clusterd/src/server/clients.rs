@@ -20,14 +20,14 @@ use crate::protocol::Input;
 use crate::records::{Hold, RecordKey, Records, Waiter};
 use crate::{refusal, tool};
 
-/// How long a connection waits for this process to join.
+/// How long a new connection waits for this `clusterd` to join the cluster.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long a process waits without any reply. Samba has no timeout, and would hang for ever without a
-/// quorum. This is longer than an expulsion takes with its storage fence.
+/// How long a process may wait for a reply before it is disconnected. Samba itself has no timeout, and would
+/// hang for ever without a quorum. The limit is longer than it takes to expel a member and to fence its node.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// The bytes of messages that a process may leave unread.
+/// How many bytes of messages a process may leave unread before it is killed.
 const QUEUED_MAX: usize = 64 << 20;
 
 /// One connection of a process.
@@ -35,11 +35,12 @@ pub(super) struct Client {
     connection: Connection,
     pid: u32,
     srvids: BTreeSet<u64>,
-    /// Whether it is `ctdb`, which may only read, but may do so before this process has joined.
+    /// Whether the process is the `ctdb` tool. The tool may only read, but need not wait until this
+    /// `clusterd` has joined.
     is_command: bool,
-    /// The records that stay here for it, until its next packet.
+    /// The records that are held on this node for the process. Its next packet releases them.
     held: Vec<RecordKey>,
-    /// The byte-range locks that it has last asked for, to change them.
+    /// The record of byte-range locks that the process last requested for writing.
     locks: Option<RecordKey>,
     unanswered: usize,
     waited: Duration,
@@ -56,12 +57,15 @@ impl Client {
         let [locking, brlock] =
             [Database::Locking, Database::Brlock].map(|database| database_id(database.file_name()));
         if waiter.call != Call::Migrate {
-            // Each READ and WRITE reads the locks. Those of persistent handles need an owner to restore them.
+            // Samba reads the byte-range locks at each READ and WRITE, so the nodes share readable copies of
+            // them. That is not possible with persistent handles, because only an owner can restore a record
+            // from its backup.
             let has_backups = databases.attached.contains_key(&database_id("brlock_persistent.tdb"));
             let input = if key.0 == brlock && !has_backups { Input::Read } else { Input::Want };
             return Ok(records.input(key, input, Some(waiter))?);
         }
-        // A record that is new here is rarely wanted elsewhere. If it is, the next call holds it.
+        // A record that is new on this node gets no hold, because other nodes rarely want it. If another node
+        // does take it away, the repeated call gets a hold.
         let is_new = !records.has(&key);
         let locks = (brlock, key.1.clone());
         waiter.hold = (!is_new).then_some(Hold::UntilChanged);
@@ -70,10 +74,12 @@ impl Client {
         if key == locks {
             self.locks = Some(locks);
         } else if key.0 == locking && records.is_attached(brlock) && needs_locks {
-            // A first open and a LOCK need the locks next, so both pulls share one round trip. A LOCK
-            // changes the share modes twice, and another node could only wait in between.
+            // After the share modes, a first open or a LOCK needs the byte-range locks, so prefetch them in
+            // the same round trip. A LOCK changes the share modes twice, and no other node could use them in
+            // between, so hold them until they are released.
             waiter.hold = waiter.hold.and(Some(Hold::UntilReleased));
-            // No hold on the locks: two nodes could each hold one of the records, and wait for the other.
+            // Do not hold the byte-range locks. Two nodes could otherwise each hold one of the two records
+            // and wait for the other.
             records.input(locks, Input::Want, Some(Waiter { request: None, hold: None, ..waiter }))?;
         }
         Ok(records.input(key, Input::Want, Some(waiter))?)
@@ -86,7 +92,7 @@ pub(super) struct Clients {
     pub(super) connected: HashMap<u64, Client>,
     /// Pairs of a srvid and a client that has registered it.
     registered: BTreeSet<(u64, u64)>,
-    /// The connections that wait for this process to join, and since when.
+    /// The connections that wait for this `clusterd` to join the cluster.
     pub(super) early: VecDeque<EarlyClient>,
 }
 
@@ -131,7 +137,7 @@ impl Clients {
         client.srvids.into_iter().for_each(|srvid| _ = self.registered.remove(&(srvid, id)));
     }
 
-    /// Closes a connection, which ends a process of Samba.
+    /// Closes a connection. A Samba process exits when its connection closes.
     pub(super) fn disconnect(&mut self, records: &mut Records, id: u64, reason: &str) {
         if let Some(client) = self.connected.get(&id) {
             error!(pid = client.pid, "disconnecting a process of Samba: {reason}");
@@ -139,7 +145,7 @@ impl Clients {
         self.remove(records, id);
     }
 
-    /// Refuses the connections that have waited this long for this process to join.
+    /// Refuses the connections that have waited this long for this `clusterd` to join.
     pub(super) fn refuse_early(&mut self, waited: Duration, reason: &str) {
         while let Some(EarlyClient { stream, .. }) =
             self.early.pop_front_if(|early| early.connected_at.elapsed() >= waited)
@@ -174,7 +180,7 @@ impl Clients {
         client.connection.send(packet);
     }
 
-    /// Sends the records of a traverse, each a key and a stored value, and then the empty one that ends it.
+    /// Sends the records of a traverse, followed by the empty record that marks the end.
     pub(super) fn send_traverse(&mut self, to: Traversal, records: impl Iterator<Item = RawRecord>) {
         let Some(Client { connection, .. }) = self.connected.get(&to.client) else { return };
         let message = |key: &[u8], stored: &[u8]| {
@@ -195,7 +201,8 @@ impl Clients {
             if connection.queued() < QUEUED_MAX {
                 connection.send(packet::message(source, srvid, data));
             } else {
-                // It must not go on without a lease break, nor count as dead while it lives.
+                // The message cannot be dropped, because it may be a lease break. Only disconnecting the
+                // process would make it count as dead while it still runs. So kill it.
                 let result = Pid::from_raw(pid.cast_signed()).map(|pid| kill_process(pid, Signal::KILL));
                 error!(pid, ?result, "killing a process of Samba that does not read its messages");
             }
@@ -231,7 +238,8 @@ impl Server {
             _ => false,
         };
         match request {
-            // It ignores some errors, and waits for ever for the replies to some messages.
+            // Terminate `ctdb` instead of sending an error. The tool ignores some errors, and waits for ever
+            // for the replies to some messages.
             _ if known.is_command && !only_reads => {
                 if let Some(pid) = Pid::from_raw(known.pid.cast_signed()) {
                     tokio::spawn(refusal::terminate(pid, tool::failure(tool::SEE_GUIDE)));
@@ -264,8 +272,8 @@ impl Server {
                 let log = |error: &_| error!(database = name, "cannot attach a database: {error:#}");
                 self.clients.reply(caller, attached.inspect_err(log).is_ok().then_some(&id));
             }
-            // Samba removes the opens and locks of a dead process. So a silent member gets the benefit of the
-            // doubt: there is no reply until it is removed.
+            // Samba removes the opens and locks of a process that is reported as dead. So if the process's
+            // member is silent, the reply waits until that member answers or is removed.
             Request::ProcessExists { pid, srvid } => {
                 let request = message(Kind::Exists(pb::Process { pid, srvid }));
                 self.ask(self.members.at(destination), request, Question::Exists(caller, false));
@@ -289,7 +297,8 @@ impl Server {
             let reply = self.reply_to(query, id, self.clients.connected[&caller.client].is_command);
             return self.clients.respond(caller.client, reply);
         }
-        // Release 0.1.0 exits at a message that it does not know.
+        // Forward the query only if all members have reported their resources. A member that has not may run
+        // release 0.1.0, which exits when it gets an unknown message.
         let is_known = self
             .members
             .resources_of_all(&self.databases.paths)

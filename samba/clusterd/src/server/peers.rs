@@ -31,10 +31,10 @@ use crate::{Key, Paths};
 /// The databases whose records begin with the processes that wait for their g_lock.
 const WATCHED: [&str; 2] = ["locking.tdb", "g_lock.tdb"];
 
-/// The length of each of these entries: a server id and an instance.
+/// The length of the entry for one waiting process, which consists of a server id and an instance.
 pub(super) const WATCHER_LEN: usize = 32;
 
-/// The message that makes such a process look again (Samba's `messaging.idl`).
+/// The message that makes a waiting process read its record again (Samba's `messaging.idl`).
 const MSG_DBWRAP_MODIFIED: u32 = 4003;
 
 /// Another member, or a `clusterd` that is about to join.
@@ -44,7 +44,9 @@ struct Peer {
     connection: Option<Connection>,
     dialing: Option<AbortOnDropHandle<()>>,
     resources: Option<pb::Resources>,
+    /// How long ago the last batch from the peer arrived.
     silent: Duration,
+    /// How long the peer's files have lagged behind this member's without making progress.
     behind: Duration,
 }
 
@@ -52,9 +54,9 @@ struct Peer {
 pub(super) struct Members {
     pub(super) identity: Identity,
     pub(super) key_file: PathBuf,
-    /// Whether that file has lost the version that the cluster uses.
+    /// Whether `key_file` lacks the version of the key that the cluster uses.
     pub(super) lacks_key: bool,
-    /// The replicated state whose transactions are in the files.
+    /// The replicated state, as of the last update that has been written to this node's files.
     pub(super) cluster: DatabaseCluster,
     pub(super) addresses: BTreeMap<u64, String>,
     peers: BTreeMap<Instance, Peer>,
@@ -81,13 +83,14 @@ impl Members {
     }
 
     pub(super) fn resources(&self, paths: &Paths) -> pb::Resources {
-        // A file system without a size has no limit.
+        // A file system that reports a size of zero is treated as unlimited.
         let space = rustix::fs::statvfs(&paths.data_dir).ok().filter(|space| space.f_blocks != 0);
         let free_bytes = space.map_or(u64::MAX, |space| space.f_bavail.saturating_mul(space.f_frsize));
         pb::Resources { free_bytes, newest_key_id: self.identity.key.ids().pop().unwrap_or_default() }
     }
 
-    /// Follows the key file, and the version that the cluster uses. A file without that version is ignored.
+    /// Reloads the key file, and selects the version that the cluster uses. If the file lacks that version,
+    /// the key in memory is kept.
     pub(super) fn reload_key(&mut self) {
         let id = &self.cluster.key_id;
         let current = |key: Key| if id.is_empty() { Some(key) } else { key.with_current(id) };
@@ -98,6 +101,7 @@ impl Members {
         }
     }
 
+    /// The members to which a packet with this destination is addressed.
     pub(super) fn at(&self, destination: u32) -> Vec<MemberId> {
         let is_meant = |node: u64| match destination {
             NO_NODE => false,
@@ -116,12 +120,14 @@ impl Members {
         self.cluster.members.iter().filter_map(|member| Some((member, self.peers.get(&member.instance)?)))
     }
 
-    /// Whether this process could join without making the members wait.
+    /// Whether this process has a working connection to every member. If it joined without one, that member's
+    /// pulls would block.
     pub(super) fn reaches_all(&self) -> bool {
         self.others().all(|(_, peer)| peer.connection.is_some() && peer.silent <= 2 * TICK)
     }
 
-    /// Whether a peer has taken this process for a member, in this view or an earlier one.
+    /// Whether a peer has sent this process a message in `view` or earlier. That proves that this process was
+    /// a member.
     pub(super) fn was_addressed_until(&self, view: u64) -> bool {
         self.peers.values().any(|peer| peer.link.inbox.front().is_some_and(|message| message.view <= view))
     }
@@ -147,7 +153,7 @@ impl Members {
     }
 
     pub(super) fn tick(&mut self, network: &Network, events: &Events) {
-        // The newer member connects.
+        // Of any two members, the one that joined later opens the connection.
         let older =
             self.cluster.members.iter().take_while(|member| member.instance != self.identity.instance);
         for DatabaseMember { node, instance, .. } in older {
@@ -251,7 +257,7 @@ impl Members {
 }
 
 impl Server {
-    /// Follows a new revision. `before` are the previous members.
+    /// Adds and removes peers after an update of the replicated state. `before` lists the previous members.
     pub(super) fn update_peers(&mut self, before: &[DatabaseMember]) {
         let Members { cluster, identity, peers, .. } = &mut self.members;
         for member in cluster.members.iter().filter(|member| member.instance != identity.instance) {
@@ -311,8 +317,9 @@ impl Server {
             Some(Kind::Overwrite(copy)) => {
                 let (rsn, value) = numbered(copy);
                 receive(Message::Overwrite { rsn, value })?;
-                // The writer holds a chain lock, so this must not wait for one. No later input can overtake
-                // the queued change.
+                // Answer at once, even if the change is only queued. The writer holds a chain lock, so
+                // waiting for a chain lock here could deadlock. This is safe because no later input can
+                // overtake the queued change.
                 self.members.answer(from, id, Kind::Answer(true));
             }
             Some(Kind::Deliver(pb::Delivery { srvid, data })) => {
@@ -429,12 +436,15 @@ impl Server {
         }
     }
 
+    /// Cleans up one record after a member has been removed.
     fn after_departure(&mut self, database: DatabaseId, key: Arc<[u8]>, record: &Record<Value>) {
-        // Only an owner vacuums, and this record's owner may be gone.
+        // Pull the record later, because the removed member may have owned it, and a record without an owner
+        // is never vacuumed.
         if !record.is_owned() {
             self.records.input_later((database, key), Input::Want);
         }
-        // A process that waits behind a dead one would look again only after 5 to 9 s.
+        // Wake the local processes that wait for this record's lock. If the holder has died, they would
+        // otherwise notice only after 5 to 9 s.
         let is_watched = WATCHED.map(database_id).contains(&database);
         let Some((count, rest)) = record.value.without_writer().split_first_chunk().filter(|_| is_watched)
         else {

@@ -1,5 +1,5 @@
-//! The controls that change nothing, and the cluster in CTDB's terms: for `ctdb`, and for the witness
-//! service.
+//! Answers the read-only controls. They describe the cluster in CTDB's terms, for the `ctdb` tool and for
+//! Samba's witness service.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -29,7 +29,7 @@ const IPREALLOCATED: u64 = 0xF302 << 48;
 const STARTUP: u32 = 4;
 const RUNNING: u32 = 5;
 
-/// `ctdb` uses the number of a node as an index. So unused numbers up to this one are listed as deleted.
+/// `ctdb` uses the number of a node as an index. So unused numbers below this limit are listed as deleted.
 const DELETED_MAX: u32 = 1024;
 
 const NOWHERE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
@@ -64,7 +64,8 @@ impl Overview {
         unused.chain(known.into_iter().map(describe)).collect()
     }
 
-    /// A `struct ctdb_public_ip` for each address. `smbd` offers no further channel to them.
+    /// Encodes each public address as a `struct ctdb_public_ip`. `smbd` does not offer these addresses for
+    /// multichannel.
     fn public_ips(&self, numbering: Numbering) -> impl Iterator<Item = Vec<u8>> {
         let holders = self.reported.holders.iter();
         let held = holders.filter_map(|(ip, node)| Some((ip.parse().ok()?, numbering.pnn(NodeId(*node)))));
@@ -77,13 +78,15 @@ impl Overview {
 impl Server {
     pub(super) fn on_overview(&mut self, overview: pb::Overview) {
         self.overview.reported = overview;
-        // No RELEASE_IP: it fails the request for which an `smbd` waits, and a living process would count as
-        // dead. The sidecar ends the clients of an address that has left.
+        // Do not send RELEASE_IP, as ctdbd would. That message fails the request for which an `smbd` is
+        // waiting, so a live process could be taken for dead. Instead, the sidecar resets the clients of an
+        // address that has moved.
         self.clients.deliver(self.members.pnn(), IPREALLOCATED, &[]);
         self.write_nodes_file();
     }
 
-    /// Writes the file in which `onnode` and `ctdb listnodes` find a node by the number of its line.
+    /// Writes the nodes file for `onnode` and `ctdb listnodes`. The position of a line in the file is the
+    /// node's number.
     pub(super) fn write_nodes_file(&self) {
         let line =
             |(flags, address)| if flags == DELETED { "#\n".to_owned() } else { format!("{address}\n") };
@@ -97,7 +100,8 @@ impl Server {
         }
     }
 
-    /// Names the oldest member as the leader. Raft's leader may have no Samba, and changes more often.
+    /// Announces the oldest member as CTDB's leader. Raft's leader is not used, because it may run no Samba,
+    /// and changes more often.
     pub(super) fn announce_leader(&self) {
         if let Some(leader) = self.overview.reported.leader.filter(|_| self.sidecar.is_connected()) {
             let leader = self.members.identity.numbering.pnn(NodeId(leader));
@@ -105,13 +109,13 @@ impl Server {
         }
     }
 
-    /// The reply to a query with this id. `is_command` says that `ctdb` asks.
+    /// The reply to a query with this id. `is_command` says that the query comes from the `ctdb` tool.
     pub(super) fn reply_to(&self, query: Query<'_>, id: u32, is_command: bool) -> Vec<u8> {
         let (status, data) = self.query(query, is_command).unwrap_or((FAILED, Vec::new()));
         packet::control_reply(id, status, &data)
     }
 
-    /// The status and the data. `None` for an unknown database, address or control.
+    /// Returns the status and the data of the reply, or `None` for an unknown database, address or control.
     fn query(&self, query: Query<'_>, is_command: bool) -> Option<(i32, Vec<u8>)> {
         let status = |status: u32| Some((status.cast_signed(), Vec::new()));
         let databases = &self.databases.attached;
@@ -133,14 +137,17 @@ impl Server {
                     .iter()
                     .map(|(id, database)| joined(&[*id, database.persistent.is_some().into()], &[])),
             ),
-            // Now, the start, and the start and the end of the last recovery.
+            // The fields are the current time, the daemon's start, and the start and end of the last
+            // recovery. The last change of view stands in for the recovery.
             Query::Uptime => [SystemTime::now(), self.started_at, self.view_began_at, self.view_began_at]
                 .map(timeval)
                 .concat(),
             Query::RunState if self.is_serving() || has_leader => RUNNING.to_ne_bytes().into(),
             Query::RunState => STARTUP.to_ne_bytes().into(),
             Query::NodeMap => {
-                // The witness service would send clients away for a restart of the sidecar, or an election.
+                // While there is no sidecar or no leader, show the nodes as unhealthy, but only to `ctdb`.
+                // The witness service would otherwise send clients away at each election or restart of the
+                // sidecar.
                 let is_unknown = is_command && !(self.sidecar.is_connected() && has_leader);
                 let nodes = self.overview.nodes(&self.members.identity, self.is_serving());
                 list(nodes.into_iter().map(|(number, (flags, address))| {
@@ -148,7 +155,7 @@ impl Server {
                     joined(&[number, flags], &[&packet::socket_address(address)])
                 }))
             }
-            // The generations 0 and 1 are invalid.
+            // The generation is the view plus one, because CTDB treats the generations 0 and 1 as invalid.
             Query::VnnMap => {
                 let members = self.members.cluster.members.iter();
                 let numbers = list(members.map(|member| joined(&[numbering.pnn(member.node)], &[])));

@@ -26,13 +26,15 @@ use crate::packet::database_id;
 use crate::persistent::{self, Contents, Write, Written};
 use crate::protocol::View;
 
-/// How long a transaction waits for a reader. The whole cluster waits too, and would soon expel this member.
+/// How long a process that reads a database may block a transaction before it is killed. The whole cluster
+/// waits for the transaction, and would soon expel this member.
 const READER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a process waits while the import is due. systemd restarts `smbd` almost without a pause.
+/// How long a process waits before it is refused because CTDB's databases have not been imported. The delay
+/// slows down systemd, which restarts `smbd` almost without a pause.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the status reports a skipped row or database. Each start finds it again.
+/// How long the status warns about a skipped row or database. The warning returns after each restart.
 const SKIPPED_REPORTED_FOR: Duration = Duration::from_secs(15 * 60);
 
 #[derive(Default)]
@@ -47,19 +49,20 @@ pub(super) struct Sidecar {
     writes_in_progress: usize,
     /// How long those writes have made no progress. A process that reads a file can block them.
     writes_stalled_for: Duration,
-    /// Why this process does not become the first member.
+    /// The advice for the administrator, if this process does not initialise the cluster because CTDB's
+    /// databases have not been imported.
     import_due: Option<String>,
-    /// The rest of the initial contents.
+    /// The parts of the initial contents that have not been proposed yet.
     initial: VecDeque<DatabaseChange>,
     /// A persistent database that another program has changed.
     modified_file: Option<String>,
     /// The warning about the last row or database that was skipped, and when that happened.
     skipped: Option<Skipped>,
-    /// The proposals without a decision. Those without a caller are this process's own.
+    /// The proposals that the cluster has not decided yet, by their ids.
     pub(super) proposals: BTreeMap<u64, Proposal>,
     /// Whether there was a proposal since the last tick. More are likely to follow.
     pub(super) has_proposed: bool,
-    /// The committed transactions, each with the revision that all members must reach before the reply.
+    /// The committed transactions whose callers are still waiting for a reply.
     pub(super) committed: VecDeque<Committed>,
 }
 
@@ -113,7 +116,8 @@ impl Sidecar {
         self.tell(ToSidecar::Proposal(pb::Proposal { id, change: Some(change.into()) }));
     }
 
-    /// The next writer must not get the lock of a dead one before it can read that one's transaction.
+    /// Whether a transaction of this process is still being committed. The process counts as alive until
+    /// then, so that the next writer cannot take its lock before the transaction is readable.
     pub(super) fn is_committing(&self, pid: u32) -> bool {
         let proposers = self.proposals.values().filter_map(|proposal| proposal.caller.as_ref());
         proposers
@@ -192,7 +196,8 @@ impl Server {
         match frame.map(pb::FromSidecar::decode).transpose()?.map(|frame| frame.message) {
             None => self.sidecar.connection = None,
             Some(Some(FromSidecar::Update(update))) => self.write_update(update)?,
-            // It must not overtake the update with its effect.
+            // Pass the decision through the worker thread, so that it cannot overtake the update that applies
+            // it.
             Some(Some(FromSidecar::Decision(decision))) => {
                 self.databases.run(|| Ok(Event::Decided(decision)))
             }
@@ -256,7 +261,7 @@ impl Server {
         Ok(())
     }
 
-    /// Takes the numbering from the first update with contents, which has all rows.
+    /// Reads the node numbering from the first update that has contents. That update contains all rows.
     fn adopt_numbering(&mut self, update: &pb::Update) {
         let identity = &mut self.members.identity;
         let databases = update.transactions.iter().chain(&update.snapshots);
@@ -277,9 +282,11 @@ impl Server {
     ) -> anyhow::Result<()> {
         let own =
             cluster.members.iter().find(|member| member.instance == self.members.identity.instance).copied();
-        // An update may skip both the join and the removal.
+        // This process may have joined and been removed between two updates. Only a peer's message reveals
+        // that.
         let was_member = self.records.view().own != 0 || self.members.was_addressed_until(cluster.view);
-        // An expelled member goes on until its `smbd` is fenced, so that the others need not wait for that.
+        // Exit only when this member has left the view. An expelled member keeps answering until its `smbd`
+        // has ended, so that the other members are not blocked in the meantime.
         ensure!(
             own.is_some() || !was_member,
             "this clusterd was expelled or drained, and must be started again; the sidecars' logs say why"
@@ -348,13 +355,14 @@ fn read_initial_contents(libtdb: &Tdb, paths: &Paths, identity: &Identity) -> an
     for (name, contents) in databases {
         let records = contents.records.len();
         info!(database = name, records, "restoring a database from this node's copy");
-        // In small transactions, because a forced node may have a cluster version without large ones.
+        // Split the database into small transactions. After `holdfast quorum force`, the cluster version may
+        // be too old for large transactions.
         let mut whole = contents.seal(&name, &identity.key);
         let mut sequence = 0;
         let mut rest = &std::mem::take(&mut whole.rows)[..];
         while let rows @ [_, ..] = statedb::first_part(rest) {
             rest = &rest[rows.len()..];
-            sequence = sequence + 1;
+            sequence += 1;
             let transaction =
                 Transaction { sequence, id: rand::random(), rows: rows.into(), ..whole.clone() };
             changes.push_back(DatabaseChange::Commit { member, transaction });

@@ -1,8 +1,9 @@
-//! The way of a transaction, from Samba's request to the reply.
+//! Handles a transaction on a persistent database, from Samba's request to the reply.
 //!
-//! A writer holds a g_lock. If it is killed during its commit, the next writer must not get that lock before
-//! it can read the transaction. Processes of other nodes ask whether the writer exists, but those of this
-//! node do not. So this process holds the chain lock of the g_lock's record meanwhile.
+//! A writer holds a g_lock during its transaction. If the writer is killed during the commit, the next writer
+//! must not get that lock before it can read the transaction. Processes on other nodes ask `clusterd` whether
+//! the writer is alive, but local processes check that themselves. To keep them out, `clusterd` holds the
+//! chain lock of the g_lock's record during the commit.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -38,7 +39,8 @@ impl Writer {
     }
 }
 
-/// The exclusive holder in the record of a g_lock. It follows the list of the processes that wait.
+/// Reads the exclusive holder from the record of a g_lock. The holder is stored after the list of waiting
+/// processes.
 fn holder(record: &[u8]) -> Option<ServerId> {
     let (count, rest) = record.split_first_chunk()?;
     let lock = rest.get(WATCHER_LEN * u32::from_le_bytes(*count) as usize..)?;
@@ -59,8 +61,9 @@ impl Caller {
 }
 
 impl Server {
-    /// Notes who is within a transaction. A process takes and releases its lock in this node's copy of the
-    /// record, so that copy is right about the processes of this node, unless they have died.
+    /// Records which local process has a transaction open on each database. No pull is needed: a process
+    /// takes and releases its lock in this node's copy of the record, so that copy is correct for live local
+    /// processes.
     pub(super) fn watch_writers(&mut self) -> anyhow::Result<()> {
         for (id, database) in &mut self.databases.attached {
             let holder = self.records.peek(&lock_of(*id))?.and_then(|lock| holder(&lock.bytes));
@@ -76,7 +79,7 @@ impl Server {
         Ok(())
     }
 
-    /// Encrypts a transaction in the background. `records` are as in the packet.
+    /// Encrypts a transaction in the background. `records` is the encoded list from Samba's packet.
     pub(super) fn seal(&mut self, caller: Caller, database: DatabaseId, records: &[u8]) {
         self.databases.attached.entry(database).and_modify(|attached| attached.writer = None);
         let file = self.databases.attached.get(&database).filter(|attached| attached.persistent.is_some());
@@ -90,11 +93,11 @@ impl Server {
         self.databases.run(move || Ok(Event::Sealed(caller, seal())));
     }
 
-    /// Proposes the sealed transactions whose locks cannot change hands any more.
+    /// Proposes each encrypted transaction as soon as `clusterd` has the chain lock of its g_lock.
     pub(super) fn propose_sealed(&mut self) -> anyhow::Result<()> {
         for SealedTransaction { mut caller, transaction } in std::mem::take(&mut self.sealed) {
             let database = database_id(&transaction.database);
-            // An import takes no lock.
+            // There may be no lock record, because an import does not take the transaction lock.
             caller.locked = Some(database).filter(|_| self.records.has(&lock_of(database)));
             if caller.locked.is_some() && !self.records.lock(&lock_of(database))? {
                 self.sealed.push(SealedTransaction { caller, transaction });
@@ -111,7 +114,7 @@ impl Server {
         Ok(())
     }
 
-    /// Proposes a key, if it is the newest one of all members.
+    /// Proposes a switch to the key with this id, provided that it is the newest key on every member.
     pub(super) fn change_key(&mut self, caller: Caller, key_id: Vec<u8>) {
         let change = |key_id| DatabaseChange::ChangeKey { key_id, view: self.members.cluster.view };
         let resources = self.members.resources_of_all(&self.databases.paths);
@@ -131,7 +134,8 @@ impl Server {
                 .push_back(Committed { revision: self.members.cluster.revision, caller }),
             (Some(caller), Some(refusal)) => {
                 caller.unlock(&mut self.records);
-                // After an error, Samba would retry for ever, or take another's transaction for its own.
+                // Disconnect instead of replying with an error. After an error, Samba would retry for ever,
+                // or mistake another process's transaction for its own.
                 self.clients.disconnect(&mut self.records, caller.client, &refusal);
             }
             (None, None) => self.initialize(<_>::default()),
@@ -140,7 +144,8 @@ impl Server {
         Ok(())
     }
 
-    /// A quorum is not enough for a reply: the next writer, and the next logon, read the file of their node.
+    /// Replies to the transactions that all members have written to their files. A quorum is not enough,
+    /// because the next writer or logon reads the local file of whichever node it runs on.
     pub(super) fn reply_to_committed(&mut self) {
         let everywhere = self.members.revision_of_all();
         while let Some(Committed { caller, .. }) =

@@ -1,7 +1,7 @@
 //! Notices that CTDB's databases have not been imported.
 //!
-//! Samba would otherwise start with a new SID and without users, and winbindd would give the ids of existing
-//! files to other users. Nothing has to be remembered: CTDB's files show that the import is due.
+//! Without the import, Samba would start with a new SID and without users, and winbindd would give the ids of
+//! existing files to other users. Nothing has to be remembered: CTDB's files show that the import is due.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs};

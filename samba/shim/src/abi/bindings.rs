@@ -43,7 +43,7 @@ const HOOKS: [(&CStr, &[&CStr]); 2] = [
 /// The argument of `dladdr1` that asks for a [`LinkMap`].
 const RTLD_DL_LINKMAP: c_int = 2;
 
-/// The tags of the dynamic section for the names and the symbols (`elf(5)`).
+/// The tags under which the dynamic section lists the string table and the symbol table (`elf(5)`).
 const DT_STRTAB: usize = 5;
 const DT_SYMTAB: usize = 6;
 
@@ -85,7 +85,7 @@ pub(crate) fn own_file() -> Option<&'static Path> {
 
 /// The function to which the loader binds a name.
 fn look_up(name: &CStr) -> *const c_void {
-    // SAFETY: takes a C string.
+    // SAFETY: the string argument is NUL-terminated.
     unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) }
 }
 
@@ -138,13 +138,13 @@ impl LinkMap {
     }
 
     fn table<T>(&self, tag: usize) -> Option<*const T> {
-        // On most architectures the loader has already added the base.
+        // On most architectures, the loader has already added the library's base address to the entry.
         let address = self.value(tag)?;
         Some(if address < self.base { self.base + address } else { address } as *const T)
     }
 
     fn value(&self, tag: usize) -> Option<usize> {
-        // SAFETY: no entry after the last one is read.
+        // SAFETY: the iteration stops at the terminating entry, so nothing beyond it is read.
         let entries = (0..).map(|index| unsafe { self.dynamic.add(index).read() });
         entries.take_while(|[tag, _]| *tag != 0).find(|[found, _]| *found == tag).map(|[_, value]| value)
     }

@@ -12,7 +12,7 @@ use super::{Opaque, real};
 /// NDR_ERR_VALIDATE: a decoded value is invalid.
 pub(crate) const NDR_INVALID: c_int = 10;
 
-/// The first members, which are the same in all versions.
+/// The first members of the cookie, which are the same in all versions of Samba.
 #[repr(C)]
 struct CookieStart {
     magic: *const c_char,
@@ -50,9 +50,9 @@ impl DurableFlag {
 
     /// # Safety
     ///
-    /// The open exists.
+    /// Samba must not have freed the open.
     pub(crate) unsafe fn is_persistent(self) -> bool {
-        // SAFETY: promised by the caller.
+        // SAFETY: the caller upholds this function's safety contract.
         super::release::current().layout.has_version_1 && unsafe { (*self.0)[1] } != 0
     }
 
@@ -60,9 +60,9 @@ impl DurableFlag {
     ///
     /// # Safety
     ///
-    /// The open exists.
+    /// Samba must not have freed the open.
     pub(crate) unsafe fn clear(self) -> bool {
-        // SAFETY: promised by the caller. Both bytes are within the structure.
+        // SAFETY: the caller upholds this function's safety contract. Both bytes are within the structure.
         let flags = unsafe { &mut *self.0 };
         let is_durable = *flags == [1, 0];
         if is_durable {
@@ -79,7 +79,7 @@ real! {
 impl<'a> Cookie<'a> {
     /// # Safety
     ///
-    /// The result is used only until Samba frees the object, other than in comparisons.
+    /// After Samba has freed the object, the result may still be compared, but must not be used otherwise.
     pub(crate) unsafe fn kept(self) -> Cookie<'static> {
         Cookie(self.0, PhantomData)
     }
@@ -103,7 +103,7 @@ impl<'a> Cookie<'a> {
 
     /// # Safety
     ///
-    /// `path` lives as long as the cookie.
+    /// `path` must live as long as the cookie.
     pub(crate) unsafe fn set_path(self, path: &CStr) {
         // SAFETY: the cookie exists.
         unsafe { (*self.0.as_ptr()).path = path.as_ptr() };
@@ -140,7 +140,7 @@ mod tests {
 
     /// The expected values come from the structures that Samba generates from `open_files.idl`.
     #[test]
-    fn structures_are_those_of_samba() {
+    fn the_cookie_has_the_same_offsets_as_in_samba() {
         assert_eq!((offset_of!(CookieStart, file), offset_of!(CookieStart, path)), (16, 48));
         assert_eq!(size_of::<CookieStat>(), 152);
     }

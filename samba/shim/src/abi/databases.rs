@@ -40,14 +40,14 @@ pub(crate) fn file_of(context: *mut Context) -> Option<DatabaseFile> {
     Some(DatabaseFile { database, is_clustered: slot(database).is_clustered.load(Ordering::Relaxed) })
 }
 
-/// The open context of a database, and its file. `None` if this process has not opened it.
+/// The open context of a database, and its file. Returns `None` if this process has not opened it.
 pub(crate) fn context_of(database: Database) -> Option<(*mut Context, DatabaseFile)> {
     let context = slot(database).context.load(Ordering::Relaxed);
     file_of(context).map(|file| (context, file))
 }
 
-/// The value of a record, without CTDB's header. If this process has not opened the database, the record
-/// counts as missing: that database has nothing about this process's opens.
+/// Reads the value of a record, without CTDB's header. If this process has not opened the database, the
+/// record counts as missing, because the process cannot have stored anything there.
 pub(crate) fn stored(database: Database, key: &[u8]) -> Result<Option<Vec<u8>>, TdbError> {
     let Some((context, file)) = context_of(database) else { return Ok(None) };
     // SAFETY: the table holds open contexts only.

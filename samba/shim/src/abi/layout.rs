@@ -1,8 +1,12 @@
 //! Verifies the offsets into Samba's private structures. A vendor's backport may have added a member.
 //!
-//! Samba's own functions fill in a connection, a handle and a name, and this module looks where their values
-//! have landed. It follows no pointer that it has not recognised. A new member moves all later ones, so the
-//! last member that this library uses in a structure also stands for those before it.
+//! This module lets Samba's own functions fill in a connection, a handle and a name, and then checks that the
+//! values are at the expected offsets. It follows a pointer only after talloc has confirmed its target. A new
+//! member usually moves all later members, so checking the last member that the shim uses also covers the
+//! earlier ones.
+//!
+//! The check misses a new member that fits into padding. In particular, a new `bool` in front of `ipc` or
+//! `read_only` in `connection_struct` would move only those flags, and would go unnoticed.
 
 use std::ffi::{CStr, c_int};
 use std::mem::offset_of;
@@ -15,7 +19,7 @@ use super::tevent::{_talloc_free, Frame, talloc_get_name};
 use super::vfs::HandleStruct;
 use super::{Opaque, real};
 
-/// A value that Samba stores nowhere by itself.
+/// A marker that is written into a structure and searched for afterwards. Samba does not use this value.
 const MARK: u32 = 0x1234_5678;
 
 /// An upper bound on the length of each of Samba's structures in memory, in words.
@@ -40,7 +44,8 @@ real! {
 struct Object(Opaque);
 
 impl Object {
-    /// The number or the pointer at an offset. `None` beyond the end of the structure.
+    /// Reads the number or pointer at an offset. Returns `None` if the offset is beyond the end of the
+    /// structure.
     fn member<T: Copy>(self, at: usize) -> Option<T> {
         // SAFETY: the bytes are within the allocation, and all values are valid for the types used here.
         unsafe {
@@ -49,7 +54,8 @@ impl Object {
         }
     }
 
-    /// The allocation below this one to which a member points, if talloc knows it by this name.
+    /// Follows the pointer at offset `at`. Returns `None` unless it points to a talloc descendant of this
+    /// object whose talloc name is `name`.
     fn child(self, at: usize, name: &CStr) -> Option<Self> {
         self.recognise(self.member(at)?, name)
     }
@@ -68,7 +74,8 @@ impl Object {
     }
 }
 
-/// The error names the first member that is not where `release` has it.
+/// Checks the offsets in Samba's private structures. The error names the first member that is not at the
+/// offset that `release` expects.
 pub(crate) fn verify(release: &Release) -> Result<(), &'static str> {
     extern "C" fn free_data(data: &mut Opaque) {
         *data = std::ptr::dangling_mut();
@@ -77,11 +84,12 @@ pub(crate) fn verify(release: &Release) -> Result<(), &'static str> {
     let mut server = zeros();
     let mut module = zeros();
     let module = module.as_mut_ptr().cast::<HandleStruct>();
-    // SAFETY: Samba only links the connection into the server. The one offset at which this function writes
-    // is verified before. Samba's destructor of a connection calls `free_data` of each module.
+    // SAFETY: Samba only links the connection into the server. Each offset is verified before this function
+    // writes to it. Samba's destructor of a connection calls `free_data` of each module.
     unsafe {
         let conn = Object(conn_new(server.as_mut_ptr().cast()));
-        // After an error the connection stays, so its server has to stay too.
+        // If a check fails, the connection is leaked. It points to the server, so the server must be leaked
+        // too.
         let server = std::mem::ManuallyDrop::new(server);
         let share = conn.child(offset_of!(ConnStart, share_number), c"struct share_params");
         share.ok_or("connection_struct.params")?.0.cast::<c_int>().write(-1);
@@ -99,7 +107,7 @@ pub(crate) fn verify(release: &Release) -> Result<(), &'static str> {
     }
 }
 
-/// `root` is the handle that Samba makes with each connection.
+/// Checks the offsets in `files_struct`. `root` is the handle that Samba creates with each connection.
 fn verify_handle(conn: Object, root: Object, release: &Release) -> Result<(), &'static str> {
     expect(root.member(offset_of!(FspStart, conn)) == Some(conn.0), "files_struct.conn")?;
     root.child(offset_of!(FspStart, fd_handle), c"struct fd_handle").ok_or("files_struct.fh")?;
@@ -123,13 +131,13 @@ fn verify_handle(conn: Object, root: Object, release: &Release) -> Result<(), &'
     let name = fsp.child(release.fsp_name_at, c"struct smb_filename");
     let handle_at = offset_of!(NameStart, stat) + Stat::len() + size_of::<u64>();
     expect(name.and_then(|name| name.member(handle_at)) == Some(fsp.0), "smb_filename.fsp")?;
-    // With `smbd force process locks`, no flag is set.
+    // A new handle has the flag for OFD locks, or no flag at all if `smbd force process locks` is set.
     let (byte, bit) = Flag::UsesOfdLocks.place();
     let flags = fsp.member::<[u8; 4]>(offset_of!(FspStart, flags));
     expect(flags.is_some_and(|flags| flags[byte] == bit || flags == [0; 4]), "files_struct.fsp_flags")
 }
 
-/// Makes a name with metadata, as a child of `parent`.
+/// Creates an `smb_filename` as a talloc child of `parent`, and checks the offsets of its members.
 fn verified_name(parent: Object) -> Result<Object, &'static str> {
     let mut stat = zeros();
     let stream = c":stream";
@@ -149,7 +157,7 @@ fn verified_name(parent: Object) -> Result<Object, &'static str> {
     expect(is_marked(offset_of!(Stat, mtime)) && is_marked(blocks_at), "smb_filename.st").map(|()| name)
 }
 
-/// Room for any of Samba's structures.
+/// Returns a zeroed buffer that is large enough for any of Samba's structures.
 fn zeros() -> Vec<u64> {
     vec![0; STRUCTURE_LEN_MAX]
 }

@@ -22,7 +22,8 @@ pub(crate) struct Data {
 }
 
 impl Data {
-    /// Libtdb does not change keys or values through this type; its declaration only lacks `const`.
+    /// Borrows bytes for a call of libtdb. The pointer is mutable only because the C declaration lacks
+    /// `const`; libtdb does not write through it.
     pub(crate) fn from_slice(bytes: &[u8]) -> Self {
         Self { dptr: bytes.as_ptr().cast_mut(), dsize: bytes.len() }
     }
@@ -34,7 +35,7 @@ impl Data {
         if self.dptr.is_null() {
             return &[];
         }
-        // SAFETY: promised by the caller.
+        // SAFETY: the caller upholds this function's safety contract.
         unsafe { std::slice::from_raw_parts(self.dptr, self.dsize) }
     }
 }
@@ -67,10 +68,10 @@ real! {
 ///
 /// `tdb` is an open database.
 pub(crate) unsafe fn fetch(tdb: *mut Context, key: &[u8]) -> Result<Option<Vec<u8>>, TdbError> {
-    // SAFETY: promised by the caller.
+    // SAFETY: the caller upholds this function's safety contract.
     let fetched = unsafe { tdb_fetch(tdb, Data::from_slice(key)) };
     if fetched.dptr.is_null() {
-        // SAFETY: promised by the caller.
+        // SAFETY: the caller upholds this function's safety contract.
         let error = unsafe { tdb_error(tdb) };
         return match u8::try_from(error).ok().and_then(TdbError::from_wire) {
             None | Some(TdbError::NoExist) => Ok(None),
@@ -79,7 +80,7 @@ pub(crate) unsafe fn fetch(tdb: *mut Context, key: &[u8]) -> Result<Option<Vec<u
     }
     // SAFETY: `tdb_fetch` has returned a buffer of this length from malloc, which belongs to the caller.
     let value = unsafe { fetched.as_slice() }.to_vec();
-    // SAFETY: as above; it is not used again.
+    // SAFETY: the buffer comes from malloc, and is not used again.
     unsafe { libc::free(fetched.dptr.cast()) };
     Ok(Some(value))
 }

@@ -28,12 +28,12 @@ pub(crate) struct FileId {
 
 impl FileId {
     pub(crate) fn key(self) -> [u8; 24] {
-        // SAFETY: three numbers without padding.
+        // SAFETY: a `FileId` consists of three integers without padding.
         unsafe { std::mem::transmute(self) }
     }
 
     pub(crate) fn of_key(key: [u8; 24]) -> Self {
-        // SAFETY: all bytes are valid numbers.
+        // SAFETY: any bit pattern is a valid `FileId`.
         unsafe { std::mem::transmute(key) }
     }
 }
@@ -69,17 +69,17 @@ pub(crate) struct StatEnd {
 
 impl Stat {
     pub(crate) fn zeroed() -> Self {
-        // SAFETY: it consists of numbers.
+        // SAFETY: the structure contains only integers, so all-zero bytes are valid.
         unsafe { std::mem::zeroed() }
     }
 
-    /// The length of the structure in this version.
+    /// The size of `struct stat_ex` in the running Samba, in bytes.
     pub(super) fn len() -> usize {
         size_of::<Self>() - if release::current().caches_dos_attributes { 0 } else { size_of::<u64>() }
     }
 
     pub(crate) fn end(&self) -> StatEnd {
-        // SAFETY: it is within `self`, and aligned.
+        // SAFETY: the `StatEnd` lies within `self`, and is aligned.
         unsafe { (&raw const *self).byte_add(Self::len() - size_of::<StatEnd>()).cast::<StatEnd>().read() }
     }
 }
@@ -124,14 +124,14 @@ impl<'a> Name<'a> {
 
     /// The stream part of the name, such as `:name:$DATA`.
     pub(crate) fn stream(self) -> Option<&'a CStr> {
-        // SAFETY: it is null or a C string.
+        // SAFETY: `stream_name` is null or a C string.
         unsafe { (*self.0.as_ptr()).stream_name.as_ref().map(|name| CStr::from_ptr(name)) }
     }
 
     /// The metadata from Samba's most recent stat. `nlink` is zero if there is no valid stat.
     pub(crate) fn stat(self) -> Stat {
         let mut stat = Stat::zeroed();
-        // SAFETY: both have at least this length.
+        // SAFETY: the source and the destination both have at least `Stat::len()` bytes.
         unsafe { (&raw mut stat).cast::<u8>().copy_from_nonoverlapping(self.stat_at(), Stat::len()) };
         stat
     }
@@ -148,7 +148,7 @@ impl<'a> Name<'a> {
         unsafe { self.stat_at().add(Stat::len() + size_of::<u64>()).cast::<Option<Fsp>>().read() }
     }
 
-    /// The address of its `struct stat_ex`.
+    /// The address of the `struct stat_ex` inside the name.
     pub(crate) fn stat_at(self) -> *const u8 {
         // SAFETY: the name exists.
         unsafe { &raw const (*self.0.as_ptr()).stat }.cast()
@@ -209,13 +209,13 @@ impl<'a> Conn<'a> {
     ///
     /// Samba is currently handling a request for a share.
     pub(crate) unsafe fn of_request() -> Option<Self> {
-        // SAFETY: the address is that of the structure.
+        // SAFETY: the symbol is a structure whose first member points to the connection.
         unsafe { current_user::SYMBOL.address().cast::<Option<Self>>().read() }
     }
 
     /// # Safety
     ///
-    /// The result is used only until Samba frees the object, other than in comparisons.
+    /// After Samba has freed the object, the result may still be compared, but must not be used otherwise.
     pub(crate) unsafe fn kept(self) -> Conn<'static> {
         Conn(self.0, PhantomData)
     }
@@ -234,7 +234,8 @@ impl<'a> Conn<'a> {
         self.get(|conn| conn.tree_id)
     }
 
-    /// Whether this is a tree connect of SMB1. With SMB2, the TreeId is the key of the tree connect's record.
+    /// Whether the tree connect uses SMB1. With SMB2, the id on the wire equals the global id, so different
+    /// ids mean SMB1.
     pub(crate) fn is_smb1(self) -> bool {
         // SAFETY: both structures exist as long as the connection.
         let global = unsafe { self.get(|conn| conn.tcon).as_ref().and_then(|tcon| tcon.global.as_ref()) };
@@ -252,7 +253,8 @@ impl<'a> Conn<'a> {
         unsafe { lp_autoloaded(self.share_number()) }
     }
 
-    /// Whether the options of the share allow durable handles, as Samba's default module decides it.
+    /// Whether the share's options allow durable handles. This is the same check as in Samba's default VFS
+    /// module.
     pub(crate) fn grants_durable_handles(self) -> bool {
         let share = self.share_number();
         // SAFETY: these functions accept any share number.
@@ -280,7 +282,7 @@ impl<'a> Conn<'a> {
         self.get(|conn| conn.cwd_fsp)
     }
 
-    /// The `struct vfs_handle_struct` of its first VFS module.
+    /// The `struct vfs_handle_struct` of the connection's first VFS module.
     pub(super) fn vfs_handles(self) -> NonNull<c_void> {
         self.get(|conn| conn.vfs_handles)
     }
@@ -290,9 +292,10 @@ impl<'a> Conn<'a> {
         self.option_of(c"holdfast", name)
     }
 
-    /// The same for `MODULE:NAME`.
+    /// The value of the option `MODULE:NAME` for the share, or else in `[global]`. It is empty if the option
+    /// is not set.
     pub(crate) fn option_of(self, module: &CStr, name: &CStr) -> &'a CStr {
-        // SAFETY: all are C strings, and so is the result.
+        // SAFETY: the arguments are C strings, and so is the result.
         unsafe {
             let share = self.share_number();
             CStr::from_ptr(lp_parm_const_string(share, module.as_ptr(), name.as_ptr(), c"".as_ptr()))
@@ -316,7 +319,8 @@ impl<'a> Conn<'a> {
         unsafe { modules_of(self.share_number()) }.any(|name| name == module)
     }
 
-    /// Whether a module reaches the storage through a library, so that the buffers are in this process.
+    /// Whether a VFS module reaches the storage through a user-space library. Unsynced data are then buffered
+    /// in this process, and not in the kernel.
     pub(crate) fn bypasses_kernel(self) -> bool {
         [c"ceph", c"ceph_new", c"glusterfs"].into_iter().any(|module| self.has_module(module))
     }
@@ -398,7 +402,8 @@ pub(crate) enum Flag {
     DeleteOnClose = 15,
     /// The file is sparse.
     Sparse = 16,
-    /// Samba sets it in each new handle, so it shows where the others are.
+    /// The handle uses open file description locks. Samba sets this flag in new handles, so `layout` uses it
+    /// to verify where the flags are.
     UsesOfdLocks = 18,
     /// A CLOSE is in progress.
     Closing = 19,
@@ -425,7 +430,7 @@ impl<'a> Fsp<'a> {
 
     /// # Safety
     ///
-    /// The result is used only until Samba frees the object, other than in comparisons.
+    /// After Samba has freed the object, the result may still be compared, but must not be used otherwise.
     pub(crate) unsafe fn kept(self) -> Fsp<'static> {
         Fsp(self.0, PhantomData)
     }
@@ -448,7 +453,7 @@ impl<'a> Fsp<'a> {
         self.get(|fsp| fsp.open)
     }
 
-    /// The SessionId of the session that has opened it.
+    /// The SessionId of the session that opened the file.
     pub(super) fn session_id(self) -> u64 {
         self.get(|fsp| fsp.vuid)
     }
@@ -476,8 +481,8 @@ impl<'a> Fsp<'a> {
         unsafe { tevent::keep(self.0.as_ptr().cast(), value) };
     }
 
-    /// Its descriptor. `None` if the share bypasses the kernel (as with `vfs_ceph`), or for a named stream
-    /// that is not stored as a separate file.
+    /// The handle's file descriptor. Returns `None` if the share bypasses the kernel (as with `vfs_ceph`), or
+    /// for a named stream that is not stored as a separate file.
     pub(crate) fn kernel_descriptor(self) -> Option<RawFd> {
         if self.conn().bypasses_kernel() {
             return None;
@@ -526,16 +531,18 @@ impl<'a> Fsp<'a> {
             }
     }
 
-    /// Whether the file is remote, and not known to be on GlusterFS. FUSE does not name its file system.
+    /// Whether the file may be on CephFS. `statfs` does not tell FUSE file systems apart, so any remote file
+    /// counts unless the share has a GlusterFS module.
     pub(crate) fn may_be_on_cephfs(self) -> bool {
         ![c"glusterfs", c"glusterfs_fuse"].into_iter().any(|name| self.conn().has_module(name))
             && self.is_remote()
     }
 
-    /// Drops what the kernel has cached of the data of a remote file, which another node may have changed.
+    /// Drops a remote file's data from the page cache, because another node may have changed the file.
     pub(crate) fn drop_cached_data(self) {
         if self.is_remote() {
-            // SAFETY: the handle exists. A wrong descriptor only costs another file its cache.
+            // SAFETY: the handle exists. If its descriptor is not the kernel's, the call at worst drops the
+            // cache of another file.
             unsafe { libc::posix_fadvise(fsp_get_pathref_fd(self), 0, 0, libc::POSIX_FADV_DONTNEED) };
         }
     }
@@ -559,18 +566,19 @@ impl<'a> Fsp<'a> {
 
     /// The file's path, relative to the share's root.
     pub(crate) fn name(self) -> Name<'a> {
-        // SAFETY: the member is there in this version, and an open file has a name.
+        // SAFETY: `layout` has verified the offset, and an open file has a name.
         unsafe { self.0.byte_add(release::current().fsp_name_at).cast::<Name>().read() }
     }
 
     /// The handle of the base file, if this is a handle of a named stream.
     pub(crate) fn base(self) -> Option<Self> {
         let at = release::current().fsp_name_at + Self::BASE_AFTER_NAME;
-        // SAFETY: the member is there in this version.
+        // SAFETY: `layout` has verified the offset.
         unsafe { self.0.byte_add(at).cast::<Option<Self>>().read() }
     }
 
-    /// The kernel's metadata of the file. `None` if the share bypasses the kernel, as with `vfs_ceph`.
+    /// The kernel's metadata of the file. Returns `None` if the share bypasses the kernel, as with
+    /// `vfs_ceph`.
     pub(crate) fn kernel_stat(self) -> Option<libc::stat> {
         // SAFETY: all-zero bytes are a valid `stat`. A wrong descriptor yields an error or another inode.
         unsafe {
@@ -599,11 +607,12 @@ pub(crate) struct ServerId {
 
 impl ServerId {
     pub(crate) fn from_bytes(bytes: [u8; 24]) -> Self {
-        // SAFETY: four numbers without padding. Holdfast runs only on little-endian machines.
+        // SAFETY: a `ServerId` consists of four integers without padding. Holdfast runs only on little-endian
+        // machines.
         unsafe { std::mem::transmute(bytes) }
     }
 
-    /// As in Samba's records.
+    /// Encodes the id in the format of Samba's records.
     pub(crate) fn bytes(self) -> [u8; 24] {
         let mut bytes = [0; 24];
         let (pid, rest) = bytes.split_at_mut(8);

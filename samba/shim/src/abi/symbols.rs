@@ -1,9 +1,11 @@
 //! The functions and variables of other libraries that this library uses.
 //!
-//! Each declaration puts its [`Symbol`] into one section, so the linker makes the list of them. A Samba that
-//! lacks one is unknown, and gets no VFS module. Code that also runs in an unknown Samba asks
-//! [`Symbol::exists`] before it calls a private function. That is unnecessary for the stable ABI of libc,
-//! libtdb, libtalloc and libtevent, and for passing on a call that Samba has made.
+//! Each declaration puts its [`Symbol`] into a dedicated linker section, which thus lists all symbols. If
+//! Samba lacks any of them, it counts as an unknown version and gets no VFS module.
+//!
+//! Code that also runs in an unknown Samba must check [`Symbol::exists`] before it calls a private function.
+//! No check is needed for the stable ABI of libc, libtdb, libtalloc and libtevent, or to forward a call that
+//! Samba itself has made.
 //!
 //! Symbols are not looked up when this library is loaded, because their libraries may be loaded later.
 
@@ -33,7 +35,7 @@ pub(super) fn missing(release: &Release) -> Vec<&'static str> {
 }
 
 fn declared() -> &'static [Symbol] {
-    // The linker defines these two for each section whose name is an identifier of C.
+    // The linker defines a start and a stop symbol for each section whose name is a valid C identifier.
     unsafe extern "C" {
         #[link_name = "__start_holdfast_symbols"]
         static mut START: [usize; 0];
@@ -56,7 +58,8 @@ impl Symbol {
         self.find().is_some()
     }
 
-    /// Ends the process if the symbol is missing, as the loader does. No result could replace the real one.
+    /// Returns the address of the symbol. If the symbol is missing, this aborts the process, as the dynamic
+    /// loader would: no default could safely replace the result of the real function.
     pub(crate) fn address(&self) -> *mut c_void {
         let Some(address) = self.find() else {
             syslog::log_missing_symbol(self.name());
@@ -84,7 +87,8 @@ fn look_up(name: &CStr) -> Option<NonNull<c_void>> {
     // SAFETY: both take C strings. The handle from RTLD_NOLOAD is never closed, so the library stays loaded.
     unsafe {
         NonNull::new(libc::dlsym(libc::RTLD_NEXT, name.as_ptr())).or_else(|| {
-            // Another program may have loaded one of these later, with its own scope.
+            // A program may have loaded these libraries with `dlopen` in a local scope, which RTLD_NEXT does
+            // not search.
             [c"libtdb.so.1", c"libgnutls.so.30"].into_iter().find_map(|library| {
                 let library = libc::dlopen(library.as_ptr(), libc::RTLD_LAZY | libc::RTLD_NOLOAD);
                 NonNull::new(libc::dlsym(NonNull::new(library)?.as_ptr(), name.as_ptr()))
@@ -93,8 +97,8 @@ fn look_up(name: &CStr) -> Option<NonNull<c_void>> {
     }
 }
 
-/// Declares a symbol as `NAME::SYMBOL`. `or` gives its name in older versions. `if` says in which versions it
-/// is used, if not in all.
+/// Declares a symbol as `NAME::SYMBOL`. An `or` clause gives the symbol's name in older versions of Samba. An
+/// `if` clause restricts the symbol to some versions.
 macro_rules! symbol {
     ($name:ident $(or $former:ident)?) => {
         $crate::abi::symbols::symbol!($name $(or $former)?, if |_| true);
@@ -113,7 +117,8 @@ macro_rules! symbol {
 }
 pub(crate) use symbol;
 
-/// Defines a wrapper for a real function from its C signature. `or` and `if` are those of `symbol!`.
+/// Defines a wrapper for a real function from its C signature. `or` and `if` have the same meaning as in
+/// `symbol!`.
 macro_rules! real {
     ($(
         fn $name:ident $(or $former:ident)? ($($argument:ident: $type:ty),*) -> $result:ty
@@ -143,7 +148,7 @@ pub(crate) use real;
 mod tests {
     use super::*;
 
-    /// This program has the C library, but nothing of Samba.
+    /// The test program links the C library but none of Samba's, so all of Samba's symbols are missing.
     #[test]
     fn each_declared_symbol_is_checked_in_the_versions_that_use_it() {
         for release in Release::ALL {

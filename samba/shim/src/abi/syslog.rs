@@ -15,7 +15,7 @@ pub(crate) enum Problem {
     RunDir,
     /// The random instance id could not be generated.
     NoRandom,
-    /// The fence cannot be armed, so this process may not serve protected shares.
+    /// The self-fence cannot be armed, so this process may not serve protected shares.
     NoSelfFence,
     /// A request to the sidecar has timed out.
     NoReply,
@@ -42,7 +42,7 @@ impl Problem {
             }
             Self::NoSelfFence => {
                 c"holdfast: cannot create a timer or a thread (RLIMIT_SIGPENDING, RLIMIT_NPROC, TasksMax?); \
-                  tree connects are refused, because this process could not be fenced"
+                  tree connects are refused, because this process has no self-fence"
             }
             Self::NoReply => {
                 c"holdfast: a request to the sidecar timed out and a store was refused; \

@@ -56,7 +56,8 @@ real! {
     fn _talloc_free(memory: Opaque, location: *const c_char) -> c_int;
 }
 
-/// Keeps a value until `parent` is freed, and returns its address. `None` if there is not enough memory.
+/// Keeps a value until `parent` is freed, and returns its address. Returns `None` if there is not enough
+/// memory.
 ///
 /// # Safety
 ///
@@ -77,17 +78,18 @@ pub(super) unsafe fn keep<T>(parent: Opaque, value: T) -> Option<NonNull<T>> {
 }
 
 impl Events {
-    /// The loop in which `smbd` serves its client. `None` in a Samba that lacks what [`Self::after`] needs.
+    /// Returns the event loop in which `smbd` serves its client, or `None` if this Samba lacks a symbol that
+    /// [`Self::after`] needs.
     pub(crate) fn main() -> Option<Self> {
         if !global_event_context::SYMBOL.exists() || !_talloc_stackframe::SYMBOL.exists() {
             return None;
         }
-        // SAFETY: takes nothing.
+        // SAFETY: the function takes no arguments.
         unsafe { global_event_context() }
     }
 
-    /// Calls `action` whenever a descriptor, which must stay open, is readable. False if there is not enough
-    /// memory.
+    /// Calls `action` whenever a descriptor, which must stay open, is readable. Returns false if there is not
+    /// enough memory.
     pub(crate) fn when_readable(self, descriptor: c_int, action: fn()) -> bool {
         /// TEVENT_FD_READ.
         const READ: u16 = 1;
@@ -102,7 +104,7 @@ impl Events {
             .is_null()
     }
 
-    /// Calls `action` once, after `delay`. False if there is not enough memory.
+    /// Calls `action` once, after `delay`. Returns false if there is not enough memory.
     pub(crate) fn after(self, delay: Duration, action: fn()) -> bool {
         extern "C" fn handler(_: Opaque, _: Opaque, _: libc::timeval, action: Opaque) {
             let _frame = Frame::new();
@@ -118,8 +120,8 @@ impl Events {
 }
 
 impl Request {
-    /// Creates a request with this state, as a talloc child of `parent`, which may be null. `None` if there
-    /// is not enough memory.
+    /// Creates a request with this state, as a talloc child of `parent`, which may be null. Returns `None` if
+    /// there is not enough memory.
     pub(crate) fn new<State: Copy>(parent: Opaque, state: State) -> Option<Self> {
         let mut memory = ptr::null_mut();
         // SAFETY: talloc returns memory of this length, with the alignment of malloc.
@@ -135,13 +137,14 @@ impl Request {
         self.0.as_ptr()
     }
 
-    /// The address of its state.
+    /// The address of the request's state.
     pub(crate) fn state<State>(self) -> *mut State {
         // SAFETY: the request exists.
         unsafe { _tevent_req_data(self) }.cast()
     }
 
-    /// The C type of its state, such as `struct smbd_smb2_write_state`. It says what the request is for.
+    /// The C type of the request's state, such as `struct smbd_smb2_write_state`. The type identifies the
+    /// operation.
     pub(crate) fn kind(self) -> &'static CStr {
         let state = self.state::<c_void>();
         // SAFETY: libtevent names the state by a string constant.
@@ -176,7 +179,7 @@ impl Request {
         unsafe { _tevent_req_done(self, NAME) }
     }
 
-    /// Completes a request that has no callback yet. The event loop calls that later.
+    /// Completes a request whose callback has not been set yet. The event loop runs the callback later.
     pub(crate) fn post(self, events: Events) {
         self.done();
         // SAFETY: the request exists, because no callback could free it.
@@ -193,7 +196,7 @@ impl Request {
     ///
     /// Neither the request nor any of its talloc children is used afterwards.
     pub(crate) unsafe fn free(self) {
-        // SAFETY: promised by the caller.
+        // SAFETY: the caller upholds this function's safety contract.
         unsafe { _talloc_free(self.as_parent(), NAME) };
     }
 }
@@ -201,7 +204,7 @@ impl Request {
 impl Frame {
     /// Pushes a frame. Samba's functions also allocate their temporary data in the newest frame.
     pub(crate) fn new() -> Self {
-        // SAFETY: takes a C string.
+        // SAFETY: the string argument is NUL-terminated.
         Self(unsafe { _talloc_stackframe(NAME) })
     }
 
@@ -212,7 +215,7 @@ impl Frame {
 
 impl Drop for Frame {
     fn drop(&mut self) {
-        // SAFETY: nothing else frees it.
+        // SAFETY: this value owns the frame, and nothing else frees it.
         unsafe { _talloc_free(self.0, NAME) };
     }
 }

@@ -22,7 +22,7 @@ pub(crate) struct Sid {
 }
 
 impl Sid {
-    /// The SID with these numbers after `S-1-`. `None` if there are none, or too many.
+    /// Builds a SID from the numbers that follow `S-1-`. Returns `None` if there are no numbers, or too many.
     pub(crate) fn new(numbers: &[u32]) -> Option<Self> {
         let (authority, rest) = numbers.split_first()?;
         let mut sid = Self { revision: 1, count: rest.len().try_into().ok()?, ..Self::default() };
@@ -35,7 +35,8 @@ impl Sid {
         Self::new(&[22, 2, gid])
     }
 
-    /// The numbers after `S-1-`. `None` for an authority of more than 32 bits, which no domain issues.
+    /// The numbers after `S-1-`. Returns `None` for an authority of more than 32 bits, which no domain
+    /// issues.
     pub(crate) fn numbers(&self) -> Option<Vec<u32>> {
         let [0, 0, authority @ ..] = self.authority else { return None };
         let mut numbers = vec![u32::from_be_bytes(authority)];
@@ -103,7 +104,8 @@ real! {
     fn sids_to_unixids(sids: *const Sid, count: u32, ids: *mut UnixId) -> bool;
 }
 
-/// The error names the first structure that does not begin as this module expects.
+/// Checks the layout of Samba's token structures. The error names the first structure that does not begin
+/// with the expected members.
 pub(super) fn verify(fields_of: fn(&str) -> Option<String>) -> Result<(), &'static str> {
     for (structure, members) in [
         ("auth_session_info", "security_token unix_token "),
@@ -131,12 +133,13 @@ pub(crate) fn groups_of(fsp: Fsp) -> Option<Vec<Sid>> {
     }
 }
 
-/// Adds groups to a session, and all that a logon at this machine derives from them: aliases, privileges and
-/// Unix groups.
+/// Adds groups to a session. Also adds the aliases, privileges and Unix groups that a logon on this machine
+/// would derive from those groups.
 ///
 /// # Safety
 ///
-/// `session` is a `struct auth_session_info` of a user that nothing else uses, and there is a talloc frame.
+/// `session` must be a user's `struct auth_session_info` that no other code uses. A talloc stack frame must
+/// exist.
 pub(crate) unsafe fn add_groups(session: Opaque, groups: &[Sid]) -> Result<(), Status> {
     let succeeded = |is_done: bool| is_done.then_some(()).ok_or(INTERNAL_ERROR);
     // SAFETY: Samba has allocated both tokens and their arrays with talloc. There is one id for each SID.

@@ -1,4 +1,4 @@
-//! The version of the running Samba, and whether its structures are those of its row in the table.
+//! Finds the version of the running Samba, and checks that its structures match the table of known versions.
 
 use std::ffi::{CStr, CString, c_char, c_void};
 use std::fmt::Write as _;
@@ -11,7 +11,8 @@ use super::layout::{self, STRUCTURE_LEN_MAX};
 use super::release::name;
 use super::{Opaque, real, symbols};
 
-/// The stored structures, and the message of a break. Samba 4.25 has dropped the suffix `0`.
+/// The structures whose fields are compared: those in Samba's databases, and the break message. Some are
+/// listed twice, because Samba 4.25 dropped the suffix `0`.
 const STRUCTURES: [&str; 11] = [
     "smbXsrv_open_global0",
     "smbXsrv_open_global",
@@ -58,7 +59,7 @@ pub(crate) fn running() -> &'static Running {
     })
 }
 
-/// The row of the running Samba, if its structures are known.
+/// Returns the running Samba's entry in the table of versions, or `None` if its structures are unknown.
 pub(crate) fn known() -> Option<&'static Release> {
     running().known
 }
@@ -70,7 +71,7 @@ pub(crate) fn is_unknown() -> bool {
 
 fn address_of(name: &str) -> Option<*mut c_void> {
     let name = CString::new(name).ok()?;
-    // SAFETY: takes a C string.
+    // SAFETY: the string argument is NUL-terminated.
     Some(unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) }).filter(|address| !address.is_null())
 }
 
@@ -83,7 +84,7 @@ fn fields() -> String {
     for symbol in &missing {
         let _ = writeln!(lines, "{}{symbol}", Release::MISSING);
     }
-    // The offsets are verified by calls of Samba's functions.
+    // Verifying the offsets calls Samba's functions, so it is possible only if no symbol is missing.
     if missing.is_empty()
         && let Err(member) = verify_offsets(release)
     {
@@ -118,7 +119,8 @@ fn fields_of(structure: &str) -> Option<String> {
     }
 }
 
-/// The field in a line of `ndr_print_*`, with its length if the line shows one. `None` for other lines.
+/// Extracts the field name from a line that `ndr_print_*` has printed, and appends the field's length if the
+/// line shows it. Returns `None` if the line has no field.
 fn field_of(line: &str) -> Option<String> {
     let (name, value) = line.split_once(": ")?;
     let name =
@@ -145,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_names_and_lengths_are_kept() {
+    fn a_printed_field_is_reduced_to_its_name_and_length() {
         for (line, field) in [
             ("    : struct delete_token", None),
             ("        name_hash                : 0x00000000 (0)", Some("name_hash/4")),

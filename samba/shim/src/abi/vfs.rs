@@ -46,18 +46,19 @@ impl<'a> Conn<'a> {
 }
 
 impl<'a> Handle<'a> {
-    /// The module below this one. Samba's default module is the last, and does not call this.
+    /// Returns the next module in the stack. There always is one below the shim, because Samba's default
+    /// module comes last.
     pub(crate) fn next(self) -> Self {
         // SAFETY: the handle exists as long as its connection.
         unsafe { (*self.0.as_ptr()).next }.unwrap_or(self)
     }
 
     pub(crate) fn conn(self) -> Option<Conn<'a>> {
-        // SAFETY: as above.
+        // SAFETY: the handle exists as long as its connection.
         unsafe { (*self.0.as_ptr()).conn }
     }
 
-    /// Keeps a value as long as the connection.
+    /// Attaches a value to this module. Samba drops the value when it frees the connection.
     pub(crate) fn set_data<T>(self, data: T) {
         extern "C" fn free<T>(data: &mut Opaque) {
             if let Some(data) = NonNull::new(std::mem::take(data)) {
@@ -65,7 +66,7 @@ impl<'a> Handle<'a> {
                 drop(unsafe { Box::from_raw(data.cast::<T>().as_ptr()) });
             }
         }
-        // SAFETY: as above.
+        // SAFETY: the handle exists as long as its connection.
         let handle = unsafe { &mut *self.0.as_ptr() };
         handle.data = Box::into_raw(Box::new(data)).cast();
         handle.free_data = Some(free::<T>);
@@ -75,7 +76,7 @@ impl<'a> Handle<'a> {
     ///
     /// [`Self::set_data`] was called with this type, or not at all.
     pub(crate) unsafe fn data<T>(self) -> Option<&'a T> {
-        // SAFETY: promised by the caller.
+        // SAFETY: the caller upholds this function's safety contract.
         unsafe { (*self.0.as_ptr()).data.cast::<T>().as_ref() }
     }
 }
@@ -122,24 +123,26 @@ extern "C" fn file_id_probe<const HITS: bool>() -> FileId {
 impl Table {
     pub(crate) const EMPTY: Self = Self([ptr::null(); SLOTS]);
 
-    /// Stores `functions` in consecutive slots, beginning with that of `operation` (`_recv` follows `_send`).
-    /// `None` if this Samba has no such operation.
+    /// Stores `functions` in consecutive slots, starting at the slot of `operation`. An asynchronous
+    /// operation takes two slots, for `_send` and `_recv`. Returns `None` if this Samba has no such
+    /// operation.
     pub(crate) fn set(&mut self, operation: &str, functions: &[*const c_void]) -> Option<()> {
         let place = place_of(operation)?;
         self.0.get_mut(place..place + functions.len())?.copy_from_slice(functions);
         Some(())
     }
 
-    /// Registers the module. False if Samba refuses it.
+    /// Registers the module. Returns false if Samba refuses it.
     pub(crate) fn register(self, name: &CStr, version: &frame::Release) -> bool {
-        // SAFETY: Samba keeps the table, so it is never freed.
+        // SAFETY: Samba keeps a pointer to the table, which is leaked for that reason.
         unsafe {
             smb_register_vfs(version.vfs_interface, name.as_ptr(), Box::leak(Box::new(self))) == SUCCESS
         }
     }
 }
 
-/// The slot of an operation in the table, by a binary search with Samba's `smb_vfs_call_OPERATION`.
+/// Finds the slot of an operation by binary search. Each step fills a table with stubs, calls Samba's
+/// dispatcher `smb_vfs_call_OPERATION`, and checks which stub has run.
 fn place_of(operation: &str) -> Option<usize> {
     /// A signature with enough arguments for any VFS operation.
     type Dispatcher = unsafe extern "C" fn(
@@ -164,7 +167,7 @@ fn place_of(operation: &str) -> Option<usize> {
         Word,
     );
     let name = CString::new(format!("smb_vfs_call_{operation}")).ok()?;
-    // SAFETY: takes a C string.
+    // SAFETY: the string argument is NUL-terminated.
     let dispatcher = NonNull::new(unsafe { libc::dlsym(libc::RTLD_NEXT, name.as_ptr()) })?;
     let frame = Frame::new();
     PARENT.set(frame.as_parent());

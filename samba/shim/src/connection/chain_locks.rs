@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn locks_nest() {
+    fn a_process_holds_a_chain_lock_until_it_has_released_all_of_them() {
         begin();
         assert!(!any());
         taken();

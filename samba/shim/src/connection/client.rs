@@ -1,7 +1,7 @@
 //! Finds the socket of this process's SMB client, and resets that connection when needed.
 //!
-//! No record that the shim sees has the address of a client. But `smbd` forks a process for each connection,
-//! and the process begins with the client's socket.
+//! The records that the shim sees do not contain the client's address. However, `smbd` forks a process for
+//! each connection, so the client's socket is among the descriptors that the process inherits.
 
 use std::ffi::c_int;
 use std::mem;
@@ -22,23 +22,25 @@ static PORT: AtomicU16 = AtomicU16::new(0);
 /// The client's port if the client is on this machine. Otherwise 0.
 static LOCAL_CLIENT: AtomicU16 = AtomicU16::new(0);
 
-/// The port of a client on this machine, which may be the sidecar.
+/// Returns the client's port if the client runs on this machine. Such a client may be the sidecar, which
+/// connects for a rehearsal.
 pub(crate) fn local_port() -> Option<u16> {
     Some(LOCAL_CLIENT.load(Ordering::Relaxed)).filter(|port| *port != 0)
 }
 
-/// The ports on which the main process listens, in network order. A child has closed the listening sockets
-/// before it is adopted.
+/// The ports on which the main process listens, in network order. They are recorded here because a child has
+/// already closed the listening sockets by the time that it needs them.
 static LISTENING: Exclusive<Vec<u16>> = Exclusive::new(Vec::new());
 
-/// The `listen` of the C library. In `smbd`, the backlog is as long as `net.core.somaxconn` allows.
+/// Interposes the C library's `listen`, and raises the backlog of `smbd` to the maximum that
+/// `net.core.somaxconn` allows.
 #[unsafe(no_mangle)]
 extern "C" fn listen(socket: c_int, mut backlog: c_int) -> c_int {
     if listener::listens() {
         backlog = c_int::MAX;
         keeping_errno(|| note_listener(socket));
     }
-    // SAFETY: takes no memory.
+    // SAFETY: the call takes no pointers.
     unsafe { smbd::listen(socket, backlog) }
 }
 
@@ -112,7 +114,7 @@ pub(crate) fn reset() {
     }
 }
 
-/// Sets an option of a socket. False if the kernel refuses.
+/// Sets an option of a socket. Returns false if the kernel refuses.
 fn set_option(fd: c_int, level: c_int, name: c_int, value: c_int) -> bool {
     let len = mem::size_of::<c_int>() as libc::socklen_t;
     // SAFETY: `value` is readable for `len` bytes.
@@ -136,12 +138,12 @@ pub(crate) fn close_listeners() {
 #[derive(Debug, PartialEq, Eq)]
 struct End {
     address: IpAddr,
-    /// In network order.
+    /// The port, in network byte order.
     port: u16,
 }
 
-/// The local or remote end of a socket, depending on `name`: `getsockname` or `getpeername`. `None` if `fd`
-/// is not an internet socket, or has no such end.
+/// The local or remote end of a socket, depending on `name`: `getsockname` or `getpeername`. Returns `None`
+/// if `fd` is not an internet socket, or has no such end.
 fn end_of(
     fd: c_int,
     name: unsafe extern "C" fn(c_int, *mut libc::sockaddr, *mut libc::socklen_t) -> c_int,
@@ -197,7 +199,8 @@ mod tests {
     #[test]
     fn only_a_connection_that_a_listening_socket_has_accepted_is_that_of_a_client() {
         let _local = UnixStream::pair().unwrap();
-        // Another process listens at the address of the LDAP server.
+        // This stands for an outgoing connection to an LDAP server. Its listener is not noted, as if it
+        // belonged to another process.
         let _to_ldap_server = connect(&TcpListener::bind("127.0.0.5:0").unwrap());
         assert_eq!(begin(), Vec::<u8>::new());
         for (listening, bytes) in

@@ -1,20 +1,21 @@
-//! Reports about an open that are sent after the changes that they describe.
+//! Deferred reports, which tell the sidecar about an open only after Samba has stored the change.
 //!
 //! | what | waits until | if the node dies before |
 //! |---|---|---|
 //! | a new open of a `relaxed` share | [`DELAY`] has passed | no node knows the open |
-//! | the same, if it is dirty | it is clean, or [`DIRTY_DELAY`] has passed | the same |
-//! | the locks, name and times of a dirty open | the same | the cluster closes the open anyway |
+//! | a new open that is dirty | it is clean, or [`DIRTY_DELAY`] has passed | no node knows the open |
+//! | a dirty open's locks, name, times | it is clean, or [`DIRTY_DELAY`] has passed | it is closed anyway |
 //! | a SET_INFO in a `strict` share | its sync, before the response | the client has no response |
 //!
-//! If the client closes the open by then, the report is dropped, and the sidecar was never woken.
+//! If the client closes the open before its report is due, the report is dropped. Such an open causes no work
+//! for the sidecar.
 //!
 //! # What must stay true
 //!
-//! - Such an open is the only durable one of its file.
-//! - If the report waits beyond the response, the open is dirty or has write caching. With write caching, no
-//!   other client gets at the file's data before this process has handled a break, which stores one of the
-//!   open's records.
+//! - An open with a deferred report is the only durable open of its file.
+//! - A report may wait until after the response only if its open is dirty or has write caching. With write
+//!   caching, another client can access the data only after this process has handled a lease break. The break
+//!   stores one of the open's records, which sends the report.
 //! - The report is sent before any other request about its file, and before its open counts as clean.
 
 use std::cell::{Cell, RefCell};
@@ -28,37 +29,42 @@ use crate::abi::databases;
 use crate::abi::tevent::Events;
 use crate::self_fence;
 
-/// Long enough for a client on a LAN to read a small file and to close it.
+/// How long the report of a clean open is deferred. This is long enough for a client on a LAN to read a small
+/// file and close it.
 const DELAY: Duration = Duration::from_millis(5);
 
-/// Longer than the background sync of a file that was written once. A file that keeps changing is reported
-/// all the same, so that operators see its handle.
+/// How long the report of a dirty open is deferred. A file that was written once is normally synced within
+/// this time. A file that keeps changing is reported anyway, so that operators can see its handle.
 const DIRTY_DELAY: Duration = Duration::from_secs(2);
 
-/// The most clean opens that one process defers. Each waits for the commits of the earlier ones.
+/// The maximum number of clean opens that one process defers. It is small, because the reports are committed
+/// one after the other.
 const CLEAN_MAX: usize = 4;
 
-/// The most reports of one process. Each store looks at all of them.
+/// The maximum number of deferred reports in one process. Every store scans all of them.
 const QUEUE_LEN_MAX: usize = 64;
 
+/// A report that has not been sent yet.
 struct Deferred {
     open: u32,
     file: [u8; 24],
     /// [`Request::StoreOpen`] or [`Request::CatchUp`].
     request: Request,
-    /// The records that it reports, as this process has last stored them.
+    /// The records to report, with the values that this process stored last.
     records: Vec<Record>,
-    /// What the client has set on its handle meanwhile. It follows in a request of its own.
+    /// The state that the client has set on its handle in the meantime. It is sent afterwards, as a separate
+    /// request.
     handle: Option<HandleState>,
     since: Instant,
 }
 
 thread_local! {
-    /// The oldest first. Never dropped: Samba may close files while the process exits.
+    /// The deferred reports, oldest first. The queue is never dropped, because Samba may close files while
+    /// the process exits.
     static QUEUE: ManuallyDrop<RefCell<Vec<Deferred>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
     static HAS_TIMER: Cell<bool> = const { Cell::new(false) };
-    /// Whether the cluster has accepted the last new open. If not, it will probably refuse the next one too,
-    /// whose client must then learn that it is not durable.
+    /// Whether the cluster accepted the last new open. If not, it will probably refuse the next open too.
+    /// That open is then not deferred, so that its client learns that the handle is not durable.
     static IS_ACCEPTING: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -103,8 +109,8 @@ pub(super) fn begin() {
     IS_ACCEPTING.set(false);
 }
 
-/// Like [`super::ask`], for the store that makes an open durable. With the key of a `deferrable` file, the
-/// reply may be `Proceed` although the request has not been sent yet.
+/// Like [`super::ask`], for the store that makes an open durable. If the report may be deferred, `deferrable`
+/// is the key of the file. The result can then be `Proceed` although nothing has been sent yet.
 pub(crate) fn grant(
     open: u32,
     request: Request,
@@ -123,18 +129,21 @@ pub(crate) fn grant(
     send(new)
 }
 
-/// Adds a changed record of `open` to its report. False if the change needs a request of its own.
+/// Adds a changed record to the deferred report of `open`. Returns false if the caller has to send the change
+/// as a separate request.
 pub(crate) fn postpone(open: u32, file: [u8; 24], changed: Record, is_set_info: bool) -> bool {
     let is_earlier = |record: &Record| (record.database, &record.key) == (changed.database, &changed.key);
-    // A mark for deletion or another open makes the share modes longer, and must not wait. A write time can.
+    // A change of the share modes may wait only if it keeps their length, as a new write time does. A mark
+    // for deletion or a second open makes the record longer.
     let len_of =
         |record: &Record| Some(self_fence::page()?.locking_prelude()?.rest_of(record.value.as_ref()?).len());
     let is_minor = |record: &Record| is_earlier(record) && len_of(record) == len_of(&changed);
     let may_wait = is_set_info
         || changed.database == Database::Brlock
         || queue(|all| all.iter().any(|report| report.open == open && report.records.iter().any(is_minor)));
-    // A report that has an earlier value would have to be sent first, so it takes the new one along. Not that
-    // of a new open, whose image does not say which open has set a mark.
+    // If a queued report has an earlier value of this record, that report has to be sent first anyway, so it
+    // can carry the new value. The report of a new open cannot, because its image does not say which open has
+    // marked the file for deletion.
     let takes_along =
         |report: &Deferred| report.open == open && !report.is_new() && report.records.iter().any(is_earlier);
     if !may_wait && !queue(|all| all.iter().any(takes_along)) {
@@ -150,7 +159,8 @@ pub(crate) fn postpone(open: u32, file: [u8; 24], changed: Record, is_set_info: 
     is_added
 }
 
-/// Adds the state of its handle to the report of `open`. False if it needs a request of its own.
+/// Adds the handle's state to the deferred report of `open`. Returns false if the caller has to send the
+/// state as a separate request.
 pub(crate) fn postpone_handle(open: u32, file: [u8; 24], state: HandleState) -> bool {
     edit_report(open, file, |report| report.handle = Some(state))
 }
@@ -165,8 +175,9 @@ fn edit_report(open: u32, file: [u8; 24], edit: impl FnOnce(&mut Deferred)) -> b
     })
 }
 
-/// Prepares a change of a record that is not postponed. `is_closing` gets the key of a file, and says whether
-/// its client is closing its open.
+/// Sends the deferred reports that must precede a change of this record. The report of an open that is being
+/// closed is dropped instead. `is_closing` gets the key of a file, and returns whether the client is closing
+/// it.
 pub(crate) fn before_change(database: Database, key: &[u8], is_closing: impl Fn(&[u8]) -> bool) {
     let is_affected = |report: &Deferred| {
         key == report.open.to_be_bytes()
@@ -179,8 +190,8 @@ pub(crate) fn before_change(database: Database, key: &[u8], is_closing: impl Fn(
     send_if(is_affected);
 }
 
-/// Sends the reports that must precede a request. Returns true if the request has become a part of the report
-/// of a new open, and so is done.
+/// Sends the deferred reports that must precede `request`. Returns true if the request was merged into the
+/// report of a new open, and so need not be sent.
 pub(super) fn before_request(request: &Request) -> bool {
     let is_affected = |report: &Deferred| match request {
         Request::Changing { file, .. } | Request::Synced { file, .. } => *file == report.file,
@@ -195,7 +206,8 @@ pub(super) fn before_request(request: &Request) -> bool {
     is_merged
 }
 
-/// Does to the file state of a new open what the cluster would do. False if the cluster is needed.
+/// Applies `request` to the file state in the report of a new open, as the cluster would apply it. Returns
+/// false if the request has to go to the cluster.
 fn merge(request: &Request, deferred: &mut Deferred) -> bool {
     if !deferred.is_alone() {
         return false;
@@ -207,7 +219,7 @@ fn merge(request: &Request, deferred: &mut Deferred) -> bool {
             state.is_dirty |= *is_dirty;
             state.changing_until_ns = state.changing_until_ns.max(*until_ns);
         }
-        // The cluster must not know the open as clean before it has the state of its handle.
+        // The cluster must learn the handle's state before it sees the open as clean.
         Request::Synced { opens, until_ns, synced, .. } if *opens == own && deferred.handle.is_none() => {
             state.is_dirty = false;
             state.synced = *synced;
@@ -225,7 +237,8 @@ pub(crate) fn has_file(key: &[u8]) -> bool {
     queue(|all| all.iter().any(|report| report.is_new() && report.file == key))
 }
 
-/// Whether a store of share modes only takes or releases Samba's lock on those of a deferred open.
+/// Whether the new share modes of a file equal those in its deferred report, apart from the record's lock and
+/// watchers.
 pub(crate) fn is_unchanged(file: &[u8], value: impl FnOnce() -> Option<Vec<u8>>) -> bool {
     let compare = |all: &mut Vec<Deferred>| {
         let mut records = all.iter().flat_map(|report| &report.records);
@@ -244,7 +257,8 @@ pub(crate) fn send_for(key: &[u8]) {
     send_if(|report| report.file == key);
 }
 
-/// Sends the reports whose time is up. For dirty opens, the caller has the timer.
+/// Sends the reports that are due. This module's timer covers only clean opens; for dirty opens, `durability`
+/// calls this function periodically.
 pub(crate) fn send_due() {
     send_if(|report| {
         let delay = if report.is_clean() { DELAY } else { DIRTY_DELAY };
@@ -252,9 +266,11 @@ pub(crate) fn send_due() {
     });
 }
 
+/// Sends the reports for which `is_due` is true, oldest first, and waits for each reply.
 fn send_if(is_due: impl Fn(&Deferred) -> bool) {
     while let Some(mut due) = queue(|all| all.extract_if(.., |report| is_due(report)).next()) {
-        // Another process may have set the write time. While a record is locked, the read could deadlock.
+        // Read the share modes again, because another process may have set the write time. The read is
+        // skipped while this process holds a chain lock, because it could deadlock.
         for own in due
             .records
             .iter_mut()
@@ -262,7 +278,8 @@ fn send_if(is_due: impl Fn(&Deferred) -> bool) {
         {
             own.value = databases::stored(own.database, &own.key).ok().flatten().or(own.value.take());
         }
-        // It is too late to fail a request. The sidecar reports a refused open as unprotected.
+        // The reply is ignored, because Samba has already stored the change. If the cluster refuses the open,
+        // the sidecar reports it as unprotected.
         send(due);
     }
 }

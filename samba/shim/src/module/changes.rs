@@ -27,7 +27,7 @@ macro_rules! operations {
         }
 
         $(unsafe extern "C" fn $name(handle: Handle, $($before: Word,)* fsp: Fsp $(, $after: Word)*) -> $result {
-            // SAFETY: passed through.
+            // SAFETY: the caller's arguments are passed through.
             change_handle(fsp, Change::$change, || unsafe { $next(handle.next(), $($before,)* fsp $(, $after)*) })
         })*
 
@@ -63,7 +63,7 @@ real! {
     ) -> Option<Request>;
 }
 
-/// Adds all operations that change a file. `None` if Samba lacks one of them.
+/// Adds all operations that change a file. Returns `None` if Samba lacks one of them.
 pub(super) fn add_to(table: &mut Table) -> Option<()> {
     table.set("pwrite_send", &[pwrite_send as _, receive::<isize> as _])?;
     table.set("fsync_send", &[fsync_send as _, receive::<c_int> as _])?;
@@ -79,7 +79,7 @@ pub(super) fn add_to(table: &mut Table) -> Option<()> {
 }
 
 /// The file that a change through `fsp` affects, and the kind of change. A named stream counts as metadata of
-/// its base file. `None` unless `fsp` belongs to a client's tree connect.
+/// its base file. Returns `None` unless `fsp` belongs to a client's tree connect.
 fn subject(fsp: Fsp, change: Change) -> Option<(FileId, Change)> {
     if !tree_connect::serves_files(fsp.conn()) {
         return None;
@@ -128,15 +128,16 @@ unsafe extern "C" fn fntimes(handle: Handle, fsp: Fsp, times: &FileTimes) -> c_i
     if repeats_synced_time(fsp, times) {
         return 0;
     }
-    // The sticky flag distinguishes a client's write time from Samba's own update. The exception is a
-    // disconnect, where Samba itself sets the sticky time again.
+    // If the handle has a sticky write time, the call comes from the client. Otherwise it is Samba's own
+    // update of the write time. The exception is a disconnect, during which Samba itself sets the sticky time
+    // again.
     let is_of_samba =
         (!files::has_sticky_time(fsp) || files::is_disconnecting(fsp)) && sets_only_write_time(times);
     let change = if is_of_samba { Change::WriteTime } else { Change::Metadata };
-    // Samba's module fills in omitted times, and Samba repeats a refused call as root with the same
-    // structure. That would look like a client's change, so the module gets a copy.
+    // Pass a copy, because Samba's default module fills in the omitted times. If the call is refused, Samba
+    // repeats it as root with the same structure, which would then look like a change by the client.
     let mut copy = FileTimes { ..*times };
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     change_handle(fsp, change, || unsafe { vfs::smb_vfs_call_fntimes(handle.next(), fsp, &raw mut copy) })
 }
 
@@ -144,8 +145,8 @@ fn sets_only_write_time(times: &FileTimes) -> bool {
     [times.atime, times.create_time].iter().all(|time| time.tv_nsec == TIME_OMITTED)
 }
 
-/// Before 4.23, Samba sets a sticky write time again at the CLOSE. Unless a write has replaced that time, the
-/// call changes nothing for the client, and would only cost it another sync.
+/// Whether this call only sets a write time that the file already has on stable storage. Before 4.23, Samba
+/// sets a sticky write time again at the CLOSE. Skipping that call saves the client another sync.
 fn repeats_synced_time(fsp: Fsp, times: &FileTimes) -> bool {
     let time_ns = stamp::nanoseconds(times.mtime.tv_sec, times.mtime.tv_nsec);
     fsp.has(Flag::Closing)
@@ -154,7 +155,8 @@ fn repeats_synced_time(fsp: Fsp, times: &FileTimes) -> bool {
         && Found::of(fsp).is_some_and(|found| found.stamp.write_time_ns == time_ns)
 }
 
-/// Passes the gate for a name that no CREATE has opened. A refusal sets `errno`.
+/// Checks that this node serves the directory in which a rename or a link creates `name`. No CREATE has
+/// checked that name. Sets `errno` on a refusal.
 fn may_create(directory: Fsp, name: Name) -> bool {
     let entered = tree_connect::enter_for(directory.conn(), &[directory.name().path(), name.path()], true);
     entered.inspect_err(|_| set_errno(libc::EACCES)).is_ok()
@@ -172,17 +174,18 @@ unsafe extern "C" fn renameat(
         return -1;
     }
     super::deletion::before_open(from_in.conn());
-    // Samba also renames in other requests than SET_INFO, but then no open that is exclusive.
+    // Only the end of a SET_INFO resets `RENAMED`. Samba also renames files in other requests, but never a
+    // file with an exclusive open.
     let file = (from.stat().nlink != 0).then(|| from_in.conn().file_id(&from.stat()));
     files::RENAMED.set(file.filter(|file| files::is_exclusive(*file)));
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     change_entry(from_in, from, || unsafe {
         vfs::smb_vfs_call_renameat(handle.next(), from_in, from, to_in, to, how)
     })
 }
 
 unsafe extern "C" fn rename_stream(handle: Handle, fsp: Fsp, to: Word, replaces: Word) -> c_int {
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     change_handle(fsp, Change::Metadata, || unsafe {
         smb_vfs_call_rename_stream(handle.next(), fsp, to, replaces)
     })
@@ -199,23 +202,25 @@ unsafe extern "C" fn linkat(
     if !may_create(to_in, to) {
         return -1;
     }
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     change_entry(to_in, from, || unsafe {
         vfs::smb_vfs_call_linkat(handle.next(), from_in, from, to_in, to, flags)
     })
 }
 
 unsafe extern "C" fn unlinkat(handle: Handle, directory: Fsp, name: Name, flags: Word) -> c_int {
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     change_entry(directory, name, || unsafe {
         vfs::smb_vfs_call_unlinkat(handle.next(), directory, name, flags)
     })
 }
 
-/// A server-side copy. If it outlasts this call, [`pwrite_send`] writes its data.
+/// Starts a server-side copy. Any data that are copied after this call has returned go through
+/// [`pwrite_send`].
 ///
-/// Unlike for all other changes, Samba checks the access of the handle only below this module. An
-/// announcement would let a user who may not write close the disconnected opens of others.
+/// The change is announced only if the handle has write access, because for a copy Samba checks the access
+/// below this module. Otherwise a read-only user could make the cluster close other users' disconnected
+/// opens.
 unsafe extern "C" fn offload_write_send(
     handle: Handle,
     parent: Word,
@@ -228,22 +233,24 @@ unsafe extern "C" fn offload_write_send(
     len: Word,
 ) -> Option<Request> {
     let next = handle.next();
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     let copy = || unsafe {
         smb_vfs_call_offload_write_send(next, parent, events, fsctl, token, token_offset, fsp, offset, len)
     };
     if fsp.has(Flag::CanWrite) { change_handle(fsp, Change::Data, copy) } else { copy() }
 }
 
-/// Samba breaks read leases only after it has submitted an asynchronous write. In a Samba cluster, the break
-/// could end with this node, and leave a changed file and a stale cache at another one. So the breaks are
-/// also sent first, and `messaging_send` waits until they have arrived.
+/// In a Samba cluster, breaks the read leases of a file before an asynchronous write begins.
+///
+/// Samba sends the breaks only after it has submitted the write. If this node died in between, the file would
+/// change while a client of another node kept a stale cache. The shim's `messaging_send` waits until the
+/// breaks have arrived.
 fn break_read_leases(fsp: Fsp) {
-    /// Of `enum level2_contention_type`. Samba treats all values alike.
+    /// A value of `enum level2_contention_type`. Samba treats all values alike.
     const WRITE: c_int = 4;
     let is_clustered = databases::context_of(Database::Locking).is_some_and(|(_, file)| file.is_clustered);
     if is_clustered && !fsp.open().is_null() && !self_fence::is_passive() {
-        // SAFETY: it is a client's handle, and Samba holds no lock of a record when it begins a write.
+        // SAFETY: `fsp` is a client's handle, and Samba holds no lock of a record when it begins a write.
         unsafe { smbd_contend_level2_oplocks_begin(fsp, WRITE) };
     }
 }
@@ -261,7 +268,7 @@ unsafe extern "C" fn pwrite_send(
     let waiter = Waiter::new(request, fsp)?;
     break_read_leases(fsp);
     let writing = subject(fsp, Change::Data).map(|(file, change)| durability::before_write(file, change));
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     let write = unsafe {
         vfs::smb_vfs_call_pwrite_send(handle.next(), request.as_parent(), events, fsp, data, len, offset)
     }?;
@@ -283,7 +290,7 @@ unsafe extern "C" fn fsync_send(handle: Handle, parent: Opaque, events: Events, 
     let Some(waiter) = durability::flush(request.as_parent(), events, Waiter::new(request, fsp)?) else {
         return Some(request);
     };
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     let sync = unsafe { vfs::smb_vfs_call_fsync_send(handle.next(), request.as_parent(), events, fsp) }?;
     sync.then(move |sync| {
         let mut aio = AioState::default();

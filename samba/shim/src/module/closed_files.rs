@@ -1,9 +1,12 @@
-//! Syncs a changed file when a client closes it, whatever its handle was.
+//! Syncs a changed file when a client closes it, whether or not the handle was durable.
 //!
-//! A client takes a successful CLOSE for a saved file, and has no handle left by which it could learn of a
-//! loss. Linux also renames and deletes through opens that are never durable, and SQLite commits by deleting
-//! its journal. So the CLOSE waits for the sync in a `strict` share, and wherever a fence can discard
-//! buffers. Elsewhere a `relaxed` share syncs in the background, within its second.
+//! After a successful CLOSE, a client assumes that its file is saved, and has no handle through which it
+//! could learn of a loss. In addition, Linux renames and deletes files through opens that are never durable,
+//! and SQLite commits a transaction by deleting its journal.
+//!
+//! So the CLOSE waits for the sync in a `strict` share, and wherever a storage fence or the self-fence can
+//! discard buffered data. Otherwise, a `relaxed` share syncs the file in the background within about a
+//! second.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,21 +24,23 @@ use crate::abi::tevent::Events;
 use crate::abi::{errno, vfs};
 use crate::self_fence;
 
-/// The right that a rename or a deletion needs (MS-SMB2 2.2.13.1.1). Their VFS calls name no handle.
+/// The access right that a rename or a deletion needs (MS-SMB2 2.2.13.1.1). The VFS calls for those
+/// operations do not name the handle, so any handle with this right may have made them.
 const DELETE: u32 = 0x1_0000;
 
 /// For how long closed files are collected for one background sync.
 const BATCH_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A disk that takes 8 ms syncs this many files and their directories in a quarter of a second. For more, one
-/// syncfs(2) is cheaper, although it also writes the changes of other programs.
+/// The maximum number of files in a batch that are synced individually. At 8 ms for each sync, these files
+/// and their directories take a quarter of a second. For more files, one syncfs(2) is cheaper, although it
+/// also writes the changes of other programs.
 const BATCH_FILES_MAX: usize = 16;
 
 /// The files that were closed since the last background sync began.
 #[derive(Default)]
 struct Batch {
     files: Vec<Duplicates>,
-    /// For each device whose whole file system is synced, any file there.
+    /// The file systems to sync as a whole, by device. Each has an arbitrary open file to pass to syncfs(2).
     file_systems: BTreeMap<u64, fs::File>,
 }
 
@@ -47,7 +52,7 @@ struct Background {
 }
 
 thread_local! {
-    // Never dropped: Samba may still close files while the process exits.
+    // This is never dropped, because Samba may still close files while the process exits.
     static BACKGROUND: ManuallyDrop<RefCell<Background>> = ManuallyDrop::default();
     /// The handles of clients that have created or changed their files.
     static WRITERS: ManuallyDrop<RefCell<BTreeSet<Fsp<'static>>>> = ManuallyDrop::default();
@@ -64,7 +69,7 @@ impl Drop for Writer {
 
 /// Notes that a handle has created or changed its file.
 pub(super) fn note_change(fsp: Fsp) {
-    // SAFETY: it is only compared.
+    // SAFETY: the kept handle is only compared, and never dereferenced.
     let fsp = unsafe { fsp.kept() };
     if !fsp.open().is_null() && WRITERS.with(|writers| writers.borrow_mut().insert(fsp)) {
         fsp.keep(Writer(fsp));
@@ -79,7 +84,8 @@ pub(super) fn before_close(fsp: Fsp) -> Synced {
         return Ok(());
     }
     let share = tree_connect::protection(fsp.conn());
-    // The end of the service lease kills this process, and with it the buffers of a library.
+    // A user-space storage library loses its buffers when the self-fence kills this process. The kernel's
+    // buffers can be lost to a storage fence.
     let may_lose_buffers = fsp.conn().bypasses_kernel()
         || (self_fence::page().is_some_and(|page| page.storage().is_fenced)
             && (share.is_some() || fsp.is_remote()));
@@ -89,7 +95,8 @@ pub(super) fn before_close(fsp: Fsp) -> Synced {
             Ok(()) => return Ok(()),
             Err(plan) => plan,
         },
-        // After write-through, only Samba's own update of the write time can be left.
+        // A file with write-through needs no sync here: at most Samba's own update of the write time is
+        // unsynced.
         Some(_) if !is_written_through => plan_for(fsp),
         _ => return Ok(()),
     };
@@ -104,10 +111,11 @@ pub(super) unsafe extern "C" fn disconnect(handle: vfs::Handle) {
     let running = background(|state| state.running.take());
     let next = background(|state| mem::take(&mut state.next));
     log_failure(next.sync().and(running.map_or(Ok(()), Detached::wait)));
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     unsafe { vfs::smb_vfs_call_disconnect(handle.next()) }
 }
 
+/// Whether a client's handle has made changes that may need a sync when it is closed.
 fn has_changes_to_keep(fsp: Fsp, is_written_through: bool) -> bool {
     if fsp.open().is_null() || self_fence::is_passive() {
         return false;
@@ -117,10 +125,10 @@ fn has_changes_to_keep(fsp: Fsp, is_written_through: bool) -> bool {
         return false;
     }
     let is_unsynced = |part| unsynced::changes(fsp.base().unwrap_or(fsp).file_id(), part).is_some();
-    // SAFETY: it is only compared.
+    // SAFETY: the kept handle is only compared, and never dereferenced.
     let has_written = WRITERS.with(|writers| writers.borrow().contains(&unsafe { fsp.kept() }));
     let may_have_renamed = fsp.has(Flag::Closing) && fsp.access_mask() & DELETE != 0;
-    // Even with write-through, Samba's update of the write time may be left.
+    // Even with write-through, Samba's update of the write time may still be unsynced.
     (has_written && (!is_written_through || is_unsynced(Part::Inode)))
         || (may_have_renamed && is_unsynced(Part::Entry))
 }
@@ -138,7 +146,8 @@ fn plan_for(fsp: Fsp) -> Plan {
 
 /// Whether this CLOSE has removed the last name of its file, whose data then need no sync.
 fn is_deleted(fsp: Fsp) -> bool {
-    // Samba has cleared the handle's flag by now.
+    // Samba has already cleared the handle's delete-on-close flag, so check for a changed directory entry
+    // instead.
     if unsynced::changes(fsp.file_id(), Part::Entry).is_none() {
         return false;
     }
@@ -150,7 +159,8 @@ fn is_deleted(fsp: Fsp) -> bool {
     }
 }
 
-/// Adds a file to the next batch. If that fails, returns the plan for a sync now.
+/// Adds a file to the next background sync. If that is not possible, the error is a plan that the caller must
+/// run now.
 fn sync_later(fsp: Fsp) -> Result<(), Plan> {
     let file = fsp.base().unwrap_or(fsp);
     let device = file.name().stat().device;
@@ -171,6 +181,7 @@ fn sync_later(fsp: Fsp) -> Result<(), Plan> {
     Ok(())
 }
 
+/// Collects the result of the running background sync, and starts the next batch when that sync has ended.
 fn poll() {
     background(|state| {
         state.is_polling = false;
@@ -187,12 +198,14 @@ fn poll() {
     });
 }
 
-/// `action` must not call the VFS.
+/// Runs `action` on the state of the background syncs. `action` must not call the VFS, which could borrow the
+/// state again.
 fn background<R>(action: impl FnOnce(&mut Background) -> R) -> R {
     BACKGROUND.with(|state| action(&mut state.borrow_mut()))
 }
 
-/// No client is left to get the error, as after a failed writeback in plain Samba.
+/// Logs a failed background sync. The file is closed, so no client can get the error. The same is true of a
+/// failed writeback in plain Samba.
 fn log_failure(synced: Synced) {
     if synced.is_err() {
         Problem::SyncFailed.log_once();
@@ -209,7 +222,7 @@ impl Background {
 
 impl Batch {
     fn sync(&self) -> Synced {
-        // SAFETY: takes no memory.
+        // SAFETY: the call takes no pointers.
         let sync_all = |file: &fs::File| sync::result_of(unsafe { libc::syncfs(file.as_raw_fd()) });
         let file_systems = self.file_systems.values().map(sync_all);
         file_systems.chain(self.files.iter().map(Duplicates::sync)).fold(Ok(()), Result::and)

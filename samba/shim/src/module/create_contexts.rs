@@ -44,14 +44,14 @@ struct CreateContexts {
 ///
 /// # Safety
 ///
-/// As for Samba's function.
+/// The caller must meet the requirements of Samba's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn smb2_create_blob_parse(
     mem_ctx: *mut c_void,
     buffer: Data,
     blobs: *mut CreateContexts,
 ) -> u32 {
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     let status = unsafe { smbd::smb2_create_blob_parse(mem_ctx, buffer, blobs.cast()) };
     if status == 0 && instance::current().is_some() && !version::is_unknown() {
         // SAFETY: Samba has just decoded the contexts of a CREATE into `blobs`.
@@ -73,10 +73,11 @@ unsafe extern "C" fn smb2_create_blob_parse(
 ///
 /// Samba has decoded `contexts`.
 unsafe fn prepare_reclaim(contexts: &mut CreateContexts) -> Option<u32> {
-    // SAFETY: promised by the caller.
+    // SAFETY: the caller upholds this function's safety contract.
     unsafe {
         let at = RECONNECTS.iter().find_map(|tag| position(contexts, tag))?;
-        // Both begin with the FileId. Samba refuses a shorter context.
+        // Both versions of the reconnect context begin with the FileId. Samba refuses a context that is too
+        // short.
         let open =
             (*contexts.first.add(at)).data.as_slice().first_chunk().copied().map_or(0, u32::from_le_bytes);
         remove(contexts, QUERY_ON_DISK_ID);
@@ -88,7 +89,8 @@ unsafe fn prepare_reclaim(contexts: &mut CreateContexts) -> Option<u32> {
 ///
 /// Samba has decoded `contexts`.
 unsafe fn remove(contexts: &mut CreateContexts, tag: &CStr) {
-    // SAFETY: promised by the caller. The pointer is not null if there is a context.
+    // SAFETY: the caller upholds this function's safety contract. The pointer is not null if there is a
+    // context.
     unsafe {
         if let Some(at) = position(contexts, tag) {
             slice::from_raw_parts_mut(contexts.first, contexts.count as usize).copy_within(at + 1.., at);
@@ -101,7 +103,7 @@ unsafe fn remove(contexts: &mut CreateContexts, tag: &CStr) {
 ///
 /// Samba has decoded `contexts`.
 unsafe fn position(contexts: &CreateContexts, tag: &CStr) -> Option<usize> {
-    // SAFETY: promised by the caller. All tags are C strings.
+    // SAFETY: the caller upholds this function's safety contract. All tags are C strings.
     (0..contexts.count as usize).find(|at| unsafe { CStr::from_ptr((*contexts.first.add(*at)).tag) } == tag)
 }
 
@@ -116,7 +118,7 @@ mod tests {
             tags.iter().map(|tag| CreateContext { tag: tag.as_ptr(), data: Data::from_slice(&[]) }).collect();
         let count = u32::try_from(all.len()).expect("a few");
         let mut contexts = CreateContexts { count, first: all.as_mut_ptr() };
-        // SAFETY: they look like Samba's.
+        // SAFETY: the contexts have the same layout as those that Samba decodes.
         unsafe {
             prepare_reclaim(&mut contexts);
             all.iter().take(contexts.count as usize).map(|left| CStr::from_ptr(left.tag).to_owned()).collect()
@@ -124,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_reclaim_loses_the_query() {
+    fn the_query_for_the_on_disk_id_is_removed_only_from_a_reclaim() {
         assert_eq!(left_of(&[]), [c""; 0]);
         assert_eq!(left_of(&[c"DHnQ", c"QFid"]), [c"DHnQ", c"QFid"]);
         assert_eq!(left_of(&[c"DHnC", c"RqLs", c"QFid"]), [c"DHnC", c"RqLs"]);

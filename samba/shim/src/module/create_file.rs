@@ -42,10 +42,10 @@ const MAY_DELETE: u32 = 0x0001_0000 | 0x0200_0000 | 0x1000_0000;
 pub(crate) struct NewOpen {
     /// The TreeId of its tree connect. Zero if this module has not seen the open.
     pub(crate) tree_id: u32,
-    /// Whether it was made with FILE_DELETE_ON_CLOSE.
+    /// Whether the open was made with FILE_DELETE_ON_CLOSE.
     pub(crate) deletes_file: bool,
     pub(crate) file_state: FileState,
-    /// `None` for a reclaim.
+    /// The open's file. It is `None` for a reclaim.
     pub(crate) file: Option<FileId>,
 }
 
@@ -95,8 +95,9 @@ pub(crate) fn groups_of_new_open() -> Option<Vec<u8>> {
     groups::of_open(PENDING.get()?.fsp)
 }
 
-/// Whether Samba has certainly changed nothing for the current request when it accesses the record of an
-/// open: the request is a claim, or the process has no share with files.
+/// Whether the current request can still be refused when it accesses the record of an open, because Samba has
+/// changed nothing for it. That is certain during a claim, and in a process without a tree connect to a file
+/// share.
 pub(crate) fn has_changed_nothing() -> bool {
     reclaim::is_claiming() || !tree_connect::any()
 }
@@ -159,7 +160,8 @@ pub(super) unsafe extern "C" fn create_file(
     contexts_in: Word,
     contexts_out: Word,
 ) -> Status {
-    // Samba also opens files by itself, even while it holds share modes.
+    // Distinguish the client's open from Samba's internal opens, which may happen while Samba holds the lock
+    // of share modes.
     let is_requested = !request.is_null() && reclaim::rule_out_replay();
     let of_client = handle.conn().filter(|conn| tree_connect::serves_files(*conn));
     if let Some(conn) = of_client
@@ -172,7 +174,7 @@ pub(super) unsafe extern "C" fn create_file(
     let outer = IS_OPENING.replace(of_client.is_some());
     let began_ns = frame::time_of_day_ns();
     let before = name.stat();
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     let create = || unsafe {
         vfs::smb_vfs_call_create_file(
             handle.next(),
@@ -216,20 +218,21 @@ pub(super) unsafe extern "C" fn create_file(
             stamp::nanoseconds(before.ctime.tv_sec, before.ctime.tv_nsec),
         );
     }
-    // SAFETY: both are null or Samba's structures.
+    // SAFETY: `lease` and `contexts_in` are null, or point to Samba's structures.
     if let Some(fsp) = creator
         && private_flags & PERSISTENT_OPEN == 0
         && unsafe { is_denied_handle_caching(fsp, oplock, lease, contexts_in) }
     {
         report_not_granted(fsp);
     }
-    // SAFETY: it is only compared.
+    // SAFETY: the kept handle is only compared, and never dereferenced.
     CREATOR.set(creator.map(|fsp| unsafe { fsp.kept() }));
     BEGAN_NS.set(began_ns);
     status
 }
 
-/// Whether a client has asked for a durable handle and for the caching that it needs, without getting that.
+/// Whether the client asked for a durable handle with read and handle caching, but was not granted that
+/// caching. Without it, the handle cannot be durable.
 ///
 /// # Safety
 ///
@@ -239,7 +242,7 @@ unsafe fn is_denied_handle_caching(fsp: Fsp, oplock: u32, lease: Word, contexts:
     const BATCH: u32 = 2;
     /// SMB2_LEASE_READ_CACHING and SMB2_LEASE_HANDLE_CACHING (MS-SMB2 2.2.13.2.8).
     const NEEDED: u32 = 0x1 | 0x2;
-    // SAFETY: the state of a lease follows its key of 16 bytes.
+    // SAFETY: in `struct smb2_lease`, the state follows the 16-byte key.
     unsafe {
         let has =
             |tag: &CStr| contexts != 0 && !smbd::smb2_create_blob_find(contexts, tag.as_ptr()).is_null();
@@ -249,7 +252,8 @@ unsafe fn is_denied_handle_caching(fsp: Fsp, oplock: u32, lease: Word, contexts:
     }
 }
 
-/// Tells the sidecar. Only regular files can have durable handles.
+/// Tells the sidecar that Samba has not granted a requested durable handle. Only regular files are reported,
+/// because no other file can have a durable handle.
 fn report_not_granted(fsp: Fsp) {
     let is_regular = fsp.base().is_none() && fsp.name().stat().mode & libc::S_IFMT == libc::S_IFREG;
     if is_regular && matches!(tree_connect::entered(fsp.conn()), Ok(Some(_))) {
@@ -266,10 +270,11 @@ pub(super) unsafe extern "C" fn openat(
     fsp: Fsp,
     how: &OpenHow,
 ) -> c_int {
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     let fd = unsafe { vfs::smb_vfs_call_openat(handle.next(), directory, name, fsp, how) };
     if fd != -1 && how.flags & libc::O_ACCMODE != libc::O_RDONLY && IS_OPENING.get() {
-        // If the deletion has just become due, its deleter waits for this open.
+        // The result can be ignored: if the deletion has just become due, the deleter waits until this open
+        // is closed.
         let _ = deletion::check_open(fsp.conn(), fsp.base().unwrap_or(fsp).name(), true);
     }
     fd
@@ -282,7 +287,7 @@ pub(super) unsafe extern "C" fn durable_cookie(
     parent: Word,
     cookie: Word,
 ) -> Status {
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     let status = unsafe { vfs::smb_vfs_call_durable_cookie(handle.next(), fsp, parent, cookie) };
     if status != SUCCESS {
         if CREATOR.get() == Some(fsp) {
@@ -300,8 +305,9 @@ pub(super) unsafe extern "C" fn durable_cookie(
     DEFERRABLE.set(None);
     let file_state = match tree_connect::entered(fsp.conn()) {
         Ok(Some(mut share)) => {
-            // Samba gives a persistent handle back even if it was dirty.
-            // SAFETY: the open is being made.
+            // Samba lets a client reclaim a persistent handle even if it was dirty, so such a handle is
+            // always `strict`.
+            // SAFETY: the CREATE is in progress, so the open exists.
             share.is_persistent = unsafe { DurableFlag::before(cookie as _).is_persistent() };
             share.is_relaxed &= !share.is_persistent;
             if share.is_relaxed && !deletes_file && fsp.has_write_caching() {
@@ -317,7 +323,7 @@ pub(super) unsafe extern "C" fn durable_cookie(
     if let Some(file) = DEFERRABLE.get() {
         durability::check_later(file);
     }
-    // SAFETY: `end_create` removes it.
+    // SAFETY: `end_create` forgets the handle when the CREATE ends.
     let fsp = unsafe { fsp.kept() };
     NEW_OPEN.set(Some(NewOpen { tree_id, deletes_file, file_state, file: Some(fsp.file_id()) }));
     PENDING.set(Some(PendingOpen { id, fsp, durable: DurableFlag::before(cookie as _) }));
@@ -346,7 +352,7 @@ pub(super) unsafe extern "C" fn durable_disconnect(
     if let Some(time_ns) = reported.flatten() {
         sticky_time::restore(fsp, time_ns, false);
     }
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     let status = unsafe {
         vfs::smb_vfs_call_durable_disconnect(handle.next(), fsp, cookie, cookie_len, parent, new_cookie)
     };
@@ -357,9 +363,10 @@ pub(super) unsafe extern "C" fn durable_disconnect(
 }
 
 pub(super) unsafe extern "C" fn close(handle: Handle, fsp: Fsp) -> c_int {
-    // During an open, Samba closes a descriptor that it replaces.
+    // During a CREATE, Samba may close a descriptor in order to replace it. That is not a CLOSE by the
+    // client.
     let released = if is_opening() { durability::release(fsp) } else { closed_files::before_close(fsp) };
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     let result = unsafe { vfs::smb_vfs_call_close(handle.next(), fsp) };
     released.inspect_err(|error| set_errno(*error)).map_or(-1, |()| result)
 }

@@ -1,8 +1,9 @@
 //! Holds back the errors of a mount that has lost its storage, so that the node can fail over first.
 //!
-//! A frozen mount only makes its clients wait. A crashed or disconnected one fails their requests, and a
-//! failed sync costs a handle, although another node could serve it. So the process waits here until the
-//! sidecar ends it. If that does not happen, the client gets the error, as in plain Samba.
+//! A frozen mount only makes clients wait, but a crashed or disconnected mount fails their requests. A failed
+//! sync would even cost a client its handle, although another node could serve the file. So the process waits
+//! here until the sidecar ends it for a failover. If no failover comes, the client gets the error, as in
+//! plain Samba.
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_int};
@@ -13,15 +14,17 @@ use crate::abi::status::Status;
 use crate::abi::vfs::{self, Handle};
 use crate::abi::{errno, keeping_errno, smbd};
 
-/// The errors of FUSE without its process, of GlusterFS without its bricks, of an evicted ceph-fuse, of
-/// NFS without its export, and of a file system that has shut down.
+/// The errors that a dead mount returns. They occur when a FUSE daemon has exited, GlusterFS has lost its
+/// bricks, ceph-fuse was evicted, an NFS export is gone, or a file system has shut down.
 const DISCONNECTED: [c_int; 5] =
     [libc::ENOTCONN, libc::ECONNABORTED, libc::ESHUTDOWN, libc::ESTALE, libc::EIO];
 
-/// The sidecar needs about 6 s to find and confirm the fault. Clients wait for 35 s or more.
+/// How long an error is held back. The sidecar needs about 6 s to detect and confirm the fault, and clients
+/// wait at least 35 s for a response.
 const HELD_FOR: Duration = Duration::from_secs(15);
 
-/// If no failover has come, errors pass for this long. The client's other shares wait during a hold.
+/// If holding back an error has not led to a failover, errors are passed on at once for this long. Holding
+/// them back again would also block the client's other shares.
 const PASSES_FOR: Duration = Duration::from_secs(600);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -41,7 +44,7 @@ fn hold_back_in(directory: &CStr, error: c_int) {
     }
     let began = Instant::now();
     keeping_errno(|| {
-        // Sockets and single files have these errors, too.
+        // Check the mount itself, because a socket or a single file can return the same errors.
         while tree_connect::any_protected() && is_dead(directory) {
             if began.elapsed() >= HELD_FOR {
                 return GAVE_UP_AT.set(Some(Instant::now()));
@@ -51,7 +54,8 @@ fn hold_back_in(directory: &CStr, error: c_int) {
     });
 }
 
-/// Makes the same two calls as the sidecar's probes. The client's other shares could be frozen.
+/// Checks whether the mount of `directory` is dead, with the same two calls as the sidecar's probes. The
+/// client's other shares are not checked, because a frozen mount would block the call.
 fn is_dead(directory: &CStr) -> bool {
     let path = directory.as_ptr();
     let flags = libc::AT_STATX_FORCE_SYNC;
@@ -63,7 +67,8 @@ fn is_dead(directory: &CStr) -> bool {
     has_failed && DISCONNECTED.contains(&errno())
 }
 
-/// Samba calls this for an error of the storage, before it responds.
+/// Interposes Samba's conversion of an `errno`, which comes before each response that reports a storage
+/// error.
 #[unsafe(no_mangle)]
 extern "C" fn map_nt_error_from_unix(error: c_int) -> Status {
     hold_back(error);
@@ -71,9 +76,10 @@ extern "C" fn map_nt_error_from_unix(error: c_int) -> Status {
     unsafe { smbd::map_nt_error_from_unix(error) }
 }
 
-/// If Samba cannot enter the share for a request, it responds with ACCESS_DENIED, whatever the error is.
+/// Holds back the error of a failed `chdir`. This needs its own hook, because Samba responds with
+/// ACCESS_DENIED if it cannot enter the share, and does not convert the `errno`.
 pub(super) unsafe extern "C" fn chdir(handle: Handle, directory: smbd::Name) -> c_int {
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     let result = unsafe { vfs::smb_vfs_call_chdir(handle.next(), directory) };
     if result != 0 {
         super::impersonation::note_errno();

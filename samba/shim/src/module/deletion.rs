@@ -5,9 +5,10 @@
 //! and closes it. So the rights of the user, the share modes, the recycle bin and the audit log apply. If a
 //! deletion hangs, it blocks only its own deleter, and the sidecar requests another deleter.
 //!
-//! Until the deleter gets to a file, no record marks it for deletion. So when a client opens such a file, the
-//! shim asks the sidecar. A writer that was admitted before the deletion became due is not asked about again,
-//! because Samba may have truncated the file. Instead, the deleter does not share write access.
+//! Until the deleter reaches a file, none of Samba's records marks the file for deletion. So the shim asks
+//! the sidecar when a client opens such a file. A writer that was admitted before the deletion became due is
+//! never refused afterwards, because Samba may already have truncated the file. Instead, the deleter opens
+//! the file without FILE_SHARE_WRITE, and so has to wait for that writer.
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_int};
@@ -52,7 +53,7 @@ thread_local! {
     static FORKED_FOR: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Holds the first open of a tree connect while deletions are due, so that a returning client does not find
+/// Delays the first open of a tree connect while deletions are due, so that a returning client does not find
 /// those files. Must be called before Samba looks up the path. A rename waits too, because a deleter unlinks
 /// by name.
 pub(super) fn before_open(conn: Conn) {
@@ -101,6 +102,7 @@ fn poll() {
     start();
 }
 
+/// The main function of a deleter. It deletes files until the sidecar has no more for it.
 fn run_deleter() {
     let Some(events) = Events::main() else { return };
     // SAFETY: `prctl` gets a C string. Samba itself calls `smbd_reinit_after_fork` after a fork.
@@ -118,7 +120,8 @@ fn run_deleter() {
         let frame = Frame::new();
         let (result, status) = match delete_as_user(&frame, &deletion) {
             Ok(result) => (result, status::SUCCESS),
-            // Samba still has the mark. Another client's CLOSE deletes the file, unless it clears the mark.
+            // The file is already marked for deletion in Samba's records. It is deleted when its last client
+            // closes it, unless a client clears the mark.
             Err(status @ status::DELETE_PENDING) => (Deleted::Done, status),
             Err(status @ status::SHARING_VIOLATION) => (Deleted::InUse, status),
             Err(status) => (Deleted::Failed, status),
@@ -129,7 +132,8 @@ fn run_deleter() {
 
 /// Connects to the share of a deletion, and deletes as the user who requested it.
 fn delete_as_user(frame: &Frame, deletion: &Deletion) -> Result<Deleted, Status> {
-    // SAFETY: this process is in no share. The main process may not have read a new share yet.
+    // Reload the configuration, because the main process may not know a new share yet.
+    // SAFETY: this process is not connected to any share.
     unsafe { smbd::reload_services(ptr::null_mut(), ptr::null_mut(), true) };
     let (session, user) = session_of(frame, &deletion.owner, deletion.groups.0.as_deref(), deletion.uid)?;
     let share = share_named(frame, &deletion.share).ok_or(status::BAD_NETWORK_NAME)?;
@@ -143,8 +147,9 @@ fn delete_as_user(frame: &Frame, deletion: &Deletion) -> Result<Deleted, Status>
     }
 }
 
-/// Checks a recorded root against this node's configuration. Only `smbd` knows the paths of home directories
-/// and usershares. `None` if the share's path is a link into storage that is not mounted.
+/// Checks that the share root recorded with a deletion matches this node's configuration. The check is made
+/// here because only `smbd` knows the paths of home directories and usershares. Returns `None` if the share's
+/// path is a link into storage that is not mounted.
 fn root_of(frame: &Frame, share: c_int, user: &CStr, recorded: &[u8]) -> Result<Option<ShareRoot>, Status> {
     // SAFETY: the share exists. The results are null or C strings, which outlast this function: this process
     // has no other thread that looks up users.
@@ -165,6 +170,7 @@ fn root_of(frame: &Frame, share: c_int, user: &CStr, recorded: &[u8]) -> Result<
     }
 }
 
+/// Deletes the file by opening it with FILE_DELETE_ON_CLOSE, unless it has been replaced or changed.
 fn delete(conn: Conn, path: &RelativePath, deletion: &Deletion) -> Result<Deleted, Status> {
     let frame = Frame::new();
     let path = path.as_c_str();
@@ -184,7 +190,7 @@ fn delete(conn: Conn, path: &RelativePath, deletion: &Deletion) -> Result<Delete
         }
         Err(status) => Err(status),
     };
-    // The first open keeps writers out, so the second comparison stays true until the file is deleted.
+    // This open keeps writers out, so the file cannot change between the next comparison and its deletion.
     let guard = match find()? {
         Ok(name) => open(conn, name, 0)?,
         Err(result) => return Ok(result),

@@ -9,7 +9,8 @@
 //! An announcement covers the changes of the next [`ANNOUNCED_FOR_NS`], so a WRITE rarely waits for the
 //! cluster. If the file is tracked, every process announces its changes, even one that has no durable open of
 //! the file. So the cluster knows which clients have stale caches, regardless of the share or node through
-//! which the file is changed. A dirty open that has its file to itself needs no further announcement.
+//! which the file is changed. Once the only open of a file is dirty and has write caching, its further
+//! changes need no announcement.
 //!
 //! # What must stay true
 //!
@@ -93,16 +94,16 @@ thread_local! {
     /// The announcements for files without durable opens in this process.
     static OTHERS: ManuallyDrop<RefCell<BTreeMap<FileId, Announced>>> =
         const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
-    /// The handles of changed named streams, each with the id of its base file. The id is kept here because
-    /// Samba may detach a stream from its base file before it closes the stream.
+    /// The named streams that this process has changed and still has open.
     static STREAMS: ManuallyDrop<RefCell<Vec<ChangedStream>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
-    /// The arguments of [`report`] for the FLUSH whose sync has just ended.
+    /// The state that a FLUSH has just synced. [`end_flush`] reports it to the cluster.
     static FLUSHED: Cell<Option<SyncPoint>> = const { Cell::new(None) };
     static IS_POLLING: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Starts protecting the file of an open that has become durable. If the open has created the file,
-/// `created_after_ns` is the time of day before that. Returns the file state that the cluster records.
+/// `created_after_ns` is the time of day at which the CREATE began. Returns the file state that the cluster
+/// records.
 pub(super) fn protect(
     fsp: Fsp,
     id: u32,
@@ -119,7 +120,7 @@ pub(super) fn protect(
     if files::with(file, |known| known.is_dirty() && known.opens.len() > 1) == Some(true) {
         announce(file, Change::Metadata, 0);
     }
-    // Other opens are synced during their commit. A persistent one has none here.
+    // Sync the file of a persistent handle now. A durable open is synced later, in parallel with its commit.
     if share.is_persistent && needs_first_sync(file) {
         sync_now(file).inspect_err(|_| forget(fsp, file))?;
     }
@@ -140,7 +141,8 @@ pub(super) fn protect(
     let until_ns = until_ns.max(unchanged_until_ns);
     let mut state =
         FileState { synced, changing_until_ns: until_ns, is_dirty, root_device: share.root_device };
-    // The file may have two times already: see `report`.
+    // On CephFS, a node whose clock is ahead may have given the file a later change time. Record both times,
+    // for the reason given in `report`.
     if let Some(time_ns) = storage_clock::future_time(file)
         && time_ns > until_ns.max(synced.change_time_ns)
         && created_after_ns.is_none()
@@ -158,7 +160,8 @@ pub(super) fn needs_first_sync(file: FileId) -> bool {
     files::with(file, |known| known.is_strict && known.changes != known.synced) == Some(true)
 }
 
-/// Like [`protect`], for a reclaimed open. The cluster has `known`, and the file is in state `found`.
+/// Like [`protect`], for a reclaimed open. `known` is the file state that the cluster has recorded, and
+/// `found` is the file's current state.
 pub(super) fn protect_reclaimed(fsp: Fsp, id: u32, share: Protected, known: &FileState, found: FileStamp) {
     let file = fsp.file_id();
     add(fsp, id, share, found);
@@ -178,30 +181,32 @@ pub(super) fn protect_reclaimed(fsp: Fsp, id: u32, share: Protected, known: &Fil
     }
     if is_announced_behind(known) && known.synced.change_time_ns > horizon_ns(file) && fsp.may_be_on_cephfs()
     {
-        // The file still has two times: see `report`.
+        // CephFS may still show the change time of either node's clock, so keep both (see `report`).
         files::with(file, |own| own.note_later_time(known.synced));
     } else if is_announced_behind(known) || known.changing_until_ns > horizon_ns(file) {
         withdraw(file, known.changing_until_ns);
     }
 }
 
-/// When a new announcement for a file would end.
+/// The time at which an announcement for this file would expire if it were made now.
 fn horizon_ns(file: FileId) -> i64 {
     storage_clock::now_ns(file).saturating_add(ANNOUNCED_FOR_NS)
 }
 
-/// Ends an announcement that was made by another clock, and would hide the changes of other programs.
+/// Withdraws an announcement whose expiry was computed from a different clock. Such an announcement could
+/// hide changes that other programs make to the file.
 fn withdraw(file: FileId, until_ns: i64) {
     let own = files::with(file, |known| (known.reported, mem::take(&mut known.announced.until_ns)));
     let Some((synced, own_until_ns)) = own else { return };
-    // The report names no open, so dirty ones stay dirty.
+    // The request lists no opens, so that dirty opens stay dirty.
     connection::ask(&Request::Synced { file: file.key(), opens: Vec::new(), until_ns, synced });
     if own_until_ns != 0 {
         announce(file, Change::WriteTime, 0);
     }
 }
 
-/// Reads the storage's clock from the result of a change that began at the time of day `began_ns`.
+/// Updates the estimate of the storage's clock from a file that has just changed. `began_ns` is the time of
+/// day before the change. If the estimate goes back, announcements that now reach too far are withdrawn.
 fn read_clock(file: FileId, began_ns: i64, changed: FileStamp) {
     if storage_clock::read(file, began_ns, changed.change_time_ns) {
         let all =
@@ -212,8 +217,8 @@ fn read_clock(file: FileId, began_ns: i64, changed: FileStamp) {
     }
 }
 
-/// Does that if [`before_change`] has prepared for it, and the file has a later change time than ever before.
-/// On CephFS, an earlier one may come from another machine.
+/// Calls [`read_clock`] if [`before_change`] has started a probe. The file's change time must be the highest
+/// seen so far, because on CephFS a lower time may come from another machine.
 fn read_clock_after_change(file: FileId) {
     let before = files::with(file, |known| Some((known.clock_probe?, known.highest_change_time_ns)));
     if let Some((probe, highest_ns)) = before.flatten()
@@ -221,8 +226,9 @@ fn read_clock_after_change(file: FileId) {
             stamp_of(file).filter(|stamp| stamp.change_time_ns > probe.old_change_time_ns.max(highest_ns))
     {
         files::with(file, |known| known.clock_probe = None);
-        // CephFS uses this machine's clock. A time in the future is another machine's, or a write time that
-        // a client has set: libcephfs shows that as the change time, if it is the later one.
+        // CephFS uses this machine's clock, so a change time in the future says nothing about the storage. It
+        // comes from another machine, or it is a write time that a client has set: libcephfs reports the
+        // later of the two times as the change time.
         let is_future = stamp.change_time_ns > time_of_day_ns();
         if !(is_future && keeping_errno(|| any_open(file).is_some_and(Fsp::may_be_on_cephfs))) {
             read_clock(file, probe.began_ns, stamp);
@@ -294,7 +300,8 @@ pub(super) fn forget(fsp: Fsp, file: FileId) {
     files::forget_if_unused(file);
 }
 
-/// A handle for the lists from which [`forget`] removes it.
+/// Extends the lifetime of a handle so that this module can store it, and arranges for [`forget`] to run when
+/// Samba frees the handle.
 fn until_forgotten(fsp: Fsp, file: FileId) -> Fsp<'static> {
     // SAFETY: `forget` is called when Samba frees the handle.
     let kept = unsafe { fsp.kept() };
@@ -317,7 +324,8 @@ impl Drop for Forgets {
 /// Announces a change that is about to be made.
 pub(super) fn before_change(file: FileId, change: Change) {
     unsynced::note(file, Part::Inode);
-    // An earlier change could still give the file an earlier time.
+    // Probe the storage's clock only while no other change is pending, because that change could set the
+    // change time instead.
     let is_at_rest = |known: &mut File| {
         known.clock_probe.is_none() && !known.is_writing() && known.changes == known.synced
     };
@@ -460,7 +468,8 @@ fn announce_for(file: FileId, change: Change, within_ns: i64, valid_for_ns: i64)
     let is_covered = before.until_ns >= time_ns.saturating_add(within_ns)
         && (before.changes_data || !changes_data)
         && (before.is_dirty || !is_dirty);
-    // A file with two times needs its announcements also when it is clean: see `report`.
+    // A dirty, exclusive open needs no further announcement. The exception is a file whose change time is
+    // ahead of this node's clock, because its announcement stays in use after the sync (see `report`).
     let concerns_nobody = before.is_dirty
         && files::with(file, |known| known.is_behind) == Some(false)
         && files::is_exclusive(file);
@@ -502,8 +511,9 @@ pub(super) fn is_sync_owed() -> bool {
 
 /// Syncs what has changed since the last response. An error says that the storage may have lost data.
 ///
-/// To any request that is not `about_data`, such as a rename, an error would say that nothing has changed.
-/// So that request succeeds with dirty opens, and the next FLUSH or CLOSE gets the error.
+/// Only a request that is `about_data` gets the error. For any other request, such as a rename, an error
+/// would wrongly tell the client that nothing has changed. Such a request succeeds, the file's opens become
+/// dirty, and the next FLUSH or CLOSE gets the error.
 pub(super) fn sync_owed(about_data: bool) -> Synced {
     let sync = |file| match for_client(file, sync_now(file)) {
         Err(error) if !about_data => {
@@ -517,7 +527,8 @@ pub(super) fn sync_owed(about_data: bool) -> Synced {
     owed.into_iter().filter(|file| is_unsynced(*file)).map(sync).fold(Ok(()), Result::and)
 }
 
-/// What a client is told about a sync that has ended.
+/// Converts the result of a sync into the result for the client. A sync that could not be started is not a
+/// storage error, so the request succeeds, provided that the cluster knows the opens as dirty.
 fn for_client(file: FileId, synced: Synced) -> Synced {
     if synced != Err(NOT_STARTED) {
         return synced;
@@ -526,7 +537,8 @@ fn for_client(file: FileId, synced: Synced) -> Synced {
     Ok(())
 }
 
-/// Ends the process unless a change that is not synced may be acknowledged.
+/// Ends the process if the file's opens could be reclaimed although a change is unsynced. The client must not
+/// get an acknowledgement of that change.
 fn end_unless_dirty(file: FileId) {
     let counts_as_clean = files::with(file, |known| {
         (known.is_persistent || !known.announced.is_dirty) && !known.opens.is_empty()
@@ -586,7 +598,8 @@ fn sync_now(file: FileId) -> Synced {
     sync_during(Some(file), || connection::deferred::send_for(&file.key())).1
 }
 
-/// Syncs a file, if there is one, and runs `meanwhile`. So a request waits once for its sync and its commit.
+/// Syncs `file`, if it is given, while `meanwhile` runs. This lets a request wait for its sync and its commit
+/// in parallel.
 pub(super) fn sync_during<R>(file: Option<FileId>, meanwhile: impl FnOnce() -> R) -> (R, Synced) {
     let begun = file.and_then(|file| Some((file, begin_sync(file, None, true)?)));
     let Some((file, (plan, changes))) = begun else { return (meanwhile(), Ok(())) };
@@ -598,10 +611,10 @@ fn any_open(file: FileId) -> Option<Fsp<'static>> {
     files::with(file, |known| known.opens.iter().map(|open| open.fsp).find(|fsp| !fsp.has(Flag::Closing)))?
 }
 
-/// Starts one sync for all waiting writes, beside the syncs of earlier writes if possible.
+/// Starts one sync for all waiting writes, in parallel with the syncs of earlier writes if possible.
 fn sync_waiting(file: FileId) {
-    /// Dropped if Samba cancels the sync. Linux may have reported an error to only this sync, so the other
-    /// writes of its group no longer count as synced.
+    /// A guard that is dropped if Samba cancels the sync. Linux may have reported an error only to the
+    /// cancelled sync, so the other writes of the group have to be synced again.
     struct Cancels(FileId);
     impl Drop for Cancels {
         fn drop(&mut self) {
@@ -660,11 +673,13 @@ pub(super) fn flush(parent: Opaque, events: Events, flush: Waiter) -> Option<Wai
     let base = flush.fsp.base().unwrap_or(flush.fsp);
     let file = base.file_id();
     let is_dirty = files::is_announced_dirty(file);
-    // A flushed handle must survive its node. A dirty one is reported after the sync.
+    // A flushed handle must survive the death of this node, so send its deferred report now. A dirty handle
+    // is reported after the sync instead.
     if !is_dirty {
         connection::deferred::send_for(&file.key());
     }
-    // Write caching rules out a writer at another node.
+    // Skip the sync if this node has no unsynced changes. Write caching guarantees that no other node has
+    // written to the file.
     if flush.fsp == base && is_synced(file) && base.has_write_caching() {
         flush.finish_in(events);
         return None;
@@ -684,8 +699,8 @@ pub(super) fn flush(parent: Opaque, events: Events, flush: Waiter) -> Option<Wai
     None
 }
 
-/// Reports the sync of a FLUSH, just before its response. By then Samba has updated the write time, which so
-/// needs no commit of its own.
+/// Reports the sync of a FLUSH, just before the response is sent. Samba has updated the write time by then,
+/// so that update needs no separate commit.
 pub(super) fn end_flush() {
     if let Some(point) = FLUSHED.take() {
         report(point);
@@ -698,14 +713,15 @@ fn take_error(file: FileId) -> Synced {
     files::with(file, |known| known.unreported_error.take()).flatten().map_or(Ok(()), Err)
 }
 
-/// Reports to the cluster that the first `changes` changes are synced. `synced` is the resulting file state.
-/// Does nothing if a client has changed the file since.
+/// Reports to the cluster that a file is synced up to `point`. Does nothing if a client has changed the file
+/// since.
 fn report(point: SyncPoint) {
     let SyncPoint { file, changes, stamp: mut synced } = point;
     read_clock_after_change(file);
-    // Then CephFS may have either machine's change time, whichever its client here shows. So both stay
-    // valid: the higher one as the file's state, and the lower one as an announcement.
-    // A handle that is being closed counts, because Samba sets the write time when it disconnects one.
+    // If a node whose clock is ahead changed the file earlier, CephFS may later show the change time of
+    // either node. A reclaim must accept both, so the higher time is reported as the file's state, and the
+    // announcement is kept to cover the lower time. A handle that is being closed is considered too, because
+    // Samba sets the write time when it disconnects a handle.
     let behind = files::with(file, |known| Some(known.opens.first().filter(|_| known.is_behind)?.fsp));
     let has_two_times = behind.flatten().is_some_and(Fsp::may_be_on_cephfs);
     let is_at_rest = files::with(file, |known| {
@@ -720,8 +736,8 @@ fn report(point: SyncPoint) {
         })
     });
     let Some(is_at_rest) = is_at_rest.flatten() else { return };
-    // A write is in flight, or Samba has updated the write time meanwhile. That needs an announcement, which
-    // a dirty open may not have renewed.
+    // A write is in flight, or Samba has updated the write time meanwhile. Announce that change now, because
+    // a dirty open may have let its announcement expire.
     if !is_at_rest {
         announce(file, Change::WriteTime, CHANGE_DURATION_MAX_NS);
     }
@@ -738,8 +754,8 @@ fn report(point: SyncPoint) {
     }
 }
 
-/// Returns the file's change count, its current state, and whether that state may be unsynced. `None` if the
-/// cluster already knows that state.
+/// Returns the file's current state, and whether that state may be unsynced. Returns `None` if the cluster
+/// already knows the state.
 fn unreported(fsp: Fsp) -> Option<(SyncPoint, bool)> {
     let file = fsp.file_id();
     let (changes, synced) =
@@ -792,13 +808,16 @@ fn end_settling(point: SyncPoint, synced: Synced) {
     }
 }
 
-/// Looks later for changes that other processes make before the cluster tracks a file. They may set times and
-/// attributes without a break. Unless such a change is reported, the reclaim is refused.
+/// Schedules a check for changes that other processes make while the file's open is deferred. Those processes
+/// can set times and attributes without a lease break, and do not announce changes of an untracked file. An
+/// unreported change would make a later reclaim fail.
 pub(super) fn check_later(file: FileId) {
     files::with(file, |known| known.was_untracked = true);
     poll_later();
 }
 
+/// Runs the checks that [`check_later`] has scheduled, and treats the changes that it finds as this process's
+/// own.
 fn adopt_untracked_changes() {
     let mut changed = Vec::new();
     files::all(|files| {
@@ -822,6 +841,8 @@ fn poll_later() {
     }
 }
 
+/// Does the periodic work while any file has unreported changes: sends deferred reports, renews the
+/// announcements of slow writes, and syncs idle files.
 fn poll() {
     IS_POLLING.set(false);
     connection::deferred::send_due();
@@ -872,7 +893,8 @@ impl File {
         self.highest_change_time_ns = self.highest_change_time_ns.max(stamp.change_time_ns);
     }
 
-    /// Notes the later one of a file's two times. A report keeps it, even if this process changes nothing.
+    /// Records a change time from a node whose clock is ahead. Later reports keep that time, even if this
+    /// process does not change the file.
     fn note_later_time(&mut self, stamp: FileStamp) {
         self.note_stamp(stamp);
         self.is_behind = true;

@@ -18,7 +18,7 @@ use crate::self_fence;
 /// A durable open.
 pub(super) struct Open {
     pub(super) fsp: Fsp<'static>,
-    /// The low half of its persistent id.
+    /// The low 32 bits of the open's persistent id.
     pub(super) id: u32,
     /// The handle state that was last reported to the cluster.
     pub(super) reported: HandleState,
@@ -36,10 +36,11 @@ pub(super) struct Announced {
     pub(super) is_dirty: bool,
 }
 
-/// The syncs for the asynchronous writes of a file that run at the same time.
+/// The concurrent syncs for the asynchronous writes of one file.
 ///
-/// The kernel reports an error to only one of them, whichever data it concerns. So none succeeds before all
-/// have ended. Once one has ended, no further sync joins the group.
+/// The kernel reports a write error to only one of these syncs, regardless of whose data were lost. So no
+/// write succeeds until all syncs of the group have ended. After the first sync has ended, no new sync joins
+/// the group.
 #[derive(Default)]
 pub(super) struct SyncGroup {
     pub(super) running: usize,
@@ -47,7 +48,7 @@ pub(super) struct SyncGroup {
     pub(super) synced: Vec<Waiter>,
     /// How many changes of the file the successful syncs cover.
     pub(super) changes: u64,
-    /// The first `errno`.
+    /// The `errno` of the first sync that failed.
     pub(super) error: Option<c_int>,
 }
 
@@ -58,7 +59,7 @@ pub(super) struct File {
     pub(super) opens: Vec<Open>,
     /// Whether changes are synced before they are acknowledged.
     pub(super) is_strict: bool,
-    /// Whether it has had a persistent handle, which a dirty mark does not keep from being reclaimed.
+    /// Whether the file has had a persistent handle. Such a handle can be reclaimed even if it is dirty.
     pub(super) is_persistent: bool,
     pub(super) announced: Announced,
     /// Whether other processes may have changed the file while its open was deferred.
@@ -67,9 +68,10 @@ pub(super) struct File {
     pub(super) reported: FileStamp,
     /// The highest change time that this process has seen on the file.
     pub(super) highest_change_time_ns: i64,
-    /// Whether that time was in the future at this process's last change: another machine's clock is ahead.
+    /// Whether `highest_change_time_ns` was in the future when this process last changed the file. If so,
+    /// another machine's clock is ahead.
     pub(super) is_behind: bool,
-    /// The time of day and the change time before a change from which the storage's clock is to be read.
+    /// Set while a change of this file is being used to read the storage's clock.
     pub(super) clock_probe: Option<ClockProbe>,
     /// The write time that was last reported to the cluster.
     pub(super) write_time_ns: Option<i64>,
@@ -81,7 +83,7 @@ pub(super) struct File {
     pub(super) synced: u64,
     /// The time of the last change by a client, on the clock of [`frame::page::now_ns`].
     pub(super) changed_at_ns: u64,
-    /// When it got its newest durable open, and when `unchanged` has last examined it, on the same clock.
+    /// When the file got its newest durable open, on the clock of [`frame::page::now_ns`].
     pub(super) opened_at_ns: u64,
     /// When the module `unchanged` last examined the file, on the same clock.
     pub(super) examined_at_ns: u64,
@@ -98,7 +100,7 @@ pub(super) struct File {
     pub(super) group: SyncGroup,
     /// The writes that share the next sync.
     pub(super) waiting: Vec<Waiter>,
-    /// The running background sync, the number of changes that it covers, and the file state at its start.
+    /// The background sync that is running for this file, if any.
     pub(super) background: Option<BackgroundSync>,
 }
 
@@ -135,7 +137,7 @@ pub(crate) struct Postponable {
 }
 
 thread_local! {
-    // Never dropped: Samba may still close files while the process exits.
+    // This is never dropped, because Samba may still close files while the process exits.
     static FILES: ManuallyDrop<RefCell<BTreeMap<FileId, File>>> =
         const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
     /// The file that the current request has renamed.
@@ -147,7 +149,7 @@ pub(super) fn all<R>(action: impl FnOnce(&mut BTreeMap<FileId, File>) -> R) -> R
     FILES.with(|files| action(&mut files.borrow_mut()))
 }
 
-/// Like [`all`], for one file. `None` if the file has no durable open in this process.
+/// Like [`all`], for one file. Returns `None` if the file has no durable open in this process.
 pub(super) fn with<R>(file: FileId, action: impl FnOnce(&mut File) -> R) -> Option<R> {
     all(|files| files.get_mut(&file).map(action))
 }
@@ -174,13 +176,14 @@ pub(crate) fn closes_only_open(key: &[u8]) -> bool {
         && self_fence::page().is_some_and(|page| !page.may_share_file(key))
 }
 
-/// Whether the changes of a file concern no other client, and no deletion. This reads Samba's leases, so it
-/// must not be called during a store.
+/// Whether the file has a single durable open, which has write caching and will not delete the file. Changes
+/// then concern no other client. This reads `leases.tdb`, so it must not be called during a store.
 pub(super) fn is_exclusive(file: FileId) -> bool {
     only_open(file).is_some_and(|(fsp, _)| fsp.has_write_caching())
 }
 
-/// The only durable open of a file in the cluster, unless it is ending or is to delete the file.
+/// Returns the handle and the id of the file's only durable open in the cluster. Returns `None` if that open
+/// is ending, will delete the file, is persistent, or has had a failed sync.
 pub(super) fn only_open(file: FileId) -> Option<(Fsp<'static>, u32)> {
     let (fsp, id) = with(file, |known| match known.opens[..] {
         [Open { fsp, id, is_disconnecting: false, .. }] if !known.is_persistent && !known.has_failed => {
@@ -194,16 +197,17 @@ pub(super) fn only_open(file: FileId) -> Option<(Fsp<'static>, u32)> {
     (!ends && deferred::is_alone(id, &file.key())).then_some((fsp, id))
 }
 
-/// The open whose report may include a change of this record later, its file, and whether the change is
-/// part of a SET_INFO. At the end of that request, the report is sent during the sync.
+/// Checks whether a change of this record may be reported after it is stored, and if so, as part of which
+/// open's report.
 pub(crate) fn may_postpone(database: Database, key: &[u8]) -> Option<Postponable> {
     let file = match database {
-        // Any other change of a lease may be a break.
+        // Only a rename may be postponed, because any other change of a lease could be a break.
         Database::Leases => RENAMED.get()?,
         Database::Locking | Database::Brlock => FileId::of_key(key.try_into().ok()?),
         Database::OpenGlobal | Database::TconGlobal => return None,
     };
-    // Before 4.23, Samba makes the handle sticky, and then stores the client's time in the share modes.
+    // Before 4.23, Samba handles a SET_INFO of the write time by setting the handle's sticky flag, and then
+    // storing the time in the share modes. So a new flag shows that a SET_INFO is in progress.
     let becomes_sticky =
         |open: &Open| open.fsp.has(Flag::WriteTimeForced) && !open.reported.is_write_time_sticky;
     let is_set_info =
@@ -215,7 +219,8 @@ pub(crate) fn may_postpone(database: Database, key: &[u8]) -> Option<Postponable
     Some(Postponable { open, file, is_set_info })
 }
 
-/// Whether the opens of a file could not be reclaimed now, so that reports about them may wait.
+/// Whether the file's opens are announced as dirty. Dirty opens cannot be reclaimed, so reports about them
+/// may wait.
 pub(super) fn is_announced_dirty(file: FileId) -> bool {
     with(file, |known| known.announced.is_dirty) == Some(true)
 }
@@ -226,8 +231,8 @@ pub(super) fn is_disconnecting(fsp: Fsp) -> bool {
         == Some(true)
 }
 
-/// Whether the client has set the write time through this handle. In a CLOSE, Samba before 4.23 clears its
-/// flag before it gives the file that time again.
+/// Whether the client has set the write time through this handle. The reported state is checked too, because
+/// during a CLOSE, Samba before 4.23 clears the handle's flag before it sets the time again.
 pub(super) fn has_sticky_time(fsp: Fsp) -> bool {
     let was_sticky = |open: &Open| open.fsp == fsp && open.reported.is_write_time_sticky;
     fsp.has(Flag::WriteTimeForced)

@@ -1,8 +1,9 @@
-//! The groups that a logon brings into a session's token, in the form in which an open carries them.
+//! Encodes the groups that a user got at logon, so that they can be replicated with an open.
 //!
-//! A domain names a user's groups only at a logon, so no other node can look them up. The rest of a token
-//! comes from the databases of the machine: its own groups, the privileges, and the Unix ids. That rest is
-//! not carried. Each node derives it as it would at a logon, so a rehearsal shows where the nodes differ.
+//! A domain controller lists a user's groups only at logon, so another node cannot look them up. The rest of
+//! a token comes from the machine's own databases: local groups, privileges and Unix ids. Those parts are not
+//! replicated. Each node derives them as it would at a logon, so that a rehearsal reveals differences between
+//! the nodes.
 //!
 //! # Encoding
 //!
@@ -15,14 +16,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::abi::smbd::Fsp;
 use crate::abi::token::{self, Sid};
 
-/// The longest encoding. Windows allows about 1,000 groups in a token, and a RID takes at most five bytes.
+/// The maximum length of the encoded groups, in bytes. Windows allows about 1,000 groups in a token, and a
+/// RID takes at most five bytes.
 const ENCODED_LEN_MAX: usize = 8 * 1024;
 
-/// The beginnings of the SIDs that each machine adds by itself: Everyone, Network, Authenticated Users,
-/// BUILTIN (MS-DTYP 2.4.2.4), and Samba's SIDs for Unix ids.
+/// The prefixes of the SIDs that each machine adds by itself: Everyone, Network, Authenticated Users, BUILTIN
+/// (MS-DTYP 2.4.2.4), and Samba's SIDs for Unix ids.
 const DERIVED: [&[u32]; 5] = [&[1, 0], &[5, 2], &[5, 11], &[5, 32], &[22]];
 
-/// The encoded groups of the session that has opened a file. `None` if they are unknown, or too many.
+/// The encoded groups of the session that has opened a file. Returns `None` if they are unknown, or too many.
 pub(super) fn of_open(fsp: Fsp) -> Option<Vec<u8>> {
     let mut groups = token::groups_of(fsp)?;
     groups.retain(|group| !group.is_of_this_machine());
@@ -48,7 +50,7 @@ fn encode(groups: &[Sid]) -> Vec<u8> {
     bytes
 }
 
-/// `None` if the bytes are malformed.
+/// Decodes the result of [`of_open`]. Returns `None` if the bytes are malformed.
 pub(super) fn decode(mut bytes: &[u8]) -> Option<Vec<Sid>> {
     if bytes.len() > ENCODED_LEN_MAX {
         return None;

@@ -19,9 +19,9 @@ pub(super) fn c_string(bytes: &[u8]) -> Result<CString, Status> {
     CString::new(bytes).map_err(|_| status::INVALID_PARAMETER)
 }
 
-/// Samba's number of a share.
+/// Looks up the number by which Samba identifies a share.
 pub(super) fn share_named(frame: &Frame, name: &[u8]) -> Option<c_int> {
-    // Samba makes paths of the name: for a usershare, and with `%S`.
+    // Validate the name, because Samba uses it in paths: for usershares, and as `%S`.
     let name = RelativePath::new(name)?;
     // SAFETY: the name is a C string, and there is room for the result.
     let share =
@@ -29,7 +29,7 @@ pub(super) fn share_named(frame: &Frame, name: &[u8]) -> Option<c_int> {
     (share >= 0).then_some(share)
 }
 
-/// Enters a directory through the modules of a share, until `frame` is dropped.
+/// Connects to a share with `root` as its directory. The connection lasts until `frame` is dropped.
 pub(super) fn connect<'a>(
     frame: &'a Frame,
     share: c_int,
@@ -53,7 +53,8 @@ pub(super) fn connect<'a>(
 }
 
 thread_local! {
-    /// Set while a rehearsal connects: why it could not enter the root, or 0. Samba's status does not tell.
+    /// This is `Some` while a rehearsal connects to a share. It holds the `errno` of a failed access to the
+    /// share's root, or 0, because Samba's status does not reveal the cause.
     static ERRNO: Cell<Option<c_int>> = const { Cell::new(None) };
 }
 
@@ -62,12 +63,12 @@ pub(super) fn is_for_rehearsal() -> bool {
     ERRNO.get().is_some()
 }
 
-/// Checks the ACL of a share, except while a rehearsal connects: the ACL need not admit the system, and a
-/// user is checked afterwards.
+/// Interposes Samba's check of a share's ACL, and skips it while a rehearsal connects. The ACL need not admit
+/// the system account, and a rehearsal for a user checks that user's access afterwards.
 ///
 /// # Safety
 ///
-/// As for Samba's function.
+/// The caller must meet the requirements of Samba's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn share_access_check(
     token: Opaque,
@@ -75,7 +76,7 @@ unsafe extern "C" fn share_access_check(
     desired: u32,
     granted: *mut u32,
 ) -> bool {
-    // SAFETY: passed through. `granted` is null or writable.
+    // SAFETY: the caller's arguments are passed through. `granted` is null or writable.
     unsafe {
         if !is_for_rehearsal() {
             return smbd::share_access_check(token, share, desired, granted);
@@ -89,7 +90,7 @@ pub(super) fn note_errno() {
     ERRNO.set(ERRNO.get().map(|_| errno()));
 }
 
-/// Like [`connect`], whatever the share's ACL says. The error is an `errno`, or 0 if a module has failed.
+/// Like [`connect`], but ignores the share's ACL. The error is an `errno`, or 0 if a VFS module has failed.
 pub(super) fn connect_unchecked<'a>(
     frame: &'a Frame,
     share: c_int,
@@ -104,7 +105,7 @@ pub(super) fn connect_unchecked<'a>(
 
 /// Keeps Samba from recording a logon for each token that this process makes, until it reloads `smb.conf`.
 fn disable_token_log() {
-    // SAFETY: both are C strings, and -1 stands for `[global]`.
+    // SAFETY: the name and the value are C strings, and -1 stands for `[global]`.
     unsafe { smbd::lp_do_parameter(-1, c"log nt token command".as_ptr(), c"".as_ptr()) };
 }
 
@@ -132,10 +133,11 @@ pub(super) fn as_user<R>(conn: Conn, session: Opaque, action: impl FnOnce() -> R
     }
 }
 
-/// A `struct auth_session_info` for a SID, before `admin users` and `force group` apply. If this node cannot
-/// map the SID, it takes `known_uid`, unless that is 0. Also returns the user's name.
+/// Creates a `struct auth_session_info` for the user with the SID `owner`, and returns it with the user's
+/// name. `admin users` and `force group` are not applied yet. If this node cannot map the SID, `known_uid` is
+/// used, unless it is 0.
 ///
-/// Without the encoded groups of the logon, a user of a domain has only the groups that this node knows.
+/// If `groups_of_logon` is `None`, a domain user gets only the groups that this node knows.
 pub(super) fn session_of(
     frame: &Frame,
     owner: &[u8],

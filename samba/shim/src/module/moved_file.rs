@@ -26,20 +26,20 @@ pub(super) struct Entry {
     may_be_folder: bool,
 }
 
-/// Searches for the path of this inode, which was `known_as`.
+/// Searches the share for the current path of an inode whose last known path is `known_as`.
 pub(super) fn new_name_of(conn: Conn, inode: u64, known_as: &CStr) -> Option<CString> {
     let first = Path::new(OsStr::from_bytes(known_as.to_bytes())).parent().unwrap_or(Path::new(""));
     let found = find(|folder| entries(conn, folder, NAMES_MAX).unwrap_or_default(), inode, first)?;
     CString::new(found.into_os_string().into_vec()).ok()
 }
 
-/// At most `count` entries of a folder, or the `errno` of its opening.
+/// Lists at most `count` entries of a folder. Returns the `errno` if the folder cannot be opened.
 pub(super) fn entries(conn: Conn, folder: &Path, count: usize) -> Result<Vec<Entry>, libc::c_int> {
     let folder = CString::new(folder.as_os_str().as_bytes()).map_err(|_| libc::EINVAL)?;
     let open = |flags| {
         sync::open_with(conn, if folder.is_empty() { sync::CURRENT } else { &folder }, sync::CURRENT, flags)
     };
-    // Only root and the owner may leave the access time as it is.
+    // Avoid changing the access time if possible. Only root and the folder's owner may use O_NOATIME.
     let fsp = open(libc::O_NOATIME).or_else(|_| open(libc::O_RDONLY))?;
     let next = conn.top().next();
     let mut entries = Vec::new();

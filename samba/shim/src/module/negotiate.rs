@@ -5,10 +5,11 @@
 //! With `persistenthandles`, Linux reclaims all handles as soon as it has reconnected. It accepts durable
 //! handles then, but refuses to mount unless the server has SMB2_GLOBAL_CAP_PERSISTENT_HANDLES.
 //!
-//! So the shim adds that capability to the response to a NEGOTIATE. It promises nothing by itself: a handle
-//! is persistent only on a continuously available share (MS-SMB2 3.3.5.9.10). Only a client that offers the
-//! POSIX extensions gets it, as Linux always does. Windows would not reconnect to a node whose capabilities
-//! differ, as they do during an upgrade (MS-SMB2 3.2.5.2).
+//! So the shim adds that capability to the NEGOTIATE response. The capability alone promises nothing, because
+//! a handle is persistent only on a continuously available share (MS-SMB2 3.3.5.9.10). It is added only for
+//! clients that offer the POSIX extensions, as Linux always does. Windows must not get it: Windows does not
+//! reconnect to a node with different capabilities, and the nodes would differ during an upgrade (MS-SMB2
+//! 3.2.5.2).
 //!
 //! The response must be changed before it enters the preauthentication integrity hash (MS-SMB2 3.3.5.4).
 //! Samba hashes the request and then the response, each as header, fixed body and rest, from the buffers that
@@ -28,7 +29,7 @@ const POSIX_EXTENSIONS: [u8; 16] = 0x93AD_2550_9CB4_11E7_B423_83DE_968B_CD7C_u12
 const PERSISTENT_HANDLES: u8 = 0x10;
 const CAPABILITIES_AT: usize = 24;
 
-/// The length of a header, and also that of the fixed body of the response.
+/// The length of an SMB2 header. The fixed part of a NEGOTIATE response has the same length.
 const PART_LEN: usize = 64;
 
 /// What Samba is hashing.
@@ -59,7 +60,7 @@ impl Hashing {
         match self {
             Self::Request if part.windows(16).any(|data| data == POSIX_EXTENSIONS) => Self::RequestOfLinux,
             Self::Request | Self::RequestOfLinux => self,
-            // The body of an error is shorter.
+            // An error response has a shorter body, and is left unchanged.
             Self::HeaderForLinux if part.len() == PART_LEN => Self::BodyForLinux,
             _ => Self::Other,
         }
@@ -76,7 +77,7 @@ mod gnutls {
 
 /// # Safety
 ///
-/// As for GnuTLS's function.
+/// The caller must meet the requirements of GnuTLS's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn gnutls_hash(hash: Opaque, data: *mut u8, len: usize) -> c_int {
     if instance::current().is_some() && !data.is_null() {
@@ -87,7 +88,7 @@ unsafe extern "C" fn gnutls_hash(hash: Opaque, data: *mut u8, len: usize) -> c_i
             unsafe { *data.add(CAPABILITIES_AT) |= PERSISTENT_HANDLES };
         }
     }
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     unsafe { gnutls::gnutls_hash(hash, data, len) }
 }
 

@@ -1,9 +1,9 @@
-//! Keeps one frozen mount from blocking the shares on all others.
+//! Keeps one frozen mount from blocking the shares on other mounts.
 //!
-//! Samba's modules `fileid` and `glusterfs_fuse` find the mount of a device with a `stat` of every mount of
-//! the machine, and search again whenever a device is new to them. So they get the same file ids from a mount
-//! table without those cluster file systems on which this process has seen no file since its last tree
-//! connect.
+//! Whenever Samba's modules `fileid` and `glusterfs_fuse` see a new device, they look for its mount by
+//! calling `stat` on every mount of the machine. One frozen mount blocks that search. So the shim hides each
+//! cluster file system on which this process has seen no file since its last tree connect. The wanted device
+//! is never hidden, so the file ids stay the same.
 //!
 //! Limit: a frozen GPFS or Lustre still blocks all shares with `fileid`, as in plain Samba.
 
@@ -17,16 +17,17 @@ use crate::abi::smbd::{Conn, FileId, Stat};
 use crate::abi::vfs::{self, Handle};
 use crate::abi::{keeping_errno, real};
 
-/// Prefixes of the types that can freeze. Their mount points have the device that `mountinfo` names, which
-/// is not so on Btrfs, for example.
+/// Prefixes of the file system types that can freeze. For these types, `stat` returns the same device number
+/// as `mountinfo`. That is not true of all file systems; Btrfs is an exception.
 const CAN_FREEZE: [&str; 7] = ["fuse", "ceph", "nfs", "ocfs2", "gfs2", "cifs", "smb3"];
 
 thread_local! {
     /// Whether a module may be searching for a device.
     static IS_SEARCHING: Cell<bool> = const { Cell::new(false) };
-    /// `mountinfo`, once the current search has needed it.
+    /// The contents of `/proc/self/mountinfo`, cached for the current search.
     static MOUNTS: ManuallyDrop<RefCell<Option<String>>> = const { ManuallyDrop::new(RefCell::new(None)) };
-    /// The devices of the files that got a file id. Never dropped: Samba closes files while it exits.
+    /// The devices of the files that got a file id. This is never dropped, because Samba closes files while
+    /// it exits.
     static DEVICES: ManuallyDrop<RefCell<BTreeSet<libc::dev_t>>> =
         const { ManuallyDrop::new(RefCell::new(BTreeSet::new())) };
 }
@@ -35,14 +36,14 @@ real! {
     fn getmntent(table: *mut libc::FILE) -> *mut libc::mntent;
 }
 
-/// Runs the `connect` of a share's modules. `glusterfs_fuse` begins its search there. Other modules may have
-/// another use for the mount table.
+/// Runs the `connect` of a share's modules. Mounts are hidden only if the share has `glusterfs_fuse`, which
+/// searches the mount table when it connects. Other modules may need the complete table.
 pub(super) fn connect<R>(conn: Option<Conn>, connect: impl FnOnce() -> R) -> R {
     DEVICES.with(|devices| devices.take());
     if conn.is_some_and(|conn| conn.has_module(c"glusterfs_fuse")) { hidden_from(connect) } else { connect() }
 }
 
-/// Runs `search` with the shorter mount table.
+/// Runs `search` while the unused cluster file systems are hidden from the mount table.
 fn hidden_from<R>(search: impl FnOnce() -> R) -> R {
     let outer = IS_SEARCHING.replace(true);
     let result = search();
@@ -54,7 +55,7 @@ fn hidden_from<R>(search: impl FnOnce() -> R) -> R {
 pub(super) unsafe extern "C" fn file_id_create(handle: Handle, stat: *const Stat) -> FileId {
     // SAFETY: Samba passes the metadata of a file.
     DEVICES.with(|devices| devices.borrow_mut().insert(unsafe { (*stat).device }));
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     hidden_from(|| unsafe { vfs::smb_vfs_call_file_id_create(handle.next(), stat) })
 }
 
@@ -64,7 +65,7 @@ pub(super) unsafe extern "C" fn file_id_create(handle: Handle, stat: *const Stat
 #[unsafe(export_name = "getmntent")]
 unsafe extern "C" fn next_mount(table: *mut libc::FILE) -> *mut libc::mntent {
     loop {
-        // SAFETY: passed through.
+        // SAFETY: the caller's arguments are passed through.
         let mount = unsafe { getmntent(table) };
         if mount.is_null() || !IS_SEARCHING.get() {
             return mount;
@@ -79,7 +80,8 @@ unsafe extern "C" fn next_mount(table: *mut libc::FILE) -> *mut libc::mntent {
             let devices = DEVICES.with(|devices| devices.borrow().clone());
             MOUNTS.with(|mounts| is_unused(mounts.borrow_mut().get_or_insert_with(read), &point, &devices))
         };
-        // An automounter's own entry leads to the mount on top of it.
+        // An autofs entry may have to be hidden too, because a `stat` of it reaches the file system that is
+        // mounted on top.
         if !((kind == c"autofs" || can_freeze(&kind.to_string_lossy())) && keeping_errno(is_hidden)) {
             return mount;
         }
@@ -90,8 +92,8 @@ fn can_freeze(kind: &str) -> bool {
     CAN_FREEZE.iter().any(|prefix| kind.starts_with(prefix))
 }
 
-/// Whether a `stat` of this mount point could hang, and would give none of `devices`. `mounts` has the format
-/// of `proc_pid_mountinfo(5)`. False if in doubt.
+/// Whether a mount point can be hidden: its file system can freeze, and its device is not among `devices`.
+/// `mounts` has the format of `proc_pid_mountinfo(5)`. Returns false if in doubt.
 fn is_unused(mounts: &str, point: &str, devices: &BTreeSet<libc::dev_t>) -> bool {
     let point = point.replace(' ', r"\040");
     let parse = |line: &str| {

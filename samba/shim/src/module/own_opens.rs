@@ -1,8 +1,12 @@
-//! The durable opens of this process, and what the next store of each one's record means.
+//! Tracks the durable opens of this process, in order to tell the sidecar why Samba stores an open's record.
 //!
-//! Samba calls the VFS module before each store that begins or ends the process's hold on a durable open. So
-//! the module notes the [`Intent`], and the store takes it along. A store without a noted intent gets
-//! `Claim`. The sidecar ignores that intent if the record is not durable.
+//! Samba calls the VFS module before it stores a new, reclaimed or disconnected open. The module records the
+//! [`Intent`] here, and the next store sends it to the sidecar.
+//!
+//! A claim is the exception, because Samba stores it before any VFS call. The CREATE need not even look like
+//! a reclaim: Samba 4.25 also claims an open for a replayed CREATE. So any store of an open that this process
+//! does not have counts as a `Claim`. The sidecar ignores the intent if the record is not durable. The
+//! progress of the reclaim itself is kept in [`super::reclaim`].
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,21 +14,22 @@ use std::mem::{self, ManuallyDrop};
 
 use frame::Intent;
 
-/// The state of one process. An open is named by the low half of its persistent id.
+/// The durable opens of this process. Each is identified by the low 32 bits of its persistent id.
 #[derive(Default)]
 pub(crate) struct OwnOpens {
     /// For each open of this process, the intent of the next store of its record.
     next: BTreeMap<u32, Intent>,
-    /// The open whose record was stored last. The VFS module has no other source for an id.
+    /// The open whose record was stored last. This is the only way for the VFS module to learn the id of an
+    /// open.
     pub(super) last: u32,
-    /// Whether the next store is a disconnect. Samba does not tell the module of which open.
+    /// Whether the next store disconnects an open. Samba does not tell the VFS module the id of that open.
     pub(super) disconnects: bool,
 }
 
-/// Runs `action`, which must not call Samba.
+/// Runs `action` on the opens of this process. `action` must not call Samba, which could borrow them again.
 pub(crate) fn own_opens<R>(action: impl FnOnce(&mut OwnOpens) -> R) -> R {
     thread_local! {
-        // Never dropped: Samba may still close files while the process exits.
+        // This is never dropped, because Samba may still close files while the process exits.
         static OWN: ManuallyDrop<RefCell<OwnOpens>> = ManuallyDrop::default();
     }
     OWN.with(|own| action(&mut own.borrow_mut()))
@@ -36,8 +41,9 @@ impl OwnOpens {
         self.next.insert(open, intent);
     }
 
-    /// Notes a store, and returns what it means. A client may also try to reclaim an open that this process
-    /// has; only its request (`is_claiming`) shows that.
+    /// Records a store of an open's record, and returns its intent. `is_claiming` says that the current
+    /// request is a reclaim. It is needed because a client may try to reclaim an open that this process still
+    /// has.
     pub(crate) fn store(&mut self, open: u32, is_claiming: bool) -> Intent {
         self.last = open;
         if mem::take(&mut self.disconnects) {

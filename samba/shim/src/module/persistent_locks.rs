@@ -13,7 +13,7 @@ use crate::abi::status::Status;
 use crate::abi::vfs::{self, Handle, Table, Word};
 use crate::abi::{databases, libtdb, version};
 
-/// A record of `brlock.tdb` since 4.25: a version, and then `struct lock_struct`s.
+/// Since 4.25, a record of `brlock.tdb` consists of a version number and an array of `struct lock_struct`.
 const VERSION_LEN: usize = 4;
 const LOCK_LEN: usize = 80;
 const HOLDER_AT: usize = 16;
@@ -46,21 +46,21 @@ fn checking<R>(check: impl FnOnce() -> R) -> R {
 }
 
 unsafe extern "C" fn brl_lock_windows(handle: Handle, locks: Word, lock: Word) -> Status {
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     checking(|| unsafe { vfs::smb_vfs_call_brl_lock_windows(handle.next(), locks, lock) })
 }
 
 unsafe extern "C" fn strict_lock_check(handle: Handle, fsp: Word, range: Word) -> bool {
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     checking(|| unsafe { vfs::smb_vfs_call_strict_lock_check(handle.next(), fsp, range) })
 }
 
 /// # Safety
 ///
-/// As for Samba's function.
+/// The caller must meet the requirements of Samba's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn serverid_exists(process: &ServerId) -> bool {
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     has_persistent_lock(process) == Some(true) || unsafe { smbd::serverid_exists(process) }
 }
 
@@ -69,7 +69,8 @@ fn has_persistent_lock(process: &ServerId) -> Option<bool> {
     let (context, _) = databases::context_of(Database::Brlock).filter(|(_, file)| file.is_clustered)?;
     // SAFETY: the table holds open contexts only.
     let stored = unsafe { libtdb::fetch(context, &key) }.ok()??;
-    // For a record in progress, Samba asks whether its writer is alive.
+    // If the record is marked as in progress, Samba is asking about its writer and not about a lock holder,
+    // and needs the true answer.
     let flags = Some(CtdbFlags::of(&stored)).filter(|flags| !flags.has(CtdbFlags::IN_PROGRESS))?;
     let (locks, _) = stored.get(flags.value_offset() + VERSION_LEN..)?.as_chunks::<LOCK_LEN>();
     Some(

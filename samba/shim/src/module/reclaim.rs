@@ -38,14 +38,15 @@ const SPARSE: u32 = 0x200;
 /// The Unix epoch as a Windows FILETIME, in units of 100 ns since 1601.
 const UNIX_EPOCH_NT: u64 = 116_444_736_000_000_000;
 
-/// How far the current CREATE has come as a reclaim.
+/// The progress of the reclaim that the current CREATE makes, if any.
 #[derive(Clone, Copy)]
 enum Phase {
-    /// It is no reclaim, or it has ended.
+    /// The CREATE is not a reclaim, or has ended.
     None,
-    /// It asks for a new open. If it is a replay, Samba 4.25 reclaims the open of the first attempt instead.
+    /// The CREATE asks for a new open. If it is a replay, Samba 4.25 reclaims the open of the first attempt
+    /// instead.
     MayBeReplay,
-    /// Its client asks for this open.
+    /// The client has asked to reclaim this open.
     Requested { open: u32 },
     /// The cluster has given the open to this process. See [`Reclaim::known`].
     Claimed { known: Option<FileState> },
@@ -55,13 +56,14 @@ enum Phase {
     Decided,
 }
 
-/// What is known while Samba opens the file.
+/// The state of a reclaim while Samba reopens the file.
 #[derive(Clone, Copy)]
 struct Reclaim {
     conn: Conn<'static>,
     /// Samba's `struct smbXsrv_open`.
     open: Opaque,
-    /// `None` for a persistent handle: other clients may have changed its file.
+    /// The file state that the cluster has recorded. It is `None` for a persistent handle, whose file other
+    /// clients may have changed.
     known: Option<FileState>,
     /// The decoded cookie, once its file has been accepted.
     cookie: Option<Cookie<'static>>,
@@ -81,7 +83,8 @@ pub(super) fn begin_create(reclaimed: Option<u32>) {
     PHASE.set(reclaimed.map_or(Phase::MayBeReplay, |open| Phase::Requested { open }));
 }
 
-/// Notes that Samba makes a new open. Returns whether that is the one for which the current CREATE asks.
+/// Records that Samba is making a new open, so the CREATE is not a replay. Returns true for the first open of
+/// the CREATE, which is the one that the client asked for.
 pub(super) fn rule_out_replay() -> bool {
     let is_first = matches!(PHASE.get(), Phase::MayBeReplay);
     if is_first {
@@ -90,8 +93,8 @@ pub(super) fn rule_out_replay() -> bool {
     is_first
 }
 
-/// Ends a CREATE. If Samba has refused a reclaim before its claim, only this process knows that a client has
-/// lost a handle.
+/// Ends a CREATE. A reclaim that Samba has refused before the claim is reported here, because the sidecar
+/// would not otherwise learn that a client has lost a handle.
 pub(super) fn end_create(status: Status) {
     if let Phase::Requested { open } = PHASE.replace(Phase::None)
         && status == OBJECT_NAME_NOT_FOUND
@@ -116,7 +119,7 @@ pub(crate) fn is_claiming() -> bool {
     matches!(PHASE.get(), Phase::Requested { .. } | Phase::Claimed { .. })
 }
 
-/// Notes [`frame::Reply::Claimed`].
+/// Records that the cluster has given the open to this process ([`frame::Reply::Claimed`]).
 pub(crate) fn note_claim(known: Option<FileState>) {
     if !matches!(PHASE.get(), Phase::None | Phase::Decided) {
         PHASE.set(Phase::Claimed { known });
@@ -146,7 +149,7 @@ pub(super) unsafe extern "C" fn durable_reconnect(
         _ => None,
     };
     let reconnect = || {
-        // SAFETY: passed through.
+        // SAFETY: the caller's arguments are passed through.
         let status = unsafe {
             vfs::smb_vfs_call_durable_reconnect(handle.next(), request, open, a4, a5, a6, a7, a8, a9)
         };
@@ -227,6 +230,7 @@ impl Reclaim {
         connection::ask(&Request::ReclaimRefused { open: id, tree_id: self.conn.tree_id(), refusal });
     }
 
+    /// Infers why Samba itself has refused the reclaim, from its status and from whether it opened the file.
     fn refusal_of_samba(&self, status: Status) -> Refusal {
         if self.fsp.is_some() || ![OBJECT_NAME_NOT_FOUND, INVALID_PARAMETER].contains(&status) {
             Refusal::NotOpened
@@ -281,14 +285,14 @@ pub(super) fn locate(
 ///
 /// # Safety
 ///
-/// As for Samba's function.
+/// The caller must meet the requirements of Samba's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ndr_pull_vfs_default_durable_cookie(ndr: Opaque, flags: c_int, cookie: Cookie) -> c_int {
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     let result = unsafe { cookie::ndr_pull_vfs_default_durable_cookie(ndr, flags, cookie) };
     let Some(reclaim) = opening().filter(|_| result == 0) else { return result };
     let refusal = keeping_errno(|| reclaim.accept(cookie)).err();
-    // SAFETY: it is used only within Samba's reconnect, whose stack has it.
+    // SAFETY: the cookie is on the stack of Samba's reconnect function, and is used only during that call.
     let cookie = unsafe { cookie.kept() };
     PHASE.set(Phase::Opening(Reclaim { cookie: refusal.is_none().then_some(cookie), refusal, ..reclaim }));
     if refusal.is_some() { NDR_INVALID } else { result }
@@ -300,7 +304,7 @@ pub(super) fn update_cookie(fsp: Fsp) -> bool {
     let is_reclaimed = fsp.open() == reclaim.open;
     if is_reclaimed {
         cookie.set_stat(&fsp.name().stat());
-        // SAFETY: it is used only if the reclaim succeeds, and before its response.
+        // SAFETY: the handle is used only if the reclaim succeeds, and only before the response.
         let fsp = unsafe { fsp.kept() };
         PHASE.set(Phase::Opening(Reclaim { fsp: Some(fsp), ..reclaim }));
     }
@@ -313,7 +317,7 @@ pub(super) unsafe extern "C" fn fget_dos_attributes(
     fsp: Fsp,
     attributes: *mut u32,
 ) -> Status {
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     let status = unsafe { vfs::smb_vfs_call_fget_dos_attributes(handle.next(), fsp, attributes) };
     // Before 4.24, Samba forgets that the client has made the file sparse.
     // SAFETY: `attributes` is set if the call succeeds.

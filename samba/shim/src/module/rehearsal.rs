@@ -1,8 +1,8 @@
 //! Tries what a client would do after a failover: enters a share, and reclaims a handle up to the grant.
 //!
-//! The sidecar connects like a client, and the process that `smbd` forks for it does this after the
-//! NEGOTIATE. So it has the configuration, the mounts and the limits of a client's process. It touches no
-//! record of an open and no data, so it breaks no lease.
+//! The sidecar connects like a client, and the process that `smbd` forks for it runs the rehearsals after the
+//! NEGOTIATE. That process has the same configuration, mounts and limits as any client's process. A rehearsal
+//! touches neither the records of opens nor file data, so it breaks no lease.
 //!
 //! A rehearsal leaves no trace in a user's name. It makes no session and no tree connect, so there is no
 //! entry in utmp or `smbstatus`, and no `preexec`. It never calls PAM, where even the check of an account
@@ -35,26 +35,29 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const READS: u32 = 0x1;
 const WRITES: u32 = 0x2 | 0x4;
 
-/// The VFS modules that record an access to a file, or react to it. None changes which file a name leads to.
+/// The VFS modules that record an access to a file, or react to it. A rehearsal can leave them out, because
+/// they do not affect how a path is resolved.
 const OBSERVING_MODULES: [&str; 5] = ["audit", "extd_audit", "full_audit", "time_audit", "virusfilter"];
 
 const NOT_ADMITTED: &str =
     "the share does not admit its user: check \"valid users\", \"invalid users\" and `sharesec --view-all`";
 
-/// A client's process enters its event loop when it has read `smb.conf` and admitted the client's address.
+/// Interposes the start of the event loop, and schedules the rehearsals if the client may be the sidecar. At
+/// this point the process has read `smb.conf` and admitted the client's address.
 ///
 /// # Safety
 ///
-/// As for libtevent's function.
+/// The caller must meet the requirements of libtevent's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn _tevent_loop_wait(events: Events, location: *const c_char) -> c_int {
-    // The sidecar compares the whole address, and gives a job only to the process of its own connection.
+    // Comparing the port is enough here. The sidecar compares the full address before it hands out a
+    // rehearsal.
     let may_be_sidecar =
         |port| self_fence::page().is_some_and(|page| page.rehearsal_port() == u32::from(port));
     if client::local_port().is_some_and(may_be_sidecar) && version::known().is_some() {
         events.after(POLL_INTERVAL, run);
     }
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     unsafe { smbd::_tevent_loop_wait(events, location) }
 }
 
@@ -76,14 +79,16 @@ fn run() {
         let mut result = Rehearsed::default();
         let mut details = RootDetails::default();
         result.failure = rehearse(&frame, &job, &mut result, &mut details).err().unwrap_or_default().into();
-        // A working directory in the share would block an unmount while the sidecar does not reply.
+        // Leave the share before waiting for the sidecar, because a working directory there would block an
+        // unmount.
         let _ = std::env::set_current_dir("/");
         ask(Some(Rehearsed { cpu_ns: cpu_ns() - began_ns, details: Appended(Some(details)), ..result }));
     }
 }
 
-/// Whether a rehearsal leaves out this entry of `vfs objects`, which is a name or a path, and perhaps an
-/// argument. A module that is not installed stays, so that the rehearsal fails as a tree connect would.
+/// Whether a rehearsal leaves out this entry of `vfs objects`, which is a module's name or path with an
+/// optional argument. A module that is not installed is kept, so that the rehearsal fails as a tree connect
+/// would.
 pub(super) fn leaves_out(entry: &CStr) -> bool {
     let entry = entry.to_string_lossy();
     let module = Path::new(entry.split(':').next().unwrap_or_default());
@@ -100,13 +105,15 @@ fn cpu_ns() -> u64 {
     super::stamp::nanoseconds(time.tv_sec, time.tv_nsec).cast_unsigned()
 }
 
+/// Runs one rehearsal: as the handle's user if the job has one, and otherwise as the system account. The
+/// error is a message for operators.
 fn rehearse(
     frame: &Frame,
     job: &Rehearsal,
     result: &mut Rehearsed,
     details: &mut RootDetails,
 ) -> Result<(), String> {
-    // SAFETY: takes nothing.
+    // SAFETY: the function takes no arguments.
     let system = unsafe { smbd::get_session_info_system() };
     let session = if job.owner.is_empty() { system } else { log_on(frame, job)? };
     // SAFETY: the function accepts any share number.
@@ -122,7 +129,7 @@ fn rehearse(
         Path::new(OsStr::from_bytes(root.to_bytes())) != Path::new(OsStr::from_bytes(&job.directory));
     let enter = || connect_unchecked(frame, share, root, session);
     let mut entered = enter();
-    // Root has no privileges on some storage, such as NFS with root_squash.
+    // Retry as the user, because root has no privileges on some storage, such as NFS with root_squash.
     // SAFETY: the session exists.
     unsafe {
         if entered == Err(libc::EACCES)
@@ -157,8 +164,8 @@ fn rehearse(
     Err(format!("{root}: {error}: check its path and its storage, with `findmnt --target {root}`"))
 }
 
-/// The client's address; empty unless it is an IP address. It comes from another node, and Samba puts it
-/// into paths as `%I`.
+/// Returns the client's address, or an empty string if it is not a valid IP address. It must be validated
+/// because it comes from another node, and Samba substitutes it for `%I` in paths.
 fn client_of(job: &Rehearsal) -> CString {
     let address = String::from_utf8_lossy(&job.client).parse::<IpAddr>().ok();
     address.and_then(|address| CString::new(address.to_string()).ok()).unwrap_or_default()
@@ -171,7 +178,7 @@ fn log_on(frame: &Frame, job: &Rehearsal) -> Result<Opaque, &'static str> {
     let client = client_of(job);
     let user = user.as_ptr();
     let client = client.as_ptr();
-    // SAFETY: all are C strings, and this process is in no share.
+    // SAFETY: all arguments are C strings, and this process is not connected to any share.
     unsafe {
         // An `include` may depend on the client or the user.
         let server = smbd::talloc_sub_basic(frame.as_parent(), user, c"".as_ptr(), c"%i".as_ptr());
@@ -203,12 +210,13 @@ fn describe_root(conn: Conn, result: &mut Rehearsed) -> Result<(), c_int> {
         result.root.extend(format!("\na limit of {} bytes for a file (`ulimit -f`)", size.rlim_cur).bytes());
     }
     result.is_restricted = is_read_only;
-    // Two of the entries may be `.` and `..`.
+    // Read three entries, because two of them may be `.` and `..`.
     result.is_empty = moved_file::entries(conn, "".as_ref(), 3)?.is_empty();
     Ok(())
 }
 
-/// Makes the checks of a tree connect, and those of `vfs_default_durable_reconnect` that need no record.
+/// Rehearses a reclaim as the handle's user. This repeats Samba's access checks for a tree connect, and the
+/// checks of `vfs_default_durable_reconnect` that do not need the open's records.
 fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) -> Result<(), String> {
     let client = client_of(job);
     let path =
@@ -258,7 +266,7 @@ fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) ->
 /// Checks that the current user finds the handle's file unchanged, and may open it with the access mode in
 /// `flags`.
 fn try_open(conn: Conn, job: &Rehearsal, directory: &CStr, path: &CStr, flags: c_int) -> Result<(), String> {
-    // SAFETY: takes nothing.
+    // SAFETY: the function takes no arguments.
     let uid = unsafe { libc::geteuid() };
     let file = FileId::of_key(job.file);
     let denied = |what: &str| format!("uid {uid} {what}: compare the permissions with `id {uid}`");
@@ -277,7 +285,8 @@ fn try_open(conn: Conn, job: &Rehearsal, directory: &CStr, path: &CStr, flags: c
         libc::O_WRONLY => libc::W_OK,
         _ => libc::R_OK | libc::W_OK,
     };
-    // An open in the kernel would cause inotify events, and break the leases of other programs.
+    // Only check the permissions, because really opening the file would cause inotify events, and break the
+    // leases of other programs.
     // SAFETY: the path is a C string.
     let is_granted =
         || unsafe { libc::faccessat(libc::AT_FDCWD, path.as_ptr(), mode, libc::AT_EACCESS) == 0 };
@@ -288,8 +297,9 @@ fn try_open(conn: Conn, job: &Rehearsal, directory: &CStr, path: &CStr, flags: c
     opened.map_err(|error| denied(&format!("cannot open the file: {}", io::Error::from_raw_os_error(error))))
 }
 
-/// Connects to the share's virus scanner, if opens fail without it. A scan could quarantine a file, so none
-/// is requested. The options and their defaults are those of vfs_virusfilter(8).
+/// Checks that the share's virus scanner is reachable, if the share refuses opens without a scanner. No scan
+/// is requested, because a scan could quarantine the file. See vfs_virusfilter(8) for the options and their
+/// defaults.
 fn reach_virus_scanner(conn: Conn) -> Result<(), String> {
     let option = |name| conn.option_of(c"virusfilter", name).to_string_lossy();
     if !conn.has_module(c"virusfilter") {

@@ -24,7 +24,7 @@ const FLUSH: &CStr = c"struct smbd_smb2_flush_state";
 const IOCTL: &CStr = c"struct smbd_smb2_ioctl_state";
 const SET_INFO: &CStr = c"struct smbd_smb2_setinfo_state";
 
-/// The requests that write data, or report that it was lost.
+/// The requests that fail if a sync fails, because their responses tell the client whether its data are safe.
 const ABOUT_DATA: [&CStr; 3] = [c"struct smbd_smb2_write_state", IOCTL, c"struct smbd_smb2_close_state"];
 
 thread_local! {
@@ -34,14 +34,14 @@ thread_local! {
 
 /// Notes that Samba reads the metadata of a handle.
 pub(super) unsafe extern "C" fn fstat(handle: Handle, fsp: Fsp, stat: *mut Stat) -> c_int {
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     let result = unsafe { vfs::smb_vfs_call_fstat(handle.next(), fsp, stat) };
     if result == 0 {
-        // SAFETY: the call has set the member.
+        // SAFETY: the successful call has filled in `stat`.
         super::storage_session::examine_mount(fsp, unsafe { (*stat).device });
     }
     if !fsp.open().is_null() {
-        // SAFETY: it is only compared.
+        // SAFETY: the kept handle is only compared, and never dereferenced.
         let fsp = unsafe { fsp.kept() };
         EXAMINED.set(Some(fsp));
     }
@@ -54,7 +54,7 @@ pub(super) unsafe extern "C" fn fstat(handle: Handle, fsp: Fsp, stat: *mut Stat)
 ///
 /// # Safety
 ///
-/// As for libtevent's function.
+/// The caller must meet the requirements of libtevent's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const c_char) {
     let is_protecting =
@@ -82,7 +82,7 @@ unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const
         // SAFETY: the function accepts any error number.
         return request.fail(unsafe { smbd::map_nt_error_from_unix(error) });
     }
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     unsafe { tevent::_tevent_req_done(request, location) }
 }
 
@@ -90,7 +90,7 @@ unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const
 ///
 /// # Safety
 ///
-/// As for Samba's function.
+/// The caller must meet the requirements of Samba's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn _tevent_req_nterror(
     request: tevent::Request,
@@ -107,12 +107,12 @@ unsafe extern "C" fn _tevent_req_nterror(
     end_without_module(kind, false);
     let has_shares = || tree_connect::any() || without_module::has_shares();
     let refusal = if kind == TREE_CONNECT { tree_connect::failed(has_shares()) } else { None };
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     unsafe { tevent::_tevent_req_nterror(request, refusal.unwrap_or(status), location) }
 }
 
-/// Tells the gate of an unknown Samba that a tree connect or an IOCTL, which may be a DFS referral, has
-/// ended.
+/// Tells `without_module` that a tree connect or an IOCTL has ended. An IOCTL matters because a DFS referral
+/// also enters a share.
 fn end_without_module(kind: &CStr, has_succeeded: bool) {
     if kind == IOCTL {
         tree_connect::forget_refusal();
@@ -122,7 +122,7 @@ fn end_without_module(kind: &CStr, has_succeeded: bool) {
     }
 }
 
-/// A durable open that a SET_INFO has named, or whose state it has changed.
+/// A durable open that is the target of a SET_INFO, or whose state the SET_INFO has changed.
 struct AffectedOpen {
     fsp: Fsp<'static>,
     id: u32,
@@ -130,14 +130,16 @@ struct AffectedOpen {
     state: HandleState,
 }
 
-/// Syncs the changes of a SET_INFO, and commits them at the same time. For a dirty open, both may wait.
+/// Syncs the changes of a SET_INFO, and commits them at the same time. For a dirty open, the sync and the
+/// commit may be postponed.
 fn end_set_info() {
     let affected = affected_opens();
     let mut changed_files = Vec::from_iter(files::RENAMED.take());
     let mut after_sync = Vec::new();
     for open in affected.iter().filter(|open| open.state != open.before) {
         let file = open.fsp.file_id();
-        // Even a dirty open deletes its file after a failover, so the removal of that mark cannot wait.
+        // If the client has removed a mark for deletion, report that at once. After a failover, the file
+        // would otherwise be deleted, even if the open was dirty.
         let is_postponed = !open.before.has_marked_file
             && !sticky_time::must_be_reported(open.fsp)
             && files::only_open(file).is_some()

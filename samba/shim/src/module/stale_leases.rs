@@ -1,7 +1,8 @@
-//! Keeps the lease of a disconnected open from harming its client's later opens.
+//! Keeps the stale lease of a disconnected open from interfering with later opens by the same client.
 //!
-//! When Samba purges such an open, it leaves the lease's record behind. And no rename of a directory reaches
-//! that record. The sidecar recognises both cases, in its module of the same name.
+//! A lease record goes stale in two ways. Samba leaves the record behind when it purges a disconnected open,
+//! and does not update the path in the record when a directory is renamed. The sidecar detects both cases in
+//! its own module `stale_leases`.
 
 use std::cell::{Cell, RefCell};
 use std::mem::ManuallyDrop;
@@ -30,10 +31,11 @@ real! {
 }
 
 thread_local! {
-    /// The first key of `leases.tdb` that the current open has read. Samba begins with the lease of the
-    /// request.
+    /// The first key that Samba has read from `leases.tdb` during the current open. It identifies the lease
+    /// that the client asks for.
     static FIRST_READ: Cell<Option<[u8; 32]>> = const { Cell::new(None) };
-    /// The leases whose opens this process has purged. Never dropped: Samba may store records while it exits.
+    /// The leases whose opens this process has purged. This is never dropped, because Samba may store records
+    /// while it exits.
     static PURGED: ManuallyDrop<RefCell<Vec<PurgedLease>>> = ManuallyDrop::default();
 }
 
@@ -51,8 +53,9 @@ pub(crate) fn note_purged(key: &[u8], leases: &[u8]) {
     });
 }
 
-/// Runs a client's `open` of a file, and again if an outdated lease has made it fail. Samba refuses a lease
-/// key that it knows for another name (MS-SMB2 3.3.5.9.8) before it changes anything.
+/// Runs a client's `open`, and retries it once if it failed because of a stale lease. Samba refuses a lease
+/// key that is in use for another file name (MS-SMB2 3.3.5.9.8). It does so before it changes anything, so
+/// the retry is safe.
 pub(super) fn around_open(conn: Conn, name: Name, has_lease: bool, open: impl Fn() -> Status) -> Status {
     FIRST_READ.set(None);
     let mut status = open();
@@ -60,8 +63,9 @@ pub(super) fn around_open(conn: Conn, name: Name, has_lease: bool, open: impl Fn
         remove_purged();
         status = open();
     }
-    // With this status, Samba may have deferred the open until a lease is broken, and will run it again. It
-    // is then the first watcher of the share modes, and would take the wake-up of a wait for their lock.
+    // After SHARING_VIOLATION, Samba may have deferred the open until a lease is broken. Do not wait for the
+    // lock of the share modes then: the deferred open is first among the record's watchers, and would consume
+    // the wake-up. The leases are removed when Samba runs the open again.
     if status != SHARING_VIOLATION {
         remove_purged();
     }
@@ -70,7 +74,7 @@ pub(super) fn around_open(conn: Conn, name: Name, has_lease: bool, open: impl Fn
 
 fn report_refusal(conn: Conn, name: Name) -> Option<Reply> {
     tree_connect::protection(conn)?;
-    // The other name of a file with hard links may still be right.
+    // Skip a file with hard links, because the name in the lease may still be valid.
     let stat = Some(name.stat()).filter(|stat| stat.nlink == 1)?;
     let file = conn.file_id(&stat).key();
     let lease = FIRST_READ.get()?;
@@ -82,7 +86,7 @@ fn report_refusal(conn: Conn, name: Name) -> Option<Reply> {
     Some(reply)
 }
 
-/// Does what Samba's scavenger does for an open that has expired.
+/// Removes the lease records of purged opens, as Samba's scavenger does for an expired open.
 fn remove_purged() {
     for PurgedLease { file, lease } in PURGED.with(|purged| purged.take()) {
         let frame = Frame::new();

@@ -6,9 +6,9 @@
 //! syncing them. So any other change time means a foreign change or a rollback. The check does not depend on
 //! the gate, on share names or on paths.
 //!
-//! Limit: it misses a write of the same size whose program resets the write time and reads the file within 10
-//! ms. On CephFS, an eviction can bring back the change time of a node with a later clock, which costs the
-//! open.
+//! The check has two limits. It misses a write that keeps the size, if the writer restores the write time and
+//! reads the file within 10 ms. And on CephFS, an eviction can bring back a change time from a node whose
+//! clock is ahead, so that a valid reclaim is refused.
 
 use frame::{FileStamp, FileState, Refusal};
 
@@ -20,7 +20,7 @@ use crate::abi::{errno, vfs};
 /// one tick of the kernel's clock.
 const CLOCK_TICK_MAX_NS: u64 = 10_000_000;
 
-/// How long after its change time a write may reach the OSDs of CephFS.
+/// The longest expected delay between the change time of a write and its arrival at the OSDs of CephFS.
 const WRITE_BACK_MAX_NS: i64 = 2_000_000_000;
 
 /// The current metadata of a file.
@@ -65,9 +65,9 @@ impl Found {
         Self::of(fsp)
     }
 
-    /// Whether the storage itself has replaced the write time: after an eviction, the MDS of CephFS raises it
-    /// to that of the last write. No program can do so without setting the change time, except by a write in
-    /// the same tick of the clock, which makes both times equal.
+    /// Whether the storage itself has replaced the write time. After an eviction, the MDS of CephFS raises
+    /// the write time to the time of the last write, and keeps the change time. A program could do that only
+    /// by writing within the same clock tick, and then both times would be equal.
     pub(super) fn has_lost_write_time(&self, synced: FileStamp) -> bool {
         let FileStamp { size, write_time_ns, change_time_ns } = self.stamp;
         (size, change_time_ns) == (synced.size, synced.change_time_ns)
@@ -82,8 +82,10 @@ impl Found {
         let synced = known.synced;
         let until_ns = known.changing_until_ns;
         let has_same_data = (found.size, found.write_time_ns) == (synced.size, synced.write_time_ns);
-        // GlusterFS never lowers a change time, and CephFS does so only for some changes. An eviction then
-        // brings back a time of the other clock. A new change by this clock is nearer to its announcement.
+        // If the announcing node's clock is behind, the file may still show a time from the clock that is
+        // ahead. GlusterFS never lowers a change time, and on CephFS an eviction can bring the higher time
+        // back. A time is attributed to the clock that is ahead if it is closer to the synced time than to
+        // the announcement.
         let of_other_clock = until_ns.midpoint(synced.change_time_ns)..=synced.change_time_ns;
         let is_of_other_clock = of_other_clock.contains(&found.change_time_ns);
         if is_announced_behind(known) && (found.change_time_ns <= until_ns || is_of_other_clock) {

@@ -1,11 +1,11 @@
-//! Keeps a sticky write time over an interrupted write.
+//! Preserves a *sticky* write time, which is one that a client has set, when a write is interrupted.
 //!
 //! Since 4.23, Samba has a sticky write time only in the file, and sets it again after each write. If the
 //! node dies or the connection ends in between, the file keeps the time of that write. So the time is
 //! reported to the cluster before such a write, and restored afterwards.
 //!
-//! Limit: the restored time can replace one that came through another handle in the last second before a
-//! failover.
+//! As a limitation, the restored time can overwrite a time that was set through another handle in the last
+//! second before a failover.
 
 use super::durability::{self, Change};
 use super::stamp::Found;
@@ -16,7 +16,8 @@ use crate::abi::{release, vfs};
 
 const NS_PER_S: i64 = 1_000_000_000;
 
-/// The write time of a sticky handle's file, and whether a write was the file's last change.
+/// For a handle with a sticky write time, returns the file's write time and whether the file's last change
+/// was a write. Returns `None` for other handles, and before Samba 4.23.
 fn write_time(fsp: Fsp) -> Option<(i64, bool)> {
     let is_sticky = !release::current().layout.delays_write_time && fsp.has(Flag::WriteTimeForced);
     let stamp = is_sticky.then(|| Found::of(fsp)).flatten()?.stamp;
@@ -29,7 +30,8 @@ pub(super) fn before_write(fsp: Fsp) {
         return;
     }
     let Some((time_ns, _)) = write_time(fsp) else {
-        // The time of a write through an ordinary handle must stay.
+        // This handle is not sticky, so the write legitimately changes the write time. The old time must not
+        // be restored.
         files::with(fsp.file_id(), |known| known.write_time_ns = None);
         return;
     };
@@ -42,10 +44,11 @@ pub(super) fn before_write(fsp: Fsp) {
     }
 }
 
-/// Whether the cluster has to learn the write time before it learns that this handle has made it sticky.
+/// Whether the file's write time must be reported before the handle's sticky flag. That is necessary in two
+/// cases:
 ///
-/// - A client may freeze the time of its last write. That must not look like an interrupted write.
-/// - CephFS can lose a write time that a client has set, and a reclaim restores only a reported one.
+/// - The client has frozen the time of its last write, which would otherwise look like an interrupted write.
+/// - The file may be on CephFS, which can lose the time. A reclaim can restore only a time that was reported.
 pub(super) fn must_be_reported(fsp: Fsp) -> bool {
     matches!(write_time(fsp), Some((_, true))) || may_be_lost(fsp)
 }
@@ -75,13 +78,13 @@ pub(super) fn restore(fsp: Fsp, reported_ns: i64, by_storage: bool) {
     };
     let omitted = libc::timespec { tv_sec: 0, tv_nsec: TIME_OMITTED };
     let times = FileTimes { mtime, atime: fsp.name().stat().atime, ctime: omitted, create_time: omitted };
-    // Samba skips a time that equals the cached one.
+    // Clear the cached time first, because Samba skips the call if the new time equals the cached time.
     let cached = fsp.name().stat().mtime;
     fsp.name().set_write_time(omitted);
     durability::before_change(fsp.file_id(), Change::Metadata);
     // SAFETY: the file is open. Samba writes to `times` only if `mtime` or `atime` is omitted.
     let set = || unsafe { vfs::smb_vfs_call_fntimes(fsp.conn().top().next(), fsp, &times) == 0 };
-    // With `dos filetimes`, the client could set the time of a file that it does not own.
+    // Retry as root, because `dos filetimes` lets a client set the time of a file that it does not own.
     let is_set = set() || sync::as_root(set);
     durability::after_change(fsp.file_id(), Change::Metadata);
     fsp.name().set_write_time(if is_set { mtime } else { cached });

@@ -1,8 +1,8 @@
-//! The clock that gives files their times, for each file system.
+//! Estimates the clock from which each file system takes the times of its files.
 //!
-//! On most storage that is the clock of the machine that changes the file; on NFS it is the server's. It is
-//! read from the change times that this process causes. An older change time says nothing about it, because
-//! another machine may have made that change.
+//! Most storage uses the clock of the machine that changes the file, but NFS uses the server's clock. The
+//! estimate comes from the change times that this process causes. Older change times are not used, because
+//! another machine may have caused them.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,31 +16,34 @@ use crate::abi::smbd::FileId;
 
 const NS_PER_S: i64 = 1_000_000_000;
 
-/// The clock is read again at the first change after this time.
+/// How long a reading stays valid. After that, the next change of a file is used to read the clock again.
 const READING_LASTS_NS: u64 = 1_000_000_000;
 
-/// The kernel takes file times from a coarse clock, which lags on a busy virtual machine.
+/// How far file times may lag behind the time of day. The kernel takes them from a coarse clock, which falls
+/// behind on a busy virtual machine.
 const LAG_MAX_NS: i64 = 250_000_000;
 
 #[derive(Clone, Copy, Default)]
 struct Reading {
-    /// How far the clock is ahead of this process's time of day.
+    /// How far the storage's clock is ahead of this process's time of day.
     lead_ns: i64,
-    /// On the clock of [`page::now_ns`].
+    /// When the reading expires, on the clock of [`page::now_ns`].
     expires_ns: u64,
 }
 
 thread_local! {
-    /// By device.
+    /// The latest reading for each device.
     static READINGS: ManuallyDrop<RefCell<BTreeMap<u64, Reading>>> =
         const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
 }
 
-/// For all processes of this `smbd`: pairs of a change time, and its XOR with the hash of its file.
+/// A hash table of change times that lie in the future, shared by all processes of this `smbd`. Each slot has
+/// two words: the time, and the time XORed with the file's hash. The second word identifies the file, and
+/// detects torn updates.
 static FUTURE_TIMES: OnceLock<&[AtomicU64]> = OnceLock::new();
 const FUTURE_TIMES_MAX: usize = 1 << 16;
 
-/// Must be called before the first fork.
+/// Creates the shared table. This must be called before the first fork.
 pub(super) fn start() {
     if let Some(table) = super::unsynced::shared_table(2 * FUTURE_TIMES_MAX) {
         let _ = FUTURE_TIMES.set(table);
@@ -52,8 +55,8 @@ fn slot_of(file: FileId) -> Option<(&'static [AtomicU64], u64)> {
     Some((FUTURE_TIMES.get()?.chunks(2).nth((hash ^ (hash >> 32)) as usize % FUTURE_TIMES_MAX)?, hash))
 }
 
-/// Remembers a change time that a clock which is ahead has given to a file. After a write, this machine's
-/// client of CephFS no longer shows it, but an eviction brings it back.
+/// Remembers a file's change time if it lies in the future, which means that another node's clock is ahead.
+/// CephFS stops showing that time once this node writes to the file, but an eviction brings it back.
 pub(super) fn note_if_future(file: FileId, change_time_ns: i64) {
     if change_time_ns > now_ns(file)
         && future_time(file) < Some(change_time_ns)
@@ -64,7 +67,8 @@ pub(super) fn note_if_future(file: FileId, change_time_ns: i64) {
     }
 }
 
-/// The latest such time of a file, unless another file has taken its slot.
+/// Returns the latest time that [`note_if_future`] has recorded for a file, unless another file has taken its
+/// slot.
 pub(super) fn future_time(file: FileId) -> Option<i64> {
     let (slot, hash) = slot_of(file)?;
     let time_ns = slot[0].load(Relaxed);
@@ -85,8 +89,8 @@ pub(super) fn is_due(file: FileId) -> bool {
     page::now_ns() >= reading(file).expires_ns
 }
 
-/// Notes a change time that a file has got since `began_ns`, a time of day. Returns whether [`now_ns`] has
-/// gone back.
+/// Updates the estimate from a change that began at the time of day `began_ns`, and gave the file this change
+/// time. Returns whether [`now_ns`] has gone back.
 pub(super) fn read(file: FileId, began_ns: i64, change_time_ns: i64) -> bool {
     let before = reading(file).lead_ns;
     let lead_ns = lead(before, [began_ns, time_of_day_ns()], change_time_ns);
@@ -95,7 +99,9 @@ pub(super) fn read(file: FileId, began_ns: i64, change_time_ns: i64) -> bool {
     lead_ns < before
 }
 
-/// The lead that explains a change time and is nearest to the known one. No lead at all is preferred.
+/// Estimates how far the storage's clock is ahead, from a change that was made between `began_ns` and
+/// `ended_ns`. The result is 0 if that fits the change time. Otherwise it is the fitting value closest to the
+/// previous estimate, `known_ns`.
 fn lead(known_ns: i64, [began_ns, ended_ns]: [i64; 2], change_time_ns: i64) -> i64 {
     // Some file systems have no fractions of a second.
     let rounding = if change_time_ns % NS_PER_S == 0 { NS_PER_S } else { 0 };

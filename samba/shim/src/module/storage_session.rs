@@ -1,8 +1,9 @@
-//! Finds the CephFS sessions through which this process reaches its files, and has them recorded before it
-//! uses them. The storage fence hits these sessions and no others.
+//! Finds the CephFS sessions through which this process reaches its files, and reports each session to the
+//! cluster before using it. The storage fence evicts only the reported sessions.
 //!
-//! Every client of CephFS names its session in two virtual extended attributes of any file: ceph-fuse and
-//! libcephfs since Ceph 16, and Linux since 5.11. So a mount is asked like a module or the proxy.
+//! Every CephFS client exposes its session in two virtual extended attributes of any file: ceph-fuse and
+//! libcephfs since Ceph 16, and Linux since 5.11. So the same method works for a mount, a VFS module and the
+//! libcephfs proxy.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -17,10 +18,10 @@ use crate::abi::smbd::{self, Conn, Fsp};
 use crate::abi::{errno, keeping_errno, vfs};
 use crate::{connection, self_fence};
 
-/// The types of file system in `mountinfo`.
+/// The file system types that a CephFS mount has in `mountinfo`.
 const CEPH_MOUNTS: [&str; 2] = ["ceph", "fuse.ceph-fuse"];
 
-/// A module has one session for all files of a share.
+/// The placeholder device for a VFS module, which uses one session for all files of a share.
 const ANY_DEVICE: libc::dev_t = libc::dev_t::MAX;
 
 /// A device that is reached through the share with this number.
@@ -31,7 +32,7 @@ struct ShareDevice {
 }
 
 thread_local! {
-    /// The numbers of the shares and the devices that were examined since the last connect.
+    /// The devices whose sessions have been examined since their share was last connected.
     static EXAMINED: ManuallyDrop<RefCell<BTreeSet<ShareDevice>>> =
         const { ManuallyDrop::new(RefCell::new(BTreeSet::new())) };
 }
@@ -40,15 +41,15 @@ fn is_wanted() -> bool {
     self_fence::page().is_some_and(|page| page.storage().has_sessions) && !self_fence::is_passive()
 }
 
-/// Called when a share's modules connect: they may make a new session, and a new mount may have an old
-/// device number.
+/// Forgets what was examined for a share that is being connected. Its modules may start a new session, and a
+/// new mount may reuse an old device number.
 pub(super) fn forget(conn: Conn) {
     EXAMINED.with(|examined| examined.borrow_mut().retain(|known| known.share != conn.share_number()));
 }
 
-/// Reports the session of a module. Called as soon as it has connected, because even the resolution of the
-/// share's path gives it capabilities for which other clients would wait after its death. Returns false
-/// after an error.
+/// Reports the session of a Ceph VFS module, and returns false after an error. Call this as soon as the
+/// module has connected. Even resolving the share's path gives the session capabilities, for which other
+/// CephFS clients would wait if this node died.
 pub(super) fn examine_module(conn: Conn) -> bool {
     if !is_wanted() || !(conn.has_module(c"ceph") || conn.has_module(c"ceph_new")) {
         return true;
@@ -78,7 +79,8 @@ pub(super) fn examine_mount(fsp: Fsp, device: libc::dev_t) {
     });
 }
 
-/// Calls `examine`, unless an earlier call for this share and device has succeeded. Returns whether one has.
+/// Calls `examine`, unless an earlier call for this share and device has succeeded. Returns whether this call
+/// or an earlier one has succeeded.
 fn until_it_succeeds(conn: Conn, device: libc::dev_t, examine: impl FnOnce() -> Option<()>) -> bool {
     let key = ShareDevice { share: conn.share_number(), device };
     if EXAMINED.with(|examined| examined.borrow().contains(&key)) {
@@ -104,8 +106,9 @@ fn report(fsp: Fsp, mount_point: &str, ends_with_process: bool) -> Option<()> {
     connection::ask(&Request::UsesStorage { share, is_home: conn.is_home(), session }).map(drop)
 }
 
-/// Empty if the client has no such attribute. `None` after another error: a mount that has just died was
-/// identified before, and its fence must not fail.
+/// Reads an extended attribute. The result is empty if the CephFS client does not have the attribute. Any
+/// other error returns `None`, so that nothing is reported: a mount that has just died was identified
+/// earlier, and an unidentified session would make its storage fence fail.
 fn attribute(fsp: Fsp, name: &CStr) -> Option<Vec<u8>> {
     let mut value = [0_u8; 64];
     let buffer = value.as_mut_ptr().cast();
@@ -114,7 +117,8 @@ fn attribute(fsp: Fsp, name: &CStr) -> Option<Vec<u8>> {
         if fsp.conn().bypasses_kernel() {
             vfs::smb_vfs_call_fgetxattr(fsp.conn().top().next(), fsp, name.as_ptr(), buffer, value.len())
         } else {
-            // Not through the modules, because `xattr_tdb` would hide it. The descriptor may have O_PATH.
+            // Bypass the VFS modules, because `xattr_tdb` would hide the attribute. Go through `/proc`,
+            // because `fgetxattr` rejects a descriptor with O_PATH.
             let path = CString::new(format!("/proc/self/fd/{}", smbd::fsp_get_pathref_fd(fsp))).ok()?;
             libc::getxattr(path.as_ptr(), name.as_ptr(), buffer, value.len())
         }
@@ -125,17 +129,19 @@ fn attribute(fsp: Fsp, name: &CStr) -> Option<Vec<u8>> {
     }
 }
 
-/// Whether the session is one of libcephfsd. With `proxy = auto`, that depends on what is installed.
+/// Whether the session belongs to the proxy daemon libcephfsd. With `proxy = auto`, that depends on what is
+/// installed.
 fn uses_proxy(conn: Conn) -> bool {
     let option = conn.option_of(c"ceph_new", c"proxy").to_string_lossy().to_lowercase();
-    // SAFETY: takes a C string, and loads nothing.
+    // SAFETY: the function takes a C string, and loads nothing.
     let is_loaded = || unsafe {
         !libc::dlopen(c"libcephfs_proxy.so.2".as_ptr(), libc::RTLD_LAZY | libc::RTLD_NOLOAD).is_null()
     };
     conn.has_module(c"ceph_new") && !["", "no", "false", "off", "disable"].contains(&&*option) && is_loaded()
 }
 
-/// The first mount point of a device, if that is CephFS. `mounts` has the format of `proc_pid_mountinfo(5)`.
+/// Returns the first mount point of a device, or `None` if the device is not CephFS. `mounts` has the format
+/// of `proc_pid_mountinfo(5)`.
 fn ceph_mount(mounts: &str, device: libc::dev_t) -> Option<String> {
     let number = format!("{}:{}", libc::major(device), libc::minor(device));
     let line = mounts.lines().find(|line| line.split(' ').nth(2) == Some(&number))?;

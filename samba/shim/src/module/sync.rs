@@ -1,4 +1,4 @@
-//! Syncs of files and directories. They ignore `strict sync`.
+//! Syncs files and directories, regardless of Samba's option `strict sync`.
 //!
 //! | who waits | how it runs |
 //! |---|---|
@@ -6,7 +6,8 @@
 //! | the whole process | fsync(2) in threads, or else Samba's own blocking sync ([`Plan::run_during`]) |
 //! | nobody | fsync(2) of duplicated descriptors, which may outlive the tree connect ([`Detached`]) |
 //!
-//! This library has no event loop of its own, because a module may assume that it only sees `smbd`'s.
+//! This library has no event loop of its own, because a VFS module may assume that it always runs in the
+//! event loop of `smbd`.
 //!
 //! Limit: with `vfs_ceph` and `vfs_glusterfs`, a background sync blocks the client.
 
@@ -37,7 +38,7 @@ pub(super) const NOT_STARTED: c_int = -1;
 /// The state of an asynchronous operation of this module.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Outcome {
-    /// -1 after an error.
+    /// The return value of the operation, which is -1 after an error.
     pub(super) result: isize,
     pub(super) aio: AioState,
 }
@@ -52,10 +53,11 @@ pub(super) struct Waiter {
 }
 
 impl Waiter {
-    /// `request` has an [`Outcome`] as its state. `None` if there is not enough memory.
+    /// Creates a waiter for `request`, whose state must be an [`Outcome`]. Returns `None` if there is not
+    /// enough memory.
     pub(super) fn new(request: Request, fsp: Fsp) -> Option<Self> {
         let exists = Rc::new(());
-        // SAFETY: it is used only while the request exists.
+        // SAFETY: the handle is used only while the request exists.
         let fsp = unsafe { fsp.kept() };
         let waiter = Self { request, fsp, exists: Rc::downgrade(&exists) };
         request.keep(exists).map(|_| waiter)
@@ -91,7 +93,7 @@ impl Waiter {
 /// The files and directories that one sync covers.
 #[derive(Default)]
 pub(super) struct Plan {
-    /// Handles of clients.
+    /// The handles to sync that belong to clients.
     pub(super) handles: Vec<Fsp<'static>>,
     /// Handles that were opened for this sync.
     opened: Vec<Fsp<'static>>,
@@ -121,7 +123,8 @@ impl Plan {
             true if ![libc::S_IFREG, libc::S_IFDIR].contains(&(fsp.name().stat().mode & libc::S_IFMT)) => {}
             true => {
                 plan.open(conn, &directory, &name);
-                // Another process has renamed the file.
+                // If the file could not be opened, for example because another process has renamed it, its
+                // changes must not count as synced.
                 if plan.opened.is_empty() {
                     plan.changes.clear();
                 }
@@ -145,7 +148,7 @@ impl Plan {
         plan
     }
 
-    /// Plans a sync of the directory that has, or has had, a handle's file.
+    /// Plans a sync of the directory that contains a handle's file, or contained it until its deletion.
     pub(super) fn of_directory_with(fsp: Fsp) -> Self {
         let mut plan = Self::default();
         // SAFETY: the connection exists, and a plan begins within the current callback.
@@ -210,7 +213,8 @@ impl Plan {
         job.finish_if_last();
     }
 
-    /// Duplicates the descriptors. Returns the plan if that fails, for example if a file has none.
+    /// Duplicates the descriptors, so that the sync can outlive Samba's handles. On failure, for example if a
+    /// file has no kernel descriptor, the plan is given back.
     pub(super) fn duplicate(self) -> Result<Duplicates, Self> {
         let files: Option<Vec<_>> =
             self.handles.iter().chain(&self.opened).map(|fsp| fsp.duplicate()).collect();
@@ -224,7 +228,8 @@ impl Plan {
         self.run_during(|| ()).1
     }
 
-    /// Like [`Self::run`]. Files with a kernel descriptor are synced concurrently, and during `meanwhile`.
+    /// Like [`Self::run`], but also runs `meanwhile`. Files with a kernel descriptor are synced by threads in
+    /// parallel with it, and other files afterwards.
     pub(super) fn run_during<R>(self, meanwhile: impl FnOnce() -> R) -> (R, Synced) {
         let mut threads = Vec::new();
         let mut others = Vec::new();
@@ -254,11 +259,12 @@ impl Plan {
 
 thread_local! {
     static IS_BLOCKING: Cell<bool> = const { Cell::new(false) };
-    /// The connections for which [`bind_to_main_loop`] has succeeded. They are only compared.
+    /// The connections for which [`bind_to_main_loop`] has succeeded. The pointers are only compared, and
+    /// never dereferenced.
     static BOUND: ManuallyDrop<RefCell<Vec<Conn<'static>>>> = ManuallyDrop::default();
 }
 
-/// Called for a new connection, which may have the address of an old one.
+/// Forgets any earlier connection at the same address. Call this for each new connection.
 pub(super) fn forget(conn: Conn) {
     BOUND.with(|bound| bound.borrow_mut().retain(|known| *known != conn));
 }
@@ -268,7 +274,8 @@ pub(super) fn is_own() -> bool {
     IS_BLOCKING.get()
 }
 
-/// Blocks in the function that `smbd` uses for `sync always`.
+/// Syncs a file through the share's VFS modules, with the blocking function that `smbd` uses for
+/// `sync always`.
 fn sync_through_modules(fsp: Fsp<'static>) -> Synced {
     if needs_main_loop(fsp) {
         return Err(NOT_STARTED);
@@ -282,8 +289,9 @@ fn sync_through_modules(fsp: Fsp<'static>) -> Synced {
     synced.map_err(|error| if [libc::EMFILE, libc::ENFILE].contains(&error) { NOT_STARTED } else { error })
 }
 
-/// `ceph_new` completes all reads and writes in the event loop of its first asynchronous call. So that must
-/// not be the temporary loop of Samba's blocking sync.
+/// Makes sure that the first asynchronous call of `ceph_new` uses the main event loop. That module completes
+/// all later reads and writes in the loop of its first call, which therefore must not be the temporary loop
+/// of Samba's blocking sync.
 fn bind_to_main_loop(conn: Conn<'static>) -> Synced {
     if BOUND.with(|bound| bound.borrow().contains(&conn)) || !conn.has_module(c"ceph_new") {
         return Ok(());
@@ -293,7 +301,7 @@ fn bind_to_main_loop(conn: Conn<'static>) -> Synced {
     unsafe { smbd::chdir_current_service(conn) };
     let root = open(conn, CURRENT, CURRENT).map_err(|_| NOT_STARTED)?;
     let frame = Frame::new();
-    // SAFETY: the directory is open. This module syncs within the call, so the frame may free the request.
+    // SAFETY: the directory is open. `ceph_new` syncs within the call, so the frame may free the request.
     let request = unsafe { vfs::smb_vfs_call_fsync_send(conn.top().next(), frame.as_parent(), events, root) };
     drop(frame);
     close(root);
@@ -303,11 +311,11 @@ fn bind_to_main_loop(conn: Conn<'static>) -> Synced {
 }
 
 fn fsync(descriptor: RawFd) -> Synced {
-    // SAFETY: takes no memory.
+    // SAFETY: the call takes no pointers.
     result_of(unsafe { libc::fsync(descriptor) })
 }
 
-/// The result of a sync that has returned `returned`, and has set `errno`.
+/// Converts the return value of a sync call, together with `errno`, into a result.
 pub(super) fn result_of(returned: c_int) -> Synced {
     match errno() {
         error if returned == 0 || is_unsupported(error) => Ok(()),
@@ -345,7 +353,7 @@ impl Duplicates {
         self.files.pop()
     }
 
-    /// Blocks.
+    /// Syncs all files, and blocks until that is done.
     pub(super) fn sync(&self) -> Synced {
         self.files.iter().try_for_each(|file| fsync(file.as_raw_fd()))?;
         self.changes.iter().copied().for_each(Changes::are_synced);
@@ -360,7 +368,7 @@ pub(super) enum Detached {
 }
 
 impl Detached {
-    /// Runs `sync` in a new thread. Blocks if there can be no further thread.
+    /// Runs `sync` in a new thread. If no thread can be created, it runs in the calling thread instead.
     pub(super) fn start(sync: impl Fn() -> Synced + Send + Sync + 'static) -> Self {
         let sync = Arc::new(sync);
         let in_thread = Arc::clone(&sync);
@@ -461,7 +469,7 @@ pub(super) fn open<'a>(conn: Conn<'a>, directory: &CStr, name: &CStr) -> Result<
     }
 }
 
-/// Opens with this access mode of open(2).
+/// Opens `name` in `directory` through the share's modules. `access` contains flags of open(2).
 pub(super) fn open_with<'a>(
     conn: Conn<'a>,
     directory: &CStr,
@@ -518,7 +526,8 @@ fn open_at<'a>(
             return Err(error);
         }
         smbd::fsp_set_fd(fsp, fd);
-        // The inode shows whether the descriptor is the kernel's. A directory's name has it already.
+        // Fetch the inode number, which `kernel_descriptor` needs to recognise a descriptor of the kernel.
+        // For a directory, the lookup has already done that.
         if flags & libc::O_DIRECTORY == 0 {
             vfs::smb_vfs_call_fstat(conn.top().next(), fsp, fsp.name().stat_at().cast_mut().cast());
         }

@@ -1,4 +1,4 @@
-//! The gate: a client enters a share when the sidecar allows it.
+//! The gate, at which a tree connect waits until the sidecar lets the client into the share.
 //!
 //! ```text
 //!   Samba's checks     hosts allow, valid users, guest, encryption, max connections, the share's ACL
@@ -35,7 +35,7 @@ use crate::self_fence;
 /// The pause before the module checks again for storage that is not mounted yet.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The pause before the session of a module is examined again after an error.
+/// How long to wait before retrying if the CephFS session of a VFS module could not be read.
 const EXAMINE_AGAIN_AFTER: Duration = Duration::from_millis(500);
 
 /// A share whose durable opens the cluster protects.
@@ -43,9 +43,9 @@ const EXAMINE_AGAIN_AFTER: Duration = Duration::from_millis(500);
 pub(super) struct Protected {
     /// Whether changes are acknowledged before they are synced (`holdfast:durability = relaxed`).
     pub(super) is_relaxed: bool,
-    /// Whether the open at hand is a persistent handle, which comes back even if it was dirty.
+    /// Whether the open being protected is a persistent handle, which can be reclaimed even if it is dirty.
     pub(super) is_persistent: bool,
-    /// The device of its root, as in Samba's file ids. 0 if it is unknown.
+    /// The device of the share's root, as in Samba's file ids. 0 if it is unknown.
     pub(super) root_device: u64,
 }
 
@@ -122,7 +122,7 @@ impl Drop for TreeConnect {
 enum Unavailable {
     /// Another living node serves the share.
     ServedElsewhere,
-    /// This node has no lease, is drained, or is not ready in time.
+    /// This node has no service lease, is drained, or is not ready in time.
     NotReady,
 }
 
@@ -146,13 +146,13 @@ impl Unavailable {
 thread_local! {
     /// Why the sidecar has refused the tree connect in progress.
     static REFUSAL: Cell<Option<Unavailable>> = const { Cell::new(None) };
-    /// The [`TreeConnect`]s of this process. Never dropped: Samba may free tree connects while the process
-    /// exits.
+    /// The [`TreeConnect`]s of this process. This is never dropped, because Samba may free tree connects
+    /// while the process exits.
     static TREE_CONNECTS: ManuallyDrop<RefCell<BTreeMap<u32, Conn<'static>>>> =
         const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
     static IS_FOLLOWING: Cell<bool> = const { Cell::new(false) };
     static IS_EXAMINATION_DUE: Cell<bool> = const { Cell::new(false) };
-    /// Whether the client has named a previous session.
+    /// Whether the client has sent a PreviousSessionId, which shows that it is reconnecting.
     static IS_RECONNECTING: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -174,13 +174,14 @@ pub(super) fn protection(conn: Conn) -> Option<Protected> {
     }
 }
 
-/// Reports the storage sessions that were not wanted at their tree connect, as in observe mode.
+/// Reports the CephFS sessions that were not reported at their tree connect, for example because the node was
+/// in observe mode.
 fn report_storage_sessions() {
     IS_EXAMINATION_DUE.set(false);
     TREE_CONNECTS.with(|all| all.borrow().clone()).into_values().for_each(examine_module);
 }
 
-/// Reports the session of a share's module, now or after some retries.
+/// Reports the CephFS session of a share's VFS module, and schedules a retry if that fails.
 fn examine_module(conn: Conn) {
     if !storage_session::examine_module(conn) && !IS_EXAMINATION_DUE.get() {
         let events = Events::main();
@@ -199,7 +200,7 @@ pub(super) fn note_refusal(reply: Option<&Reply>) {
     REFUSAL.set(Some(Unavailable::of(reply)));
 }
 
-/// Drops a refusal that was not that of a tree connect.
+/// Forgets a refusal that was caused by a DFS referral, so that it is not applied to a later tree connect.
 pub(super) fn forget_refusal() {
     REFUSAL.set(None);
 }
@@ -214,17 +215,17 @@ pub(super) fn failed(has_other_shares: bool) -> Option<Status> {
     Some(SHARE_UNAVAILABLE)
 }
 
-/// The gate of a connection. `None` unless it is a client's tree connect to a file share.
+/// The gate of a connection. Returns `None` unless it is a client's tree connect to a file share.
 fn gate_of(conn: Conn<'_>) -> Option<&Cell<Gate>> {
     tree_connect_of(conn).map(|connect| &connect.gate)
 }
 
 fn tree_connect_of(conn: Conn<'_>) -> Option<&TreeConnect> {
-    // SAFETY: this module is the first one, and `connect` sets this type.
+    // SAFETY: the shim is the topmost VFS module, and its `connect` stores a `TreeConnect` as the data.
     unsafe { conn.top().data() }
 }
 
-/// Has [`follow_incarnation`] called from now on. Retries if the process lacks a descriptor for that.
+/// Registers [`follow_incarnation`] with the event loop. Retries later if the process is out of descriptors.
 fn begin_following() {
     let Some(events) = Events::main() else { return };
     if !self_fence::changes::watch().is_some_and(|changes| events.when_readable(changes, follow_incarnation))
@@ -251,7 +252,8 @@ pub(super) fn serves_files(conn: Conn) -> bool {
     gate_of(conn).is_some()
 }
 
-/// Notes that the client opens or renames a file. Returns the name of a protected share the first time.
+/// Notes that the client opens or renames a file. On the first call for a tree connect to a protected share,
+/// returns the share's name.
 pub(super) fn note_open(conn: Conn) -> Option<Vec<u8>> {
     let connect = tree_connect_of(conn).filter(|connect| matches!(connect.gate.get(), Gate::Entered(_)))?;
     (!connect.has_opened.replace(true)).then(|| connect.share.clone())
@@ -279,8 +281,9 @@ pub(super) fn entered(conn: Conn) -> Result<Option<Protected>, Status> {
     }
 }
 
-/// Passes the gate for a name. If a wide link leads out of the share, this node must serve that directory,
-/// too. `may_move` says that the name may be renamed, replaced or deleted.
+/// Checks that this node serves the path that consists of `parts`. If a wide link leads out of the share,
+/// this node must serve the target directory too. `may_move` says that the request may rename, replace or
+/// delete the path.
 pub(super) fn enter_for(conn: Conn, parts: &[&CStr], may_move: bool) -> Result<(), Status> {
     /// MAXSYMLINKS of Linux.
     const LINKS_MAX: usize = 40;
@@ -292,7 +295,8 @@ pub(super) fn enter_for(conn: Conn, parts: &[&CStr], may_move: bool) -> Result<(
     // The file may not exist yet, so `canonicalize` cannot follow the last links.
     let targets = std::iter::successors(Some(path), |link| Some(link.parent()?.join(link.read_link().ok()?)));
     let directory = targets.take(LINKS_MAX).last().and_then(|path| match path.is_dir() {
-        // To list a directory is no use of the files below it.
+        // Merely listing a directory does not access the files in it, so this node need not serve the
+        // directory.
         true => path.canonicalize().ok().filter(|_| may_move),
         false => path.parent()?.canonicalize().ok(),
     });
@@ -331,7 +335,7 @@ pub(super) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, us
         }
         connect = Some(new);
     }
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     let next = || unsafe { vfs::smb_vfs_call_connect(handle.next(), share as Word, user) };
     let result = other_mounts::connect(handle.conn(), next);
     if result != 0 {
@@ -351,7 +355,7 @@ pub(super) unsafe extern "C" fn realpath<'a>(
     parent: Opaque,
     name: Name<'a>,
 ) -> Option<Name<'a>> {
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     let resolved = unsafe { vfs::smb_vfs_call_realpath(handle.next(), parent, name) };
     if resolved.is_none() {
         impersonation::note_errno();
@@ -405,7 +409,7 @@ mod tests {
     use super::Unavailable::{NotReady, ServedElsewhere};
 
     #[test]
-    fn a_connection_is_reset_only_if_that_costs_nothing_and_a_status_would() {
+    fn a_refused_client_without_other_shares_is_reset_if_it_reconnects_or_the_node_is_not_ready() {
         for (why, has_other_shares, is_reconnecting, resets) in [
             (ServedElsewhere, false, false, false),
             (ServedElsewhere, false, true, true),

@@ -1,11 +1,14 @@
-//! Tells the cluster up to when a file on CephFS has not changed, so that an eviction costs no handle.
+//! Periodically tells the cluster that a file on CephFS is still unchanged, so that an eviction does not make
+//! its reclaim fail.
 //!
-//! When the MDS evicts a client, it gives each file that was open for writing the latest time of the file's
-//! objects. That is often later than the last change, because the MDS writes a file's path into its first
-//! object when it trims its journal. The result looks exactly like another program's write at that time.
+//! When the MDS evicts a client, it sets the times of each file that was open for writing to the latest
+//! modification time of the file's RADOS objects. That time is often later than the last real change, because
+//! the MDS writes a file's path into its first object when it trims its journal. The result looks exactly
+//! like a write by another program.
 //!
-//! But if the file was unchanged at some moment, no earlier time can be that of a foreign change. So that
-//! moment is recorded like the end of an announcement: at the open, and then ever more rarely.
+//! However, if the file was seen unchanged at some moment, an earlier time cannot come from another program.
+//! The shim reports such a moment as an announcement that expires then. It does so when the file is opened,
+//! and afterwards at growing intervals.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -19,11 +22,12 @@ use crate::abi::smbd::{FileId, Flag, Fsp};
 use crate::abi::tevent::Events;
 use crate::{connection, self_fence};
 
-/// A foreign change may take its time from a coarse clock, or from one that is a little behind.
+/// The safety margin that is subtracted from the reported time. Another program's change may get its time
+/// from a clock that is coarse or slightly behind.
 const MARGIN_NS: i64 = 250_000_000;
 
-/// The pause between two reports is this part of the time for which the file has been idle, but at least the
-/// minimum. So a file that stays open for a day costs about 40 commits.
+/// The pause between two reports is the file's idle time divided by this number, but at least `PAUSE_MIN_NS`.
+/// So a file that stays open for a day costs about 40 commits.
 const PAUSE_DIVISOR: u64 = 4;
 const PAUSE_MIN_NS: u64 = 5_000_000_000;
 
@@ -62,7 +66,7 @@ fn report_due() {
     due.into_iter().for_each(|(file, fsp)| report(file, fsp));
 }
 
-/// The handle through which a file is to be examined now.
+/// If the file is due to be examined, records the attempt and returns a writable handle to use for it.
 fn take_turn(known: &mut File) -> Option<Fsp<'static>> {
     let idle_since_ns = known.changed_at_ns.max(known.opened_at_ns);
     let last_ns = known.examined_at_ns.max(idle_since_ns);
@@ -78,7 +82,8 @@ fn report(file: FileId, fsp: Fsp) {
     if let Some((stamp, until_ns @ 1..)) = examine(fsp)
         && files::with(file, |known| known.reported == stamp) == Some(true)
     {
-        // It names no open, because the sidecar would extend it to the death of this process.
+        // List no opens, because the sidecar would otherwise extend the announcement until the death of this
+        // process.
         let opens = Vec::new();
         connection::ask(&Request::Changing {
             file: file.key(),

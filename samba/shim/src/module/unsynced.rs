@@ -24,7 +24,8 @@ const SLOTS: usize = 1 << 18;
 /// `vm.dirty_expire_centisecs`.
 const WRITEBACK_DELAY_MAX_US: u64 = 300_000_000;
 
-/// The low bits of a slot are the tag. The others are the time in microseconds, which wraps around.
+/// The number of low bits in a slot that hold the file's tag. The other bits hold the time in microseconds,
+/// which wraps around.
 const TAG_BITS: u32 = 24;
 
 /// The tag of a slot after a collision. It matches every file.
@@ -56,11 +57,11 @@ pub(super) fn start() {
     }
 }
 
-/// Zeros that this process shares with those that it forks from now on.
+/// Allocates a zeroed table that this process shares with all children that it forks afterwards.
 pub(super) fn shared_table(len: usize) -> Option<&'static [AtomicU64]> {
     let access = libc::PROT_READ | libc::PROT_WRITE;
     let flags = libc::MAP_SHARED | libc::MAP_ANONYMOUS;
-    // SAFETY: a new mapping, which is zero and is never unmapped.
+    // SAFETY: the mapping is new, filled with zeros, and never unmapped.
     unsafe {
         let address = libc::mmap(ptr::null_mut(), len * size_of::<u64>(), access, flags, -1, 0);
         (address != libc::MAP_FAILED).then(|| std::slice::from_raw_parts(address.cast(), len))
@@ -78,7 +79,7 @@ pub(super) fn note(file: FileId, part: Part) {
     });
 }
 
-/// The changes of a file that may not be synced. `None` if there are none.
+/// The changes of a file that may not be synced. Returns `None` if there are none.
 pub(super) fn changes(file: FileId, part: Part) -> Option<Changes> {
     let Some((slot, tag)) = slot_of(file, part) else { return Some(Changes { slot: None, value: None }) };
     let value = slot.load(Ordering::SeqCst);

@@ -1,13 +1,14 @@
-//! The gate in a Samba whose structures are unknown. Such a Samba costs protection, but not the service.
+//! The gate for a Samba whose structures are unknown. Such a Samba still serves clients, but their handles
+//! are not protected.
 //!
-//! No VFS module is registered, and no record is read. The fence works as always, and one node at a time
-//! serves the protected shares, without durable handles. All this needs only accessors of `smb.conf`, which
-//! take the number of a share. If Samba lacks those too, no share can be recognised as unprotected.
+//! No VFS module is registered, and no record is read. The self-fence works as usual, and one node at a time
+//! serves the protected shares, without durable handles. This needs only Samba's functions that return the
+//! options of a share. If even those are missing, every share is treated as protected.
 //!
-//! A tree connect asks for the `vfs objects` of its share after its access checks. The directory of the share
-//! is unknown then, so the node claims all files. The end of a tree connect is unknown too, so the node
-//! serves until the client's process exits. A DFS referral into a share asks as well, and enters the share
-//! while it lasts.
+//! The gate is in `lp_vfs_objects`, which Samba calls after the access checks of a tree connect. The share's
+//! directory is unknown at that point, so the node asks to serve `/`. The shim does not see the end of a tree
+//! connect either, so the node keeps serving until the client's process exits. A DFS referral also calls
+//! `lp_vfs_objects`, and enters the share for the duration of the request.
 
 use std::cell::{Cell, RefCell};
 use std::ffi::{CStr, c_char, c_int};
@@ -40,9 +41,10 @@ struct Share {
 }
 
 thread_local! {
-    /// The index of a share stands for its TreeId. Never dropped: Samba may read options while it exits.
+    /// The shares that the client has entered. A share's index serves as its TreeId. The list is never
+    /// dropped, because Samba may read options while it exits.
     static SHARES: ManuallyDrop<RefCell<Vec<Share>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
-    /// Whether the request in progress has added the last of the shares.
+    /// Whether the current request has added the last entry of `SHARES`.
     static HAS_ADDED: Cell<bool> = const { Cell::new(false) };
     static IS_POLLING: Cell<bool> = const { Cell::new(false) };
 }
@@ -75,7 +77,7 @@ pub(super) unsafe fn vfs_objects(number: c_int) -> *const *const c_char {
     if !IS_POLLING.replace(true) {
         poll_mode();
     }
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     unsafe { smbd::lp_vfs_objects(number) }
 }
 
@@ -97,8 +99,8 @@ pub(super) fn has_shares() -> bool {
     SHARES.with(|shares| shares.borrow().iter().any(|share| !share.name.eq_ignore_ascii_case(b"IPC$")))
 }
 
-/// Turns `durable handles` off for the protected shares of an unknown Samba. While its client is away, such a
-/// handle would not keep another node from serving its file.
+/// Turns `durable handles` off for the protected shares of an unknown Samba. The cluster would not know such
+/// a handle, so after a disconnect the handle would not keep another node from serving its file.
 #[unsafe(no_mangle)]
 extern "C" fn lp_durable_handles(number: c_int) -> bool {
     let is_protected = || {
@@ -119,7 +121,7 @@ impl Share {
         self_fence::incarnation().is_some_and(|now| self.known_to != Some(now))
     }
 
-    /// Asks the sidecar to let the client in. The error is the reply that refuses.
+    /// Asks the sidecar to let the client in. If the sidecar refuses, its reply is returned as the error.
     fn enter(&mut self, index: usize) -> Result<(), Option<Reply>> {
         let tree_id = tree_id_of(index);
         let was_passive = self_fence::is_passive();

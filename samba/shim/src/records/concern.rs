@@ -64,9 +64,9 @@ pub(crate) fn must_ask_before_read(
     if file.is_clustered { page.must_ask_before_read(id) } else { page.may_track_id(id) && !is_own(id) }
 }
 
-/// Whether other nodes must get a change of a clustered record, because they could not do without it after
-/// the death of this node. Share modes and leases have names and marks that all opens of a file share. The
-/// entries of a persistent handle outlive their process.
+/// Whether a change of a clustered record must be copied to the other nodes, because they need it if this
+/// node dies. That is true of share modes and leases, which contain the names and deletion marks for all
+/// opens of a file. It is also true of the records of a persistent handle, which outlive its process.
 pub(crate) fn must_mirror(database: Database, flags: CtdbFlags) -> bool {
     let concerns_others = matches!(database, Database::Locking | Database::Leases)
         || flags.has(CtdbFlags::PERSISTENT | CtdbFlags::IN_PROGRESS);
@@ -118,7 +118,7 @@ pub(crate) fn may_track_locks(page: &PageReader, lock_len: usize, locks: &[u8]) 
 }
 
 /// The fake record that keeps Samba's allocator from using the persistent id `key`, because the id belongs to
-/// another node's slot or to a tracked open. `None` if this node may use the id.
+/// another node's slot or to a tracked open. Returns `None` if this node may use the id.
 ///
 /// Samba 4.17 draws random 32-bit ids until it finds one without a record. With this record, two nodes never
 /// use the same id, although each sees only its own database.
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn only_opens_of_a_ctdb_cluster_that_others_may_have_are_asked_about_before_a_look() {
+    fn a_clustered_server_asks_only_before_it_reads_an_open_that_another_node_may_have() {
         let mut pages = Pages::new();
         let file = |database, is_clustered| DatabaseFile { database, is_clustered };
         let clustered = file(Database::OpenGlobal, true);
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn of_separate_nodes_only_opens_of_other_processes_are_asked_about_before_a_look() {
+    fn a_separate_server_asks_only_before_it_reads_an_open_of_another_process() {
         let mut pages = Pages::new();
         let file = |database| DatabaseFile { database, is_clustered: false };
         let looks = |pages: &Pages, database, key: &[u8]| {
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_comes_after_the_prelude_of_share_modes_says_something() {
+    fn share_modes_are_compared_without_their_prelude() {
         let prelude = Prelude { fixed_len: 6, item_len: 2 };
         let watched = |items: &[[u8; 2]], lock: [u8; 2], rest: &[u8]| {
             let count = u32::try_from(items.len()).expect("few").to_le_bytes();

@@ -5,7 +5,7 @@
 //! gets the break, and no record shows that one was due.
 //!
 //! A message to another node would also be lost with the sender's node. So the sender waits until the
-//! receiver's node has it, or is fenced.
+//! receiver's node has the message, or has left the cluster.
 //!
 //! Samba sends all messages through `messaging_send`, which is in a separate library and can be interposed.
 //! Its signature has not changed since 4.2.
@@ -26,7 +26,7 @@ const BREAK_REQUEST: u32 = 0x0306;
 ///
 /// # Safety
 ///
-/// As for Samba's function.
+/// The caller must meet the requirements of Samba's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn messaging_send(
     msg_ctx: *mut c_void,
@@ -41,18 +41,20 @@ unsafe extern "C" fn messaging_send(
     let other_data = redirected.as_ref().map(|(_, message)| libtdb::Data::from_slice(message));
     let server = redirected.as_ref().map_or(server, |(receiver, _)| *receiver);
     let data = other_data.as_ref().map_or(data, std::ptr::from_ref);
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     let status = unsafe { smbd::messaging_send(msg_ctx, server, msg_type, data) };
     let is_clustered = databases::context_of(Database::Locking).is_some_and(|(_, file)| file.is_clustered);
     if is_break && is_clustered && !self_fence::is_passive() {
-        // This question follows the message through the same ordered channel. It has no timeout.
+        // Wait until the break has arrived, by asking whether the receiver exists. This query follows the
+        // message through the same ordered channel, and has no timeout.
         // SAFETY: the function only reads the id.
         keeping_errno(|| unsafe { smbd::serverid_exists(&server) });
     }
     status
 }
 
-/// Returns another receiver with its message, if this receiver could not pass the break on.
+/// Reports a break to the sidecar. If the receiver is disconnected, the sidecar may name another open of the
+/// same lease. The result is then that open's process and the message to send to it.
 fn report_break(receiver: ServerId, message: &[u8]) -> Option<(ServerId, Vec<u8>)> {
     /// The bytes of a break message that identify the open. They follow the file's id.
     const SHARE_FILE_ID: std::ops::Range<usize> = 24..32;

@@ -1,11 +1,12 @@
-//! What a process has to do because the records of a cluster move between its nodes.
+//! Handles two consequences of records migrating between the nodes of a Samba cluster.
 //!
-//! **Caches.** Samba caches locks and lease states while the sequence number of their database stays the
-//! same. But it reads that number *after* the record. If the record has left in between, the cache would stay
-//! valid although another node changes the record. So Samba then gets a number that it never gets again.
+//! **Caches.** Samba caches locks and lease states for as long as the sequence number of their database stays
+//! the same. But it reads that number *after* the record. If the record migrates in between, Samba would
+//! trust its cache while another node changes the record. In that case, the shim returns a fake sequence
+//! number that the next call does not match.
 //!
-//! **Holds.** A record that returns to a node stays there until the process that has asked for it has used
-//! it. The process reports that to `clusterd` before it waits for its next event.
+//! **Holds.** When a record migrates back to this node, `clusterd` keeps it here until the requesting process
+//! has used it. The process releases this *hold* before it waits for its next event.
 
 use std::cell::Cell;
 use std::ffi::c_int;
@@ -16,16 +17,20 @@ use frame::Database;
 use crate::abi::libtdb::{self, Context};
 use crate::abi::{Opaque, databases, real};
 
-/// The dmaster of a record that `clusterd` has given to another node, and its place in the header.
+/// The dmaster that `clusterd` writes into a record's header when the record has migrated to another node.
+/// `DMASTER` is the position of that field.
 const NO_NODE: u32 = u32::MAX;
 const DMASTER: std::ops::Range<usize> = 8..12;
 
 thread_local! {
-    /// For each database: its sequence number before the last read, until Samba asks for the number.
+    /// The sequence number that each database had before its last read. It is cleared when Samba asks for the
+    /// current number.
     static BEFORE_READ: [Cell<Option<c_int>>; Database::ALL.len()] = const { [const { Cell::new(None) }; _] };
-    /// Added to a sequence number, this gives one that is 2^31 changes away. It grows with each use.
+    /// The offset that turns a real sequence number into a fake one, about 2^31 changes away. It grows with
+    /// each use, so that the fake numbers differ.
     static OFFSET: Cell<c_int> = const { Cell::new(c_int::MIN) };
-    /// The pid of this process while it may have holds. A child inherits the value, but no hold.
+    /// The pid of this process, while `clusterd` may be holding records for it. A flag would not do, because
+    /// a forked child inherits the value but not the holds.
     static HOLDER: Cell<Option<u32>> = const { Cell::new(None) };
 }
 
@@ -48,10 +53,10 @@ pub(super) fn before_read(tdb: *mut Context) {
 
 /// # Safety
 ///
-/// As for libtdb's function.
+/// The caller must meet the requirements of libtdb's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn tdb_get_seqnum(tdb: *mut Context) -> c_int {
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     let now = unsafe { libtdb::tdb_get_seqnum(tdb) };
     match clustered(tdb).and_then(|database| BEFORE_READ.with(|all| all[database as usize].take())) {
         Some(before) if before != now => now.wrapping_add(OFFSET.replace(OFFSET.get().wrapping_add(1))),
@@ -59,14 +64,16 @@ unsafe extern "C" fn tdb_get_seqnum(tdb: *mut Context) -> c_int {
     }
 }
 
-/// Notes the record that Samba has found under its chain lock. If that is elsewhere, Samba asks for it.
+/// Checks a record that Samba has fetched under its chain lock. If another node owns the record, Samba will
+/// request it next, and `clusterd` will hold it for this process.
 pub(super) fn after_fetch(tdb: *mut Context, stored: &[u8]) {
     if clustered(tdb).is_some() && stored.get(DMASTER) == Some(&NO_NODE.to_ne_bytes()) {
         HOLDER.set(Some(std::process::id()));
     }
 }
 
-/// Ends the holds of this process, in any event loop: Samba waits for a g_lock in one of its own.
+/// Releases the holds of this process before it sleeps. Interposing `epoll_wait` covers every event loop,
+/// including the temporary loop in which Samba waits for a g_lock.
 ///
 /// # Safety
 ///
@@ -76,7 +83,8 @@ unsafe extern "C" fn wait_for_events(epoll: c_int, events: Opaque, max: c_int, t
     // SAFETY: the message has no data, and the rest is passed through.
     unsafe {
         if HOLDER.take().is_some_and(|pid| pid == std::process::id()) {
-            // Any packet ends the holds of its sender, so this one is for no node.
+            // `clusterd` releases the holds when it gets any packet from this process, so send an empty
+            // message to no node.
             messaging_ctdb_send(NO_NODE, 0, ptr::dangling(), 0);
         }
         epoll_wait(epoll, events, max, timeout)

@@ -8,7 +8,7 @@ use std::cell::Cell;
 use frame::{Database, RecordKey};
 
 thread_local! {
-    // All database calls of a process are made in one thread. The fence thread makes none.
+    // All database calls of a process are made in one thread. The self-fence thread makes none.
     static FILE: Cell<Option<[u8; 24]>> = const { Cell::new(None) };
     static LEASE: Cell<Option<[u8; 32]>> = const { Cell::new(None) };
     static LOCKED_FILE: Cell<Option<[u8; 24]>> = const { Cell::new(None) };
@@ -25,7 +25,7 @@ pub(crate) fn note(database: Database, key: &[u8]) {
     }
 }
 
-/// Applies `condition` to the key of the most recently stored share modes. False if none were stored.
+/// Applies `condition` to the key of the most recently stored share modes. Returns false if none were stored.
 pub(crate) fn is_of_last_file(condition: impl FnOnce(&[u8]) -> bool) -> bool {
     FILE.get().is_some_and(|file| condition(&file))
 }
@@ -37,7 +37,8 @@ pub(crate) fn keys() -> Vec<RecordKey> {
     file.into_iter().chain(lease).collect()
 }
 
-/// The key of the last file's byte-range locks, if this process has changed them since the last call.
+/// Returns the key of the byte-range locks for the file whose share modes were stored last. Returns `None`
+/// unless this process has changed those locks since the previous call.
 pub(crate) fn take_locks() -> Option<RecordKey> {
     let key = LOCKED_FILE.take().filter(|key| FILE.get() == Some(*key))?;
     Some(RecordKey { database: Database::Brlock, key: key.to_vec() })

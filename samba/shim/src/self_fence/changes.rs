@@ -1,5 +1,5 @@
-//! Lets the fence thread wake `smbd`'s event loop when the incarnation changes, so that only one of the two
-//! threads has to poll the page.
+//! Lets the self-fence thread wake `smbd`'s event loop when the incarnation changes, so that only one of the
+//! two threads has to poll the page.
 
 use std::os::fd::RawFd;
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
@@ -10,14 +10,15 @@ static DESCRIPTOR: AtomicI32 = AtomicI32::new(-1);
 /// The value that [`note`] has last signalled.
 static KNOWN: AtomicU64 = AtomicU64::new(0);
 
-/// Forgets the descriptor of the parent in a forked process, which may have closed it.
+/// In a forked process, forgets the parent's descriptor, which the child may have closed.
 pub(super) fn begin() {
     DESCRIPTOR.store(-1, Ordering::Relaxed);
 }
 
-/// Returns a descriptor that is readable from each change until [`acknowledge`]. Call it once in a process.
+/// Returns a descriptor that becomes readable at each change, and stays readable until [`acknowledge`] is
+/// called. Call this only once in each process.
 pub(crate) fn watch() -> Option<RawFd> {
-    // SAFETY: takes no memory.
+    // SAFETY: the call takes no pointers.
     let descriptor = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) };
     DESCRIPTOR.store(descriptor, Ordering::Relaxed);
     (descriptor >= 0).then_some(descriptor)
@@ -35,7 +36,7 @@ pub(super) fn note(incarnation: Option<u64>, has_sessions: bool) {
     let descriptor = DESCRIPTOR.load(Ordering::Relaxed);
     let value = incarnation.unwrap_or(0) << 1 | u64::from(has_sessions);
     if descriptor >= 0 && KNOWN.swap(value, Ordering::Relaxed) != value {
-        // SAFETY: takes no memory.
+        // SAFETY: the call takes no pointers.
         unsafe { libc::eventfd_write(descriptor, 1) };
     }
 }

@@ -1,8 +1,9 @@
-//! When a forked child becomes a process of the instance, with a timer, a thread and a connection.
+//! Decides when a forked child is *adopted*, that is, when it gets its own timer, self-fence thread and
+//! connection to the sidecar.
 //!
 //! Samba also forks to run programs, such as a `username map script`. Such a child rearranges its descriptors
-//! and relies on having one thread. The fork does not tell what a child is for. So a child gets nothing until
-//! it takes the first step towards serving or changing a user's file:
+//! and relies on having one thread. At the fork, the shim cannot tell what a child is for. So a child is not
+//! adopted until it takes the first step towards serving or changing a user's file:
 //!
 //! | step | who takes it |
 //! |---|---|
@@ -10,8 +11,8 @@
 //! | it prepares to receive a descriptor | a child of `vfs_aio_fork`, which writes for its parent |
 //! | it changes a watched record, or asks the sidecar | a child whose earlier steps have bypassed the shim |
 //!
-//! The step returns only if the child has a service lease or needs none, however long ago it was forked.
-//! The helpers of `vfs_preopen` take no step. They only fill the page cache, and exit with their parent.
+//! Each of these steps kills the child if its service lease has ended, however long ago the child was forked.
+//! The helpers of `vfs_preopen` are never adopted. They only fill the page cache, and exit with their parent.
 
 use std::ffi::c_int;
 use std::sync::OnceLock;
@@ -23,7 +24,7 @@ use crate::abi::{keeping_errno, smbd};
 /// Initialises a process of the instance.
 static BEGIN: OnceLock<fn()> = OnceLock::new();
 
-/// Whether this process was forked, and has taken none of the steps yet.
+/// Whether this process is a forked child that has not been adopted yet.
 static IS_NEW: AtomicBool = AtomicBool::new(false);
 
 /// Runs `begin` now, and in each child that is [adopted](adopt). `disinherit` runs in every child directly
@@ -52,19 +53,21 @@ pub(crate) fn adopt() -> bool {
     is_new
 }
 
-/// The `recvmsg` of the C library. A message can carry a descriptor only if there is room for control data.
+/// Interposes the C library's `recvmsg`, to adopt a child that is about to receive a file descriptor. That is
+/// possible only if the message has room for control data.
 ///
 /// # Safety
 ///
-/// As for the C library's function.
+/// The caller must meet the requirements of the C library's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn recvmsg(socket: c_int, message: *mut libc::msghdr, flags: c_int) -> isize {
     // SAFETY: the message is readable, or null.
     let takes_descriptors = unsafe { message.as_ref() }.is_some_and(|message| message.msg_controllen != 0);
-    // Such a child never asks the sidecar, so no later check would find that it has no timer.
+    // Kill a child whose timer could not be created. This kind of child never asks the sidecar, so no later
+    // check would notice the missing timer.
     if takes_descriptors && adopt() && !super::is_armed() && super::is_bound() {
         super::end_process();
     }
-    // SAFETY: passed through.
+    // SAFETY: the caller's arguments are passed through.
     unsafe { smbd::recvmsg(socket, message, flags) }
 }

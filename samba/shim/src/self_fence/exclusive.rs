@@ -54,7 +54,7 @@ impl<T> Exclusive<T> {
     #[expect(clippy::mut_from_ref, reason = "the caller promises that there is no other reference")]
     pub(crate) unsafe fn take_over(&self) -> &mut T {
         self.taken.store(false, Ordering::Relaxed);
-        // SAFETY: promised by the caller.
+        // SAFETY: the caller upholds this function's safety contract.
         unsafe { &mut *self.value.get() }
     }
 }

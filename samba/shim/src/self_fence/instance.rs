@@ -56,12 +56,12 @@ static IS_SMBD: AtomicBool = AtomicBool::new(false);
 ///
 /// # Safety
 ///
-/// As for Samba's function.
+/// The caller must meet the requirements of Samba's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn pidfile_create(directory: *const c_char, name: *const c_char) {
-    // SAFETY: passed through. The name is a C string.
+    // SAFETY: the caller's arguments are passed through. The name is a C string.
     unsafe {
-        // The program that takes the place of `smbd` in tests has no PID file.
+        // The program that replaces `smbd` in tests does not have this function.
         if smbd::pidfile_create::SYMBOL.exists() {
             smbd::pidfile_create(directory, name);
         }
@@ -89,7 +89,7 @@ pub(crate) fn pid() -> u32 {
 /// first call has an effect. That call comes when `smbd` opens its first database, after it has daemonised
 /// and before it forks for clients. Returns whether `smbd` should be protected.
 ///
-/// The arguments are those of [`child::start`].
+/// The arguments are passed on to [`child::start`].
 pub(crate) fn join(begin: fn(), disinherit: extern "C" fn()) -> bool {
     static IS_MEANT_TO_BE_PROTECTED: OnceLock<bool> = OnceLock::new();
     IS_SMBD.load(Ordering::Relaxed)
@@ -147,7 +147,7 @@ impl Process {
         }
         let socket = socket_address(&file(frame::SOCKET_FILE)?).ok_or(Problem::RunDir)?;
         let instance = random_bytes().ok_or(Problem::NoRandom)?;
-        // SAFETY: takes nothing.
+        // SAFETY: the function takes no arguments.
         let user = unsafe { libc::geteuid() };
         let data_dir = env::var_os(frame::DATA_DIR_ENV).unwrap_or_else(|| frame::DEFAULT_DATA_DIR.into());
         let link = Path::new(&data_dir).join(frame::OBSERVE_LINK).into_os_string().into_vec();
@@ -168,7 +168,7 @@ impl Process {
     /// Whether the observe link exists and points to this run directory. Does not allocate memory.
     pub(super) fn has_observe_link(&self) -> bool {
         let mut target = [0_u8; 256];
-        // SAFETY: takes a C string, and a buffer that is writable for its length.
+        // SAFETY: the function takes a C string, and a buffer that is writable for its length.
         let len =
             unsafe { libc::readlink(self.observe_link.as_ptr(), target.as_mut_ptr().cast(), target.len()) };
         let target = usize::try_from(len).ok().and_then(|len| target.get(..len));
@@ -179,8 +179,8 @@ impl Process {
     /// of `smbd` has changed the user of all threads with the C library's `setuid`.
     pub(crate) fn regain_user(&self) {
         const UNCHANGED: libc::uid_t = libc::uid_t::MAX;
-        // SAFETY: takes no memory. Unlike the C library's function, the system call changes only the calling
-        // thread.
+        // SAFETY: the call takes no pointers. Unlike the C library's function, the system call changes only
+        // the calling thread.
         unsafe { libc::syscall(libc::SYS_setresuid, UNCHANGED, self.user, UNCHANGED) };
     }
 }
@@ -189,14 +189,14 @@ fn smb_conf() -> Option<PathBuf> {
     if !smbd::get_dyn_CONFIGFILE::SYMBOL.exists() {
         return None;
     }
-    // SAFETY: takes nothing, and returns a C string.
+    // SAFETY: the function takes no arguments, and returns a C string.
     let path = unsafe { CStr::from_ptr(smbd::get_dyn_CONFIGFILE().as_ref()?) };
     path::absolute(OsStr::from_bytes(path.to_bytes())).ok()
 }
 
 /// The address of a unix socket; `None` if the path is too long.
 fn socket_address(path: &CStr) -> Option<libc::sockaddr_un> {
-    // SAFETY: all-zero bytes are a valid address of no family.
+    // SAFETY: all-zero bytes are a valid `sockaddr_un`.
     let mut address: libc::sockaddr_un = unsafe { mem::zeroed() };
     address.sun_family = libc::AF_UNIX as libc::sa_family_t;
     let path = path.to_bytes_with_nul();
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn instances_differ() {
+    fn each_instance_gets_a_different_random_id() {
         assert_ne!(random_bytes().expect("random"), random_bytes().expect("random"));
     }
 }

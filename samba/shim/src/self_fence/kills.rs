@@ -1,11 +1,13 @@
-//! Finds out which processes their timer has killed, so that the sidecar can report them.
+//! Detects the processes that were killed by their self-fence timer, so that the sidecar can report them.
 //!
-//! Such a process cannot report anything, and its exit status is that of any other SIGKILL. So each process
-//! notes its deadline in memory that the instance shares. A parent that reaps a killed child after the
-//! child's deadline marks the entry. The fence thread of the main process sends the marked entries.
+//! A killed process cannot report anything, and its exit status looks like any other SIGKILL. So each process
+//! writes its deadline into a table in shared memory. When a parent reaps a killed child whose deadline has
+//! passed, it marks the child's entry. The self-fence thread of the main process sends the marked entries to
+//! the sidecar.
 //!
-//! A parent that reaps a whole lease late also counts a SIGKILL of another origin. The fence itself never
-//! reads this memory. Nothing here blocks or allocates, because `waitpid` may run in a signal handler.
+//! If a parent takes longer than a lease to reap its child, an unrelated SIGKILL is counted too. That affects
+//! only the report, because the self-fence never reads this table. Nothing here blocks or allocates, because
+//! `waitpid` may run in a signal handler.
 
 use std::ffi::c_int;
 use std::ptr;
@@ -16,19 +18,22 @@ use frame::page::now_ns;
 
 use super::instance;
 
-/// Several times the number of processes of a large server. The table takes 512 KiB.
+/// The number of slots in the table, which takes 512 KiB. This is several times the number of processes on a
+/// large server.
 const SLOTS: usize = 1 << 16;
 
-/// In how many slots the entry of a process can be.
+/// The number of slots that are searched for the entry of one process.
 const CANDIDATES: usize = 32;
 
-/// Linux has no wider process ids. The other 42 bits of an entry count the milliseconds of 139 years.
+/// The width of a process id on Linux. The other 42 bits of an entry hold the deadline in milliseconds, which
+/// is enough for 139 years.
 const PID_BITS: u32 = 22;
 
-/// The deadline of an entry whose kill has yet to be reported.
+/// The special deadline that marks an entry as killed, until the kill has been reported.
 const KILLED_MS: u64 = u64::MAX >> PID_BITS;
 
-/// An entry is reused this long after its deadline: its process was reaped outside the instance.
+/// How long after its deadline an entry may be reused. Entries are left behind when a process is reaped by a
+/// parent outside the instance.
 const ABANDONED_AFTER_MS: u64 = 600_000;
 
 const NS_PER_MS: u64 = 1_000_000;
@@ -36,9 +41,9 @@ const NS_PER_MS: u64 = 1_000_000;
 static TABLE: OnceLock<Option<&'static Table>> = OnceLock::new();
 
 struct Table {
-    /// Each is an [`entry`], or 0.
+    /// Each slot contains an [`entry`], or 0 if it is free.
     slots: [AtomicU64; SLOTS],
-    /// Saves the search for marked entries.
+    /// Whether any entry is marked as killed. This flag avoids a scan of all slots at each check.
     has_kills: AtomicBool,
 }
 
@@ -47,15 +52,16 @@ pub(super) fn begin() {
     TABLE.get_or_init(Table::map);
 }
 
-/// Notes when the timer of this process fires. `None` if the timer will not be the cause of its end.
+/// Records when the timer of this process fires. Pass `None` if the timer is disarmed, or if the process is
+/// about to kill itself.
 pub(super) fn note_deadline(deadline_ns: Option<u64>) {
     if let Some(table) = table() {
         table.note(instance::pid(), deadline_ns.map(|ns| ns / NS_PER_MS), now_ns() / NS_PER_MS);
     }
 }
 
-/// Passes the id of each killed process to `send`. If that returns false, the next call tries again. Only one
-/// thread of the instance may call this.
+/// Passes the id of each killed process to `send`. If `send` returns false, the next call tries again. Only
+/// one thread of the instance may call this.
 pub(crate) fn report(send: impl FnMut(u32) -> bool) {
     if let Some(table) = table() {
         table.report(send);
@@ -66,15 +72,16 @@ pub(crate) fn report(send: impl FnMut(u32) -> bool) {
 ///
 /// # Safety
 ///
-/// As for the C library's function.
+/// The caller must meet the requirements of the C library's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn waitpid(wanted: libc::pid_t, result: *mut c_int, options: c_int) -> libc::pid_t {
     let mut own_status = 0;
     let status = if result.is_null() { &raw mut own_status } else { result };
-    // SAFETY: the status is writable. This equivalent needs no `dlsym`, which a signal handler must not call.
+    // SAFETY: the status is writable. `wait4` is used instead of the real `waitpid`, because looking that up
+    // needs `dlsym`, which a signal handler must not call.
     let child = unsafe { libc::wait4(wanted, status, options, ptr::null_mut()) };
     if let Some(table) = table().filter(|_| child > 0) {
-        // SAFETY: the kernel has just written it.
+        // SAFETY: `wait4` has just written the status.
         table.reaped(child.cast_unsigned(), unsafe { *status }, now_ns() / NS_PER_MS);
     }
     child
@@ -133,7 +140,8 @@ impl Table {
         }
     }
 
-    /// A marked entry belongs to an earlier process with that id.
+    /// Finds the slot of a process. An entry that is marked as killed is skipped, because it belongs to an
+    /// earlier process with the same id.
     fn slot_of(&self, pid: u32) -> Option<&AtomicU64> {
         self.candidates(pid).find(|slot| {
             let found = slot.load(Ordering::SeqCst);
@@ -141,7 +149,8 @@ impl Table {
         })
     }
 
-    /// The slots are far apart, because processes with consecutive ids fill consecutive slots.
+    /// The slots that may hold the entry of a process. They are far apart, because the adjacent slots are
+    /// taken by processes with consecutive ids.
     fn candidates(&self, pid: u32) -> impl Iterator<Item = &AtomicU64> {
         const STRIDE: usize = SLOTS / CANDIDATES;
         self.slots.iter().skip(pid as usize % STRIDE).step_by(STRIDE)
@@ -167,7 +176,7 @@ mod tests {
     #[test]
     fn only_a_sigkill_after_the_deadline_is_reported_and_only_once() {
         let table = Table::map().expect("memory");
-        // All have the same candidates.
+        // These process ids all compete for the same slots.
         let pids @ [starved, renewed, exited, disarmed] = [0, 1, 2, 3].map(|round| 7 + round * SLOTS as u32);
         pids.into_iter().for_each(|pid| table.note(pid, Some(100), 0));
         table.note(renewed, Some(200), 50);

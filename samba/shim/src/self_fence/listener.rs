@@ -4,11 +4,11 @@
 //!
 //! - **A long backlog.** Samba's is 50, and the kernel drops the packets of further clients. These retransmit
 //!   with exponential backoff, so their handles can expire while `smbd` is idle.
-//! - **A late timer.** A fork waits for kernel locks that a thousand other processes use too, and the fence
-//!   thread of the parent waits for the fork. If the timer killed the listener then, all clients of a healthy
-//!   node would lose their connections. The delay is safe because the listener has no open file, and each
-//!   child checks the lease before it serves its client. The fence thread still ends the listener when
-//!   the lease expires.
+//! - **A late timer.** A fork waits for kernel locks that a thousand other processes use too, and the
+//!   self-fence thread of the parent waits for the fork. If the timer killed the listener then, all clients
+//!   of a healthy node would lose their connections. The delay is safe because the listener has no open file,
+//!   and each child checks the lease before it serves its client. The self-fence thread still ends the
+//!   listener when the lease expires.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

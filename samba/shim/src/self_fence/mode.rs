@@ -4,7 +4,7 @@
 //! never waits for the sidecar, and gets `Proceed` for every request (`connection::ask`). None of its shares
 //! is protected (`module::tree_connect`).
 //!
-//! | mode | passive | fenced |
+//! | mode | passive | has a self-fence |
 //! |---|---|---|
 //! | `Observe` | yes | no |
 //! | `Arming` | if the page names this instance | yes |

@@ -1,12 +1,12 @@
-//! Real-time priority for the fence thread, and for a thread while it forks.
+//! Real-time priority for the self-fence thread, and for a thread while it forks.
 //!
 //! After the death of a node, a thousand processes of `smbd` may need the processor at once. An ordinary
 //! thread then waits for longer than a lease lasts, and the timer would kill a healthy process:
 //!
-//! - The fence thread of a new process cannot raise its own priority before it has run. So it inherits the
-//!   priority from the thread that starts it.
+//! - The self-fence thread of a new process cannot raise its own priority before it has run. So it inherits
+//!   the priority from the thread that starts it.
 //! - A thread that forks holds the locks of its address space. If it were preempted during the fork, the
-//!   fence thread of the parent would wait at its next page fault.
+//!   self-fence thread of the parent would wait at its next page fault.
 //!
 //! If real-time scheduling is not permitted, this module has no effect. The sidecar reads the resulting
 //! priority, and warns if `smbd` has a CPU limit.
@@ -21,7 +21,7 @@ thread_local! {
 
 /// Gives the calling thread the lowest real-time priority, unless it has a non-default scheduling policy.
 pub(super) extern "C" fn raise() {
-    // SAFETY: takes no memory.
+    // SAFETY: the call takes no pointers.
     let is_ordinary = unsafe { libc::sched_getscheduler(0) } == libc::SCHED_OTHER;
     IS_RAISED.set(is_ordinary && set(libc::SCHED_RR, 1));
 }

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use frame::{BoundService, Database, FilterKey, FrameBuffer, Limits, PageWriter, Reply, Request};
 
-/// How often the programs check the fence.
-pub(crate) const FENCE_TICK: Duration = Duration::from_millis(20);
+/// How often the programs check the self-fence.
+pub(crate) const SELF_FENCE_TICK: Duration = Duration::from_millis(20);
 
 /// The minimum length of a durable open's record.
 pub(crate) const DURABLE_LEN: u32 = 64;
@@ -55,7 +55,7 @@ impl Rig {
         (rig, program)
     }
 
-    /// The same with the databases of a CTDB node.
+    /// Like [`Self::bound`], but with the databases of a CTDB node.
     pub(crate) fn bound_clustered(lease: Duration) -> (Self, Program) {
         let mut rig = Self::start();
         let mut program = Program::start(rig.path());
@@ -171,7 +171,7 @@ impl Connection {
     #[expect(unsafe_code, reason = "the standard library reads, or waits")]
     pub(crate) fn has_ended(&self) -> bool {
         let mut entry = libc::pollfd { fd: self.0.as_raw_fd(), events: libc::POLLRDHUP, revents: 0 };
-        // SAFETY: one entry, which is writable.
+        // SAFETY: the call gets exactly one `pollfd`, which is writable.
         let ready = unsafe { libc::poll(&mut entry, 1, 0) };
         ready > 0 && entry.revents & libc::POLLRDHUP != 0
     }
@@ -184,7 +184,7 @@ impl Connection {
 
 impl FakeSidecar {
     fn start(run_dir: &Path) -> Self {
-        let limits = Limits { fence_tick_ns: nanos(FENCE_TICK), opens_max: 0 };
+        let limits = Limits { fence_tick_ns: nanos(SELF_FENCE_TICK), opens_max: 0 };
         frame::make_private_dir(run_dir).expect("private directory");
         let mut page = PageWriter::open(&run_dir.join(frame::PAGE_FILE), limits).expect("page");
         page.set_open_global_durable_min_len(DURABLE_LEN);
@@ -291,32 +291,32 @@ pub(crate) struct Program {
 }
 
 impl Program {
-    /// Starts it under the shim, with this run directory.
+    /// Starts the program under the shim, with this run directory.
     pub(crate) fn start(run_dir: &Path) -> Self {
         let mut command = Self::under_the_shim();
         command.env(frame::RUN_DIR_ENV, run_dir);
         Self::spawn(command)
     }
 
-    /// The same with a connection at a descriptor of at least 50, like the one from `smbd` to its client.
-    /// Returns the client's end.
+    /// Like [`Self::start`], but the program inherits a socket, as `smbd` inherits its client's connection.
+    /// The socket's descriptor is at least 50. Also returns the client's end.
     #[expect(unsafe_code, reason = "only the new process itself can give a descriptor a number")]
     pub(crate) fn start_with_client(run_dir: &Path) -> (Self, UnixStream) {
         let (client, server) = UnixStream::pair().expect("sockets");
         let server_fd = server.as_raw_fd();
         let mut command = Self::under_the_shim();
         command.env(frame::RUN_DIR_ENV, run_dir);
-        // SAFETY: takes no memory.
+        // SAFETY: the call takes no pointers.
         let keep = move || match unsafe { libc::fcntl(server_fd, libc::F_DUPFD, 50) } {
             -1 => Err(std::io::Error::last_os_error()),
             _ => Ok(()),
         };
-        // SAFETY: one system call, between fork and exec.
+        // SAFETY: the closure makes only one system call, which is safe between fork and exec.
         unsafe { command.pre_exec(keep) };
         (Self::spawn(command), client)
     }
 
-    /// Starts it under the shim without a run directory.
+    /// Starts the program under the shim without a run directory.
     pub(crate) fn start_unprotected() -> Self {
         Self::spawn(Self::under_the_shim())
     }
@@ -365,13 +365,13 @@ impl Program {
         self.output.try_recv().ok()
     }
 
-    /// Sends it a signal.
+    /// Sends a signal to the program.
     pub(crate) fn signal(&self, signal: i32) {
         let status = Command::new("kill").arg(format!("-{signal}")).arg(self.pid().to_string()).status();
         assert!(status.expect("kill(1)").success());
     }
 
-    /// Waits until it has ended, and returns the signal.
+    /// Waits for the program to end, and returns the signal that killed it, if any.
     pub(crate) fn ended_by(&mut self) -> Option<i32> {
         wait::blocking_until!(self.child.try_wait().expect("our child"), "the end of the program").signal()
     }
