@@ -33,7 +33,7 @@ use tokio::time;
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
-/// The machine's SID in the records: an artificial one.
+/// An artificial machine SID for the records.
 const MACHINE_SID: &str = "S-1-5-21-1-2-3";
 
 /// Time limit for the break of a lease.
@@ -75,7 +75,7 @@ impl Scene {
         let site = SambaSite::new(tools)?;
         let run_directory = site.dir().join("run");
         let recorder = Recorder::start(&run_directory)?;
-        // The path without symbolic links, because the root directory may not contain these.
+        // Resolve symbolic links, because they may not exist inside Samba's root directory.
         let shim = holdfast_tdb::built_library_path()?.canonicalize()?;
         let env = vec![
             ("LD_PRELOAD".to_owned(), shim.display().to_string()),
@@ -268,7 +268,7 @@ impl Scene {
     fn watch(&self, request: &CreateRequest, client: u8) -> Result<()> {
         let path = self.site.share_dir().join(&request.path);
         fs::write(&path, "")?;
-        // The user of the share is not the one who runs this program, so every user may write to the file.
+        // The SMB user differs from the user who runs this program, so make the file writable for everyone.
         fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o666))?;
         let metadata = fs::metadata(&path)?;
         let file = [metadata.dev(), metadata.ino(), 0].map(u64::to_le_bytes).concat();
@@ -321,7 +321,7 @@ fn rwh_lease(key: &[u8; 16], version: LeaseVersion) -> Lease {
     Lease { key: LeaseKey(*key), state: LeaseState::READ_WRITE_HANDLE, version }
 }
 
-/// A record, or a store of one, as a line of a golden file.
+/// Formats a record, or a write to a record, as a line of a golden file.
 fn line(database: Database, key: &[u8], value: &[u8]) -> String {
     format!("{database} {} {}\n", hex(key), hex(value))
 }
@@ -364,7 +364,7 @@ impl Recorder {
         }
     }
 
-    /// The stores since the last call.
+    /// Returns the stores that were recorded since the previous call.
     fn take(&self) -> Vec<String> {
         std::mem::take(&mut self.stores.lock().expect("no thread panicked"))
     }

@@ -67,13 +67,13 @@ use crate::{
     volume::{FileSystem, Volume},
 };
 
-/// Where the newest entries of the logs are if the machine has it: a file system in memory.
+/// The in-memory file system that holds the nodes' newest log entries, if this machine has it.
 const MEMORY: &str = "/dev/shm";
 
 /// If this environment variable is [`RUN_AS_HOLDFAST`], a program of the harness behaves as `holdfast`.
 pub const RUN_AS: &str = "HOLDFAST_RUN_AS";
 
-/// The value of [`RUN_AS`].
+/// The value of [`RUN_AS`] that selects the release under test.
 pub const RUN_AS_HOLDFAST: &str = "holdfast";
 
 /// The value of [`RUN_AS`] for [`Release::Next`].
@@ -82,7 +82,8 @@ pub(crate) const RUN_AS_NEXT_RELEASE: &str = "next-release";
 /// Time limit for one request of an operator.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longer than any test takes, and long enough that `holdfast status` does not warn about the end.
+/// The lifetime of the certificates. It is long enough that `holdfast status` does not warn about their
+/// expiry.
 const CERTIFICATES_VALID_FOR: Duration = Duration::from_secs(100 * 24 * 60 * 60);
 
 /// Where a sidecar on a machine of its own listens for its peers, and for HTTP.
@@ -107,20 +108,21 @@ pub enum Clustering {
     Ctdb,
 }
 
-/// The Holdfast that a node has.
+/// The release of Holdfast that a node runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Release {
-    /// The one under test.
+    /// The build under test.
     Current,
-    /// The one under test, except that it also supports the next cluster version. So a test has two releases,
-    /// and the project is built once.
+    /// The build under test, except that it also supports the next cluster version. This gives a test two
+    /// releases from a single build.
     Next,
-    /// Another build: its program `holdfast`. If its library is beside it, `smbd` preloads that.
+    /// The path of another build's `holdfast`. If a shim is in the same directory, `smbd` preloads that shim.
     Build(PathBuf),
 }
 
 impl Release {
-    /// Its program, and the value of [`RUN_AS`] for it. `current` is the program under test.
+    /// Returns the program of this release, and the value of [`RUN_AS`] for it. `current` is the program
+    /// under test.
     fn program<'a>(&'a self, current: &'a Path) -> (&'a Path, &'static str) {
         match self {
             Self::Current => (current, RUN_AS_HOLDFAST),
@@ -129,7 +131,7 @@ impl Release {
         }
     }
 
-    /// The newest cluster version that it supports. `None` if that is unknown.
+    /// The newest cluster version that this release supports. `None` if that is unknown.
     pub fn newest_version(&self) -> Option<ClusterVersion> {
         match self {
             Self::Current => Some(ClusterVersion::NEWEST),
@@ -149,10 +151,10 @@ pub struct Disks {
 }
 
 impl Disks {
-    /// The disks of this machine, and its memory.
+    /// The default: no added delay, and a `memory_dir`.
     pub const USUAL: Self = Self { sync_delay: Duration::ZERO, memory_dir: true };
 
-    /// Slow disks for which every entry waits.
+    /// Disks with the given delay and no `memory_dir`, so that every commit waits for a sync.
     #[must_use]
     pub fn awaited(sync_delay: Duration) -> Self {
         Self { sync_delay, memory_dir: false }
@@ -164,18 +166,18 @@ impl Disks {
 pub struct ClusterOptions {
     /// Number of nodes.
     pub nodes: usize,
-    /// How many of them, the last ones, are no members until [`Cluster::add_node`].
+    /// The last `spares` nodes are not members until [`Cluster::add_node`] adds them.
     pub spares: usize,
-    /// How many of them, the last ones, only vote. Not with ctdbd.
+    /// The last `voters` nodes only vote, and serve no files. This is not supported with ctdbd.
     pub voters: usize,
-    /// A program that calls [`crate::sidecar_main_if_asked`]: the running one, unless that is an integration
-    /// test.
+    /// The program to run as a sidecar. It must call [`crate::sidecar_main_if_asked`]. This is the running
+    /// program, except in integration tests.
     pub program: PathBuf,
-    /// The Holdfast that all nodes have at first.
+    /// The release of Holdfast with which all nodes start.
     pub release: Release,
-    /// The Samba of which each node gets an `smbd`. None: sidecars only.
+    /// The Samba whose `smbd` each node runs. With `None`, the nodes run only sidecars.
     pub samba: Option<SambaTools>,
-    /// Whether these share their records.
+    /// Whether the `smbd`s share their records.
     pub clustering: Clustering,
     /// Whether protected nodes have a `clusterd`. Separate `smbd`s then share their users.
     pub clusterd: bool,
@@ -188,9 +190,10 @@ pub struct ClusterOptions {
     /// Whether the nodes reach each other through relays, so that [`Cluster::cut_off`] works. Relays delay
     /// every message a little, and CTDB has no cluster lock then.
     pub wires: bool,
-    /// How long data takes through the wires, in each direction.
+    /// The delay that the relays add in each direction.
     pub wire_delay: Duration,
-    /// The machines of the nodes. Otherwise all nodes run on this one. Needs [TLS](Self::tls).
+    /// The machines of the nodes. If this is empty, all nodes run on the local machine. Separate machines
+    /// need [TLS](Self::tls).
     pub machines: Vec<Arc<Machine>>,
     /// The public addresses: a list of tables, as in the configuration. Only the nodes on
     /// [machines](Self::machines) can have them.
@@ -199,9 +202,9 @@ pub struct ClusterOptions {
     pub disks: Disks,
     /// The shares that have a file system of their own, which [`Cluster::lose_page_cache`] needs.
     pub volumes: Vec<(String, FileSystem)>,
-    /// The cluster file system of the shares. It brings the [machines](Self::machines).
+    /// The cluster file system of the shares. It creates its own [machines](Self::machines).
     pub fs: Option<FsOptions>,
-    /// The lines of `[storage]`, if not those for [`Self::fs`].
+    /// The lines of `[storage]`. By default, they are derived from [`Self::fs`].
     pub storage: Option<String>,
     /// Number of user accounts.
     pub users: usize,
@@ -265,7 +268,7 @@ impl ClusterOptions {
         Self { clustering: Clustering::Ctdb, ..Self::with_samba(program, samba) }
     }
 
-    /// The same with `clusterd`. Its [control](Self::unprotected) has ctdbd.
+    /// Three nodes that form one Samba cluster with `clusterd`. Its [control](Self::unprotected) has ctdbd.
     pub fn all_active(program: impl Into<PathBuf>, samba: SambaTools) -> Self {
         Self { clusterd: true, ..Self::with_ctdb(program, samba) }
     }
@@ -276,13 +279,14 @@ impl ClusterOptions {
         Self { protected: false, clusterd: false, ..self }
     }
 
-    /// The control and then these nodes, for a test that does the same steps on both.
+    /// Returns these options without Holdfast and with it, for a test that runs the same steps on both
+    /// clusters.
     #[must_use]
     pub fn plain_and_protected(self) -> [Self; 2] {
         [self.clone().unprotected(), self]
     }
 
-    /// The same with a share on a file system of its own. Any name but [`SHARE`] adds a share.
+    /// Puts a share on a file system of its own. Any name but [`SHARE`] adds a share.
     #[must_use]
     pub fn with_volume(mut self, share: &str, file_system: FileSystem) -> Self {
         if share != SHARE {
@@ -292,51 +296,52 @@ impl ClusterOptions {
         self
     }
 
-    /// The same with an option for all shares.
+    /// Sets an option for all shares.
     #[must_use]
     pub fn with_share_option(mut self, name: &str, value: &str) -> Self {
         self.smbd.share_options.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// The same with a library that each `smbd` preloads. The library has to outlive the cluster.
+    /// Adds a library that each `smbd` preloads. The library has to outlive the cluster.
     #[must_use]
     pub fn with_preload(mut self, library: &Preload) -> Self {
         self.smbd.env.push(library.variable());
         self
     }
 
-    /// The same nodes with certificates.
+    /// Gives the nodes certificates, so that they use TLS.
     #[must_use]
     pub fn with_tls(self) -> Self {
         Self { tls: true, ..self }
     }
 
-    /// The same nodes, connected through relays that can be cut.
+    /// Connects the nodes through relays that can be cut.
     #[must_use]
     pub fn with_wires(self) -> Self {
         Self { wires: true, ..self }
     }
 
-    /// The same nodes, each on the machine with its index.
+    /// Runs each node on the machine with the same index.
     #[must_use]
     pub fn on(self, machines: &[Arc<Machine>]) -> Self {
         Self { machines: machines.to_vec(), ..self }.with_tls()
     }
 
-    /// The same with a timeout of 0.6 s. Only for tests of short timeouts: a busy machine can fence a node.
+    /// Sets a timeout of 0.6 s. Use this only to test short timeouts, because a busy machine can make a node
+    /// self-fence.
     #[must_use]
     pub fn fast(self) -> Self {
         self.with_profile(Profile::Fast)
     }
 
-    /// The same with the timeout of a profile.
+    /// Uses the timeout of a profile.
     #[must_use]
     pub fn with_profile(self, profile: Profile) -> Self {
         Self { timing: profile.timing(), ..self }
     }
 
-    /// The same with enough time to restart a sidecar on a busy machine before its `smbd` is fenced.
+    /// Allows enough time to restart a sidecar on a busy machine before its `smbd` self-fences.
     #[must_use]
     pub fn with_time_for_sidecars(self) -> Self {
         self.with_profile(Profile::Vm)
@@ -346,14 +351,14 @@ impl ClusterOptions {
 /// A running cluster. Dropping it kills all processes and removes the files.
 #[derive(Debug)]
 pub struct Cluster {
-    // Dropped first, so that no process outlives its directories.
+    // This field is dropped first, so that no process outlives its directories.
     nodes: Vec<Node>,
     fs: Option<ClusterFs>,
     wires: Option<RelayNetwork>,
     program: PathBuf,
     protected: bool,
     sync_delay: Duration,
-    /// By the names of their shares. Unmounted before the directory of the site is removed.
+    /// The volumes, by share name. They are unmounted before the site's directory is removed.
     volumes: Vec<(String, Volume)>,
     _above_volumes: Option<Mounted>,
     site: Option<Arc<SambaSite>>,
@@ -361,16 +366,16 @@ pub struct Cluster {
     authority: Option<Authority>,
     /// The data, run directories and logs of the sidecars.
     _dir: TempDir,
-    /// The newest entries of their logs.
+    /// Contains each node's `memory_dir`, which holds its newest log entries.
     memory: TempDir,
 }
 
 /// One node, running or not.
 #[derive(Debug)]
 struct Node {
-    /// Where its sidecar listens.
+    /// The address at which the sidecar listens.
     address: SocketAddr,
-    /// Where it serves health and metrics over HTTP.
+    /// The address at which the sidecar serves health and metrics over HTTP.
     http: SocketAddr,
     config: PathBuf,
     /// The unix socket for operators.
@@ -379,17 +384,18 @@ struct Node {
     handle_socket: PathBuf,
     log: PathBuf,
     log_pipe: Option<LogPipe>,
-    /// `None`: this machine.
+    /// The machine on which the node runs, or `None` for the local machine.
     machine: Option<Arc<Machine>>,
     release: Release,
     sidecar: Option<ProcessGroup>,
     smbd: Option<Smbd>,
     ctdbd: Option<Ctdbd>,
     clusterd: Option<Clusterd>,
-    /// All processes are stopped (SIGSTOP), and none is started.
+    /// Whether the node is paused with SIGSTOP. The harness starts no process on a paused node.
     is_paused: bool,
     is_member: bool,
-    /// Its machine is cut off, and its client of the cluster file system is dead.
+    /// Whether the node's machine is powered off: it is disconnected, and its client of the cluster file
+    /// system is dead.
     is_off: bool,
 }
 
@@ -430,7 +436,7 @@ impl Addresses {
 impl Drop for Cluster {
     fn drop(&mut self) {
         let Some(fs) = &self.fs else { return };
-        // An `smbd` cannot be killed while it waits for a FUSE client.
+        // Kill the FUSE clients first, because an `smbd` cannot be killed while it waits for one.
         (0..self.len()).for_each(|node| fs.signal_client(node, Signal::SIGKILL));
     }
 }
@@ -461,7 +467,7 @@ impl Cluster {
             let shared = iter::once(SHARE).chain(more_shares.iter().map(String::as_str));
             let apart = shares_apart.iter().map(|name| (name.as_str(), Path::new("apart").join(name)));
             // Where a section is repeated, Samba forgets the share's parametric options, such as
-            // `holdfast:durability`. So the last section has all lines.
+            // `holdfast:durability`. The last section must therefore repeat all lines.
             for (share, directory) in shared.map(|name| (name, SHARE.into())).chain(apart) {
                 let header = format!("[{share}]\n");
                 let mut section = fs.share_section(share, &directory);
@@ -588,7 +594,8 @@ impl Cluster {
         }
     }
 
-    /// Cuts a node's machine off and signals its client of the cluster file system, or continues both.
+    /// Sends a signal to a node's client of the cluster file system, and disconnects the node's machine.
+    /// SIGCONT reconnects the machine instead.
     fn signal_machine(&self, node: usize, signal: Signal) {
         if let Some(fs) = &self.fs {
             fs.cut_off(node, signal != Signal::SIGCONT);
@@ -601,7 +608,7 @@ impl Cluster {
         self.nodes[node].smbd.as_ref().expect(WITHOUT_SAMBA)
     }
 
-    /// A node's `smbd`, for operations that the cluster does not wait for.
+    /// Gives direct access to a node's `smbd`, to start or stop it without waiting for the cluster.
     pub fn smbd_mut(&mut self, node: usize) -> &mut Smbd {
         self.nodes[node].smbd.as_mut().expect(WITHOUT_SAMBA)
     }
@@ -637,7 +644,7 @@ impl Cluster {
         line.unwrap_or_else(|| panic!("no {series} in:\n{metrics}")).parse().unwrap()
     }
 
-    /// What makes the certificates of this cluster.
+    /// The certificate authority of this cluster.
     ///
     /// # Panics
     /// In a cluster without [TLS](ClusterOptions::tls).
@@ -645,7 +652,8 @@ impl Cluster {
         self.authority.as_ref().expect("this cluster was started without TLS")
     }
 
-    /// The endpoint of a node's sidecar for an SMB server: by TCP, or with TLS the unix socket.
+    /// The endpoint at which an SMB server reaches a node's sidecar. This is the unix socket if the cluster
+    /// uses TLS, and the TCP address otherwise.
     pub fn sidecar(&self, node: usize) -> String {
         match &self.authority {
             None => format!("http://{}", self.nodes[node].address),
@@ -758,7 +766,7 @@ impl Cluster {
         self.start_smbd(node).await
     }
 
-    /// Restarts all nodes, whose ctdbds then move a public address between these interfaces.
+    /// Gives CTDB a public address to manage on `interface`, and restarts all nodes.
     pub async fn give_ctdb_an_address(&mut self, address: std::net::IpAddr, interface: &str) -> Result<()> {
         self.kill_all()?;
         for ctdbd in self.nodes.iter().filter_map(|node| node.ctdbd.as_ref()) {
@@ -782,7 +790,8 @@ impl Cluster {
         self.ctdbds_agree_on(&running).await
     }
 
-    /// The same without node `lost`, whose `ctdbd` runs but is paused or cut off.
+    /// Like [`Self::ctdb_recovered`], but expects CTDB to exclude node `lost`, whose `ctdbd` is paused or cut
+    /// off.
     pub async fn ctdb_recovered_without(&mut self, lost: usize) -> Result<()> {
         let mut others = self.running_ctdbds();
         others.retain(|&node| node != lost);
@@ -831,9 +840,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts a node's `smbd` unless it is running, and returns when the cluster counts it as up. If it ends
-    /// meanwhile, because its heartbeats were late on a busy machine and it was fenced, it is started again,
-    /// as by a service manager.
+    /// Starts a node's `smbd` unless it is running, and returns when the cluster counts it as up. On a busy
+    /// machine, late heartbeats can make the `smbd` self-fence meanwhile. It is then restarted, as a service
+    /// manager would do.
     pub async fn start_smbd(&mut self, node: usize) -> Result<()> {
         until!(self, self.start_smbd_once(node).await?, "an smbd of node {node} that stays")
     }
@@ -848,7 +857,7 @@ impl Cluster {
         // The cluster may not know yet that the previous `smbd` has ended.
         let wanted = if smbd.is_running() { newest } else { newest + 1 };
         match smbd.start().await {
-            // Its `clusterd` was expelled meanwhile.
+            // The node's `clusterd` was expelled while `smbd` was starting.
             Err(_) if clusterd.is_some() => return Ok(false),
             started => started?,
         }
@@ -872,7 +881,8 @@ impl Cluster {
     }
 
     /// Starts every `smbd` again that has ended by itself while its sidecar runs, as a service manager does
-    /// after a fence. Paused nodes are left alone. Does not wait until the cluster counts the `smbd` as up.
+    /// after a self-fence. Paused nodes are left alone. Does not wait until the cluster counts the `smbd` as
+    /// up.
     pub async fn restart_fenced(&mut self) {
         self.restart_expelled().expect("it has been started before");
         for Node { smbd, sidecar, is_paused, clusterd, .. } in &mut self.nodes {
@@ -881,10 +891,11 @@ impl Cluster {
                 && !*is_paused
                 && clusterd.as_ref().is_none_or(Clusterd::serves)
                 && sidecar.as_mut().is_some_and(ProcessGroup::is_running)
-                // Its children may hang in the storage until the caller ends the fault.
+                // Do not wait for the old `smbd`'s children: they may hang in the storage until the caller
+                // ends the fault.
                 && (self.fs.is_none() || smbd.try_kill())
             {
-                // If it fails, `smbd` was fenced again while it started. The next call tries again.
+                // An error means that `smbd` self-fenced again during its start. The next call retries.
                 let _ = smbd.start().await;
             }
         }
@@ -937,7 +948,8 @@ impl Cluster {
         for smbd in self.nodes.iter().filter_map(|node| node.smbd.as_ref()) {
             smbd.kill_children(|pid| volumes.iter().any(|(_, volume)| volume.is_used_by(pid)));
         }
-        // All at once, so that many volumes are back before the node is declared down.
+        // Cut the power of all volumes in parallel, so that they are mounted again before the node is
+        // declared down.
         thread::scope(|scope| {
             let cuts = volumes.iter().map(|(share, volume)| (share, scope.spawn(|| volume.cut_power())));
             cuts.collect::<Vec<_>>().into_iter().try_for_each(|(share, cut)| {
@@ -953,7 +965,7 @@ impl Cluster {
     }
 
     fn kill_together(&mut self, nodes: RangeInclusive<usize>) -> Result<()> {
-        // The storage gets no FIN or RST from a dead machine.
+        // Disconnect the machines first, because a dead machine would send no FIN or RST to the storage.
         self.fs.iter().for_each(|fs| nodes.clone().for_each(|node| fs.cut_off(node, true)));
         // All signals are sent before any process is reaped. A sidecar that outlived its `smbd` could report
         // that death, and the cluster would learn of it earlier than after a power failure.
@@ -1001,7 +1013,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The Holdfast that a node has.
+    /// The release of Holdfast that a node runs.
     pub fn release(&self, node: usize) -> &Release {
         &self.nodes[node].release
     }
@@ -1049,7 +1061,7 @@ impl Cluster {
         self.drop_packets(other, one, true);
     }
 
-    /// Ends a [`Cluster::cut_link`], and panics as it does.
+    /// Reverts [`Cluster::cut_link`], and panics under the same condition.
     pub fn mend_link(&self, one: usize, other: usize) {
         self.drop_packets(one, other, false);
         self.drop_packets(other, one, false);
@@ -1087,7 +1099,7 @@ impl Cluster {
         self.nodes[node].sidecar.iter().for_each(ProcessGroup::pause);
     }
 
-    /// Continues it (SIGCONT).
+    /// Resumes a node's sidecar (SIGCONT).
     pub fn resume_sidecar(&self, node: usize) {
         self.nodes[node].sidecar.iter().for_each(ProcessGroup::resume);
     }
@@ -1099,7 +1111,7 @@ impl Cluster {
         self.signal_machine(node, Signal::SIGSTOP);
     }
 
-    /// Continues them (SIGCONT).
+    /// Resumes all processes of a node (SIGCONT).
     pub fn resume(&mut self, node: usize) {
         self.nodes[node].is_paused = false;
         self.signal_machine(node, Signal::SIGCONT);
@@ -1139,7 +1151,7 @@ impl Cluster {
         Ok(OpsClient::new(channel))
     }
 
-    /// Drains a node, whatever speaks against it. Does not wait until its clients have left.
+    /// Forces the drain of a node. Does not wait until its clients have left.
     pub async fn drain(&self, node: usize) -> Result<()> {
         let request = DrainNodeRequest { node_id: node_id(node), force: true, ..Default::default() };
         let answer = self.operator(node).await?.drain_node(request).await;
@@ -1207,7 +1219,8 @@ impl Cluster {
 
     /// Makes a node the leader.
     pub async fn lead(&mut self, node: usize) -> Result<()> {
-        // On a busy machine, the leader may refuse, or another node may win.
+        // The request is retried: on a busy machine, the leader may refuse it, or another node may win the
+        // election.
         let request = TransferLeadershipRequest { node_id: Some(node_id(node)) };
         until!(
             self,
@@ -1242,7 +1255,8 @@ impl Cluster {
 
     /// Waits until a node says that every durable handle is protected.
     pub async fn wait_for_protection(&mut self, node: usize) -> Result<StatusResponse> {
-        // Sidecars without any SMB service have a spare at best.
+        // Sidecars without an SMB service never report protection. For them, it is enough that one node may
+        // fail.
         let has_samba = self.site.is_some();
         let is_green =
             |status: &StatusResponse| status.is_protected || (!has_samba && status.failure_tolerance > 0);
@@ -1288,15 +1302,14 @@ impl Cluster {
 }
 
 impl Node {
-    /// Its sidecar, `clusterd`, `smbd` and `ctdbd`, as far as they were started.
+    /// The node's sidecar, `clusterd`, `smbd` and `ctdbd`, if they have been started.
     fn processes(&self) -> impl Iterator<Item = &ProcessGroup> {
         let smbd = self.smbd.as_ref().and_then(|smbd| smbd.process.as_ref());
         let ctdbd = self.ctdbd.as_ref().and_then(|ctdbd| ctdbd.process.as_ref());
         [self.sidecar.as_ref(), self.clusterd_process(), smbd, ctdbd].into_iter().flatten()
     }
 
-    /// Creates a node's directories and configuration files, in the directory of the cluster and in the one
-    /// in memory.
+    /// Creates a node's configuration files and its directories, both on disk and in memory.
     fn prepare(
         index: usize,
         [dir, memory]: [&Path; 2],
@@ -1314,8 +1327,8 @@ impl Node {
         set_mode(&dir, 0o755)?;
         set_mode(&run_dir, 0o755)?;
         let ctdbd = site.zip(addresses.ctdbds.as_ref()).map(|(site, addresses)| {
-            // The nodes could communicate through a lock file in spite of the cut: a leader that is cut off
-            // would keep the lock, and the others could not recover.
+            // With relays, CTDB gets no cluster lock, because a cut would not affect the lock file. A leader
+            // that is cut off would keep the lock, and the other nodes could not recover.
             let lock = (!options.wires).then(|| site.dir().join("ctdb-lock"));
             let base = dir.join("ctdb");
             let tunables = &options.ctdb_tunables;
@@ -1349,7 +1362,7 @@ impl Node {
         }
         config += &format!("]\nobserve = {}\n", options.observe);
         config += &format!("public_addresses = [{}]\n[cluster.timing]\n", options.public_addresses);
-        // All values are written, so that an earlier release has the same ones.
+        // Write all values, so that an earlier release with other defaults uses the same timing.
         config += &toml::to_string(&options.timing).expect("they are numbers");
         config += "[cluster.limits]\n";
         for (name, value) in &options.limits {
@@ -1374,7 +1387,8 @@ impl Node {
         }
         config += &match tls {
             Some(dir) => format!("tls = \"{}\"\n", dir.display()),
-            // The file servers' key is beside this directory.
+            // The `tls` directory is set even for plain text, because the file servers' key is stored next to
+            // it.
             None => format!("plain_text = true\ntls = {:?}\n", dir.join("tls")),
         };
         if let (Some(smbd), Some(site)) = (&smbd, site) {
@@ -1385,7 +1399,7 @@ impl Node {
                 smbd.config_file().display(),
                 site.tools().smbd().display(),
                 site.tools().testparm().display(),
-                // A list of such names has the same syntax in TOML and in Rust.
+                // Rust's debug format of this list is also valid TOML.
                 options.unprotected_shares,
             );
         }
@@ -1459,7 +1473,7 @@ pub(crate) fn node_index(id: u64) -> Option<usize> {
     usize::try_from(id.checked_sub(1)?).ok()
 }
 
-/// The context of an error of a request to a sidecar.
+/// The error context for a request that a sidecar has not answered.
 fn no_answer(node: usize) -> String {
     format!("the sidecar of node {node} does not answer an operator")
 }

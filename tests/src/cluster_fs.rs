@@ -1,6 +1,6 @@
-//! A real CephFS or GlusterFS from the machine's packages. Its daemons have a [`Machine`], and each file
-//! server has one with a client of its own. The harness is a further client. Everything is set up with the
-//! commands of the guides. Needs [`crate::machines::enter_network`].
+//! A real CephFS or GlusterFS from the machine's packages. The storage daemons run on one [`Machine`]. Each
+//! file server runs on another machine, with its own storage client. The harness is a further client.
+//! Everything is set up with the commands of the guides. Needs [`crate::machines::enter_network`].
 
 use std::{
     fs, io,
@@ -38,12 +38,12 @@ pub enum FsKind {
 }
 
 impl FsKind {
-    /// Whether it is CephFS.
+    /// Whether the storage is CephFS.
     pub fn is_ceph(self) -> bool {
         matches!(self, Self::Cephfs | Self::CephfsModule)
     }
 
-    /// Whether the file servers mount it.
+    /// Whether the file servers mount the storage.
     pub fn is_mounted(self) -> bool {
         matches!(self, Self::Cephfs | Self::Glusterfs)
     }
@@ -56,7 +56,8 @@ pub struct FsOptions {
     pub kind: FsKind,
     /// The type of a GlusterFS volume with three bricks. Empty for a distributed one.
     pub volume_type: &'static str,
-    /// Whether the bricks are on the file servers. A death only cuts a brick off.
+    /// Whether the bricks are on the file servers. When a node dies, its brick is only disconnected, not
+    /// killed.
     pub has_local_bricks: bool,
     /// Whether GlusterFS has the options of the guide, and not its defaults.
     pub is_tuned: bool,
@@ -80,12 +81,13 @@ pub struct ClusterFs {
     pub machines: Vec<Arc<Machine>>,
     /// The machine of the storage's daemons.
     pub server: Machine,
-    /// Where all machines mount it.
+    /// Where all machines mount the storage.
     pub point: PathBuf,
     _unsealed: Unsealed,
 }
 
-/// When it is dropped, the mount point that the sidecars have made immutable can be removed again.
+/// Clears the immutable flag that the sidecars set on the mount point when this is dropped, so that the
+/// directory can be removed.
 #[derive(Debug)]
 struct Unsealed(PathBuf);
 
@@ -230,8 +232,8 @@ impl ClusterFs {
         self.machines[node].cut_from(&self.server, is_cut);
     }
 
-    /// The same between a node and all other machines. Its SMB clients still get its resets, as they would
-    /// from the node that takes over its address.
+    /// Drops all packets between a node and all other machines, or delivers them again. Its SMB clients still
+    /// get its resets, as they would from the node that takes over its address.
     pub fn cut_off(&self, node: usize, is_cut: bool) {
         self.cut_storage_link(node, is_cut);
         for (_, other) in self.machines.iter().enumerate().filter(|(other, _)| *other != node) {
@@ -244,7 +246,7 @@ impl ClusterFs {
         self.machines[node].processes(|name| ["ceph-fuse", "glusterfs"].contains(&name))
     }
 
-    /// Sends a signal to them.
+    /// Sends a signal to the processes behind a node's mount.
     pub fn signal_client(&self, node: usize, signal: Signal) {
         for pid in self.clients(node) {
             let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), signal);
@@ -269,7 +271,7 @@ impl ClusterFs {
         self.server.sh(&format!("kill -STOP{pids}; (sleep {}; kill -CONT{pids}) >&- 2>&- &", time.as_secs()));
     }
 
-    /// Kills the active MDS, and lets its standby take over. It returns as the next standby.
+    /// Kills the active MDS, and lets its standby take over. The killed MDS is restarted as the next standby.
     pub fn fail_mds(&self) {
         self.server.sh("ceph mds fail 0");
     }

@@ -30,7 +30,8 @@ use crate::{
     samba::SambaTools,
 };
 
-/// Where distributions install the helpers of `ctdbd`. In test mode, 4.25 needs to be told.
+/// Where distributions install the helpers of `ctdbd`. In test mode, CTDB 4.25 must be given this path
+/// explicitly.
 const HELPER_DIR: &str = "/usr/libexec/ctdb";
 
 /// The distribution's `ctdb.conf`. Each node appends to a copy.
@@ -50,27 +51,28 @@ const QUESTION_TIMEOUT_S: u32 = 5;
 pub struct CtdbAddresses {
     /// Where each one listens, and the source address of its connections.
     own: Vec<Ipv4Addr>,
-    /// Where the others reach it, and the source address that they see: the same, or that of a relay.
+    /// The address under which the other nodes know each `ctdbd`. This is its own address, or that of its
+    /// relay.
     seen: Vec<Ipv4Addr>,
-    /// Empty if all run on this machine.
+    /// The machine of each `ctdbd`. The list is empty if all run on the local machine.
     machines: Vec<Arc<Machine>>,
 }
 
 impl CtdbAddresses {
-    /// For nodes that reach each other directly.
+    /// Returns addresses for nodes that reach each other directly.
     pub fn direct(nodes: usize) -> Self {
         let own: Vec<_> = (0..nodes).map(|_| net::free_address(PORT)).collect();
         Self { seen: own.clone(), own, machines: Vec::new() }
     }
 
-    /// For nodes on machines of their own.
+    /// Returns addresses for nodes on machines of their own.
     pub(crate) fn on(machines: &[Arc<Machine>]) -> Self {
         let own: Vec<_> =
             machines.iter().filter_map(|machine| machine.address().to_string().parse().ok()).collect();
         Self { seen: own.clone(), own, machines: machines.to_vec() }
     }
 
-    /// For nodes that reach each other through relays. Call it in a Tokio runtime.
+    /// Returns addresses for nodes that reach each other through relays. Call it in a Tokio runtime.
     pub fn over(wires: &mut RelayNetwork, nodes: usize) -> Result<Self> {
         let Self { own, .. } = Self::direct(nodes);
         let seen: Vec<_> = (0..nodes).map(|_| net::free_address(PORT)).collect();
@@ -98,7 +100,7 @@ impl CtdbAddresses {
 /// The state of a cluster as one `ctdbd` knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CtdbStatus {
-    /// For each node, whether it is connected and healthy. It may be disabled.
+    /// For each node, whether it is connected and healthy. A disabled node can still be healthy.
     pub healthy: Vec<bool>,
     /// For each node, whether an operator has disabled it: it takes part, but gets no addresses.
     pub disabled: Vec<bool>,
@@ -112,7 +114,7 @@ pub struct CtdbStatus {
     pub leader: Option<usize>,
 }
 
-/// One `ctdbd`. Dropping it kills it.
+/// One `ctdbd`. Dropping this value kills the daemon.
 #[derive(Debug)]
 pub struct Ctdbd {
     ctdbd: PathBuf,
@@ -173,7 +175,7 @@ impl Ctdbd {
         })
     }
 
-    /// Lets it manage a public address with CTDB's own event script, from its next start on.
+    /// Lets `ctdbd` manage a public address with CTDB's own event script, from its next start on.
     pub(crate) fn add_public_address(&self, address: std::net::IpAddr, interface: &str) -> io::Result<()> {
         fs::write(self.base.join("rc.local"), include_str!("ctdb-rc.local"))?;
         let script = format!(
@@ -189,17 +191,17 @@ impl Ctdbd {
         self.base.join("run/ctdbd.socket")
     }
 
-    /// The directory of its volatile databases: `NAME.tdb.PNN`.
+    /// The directory of the volatile databases, whose files are named `NAME.tdb.PNN`.
     pub fn volatile_dir(&self) -> PathBuf {
         self.base.join("volatile")
     }
 
-    /// Its log so far.
+    /// The daemon's log so far.
     pub fn log(&self) -> String {
         fs::read_to_string(self.log_file()).unwrap_or_default()
     }
 
-    /// Starts it unless it is running, and does not wait until it is ready.
+    /// Starts `ctdbd` unless it is running, and does not wait until it is ready.
     pub fn start(&mut self) -> Result<()> {
         if self.is_running() {
             return Ok(());
@@ -212,7 +214,7 @@ impl Ctdbd {
         Ok(())
     }
 
-    /// Waits until it has recovered, and reports exactly these nodes as healthy.
+    /// Waits until `ctdbd` has recovered, and reports exactly these nodes as healthy.
     pub async fn wait_until_healthy(&mut self, nodes: &[usize]) -> Result<CtdbStatus> {
         let mut text;
         let is_healthy = |status: &CtdbStatus| status.recovered && healthy(status) == nodes;
@@ -233,27 +235,27 @@ impl Ctdbd {
         bail!("ctdbd {} {problem}; `ctdb status` says:\n{text}\nand the end of its log:\n{log}", self.pnn)
     }
 
-    /// Its present status; `None` if it does not answer.
+    /// The daemon's current status, or `None` if it does not answer.
     pub async fn status(&self) -> Option<CtdbStatus> {
         parse_status(&self.ask("status").await)
     }
 
-    /// Whether it is running.
+    /// Whether `ctdbd` is running.
     pub fn is_running(&mut self) -> bool {
         self.process.as_mut().is_some_and(ProcessGroup::is_running)
     }
 
-    /// Kills it and its helpers with SIGKILL, and reaps them.
+    /// Kills `ctdbd` and its helpers with SIGKILL, and reaps them.
     pub fn kill(&mut self) -> Result<()> {
         self.process.take().map_or(Ok(()), |mut process| process.kill())
     }
 
-    /// Stops it (SIGSTOP).
+    /// Stops `ctdbd` (SIGSTOP).
     pub fn pause(&self) {
         self.process.iter().for_each(ProcessGroup::pause);
     }
 
-    /// Continues it (SIGCONT).
+    /// Continues `ctdbd` (SIGCONT).
     pub fn resume(&self) {
         self.process.iter().for_each(ProcessGroup::resume);
     }

@@ -51,7 +51,8 @@ pub fn sidecar_main_if_asked() -> Option<ExitCode> {
     release.newest_version().map(node::cli::main)
 }
 
-/// Gives a sidecar a lasting task that panics at SIGUSR1, and one that returns at SIGUSR2.
+/// Adds two supervised tasks to a sidecar, so that tests can exercise the supervisor. One panics on SIGUSR1,
+/// and the other returns on SIGUSR2.
 #[tokio::main(flavor = "current_thread")]
 async fn plant_tasks() {
     let on = |kind| signal(kind).expect("a process can handle signals");

@@ -53,7 +53,8 @@ impl LogPipe {
     /// Stops or resumes reading. A blocked pipe is filled with empty lines, so that the next write waits.
     pub(crate) fn block(&self, is_blocked: bool) -> io::Result<()> {
         self.is_blocked.store(is_blocked, Ordering::Relaxed);
-        // Opened anew: with a duplicate, O_NONBLOCK would also apply to the program.
+        // Reopen the pipe rather than duplicating the descriptor. On a duplicate, O_NONBLOCK would also
+        // affect the program.
         let path = format!("/proc/self/fd/{}", self.writer.as_raw_fd());
         let mut filler = File::options().write(true).custom_flags(libc::O_NONBLOCK).open(path)?;
         let mut fill = || while filler.write(&[b'\n'; 4096]).is_ok() {};

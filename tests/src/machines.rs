@@ -1,4 +1,5 @@
-//! Machines with a network of their own, which can lose it, and between which addresses move.
+//! Simulated machines with their own network stacks. Tests can disconnect them and move addresses between
+//! them.
 //!
 //! Each machine is a network namespace. A bridge connects them, like a switch. They share everything else, so
 //! a [`Cluster`](crate::cluster::Cluster) on them is started and killed like any other. Only root can make
@@ -27,8 +28,8 @@ use nix::{
     unistd::Pid,
 };
 
-/// The first address of the network, 192.0.2.0/24, which is for examples (RFC 5737). It is that of the
-/// bridge, and so of the harness and its clients. The same numbers are used in 2001:db8::/64 (RFC 3849).
+/// The host number of the bridge, which the harness and its clients use. The networks are 192.0.2.0/24 and
+/// 2001:db8::/64, which are reserved for examples (RFC 5737, RFC 3849).
 const HARNESS: u8 = 1;
 
 /// A machine, seen from the network.
@@ -39,7 +40,7 @@ pub struct Machine {
     separate: Option<Separate>,
 }
 
-/// What a [separate](Machine::separate) machine has.
+/// The additional resources of a [separate](Machine::separate) machine.
 #[derive(Debug)]
 struct Separate {
     mounts: File,
@@ -73,7 +74,7 @@ impl Drop for Machine {
 }
 
 impl Machine {
-    /// Moves the calling thread into a new network with this many machines. It has no other connection.
+    /// Moves the calling thread into a new network with this many machines. The network is isolated.
     /// Everything that this thread starts later is there, too, so an asynchronous test needs a runtime that
     /// is started by this thread.
     ///
@@ -90,7 +91,7 @@ impl Machine {
         Self::with_common_mounts(count)
     }
 
-    /// The first machines in this thread's network. They have this thread's mounts.
+    /// Creates the first `count` machines in this thread's network. They share this thread's mounts.
     pub(crate) fn with_common_mounts(count: u8) -> Vec<Arc<Self>> {
         (HARNESS + 1..).take(count.into()).map(|number| Arc::new(Self::connect(number))).collect()
     }
@@ -109,7 +110,8 @@ impl Machine {
             let network = network?;
             let mut guard = Command::new("sh");
             guard.args(["-c", GUARD, &network.metadata()?.ino().to_string()]).process_group(0);
-            // The guard holds the namespace, so that no other one gets its inode.
+            // The guard keeps the namespace open, so that its inode number is not reused for another
+            // namespace.
             let guard = guard.stdin(Stdio::piped()).stdout(network).stderr(Stdio::null()).spawn()?;
             nix::sys::prctl::set_child_subreaper(true)?;
             unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS)?;
@@ -130,7 +132,7 @@ impl Machine {
         run(self.enter(Path::new("timeout")).args(["120", "sh", "-ec", script]))
     }
 
-    /// Its processes with such a name.
+    /// The machine's processes whose names satisfy `is_wanted`.
     pub fn processes(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<i32> {
         let own = fs::read_link(self.namespace()).expect("the descriptor is open");
         let all = fs::read_dir("/proc").into_iter().flatten().flatten();
@@ -147,7 +149,7 @@ impl Machine {
         other.drop_packets_to(self, is_cut);
     }
 
-    /// The same in one direction.
+    /// Drops the packets from this machine to `other`, or delivers them again.
     pub(crate) fn drop_packets_to(&self, other: &Self, drops: bool) {
         self.ip(&match drops {
             true => format!("neighbour replace {} lladdr 02:00:00:00:00:00 dev eth0", other.address()),
@@ -175,12 +177,12 @@ impl Machine {
         machine
     }
 
-    /// Its own address, which never moves.
+    /// The machine's fixed address.
     pub fn address(&self) -> IpAddr {
         Self::address_of(self.number)
     }
 
-    /// This port at its own address.
+    /// The socket address of `port` at the machine's fixed address.
     pub fn endpoint(&self, port: u16) -> SocketAddr {
         SocketAddr::new(self.address(), port)
     }
@@ -190,7 +192,7 @@ impl Machine {
         Self::address_of(100)
     }
 
-    /// The same for IPv6.
+    /// An IPv6 address of this network that no machine has yet.
     pub fn free_ipv6_address() -> IpAddr {
         Self::ipv6_address_of(100)
     }
@@ -199,7 +201,7 @@ impl Machine {
     /// address is now.
     ///
     /// # Panics
-    /// If it fails.
+    /// If the `ip` command fails.
     pub fn add_address(&self, address: IpAddr) {
         let more = if address.is_ipv4() { "/24 dev eth0" } else { "/64 dev eth0 nodad" };
         self.ip(&format!("address add {address}{more}"));
@@ -209,7 +211,7 @@ impl Machine {
     /// Lets the harness forget which machine has an address, and ask for it anew.
     ///
     /// # Panics
-    /// If it fails.
+    /// If the `ip` command fails.
     pub fn look_anew_for(address: IpAddr) {
         run(Command::new("ip").args(["neighbour", "flush", "to", &address.to_string()]));
     }
@@ -223,7 +225,7 @@ impl Machine {
         self.ip(&format!("address delete {address}/{prefix_len} dev eth0"));
     }
 
-    /// Lets this machine keep an address that its kernel would remove soon.
+    /// Makes an address permanent, which the kernel would otherwise remove when its lifetime ends.
     ///
     /// # Panics
     /// If the machine does not have it.
@@ -241,29 +243,31 @@ impl Machine {
         String::from_utf8_lossy(&output.stdout).contains(&format!(" {address}/"))
     }
 
-    /// Cuts its cable. Nothing that its processes or its kernel send from now on arrives.
+    /// Unplugs the machine's network cable. Nothing that its processes or its kernel send from now on
+    /// arrives.
     ///
     /// # Panics
-    /// If it fails.
+    /// If the `ip` command fails.
     pub fn unplug(&self) {
         self.set_port("down");
     }
 
-    /// Connects it again.
+    /// Plugs the machine's network cable back in.
     ///
     /// # Panics
-    /// If it fails.
+    /// If the `ip` command fails.
     pub fn plug_in(&self) {
         self.set_port("up");
     }
 
-    /// Lets the switch drop its packets, or forward them again. Its link stays up, as when a switch
-    /// reconverges.
+    /// Lets the switch drop this machine's packets, or forward them again. Its link stays up, as when a
+    /// switch reconverges.
     ///
     /// # Panics
-    /// If it fails.
+    /// If the `ip` command fails.
     pub fn drop_packets(&self, drops: bool) {
-        // The kernel would enable a disabled port again at the next event of its link.
+        // Detach the port from the bridge. If it were only disabled, the kernel would enable it again at the
+        // next link event.
         let master: &[&str] = if drops { &["nomaster"] } else { &["master", "bridge"] };
         run(Command::new("ip").args(["link", "set", &format!("port{}", self.number)]).args(master));
     }
@@ -295,7 +299,7 @@ impl Machine {
         run(self.enter(Path::new("ip")).args(arguments.split(' ')));
     }
 
-    /// Its namespace, as all processes see it.
+    /// The path through which any process can enter the machine's namespace.
     fn namespace(&self) -> String {
         path_of(&self.namespace)
     }

@@ -46,7 +46,7 @@ const GROWTH_IGNORED: u64 = 1 << 20;
 /// A cluster, its servers and their opens.
 #[derive(Debug)]
 pub struct ManyOpens {
-    // Dropped first, so that no server outlives its sidecar.
+    // This field is dropped first, so that no server outlives its sidecar.
     servers: Vec<SmbServer>,
     cluster: Cluster,
     /// What happens to each node.
@@ -60,11 +60,11 @@ pub struct ManyOpens {
 /// Indices of nodes.
 #[derive(Clone, Copy, Debug)]
 struct Roles {
-    /// Leads the cluster, and dies with half of the opens.
+    /// The node that leads the cluster, holds half of the opens, and dies.
     dying: usize,
-    /// Holds the other half. Its sidecar is restarted.
+    /// The node that holds the other half of the opens. Its sidecar is restarted.
     restarting: usize,
-    /// Its server gets the dead node's opens.
+    /// The node whose server takes over the dead node's opens.
     taking: usize,
 }
 
@@ -73,15 +73,15 @@ struct Roles {
 pub struct Step {
     /// The step.
     pub what: &'static str,
-    /// Its duration.
+    /// How long the step took.
     pub elapsed: Duration,
-    /// When each of its parts was done, counted from the start of the step.
+    /// When each part of the step finished, counted from the start of the step.
     pub times: Vec<Duration>,
     /// Nodes whose servers lost their leases.
     pub leases_lost: Vec<usize>,
     /// Opens that were not reclaimed.
     pub opens_lost: usize,
-    /// The most memory that one of the running sidecars has had in use since its start, in bytes.
+    /// The highest peak memory use among the running sidecars, in bytes.
     pub peak_memory: u64,
 }
 
@@ -121,8 +121,8 @@ impl fmt::Display for Step {
 impl ManyOpens {
     /// Starts a cluster and its servers. Two of these open `opens` files.
     pub async fn make(mut options: ClusterOptions, opens: usize) -> Result<(Self, Step)> {
-        // All opens are of one user. None counts more than 3 KiB, and new opens fill three quarters of a
-        // budget.
+        // All opens belong to one user. Each is charged at most 3 KiB, and new opens may fill only three
+        // quarters of a budget. So 4 KiB for each open is enough.
         let budget = (opens + PIPELINED) as u64 * 4096;
         options.limits.extend([("state_bytes_max", budget), ("user_bytes_max", budget)]);
         let mut cluster = Cluster::start(options).await?;
@@ -156,7 +156,7 @@ impl ManyOpens {
         Ok(self.step("all opens listed by several operators", begun, times, 0).await)
     }
 
-    /// The term of the leader. It changes when the leader loses its office.
+    /// The current Raft term. It changes when the leader is replaced.
     pub async fn term(&self) -> Result<u64> {
         Ok(self.cluster.status(self.roles.taking).await?.term)
     }
@@ -167,7 +167,7 @@ impl ManyOpens {
         let begun = Instant::now();
         self.cluster.kill_sidecar(node)?;
         self.cluster.start_sidecar(node)?;
-        // Once it grants an open, it has loaded the whole state.
+        // Once the sidecar grants an open, it has loaded the whole state.
         let server = &self.servers[node];
         let open = self.clients[node].description("after the restart");
         let mut times = Vec::new();
@@ -213,7 +213,7 @@ impl ManyOpens {
         stream::iter(granted).buffer_unordered(PIPELINED).try_collect().await
     }
 
-    /// An open at a node. It is the same at each call.
+    /// Describes an open at a node. The same arguments always give the same description.
     fn description(&self, node: usize, number: usize) -> OpenDescription {
         self.clients[node].description(&format!("file-{number}"))
     }

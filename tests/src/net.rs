@@ -48,8 +48,8 @@ pub fn free_endpoint() -> SocketAddr {
     }
 }
 
-/// An unused address for a server whose `port` is fixed. It is one of eight million, drawn at random, so it
-/// is not shared in practice.
+/// An unused address for a server whose `port` is fixed. The address is drawn at random from eight million,
+/// so collisions do not happen in practice.
 pub fn free_address(port: u16) -> Ipv4Addr {
     const NETWORK: u32 = u32::from_be_bytes([127, 128, 0, 0]);
     const HOST_BITS: u32 = (1 << 23) - 1;

@@ -32,7 +32,7 @@ use node::support::tcp_table::sockets_of;
 /// Pause between two polls of a process that should end.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Reads until the harness closes the other end of the pipe, at the latest when it ends. Then kills group
+/// The guard's script. It waits until the harness closes the pipe or exits, and then kills process group
 /// `$1`.
 const GUARD_SCRIPT: &str = r#"read -r _; kill -9 "-$1""#;
 
@@ -106,11 +106,11 @@ impl ProcessGroup {
         }
     }
 
-    /// Sends SIGTERM to the first process, and returns when the whole group has ended. If it has not after
-    /// `timeout`, it is killed, and the result is an error.
+    /// Sends SIGTERM to the first process, and returns when the whole group has ended. If the group is still
+    /// running after `timeout`, it is killed, and the result is an error.
     pub async fn terminate(&mut self, timeout: Duration) -> Result<()> {
         if self.is_running() {
-            // The process was not reaped yet, so the id is still its own.
+            // The process has not been reaped yet, so its id cannot have been reused.
             let _ = kill(self.leader, Signal::SIGTERM);
         }
         let deadline = Instant::now() + timeout;
@@ -179,8 +179,8 @@ impl ProcessGroup {
         let _ = self.guard.kill();
         let _ = self.guard.wait();
 
-        // The children of the first process become ours before it can be reaped, so the group has ended when
-        // no child is left.
+        // The harness inherits the children of the first process before it can reap that process. So the
+        // group has ended when the harness has no child left in it.
         wait::try_blocking_until!(!self.reap(self.whole_group()), "its end")
             .map_err(|_| self.unkillable())?;
         self.gone = true;
@@ -199,7 +199,7 @@ impl ProcessGroup {
         let _ = killpg(self.leader, Signal::SIGSTOP);
     }
 
-    /// Whether it is between [`ProcessGroup::pause`] and [`ProcessGroup::resume`].
+    /// Whether the group has been paused and not yet resumed.
     pub fn is_paused(&self) -> bool {
         self.is_paused.load(Ordering::Relaxed)
     }
@@ -320,7 +320,7 @@ mod tests {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", "sleep 60 & wait"]);
         let mut group = ProcessGroup::spawn(command).unwrap();
-        // The same as the kernel does when the harness ends.
+        // Close the guard's pipe, as the kernel does when the harness exits.
         drop(group.guard.stdin.take());
         wait::blocking_until!(!group.is_running(), "the kill by the guard");
         assert_eq!(group.try_exit_status().unwrap().signal(), Some(9));

@@ -24,7 +24,7 @@ where
         return code;
     }
     let arguments = A::parse();
-    // Before the runtime starts its threads.
+    // Enter the new network namespace before the runtime starts its threads, so that they all inherit it.
     let matches = A::command().get_matches();
     let is_given = |option: &&str| matches.try_contains_id(option).is_ok_and(|is_given| is_given);
     if let Some(option) = ["storage", "programs"].into_iter().find(is_given)
@@ -49,8 +49,8 @@ where
 /// The arguments that describe a cluster with Samba.
 #[derive(Debug, clap::Args)]
 pub struct ClusterArguments {
-    /// Another Samba than the installed one: a version from `tests/roots/make`, such as 4.22, or the absolute
-    /// path of any root directory with Samba.
+    /// Use this Samba instead of the installed one: a version from `tests/roots/make`, such as 4.22, or the
+    /// absolute path of any root directory with Samba.
     #[arg(long, value_name = "ROOT")]
     samba: Option<String>,
     /// Run one Samba cluster, with a ctdbd beside each smbd. By default, the smbds are separate.
@@ -71,12 +71,12 @@ pub struct ClusterArguments {
 }
 
 impl ClusterArguments {
-    /// The Samba that they name.
+    /// The Samba that these arguments select.
     pub fn tools(&self) -> anyhow::Result<SambaTools> {
         self.samba.as_deref().map_or_else(SambaTools::find, SambaTools::in_root)
     }
 
-    /// The cluster that they describe. This program runs as its sidecars.
+    /// The cluster that these arguments describe. The running program also serves as the sidecar.
     pub fn options(&self, tools: SambaTools) -> anyhow::Result<ClusterOptions> {
         let program = std::env::current_exe()?;
         let mut options = match self.ctdb {

@@ -10,7 +10,7 @@ pub fn quantiles(times: &[Duration]) -> Option<[f64; 3]> {
     (!times.is_empty()).then(|| [50, 99, 100].map(at))
 }
 
-/// The same as a JSON object; `null` without values.
+/// The [`quantiles`] as a JSON object, or `null` if there are no values.
 pub fn quantiles_json(times: &[Duration]) -> serde_json::Value {
     let named = |[p50, p99, max]: [f64; 3]| serde_json::json!({ "p50": p50, "p99": p99, "max": max });
     quantiles(times).map_or(serde_json::Value::Null, named)

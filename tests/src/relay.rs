@@ -39,20 +39,21 @@ use crate::{net, process};
 /// Maximum number of bytes forwarded at once.
 const BUFFER_LEN: usize = 64 << 10;
 
-/// The most pieces that a delayed connection holds: 4 MiB, more than loopback carries in a millisecond.
+/// The maximum number of buffers that a delayed connection holds. They add up to 4 MiB, which is more than
+/// loopback carries in a millisecond.
 const IN_FLIGHT_MAX: usize = 64;
 
-/// The most bytes at once that pass a link which drops large packets.
+/// The largest chunk, in bytes, that passes a link which drops large packets.
 const SMALL_LEN_MAX: usize = 1400;
 
 /// Pause before the next attempt if a relay cannot accept: the process has run out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// How long a connection lasts before its process is looked up, unless there is a cut.
+/// The process behind a connection is looked up after this time, or earlier if there is a cut.
 const LOOK_UP_AFTER: Duration = Duration::from_millis(200);
 
-/// That of a sidecar in a test. With a lower priority, the busy sidecars of other tests would delay the
-/// relays for seconds, and no TLS handshake would end in time.
+/// The relays run at the same priority as the sidecars. With a lower priority, the busy sidecars of other
+/// tests would delay the relays for seconds, and no TLS handshake would end in time.
 const NICENESS: i32 = -10;
 
 /// All relays of a cluster. Dropping it closes all connections through them.
@@ -61,7 +62,7 @@ pub struct RelayNetwork {
     cuts: watch::Sender<Cuts>,
     /// The node of each process id, for relays with [`Callers::Processes`].
     processes: Arc<Mutex<BTreeMap<i32, usize>>>,
-    /// Runs the relays. The first one starts it.
+    /// The runtime of the relays. It is started when the first relay is created.
     runtime: Option<Runtime>,
     delay: Duration,
 }
@@ -71,7 +72,7 @@ pub struct RelayNetwork {
 struct Cuts {
     /// Nodes that are cut off from all others.
     nodes: BTreeSet<usize>,
-    /// Pairs of a sender, and a receiver that it does not reach.
+    /// The cut links, as pairs of sender and receiver.
     links: BTreeSet<(usize, usize)>,
     /// Nodes that are cut off only for large packets.
     small_only: BTreeSet<usize>,
@@ -87,7 +88,7 @@ impl Cuts {
         len > SMALL_LEN_MAX && self.small_only.contains(&node)
     }
 
-    /// Whether `len` bytes do not get from one node to the other.
+    /// Whether a packet of `len` bytes from `one` to `other` is blocked.
     fn separate(&self, one: usize, other: usize, len: usize) -> bool {
         let is_cut_off = [one, other].iter().any(|node| self.nodes.contains(node) || self.drops(*node, len));
         one != other && (is_cut_off || self.links.contains(&(one, other)))
@@ -97,16 +98,17 @@ impl Cuts {
 /// How a relay recognises the node that connects.
 #[derive(Clone, Debug)]
 pub enum Callers {
-    /// By its process, as set with [`RelayNetwork::note_process`].
+    /// The node is recognised by its process, as set with [`RelayNetwork::note_process`].
     Processes,
-    /// By its source address. The other node sees the address given here as the source, not the relay's own.
+    /// The node is recognised by its source address. The other node sees the address given here as the
+    /// source, not the relay's own.
     Addresses(BTreeMap<Ipv4Addr, Caller>),
 }
 
 /// A node with its own source address.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller {
-    /// Its index.
+    /// The index of the node.
     pub node: usize,
     /// The source address that the relay uses for it.
     pub shown_as: Ipv4Addr,
@@ -164,7 +166,8 @@ impl RelayNetwork {
         });
     }
 
-    /// Lets the links of a node drop large packets, or carry them again. A connection stops at its first one.
+    /// Lets the links of a node drop large packets, or carry them again. A connection stalls at its first
+    /// large packet.
     pub fn drop_large_packets(&self, node: usize, drops: bool) {
         self.cuts.send_modify(|cuts| {
             _ = if drops { cuts.small_only.insert(node) } else { cuts.small_only.remove(&node) };
@@ -224,7 +227,7 @@ impl Relay {
             }
             Callers::Addresses(callers) => {
                 let SocketAddr::V4(address) = address else { return };
-                // The node would refuse a connection from another address too.
+                // Reject unknown source addresses, as the node itself would.
                 let Some(caller) = callers.get(address.ip()) else { return };
                 (future::ready(Origin::Node(caller.node)).boxed(), Some(caller.shown_as))
             }
@@ -238,7 +241,7 @@ impl Relay {
         };
         wire.mended(0).await;
         let Ok(target) = self.call(shown_as).await else {
-            // As if the port were closed: a reset, not an orderly close.
+            // Reset the connection, so that the port appears to be closed.
             let _ = caller.set_zero_linger();
             return;
         };
@@ -247,9 +250,9 @@ impl Relay {
         let _ = target.set_nodelay(true);
         let (from_caller, to_caller) = caller.into_split();
         let (from_target, to_target) = target.into_split();
-        // On a busy machine, the lookups of all connections take a second or more. At a cut, that delay would
-        // also stall the links between the other nodes. Short connections are not looked up: there are
-        // hundreds a second while a node is down.
+        // Look the process up ahead of time. On a busy machine, looking up all connections at a cut takes a
+        // second or more, which would also stall the links that are not cut. Short-lived connections are
+        // skipped, because there are hundreds each second while a node is down.
         let from = wire.from.clone();
         let look_up = async {
             tokio::time::sleep(LOOK_UP_AFTER).await;
@@ -302,13 +305,13 @@ struct Wire {
     from: Shared<BoxFuture<'static, Origin>>,
     to: usize,
     cuts: watch::Receiver<Cuts>,
-    /// Whether it carries the data of `to`.
+    /// Whether this is the return direction, which carries the data that `to` sends.
     is_back: bool,
     delay: Duration,
 }
 
 impl Wire {
-    /// Waits until there is no cut between its ends for `len` bytes.
+    /// Waits until no cut blocks a packet of `len` bytes on this connection.
     async fn mended(&mut self, len: usize) {
         let is_unaffected =
             |cuts: &Cuts| cuts.is_empty() && (len <= SMALL_LEN_MAX || cuts.small_only.is_empty());
@@ -356,7 +359,7 @@ impl Wire {
 
 /// Copies each piece of data `delay` after its arrival. Later pieces are in flight meanwhile.
 async fn delayed(mut from: OwnedReadHalf, mut to: DuplexStream, delay: Duration) -> io::Result<()> {
-    // The timers of tokio have a resolution of a millisecond.
+    // Use a timerfd, because tokio's timers have a resolution of only a millisecond.
     let timer = TimerFd::new(ClockId::CLOCK_MONOTONIC, TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC)?;
     let mut expirations = pipe::Receiver::from_owned_fd_unchecked(timer.as_fd().try_clone_to_owned()?)?;
     let (arrivals, mut in_flight) = mpsc::channel(IN_FLIGHT_MAX);
@@ -392,7 +395,7 @@ mod tests {
     /// Time limit for data that should arrive.
     const TIMEOUT: Duration = Duration::from_secs(10);
 
-    /// If nothing arrives within this time, nothing is expected to arrive.
+    /// How long a test waits before it concludes that no data will arrive.
     const SILENCE: Duration = Duration::from_millis(200);
 
     /// A connection through a relay, from this process as node 0 to itself as node 1.

@@ -20,7 +20,7 @@ const TIMEOUT: Millis = Millis(120_000);
 #[derive(Clone, Debug)]
 pub struct SimulatedClient {
     guid: ClientGuid,
-    /// The share. Only one server at a time can have its clients.
+    /// The client's share. Only one server at a time can serve it.
     pub share: ShareName,
 }
 

@@ -52,7 +52,8 @@ pub fn for_smbd(delay: Duration, log: &Path) -> io::Result<Preload> {
     ))
 }
 
-/// The syncs in series in a log of [`for_smbd`]: the most syncs of which no two overlap.
+/// Counts the consecutive syncs in a log of [`for_smbd`]. This is the size of the largest set of syncs that
+/// do not overlap.
 pub(crate) fn syncs_in_series(log: &[u8]) -> u32 {
     let times = Vec::from_iter(log.as_chunks().0.iter().copied().map(u64::from_ne_bytes));
     let mut syncs = times.as_chunks::<2>().0.to_vec();
@@ -94,7 +95,7 @@ mod tests {
 
     use super::*;
 
-    /// Set for the process in which this test syncs a file.
+    /// The environment variable that marks the child process in which this test syncs a file.
     const SYNCING: &str = "HOLDFAST_TEST_SYNCING";
 
     #[test]

@@ -72,7 +72,7 @@ pub enum SmbServerError {
     /// The sidecar refuses this server, or has ended.
     #[error("the sidecar does not serve this server")]
     Sidecar(#[from] Status),
-    /// The sidecar does not accept the request: the server has an error.
+    /// The sidecar considers the request invalid, which indicates a bug in the server.
     #[error("the request is invalid: {0}")]
     Refused(String),
     /// This server could not decode the answer.
@@ -139,8 +139,8 @@ impl SmbServer {
         self.owner
     }
 
-    /// Returns when this server has to stop: it was declared down, or its service lease has ended. On a busy
-    /// machine, that may have been earlier than now, so this returns the time.
+    /// Returns when this server has to stop: it was declared down, or its service lease has ended. The result
+    /// is the time at which that happened, because a busy machine may wake the caller late.
     pub async fn stopped(&self) -> Instant {
         self.lease.clone().over().await
     }
@@ -180,7 +180,7 @@ impl SmbServer {
         Ok(contents)
     }
 
-    /// The last client has left a share. Another server may have it now.
+    /// Reports that the last client has left a share, so that another server may serve it.
     pub async fn release_share(&self, share: &ShareName) -> Result<(), SmbServerError> {
         self.request(Request::ReleaseShare(share.clone())).await.map(drop)
     }
@@ -195,7 +195,7 @@ impl SmbServer {
         self.request(Request::Update(update.into())).await.map(drop)
     }
 
-    /// An open has lost its connection. Returns whether its client can reclaim it.
+    /// Reports that an open has lost its connection. Returns whether its client can reclaim it.
     pub async fn disconnect(&self, open: DurableFileId) -> Result<bool, SmbServerError> {
         Ok(self.request(Request::Disconnect(open)).await? != Outcome::Closed)
     }
@@ -211,7 +211,7 @@ impl SmbServer {
         self.request(Request::GrantClaim { open: durable_file_id, left }).await.map(drop)
     }
 
-    /// A client has closed an open, or the server has purged a disconnected one.
+    /// Reports that a client has closed an open, or the server has purged a disconnected one.
     pub async fn close(&self, open: DurableFileId) -> Result<(), SmbServerError> {
         self.request(Request::Close(open)).await.map(drop)
     }
@@ -272,7 +272,8 @@ async fn attach(
 /// Converts the end of a lease from ns of the monotonic clock, which this server shares with its sidecar. The
 /// result does not depend on when the message is read.
 fn end_of_lease(until_monotonic_ns: u64) -> Instant {
-    // Read in this order, so that a pause in between shortens the lease instead of extending it.
+    // Read the two clocks in this order, so that a pause in between shortens the lease instead of extending
+    // it.
     let now = Instant::now();
     let clock = clock_gettime(ClockId::CLOCK_MONOTONIC).expect("the kernel has a monotonic clock");
     now + Duration::from_nanos(until_monotonic_ns).saturating_sub(clock.into())
@@ -285,7 +286,7 @@ struct Lease {
     /// The path of the sidecar's page, if the server uses the unix socket. The lease in the page is extended
     /// even while the sidecar is busy or restarts.
     page: Option<CString>,
-    /// The end according to the sidecar's messages.
+    /// The end of the lease according to the sidecar's messages.
     told: watch::Receiver<Instant>,
 }
 
@@ -295,8 +296,9 @@ impl Lease {
         let mut end = *self.told.borrow_and_update();
         loop {
             tokio::select! {
-                // Checked first: a lease that has ended is over, and `keep_attached` reads no extension after
-                // that. But a caller that was not polled for a while has missed those that came in time.
+                // The expiry is checked first, because an expired lease is never extended: `keep_attached`
+                // stops reading extensions then. However, a caller that was not polled for a while may have
+                // missed extensions that arrived in time, so look for those before giving up.
                 biased;
                 () = sleep_until(end) => match self.told_beyond(end).or_else(|| self.in_page()) {
                     Some(later) => end = later,
@@ -307,12 +309,12 @@ impl Lease {
         }
     }
 
-    /// The end according to the sidecar's messages, if it is later than `end`.
+    /// The end of the lease according to the sidecar's messages, if it is later than `end`.
     fn told_beyond(&self, end: Instant) -> Option<Instant> {
         Some(*self.told.borrow()).filter(|told| *told > end)
     }
 
-    /// The end according to the page, if it is in the future.
+    /// The end of the lease according to the shared page, if it is in the future.
     fn in_page(&self) -> Option<Instant> {
         let now = Instant::now();
         let until_ns = PageReader::open(self.page.as_ref()?).ok()?.serving_until(&self.instance.0)?;

@@ -13,20 +13,20 @@ use crate::{
 /// The result of a test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TestResult {
-    /// It passed.
+    /// The test passed.
     Success,
-    /// The server did something else than the test expects.
+    /// The server did not do what the test expects.
     Failure,
     /// The test does not apply to this server.
     Skip,
-    /// The test failed outside its assertions, or gave no verdict.
+    /// The test failed outside its assertions, or gave no result.
     Error,
 }
 
 /// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// The verdict.
+    /// Whether the test passed.
     pub result: TestResult,
     /// The output of `smbtorture`.
     pub output: String,
@@ -59,7 +59,7 @@ pub async fn run(site: &SambaSite, server: SocketAddr, test: &str, timeout: Dura
         tempfile::Builder::new().prefix("smbtorture-").tempdir_in(site.dir()).map_err(prepare(site.dir()))?;
     let config = dir.path().join("smb.conf");
     let path = dir.path().display();
-    // Own directories, because those of the system belong to root.
+    // Give `smbtorture` its own directories, because the system's directories belong to root.
     let settings = ["private dir", "lock directory", "state directory", "cache directory", "pid directory"]
         .map(|setting| format!("\t{setting} = {path}\n"))
         .concat();
@@ -91,8 +91,8 @@ pub async fn run(site: &SambaSite, server: SocketAddr, test: &str, timeout: Dura
     Ok(Report { result: result_in(&output), output })
 }
 
-/// The worst verdict in the output. A run contains one test and prints one verdict. Without a verdict, it was
-/// aborted.
+/// Returns the worst result in the output. A run contains one test and prints one result. If there is none,
+/// the run was aborted.
 fn result_in(output: &str) -> TestResult {
     let said = |keyword: &str| output.lines().any(|line| line.starts_with(keyword));
     if said("error: ") {
@@ -108,7 +108,7 @@ fn result_in(output: &str) -> TestResult {
     }
 }
 
-/// The reason why a test did not pass, which follows its verdict in brackets.
+/// The reason why a test did not pass, which follows its result in brackets.
 pub fn explanation(output: &str) -> Option<String> {
     let mut lines = output.lines().skip_while(|line| {
         !["failure: ", "error: ", "skip: "].iter().any(|keyword| line.starts_with(keyword))

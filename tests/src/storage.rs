@@ -37,7 +37,7 @@ impl Storage {
         Self::mount_image(at, LEN)
     }
 
-    /// The same with room for a data directory.
+    /// Like [`Storage::mount`], but with enough space for a data directory.
     ///
     /// # Errors
     /// As for [`Storage::mount`].
@@ -52,7 +52,7 @@ impl Storage {
         let made = made.and_then(|_| {
             run("mount", [OsStr::new("-o"), OsStr::new("loop"), image.as_os_str(), at.as_os_str()])
         });
-        // The mount keeps the image open.
+        // The image file can be unlinked now, because the mount keeps it open.
         fs::remove_file(&image)?;
         made?;
         fs::set_permissions(at, fs::Permissions::from_mode(0o777))?;
@@ -86,7 +86,7 @@ impl Storage {
             self.devices = vec![first.into(), second.into()];
         }
         run("umount", [OsStr::new("--lazy"), at])?;
-        // This removes the copies of the mount in the namespaces of other tests.
+        // Removing the mount point also removes the copies of the mount in other tests' mount namespaces.
         fs::remove_dir(at).and_then(|()| fs::create_dir(at))?;
         let open = || fs::File::options().read(true).custom_flags(nix::libc::O_EXCL).open(&self.devices[0]);
         wait::try_blocking_until!(open().map(drop), "the release of {at:?}").map_err(io::Error::other)?;
@@ -97,7 +97,7 @@ impl Storage {
     /// Uses up all space that is left.
     ///
     /// # Errors
-    /// If the file for that cannot be created.
+    /// If the filler file cannot be created.
     pub fn fill(&self) -> io::Result<()> {
         let mut ballast = fs::File::create(self.ballast())?;
         while ballast.write_all(&[0; 4096]).is_ok() {}
@@ -107,7 +107,7 @@ impl Storage {
     /// Frees the space that [`Storage::fill`] has used up.
     ///
     /// # Errors
-    /// If that was not called before.
+    /// If the file system has not been filled.
     pub fn make_space(&self) -> io::Result<()> {
         fs::remove_file(self.ballast())
     }
@@ -142,7 +142,7 @@ impl Storage {
 pub struct Mounted(PathBuf);
 
 impl Mounted {
-    /// For a directory on which another program mounts.
+    /// Takes charge of a directory on which another program will mount a file system.
     pub fn over(at: PathBuf) -> Self {
         Self(at)
     }
@@ -178,7 +178,7 @@ pub fn private_mounts() -> io::Result<()> {
 /// covered by a FUSE mount whose server never answers. Dropping this lets the calls fail.
 #[derive(Debug)]
 pub struct HangingFile {
-    // Closed first, because `umount` examines the file too.
+    // This field is dropped first, because `umount` examines the file and would hang too.
     _server: fs::File,
     _mounted: Mounted,
 }

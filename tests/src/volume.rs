@@ -1,7 +1,7 @@
 //! File systems that can lose their page cache.
 //!
 //! All nodes of a test run on one kernel, so a killed node leaves its unsynced changes in a page cache that
-//! the survivors read. A machine that dies takes them with it. [`Volume::cut_power`] does the same.
+//! the survivors read. A machine that dies loses those changes. [`Volume::cut_power`] simulates that loss.
 
 #![expect(unsafe_code, reason = "no crate wraps the ioctl that shuts a file system down")]
 
@@ -43,7 +43,7 @@ impl FileSystem {
 
     fn mkfs(self) -> (&'static str, &'static [&'static str]) {
         match self {
-            // An inode for each block: long runs of `chaos` leave many small files.
+            // Allocate an inode for each block, because long runs of `chaos` leave many small files.
             Self::Ext4 => {
                 ("mkfs.ext4", &["-q", "-i", "4096", "-E", "lazy_itable_init=1,lazy_journal_init=1"])
             }
@@ -52,8 +52,8 @@ impl FileSystem {
         }
     }
 
-    /// Without its own commits every five seconds and its syncs for careless programs, ext4 loses the same
-    /// changes in every run.
+    /// The mount options. For ext4, they turn off the journal commit every five seconds and the implicit
+    /// syncs, so that a power cut loses the same changes in every run.
     fn mount_options(self) -> &'static str {
         match self {
             Self::Ext4 => "commit=600,noauto_da_alloc,noinit_itable",
@@ -70,7 +70,8 @@ pub struct Volume {
     device: PathBuf,
     /// The backing file, which has no name.
     image: File,
-    /// The kernel releases the device when its last user is gone. This one lasts from one mount to the next.
+    /// Keeps the loop device open between two mounts. The kernel would otherwise release the device with its
+    /// last user.
     device_in_use: File,
     _mounted: Mounted,
 }
@@ -99,7 +100,7 @@ impl Volume {
         Ok(volume)
     }
 
-    /// Its root directory.
+    /// The root directory of the file system.
     pub fn dir(&self) -> &Path {
         &self.mounted_at
     }
@@ -109,7 +110,8 @@ impl Volume {
     /// # Errors
     /// If the device fails.
     pub fn sync(&self) -> io::Result<()> {
-        // Unlike a sync, this restarts the timer by which XFS writes its log. No mount option sets it.
+        // Unlike a sync, a freeze restarts the timer with which XFS writes its log. No mount option controls
+        // that timer.
         let fsfreeze = |option| run("fsfreeze", [OsStr::new(option), self.mounted_at.as_os_str()]).map(drop);
         fsfreeze("--freeze").and_then(|()| fsfreeze("--unfreeze"))
     }
@@ -119,7 +121,7 @@ impl Volume {
     /// # Errors
     /// If the kernel does not count that.
     pub fn flushes(&self) -> io::Result<u64> {
-        // The position in `Documentation/block/stat.rst` of Linux.
+        // The position of the flush counter, according to Linux's `Documentation/block/stat.rst`.
         const FLUSH_IOS: usize = 15;
         let name = self.device.file_name().unwrap_or_default();
         let stat = fs::read_to_string(Path::new("/sys/block").join(name).join("stat"))?;
@@ -175,8 +177,9 @@ impl Volume {
         self.mount_again()
     }
 
-    /// A process that another thread forks inherits the exclusive open of [`Self::shut_down`]. The device is
-    /// then busy until that process has executed its program.
+    /// Mounts the file system again, and retries while the device is busy. A process that another thread
+    /// forks inherits the exclusive open of [`Self::shut_down`]. The device is then busy until that process
+    /// has executed its program.
     fn mount_again(&self) -> io::Result<()> {
         let options = self.file_system.mount_options();
         let at = &self.mounted_at;
@@ -194,10 +197,11 @@ impl Volume {
         Errno::result(unsafe { libc::ioctl(root.as_raw_fd(), FS_IOC_SHUTDOWN, &NOLOGFLUSH) })?;
         drop(root);
         run("umount", [OsStr::new("--lazy"), at.as_os_str()])?;
-        // Mount namespaces that other tests have made meanwhile have copies of the mount. This removes them.
+        // Removing the mount point also removes the copies of the mount in other tests' mount namespaces.
         fs::remove_dir(at)?;
         fs::create_dir(at)?;
-        // While the old file system exists, it has the device for itself, and a mount would return it again.
+        // Wait until the old file system instance has released the device. A mount before then would reuse
+        // that instance.
         let open = || File::options().read(true).custom_flags(libc::O_EXCL).open(&self.device).map(drop);
         wait::try_blocking_until!(open(), "the release of {}", at.display()).map_err(io::Error::other)
     }

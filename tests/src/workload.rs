@@ -22,11 +22,11 @@ const PIPELINED: usize = 4;
 const LOCK: LockElement = LockElement::exclusive(10, 5);
 const UNLOCK: LockElement = LockElement::unlock(10, 5);
 
-/// How many seconds clients are idle in the tests that need that.
+/// The environment variable that sets how many seconds clients stay idle.
 const IDLE: &str = "HOLDFAST_CLIENT_IDLE";
 
-/// How long clients are idle before they lose their server. The environment can set another time than this
-/// one, because a test that waits as long as a user does is too long for each run.
+/// How long clients are idle before they lose their server. `HOLDFAST_CLIENT_IDLE` overrides `default`. A
+/// realistic idle time would be too long for routine test runs.
 ///
 /// # Panics
 /// If the variable is not a number.
@@ -48,7 +48,8 @@ pub struct PlannedOpen {
 }
 
 impl PlannedOpen {
-    /// All kinds of durable opens in turn. A third have a lock, and a fifth have data.
+    /// Plans the open with this number, cycling through all kinds of durable opens. Every third open takes a
+    /// lock, and every fifth writes data.
     pub(crate) fn numbered(prefix: &str, number: usize) -> Self {
         let path = format!("{prefix}-{number}");
         let write = number.is_multiple_of(5).then(|| path.clone().into_bytes());
@@ -95,7 +96,7 @@ impl GrantedOpen {
         let reclaimed = reclaim(share, &self.open).await?;
         let id = self.open.file_id().persistent;
         if self.locked {
-            // Only the open that has the lock can release it.
+            // A successful unlock proves that the open still held the lock.
             reclaimed.lock(&[UNLOCK]).await.map_err(refused(id, "unlock"))?;
         }
         if let Some(data) = &self.written {
@@ -108,8 +109,8 @@ impl GrantedOpen {
         Ok(reclaimed)
     }
 
-    /// Like [`GrantedOpen::reclaim`], but also locks the range again, which that has released. The result can
-    /// be reclaimed again.
+    /// Like [`GrantedOpen::reclaim`], but takes the lock again after the check has released it. The result
+    /// can be reclaimed again.
     pub async fn reclaim_and_lock(&self, share: &Tree) -> Result<Self, ReclaimError> {
         let open = self.reclaim(share).await?;
         if self.locked {
@@ -135,8 +136,8 @@ pub async fn reclaim(share: &Tree, open: &Opened) -> Result<Opened, ReclaimError
     }
 }
 
-/// Opens a file repeatedly until the open is durable with a batch oplock. The traces of a dead process may
-/// prevent that for a while. The error is the last obstacle.
+/// Opens a file repeatedly until the open is durable with a batch oplock. Leftover records of a dead process
+/// may prevent that for a while. The error describes the last failed attempt.
 pub async fn until_durable(share: &Tree, path: &str) -> Result<Opened, String> {
     wait::try_until!(
         match share.create(CreateRequest::durable_v2_with_batch(path)).await {
@@ -174,7 +175,7 @@ impl std::error::Error for ReclaimError {}
 pub struct ClientWithOpens {
     client: Client,
     session_id: u64,
-    /// Its opens.
+    /// The opens that the client has been granted.
     pub opens: Vec<GrantedOpen>,
 }
 

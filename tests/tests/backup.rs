@@ -31,7 +31,7 @@ impl Backups {
 
     async fn restore(&self, cluster: &Cluster, node: usize) -> anyhow::Result<String> {
         let restored = cluster.run(node, &["restore", &self.file(node)]).await?;
-        // The unit of the sidecar would make it.
+        // Create the run directory, as the sidecar's systemd unit would.
         set_mode(&make_dir(&dir_of(cluster, node).join("run")), 0o755);
         Ok(restored)
     }
@@ -71,7 +71,8 @@ fn assert_fails(result: anyhow::Result<String>, why: &str) {
     assert!(error.contains(why), "{error}");
 }
 
-/// The first node has the CA, and its file lists no other node, as that of a founder may.
+/// The first node holds the CA. Its configuration lists no other node, which is normal for the node that
+/// founded the cluster.
 #[test(Ci)]
 async fn the_first_machine_is_restored_and_rejoins_instead_of_forming_a_second_cluster() {
     let mut cluster = Cluster::start(without_samba().with_tls()).await.unwrap();
@@ -104,14 +105,14 @@ async fn the_first_machine_is_restored_and_rejoins_instead_of_forming_a_second_c
     }
     node::cluster::net::pki::Authority::at(&pki).revoke(&["node-3".parse().unwrap()]).unwrap();
 
-    // Without its peers, it waits.
+    // The restored node waits while its peers are down.
     cluster.kill_all().unwrap();
     lose(&mut cluster, 0);
     backups.restore(&cluster, 0).await.unwrap();
     cluster.start_sidecar(0).unwrap();
     cluster.wait_for_warning(0, "waiting for its peers; unreachable: 2, 3").await.unwrap();
 
-    // The control: with a mere copy of the configuration, it forms a second cluster.
+    // The control: if only the configuration is restored, the node forms a second cluster.
     lose(&mut cluster, 0);
     backups.restore(&cluster, 0).await.unwrap();
     fs::remove_dir_all(data_dir(&cluster, 0)).unwrap();
@@ -186,7 +187,7 @@ async fn a_restore_overwrites_no_node_and_writes_nothing_unexpected() {
     cluster.run(0, &restore).await.unwrap();
     fs::write(cluster.config_file(0), "edited").unwrap();
     assert_fails(cluster.run(0, &restore).await, "differs from the backup");
-    // This is what an interrupted restore leaves.
+    // Imitate an interrupted restore, which leaves the node without its configuration file.
     fs::remove_file(cluster.config_file(0)).unwrap();
     cluster.run(0, &restore).await.unwrap();
     assert!(cluster.config_file(0).exists());

@@ -4,10 +4,10 @@
 use crate::data_safety::scene::{Mode, Scene};
 use crate::prelude::*;
 
-/// Their entries in the file's share modes have more than 64 KiB together.
+/// With this many opens, the file's share-mode record exceeds 64 KiB.
 const OPENS: usize = 520;
 
-/// Their records have more than a MiB together.
+/// With this many locks, the file's lock record exceeds 1 MiB.
 const LOCKS: u64 = 15_000;
 
 /// Elements in one LOCK request.
@@ -51,7 +51,7 @@ async fn a_durable_open_survives_beside_hundreds_of_opens_and_thousands_of_locks
 
 #[test(SambaVersion("4.22"))]
 async fn all_clients_of_a_popular_file_get_their_handles_back() {
-    // Older versions refuse to give a handle back while the file has another one.
+    // This test needs a newer Samba. Older versions refuse a reclaim while the file has another open.
     let mut cluster = start_cluster().await;
     let (client, session, share) = new_client(&cluster, 0).await;
     let mut opens = Vec::new();

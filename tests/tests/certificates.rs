@@ -39,7 +39,7 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// What a node logs when it uses changed certificates.
 const READ_AGAIN: &str = "the certificates were read again";
 
-/// One cluster for all steps, because it takes longer to start than to ask.
+/// All steps share one cluster, because starting it takes longer than the checks do.
 #[test(Ci)]
 async fn only_valid_certificates_are_accepted_and_they_change_while_the_nodes_run() {
     let mut cluster = Cluster::start(without_samba().with_tls()).await.unwrap();
@@ -52,7 +52,8 @@ async fn only_valid_certificates_are_accepted_and_they_change_while_the_nodes_ru
     a_node_with_a_revoked_certificate_is_excluded(&mut cluster).await;
 }
 
-/// A flood of calls shows a higher limit only if the client is fast enough, so this test reads the limit.
+/// The test reads the advertised limit. Flooding the node with calls would reveal too high a limit only if
+/// the client were fast enough.
 #[test(Long)]
 async fn http2_allows_a_viewer_few_streams_and_an_smb_server_many() {
     /// The preface of a client, with an empty SETTINGS frame (RFC 9113, 3.4).
@@ -77,7 +78,7 @@ async fn http2_allows_a_viewer_few_streams_and_an_smb_server_many() {
     }
 }
 
-/// Makes a certificate that is valid until then, and returns its directory.
+/// Makes a certificate that expires at `until`, and returns its directory.
 fn issue(authority: &Authority, name: &str, until: SystemTime) -> PathBuf {
     authority.issue(&name.parse().unwrap(), until).unwrap()
 }
@@ -107,7 +108,7 @@ async fn open(cluster: &Cluster, certificate: Option<&Path>) -> TlsStream<TcpStr
 
 /// Why node 0 closes a connection with this certificate.
 async fn refusal(cluster: &Cluster, certificate: Option<&Path>) -> String {
-    // The client learns it after its own part of the handshake.
+    // The client learns of the refusal only after it has completed its part of the handshake.
     open(cluster, certificate).await.read_u8().await.unwrap_err().to_string()
 }
 
@@ -117,7 +118,7 @@ async fn connect(cluster: &Cluster, certificate: &Path) -> Channel {
     target.connect().await.unwrap().channel
 }
 
-/// Node 0 without a certificate.
+/// A target that connects to node 0 without a certificate.
 fn plain(cluster: &Cluster) -> Target {
     Target { address: Some(cluster.address(0).to_string()), tls: None, config: PathBuf::new() }
 }
@@ -165,7 +166,7 @@ async fn each_role_has_its_rights(cluster: &Cluster) {
     let mut events = server.attach(attach).await.unwrap().into_inner();
     assert!(events.message().await.unwrap().is_some(), "it is attached");
 
-    // A peer stream between nodes.
+    // Try to open a peer stream, which only nodes may do.
     let mut peer_stream = open(cluster, Some(&viewer)).await;
     peer_stream.write_all(b"HOLDFAST").await.unwrap();
     peer_stream.read_u8().await.expect_err("it is closed");
@@ -205,7 +206,7 @@ async fn a_flood_of_connections_disturbs_nobody(cluster: &mut Cluster) {
     for number in 0..CONNECTIONS {
         let mut stream = TcpStream::connect(cluster.address(0)).await.unwrap();
         if number % 2 == 0 {
-            // Fails if the node has closed the connection.
+            // Ignore the error: the node may have closed the connection already.
             let _ = stream.write_all(b"\x16\x03\x01\x02\x00\x01").await;
         }
         flood.push(stream);
@@ -250,7 +251,7 @@ async fn a_certificate_is_replaced_and_the_old_one_revoked(cluster: &mut Cluster
     let former = certificate(cluster, "operator-former");
     let names = ["node-2", "operator-former"].map(|name| name.parse().unwrap());
     cluster.authority().revoke(&names).unwrap();
-    // Node 2 reads it from this directory.
+    // Node 2 reads its certificate from the directory to which the new one is written.
     certificate(cluster, "node-2");
     cluster.wait_for_log(1, READ_AGAIN).await.unwrap();
     revoke(cluster, &[0, 2]).await;

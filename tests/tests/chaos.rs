@@ -7,10 +7,11 @@ use harness::{
 
 use crate::common::separate;
 
-/// Fixed, so that a failure can be reproduced.
+/// The seed is fixed, so that a failure can be reproduced.
 const SEED: u64 = 4;
 
-/// Injects each fault once. A blocked log costs nothing, so at least that round kills a node.
+/// Injects a hung disk and a blocked log. A blocked log leaves the status green, so at least that round goes
+/// on to kill a node.
 #[test(Samba, Long)]
 async fn whenever_status_says_that_a_node_may_fail_its_death_costs_no_handle() {
     let faults = [Fault::HungDisk, Fault::BlockedLog];

@@ -26,7 +26,7 @@ pub(crate) fn all_active() -> ClusterOptions {
     ClusterOptions::all_active(PROGRAM, samba())
 }
 
-/// Three sidecars alone.
+/// Three sidecars without Samba.
 pub(crate) fn without_samba() -> ClusterOptions {
     ClusterOptions::without_samba(PROGRAM)
 }
@@ -115,7 +115,7 @@ pub(crate) async fn assert_no_contradiction(cluster: &Cluster, node: usize) {
     assert_eq!((status.contradictions, status.conflicts_refused), (0, 0), "{status:?}");
 }
 
-/// Whether one of the warnings contains this text.
+/// Whether one of the warnings contains `text`.
 pub(crate) fn warns_of(status: &StatusResponse, text: &str) -> bool {
     status.warnings.iter().any(|warning| warning.contains(text))
 }
@@ -157,13 +157,13 @@ pub(crate) fn replace_in(file: &Path, from: &str, to: &str) {
     fs::write(file, text.replace(from, to)).unwrap();
 }
 
-/// Writes a program that runs this command of a shell.
+/// Writes an executable script that runs a shell command.
 pub(crate) fn write_program(path: &Path, command: &str) {
     fs::write(path, format!("#!/bin/sh\n{command}\n")).unwrap();
     set_mode(path, 0o755);
 }
 
-/// Gives a node a hook that runs this command of a shell. Returns the path of the hook.
+/// Gives a node a hook that runs a shell command. Returns the path of the hook.
 pub(crate) fn write_hook(cluster: &Cluster, node: usize, name: &str, command: &str) -> PathBuf {
     let hook = cluster.hooks_dir(node).join(name);
     fs::create_dir_all(cluster.hooks_dir(node)).unwrap();
@@ -267,7 +267,7 @@ pub(crate) fn data_dir(cluster: &Cluster, node: usize) -> PathBuf {
     cluster.config_file(node).with_file_name("data")
 }
 
-/// Starts a cluster whose data directories have so many MiB each.
+/// Starts a cluster whose data directories are on file systems of the given size.
 pub(crate) async fn start_on_small_disks(options: ClusterOptions, mebibytes: u32) -> (Cluster, Vec<Storage>) {
     let mut cluster = Cluster::start(options).await.unwrap();
     if !cluster.has_holdfast() {
@@ -291,7 +291,7 @@ pub(crate) fn in_network(test: impl Future<Output = ()>) {
     on_this_thread(test);
 }
 
-/// Runs a test on so many machines.
+/// Runs a test on `count` machines.
 pub(crate) fn on_machines(count: u8, test: impl AsyncFnOnce(&[Arc<Machine>])) {
     on_this_thread(test(&Machine::connected(count)));
 }

@@ -101,7 +101,7 @@ async fn try_the_printed_commands(arguments: &[&str]) -> Vec<String> {
             _ => "ledger.db",
         };
         let has_expected = String::from_utf8_lossy(&result.stdout).contains(expected);
-        // 1: the command has worked, and prints a warning, such as of a slow disk.
+        // Exit code 1 means that the command worked but printed a warning, for example about a slow disk.
         assert!(matches!(result.status.code(), Some(0 | 1)) && has_expected, "{line}: {result:?}");
     }
     wait_for(&mut demo, &output, "3 of 3 handles survived", 2).await;
@@ -146,13 +146,13 @@ fn the_benchmark_of_everyday_work_runs_with_delayed_round_trips() {
     assert!(output.status.success(), "{output:?}");
     let figures: serde_json::Value = serde_json::from_reader(json).unwrap();
     let figures = &figures["holdfast"]["everyday"][0];
-    // However slow the relays are by themselves, they add a fifth of the round trip.
+    // The relays always add at least a fifth of the requested round trip, whatever their own overhead is.
     assert!(figures["round_trip_ms"].as_f64() > Some(0.4), "{figures:#}");
     // A save has seven round trips, and two clients save at the same time.
     assert!(figures["work"]["save"]["2"]["plain"]["ms"].as_f64() > Some(1.4), "{figures:#}");
 }
 
-/// The benchmark relies on this.
+/// The benchmark relies on this delay to simulate slow disks.
 #[test(Samba)]
 async fn a_sync_by_smbd_takes_as_long_as_asked_for() {
     let delay = Duration::from_millis(200);

@@ -19,7 +19,8 @@ use tempfile::TempDir;
 
 use crate::prelude::*;
 
-/// What an engine does. The arguments are the directory of the site, the host name, and the program.
+/// A script that stands in for a container engine. The arguments are the directory of the site, the host
+/// name, and the program.
 const ENGINE: &str = r#"
     cd "$1"; hostname "$2"
     mkdir -p "$2" scratch; mount -t tmpfs tmpfs scratch; mkdir scratch/etc scratch/work scratch/dev
@@ -38,7 +39,7 @@ const ENGINE: &str = r#"
     granted=+chown,+dac_override,+fowner,+fsetid,+kill,+net_bind_service,+setgid,+setuid
     exec setpriv --inh-caps -all --bounding-set -all,$granted "$3" container"#;
 
-/// Fails at its first run in each container.
+/// A preparation script that fails the first time it runs in each container.
 const PREPARE: &str = r"mkdir /run/tried && exit 1
     pdbedit -L | grep -q anna || printf 'secret\nsecret\n' | pdbedit -a -t -u anna";
 
@@ -79,7 +80,8 @@ fn set_environment(command: &mut Command, name: &str) {
     command.env(RUN_AS, RUN_AS_HOLDFAST).env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
     command.env("HOLDFAST_SHIM", holdfast_tdb::built_library_path().unwrap());
     command.env("HOLDFAST_SECRET", "s".repeat(32)).env("HOLDFAST_PEERS", FOUNDERS.join(","));
-    // A restart of a sidecar and an election take several syncs, on a disk that other tests use too.
+    // Use a longer timeout. A sidecar's restart and an election take several syncs, on a disk that other
+    // tests use too.
     command.env("HOLDFAST_PROFILE", "vm");
     command.env("HOLDFAST_PREPARE", PREPARE).env("HOLDFAST_UI", "0.0.0.0:8400");
     if !FOUNDERS.contains(&name) {
@@ -176,7 +178,7 @@ impl Container {
         kill(self.entry_point(), signal).unwrap();
     }
 
-    /// Waits for its end, and returns its log.
+    /// Waits for the container to exit, and returns its log.
     async fn ended(mut self, is_success: bool) -> String {
         let status = self.engine.wait(Duration::from_secs(40)).await.expect("it ends in time");
         assert_eq!(status.success(), is_success);

@@ -65,7 +65,7 @@ async fn fill_all_disks(options: ClusterOptions) {
     cluster.start_all().await.unwrap();
     let servers = time::timeout(wait::LIMIT, cluster.attach_servers()).await.expect("in time").unwrap();
     let reclaims = granted.into_iter().enumerate().map(|(node, granted)| {
-        // At another node than before.
+        // Reclaim the opens at a different node from the one that granted them.
         reclaim(&servers[(node + 1) % servers.len()], granted)
     });
     time::timeout(wait::LIMIT, join_all(reclaims)).await.expect("in time");
@@ -76,14 +76,14 @@ async fn fill_all_disks(options: ClusterOptions) {
 
 #[test(Mounts, Ci)]
 async fn a_cluster_with_full_disks_loses_nothing_and_recovers_when_there_is_space() {
-    // With a `memory_dir`, only the memory may have the newest entries.
+    // Test both with and without a `memory_dir`. With one, the newest entries may exist only in memory.
     for disks in [Disks::awaited(Duration::ZERO), Disks::USUAL] {
         fill_all_disks(ClusterOptions { disks, ..without_samba() }).await;
     }
 }
 
-/// Such a disk accepts a write, and fails at the sync. The page cache keeps the entry, so a restarted node
-/// finds it, and acknowledges it.
+/// A full thin-provisioned disk accepts a write, and fails at the sync. The page cache keeps the entry, so a
+/// restarted node finds it, and acknowledges it.
 #[test(Mounts, Ext4)]
 fn an_entry_whose_sync_has_failed_on_a_thin_provisioned_disk_is_on_disk_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();

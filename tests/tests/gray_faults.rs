@@ -4,8 +4,8 @@ use proto::pb::ops::v1::StatusRequest;
 
 use crate::prelude::*;
 
-/// A cluster, its leader, and its followers. The control of each test: without the fault, one more node may
-/// fail.
+/// Starts a cluster, and returns it with its leader and its two followers. As the control for each test, it
+/// checks that one node may fail before any fault is injected.
 async fn start() -> (Cluster, [usize; 3]) {
     let mut cluster = Cluster::start(separate().with_wires()).await.unwrap();
     let leader = cluster.leader().await.unwrap();
@@ -13,7 +13,7 @@ async fn start() -> (Cluster, [usize; 3]) {
     (cluster, [0, 1, 2].map(|next| (leader + next) % 3))
 }
 
-/// Waits until `holdfast status` on a node says that so many more nodes may fail.
+/// Waits until `holdfast status` on a node says that `tolerance` more nodes may fail.
 async fn until_tolerance(cluster: &Cluster, node: usize, tolerance: u32) {
     until_status(cluster, node, |status| status.failure_tolerance == tolerance).await;
 }
@@ -31,7 +31,7 @@ async fn until_status(
     )
 }
 
-/// The name makes the entry larger than a packet.
+/// Opens a file whose name is long enough to make the log entry larger than one packet.
 async fn open(share: &Tree, name: &str) -> Opened {
     let create = share.create(CreateRequest::durable_v2_with_lease(format!("{name:_<250}")));
     let open = timeout(wait::LIMIT, create).await.expect("a durable CREATE hangs").unwrap();
@@ -84,7 +84,7 @@ async fn if_all_links_drop_large_packets_the_leader_stays_and_no_node_loses_its_
 
     [leader, serving].into_iter().for_each(|node| cluster.drop_large_packets(node, true));
     until_tolerance(&cluster, leader, 0).await;
-    // Longer than a leader or a follower would wait if the others could do better.
+    // Wait for longer than a leader or a follower would take to give up if only its own links were faulty.
     wait::let_pass("the patience of leaders and followers", Duration::from_secs(7)).await;
     assert_eq!(cluster.status(other).await.unwrap().term, term);
     [leader, serving].into_iter().for_each(|node| cluster.drop_large_packets(node, false));
@@ -94,7 +94,7 @@ async fn if_all_links_drop_large_packets_the_leader_stays_and_no_node_loses_its_
     assert_first_incarnations(&cluster, &[leader, serving, other]).await;
 }
 
-/// No client does anything, so only the canaries can show it.
+/// There is no client activity, so only the periodic canary entries can reveal the hung disk.
 #[test(Samba, Ci)]
 async fn a_follower_whose_disk_hangs_is_no_spare() {
     let (cluster, [leader, hung, _]) = start().await;
@@ -143,7 +143,8 @@ async fn a_follower_whose_data_directory_is_frozen_is_no_spare() {
     until_tolerance(&cluster, 0, 1).await;
 }
 
-/// The same happens if the survivors are too busy for an election.
+/// Hung syncs delay the new leader's first commit. Survivors that are too busy for an election have the same
+/// effect.
 #[test(Samba, Long)]
 async fn no_node_loses_its_lease_while_a_new_leader_waits_for_its_first_commit() {
     let (mut cluster, [leader, serving, other]) = start().await;

@@ -34,7 +34,7 @@ use crate::{all_active::tool, prelude::*, real_storage::Logged};
 const FILE_SERVERS: [usize; 2] = [0, 1];
 const VOTER: usize = 2;
 
-/// The voter follows, and then it leads.
+/// The leaders with which each attack is tried: first a file server, then the voter itself.
 const LEADERS: [usize; 2] = [1, VOTER];
 
 async fn start(options: ClusterOptions) -> Logged {
@@ -59,7 +59,7 @@ async fn start_without_key() -> Logged {
     logged
 }
 
-/// The attacker's way to one sidecar.
+/// The attacker's connection to one sidecar.
 struct Attacker {
     transport: Transport,
     address: String,
@@ -68,7 +68,8 @@ struct Attacker {
 
 impl Attacker {
     fn towards(cluster: &Cluster, node: usize) -> Self {
-        // An attacker would change the voter's program. The unchanged one accepts commands only from a peer.
+        // A real attacker would modify the voter's program. The unmodified voter accepts commands only from a
+        // peer, so the test poses as one when it talks to the voter.
         let from = node_id(if node == VOTER { 0 } else { VOTER });
         let tls = Tls::load(&cluster.authority().dir().join(format!("node-{from}"))).unwrap();
         let envelope = pb::Envelope {
@@ -132,7 +133,7 @@ impl Attacker {
 
     /// Commits a request in the name of an SMB service.
     async fn request(&self, owner: Owner, request: Request) {
-        /// Leaves room for the service's own requests.
+        /// Skip this many sequence numbers, to leave room for the service's own requests.
         const AHEAD: u64 = 50;
 
         let state = self.state().await;
@@ -182,7 +183,7 @@ impl Attacker {
     async fn order_fence(&self, node: NodeId) {
         let incarnation = self.state().await.node(node).unwrap().incarnation;
         self.propose(Command::NodeDown { node, incarnation, silence: None }).await;
-        // A remedy of the real leader may come first, and then this one is outdated.
+        // Retry, because a remedy of the real leader may be committed first and make the forged one outdated.
         let order = async || {
             let remedy = Remedy {
                 after: self.state().await.remediated_at(),
@@ -213,7 +214,7 @@ async fn until_logged(cluster: &Cluster, node: usize, text: &str, times: usize) 
     wait::until!(cluster.sidecar_log(node).matches(text).count() >= times, "{text:?} {times} times");
 }
 
-/// Lets an open name a directory beside the share as its root. Returns that directory.
+/// Forges an open so that its share path is a directory next to the real share. Returns that directory.
 fn move_beside_share(cluster: &Cluster, open: &mut OpenDescription) -> PathBuf {
     let share = cluster.site().share_dir().canonicalize().unwrap();
     // A name of the same length leaves the rest of the image in its place.
@@ -285,7 +286,7 @@ async fn neither_a_forged_nor_an_altered_open_deletes_a_file() {
     }
 }
 
-/// The open is older than the key, as after an upgrade from 0.2.0.
+/// The open was granted before the cluster had a key, as after an upgrade from 0.2.0.
 #[test(Samba, Long)]
 async fn tags_become_required_only_when_that_costs_no_handle() {
     let Logged(cluster) = &mut start_without_key().await;
@@ -328,7 +329,8 @@ async fn a_forged_list_of_public_addresses_is_ignored() {
     }
 }
 
-/// The open's file is missing, so each rehearsal fails. With an included file, it fails for another reason.
+/// The open's file is missing, so every rehearsal fails. The reason for the failure shows whether Samba has
+/// included the planted file.
 #[test(Samba, Long)]
 async fn a_forged_client_address_reaches_no_include() {
     const PLANTED: &str = "/path-from-the-included-file";
@@ -388,7 +390,8 @@ async fn forged_rows_and_databases_end_no_clusterd() {
             skipped += 1;
             until_logged(cluster, 1, "its clusterd has skipped", skipped).await;
         }
-        // A transaction ends only when all members have applied it.
+        // A transaction completes only when all members have applied it, so its success shows that they still
+        // work.
         tool(
             cluster,
             0,
@@ -468,7 +471,8 @@ async fn only_an_unreachable_member_is_fenced(leader: usize) {
     let victim = NodeId(node_id(0));
     let genuine = attacker.state().await.fence_target(victim).unwrap().machine.clone().unwrap();
 
-    // A node that does not exist gets another host, or the victim's host with an address that is silent.
+    // Forge records for nodes that do not exist. One names an outside host. The other names the victim's
+    // host, with an address at which nobody can object.
     for (node, host) in [(NodeId(8), "outsider".into()), (NodeId(9), genuine.host.clone())] {
         let machine = Some(FencedMachine { host, address: "127.0.0.1:1".into(), tag: genuine.tag.clone() });
         let instance = Instance(rand::random());

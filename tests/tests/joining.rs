@@ -1,5 +1,5 @@
 //! `holdfast init`, `holdfast token` and `holdfast join`, with real sidecars, but without Samba and systemd.
-//! `installation.rs` has those.
+//! `installation.rs` covers Samba and systemd.
 
 use std::process::{Command, Stdio};
 
@@ -82,7 +82,7 @@ impl Host {
         command
     }
 
-    /// The standard output, or all output of a command that fails.
+    /// Runs `holdfast`. Returns its standard output, or all its output as the error if it fails.
     fn run(&self, arguments: &str) -> Result<String, String> {
         let ended = self.command(arguments).output().unwrap();
         let printed = String::from_utf8(ended.stdout).unwrap();
@@ -166,7 +166,7 @@ fn an_expired_revoked_or_misused_token_and_a_false_cluster_are_refused() {
     assert!(new.join(&first.token("file-server")).unwrap_err().contains("this machine is a voter"));
 }
 
-/// The token has many uses, so that the damaged requests reach the code behind its check.
+/// The token may be used many times, so that the damaged requests reach the code after the token check.
 #[test]
 async fn no_damaged_request_gets_a_voter_the_key_or_stops_the_sidecar() {
     let first = Host::founder("");
@@ -201,7 +201,7 @@ async fn an_interrupted_join_is_repeated_with_its_used_token() {
     joining::join(&new.path("holdfast.toml"), &token, new.name.to_owned(), new.address.clone())
         .await
         .unwrap();
-    // As if the response had been lost.
+    // Remove the files that the join has written, as if its response had been lost.
     fs::remove_dir_all(new.path("tls")).unwrap();
     ["node.toml", "clusterd.key"].iter().for_each(|file| fs::remove_file(new.path(file)).unwrap());
 
@@ -243,7 +243,7 @@ fn an_interrupted_init_is_repeated() {
     // The command fails at its first output, when it has written the files.
     let full = fs::File::create("/dev/full").unwrap();
     assert!(!first.command(&init).stdout(full).status().unwrap().success());
-    // The same after an earlier interruption, before its last file.
+    // Repeat the test for an `init` that was interrupted before it wrote its last file.
     fs::remove_file(first.path("node.toml")).unwrap();
     let full = fs::File::create("/dev/full").unwrap();
     assert!(!first.command(&init).stdout(full).status().unwrap().success());
@@ -349,7 +349,7 @@ fn a_lost_machine_is_replaced_and_the_first_node_forms_no_second_cluster() {
     first.until_all_vote(3);
 }
 
-/// As `holdfast init --from-ctdb` on CTDB's node 2, with the lines of the nodes 1 and 3 deleted.
+/// Imitates `holdfast init --from-ctdb` on CTDB's node 2, with the lines of the nodes 1 and 3 deleted.
 #[test(Ci)]
 fn expected_nodes_get_their_ids_in_any_order() {
     let [mut lowest, mut first, mut highest, mut voter] =

@@ -5,7 +5,8 @@ use crate::prelude::*;
 
 const SHARE: &str = "data";
 
-/// From the death of a node with the default timeout: before and after the verdict.
+/// How long after the node's death the storage is mounted. With the default timeout, the first time is before
+/// the node is declared down, and the second is after.
 const MOUNTED_AFTER: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(5)];
 
 #[test(Samba, Mounts, Ext4)]

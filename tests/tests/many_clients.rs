@@ -7,7 +7,7 @@ use harness::many_clients::{self, Options};
 
 use crate::prelude::*;
 
-/// The timeout is short, so that a late renewal shows.
+/// The timeout is short, so that a late lease renewal makes the test fail.
 #[test(Samba, Long, Alone)]
 async fn a_node_dies_with_all_its_clients_and_no_other_node_loses_its_lease() {
     for cluster in separate().fast().plain_and_protected() {
@@ -26,7 +26,8 @@ async fn a_node_dies_with_all_its_clients_and_no_other_node_loses_its_lease() {
     }
 }
 
-/// With Samba's backlog, some of a thousand clients got no response to their NEGOTIATE for 45 s.
+/// With Samba's default listen backlog, some of a thousand clients got no response to their NEGOTIATE for 45
+/// s.
 #[test(Samba, Networks)]
 async fn the_accept_queue_of_smbd_is_as_long_as_the_kernel_allows() {
     let allowed = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();

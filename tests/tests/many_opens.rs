@@ -6,17 +6,17 @@ use harness::{
     many_opens::{ManyOpens, Step},
 };
 
-/// With so few, everything is quick. This is the control.
+/// The number of opens in the control, at which every step is quick.
 const FEW: usize = 100;
 
-/// With so many, an unoptimised sidecar such as this one needs far longer than a lease if it handles all of
-/// them at once.
+/// With this many opens, an unoptimised sidecar would need far longer than a lease if it handled them all at
+/// once.
 const MANY: usize = 20_000;
 
 /// How many operators list all opens at the same time.
 const OPERATORS: usize = 10;
 
-/// The most memory of a sidecar with [`MANY`] opens, in bytes: about twice what it needs.
+/// The memory limit for a sidecar with [`MANY`] opens, in bytes. This is about twice what it needs.
 const MEMORY_MAX: u64 = 512 << 20;
 
 /// The timeout is short, because longer leases would hide a problem.

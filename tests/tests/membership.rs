@@ -70,7 +70,7 @@ async fn a_node_that_was_away_finds_its_new_peers_or_learns_of_its_removal() {
     cluster.remove_node(1).await.unwrap();
     cluster.remove_node(2).await.unwrap();
 
-    // These two are a majority of the nodes that they know, and neither knows the leader.
+    // These two nodes form a majority of their outdated membership, and neither knows the leader.
     cluster.start_sidecar(1).unwrap();
     cluster.start_sidecar(0).unwrap();
     let ended = cluster.wait_until("its end", 1, |_| false).await.unwrap_err();
@@ -101,7 +101,8 @@ async fn one_node_and_then_all_nodes_get_other_addresses() {
         cluster.wait_for_members().await.unwrap();
     }
 
-    // Another spelling of the same address: the node is never silent at the old one.
+    // Change only the spelling of the address. The change must be noticed although the node still answers at
+    // its old address.
     let spelling = listed[2][2].replace(':', ":0");
     let line = |address: &str| format!("address = {address:?}");
     replace_in(cluster.config_file(2), &line(&listed[2][2]), &line(&spelling));

@@ -5,7 +5,7 @@ use tokio::time;
 
 use crate::prelude::*;
 
-/// Longer than the default service lease, and than an election.
+/// This time exceeds both the default service lease and an election.
 const LEASE_IS_OVER: Duration = Duration::from_millis(3500);
 
 const FORCE: [&str; 3] = ["quorum", "force", "--others-are-off"];
@@ -90,7 +90,8 @@ async fn plain_samba_serves_without_the_others_and_beside_them_when_they_return(
     open(&share, "file").await;
 }
 
-/// The fenced `smbd` is declared down only when the quorum is back. The control is a death with a quorum.
+/// The self-fenced `smbd` is declared down only when the quorum is back. The control is a death with a
+/// quorum.
 #[test(Samba, Long)]
 async fn the_report_of_a_failover_includes_the_time_without_a_quorum() {
     const OUTAGE: Duration = Duration::from_secs(6);
@@ -115,7 +116,8 @@ async fn the_report_of_a_failover_includes_the_time_without_a_quorum() {
     assert!(Duration::from_millis(down - lost) >= OUTAGE, "{failover:?}");
 }
 
-/// The two others are a majority of the nodes, but lack what the last one has committed alone.
+/// The other two nodes form a majority, but they lack the entries that the last node committed while it was
+/// alone.
 #[test(Samba, Long)]
 async fn after_a_shutdown_of_all_nodes_the_others_wait_for_the_last_one() {
     let mut cluster = start_cluster().await;
@@ -156,7 +158,7 @@ async fn nodes_that_return_never_serve_beside_a_forced_node() {
 
     let unconfirmed = cluster.run(0, &FORCE[..2]).await.unwrap_err().to_string();
     assert!(unconfirmed.contains("powered off") && unconfirmed.contains("not confirmed"), "{unconfirmed}");
-    // As systemd does after the fence.
+    // Restart `smbd` after its self-fence, as systemd does.
     cluster.restart_fenced().await;
     cluster.run(0, &FORCE).await.unwrap();
     cluster.wait_until("the waiting smbd", 0, |status| status.nodes[0].up).await.unwrap();
@@ -172,7 +174,7 @@ async fn nodes_that_return_never_serve_beside_a_forced_node() {
     }
     cluster.smbd_mut(1).start().await.unwrap();
     assert_serves_nothing(&cluster, 1).await;
-    // An entry that comes after the snapshot.
+    // Once the snapshot has arrived, commit one more entry, which the returning nodes must receive too.
     cluster.wait_until("the snapshot", 1, |status| status.leader == Some(node_id(0))).await.unwrap();
     let second = share.create(exclusive("second")).await.unwrap();
     let follows = |status: &StatusResponse| status.leader == Some(node_id(0)) && status.opens == 2;
@@ -190,7 +192,8 @@ async fn nodes_that_return_never_serve_beside_a_forced_node() {
     reclaim_at(&cluster, &client, 1, [&open, &second]).await;
 }
 
-/// The administrator was wrong twice. The second forced node has lost its data, and is still recovering.
+/// The administrator mistakenly forces two nodes. The second forced node has lost its data, and is still
+/// recovering.
 #[test(Samba, Long)]
 async fn of_two_forced_nodes_the_earlier_one_self_fences_when_they_meet() {
     let mut cluster = Cluster::start(separate().with_wires()).await.unwrap();

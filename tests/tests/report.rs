@@ -51,13 +51,14 @@ async fn a_report_has_no_secrets_and_has_names_only_on_request() {
     let useful = ["reclaim refused; the handle is lost", "file-changed", "\"has_quorum\"", "[global]"];
     assert_has(&report(&cluster, &[]).await, &useful, &all);
 
-    // The controls: the search finds both kinds where they belong.
+    // The controls: the search does find the names in a report with `--with-names`, and the secrets in a
+    // backup.
     assert_has(&report(&cluster, &["--with-names"]).await, &names, &secrets);
     assert_has(&archive(&cluster, &["backup"]).await, &secrets, &[]);
 
     cluster.kill(0).unwrap();
     assert_has(&report(&cluster, &[]).await, &[useful[0], "cannot connect to the sidecar"], &all);
-    // The parser's error quotes the line.
+    // The parser's error message quotes the invalid line, so it could leak a password.
     fs::write(cluster.config_file(0), format!("password = {PASSWORD}")).unwrap();
     assert_has(&report(&cluster, &[]).await, &[useful[0], "cannot be parsed"], &all);
 }

@@ -1,13 +1,15 @@
 //! Slow disks, a cut link between two nodes, and the loss of the majority.
 //!
-//! The SMB servers are attached over gRPC, and the timeout is short, so that a late renewal shows.
+//! The SMB servers are attached over gRPC, and the timeout is short, so that a late lease renewal makes a
+//! test fail.
 
 use harness::process::processor_time;
 use tokio::time;
 
 use crate::prelude::*;
 
-/// Several service leases: a server that is still attached after that has had its lease extended.
+/// The length of several service leases. A server that is still attached after this time must have had its
+/// lease extended.
 const SEVERAL_LEASES: Duration = Duration::from_secs(3);
 
 /// A cluster, with a server beside each sidecar.
@@ -50,7 +52,7 @@ async fn a_new_leader_is_elected_on_slow_disks_and_no_server_self_fences() {
 /// Two nodes cannot reach each other, but both reach the third.
 #[test(Long, Alone)]
 async fn a_broken_link_costs_no_lease() {
-    // From the leader to a follower, and between the followers.
+    // First cut the link between the leader and a follower, then the link between the followers.
     for ends in [[0, 1], [1, 2]] {
         let (mut cluster, servers) = start(without_samba().fast().with_wires()).await;
         let leader = cluster.leader().await.unwrap();
@@ -69,7 +71,8 @@ async fn a_broken_link_costs_no_lease() {
 async fn a_node_without_a_quorum_names_the_missing_nodes_and_waits_quietly() {
     /// How long the node is observed.
     const WATCHED: Duration = Duration::from_secs(5);
-    /// Allowed elections in that time: a few, until the node has noticed that it is alone.
+    /// How many elections are allowed while the node is observed. It may start a few before it notices that
+    /// it is alone.
     const ELECTIONS_MAX: u64 = 5;
     let mut cluster = Cluster::start(without_samba().fast()).await.unwrap();
     let alone = cluster.leader().await.unwrap();
@@ -91,8 +94,8 @@ async fn a_node_without_a_quorum_names_the_missing_nodes_and_waits_quietly() {
 
     let elections = after.term - before.term;
     assert!(elections <= ELECTIONS_MAX, "{elections} elections in {WATCHED:?}");
-    // Ten times the processor time with a quorum, and a tenth of a processor more. An election every few
-    // milliseconds would take almost a whole processor.
+    // Allow ten times the processor time that the node used with a quorum, plus a tenth of a processor. An
+    // election every few milliseconds would take almost a whole processor.
     assert!(
         busy <= 10 * idle + WATCHED / 10,
         "{busy:?} of a processor in {WATCHED:?}, with a quorum {idle:?}"

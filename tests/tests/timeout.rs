@@ -1,4 +1,5 @@
-//! The cluster's timeout: a shorter pause fences no node, and a death that is proved does not wait for it.
+//! Tests the cluster's timeout. A shorter pause makes no node self-fence, and a failover does not wait for
+//! the timeout if the death is certain.
 
 use std::sync::Arc;
 
@@ -10,8 +11,8 @@ use crate::prelude::*;
 /// The pause that the default timeout survives.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// Waits until the leases from before a pause have ended. Whether the client still has its process, which
-/// grants durable opens, and no node was ever declared down.
+/// Waits until the leases from before a pause have ended. Returns true if the client's process is still alive
+/// and grants durable opens, and if no node was ever declared down.
 async fn is_undisturbed(cluster: &mut Cluster, share: &Tree, open: &Opened) -> bool {
     let node_down_after = Duration::from_millis(TimingConfig::default().node_down_after_ms);
     wait::let_pass("the rest of the timeout", node_down_after.saturating_sub(PAUSE)).await;
@@ -72,7 +73,7 @@ async fn a_pause_of_two_seconds_self_fences_no_node_of_a_samba_cluster() {
     assert!(survives(all_active(), &pauses).await);
 }
 
-/// Unlike the wires, a network loses packets. So the nodes have to connect again.
+/// Unlike the harness's relays, a failed network loses packets, so the nodes have to reconnect.
 #[test(Samba, Networks, Long, Alone)]
 fn a_network_that_fails_for_two_seconds_self_fences_no_node() {
     let options = separate();
@@ -91,7 +92,7 @@ fn a_network_that_fails_for_two_seconds_self_fences_no_node() {
     });
 }
 
-/// With a timeout of a minute, a client has its handle back in less than half of it.
+/// Sets the timeout to a minute, and checks that a client has its handle back within half that time.
 async fn fails_over_without_the_timeout(options: ClusterOptions, kill: impl FnOnce(&mut Cluster)) {
     let timing = TimingConfig::following(60_000);
     let mut cluster = Cluster::start(ClusterOptions { timing, ..options }).await.unwrap();

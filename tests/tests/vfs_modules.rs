@@ -1,13 +1,13 @@
 //! Shares with the VFS modules and options that administrators use, and clients of several systems. In each
-//! share, a file is missing when the client comes back. It costs only its own handle.
+//! share, a file is missing when the client comes back. Only the handle of that file is lost.
 
 use std::iter;
 
 use crate::data_safety::scene::{Mode, Scene};
 use crate::prelude::*;
 
-/// Much longer than a client waits for its share after the verdict, and shorter than the 15 s after which a
-/// tree connect is refused.
+/// The time limit for a tree connect after a death. It is much longer than a client waits once the node is
+/// declared down, and shorter than the 15 s after which a tree connect is refused.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 const TIME_MACHINE: &str = "time machine";
@@ -16,7 +16,8 @@ const TIME_MACHINE: &str = "time machine";
 struct Case {
     share: &'static str,
     options: &'static str,
-    /// The client's file is in a folder with this name, and that is in as many folders of the same name.
+    /// The name of the folder that contains the client's file. It may be nested in further folders of the
+    /// same name.
     folder: &'static str,
     depth: usize,
     file: &'static str,
@@ -168,7 +169,8 @@ async fn opens_survive_the_death_of_their_node_whatever_modules_their_share_has(
     }
 }
 
-/// Otherwise a client of the second node could change a file that a client of the first one caches.
+/// Asserts that only one node serves the share. Otherwise a client of the second node could change a file
+/// that a client of the first one caches.
 async fn assert_one_serving_node(cluster: &Cluster, share: &str) {
     let enter =
         async |node: usize| connect_to_share(cluster, &Client::new(cluster.credentials()), node, share).await;

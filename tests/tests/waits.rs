@@ -15,7 +15,7 @@ async fn start(sync_delay: Duration) -> EverydayBenchmark {
 /// The first two shares are the controls: plain Samba, and `sync always`.
 #[test(Samba, Ci)]
 async fn everyday_work_waits_for_a_fixed_number_of_syncs_even_while_a_node_is_down() {
-    // Long enough for concurrent syncs to overlap on a busy machine.
+    // The delay is long enough for concurrent syncs to overlap on a busy machine.
     let mut benchmark = start(Duration::from_millis(30)).await;
     for nodes_down in 0..=1 {
         if nodes_down > 0 {
@@ -50,7 +50,8 @@ async fn everyday_work_waits_for_a_bounded_number_of_commits() {
     }
 }
 
-/// The client takes twice as long as its handles may wait. The control is one that it does not ask for.
+/// The client's reclaims take twice as long as the timeout of its handles. The control is a handle that the
+/// client does not reclaim, which must expire.
 #[test(Samba, Long)]
 async fn no_handle_expires_while_its_client_reclaims_the_others() {
     const HANDLES: u32 = 40;
@@ -83,6 +84,6 @@ async fn an_idle_node_rarely_writes_sends_and_wakes_smbd() {
     assert!((1.0..=100e6).contains(&day.written), "{day:?}");
     // About 600 MB are heartbeats, reports and rare probes. Padding each check would make it several GB.
     assert!((1.0..=700e6).contains(&day.sent), "{day:?}");
-    // The measurement may begin and end just outside of a wake-up.
+    // Allow slightly more than two a second, because the measurement may include a wake-up at each end.
     assert!((1.0..=2.05).contains(&day.wake_ups_per_second()), "{day:?}");
 }

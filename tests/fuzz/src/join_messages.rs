@@ -1,5 +1,5 @@
-//! Fuzzes what `holdfast join` and its server read. Each input is tried as a token, as a request, which
-//! anybody on the network can send, and as a response.
+//! Fuzzes the messages that `holdfast join` and its server receive. Each input is tried as a token, as a
+//! request, which anybody on the network can send, and as a response.
 
 use prost::Message;
 use proto::join::{Applicant, Refusal, Request, Response, Secret, Token};

@@ -27,17 +27,17 @@ pub mod wire_conversions;
 
 pub use memory::check_bounded;
 
-/// A first input: the name of its file in the corpus, and its bytes.
+/// An initial input for a fuzz target: the name of its file in the corpus, and its bytes.
 pub type Seed = (String, Vec<u8>);
 
 /// A fuzz target.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
-    /// Its name, which is also that of its folder in `regressions/`.
+    /// The name of the target and of its directory in `regressions/`.
     pub name: &'static str,
-    /// Its check.
+    /// Checks one input, and panics if the tested code violates a property.
     pub check: fn(&[u8]),
-    /// Makes its first inputs.
+    /// Generates the initial inputs.
     pub seeds: fn() -> Vec<Seed>,
 }
 

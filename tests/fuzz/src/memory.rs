@@ -18,14 +18,14 @@ static ALLOCATOR: Counting = Counting;
 /// The bytes that are allocated now.
 static LIVE: AtomicUsize = AtomicUsize::new(0);
 
-/// The most bytes that were allocated since the check began.
+/// The peak number of allocated bytes since the check began.
 static PEAK: AtomicUsize = AtomicUsize::new(0);
 
 /// Runs a check.
 ///
 /// # Panics
 ///
-/// If the check does, or if it takes more memory than the length of its input justifies.
+/// If the check panics, or if it takes more memory than the length of its input justifies.
 pub fn check_bounded(input: &[u8], check: impl FnOnce(&[u8])) {
     let before = LIVE.load(Ordering::Relaxed);
     PEAK.store(before, Ordering::Relaxed);
@@ -44,13 +44,13 @@ unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let live = LIVE.fetch_add(layout.size(), Ordering::Relaxed) + layout.size();
         PEAK.fetch_max(live, Ordering::Relaxed);
-        // SAFETY: the caller has fulfilled the same requirements.
+        // SAFETY: the system allocator has the same requirements as this function, and the caller meets them.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
         LIVE.fetch_sub(layout.size(), Ordering::Relaxed);
-        // SAFETY: the caller has fulfilled the same requirements.
+        // SAFETY: the system allocator has the same requirements as this function, and the caller meets them.
         unsafe { System.dealloc(pointer, layout) }
     }
 }

@@ -1,7 +1,7 @@
 //! Fuzzes Samba's records in every layout, images of opens, and the placing of orphans.
 //!
-//! The first byte of an input gives the kind of the rest: the number of a [`Database`] for one of its values,
-//! `IMAGE`, or `STORES`.
+//! The first byte of an input says how to read the remaining bytes. It is `IMAGE`, `STORES`, or the number of
+//! a [`Database`], in which case a value from that database follows.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,17 +21,17 @@ use statedb::ShareName;
 use crate::Seed;
 use crate::pieces::{Pieces, join};
 
-/// The rest is an encoded image.
+/// Marks an input that contains an encoded image.
 const IMAGE: u8 = 0x10;
 
-/// The rest consists of pieces: the value of an open's own record, then further stores. Each store is the
-/// number of a database and a value.
+/// Marks an input that consists of pieces: the value of an open's own record, then further stores. Each store
+/// is the number of a database and a value.
 const STORES: u8 = 0x11;
 
-/// How often a capture may request more records: those of the file, and those of the lease.
+/// How many times a capture may request more records: once for the file, and once for the lease.
 const NEEDS_MAX: usize = 2;
 
-/// Checks an input by the kind in its first byte.
+/// Runs the check that the first byte of the input selects.
 pub fn check(input: &[u8]) {
     let Some((what, rest)) = input.split_first() else { return };
     match *what {
@@ -75,7 +75,7 @@ fn round_trip(layout: Layout, database: Database, value: &[u8]) -> Result<Vec<u8
     })
 }
 
-/// Captures an open at its first store, and updates it with the others.
+/// Captures an open from the first store in the input, and then applies the remaining stores to it.
 fn check_stores(layout: Layout, input: &[u8]) {
     let mut pieces = Pieces(input);
     let Some(open_global) = pieces.next() else { return };
@@ -183,7 +183,8 @@ fn check_placing(image: &OpenImage, locking: LockingRecord) {
     }
 }
 
-/// Records of a real smbd, and the image and the stores of each durable open in them.
+/// Returns seeds made from the records of a real smbd. Each durable open also contributes its image and its
+/// stores.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
     let mut seeds = Vec::new();
@@ -203,7 +204,7 @@ pub fn seeds() -> Vec<Seed> {
     seeds
 }
 
-/// A record of a recorded situation: its database, key and value.
+/// A record that a real `smbd` has stored.
 struct Stored {
     database: Database,
     key: Vec<u8>,
@@ -236,7 +237,7 @@ fn situation_image(layout: Layout, open_global: &[u8], records: &[Stored]) -> Op
     capture(layout, open_global, &stores)
 }
 
-/// The open's own record, and every store to another record of the open.
+/// Builds a seed from the open's own record, followed by the other records that concern the open.
 fn stores_seed(image: &OpenImage, open_global: &[u8], records: &[Stored]) -> Vec<u8> {
     let concerns = |database, key: &[u8]| match database {
         Database::Locking | Database::Brlock => *key == file_key(image.file()),
@@ -253,7 +254,7 @@ fn stores_seed(image: &OpenImage, open_global: &[u8], records: &[Stored]) -> Vec
     [vec![STORES], join(pieces)].concat()
 }
 
-/// The files of a layout in `samba/testdata`. The README there explains their format.
+/// Reads the files for one record layout from `samba/testdata`. The README there explains their format.
 fn situations(layout: Layout) -> Vec<Situation> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../../samba/testdata")

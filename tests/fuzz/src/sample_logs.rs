@@ -15,10 +15,10 @@ pub(crate) type Log = Vec<(Timestamp, Command)>;
 /// The time between two commands.
 const STEP: Millis = Millis(1000);
 
-/// Longer than every deadline.
+/// A time that exceeds every deadline.
 const LONG: Millis = Millis(600_000);
 
-/// The file of all opens.
+/// The file that all sample opens refer to.
 const REPORT: FileKey = FileKey { device: 1, inode: 2, extid: 0 };
 
 /// The log of a new cluster.

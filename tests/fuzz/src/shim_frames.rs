@@ -8,7 +8,7 @@ use frame::{FrameBuffer, FrameError, Reply, Request, fixtures};
 
 use crate::Seed;
 
-/// How many lengths of pieces an input has. They are used in turn.
+/// The number of piece lengths at the start of an input. The lengths are used in rotation.
 const CUTS_LEN: usize = 4;
 
 /// Reads the stream in pieces, and decodes its frames as both sides do.

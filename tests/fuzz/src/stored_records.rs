@@ -1,7 +1,7 @@
 //! Fuzzes the data on a node's disk: frames, records of the applied state, and log entries. The snapshot of a
 //! peer consists of the same records.
 //!
-//! The first byte of an input gives the kind of the rest: `FOUND`, `SEALED` or `REPLAYED`.
+//! The first byte of an input says how to read the remaining bytes: `FOUND`, `SEALED` or `REPLAYED`.
 
 use prost::Message;
 use proto::convert::decode;
@@ -14,21 +14,21 @@ use crate::pieces::{Pieces, join};
 use crate::wire_conversions::{GoldenFile, golden_files};
 use crate::{Seed, sample_logs};
 
-/// The rest is a frame.
+/// Marks an input that is read as a frame found on disk.
 const FOUND: u8 = 0;
 
-/// The rest is the payload of a frame to damage. Before it are the position of the damage (two bytes) and its
-/// value (one byte).
+/// Marks an input whose payload is framed and then damaged. The payload follows the position of the damage
+/// (two bytes) and its value (one byte).
 const SEALED: u8 = 1;
 
-/// The rest consists of pieces: records of a state, and later log entries. The first byte of each piece is
-/// [`RECORD`] or [`ENTRY`].
+/// Marks an input that consists of pieces: records of a state, and later log entries. The first byte of each
+/// piece is [`RECORD`] or [`ENTRY`].
 const REPLAYED: u8 = 2;
 
-/// A piece is a record.
+/// Marks a piece as a record of the state.
 const RECORD: u8 = 0;
 
-/// A piece is a log entry.
+/// Marks a piece as a log entry.
 const ENTRY: u8 = 1;
 
 /// Every kind of frame.
@@ -37,7 +37,7 @@ const KINDS: [Kind; 4] = [Kind::LogEntry, Kind::AppliedRecord, Kind::AppliedMeta
 /// The path of the frames, for error messages.
 const CONTEXT: &[u8] = b"key";
 
-/// Limits that an input of some hundred bytes can reach.
+/// These limits are so low that an input of a few hundred bytes can reach them.
 const LIMITS: Limits = Limits {
     state_bytes_max: 6400,
     open_bytes_max: 256,
@@ -46,7 +46,7 @@ const LIMITS: Limits = Limits {
     ..Limits::DEFAULT
 };
 
-/// Checks an input by the kind in its first byte.
+/// Runs the check that the first byte of the input selects.
 pub fn check(input: &[u8]) {
     let Some((what, rest)) = input.split_first() else { return };
     match *what {
@@ -85,7 +85,8 @@ fn replay(input: &[u8]) {
             _ => {}
         }
     }
-    // Without records, the state is the one before the first entry. All later states are then valid, too.
+    // An input without records starts from the initial state. That state is valid, so every state derived
+    // from it must be valid too.
     let is_first = records.is_empty();
     let mut state = if is_first {
         State::new(LIMITS)
@@ -120,7 +121,8 @@ fn apply(state: &mut State, entry: pb::LogEntry) -> Option<()> {
             let command = Command::try_from(proposed.command?).ok()?;
             let outcome = state.apply(log_id, Timestamp(proposed.proposed_at_ms), &command);
             assert!(!outcome.to_string().is_empty());
-            // Taken as a node does, because they would accumulate otherwise.
+            // Discard the changes and transitions after each entry. A node consumes them, and here they would
+            // accumulate.
             state.take_changes();
             state.take_transitions();
             assert!(state.take_events().iter().all(|event| !event.to_string().is_empty()));
@@ -129,8 +131,8 @@ fn apply(state: &mut State, entry: pb::LogEntry) -> Option<()> {
     Some(())
 }
 
-/// A frame of every kind, and the sample logs: each as the log of a new cluster, and each of its states with
-/// the entries after it.
+/// Returns a frame of every kind, and seeds made from the sample logs. Each log is replayed from an empty
+/// state and from each of its intermediate states.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
     let mut seeds = Vec::new();

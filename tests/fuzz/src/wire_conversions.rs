@@ -28,8 +28,8 @@ type Check = fn(&[u8]);
 
 macro_rules! messages {
     ($($message:ty => $then:expr,)+) => {
-        /// The messages that are received or read by themselves, and their additional checks. The files of
-        /// the corpus contain positions in this list, so new messages must be added at the end.
+        /// The top-level message types, each with its check. The files of the corpus contain positions in
+        /// this list, so new messages must be added at the end.
         const MESSAGES: &[(&str, Check)] =
             &[$((stringify!($message), |bytes| message::<$message>(bytes, $then)),)+];
     };
@@ -82,7 +82,7 @@ messages! {
     storage::HistoryRecord => drop,
 }
 
-/// Decodes the message of the type in the first byte.
+/// Decodes the input as the message type that its first byte selects.
 pub fn check(input: &[u8]) {
     let Some((place, message)) = input.split_first() else { return };
     if let Some((_, check)) = MESSAGES.get(usize::from(*place)) {
@@ -97,7 +97,7 @@ pub(crate) fn message<M: Message + Default + Debug + PartialEq>(bytes: &[u8], th
     then(message);
 }
 
-/// Checks that a converted value is the same after it was converted back and again.
+/// Checks that a converted value survives a round trip through its protobuf message unchanged.
 pub(crate) fn converts<M, T>(message: M)
 where
     M: Message + Default + for<'a> From<&'a T>,
@@ -244,7 +244,7 @@ pub(crate) struct GoldenFile {
     pub(crate) bytes: Vec<u8>,
 }
 
-/// The golden files of the stored messages: the message in lower case, the name, and the bytes.
+/// Reads all golden files of stored messages, in sorted order.
 pub(crate) fn golden_files() -> Vec<GoldenFile> {
     let entries = |directory: &Path| {
         let entries =

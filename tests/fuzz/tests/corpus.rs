@@ -5,7 +5,8 @@ use std::path::Path;
 
 use holdfast_fuzz::{TARGETS, check_bounded};
 
-/// One test, because [`check_bounded`] counts the memory of the whole process.
+/// All targets share one test. [`check_bounded`] counts the memory of the whole process, so parallel tests
+/// would disturb each other.
 #[test]
 fn seeds_and_inputs_that_once_failed_are_handled() {
     for target in TARGETS {

@@ -11,16 +11,17 @@ use crate::state::{
 };
 use crate::voters::{Presence, Voters};
 
-/// A cluster for the model checker, with the bounds of what it tries.
+/// A cluster for the model checker, and the bounds of the search.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cluster {
     pub(crate) nodes: usize,
     pub(crate) faults: Faults,
-    /// No node campaigns in a later term.
+    /// The highest term in which a node may campaign.
     pub(crate) term_max: Term,
-    /// No leader appends an entry to a longer log, except its first one.
+    /// The log length at which leaders stop appending. A new leader may still append the first entry of its
+    /// term.
     pub(crate) entries_max: usize,
-    /// Whether to check, for each state, that the cluster can work again. That takes most of the time.
+    /// Whether to check that the cluster can recover from every state. This check dominates the running time.
     pub(crate) checks_healing: bool,
     /// Whether histories are drawn at random. stateright then cannot print a path, not even a harmless one.
     pub(crate) is_sampled: bool,
@@ -28,32 +29,33 @@ pub(crate) struct Cluster {
     pub(crate) flaw: Option<Flaw>,
 }
 
-/// How a node recovers while a quorum remembers.
+/// How a node recovers from data loss while a quorum of the nodes still has its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Recovery {
-    /// A leader commits an entry without it.
+    /// The node recovers once a leader has committed an entry without the node's acknowledgement.
     ByCommit,
-    /// A quorum of the others reports, among them the leader of the greatest term. Before that, the node
-    /// waits until every election is over in which its vote could count.
+    /// The node collects reports from a quorum of the other nodes, including the leader of the greatest term.
+    /// Before that, the node waits until every election is over in which its vote could count.
     ByReports,
 }
 
-/// A mistake in the rules. The model checker has to find what it leads to.
+/// A deliberate mistake in the rules. The model checker must find the failure that it causes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flaw {
     /// A node acknowledges an entry before it is written.
     AcknowledgesBeforeWriting,
     /// A node participates after a crash of its machine as if nothing had happened.
     TrustsItsDisk,
-    /// The same with an old copy of its disk.
+    /// A node participates with an old copy of its disk as if nothing had happened.
     TrustsAnOldCopy,
     /// A recovering node acknowledges entries.
     AcknowledgesWhileRecovering,
-    /// The entry by which a node recovers may be committed with its own acknowledgement.
+    /// A recovering node's own acknowledgement counts towards the commit of its barrier entry.
     CountsItself,
     /// One report of a leader is enough, with `Recovery::ByReports`.
     BelievesAnyLeader,
-    /// With `Recovery::ByReports`, the election in which the node has voted may not be over.
+    /// With `Recovery::ByReports`, a node collects reports while an election in which it voted may still be
+    /// running.
     AsksDuringElections,
     /// After a power cut, a node does not wait for the last report.
     ContinuesWithoutOneNode,
@@ -86,7 +88,7 @@ pub(crate) enum Action {
         node: usize,
         term: Term,
     },
-    /// A leader commits the next step of a change of the voters, if these nodes stay and this one leaves.
+    /// A leader commits the next step of a voter change, given which nodes stay and which node leaves.
     ChangeVoters {
         leader: usize,
         staying: Nodes,
@@ -99,7 +101,7 @@ pub(crate) enum Action {
     },
     /// A process is killed, and starts again.
     Kill(usize),
-    /// A machine crashes. The first entries of its log were synced.
+    /// A machine crashes, and keeps only the synced prefix of its log.
     Crash {
         node: usize,
         synced: usize,
@@ -131,7 +133,8 @@ impl Cluster {
     fn campaign(&self, state: &mut State, at: usize) -> Option<()> {
         let node = &mut state.nodes[at];
         let is_old = !rule::may_elect(&node.own(), node.log.last());
-        // A voter may campaign until its removal is committed. The model tries more.
+        // A voter may campaign until its removal is committed. The model omits this restriction, and so
+        // covers more histories.
         if !node.is_voting() || node.leads() || node.voted_in >= self.term_max || is_old {
             return None;
         }
@@ -166,13 +169,14 @@ impl Cluster {
             && log.voters(self.nodes) != Voters::of(self.members(log).map(|node| node as u64))
     }
 
-    /// The regular nodes, according to a log.
+    /// The regular members of the cluster according to this log.
     fn members(&self, log: &Log) -> impl Iterator<Item = usize> + Clone + use<> {
         let outsiders = log.outsiders();
         (0..self.nodes).filter(move |node| !outsiders.contains(*node))
     }
 
-    /// The sidecar lets a node vote only when it has caught up. The model tries more.
+    /// The sidecar lets a node vote only when it has caught up. The model omits this restriction, and so
+    /// covers more histories.
     fn resize(&self, state: &mut State, at: usize, node: usize) -> Option<()> {
         let Node { term, log, .. } = state.nodes[at];
         if state.committed[usize::from(term)] < log.membership_len() || self.has_fewer_voters(&log) {
@@ -188,7 +192,8 @@ impl Cluster {
         Some(())
     }
 
-    /// Syncs what a node must not acknowledge early.
+    /// Syncs the entries that a node must not acknowledge early. Memberships are always synced. The whole log
+    /// is synced if not all nodes vote, or if the node has no peers.
     fn sync_if_required(&self, node: &mut Node) {
         let has_no_peers = self.members(&node.log).count() == 1;
         let syncs_all =
@@ -206,7 +211,8 @@ impl Cluster {
         leaving: Option<usize>,
     ) -> Option<()> {
         let Node { term, log, .. } = state.nodes[at];
-        // openraft's conditions: the leader has committed an entry of its term, and the newest membership.
+        // openraft changes the membership only after the leader has committed both an entry of its own term
+        // and the previous membership.
         if state.committed[usize::from(term)] < log.membership_len().max(1) {
             return None;
         }
@@ -300,7 +306,8 @@ impl Cluster {
                 && let Some(barrier) = log.first(asked.log_len).last()
                 && is_rebuilt(node, barrier)
             {
-                // Its old votes elect no leader any more: see the documentation of the crate.
+                // The votes that this node has forgotten can no longer elect a leader. The crate
+                // documentation explains why.
                 node.voted_in = 0;
                 node.follow(term, log);
                 self.sync_if_required(node);
@@ -326,7 +333,8 @@ impl Cluster {
             return None;
         }
         state.faults.crashes = state.faults.crashes.checked_sub(1)?;
-        // It does not acknowledge early, so it knows that its log is complete.
+        // While not all nodes vote, a node syncs entries before it acknowledges them. It can therefore trust
+        // its log after a crash.
         let trusts_its_log = self.has_fewer_voters(&node.log) || self.has(Flaw::TrustsItsDisk);
         node.log = node.log.first(synced);
         // What has survived is on the disk, so another crash cannot lose it.
@@ -349,7 +357,7 @@ impl Cluster {
         Some(())
     }
 
-    /// A node may have lost something.
+    /// Records that a node may have lost votes or log entries.
     fn forget(&self, state: &mut State, at: usize, has_log: bool, is_unnoticed: bool) {
         state.nodes[at].term = state.nodes[at].voted_in;
         let forgotten = if has_log { LostState::NewestEntries } else { LostState::Everything };
@@ -366,7 +374,7 @@ impl Cluster {
                 }
             }
         }
-        // If a quorum has lost, an entry can only survive if a node still has it.
+        // If a quorum of the nodes has lost data, an entry can survive only if some node still has it.
         let members = self.members(&state.nodes[at].log);
         let remembering = members.clone().filter(|node| state.nodes[*node].is_voting()).count();
         if remembering <= members.clone().count() / 2 {
@@ -391,7 +399,8 @@ impl Cluster {
 
     fn report(&self, state: &mut State, from: usize, to: usize) -> Option<()> {
         let Role::Recovering { asked, mut reports } = state.nodes[to].role else { return None };
-        // Without a power cut, a leader can always help, and reports would only add states.
+        // Unless a majority can lose data, a node can always recover through a leader. Reports would then
+        // only enlarge the state space.
         let Faults { crashes, lost_disks, changes, .. } = self.faults;
         let majority_can_forget = usize::from(crashes + lost_disks) > self.nodes - self.majority();
         // During a change of the voters, one node may be needed for every quorum.
@@ -421,7 +430,7 @@ impl Cluster {
             return Some(());
         }
         node.role = match self.decide(node, to, &reports) {
-            // The round goes on.
+            // The node keeps collecting reports in the current round.
             Decision::Wait | Decision::Rebuild { .. } => Role::Recovering { asked, reports },
             Decision::Confirm => {
                 let reports =
@@ -436,7 +445,7 @@ impl Cluster {
         Some(())
     }
 
-    /// All that a leader may see: the nodes that stay, and one that leaves.
+    /// Every view that a leader may have of the cluster: which nodes stay, and which node leaves.
     fn views(&self) -> impl Iterator<Item = (Nodes, Option<usize>)> + use<> {
         let nodes = self.nodes;
         (0..1_usize << nodes).flat_map(move |bits| {
@@ -450,12 +459,14 @@ impl Cluster {
         (0..self.nodes).filter(move |other| *other != at)
     }
 
-    /// What the rule decides if the round of reports ends now, and all other nodes are unreachable. The state
-    /// of the rule is not part of the model's state, so the previous round is replayed.
+    /// Returns the decision of the recovery rule if the round of reports ends now, and all other nodes are
+    /// unreachable. The state of the rule is not part of the model's state, so the previous round is
+    /// replayed.
     fn decide(&self, node: &Node, at: usize, reports: &Reports) -> Decision {
         let mut recovery = rule::Recovery::default();
         let mut decide = |from: Nodes| {
-            // The sidecar also waits while a peer leads. The model tries more.
+            // The sidecar also waits while a peer leads. The model omits this restriction, and so covers more
+            // histories.
             let report =
                 Response::Report { start: 0, last: reports.newest_log, leads: false, needs_leader: false };
             let ignored = self.others(at).find(|peer| !from.contains(*peer));
@@ -486,7 +497,7 @@ impl Cluster {
         let mut state = State { faults: Faults::default(), ..state.clone() };
         for _ in 0..3 {
             for node in &mut state.nodes {
-                // It asks again.
+                // A recovering node restarts its recovery, so that it asks its peers again.
                 if let Role::Recovering { reports, .. } = node.role {
                     node.recover(reports.has_log);
                 }
@@ -533,7 +544,8 @@ fn is_rebuilt(node: &Node, barrier: LogId) -> bool {
     matches!(decision, Decision::Rebuild { .. })
 }
 
-/// A node that reports again after a restart has another start, so the recovering nodes begin anew.
+/// Discards the reports that recovering nodes have collected. A restarted node has a new start number, which
+/// invalidates its earlier report.
 fn restart_reports(state: &mut State) {
     for node in &mut state.nodes {
         if let Role::Recovering { reports: Reports { has_log, .. }, asked } = node.role {
@@ -549,7 +561,7 @@ impl Model for Cluster {
     type State = State;
     type Action = Action;
 
-    /// The leader of the first term has committed its first entry.
+    /// In the initial state, the leader of the first term has committed its first entry.
     fn init_states(&self) -> Vec<State> {
         let mut log = Log::default();
         log.push(1);

@@ -6,8 +6,8 @@
 //! synced, disks are lost or replaced by old copies, leaders do not know that they are replaced, and messages
 //! arrive late, in another order, or never. No acknowledged entry may be lost.
 //!
-//! `holdfast` does so while all nodes participate, and syncs entries first otherwise
-//! (`node/cluster/src/raft/acknowledge.rs`).
+//! `holdfast` acknowledges entries early in this way while all nodes participate, and syncs entries first
+//! otherwise (`node/cluster/src/raft/acknowledge.rs`).
 //!
 //! # The rule
 //!
@@ -16,33 +16,33 @@
 //! vote. If a quorum has lost state at the same time, an acknowledged entry is lost if no node has it any
 //! more.
 //!
-//! The model has its own text for what is not in that file: Raft itself, that a recovering node is
+//! The model has its own implementation of everything else: Raft itself, that a recovering node is
 //! non-voting, reserved terms, and the rejected alternative below. Only table tests and the simulator check
 //! exclusion, restarts between two rounds, the newest entry over several rounds, `check_snapshot`,
 //! `stalled_election` and `is_stale`: they need a clock, start numbers, an applied index or many more states.
 //!
 //! # Why a leader has to commit an entry
 //!
-//! Viewstamped Replication Revisited (4.3) does without: a quorum of the others reports, among them the
-//! leader of the greatest term (`Recovery::ByReports`). But the node may have voted for a candidate of a
+//! Viewstamped Replication Revisited (4.3) needs no such entry: a quorum of the others reports, among them
+//! the leader of the greatest term (`Recovery::ByReports`). But the node may have voted for a candidate of a
 //! later term that none of them knows. It follows the old leader, and acknowledges an entry. Then the
 //! candidate gets one more vote, and leads without that entry. The checker finds this with five nodes
-//! (`Flaw::AsksDuringElections`). To wait until the election is over does not help, because a candidate can
+//! (`Flaw::AsksDuringElections`). Waiting until the election is over does not help, because a candidate can
 //! be paused for any time.
 //!
-//! The leader's entry prevents it. A quorum without the node has the entry, and the candidate does not,
-//! because it campaigned before. So it gets no quorum, not even with the forgotten vote.
+//! The leader's entry prevents this loss. A quorum without the node has the entry, and the candidate does
+//! not, because it campaigned before. So it gets no quorum, not even with the forgotten vote.
 //!
 //! # An old copy of a disk
 //!
-//! It looks complete. The model assumes that the node notices the loss before it participates. For that, each
-//! start has a number, and a node participates after a quorum, counting itself, knows the number. When the
-//! disk may have been replaced, the node first asks a quorum of the cluster, not counting itself, for the
-//! newest number. At least one of them knows it.
+//! An old copy looks complete to the node. The model assumes that the node notices the loss before it
+//! participates. For that, each start has a number, and a node participates after a quorum, counting itself,
+//! knows the number. When the disk may have been replaced, the node first asks a quorum of the cluster, not
+//! counting itself, for the newest number. At least one of them knows it.
 //!
-//! `holdfast` does less. A restarted node does not wait for such a quorum, because one of three could then
-//! not participate while another one is down. It notices an old copy at its first contact with a peer that
-//! knows a later start (`docs/operating/limits.md`).
+//! `holdfast` gives a weaker guarantee. A restarted node does not wait for such a quorum, because one of
+//! three could then not participate while another one is down. It notices an old copy at its first contact
+//! with a peer that knows a later start (`docs/operating/limits.md`).
 //!
 //! # Fewer voters
 //!
@@ -63,9 +63,10 @@
 //! - A leader counts an acknowledgement, and a candidate a vote, as soon as it is given. If the message
 //!   arrives later, nothing more can happen.
 //! - A machine that crashes may lose all entries but the first.
-//! - To copy a log and to sync it is one step. A crash before its end starts the recovery again.
+//! - Copying a log and syncing it are one step. A crash before its end starts the recovery again.
 //! - The terms of a reservation end with the newest one in which the node has voted.
-//! - The reports begin anew whenever a node starts again. In fact, only its own ones do.
+//! - The reports begin anew whenever a node starts again. The sidecar discards only the reports of the
+//!   restarted node.
 //!
 //! # What it does not show
 //!
@@ -84,5 +85,5 @@ mod tests;
 #[path = "../../../node/cluster/src/voters.rs"]
 mod voters;
 
-// For `rule`.
+// The module `rule` imports these types from its parent.
 use self::state::{LogId, LostState};

@@ -1,29 +1,29 @@
-//! Everything that the model remembers.
+//! The state of the model.
 
 use std::fmt;
 
 use crate::rule::Own;
 use crate::voters::Voters;
 
-/// The most nodes of a cluster.
+/// The maximum number of nodes in a cluster.
 pub(crate) const NODES_MAX: usize = 5;
 
 /// Terms are below this number.
 pub(crate) const TERMS: usize = 8;
 
-/// The most entries of a log.
+/// The maximum number of entries in a log.
 const ENTRIES_MAX: usize = 16;
 
 pub(crate) type Term = u8;
 
-/// As the type of the sidecar's log, with a smaller term.
+/// Mirrors the sidecar's `LogId`, with a smaller integer type for the term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct LogId {
     pub(crate) term: Term,
     pub(crate) index: u64,
 }
 
-/// As the type of the sidecar's election store.
+/// Mirrors the type of the same name in the sidecar's election store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum LostState {
     Nothing,
@@ -82,14 +82,14 @@ impl Log {
         self.memberships.iter().rposition(|[first, _]| first.len() > 0).map_or(0, |index| index + 1)
     }
 
-    /// The voters in effect, in a cluster of so many nodes.
+    /// The current voters, in a cluster of `nodes` nodes.
     pub(crate) fn voters(&self, nodes: usize) -> Voters {
         let Some(index) = self.membership_len().checked_sub(1) else { return Voters::of(0..nodes as u64) };
         let ids = |set: Nodes| (0..nodes as u64).filter(|id| set.contains(*id as usize)).collect();
         Voters(self.memberships[index].into_iter().filter(|set| set.len() > 0).map(ids).collect())
     }
 
-    /// The nodes that are no regular members.
+    /// The nodes that are not regular members.
     pub(crate) fn outsiders(&self) -> Nodes {
         self.outsiders[self.membership_len().saturating_sub(1)]
     }
@@ -107,7 +107,7 @@ impl Log {
         self.terms().last().copied().unwrap_or_default()
     }
 
-    /// What Raft compares to find the newer one of two logs.
+    /// The id of the last entry. Raft compares these ids to decide which of two logs is newer.
     pub(crate) fn last(&self) -> Option<LogId> {
         self.terms().last().map(|term| LogId { term: *term, index: u64::from(self.len) - 1 })
     }
@@ -153,14 +153,14 @@ pub(crate) struct State {
     pub(crate) nodes: Vec<Node>,
     /// What the leader of each term has sent. A node can receive it at any later time.
     pub(crate) sent: [Log; TERMS],
-    /// How many of these entries are committed: the leader has acknowledged them to its clients.
+    /// For each term, how many entries of `sent` are committed and thus acknowledged to clients.
     pub(crate) committed: [usize; TERMS],
     pub(crate) has_two_leaders_in_a_term: bool,
     /// The faults that can still happen.
     pub(crate) faults: Faults,
 }
 
-/// How often something is lost.
+/// How many times each kind of fault may occur.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Faults {
     /// A machine crashes, and loses what was not synced.
@@ -169,7 +169,7 @@ pub(crate) struct Faults {
     pub(crate) lost_disks: u8,
     /// The voters begin to change, because a node is shut down or nodes have returned.
     pub(crate) changes: u8,
-    /// A node is added or removed. If this may happen, the last node is no member at first.
+    /// A node is added or removed. If this number is not zero, the last node starts outside the cluster.
     pub(crate) resizes: u8,
 }
 
@@ -199,7 +199,7 @@ pub(crate) enum Role {
     },
     /// The node may have lost votes and entries.
     Recovering {
-        /// The term of a leader, and the length of its log with the entry that it appended for this node.
+        /// The entry that a leader has appended at this node's request, if any.
         asked: Option<Barrier>,
         reports: Reports,
     },
@@ -208,16 +208,16 @@ pub(crate) enum Role {
 /// What other nodes have reported to a recovering one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Reports {
-    /// Whether the recovering node still has what was synced of its log.
+    /// Whether the recovering node still has the synced part of its log.
     pub(crate) has_log: bool,
-    /// The nodes that have reported in the previous round, and in this one.
+    /// `before` holds the nodes that reported in the previous round, and `from` those of the current round.
     pub(crate) before: Nodes,
     pub(crate) from: Nodes,
-    /// How many of these nodes have forgotten nothing.
+    /// How many of the reporting nodes have lost no data.
     pub(crate) remembering: usize,
-    /// What Raft compares of the newest log of all, and of the recovering node itself.
+    /// The newest last entry among the reported logs and the recovering node's own log.
     pub(crate) newest_log: Option<LogId>,
-    /// The greatest term of a node that has lost nothing, whether that node leads, and its log.
+    /// The report with the greatest term among the nodes that have lost nothing.
     pub(crate) newest: PeerReport,
 }
 
@@ -243,7 +243,7 @@ impl Node {
         !matches!(self.role, Role::Recovering { .. })
     }
 
-    /// What the rule needs to know of this node. Its id and the voters matter only for an exclusion.
+    /// Describes this node to the recovery rule. Its id and the voters matter only for an exclusion.
     pub(crate) fn own(&self) -> Own {
         let forgotten = match self.role {
             Role::Recovering { reports, .. } if reports.has_log => LostState::NewestEntries,
@@ -263,7 +263,7 @@ impl Node {
         matches!(self.role, Role::Leader { .. })
     }
 
-    /// Has the log of the leader or the voter of `term`, and does not vote in this term any more.
+    /// Adopts `log` and moves to `term`. The node will not vote in that term again.
     pub(crate) fn follow(&mut self, term: Term, log: Log) {
         let voted_in = term.max(self.voted_in);
         let synced = self.synced.min(log.common(&self.log));
@@ -276,7 +276,7 @@ impl Node {
         self.role = Role::Recovering { asked: None, reports };
     }
 
-    /// What distinguishes this node from others without the number of any node.
+    /// A sort key that describes this node's state without referring to any node number.
     fn key(&self) -> impl Ord + use<> {
         let role = match self.role {
             Role::Follower => (0, 0),
@@ -292,7 +292,7 @@ impl State {
     /// The same state with the nodes in another order. Most states that differ only in the numbers of the
     /// nodes become equal.
     pub(crate) fn representative(&self) -> Self {
-        // Memberships name nodes.
+        // Membership entries contain node numbers, so a state with such entries cannot be reordered.
         if self.sent.iter().any(|log| log.membership_len() > 0) {
             return self.clone();
         }

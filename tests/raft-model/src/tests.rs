@@ -82,7 +82,8 @@ fn nothing_acknowledged_is_lost_when_a_node_is_added_or_removed_and_a_machine_cr
     check_all(Cluster { faults: RESIZE, entries_max: 4, ..THREE_NODES });
 }
 
-/// A search for these histories would take minutes. Node 1 acknowledges an entry, loses it, and is elected.
+/// Node 1 acknowledges an entry, loses it, and is then elected. The test spells out these histories, because
+/// searching for them would take minutes.
 #[test]
 fn a_recovery_that_does_not_ask_the_leader_loses_an_entry() {
     use Action::*;
@@ -133,7 +134,7 @@ fn the_model_checker_finds_every_planted_flaw() {
         (Flaw::SkipsJointConsensus, ByCommit, SHUTDOWN),
         (Flaw::ForgetsMembership, ByCommit, SHUTDOWN),
     ] {
-        // With three nodes, a recovering one needs the report of every candidate.
+        // This flaw needs five nodes. With three, a recovering node always gets a report from the candidate.
         let cluster = if flaw == Flaw::AsksDuringElections { FIVE_NODES } else { THREE_NODES };
         // A change of the voters takes two entries.
         let entries_max = cluster.entries_max + usize::from(faults.changes);

@@ -56,7 +56,7 @@ struct Budget {
 #[derive(Clone, Copy, Debug)]
 struct Cluster {
     members: u64,
-    /// These members, one after the other, have added or removed their entry before the search begins.
+    /// Before the search begins, each listed member in turn adds or removes its entry in the record.
     history: &'static [MemberId],
     budget: Budget,
     mirrors: bool,
@@ -81,9 +81,10 @@ struct World {
     /// The members of each view, as bits.
     views: Vec<Value>,
     living: BTreeMap<MemberId, Member>,
-    /// By sender and receiver.
+    /// The messages in flight, by sender and receiver.
     channels: BTreeMap<(MemberId, MemberId), Channel>,
-    /// The entries of the living, and the mark if one of them relies on it.
+    /// The bits that the record must contain: the entries of living members, and the rename mark if a living
+    /// member relies on it.
     truth: Value,
     write: Option<Write>,
     left: Budget,
@@ -99,7 +100,7 @@ enum Action {
     Declaration(MemberId),
     Want(MemberId),
     Read(MemberId),
-    /// Flips these bits.
+    /// A member flips the given bits of the record.
     Change(MemberId, Value),
     Vacuum(MemberId),
     Write(Write),
@@ -290,7 +291,8 @@ impl Model for Cluster {
                 None => {
                     allow(pulls > 0 && !member.wants, Action::Want(id));
                     let is_stale = member.record.as_ref().is_none_or(|record| record.role == Role::Copy);
-                    // Shared records are not mirrored, so the exhaustive search leaves that out.
+                    // Records that are shared for reading are not mirrored, so the search that checks
+                    // mirroring leaves out reads.
                     allow(
                         pulls > 0
                             && !member.wants
@@ -376,7 +378,7 @@ fn check_all(members: u64, history: &'static [MemberId], [pulls, changes, vacuum
     }
 }
 
-/// Tries random schedules with larger bounds. `HOLDFAST_SEED` chooses others.
+/// Tries random schedules with larger bounds. `HOLDFAST_SEED` selects different schedules.
 fn simulate(steps: usize) {
     let seed = std::env::var("HOLDFAST_SEED").map_or(0, |seed| seed.parse().expect("a number"));
     for (members, mirrors) in [(2, false), (3, false), (3, true), (4, false), (5, true)] {
@@ -422,7 +424,8 @@ fn the_record_stays_correct_in_random_schedules() {
 #[ignore = "takes minutes"]
 fn the_record_stays_correct_within_larger_bounds() {
     check_all(3, &[1, 2, 2, 1, 3, 3], [3, 2, 1, 1, 0]);
-    // With two deaths and a join together, there are too many states. The random schedules have both.
+    // Deaths and joins are checked separately, because two deaths plus a join give too many states. The
+    // random schedules combine them.
     check_all(3, &[1, 2, 2, 1, 3, 3], [1, 1, 1, 2, 0]);
     check_all(3, &[1, 2, 2, 1, 3, 3], [1, 1, 1, 0, 1]);
     check_all(4, &[1, 2], [2, 1, 0, 1, 0]);

@@ -107,7 +107,7 @@ pub fn main() -> ExitCode {
     cases.sort_by_key(|case| (case.needs.contains(&Need::Alone), case.name.clone()));
     let capture = !arguments.nocapture;
     let trial = |case: Case| {
-        // cargo-nextest learns only from the list which tests cannot run.
+        // cargo-nextest recognises a test as ignored only while it lists the tests, so decide that now.
         let is_ignored = arguments.list && matches!(case.decide(selection), Decision::Ignore(_));
         let label = need::label(&case.needs);
         Trial::ignorable_test(case.name.clone(), move || case.try_run(selection, capture))
@@ -152,7 +152,7 @@ impl Case {
     fn run_child(&self, capture: bool) -> Result<Option<String>, Failed> {
         let is_alone = self.needs.contains(&Need::Alone);
         let _locks = (is_alone.then(|| MACHINE.write()), (!is_alone).then(|| MACHINE.read()));
-        // Not a pipe: a process that the test leaves behind would keep a pipe open.
+        // The output goes to a file, because a process that the test leaves behind would keep a pipe open.
         let log = tempfile::NamedTempFile::new()?;
         let mut command = Command::new(env::current_exe()?);
         command.env(TEST_VARIABLE, &self.name).stdin(Stdio::null());
@@ -169,8 +169,8 @@ impl Case {
     }
 }
 
-/// Ends the running test, and reports it as ignored. For a condition that no [`Need`] expresses. Destructors
-/// do not run, so call this while the test owns no servers or files.
+/// Ends the running test, and reports it as ignored. Use this for a condition that no [`Need`] expresses.
+/// Destructors do not run, so call this while the test owns no servers or files.
 pub fn ignore(reason: &str) -> ! {
     eprintln!("{reason}");
     process::exit(IGNORED)

@@ -9,8 +9,8 @@ use std::{
 
 use crate::report::LeftOut;
 
-/// The versions of Samba that tests look for in root directories: all known ones but the oldest, which
-/// CI has installed.
+/// The Samba versions that tests look for in root directories. These are all known versions except the
+/// oldest, which CI installs directly.
 pub fn root_versions() -> impl Iterator<Item = &'static str> {
     static VERSIONS: LazyLock<Vec<String>> =
         LazyLock::new(|| frame::Release::ALL.iter().skip(1).map(ToString::to_string).collect());
@@ -23,11 +23,11 @@ const REQUIRE_SAMBA: &str = "HOLDFAST_REQUIRE_SAMBA";
 /// If this is 1, a test fails if it lacks one of the [`root_versions`].
 const REQUIRE_SAMBA_ROOTS: &str = "HOLDFAST_REQUIRE_SAMBA_ROOTS";
 
-/// An argument of `#[test(…)]`. A plain `cargo test` runs only the tests without the first four and without a
-/// privileged need. CI runs these too.
+/// An argument of `#[test(…)]`. A plain `cargo test` skips tests that are marked `Ci`, `Long`, `Manual` or
+/// `Alone`, or that need privileges. CI runs the same tests, plus those marked `Ci`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// CI runs the test: a promise needs it there, in this topology.
+    /// CI runs the test, because no other CI test covers its promise in this topology.
     Ci,
     /// The test starts a cluster for a special case, or takes more than about ten seconds. `make test-long`
     /// runs it, and every privileged or exclusive test that is not marked otherwise.
@@ -38,11 +38,11 @@ pub enum Need {
     Alone,
     /// The installed Samba.
     Samba,
-    /// This one of the [`root_versions`], with its CTDB, tools and modules. Privileged.
+    /// One of the [`root_versions`], with its CTDB, tools and modules. This needs privileges.
     SambaVersion(&'static str),
-    /// One test with the installed Samba, and one with each of the [`root_versions`].
+    /// The test runs once with the installed Samba, and once with each of the [`root_versions`].
     EverySamba,
-    /// One test with each of the [`root_versions`].
+    /// The test runs once with each of the [`root_versions`].
     OtherSambas,
     /// `ctdbd`.
     Ctdb,
@@ -58,7 +58,7 @@ pub enum Need {
     Git,
     /// These packages of Debian. `tests/production/install` installs them.
     Packages(&'static [&'static str]),
-    /// The user root. This and all that follow are privileged.
+    /// The test must run as root. This need and all the following ones count as privileged.
     Root,
     /// Mount namespaces, bind mounts and tmpfs.
     Mounts,
@@ -76,7 +76,7 @@ pub enum Need {
     Networks,
     /// The daemons of CephFS, its clients, FUSE and network namespaces.
     Ceph,
-    /// The same for GlusterFS.
+    /// The daemons of GlusterFS, its clients, FUSE and network namespaces.
     Gluster,
     /// debhelper, and booting copies of this machine with systemd.
     Systemd,
@@ -107,7 +107,7 @@ pub(crate) fn label(needs: &[Need]) -> String {
 }
 
 impl Need {
-    /// Whether a [`Need::SambaVersion`] brings this along.
+    /// Whether the root directory of a [`Need::SambaVersion`] already contains this software.
     fn is_part_of_samba(self) -> bool {
         matches!(self, Self::Ctdb | Self::Smbtorture | Self::VfsModules)
     }
@@ -157,7 +157,8 @@ impl Need {
         Some(Software { probe, packages, name: packages.join(" and ") })
     }
 
-    /// The privilege, and a shell command that tries it. Root in a container may lack it.
+    /// Returns the name of the required privilege, and a shell command that tests for it. Being root is not
+    /// enough, because a container may withhold privileges.
     fn privilege(self) -> Option<(&'static str, String)> {
         let mounting = |commands: &str| {
             let script = format!("mount -t tmpfs none /mnt; cd /mnt; mkdir at; {commands}");
@@ -192,7 +193,7 @@ impl Need {
         })
     }
 
-    /// The environment variable that turns the lack of this into a failure.
+    /// The environment variable that makes a test fail, instead of being ignored, if this need is not met.
     fn required_by(self) -> Option<&'static str> {
         match self {
             Self::SambaVersion(_) => Some(REQUIRE_SAMBA_ROOTS),
@@ -206,7 +207,7 @@ impl Need {
 pub(crate) struct Selection {
     /// The tests with a [`label`] are included.
     pub(crate) labelled: bool,
-    /// There is a filter.
+    /// Whether the command line selects tests by name.
     pub(crate) by_name: bool,
 }
 
@@ -247,7 +248,8 @@ pub(crate) enum Decision {
 
 const IS_ROOT: &str = r#"test "$(id -u)" = 0"#;
 
-/// Decides whether a test runs. Privileges are tried only if the test is selected, because that mounts.
+/// Decides whether a test runs. Privileges are probed only for selected tests, because some probes mount file
+/// systems.
 pub(crate) fn decide(needs: &[Need], selection: Selection, machine: &impl Machine) -> Decision {
     let label = label(needs);
     let has_version = needs.iter().any(|need| matches!(need, Need::SambaVersion(_)));
@@ -293,7 +295,8 @@ pub(crate) fn decide(needs: &[Need], selection: Selection, machine: &impl Machin
 mod tests {
     use super::{Need::*, *};
 
-    /// Probes fail if they contain `lacks`. Panics at a probe that mounts, unless `may_mount`.
+    /// A fake machine on which every probe that contains `lacks` fails. A probe that mounts something causes
+    /// a panic unless `may_mount` is set.
     struct Fake {
         lacks: &'static str,
         set: &'static str,

@@ -7,16 +7,16 @@ use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 use std::{env, iter, panic, thread};
 
-/// Names other seeds: `17`, or `1000..2000`.
+/// The environment variable that selects other seeds, such as `17` or `1000..2000`.
 const SEEDS_VARIABLE: &str = "HOLDFAST_SEEDS";
 
-/// With this filter of the log, everything is printed that the nodes and the simulator do.
+/// The environment variable with the log filter. Set it to see what the nodes and the simulator do.
 const LOG_VARIABLE: &str = "RUST_LOG";
 
-/// Tells a process its case.
+/// The environment variable that tells a child process which case to run.
 const CASE_VARIABLE: &str = "HOLDFAST_CASE";
 
-/// The first panic of this process. tokio catches the panics of tasks.
+/// The first panic of this process. It is recorded here because tokio catches the panics of tasks.
 static PANIC: Mutex<Option<String>> = Mutex::new(None);
 
 /// The message of the first panic in a simulation.
@@ -25,7 +25,7 @@ pub fn first_panic() -> Option<String> {
 }
 
 thread_local! {
-    /// What the clocks of this thread show. `None` if it does not simulate.
+    /// The simulated clocks of this thread, or `None` if the thread is not running a simulation.
     pub static CLOCK: Cell<Option<Clock>> = const { Cell::new(None) };
     /// The state of the generator behind `getrandom`.
     static RANDOM: Cell<u64> = const { Cell::new(0) };
@@ -34,9 +34,9 @@ thread_local! {
 /// What the clocks of a machine show.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    /// The monotonic ones, in milliseconds since the beginning of the simulation.
+    /// The monotonic time, in milliseconds since the beginning of the simulation.
     pub now_ms: u64,
-    /// How many seconds the time of day is wrong.
+    /// The error of the wall clock, in seconds.
     pub wrong_s: i64,
 }
 
@@ -79,7 +79,8 @@ pub fn assert_all_pass(seeds: Vec<u64>) {
         eprintln!("{report}");
         result.is_err()
     };
-    // A long run takes all processors. Otherwise other tests need them.
+    // A run with explicit seeds uses all processors. The default run uses one, and leaves the rest to other
+    // tests.
     let is_long = env::var_os(SEEDS_VARIABLE).is_some();
     let threads = thread::available_parallelism().ok().filter(|_| is_long).map_or(1, usize::from);
     let failed: BTreeSet<u64> = thread::scope(|scope| {
@@ -114,7 +115,7 @@ pub fn simulate(seed: u64, quiet: &str, world: impl FnOnce() -> String + Send) {
         CLOCK.set(Some(Clock { now_ms: 0, wrong_s: 0 }));
         world()
     };
-    // The thread of a test has used random numbers already.
+    // Use a new thread, because the test's own thread has already drawn real random numbers.
     let summary = thread::scope(|scope| scope.spawn(simulation).join());
     let case = case().unwrap_or_default();
     eprintln!("case {case}: {}", summary.unwrap_or_else(|_| panic!("case {case} fails")));
@@ -128,9 +129,9 @@ mod calls {
 
     use super::{CLOCK, RANDOM};
 
-    /// What the monotonic clocks show at the beginning of each simulation. Earlier than now on any real
-    /// machine: a thread that waits until an instant asks the kernel, which returns at once if the instant
-    /// has passed.
+    /// What the monotonic clocks show at the beginning of each simulation. The value is in the past on any
+    /// real machine. A thread that waits until an instant asks the kernel, which returns at once if the
+    /// instant has passed.
     const BEGIN_S: i64 = 10;
 
     /// The time of day at the beginning of each simulation: in the year 2033.
@@ -150,11 +151,11 @@ mod calls {
             let begin_s = if is_time_of_day { EPOCH_S + shown.wrong_s } else { BEGIN_S };
             let tv_sec = begin_s + (shown.now_ms / 1000).cast_signed();
             let tv_nsec = (shown.now_ms % 1000 * 1_000_000).cast_signed();
-            // SAFETY: the caller passes a place for the time, as for the function of libc.
+            // SAFETY: the caller passes a valid pointer to a `timespec`, as libc's function requires.
             unsafe { time.write(timespec { tv_sec, tv_nsec }) };
             return 0;
         }
-        // SAFETY: the arguments are those of the caller.
+        // SAFETY: the caller's arguments are passed on unchanged.
         let result = unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) };
         if result == 0 { 0 } else { -1 }
     }
@@ -162,13 +163,13 @@ mod calls {
     #[unsafe(no_mangle)]
     extern "C" fn getrandom(buffer: *mut c_void, len: size_t, flags: c_uint) -> ssize_t {
         if CLOCK.get().is_none() {
-            // SAFETY: the arguments are those of the caller.
+            // SAFETY: the caller's arguments are passed on unchanged.
             return unsafe { libc::syscall(libc::SYS_getrandom, buffer, len, flags) }
                 .try_into()
                 .expect("both have the length of a pointer");
         }
         for at in 0..len {
-            // SplitMix64, of which one byte is taken.
+            // Each byte comes from one step of the SplitMix64 generator.
             RANDOM.set(RANDOM.get().wrapping_add(0x9e37_79b9_7f4a_7c15));
             let mut mixed = RANDOM.get();
             mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -1,4 +1,5 @@
-//! What everyday work costs with each `holdfast:durability`, beside plain `smbd` with and without syncs.
+//! Measures what everyday work costs with each `holdfast:durability`, compared with plain `smbd` with and
+//! without syncs.
 
 use std::{
     fs, io,
@@ -31,18 +32,18 @@ use crate::{
     smb_client::Opened,
 };
 
-/// The work is done in this many parts, on the shares in turn.
+/// The work is divided into this many turns, which alternate between the shares.
 const TURNS: u32 = 5;
 
 /// The address of the harness in the network of a [`Guest`].
 const BRIDGE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 
-/// A plain `smbd` and a cluster, with two shares each. Dropping it ends them.
+/// A plain `smbd` and a cluster, with two shares each. Dropping this value stops both.
 #[derive(Debug)]
 pub struct EverydayBenchmark {
     /// The measured median of a round trip between two machines. No commit can be faster.
     pub round_trip: Duration,
-    /// Each with the address at which clients reach it.
+    /// The servers, each with the address at which clients reach it.
     servers: Vec<(Server, SocketAddr)>,
     _network: RelayNetwork,
     _slow_syncs: Preload,
@@ -55,8 +56,8 @@ impl EverydayBenchmark {
     pub const SHARES: [&str; 4] = ["plain", "sync_always", "strict", "relaxed"];
 
     /// Starts the servers. The syncs of the `smbd`s are delayed like those of the sidecars. Unless
-    /// `round_trip` is zero, relays delay all traffic between clients and nodes, and between nodes. On a
-    /// `storage`, all nodes are active, and the plain `smbd` runs with CTDB.
+    /// `round_trip` is zero, relays delay all traffic between clients and nodes, and between nodes. If
+    /// `storage` is given, all nodes are active, and the plain `smbd` runs with CTDB.
     pub async fn start(
         program: PathBuf,
         tools: &SambaTools,
@@ -65,7 +66,7 @@ impl EverydayBenchmark {
         round_trip: Duration,
         storage: Option<FsKind>,
     ) -> Result<Self> {
-        // A relay takes time of its own.
+        // The relay adds latency of its own, so subtract that from the requested delay.
         let excess = measure_round_trip(round_trip / 2).await?.saturating_sub(round_trip);
         let delay = (round_trip.saturating_sub(excess) / 2).max(round_trip / 10);
         let syncs = tempfile::NamedTempFile::new_in("/dev/shm")?;
@@ -80,7 +81,7 @@ impl EverydayBenchmark {
         let [plain, sync_always, strict, relaxed] = Self::SHARES;
         let alone = smbd([plain, sync_always], format!("[{sync_always}]\n\tsync always = yes\n"));
         let modes = DurabilityMode::Strict.section(strict) + &DurabilityMode::Relaxed.section(relaxed);
-        // A copy keeps all processors busy, and no node is to be declared down for that.
+        // Copying keeps all processors busy. The load must not cause a node to be declared down.
         let topology =
             if storage.is_some() { ClusterOptions::all_active } else { ClusterOptions::with_samba };
         let cluster = ClusterOptions {
@@ -91,7 +92,7 @@ impl EverydayBenchmark {
         let smbd = smbd([strict, relaxed], modes);
         let wires = !delay.is_zero();
         let mut cluster = ClusterOptions { disks, smbd, wires, wire_delay: delay, ..cluster };
-        // Enough for `hold` to make 200,000 opens of one user.
+        // Raise the budgets so that `hold` can make 200,000 opens for one user.
         cluster.limits.extend(["state_bytes_max", "user_bytes_max"].map(|limit| (limit, 768 << 20)));
         let mut network = RelayNetwork::with_delay(delay);
         let mut servers = Vec::new();
@@ -113,7 +114,7 @@ impl EverydayBenchmark {
         Ok(())
     }
 
-    /// Divides a workload among at least one client. Returns the cost of one unit on each share.
+    /// Divides a workload among one or more clients. Returns the cost of one unit on each share.
     pub async fn run(&self, workload: Workload, files: u32, clients: u32) -> Result<[Cost; 4]> {
         let units = (workload.units(files) / TURNS / clients).max(1);
         let mut trees = Vec::new();
@@ -136,7 +137,8 @@ impl EverydayBenchmark {
                 .measure(share, units * clients, try_join_all(workers.iter_mut().map(Worker::run)))
                 .await?;
             try_join_all(workers.into_iter().map(Worker::finish)).await?;
-            // Small files stay: their inodes would be used again, and count as changed.
+            // Only the large files are truncated. If small files were deleted, new files would reuse their
+            // inodes and count as recently changed.
             if workload == Workload::LargeCopy {
                 homes.iter().try_for_each(|home| fs::write(root.join(home).join("file"), []))?;
             }
@@ -152,7 +154,7 @@ impl EverydayBenchmark {
             let (server, address) = self.server_of(share);
             let mut options = format!("{MOUNT_OPTIONS},port={}", forward_from_bridge(*address).await?);
             if !server.cluster.has_holdfast() {
-                // Plain Samba lacks the capability, so the mount would fail.
+                // Plain Samba does not announce persistent handles, so a mount with this option would fail.
                 options = options.replace("persistenthandles,", "");
             }
             let credentials = server.cluster.credentials();
@@ -187,10 +189,10 @@ impl EverydayBenchmark {
         Ok(costs)
     }
 
-    /// Makes durable opens in the cluster, which last as long as the result.
+    /// Makes durable opens in the cluster, which stay open until the result is dropped.
     ///
     /// # Errors
-    /// If one is not durable.
+    /// If an open is not durable.
     pub async fn hold(&self, opens: u32) -> Result<Vec<Vec<Opened>>> {
         let (server, address) = &self.servers[1];
         // Samba allows a connection 16,384 opens.
@@ -201,7 +203,7 @@ impl EverydayBenchmark {
         try_join_all((0..opens).step_by(10_000).map(of_client)).await
     }
 
-    /// Runs so many units of work on a share.
+    /// Runs the given number of work units on a share, and measures their cost.
     async fn measure<T>(
         &self,
         share: usize,
@@ -213,7 +215,7 @@ impl EverydayBenchmark {
             async |series| if cluster.has_holdfast() { cluster.metric(*node, series).await } else { 0.0 };
         let commits = || count("holdfast_smbd_awaited_commits_total");
         let log_syncs = || count("holdfast_log_awaited_syncs_total");
-        // No share pays for what the previous one has left in the page cache.
+        // Sync first, so that this share does not pay for dirty pages that the previous share left behind.
         syncfs(fs::File::open(self.root_of(share))?)?;
         let commits_before = commits().await;
         let log_syncs_before = log_syncs().await;
@@ -240,20 +242,20 @@ impl EverydayBenchmark {
     }
 }
 
-/// What one unit of work takes.
+/// The cost of one unit of work.
 #[derive(Clone, Copy, Debug)]
 pub struct Cost {
-    /// For its client.
+    /// The elapsed time, as the client sees it.
     pub time: Duration,
-    /// The syncs of files and of the log that were waited for, one after the other. Concurrent syncs count
-    /// once, which needs a disk that is slow enough for them to overlap.
+    /// The number of consecutive file and log syncs that the client waited for. Concurrent syncs count as
+    /// one, provided that the disk is slow enough for them to overlap.
     pub syncs: f64,
-    /// The commits for which `smbd` has waited, even during a sync.
+    /// The number of commits that `smbd` waited for, including commits that overlapped with a sync.
     pub commits: f64,
 }
 
-/// Measures each share several times. The time is the median. The counts are the lowest, because timers add
-/// to them on a slow machine.
+/// Measures each share several times, and returns the median time and the lowest counts. On a slow machine,
+/// timers cause additional syncs and commits.
 async fn in_turns(mut measure: impl AsyncFnMut(usize) -> Result<Cost>) -> Result<[Cost; 4]> {
     let mut costs = <[Vec<Cost>; 4]>::default();
     for turn in 0..TURNS as usize {

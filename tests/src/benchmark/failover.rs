@@ -45,7 +45,7 @@ pub enum Fault {
     /// SIGKILL of a node that does not lead.
     #[display("SIGKILL of a node")]
     Node,
-    /// SIGKILL of the leader: that of CTDB if there is one, else that of the cluster.
+    /// SIGKILL of the leader. This means CTDB's leader if CTDB runs, and Holdfast's leader otherwise.
     #[display("SIGKILL of the leader")]
     Leader,
     /// SIGSTOP of a node that does not lead.
@@ -58,9 +58,9 @@ pub enum Fault {
 pub struct TrialResult {
     /// When the client had all its handles; `None` if it did not get all.
     pub reclaimed: Option<Duration>,
-    /// Handles that it did not get.
+    /// The number of handles that the client did not get back.
     pub lost: usize,
-    /// Refused reclaims before they succeeded. A real client gives up after the first.
+    /// How many reclaims were refused and had to be retried. A real client gives up after the first refusal.
     pub refusals: usize,
     /// When the `ctdbd` of a survivor had recovered without the dead node, and served records again.
     pub ctdb_recovered: Option<Duration>,
@@ -113,7 +113,7 @@ impl FailoverBenchmark {
             self.reclaim(&survivors, &session, &files, failed_at),
             self.ctdb_recovery(survivors[0], recovery_before, failed_at)
         );
-        // A stopped node is not continued: its behaviour then is the subject of other tests.
+        // A stopped node is killed rather than resumed. Other tests cover what a node does when it resumes.
         self.cluster.kill(victim)?;
         self.cluster.start_all().await?;
         Ok(TrialResult { ctdb_recovered, ..reclaimed })
@@ -219,8 +219,8 @@ impl FailoverBenchmark {
 /// The number of a completed recovery of CTDB.
 type CtdbRecovery = u32;
 
-/// The newest recovery of this `ctdbd`; `None` while one is in progress. `ctdb status` is up to a second
-/// slower, because it looks for the leader first.
+/// The newest recovery of this `ctdbd`; `None` while one is in progress. This avoids `ctdb status`, which is
+/// up to a second slower, because it looks for the leader first.
 fn newest_recovery(socket: &Path) -> Option<CtdbRecovery> {
     let mut ctdbd = Connection::open(socket, CTDB_TIMEOUT).ok()?;
     let own = ctdbd.pnn();

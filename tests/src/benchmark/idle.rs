@@ -14,7 +14,7 @@ use crate::{
 /// The IPv4 and TCP headers of a segment, with timestamps.
 const HEADERS_LEN: f64 = 52.0;
 
-/// Longer than a sidecar needs to find that the cluster is idle.
+/// By this time, a sidecar has noticed that the cluster is idle.
 const BECOMES_IDLE_AFTER: Duration = Duration::from_secs(15);
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -22,13 +22,13 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// What an idle leader does in a day. Its followers do less.
 #[derive(Clone, Copy, Debug)]
 pub struct IdleDay {
-    /// The bytes that its sidecar writes to the disk, without the journal of the file system.
+    /// The bytes that the leader's sidecar writes to the disk, without the journal of the file system.
     pub written: f64,
-    /// The bytes that its sidecar sends by TCP, with TLS.
+    /// The bytes that the leader's sidecar sends by TCP, with TLS.
     pub sent: f64,
-    /// The bytes of the IP and TCP headers for that.
+    /// The bytes of IP and TCP headers that come on top of `sent`.
     pub headers: f64,
-    /// The seconds of processor time of its sidecar.
+    /// The processor time of the leader's sidecar, in seconds.
     pub processor_seconds: f64,
     /// The wake-ups of an `smbd` process with an open file.
     pub wake_ups: f64,
@@ -62,7 +62,7 @@ impl IdleDay {
         self.wake_ups / DAY.as_secs_f64()
     }
 
-    /// The sums since the start of the processes.
+    /// Reads the totals since the processes started.
     fn so_far(sidecar: i32, smbd: i32) -> Result<Self> {
         let sockets =
             stdout_of(Command::new("ss").args(["--tcp", "--numeric", "--info", "--processes", "--oneline"]))?;

@@ -47,10 +47,10 @@ pub enum Comparison {
     /// Holdfast with `smbd`s on CTDB.
     #[display("Holdfast on CTDB")]
     HoldfastCtdb,
-    /// Holdfast with `clusterd` and TLS, beside Samba on CTDB.
+    /// Holdfast with `clusterd` and TLS, compared with Samba on CTDB.
     #[display("clusterd, beside CTDB alone")]
     AllActive,
-    /// The same with the persistent handles of Samba 4.25 on both.
+    /// Like `AllActive`, but both servers use the persistent handles of Samba 4.25.
     #[display("persistent handles on clusterd, beside CTDB")]
     PersistentAllActive,
 }
@@ -97,16 +97,16 @@ struct Server {
 /// The processes whose work [`Pair::work`] returns.
 pub const WORKERS: [&str; 3] = ["smbd", "its sidecar", "the other sidecars"];
 
-/// The two servers of a comparison. Dropping it ends them.
+/// The two servers of a comparison. Dropping this value stops them.
 #[derive(Debug)]
 pub struct Pair {
     comparison: Comparison,
-    /// Without the feature, and with it.
+    /// The server without the feature, followed by the server with it.
     servers: [Server; 2],
 }
 
 impl Pair {
-    /// Starts both. A cluster has this many nodes, whose sidecars have these disks.
+    /// Starts both servers. The node count and the disks apply to the clusters.
     pub async fn start(
         comparison: Comparison,
         program: PathBuf,
@@ -127,7 +127,7 @@ impl Pair {
         Ok([without.connect().await?, with.connect().await?])
     }
 
-    /// Creates a file in the share of each server, without the server.
+    /// Creates a file directly in the share directory of each server, bypassing SMB.
     pub fn make_file(&self, name: &str) -> io::Result<()> {
         self.servers.iter().try_for_each(|server| {
             fs::File::create(server.dir_of(SHARE).join(name))?

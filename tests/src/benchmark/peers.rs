@@ -38,11 +38,11 @@ const ETCD: &str = "etcd";
 /// The number of nodes of each system.
 const NODES: usize = 3;
 
-/// The length of a value for etcd: about as long as what Holdfast stores of an open.
+/// The length of a value for etcd: about the size of an open in Holdfast.
 const VALUE_LEN: usize = 300;
 
-/// How long clients work before their requests count: Holdfast waits for the disks until all nodes have taken
-/// part for two seconds.
+/// How long clients work before the measurement starts. Holdfast begins to acknowledge entries before their
+/// sync only after all nodes have participated for two seconds.
 const WARM_UP: Duration = Duration::from_secs(4);
 
 /// `etcdserverpb.PutRequest`, with the fields that matter.
@@ -67,20 +67,20 @@ async fn put(channel: Channel, key: Vec<u8>) -> Result<(), tonic::Status> {
     Ok(())
 }
 
-/// What one system has done with a certain number of requests in progress.
+/// The measurements of one system at one level of concurrency.
 #[derive(Clone, Debug, Default)]
 pub struct Commits {
     /// The time of each commit.
     pub times: Vec<Duration>,
-    /// How long it was used.
+    /// How long the system was under load.
     pub elapsed: Duration,
     /// The processor time of its servers.
     pub worked: Duration,
-    /// What its servers have written to the disk, in bytes.
+    /// The number of bytes that the system's servers have written to disk.
     pub written: u64,
 }
 
-/// The two systems. Dropping it ends them.
+/// The etcd cluster and the Holdfast cluster. Dropping this value stops both.
 #[derive(Debug)]
 pub struct Peers {
     etcd: Vec<ProcessGroup>,
@@ -94,7 +94,8 @@ impl Peers {
     /// The names of the systems, in the order of [`Self::commit`].
     pub const NAMES: [&str; 2] = ["etcd", "Holdfast"];
 
-    /// Starts both, and lets them warm up. The sidecars have these disks; etcd has those of the machine.
+    /// Starts both systems and warms them up. `disks` applies only to the sidecars: etcd uses the machine's
+    /// disks directly.
     pub async fn start(program: PathBuf, disks: Disks, profile: Profile) -> Result<Self> {
         let dir = tempfile::Builder::new().prefix("holdfast-etcd-").tempdir()?;
         let addresses: Vec<[SocketAddr; 2]> =
@@ -138,7 +139,7 @@ impl Peers {
         Ok(peers)
     }
 
-    /// Lets a system commit for a while, with so many requests in progress.
+    /// Runs commits on one system for a while, with the given number of requests in flight.
     pub async fn commit(
         &mut self,
         system: usize,

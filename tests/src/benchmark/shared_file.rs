@@ -7,7 +7,7 @@ use futures::future::try_join_all;
 use super::{Pair, Server};
 use crate::smb_client::{Client, CreateRequest, LockElement, Opened, SmbError};
 
-/// What [`Pair::shared_file`] times.
+/// The operations that [`Pair::shared_file`] measures.
 pub const SHARED_FILE_WORK: [&str; 5] = [
     "READ, in turn",
     "LOCK + WRITE + UNLOCK, in turn",
@@ -57,8 +57,9 @@ async fn misses_a_lock(opens: &[Opened]) -> Result<bool, SmbError> {
 }
 
 impl Pair {
-    /// For each of [`SHARED_FILE_WORK`]: the mean time on each cluster in ms, and after how many of its
-    /// `turns` a reader had stale locks in its cache. Such a reader does not compete for the record.
+    /// Measures each of [`SHARED_FILE_WORK`] on both clusters. Each result is the mean time in ms, and the
+    /// number of turns after which a reader had stale locks in its cache. Such a reader is faster, because it
+    /// does not compete for the record.
     pub async fn shared_file(&self, turns: u32) -> Result<Vec<[(f64, u32); 2]>, SmbError> {
         let mut files = Vec::new();
         for Server { cluster, .. } in &self.servers {

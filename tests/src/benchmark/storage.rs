@@ -16,7 +16,7 @@ use crate::{
 pub struct TenFiles {
     client: Client,
     share: Tree,
-    /// Each file contains its name.
+    /// The opens. Each file's content is its own name.
     pub opens: Vec<Opened>,
 }
 
@@ -40,7 +40,8 @@ impl TenFiles {
     }
 
     /// Connects to a node until it admits the client. Then reclaims each file or opens it anew, and writes to
-    /// it. Returns how many handles are back, and the time for all this. Fails if one lacks its data.
+    /// it. Returns how many handles are back, and the time for all this. Fails if a reclaimed file has lost
+    /// its data.
     pub async fn move_to(
         &mut self,
         cluster: &Cluster,

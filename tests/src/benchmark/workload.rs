@@ -30,7 +30,7 @@ const SOURCE_TIME: u32 = 1_000_000_000;
 pub enum Workload {
     /// Copies a file of 4 KiB as Explorer does: CREATE, end of file, WRITE, times, CLOSE.
     ExplorerCopy,
-    /// The same without setting the end of file.
+    /// Like `ExplorerCopy`, but without setting the end of file.
     Unzip,
     /// Saves as an office program does: writes and flushes a new file of 256 KiB, renames both versions, and
     /// deletes the old one.
@@ -44,7 +44,7 @@ pub enum Workload {
 }
 
 impl Workload {
-    /// How many files, saves or MiB belong to a run with this many small files.
+    /// Scales the number of small files in a run to this workload's unit: files, saves or MiB.
     pub(super) fn units(self, files: u32) -> u32 {
         if self == Self::Save { files / 2 } else { files }
     }
@@ -149,7 +149,7 @@ impl<'a> Worker<'a> {
     }
 }
 
-/// Makes so many files in the directory `home` of a share whose root is `root`, and opens them all.
+/// Makes `count` files in the directory `home` of a share whose root is `root`, and opens them all.
 pub(super) async fn open_many(share: &Tree, root: &Path, home: &str, count: u32) -> Result<Vec<Opened>> {
     make_tree(&root.join(home), count, true)?;
     let paths = stream::iter(0..count).map(|number| format!(r"{home}\{}", name_of(number)));
@@ -166,7 +166,7 @@ fn name_of(number: u32) -> String {
     format!(r"{}\{number}", number / PER_DIRECTORY)
 }
 
-/// Makes the directories for so many files, and perhaps the files.
+/// Creates the directories for `files` files. If `with_files` is set, also creates the files.
 fn make_tree(home: &Path, files: u32, with_files: bool) -> io::Result<()> {
     let open_to_all = |path: &Path| fs::set_permissions(path, PermissionsExt::from_mode(0o777));
     for number in 0..files {

@@ -9,7 +9,8 @@
 //! - *Everyday*: each [`Workload`] with each `holdfast:durability`, and on plain `smbd` with and without
 //!   `sync always`; on fast and slow disks, with all nodes and with one down. `--programs` adds SQLite and
 //!   git.
-//! - *Reclaims*: one client gets many handles back, beside the same after a lost connection to plain `smbd`.
+//! - *Reclaims*: one client gets many handles back, compared with reclaiming them after a lost connection to
+//!   plain `smbd`.
 //! - *Idle* and *soak*: what a cluster writes and sends without work, and its memory after hours of work.
 //! - *Failover*: the node that serves the client and leads the cluster gets SIGKILL, again and again. The
 //!   time is from the signal until the client has reclaimed and checked all its files on another node.
@@ -61,16 +62,16 @@ struct Arguments {
     /// How long to count opens of each kind on each server, in seconds; 0 skips this part.
     #[arg(long, value_name = "N", default_value_t = 10)]
     seconds: u64,
-    /// Number of connections for that count.
+    /// Number of connections for the throughput measurement.
     #[arg(long, value_name = "N", default_value_t = 16)]
     connections: usize,
-    /// Number of nodes for the latency and for that count.
+    /// Number of nodes for the latency and throughput measurements.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=8))]
     nodes: u8,
     /// How often to inject each fault into each cluster; 0 skips this part.
     #[arg(long, value_name = "N", default_value_t = 10)]
     deaths: usize,
-    /// Number of small files in everyday work, whose other sizes follow from it; 0 skips this part.
+    /// Number of small files in everyday work; 0 skips this part. The other workloads scale with this number.
     #[arg(long, value_name = "N", default_value_t = 200)]
     files: u32,
     /// Number of other durable opens in the cluster during everyday work.
@@ -91,7 +92,7 @@ struct Arguments {
     /// The numbers of clients that share the everyday work.
     #[arg(long, value_name = "N", value_delimiter = ',', default_value = "1")]
     clients: Vec<NonZeroU32>,
-    /// The round trips between all machines for that work, in µs; 0 is plain loopback.
+    /// The round trips between all machines during everyday work, in µs; 0 is plain loopback.
     #[arg(long, value_name = "US", value_delimiter = ',', default_value = "0")]
     round_trips: Vec<u64>,
     /// Run only these parts.
@@ -103,7 +104,7 @@ struct Arguments {
     /// Compare the commits with those of etcd (Debian: etcd-server) instead.
     #[arg(long, conflicts_with_all = ["comparisons", "only"])]
     peers: bool,
-    /// How many requests are in progress at the same time in that comparison.
+    /// How many requests are in progress at the same time with --peers.
     #[arg(
         long,
         value_name = "N",
@@ -112,15 +113,15 @@ struct Arguments {
         requires = "peers"
     )]
     in_progress: Vec<NonZeroUsize>,
-    /// Let every sync of the sidecars' files take this much longer, and in everyday work also those of smbd.
-    /// Everyday work runs with each value (default: 0,2,8), and the other parts with the first.
+    /// Delay every sync of the sidecars by this many milliseconds. In everyday work, the syncs of smbd are
+    /// delayed too. Everyday work runs with each value (default: 0,2,8), and the other parts with the first.
     #[arg(long, value_name = "MS", value_delimiter = ',')]
     sync_delay: Vec<u64>,
     /// Let every commit wait for the disks, as without `[node] memory_dir`.
     #[arg(long)]
     no_memory_dir: bool,
-    /// Another Samba than the installed one: a version from `tests/roots/make`, such as 4.22, or the absolute
-    /// path of any root directory with Samba.
+    /// Use this Samba instead of the installed one: a version from `tests/roots/make`, such as 4.22, or the
+    /// absolute path of any root directory with Samba.
     #[arg(long, value_name = "ROOT")]
     samba: Option<String>,
     /// Instead, compare everyday work and deaths with CTDB on this storage. Needs root, and its packages.
@@ -173,7 +174,8 @@ impl Arguments {
     }
 }
 
-/// Opens that are not counted, while caches fill and connections are made.
+/// The number of initial opens that are not measured, because caches are still filling and connections are
+/// being made.
 const WARM_UP: usize = 50;
 
 fn main() -> ExitCode {
@@ -204,7 +206,7 @@ async fn measure(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
                 figures["smbd"] = json!(tools.version());
                 match measure_comparison(&arguments, comparison, &tools, &mut figures).await {
                     Ok(lost_here) => all_is_well &= lost_here == 0,
-                    // The other comparisons are run all the same.
+                    // A comparison that fails does not stop the remaining ones.
                     Err(error) => {
                         let error = node::telemetry::chain(error.as_ref()).to_string();
                         println!("{comparison} was aborted: {error}\n");
@@ -221,7 +223,7 @@ async fn measure(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
         }
         let name = comparison.to_possible_value().map(|value| value.get_name().to_owned());
         document[name.unwrap_or_default()] = figures;
-        // Written after each comparison, so that an aborted run keeps the earlier results.
+        // The file is written after each comparison, so that an aborted run keeps the earlier results.
         if let Some(path) = &arguments.json {
             fs::write(path, format!("{document:#}\n"))?;
         }
@@ -292,7 +294,8 @@ async fn measure_comparison(
         let time = Duration::from_secs(arguments.seconds);
         figures["per_second"] = throughput(&pair, arguments.connections, time).await?;
     }
-    // Beside ctdbd, the shim keeps the readers' caches valid. That comparison shows what they cost.
+    // Beside ctdbd, the shim keeps the readers' lock caches valid. `HoldfastCtdb` is included to measure what
+    // that costs.
     let shares_locks = matches!(comparison, Comparison::AllActive | Comparison::HoldfastCtdb);
     if arguments.wants(Part::SharedFile) && arguments.seconds > 0 && shares_locks {
         let times = start().await?.shared_file(arguments.seconds.try_into()?).await?;
@@ -344,7 +347,8 @@ async fn measure_comparison(
 const OPERATIONS: [&str; 6] =
     ["durable create", "lock", "unlock", "durable close", "plain create + close", "plain create, unused"];
 
-/// Times all operations once on one file, and the last on a file that the server has not used yet.
+/// Times each operation once. All use the same file, except the last operation, which uses a file that is new
+/// to the server.
 async fn time_operations(
     share: &Tree,
     durable: CreateRequest,
@@ -517,7 +521,8 @@ async fn everyday(arguments: &Arguments, tools: &SambaTools) -> Result<Value, Bo
                 None => Vec::new(),
             };
             let round_trip_ms = benchmark.round_trip.as_secs_f64() * 1000.0;
-            // On a real storage, the control has several nodes, and would have to lose one too.
+            // On real storage, skip the run with a node down. The control is a cluster there too, and would
+            // also have to lose a node.
             for nodes_down in 0..=u8::from(storage.is_none()) {
                 if nodes_down > 0 {
                     benchmark.lose_node().await?;
@@ -561,7 +566,8 @@ async fn everyday_table(
         }
     }
     for (&program, guest) in arguments.programs.iter().zip(guest.iter().cycle()) {
-        // A step of the others takes many times as long as SQLite's.
+        // The other programs get fewer steps, because each of their steps takes many times as long as
+        // SQLite's.
         let steps = arguments.files / if program == Program::Sqlite { 4 } else { 20 };
         add_row(program.to_string(), 1, benchmark.run_program(guest, mounts, program, steps).await?);
     }

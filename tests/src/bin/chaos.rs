@@ -38,17 +38,17 @@ struct Arguments {
     #[arg(long, value_name = "N", conflicts_with_all = RANDOM_ONLY, conflicts_with_all = SAMBA_ONLY)]
     opens_by_grpc: Option<usize>,
     /// Instead of the harness's clients: real programs on Linux's client, through deaths, power cuts and
-    /// drains. Without a list, all but shared-sqlite. The share has the first --durability. The control is
-    /// --ctdb --unprotected. Needs root, and `.ci/run install-programs`.
+    /// drains. Without a list, all programs but shared-sqlite run. The share has the first --durability. The
+    /// control is --ctdb --unprotected. Needs root, and `.ci/run install-programs`.
     #[arg(long, value_name = "PROGRAM", num_args = 0..=1, value_delimiter = ',', conflicts_with_all = OWN_CLIENTS_ONLY)]
     programs: Option<Vec<Program>>,
-    /// The kernel under these programs.
+    /// The client's kernel for --programs.
     #[arg(long, value_enum, default_value_t, requires = "programs")]
     kernel: Kernel,
-    /// The options of their mounts.
+    /// The mount options for --programs.
     #[arg(long, value_name = "OPTIONS", default_value = linux::MOUNT_OPTIONS, requires = "programs")]
     mount_options: String,
-    /// Make their share continuously available. Needs Samba 4.25, and --all-active or --ctdb.
+    /// Make the share of --programs continuously available. Needs Samba 4.25, and --all-active or --ctdb.
     #[arg(long, requires = "programs")]
     continuously_available: bool,
     /// Number of faults, one after the other [default: 50; with --clients 2; with --programs 20].
@@ -72,7 +72,8 @@ struct Arguments {
     /// `holdfast` and the library beside it, and end with the one under test.
     #[arg(long, value_name = "PROGRAM", conflicts_with = "unprotected")]
     upgrade_from: Option<PathBuf>,
-    /// The same from the build under test to one that also supports the next cluster version.
+    /// Like --upgrade-from, but upgrade the build under test to a variant that also supports the next cluster
+    /// version.
     #[arg(long, conflicts_with_all = ["upgrade_from", "unprotected"])]
     upgrade: bool,
     /// Client machines with an ordinary workload.
@@ -84,7 +85,7 @@ struct Arguments {
     /// Shares, each with its own directory and clients.
     #[arg(long, value_name = "N", default_value_t = 2)]
     shares: usize,
-    /// The values of holdfast:durability that the shares have in turn.
+    /// The values of holdfast:durability, which are assigned to the shares in rotation.
     #[arg(long, value_name = "MODE", value_delimiter = ',', default_value = "strict,relaxed")]
     durability: Vec<DurabilityMode>,
     #[command(flatten)]

@@ -1,4 +1,5 @@
-//! Opens of a file that other clients open too, and whether one of these may have done so since a grant.
+//! Tracks files that several clients open, to tell whether another client may have opened a file since an
+//! open was granted.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -33,7 +34,7 @@ impl Visits {
         self.ended.load(Ordering::SeqCst)
     }
 
-    /// Whether no request was in flight at any time since so many had ended.
+    /// Whether no request has been in flight since [`Self::ended`] returned `ended`.
     pub(super) fn none_since(&self, ended: u64) -> bool {
         self.begun.load(Ordering::SeqCst) == ended
     }
@@ -48,13 +49,13 @@ impl Drop for Visit<'_> {
     }
 }
 
-/// An open of such a file.
+/// An open of a file that other clients also try to open.
 #[derive(Debug)]
 pub(super) struct ContestedOpen {
     pub(super) open: Opened,
     pub(super) id: u64,
     pub(super) history: History,
-    /// How many [`Visits`] are certainly not later than the grant.
+    /// The number of [`Visits`] that certainly did not come after this open was granted.
     pub(super) visits_before: u64,
     pub(super) changes: Changes,
     pub(super) node: usize,
@@ -62,8 +63,9 @@ pub(super) struct ContestedOpen {
 }
 
 impl ContestedOpen {
-    /// Claims it on a new connection, counts the result, and returns whether it is back. A refusal is right
-    /// if another client may have been granted the file meanwhile, or if its changes excuse it.
+    /// Reclaims the open on a new connection, records the result, and returns whether the reclaim succeeded.
+    /// A refusal is legitimate if another client may have opened the file meanwhile, or if unsynced changes
+    /// explain it.
     pub(super) async fn claim(
         &mut self,
         shared: &SharedState,

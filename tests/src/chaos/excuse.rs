@@ -1,4 +1,4 @@
-//! Valid reasons for the loss of an open, and the injected fault that may be one.
+//! Valid reasons for the loss of an open, and the injected fault to which a loss is attributed.
 
 use std::time::Instant;
 
@@ -13,10 +13,10 @@ pub enum Excuse {
     /// A CLOSE was in flight.
     #[display("close in flight")]
     CloseUnderWay,
-    /// Its timeout had passed.
+    /// The durable timeout of the open had expired.
     #[display("expired")]
     Expired,
-    /// Its file was to be deleted at the close. Samba closes such an open when the connection is lost.
+    /// The file was to be deleted at the close. Samba closes such an open when the connection is lost.
     #[display("deleted on close")]
     DeletedOnClose,
     /// Other clients had the file open too, and this version of Samba never reclaims such an open.
@@ -25,7 +25,8 @@ pub enum Excuse {
     /// A conflicting open was or may have been granted while its client was disconnected.
     #[display("conflicting open")]
     Intruder,
-    /// Its share is relaxed, and it had changed its file without a FLUSH shortly before its `smbd` died.
+    /// The open was in a relaxed share, and had changed its file without a FLUSH shortly before its `smbd`
+    /// died.
     #[display("dirty")]
     Dirty,
     /// A power cut may have undone an unsynced change that an earlier open of its file had made.
@@ -33,7 +34,7 @@ pub enum Excuse {
     EarlierChangeUndone,
 }
 
-/// The fault of this round, to attribute losses to it.
+/// The fault that was injected in this round. Losses are attributed to it.
 #[derive(Clone, Debug)]
 pub(super) struct InjectedFault {
     pub(super) fault: Fault,

@@ -21,15 +21,15 @@ pub(super) struct KnownFile {
     pub(super) paths: Vec<String>,
     /// Possible contents: several while the result of a write is unknown, none if they do not matter.
     pub(super) contents: Vec<Vec<u8>>,
-    /// Whether it exists.
+    /// Whether the file must, may or must not exist.
     pub(super) presence: Presence,
-    /// The history of its last open.
+    /// The history of the file's last open.
     pub(super) history: History,
     /// The write time that a client has set, in seconds since 1970, if the file has to have it.
     pub(super) write_time: Option<u32>,
-    /// Its names before acknowledged renames.
+    /// The names that the file had before acknowledged renames.
     pub(super) former_paths: Vec<String>,
-    /// Its changes that a power cut may undo.
+    /// The changes to the file that a power cut may undo.
     pub(super) unsynced: Unsynced,
 }
 
@@ -60,7 +60,7 @@ impl KnownFile {
         self.write_time = None;
     }
 
-    /// Does that if a power cut may have undone a change of the file.
+    /// Calls [`Self::doubt_all`] if a power cut may have undone a change to the file.
     pub(super) fn allow_for_power_cuts(&mut self) {
         if self.unsynced.may_be_undone() {
             self.doubt_all();
@@ -106,7 +106,7 @@ pub(super) fn check(
                 let name = entry.file_name().to_string_lossy().into_owned();
                 found.insert(name, (entry.path(), contents));
             }
-            // Deleted since the directory was read.
+            // The file was deleted after the directory was read.
             Err(err) if err.kind() == io::ErrorKind::NotFound => {}
             Err(err) => return Err(err),
         }
@@ -126,7 +126,7 @@ pub(super) fn check(
             (Presence::MustNot, []) | (Presence::May, []) => {}
             (Presence::MustNot, _) => {
                 broken(ViolationKind::LeftBehind, "should have been deleted");
-                // Removed, so that it is reported once.
+                // Remove the file, so that it is reported only once.
                 fs::remove_file(&found[&file.paths[0]].0)?;
             }
             (Presence::Must, []) => broken(ViolationKind::WronglyDeleted, "is gone"),

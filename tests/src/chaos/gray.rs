@@ -1,7 +1,8 @@
 //! Gray faults, which heartbeats do not show, and the test for false greens.
 //!
-//! A node gets such a fault. If any node still says after [`NOTICED_WITHIN`] that one more node may fail,
-//! then another node is killed while the fault lasts. The failover has to work, and must cost no handle.
+//! One node is given a gray fault. If any node still says after [`NOTICED_WITHIN`] that one more node may
+//! fail, then another node is killed while the fault lasts. The failover has to work, and must cost no
+//! handle.
 
 use std::time::{Duration, Instant};
 
@@ -17,10 +18,11 @@ use crate::{cluster::Cluster, storage::Storage};
 /// How long the cluster may take to notice a fault.
 const NOTICED_WITHIN: Duration = Duration::from_secs(10);
 
-/// How often the nodes are asked meanwhile.
+/// How often the nodes' status is polled during a gray fault.
 const ASK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Time limit for a failover that was promised. Shorter than the timeouts of the handles.
+/// Time limit for a failover that the status has promised. It is shorter than the durable timeout of the
+/// handles.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The size of each run directory, in MiB.
@@ -97,7 +99,8 @@ impl Chaos {
         }
     }
 
-    /// Kills a healthy node, if possible one with clients, so that the gray one is needed.
+    /// Kills a healthy node, preferably one with clients, so that the cluster has to rely on the node with
+    /// the gray fault.
     async fn test_the_verdict(&mut self, round: Round, gray: usize, asked: usize) -> Result<()> {
         let serving = (0..self.shares.len()).map(|share| self.serving(round.aim + share));
         let victim = serving.chain(0..self.cluster.len()).find(|node| *node != gray).unwrap_or(gray);

@@ -23,7 +23,7 @@ const UNLOCK: LockElement = LockElement::unlock(LOCK.offset, LOCK.length);
 /// More than the size of any file of these clients.
 const READ_LEN: u32 = 256;
 
-/// Only a file that is shorter than this is appended to.
+/// Clients append to a file only while it is shorter than this.
 const APPEND_BELOW: usize = 200;
 
 /// What kind of open a client asks for.
@@ -80,7 +80,7 @@ impl Kind {
         self.cache != Cache::Lease(Self::READ_WRITE)
     }
 
-    /// The CREATE request for it.
+    /// The CREATE request for this kind of open.
     pub(super) fn request(self, path: &str) -> CreateRequest {
         let request = CreateRequest::new(path);
         let request = match self.cache {
@@ -130,7 +130,7 @@ pub(super) enum Doubt {
     Names(Vec<String>),
 }
 
-/// See the module.
+/// An open, together with everything that the server has acknowledged about it.
 #[derive(Debug)]
 pub(super) struct Handle {
     pub(super) id: u64,
@@ -141,7 +141,8 @@ pub(super) struct Handle {
     contents: Vec<u8>,
     /// The write time that the client has set. Later changes through this open leave it as it is.
     write_time: Option<u32>,
-    /// The contents may have changed since then. Samba 4.22 then restores that time only at the CLOSE.
+    /// Whether the contents may have changed since `write_time` was set. In that case, Samba 4.22 restores
+    /// the write time only at the CLOSE.
     written_since: bool,
     former_paths: Vec<String>,
     changes: Changes,
@@ -166,8 +167,8 @@ pub(super) enum Claim {
 }
 
 impl Handle {
-    /// Records an open of `file` that was just granted. `creation` is the change that its CREATE may have
-    /// been.
+    /// Records an open of `file` that was just granted. `creation` tracks the change that the CREATE may have
+    /// made.
     pub(super) fn granted(
         shared: &SharedState,
         connected: &Connected,
@@ -208,12 +209,13 @@ impl Handle {
         self.kind.shared
     }
 
-    /// The CREATE request that claims it.
+    /// The CREATE request that reclaims this open.
     pub(super) fn claim_request(&self) -> CreateRequest {
         CreateRequest { path: self.path.clone(), ..self.open.reconnect_request() }
     }
 
-    /// Claims it on a new connection, and counts the result. The previous connection was lost at `lost_at`.
+    /// Reclaims the open on a new connection, and counts the result. The previous connection was lost at
+    /// `lost_at`.
     pub(super) async fn claim(
         &mut self,
         shared: &SharedState,
@@ -246,8 +248,8 @@ impl Handle {
             let request = CreateRequest { path: name, ..self.open.reconnect_request() };
             match answer(connected.tree.create(request).await)? {
                 Ok(open) => return Ok(self.claimed(connected, open)),
-                // Samba compares the name only for a lease, and as the last check, so another name is worth a
-                // try.
+                // This status may mean that only the name was wrong: Samba checks the name last, and only for
+                // a lease. Try the next possible name.
                 Err(err) if err.status() == Some(NtStatus::INVALID_PARAMETER) => refusal = Some(err),
                 Err(err) => {
                     refusal = Some(err);
@@ -299,8 +301,8 @@ impl Handle {
         }
     }
 
-    /// Checks that a reclaimed open is as promised, and resolves what is in doubt. Returns the broken promise
-    /// if it is not.
+    /// Checks that a reclaimed open is as promised, and finds out what happened to an unanswered request.
+    /// Returns the broken promise, if any.
     pub(super) async fn verify(
         &mut self,
         spare_name: String,
@@ -348,7 +350,7 @@ impl Handle {
         }
         self.doubt = None;
         if self.locked && thorough {
-            // Only the holder of the lock can release it.
+            // A successful unlock proves that the open still held the lock.
             self.doubt = Some(Doubt::Lock);
             ask!("unlock", self.open.lock(&[UNLOCK]));
             ask!("lock", self.open.lock(&[LOCK]));
@@ -358,7 +360,7 @@ impl Handle {
     }
 
     /// Compares the contents of the file, and its write time at the reclaim, with all acknowledged changes.
-    /// Takes over what has become of a change in flight.
+    /// If a change was in flight, its actual result becomes the expected state.
     fn compare(&mut self, found: Vec<u8>) -> Result<(), String> {
         let in_flight = match &self.doubt {
             Some(Doubt::Contents(contents)) => contents,
@@ -390,8 +392,8 @@ impl Handle {
         }
     }
 
-    /// Performs a random operation on the open. Returns an error text if it is refused: none of these
-    /// operations may be.
+    /// Performs a random operation on the open. Returns an error text if the server refuses the operation,
+    /// which must never happen.
     pub(super) async fn act(
         &mut self,
         shared: &SharedState,
@@ -475,7 +477,7 @@ impl Handle {
 
     pub(super) async fn close(&mut self) -> Result<Result<(), String>, Interrupted> {
         self.doubt = Some(Doubt::Close);
-        // The CLOSE deletes the file, or gives it its write time again.
+        // A CLOSE counts as a change if it deletes the file or restores its write time.
         let is_change = self.deletes || self.write_time.is_some();
         if is_change {
             self.changes.begin();
@@ -492,7 +494,7 @@ impl Handle {
         Ok(result.map_err(|err| format!("{} ({}): close: {err}", self.path, self.kind)))
     }
 
-    /// The expected file while the open exists. No power cut excuses a difference.
+    /// The expected state of the file while the open exists. Not even a power cut excuses a difference.
     pub(super) fn file(&self) -> KnownFile {
         let mut file = KnownFile {
             contents: vec![self.contents.clone()],
@@ -507,7 +509,7 @@ impl Handle {
         file
     }
 
-    /// The expected file after the open was closed, or lost for a valid reason.
+    /// The expected state of the file after the open was closed, or lost for a valid reason.
     pub(super) fn file_left(&self, closed: bool) -> KnownFile {
         let deleted = self.deletes || matches!(self.doubt, Some(Doubt::Delete));
         let presence = match deleted {
@@ -522,7 +524,7 @@ impl Handle {
         KnownFile { presence, write_time, unsynced: self.changes.left(), ..self.file() }
     }
 
-    /// The expected file if the state of the open is unknown.
+    /// The expected state of the file if the state of the open is unknown.
     pub(super) fn file_in_doubt(&self) -> KnownFile {
         let mut file = self.file();
         file.doubt_all();

@@ -1,9 +1,9 @@
 //! A client that stays away until just before or just after the timeout of its opens.
 //!
 //! The timeout starts at the loss of the connection or later, so a client that is back earlier has to get its
-//! opens. They have to be gone one second after the timeout, counted from the moment when all other clients
-//! were connected again: the death was known by then. If their return does not show that, the count starts
-//! [`LEAD`] after the fault.
+//! opens. The opens must be gone one second after the timeout. For that check, the timeout is counted from
+//! the moment when all other clients have reconnected, because the cluster knew of the death by then. If the
+//! other clients were not affected by the death, the count starts [`LEAD`] after the fault.
 
 use std::{
     sync::Arc,
@@ -26,36 +26,37 @@ use crate::{
     smb_client::{CreateRequest, Opened},
 };
 
-/// The durable timeout of its opens.
+/// The durable timeout of the client's opens.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long before or after the timeout it is back. Cluster time may stand still while a leader is elected.
+/// How long before or after the timeout the client returns. The margin is needed because cluster time may
+/// stand still while a leader is elected.
 const MARGIN: Duration = Duration::from_millis(2500);
 
-/// Number of files that it keeps open.
+/// Number of files that the client keeps open.
 const OPENS: usize = 4;
 
-/// How often it checks its connection.
+/// How often the client checks its connection.
 const PAUSE: Duration = Duration::from_millis(30);
 
 /// A node death this long before the client leaves may still delay commits, even if the client's own node
 /// lives.
 const LEAD: Duration = Duration::from_secs(5);
 
-/// The same under CTDB. Until CTDB has recovered, an smbd that waits for a record does not read from its
-/// connections, so it notices a disconnect late. Recovery takes longest after a node was paused.
+/// Replaces [`LEAD`] under CTDB. Until CTDB has recovered, an smbd that waits for a record does not read from
+/// its connections, so it notices a disconnect late. Recovery takes longest after a node was paused.
 const LEAD_CLUSTERED: Duration = Duration::from_secs(45);
 
-/// How long it waits for the other clients to be back before it starts to count.
+/// How long the client waits for the other clients to be back before it starts to count.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// See the module.
+/// A client that reconnects just before or just after its opens expire.
 #[derive(Debug)]
 pub(super) struct LateClient {
     machine: ReconnectingClient,
     names_used: u64,
     opens: Vec<Abandoned>,
-    /// Files that it no longer has open.
+    /// Files that the client no longer has open.
     files: Vec<KnownFile>,
 }
 
@@ -123,7 +124,8 @@ impl LateClient {
             time::sleep_until((lost + TIMEOUT - MARGIN).into()).await;
             return true;
         }
-        // True if the node lives: its smbd alone has to notice that this client is away.
+        // If the node is still alive, the timeout starts as soon as its smbd notices that this client is
+        // gone.
         let lives = left || shared.oracle.count(|account| account.fault_at(node, lost).is_none());
         let others_are_in = || {
             shared.client_states(|states| {
@@ -140,8 +142,8 @@ impl LateClient {
             }
         };
         let _ = time::timeout(OTHERS_TIMEOUT, others).await;
-        // The others do not show that the death is known if none of them was at that node, or if a drain has
-        // moved them before it.
+        // The return of the other clients proves that the cluster knows of the death only if one of them was
+        // at the dead node. A drain may have moved them away earlier.
         let has_witness = shared.client_states(|states| {
             let others = states.iter().filter(|state| !state.comes_late);
             others.filter_map(|state| state.connected.as_ref()).any(|connected| connected.at > lost)
@@ -257,8 +259,8 @@ impl LateClient {
             _ => CreateRequest::durable_v2_with_batch(&path),
         };
         let (id, mut history) = shared.oracle.register();
-        // Recorded before the request is sent, because this future may be dropped while it waits for the
-        // answer.
+        // The file is recorded before the request is sent, because this future may be dropped while it waits
+        // for the answer.
         self.files.push(KnownFile::new(path.clone(), Presence::May, history.clone()));
         let mut changes = Changes::new(&connected.storage, true, Unsynced::default());
         changes.begin();
@@ -290,7 +292,7 @@ impl LateClient {
 
     fn known(&self) -> Known {
         let files = self.opens.iter().map(|open| {
-            // If its node dies while the clients are stopped, the file is deleted.
+            // If the client's node dies while the clients are stopped, the file is deleted.
             let presence = if open.deletes { Presence::May } else { Presence::Must };
             KnownFile::empty(open.path.clone(), presence, open.history.clone())
         });
@@ -301,7 +303,8 @@ impl LateClient {
     }
 }
 
-/// Cluster time stands still while any client waits for a cluster file system, so that time does not count.
+/// Waits until the opens have expired. Time during which any client waits for a cluster file system does not
+/// count, because cluster time stands still then.
 async fn until_timeout_has_passed(shared: &SharedState) {
     let is_anybody_away =
         || shared.client_states(|states| states.iter().any(|state| !state.comes_late && !state.settled));

@@ -8,8 +8,9 @@
 //! its own node and at another one, and the share is compared file by file. Then the failed nodes are started
 //! again, and the next round begins.
 //!
-//! All nodes have one page cache. So each share has a file system of its own, and a power cut takes the cache
-//! of those that only the dying node uses. No client enters a share until they are mounted again.
+//! All nodes share one page cache. To simulate a power cut, each share has its own file system, and the test
+//! drops the cache of the file systems that only the dying node uses. No client connects to a share until
+//! these file systems are mounted again.
 //!
 //! The test does not judge speed: a late answer is right, a wrong one is not. The report contains the times.
 
@@ -82,12 +83,12 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 const WORK_BEFORE_MOVE: Duration = Duration::from_secs(1);
 
 /// Time limit for a node to stop serving after a pause.
-const FENCE_TIMEOUT: Duration = Duration::from_secs(10);
+const SELF_FENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longer than an expulsion takes.
+/// How long a one-way link failure lasts. This is long enough for one of the two nodes to be expelled.
 const ONE_WAY_FOR: Duration = Duration::from_secs(8);
 
-/// Claims that one client has in flight while it claims opens that are held.
+/// How many requests a client has in flight while it tries to reclaim opens that are still connected.
 const PIPELINED: usize = 8;
 
 /// Time limit for the session and tree connect of a second claim. The node may be dead or paused, or may not
@@ -118,21 +119,22 @@ fn roles(workers: usize, shares: usize) -> Vec<(usize, Role)> {
 /// Parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The schedule and the choices of all clients are derived from it.
+    /// The seed from which the schedule and the random choices of all clients are derived.
     pub seed: u64,
     /// Number of faults.
     pub rounds: usize,
-    /// The kinds of fault to use. Empty: all but the [gray](Fault::GRAY) ones.
+    /// The kinds of fault to inject. If this is empty, all kinds except the [gray](Fault::GRAY) faults are
+    /// used.
     pub only: Vec<Fault>,
     /// If set, every other fault is the upgrade of a node to this release, until all nodes have it.
     pub upgrade_to: Option<Release>,
     /// Client machines with an ordinary workload. Each share has six more with a special task.
     pub clients: usize,
-    /// How many opens these hold together when the fault is injected.
+    /// How many opens the clients hold together when the fault is injected.
     pub opens: usize,
     /// Number of shares. Each has its own clients and, between separate `smbd`s, its own serving node.
     pub shares: usize,
-    /// The modes that the shares have in turn. Never empty.
+    /// The durability modes, which are assigned to the shares in rotation. The list is never empty.
     pub durability: Vec<DurabilityMode>,
     /// The cluster and its Samba. If it has spares, a node is added or retired before each fault.
     pub cluster: ClusterOptions,
@@ -183,11 +185,12 @@ pub async fn run(options: Options) -> Result<Report> {
     chaos.end(power_cuts_left_out).await
 }
 
-/// A run.
+/// The state of a chaos run.
 struct Chaos {
-    // Dropped first, so that no client outlives the cluster.
+    // This field is dropped first, so that no client outlives the cluster.
     clients: Vec<JoinHandle<()>>,
-    /// Only for [`Fault::FullRun`]. Unmounted before the directories of the cluster are removed.
+    /// The small file systems that [`Fault::FullRun`] fills. They are unmounted before the cluster's
+    /// directories are removed.
     run_dirs: Vec<crate::storage::Storage>,
     cluster: Cluster,
     shared: Arc<SharedState>,
@@ -204,7 +207,8 @@ impl Drop for Chaos {
 }
 
 impl Chaos {
-    /// With a `file_system`, each share gets one of its own.
+    /// Starts the cluster and the clients. If `file_system` is given, each share gets its own file system of
+    /// that type.
     async fn begin(mut options: Options, file_system: Option<FileSystem>) -> Result<Self> {
         let shares: Vec<String> = (0..options.shares)
             .map(|number| if number == 0 { SHARE.to_owned() } else { format!("{SHARE}{number}") })
@@ -333,8 +337,9 @@ impl Chaos {
     /// contains only what this node changes.
     async fn move_to_one_node(&mut self, round: Round) -> Result<()> {
         self.all("all clients connected", are_settled).await;
-        // The second claims have ended tree connects. Until its next request in the share, an smbd 4.17 does
-        // not find the files that it has to delete when it loses its client.
+        // Let every client send a request first. The duplicate reclaims have ended some tree connects. Until
+        // its next request in the share, smbd 4.17 then cannot find the files that it must delete when it
+        // loses its client.
         time::sleep(WORK_BEFORE_MOVE).await;
         let node = self.serving(round.aim);
         self.say(format!("             all clients move to node {node}"));
@@ -349,7 +354,7 @@ impl Chaos {
     }
 
     /// Waits until `wanted` holds for the clients, and records a violation if it does not in time. Meanwhile,
-    /// an `smbd` that was fenced is started again.
+    /// an `smbd` that has self-fenced is started again.
     async fn all(&mut self, what: &str, wanted: impl Fn(&[ClientState]) -> bool) -> bool {
         let deadline = Instant::now() + ALL_TIMEOUT;
         while !self.shared.client_states(|states| wanted(states)) {
@@ -406,7 +411,7 @@ impl Chaos {
             }
             if is_clustered {
                 let serving: Vec<_> = (0..clients.len()).filter(|&node| clients[node] > 0).collect();
-                // Without clients, every node is as good.
+                // If no node has clients, any node will do.
                 return serving.get(aim % serving.len().max(1)).copied().unwrap_or_default();
             }
             (0..clients.len()).max_by_key(|&node| clients[node]).unwrap_or_default()
@@ -462,8 +467,8 @@ impl Chaos {
         Ok(())
     }
 
-    /// Sets the node that the clients of the victims try first: one for all, as when an address moves, or
-    /// any.
+    /// Sets the node that the victims' clients try first. They either all go to one node, as when an address
+    /// moves, or spread over the survivors.
     fn move_addresses(&self, round: Round, victims: &[usize]) {
         let nodes = self.cluster.len();
         let members = self.cluster.members();
@@ -503,7 +508,8 @@ impl Chaos {
         );
         self.move_addresses(round, if stays { &[] } else { victims });
         let mut displaced: Vec<usize> = there.iter().map(|(client, _)| *client).collect();
-        // Recorded before the fault, so that no later answer counts as an earlier one.
+        // Record the fault before injecting it, so that no response after the fault is mistaken for one
+        // before it.
         let at = Instant::now();
         self.shared.oracle.injected(InjectedFault { fault: round.fault, at, victims: victims.to_vec() });
         let is_of_process = matches!(round.fault, Fault::Smbd | Fault::Child | Fault::SlowStorage);
@@ -532,14 +538,15 @@ impl Chaos {
             }
             Fault::OneWay => {
                 self.cluster.drop_packets(victims[0], victims[1], true);
-                // Either node may be expelled.
+                // Either of the two nodes may be expelled, so it is unknown which clients will have to
+                // reconnect.
                 displaced.clear();
             }
             Fault::Pause => self.cluster.pause(victims[0]),
             Fault::CutOff => self.cluster.cut_off(victims[0]),
             Fault::StorageLink => self.cluster.fs().cut_storage_link(victims[0], true),
             Fault::SlowStorage => {
-                // After 8 s, GlusterFS would count its bricks as dead.
+                // GlusterFS gets a shorter stall, because it considers its bricks dead after 8 s.
                 let is_ceph = self.options.cluster.fs.is_some_and(|fs| fs.kind.is_ceph());
                 self.cluster.fs().stall(Duration::from_secs(if is_ceph { 20 } else { 5 }));
                 time::sleep(round.meanwhile).await;
@@ -621,7 +628,8 @@ impl Chaos {
         }));
         files.iter_mut().for_each(KnownFile::allow_for_power_cuts);
         // After an eviction, the MDS raises the write times of files that were closed just before, also
-        // without Holdfast. Those of open files are checked at each reclaim.
+        // without Holdfast. So write times are not compared here. For open files, they are still checked at
+        // each reclaim.
         if self.options.cluster.fs.is_some_and(|fs| fs.kind.is_ceph()) {
             files.iter_mut().for_each(|file| file.write_time = None);
         }
@@ -654,12 +662,12 @@ impl Chaos {
         true
     }
 
-    /// Restarts or resumes all that is down.
+    /// Restarts or resumes every process that the fault has stopped.
     async fn repair(&mut self, round: Round, victims: &[usize]) -> Result<()> {
         if round.fault == Fault::Pause {
             self.cluster.resume(victims[0]);
             self.shared.set_suspects(&[]);
-            let deadline = Instant::now() + FENCE_TIMEOUT;
+            let deadline = Instant::now() + SELF_FENCE_TIMEOUT;
             while TcpStream::connect(self.shared.nodes[victims[0]]).await.is_ok() {
                 if Instant::now() >= deadline {
                     let what = format!("node {} still serves after its pause", victims[0]);
@@ -702,7 +710,8 @@ impl Chaos {
         for node in 0..self.cluster.len() {
             let log = self.cluster.sidecar_log(node);
             log.lines().filter(|line| line.contains("support::survey")).for_each(|line| self.say(line));
-            // Only the faults of a cluster file system can make one node sick.
+            // Only the faults of a cluster file system can make a node unhealthy. Without one, this message
+            // is a false alarm.
             for line in log
                 .lines()
                 .filter(|line| line.contains("this node is sick") && self.options.cluster.fs.is_none())
@@ -747,7 +756,7 @@ fn are_settled(states: &[ClientState]) -> bool {
     states.iter().all(|state| state.settled || state.comes_late)
 }
 
-/// The same, and the `displaced` ones have a connection that they made after `at`.
+/// Whether all clients have their opens, and each `displaced` client has reconnected since `at`.
 fn has_come_back(states: &[ClientState], at: Instant, displaced: &[usize]) -> bool {
     let has_come_anew = |client: &usize| states[*client].connected.as_ref().is_some_and(|now| now.at > at);
     are_settled(states) && displaced.iter().all(has_come_anew)
@@ -756,7 +765,7 @@ fn has_come_back(states: &[ClientState], at: Instant, displaced: &[usize]) -> bo
 /// Puts all changes so far on stable storage, if a power cut may come. No client may be at work.
 fn sync(cluster: &Cluster, shares: &[String], shared: &SharedState) -> Result<()> {
     for (share, storage) in shares.iter().zip(&shared.storage) {
-        // The clients of CephFS have written everything back when the harness read the files.
+        // CephFS needs no sync here: its clients wrote back their buffers when the harness read the files.
         if storage.loses_power {
             let volume = cluster.volume(share);
             volume.sync().map_err(failed(volume.dir()))?;
@@ -774,8 +783,8 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> anyhow::Error {
 /// one. Every claim has to be refused.
 ///
 /// Clustered nodes treat the same client at another node as one that has moved, and end its old connection.
-/// So the claim at the other node comes from another client. It cannot get a lease back, but a batch oplock
-/// might be granted.
+/// So the claim at the other node comes from another client. That client could never reclaim a lease, but a
+/// faulty server might give it an open with a batch oplock.
 async fn claim_again(shared: &SharedState, connected: &Connected, held: &[(u64, CreateRequest)]) {
     let somebody_else = Client::new(shared.credentials.clone());
     for node in [connected.node, (connected.node + 1) % shared.nodes.len()] {

@@ -27,13 +27,13 @@ use crate::{
     smb_client::{NtStatus, SmbError},
 };
 
-/// Events kept for each open: enough for its last rounds.
+/// The number of events that are kept for each open. This covers the last few rounds.
 const HISTORY_MAX: usize = 40;
 
 /// Lines kept in the journal.
 const JOURNAL_MAX: usize = 20_000;
 
-/// Violations kept in full. More would not be read.
+/// The number of violations that are kept in full. Nobody would read more.
 const VIOLATIONS_MAX: usize = 200;
 
 /// What happened to one open, in order.
@@ -119,11 +119,11 @@ pub struct Violation {
 pub struct Tally {
     /// Rounds with this fault.
     pub rounds: usize,
-    /// Reclaimed without a change.
+    /// Opens that were reclaimed unchanged.
     pub reclaimed: u64,
-    /// Gone or changed without a valid reason.
+    /// Opens that were lost or changed without a valid reason.
     pub lost: u64,
-    /// Refused for a valid reason.
+    /// Opens that were refused for a valid reason, by reason.
     pub excused: BTreeMap<Excuse, u64>,
     /// Time from the fault to the answer, for each reclaimed open.
     pub times: Vec<Duration>,
@@ -131,7 +131,7 @@ pub struct Tally {
     pub waits: Vec<Duration>,
 }
 
-/// See the module.
+/// Records what clients were promised, and whether each promise was kept.
 #[derive(Debug)]
 pub(super) struct Oracle {
     started: Instant,
@@ -148,7 +148,7 @@ pub(super) struct Account {
     pub(super) closed: u64,
     /// Acknowledged changes of the workers.
     pub(super) changes: u64,
-    /// The mode of each share that has lost its page cache, for each time.
+    /// One entry for each time that a share lost its page cache, with the durability mode of that share.
     pub(super) power_cuts: Vec<DurabilityMode>,
     pub(super) claimed_again: u64,
     pub(super) files_checked: u64,
@@ -157,7 +157,7 @@ pub(super) struct Account {
     pub(super) expiries: u64,
     /// Nodes that were killed during a gray fault, because the verdict allowed it.
     pub(super) verdicts_tested: u64,
-    /// By fault; `None` is for connections that were lost without one.
+    /// The results for each kind of fault. The key `None` counts connections that were lost without a fault.
     pub(super) tallies: BTreeMap<Option<Fault>, Tally>,
     pub(super) breaches: BTreeMap<ViolationKind, u64>,
     pub(super) violations: Vec<Violation>,
@@ -259,7 +259,7 @@ impl Oracle {
         lost_at: Instant,
     ) -> Option<Excuse> {
         let fault = self.count(|account| {
-            // A node that has lost the quorum cannot report a sync, although it serves until it is fenced.
+            // A node that has lost the quorum cannot report a sync, although it serves until it self-fences.
             let costs_quorum =
                 |injected: &&InjectedFault| injected.victims.len() > 1 && injected.at <= lost_at;
             account.fault_at(held.0, held.1).or(account.injected.as_ref().filter(costs_quorum)).cloned()

@@ -15,7 +15,7 @@ use crate::{
     samba::DurabilityMode,
 };
 
-/// See the module.
+/// The results of a chaos run.
 #[derive(Clone, Debug)]
 pub struct Report {
     pub(super) options: Options,

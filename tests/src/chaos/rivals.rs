@@ -39,7 +39,7 @@ pub(super) struct Register {
     /// Number of grants so far, which is also the number of the newest one.
     grants: AtomicU64,
     visits: Visits,
-    /// What its former owners have left unsynced.
+    /// The unsynced changes that former owners have made to the file.
     unsynced: Mutex<Unsynced>,
 }
 
@@ -69,7 +69,7 @@ impl Register {
     }
 }
 
-/// See the module.
+/// A client that competes with other clients for exclusive opens.
 #[derive(Debug)]
 pub(super) struct Rival {
     machine: ReconnectingClient,
@@ -82,7 +82,7 @@ pub(super) struct Rival {
 struct Own {
     held: ContestedOpen,
     register: usize,
-    /// The number of its grant.
+    /// The number of the grant that created this open.
     grant: u64,
 }
 
@@ -107,7 +107,7 @@ impl Rival {
         }
     }
 
-    /// Claims its open after a new connection.
+    /// Reclaims the rival's open on a new connection.
     async fn claim(&mut self, shared: &SharedState, connected: &Connected) -> Result<(), Interrupted> {
         let Some(own) = &mut self.own else { return Ok(()) };
         let register = &self.registers[own.register];
@@ -157,7 +157,8 @@ impl Rival {
             _ => request.with_lease(Lease::request(LeaseState::READ_WRITE_HANDLE)),
         };
         let visit = register.visits.begin();
-        // The server may grant it long before the answer arrives. Its own request is no conflict.
+        // Count the visits now, because the server may grant the open long before the response arrives. Add
+        // one for this request, which does not conflict with itself.
         let visits_before = register.visits.ended() + 1;
         let granted = answer(connected.tree.create(request.durable_v2()).await)?;
         drop(visit);
@@ -177,7 +178,7 @@ impl Rival {
                 self.own = Some(Own { held, register: index, grant });
             }
             Err(err) if err.status() == Some(NtStatus::SHARING_VIOLATION) => {
-                // Another client has it open.
+                // Another client has the file open.
                 time::sleep(Duration::from_millis(self.machine.rng.random_range(PAUSE_MS))).await;
             }
             Err(err) => {
@@ -192,8 +193,8 @@ impl Rival {
     async fn write(&mut self, shared: &SharedState) -> Result<(), Interrupted> {
         let Some(own) = &mut self.own else { return Ok(()) };
         let register = &self.registers[own.register];
-        // Compared before the request is sent: the answer to a later grant may overtake the answer to this
-        // write.
+        // Check the ownership before the request is sent, because the answer to a later grant may overtake
+        // the answer to this write.
         let was_owner = register.grants() == own.grant;
         own.held.changes.begin();
         match answer(own.held.open.write(0, &own.grant.to_le_bytes()).await)? {
@@ -240,7 +241,7 @@ impl Rival {
             Break::Lease { key, new, .. } => connected.tree.acknowledge_lease_break(key, new).await,
             Break::Oplock { level, .. } => own.held.open.acknowledge_oplock_break(level).await,
         };
-        // A refusal means that the open of this break is closed already.
+        // A refusal is harmless: it means that the broken open has already been closed.
         answer(acknowledged).map(drop)
     }
 

@@ -16,8 +16,8 @@ pub enum Fault {
     /// SIGKILL of all processes of a node that serves clients.
     #[display("node")]
     Node,
-    /// The same, and the shares that the node serves lose all that was not synced. Under CTDB all clients
-    /// move to this node first, because the nodes of a test have one page cache.
+    /// Like `Node`, but the node's shares also lose all unsynced changes. Under CTDB all clients move to this
+    /// node first, because the nodes of a test share one page cache.
     #[display("node, with its page cache")]
     PowerCut,
     /// SIGKILL of all processes of the node that leads the cluster.
@@ -49,26 +49,27 @@ pub enum Fault {
     /// SIGSTOP of all processes of a node, until it has been declared down.
     #[display("node paused")]
     Pause,
-    /// An operator drains a node that serves clients. It may have clients again when they are back.
+    /// An operator drains a node that serves clients. The node is undrained after the clients have
+    /// reconnected.
     #[display("node drained")]
     Drain,
-    /// An operator drains a node that serves clients, lets it have clients again, and drains the node to
-    /// which they went. They may be in the middle of their reclaims.
+    /// An operator drains a node, undrains it, and then drains the node to which its clients went. The
+    /// clients may be in the middle of their reclaims.
     #[display("node drained, and back")]
     DrainTwice,
-    /// An operator drains a node, and all processes of the leader get SIGKILL in the middle of it.
+    /// An operator drains a node. During the drain, all processes of the leader get SIGKILL.
     #[display("node drained, leader dies")]
     DrainThenLeader,
-    /// The same, and SIGKILL of all processes of the drained node in the middle of it.
+    /// An operator drains a node. During the drain, all processes of that node get SIGKILL.
     #[display("node drained, and dies")]
     DrainThenNode,
-    /// For eight seconds, the packets of a node do not reach the next one. Needs all nodes active.
+    /// For eight seconds, the packets of a node do not reach the next node. Needs all nodes active.
     #[display("link down in one direction")]
     OneWay,
     /// The links of a node drop large packets. Heartbeats still arrive.
     #[display("large packets dropped")]
     LargePackets,
-    /// No sync of a sidecar returns.
+    /// Every sync of one sidecar hangs.
     #[display("hung disk")]
     HungDisk,
     /// Nobody reads the log of a sidecar.
@@ -77,8 +78,8 @@ pub enum Fault {
     /// The file system with the run directory of a node is full. Needs root.
     #[display("full run directory")]
     FullRun,
-    /// A node is cut off from the others and from the storage, and comes back alive. This and the next six
-    /// need a cluster file system.
+    /// A node is cut off from the others and from the storage, and later reconnects without a restart. This
+    /// fault and the next six need a cluster file system.
     #[display("node cut off")]
     CutOff,
     /// Only the link between a node and the storage fails.
@@ -90,21 +91,22 @@ pub enum Fault {
     /// SIGSTOP of the process behind a node's mount.
     #[display("mount frozen")]
     FrozenMount,
-    /// SIGKILL of that process.
+    /// SIGKILL of the process behind a node's mount.
     #[display("mount crashed")]
     CrashedMount,
-    /// The death of a node, which boots with a clock that is five minutes ahead or behind, and keeps it.
+    /// A node dies and reboots. From then on, its clock is five minutes ahead or behind.
     #[display("node, with another clock")]
     SkewedClock,
     /// The death of a node, while the MDS of CephFS fails over.
     #[display("node and MDS")]
     NodeAndMds,
-    /// A drain, and a restart of the node's processes with another release. Only part of an upgrade
-    /// ([`Options::upgrade_to`](super::Options::upgrade_to)).
+    /// A drain, and a restart of the node's processes with another release. This occurs only as part of an
+    /// upgrade ([`Options::upgrade_to`](super::Options::upgrade_to)).
     #[value(skip)]
     #[display("node upgraded")]
     Upgrade,
-    /// The clients of all nodes but one drop their connections and go to that one. Only part of a power cut.
+    /// All clients of the other nodes drop their connections and move to one node. This occurs only in
+    /// preparation for a power cut.
     #[value(skip)]
     #[display("clients move to one node")]
     Move,
@@ -177,7 +179,7 @@ impl Fault {
         Self::DRAINS.contains(&self) || self == Self::Upgrade
     }
 
-    /// Whether a process of `smbd` may be killed, by the fault or by the fence.
+    /// Whether a process of `smbd` may be killed, by the fault or by the self-fence.
     pub(super) fn may_kill_smbd(self) -> bool {
         !matches!(self, Self::Drain | Self::DrainTwice | Self::Move | Self::Upgrade)
     }
@@ -211,11 +213,12 @@ const AFTER: Range<u64> = 100..1500;
 /// reclaim.
 const MEANWHILE: Range<u64> = 0..4000;
 
-/// Divisible by every number of shares, nodes and clients in use.
+/// The range of [`Round::aim`]. It is divisible by every number of shares, nodes and clients in use, so that
+/// all targets are equally likely.
 const AIMS: usize = 27_720;
 
-/// The rounds of a seed, with the faults in `only`, or all if it is empty. The first is the death of a node
-/// and the second a power cut, if these are among them.
+/// Derives the rounds from a seed, using the faults in `only`, or all faults if `only` is empty. If they are
+/// selected, a node death comes first and a power cut second.
 pub(super) fn schedule(seed: u64, rounds: usize, only: &[Fault]) -> Vec<Round> {
     let is_wanted = |fault| only.is_empty() || only.contains(&fault);
     let mut rng = StdRng::seed_from_u64(seed);
@@ -243,7 +246,8 @@ pub(super) fn schedule(seed: u64, rounds: usize, only: &[Fault]) -> Vec<Round> {
         if round.fault == Fault::PowerCut {
             // The shares take turns, so that each mode has its power cuts.
             round.aim = schedule.iter().filter(|round| round.fault == Fault::PowerCut).count();
-            // Long enough for changes that only a background sync can have saved.
+            // Let the clients work longer, so that some changes can have been saved only by a background
+            // sync.
             round.after += round.meanwhile;
         }
         schedule.push(round);

@@ -15,12 +15,13 @@ use super::{
 };
 use crate::smb_client::{Client, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened, SmbError};
 
-/// A share of its own, because these clients stay at their nodes during a power cut.
+/// These clients have their own share, because they stay at their nodes during a power cut.
 pub(super) const SHARE: &str = "database";
 
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// When a write is acknowledged, its break is at the reader's node. After so many more turns, it is lost.
+/// How many turns a reader waits for a lease break before the break counts as lost. The break has already
+/// reached the reader's node when the write is acknowledged.
 const TURNS_FOR_BREAK: u32 = 20;
 
 /// The leases of one client on the file that it caches. They are numbered from 1.
@@ -37,7 +38,7 @@ struct Leases {
 pub(super) struct Database {
     /// The values of the counter that were written and flushed.
     values: Mutex<BTreeSet<u64>>,
-    /// For each node: how many leases its client has got, and the last one under which a write succeeded.
+    /// The leases of each node's client.
     leases: Vec<Mutex<Leases>>,
 }
 
@@ -50,7 +51,7 @@ impl Database {
         Self { values: Mutex::default(), leases: (0..nodes).map(|_| Mutex::default()).collect() }
     }
 
-    /// Works at a node whenever that serves, until the end of the test.
+    /// Runs the client of one node whenever the node serves, until the end of the test.
     pub(super) async fn run(self: Arc<Self>, node: usize, shared: Arc<SharedState>) {
         let client = Client::new(shared.credentials.clone());
         let address = shared.nodes[node];
@@ -60,7 +61,7 @@ impl Database {
                     let tree = session.tree_connect(&share_at(address, SHARE)).await?;
                     self.work(node, &tree, &shared).await
                 };
-                // A fault has ended its handles, or keeps it out of the share.
+                // Errors are expected: a fault can end the client's handles or keep it out of the share.
                 let _ = work.await;
                 session.drop_connection().await;
             }
@@ -90,11 +91,13 @@ impl Database {
                     return Ok(());
                 }
                 self.increment(&counter, shared).await?;
-                // A second write under one lease would repeat a lost break.
+                // Write only once for each lease. A second write would send the break again, and so hide a
+                // lost break.
                 let Leases { granted, written } = *lock(&self.leases[next]);
                 if written < granted {
                     let file = tree.create(CreateRequest::new(next.to_string())).await?;
-                    // A fault in this time finds the file's records at the writer's node.
+                    // Pause, so that a fault has a chance to occur while the file's records are at the
+                    // writer's node.
                     time::sleep(4 * PAUSE).await;
                     file.write(0, b"new").await?;
                     lock(&self.leases[next]).written = granted;

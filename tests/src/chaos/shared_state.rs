@@ -53,7 +53,7 @@ const COME_BACK_TIMEOUT: Duration = Duration::from_secs(90);
 /// Pause between two attempts.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(10);
 
-/// See the module.
+/// The state that all clients of a run share.
 #[derive(Debug)]
 pub(super) struct SharedState {
     pub(super) oracle: Oracle,
@@ -63,7 +63,7 @@ pub(super) struct SharedState {
     pub(super) nodes: Vec<SocketAddr>,
     /// Whether this version of Samba reclaims an open of a file that other clients have open too.
     pub(super) shared_opens_come_back: bool,
-    /// When a CREATE of each of these files was last sent or answered.
+    /// For each file that several clients open, when a CREATE was last sent or answered.
     pub(super) shared_files_opened: Mutex<HashMap<String, Instant>>,
     /// Whether the nodes form one Samba cluster (CTDB).
     pub(super) clustered: bool,
@@ -71,12 +71,13 @@ pub(super) struct SharedState {
     pub(super) has_cluster_fs: bool,
     /// The storage of each share.
     pub(super) storage: Vec<Arc<Storage>>,
-    /// Clients hold it for reading while they enter a share. A power cut holds it for writing.
+    /// Keeps clients out of the shares while these are unmounted. Clients take the read lock to connect, and
+    /// a power cut takes the write lock.
     pub(super) mounted: RwLock<()>,
     phase: watch::Sender<Phase>,
     /// For each share, the node that its clients try first, as if an address had moved there.
     homes: Mutex<Vec<Option<usize>>>,
-    /// The nodes that their clients are told to leave.
+    /// The nodes whose clients have been told to leave.
     suspects: watch::Sender<Vec<usize>>,
     states: Mutex<Vec<ClientState>>,
 }
@@ -84,14 +85,14 @@ pub(super) struct SharedState {
 /// The state of one client.
 #[derive(Debug, Default)]
 pub(super) struct ClientState {
-    /// The number of its share.
+    /// The index of the client's share.
     pub(super) share: usize,
-    /// It may be disconnected for long.
+    /// Whether the client deliberately stays disconnected for a long time.
     pub(super) comes_late: bool,
     pub(super) connected: Option<Connected>,
-    /// It has claimed all its opens.
+    /// Whether the client has finished reclaiming its opens.
     pub(super) settled: bool,
-    /// When it has lost its connection, until it has claimed all its opens.
+    /// When the client lost its connection. This is cleared once it has finished reclaiming its opens.
     pub(super) lost_at: Option<Instant>,
     /// Number of opens that each of its applications holds.
     pub(super) held: [usize; APPLICATIONS],
@@ -103,7 +104,7 @@ pub(super) struct ClientState {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Known {
     pub(super) files: Vec<KnownFile>,
-    /// The opens that it holds: their numbers in the account, and the requests that would claim them.
+    /// The opens that the client holds: their numbers in the account, and the requests that would claim them.
     pub(super) held: Vec<(u64, CreateRequest)>,
 }
 
@@ -161,7 +162,8 @@ impl SharedState {
     }
 
     pub(super) fn set_phase(&self, phase: Phase) {
-        // Both under one lock, so that no client can store the state of the previous phase in the next one.
+        // Change the phase and reset the clients' states under one lock, so that no client can store the
+        // state of the previous phase in the next one.
         self.client_states(|states| {
             self.phase.send_replace(phase);
             if matches!(phase, Phase::Work | Phase::Gather) {
@@ -258,7 +260,7 @@ pub(super) struct ReconnectingClient {
 }
 
 impl ReconnectingClient {
-    /// `home` is the node that it tries first.
+    /// Creates a client that tries the node `home` first.
     pub(super) fn new(shared: &SharedState, number: usize, share: &str, home: usize) -> Self {
         Self {
             number,

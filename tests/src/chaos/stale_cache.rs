@@ -117,7 +117,7 @@ impl Reader {
 
     async fn claim(&mut self, shared: &SharedState, connected: &Connected) -> Result<(), Interrupted> {
         let Some(own) = &mut self.own else { return Ok(()) };
-        // Read before the claim is sent: a later write breaks the lease.
+        // Read the counter before the reclaim is sent. Any later write breaks the lease in the normal way.
         let written = self.page.written();
         if !own.held.claim(shared, connected, &self.page.visits).await? {
             self.own = None;
@@ -175,7 +175,7 @@ impl Reader {
 
     async fn open(&mut self, shared: &SharedState, connected: &Connected) -> Result<(), Interrupted> {
         let request = CreateRequest::durable_v2_with_lease(&self.page.path);
-        // The server may grant it long before the answer arrives.
+        // Count the visits now, because the server may grant the open long before the response arrives.
         let visits_before = self.page.visits.ended();
         let open = match answer(connected.tree.create(request).await)? {
             Ok(open) => open,

@@ -28,7 +28,8 @@ pub(super) struct Storage {
     pub(super) loses_power: bool,
     /// Whether a node still has release 0.2.0, which does not sync at a CLOSE.
     pub(super) has_old_release: AtomicBool,
-    /// Shared by all changes since the last sync or power cut, and set if a power cut comes next.
+    /// A flag shared by all changes since the last sync or power cut. It is set if a power cut comes before
+    /// the next sync.
     cached: Mutex<Arc<AtomicBool>>,
 }
 
@@ -92,22 +93,22 @@ impl Unsynced {
 pub(super) struct Changes {
     storage: Arc<Storage>,
     durable: bool,
-    /// By earlier opens of the file.
+    /// Changes made by earlier opens of the file.
     inherited: Unsynced,
-    /// By this open.
+    /// Changes made by this open.
     own: Unsynced,
-    /// By the request in flight.
+    /// The change made by the request in flight.
     in_flight: Unsynced,
-    /// When this open was granted or has last changed the file, unless it has flushed it since.
+    /// When this open was granted or last changed the file. `None` if it has flushed the file since.
     last: Option<Instant>,
 }
 
 impl Changes {
-    /// For an open that was just granted, of a file with these changes.
+    /// Starts tracking an open that was just granted. `inherited` holds the file's earlier unsynced changes.
     pub(super) fn new(storage: &Arc<Storage>, durable: bool, mut inherited: Unsynced) -> Self {
         inherited.forget_past_cuts();
-        // An open begins as dirty if `smbd` has not synced earlier changes itself, whatever the harness has
-        // done.
+        // A new open may already be dirty. `smbd` knows only of its own syncs, not of those that the harness
+        // has made.
         let last = Some(Instant::now());
         Self {
             storage: Arc::clone(storage),
@@ -125,7 +126,7 @@ impl Changes {
         self.last = Some(Instant::now());
     }
 
-    /// Notes that this change was acknowledged.
+    /// Notes that the change in flight was acknowledged.
     pub(super) fn acknowledged(&mut self) {
         let change = mem::take(&mut self.in_flight);
         self.add_acknowledged(&change);
@@ -139,15 +140,17 @@ impl Changes {
         self.last = Some(Instant::now());
     }
 
-    /// Notes an acknowledged FLUSH. Without durability it says nothing about the name of the file.
+    /// Notes an acknowledged FLUSH. If the open is not durable, a FLUSH does not promise that the file's name
+    /// is synced.
     pub(super) fn flushed(&mut self) {
         if self.durable {
             (self.own, self.last) = Default::default();
         }
     }
 
-    /// Notes an acknowledged CLOSE. Without power cuts, only a fence or a killed module can discard changes,
-    /// and then the CLOSE has synced them, whatever the handle and the mode. In a strict share it always has.
+    /// Notes an acknowledged CLOSE. In a strict share, a CLOSE always syncs the changes. In a run without
+    /// power cuts, only a fence or a killed VFS module can discard changes, and on such storage every CLOSE
+    /// syncs.
     pub(super) fn closed(&mut self) {
         let is_promised = !self.storage.has_old_release.load(Ordering::SeqCst);
         if is_promised && (!self.storage.loses_power || !self.is_relaxed()) {
@@ -162,8 +165,8 @@ impl Changes {
         }
     }
 
-    /// Why the open may be refused. Its client has lost the connection at `lost_at`, by this fault if one is
-    /// known. Otherwise the node may have been fenced because the machine was busy.
+    /// Returns a valid reason for refusing the open, if there is one. The client lost its connection at
+    /// `lost_at`, because of `fault`. If no fault is known, the node may have self-fenced on a busy machine.
     pub(super) fn excuse(&self, lost_at: Instant, fault: Option<InjectedFault>) -> Option<Excuse> {
         let died_at = fault.as_ref().map_or(lost_at, |injected| injected.at.min(lost_at));
         let is_dirty = self.storage.mode == DurabilityMode::Relaxed
@@ -180,7 +183,7 @@ impl Changes {
         self.storage.mode == DurabilityMode::Relaxed
     }
 
-    /// What is unsynced when the open has ended.
+    /// The changes that remain unsynced after the open has ended.
     pub(super) fn left(&self) -> Unsynced {
         let mut left = self.inherited.clone();
         left.add(&self.own);

@@ -2,7 +2,7 @@
 //! locks, renames, closes and deletes them. After a lost connection it reconnects and reclaims everything.
 //!
 //! Several applications share its session. Each has one request in flight while it works, and a few while it
-//! reclaims. So little is in doubt after a fault, and it is known what.
+//! reclaims. After a fault, the test therefore knows exactly which few requests have an unknown result.
 
 use std::{
     collections::VecDeque,
@@ -36,7 +36,7 @@ const CLOSED_MAX: usize = 40;
 /// Files in each share that several clients have open at the same time.
 const SHARED_FILES: u64 = 10;
 
-/// The names of these files.
+/// The names of the files that several clients have open at the same time.
 pub(super) fn shared_files(share: &str) -> impl Iterator<Item = String> {
     (0..SHARED_FILES).map(move |number| shared_file(share, number))
 }
@@ -45,7 +45,7 @@ fn shared_file(share: &str, number: u64) -> String {
     format!("{share}-common-{number}")
 }
 
-/// See the module.
+/// A client machine with an ordinary workload.
 #[derive(Debug)]
 pub(super) struct Worker {
     machine: ReconnectingClient,
@@ -105,7 +105,8 @@ impl Worker {
                 () = &mut work => {}
                 () = shared.suspected(connected.node) => {
                     connected.session.drop_connection().await;
-                    // Each application has to record which of its requests have no answer.
+                    // Let the work finish, because each application has to record which of its requests went
+                    // unanswered.
                     work.await;
                 }
             }
@@ -125,14 +126,14 @@ impl Worker {
 /// One application, with its opens and files.
 #[derive(Debug)]
 struct Application {
-    /// The number of its machine.
+    /// The index of the client machine on which the application runs.
     client: usize,
-    /// Its number on the machine.
+    /// The application's index on its machine.
     index: usize,
     name: String,
     group: String,
     rng: StdRng,
-    /// How many opens it should hold.
+    /// How many opens the application should hold.
     opens: usize,
     names_used: u64,
     handles: Vec<Handle>,
@@ -184,7 +185,7 @@ impl Application {
         if interrupted { Err(Interrupted) } else { Ok(()) }
     }
 
-    /// Checks what it has reclaimed, and resolves what is in doubt.
+    /// Verifies the reclaimed opens, and finds out what happened to unanswered requests.
     async fn check_all(&mut self, shared: &SharedState, connected: &Connected) -> Result<(), Interrupted> {
         let mut index = 0;
         while index < self.handles.len() {
@@ -262,7 +263,8 @@ impl Application {
         let created = connected.tree.create(kind.request(&path)).await;
         note_create();
         match answer(created) {
-            // `settle` would purge other clients' opens too, and one more open of a shared file does no harm.
+            // Do not record this CREATE as unanswered: `settle` would purge other clients' opens too. A
+            // leftover open of a shared file does no harm.
             Err(interrupted) if kind.shared => Err(interrupted),
             Err(interrupted) => {
                 file.presence = if kind.delete_on_close { Presence::May } else { file.presence };
@@ -328,7 +330,7 @@ impl Application {
         Ok(())
     }
 
-    /// Keeps the expected file of an open that has ended.
+    /// Keeps the expected state of a file whose open has ended.
     fn remember(&mut self, handle: &Handle, file: KnownFile) {
         // Files that all clients open belong to no client.
         if !handle.is_shared() {
@@ -373,7 +375,7 @@ impl Application {
         }
     }
 
-    /// Drops the files that were checked to be deleted.
+    /// Forgets the files whose deletion has been verified.
     fn forget_the_deleted(&mut self) {
         self.closed.retain(|file| file.presence != Presence::MustNot);
     }
@@ -394,7 +396,7 @@ async fn settle(
     unanswered: &Unanswered,
 ) -> Result<KnownFile, Interrupted> {
     let mut file = unanswered.file.clone();
-    // Conflicts with any open that the CREATE may have made, and so purges it.
+    // This request conflicts with any open that the unanswered CREATE may have made, and so purges that open.
     let request = CreateRequest { share_access: ShareAccess::NONE, ..CreateRequest::new(&file.paths[0]) };
     file.unsynced.add(&connected.storage.change());
     let opened = async { connected.tree.create(request).await?.close().await };

@@ -1,4 +1,4 @@
-//! The `clusterd`s of a cluster. One that ends by itself is started again, as by a service manager.
+//! The `clusterd`s of a cluster. If one exits, the harness restarts it, as a service manager would.
 
 use std::{
     fs,
@@ -17,7 +17,7 @@ use crate::{
     process::ProcessGroup,
 };
 
-/// A `clusterd` that has not joined does not answer.
+/// How long to wait for a reply from `clusterd`, which does not answer until it has joined.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// One node's `clusterd`, running or not.
@@ -25,11 +25,11 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 pub struct Clusterd {
     /// Samba's `ctdbd socket`.
     pub socket: PathBuf,
-    /// The file with its key.
+    /// The file that contains the file servers' key.
     pub key: PathBuf,
     /// `None` before its first start, and after it was killed.
     pub process: Option<ProcessGroup>,
-    /// The release of its newest process.
+    /// The release with which `clusterd` was last started.
     pub release: Option<Release>,
 }
 
@@ -41,14 +41,15 @@ impl Clusterd {
         let key = dir.join("clusterd.key");
         fs::write(&key, KEY).map_err(prepare(&key))?;
         set_mode(&key, 0o600)?;
-        // The databases of a CTDB on this machine must not count as those of the node.
+        // Use a private `ctdb.conf`, so that the node does not mistake the databases of a CTDB installed on
+        // this machine for its own.
         let ctdb_conf = dir.join("ctdb.conf");
         let text = format!("[database]\npersistent database directory = {}/of-ctdb\n", dir.display());
         fs::write(&ctdb_conf, text).map_err(prepare(&ctdb_conf))?;
         Ok(Self { socket: run_dir.join("ctdbd.socket"), key, process: None, release: None })
     }
 
-    /// Its section of the configuration.
+    /// The section of the node's configuration for this `clusterd`.
     pub(super) fn section(&self) -> String {
         format!(
             "[samba.clusterd]\nkey = {:?}\ndata_dir = {:?}\n",
@@ -111,7 +112,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts a node's `clusterd`, if it has one, and waits until it serves. False if a drain keeps it out.
+    /// Starts a node's `clusterd`, if it has one, and waits until it serves. Returns false if it cannot join
+    /// because the node is drained.
     pub async fn join_databases(&mut self, node: usize) -> Result<bool> {
         self.start_clusterd(node)?;
         if self.nodes[node].clusterd.is_none() {
@@ -119,7 +121,7 @@ impl Cluster {
         }
         let has_joined = |status: StatusResponse| {
             let own = status.nodes.into_iter().find(|member| member.node_id == node_id(node))?;
-            // The finding outlasts the drain by a moment.
+            // Check the drain too, because the finding remains for a moment after the drain has ended.
             let is_drained = own.drain.is_some()
                 && own.report?.findings.iter().any(|finding| finding.text.contains("while it is drained"));
             (is_drained || own.shares_databases).then_some(own.shares_databases)
@@ -135,7 +137,7 @@ impl Cluster {
         )
     }
 
-    /// Imports the users of the site, as an administrator does those of an existing server.
+    /// Imports the site's users, as an administrator would when migrating an existing server.
     pub(super) async fn import_users(&mut self) -> Result<()> {
         for node in self.members() {
             self.start_sidecar(node)?;

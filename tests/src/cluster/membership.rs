@@ -18,7 +18,7 @@ impl Cluster {
     }
 
     /// Adds the next [spare](super::ClusterOptions::spares) node, and does not start it. Its name is `files`
-    /// and its id. It needs no token, because it has its certificate, or the cluster has no TLS.
+    /// followed by its id. It needs no token, because it has its certificate, or the cluster has no TLS.
     ///
     /// # Panics
     /// If no other node runs.
@@ -51,7 +51,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Removes a node. If its sidecar runs, waits until that has ended by itself.
+    /// Removes a node. If its sidecar runs, waits until the sidecar has exited by itself.
     pub async fn remove_node(&mut self, node: usize) -> Result<()> {
         let other = self.running_member_besides(node);
         self.run(other, &["nodes", "remove", &node_id(node).to_string()]).await?;

@@ -25,10 +25,10 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// one only catches errors in the harness.
 const CELL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How long a node that was cut off is observed after it has to be fenced.
+/// How long a node that was cut off is still observed after the time by which it must have self-fenced.
 const OBSERVED_LONGER: Duration = Duration::from_secs(2);
 
-/// The reason for a failure without a verdict.
+/// The reason that is reported for a failure without an explanation from `smbtorture`.
 const NO_RESULT: &str = "smbtorture gave no result";
 
 /// A column of the matrix.
@@ -56,7 +56,7 @@ impl fmt::Display for Column {
 pub enum TestOutcome {
     /// The server did what the test expects.
     Pass,
-    /// It did something else.
+    /// The server did not do what the test expects.
     Fail,
     /// The test does not apply to this server.
     Skip,
@@ -80,15 +80,15 @@ pub struct Cell {
     pub reason: String,
     /// Duration of the test, without the start and end of its servers.
     pub took: Duration,
-    /// The events of its connections.
+    /// What happened to the test's connections.
     pub path: Path,
     /// How long a node that was cut off continued to serve.
-    pub fence: Option<Fence>,
+    pub self_fence: Option<SelfFence>,
 }
 
 /// Observations of a node that was cut off.
 #[derive(Clone, Copy, Debug)]
-pub struct Fence {
+pub struct SelfFence {
     /// Time from the cut until the last request that was served.
     pub served_for: Duration,
     /// The longest time allowed.
@@ -116,7 +116,7 @@ pub(super) async fn run(test: String, column: Column, options: &Options) -> Cell
         reason: String::new(),
         took: Duration::ZERO,
         path: Path::default(),
-        fence: None,
+        self_fence: None,
     };
     match time::timeout(CELL_TIMEOUT, try_run(&mut cell, options)).await {
         Ok(Ok(())) => {}
@@ -151,7 +151,7 @@ async fn try_run(cell: &mut Cell, options: &Options) -> Result<(), Box<dyn std::
         // The proxy still holds the client's old connection open.
         time::sleep_until((cut_off_at + allowed + OBSERVED_LONGER).into()).await;
         let served_for = writer.newest_served().saturating_duration_since(cut_off_at);
-        cell.fence = Some(Fence { served_for, allowed });
+        cell.self_fence = Some(SelfFence { served_for, allowed });
     }
     drop(proxy);
     let output;

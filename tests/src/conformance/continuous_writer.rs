@@ -17,21 +17,21 @@ use crate::smb_client::{Client, CreateRequest, Credentials, Opened, SmbError};
 /// Pause between two requests.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Time limit for an answer before the witness reconnects: a node that is cut off may not answer at all.
+/// Time limit for an answer before the writer reconnects: a node that is cut off may not answer at all.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The file that it writes to. No `smbtorture` test uses this name.
+/// The file that the client writes to. No `smbtorture` test uses this name.
 const FILE: &str = "witness";
 
-/// A running witness. Dropping it ends it.
+/// A client that writes continuously until it is dropped.
 pub(super) struct ContinuousWriter {
-    /// When the last request was sent that the node served.
+    /// When the client sent the most recent request that the node served.
     newest: watch::Receiver<Instant>,
     _task: JoinSet<()>,
 }
 
 impl ContinuousWriter {
-    /// Starts the witness. Returns after its first request was served.
+    /// Starts the writer. Returns after its first request was served.
     pub(super) async fn start(
         credentials: Credentials,
         server: SocketAddr,
@@ -60,7 +60,7 @@ impl ContinuousWriter {
         Ok(Self { newest, _task: task })
     }
 
-    /// When the last request was sent that the node served.
+    /// When the client sent the most recent request that the node served.
     pub(super) fn newest_served(&self) -> Instant {
         *self.newest.borrow()
     }

@@ -22,7 +22,7 @@ use std::path::PathBuf;
 use futures::{StreamExt, stream};
 
 pub use self::{
-    cell::{Cell, Column, Fence, TestOutcome},
+    cell::{Cell, Column, SelfFence, TestOutcome},
     nodes::Servers,
     path::{Path, TreeConnectBeside},
     promises::Promise,
@@ -34,7 +34,7 @@ use crate::{cluster::ClusterOptions, proxy::Mode, samba::SambaTools};
 /// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The servers with Holdfast. The controls follow from them.
+    /// The servers with Holdfast. The controls are derived from these options.
     pub cluster: ClusterOptions,
     /// How many faults one test may cause. If there are several, killed nodes are started again.
     pub kills: usize,
@@ -59,7 +59,7 @@ pub struct Matrix {
     pub promises: Vec<Promise>,
 }
 
-/// Runs all tests. `progress` gets each cell when it ends, and the number of all cells.
+/// Runs all tests. `progress` gets each finished cell, and the total number of cells.
 pub async fn run(options: &Options, mut progress: impl FnMut(&Cell, usize)) -> Matrix {
     let plan: Vec<(String, Column)> = columns(&options.modes)
         .into_iter()

@@ -23,7 +23,7 @@ use crate::{
 pub enum Servers {
     /// A single `smbd`.
     Alone,
-    /// The same nodes as with Holdfast, but without it.
+    /// The same cluster as `Protected`, but without Holdfast.
     Unprotected,
     /// Nodes with Holdfast.
     Protected,
@@ -60,8 +60,8 @@ impl Nodes {
         };
         Ok(Self {
             cluster: Arc::new(Mutex::new(Cluster::start(options).await?)),
-            // Only the sidecars notice that a node is down. The control without Holdfast fails at the first
-            // reclaim in any case.
+            // Killed nodes are restarted only with Holdfast, because only the sidecars report when a node is
+            // down. The control fails at the first reclaim anyway.
             come_back: run.kills > 1 && servers == Servers::Protected,
             restarts: Arc::default(),
             cut_off_at: Arc::default(),
@@ -86,7 +86,8 @@ impl Nodes {
     }
 
     async fn inject(self, node: usize, fault: Fault) -> Result<(), FaultError> {
-        // A node that is being started again holds the lock: a second failure would leave no quorum.
+        // A restart holds this lock, so the next fault waits for it. Two nodes down at once would leave no
+        // quorum.
         let mut cluster = Arc::clone(&self.cluster).lock_owned().await;
         while let Some(restart) = self.restarts.lock().expect(NEVER_POISONED).try_join_next() {
             restart??;

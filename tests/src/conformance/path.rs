@@ -11,10 +11,10 @@ use crate::{
 #[derive(Clone, Debug, Default)]
 pub struct Path(pub Vec<Event>);
 
-/// A tree connect at one node while another one served the share.
+/// A tree connect that reached one node while another node was serving the share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TreeConnectBeside {
-    /// The number of its connection.
+    /// The number of the connection that carried the request.
     pub connection: usize,
     /// The node that got the request.
     pub backend: usize,
@@ -51,7 +51,7 @@ impl Path {
         self.after_faults().count()
     }
 
-    /// Why a fault could not be injected, if so.
+    /// The error of a fault that could not be injected, if any.
     pub fn failed_fault(&self) -> Option<&str> {
         self.0.iter().find_map(|event| match event {
             Event::HarmFailed { problem, .. } => Some(problem.as_str()),

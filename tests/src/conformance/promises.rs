@@ -17,12 +17,12 @@ pub struct Promise {
     pub text: String,
     /// The result in a few words.
     pub seen: String,
-    /// Contradictions. Empty if the promise was kept.
+    /// The results that contradict the promise. The list is empty if the promise was kept.
     pub broken: Vec<String>,
 }
 
 impl Promise {
-    /// Whether it was kept.
+    /// Whether the promise was kept.
     pub fn held(&self) -> bool {
         self.broken.is_empty()
     }
@@ -48,7 +48,7 @@ pub(super) fn check(cells: &[Cell], clustering: Clustering) -> Vec<Promise> {
         seen.reclaims_fail_without_holdfast(),
         seen.reclaims_survive(Mode::Kill, "passes at another node after a kill"),
         seen.reclaims_survive(Mode::Partition, "passes at another node when its own is cut off"),
-        seen.lost_nodes_are_fenced(),
+        seen.lost_nodes_self_fence(),
     ];
     promises.extend([Mode::Pin, Mode::Switch, Mode::KillChild].map(|mode| seen.as_alone(mode)));
     match clustering {
@@ -101,7 +101,7 @@ impl<'a> Results<'a> {
         self.all_prove(mode, &RECLAIM_TESTS, &format!("every reclaim test {what}"))
     }
 
-    /// These tests pass, and the failover of the mode takes place.
+    /// The promise that the given tests pass, and that the mode's failover really takes place.
     fn all_prove(&self, mode: Mode, tests: &[&str], what: &str) -> Option<Promise> {
         let cells = self.cells_of(Column { servers: Servers::Protected, mode }, |test| tests.contains(&test));
         let returns: usize = cells.iter().map(|cell| cell.path.returns()).sum();
@@ -111,7 +111,7 @@ impl<'a> Results<'a> {
         Promise::of_each(&format!("{mode}: {what}"), &cells, Cell::proves, seen)
     }
 
-    /// A test that passes on a single `smbd` also passes with Holdfast.
+    /// The promise that a test that passes on a single `smbd` also passes with Holdfast.
     fn as_alone(&self, mode: Mode) -> Option<Promise> {
         let alone = self.cells_of(Column { servers: Servers::Alone, mode: Mode::Pin }, |_| true);
         let passes_alone =
@@ -133,17 +133,17 @@ impl<'a> Results<'a> {
         Promise::of_each(&text, &cells, |cell| cell.outcome == TestOutcome::Pass, seen)
     }
 
-    /// A node without contact to the others is fenced before another one may serve in its place.
-    fn lost_nodes_are_fenced(&self) -> Option<Promise> {
+    /// The promise that an isolated node self-fences before another node may serve in its place.
+    fn lost_nodes_self_fence(&self) -> Option<Promise> {
         let column = Column { servers: Servers::Protected, mode: Mode::Partition };
         let mut longest = None;
         let mut broken = Vec::new();
         for cell in self.cells_of(column, |_| true) {
-            let Some(fence) = cell.fence else { continue };
-            longest = longest.max(Some(fence.served_for));
-            if fence.served_for > fence.allowed {
-                let served = fence.served_for;
-                let allowed = fence.allowed;
+            let Some(self_fence) = cell.self_fence else { continue };
+            longest = longest.max(Some(self_fence.served_for));
+            if self_fence.served_for > self_fence.allowed {
+                let served = self_fence.served_for;
+                let allowed = self_fence.allowed;
                 broken.push(format!("{}: served for {served:?}, {allowed:?} are allowed", cell.test));
             }
         }
@@ -159,7 +159,8 @@ impl<'a> Results<'a> {
         for cell in &cells {
             for beside in cell.path.tree_connects_beside() {
                 match beside.status {
-                    // The connection of a client that names a previous session is reset instead.
+                    // There is no status if the client names a previous session, because its connection is
+                    // reset instead.
                     Some(SERVED_ELSEWHERE) | None => refused += 1,
                     Some(status) => broken.push(format!(
                         "{}: node {} answered the tree connect of c{} with {}",

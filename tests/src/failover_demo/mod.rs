@@ -28,10 +28,10 @@ use crate::{
 /// A cluster, and a client with open files on one node.
 #[derive(Debug)]
 pub struct FailoverDemo {
-    // Dropped first, so that no simulated server outlives its sidecar.
+    // This field is dropped first, so that no simulated server outlives its sidecar.
     client: DemoClient,
     cluster: Cluster,
-    /// The node that serves the client, and is killed next.
+    /// The node that currently serves the client. It will be killed next.
     serving: usize,
     /// The node to which the client fails over. The two swap roles, so the third node is never killed.
     standby: usize,
@@ -59,7 +59,7 @@ pub struct DemoResult {
 /// A file after the failover.
 #[derive(Debug)]
 pub struct ReclaimedFile {
-    /// Its path.
+    /// The path of the file.
     pub path: String,
     /// The open's persistent id, before and after.
     pub id: u64,
@@ -110,7 +110,7 @@ impl FailoverDemo {
         client.reopen_files(&self.cluster, self.serving).await
     }
 
-    /// The node that serves the client, and is killed next.
+    /// The node that currently serves the client. It will be killed next.
     pub fn serving(&self) -> usize {
         self.serving
     }
@@ -147,11 +147,11 @@ impl FailoverDemo {
         Ok(DemoResult { victim, survivor, phases, files })
     }
 
-    /// Starts every sidecar and SMB server that was killed or fenced.
+    /// Starts every sidecar and SMB server that was killed or has self-fenced.
     async fn restart_nodes(&mut self) -> Result<()> {
         self.cluster.start_all().await?;
-        // The two other nodes have a leader already, so without an `smbd` nothing has waited for the new
-        // sidecar.
+        // Wait for every sidecar explicitly. Without Samba, the restart waits only for a leader, which the
+        // other two nodes already have.
         for node in 0..self.cluster.len() {
             self.cluster
                 .wait_until("a sidecar with a leader", node, |status| status.leader.is_some())

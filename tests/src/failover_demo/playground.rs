@@ -39,7 +39,8 @@ pub async fn keep_running(mut demo: FailoverDemo) -> Result<()> {
     demo.restart_nodes().await?;
     print_commands(&demo, scripts.path());
 
-    // Set while a node is down. A request to kill another one waits, so the cluster keeps its quorum.
+    // The time at which the dead node is restarted, if a node is down. A request to kill another one waits,
+    // so the cluster keeps its quorum.
     let mut restart_at = None;
     loop {
         tokio::select! {
@@ -67,8 +68,9 @@ pub async fn keep_running(mut demo: FailoverDemo) -> Result<()> {
     }
 }
 
-/// Kills the serving node, and prints the result. A busy machine can fence the other nodes at any time:
-/// before the kill they are restarted, and afterwards the client's lost connection causes another failover.
+/// Kills the serving node, and prints the result. On a busy machine, the other nodes can self-fence at any
+/// time. If that happens before the kill, they are restarted. If it happens afterwards, the client's lost
+/// connection causes another failover.
 async fn fail_over(demo: &mut FailoverDemo) -> Result<()> {
     demo.restart_nodes().await?;
     match demo.kill_and_reclaim().await {
@@ -100,7 +102,7 @@ fn write_scripts(demo: &FailoverDemo) -> io::Result<TempDir> {
     let never_killed = (0..demo.cluster.len()).find(|node| ![demo.serving, demo.standby].contains(node));
     let config = quoted(demo.cluster.config_file(never_killed.expect("there are three nodes")));
     let program = quoted(&env::current_exe()?);
-    // `doctor` would look for the library where the package installs it.
+    // Without this variable, `doctor` would look for the shim where the package installs it.
     let shim = holdfast_tdb::built_library_path().map(|shim| format!("HOLDFAST_SHIM={} ", quoted(&shim)));
     let variables =
         format!("{}{RUN_AS}={RUN_AS_HOLDFAST} HOLDFAST_CONFIG={config}", shim.unwrap_or_default());

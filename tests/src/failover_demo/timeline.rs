@@ -28,7 +28,7 @@ struct Observed {
 }
 
 impl StatusWatch {
-    /// There is no election unless `victim_leads`.
+    /// Starts polling. An election is expected only if `victim_leads` is set.
     pub(super) fn start(mut survivor: OpsClient<Channel>, victim: usize, victim_leads: bool) -> Self {
         let observed = Arc::new(Mutex::new(Observed::default()));
         let shared = Arc::clone(&observed);
@@ -67,8 +67,8 @@ impl StatusWatch {
 }
 
 impl Observed {
-    /// A poll sees a step late, possibly after the client has seen the next one. Each step is a precondition
-    /// of the next, so the time of the next step is an upper bound.
+    /// Puts the steps in order. A poll sees a step late, possibly after the client has seen the next one.
+    /// Each step is a precondition of the next, so the time of the next step is an upper bound.
     fn phases(
         self,
         killed: Instant,

@@ -145,7 +145,8 @@ mod tests {
         let svg = transcript.svg();
 
         assert!(svg.contains("a&lt;b&gt;&amp;c"), "{svg}");
-        // The last step, a pause for reading and the final pause. The steps are in rows 4 and 5.
+        // The animation lasts until the last step, plus the reading pause and the final pause. The steps are
+        // in rows 4 and 5.
         assert!(svg.contains("animation:12.50s"), "{svg}");
         assert!(svg.contains("@keyframes l4{0%{opacity:0}2.00%,"), "{svg}");
         assert!(svg.contains("@keyframes l5{0%{opacity:0}8.00%,"), "{svg}");

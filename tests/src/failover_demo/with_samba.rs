@@ -36,7 +36,7 @@ impl SambaClient {
         Self::connect(Client::new(cluster.credentials()), cluster, node).await
     }
 
-    /// The same for this client, in a new session.
+    /// Opens the files again for the same client, in a new session.
     pub(super) async fn reopen_files(&mut self, cluster: &Cluster, node: usize) -> Result<()> {
         *self = Self::connect(self.client.clone(), cluster, node).await?;
         Ok(())
@@ -53,7 +53,8 @@ impl SambaClient {
         Ok(Self { client, session, breaks, files })
     }
 
-    /// Leaves the opens behind without their locks: Samba grants no oplock for a file that has a lock.
+    /// Releases the locks and disconnects, leaving the opens behind. A remaining lock would keep Samba from
+    /// granting an oplock when the file is opened again.
     pub(super) async fn disconnect(&mut self) -> Result<()> {
         for DescribedFile { file, .. } in &mut self.files {
             file.unlock().await.context("the client cannot unlock a file")?;
@@ -71,7 +72,7 @@ impl SambaClient {
             .collect()
     }
 
-    /// Reclaims the files on `survivor`. Also returns when the tree connect succeeded.
+    /// Reclaims the files on `survivor`. Also returns the time at which the tree connect succeeded.
     pub(super) async fn fail_over(
         &mut self,
         cluster: &Cluster,

@@ -62,7 +62,7 @@ impl SimulatedSmb {
         self.files.iter().map(|file| (file.path.to_string(), kind(file))).collect()
     }
 
-    /// Reclaims the files on `survivor`. Also returns when the client was admitted to the share.
+    /// Reclaims the files on `survivor`. Also returns the time at which the client was admitted to the share.
     pub(super) async fn fail_over(&mut self, survivor: usize) -> Result<(Instant, Vec<ReclaimedFile>)> {
         let server = &self.servers[survivor];
         let contents =

@@ -1,4 +1,4 @@
-//! A machine with a kernel of its own, at the bridge of this thread's network.
+//! A guest with its own kernel, attached to the bridge in this thread's network namespace.
 
 use std::{
     env, fs,
@@ -32,16 +32,17 @@ const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 230);
 /// Where `tests/linux/agent.py` listens.
 const AGENT_PORT: u16 = 7000;
 
-/// A request to the guest that takes longer hangs. Linux notices a silent server after three minutes.
+/// A request to the guest counts as hung after this time. Linux needs three minutes to notice a silent
+/// server.
 const HANGS_AFTER: Duration = Duration::from_secs(240);
 
 /// A kernel of `tests/linux/make`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Display, clap::ValueEnum)]
 #[display(rename_all = "kebab-case")]
 pub enum Kernel {
-    /// That of Debian 12. It repeats few requests after a reconnect.
+    /// The kernel of Debian 12. It retries only a few kinds of request after a reconnect.
     Old,
-    /// That of Debian unstable.
+    /// The kernel of Debian unstable.
     #[default]
     Current,
 }
@@ -53,7 +54,7 @@ impl Kernel {
     }
 }
 
-/// A running guest, whose SMB traffic is captured. Dropping it kills it.
+/// A running guest, whose SMB traffic is captured. Dropping this value kills the guest.
 #[derive(Debug)]
 pub struct Guest {
     _linux: ProcessGroup,
@@ -151,14 +152,14 @@ impl Guest {
         Ok(wire::exchanges(&fs::read(self.dir.path().join("capture"))?))
     }
 
-    /// The messages of its kernel.
+    /// The messages of the guest's kernel.
     pub fn console(&self) -> String {
         fs::read_to_string(self.dir.path().join("console")).unwrap_or_default()
     }
 }
 
-/// A Python process in the guest. It knows the names of `tests/linux/programs.py`, and exits when this is
-/// dropped.
+/// A Python process in the guest. It can use the definitions in `tests/linux/programs.py`, and exits when
+/// this is dropped.
 #[derive(Debug)]
 pub struct Process(BufReader<TcpStream>);
 
@@ -168,8 +169,8 @@ impl Process {
         self.attempt(statements).await?.map_err(|error| anyhow!("{statements}: {error}"))
     }
 
-    /// The same, with an exception as the inner error. For a failed system call, that is a name such as
-    /// `EIO`.
+    /// Like [`Self::run`], but returns a Python exception as the inner error. For a failed system call, the
+    /// error is a name such as `EIO`.
     pub async fn attempt(&mut self, statements: &str) -> Result<Result<Value, String>> {
         self.0.write_all(format!("{}\n", json!(statements)).as_bytes()).await?;
         let mut line = String::new();

@@ -1,4 +1,4 @@
-//! The SMB client of the Linux kernel, with real programs, as the judge of a failover.
+//! Tests failovers with the SMB client of the Linux kernel and real programs.
 //!
 //! The unmodified `cifs.ko` runs in User Mode Linux, which needs no KVM. `tests/linux/make` installs it.
 

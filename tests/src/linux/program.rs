@@ -23,7 +23,7 @@ pub enum Program {
 }
 
 impl Program {
-    /// Those whose opens can be durable.
+    /// The programs whose opens can be durable.
     pub const USUAL: [Self; 6] =
         [Self::Sqlite, Self::Git, Self::Rsync, Self::Fio, Self::LoopDevice, Self::LibreOffice];
 }

@@ -23,8 +23,8 @@ use crate::{cluster::ClusterOptions, samba::SHARE};
 const PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
 
-/// A program that fails for this long has lost data that it needs. Samba keeps an abandoned handle for
-/// a minute.
+/// A program that keeps failing for this long is assumed to have lost data. The time is longer than the
+/// minute for which Samba keeps an abandoned handle.
 const GIVEN_UP_AFTER: Duration = Duration::from_secs(100);
 
 /// Linux tries to reconnect every 3 s. After this time, an idle mount has had two attempts.
@@ -37,9 +37,9 @@ pub struct Options {
     pub cluster: ClusterOptions,
     /// The kernel of the client.
     pub kernel: Kernel,
-    /// As for `mount.cifs`.
+    /// The mount options, in the syntax of `mount.cifs`.
     pub mount_options: String,
-    /// Each gets a mount of its own.
+    /// The programs to run. Each gets its own mount.
     pub programs: Vec<Program>,
     /// The faults, in their order.
     pub faults: Vec<Fault>,
@@ -67,7 +67,8 @@ async fn work(options: &Options, service: &mut Service, guest: &mut Guest) -> Re
     let mut users = Vec::new();
     let mut processes = Vec::new();
     for &program in &options.programs {
-        // Otherwise one writer would use the size that the database had a second ago.
+        // Turn off attribute caching for the shared database. Otherwise a writer could use a file size that
+        // is a second old.
         let uncached = if program == Program::SharedSqlite { ",actimeo=0" } else { "" };
         let mount = service.mount(guest, &format!("{}{uncached}", options.mount_options)).await?;
         let mut process = guest.process().await?;
@@ -106,7 +107,7 @@ async fn work(options: &Options, service: &mut Service, guest: &mut Guest) -> Re
     })
 }
 
-/// Returns what an idle client has lost without an error.
+/// Injects the faults, and returns the locks and caches that an idle client has silently lost.
 async fn inject_faults(
     options: &Options,
     service: &mut Service,
@@ -182,7 +183,7 @@ impl User {
             self.steps.update(|steps| steps + 1);
             self.longest_step.update(|longest| longest.max(began_at.elapsed()));
             if let Err(error) = result {
-                // A lasting error counts once.
+                // An error that repeats in consecutive steps is counted once.
                 let is_repeated = failing_since.is_some()
                     && self.failures.borrow().last().is_some_and(|last| last.error == error);
                 if !is_repeated {
@@ -191,7 +192,7 @@ impl User {
                 self.has_given_up
                     .set(failing_since.get_or_insert_with(Instant::now).elapsed() > GIVEN_UP_AFTER);
                 sleep(PAUSE_AFTER_ERROR).await;
-                // If this fails, so does the next step.
+                // An error can be ignored here, because the next step would fail too.
                 let _ = process.attempt("program.close()").await?;
             } else {
                 failing_since = None;

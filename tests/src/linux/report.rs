@@ -14,8 +14,8 @@ use super::program::Program;
 use super::wire::{Exchange, seconds};
 use crate::smb_client::NtStatus;
 
-/// What the wire shows during a step that has failed. `docs/operating/clients.md` explains each. If it shows
-/// several, the first one counts.
+/// The cause of a failed step, as seen in the packet capture. `docs/operating/clients.md` explains each
+/// cause. If several apply, the first variant wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display)]
 pub(super) enum Cause {
     #[display("THE SERVER has refused a request")]
@@ -30,8 +30,8 @@ pub(super) enum Cause {
     NotSent,
 }
 
-/// What the programs also get without a fault. The numbers are NO_MORE_FILES, OBJECT_PATH_NOT_FOUND, and the
-/// CANNOT_DELETE of a read-only file.
+/// The statuses that the programs also receive without a fault. The numbers are NO_MORE_FILES,
+/// OBJECT_PATH_NOT_FOUND, and the CANNOT_DELETE of a read-only file.
 const ORDINARY: [NtStatus; 9] = [
     NtStatus::SUCCESS,
     NtStatus::MORE_PROCESSING_REQUIRED,
@@ -48,9 +48,10 @@ const ORDINARY: [NtStatus; 9] = [
 const TRY_AGAIN: [&str; 4] = ["EAGAIN", "temporarily unavailable", "EIO", "SQLITE_IOERR"];
 
 impl Cause {
-    /// What one request of a step shows. `later` are the following requests of that step.
+    /// Returns the cause that one request of a failed step points to, if any. `later` holds the step's
+    /// subsequent requests.
     fn shown_by(request: &Exchange, later: &[&Exchange], error: &str, marks_replays: bool) -> Option<Self> {
-        // No program waits for these.
+        // No program waits for a CLOSE or an ECHO, so these cannot have caused the error.
         if ["CLOSE", "ECHO"].contains(&request.command) {
             return None;
         }
@@ -80,18 +81,19 @@ impl Cause {
 
 #[derive(Debug)]
 pub(super) struct FailedStep {
-    /// From the end of the previous step to the end of this one.
+    /// The time from the end of the previous step to the end of this one.
     pub(super) window: Range<SystemTime>,
     pub(super) error: String,
-    /// With the request that shows it.
+    /// The cause of the failure, and the request that reveals it.
     pub(super) cause: Option<(Cause, Exchange)>,
 }
 
 impl FailedStep {
-    /// `wire` has the requests of the program's mount.
+    /// Looks for the cause of the failure in `wire`, which holds the requests of the program's mount.
     pub(super) fn find_cause(&mut self, wire: &[&Exchange]) {
         let during = Vec::from_iter(wire.iter().copied().filter(|request| self.window.contains(&request.at)));
-        // Linux 6.1 repeats reads and writes without the flag. In 7.2, such a request is a new one.
+        // Linux 6.1 retries reads and writes without the replay flag. Linux 7.2 sets the flag, so there an
+        // unflagged request is not a retry.
         let marks_replays = wire.iter().any(|request| request.is_replay);
         let shown = during.iter().enumerate().filter_map(|(position, &request)| {
             Some((
@@ -179,7 +181,7 @@ impl Report {
         self.reclaims.iter().filter(|reclaim| is_refused(reclaim))
     }
 
-    /// The same as JSON.
+    /// The report as JSON.
     pub fn json(&self) -> Value {
         let programs = self.outcomes.iter().map(|outcome| {
             json!({

@@ -1,4 +1,4 @@
-//! Three file servers behind one public address, and the faults of the one that has it.
+//! Three file servers behind one public address, with fault injection for the server that holds the address.
 
 use std::sync::Arc;
 
@@ -16,10 +16,10 @@ use crate::{
 /// What happens to the node with the clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
 pub enum Fault {
-    /// Its cable is cut, and all its processes are killed.
+    /// The node's cable is cut, and all its processes are killed.
     #[display("death")]
     Death,
-    /// The same, and the share loses all that was not synced.
+    /// Like `Death`, but the share also loses all unsynced changes.
     #[display("power cut")]
     PowerCut,
     /// `holdfast nodes drain`, or `ctdb disable` in the control.
@@ -31,7 +31,7 @@ pub enum Fault {
 /// network](crate::machines::enter_network).
 #[derive(Debug)]
 pub struct Service {
-    /// Its nodes.
+    /// The file servers.
     pub cluster: Cluster,
     machines: Vec<Arc<Machine>>,
 }
@@ -96,8 +96,9 @@ impl Service {
         self.until_all_could_serve().await
     }
 
-    /// A ctdbd rejects a restarted peer while it has the old connection. The two can then reset each other's
-    /// connections for minutes. No real machine boots that fast.
+    /// Waits until the other ctdbds have noticed that a node is gone. A ctdbd rejects a restarted peer while
+    /// it still has the old connection, and the two can then reset each other's connections for minutes. A
+    /// real machine never reboots fast enough to cause this.
     async fn until_ctdb_has_lost(&self, node: usize) -> Result<()> {
         let survivors = (0..self.machines.len()).filter(|other| *other != node);
         for ctdbd in survivors.filter_map(|other| self.cluster.ctdbd(other)) {

@@ -21,7 +21,7 @@ const HEADER_LEN: usize = 64;
 /// SMB2_FLAGS_REPLAY_OPERATION.
 const REPLAY: u32 = 0x2000_0000;
 
-/// By their codes: the commands, and where their requests have a FileId.
+/// The name of each command and the offset of the FileId in its request, indexed by command code.
 const COMMANDS: [(&str, Option<usize>); 19] = [
     ("NEGOTIATE", None),
     ("SESSION_SETUP", None),
@@ -47,25 +47,26 @@ const COMMANDS: [(&str, Option<usize>); 19] = [
 /// A request, and what became of it.
 #[derive(Clone, Debug)]
 pub struct Exchange {
-    /// When it was sent.
+    /// When the request was sent.
     pub at: SystemTime,
     /// The client's end of its connection.
     pub client: SocketAddrV4,
-    /// As in MS-SMB2 2.2.1.2, such as `CREATE`.
+    /// The name of the command in MS-SMB2 2.2.1.2, such as `CREATE`.
     pub command: &'static str,
     /// The name with which its file was opened. Empty if it has none.
     pub file: String,
     /// Where a READ or a WRITE begins.
     pub offset: Option<u64>,
-    /// Whether it is a CREATE that would fail the second time: it makes, renames or deletes a name.
+    /// Whether the request is a CREATE that would fail the second time: it makes, renames or deletes a name.
     pub changes_name: bool,
-    /// Whether it is a durable reconnect.
+    /// Whether the request is a durable reconnect.
     pub is_reclaim: bool,
     /// Whether the server has said that its open is durable.
     pub is_durable: bool,
     /// Whether the client has marked it as sent before.
     pub is_replay: bool,
-    /// Whether it uses a FileId from an earlier connection, in place of the one that a reclaim returns.
+    /// Whether the request uses a FileId from an earlier connection, in place of the one that a reclaim
+    /// returns.
     pub has_stale_file_id: bool,
     /// `None` if it got no final response.
     pub status: Option<NtStatus>,
@@ -146,7 +147,7 @@ impl Reader {
 
     fn read_request(&mut self, at: SystemTime, client: SocketAddrV4, message: &[u8]) -> Option<()> {
         let key = (client, field(message, 24)?);
-        // TCP retransmits to a dead server.
+        // Count each request once, although TCP retransmits it when the server is dead.
         if self.requests.contains_key(&key) {
             return None;
         }

@@ -2,9 +2,9 @@
 //! to the next node at the same moment.
 //!
 //! Before that, each client connects to the share and disconnects again and again, as programs that search
-//! for files do. In both cases, the work of one sidecar grows with the number of clients. It must not cost a
-//! node its service lease, and with it the clients that it serves. Two watchers on each surviving node check
-//! that: they have files open in a share that only their node serves.
+//! for files do. In both cases, the work of one sidecar grows with the number of clients. That work must not
+//! make a node lose its service lease, which would disconnect its clients. Two watchers on each surviving
+//! node check that: they have files open in a share that only their node serves.
 //!
 //! How soon the clients are back depends on this machine, and on Samba: each session setup takes `smbd`
 //! several milliseconds of processor time. So the report contains the processor times. The control
@@ -103,7 +103,8 @@ pub async fn run(mut options: Options) -> Result<Report> {
             let before = BTreeSet::from_iter(cluster.smbd(home).processes());
             let others = before.len() + cut_off - machines.len();
             join_all(machines.iter().map(|machine| machine.session.drop_connection())).await;
-            // The first disconnect starts Samba's scavenger, which does not count.
+            // Count only the processes that existed before, because the first disconnect starts Samba's
+            // scavenger.
             let left = || cluster.smbd(home).processes().iter().filter(|pid| before.contains(pid)).count();
             wait::until!(left() <= others, "the exit of smbd's children");
         }
@@ -129,7 +130,8 @@ pub async fn run(mut options: Options) -> Result<Report> {
                 machines.push(machine);
                 reconnects.push(reconnect);
             }
-            // Like a service manager. The loss of the lease is still counted below.
+            // Restart any `smbd` that has self-fenced, as a service manager would. The loss of the lease is
+            // still counted below.
             cluster.restart_fenced().await;
         }
         let worked = processor_times(&cluster, next, &survivors);
@@ -165,8 +167,8 @@ async fn declared_down_at(cluster: &mut Cluster, asked: usize) -> Result<Duratio
     Ok(Duration::from_millis(down.context("the failover has no declaration")?.unix_ms))
 }
 
-/// Processor time used so far by the clients, which are this process, by the `smbd` to which they reconnect,
-/// and by the surviving sidecars.
+/// Returns the processor time used so far by three groups: the clients (this process), the `smbd` to which
+/// they reconnect, and the surviving sidecars.
 fn processor_times(cluster: &Cluster, next: usize, survivors: &[usize]) -> [Duration; 3] {
     let clients = i32::try_from(std::process::id()).expect("Linux process ids fit");
     let sidecars = survivors.iter().flat_map(|&node| cluster.sidecar_processes(node)).collect();

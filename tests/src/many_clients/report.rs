@@ -13,19 +13,19 @@ use crate::{
 /// How one client reconnected. Times are counted from the signal that killed its node.
 #[derive(Clone, Debug, Default)]
 pub struct Reconnect {
-    /// Number of its files.
+    /// Number of the client's files.
     pub opens: usize,
-    /// When it had a session on another node.
+    /// When the client had a session on another node.
     pub logged_in: Option<Duration>,
-    /// When its tree connect succeeded.
+    /// When the client's tree connect succeeded.
     pub connected: Option<Duration>,
-    /// When it had reclaimed all files that are not lost. `None` if it gave up.
+    /// When the client had reclaimed all files that are not lost. `None` if it gave up.
     pub back: Option<Duration>,
-    /// Files that it could not reclaim without a change.
+    /// Files that the client could not reclaim without a change.
     pub lost: Vec<ReclaimError>,
-    /// How often it lost a connection again.
+    /// How often the client lost a connection again.
     pub cut_off: usize,
-    /// The error of its last failed attempt.
+    /// The error of the client's last failed attempt.
     pub last_problem: Option<String>,
 }
 
@@ -85,12 +85,12 @@ impl NodeDeath {
     }
 }
 
-/// See the module.
+/// The results of a run with many clients.
 #[derive(Clone, Debug)]
 pub struct Report {
     /// Number of clients.
     pub clients: usize,
-    /// Number of all their files.
+    /// The total number of files that the clients have open.
     pub opens: usize,
     /// The version of `smbd`.
     pub samba: Option<String>,
@@ -112,7 +112,8 @@ impl Report {
         self.deaths.iter().all(NodeDeath::all_kept)
     }
 
-    /// For each death, the ms from the declaration until the median client had all its files, and the last.
+    /// For each death, how long the median client and the slowest client needed to reclaim all their files.
+    /// The times are in ms since the node was declared down.
     pub fn back_ms(&self) -> impl Iterator<Item = [f64; 2]> {
         self.deaths.iter().filter_map(|death| {
             let [.., (_, back)] = death.times();

@@ -51,7 +51,7 @@ const BUFFER_LEN: usize = 64 << 10;
 pub enum Mode {
     /// Every connection goes to the first node. This is the control.
     Pin,
-    /// Each connection goes to the node after that of the previous one.
+    /// Connections go to the nodes in rotation.
     #[value(name = "rr")]
     RoundRobin,
     /// Connections go to one node until the client closes one of them, and from then on to the next node. The
@@ -214,7 +214,7 @@ impl Proxy {
         Ok(Self { address, log, _task: task })
     }
 
-    /// Where it listens.
+    /// The address at which the proxy listens.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -236,7 +236,8 @@ struct OpenConnection {
     server: OwnedFd,
 }
 
-/// Makes all decisions, one at a time: it stays locked during a fault. The pumps only forward data.
+/// Makes all routing decisions, one at a time. The router stays locked while a fault is injected. The pumps
+/// only forward data.
 struct Router {
     mode: Mode,
     backends: Vec<SocketAddr>,
@@ -285,7 +286,7 @@ impl Router {
     }
 
     async fn client_closed(&mut self, connection: usize) {
-        // Missing: the close was handled already, or the process was killed.
+        // The connection is missing if its close was already handled, or if its process was killed.
         let Some(OpenConnection { backend, peer, .. }) = self.open.remove(&connection) else {
             return;
         };
@@ -416,7 +417,7 @@ impl Pump {
         let mut router = self.router.lock().await;
         router.client_closed(self.connection).await;
         if router.cut_off.contains(&self.backend) {
-            // Dropping it would send a FIN.
+            // Dropping the socket's write half would send a FIN.
             to_server.forget();
             return;
         }
@@ -485,7 +486,8 @@ mod tests {
             Box::pin(async move {
                 if fault == Fault::Kill {
                     task.abort();
-                    // A test in another thread that is just starting a process has a copy of the listener.
+                    // The listener may stay open for a moment: a process that another test has just forked
+                    // holds a copy of it.
                     wait::until!(TcpStream::connect(address).await.is_err(), "a refused connection");
                 }
                 Ok(())
@@ -504,8 +506,8 @@ mod tests {
         (stream, number)
     }
 
-    // A test in another thread that is just starting a process has, for a moment, a copy of every socket of
-    // this test, and keeps it open. Therefore this is a shutdown.
+    // Close the connection with a shutdown. Dropping the socket is not enough, because a process that another
+    // test has just forked briefly holds a copy of every socket.
 
     /// Closes with unread data in flight. A slow proxy would handle the next connection first.
     async fn close_with_data(stream: &mut TcpStream) {
@@ -564,7 +566,7 @@ mod tests {
             clients.push(TcpStream::connect(proxy.address()).await.unwrap());
             at_the_node.push(listener.accept().await.unwrap().0);
         }
-        // Dropping one of them would be a close, for which the other node would be cut off too.
+        // Keep the new connections open. Closing one would make the proxy cut off the second node too.
         let mut moved = Vec::new();
         for mut client in clients {
             close_with_data(&mut client).await;

@@ -24,7 +24,7 @@ impl SambaTools {
 }
 
 impl Smbd {
-    /// One of its databases.
+    /// Opens one of this `smbd`'s databases.
     ///
     /// # Panics
     /// If it is not running.

@@ -59,7 +59,7 @@ const PASSWORD: &str = "holdfast-secret";
 pub struct SambaSite {
     tools: SambaTools,
     dir: TempDir,
-    /// Never empty.
+    /// The accounts of the SMB users. There is always at least one.
     accounts: Vec<User>,
 }
 
@@ -69,7 +69,7 @@ impl SambaSite {
         Self::with_users(tools, 1)
     }
 
-    /// The same with several users. Without root, there is only one.
+    /// Like [`Self::new`], but with `count` users. Without root privileges, only one user is created.
     ///
     /// # Panics
     /// If `count` is 0 or more than three.
@@ -95,12 +95,12 @@ impl SambaSite {
         self.dir.path().join(SHARE)
     }
 
-    /// The directory of one of the [shares apart](SmbdOptions::shares_apart).
+    /// The directory of one of the [shares with their own directories](SmbdOptions::shares_apart).
     pub fn dir_of_share_apart(&self, name: &str) -> PathBuf {
         self.dir.path().join("apart").join(name)
     }
 
-    /// The directory of [`SHARE`] or of a share apart.
+    /// The directory of [`SHARE`], or of a share that has its own directory.
     pub fn dir_of(&self, share: &str) -> PathBuf {
         if share == SHARE { self.share_dir() } else { self.dir_of_share_apart(share) }
     }
@@ -255,7 +255,7 @@ impl SambaSite {
 pub struct SmbdOptions {
     /// Environment variables, such as `LD_PRELOAD`.
     pub env: Vec<(String, String)>,
-    /// The port, if it matters. Then each node has an address of its own.
+    /// A fixed port to listen on. If it is set, each node gets its own IP address.
     pub port: Option<u16>,
     /// The `ctdbd` of a clustered `smbd`.
     pub ctdbd_socket: Option<PathBuf>,
@@ -267,13 +267,14 @@ pub struct SmbdOptions {
     pub more_shares: Vec<String>,
     /// Names of further shares, each with its own directory.
     pub shares_apart: Vec<String>,
-    /// Lines before all others.
+    /// Lines at the start of the configuration.
     pub first_lines: String,
     /// Further lines at the end of the configuration. They may add options to a section that exists.
     pub more_lines: String,
     /// Samba's log level.
     pub log_level: u8,
-    /// The machine on which it runs, at port 445. Otherwise it has a free address of this machine.
+    /// The machine on which `smbd` listens at port 445. With `None`, it uses a free address of the local
+    /// machine.
     pub machine: Option<Arc<Machine>>,
 }
 
@@ -294,7 +295,7 @@ impl SmbdOptions {
 pub enum DurabilityMode {
     /// A change through a durable open is on stable storage before it is acknowledged.
     Strict,
-    /// It is acknowledged at once. An open with unsynced changes is not given back after a death.
+    /// A change is acknowledged at once. An open with unsynced changes is not given back after a death.
     Relaxed,
 }
 
@@ -305,7 +306,7 @@ impl DurabilityMode {
     }
 }
 
-/// One `smbd`. Dropping it kills it.
+/// One `smbd`. Dropping this value kills the server.
 #[derive(Debug)]
 pub struct Smbd {
     tools: SambaTools,
@@ -317,7 +318,7 @@ pub struct Smbd {
 }
 
 impl Smbd {
-    /// Its address.
+    /// The address at which this `smbd` listens.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -327,7 +328,7 @@ impl Smbd {
         self.share_called(SHARE)
     }
 
-    /// The same for another share.
+    /// The UNC path of the share with this name.
     pub fn share_called(&self, name: &str) -> String {
         format!(r"\\{}\{name}", self.address.ip())
     }
@@ -337,18 +338,18 @@ impl Smbd {
         self.dir.join("lock")
     }
 
-    /// Its configuration file.
+    /// The path of this `smbd`'s configuration file.
     pub fn config_file(&self) -> PathBuf {
         self.dir.join(CONFIG_FILE)
     }
 
-    /// Appends to its configuration, and lets a running `smbd` read it again.
+    /// Appends to the configuration, and lets a running `smbd` read it again.
     pub fn configure(&self, lines: &str) -> Result<()> {
         let file = self.config_file();
         // The sidecar and `smbd` may read the file at any time, so it is never truncated.
         io::Write::write_all(&mut append_to(&file)?, lines.as_bytes()).map_err(prepare(&file))?;
         if let Some(pid) = self.pid() {
-            // If it has just ended, it reads its configuration with its next start.
+            // An error is harmless: an `smbd` that has just exited reads the configuration at its next start.
             let _ = kill(Pid::from_raw(pid), Signal::SIGHUP);
         }
         Ok(())
@@ -359,29 +360,29 @@ impl Smbd {
         self.process.as_ref().map(ProcessGroup::pid)
     }
 
-    /// All its processes, including helpers and zombies.
+    /// All processes of this `smbd`, including helpers and zombies.
     pub fn processes(&self) -> Vec<i32> {
         self.process.as_ref().map(ProcessGroup::members).unwrap_or_default()
     }
 
-    /// Replaces its environment variables from the next start on, and returns the previous ones.
+    /// Replaces the environment variables from the next start on, and returns the previous ones.
     pub fn replace_env(&mut self, env: Vec<(String, String)>) -> Vec<(String, String)> {
         std::mem::replace(&mut self.env, env)
     }
 
-    /// Replaces its version of Samba from the next start on.
+    /// Replaces the version of Samba from the next start on.
     pub fn install(&mut self, tools: SambaTools) {
         self.tools = tools;
     }
 
-    /// Connects a client to it and to the share.
+    /// Connects a client to this `smbd` and to the default share.
     pub async fn connect(&self, client: &Client) -> Result<(Session, Tree), SmbError> {
         let session = client.connect(self.address()).await?;
         let share = session.tree_connect(&self.share()).await?;
         Ok((session, share))
     }
 
-    /// Starts it unless it is running, and returns when it accepts connections.
+    /// Starts `smbd` unless it is running, and returns when it accepts connections.
     pub async fn start(&mut self) -> Result<()> {
         if self.is_running() {
             return Ok(());
@@ -440,8 +441,8 @@ impl Smbd {
         self.process.as_mut().is_none_or(ProcessGroup::try_kill)
     }
 
-    /// Ends it as an administrator does, with SIGTERM to the parent, and returns when all its processes have
-    /// ended. If they do not end in time, they are killed, and the result is an error.
+    /// Ends `smbd` as an administrator does, with SIGTERM to the parent, and returns when all its processes
+    /// have ended. If they do not end in time, they are killed, and the result is an error.
     pub async fn stop(&mut self) -> Result<()> {
         match self.process.take() {
             Some(mut process) => process.terminate(wait::LIMIT).await,
@@ -472,7 +473,7 @@ impl Smbd {
     /// Kills the children for which `is_victim` holds with SIGKILL, and does not wait.
     pub(crate) fn kill_children(&self, is_victim: impl Fn(i32) -> bool) {
         for child in self.processes().into_iter().filter(|&pid| Some(pid) != self.pid() && is_victim(pid)) {
-            // It may have ended by itself.
+            // The process may have exited already.
             let _ = kill(Pid::from_raw(child), Signal::SIGKILL);
         }
     }

@@ -24,7 +24,8 @@ const SERVER_DIRS: [&str; 3] = ["/usr/sbin", "/usr/local/sbin", "/usr/local/samb
 /// The packages of Debian with all programs.
 const PACKAGES: &str = "samba samba-testsuite samba-vfs-modules smbclient ctdb";
 
-/// The directory of the root directories, one for each version of Samba.
+/// The environment variable that says where the root directories are. There is one root directory for each
+/// Samba version.
 pub const SAMBA_ROOTS: &str = "HOLDFAST_SAMBA_ROOTS";
 
 const DEFAULT_ROOTS: &str = "/var/cache/holdfast/samba-roots";
@@ -52,7 +53,7 @@ pub struct SambaTools {
     testparm: PathBuf,
     pdbedit: PathBuf,
     home: Home,
-    /// Copies of its libraries that `smbd` loads instead.
+    /// Modified copies of Samba's libraries, which `smbd` loads instead of the originals.
     libraries: Option<Arc<TempDir>>,
 }
 
@@ -102,7 +103,8 @@ impl SambaTools {
         self.with_libraries(libraries::bind)
     }
 
-    /// The same Samba with another text in its libraries, such as its version or the name of a field.
+    /// Returns this Samba with a string replaced in its libraries, such as the version or the name of a
+    /// field.
     ///
     /// # Panics
     /// If the two texts differ in length.
@@ -110,7 +112,7 @@ impl SambaTools {
         self.with_libraries(|library| libraries::replace(library, ".rodata", from, to))
     }
 
-    /// The same Samba with another name for a symbol. Both names must have the same length and GNU hash.
+    /// Returns this Samba with a symbol renamed. Both names must have the same length and GNU hash.
     pub fn with_symbol(self, from: &str, to: &str) -> Result<Self> {
         self.with_libraries(|library| libraries::replace(library, ".dynstr", from, to))
     }
@@ -189,7 +191,7 @@ impl Home {
     }
 }
 
-/// The directory of the root directories.
+/// The directory that contains the root directory of each Samba version.
 fn roots() -> PathBuf {
     env::var_os(SAMBA_ROOTS).map_or_else(|| PathBuf::from(DEFAULT_ROOTS), PathBuf::from)
 }
@@ -200,15 +202,15 @@ fn commands_of(root: &Path) -> Result<TempDir> {
     let commands =
         tempfile::Builder::new().prefix("holdfast-samba-").tempdir().map_err(prepare(&temporary))?;
     let mut seen_inside = vec![root.to_owned(), temporary];
-    // Without the shim there is no protected cluster, but `smbd` alone works.
+    // A missing shim is not an error, because a plain `smbd` does not need it.
     let shim = holdfast_tdb::built_library_path().ok();
     seen_inside.extend(shim.as_deref().and_then(Path::parent).and_then(|dir| dir.canonicalize().ok()));
     let list: String = seen_inside.iter().map(|dir| format!("{}\n", dir.display())).collect();
     let file = commands.path().join("root");
     fs::write(&file, list).map_err(prepare(&file))?;
 
-    // These are links to one script, and not new scripts: the kernel does not run a file that is open for
-    // writing, and a process just forked by another thread may still have it open.
+    // Link to an existing script instead of writing new ones. The kernel refuses to run a file that is open
+    // for writing, and a process that another thread has just forked could still have a new script open.
     let enter = Path::new(env!("CARGO_MANIFEST_DIR")).join("roots/enter");
     for program in ROOT_PROGRAMS {
         if ["usr/sbin", "usr/bin", "usr/libexec/samba"]

@@ -16,7 +16,8 @@ use super::{
     wire::{self, Body, Request, Response},
 };
 
-/// Longer than a conflicting open waits for a break that is not acknowledged (35 s).
+/// The default request timeout. It exceeds the 35 s for which a conflicting open waits for an unacknowledged
+/// break.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// One client machine: an identity that outlives its connections.
@@ -24,7 +25,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(45);
 pub struct Client {
     /// Identifies the machine. The same on every connection, as on a real client.
     pub client_guid: ClientGuid,
-    /// The user of its sessions.
+    /// The user as whom the client logs on.
     pub credentials: Credentials,
     /// Time limit for each request and for connecting.
     pub request_timeout: Duration,
@@ -42,7 +43,7 @@ impl Client {
     }
 
     /// Connects and sets up a session that replaces an earlier one. The server ends the earlier one if it
-    /// still exists (MS-SMB2 3.3.5.5.3). 0: none.
+    /// still exists (MS-SMB2 3.3.5.5.3). A `previous_session_id` of 0 replaces no session.
     pub async fn reconnect(&self, server: SocketAddr, previous_session_id: u64) -> Result<Session, SmbError> {
         let connection = Connection::open(server, self.request_timeout).await?;
         wire::check_negotiated(&connection.call_ok(wire::negotiate(self.client_guid)).await?)?;
@@ -226,8 +227,8 @@ impl Opened {
         CreateRequest { durability, ..self.request.clone() }
     }
 
-    /// What differs from the open `before` its reclaim, or `None` if it is the same open with the same oplock
-    /// or lease.
+    /// Describes how this reclaimed open differs from the original, `before`. Returns `None` if it is the
+    /// same open with the same oplock or lease.
     pub fn difference_from(&self, before: &Self) -> Option<String> {
         let before = &before.response;
         let after = &self.response;

@@ -220,7 +220,7 @@ impl ConnectionTask {
                 },
             }
         };
-        // Set before the waiting requests are dropped, so that their callers can read it.
+        // Set the reason before the waiting requests are dropped, so that their callers can read it.
         end_reason.set(reason).expect("a connection ends once");
     }
 

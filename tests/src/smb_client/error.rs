@@ -25,7 +25,7 @@ pub enum SmbError {
         server: SocketAddr,
         /// The command.
         command: Command,
-        /// Why it ended.
+        /// Why the connection ended.
         reason: String,
     },
     /// The server refused the request.

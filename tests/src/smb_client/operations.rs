@@ -106,7 +106,8 @@ impl Opened {
         self.lock_with_sequence(elements, LockSequence::NONE).await
     }
 
-    /// The same with a lock sequence, by which the server detects a repeated request (MS-SMB2 2.2.26).
+    /// Like [`Self::lock`], but with a lock sequence, by which the server detects a repeated request (MS-SMB2
+    /// 2.2.26).
     pub async fn lock_with_sequence(
         &self,
         elements: &[LockElement],

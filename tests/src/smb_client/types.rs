@@ -17,7 +17,7 @@ impl Credentials {
         Self { user: user.into(), password: password.into() }
     }
 
-    /// Those of an anonymous session, which every stranger can set up.
+    /// The credentials of an anonymous session, which anyone can set up.
     pub fn anonymous() -> Self {
         Self::new("", "")
     }
@@ -328,7 +328,7 @@ impl Lease {
     }
 }
 
-/// The operating system of a client. Each adds other create contexts to its requests.
+/// The operating system of a client. Each adds different create contexts to its requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientSystem {
     /// Adds nothing.
@@ -344,8 +344,8 @@ pub enum ClientSystem {
 /// CREATE, request (MS-SMB2 2.2.13).
 #[derive(Clone, Debug)]
 pub struct CreateRequest {
-    /// The path of the file relative to the share, with backslashes but not at the start. `file:name` is a
-    /// named stream, if the share has a module for streams.
+    /// The path of the file relative to the share, separated by backslashes, and without a leading backslash.
+    /// `file:name` is a named stream, if the share has a module for streams.
     pub path: String,
     /// DesiredAccess.
     pub desired_access: AccessMask,
@@ -532,9 +532,9 @@ pub enum Break {
     Lease {
         /// The lease.
         key: LeaseKey,
-        /// Its state before the break.
+        /// The lease state before the break.
         current: LeaseState,
-        /// Its new state.
+        /// The lease state after the break.
         new: LeaseState,
         /// The epoch after the break; 0 for a v1 lease.
         epoch: u16,

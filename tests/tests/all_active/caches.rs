@@ -1,10 +1,11 @@
-//! No client and no process relies on a cache that another node has made stale. With ctdbd they can.
+//! Checks that no client or process relies on a cache that another node has made stale. With ctdbd, that can
+//! happen.
 
 use super::two_clients;
 use crate::prelude::*;
 
-/// Node 0 cannot send to node 1, and its client writes. Then it dies, or the link returns. Returns whether
-/// the file has changed, while a connected reader at node 1 keeps its lease.
+/// A client writes at node 0 while node 0 cannot send to node 1. Then node 0 dies, or the link is restored.
+/// Returns whether a connected reader at node 1 keeps its lease although the file has changed.
 async fn keeps_its_lease(options: ClusterOptions, dies: bool) -> bool {
     let mut cluster = Cluster::start(options.with_wires()).await.unwrap();
     let [writer, reader] = two_clients(&cluster, [0, 1]).await;
@@ -24,7 +25,8 @@ async fn keeps_its_lease(options: ClusterOptions, dies: bool) -> bool {
         false => cluster.drop_packets(0, 1, false),
     }
     let has_changed = || fs::read(cluster.site().share_dir().join("file")).unwrap() == b"new";
-    // A writer that lives may still go on.
+    // If the writer's node is alive, the write may still complete. So check the file again after waiting for
+    // the break.
     (has_changed() || !dies)
         && breaks.next(Duration::from_secs(15)).await.is_none()
         && has_changed()
@@ -43,7 +45,8 @@ async fn a_break_outlives_a_failed_link_and_ctdbd_loses_it_only_at_a_death() {
     assert!(keeps_its_lease(all_active().unprotected(), true).await);
 }
 
-/// Pauses a process after it has read the locks of a file, while the file `paused` exists.
+/// A library that pauses a process after it has read the locks of a file, for as long as the file `paused`
+/// exists.
 const PAUSE: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>

@@ -45,7 +45,8 @@ async fn a_change_counts_on_all_nodes_when_its_command_returns() {
     tool(&cluster, writer, "net", &["conf", "addshare", "confidential", "/"], "").await;
     assert_eq!(tool(&cluster, lagging, "net", &["conf", "listshares"], "").await, "confidential\n");
 
-    // A voter has what the sidecar of a file server has.
+    // The sidecar's data directory must not reveal the databases' contents, because a node that only votes
+    // has the same data.
     let contains = |directory: &str, text| {
         let directory = cluster.config_file(0).with_file_name(directory);
         Command::new("grep").args(["-rqi", text]).arg(directory).status().unwrap().success()
@@ -53,7 +54,8 @@ async fn a_change_counts_on_all_nodes_when_its_command_returns() {
     assert!(contains("data", "registry.tdb") && contains("databases", "confidential"));
     assert!(!contains("data", "confidential"));
 
-    // Samba would take an error for another writer's success. This transaction has no sequence number.
+    // Commit a transaction without a sequence number. `clusterd` must close the connection: Samba would
+    // interpret an error reply as another writer's success.
     let mut stale = Connection::open(&cluster.clusterd(0).socket, wait::LIMIT).unwrap();
     let passdb = stale.attach_persistent("passdb.tdb").unwrap();
     let refused = stale.commit(&[passdb.0, 0].map(u32::to_ne_bytes).concat());
@@ -76,7 +78,7 @@ async fn an_active_passive_pair_shares_its_users_and_keeps_them_without_a_quorum
     cluster.start_node(0).await.unwrap();
     assert_password_is_changed(&cluster, 0).await;
 
-    // This discards the replicated state.
+    // Forcing the quorum discards the replicated state.
     cluster.kill_all().unwrap();
     cluster.start_sidecar(1).unwrap();
     cluster.wait_until("the sidecar", 1, |_| true).await.unwrap();
@@ -90,7 +92,8 @@ fn pnn(cluster: &Cluster, node: usize) -> u32 {
     Connection::open(&cluster.clusterd(node).socket, wait::LIMIT).unwrap().pnn().0
 }
 
-/// Release 0.2.0 has left no note of the numbering. Here a forced node makes such contents the cluster's.
+/// Release 0.2.0 did not record how it numbered the nodes. The test removes that record on one node, and
+/// forces the quorum there so that the whole cluster adopts that node's databases.
 #[test(Samba, Long)]
 async fn databases_of_an_earlier_release_keep_their_node_numbers() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();
@@ -164,7 +167,7 @@ async fn a_writer_that_stays_within_its_transaction_is_named() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();
     let restore =
         || command(&cluster, 1, "net", &["idmap", "restore"]).stdin(Stdio::piped()).spawn().unwrap();
-    // One of them waits for its input, and the other one for the lock.
+    // One writer waits for its input inside the transaction, and the other waits for the lock.
     let writers = [restore(), restore()];
 
     let status = cluster.wait_for_warning(0, "changes of winbindd_idmap.tdb wait").await.unwrap();
@@ -216,7 +219,8 @@ async fn the_key_changes_under_a_client_and_keeps_the_old_one_out() {
     open.write(0, b"still mine").await.unwrap();
 }
 
-/// Imports and drops shares, and restores id mappings. Samba's own time grows with the square of each number.
+/// Imports and drops shares, and restores id mappings. The time that Samba itself needs grows quadratically
+/// with both counts.
 async fn large_transactions(options: ClusterOptions, shares: usize, mappings: usize) {
     let cluster = Cluster::start(options).await.unwrap();
     let net = async |node, arguments: &[&str], input: String| {
@@ -255,7 +259,7 @@ async fn five_thousand_shares_and_a_hundred_thousand_id_mappings_are_stored_as_w
     }
 }
 
-/// The transaction of `net idmap restore`, without Samba's time.
+/// Makes the same transaction as `net idmap restore`, but avoids the time that Samba itself would need.
 #[test(Samba, Long)]
 async fn a_hundred_thousand_id_mappings_are_imported() {
     let cluster = Cluster::start(all_active()).await.unwrap();
@@ -294,7 +298,7 @@ async fn databases_are_imported_and_exported_whole() {
         let _ = fs::remove_file(&file);
         TdbFile::create(&libtdb, &file, OpenFlags::UNSYNCED).unwrap().commit(records, false).unwrap();
     };
-    // More than fits into a log entry.
+    // These records are too large for a single log entry.
     let records: Vec<_> = (0..300_u32)
         .map(|number| RawRecord { key: number.to_be_bytes().into(), value: vec![7; 4000] })
         .collect();

@@ -21,7 +21,7 @@ async fn a_drained_or_removed_node_is_no_member() {
 
     cluster.drain(2).await.unwrap();
 
-    // This client comes late.
+    // The client reconnects only after the drained node has left the membership.
     wait_for_metric(&cluster, 0, MEMBERS, 2.0).await;
     owner.reconnect(&cluster, 0).await;
     owner.reclaim(&open).await;
@@ -63,7 +63,8 @@ async fn a_drained_node_delays_no_open_like_a_stopped_node_of_ctdb() {
 
         cluster.pause(2);
 
-        // The keys are spread over the members. Neither daemon gives a silent one up within this time.
+        // The records of these files are spread over all members. Neither daemon gives up on a silent member
+        // within 7 s, so an open that waited for the paused node would time out.
         for name in 0..20 {
             let open = client.share.create(alone(&name.to_string()));
             timeout(Duration::from_secs(7), open).await.unwrap().unwrap();
@@ -72,7 +73,7 @@ async fn a_drained_node_delays_no_open_like_a_stopped_node_of_ctdb() {
 }
 
 /// A node stalls while its `smbd` starts. Holdfast registers that `smbd` late, and then refuses it. If the
-/// cluster still waited for it, the verdict about its silence would expel the next `clusterd`.
+/// cluster still expected heartbeats from that `smbd`, declaring it down would expel the next `clusterd`.
 #[test(Samba, Ctdb, Long)]
 async fn a_node_that_has_returned_from_a_stall_stays_as_with_ctdbd() {
     const DISCONNECTED: i32 = 0x01;
@@ -89,7 +90,8 @@ async fn a_node_that_has_returned_from_a_stall_stays_as_with_ctdbd() {
         until_flagged(&cluster, DISCONNECTED).await;
 
         if cluster.has_holdfast() {
-            // The expelled `clusterd` continues last, because `smbd` would end with it.
+            // Keep the expelled `clusterd` paused for now. It would exit as soon as it resumed, and `smbd`
+            // would exit with it.
             cluster.resume_sidecar(2);
             cluster.smbd(2).resume();
             cluster.wait_for_log(2, "refusing smbd: the clusterd of this node").await.unwrap();
@@ -107,7 +109,8 @@ async fn a_node_that_has_returned_from_a_stall_stays_as_with_ctdbd() {
     }
 }
 
-/// Pauses a process when it is about to fetch the records of a file, while the file `paused` exists.
+/// A library that pauses a process when it is about to fetch the records of a file, for as long as the file
+/// `paused` exists.
 const PAUSE: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -241,7 +244,8 @@ async fn a_full_file_system_fails_only_the_requests_that_need_space() {
     cluster.kill_all().unwrap();
 }
 
-/// No member runs that could expel the old one, and the sidecar of its node answers.
+/// The node's former `clusterd` is still listed as a member. No other member is running that could expel it,
+/// and the node's sidecar still answers.
 #[test(Samba, Long)]
 async fn a_file_server_that_returns_as_a_voter_or_without_clusterd_blocks_no_other_node() {
     for first_removed_section in ["[samba]", "[samba.clusterd]"] {
@@ -274,7 +278,7 @@ async fn a_restart_of_the_sidecar_ends_no_client() {
 
     cluster.kill_sidecar(1).unwrap();
 
-    // Records move meanwhile.
+    // Records can still move between nodes while the sidecar is down.
     assert_refused(other.share.create(alone("plain")).await, NtStatus::SHARING_VIOLATION);
     cluster.start_sidecar(1).unwrap();
     durable.write(0, b"still mine").await.unwrap();
@@ -284,7 +288,7 @@ async fn a_restart_of_the_sidecar_ends_no_client() {
     assert!(status.nodes.iter().all(|node| node.incarnation == 1 && node.shares_databases), "{status:?}");
 }
 
-/// The steps of `docs/operating/all-active.md`. The client is always at the node that is upgraded.
+/// Follows the steps of `docs/operating/all-active.md`. The client is always at the node that is upgraded.
 #[test(Samba, Ci)]
 async fn a_rolling_upgrade_of_sidecars_and_clusterds_loses_no_handle() {
     let mut cluster = Cluster::start(all_active().with_time_for_sidecars()).await.unwrap();
@@ -328,7 +332,8 @@ async fn a_clusterd_that_hangs_dies_or_has_the_wrong_key_costs_only_its_node() {
     cluster.clusterd(2).process.as_ref().unwrap().pause();
 
     assert!(matches!(exists(Duration::from_millis(500)), Err(CtdbError::Timeout { .. })));
-    // Its smbd needs no clusterd for this file, so it must be fenced before another client gets the file.
+    // The faulty node's smbd can use this file without clusterd, so it must self-fence before another client
+    // gets the file.
     other.share.create(alone("plain")).await.unwrap();
     plain.write(0, b"late").await.unwrap_err();
     assert!(!exists(wait::LIMIT).unwrap());

@@ -1,4 +1,5 @@
-//! What an administrator of CTDB relies on: the change and the way back, `ctdb`, and the witness service.
+//! Tests what a CTDB administrator relies on: the migration and its rollback, the `ctdb` command, and the
+//! witness service.
 
 use std::process::Stdio;
 
@@ -14,7 +15,8 @@ use crate::prelude::*;
 
 const PUBLIC: &str = "192.0.2.100";
 
-/// Follows steps with pauses between them. Returns how long a client has no service, without the pauses.
+/// Runs the steps of a guide, pausing between them. Returns how long a client was without service, not
+/// counting the pauses.
 async fn outage(steps: &[Step], machines: &[Machine], client: &Client) -> Duration {
     const PAUSE: Duration = Duration::from_secs(15);
     let began = Instant::now();
@@ -22,7 +24,7 @@ async fn outage(steps: &[Step], machines: &[Machine], client: &Client) -> Durati
         wait::let_pass("a pause of the administrator", PAUSE).await;
         follow(step, machines);
     }
-    // An attempt to reach an address that no machine has takes seconds.
+    // Wait for the address first, because connecting to an address that no machine has takes seconds to fail.
     let has_address = |machine: &Machine| machine.run("ip address").contains(PUBLIC);
     wait::until!(machines[..2].iter().any(has_address), "the public address");
     connect(client, PUBLIC).await.1.create(CreateRequest::new("file")).await.unwrap().close().await.unwrap();
@@ -130,7 +132,7 @@ async fn samba_does_not_start_until_the_databases_of_ctdb_are_imported() {
     }
     cluster.start_sidecar(0).unwrap();
     cluster.wait_until("the sidecar", 0, |_| true).await.unwrap();
-    // This discards the replicated state.
+    // Forcing the quorum discards the replicated state.
     cluster.run(0, &["quorum", "force", "--others-are-off"]).await.unwrap();
 
     cluster.start_clusterd(0).unwrap();
@@ -187,10 +189,11 @@ async fn the_ctdb_command_reads_as_with_ctdbd() {
     }
 }
 
-/// The commands are those that the tool itself lists.
+/// The test takes the list of commands from `ctdb` itself.
 #[test(Samba, Ctdb, Ci)]
 async fn each_ctdb_command_works_or_says_that_it_has_failed() {
-    // These need no daemon or only a file. `ipinfo` needs a public address, and is a part of `ip`.
+    // These commands are skipped, because they need no daemon or work only on a file. `ipinfo` needs a public
+    // address, and is a part of `ip`.
     const LEFT_OUT: [&str; 6] = ["tickle", "checktcpport", "dumpdbbackup", "tfetch", "tstore", "ipinfo"];
     let cluster = Cluster::start(all_active()).await.unwrap();
     // In its test mode, the tool looks for the event daemon in `run` below its base directory.

@@ -15,7 +15,8 @@ fn rounds(default: usize) -> usize {
     std::env::var("HOLDFAST_ROUNDS").map_or(default, |rounds| rounds.parse().unwrap())
 }
 
-/// Takes a file or a byte again and again, until the connection ends. `grants` counts for all competitors.
+/// Repeatedly acquires an exclusive open or a byte-range lock, until the connection ends. `grants` counts the
+/// acquisitions of all competitors.
 async fn compete(
     client: &Client,
     server: SocketAddr,
@@ -34,7 +35,8 @@ async fn compete(
         };
         if !taken.as_ref().is_err_and(is_conflict) {
             let file = taken?;
-            // A response of a node that has died since may be read late. An echo shows that this one is not.
+            // The response could come from a node that has died since. A successful echo proves that the
+            // grant is still valid.
             share.session().echo().await?;
             let own = grants.replace(grants.get() + 1) + 1;
             wait::let_pass("the time for a rival to get in", Duration::from_millis(5)).await;
@@ -155,7 +157,7 @@ async fn ten_handles_come_back_and_survivors_open_files_after_each_kind_of_death
     }
 }
 
-/// Runs tests with each connection at the next node. `None` stands for a test that hangs.
+/// Runs tests with their connections spread over the nodes in rotation. `None` stands for a test that hangs.
 async fn torture(options: ClusterOptions, tests: &[String]) -> Vec<(Option<TestResult>, Option<String>)> {
     let cluster = Cluster::start(options.with_time_for_sidecars()).await.unwrap();
     let nodes = [0, 1, 2].map(|node| cluster.smb_address(node));

@@ -1,4 +1,5 @@
-//! Samba clusters in which `clusterd` takes the place of ctdbd. The scenes of `ctdb::failover` run here too.
+//! Samba clusters in which `clusterd` takes the place of ctdbd. The scenarios of `ctdb::failover` run here
+//! too.
 
 mod caches;
 mod databases;

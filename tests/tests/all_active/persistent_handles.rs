@@ -1,4 +1,4 @@
-//! Samba 4.25's persistent handles. `ctdb::without_holdfast` has them on ctdbd.
+//! Tests the persistent handles of Samba 4.25.
 
 use super::two_clients;
 use crate::prelude::*;
@@ -70,14 +70,15 @@ async fn a_new_file_with_a_persistent_handle_is_not_reported_as_not_durable() {
     assert!(status.is_protected, "{:?}", status.warnings);
 }
 
-/// Whether a lock holds while its client is away, and whether closed handles stay closed.
+/// Kills a node, and returns two results: whether a lock holds while its client is away, and whether closed
+/// handles stay closed.
 async fn lock_and_close(options: ClusterOptions) -> [bool; 2] {
     let mut cluster = Cluster::start(options).await.unwrap();
     let [mut owner, other] = two_clients(&cluster, [0, 2]).await;
     let theirs = other.share.create(CreateRequest::new("locked")).await.unwrap();
     let locked = open(&owner, CreateRequest::new("locked")).await;
     locked.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
-    // The other node keeps a copy of the second record.
+    // The refused open below leaves a copy of the record of "seen" on the other node.
     let closed = [open(&owner, alone("closed")).await, open(&owner, alone("seen")).await];
     other.share.create(alone("seen")).await.unwrap_err();
     for open in closed {
@@ -147,11 +148,12 @@ async fn the_commands_handles_failovers_and_drill_include_persistent_handles() {
     cluster.wait_until("the close", 2, |status| status.opens == 1).await.unwrap();
 }
 
-/// Whether a file is free when the timeout of a handle is over that nobody reclaims.
+/// Whether another client can open a file after the timeout of an abandoned persistent handle has passed.
 async fn is_free_after_the_timeout(options: ClusterOptions) -> bool {
     const TIMEOUT: Duration = Duration::from_secs(5);
     let mut cluster = Cluster::start(options).await.unwrap();
-    // Samba notices the death of the node that has started first, because its cleanupd holds a lock.
+    // The owner avoids node 0, which started first. Samba would notice the death of that node, because its
+    // cleanupd holds a lock.
     let [owner, other] = two_clients(&cluster, [1, 2]).await;
     let mut request = alone("file").persistent();
     if let harness::smb_client::Durability::RequestV2 { timeout, .. } = &mut request.durability {
@@ -170,7 +172,7 @@ async fn is_free_after_the_timeout(options: ClusterOptions) -> bool {
     is_free
 }
 
-/// A fault of Samba: see `docs/internals/samba-reports.md`.
+/// This test documents a bug in Samba: see `docs/internals/samba-reports.md`.
 #[test(SambaVersion("4.25"), Manual)]
 async fn as_with_ctdbd_the_timeout_of_an_abandoned_handle_begins_at_the_first_refusal() {
     for options in continuously_available().plain_and_protected() {

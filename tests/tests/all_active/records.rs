@@ -36,7 +36,7 @@ async fn share_modes_leases_locks_and_tools_work_across_nodes() {
     let (second, ()) = tokio::join!(other.open("batch"), acknowledge);
     tokio::try_join!(first.close(), second.close()).unwrap();
 
-    // The reader has cached the file's locks each time.
+    // Before each change to the locks, the reader's process has cached the file's previous locks.
     let writer = one.share.create(CreateRequest::new("locked")).await.unwrap();
     let reader = other.share.create(CreateRequest::new("locked")).await.unwrap();
     writer.write(0, b"data").await.unwrap();
@@ -55,12 +55,13 @@ async fn share_modes_leases_locks_and_tools_work_across_nodes() {
         let request = CreateRequest::new(format!("file {number}"));
         opens.push(tokio::try_join!(one.share.create(request.clone()), other.share.create(request)).unwrap());
     }
-    // Counted while the files are open: afterwards the vacuum may be faster than this test.
+    // Count the records while the files are open. After they are closed, vacuuming may remove the records
+    // before this test looks.
     wait::until!(records(&cluster).await > 100.0, "a record for each file");
     for (first, second) in opens {
         tokio::try_join!(first.close(), second.close()).unwrap();
     }
-    // Each node commits a canary every second.
+    // Allow for the canary entry that each node commits every second.
     let entries = cluster.status(0).await.unwrap().applied_index.unwrap() - entries;
     assert!(entries < 20 + 4 * started.elapsed().as_secs(), "ordinary opens have made {entries} log entries");
     until_vacuumed(&cluster).await;
@@ -71,8 +72,8 @@ async fn clients_find_their_files_as_they_should_after_the_death_of_a_node() {
     failover::clients_find_their_files(Cluster::start(all_active()).await.unwrap()).await;
 }
 
-/// Node 0 marks one file for deletion and renames another, while node 1 has both open. Then it dies. Returns
-/// whether each change has lasted.
+/// Node 0 marks one file for deletion and renames another, while node 1 has both open. Then node 0 dies.
+/// Returns whether each change has survived.
 async fn changes_of_a_dead_node(options: ClusterOptions) -> [bool; 2] {
     let mut cluster = Cluster::start(options).await.unwrap();
     let [dying, holder] = two_clients(&cluster, [0, 1]).await;
@@ -104,9 +105,9 @@ async fn with_ctdbd_a_delete_mark_and_a_rename_are_rolled_back() {
     assert_eq!(changes_of_a_dead_node(all_active().unprotected()).await, [false; 2]);
 }
 
-/// The other client waits for the record when the node is declared down. Samba 4.17 has a sticky write time
-/// only in the share modes, so that client sees whether the orphan was there first. A single orphan
-/// would be placed sooner than the client gets the record anyway.
+/// A second client is already waiting for the record when the node is declared down. Samba 4.17 keeps a
+/// sticky write time only in the share modes, so the time that this client sees shows whether the orphan was
+/// placed first. The test uses many orphans, because a single one would win the race anyway.
 #[test(EverySamba, Long, Alone)]
 async fn an_orphan_is_in_its_record_before_another_client_gets_that_record() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();
@@ -136,7 +137,8 @@ async fn an_orphan_is_in_its_record_before_another_client_gets_that_record() {
     }
 }
 
-/// Without a recovery, the newest copy that a survivor has takes the place of a dead node's record.
+/// `clusterd` has no recovery phase. A dead node's record is replaced by the newest copy on a surviving node,
+/// which may be outdated.
 #[test(Samba, Ci)]
 async fn a_released_lock_does_not_come_back_with_an_older_copy() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();
@@ -149,7 +151,7 @@ async fn a_released_lock_does_not_come_back_with_an_older_copy() {
     first.close().await.unwrap();
     cluster.kill(0).unwrap();
     cluster.ctdb_recovered().await.unwrap();
-    // An earlier open would make the copy current.
+    // Wait before opening the file. An earlier open would make the outdated copy the current record.
     wait::let_pass("the removal of stale locks", Duration::from_secs(3)).await;
     harness::workload::until_durable(&other.share, "file").await.unwrap();
 }

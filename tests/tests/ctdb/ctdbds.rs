@@ -20,12 +20,13 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
 const TUNABLES: [(&str, u32); 4] =
     [("ElectionTimeout", 1), ("MonitorInterval", 1), ("RecoverInterval", 1), ("RerecoveryTimeout", 1)];
 
-/// Elections begin after two seconds without a leader. This is no tunable. Leaders report every second.
+/// Makes elections begin after two seconds without a leader, who reports every second. This option is not a
+/// tunable, so it goes into `ctdb.conf`.
 const QUICK_ELECTIONS: &str = "[cluster]\n\tleader timeout = 2\n";
 
-/// The `ctdbd`s of a cluster. Dropping it ends them.
+/// The `ctdbd`s of a cluster. Dropping this value stops them.
 pub(crate) struct Ctdbds {
-    // Dropped first, so that no process outlives its directory.
+    // This field is dropped first, so that no process outlives its directory.
     nodes: Vec<Ctdbd>,
     _dir: TempDir,
 }
@@ -102,7 +103,8 @@ impl Ctdbds {
     }
 }
 
-/// This process as a client of a node's `ctdbd`. It exists while it is connected there.
+/// The server id of this process as a client of a node's `ctdbd`. CTDB considers the process alive while it
+/// is connected.
 pub(crate) fn this_process(node: u32) -> ServerId {
     ServerId { pid: u64::from(std::process::id()), task_id: 0, vnn: node, unique_id: u64::MAX }
 }

@@ -2,9 +2,9 @@
 
 use crate::prelude::*;
 
-/// CTDB moves the addresses away from the drained node, and takes it into account again afterwards. The
-/// client reclaims its opens at another node, and at the first one when that is drained. `ctdb enable` is
-/// repeated if it fails.
+/// CTDB moves the addresses away from the drained node, and uses the node again after the drain. The client
+/// reclaims its opens at a second node, and returns to the first when the second is drained. The sidecar
+/// retries `ctdb enable` if it fails.
 #[test(Samba, Ctdb, Ci)]
 async fn a_client_has_its_opens_back_when_its_node_is_drained() {
     let mut cluster = Cluster::start(with_ctdb()).await.unwrap();

@@ -17,8 +17,8 @@ async fn clients_find_their_files_as_they_should_after_the_death_of_a_node() {
     clients_find_their_files(cluster).await;
 }
 
-/// Node 0 dies while clients are in different situations. Each of the functions below prepares one of them,
-/// and returns what its clients do after the death. All of them continue at once, before the death is
+/// Node 0 dies while clients are in different situations. Each of the functions below prepares one situation,
+/// and returns what its clients do after the death. All clients continue at once, before the death is
 /// noticed.
 pub(crate) async fn clients_find_their_files(mut cluster: Cluster) {
     let at_once = all_opens_are_reclaimed_at_once(&cluster).await;
@@ -94,8 +94,8 @@ async fn a_client_that_has_moved_from_another_node_has_its_opens(
     }
 }
 
-/// The databases survive the death of the node, and with them the locks of its processes in files that are
-/// not durably open.
+/// The clustered databases outlive a dead node, and still contain the locks of its non-durable opens. These
+/// locks must not block other clients.
 async fn the_locks_of_the_dead_node_go_with_it(cluster: &Cluster) -> impl AsyncFnOnce(&Cluster) + use<> {
     let owner = ConnectedClient::connect(cluster, 0).await;
     let locked = owner.share.create(CreateRequest::new("locked")).await.unwrap();
@@ -170,7 +170,8 @@ async fn conflicting_opens_after_the_recovery_are_granted_and_the_reclaims_refus
 ) -> impl AsyncFnOnce(&Cluster) + use<> {
     let mut owner = ConnectedClient::connect(cluster, 0).await;
     let kept = owner.open("kept").await;
-    // They are reclaimed at once, while their old records are being removed.
+    // These opens are later reclaimed right after their purge, while their old records are still being
+    // removed.
     let mut purged = Vec::new();
     for number in 0..30 {
         purged.push(owner.open(&format!("late conflict {number}")).await);
@@ -231,7 +232,7 @@ async fn a_cache_whose_break_has_died_with_the_node_is_not_given_back(
 }
 
 /// CTDB may recover before the death is noticed. A client that connects then must not find files that should
-/// be deleted. It is not kept waiting by such a file that another client has open.
+/// be deleted. If another client still has such a file open, the new client is not kept waiting.
 async fn files_that_the_node_should_have_deleted_are_gone_when_a_client_comes(
     cluster: &Cluster,
 ) -> impl AsyncFnOnce(&Cluster) + use<> {
@@ -280,8 +281,8 @@ async fn samba_check_warns_if_ctdb_has_no_cluster_lock_and_no_bans() {
     assert_ctdb_settings_are_judged(&Cluster::start(options).await.unwrap(), "warning");
 }
 
-/// For each record, the newest copy that is left has another age. So the records contradict each other, and
-/// contain opens that were closed later.
+/// The newest surviving copies of the records date from different times. So the records contradict each
+/// other, and contain opens that have since been closed.
 #[test(Samba, Ctdb, Long)]
 async fn a_client_has_its_opens_back_from_records_of_different_ages() {
     let mut cluster = cluster().await;
@@ -315,9 +316,9 @@ async fn a_client_has_its_opens_back_from_records_of_different_ages() {
     locked.lock(&[LockElement::unlock(0, 10)]).await.unwrap();
 }
 
-/// A cluster, CTDB's leader, and another node, which may hang. A leader that hangs would keep the cluster
-/// lock, and CTDB could not recover. With short keepalives, a busy machine makes a healthy ctdbd count as
-/// hung, so these tests run alone.
+/// Starts a cluster, and returns it with CTDB's leader and another node that the test may pause. The leader
+/// must not be paused: it would keep the cluster lock, and CTDB could not recover. These tests run alone,
+/// because with short keepalives a busy machine makes a healthy ctdbd appear hung.
 async fn cluster_with_a_node_that_may_hang(ctdb_tunables: Vec<(&'static str, u32)>) -> (Cluster, [usize; 2]) {
     let options = ClusterOptions { ctdb_tunables, ..with_ctdb() };
     let cluster = Cluster::start(options).await.unwrap();
@@ -381,7 +382,7 @@ async fn ctdb_does_not_wait_for_a_node_that_has_died_without_closing_its_connect
 }
 
 /// The other nodes recover without a ctdbd that hangs. Its `smbd` would not notice that, and would continue
-/// with old records, so it has to be fenced before.
+/// with old records, so it has to self-fence before the recovery.
 #[test(Samba, Ctdb, Long, Alone)]
 async fn an_smbd_is_ended_when_only_its_ctdbd_hangs() {
     let tunables = vec![("KeepaliveInterval", 1), ("KeepaliveLimit", 6)];
@@ -422,7 +423,8 @@ async fn an_older_copy_of_a_record_does_not_replace_the_write_time_that_a_client
     second.share.create(stat("former name")).await.unwrap().close().await.unwrap();
     open.rename("file", false).await.unwrap();
     open.close().await.unwrap();
-    // A CLOSE does not wait for its commit. An orphan would replace the older copy.
+    // Wait for the commit, because a CLOSE does not. Otherwise the open would become an orphan and replace
+    // the older copy that this test needs.
     wait::until!(cluster.opens(1).await.unwrap().is_empty(), "the commit of the CLOSE");
     cluster.kill(0).unwrap();
     cluster.ctdb_recovered_without(0).await.unwrap();
@@ -440,7 +442,7 @@ async fn an_older_copy_of_a_record_does_not_replace_the_write_time_that_a_client
     assert_eq!(file.metadata().unwrap().mtime(), i64::from(LATER));
 }
 
-/// The copy also has the entry of an open that has died with the node.
+/// Besides the delete mark, the older copy contains the entry of an open that died with the node.
 #[test(Samba, Ctdb, Ci)]
 async fn an_older_copy_of_a_record_does_not_bring_back_a_cancelled_deletion() {
     let mut cluster = cluster().await;

@@ -27,7 +27,7 @@ use crate::{
 
 /// A cluster with an `smbd` beside node 1, which has created the databases.
 struct Cluster {
-    // Dropped first, so that no process outlives its directories.
+    // This field is dropped first, so that no process outlives its directories.
     smbd: Smbd,
     ctdbds: Ctdbds,
     site: SambaSite,
@@ -90,7 +90,7 @@ const MANY: usize = 1000;
 #[test(Samba, Ctdb, Long)]
 async fn orphans_are_placed_found_purged_and_removed_on_all_nodes() {
     let mut cluster = Cluster::start().await;
-    // The images are those of opens at an smbd without CTDB, which are closed again.
+    // Take the images from opens at a separate smbd without CTDB, and close those opens.
     let mut separate = cluster.site.smbd("separate", SmbdOptions::default()).unwrap();
     separate.start().await.unwrap();
     let share = cluster.connect(&separate).await;
@@ -143,7 +143,7 @@ fn an_orphan_is_placed_through_one_node_and_found_and_removed_through_others(
     assert_eq!(placed.holder(), Holder::Disconnected);
     assert_eq!(cluster.shared_records(1, image).len(), 3);
     assert_eq!(cluster.databases(1).disconnected_opens().unwrap(), [placed]);
-    // Placing it again changes nothing, on any node.
+    // Placing the orphan again changes nothing, on any node.
     for node in [0, 1] {
         cluster.place(node, image).unwrap();
     }
@@ -156,8 +156,7 @@ fn an_orphan_is_placed_through_one_node_and_found_and_removed_through_others(
     }
 }
 
-/// While the orphan was not in the records, another client has opened its file, which the orphan would have
-/// prevented.
+/// Before the orphan is placed, another client opens its file in a way that conflicts with the orphan.
 fn a_contradicted_orphan_is_not_placed_and_leaves_no_trace(
     cluster: &Cluster,
     image: &OpenImage,
@@ -188,7 +187,7 @@ fn a_contradicted_orphan_is_not_placed_and_leaves_no_trace(
 }
 
 /// A recovery has brought back the records of an orphan that was reclaimed and closed in the meantime. The
-/// file is not open, and the stale locks are removed. Opens in unprotected shares keep theirs.
+/// file is not open, and the stale locks are removed. Opens in unprotected shares keep their locks.
 fn records_that_a_recovery_brings_back_do_not_count_if_their_open_has_ended(
     cluster: &Cluster,
     image: &OpenImage,
@@ -237,8 +236,8 @@ async fn smbd_of_another_node_finds_the_orphan(cluster: &Cluster, image: &OpenIm
     share.create(CreateRequest::new(image.path())).await.unwrap().close().await.unwrap();
     let given_up = locking(2);
     assert_eq!(image.clone().update_locking(given_up.as_deref()).unwrap(), ImageChange::Gone);
-    // It is not placed again, because the cluster closes the open before smbd's store continues. Only the
-    // open's own record is left.
+    // Only the open's own record is left to remove. In a real cluster, the orphan would not be placed again,
+    // because the cluster closes the open before smbd's store proceeds.
     let removed = cluster.databases(2).remove(image.durable_file_id(), image.file());
     assert_eq!(removed.unwrap(), Removed::Removed);
 }

@@ -118,7 +118,7 @@ fn records_move_between_nodes_and_outlive_them() {
 }
 
 /// Records are fetched and stored immediately after a node was killed. That has to wait until CTDB has
-/// recovered. Then only the records that only the dead node had are missing.
+/// recovered. Afterwards, a record is missing only if no other node had a copy.
 fn store_after_the_death_of(dead: usize, keys: &[Vec<u8>], survivor: &mut ClusterStore) {
     for (number, key) in keys.iter().enumerate().rev() {
         let before = store(survivor, key, b"after");

@@ -14,8 +14,8 @@ async fn create_after_recovery(share: &Tree, request: CreateRequest) -> Result<O
 async fn clustered_smbds_see_each_others_opens_lose_a_node_with_its_opens_and_get_it_back() {
     let version = samba().version();
     let mut cluster = Cluster::start(with_ctdb().unprotected()).await.unwrap();
-    // Two clients, because a clustered Samba ends a client's connection to one node when the client
-    // connects to another.
+    // The test needs two clients, because a clustered Samba ends a client's connection to one node when the
+    // client connects to another.
     let [client, other] = [(); 2].map(|()| Client::new(cluster.credentials()));
     let (_at_0, share_0) = cluster.connect(&client, 0).await.unwrap();
     let (at_1, share_1) = cluster.connect(&other, 1).await.unwrap();

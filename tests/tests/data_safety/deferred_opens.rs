@@ -5,7 +5,8 @@ use std::os::unix::fs::MetadataExt;
 use crate::data_safety::scene::{LONG_AGO, Mode, NEW, OLD, Scene, Visitor, close_reason, sharing};
 use crate::prelude::*;
 
-/// A request that takes longer has waited for the paused sidecar. This is shorter than the service lease.
+/// A request that takes longer than this is assumed to be waiting for the paused sidecar. The time is shorter
+/// than the service lease.
 const BLOCKED_AFTER: Duration = Duration::from_millis(500);
 
 /// A client that can open the existing file `path`. The first open of a process is never deferred.
@@ -30,7 +31,7 @@ async fn a_short_open_costs_no_request_in_a_relaxed_share_only() {
             assert_eq!(open.read(0, 100).await.unwrap(), OLD);
             open.close().await.unwrap();
         }
-        // On a busy machine, some opens last longer than the delay.
+        // The count need not be zero: on a busy machine, some opens outlast the deferral and are replicated.
         let asked = asked().await - before;
         assert_eq!(asked < f64::from(FILES), mode == Mode::Relaxed, "{mode:?}: {asked} requests");
         wait::until!(scene.handles().is_empty(), "no opens");
@@ -54,7 +55,7 @@ async fn a_new_file_takes_one_request_for_its_flush_and_none_for_its_locks_while
         open.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
         open.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
     }
-    // The dirty mark, and a report every two seconds.
+    // The only requests are the one that marks the open as dirty, and a report every two seconds.
     let asked = asked().await - before;
     assert!(asked < f64::from(ROUNDS), "{asked} requests");
 }
@@ -90,7 +91,8 @@ async fn only_an_exclusive_open_and_its_dirty_changes_are_answered_before_a_comm
         let client = client_with(&scene, step).await;
         let take_step = async {
             let request = match step {
-                // A clean open would be sent if the next request came a few milliseconds late.
+                // Use a new file, so that the open starts dirty. A clean open would be replicated if the next
+                // request came a few milliseconds late.
                 "create" | "write" | "rename" => CreateRequest::durable_v2_with_lease(format!("new {step}")),
                 "share" => sharing(step),
                 _ => CreateRequest::durable_v2_with_lease(step),
@@ -106,7 +108,8 @@ async fn only_an_exclusive_open_and_its_dirty_changes_are_answered_before_a_comm
             }
         };
         scene.cluster.pause_sidecar(0);
-        // An answer that must come gets most of the service lease.
+        // If an early response is expected, wait for most of the service lease, so that a slow machine does
+        // not fail the test.
         let is_early = ["open", "create", "write", "rename"].contains(&step);
         let limit = if is_early { 4 * BLOCKED_AFTER } else { BLOCKED_AFTER };
         assert_eq!(timeout(limit, take_step).await.map(Result::unwrap).is_ok(), is_early, "{step}");
@@ -115,7 +118,7 @@ async fn only_an_exclusive_open_and_its_dirty_changes_are_answered_before_a_comm
     }
 }
 
-/// The control is the step "open" above.
+/// The control is the step "open" of the previous test, in which a relaxed share responds before the commit.
 #[test(Samba, Long)]
 async fn a_strict_open_is_not_granted_before_its_commit() {
     let scene = Scene::start(Mode::Strict).await;
@@ -146,7 +149,8 @@ async fn a_death_before_the_commit_or_after_an_early_write_loses_the_handle_with
         assert_eq!(client.reclaim(open).await.err(), Some(NtStatus::OBJECT_NAME_NOT_FOUND));
         client.open(open.path()).await;
     }
-    // Not only because the file has changed: after a power cut, it would look as before.
+    // The reason must be "dirty". Noticing that the file has changed is not enough, because a power cut could
+    // make it look unchanged.
     assert_eq!(close_reason(&scene.finished_failover().await, &written), "dirty");
 }
 
@@ -212,7 +216,8 @@ async fn a_deferred_open_beyond_the_budget_is_reported_and_the_next_one_is_not_d
     scene.cluster.wait_until("no warning", 0, |status| !is_named(status)).await.unwrap();
 }
 
-/// An open without access to the data breaks no lease. The paused sidecar makes the window long enough.
+/// An open without access to the data breaks no lease. The paused sidecar delays the commit until the other
+/// client has acted.
 #[test(Samba, Long)]
 async fn another_client_may_set_attributes_before_the_commit() {
     let mut scene = Scene::start(Mode::Relaxed).await;
@@ -270,7 +275,8 @@ async fn a_drain_waits_for_the_opens_that_the_cluster_does_not_know_yet() {
         let slow = harness::slow_disk::for_smbd(sync_delay, Path::new("/dev/null")).unwrap();
         for options in [separate(), all_active()] {
             let mut cluster = Scene::start_with(Mode::Relaxed, options.with_preload(&slow)).await.cluster;
-            // The opens would be reported during a transfer of the leadership.
+            // Make another node the leader first. Otherwise the drain would transfer the leadership, and the
+            // opens would be reported in that time.
             cluster.lead(1).await.unwrap();
             let mut client = ConnectedClient::connect(&cluster, 0).await;
             // The first open of a process is never deferred.

@@ -1,4 +1,5 @@
-//! Files that were to be deleted when their node died. They fare as if `smbd` had lost the client.
+//! Files that were to be deleted when their node died. The result is the same as if `smbd` had lost the
+//! client.
 
 use futures::future::join_all;
 use harness::storage::{HangingFile, private_mounts};
@@ -43,7 +44,7 @@ async fn a_pending_deletion_never_hits_a_file_that_was_saved_afterwards() {
             alice.durable(CreateRequest { options, ..sharing(path) }).await;
         }
 
-        // In the other order, Bob would be asked to close his handle.
+        // Disconnect Bob first. If Alice went first, Bob would be asked to close his handle.
         scene.fail([&bob, &alice]).await;
         let bob = scene.again(&bob).await;
         let reclaimed = bob.reclaim(&of_bob[0]).await;
@@ -70,7 +71,8 @@ async fn a_pending_deletion_never_hits_a_file_that_was_saved_afterwards() {
     }
 }
 
-/// One file keeps its inode, because the program writes before any client is back. Another one is replaced.
+/// Before any client is back, a local program overwrites one file in place, so that it keeps its inode, and
+/// replaces another by a rename.
 #[test(Samba, Long)]
 async fn a_pending_deletion_never_hits_what_a_program_on_the_server_has_saved() {
     for mode in [Mode::Plain, Mode::Strict] {
@@ -82,7 +84,7 @@ async fn a_pending_deletion_never_hits_what_a_program_on_the_server_has_saved() 
         scene.fail([&client]).await;
         fs::write(scene.path("new"), NEW).unwrap();
         fs::rename(scene.path("new"), scene.path("replaced")).unwrap();
-        // Before the node is declared down, and clearly after its death.
+        // Write well after the node's death, but before the node is declared down.
         wait::let_pass("a part of the timeout of the node", Duration::from_secs(2)).await;
         fs::write(scene.path("saved"), NEW).unwrap();
 
@@ -213,7 +215,7 @@ async fn a_pending_deletion_has_the_rights_of_the_forced_user() {
     }
 }
 
-/// Only an open that may really write keeps the file.
+/// A pending deletion is cancelled only by an open that is actually granted write access.
 #[test(Samba, Long)]
 async fn a_refused_open_does_not_cancel_a_pending_deletion() {
     let mut scene = Scene::start(Mode::Strict).await;
@@ -238,7 +240,7 @@ async fn a_deletion_that_hangs_delays_no_other_handle() {
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start_with(mode, with_share_apart("other")).await;
         let deleting = scene.client().await;
-        // So many that a wait for them would time out.
+        // Use enough files that a client would time out if it had to wait for their deletion.
         let paths: Vec<_> = (0..12).map(|number| format!("hanging {number}")).collect();
         for path in &paths {
             mark(&deleting, path).await;
@@ -251,7 +253,7 @@ async fn a_deletion_that_hangs_delays_no_other_handle() {
         scene.fail(&clients).await;
         deleting.tree.session().drop_connection().await;
 
-        // The second client comes when the deletion hangs already.
+        // The second client arrives when the deletion is already hanging.
         let delays = [Duration::ZERO, Duration::from_secs(if mode == Mode::Plain { 0 } else { 4 })];
         let reclaims = clients.iter().zip(&opens).zip(delays).map(async |((client, open), delay)| {
             wait::let_pass("the time until the deletion begins", delay).await;

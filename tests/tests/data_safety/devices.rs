@@ -15,7 +15,7 @@ fn run(program: &str, arguments: &[&str], paths: &[&Path]) {
     assert!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// Each user has a directory with a device number of its own, and they return one after the other.
+/// Each user has a directory with a device number of its own, and the users reconnect one after the other.
 #[test(Samba, Btrfs)]
 async fn files_on_other_devices_than_the_root_of_their_share_keep_their_handles() {
     const SUBVOLUMES: [&str; 3] = ["alice", "bob", "bob/nested"];
@@ -71,7 +71,7 @@ async fn a_thousand_bind_mounts_of_a_share_delay_no_tree_connect() {
         run("mount", &["-t", "tmpfs", "tmpfs"], &[&mounts]);
         let _mounts = Mounted::over(mounts.clone());
         run("mount", &["--mkdir", "--bind"], &[&scene.path(""), &mounts.join("share")]);
-        // Each round doubles their number.
+        // Each round doubles the number of mounts.
         for round in 0..10 {
             run("mount", &["--mkdir", "--rbind"], &[&mounts, &mounts.join(round.to_string())]);
         }

@@ -22,7 +22,7 @@ const LEN: usize = 16 * WRITE_LEN;
 
 const WRITE_LEN: usize = 64 << 10;
 
-/// More than any file here needs for its contents.
+/// An allocation size that exceeds the contents of every file in these tests.
 const ALLOCATION: u64 = 8 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +52,7 @@ enum Change {
     /// A durable open reads what an ordinary open has written.
     ReadOthersWrite,
     ReadOthersWriteAndCommitTimes,
-    /// Linux does these through opens that are not durable, and closes them at once.
+    /// Linux makes the following changes through opens that are not durable, and closes them at once.
     DeleteAsLinux,
     RenameAsLinux,
     RenameDirectoryAsLinux,
@@ -124,7 +124,7 @@ impl Change {
                 client.durable(CreateRequest { disposition: CreateDisposition::OverwriteIf, ..request }).await
             }
             Self::ReadOthersWrite | Self::ReadOthersWriteAndCommitTimes => {
-                // It stays open, because its CLOSE would sync the file.
+                // Keep the handle open, because its CLOSE would sync the file.
                 client
                     .tree
                     .create(CreateRequest::new(FILE).with_lease(Lease::request(LeaseState::READ)))
@@ -198,13 +198,13 @@ async fn make_directory(client: &Visitor, path: &str) {
 #[derive(PartialEq)]
 struct FileState {
     contents: Vec<u8>,
-    /// With the DOS attributes and the streams.
+    /// The extended attributes, which include the DOS attributes and the streams.
     extended_attributes: BTreeMap<Vec<u8>, Vec<u8>>,
     has_old_write_time: bool,
     has_allocation: bool,
 }
 
-/// All files below a directory. Reading them leaves their access times, which plain Samba compares.
+/// All files below a directory. Reading them does not change their access times, which plain Samba compares.
 fn files_below(dir: &Path) -> BTreeMap<PathBuf, FileState> {
     let mut files = BTreeMap::new();
     for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
@@ -324,7 +324,7 @@ async fn with_relaxed_durability_no_handle_comes_back_without_its_changes() {
     assert_none("silent", &wrong_outcomes(Mode::Relaxed, &BOTH, Outcome::is_silent_loss).await);
 }
 
-/// The control. It also shows that the power cut takes each of these changes unless it is synced.
+/// The control. It also shows that the power cut loses each of these changes unless it is synced.
 #[test(Samba, VfsModules, Ext4, Xfs)]
 async fn without_holdfast_a_power_cut_takes_each_change_and_the_reclaim_is_refused() {
     // Samba compares only metadata, so it can miss a loss of data alone.

@@ -1,5 +1,5 @@
-//! A reclaim counts when Samba has granted it. One that Samba refuses is a lost handle, and leaves nothing
-//! behind.
+//! A reclaim counts as successful only when Samba has granted it. If Samba refuses it, the handle counts as
+//! lost and leaves no records behind.
 
 use crate::data_safety::scene::{Mode, OLD, Scene, Visitor, close_reason, id_of, reading};
 use crate::prelude::*;
@@ -20,7 +20,8 @@ async fn two_readers(scene: &Scene) -> Vec<(Visitor, Opened)> {
 async fn forbidden(scene: &Scene, client: &Visitor) -> Opened {
     let open = client.open("forbidden").await;
     set_mode(&scene.path("forbidden"), 0);
-    // So the last change of the file is the open's own.
+    // Write after the chmod, so that the file's last change is the open's own and is not the reason for the
+    // refusal.
     open.write(0, OLD).await.unwrap();
     open
 }
@@ -133,7 +134,7 @@ async fn a_refused_open_costs_no_later_handle_of_its_file() {
     }
 }
 
-/// No node dies here.
+/// In this test, only a connection is lost. No node dies.
 #[test(Samba, Long)]
 async fn a_client_with_two_opens_of_a_file_causes_no_contradiction_by_a_lost_connection() {
     for mode in [Mode::Plain, Mode::Strict] {
@@ -175,7 +176,7 @@ async fn a_refused_open_keeps_neither_its_file_nor_its_share() {
 
         set_mode(&scene.path(open.path()), 0o666);
         client.open(open.path()).await.close().await.unwrap();
-        // The session stays, and with it the process that has refused.
+        // Keep the session, so that the process which refused the reclaim stays alive.
         client.tree.disconnect().await.unwrap();
         scene.node += 1;
         scene.client().await.open(open.path()).await;

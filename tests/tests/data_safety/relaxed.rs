@@ -3,15 +3,15 @@
 use crate::data_safety::scene::{Mode, NEW, OLD, Scene, close_reason, id_of};
 use crate::prelude::*;
 
-/// What `holdfast handles` says, once the cluster knows the open.
+/// Whether `holdfast handles` shows the open as dirty. Waits until the cluster knows the open.
 fn is_dirty(scene: &Scene, open: &Opened) -> bool {
     let find = || scene.ask(&["handles"]).into_iter().find(|handle| handle["id"] == id_of(open));
     let handle = wait::blocking_until!(find(), "the report of the open");
     handle["dirty"].as_bool().unwrap_or_else(|| panic!("neither dirty nor clean: {handle}"))
 }
 
-/// Writes until the open is seen as dirty. On a busy machine the background sync may be faster than the
-/// question.
+/// Writes until the open is seen as dirty. On a busy machine the background sync may finish before the test
+/// has checked.
 async fn make_dirty(scene: &Scene, open: &Opened) {
     wait::until!(open.write(0, OLD).await.is_ok() && is_dirty(scene, open), "a dirty open");
 }
@@ -199,7 +199,8 @@ async fn an_open_whose_file_cannot_be_synced_is_lost_with_its_connection() {
     assert_eq!(scene.again(&client).await.reclaim(&open).await.err(), Some(NtStatus::OBJECT_NAME_NOT_FOUND));
 }
 
-/// The grant of the second open says only of that one that it is dirty.
+/// The grant of the second open marks only that open as dirty. The first open must still be marked when it
+/// writes.
 #[test(Samba, Ext4)]
 async fn a_later_open_of_a_file_does_not_hide_that_an_earlier_one_is_dirty() {
     let scene = Scene::on_volume(Mode::Relaxed, FileSystem::Ext4).await;
@@ -208,7 +209,7 @@ async fn a_later_open_of_a_file_does_not_hide_that_an_earlier_one_is_dirty() {
     let again = CreateRequest { lease: request.lease, ..CreateRequest::durable_v2_with_lease("file") };
     let first = client.durable(request).await;
     first.write(0, OLD).await.unwrap();
-    // Samba has set the write time by then, which is not synced.
+    // Wait for Samba's delayed update of the write time, which leaves the file with an unsynced change.
     wait::let_pass("Samba's delay of the write time", Duration::from_millis(2300)).await;
     let _second = client.durable(again).await;
 
@@ -238,7 +239,8 @@ async fn a_drain_loses_no_handle_and_no_change_in_either_mode() {
     }
 }
 
-/// Samba updates the write time 2 s after a WRITE, and needs a second attempt as root for this file.
+/// Samba updates the write time 2 s after a WRITE. Because another user owns the file, the first attempt
+/// fails and Samba retries as root.
 #[test(Samba, Root, Long)]
 async fn the_update_of_the_write_time_leaves_the_open_of_another_users_file_clean() {
     let scene = Scene::start(Mode::Relaxed).await;

@@ -5,7 +5,8 @@ use statedb::{ClusterVersion, DurableFileId};
 
 use crate::prelude::*;
 
-/// Much longer than a failover takes on a busy machine, and shorter than the timeouts of SMB.
+/// The time limit for a step. It is much longer than a failover takes on a busy machine, and shorter than
+/// SMB's timeouts.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The contents of a file before and after a change. The size is the same.
@@ -38,12 +39,13 @@ impl Scene {
         Self::start_with(mode, separate()).await
     }
 
-    /// The usual share has a file system of its own, which can lose its page cache.
+    /// Starts a scene whose default share has a file system of its own, which can lose its page cache.
     pub(crate) async fn on_volume(mode: Mode, file_system: FileSystem) -> Self {
         Self::start_with(mode, separate().with_volume(SHARE, file_system)).await
     }
 
-    /// `options` are those for [`Mode::Strict`].
+    /// Starts a scene. `options` describes the cluster for [`Mode::Strict`], and is adapted for the other
+    /// modes.
     pub(crate) async fn start_with(mode: Mode, options: ClusterOptions) -> Self {
         let options = match mode {
             Mode::Plain => ClusterOptions { nodes: 1, ..options.unprotected() },
@@ -73,7 +75,8 @@ impl Scene {
     }
 
     pub(crate) async fn client_of(&self, share: &str) -> Visitor {
-        // Less than the 35 s for which a CREATE waits for an open that is left over.
+        // Stay below the 35 s for which a CREATE waits for a leftover open, so that such a wait fails the
+        // test.
         let request_timeout = 2 * TIMEOUT;
         self.enter(Client { request_timeout, ..Client::new(self.cluster.credentials()) }, share).await
     }
@@ -103,7 +106,7 @@ impl Scene {
         }
     }
 
-    /// The same, and the volumes lose what was not synced.
+    /// Like [`Self::fail`], but the volumes also lose their unsynced changes.
     pub(crate) async fn cut_power(&mut self, visitors: impl IntoIterator<Item = &Visitor>) {
         self.fail(visitors).await;
         self.cluster.lose_page_cache().unwrap();
@@ -116,7 +119,7 @@ impl Scene {
         }
     }
 
-    /// The documents that a command of `holdfast` prints.
+    /// Runs a `holdfast` command, and returns the JSON documents that it prints.
     pub(crate) fn ask(&self, verb: &[&str]) -> Vec<Value> {
         let output = self.cluster.holdfast(self.node, verb).args(["--output", "json"]).output().unwrap();
         assert!(output.status.success(), "{verb:?}: {}", String::from_utf8_lossy(&output.stderr));
@@ -165,12 +168,12 @@ impl Visitor {
         open.close().await.unwrap();
     }
 
-    /// The open as it was, or the status of the refusal.
+    /// Reclaims an open. Returns the unchanged open, or the status of the refusal.
     pub(crate) async fn reclaim(&self, open: &Opened) -> Result<Opened, NtStatus> {
         self.reclaim_as(open, open.path()).await
     }
 
-    /// The same for a file that has this name now.
+    /// Like [`Self::reclaim`], for a file that has been renamed to `path`.
     pub(crate) async fn reclaim_as(&self, open: &Opened, path: &str) -> Result<Opened, NtStatus> {
         let request = CreateRequest { path: path.to_owned(), ..open.reconnect_request() };
         let reclaimed = self.tree.create(request).await;
@@ -186,7 +189,7 @@ pub(crate) fn sharing(path: &str) -> CreateRequest {
     CreateRequest::new(path).with_lease(Lease::request(LeaseState::READ_HANDLE)).durable_v2()
 }
 
-/// The same without the right to write.
+/// Like [`sharing`], but without write access.
 pub(crate) fn reading(path: &str) -> CreateRequest {
     CreateRequest { desired_access: AccessMask::READ_DATA | AccessMask::READ_ATTRIBUTES, ..sharing(path) }
 }
@@ -204,7 +207,7 @@ pub(crate) fn close_reason(failover: &Value, open: &Opened) -> Value {
         .map_or(Value::Null, |handle| handle["close_reason"].clone())
 }
 
-/// Fails with all wrong cases of a table at once.
+/// Fails if any case of a table test went wrong, and lists all such cases.
 #[track_caller]
 pub(crate) fn assert_none(what: &str, wrong: &[String]) {
     assert!(wrong.is_empty(), "{what}:\n{}", wrong.join("\n"));

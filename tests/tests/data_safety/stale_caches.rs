@@ -1,4 +1,4 @@
-//! A client must not get its lease back if somebody else has changed the file, whichever way they took.
+//! A client must not get its lease back if somebody else has changed the file, however the change was made.
 
 use std::{
     fs::File,
@@ -98,7 +98,7 @@ async fn a_write_through_an_unprotected_share_costs_the_handle() {
     }
 }
 
-/// Older versions of Samba refuse a reclaim while the file has two opens.
+/// This test needs a newer Samba. Older versions refuse a reclaim while the file has two opens.
 #[test(SambaVersion("4.22"))]
 async fn a_change_by_a_client_that_was_back_first_costs_the_other_one_its_handle() {
     for mode in [Mode::Plain, Mode::Strict] {
@@ -163,7 +163,7 @@ fn overwrite(file: &Path) {
     File::options().write(true).open(file).unwrap().write_all_at(NEW, 0).unwrap();
 }
 
-/// As `rsync --inplace --times` does.
+/// Overwrites a file and restores its write time, as `rsync --inplace --times` does.
 fn overwrite_and_set_time_back(file: &Path) {
     let before = file.metadata().unwrap().modified().unwrap();
     overwrite(file);
@@ -267,7 +267,7 @@ async fn access_times_block_counts_and_the_clients_own_writes_cost_no_handle() {
     }
 }
 
-/// The control.
+/// The control: plain Samba refuses a reclaim even if only the access time has changed.
 #[test(Samba, Xfs)]
 async fn without_holdfast_a_new_access_time_costs_the_handle() {
     let mut scene = Scene::on_volume(Mode::Plain, FileSystem::Xfs).await;
@@ -279,7 +279,7 @@ async fn without_holdfast_a_new_access_time_costs_the_handle() {
     assert_all_refused(&scene, &scene.again(&client).await, &[open]).await;
 }
 
-/// Pauses a reclaim when its file has been compared, while the file `paused` exists.
+/// A library that pauses a reclaim when its file has been compared, for as long as the file `paused` exists.
 const PAUSE_AFTER_COMPARISON: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>

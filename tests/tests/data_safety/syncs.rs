@@ -7,7 +7,7 @@ use crate::prelude::*;
 
 #[test(Samba, Ext4, Ci)]
 async fn a_sync_that_fails_is_an_error_for_the_client() {
-    // A file system gives up after its first error, so each request has its own.
+    // A file system gives up after its first error, so each request gets its own file system.
     let requests = ["write", "extend", "rename"];
     for mode in [Mode::Plain, Mode::Strict] {
         let options =
@@ -24,7 +24,8 @@ async fn a_sync_that_fails_is_an_error_for_the_client() {
                 "extend" => open.set_end_of_file(1 << 20).await,
                 _ => open.rename("renamed", false).await,
             };
-            // The file has its new size or name, so only a WRITE may fail. The FLUSH tells of the others.
+            // Only the WRITE may fail, because the other requests have already changed the file's size or
+            // name. Their sync error is reported by the next FLUSH.
             assert_eq!(answer.is_err(), (mode, request) == (Mode::Strict, "write"), "{mode:?}, {request}");
             if mode == Mode::Strict {
                 let error = answer.and(open.flush().await).unwrap_err();
@@ -77,8 +78,8 @@ fn slow_syncs(delay: Duration) -> Preload {
     Preload::compile(&source).unwrap()
 }
 
-/// ext4 and XFS commit the directory of a file with the file, so no power cut here shows a missing sync of a
-/// directory. A log of the calls does.
+/// The test checks a log of the sync calls. A power cut could not reveal a missing directory sync, because
+/// ext4 and XFS commit a file's directory together with the file.
 #[test(Samba, Long)]
 async fn each_request_syncs_its_file_and_the_directories_that_it_has_changed() {
     const WRITES: usize = 32;
@@ -126,8 +127,8 @@ async fn each_request_syncs_its_file_and_the_directories_that_it_has_changed() {
     assert_eq!(syncs(), [of_file + 3, 2, 1], "CLOSE");
 }
 
-/// Linux reports a failed write-back to only one sync, which need not be that of the write that it concerns.
-/// Here the first sync takes the error, and returns last.
+/// Linux reports a failed write-back to only one sync, which may belong to a different write. Here the first
+/// sync receives the error, and returns last.
 #[test(Samba, Long)]
 async fn an_error_of_one_of_concurrent_syncs_fails_all_their_writes() {
     let failing = Preload::compile(
@@ -167,7 +168,7 @@ async fn a_client_can_leave_its_share_during_a_sync_in_the_background() {
     client.tree.session().echo().await.unwrap();
 }
 
-/// This module of Samba ends its syncs only in the main loop.
+/// Samba's `io_uring` module completes its syncs only in the main event loop.
 #[test(Samba, VfsModules, Ext4)]
 async fn changes_are_synced_in_a_share_with_io_uring() {
     changes_are_synced_with("streams_xattr io_uring").await;
@@ -217,7 +218,8 @@ async fn changes_are_synced_with(modules: &str) {
     assert_eq!(open.read(0, 100).await.unwrap(), NEW[..3]);
 }
 
-/// macOS writes this stream for almost every file. Samba panics at a sync of it with these options.
+/// macOS writes the Finder info stream for almost every file. With these options, Samba panics if that stream
+/// is synced.
 #[test(Samba, VfsModules, Long)]
 async fn finder_info_can_be_written_beside_a_durable_open() {
     let finder_info = [&b"AFP\0\0\0\x01\0"[..], &[0; 8], b"TEXTabcd", &[0; 36]].concat();
@@ -298,7 +300,7 @@ async fn an_interrupted_write_does_not_replace_a_sticky_write_time() {
     }
 }
 
-/// The write takes longer than one announcement reaches.
+/// The write takes longer than one announcement is valid.
 #[test(Samba, Long, Alone)]
 async fn a_slow_write_that_is_in_flight_at_the_death_costs_no_handle() {
     let late = endless_write(Duration::from_secs(1));
@@ -311,8 +313,8 @@ async fn a_slow_write_that_is_in_flight_at_the_death_costs_no_handle() {
     scene.again(&client).await.reclaim(&open).await.unwrap();
 }
 
-/// Each commit takes longer than an ordinary announcement reaches. The write blocks `smbd`, so nothing renews
-/// the announcement afterwards.
+/// Each commit takes longer than an ordinary announcement is valid. The write blocks `smbd`, so nothing
+/// renews the announcement afterwards.
 #[test(Samba, Long)]
 async fn a_write_waits_for_a_valid_announcement_even_if_all_commits_are_slow() {
     let endless = endless_write(Duration::ZERO);

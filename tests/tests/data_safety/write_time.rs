@@ -1,4 +1,5 @@
-//! What a client has set on its handle. A write time is sticky: no write through that handle changes it.
+//! Properties that a client has set through its handle survive a failover. A write time is sticky: no write
+//! through that handle changes it.
 
 use std::os::unix::fs::MetadataExt;
 

@@ -1,10 +1,11 @@
-//! A client gives a disconnected handle up, and goes on with the same lease key, as Linux does.
+//! A client abandons a disconnected handle and keeps using the same lease key, as Linux does.
 
 use proto::pb::ops::v1::{Failover, FailoverStepKind};
 
 use crate::prelude::*;
 
-/// A client with a durable open of `before\file` that has lost its node, or in the control its connection.
+/// Opens `before\file` durably, and then kills the client's node. In the control, only the connection is
+/// dropped.
 async fn after_failover(options: ClusterOptions) -> (Cluster, ConnectedClient, Opened, CreateRequest) {
     let mut cluster = Cluster::start(options).await.unwrap();
     make_dir(&cluster.site().share_dir().join("before"));

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use crate::prelude::*;
 
-/// More than fit into the description of an open.
+/// A number of locks that does not fit into the description of an open.
 const LOCKS: u64 = 1000;
 
 /// Elements in one LOCK request.
@@ -26,8 +26,8 @@ fn log_len(cluster: &Cluster, node: usize) -> u64 {
     files.map(|file| file.unwrap().metadata().unwrap().len()).sum()
 }
 
-/// A lock takes no more of the log when the file has many. Otherwise one client could fill the disks of all
-/// nodes.
+/// The log space that a new lock needs does not depend on how many locks the file already has. Otherwise one
+/// client could fill the disks of all nodes.
 #[test(Samba, Long)]
 async fn thousands_of_locks_survive_the_death_of_their_node() {
     let mut cluster = start_cluster().await;

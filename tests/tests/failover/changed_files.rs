@@ -13,8 +13,8 @@ use statedb::ClusterVersion;
 
 use crate::prelude::*;
 
-/// Much longer than smbd takes for a CREATE without a break, and much less than the 35 s that it waits for
-/// one.
+/// The time limit for a CREATE. It is much longer than a CREATE normally takes, and much shorter than the 35
+/// s for which smbd waits for a break.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// DOS attributes as smbd stores them (`xattr_DOSATTRIB` version 5): an archive that was created in 2022.
@@ -95,7 +95,7 @@ fn unusual_options() -> SmbdOptions {
         ("follow symlinks", "yes"),
         ("store dos attributes", "no"),
         ("vfs objects", "catia fruit streams_xattr"),
-        // The disk has a character that Windows forbids in names.
+        // The name on disk contains a character that Windows forbids.
         ("catia:mappings", "0x22:0xa8"),
     ];
     SmbdOptions {
@@ -147,8 +147,8 @@ async fn an_open_survives_what_usually_happens_to_its_file() {
     let by_name = |path: &str| CreateRequest { path: path.to_owned(), ..renamed.reconnect_request() };
     let by_old_name = by_name("before");
     let by_new_name = by_name("after");
-    // As if the node died between the rename and the store of the new name. smbd announces its renames,
-    // for which the write stands.
+    // Imitate a node that dies between a rename and the store of the new name. smbd would announce the
+    // rename. Here the write causes that announcement instead.
     fs::rename(directory.join("before"), directory.join("after")).unwrap();
     renamed.write(0, b"renamed").await.unwrap();
     cluster.kill(0).unwrap();
@@ -174,8 +174,8 @@ async fn an_open_survives_what_usually_happens_to_its_file() {
     }
 }
 
-/// The same if an operator drains the node. `smbd` itself would refuse most of these reclaims: it compares
-/// the metadata of the file with those at the disconnection.
+/// Repeats the previous test with a drain instead of a death. `smbd` itself would refuse most of these
+/// reclaims: it compares the metadata of the file with its state at the disconnection.
 #[test(Samba, Long)]
 async fn an_open_survives_what_happens_to_its_file_during_a_drain() {
     let mut cluster = start_cluster().await;
@@ -240,8 +240,8 @@ async fn without_holdfast_opens_of_files_with_unusual_metadata_survive_a_lost_co
     }
 }
 
-/// Opens files and deletes them. Another open marks one, as on Windows. Another one is unlinked, as on Linux.
-/// The third is marked by its own open.
+/// Opens three files and deletes each in a different way. The first is marked for deletion by another open,
+/// as on Windows. The second is unlinked, as on Linux. The third is marked by its own open.
 async fn open_and_delete(share: &Tree) -> [Opened; 3] {
     let open_twice = async |path, options| {
         let request = CreateRequest::durable_v2_with_lease(path);
@@ -302,8 +302,8 @@ async fn close_beside_another_of_its_lease(share: &Tree) {
     second.close().await.unwrap();
 }
 
-/// smbd before 4.19.9 leaves a share-mode entry of a refused reclaim behind, for which every later CREATE
-/// waits.
+/// Before 4.19.9, a refused reclaim leaves a share-mode entry behind, and every later CREATE waits for that
+/// entry.
 #[test(EverySamba, Long)]
 async fn a_file_can_be_opened_after_a_refused_reclaim() {
     let mut cluster = start_cluster().await;
@@ -366,7 +366,7 @@ async fn an_open_survives_a_death_in_the_middle_of_a_rename() {
         }
         for (open, before, after) in &opens {
             fs::rename(directory.join(before), directory.join(after)).unwrap();
-            // It stands for the announcement that smbd makes before a rename.
+            // This write causes the announcement that smbd would make before a rename.
             open.write(0, before.as_bytes()).await.unwrap();
         }
         fs::write(directory.join(&batch[0]), "another file").unwrap();

@@ -16,7 +16,8 @@ async fn close_without_a_commit(mut cluster: Cluster) {
     let request = CreateRequest::durable_v2_with_lease;
     let with_sidecar = "closed before the sidecar dies";
     let with_node = "closed before the node dies";
-    // smbd would report a new file a second later. Without a quorum, that report blocks the CLOSE.
+    // Create the files beforehand. If smbd created them, it would report them a second later, and without a
+    // quorum that report would block the CLOSE.
     for path in [with_sidecar, with_node].map(|name| cluster.site().share_dir().join(name)) {
         make_file(&path, "");
     }
@@ -29,7 +30,7 @@ async fn close_without_a_commit(mut cluster: Cluster) {
     cluster.start_sidecar(0).unwrap();
     restart_others(&mut cluster).await;
     wait::until!(opens_of(&cluster, with_sidecar).await == 0, "the next sidecar to close the open");
-    // The sidecar serves `smbd` again.
+    // A successful open shows that the sidecar serves `smbd` again.
     share.create(request(with_sidecar)).await.unwrap().close().await.unwrap();
 
     end_others(&mut cluster).await;
@@ -46,8 +47,8 @@ async fn close_without_a_commit(mut cluster: Cluster) {
     assert_eq!(opens_of(&cluster, with_node).await, 1, "the old open has given way");
 }
 
-/// Ends the sidecars of all nodes but the first, which does not lead. So nobody gets its requests. The
-/// `smbd`s live on.
+/// Stops the sidecars of all nodes but the first. The first node is not the leader, so its requests reach
+/// nobody. The `smbd`s keep running.
 async fn end_others(cluster: &mut Cluster) {
     cluster.lead(1).await.unwrap();
     for node in 1..cluster.len() {
@@ -69,7 +70,7 @@ async fn opens_of(cluster: &Cluster, path: &str) -> usize {
     opens.iter().filter(|open| *open.description.path == *path).count()
 }
 
-/// Each answer of the sidecar costs the client time, so no SMB request may need more than one.
+/// Each round trip to the sidecar costs the client time, so no SMB request may need more than one.
 #[test(Samba, Ci, Alone)]
 async fn smbd_asks_once_for_each_request_of_a_client() {
     const ROUNDS: u32 = 10;
@@ -77,7 +78,7 @@ async fn smbd_asks_once_for_each_request_of_a_client() {
 
     let cluster = start_cluster().await;
     let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
-    // With the first request, smbd stores the tree connect again.
+    // Warm up before counting, because smbd stores the tree connect again at its first request.
     for path in ["file-0", "file-1"] {
         share.create(CreateRequest::new(path)).await.unwrap().close().await.unwrap();
     }
@@ -92,7 +93,7 @@ async fn smbd_asks_once_for_each_request_of_a_client() {
     }
     assert_eq!(asked().await - before, f64::from(ROUNDS * REQUESTS));
 
-    // One announcement covers the writes of 125 ms.
+    // One announcement covers all writes within 125 ms.
     let open = share.create(CreateRequest::durable_v2_with_lease("file-0")).await.unwrap();
     let before = asked().await;
     let started = std::time::Instant::now();
@@ -108,7 +109,8 @@ async fn smbd_asks_once_for_each_request_of_a_client() {
 async fn the_leadership_follows_the_load_and_no_request_fails() {
     let mut cluster = start_cluster().await;
     let follower = (cluster.leader().await.unwrap() + 1) % 3;
-    // On a slow machine, one client makes too few requests to be worth a transfer.
+    // Use many clients. On a slow machine, a single client makes too few requests to trigger a leadership
+    // transfer.
     let mut clients = Vec::new();
     for _ in 0..16 {
         clients.push(cluster.connect(&Client::new(cluster.credentials()), follower).await.unwrap().1);

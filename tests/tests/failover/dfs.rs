@@ -20,7 +20,7 @@ impl Site {
         // Clients follow a referral to this port only.
         options.smbd.port = Some(SMB_PORT);
         let mut cluster = Cluster::start(options).await.unwrap();
-        // The addresses of the nodes are known now.
+        // Restart the nodes with the DFS settings, now that their addresses are known.
         cluster.kill_all().unwrap();
         let servers = (0..cluster.len())
             .map(|node| {
@@ -47,7 +47,7 @@ impl Site {
         self.cluster.smb_address(node).ip()
     }
 
-    /// Waits until the link of a node leads to another one first.
+    /// Waits until the link on node `of` lists node `to` as its first target.
     #[track_caller]
     fn wait_for_link(&self, of: usize, to: usize) {
         let link = self.cluster.smbd(of).config_file().with_file_name("dfs").join(SHARE);
@@ -59,7 +59,7 @@ impl Site {
         );
     }
 
-    /// The node to which Samba's own client gets when it opens the link on a node.
+    /// The node that `smbclient` reaches when it follows the link on node `from`.
     #[track_caller]
     fn followed(&self, from: usize) -> usize {
         let credentials = self.cluster.credentials();

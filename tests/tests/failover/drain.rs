@@ -27,7 +27,7 @@ fn document(output: &Output) -> Value {
     serde_json::from_slice(&output.stdout).expect("a document")
 }
 
-/// Three nodes that have all heard each other.
+/// Starts three nodes, and waits until they have all heard from each other.
 async fn cluster() -> Cluster {
     let mut cluster = start_cluster().await;
     cluster.wait_for_version(ClusterVersion::NEWEST).await.unwrap();
@@ -47,7 +47,8 @@ async fn drain_under_load(
     let share = cluster.share(from);
     let mut command = None;
     let drain = async || {
-        // On a busy machine, the node may need too long to say which opens are not durable.
+        // Force the drain, because on a busy machine the node may take too long to list its non-durable
+        // opens.
         command = Some(nodes(cluster, to, "drain", from).arg("--force").spawn().unwrap());
         let what = "the beginning of the drain";
         cluster.wait_until(what, to, |status| status.nodes[from].drain.is_some()).await.unwrap();
@@ -62,7 +63,7 @@ async fn drain_under_load(
     let results: Vec<_> = results.into_iter().map(Result::unwrap).collect();
     let failed: Vec<_> = results.iter().flat_map(|result| &result.failed).collect();
     assert!(failed.is_empty(), "{} of {promised} opens were not reclaimed: {failed:#?}", failed.len());
-    // The next clients open files with the same names.
+    // Close the files, because the next clients use the same names.
     join_all(results.iter().flat_map(|result| &result.reclaimed).map(Opened::close)).await;
 
     let command = command.expect("it was started");
@@ -186,8 +187,8 @@ async fn a_drain_waits_for_handles_that_are_not_durable_and_ends_if_a_hook_fails
     assert_eq!(hooks_of(&cluster, 0).last(), Some(&format!("takeover {SHARE}")), "the storage is not back");
 }
 
-/// A hook fails for a drain that is over, while the node is drained again. The second drain goes on, and the
-/// hook hears of the end of both. If it fails then, it hears of it again.
+/// A hook of an earlier drain fails after the node has been drained again. The second drain continues, and
+/// the hook is told of the end of both drains. If that call fails, it is repeated.
 #[test(Samba, Long)]
 async fn the_late_failure_of_a_hook_does_not_end_the_next_drain() {
     let mut cluster = cluster().await;
@@ -267,7 +268,7 @@ async fn the_storage_leaves_a_node_whose_smbd_has_ended() {
 }
 
 /// Two clients wait for the share of a drained node, each at another node. One of them gets it. The other one
-/// is told to go elsewhere, and does not wait for as long as for a node that may still die.
+/// is told to go elsewhere, without the long wait that applies while the serving node might be dead.
 #[test(Samba, Long)]
 async fn a_client_does_not_wait_at_a_node_that_has_not_got_the_share() {
     let cluster = cluster().await;

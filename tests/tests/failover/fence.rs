@@ -7,7 +7,7 @@ use crate::prelude::*;
 /// The share whose storage hangs.
 const SHARE_THAT_HANGS: &str = "hanging";
 
-/// Longer than the default service lease.
+/// How long the storage hangs. This is longer than the default service lease.
 const HANGS_FOR: Duration = Duration::from_secs(4);
 
 async fn cluster() -> Cluster {
@@ -22,7 +22,7 @@ fn storage(cluster: &Cluster) -> Storage {
     Storage::mount(&cluster.site().dir_of_share_apart(SHARE_THAT_HANGS)).unwrap()
 }
 
-/// The service lease is extended all the time, so `smbd` must not be fenced. It answers when the storage
+/// The service lease is extended all the time, so `smbd` must not self-fence. It answers when the storage
 /// works again, as it does without Holdfast.
 #[test(Samba, Ext4)]
 async fn a_client_whose_storage_hangs_for_longer_than_the_lease_is_served_when_it_goes_on() {
@@ -85,20 +85,20 @@ async fn a_dead_service_with_a_process_that_hangs_is_declared_down() {
     let reclaimed = share.create(open.reconnect_request()).await.unwrap();
     assert_eq!(reclaimed.file_id().persistent, open.file_id().persistent);
     assert!(!creating.is_finished() && kill(Pid::from_raw(stuck), None).is_ok(), "nothing hangs");
-    // Another node may declare the service down first.
+    // Wait for the message, because another node may have declared the service down before this node logs it.
     cluster.wait_for_log(0, &format!("stuck=[{stuck}]")).await.unwrap();
 
     storage.thaw().unwrap();
     time::timeout(wait::LIMIT, creating).await.expect("the process has ended").unwrap().unwrap_err();
 }
 
-/// If anything is missing, no client is served without protection. The shim prevents it if it can, otherwise
-/// the sidecar does.
+/// If any part of the protection is missing, no client is served. The shim enforces this where it can, and
+/// the sidecar does otherwise.
 #[test(Samba, Long)]
 async fn an_smbd_that_cannot_be_protected_serves_no_client() {
     let mut cluster = cluster().await;
     let client = Client::new(cluster.credentials());
-    // Other warnings may concern slow disks.
+    // Ignore unrelated warnings, such as those about slow disks.
     let warnings = async |cluster: &Cluster| {
         let mut warnings = cluster.status(0).await.unwrap().warnings;
         warnings.retain(|warning| warning.contains("smbd"));

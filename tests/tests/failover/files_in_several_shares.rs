@@ -78,7 +78,7 @@ async fn an_early_client_of_another_share_purges_the_orphan() {
     }))
     .await;
 
-    // At a third node, which has not met them.
+    // The owner reclaims at a third node, which has not seen the other clients.
     let session = owner.connect(cluster.smb_address(2)).await.unwrap();
     let data = enter(&cluster, &session, 2, "data").await.unwrap();
     for ((share, _), open) in ways.iter().zip(&opens) {
@@ -96,7 +96,7 @@ async fn shares_with_the_same_files_have_one_serving_node() {
         Client::new(cluster.credentials()).connect(cluster.smb_address(node)).await.unwrap()
     });
     let [first, second] = <[_; 2]>::try_from(join_all(sessions).await).unwrap();
-    // Once a minute, Samba ends a connection that has no tree connect.
+    // Stay connected to IPC$, because once a minute Samba ends connections that have no tree connect.
     enter(&cluster, &first, 0, "IPC$").await.unwrap();
     let data = enter(&cluster, &first, 0, "data").await.unwrap();
     enter(&cluster, &second, 1, "apart").await.unwrap();

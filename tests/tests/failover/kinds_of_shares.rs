@@ -11,10 +11,10 @@ use nix::unistd::User;
 use crate::data_safety::scene::{Mode, Scene};
 use crate::prelude::*;
 
-/// A client connects to all of them on one connection.
+/// The shares under test. One client connects to all of them over one connection.
 const SHARES: [&str; 8] = ["homes", "user", "machine", "linked", "direct", "included", "personal", "data"];
 
-/// Only an `smbd` that runs as root has these.
+/// Further shares that exist only if `smbd` runs as root.
 const SHARES_OF_ROOT: [&str; 3] = ["registered", "usershare", MOUNTED];
 
 /// `smbd` mounts the directory of this share when a client connects.
@@ -47,7 +47,7 @@ fn add_shares(tools: &SambaTools, site: &SambaSite, smbd: &Smbd, usershares: &Pa
     let files = root.display();
     let include = included.display();
     fs::write(&included, format!("[included]\npath = {files}/included\nread only = no\n")).unwrap();
-    // Only smbd knows this one, and only for the user.
+    // This share is in a per-user include file, so only the smbd process of that user knows it.
     let personal = format!("[personal]\npath = {files}/target\nread only = no\n");
     fs::write(root.join(format!("{user}.conf")), personal).unwrap();
     smbd.configure(&format!(
@@ -158,8 +158,8 @@ fn reload(tools: &SambaTools, smbd: &Smbd) {
 }
 
 /// A share without durable handles affects no other share, and does not prevent the start of a sidecar. The
-/// sidecar reports its name and the wrong option until it is corrected or removed. From then on, the share
-/// has durable handles.
+/// sidecar reports the share and its wrong option until the option is corrected or removed. From then on, the
+/// share has durable handles.
 #[test(Samba, Mounts)]
 async fn a_share_without_durable_handles_is_served_and_reported() {
     let tools = samba();
@@ -192,7 +192,8 @@ async fn a_share_without_durable_handles_is_served_and_reported() {
     let user = cluster.credentials().user;
     let home = enter(&session, cluster.smbd(0), &user).await;
     opens.push((&user, open_at_home(&home, &user).await));
-    // A link may lead from a protected share to its files, so it has one serving node, too.
+    // The misconfigured share also has only one serving node, because a link in a protected share may lead to
+    // its files.
     let elsewhere = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
     elsewhere.tree_connect(&cluster.smbd(1).share_called("wrong")).await.unwrap_err();
     let problems = [
@@ -210,7 +211,7 @@ async fn a_share_without_durable_handles_is_served_and_reported() {
         reload(&tools, cluster.smbd(node));
     }
     cluster.wait_until("no warning", 0, |status| status.warnings.is_empty()).await.unwrap();
-    // Through the earlier tree connect.
+    // The tree connect from before the correction now gets durable handles too.
     let mended = wrong.create(CreateRequest::durable_v2_with_lease("mended")).await.unwrap();
     opens.push(("wrong", mended));
     assert!(opens.iter().all(|(_, open)| open.is_durable()), "{opens:?}");

@@ -4,12 +4,12 @@ use proto::pb::ops::v1::{Failover, FailoverStep, FailoverStepKind};
 
 use crate::prelude::*;
 
-/// Any other node.
+/// Returns a node that is not in `not`.
 fn another(cluster: &Cluster, not: &[usize]) -> usize {
     (0..cluster.len()).find(|node| !not.contains(node)).unwrap()
 }
 
-/// Without the supervisor, the node would keep its lease and its share.
+/// If the task supervisor did not end the sidecar, the broken node would keep its lease and its share.
 #[test(Samba, Long)]
 async fn the_panic_or_the_end_of_a_task_ends_the_sidecar_and_another_node_takes_over() {
     for (signal, message) in [
@@ -19,7 +19,7 @@ async fn the_panic_or_the_end_of_a_task_ends_the_sidecar_and_another_node_takes_
         let mut cluster = start_cluster().await;
         let (client, session, share) = new_client(&cluster, 0).await;
         let open = open_durable(&share, "file").await;
-        // The control.
+        // The control: the cluster is protected before the task ends.
         cluster.wait_for_protection(0).await.unwrap();
 
         kill(Pid::from_raw(cluster.sidecar_processes(0)[0]), signal).unwrap();
@@ -45,7 +45,7 @@ async fn an_open_survives_the_death_of_its_node_while_that_node_is_a_follower() 
     let survivor = another(&cluster, &[leader, owner]);
     let _share = reclaim_at(&cluster, &client, survivor, [&open]).await;
 
-    // The other survivor also knows what happened in the databases of this one.
+    // The leader's record of the failover also contains the steps that the other survivor took.
     let is_by_survivor = |step: &FailoverStep| step.node_id == Some(node_id(survivor));
     let steps = |failover: &Failover| -> Vec<_> {
         failover.steps.iter().filter(|step| is_by_survivor(step)).map(FailoverStep::kind).collect()
@@ -85,7 +85,7 @@ async fn a_node_keeps_granting_opens_when_the_leader_dies() {
 /// examined the databases. The dead process's client must not reclaim its cache.
 #[test(Samba, Long)]
 async fn a_cache_that_has_gone_stale_while_the_sidecar_was_away_is_not_given_back() {
-    /// With more opens, the new sidecar needs longer.
+    /// These additional opens make the new sidecar take longer to examine the databases.
     const OTHERS: usize = 300;
     let mut cluster = Cluster::start(separate().with_time_for_sidecars()).await.unwrap();
     let [owner, other] = [(); 2].map(|()| Client::new(cluster.credentials()));
@@ -143,7 +143,7 @@ async fn a_leader_that_continues_after_a_pause_declares_no_node_down() {
     cluster.wait_until("the leader's declaration", witness, down).await.unwrap();
     cluster.resume(leader);
 
-    // When the old leader follows, no declaration of its own can be committed any more.
+    // Once the old leader has become a follower, none of its own declarations can be committed any more.
     let term = cluster.status(witness).await.unwrap().term;
     let follows =
         |status: &StatusResponse| status.term >= term && status.leader.is_some() && !is_up(status, leader);
@@ -154,7 +154,7 @@ async fn a_leader_that_continues_after_a_pause_declares_no_node_down() {
     assert!(others.all(|node| is_up(&status, node)), "{:?}", status.nodes);
 }
 
-/// It gets no heartbeats, and might declare all other nodes down.
+/// An isolated leader gets no heartbeats, and might declare all other nodes down.
 #[test(Samba, Long)]
 async fn a_leader_that_is_cut_off_declares_no_node_down() {
     let mut cluster = Cluster::start(separate().with_wires()).await.unwrap();
@@ -171,7 +171,7 @@ async fn a_leader_that_is_cut_off_declares_no_node_down() {
     assert!(!log.contains("declaring it down"), "{log}");
 }
 
-/// A hook could end a server that works again.
+/// Running a hook for an outdated event could shut down a server that has recovered since.
 #[test(Samba, Long)]
 async fn hooks_do_not_run_for_what_a_node_has_missed() {
     let mut cluster = start_cluster().await;

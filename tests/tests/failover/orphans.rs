@@ -8,8 +8,8 @@ use statedb::{DurableFileId, OpenState};
 
 use crate::prelude::*;
 
-/// No client that may open a file has to wait until an orphan expires. This is much less than the 35 s after
-/// which an unacknowledged break ends, and the 300 s of the opens here.
+/// No client that may open a file has to wait until an orphan expires. This limit is much less than the 35 s
+/// after which an unacknowledged break ends, and the 300 s of the opens here.
 const AT_ONCE: Duration = Duration::from_secs(10);
 
 /// How much later than its deadline an open may end.
@@ -28,7 +28,7 @@ async fn open_for(share: &Tree, path: &str, timeout: Duration) -> Opened {
     open
 }
 
-/// Waits until `node` sees an open as disconnected. Returns the time of that.
+/// Waits until `node` sees an open as disconnected. Returns when that was observed.
 pub(crate) async fn disconnected(cluster: &Cluster, node: usize, open: &Opened) -> Instant {
     let id = DurableFileId(open.file_id().persistent);
     let state = async || {
@@ -133,7 +133,8 @@ async fn an_orphan_expires_at_its_deadline() {
     let (_session, share) = cluster.connect(&owner, 1).await.unwrap();
     wait::let_pass("most of the timeout", lost_at + TIMEOUT - IN_TIME - Instant::now()).await;
     let reclaimed = reclaim(&share, &in_time).await.unwrap();
-    // That reclaim stops all timeouts for a second, which the sidecar checks four times a second.
+    // The reclaim above suspends all timeouts for a second. The sidecar may need another 250 ms to notice
+    // that this second is over.
     let deadline = lost_at + TIMEOUT + Duration::from_millis(1250);
     wait::let_pass("the rest of the timeout", deadline + TOLERANCE - Instant::now()).await;
     assert_no_reclaim(&share, &too_late).await;
@@ -146,7 +147,7 @@ async fn an_orphan_expires_at_its_deadline() {
     share.create(alone).await.unwrap();
 }
 
-/// The client cannot reclaim its open anywhere meanwhile: first the quorum is lost, then every `smbd`.
+/// For a while, the client cannot reclaim its open anywhere: first the quorum is lost, then every `smbd`.
 #[test(Samba, Ci)]
 async fn time_without_service_does_not_count_against_an_open_and_is_reported_in_full() {
     const TIMEOUT: Duration = Duration::from_secs(7);
@@ -220,9 +221,9 @@ async fn an_orphan_expires_at_its_deadline_after_a_restart_of_the_sidecar() {
 /// How a client is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Loss {
-    /// Its connection ends, and `smbd` cleans up.
+    /// The client's connection ends, and `smbd` cleans up.
     Clean,
-    /// Its node dies.
+    /// The client's node dies.
     Crash,
 }
 
@@ -310,7 +311,7 @@ async fn a_deleted_file_leaves_no_lock_for_a_new_one_with_its_inode() {
     assert!(next.is_durable());
 }
 
-/// Longer than any tree connect waits.
+/// The time that the test allows for a tree connect, in addition to failure detection.
 const REFUSED_BY_THEN: Duration = Duration::from_secs(14);
 
 /// If the records of an orphan cannot be stored, only its own client loses a handle.
@@ -320,7 +321,7 @@ async fn an_orphan_that_cannot_be_placed_does_not_block_its_share() {
     let (owner, _session, share) = new_client(&cluster, 0).await;
     let lost = share.create(CreateRequest::durable_v2_with_lease("lost")).await.unwrap();
     let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();
-    // Now the surviving node has created its databases.
+    // Connect once to the surviving node, so that it creates its databases.
     let reader = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
     reader.logoff().await.unwrap();
     let mut opens = cluster.smbd(1).database(Database::OpenGlobal);
@@ -412,10 +413,11 @@ async fn a_full_lock_directory_does_not_block_a_share() {
 }
 
 /// Two clients have a file open. Their node dies, and one of them reclaims its handle at the next node, whose
-/// sidecar then restarts. The other client can still reclaim its handle: what is placed stays where it is.
+/// sidecar then restarts. The other client can still reclaim its handle, because the new sidecar leaves
+/// placed orphans alone.
 #[test(SambaVersion("4.22"))]
 async fn a_restarted_sidecar_leaves_orphans_where_they_are() {
-    // Older versions refuse to give a handle back while the file has another one.
+    // This test needs a newer Samba. Older versions refuse a reclaim while the file has another open.
     let mut cluster = start_cluster().await;
     let [writer, reader] = [(); 2].map(|()| Client::new(cluster.credentials()));
     let request = |access| CreateRequest {

@@ -36,7 +36,7 @@ impl Server {
         self.smbd.connect(&Client::new(self.site.credentials())).await.unwrap()
     }
 
-    /// Images of opens that exist no more.
+    /// Opens and closes files, and returns the images of those opens.
     async fn images<const N: usize>(&self, requests: [CreateRequest; N]) -> [OpenImage; N] {
         let (_session, share) = self.connect().await;
         images_of_opens(&self.smbd, self.layout, &share, requests).await.try_into().expect("one for each")
@@ -173,7 +173,7 @@ async fn names_are_hashed_as_smbd_hashes_them() {
 #[test(Samba)]
 async fn orphans_that_have_ended_or_may_have_a_stale_cache_are_not_placed() {
     let server = Server::start(samba()).await;
-    // Before it was the orphan's turn, another client has opened its file.
+    // Another client has opened the file before the orphan is placed.
     let [ended, mut image] = server.images(["ended", "report"].map(leased)).await;
     let id = ended.durable_file_id();
     let knows = move |known| known != id;
@@ -198,8 +198,8 @@ async fn orphans_that_have_ended_or_may_have_a_stale_cache_are_not_placed() {
     assert_eq!(server.databases().disconnected_opens().unwrap(), []);
 }
 
-/// A process of `smbd` was killed while it disconnected an open, which the cluster has closed then. Before
-/// 4.20, Samba gives an open back only if the file has no other entry.
+/// A process of `smbd` was killed while it disconnected an open, and the cluster then closed that open.
+/// Before 4.20, Samba gives an open back only if the file has no other entry.
 #[test(Samba)]
 async fn an_open_that_only_smbd_knows_is_removed_when_another_one_of_the_file_is_placed() {
     let server = Server::start(samba()).await;
@@ -238,7 +238,7 @@ async fn locks_of_dead_processes_are_removed_beside_damaged_records() {
     };
     let value = |locks: &[BrlockEntry]| BrlockEntry::encode_all(server.layout, locks);
     let living = lock(u64::from(std::process::id()));
-    // There is no such process id.
+    // No process can have this id.
     let dead = lock(u64::from(u32::MAX));
     let store = |key: &[u8], value: &[u8]| {
         let mut locks = server.smbd.database(Database::Brlock);

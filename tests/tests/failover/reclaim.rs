@@ -32,7 +32,7 @@ const SHARING_TESTS: [&str; 12] = [
     "smb2.oplock.batch1",
 ];
 
-/// Longer than the slowest of these tests takes on a busy machine.
+/// The time limit for one `smbtorture` test, with ample margin for a busy machine.
 const SMBTORTURE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// For how long a process is stopped, so that it does not notice the loss of its client. Much shorter than
@@ -96,9 +96,8 @@ async fn without_holdfast_all_durable_opens_die_with_their_node() {
     assert!(promised >= OPENS_MIN);
 }
 
-/// Promise 1 and promise 2, with real `smbd`s: five clients open files with all kinds of durability, lock and
-/// write, until their node dies with its sidecar. Every acknowledged open can be reclaimed at one surviving
-/// node, once.
+/// Five clients open files with all kinds of durability, lock and write, until their node dies with its
+/// sidecar. Every acknowledged open can be reclaimed at one surviving node, and only once.
 #[test(Samba)]
 async fn every_acknowledged_open_survives_the_kill_of_its_node() {
     let mut cluster = start_cluster().await;
@@ -149,7 +148,7 @@ async fn a_client_that_reconnects_before_its_old_process_ends_reclaims_its_opens
     };
     let go_on = async {
         wait::let_pass("the stop of the old process", STOPPED_FOR).await;
-        // On a busy machine, the process may have been fenced by now. Then its opens can be reclaimed, too.
+        // On a busy machine, the process may have self-fenced by now. Then its opens can be reclaimed, too.
         let _ = kill(old_process, Signal::SIGCONT);
     };
     let ((leased, batch), ()) = tokio::join!(claim(), go_on);
@@ -206,7 +205,8 @@ async fn opens_that_smbd_grants_never_contradict_each_other() {
     }
 }
 
-/// Samba gives an open that reaches only attributes any lease, beside those of other clients.
+/// Samba grants any lease to an open that only accesses attributes, even if other clients hold leases on the
+/// file.
 #[test(Samba, Long)]
 async fn an_open_that_reaches_only_attributes_takes_no_handle_from_others() {
     let mut cluster = start_cluster().await;

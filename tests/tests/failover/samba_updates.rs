@@ -11,16 +11,16 @@ use std::{
 
 use crate::prelude::*;
 
-/// Only a test that hangs takes this long.
+/// A test that takes longer than this counts as hung.
 const HUNG_AFTER: Duration = Duration::from_secs(300);
 
-/// The same Samba under the version 4.99.
+/// Makes a Samba report the unknown version 4.99.
 fn unknown(tools: SambaTools) -> SambaTools {
     let version = tools.version().unwrap();
     tools.with_text(&version, &format!("4.99{}", &version[4..])).unwrap()
 }
 
-/// The same Samba with another field in the cookie of its durable opens.
+/// Renames a field in a Samba's durable cookie, as a vendor's patch might.
 fn patched(tools: SambaTools) -> SambaTools {
     tools.with_text("write_time_forced", "field_of_a_vendor").unwrap()
 }
@@ -34,7 +34,7 @@ async fn install(cluster: &mut Cluster, node: usize, tools: &SambaTools) {
     cluster.restart_smbd(node).await.unwrap();
 }
 
-/// Waits until the status is not green, and gives this reason.
+/// Waits until the status is not green, and names `reason`.
 async fn until_unprotected(cluster: &mut Cluster, reason: &str) {
     let says_so = |status: &StatusResponse| !status.is_protected && format!("{status:?}").contains(reason);
     cluster.wait_until(reason, 2, says_so).await.unwrap();
@@ -75,7 +75,7 @@ async fn an_unknown_samba_serves_at_one_node_without_durable_handles_and_self_fe
     let found = checked(&cluster, &tools);
     assert!(found.contains("is unknown") && found.contains("compared with"), "{found}");
     let client = Client::new(cluster.credentials());
-    // A tree connect that fails behind the gate does not keep the other nodes out.
+    // A tree connect that fails after it has passed the gate does not keep the other nodes out.
     cluster.smbd(1).configure("[missing]\npath = /does/not/exist\n").unwrap();
     let failed = client.connect(cluster.smb_address(1)).await.unwrap();
     assert!(failed.tree_connect(&cluster.smbd(1).share_called("missing")).await.is_err());
@@ -148,7 +148,8 @@ async fn a_samba_that_lacks_a_symbol_serves_without_protection_and_the_symbol_is
     }
 }
 
-/// Imitates a Samba with one more member, in the first two handles. Those are the ones that the shim checks.
+/// A library that imitates a Samba with an additional member in `files_struct`. It shifts the fields only in
+/// the first two handles, which are the ones that the shim checks.
 const BACKPORT: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -221,7 +222,7 @@ impl Load {
         }
     }
 
-    /// Writes the number of its writes into a file, under a lock. Returns the last acknowledged one.
+    /// Writes the number of its writes into a file, under a lock. Returns the last acknowledged number.
     async fn write(self: Arc<Self>, client: Client, number: usize) -> u64 {
         let writes = &self.writes[number];
         let mut before = None::<Opened>;

@@ -9,10 +9,10 @@ use samba::OpenImage;
 use super::placing::{open_databases, orphan};
 use crate::prelude::*;
 
-/// Far longer than one durable test takes on a busy machine.
+/// The time limit for one `smbtorture` test, with ample margin for a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// So many random ids do not fall into the same slot by chance.
+/// With this many opens, random ids would not all fall into one node's slot by chance.
 const OPENS: usize = 16;
 
 /// Options for an `smbd` that preloads the shim.
@@ -56,7 +56,8 @@ async fn without_a_sidecar_smbd_works_as_if_the_shim_were_not_there() {
 /// the records of the dead `smbd` and placed into the databases of the other one, without a cluster.
 #[test(EverySamba, Long)]
 async fn open_of_each_version_is_given_back_by_each_version() {
-    // A missing version shows in its own test, which is ignored.
+    // Versions that are not installed are skipped here. Their own instances of this test are reported as
+    // ignored.
     let in_roots = runner::root_versions().map(SambaTools::in_root);
     let from = samba();
     for to in in_roots.chain([SambaTools::find()]).flatten() {
@@ -102,7 +103,7 @@ async fn give_back(from: &SambaTools, to: &SambaTools) {
             again.lease_state() == LeaseState::NONE || again.lease_state() == LeaseState::READ_WRITE_HANDLE
         );
         assert_eq!(again.read(0, 24).await.unwrap(), b"written before the death", "{context}");
-        // Only a locked range can be unlocked.
+        // A successful unlock proves that the lock has survived.
         again.lock(&[LockElement::unlock(10, 20)]).await.unwrap_or_else(|error| panic!("{context}: {error}"));
         again.close().await.unwrap();
     }
@@ -132,8 +133,7 @@ fn place(tools: &SambaTools, smbd: &Smbd, images: &[OpenImage]) {
     }
 }
 
-/// The shim reports a record for every id that belongs to another node, so that smbd's allocator does not use
-/// it.
+/// The shim pretends that every id of another node is already in use, so that smbd's allocator skips it.
 #[test(EverySamba, Long)]
 async fn opens_of_each_version_have_ids_of_their_own_node_and_survive_its_death() {
     let tools = samba();
@@ -164,7 +164,7 @@ async fn opens_of_each_version_have_ids_of_their_own_node_and_survive_its_death(
     let share = session.tree_connect(&cluster.share(1)).await.unwrap();
     let reclaimed = reclaim(&share, &opens[0]).await;
     let reclaimed = reclaimed.unwrap_or_else(|lost| panic!("Samba {version:?}: {lost:?}"));
-    // Only a locked range can be unlocked.
+    // A successful unlock proves that the lock has survived.
     reclaimed.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
     let refused = share.create(claim_of_closed).await.map(drop).unwrap_err();
     assert_eq!(refused.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "Samba {version:?}");

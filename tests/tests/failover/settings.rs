@@ -23,8 +23,8 @@ fn write_timing(cluster: &Cluster, node: usize, lines: &str) {
     fs::write(cluster.config_file(node), format!("{before}[cluster.timing]\n{lines}\n{after}")).unwrap();
 }
 
-/// Changes settings at one node, like `holdfast settings set`, and waits until the earlier times no longer
-/// count.
+/// Changes settings at one node, like `holdfast settings set`, and waits until the previous timeouts no
+/// longer apply.
 async fn change(cluster: &Cluster, at: usize, values: &[(&str, u64)]) {
     let mut operator = cluster.operator(at).await.unwrap();
     let setting = |&(name, value): &(&str, u64)| Setting { name: name.to_owned(), value };
@@ -46,7 +46,7 @@ fn value_of(response: &SettingsResponse, name: &str) -> u64 {
     response.settings.iter().find(|setting| setting.name == name).unwrap().value
 }
 
-fn assert_no_node_was_fenced(status: &StatusResponse) {
+fn assert_no_node_has_self_fenced(status: &StatusResponse) {
     assert!(status.nodes.iter().all(|node| node.up && node.incarnation == 1), "{:?}", status.nodes);
 }
 
@@ -70,7 +70,7 @@ async fn times_become_shorter_and_longer_and_no_node_loses_its_lease() {
         change(&cluster, at, &values).await;
         held.write(0, b"still mine").await.unwrap();
         session.echo().await.unwrap();
-        assert_no_node_was_fenced(&cluster.status(at).await.unwrap());
+        assert_no_node_has_self_fenced(&cluster.status(at).await.unwrap());
     }
 
     // A node with an old configuration file uses the settings of the cluster.
@@ -95,8 +95,9 @@ async fn times_become_shorter_and_longer_and_no_node_loses_its_lease() {
     assert!(status.notes.iter().any(|text| text.contains(note)), "{:?}", status.notes);
 }
 
-/// Two nodes are restarted with other times in their files, one after the other, and then the third is cut
-/// off. If their files counted, they would declare it down long before it is fenced.
+/// Two nodes are restarted in turn with different timeouts in their configuration files, and then the third
+/// node is cut off. If the files took effect, the two would declare the third down long before it
+/// self-fences.
 #[test(Samba, Long)]
 async fn nodes_with_different_files_give_no_open_two_owners() {
     let mut cluster = cluster().await;
@@ -127,8 +128,8 @@ async fn nodes_with_different_files_give_no_open_two_owners() {
     cluster.wait_for_log(2, "smbd was ended by its fence: no quorum for").await.unwrap();
 }
 
-/// The cluster stores heartbeats that are too slow for openraft's own. The files say nothing about the
-/// timing, like those of a cluster that is older than the default.
+/// The stored heartbeat interval is too long for openraft's own heartbeats. The configuration file sets no
+/// timing, as in a cluster that was created before the default changed.
 #[test(Long)]
 async fn restarted_sidecars_use_the_stored_timing_and_report_no_difference_from_a_default() {
     let mut cluster = Cluster::start(without_samba()).await.unwrap();

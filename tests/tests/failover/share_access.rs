@@ -67,7 +67,7 @@ async fn an_open_whose_break_was_lost_with_the_process_cannot_be_reclaimed() {
     cached.assert_only_unchanged_is_reclaimed(0).await;
 }
 
-/// The same if the whole node dies.
+/// Like the previous test, but the whole node dies before the break is forwarded.
 #[test(Samba, Ci)]
 async fn an_open_whose_break_was_lost_with_the_node_cannot_be_reclaimed() {
     let mut cached = Cached::start().await;
@@ -128,7 +128,7 @@ async fn cluster_with_two_shares(have_one_directory: bool) -> Cluster {
     Cluster::start(options).await.unwrap()
 }
 
-/// A node's second share, as its clients write it.
+/// The UNC path of a node's second share.
 fn second_share(cluster: &Cluster, node: usize) -> String {
     cluster.share(node).replace(SHARE, SECOND_SHARE)
 }
@@ -167,8 +167,8 @@ async fn a_restarted_sidecar_knows_through_which_of_two_shares_a_file_is_opened(
     }
 }
 
-/// An idle client sends nothing of which a new sidecar would hear. It still keeps its share from moving to
-/// another node. A client that disconnects while there is no sidecar does not.
+/// A new sidecar receives no request from an idle client, but that client must still keep its share from
+/// moving to another node. A client that disconnected while the sidecar was down must not.
 #[test(Samba, Long)]
 async fn a_restarted_sidecar_knows_the_clients_of_a_share() {
     let mut cluster = cluster_with_two_shares(false).await;

@@ -2,7 +2,7 @@
 
 use crate::prelude::*;
 
-/// How long each sync takes at least. So no request that waits for one is faster.
+/// The minimum duration of a sync. A request that completes faster has not waited for one.
 const SYNC: Duration = Duration::from_millis(200);
 
 /// If a power failure could undo the break, the reader would reclaim a stale cache.

@@ -13,7 +13,7 @@ use statedb::Open;
 use crate::prelude::*;
 
 /// How long a client's connection may last after its node's service lease has ended.
-const FENCE_TIMEOUT: Duration = Duration::from_secs(5);
+const SELF_FENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The `smbd` process that serves a session.
 fn process_of(smbd: &Smbd, session: &Session) -> Pid {
@@ -46,7 +46,7 @@ async fn the_client_of_a_process_that_dies_alone_has_its_opens_back_at_once() {
         let before = process_of(cluster.smbd(0), &session);
         kill(before, Signal::SIGKILL).unwrap();
         session.ended().await;
-        // Like a real client, with a session that replaces the old one.
+        // Reconnect as a real client does, with a session that replaces the old one.
         session = owner.reconnect(cluster.smb_address(0), session.id()).await.unwrap();
         share = session.tree_connect(&cluster.share(0)).await.unwrap();
         assert_ne!(process_of(cluster.smbd(0), &session), before);
@@ -67,7 +67,7 @@ async fn the_client_of_a_process_that_dies_alone_has_its_opens_back_at_once() {
 /// last change, and the process has not stored it.
 #[test(Samba, Long)]
 async fn a_process_that_dies_while_it_disconnects_opens_loses_none() {
-    // Each change takes so long that the process is killed in the middle of one.
+    // Slow disks make each change take long enough for the process to be killed in the middle of one.
     let disks = Disks::awaited(Duration::from_millis(30));
     let options = ClusterOptions { disks, ..separate() };
     let cluster = Cluster::start(options).await.unwrap();
@@ -81,7 +81,7 @@ async fn a_process_that_dies_while_it_disconnects_opens_loses_none() {
         let process = process_of(cluster.smbd(0), &session);
         session.drop_connection().await;
         wait::let_pass("a part of the slow disconnection", Duration::from_millis(after_ms)).await;
-        // It may have ended by itself.
+        // The process may have exited already.
         let _ = kill(process, Signal::SIGKILL);
         let share;
         (session, share) = cluster.connect(&client, 0).await.unwrap();
@@ -203,13 +203,13 @@ async fn after_the_sidecar_ends_smbd_serves_only_until_its_lease_expires() {
             served.send_replace(std::mem::replace(&mut asked_at, Instant::now()));
         }
     });
-    // The control: with its sidecar, it is served for longer than that.
+    // The control: while the sidecar runs, the client is served for longer than one lease.
     wait::until!(*last_asked_at.borrow() > begun + self_fence_after, "service after the first lease");
     assert!(!writer.is_finished(), "not served for {:?}", begun.elapsed());
 
     cluster.kill_sidecar(0).unwrap();
     let dead_at = Instant::now();
-    tokio::time::timeout(FENCE_TIMEOUT, session.ended()).await.expect("smbd serves without its sidecar");
+    tokio::time::timeout(SELF_FENCE_TIMEOUT, session.ended()).await.expect("smbd serves without its sidecar");
 
     writer.await.unwrap();
     let last_asked_at = *last_asked_at.borrow();
@@ -247,17 +247,18 @@ async fn the_logs_of_smbd_may_be_rotated_and_its_configuration_be_read_again() {
 #[test(Samba, Long)]
 async fn an_unprotected_share_is_left_alone_beside_a_protected_one() {
     const SCRATCH: &str = "scratch";
-    /// Far longer than a CREATE takes while the sidecar runs.
+    /// A CREATE that takes this long is assumed to be waiting for the paused sidecar.
     const NOT_ANSWERED_WITHIN: Duration = Duration::from_millis(500);
     let mut options = separate();
     options.unprotected_shares = vec![SCRATCH.to_owned()];
-    // The sidecar is paused for some seconds below, which must not fence any node.
+    // The sidecar is paused for some seconds below, which must not make any node self-fence.
     options.timing = TimingConfig::following(22_000);
     let mut cluster = Cluster::start(options).await.unwrap();
     let (client, session, share) = new_client(&cluster, 0).await;
     let scratch = session.tree_connect(&cluster.smbd(0).share_called(SCRATCH)).await.unwrap();
 
-    // The process would report the state of a file that the durable open has created, a second later.
+    // Create the file first. If the durable open created it, the process would report its state a second
+    // later, while the sidecar is paused.
     share.create(CreateRequest::new("kept")).await.unwrap().close().await.unwrap();
     let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();
     let left_alone = scratch.create(CreateRequest::durable_v2_with_lease("left alone")).await.unwrap();
@@ -384,7 +385,7 @@ async fn hundreds_of_processes_of_several_users_leave_nothing_behind_but_their_o
     let owners: BTreeSet<_> = opens.iter().map(|open| &open.description.durable_owner).collect();
     assert_eq!((opens.len(), owners.len()), (CLIENTS, users.len()));
 
-    // Half of them close their opens. The others lose their connections.
+    // Half of the clients close their opens. The others lose their connections.
     let (closing, away) = clients.split_at(CLIENTS / 2);
     stream::iter(closing)
         .for_each_concurrent(AT_A_TIME, async |client| {

@@ -7,7 +7,7 @@ use crate::prelude::*;
 
 const KILLS: &str = "holdfast_smbd_timer_kills_total";
 
-/// Takes away what container engines take away by default.
+/// Drops CAP_SYS_NICE, as container engines do by default.
 const WITHOUT_SYS_NICE: &str = "
     #include <linux/capability.h>
     #include <stdlib.h>

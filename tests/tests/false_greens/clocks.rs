@@ -1,8 +1,8 @@
-//! The fence, when the sidecar is not there to see it or has another clock than `smbd`.
+//! Tests the self-fence when the sidecar is not running, or when its clock differs from that of `smbd`.
 
 use crate::prelude::*;
 
-async fn until_fenced(cluster: &mut Cluster) {
+async fn until_self_fenced(cluster: &mut Cluster) {
     wait::until!(cluster.smbd_mut(0).has_ended(), "the end of smbd");
 }
 
@@ -23,31 +23,31 @@ async fn the_self_fence_is_in_time_although_the_boot_clock_of_the_sidecar_is_an_
 
         cluster.pause_sidecar(0);
         let _share = reclaim_at(&cluster, &client, 1, [&open]).await;
-        // A WRITE would wait for the sidecar.
+        // Probe with a READ, because a WRITE would wait for the paused sidecar.
         open.read(0, 1).await.expect_err("two nodes serve the handle");
-        until_fenced(&mut cluster).await;
+        until_self_fenced(&mut cluster).await;
     }
 }
 
 #[test(Samba, Long)]
 async fn each_self_fence_is_counted_once_whatever_happens_to_the_sidecar() {
     let mut cluster = Cluster::start(separate()).await.unwrap();
-    let fences = async |cluster: &mut Cluster| {
+    let self_fences = async |cluster: &mut Cluster| {
         cluster.start_node(0).await.unwrap();
         cluster.metric(0, "holdfast_fenced_total").await
     };
     cluster.restart_smbd(0).await.unwrap();
-    assert_eq!(fences(&mut cluster).await, 0.0, "a restart of smbd is no fence");
+    assert_eq!(self_fences(&mut cluster).await, 0.0, "a restart of smbd is no self-fence");
 
     cluster.kill_sidecar(0).unwrap();
-    until_fenced(&mut cluster).await;
-    assert_eq!(fences(&mut cluster).await, 1.0, "while the sidecar was down");
+    until_self_fenced(&mut cluster).await;
+    assert_eq!(self_fences(&mut cluster).await, 1.0, "while the sidecar was down");
 
     cluster.pause_sidecar(0);
-    until_fenced(&mut cluster).await;
+    until_self_fenced(&mut cluster).await;
     cluster.resume_sidecar(0);
-    assert_eq!(fences(&mut cluster).await, 2.0, "while the sidecar hung");
+    assert_eq!(self_fences(&mut cluster).await, 2.0, "while the sidecar hung");
 
     cluster.kill_sidecar(0).unwrap();
-    assert_eq!(fences(&mut cluster).await, 2.0, "after a restart of the sidecar");
+    assert_eq!(self_fences(&mut cluster).await, 2.0, "after a restart of the sidecar");
 }

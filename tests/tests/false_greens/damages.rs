@@ -1,5 +1,5 @@
-//! Damages the only spare node in each way of `damages.txt`, reads the status, and then tries the failover.
-//! `DAMAGES="one another"` selects some ways.
+//! Applies each damage in `damages.txt` to the only spare node, reads the status, and then tries the
+//! failover. `DAMAGES="one another"` selects damages by name.
 
 use std::{env, net::IpAddr, sync::Arc};
 
@@ -12,12 +12,13 @@ use crate::real_storage::Logged;
 /// The time for the status to turn red. Expensive rehearsals pause for up to 30 s, and then fail twice.
 const NOTICED_WITHIN: Duration = Duration::from_secs(40);
 
-/// The time for which a harmless damage must leave it green, and a failover must fail under a red status.
+/// How long the status must stay green after a harmless damage. If the status is red, the failover must keep
+/// failing for this long.
 const WATCHED_FOR: Duration = Duration::from_secs(12);
 
 /// Three machines with the distribution's `smb.conf`, and with a second network for the clients.
 pub(crate) struct Site {
-    // Dropped first, so that their programs end before the cluster's directories are removed.
+    // This field is dropped first, so that their programs end before the cluster's directories are removed.
     pub(crate) machines: Vec<Arc<Machine>>,
     pub(crate) cluster: Logged,
     /// Where a client finds the first node, and the second one after a failover.
@@ -36,12 +37,12 @@ impl Site {
         options.log = LOG_CLIENTS.to_owned();
         options.smbd.first_lines =
             "[global]\nposix locking = no\ninclude = /usr/share/samba/smb.conf\n".into();
-        // As `holdfast init` does.
+        // Exclude the same shares as `holdfast init` does.
         options.unprotected_shares.extend(["print$", "homes"].map(str::to_owned));
         let mut machines =
             Vec::from_iter((0..3).filter(|_| options.fs.is_none()).map(|_| Arc::new(Machine::separate())));
-        // The nodes check the clients' network from their start. Only a cluster file system's machines come
-        // too late for that.
+        // Connect the clients' network first, because the nodes check it as soon as they start. With a
+        // cluster file system, the machines do not exist yet and are connected afterwards.
         connect_to_client_switch(&machines);
         let cluster = Logged(Cluster::start(options.on(&machines)).await.unwrap());
         if machines.is_empty() {
@@ -53,7 +54,7 @@ impl Site {
         site
     }
 
-    /// Runs a script on a node, with the words that `damages.txt` describes.
+    /// Runs a script on a node, with the shell functions that `damages.txt` describes.
     pub(crate) fn sh(&self, node: usize, script: &str) -> String {
         let cluster = &self.cluster.0;
         let smbd = self.cluster.0.smbd(node);
@@ -81,7 +82,7 @@ impl Site {
         }
     }
 
-    /// Restarts the ctdbds with a public address, and with their script for it.
+    /// Restarts the ctdbds with a public address, and with the event script that manages it.
     pub(crate) async fn give_ctdb_the_address(&mut self) {
         self.cluster.0.give_ctdb_an_address([198, 51, 100, 100].into(), "eth1").await.unwrap();
     }
@@ -127,12 +128,13 @@ fn connect_to_client_switch(machines: &[Arc<Machine>]) {
     }
 }
 
-/// Returns whether the status was right.
+/// Applies one damage, and returns whether the status correctly predicted the result of the failover.
 async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4]) -> bool {
     let mut site = Site::start(options).await;
     let client = site.client().await;
     site.cluster.0.drain(2).await.unwrap();
-    // Without public addresses, only the first client shows which network matters.
+    // Beside CTDB, Holdfast has no public addresses, and learns from the first client which network to check.
+    // Give it time to do so.
     if site.cluster.0.ctdbd(0).is_some() && script.contains("ip ") {
         wait::let_pass("a rehearsal", Duration::from_secs(6)).await;
     }
@@ -146,7 +148,7 @@ async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4
     }
     if flags.contains("restart") {
         cluster.kill_smbd(1).unwrap();
-        // It may not listen where the harness waits for it.
+        // Limit the wait, because the damaged `smbd` may not listen at the address that the harness polls.
         let _ = timeout(Duration::from_secs(3), cluster.smbd_mut(1).start()).await;
         let is_back = |status: &StatusResponse| {
             named != "-" || (status.nodes[1].incarnation > 1 && status.is_protected)
@@ -172,7 +174,8 @@ async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4
     let _ = timeout(within, cluster.wait_until(name, 0, is_noticed)).await;
     let status = cluster.status(0).await.unwrap();
 
-    // A recovery of CTDB would outlast the time in which a failover has to fail.
+    // Beside CTDB, kill only `smbd`. A CTDB recovery takes so long that every failover would appear to have
+    // failed.
     if cluster.ctdbd(0).is_some() { cluster.kill_smbd(0) } else { cluster.kill(0) }.unwrap();
     site.machines[0].sh("ip link set eth1 down");
     cluster.wait_until("the death", 2, |status| !status.nodes[0].up).await.unwrap();
@@ -205,10 +208,11 @@ fn try_all(options: &ClusterOptions, wanted: &str) {
     let ways = Vec::from_iter(ways.filter(|[name, _, flags, _]| {
         (wanted.is_empty() || wanted.split(' ').any(|selected| selected == *name))
             && (options.clustering == Clustering::Separate || !flags.contains("separate"))
-            // In its root directory, that Samba does not see the mounts from which `fileid` makes its ids.
+            // Samba 4.22 runs in its own root directory, where it cannot see the mounts from which `fileid`
+            // derives its ids.
             && (options.fs.is_none() || !flags.contains("4.22"))
     }));
-    // Each way has a thread, and so a network, of its own.
+    // Each damage runs on its own thread, and therefore in its own network namespace.
     let is_wrong = |way: &&[&str; 4]| {
         let run = || in_network(async { assert!(try_one(options.clone(), **way).await) });
         std::thread::scope(|scope| scope.spawn(run).join().is_err())

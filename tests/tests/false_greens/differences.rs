@@ -45,7 +45,7 @@ async fn options_with_which_nothing_is_durable_are_named() {
     let cases = [("a", "oplocks = No"), ("b", "fake oplocks = Yes"), ("c", "veto oplock files = /*/")];
     let mut options = separate();
     options.smbd.shares_apart = cases.map(|(share, _)| share.to_owned()).into();
-    // The control.
+    // The control: without these options, the cluster is protected.
     Cluster::start(options.clone()).await.unwrap().wait_for_protection(0).await.unwrap();
 
     options.smbd.more_lines = cases.map(|(share, option)| format!("[{share}]\n{option}\n")).concat();
@@ -62,7 +62,7 @@ async fn options_with_which_nothing_is_durable_are_named() {
     }
 }
 
-/// `testparm` does not read the file of a user.
+/// The wrong option is in a per-user include file, which `testparm` does not read.
 #[test(Samba, Long)]
 async fn a_client_that_asks_for_a_durable_handle_and_gets_none_is_reported() {
     let mut options = separate();

@@ -3,8 +3,8 @@
 use super::until_red;
 use crate::prelude::*;
 
-/// A library that takes the calls of a function of Samba, and passes them on to Samba, past the shim. A
-/// linker that binds the calls has the same effect.
+/// A library that routes the calls of one function directly to Samba, bypassing the shim. Binding the calls
+/// at link time has the same effect.
 fn bypass(function: &str) -> Preload {
     let source = format!(
         r#"#define _GNU_SOURCE
@@ -21,7 +21,8 @@ fn bypass(function: &str) -> Preload {
     Preload::compile(&source).unwrap()
 }
 
-/// The second hook is needed only for a reclaim, and without the first there is no VFS module.
+/// The test bypasses two hooks in turn. Without the first, the VFS module is not loaded. The second is needed
+/// only for a reclaim.
 #[test(Samba, Long)]
 async fn an_unbound_hook_is_shown_before_the_first_client_and_costs_durability_but_no_service() {
     let mut cluster = Cluster::start(separate()).await.unwrap();
@@ -44,7 +45,8 @@ async fn an_unbound_hook_is_shown_before_the_first_client_and_costs_durability_b
         assert!(!is_durable(&cluster, hook).await, "{hook}");
     }
 
-    // The control. A restart of the sidecar ends its warning about the opens so far.
+    // The control: with all hooks in place, opens are durable. The sidecar is restarted too, which clears its
+    // warning about the earlier opens.
     cluster.smbd_mut(0).replace_env(usual);
     cluster.kill(0).unwrap();
     cluster.start_node(0).await.unwrap();

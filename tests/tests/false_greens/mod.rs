@@ -6,9 +6,9 @@ mod differences;
 mod empty_servers;
 mod hooks;
 mod proofs;
-mod sick_nodes;
 mod standby;
 mod traces;
+mod unhealthy_nodes;
 
 use serde_json::Value;
 

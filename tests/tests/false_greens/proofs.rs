@@ -1,4 +1,5 @@
-//! A proof covers what it has tried, and a finding has the scope of its cause.
+//! Checks that the status vouches only for what has been rehearsed, and that a finding affects only the
+//! share, handle or node that caused it.
 
 use proto::pb::ops::v1::Condition;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
@@ -38,7 +39,8 @@ fn a_share_is_entered_when_it_is_configured_and_then_only_while_it_has_clients()
     });
 }
 
-/// The fault changes neither `smb.conf` nor a mount, so only the client can lead to it.
+/// The fault changes neither `smb.conf` nor a mount, so only the arrival of a client triggers the check that
+/// finds it.
 #[test(Samba, Networks, Long)]
 fn one_share_of_hundreds_that_has_lost_its_storage_is_found_when_it_gets_a_client() {
     in_network(async {
@@ -128,7 +130,7 @@ async fn a_new_share_of_the_registry_is_never_an_alarm() {
     let path = cluster.site().share_dir().display().to_string();
     for name in ["one", "two"] {
         crate::all_active::tool(&cluster, 0, "net", &["conf", "addshare", name, &path], "").await;
-        // Its node reads the registry at once, and the others later.
+        // The client's node reads the registry at once, and the others later.
         let _share = connect_to_share(&cluster, &Client::new(cluster.credentials()), 0, name).await.unwrap();
         let added_at = Instant::now();
         let is_over = |status: &StatusResponse| {

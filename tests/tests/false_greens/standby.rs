@@ -1,4 +1,5 @@
-//! A standby lacks what is on the storage that moves. That is no alarm, and costs no vote.
+//! A standby cannot see the files on storage that is mounted only on the active node. This raises no alarm,
+//! and the standby still votes.
 
 use super::until_red;
 use crate::prelude::*;
@@ -27,7 +28,7 @@ async fn a_standby_without_its_smb_conf_votes_and_takes_over_when_the_file_appea
 }
 
 async fn restart_the_sidecar_and_end_smbd(cluster: &mut Cluster) {
-    // With a running smbd, a missing file is a wrong path.
+    // While smbd is running, a missing `smb.conf` means that the configured path is wrong, which is an alarm.
     restart_sidecar(cluster, 1);
     until_red(cluster, 0, &["node 2: smbd is running, but"]).await;
 

@@ -1,4 +1,4 @@
-//! A rehearsal must not look like a visit of its user.
+//! A rehearsal must not look as if the handle's user had logged on.
 
 use super::damages::Site;
 use crate::prelude::*;
@@ -18,7 +18,7 @@ const RECORD_LOGONS: &str = r#"
     global full_audit:syslog = no
     global log level = 1"#;
 
-/// The control is the first node, which the user really visits.
+/// The control is the first node, where the user really logs on.
 #[test(Samba, VfsModules, Networks, Long)]
 fn a_rehearsal_leaves_no_trace() {
     in_network(async {

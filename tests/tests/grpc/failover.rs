@@ -74,7 +74,7 @@ async fn each_kind_of_handle_is_reclaimed_at_another_node_with_its_lease_or_oplo
     gamma.request(refuse).await.unwrap();
     reclaim_all(gamma, &opens[1..]).await;
 
-    // An operator can continue at another node.
+    // An operator can resume the event stream at another node.
     let seen = events(&cluster, 1, 0, 2 * opens.len()).await;
     assert_eq!(events(&cluster, 2, seen[4].0, seen.len() - 5).await, seen[5..]);
 }
@@ -82,7 +82,8 @@ async fn each_kind_of_handle_is_reclaimed_at_another_node_with_its_lease_or_oplo
 /// The server outlives its sidecar, and continues to serve until its lease ends.
 async fn take_over_from_a_living_server(fault: impl FnOnce(&mut Cluster)) {
     let (mut cluster, servers) = start(without_samba()).await;
-    // The others may not have heard of its last entry yet.
+    // Make the failing node the leader. This is the harder case, because the other nodes may not have heard
+    // of its last entry yet.
     cluster.lead(0).await.unwrap();
     let client = SimulatedClient::new("data");
     let open = client.open(&servers[0], "file").await.unwrap();

@@ -37,7 +37,7 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
     wait::until!(http_get(&cluster, dead, "/readyz").await == protected, "the readiness of the serving node");
     let is_spare = |(code, body): (_, String)| code == 503 && body.starts_with("other nodes serve");
     wait::until!(is_spare(http_get(&cluster, leader, "/readyz").await), "a spare that wants no clients");
-    // This answer is not asked for but updated, twice in a second.
+    // The gRPC health status is refreshed twice a second rather than on request, so wait for it.
     wait::until!(grpc_health(&cluster, dead).await == ServingStatus::Serving, "gRPC health");
     wait_for_metric(&cluster, leader, r#"holdfast_opens{durability="durable-v2",state="connected"}"#, 3.0)
         .await;
@@ -68,7 +68,7 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
         assert_eq!(cluster.metric(leader, series).await, expected, "{series}");
     }
     let failover = cluster.wait_for_failover(leader, |failover| failover.reclaimed == 2).await.unwrap();
-    // Every node tells the same.
+    // Every node reports the same failover.
     cluster.wait_for_failover(survivor, |theirs| *theirs == failover).await.unwrap();
     assert_eq!(failover.died.map(|died| died.node_id), Some(node_id(dead)));
     assert_eq!((failover.cause(), failover.waiting), (FailoverCause::Silent, 1));

@@ -41,7 +41,7 @@ fn an_added_address_serves_a_subnet_without_fixed_addresses_until_it_is_removed(
         assert!(!machines[0].has_address(first) && machines[0].has_address(second));
         client.session.echo().await.unwrap();
 
-        // The spares have no route to the client yet.
+        // The cluster must be protected although the spare nodes have no route to the client yet.
         until_known(&cluster, &client.session).await;
         cluster.wait_for_protection(0).await.unwrap();
         cluster.drain(0).await.unwrap();

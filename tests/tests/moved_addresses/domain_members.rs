@@ -36,7 +36,8 @@ fn rehearsals_and_deletions_have_the_groups_of_the_logon() {
         let (_, session, share) = new_client(&site.cluster.0, 0).await;
         site.sh(0, &format!("net -s $CONF cache del {MEMBERSHIP}"));
 
-        // A rehearsal gets as far as this option only if the share admits the group.
+        // The rehearsal reports `read list` only after the share has admitted it, which proves that it has
+        // the user's group.
         site.sh(1, "share read list = @staff");
         site.until_finding("its user may not write").await;
         site.sh(1, "share invalid users = @staff");
@@ -56,7 +57,7 @@ fn rehearsals_and_deletions_have_the_groups_of_the_logon() {
     });
 }
 
-/// Makes a node's next sidecar take its Samba for a member of a domain. Its winbindd works unless the
+/// Makes a node's next sidecar believe that its Samba is a domain member. Its winbindd works unless the
 /// returned file exists.
 pub(crate) fn join(cluster: &Cluster, node: usize) -> PathBuf {
     let site = cluster.site();
@@ -79,7 +80,8 @@ async fn lose_winbindd(machines: &[Arc<Machine>]) {
     let public_addresses = format!("{{ address = \"{address}\" }}");
     let options = ClusterOptions { smbd: at_all_addresses(), public_addresses, ..options };
     let mut cluster = Cluster::start(options).await.unwrap();
-    // With their smbds: three restarts of sidecars in a row can cost the quorum for longer than a lease.
+    // Restart the smbds too. Restarting three sidecars in a row can interrupt the quorum for longer than a
+    // lease.
     cluster.kill_all().unwrap();
     let is_down: Vec<_> = (0..cluster.len()).map(|node| join(&cluster, node)).collect();
     cluster.start_all().await.unwrap();

@@ -53,7 +53,7 @@ async fn lose_the_server_of_an_idle_client(machines: &[Arc<Machine>]) {
 
     nodes[0].unplug();
     cluster.kill(0).unwrap();
-    // The control.
+    // The control: a machine without Holdfast takes the address, and the client notices nothing.
     stranger.add_address(address);
     assert!(timeout(NOTICE_TIMEOUT, session.ended()).await.is_err(), "something else has told the client");
     stranger.remove_address(address);
@@ -66,7 +66,7 @@ async fn lose_the_server_of_an_idle_client(machines: &[Arc<Machine>]) {
     assert_eq!(cluster.metric(1, "holdfast_clients_told_to_reconnect_total").await, 1.0);
 }
 
-/// The beginning of a command that may not send packets of its own.
+/// A command prefix that removes the right to send raw packets.
 const WITHOUT_RAW_PACKETS: &str = "setpriv --bounding-set=-net_raw";
 
 /// How long clients are idle if no other time is set. They also request this time as the timeout of their
@@ -79,10 +79,11 @@ const KEPT_MAX: Duration = Duration::from_secs(300);
 /// How many clients are idle.
 const IDLE_CLIENTS: usize = 5;
 
-/// The client that works has at least so many opens when it loses its server.
+/// The client that works has at least this many opens when it loses its server.
 const OPENS_MIN: usize = 50;
 
-/// What one WRITE writes, and how many of them fill the file. The next one begins anew.
+/// The size of one WRITE, and the number of WRITEs that fill the file. After that, the client starts again at
+/// offset 0.
 const BLOCK: u32 = 64 * 1024;
 const BLOCKS: u64 = 16;
 
@@ -110,7 +111,8 @@ impl Site {
 
     /// The node that has the address.
     async fn serving_node(&mut self) -> usize {
-        // Each time the first of the others gets the address, so the last node is never lost.
+        // Ask the last node, which is never lost: the address always moves to the first of the remaining
+        // nodes.
         let last = self.cluster.len() - 1;
         node_with_address(&mut self.cluster, last, self.address, |node| node != last).await
     }
@@ -194,7 +196,7 @@ async fn write_until_disconnected(open: &Opened) -> u64 {
     }
 }
 
-/// Ends a machine when it has answered the requests in flight. A client whose request TCP has acknowledged
+/// Kills a machine after it has answered the requests in flight. A client whose request TCP has acknowledged
 /// retransmits nothing while it waits, so it notices a death no sooner than an idle client.
 fn kill(machines: &[Arc<Machine>], cluster: &mut Cluster, node: usize) {
     // The clients run on this thread, so they send no further request meanwhile.
@@ -231,7 +233,8 @@ fn idle_clients_lose_their_handles_if_they_are_not_told_to_reconnect() {
         let address = site.address;
         site.lose_server(async |cluster, node| {
             kill(machines, cluster, node);
-            // These sidecars cannot announce the address either.
+            // Without raw packets, the sidecars cannot announce the moved address either. So the harness has
+            // to look it up again.
             Machine::look_anew_for(address);
         })
         .await;

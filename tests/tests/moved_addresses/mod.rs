@@ -22,7 +22,7 @@ pub(crate) async fn until_known(cluster: &Cluster, session: &Session) {
     wait::until!(knowing() >= cluster.len() - 1, "{client}in the logs");
 }
 
-/// Connects to the address of the service, which is none of a machine.
+/// Connects to the floating address of the service, rather than to a machine's fixed address.
 pub(crate) async fn connect(
     client: &Client,
     address: IpAddr,
@@ -72,14 +72,14 @@ impl FaithfulClient {
     }
 }
 
-/// A `holdfast` that is started by this command.
+/// Returns a release that runs `holdfast` with `command` as a prefix.
 fn started_by(command: &str, dir: &Path) -> Release {
     let program = dir.join("holdfast");
     write_program(&program, &format!("exec {command} {PROGRAM} \"$@\""));
     Release::Build(program)
 }
 
-/// `smbd` also listens at addresses that its machine gets later.
+/// Options with which `smbd` also listens at addresses that its machine acquires later.
 pub(crate) fn at_all_addresses() -> SmbdOptions {
     let everywhere = ("bind interfaces only".to_owned(), "no".to_owned());
     SmbdOptions { global_options: vec![everywhere], ..SmbdOptions::default() }

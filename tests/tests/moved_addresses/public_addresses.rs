@@ -15,7 +15,7 @@ fn a_public_address_and_the_handle_behind_it_stay_available() {
     on_machines(3, move_a_public_address);
 }
 
-/// Waits until the nodes agree that one of them has a public address, and returns it.
+/// Waits until the nodes agree that one of them has a public address, and returns that node.
 pub(crate) async fn node_with_address(
     cluster: &mut Cluster,
     asked: usize,
@@ -47,13 +47,13 @@ async fn move_a_public_address(machines: &[Arc<Machine>]) {
         FaithfulClient::new(client, address, SHARE, CreateRequest::durable_v2_with_lease("document")).await;
     until_known(&cluster, &client.session).await;
 
-    // Before maintenance.
+    // Drain the node, as before maintenance.
     cluster.drain(preferred).await.unwrap();
     client.follow(&cluster).await;
     let other = node_with_address(&mut cluster, second, address, |node| node != preferred).await;
     assert!(machines[other].has_address(address) && !machines[preferred].has_address(address));
 
-    // After it.
+    // Move the client back, as after maintenance.
     until_known(&cluster, &client.session).await;
     cluster.undrain(preferred).await.unwrap();
     cluster.drain(other).await.unwrap();
@@ -61,7 +61,7 @@ async fn move_a_public_address(machines: &[Arc<Machine>]) {
     assert_eq!(node_with_address(&mut cluster, second, address, |_| true).await, preferred);
     assert!(machines[preferred].has_address(address) && !machines[other].has_address(address));
 
-    // Its sidecar and its smbd still run, and have to end their service themselves.
+    // Unplug the node. Its sidecar and its smbd keep running, and must stop serving by themselves.
     until_known(&cluster, &client.session).await;
     cluster.undrain(other).await.unwrap();
     machines[preferred].unplug();
@@ -93,7 +93,8 @@ fn an_address_stays_while_the_cluster_observes_and_when_it_protects_again() {
 }
 
 async fn observe_with_a_public_address(machines: &[Arc<Machine>]) {
-    /// Longer than a verdict takes, and than the lifetime of an address.
+    /// How long the node stays dead. This exceeds both the failure detection time and the lifetime of an
+    /// address.
     const DEAD_FOR: Duration = Duration::from_secs(10);
 
     let address = Machine::free_address();
@@ -120,7 +121,7 @@ async fn observe_with_a_public_address(machines: &[Arc<Machine>]) {
     wait::let_pass("the time for a wrong move", RESTART_TIMEOUT).await;
     assert!(has_stayed());
 
-    // It has a lifetime again.
+    // The address has a limited lifetime again, so the kernel removes it after the node is killed.
     cluster.kill(holder).unwrap();
     wait::until!(!machines[holder].has_address(address), "the kernel has removed the address");
 }
@@ -128,7 +129,7 @@ async fn observe_with_a_public_address(machines: &[Arc<Machine>]) {
 /// The second share, and its directory.
 const PLANS: &str = "plans";
 
-/// Longer than a restarted sidecar takes to have its address again, if it had lost it.
+/// If a restarted sidecar lost its address, it would have it back within this time.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Two nodes serve a share each, at an IPv4 address and at an IPv6 address.
@@ -178,13 +179,14 @@ async fn use_two_file_servers(machines: &[Arc<Machine>]) {
     wait::until!(machines[next].has_address(ipv6), "the next machine has the address");
     assert!(machines[other].has_address(ipv6), "only one machine answers");
     let FaithfulClient { client, open, .. } = at_other;
-    // The other machine refuses the connection.
+    // Retry, because the dead node's machine may still answer for the address and refuse the connection.
     let (_session, share) = wait::until!(connect(&client, ipv6, PLANS).await, "the machine that serves");
     reclaim(&share, &open).await.unwrap();
     at_one.session.echo().await.unwrap();
 }
 
-/// The beginning of a command that first looks for programs beside its configuration, its third argument.
+/// A command prefix that makes `holdfast` look for programs next to its configuration file first. The file is
+/// its third argument.
 const WITH_OWN_PROGRAMS: &str = "env PATH=\"$(dirname \"$3\"):$PATH\"";
 
 /// Replaces `ip` of a node by one that fails.

@@ -10,7 +10,7 @@ use harness::{machines::Machine, samba::SMB_PORT};
 use crate::moved_addresses::{LOG_CLIENTS, at_all_addresses, connect, share_at, started_by, until_known};
 use crate::prelude::*;
 
-/// Shorter than the time for which a tree connect is held at most.
+/// This limit is shorter than the 15 s for which a tree connect can be held.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(12);
 
 fn options(machines: &[Arc<Machine>]) -> ClusterOptions {
@@ -35,8 +35,8 @@ async fn assert_ended(channels: &[Session], cluster: &Cluster) {
     }
 }
 
-/// As at keepalived's failback. In plain Samba the newcomer gets in at once, and a short absence of the
-/// address costs nothing.
+/// An address leaves a running node, as in keepalived's failback. The behaviour must match plain Samba: a new
+/// client is admitted at once, and a brief absence of the address disconnects nobody.
 #[test(Samba, Networks, Ci)]
 fn a_share_follows_an_address_that_leaves_a_living_node() {
     on_machines(3, async |machines| {
@@ -52,7 +52,8 @@ fn a_share_follows_an_address_that_leaves_a_living_node() {
 async fn move_away_from_an_idle_client(cluster: &Cluster, machines: &[Arc<Machine>], address: IpAddr) {
     machines[0].add_address(address);
     let (client, channels, open) = with_two_channels(cluster, address).await;
-    // Only while no client of another node has asked for a share.
+    // A brief absence of the address is harmless only until a client of another node has asked for a share.
+    // So only the IPv4 round tests it.
     if address.is_ipv4() {
         machines[0].remove_address(address);
         wait::let_pass("one poll of the addresses", Duration::from_millis(1200)).await;
@@ -76,8 +77,8 @@ async fn move_away_from_an_idle_client(cluster: &Cluster, machines: &[Arc<Machin
     machines[1].remove_address(address);
 }
 
-/// No other machine gets the address, so only the node itself can tell a client. One with another channel
-/// works on, as in plain Samba, until the share has to move.
+/// No other machine gets the address, so only the node itself can tell a client. A client with a second
+/// channel keeps working, as in plain Samba, until the share has to move.
 #[test(Samba, Networks)]
 fn a_client_ends_with_its_last_address_or_when_its_share_is_wanted() {
     on_machines(3, async |machines| {
@@ -124,8 +125,8 @@ fn all_channels_of_an_idle_client_are_reset_after_the_death_of_its_machine() {
     });
 }
 
-/// The sidecar hangs, so it cannot list the connection, and the fence ends `smbd` after the address has left.
-/// No node can send a tickle ACK.
+/// The sidecar hangs, so it cannot list the connection, and the self-fence ends `smbd` after the address has
+/// left. No node can send a tickle ACK.
 #[test(Samba, Networks)]
 fn a_held_tree_connect_ends_although_its_address_has_left() {
     on_machines(3, async |machines| {

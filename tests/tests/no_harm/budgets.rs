@@ -25,7 +25,7 @@ fn options(limits: &[(&'static str, u64)]) -> ClusterOptions {
     ClusterOptions { users: 2, limits: limits.to_vec(), ..separate() }
 }
 
-/// Only an `smbd` that runs as root has two.
+/// Returns clients for two different users. This needs an `smbd` that runs as root.
 pub(super) fn two_users(cluster: &Cluster) -> [Client; 2] {
     let users: Vec<_> = cluster.site().users().collect();
     [0, 1].map(|user| Client::new(users[user].clone()))
@@ -71,7 +71,7 @@ async fn an_open_beyond_the_budget_works_and_is_not_durable() {
     assert_eq!(counted, others.len() as f64);
     cluster.wait_for_log(0, "granting an open without durability").await.unwrap();
     let logged = cluster.sidecar_log(0).matches("granting an open without durability").count();
-    // One line in 10 s.
+    // The message is logged at most once every 10 s.
     assert!(logged as u64 <= 1 + began.elapsed().as_secs() / 10, "{logged} lines in {:?}", began.elapsed());
     let status = printed(&cluster, &["status"]);
     assert!(status.contains("user-budget"), "{status}");
@@ -101,7 +101,8 @@ async fn tens_of_thousands_of_the_longest_paths_stay_within_the_default_budget()
     open_the_longest_paths(32_768).await;
 }
 
-/// The budget has room for a part of the opens. With 32,768 of them, it is the default one.
+/// Makes `opens` opens with the longest paths, under a budget that holds only some of them. For 32,768 opens,
+/// that budget is the default.
 async fn open_the_longest_paths(opens: u64) {
     let budget = opens * 4096;
     for options in options(&[("user_bytes_max", budget)]).plain_and_protected() {
@@ -137,7 +138,7 @@ async fn open_and_disconnect(cluster: &Cluster, opens: u64) {
     }
 }
 
-/// The limits are those of the installation guide.
+/// Fails over, and checks that memory and disk use stay within the limits in the installation guide.
 async fn fail_over_within_the_guide(cluster: &mut Cluster, client: &Client, kept: &Opened, budget: u64) {
     let held = cluster.metric(0, "holdfast_state_bytes").await as u64;
     assert!((budget / 2..budget).contains(&held), "{held} bytes in a budget of {budget}");
@@ -261,7 +262,8 @@ async fn a_cluster_with_full_disks_serves_and_fails_over() {
     let status = printed(&cluster, &["status"]);
     assert!(status.contains("no space for new opens"), "{status}");
 
-    // Each change logs 250 KB. They fit into the file of the log that was allocated before.
+    // Each change adds 250 KB to the log. All of them fit into the log file that was allocated before the
+    // disk filled up.
     for second in 0..40 {
         opens[0].set_last_write_time(1_000_000_000 + second).await.unwrap();
         wait::let_pass("the pace of the changes", Duration::from_millis(20)).await;

@@ -2,7 +2,7 @@
 
 use crate::prelude::*;
 
-/// Longer than a cluster takes by default to fence a node and to declare it down.
+/// This is longer than it takes by default for a node to self-fence and be declared down.
 const LONGER_THAN_A_LEASE: Duration = Duration::from_millis(3500);
 
 async fn cluster(observe: bool) -> (Cluster, Client) {
@@ -104,7 +104,7 @@ async fn protection_ends_and_begins_under_a_client_and_covers_only_later_opens()
         |status: &StatusResponse| !status.is_protected && warns_of(status, "2 of its durable handles");
     cluster.wait_until("a warning about the older opens", 1, is_honest).await.unwrap();
 
-    // The fence ends smbd now.
+    // The self-fence ends smbd now.
     cluster.kill_sidecar(0).unwrap();
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
     assert!(cluster.smbd_mut(0).has_ended());

@@ -23,13 +23,14 @@ const CLIENTS: usize = 4;
 /// How many handles of a client the steps refer to.
 const SLOTS: usize = 4;
 
-/// Room for two opens with long paths, or for twenty short ones. The cluster has less than two users want.
+/// A user's budget holds two opens with long paths, or twenty with short paths. The cluster's budget is less
+/// than that of two users together.
 const LIMITS: [(&str, u64); 3] =
     [("user_bytes_max", 56_000), ("state_bytes_max", 70_000), ("locks_max", 900)];
 
 #[derive(Clone, Debug)]
 enum Action {
-    /// Opens a file so many times. The slot gets the last handle; the others stay open.
+    /// Opens a file the given number of times. The slot gets the last handle; the others stay open.
     Create(CreateRequest, usize),
     Close,
     Write(u64),
@@ -95,7 +96,7 @@ impl Generator {
     fn create(&mut self) -> Action {
         use CreateDisposition::{Create, Open, OpenIf, OverwriteIf};
         let file = self.random.random_range(0..self.paths.len());
-        // Mostly one key for each file, as real clients have.
+        // Usually use one lease key for each file, as real clients do.
         let key = LeaseKey([self.one_of(&[file, file, file, file + 100, 99]) as u8 + 1; 16]);
         let version = self.one_of(&[
             LeaseVersion::V1,
@@ -116,7 +117,7 @@ impl Generator {
             ]),
             share_access: ShareAccess(self.one_of(&[7, 7, 7, 7, 7, 7, 7, 3, 1, 0])),
             disposition: self.one_of(&[OpenIf, OpenIf, OpenIf, OpenIf, Open, Create, OverwriteIf]),
-            // Also delete on close, write-through, no buffering, and an open for a backup.
+            // Sometimes add delete-on-close, write-through, no buffering, or backup intent.
             options: file_only
                 | CreateOptions(self.one_of(&[0, 0, 0, 0, 0, 0, 0, 0, 0x1000, 0x2, 0x8, 0x4000])),
             system: self.one_of(&[
@@ -186,7 +187,7 @@ impl Side {
     /// Closes the handles of the present clients, and connects new ones.
     async fn connect(&mut self) {
         for tree in self.trees.drain(..) {
-            // Fails if the connection has ended.
+            // Ignore the error: the connection may have ended already.
             drop(tree.disconnect().await);
         }
         (self.breaks, self.slots, self.with_oplocks, self.has_lost_client) = Default::default();
@@ -199,7 +200,8 @@ impl Side {
         }
     }
 
-    /// Takes a step, and returns its answers without what may differ: ids, times and durability.
+    /// Takes a step, and returns its answers without the parts that may differ between the servers: ids,
+    /// times and durability.
     async fn take(&mut self, Step { client, slot, action }: &Step) -> Vec<String> {
         self.steps += &format!("client {client}, slot {slot}: {action:?}\n");
         let tree = self.trees[*client].clone();
@@ -271,7 +273,8 @@ impl Side {
                 },
             }
         };
-        // A process has read the messages of other processes when it has answered two requests.
+        // After a process has answered two requests, it has also read the pending messages from other
+        // processes.
         let mut quiet_rounds = 0;
         while quiet_rounds < 2 {
             quiet_rounds += 1;
@@ -349,7 +352,8 @@ async fn random_requests_get_the_answers_of_plain_samba() {
     let (_session, share) = protected.cluster.connect(&bystander, 0).await.unwrap();
     let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();
 
-    // A seed need not exceed the budgets. So one user exceeds their own, and another one the cluster's.
+    // Random steps may never exceed the budgets. So one user deliberately exceeds the per-user budget, and
+    // another the cluster's budget.
     tokio::join!(plain.connect(), protected.connect());
     for client in 0..2 {
         let action = Action::Create(CreateRequest::durable_v2_with_lease(format!("many {client}")), 60);
@@ -376,16 +380,17 @@ async fn random_requests_get_the_answers_of_plain_samba() {
     }
     assert!(compared >= seeds().count() * STEPS / 2, "only {compared} steps were compared");
 
-    // These stores disconnect the durable opens. Plain Samba may crash here by itself.
+    // Drop the connections, so that smbd stores the durable opens as disconnected. Even plain Samba may crash
+    // at this point.
     for side in [&plain, &protected] {
         for tree in &side.trees {
-            // Fails if the connection has ended before.
+            // Ignore the error: the connection may have ended already.
             drop(side.cluster.smbd(0).lose_client(tree.session()).await);
         }
     }
     wait_for_metric(&protected.cluster, 0, CONNECTED_OPENS, 1.0).await;
-    // One line for each process. Samba 4.25's use after free in smbXsrv_open_close ends in SIGSEGV or in a
-    // failed assertion, which logs a second "PANIC".
+    // Count one line for each crashed process. Samba 4.25's use after free in smbXsrv_open_close ends in
+    // SIGSEGV or in a failed assertion, which logs a second "PANIC".
     let crashes = |side: &Side| side.smbd_log().matches("PANIC (pid ").count();
     if crashes(&protected) > crashes(&plain) {
         protected.fail("smbd has panicked");

@@ -14,7 +14,8 @@ fn deleting(path: &str) -> CreateRequest {
     CreateRequest { options, desired_access: AccessMask::READ_DATA | AccessMask::DELETE, ..sharing(path) }
 }
 
-/// Alice's node has died with her delete-on-close. Carol's save purges Bob's orphan, the last open.
+/// Alice's node dies while she has a delete-on-close open. Carol then saves the file, which purges its last
+/// open: Bob's orphan.
 #[test(EverySamba, Ci)]
 async fn an_overwrite_of_a_file_whose_deletion_waits_for_an_orphan_succeeds() {
     for mode in [Mode::Plain, Mode::Strict] {
@@ -37,7 +38,8 @@ async fn an_overwrite_of_a_file_whose_deletion_waits_for_an_orphan_succeeds() {
         let carol = scene.client().await;
         for (path, disposition) in paths.iter().zip(OVERWRITING) {
             if (mode, disposition) == (Mode::Plain, CreateDisposition::Overwrite) {
-                // Plain Samba does not wait for Bob, and this disposition needs a file.
+                // Plain Samba has deleted the file without waiting for Bob. Create it again, because this
+                // disposition needs an existing file.
                 assert!(!scene.path(path).exists());
                 carol.write(path, OLD).await;
             }
@@ -47,7 +49,7 @@ async fn an_overwrite_of_a_file_whose_deletion_waits_for_an_orphan_succeeds() {
             open.close().await.unwrap();
         }
         if mode == Mode::Strict {
-            // A refusal leaves everything as it was, also the deletion.
+            // A refused open changes nothing, so the deletion stays pending.
             let bob = scene.again(&bob).await;
             let in_use = bob.reclaim(of_bob.last().unwrap()).await.unwrap();
             for (path, status) in

@@ -1,4 +1,5 @@
-//! The programs that `smbd` runs notice nothing of Holdfast. The children that write to files are fenced.
+//! The programs that `smbd` runs notice nothing of Holdfast. The children that write to files are subject to
+//! the self-fence.
 
 use std::collections::BTreeSet;
 
@@ -6,8 +7,8 @@ use futures::{StreamExt, stream};
 
 use crate::{data_safety::scene::NEW, prelude::*};
 
-/// Adds what a child has at its last moment as `smbd` to the environment of its program. An exec would remove
-/// the evidence: threads, timers and some descriptors.
+/// A library that records a child's threads, timers and descriptors just before an exec, which would remove
+/// them. It passes the record to the new program in the environment.
 const WITNESS: &str = r#"
 #define _GNU_SOURCE
 #include <fcntl.h>
@@ -44,7 +45,7 @@ int execl(const char *path, const char *first, ...) {
 }
 "#;
 
-/// Appends one line about its own process to a file. Of its descriptors it counts those of event loops,
+/// A script that appends one line about its own process to a file. It counts the descriptors of event loops,
 /// because the shim has a loop of its own. The script for the many logons starts no further programs.
 const SCRIPT: &str = r#"
 name=${0##*/}
@@ -92,7 +93,7 @@ async fn a_script_of_smbd_has_the_same_process_as_without_holdfast() {
     compare_scripts(8).await;
 }
 
-/// With a thread in each child, one logon in about forty failed.
+/// This is a regression test: when the shim started a thread in each child, about one logon in forty failed.
 #[test(Samba, Long)]
 async fn hundreds_of_logons_with_a_script_succeed() {
     compare_scripts(300).await;

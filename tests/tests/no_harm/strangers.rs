@@ -12,7 +12,7 @@ use proto::pb::ops::v1::StatusRequest;
 
 use crate::prelude::*;
 
-/// Longer than the default service lease.
+/// A time that exceeds the default service lease.
 const LONGER_THAN_A_LEASE: Duration = Duration::from_secs(3);
 
 /// The environment of the `smbd` of node 0.
@@ -44,7 +44,8 @@ async fn run_other_programs(mut cluster: Cluster) {
     let env = environment(&mut cluster);
     let conf = cluster.smbd(0).config_file();
     let (_, _session, share) = new_client(&cluster, 0).await;
-    // Their list is longer than a pipe, so `smbstatus` lives until it is read.
+    // The listing of these opens overflows a pipe's buffer, so `smbstatus` keeps running until its output is
+    // read.
     for number in 0..2000 {
         share.create(CreateRequest::new(number.to_string())).await.unwrap();
     }
@@ -58,7 +59,7 @@ async fn run_other_programs(mut cluster: Cluster) {
     for (name, arguments) in [("smbd", ["-F", "--no-process-group"]), ("net", ["status", "shares"])] {
         command(name, &arguments).output().unwrap();
     }
-    // This one gets past the PID file, and has databases of its own.
+    // This `smbd` has its own PID file and databases, so it starts although another one is running.
     let elsewhere = tempfile::tempdir().unwrap();
     let [pids, locks] =
         ["pid", "lock"].map(|kind| format!("--option={kind} directory={}", elsewhere.path().display()));
@@ -71,8 +72,8 @@ async fn run_other_programs(mut cluster: Cluster) {
     assert_undisturbed(&cluster, &share).await;
 }
 
-/// An `smbd` with another `smb.conf` serves as a plain one, also with the library. It matters only if it has
-/// the files of a protected share.
+/// A second `smbd` with its own `smb.conf` runs as plain Samba, even if it preloads the shim. Holdfast
+/// reports it only if it serves the files of a protected share.
 #[test(EverySamba, Ci)]
 async fn another_smbd_of_a_protected_share_is_found_and_ends_nothing() {
     let mut cluster = start_cluster().await;
@@ -80,7 +81,7 @@ async fn another_smbd_of_a_protected_share_is_found_and_ends_nothing() {
     let client = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     let names_it = |status: &StatusResponse| status.warnings.concat().contains("another smbd");
-    // The control.
+    // The control: the cluster is protected before the second `smbd` starts.
     cluster.wait_for_protection(0).await.unwrap();
 
     for (name, env) in [("without", Vec::new()), ("with", environment(&mut cluster))] {
@@ -152,7 +153,7 @@ async fn hundreds_of_connections_with_thousands_of_calls_each_cost_little_memory
 async fn flood(connections: usize, calls_each: usize) {
     let cluster = Cluster::start(separate().with_tls()).await.unwrap();
     let (_, _session, share) = new_client(&cluster, 0).await;
-    // The control.
+    // The control: the client is served before the flood.
     assert_undisturbed(&cluster, &share).await;
     let target = |name: &str| {
         let until = SystemTime::now() + Duration::from_secs(3600);

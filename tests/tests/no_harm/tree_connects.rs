@@ -1,5 +1,5 @@
-//! A tree connect costs no more than in plain Samba, a stranger's changes nothing, and a refusal is one that
-//! clients retry.
+//! Checks that a tree connect costs no more than in plain Samba, that an unauthorised one changes nothing,
+//! and that clients can retry after a refusal.
 
 use std::{os::unix::fs::symlink, process::Command};
 
@@ -9,7 +9,7 @@ use harness::storage::private_mounts;
 use super::budgets::{bytes_on_disk, two_users};
 use crate::prelude::*;
 
-/// Shorter than the 15 s for which a tree connect is held at most.
+/// This limit is shorter than the 15 s for which a tree connect can be held.
 const AT_ONCE: Duration = Duration::from_secs(10);
 
 /// Installs a hook that ends with `status` at a `takeover`. Returns a function that counts these runs.
@@ -85,7 +85,8 @@ async fn a_failing_hook_runs_seldom_and_keeps_no_other_node_from_the_share() {
     );
 }
 
-/// Windows retries after this status. macOS unmounts a volume after any status during a reconnect.
+/// Windows retries after STATUS_SHARE_UNAVAILABLE. macOS unmounts a volume after any error status during a
+/// reconnect.
 #[test(EverySamba, Ci)]
 async fn a_node_that_does_not_serve_a_share_refuses_in_a_way_that_clients_retry() {
     for options in with_share_apart("other").plain_and_protected() {
@@ -116,7 +117,7 @@ async fn enter_a_share_that_is_in_use_elsewhere(cluster: &mut Cluster) {
     cluster.wait_for_warning(0, &warning).await.unwrap();
 }
 
-/// The fence has ended `smbd`, and its service manager has started it again.
+/// The self-fence has ended `smbd`, and its service manager has started it again.
 #[test(Samba, Long)]
 async fn an_smbd_whose_sidecar_hangs_resets_connections_at_once() {
     for options in separate().plain_and_protected() {
@@ -168,7 +169,7 @@ async fn tens_of_thousands_of_tree_connects_take_no_more_space_than_in_plain_sam
 /// Samba's own records of the tree connects are in its lock directory, which is usually in `/run` too.
 async fn compare_the_space_of_tree_connects(connections: usize, of_connection: usize) {
     let mut used = Vec::new();
-    // The sidecar records more of a relaxed share.
+    // A relaxed share is the worst case, because the sidecar records more about its tree connects.
     let relaxed = separate().with_share_option("holdfast:durability", "relaxed");
     for options in (ClusterOptions { users: 2, ..relaxed }).plain_and_protected() {
         let cluster = Cluster::start(options).await.unwrap();
@@ -190,7 +191,7 @@ async fn compare_the_space_of_tree_connects(connections: usize, of_connection: u
         let (_session, share) = cluster.connect(&other, 0).await.unwrap();
         assert!(share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap().is_durable());
     }
-    // A database grows in steps of a quarter.
+    // Allow some slack, because a database grows by a quarter at a time.
     assert!(used[1] < used[0] * 3 / 2 + (1 << 20), "{used:?} bytes without and with Holdfast");
 }
 
@@ -240,7 +241,7 @@ fn slow_testparm(cluster: &Cluster) -> PathBuf {
     let real = configured(cluster, 0, "testparm");
     let wait = "case $* in *'registry shares=no'*) ;; *) while test -e $0.hangs; do sleep 0.1; done; esac";
     write_program(&slow, &format!("{wait}\nexec {} \"$@\"", real.display()));
-    // The sidecar expects these beside it.
+    // The sidecar looks for these programs in the same directory as `testparm`.
     for name in ["net", "pdbedit"] {
         symlink(real.with_file_name(name), slow.with_file_name(name)).unwrap();
     }
@@ -286,7 +287,7 @@ async fn a_restarted_sidecar_serves_its_smbd_while_all_programs_of_samba_hang() 
             reconfigure(&cluster, 0, name, &programs.join(name));
         }
 
-        // The second restart follows a sidecar for which no program has ever ended.
+        // Restart twice. The second sidecar's predecessor never got a result from any of Samba's programs.
         for path in ["first", "second"] {
             restart_sidecar(&mut cluster, 0);
 
@@ -306,8 +307,8 @@ async fn a_restarted_sidecar_serves_its_smbd_while_all_programs_of_samba_hang() 
     }
 }
 
-/// `testparm` hangs, so the sidecar never learns of the share. By the options that it knows, the name would
-/// be that of a home share, which is not protected.
+/// `testparm` hangs, so the sidecar never learns of the share. Judging by the configuration that the sidecar
+/// knows, the name would refer to a home share, which is not protected.
 #[test(Samba, Ci)]
 async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
     let smbd = SmbdOptions { more_lines: "[homes]\n".to_owned(), ..SmbdOptions::default() };

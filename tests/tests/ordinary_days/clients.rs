@@ -38,7 +38,7 @@ pub(super) struct WorkingClient {
 }
 
 impl WorkingClient {
-    /// It begins at `address`, and turns to the public address after a disconnect.
+    /// Starts a client that first connects to `address`, and uses the public address after a disconnect.
     pub(super) fn start(client: Client, role: Role, mode: DurabilityMode, address: IpAddr) -> Self {
         let observations = Arc::new(Mutex::new(Observations::default()));
         let shared = Arc::clone(&observations);
@@ -82,7 +82,7 @@ struct Worker {
     client: Client,
     mode: DurabilityMode,
     address: IpAddr,
-    /// Of the newest session, or 0.
+    /// The id of the newest session, or 0 before the first.
     session_id: u64,
     tree: Option<Tree>,
     observations: Arc<Mutex<Observations>>,
@@ -115,7 +115,7 @@ impl Worker {
             if result.as_ref().is_err_and(|error| error.status() == Some(NtStatus::FILE_CLOSED)) {
                 self.lose_handle(file);
             }
-            // The later error counts, because it may be the end of the connection.
+            // Keep the later error, because it may show that the connection has ended.
             outcome = result.and(outcome);
         }
         outcome
@@ -174,7 +174,8 @@ impl Worker {
     async fn append_and_check(&self, tree: &Tree, file: &mut File) -> Result<(), SmbError> {
         let open = self.open(tree, file).await?;
         let offset = u32::try_from(file.acknowledged.len()).unwrap();
-        // A retry writes the same bytes, and they differ from a hole.
+        // Derive the data from the offset, so that a retry writes the same bytes. They are inverted so that
+        // they differ from the zeros of a hole.
         let record = (!offset).to_le_bytes();
         let written = open.write(offset.into(), &record).await?;
         file.acknowledged.extend(record);
@@ -206,7 +207,7 @@ impl Worker {
     }
 }
 
-/// Whether a client has to connect again. A real one also does so after a timeout.
+/// Whether a client has to connect again. A real client also reconnects after a timeout.
 fn is_disconnect(error: &SmbError) -> bool {
     error
         .status()

@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time between two nodes in a staggered event.
 const STAGGER: Duration = Duration::from_secs(2);
 
-/// A round of a client that takes this long is harm in an event with [`Flag::Prompt`].
+/// In an event with [`Flag::Prompt`], it counts as harm if one round of a client takes this long.
 const LONG_WAIT: Duration = Duration::from_secs(5);
 
 /// The time after an event for the clients to be served, and for the status to turn green.
@@ -37,7 +37,7 @@ pub(super) enum Fence {
 enum Daemon {
     Sidecar,
     Smbd,
-    /// Also ctdbd, which has its place in the control.
+    /// `clusterd`, or ctdbd in the control.
     #[value(alias = "ctdbd")]
     Clusterd,
 }
@@ -146,7 +146,7 @@ impl Day {
         );
     }
 
-    /// The file with the actions that any node has taken against this one.
+    /// The file that records every fence action against this node.
     fn fence_calls(&self, role: Role) -> PathBuf {
         self.cluster().config_file(self.node(role)).with_file_name("fence-calls")
     }
@@ -176,14 +176,16 @@ impl Day {
         self.serving_node = holders[0];
     }
 
-    /// Only in the control. The script sees a short event by chance, and Holdfast would get the blame.
+    /// Enables CTDB's monitoring of Samba, but only in the control. The script notices a short event only by
+    /// chance, and the harm that follows would be blamed on Holdfast.
     fn let_ctdb_monitor(&self, role: Role) {
         if !self.cluster().has_holdfast() {
             self.sh(role, "monitor_samba");
         }
     }
 
-    /// Lets an event happen and end. The cluster suits a further event only if the outcome is harmless.
+    /// Runs an event and undoes it. The cluster can be reused for another event only if the outcome is
+    /// harmless.
     pub(super) async fn run(&mut self, event: &Event) -> Outcome {
         let lines_before = ROLES.map(|role| self.logs(role).map(|log| log.lines().count()));
         self.run_script(event, &event.script).await;
@@ -263,11 +265,11 @@ impl Day {
         if cluster.smbd_mut(node).has_ended() {
             self.outcome.note(role, HarmKind::SmbdEnded);
         }
-        // Its children may hang in the storage until the event ends.
+        // Do not wait for the old `smbd`'s children: they may hang in the storage until the event ends.
         if !cluster.smbd_mut(node).is_running()
             && (self.mounts.is_none() || cluster.smbd_mut(node).try_kill())
         {
-            // It may wait for its `clusterd`, or end again. Neither must prolong the event.
+            // `smbd` may wait for its `clusterd`, or end again. Neither must prolong the event.
             let _ = timeout(POLL_INTERVAL, cluster.smbd_mut(node).start()).await;
         }
     }
@@ -332,7 +334,8 @@ impl Day {
             status.warnings.retain(|text| !text.contains("give Samba a mount of its own"));
             let out = status.nodes.iter().filter(|node| node.drain.is_some() || !node.can_take_over);
             let out = Vec::from_iter(out.map(|node| node.node_id));
-            // `is_protected` is false because of the relaxed share.
+            // Check the condition instead of `is_protected`, which is always false here because of the
+            // relaxed share.
             if status.condition() != Condition::Protected || !status.warnings.is_empty() || !out.is_empty() {
                 return Err(format!("{} {:?}; drained or unable: {out:?}", status.summary, status.warnings));
             }
@@ -340,7 +343,7 @@ impl Day {
         Ok(())
     }
 
-    /// Runs a script on a node, with the variables and words that `events.txt` describes.
+    /// Runs a script on a node, with the variables and shell functions that `events.txt` describes.
     fn sh(&self, role: Role, script: &str) -> String {
         let node = self.node(role);
         let cluster = self.cluster();

@@ -6,7 +6,8 @@ use crate::prelude::*;
 
 const DEFAULT_SECONDS: u64 = 8;
 
-/// A node, by its part at the start of a cluster. CTDB chooses freely which node gets the public address.
+/// Identifies a node by its role when the cluster starts. A fixed index would not work, because CTDB chooses
+/// which node gets the public address.
 #[derive(Clone, Copy, PartialEq, derive_more::Display)]
 #[display(rename_all = "lowercase")]
 pub(super) enum Role {

@@ -29,7 +29,8 @@ pub(super) enum HarmKind {
 }
 
 impl Harm {
-    /// Whether it is a part of moving clients that the event has made fail.
+    /// Whether this harm is an expected part of moving clients away from a node on which the event makes them
+    /// fail.
     pub(super) fn is_allowed_by(self, event: &Event) -> bool {
         use HarmKind::{AddressLeft, Disconnect, Fenced, LostPlainHandle, MountEnded, SmbdEnded};
 

@@ -1,7 +1,7 @@
-//! Clients work while the events of `events.txt` happen. Holdfast must do no harm that a cluster without it
-//! is spared. The header of that file says how to run events, and how to add one.
+//! Clients work while the events of `events.txt` happen. Holdfast must do no harm that the same cluster would
+//! not suffer without Holdfast. The header of that file says how to run events, and how to add one.
 //!
-//! To save processor time, a cluster serves events until one does harm, and only then does the control run.
+//! To save processor time, one cluster is reused until an event does harm. Only then does the control run.
 
 mod clients;
 mod day;
@@ -19,8 +19,8 @@ use self::{
 };
 use crate::prelude::*;
 
-/// Events of one group can share a cluster. Those that move clients need new handles: a handle whose sync has
-/// failed in an earlier event can no longer be reclaimed.
+/// Events of one group can share a cluster. Events that move clients need new handles: a handle whose sync
+/// has failed in an earlier event can no longer be reclaimed.
 fn group(event: &Event) -> (bool, bool) {
     (event.has(Flag::Domain), event.has(Flag::FailsClients))
 }
@@ -35,7 +35,8 @@ fn run_on_one_cluster(options: ClusterOptions, fence: Fence, events: &[Event]) -
             let mut day = Day::start(options, fence, first).await;
             for event in events.iter().take_while(|event| group(event) == group(first)) {
                 let outcome = day.run(event).await;
-                // Each repetition of a step lasts longer, so the next event would be blamed for this one's.
+                // Do not reuse a cluster that has applied a remedy. A repeated remedy lasts longer, and the
+                // next event would be blamed for that.
                 let is_as_new = outcome.is_harmless() && !outcome.logs.contains("this node is sick");
                 outcomes.push(Some(outcome));
                 if !is_as_new {
@@ -44,14 +45,14 @@ fn run_on_one_cluster(options: ClusterOptions, fence: Fence, events: &[Event]) -
             }
         });
     };
-    // Each cluster has a thread, and so a network, of its own.
+    // Each cluster runs on its own thread, and therefore in its own network namespace.
     if thread::scope(|scope| scope.spawn(run).join().is_err()) {
         outcomes.push(None);
     }
     outcomes
 }
 
-/// Compares an outcome with that of the control, and prints the result. Returns whether the event has held.
+/// Compares an outcome with that of the control, and prints the result. Returns whether the event has passed.
 fn judge(options: &ClusterOptions, event: &Event, outcome: Option<Outcome>) -> bool {
     let Some(outcome) = outcome else {
         eprintln!("FAILED {}: see the panic above", event.name);

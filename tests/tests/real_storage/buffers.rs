@@ -1,4 +1,5 @@
-//! Nothing is discarded that could be saved. Samba with CTDB is the control.
+//! Checks that Holdfast discards no buffered data that could have been written. Samba with CTDB is the
+//! control.
 
 use harness::cluster_fs::FsKind::{self, Cephfs, CephfsModule, Glusterfs, GlusterfsModule};
 use harness::samba::DurabilityMode;
@@ -56,13 +57,15 @@ fn a_restart_of_smbd_while_the_storage_is_slow_loses_no_saved_file() {
     });
 }
 
-/// The control shows that the death takes the buffers.
+/// The control shows that buffered data is otherwise lost with the node.
 #[test(Samba, Ceph, Ctdb, Manual)]
 fn a_closed_file_survives_the_fence_of_its_machine() {
     beside_ctdb(Cephfs, relaxed, async |cluster| {
-        // The plain handle is last, so that no wait for the durable one can save its data.
+        // Close the plain handle last, so that waiting for the durable handle cannot save its data by
+        // accident.
         for open in open_old_files(cluster).await.into_iter().rev() {
-            // A stall would not do, because a stopped daemon still receives the write.
+            // Cut the link instead of stalling the storage, because a stopped daemon would still receive the
+            // write.
             cluster.fs().cut_storage_link(0, true);
             let mut saved = std::pin::pin!(save([open]));
             if tokio::time::timeout(Duration::from_secs(2), &mut saved).await.is_err() {
@@ -133,7 +136,7 @@ fn strict_works_with_sambas_module_for_glusterfs() {
     strict_answers_and_keeps_each_change(GlusterfsModule);
 }
 
-/// Samba closes each of these in another way, and some have no descriptor that can be synced.
+/// Samba closes each kind of handle differently, and some kinds have no descriptor that can be synced.
 fn each_kind_of_handle_is_closed_without_an_error(kind: FsKind, module: &str) {
     let options = separate()
         .with_share_option("vfs objects", &format!("fruit streams_xattr acl_xattr {module}"))

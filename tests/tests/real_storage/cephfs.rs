@@ -11,7 +11,8 @@ use crate::data_safety::scene::LONG_AGO;
 fn a_node_that_is_cut_off_is_fenced_and_comes_back_by_itself() {
     on(Cephfs, all_active(), async |cluster| {
         a_node_is_cut_off_and_returns(cluster).await;
-        // The entry of the dead node must outlast any outage. That of the other one is lifted.
+        // The dead node's blocklist entry must outlast any outage. The entry of the node that has returned is
+        // removed.
         let dead = cluster.fs().machines[1].address().to_string();
         wait::until!(wait::is(lasting_entries(cluster), |listed| *listed == dead), "one entry");
     });
@@ -37,7 +38,7 @@ fn with_ceph_new_a_killed_smbd_releases_the_storage_and_a_dead_node_is_fenced() 
     });
 }
 
-/// The control.
+/// The control: the same death without Holdfast.
 #[test(Samba, Ceph, Ctdb, Manual)]
 fn with_ctdb_alone_a_death_blocks_the_files_until_the_session_times_out() {
     on(Cephfs, with_ctdb().unprotected(), async |cluster| {
@@ -48,7 +49,8 @@ fn with_ctdb_alone_a_death_blocks_the_files_until_the_session_times_out() {
     });
 }
 
-/// As after an upgrade from 0.1.0. The first reclaim waits for the MDS, for longer than the handles' timeout.
+/// No fence is configured, as after an upgrade from 0.1.0. The first reclaim waits for the MDS, for longer
+/// than the handles' timeout.
 #[test(Samba, Ceph, Manual)]
 fn without_a_fence_the_status_says_what_to_add_and_no_handle_expires_while_its_client_waits() {
     on(FsOptions { is_declared: false, ..Cephfs.into() }, separate(), async |cluster| {
@@ -85,7 +87,8 @@ fn a_write_time_that_was_set_survives_the_death_of_the_node_and_of_the_mds() {
     });
 }
 
-/// The MDS then writes each file's path into its first object, whose time the eviction gives to the file.
+/// When the MDS trims its journal, it writes each file's path into the file's first object. An eviction then
+/// gives the file the time of that object.
 #[test(Samba, Ceph, Manual)]
 fn handles_survive_an_eviction_after_the_mds_has_trimmed_its_journal() {
     on(CephfsModule, separate(), async |cluster| {
@@ -108,7 +111,7 @@ fn handles_survive_an_eviction_after_the_mds_has_trimmed_its_journal() {
 #[test(Samba, Ceph, Manual)]
 fn the_sessions_of_killed_processes_are_evicted() {
     on(CephfsModule, separate(), async |cluster| {
-        // Only an eviction can end a session before the test times out.
+        // Raise the session timeout, so that only an eviction can end a session before the test times out.
         cluster.fs().server.sh("ceph fs set cephfs session_timeout 300");
         let mut files = TenFiles::open(cluster, 0, "child").await.unwrap();
         let bystander = TenFiles::open(cluster, 0, "bystander").await.unwrap();
@@ -139,7 +142,7 @@ fn a_drain_or_a_restart_lets_sambas_module_write_back_its_buffers() {
     });
 }
 
-/// A paused `smbd` stands for one that is blocked in the storage, and the harness makes its late write.
+/// A paused `smbd` imitates a process that is blocked in the storage, and the harness makes its late write.
 #[test(Samba, Ceph, Manual)]
 fn a_write_may_arrive_until_its_killed_process_has_exited() {
     on(Cephfs, separate(), async |cluster| {
@@ -161,7 +164,7 @@ fn a_write_may_arrive_until_its_killed_process_has_exited() {
     });
 }
 
-/// A new MDS would wait for a session without a client, and so would clients that need its capabilities.
+/// A leftover session would delay a new MDS, and any client that needs the session's capabilities.
 #[test(Samba, Ceph, Manual)]
 fn a_node_that_boots_after_or_before_its_fence_leaves_no_session_behind() {
     on(Cephfs, separate(), async |cluster| {
@@ -172,7 +175,7 @@ fn a_node_that_boots_after_or_before_its_fence_leaves_no_session_behind() {
         cluster.start_node(0).await.unwrap();
         until_green(cluster).await;
         assert_one_session_each(cluster);
-        // Without a quorum, nobody fences the one that boots first.
+        // Without a quorum, nobody fences the node that boots first.
         (1..=2).for_each(|node| cluster.kill(node).unwrap());
         cluster.start_node(1).await.unwrap();
         cluster.start_node(2).await.unwrap();

@@ -6,7 +6,8 @@ use harness::{cluster_fs::FsKind, preload::Preload};
 
 use super::*;
 
-/// As on NFS, another clock than that of `smbd` gives the files their times. No foreign change is hidden.
+/// As on NFS, the files get their times from a different clock than `smbd` uses. Changes by other programs
+/// must still be detected.
 #[test(Samba, Long)]
 async fn only_a_foreign_change_costs_a_handle_if_the_storage_has_its_own_clock() {
     for seconds in [-300, 300] {
@@ -37,7 +38,8 @@ async fn only_a_foreign_change_costs_a_handle_if_the_storage_has_its_own_clock()
     }
 }
 
-/// Here each node gives the files its own time. The handles move to ever earlier clocks, and then back.
+/// Each node stamps the files with its own clock. The handles move to nodes whose clocks are further and
+/// further behind, and then back.
 async fn nodes_differ(cluster: &mut Cluster) {
     for (node, seconds) in [(0, 300), (2, -300)] {
         cluster.smbd_mut(node).stop().await.unwrap();
@@ -56,7 +58,8 @@ async fn nodes_differ(cluster: &mut Cluster) {
         .elapsed()
         .expect_err("the file has the time of its node");
     for node in 0..3 {
-        // A rename sets the change time in another way than a write. Two files come to rest, and two do not.
+        // Test both a write and a rename, which set the change time in different ways. The state of the first
+        // two files is reported before the failover. The other two have only just changed.
         for (first, pause) in [(0, Duration::from_secs(4)), (2, Duration::ZERO)] {
             files.opens[first].write(5, NEWER).await.unwrap();
             let name = files.opens[first + 1].path().to_owned();
@@ -100,7 +103,8 @@ fn with_clock_skew_an_eviction_after_a_truncation_costs_no_handle() {
     });
 }
 
-/// The handle never sees the later change time, which only the MDS still has.
+/// An earlier open wrote to the file at a node whose clock is ahead. Only the MDS still has that later change
+/// time, and the durable handle never sees it.
 #[test(Samba, Ceph, Manual)]
 fn with_clock_skew_an_eviction_after_the_write_of_an_earlier_open_costs_no_handle() {
     on(FsKind::Cephfs, separate(), async |cluster| {
@@ -150,7 +154,8 @@ fn a_handle_that_inherits_unsynced_writes_keeps_the_later_time() {
     });
 }
 
-/// If that time were taken for the storage's clock, the announcements for all files would last for years.
+/// If the future write time were mistaken for the storage's clock, the announcements for all files would stay
+/// valid for years.
 #[test(Samba, Ceph, Manual)]
 fn a_write_time_in_the_future_hides_no_change_of_another_file() {
     on(FsKind::CephfsModule, separate(), async |cluster| {

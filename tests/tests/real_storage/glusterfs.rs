@@ -43,7 +43,7 @@ fn a_frozen_volume_stops_no_share_on_another_volume() {
     a_second_volume_fails(&format!("kill -STOP {brick}"), &format!("kill -CONT {brick}"));
 }
 
-/// It fails on all nodes, and cannot be mounted again.
+/// A second volume fails on all nodes, and cannot be mounted again.
 fn a_second_volume_fails(fail: &str, repair: &str) {
     on(distributed(), separate(), async |cluster| {
         let server = cluster.fs().server.address();
@@ -86,7 +86,7 @@ fn sambas_module_finds_a_file_that_was_being_renamed() {
         let (_session, share) = cluster.connect(&client, 0).await.unwrap();
         let open = share.create(CreateRequest::durable_v2_with_batch(r"old\file")).await.unwrap();
         cluster.kill_smbd(0).unwrap();
-        // Renaming the file itself would be a change that nobody has announced.
+        // Rename the directory, because renaming the file itself would count as an unannounced change.
         fs::rename(dir.join("old"), dir.join("new")).unwrap();
         reclaim_at(cluster, &client, 1, [&open]).await;
     });
@@ -104,7 +104,8 @@ fn no_client_enters_the_directory_below_a_missing_mount() {
     });
 }
 
-/// A sidecar that runs would kill its client of the storage.
+/// The isolated node's sidecar is paused. Otherwise it would kill its own storage client, and the fence would
+/// not be tested.
 #[test(Samba, Gluster, Manual)]
 fn the_fence_alone_stops_a_late_write() {
     on(distributed(), separate(), async |cluster| {
@@ -204,7 +205,8 @@ fn no_file_is_opened_elsewhere_while_the_socket_of_a_killed_module_has_a_write()
     another_node_opens_a_file_with_a_write_in_flight(FsOptions { kind: GlusterfsModule, ..distributed() });
 }
 
-/// As after `docker pause`. The freeze outlasts the timeout of the fence, and its wait for TCP.
+/// The node is frozen as by `docker pause`. The freeze outlasts both the fence's timeout and the fence's wait
+/// for TCP.
 #[test(Samba, Gluster, Manual)]
 fn no_handle_moves_while_the_kernel_of_a_frozen_machine_keeps_its_connections() {
     on(distributed(), separate(), async |cluster| {

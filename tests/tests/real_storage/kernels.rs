@@ -29,7 +29,7 @@ struct Guests<'a> {
     processes: Vec<ProcessGroup>,
 }
 
-/// The best status of a standby without the volume, until it has taken over once.
+/// The best status that is possible while the standby has no access to the volume and has never taken over.
 const ONLY_A_DRILL_IS_MISSING: &str = "Serving, but a failover is unverified.";
 
 /// Runs a script in a guest. The error has its output.
@@ -69,7 +69,8 @@ impl<'a> Guests<'a> {
             this.sh(&format!("truncate -s 256M {dir}/{disk}"));
             this.spawn(&format!("tests/machine/guest files{number} 1{number} {dir} {dir}/{disk}"));
         }
-        // An unoptimised sidecar would use up an emulated processor. `make test-storage` builds this one.
+        // Use the release build, which `make test-storage` makes. An unoptimised sidecar would saturate an
+        // emulated processor.
         let built = [
             Path::new(PROGRAM).with_file_name("../release/holdfast"),
             holdfast_tdb::built_library_path().unwrap(),
@@ -138,7 +139,8 @@ impl<'a> Guests<'a> {
         });
     }
 
-    /// The output of a command at the voter. The pause leaves the processors to the guests.
+    /// Runs a command on the voter, and returns its output. It also pauses, so that polling leaves processor
+    /// time for the guests.
     fn holdfast(&self, verb: &str) -> String {
         let dir = self.site.dir().display();
         self.sh(&format!("! {dir}/holdfast {verb} --config {dir}/vote/holdfast.toml 2>&1; sleep 1"))
@@ -180,7 +182,7 @@ fn on_drbd_an_outdated_standby_is_found_and_all_handles_survive_a_power_cut() {
         let site = SambaSite::new(samba()).unwrap();
         let [one, two] = ADDRESSES;
         let mut guests = Guests::boot(&site, ["disk1", "disk2"], "/dev/drbd0 /srv/data ext4 noauto");
-        // The handler stands for a power switch: 7 means that the peer is off.
+        // The handler stands in for a power switch. Its exit code 7 tells DRBD that the peer is off.
         on_both(&format!(
             "echo 'global {{ usage-count no; }} resource r0 {{
                  device /dev/drbd0; disk /dev/vda; meta-disk internal; net {{ protocol C; ping-timeout 50; }}
@@ -228,11 +230,12 @@ fn the_kernels_client_of_cephfs_is_fenced_and_systemd_mounts_it_again() {
     in_network(async {
         let site = SambaSite::new(samba()).unwrap();
         let ceph = ClusterFs::start(FsKind::Cephfs.into(), &site, 0).await.unwrap();
-        // Only the fence can end a session in time.
+        // Raise the session timeout, so that only the fence can end a session in time.
         ceph.server.sh("ceph fs set cephfs session_timeout 300");
         let mut guests = Guests::boot(&site, ["disk1", "disk2"], ":/ /srv/data ceph name=samba,_netdev");
         on_both(&format!("cp {}/etc-ceph/* /etc/ceph; systemctl start /srv/data", site.dir().display()));
-        // The first start of Python takes longer than a command of the fence may.
+        // Run `ceph` once beforehand, because Python's first start takes longer than the timeout of a fence
+        // command.
         on_both("ceph --id holdfast tell mds.0 session ls");
         guests.start("cephfs");
         guests.fail_over(0, |guests| drop(guests.sh("ip link set files1 nomaster"))).await;

@@ -1,4 +1,4 @@
-//! The storage's part in a failover. `make test-storage` runs all of these.
+//! The storage's part in a failover. `make test-storage` runs all these tests.
 
 mod buffers;
 mod cephfs;
@@ -16,7 +16,8 @@ use proto::pb::ops::v1::{Condition, FailoverStepKind as Step};
 
 use crate::prelude::*;
 
-/// Runs a test on a cluster file system. If that is set up as its guide says, the status must be green.
+/// Runs a test on a cluster file system. If the file system is set up as its guide says, the status must be
+/// green.
 fn on(fs: impl Into<FsOptions>, options: ClusterOptions, test: impl AsyncFnOnce(&mut Cluster)) {
     let fs = fs.into();
     in_network(async {
@@ -36,7 +37,7 @@ fn beside_ctdb(
 ) {
     let fs = fs.into();
     for options in [with_ctdb().unprotected(), all_active()] {
-        // Each cluster has a thread, and so a network, of its own.
+        // Each cluster runs on its own thread, and therefore in its own network namespace.
         std::thread::scope(|scope| drop(scope.spawn(|| on(fs, configure(options), &test))));
     }
 }
@@ -60,7 +61,7 @@ impl Drop for Logged {
     }
 }
 
-/// Waits until all nodes serve and agree that all is well. Restarts a fenced `smbd`, as systemd does.
+/// Waits until all nodes serve and agree that all is well. Restarts a self-fenced `smbd`, as systemd does.
 async fn until_green(cluster: &mut Cluster) {
     for node in (0..cluster.len()).rev() {
         wait::until!(
@@ -76,7 +77,8 @@ async fn until_green(cluster: &mut Cluster) {
     }
 }
 
-/// Waits for a warning with all these texts, which must cost the protection.
+/// Waits for a warning that contains all these texts, and checks that the cluster is not reported as
+/// protected.
 async fn until_warned(cluster: &mut Cluster, texts: &[&str]) -> StatusResponse {
     let warns = |status: &StatusResponse| texts.iter().all(|text| status.warnings.concat().contains(text));
     let status = cluster.wait_until(&format!("the warnings {texts:?}"), 1, warns).await.unwrap();
@@ -131,11 +133,13 @@ async fn a_node_is_cut_off_and_returns(cluster: &mut Cluster) {
     assert_eq!(written_last(cluster), NEWER);
 }
 
-/// Only the mount of the serving node fails, in three ways. Its client gets no error, and it is replaced.
+/// Only the mount of the serving node fails, in three different ways. Each time, the SMB client fails over
+/// without an error status, and the mount is replaced.
 async fn mounts_fail(cluster: &mut Cluster) {
     let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
     for (node, signal) in [(0, None), (1, Some(Signal::SIGSTOP)), (2, Some(Signal::SIGKILL))] {
-        // During an election, a node may end its frozen mount by itself, and then needs no fence.
+        // Make another node the leader, to avoid an election. During one, the node might end its frozen mount
+        // by itself and need no fence.
         cluster.lead((node + 2) % 3).await.unwrap();
         match signal {
             Some(signal) => cluster.fs().signal_client(node, signal),
@@ -162,14 +166,14 @@ async fn smbds_end(cluster: &mut Cluster) {
     cluster.drain(1).await.unwrap();
     fail_over(cluster, &mut files, 2, Step::Drained).await;
     cluster.undrain(1).await.unwrap();
-    // The shutdown of a machine.
+    // Stop `smbd` and then the sidecar, as the shutdown of a machine does.
     cluster.smbd_mut(2).stop().await.unwrap();
     cluster.stop_sidecar(2).await.unwrap();
     fail_over(cluster, &mut files, 1, Step::StorageReleased).await;
     assert_eq!(clients(cluster), before);
 }
 
-/// Node 1 has the files in its caches. One is then written by its owner, and one by another program.
+/// Node 1 has the files in its caches. One file is then written by its owner, and one by another program.
 async fn the_survivor_has_old_caches(cluster: &mut Cluster) {
     let (client, _session, share) = new_client(cluster, 0).await;
     let [own, foreign] = ["own", "foreign"].map(CreateRequest::durable_v2_with_lease);

@@ -4,7 +4,7 @@ use harness::cluster_fs::FsKind::{Cephfs, CephfsModule};
 
 use super::*;
 
-/// From now on, only a fence can end a session before a test times out.
+/// Raises the session timeout, so that only a fence can end a session before the test times out.
 fn keep_sessions(cluster: &Cluster) {
     cluster.fs().server.sh("ceph fs set cephfs session_timeout 300");
 }
@@ -83,7 +83,8 @@ fn without_client_id(condition: &str, error: &str) -> Preload {
     Preload::compile(&source).unwrap()
 }
 
-/// Found by `chaos`: a mount crashed while a new process asked for its id, and the fence failed.
+/// This is a regression test for a bug that `chaos` found: a mount crashed while a new process asked for its
+/// id, and the fence failed.
 #[test(Samba, Ceph, Manual)]
 fn an_error_of_a_dying_mount_does_not_make_its_session_unknown() {
     let dying = without_client_id(r#"!access("/run/dying", F_OK)"#, "ENOTCONN");
@@ -132,7 +133,7 @@ fn one_fence_ends_the_sessions_of_many_clients_even_if_they_have_opened_nothing(
         cluster.kill(0).unwrap();
         fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
         let sessions = cluster.fs().server.sh("ceph tell mds.0 session ls");
-        // A rehearsal may have died while it connected.
+        // One session may remain, from a rehearsal that was killed while it was connecting.
         assert!(sessions.matches(&cluster.fs().machines[0].sh("hostname")).count() <= 1, "{sessions}");
     });
 }

@@ -1,4 +1,4 @@
-//! Storage that is late. This needs no cluster file system.
+//! Tests storage that becomes available late. No cluster file system is needed.
 
 use super::*;
 

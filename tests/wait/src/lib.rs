@@ -13,9 +13,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The time limit of every wait. It only means that something hangs: no load makes a step take this long. It
-/// is shorter than the 300 s for which the harness's clients have their handles kept, so no wait ends because
-/// a handle expires.
+/// The time limit of every wait. Reaching it means that something hangs, because no load makes a step take
+/// this long. It is shorter than the 300 s durable timeout of the harness's clients, so no wait can succeed
+/// merely because a handle has expired.
 pub const LIMIT: Duration = Duration::from_secs(120);
 
 /// Evaluates a [`Condition`] until it holds, and returns its value. For `async` code.
@@ -58,7 +58,8 @@ macro_rules! poll {
     (|$pause:ident| $sleep:expr, $condition:expr, $($what:tt)+) => {{
         let began = ::std::time::Instant::now();
         loop {
-            // Before the condition, which so gets a last look however long this process was not scheduled.
+            // Check the time first, so that the condition is evaluated once more even if this process was not
+            // scheduled for a long time.
             let pause = $crate::next_pause(began);
             let outcome = $crate::Condition::outcome($condition);
             match (outcome, pause) {
@@ -73,7 +74,8 @@ macro_rules! poll {
 #[doc(hidden)]
 pub use tokio::time::sleep;
 
-/// A sixteenth of the time so far. So a short wait ends soon, and a long one needs little processor time.
+/// Returns the pause before the next attempt: a sixteenth of the time waited so far. Short waits thus end
+/// promptly, and long waits use little processor time.
 #[doc(hidden)]
 pub fn next_pause(began: Instant) -> Option<Duration> {
     let waited = began.elapsed();
@@ -122,7 +124,8 @@ impl<T, E: Display> Condition for Result<T, E> {
     }
 }
 
-/// The condition that a value is the wanted one. The wait returns the value, or shows the last one.
+/// A condition that holds if `is_wanted` accepts the value. The wait returns the accepted value, or shows the
+/// last value if it times out.
 pub fn is<T: fmt::Debug>(value: T, is_wanted: impl FnOnce(&T) -> bool) -> Result<T, String> {
     if is_wanted(&value) { Ok(value) } else { Err(format!("{value:?}")) }
 }
@@ -132,7 +135,7 @@ pub fn is<T: fmt::Debug>(value: T, is_wanted: impl FnOnce(&T) -> bool) -> Result
 pub struct TimedOut {
     /// What was awaited.
     pub what: String,
-    /// What the last look has found. May be empty.
+    /// What the last attempt observed. This may be empty.
     pub seen: String,
 }
 
@@ -145,8 +148,8 @@ impl Display for TimedOut {
 
 impl std::error::Error for TimedOut {}
 
-/// Sleeps, in a test that is about time. `time` names it: a lease, a timeout, the pace of a client. If the
-/// name would be "until something has happened", use [`until!`].
+/// Sleeps, for tests in which the passing of time matters. `time` says what has to pass, such as a lease or a
+/// timeout. To wait until something has happened, use [`until!`] instead.
 pub async fn let_pass(time: &str, duration: Duration) {
     announce(time, duration);
     sleep(duration).await;
@@ -158,7 +161,7 @@ pub fn blocking_let_pass(time: &str, duration: Duration) {
     std::thread::sleep(duration);
 }
 
-/// Shows in the output of a test where its time goes.
+/// Prints the sleep, so that a test's output shows where its time goes.
 fn announce(time: &str, duration: Duration) {
     if duration >= Duration::from_secs(1) {
         eprintln!("letting {duration:.1?} pass: {time}");

@@ -18,7 +18,7 @@ const FAULTS: [&str; 4] = [
 /// After this time, rehearsals have their longest interval.
 const AT_REST_AFTER: Duration = Duration::from_secs(20);
 
-/// How long after a fault the public address is on another machine.
+/// Injects a fault, and returns how long the public address takes to move to another machine.
 async fn moves_after(site: &Site, fault: &str) -> Duration {
     let holder = |but| {
         (0..3).find(|node| *node != but && site.machines[*node].has_address([198, 51, 100, 100].into()))
@@ -48,7 +48,8 @@ fn a_node_whose_cable_is_pulled_hands_its_client_over_with_the_handle() {
     in_network(async { _ = hand_over(separate(), FAULTS[1], Duration::ZERO).await });
 }
 
-/// No process serves this mount, so the status begins with the failure of the share. The log has both.
+/// No process serves this mount, so the status reports the failure of the share first. The test therefore
+/// reads the log, which also mentions the unknown file system.
 #[test(Samba, Networks, Fuse)]
 fn a_share_on_an_unknown_file_system_is_reported_as_unfenced() {
     in_network(async {
@@ -59,7 +60,7 @@ fn a_share_on_an_unknown_file_system_is_reported_as_unfenced() {
     });
 }
 
-/// The link stays up, so only the peers can notice it. CTDB does not.
+/// The link stays up, so only the peers can notice the fault. CTDB does not notice it.
 #[test(Samba, Networks, Long)]
 fn a_node_whose_switch_port_forwards_nothing_hands_its_client_over() {
     in_network(async {
@@ -72,7 +73,8 @@ fn a_node_whose_smbd_is_frozen_hands_its_client_over() {
     in_network(async { _ = hand_over(separate(), "kill -STOP -$SMBD", Duration::ZERO).await });
 }
 
-/// The script for Samba is enabled late, because at its start it would kill every smbd of this machine.
+/// Measures how long CTDB alone needs to move the address after a fault. Its event script for Samba is
+/// enabled late, because at startup the script would kill every smbd on this machine.
 async fn with_event_scripts(fault: &str) -> Duration {
     let mut site = Site::start(with_ctdb().unprotected()).await;
     site.on_ctdb_nodes("mount --bind $CONF /etc/samba/smb.conf");
@@ -106,8 +108,8 @@ fn time_with_children(pid: i32) -> Duration {
     Duration::from_millis(ticks.map(|ticks| 10 * ticks.parse::<u64>().unwrap()).sum())
 }
 
-/// Run it with `--release`, on an idle machine. The control observes, and so does not rehearse. Each node has
-/// a network of its own, because a new connection makes a sidecar read the TCP table.
+/// Run this test with `--release`, on an idle machine. The control is in observe mode, and so does not
+/// rehearse. Each node has a network of its own, because a new connection makes a sidecar read the TCP table.
 #[test(Samba, Networks, Manual, Alone)]
 fn rehearsals_cost_an_idle_node_less_than_a_percent_of_a_core() {
     const PERIOD: Duration = Duration::from_secs(40);
