@@ -341,6 +341,7 @@ impl ReplicatedHistory {
                 self.note_claim(transition.open);
                 return None;
             }
+            TransitionKind::ClaimedAhead => return None,
             TransitionKind::Reclaimed { .. } | TransitionKind::Closed { .. } => None,
         };
         // A drained node can die before its open has moved. The open then counts for the death, not the

@@ -126,7 +126,7 @@ impl State {
         Ok(Outcome::Reclaimed)
     }
 
-    /// Gives orphans to `owner`. There is no transition, because their client has not asked for them yet.
+    /// Gives orphans to `owner` before their client asks for them.
     pub(super) fn claim_ahead(
         &mut self,
         owner: Owner,
@@ -145,6 +145,8 @@ impl State {
             }
         }
         for &id in opens {
+            self.transitions
+                .extend(self.opens.get(id).map(|open| Transition::of(open, TransitionKind::ClaimedAhead)));
             self.set_open_state(id, OpenState::Connected { owner });
         }
         Ok(Outcome::Reclaimed)

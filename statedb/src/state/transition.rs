@@ -32,6 +32,8 @@ pub enum TransitionKind {
     },
     /// An SMB server has claimed the open, and is checking whether the client may reclaim it.
     Claimed,
+    /// An SMB server has claimed the open, although its client has not asked for it yet.
+    ClaimedAhead,
     /// Its client has reclaimed it.
     Reclaimed {
         /// The new owner.

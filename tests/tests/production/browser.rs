@@ -67,6 +67,15 @@ impl Browser {
         )
     }
 
+    /// A PNG of the page, from its top to the end of an element.
+    pub(super) async fn screenshot_through(&mut self, selector: &str) -> Vec<u8> {
+        let height = self.with(selector, "Math.ceil(it.getBoundingClientRect().bottom) + 16").await;
+        let width = self.with("html", "it.clientWidth").await;
+        let clip = json!({ "x": 0, "y": 0, "width": width, "height": height, "scale": 1 });
+        let picture = self.call("Page.captureScreenshot", json!({ "clip": clip })).await;
+        data_encoding::BASE64.decode(picture["data"].as_str().unwrap().as_bytes()).unwrap()
+    }
+
     /// Replaces the text of an input field.
     pub(super) async fn enter(&mut self, selector: &str, text: &str) {
         self.with(selector, "it.focus(), it.select()").await;

@@ -25,6 +25,43 @@ fn the_page_follows_a_failover_and_a_drain() {
     on_machines(3, follow);
 }
 
+/// With `UPDATE=1`, this writes the picture of the README.
+#[test(Samba, Networks, Packages(&["chromium", "fonts-liberation"]), Manual)]
+fn the_page_is_green_after_a_failover_that_went_well() {
+    on_machines(3, take_picture);
+}
+
+async fn take_picture(machines: &[Arc<Machine>]) {
+    let public_addresses =
+        format!("{{ address = \"{}\", preferred_node = {} }}", Machine::free_address(), node_id(0));
+    let options =
+        ClusterOptions { public_addresses, smbd: at_all_addresses(), ..separate().with_tls().on(machines) };
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let (client, _session, share) = new_client(&cluster, 0).await;
+    let mut opens = Vec::new();
+    for name in ["annual budget.xlsx", "minutes.docx", "floor plan.dwg"] {
+        opens.push(share.create(CreateRequest::durable_v2_with_lease(name)).await.unwrap());
+    }
+    cluster.kill(0).unwrap();
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    for open in &opens {
+        reclaim(&share, open).await.unwrap();
+    }
+    cluster.start_node(0).await.unwrap();
+    cluster.wait_for_protection(2).await.unwrap();
+
+    let page = Page::open(&cluster, 2);
+    let mut browser = Browser::start().await;
+    browser.open(&page.url()).await;
+    browser.shows("#verdict", &["Every durable handle is protected", "3 handles"]).await;
+    browser.shows(NEWEST, &["3 reclaimed"]).await;
+    let picture = browser.screenshot_through("#failovers").await;
+    assert!(picture.starts_with(b"\x89PNG"));
+    if std::env::var_os("UPDATE").is_some() {
+        fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/images/ui.png"), picture).unwrap();
+    }
+}
+
 async fn follow(machines: &[Arc<Machine>]) {
     let mut browser = Browser::start().await;
     let address = Machine::free_address().to_string();

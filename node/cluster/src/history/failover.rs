@@ -39,6 +39,7 @@ impl OpenResult {
         Some(match kind {
             TransitionKind::Orphaned { .. }
             | TransitionKind::Disconnected { .. }
+            | TransitionKind::ClaimedAhead
             | TransitionKind::Claimed => {
                 return None;
             }
@@ -130,6 +131,7 @@ pub(super) fn note_transition(
     match transition.kind {
         TransitionKind::Orphaned { .. }
         | TransitionKind::Disconnected { .. }
+        | TransitionKind::ClaimedAhead
         | TransitionKind::Claimed
         | TransitionKind::Closed { loss: Loss::SmbService(_), reason: None } => {
             note_step(failover, StepKind::Orphaned, unix_ms, None, opens_of(failover));

@@ -69,6 +69,7 @@ impl OpenHistory {
                 TransitionKind::Closed { .. }
                 | TransitionKind::Orphaned { .. }
                 | TransitionKind::Disconnected { .. }
+                | TransitionKind::ClaimedAhead
                 | TransitionKind::Claimed
                 | TransitionKind::Reclaimed { .. } => None,
             })

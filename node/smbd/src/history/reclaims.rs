@@ -78,6 +78,7 @@ impl Reclaims {
                 _ => {}
             },
             TransitionKind::Closed { .. }
+            | TransitionKind::ClaimedAhead
             | TransitionKind::Claimed
             | TransitionKind::Orphaned { .. }
             | TransitionKind::Disconnected { .. } => {}

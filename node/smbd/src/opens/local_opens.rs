@@ -487,14 +487,15 @@ impl LocalOpens {
 
     /// Waits until all changes that are in progress have reached the log.
     pub(crate) async fn settled(&self) {
+        self.flush.send_replace(());
         self.file_locks.released().await;
     }
 
     /// Locks the files of all opens that share a record, in an order that cannot deadlock. Skips opens that
     /// the same process is closing: their client already knows that they are closed.
     pub(crate) async fn lock_sharing(&self, record: SharedRecord, process: u32) -> Vec<OwnedMutexGuard<()>> {
-        let files: BTreeSet<_> =
-            self.index().concerned(record, process).map(|local| local.description.file).collect();
+        let mut files = self.files_of_orphans(record);
+        files.extend(self.index().concerned(record, process).map(|local| local.description.file));
         let mut locked = Vec::with_capacity(files.len());
         for file in files {
             locked.push(self.lock_file(file).await);

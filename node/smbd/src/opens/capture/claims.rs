@@ -56,6 +56,13 @@ impl Capture {
         let known = opens.replica.read(|state| Some(state.open(id)?.description.file_state));
         let known = known.ok_or(Refused::not_found(id))?;
         let timeout = local.description.durable_open_timeout;
+        // The cluster does not check a claim again that an earlier run of this sidecar has made.
+        if known.is_some_and(|known| known.is_dirty || known.is_stale) {
+            let (log_id, _) = opens.proposer.propose(Request::Disconnect(id)).await?;
+            opens.replica.applied_through(log_id.index).await;
+            opens.index().remove(id);
+            return Err(Refused::not_found(id));
+        }
         connection.claim = Some(Claim { open: id, record_holders, left, is_ahead: claimed_ahead.is_some() });
 
         let local = LocalOpen { process: Some(connection.pid()), ..local };

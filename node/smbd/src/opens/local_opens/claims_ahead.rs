@@ -15,15 +15,16 @@
 //! Only separate servers claim ahead. In a Samba cluster, another node could use the file without asking
 //! this sidecar, and each reclaim has to commit its share modes anyway.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use cluster::proposer::{Proposer, RequestError};
 use cluster::replica::Replica;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
-use samba::records::{Holder, OpenGlobal};
+use samba::records::{Holder, OpenGlobal, SharedRecord};
 use statedb::{
     ClientGuid, ClusterVersion, DurableFileId, FileKey, Millis, Open, OpenDescription, Outcome, Request,
     ShareName, State,
@@ -32,7 +33,7 @@ use support::{os, tasks};
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 use tokio::time::sleep;
 
-use super::{LocalOpen, LocalOpens, UNKNOWN_PROCESS};
+use super::{LocalOpen, LocalOpens, UNKNOWN_PROCESS, opens_sharing};
 
 /// A client with fewer orphans in a share claims them one by one. Their commits take a few milliseconds in
 /// total, which is not worth restarting the timeouts of opens that the client may not want.
@@ -42,7 +43,7 @@ const ORPHANS_MIN: usize = 16;
 const OPENS_PER_ENTRY: usize = 1024;
 
 /// A client has stopped reclaiming if it uses none of its claims for this long.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How many claims are returned at the same time.
 const RETURN_CONCURRENCY: usize = 64;
@@ -65,6 +66,8 @@ struct UnusedClaim {
     share: ShareName,
     /// How much of the open's timeout was left when it was claimed.
     left: Millis,
+    /// Set whenever the client uses one of its claims.
+    is_client_active: Arc<AtomicBool>,
 }
 
 impl LocalOpens {
@@ -74,11 +77,12 @@ impl LocalOpens {
             return Ok(());
         }
         let mut files = Vec::new();
+        let is_client_active = Arc::default();
         for orphans in self.take_orphans_of_client(first).await.chunks(OPENS_PER_ENTRY) {
-            files.extend(self.claim_together(first, orphans).await?);
+            files.extend(self.claim_together(first, orphans, &is_client_active).await?);
         }
         if !files.is_empty() {
-            let returning = Arc::clone(self).return_claims_when_idle(files);
+            let returning = Arc::clone(self).return_claims_when_idle(files, is_client_active);
             tasks::spawn("claims-ahead", self.proposer.ended().clone().run_until_cancelled_owned(returning));
         }
         Ok(())
@@ -103,6 +107,7 @@ impl LocalOpens {
         &self,
         first: &OpenDescription,
         orphans: &[DurableFileId],
+        is_client_active: &Arc<AtomicBool>,
     ) -> Result<Vec<FileKey>, RequestError> {
         let mut opens = Vec::new();
         let mut files = Vec::new();
@@ -117,7 +122,12 @@ impl LocalOpens {
             // From now on, each change of the open's records finds the open, and waits for the lock.
             let description = self.replica.verified(open).description;
             self.index().insert(LocalOpen::committed(description, None));
-            let claim = UnusedClaim { open: *id, share: first.share.clone(), left };
+            let claim = UnusedClaim {
+                open: *id,
+                share: first.share.clone(),
+                left,
+                is_client_active: Arc::clone(is_client_active),
+            };
             self.claims_ahead.unused.lock().insert(file, claim);
             opens.push(*id);
             files.push(file);
@@ -159,7 +169,9 @@ impl LocalOpens {
     /// Uses the claim that [`Self::lock_file_to_claim`] has kept. Returns how much of the open's timeout was
     /// left, or `None` if the open is not claimed ahead.
     pub(crate) fn use_claim(&self, file: FileKey) -> Option<Millis> {
-        self.claims_ahead.unused.lock().remove(&file).map(|claim| claim.left)
+        let claim = self.claims_ahead.unused.lock().remove(&file)?;
+        claim.is_client_active.store(true, Ordering::Relaxed);
+        Some(claim.left)
     }
 
     /// Disconnects the open of a locked file if it is claimed ahead.
@@ -190,19 +202,31 @@ impl LocalOpens {
         stream::iter(files).for_each_concurrent(RETURN_CONCURRENCY, return_one).await;
     }
 
-    async fn return_claims_when_idle(self: Arc<Self>, mut files: Vec<FileKey>) {
-        loop {
+    async fn return_claims_when_idle(
+        self: Arc<Self>,
+        mut files: Vec<FileKey>,
+        is_client_active: Arc<AtomicBool>,
+    ) {
+        sleep(IDLE_TIMEOUT).await;
+        while is_client_active.swap(false, Ordering::Relaxed) {
             sleep(IDLE_TIMEOUT).await;
-            let mut has_reclaimed = false;
-            files.retain(|file| {
-                let is_unused = self.claims_ahead.unused.lock().contains_key(file);
-                has_reclaimed |= !is_unused;
-                is_unused
-            });
-            if !has_reclaimed {
-                return self.return_claims(files).await;
-            }
         }
+        // After another failover, a file may have a newer claim, which has a timer of its own.
+        let is_own = |claim: &UnusedClaim| Arc::ptr_eq(&claim.is_client_active, &is_client_active);
+        files.retain(|file| self.claims_ahead.unused.lock().get(file).is_some_and(is_own));
+        self.return_claims(files).await;
+    }
+
+    /// The files of the orphans under a record. A change of the record locks them, so that no orphan is
+    /// claimed ahead while it is being purged.
+    pub(super) fn files_of_orphans(&self, record: SharedRecord) -> BTreeSet<FileKey> {
+        if !self.smbd.topology.is_only_writer() {
+            return BTreeSet::new();
+        }
+        self.replica.read(|state| {
+            let orphans = opens_sharing(state, record).filter(|open| open.holder().is_none());
+            orphans.map(|open| open.description.file).collect()
+        })
     }
 
     /// Returns all claims in a share, because the cluster does not release a share with connected opens.
@@ -280,6 +304,9 @@ fn claimable(state: &State, id: DurableFileId, first: &OpenDescription) -> Optio
     let description = &open.description;
     let is_claimable = description.durable_owner == first.durable_owner
         && is_intact(description)
+        // Without a file state, the comparison of the file depends on the open's original deadline.
+        && description.file_state.is_some()
+        && state.delete_pending(description.file).is_none()
         && !description.is_only_listed()
         && state.opens_of_file(description.file).nth(1).is_none();
     is_claimable.then(|| (open.clone(), deadline.since(state.now())))

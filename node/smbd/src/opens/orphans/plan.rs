@@ -208,6 +208,7 @@ impl Records {
     pub(super) fn note_transition(&mut self, id: DurableFileId, transition: TransitionKind) {
         let is_outdated = match transition {
             TransitionKind::Claimed | TransitionKind::Reclaimed { .. } => true,
+            TransitionKind::ClaimedAhead => true,
             // An open that was claimed ahead may be disconnected and purged between two comparisons.
             TransitionKind::Closed { reason: Some(statedb::CloseReason::Purged), .. } => true,
             // After a refused reclaim the records remain: smbd has kept them, or its process has died.

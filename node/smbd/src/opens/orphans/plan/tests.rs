@@ -224,6 +224,7 @@ fn an_orphan_that_was_claimed_meanwhile_is_placed_anew() {
     let owner = fixtures::OWNER;
     let table = [
         (TransitionKind::Claimed, place()),
+        (TransitionKind::ClaimedAhead, place()),
         (TransitionKind::Reclaimed { by: owner, left: Millis(1) }, place()),
         (TransitionKind::Orphaned { from: owner }, None),
         (TransitionKind::Disconnected { from: owner }, None),
