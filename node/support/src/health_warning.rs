@@ -16,7 +16,7 @@ pub fn finding(cost: Cost, text: impl Into<String>) -> Finding {
 macro_rules! topics {
     ($($name:ident $id:literal $step:ident;)*) => {
         /// The kinds of findings. A cause comes before its consequences, and the status keeps this order.
-        /// Alerts use the ids, so an id never changes. The runbook explains each.
+        /// Alerts use the ids, so an id never changes. `docs/reference/findings.md` explains each id.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Topic { $(#[doc = $id] $name),* }
 
@@ -165,7 +165,13 @@ impl HealthWarning {
 }
 
 #[test]
-fn the_runbook_explains_each_finding() {
-    let runbook = std::fs::read_to_string("../../docs/operating/runbook.md").expect("the runbook");
-    Topic::ALL.iter().for_each(|it| assert!(runbook.contains(&format!("`{}`", it.id())), "{it:?}"));
+fn the_manual_has_an_entry_for_each_finding_and_for_nothing_else() {
+    let page = include_str!("../../../docs/reference/findings.md");
+    let mut documented = Vec::new();
+    for entry in page.split("\n### ").skip(1) {
+        let (id, text) = entry.split_once('\n').expect("a heading ends its line");
+        assert!(text.contains("**What to do:**"), "the entry for {id} gives no advice");
+        documented.push(id);
+    }
+    assert_eq!(documented, Vec::from_iter(Topic::ALL.iter().map(|topic| topic.id())));
 }
