@@ -41,6 +41,7 @@ mod production;
 mod quorum;
 mod real_storage;
 mod rebuilt_node;
+mod reference;
 mod report;
 mod slow_disks_and_cut_links;
 mod timeout;
