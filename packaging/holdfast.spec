@@ -1,9 +1,10 @@
-# One package for RHEL, Fedora and SUSE, so it uses no macro of a distribution. `packaging/release` builds it
-# in the root of the sources, from compiled programs. It defines `built` and `samba_bounds`.
+# The same package serves RHEL, Fedora and SUSE, so this file uses no distribution-specific macros. It
+# packages programs that are already compiled. `packaging/release` runs rpmbuild in the root of the sources,
+# and defines the macros `built` and `samba_bounds`.
 
 %global debug_package %{nil}
 %global _build_id_links none
-# Only smbd loads the library, by its path.
+# The library is private to Holdfast, so the package does not list it under Provides.
 %global __provides_exclude_from ^/usr/lib/holdfast/
 
 Name:           holdfast
@@ -15,7 +16,7 @@ Group:          System Environment/Daemons
 URL:            https://github.com/holdfast/holdfast
 %{?samba_bounds:Requires: %{samba_bounds}}
 Requires(post): /usr/bin/systemd-sysusers
-# `ip` adds public addresses.
+# Holdfast runs `ip` to add public addresses to an interface.
 Recommends:     (iproute or iproute2)
 Recommends:     e2fsprogs
 
@@ -35,25 +36,28 @@ Samba is not changed: smbd preloads a small library where Holdfast is enabled.
 test -n "%{?samba_bounds}"
 packaging/install "%{built}" %{buildroot}
 strip %{buildroot}/usr/sbin/holdfast %{buildroot}/usr/lib/holdfast/*.so
-# Otherwise `dnf --allowerasing` removes Holdfast to upgrade Samba. `rpm --erase` still removes it.
+# Mark the package as protected, so that `dnf --allowerasing` cannot remove Holdfast in order to upgrade
+# Samba. `rpm --erase` can still remove the package.
 install -d %{buildroot}/etc/dnf/protected.d
 echo holdfast >%{buildroot}/etc/dnf/protected.d/holdfast.conf
 find %{buildroot}/usr/share/man -name '*.1' -exec gzip -9n {} +
-# The list of files is that of `packaging/install`.
+# Generate the file list from the files that `packaging/install` has installed.
 find %{buildroot}/usr \( ! -type d -o -path '*/usr/*/holdfast*' \) -printf '%%y /usr/%%P\n' |
-    sed -e 's|^d |%%dir |' -e 's|^f \(.*/LICENSE-\)|%%license \1|' -e 's|^f ||' >%{_topdir}/files
+    sed -e 's|^d |%%dir |' -e 's|^f \(.*/LICENSE-\)|%%license \1|' \
+        -e 's,^f \(.*/\(THIRD-PARTY\|COPYRIGHT\)-\),%%license \1,' -e 's|^f ||' >%{_topdir}/files
 
 %check
 %{buildroot}/usr/sbin/holdfast --version | grep -F %{version}
 
-# Starts and ends nothing. The next restart of a service has to use the new units.
+# Installing the package does not start or stop any service. systemd only reloads its units, so that the next
+# restart uses the new versions.
 %post
 systemd-sysusers holdfast.conf || echo "the group holdfast could not be created" >&2
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload || echo "systemd could not read its units again" >&2
 fi
 
-# After the transaction, which may also install the policy.
+# The SELinux module is installed last, because the same transaction may also install the base policy.
 %posttrans
 if [ -e /etc/selinux/config ] && command -v semodule >/dev/null; then
     semodule --priority 200 --install /usr/share/holdfast/holdfast.cil &&

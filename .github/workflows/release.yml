@@ -1,10 +1,13 @@
-# Makes the files of a release from a tag, and attaches them to a draft, which a maintainer publishes.
-# Pushes the images to the variable IMAGE_PREFIX: see "Releases" in CONTRIBUTING.md.
+# When a tag is pushed, this workflow builds the packages and their signed repositories, pushes the images, and
+# drafts a release. When a maintainer publishes the draft, the workflow puts the repositories online.
+# "Releases" in CONTRIBUTING.md lists the secrets and variables that it uses.
 name: Release
 
 on:
   push:
     tags: ["v*"]
+  release:
+    types: [released]
 
 permissions:
   contents: read
@@ -15,6 +18,7 @@ env:
 
 jobs:
   packages:
+    if: github.event_name == 'push'
     strategy:
       matrix:
         include:
@@ -41,8 +45,37 @@ jobs:
           name: ${{ matrix.platform }}
           path: target/packages
 
-  images:
+  repositories:
     needs: packages
+    runs-on: ubuntu-latest
+    timeout-minutes: 15
+    container: debian:bookworm
+    steps:
+      - run: |
+          apt-get update -qq
+          apt-get install -y -qq --no-install-recommends apt-utils createrepo-c gnupg rpm
+      - uses: actions/checkout@v5
+      - uses: actions/download-artifact@v4
+      - name: Make and sign the repositories
+        shell: bash
+        env:
+          SIGNING_KEY: ${{ secrets.SIGNING_KEY }}
+        run: |
+          : "${SIGNING_KEY:?set the secret SIGNING_KEY of the repository}"
+          url=https://$GITHUB_REPOSITORY_OWNER.github.io/${GITHUB_REPOSITORY#*/}/packages
+          packaging/repositories <(echo "$SIGNING_KEY") "$url" site linux-*
+          mkdir signed
+          mv site/SHA256SUMS{,.asc} signed
+          cp site/holdfast.asc signed
+          tar -cf signed/repositories.tar -C site .
+      - uses: actions/upload-artifact@v4
+        with:
+          name: signed
+          path: signed
+
+  images:
+    # A pushed image is public at once, so this job waits until the signing has succeeded.
+    needs: repositories
     strategy:
       matrix:
         include:
@@ -54,7 +87,6 @@ jobs:
       contents: read
       packages: write
     steps:
-      - run: echo "${PREFIX:?set the variable IMAGE_PREFIX of the repository to REGISTRY/OWNER}"
       - uses: actions/checkout@v5
       - uses: actions/download-artifact@v4
         with:
@@ -63,6 +95,8 @@ jobs:
       - name: Build the images from the programs of the packages
         run: |
           tar -xf built/*.tar.gz -C built --transform 's|.*/||' usr/sbin/holdfast usr/lib/holdfast/libholdfast_tdb.so
+          tar -xf built/*.tar.gz -C packaging/licences --transform 's|.*/||' \
+            usr/share/doc/holdfast/COPYRIGHT-library.html
           packaging/images built
           docker run --rm holdfast-samba holdfast --version
       - env:
@@ -101,8 +135,20 @@ jobs:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
         run: |
-          cat linux-*/SHA256SUMS >SHA256SUMS
-          sha256sum holdfast-*.tgz >>SHA256SUMS
+          sha256sum holdfast-*.tgz >chart.sha256
           gh release create "$GITHUB_REF_NAME" --draft --verify-tag \
             --notes "See CHANGELOG.md. The images are $PREFIX/holdfast and $PREFIX/holdfast-samba." \
-            SHA256SUMS linux-*/holdfast* holdfast-*.tgz
+            signed/* linux-*/holdfast* holdfast-*.tgz chart.sha256
+
+  # The workflow of the manual deploys the whole site, including the repositories of the latest release.
+  publish:
+    if: github.event_name == 'release'
+    runs-on: ubuntu-latest
+    timeout-minutes: 5
+    permissions:
+      actions: write
+    steps:
+      - env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
+        run: gh workflow run manual.yml
