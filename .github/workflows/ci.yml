@@ -17,11 +17,12 @@ jobs:
   ci:
     runs-on: ubuntu-latest
     timeout-minutes: 90
-    # Debian 12, for its Samba. Rust is pinned, so that a new lint does not fail an unrelated change. The tests
-    # mount file systems on loop devices, create network namespaces, and boot systemd.
+    # The tests expect the Samba of Debian 12. Rust is pinned, so that a new lint does not fail an unrelated
+    # change. The container is privileged because the tests mount loop devices, create namespaces and cgroups,
+    # and boot systemd. The volume at /tmp keeps the test shares off overlayfs.
     container:
       image: rust:1.95-bookworm
-      options: --privileged --init --volume /dev:/dev
+      options: --privileged --init --cgroupns host --volume /dev:/dev --volume /tmp
     steps:
       - uses: actions/checkout@v5
       - run: git config --global --add safe.directory "$PWD"
@@ -41,3 +42,23 @@ jobs:
           apt-get update -qq
           apt-get install -y -qq --no-install-recommends samba samba-testsuite samba-vfs-modules
       - run: cargo run --bin conformance -- --short
+
+  oldest-rust:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    container: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v5
+      - run: .ci/job oldest-rust
+
+  subjects-and-notices:
+    runs-on: ubuntu-latest
+    timeout-minutes: 15
+    container: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+      - run: git config --global --add safe.directory "$PWD"
+      - run: .ci/subjects ${{ github.event.pull_request.base.sha || github.event.before }}
+      - run: packaging/notices --check
