@@ -22,7 +22,7 @@ try {
             $record = [Text.Encoding]::ASCII.GetBytes(("{0:d15}`n" -f $records) * 256)
             $began = $clock.Elapsed.TotalSeconds
             $file.Write($record, 0, $record.Length)
-            # Otherwise the records would stay in the client's cache.
+            # Flush each record, so that it reaches the server instead of staying in the client's cache.
             $file.Flush($true)
             $pause = [Math]::Max($pause, $clock.Elapsed.TotalSeconds - $began)
             $written.Write($record, 0, $record.Length)

@@ -1,8 +1,8 @@
 """Checks whether an open file survives a failover, without a mount. Needs `pip install smbprotocol`.
 
 It opens and locks a new file with a durable handle, and writes until Ctrl-C. After a lost connection it tries
-the servers in turn, and reclaims the handle. It never opens the file again, so no loss is hidden.
-The password is taken from the variable PASSWD, or asked for.
+the servers in turn, and reclaims the handle. It never reopens the file, which would hide a lost handle.
+The script asks for the password unless the environment variable PASSWD is set.
 """
 
 import argparse
@@ -31,7 +31,7 @@ READ_WRITE_HANDLE = 7
 # STATUS_SERVER_UNAVAILABLE and STATUS_FILE_NOT_AVAILABLE ask a client to try again.
 RETRYABLE = (0xC0000466, 0xC0000467)
 
-# In seconds.
+# These durations are in seconds.
 WRITE_INTERVAL = 0.2
 CONNECT_TIMEOUT = 3
 RESPONSE_TIMEOUT = 20
@@ -172,7 +172,7 @@ class Writer:
                 if is_final(error):
                     raise
                 self.reclaim()
-        # This fails if the lock is lost.
+        # Unlocking fails if the lock was lost in a failover.
         self.lock(smb.LockFlags.SMB2_LOCKFLAG_UNLOCK)
         for number in range(self.acknowledged):
             if self.file.read(number * RECORD_BYTES, RECORD_BYTES) != record(number):
@@ -191,7 +191,7 @@ def main():
     parser.add_argument("servers", nargs="+", metavar="HOST[:PORT]")
     options = parser.parse_args()
     password = os.environ.get("PASSWD") or getpass.getpass()
-    # smbprotocol would log each lost connection with a traceback.
+    # Turn off logging, because smbprotocol logs a traceback for each lost connection.
     logging.disable()
     stop = threading.Event()
     signal.signal(signal.SIGINT, lambda *_: stop.set())

@@ -8,7 +8,8 @@ seconds=${2:-120}
 echo "client: $(uname -srm) $(sw_vers -productVersion 2>/dev/null)"
 echo "file: $file"
 
-# A shell cannot flush an open file, and without that the records would stay in the client's cache.
+# The rest is written in Perl, because a shell cannot flush an open file from the client's cache to the
+# server.
 exec perl - "$file" "$seconds" <<'END'
 use strict;
 use Digest::SHA 'sha256_hex';

@@ -1,5 +1,5 @@
-# Three nodes on one machine, to try Holdfast: see docs/operating/compose.md.
-# The secret and the password are public, so only this machine can reach the ports.
+# This file runs three nodes on one machine so that you can try Holdfast. See docs/operating/compose.md. The
+# secret and the password below are public, so the ports are bound to localhost only.
 name: holdfast
 
 x-environment: &environment
@@ -18,7 +18,7 @@ x-node: &node
   cap_add:
     [CHOWN, DAC_OVERRIDE, FOWNER, FSETID, KILL, NET_BIND_SERVICE, NET_RAW, SETGID, SETUID, SYS_NICE, SYS_PTRACE]
   tmpfs: ["/run:mode=755"]
-  # For the drain, and the release of the storage.
+  # A stopping node needs this time to hand over its clients and release the storage.
   stop_grace_period: 190s
 
 services:

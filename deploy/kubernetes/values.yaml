@@ -1,31 +1,34 @@
-# docs/operating/kubernetes.md is the guide.
+# See docs/operating/kubernetes.md for a guide to this chart.
 
-# At least 3. Before you lower it, read "Scale" in the guide.
+# The number of pods, which must be at least 3. Before you reduce it, read "Scale" in the guide.
 replicas: 3
 
 image:
-  # Where the images `holdfast` and `holdfast-samba` are: REGISTRY/OWNER. Required.
+  # The location of the images `holdfast` and `holdfast-samba`, as REGISTRY/OWNER. This value is required.
   prefix: ""
-  # Default: the version of the chart.
+  # The tag of both images. It defaults to the version of the chart.
   tag: ""
-  # Your own image of Samba, with its tag. An init container then copies Holdfast into the pod.
+  # To use your own Samba image, give its name and tag here. An init container then copies Holdfast into the
+  # pod.
   samba: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# A Secret whose key `secret` has at least 32 random characters. It must never change. By default the chart
-# makes one, but tools that run `helm template`, such as Argo CD, would make another one each time.
+# The name of a Secret whose key `secret` holds at least 32 random characters. The value must never change. By
+# default, the chart generates the Secret. Provide your own if you deploy with a tool that runs `helm
+# template`, such as Argo CD, because such a tool would generate a new value each time.
 existingSecret: ""
 
-# The Unix id of each user, such as `alice: 1000`. All are in the group 100, which is `users`.
+# The users and their Unix ids, such as `alice: 1000`. Every user belongs to the group `users` (100).
 users: {}
-# A Secret with each user's password, under the user's name. Required with `users`.
+# The name of a Secret that maps each user name to a password. It is required if you set `users`.
 passwordSecret: ""
 
-# The options of smb.conf for each share, such as `projects: {}`. A share is writable by default. One without
-# a `path` gets a directory in `storage.claim`, in which all users can make files.
+# The shares and their smb.conf options, such as `projects: {}`. Shares are writable by default. If a share
+# has no `path`, the chart creates a directory for it on `storage.claim`, in which all users can create files.
 shares: {}
-# Further options of smb.conf for [global]. Quote numbers here and in `shares`: YAML reads 0660 as 432.
+# Additional options for the [global] section of smb.conf. Put numbers in quotes, both here and in `shares`,
+# because YAML reads 0660 as 432.
 globalOptions: {}
 # A shell command that each pod runs before it starts Samba. It is retried until it succeeds.
 prepare: ""
@@ -33,12 +36,13 @@ prepare: ""
 storage:
   # A PersistentVolumeClaim that all pods mount at /srv/data.
   claim: ""
-  # How a dead pod is fenced, such as `cephfs`: see docs/operating/storage.md. Empty for a local volume.
+  # The kind of storage, such as `cephfs`, which determines how a dead pod is fenced. Leave it empty for a
+  # local volume. See docs/operating/storage.md.
   kind: ""
-  # A Secret with the files of /etc/ceph.
+  # The name of a Secret that holds the files for /etc/ceph.
   cephSecret: ""
 
-# Each pod's own volume, with the Raft log and Samba's databases.
+# Each pod gets its own volume for the Raft log and Samba's databases.
 state:
   size: 2Gi
   storageClass: ""
@@ -48,11 +52,13 @@ service:
   annotations: {}
 
 metrics:
-  # Needs the Prometheus operator. Without it, scrape the port `http` of the pods.
+  # A PodMonitor requires the Prometheus operator. If you do not use the operator, scrape each pod's `http`
+  # port.
   podMonitor: false
   labels: {}
 
-# `preferred` lets pods share a machine, whose failure can then cost the quorum.
+# `required` puts each pod on a different machine. `preferred` lets pods share a machine, but the cluster can
+# then lose its quorum when a single machine fails.
 antiAffinity: required
 nodeSelector: {}
 tolerations: []
@@ -63,7 +69,7 @@ podAnnotations: {}
 resources:
   requests: { cpu: 250m, memory: 256Mi }
 
-# All others are dropped.
+# The container drops every capability that is not listed here.
 capabilities:
   # smbd acts as each user, and manages their files.
   - SETUID
@@ -73,15 +79,16 @@ capabilities:
   - FOWNER
   - FSETID
   - NET_BIND_SERVICE
-  # The sidecar ends and examines processes of smbd, which have the ids of their users.
+  # The sidecar has to kill and inspect smbd processes, which run under the ids of their users.
   - KILL
   - SYS_PTRACE
-  # Tickle ACKs tell idle clients that their pod has died.
+  # The sidecar sends raw TCP packets (tickle ACKs) to make idle clients notice that their pod has died.
   - NET_RAW
-  # Busy processes must not delay the renewal of the service lease.
+  # Holdfast raises its priority, so that busy processes cannot delay the renewal of the service lease.
   - SYS_NICE
 
-# Further variables of docs/operating/entry-point.md, such as `HOLDFAST_DAEMONS: smbd,winbindd`.
+# Additional environment variables, such as `HOLDFAST_DAEMONS: smbd,winbindd`. They are described in
+# docs/operating/entry-point.md.
 env: {}
 extraVolumes: []
 extraVolumeMounts: []

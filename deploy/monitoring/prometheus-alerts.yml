@@ -80,7 +80,8 @@ groups:
           runbook: docs/operating/runbook.md#holdfasthandleslost
 
       - alert: HoldfastFenced
-        # The second part is for a sidecar that was down for so long that the range lacks the earlier count.
+        # The second condition covers a sidecar that was down for so long that the ten-minute range has no
+        # sample from before the self-fence.
         expr: >-
           increase(holdfast_fenced_total[10m]) > 0
           or holdfast_fenced_total > last_over_time(holdfast_fenced_total[7d] offset 10m)

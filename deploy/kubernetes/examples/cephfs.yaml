@@ -1,4 +1,4 @@
-# Samba reaches CephFS by its own module, so the pods mount nothing.
+# Samba accesses CephFS through a VFS module, so the pods do not have to mount the file system.
 users: { alice: 1000 }
 passwordSecret: passwords
 storage: { kind: cephfs, cephSecret: ceph }

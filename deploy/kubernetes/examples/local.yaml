@@ -1,4 +1,4 @@
-# To try the chart on one machine: all pods share a local volume, the claim `data`.
+# Use these values to try the chart on one machine. All pods share a local volume through the claim `data`.
 antiAffinity: preferred
 users: { alice: 1000 }
 passwordSecret: passwords

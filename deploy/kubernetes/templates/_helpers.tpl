@@ -3,7 +3,7 @@ app.kubernetes.io/name: holdfast
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
-{{/* What follows a pod's name in its host name. The resolver's search list adds the cluster's domain. */}}
+{{/* The DNS suffix of the pods' host names. The resolver's search list appends the cluster's domain. */}}
 {{- define "holdfast.domain" -}}
 {{ .Release.Name }}-peers.{{ .Release.Namespace }}.svc
 {{- end }}

@@ -13,7 +13,7 @@ data:
     posix locking = no
     kernel oplocks = no
     kernel share modes = no
-    # Clients cannot reach the pods' own addresses, which Samba would announce.
+    # With multichannel, Samba would announce the pods' internal addresses, which clients cannot reach.
     server multi channel support = no
     smb ports = 445
     load printers = no

@@ -7,7 +7,7 @@ metadata:
   name: {{ $name }}
   labels: {{- include "holdfast.labels" . | nindent 4 }}
   annotations:
-    # The pods' volumes outlive the release too, and are useless without this secret.
+    # Keep the Secret after `helm uninstall`. The pods' volumes are kept too, and are useless without it.
     helm.sh/resource-policy: keep
 immutable: true
 data:

@@ -17,7 +17,7 @@ metadata:
   labels: {{- include "holdfast.labels" . | nindent 4 }}
 spec:
   clusterIP: None
-  # No pod is ready before the pods have found each other.
+  # The pods have to find each other in DNS before any of them can become ready.
   publishNotReadyAddresses: true
   selector: {{- include "holdfast.labels" . | nindent 4 }}
   ports:

@@ -10,9 +10,10 @@ metadata:
 spec:
   serviceName: {{ $name }}-peers
   replicas: {{ .Values.replicas }}
-  # No pod becomes ready alone. Updates still go one by one.
+  # The pods must start together, because none becomes ready without a quorum. Updates still replace one pod
+  # at a time.
   podManagementPolicy: Parallel
-  # Lets clients reclaim their handles before an update stops the next pod.
+  # This delay lets clients reclaim their handles before an update stops the next pod.
   minReadySeconds: 5
   selector:
     matchLabels: {{- include "holdfast.labels" . | nindent 6 }}
@@ -25,9 +26,10 @@ spec:
         {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
       automountServiceAccountToken: false
-      # A Service named `holdfast` would set variables that begin with HOLDFAST_.
+      # With service links, a Service named `holdfast` would add HOLDFAST_* environment variables, which look
+      # like Holdfast's own settings.
       enableServiceLinks: false
-      # For the drain, and the release of the storage.
+      # A stopping pod needs this time to hand over its clients and release the storage.
       terminationGracePeriodSeconds: 190
       securityContext:
         runAsUser: 0
@@ -62,7 +64,8 @@ spec:
         - name: samba
           {{- if .Values.image.samba }}
           image: {{ .Values.image.samba }}
-          # Without glibc, the engine would only say "no such file or directory".
+          # Check that Holdfast can run in this image. If the image lacks glibc, the container engine would
+          # report only "no such file or directory".
           command:
             - sh
             - -ec
@@ -82,7 +85,8 @@ spec:
           env:
             - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: HOLDFAST_ADDRESS, value: "$(POD).{{ $domain }}" }
-            # The founding nodes never change. Further pods add themselves.
+            # This list always names the first three pods, which create the cluster. Additional pods join it
+            # automatically.
             - name: HOLDFAST_PEERS
               value: {{ $name }}-0.{{ $domain }},{{ $name }}-1.{{ $domain }},{{ $name }}-2.{{ $domain }}
             - { name: HOLDFAST_SECRET_FILE, value: /etc/holdfast-secret/secret }
@@ -102,7 +106,7 @@ spec:
             periodSeconds: 1
             timeoutSeconds: 2
             failureThreshold: 2
-          # The entry point answers this itself, also while it waits for the other pods.
+          # The entry point answers this probe itself, even while it is waiting for the other pods.
           livenessProbe:
             httpGet: { path: /livez, port: http }
             periodSeconds: 10
@@ -115,7 +119,8 @@ spec:
           volumeMounts:
             - { name: state, mountPath: /var/lib/holdfast }
             - { name: run, mountPath: /run }
-            # With subPath, a change reaches a pod only with its restart, and so one pod at a time.
+            # With subPath, a pod sees a changed file only after a restart, so changes roll out one pod at a
+            # time.
             - { name: config, mountPath: /etc/samba/smb.conf, subPath: smb.conf }
             - { name: config, mountPath: /etc/holdfast-prepare, subPath: prepare }
             - { name: secret, mountPath: /etc/holdfast-secret }
