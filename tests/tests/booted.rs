@@ -309,7 +309,7 @@ pub(crate) fn update_samba(section: &str, machines: &[Machine]) {
         // They are not in use, and the package would start them.
         machine.run("systemctl disable nmbd samba-ad-dc");
     }
-    steps("operating.md", section).iter().for_each(|step| follow(step, machines));
+    steps("upgrade.md", section).iter().for_each(|step| follow(step, machines));
     for (machine, old) in servers.iter().zip(before) {
         wait::blocking_until!(![&*old, "0\n"].contains(&&*machine.main_pid("smbd")), "a new smbd");
         machine.until_healthy();

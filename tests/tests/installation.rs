@@ -163,7 +163,7 @@ fn an_upgrade_from_an_earlier_package_loses_no_handle_of_a_busy_client() {
             let before = writes.load(Ordering::SeqCst);
             wait::blocking_until!(writes.load(Ordering::SeqCst) > before + 100, "the client writes");
         };
-        let upgrade = steps("operating.md", "Upgrade").remove(0).block.replace("holdfast status", "");
+        let upgrade = steps("upgrade.md", "Upgrade").remove(0).block.replace("holdfast status", "");
 
         for (machine, id) in machines.iter().zip(1..) {
             until_written();
@@ -351,7 +351,7 @@ async fn install_and_use(samba: SambaTools) {
     restart_and_stop(files1);
 
     for section in ["Remove a node", "Add a node"] {
-        steps("operating.md", section).iter().for_each(|step| follow(step, &machines));
+        steps("nodes.md", section).iter().for_each(|step| follow(step, &machines));
     }
 
     // An open file survives its machine, and DFS links lead to it.
@@ -370,7 +370,7 @@ async fn install_and_use(samba: SambaTools) {
     namespace[..2].iter().for_each(|step| follow_on(&machines[1], step, &machines));
     let smbd = machines[0].main_pid("smbd");
     for section in ["Replace a machine", "Change an address"] {
-        steps("operating.md", section).iter().for_each(|step| follow(step, &machines));
+        steps("nodes.md", section).iter().for_each(|step| follow(step, &machines));
     }
     assert_eq!(machines[0].main_pid("smbd"), smbd, "the other smbd goes on");
 
@@ -392,7 +392,7 @@ async fn install_and_use(samba: SambaTools) {
     files2.run("holdfast samba check");
 
     // Without Holdfast, smbd works as before.
-    files2.run(&steps("operating.md", "Uninstall")[0].block);
+    files2.run(&steps("nodes.md", "Uninstall")[0].block);
     let (_session, share) = connect(&client, files2.address).await;
     share.create(CreateRequest::new("report")).await.unwrap();
     assert!(

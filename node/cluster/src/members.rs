@@ -60,7 +60,7 @@ pub(crate) enum RefusedChange {
     )]
     CostsQuorum(u64),
     #[error(
-        "most nodes are stopped, and do not vote: first start them, or replace their machines (see operating.md)"
+        "most nodes are stopped, and do not vote: first start them, or replace their machines (see docs/operating/nodes.md)"
     )]
     FewerVoters,
     #[error("the previous change of the voters or of the leader is not complete: see `holdfast status`")]

@@ -15,7 +15,7 @@ use crate::files::{Readers, read_if_there, write};
 
 const HEADER: &str = "\
 # Which node this machine is. Holdfast writes this file. Never copy it to another machine.
-# docs/operating/operating.md says when to edit it.
+# docs/operating/nodes.md says when to edit it.
 ";
 
 /// The content of `node.toml`.

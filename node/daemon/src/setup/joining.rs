@@ -160,7 +160,7 @@ pub async fn fetch_missing_key(config: &Config, token: &Token) -> anyhow::Result
 fn require_own_cluster(config: &Config, token: &Token) -> anyhow::Result<()> {
     ensure!(
         fingerprints(&config.node.tls)?.contains(&token.fingerprint),
-        "this machine is a node of another cluster than that of the token: first follow \"Remove a node\" in docs/operating/operating.md"
+        "this machine is a node of another cluster than that of the token: first follow \"Remove a node\" in docs/operating/nodes.md"
     );
     Ok(())
 }
